@@ -19,10 +19,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use chaos_tests::bench::memory::{Hold, touch};
 use darter_common::metrics::{Metrics, PieceOrigin};
-use darter_store::{Blob, Hashed, MEMORY_BYTES, Outcome, Settings, Space, Store};
+use darter_store::{Blob, BlobStatus, DiskSpace, HashedBytes, MEMORY_BYTES, Store, StoreSettings};
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_tracker::{Digest, Geometry, PieceIndex, PieceProof, PieceSize, TaskId};
-use darter_transport::{Mode, Peer, Transport};
+use darter_transport::{Peer, Transport, TransportMode};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -85,7 +85,7 @@ fn main() {
     } else {
         named
     };
-    let lab = Lab::new(&mtu);
+    let lab = BenchNetwork::new(&mtu);
     // Otherwise this would measure how fast the virtual machine's host restores pages.
     let _memory = Hold::take();
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -102,12 +102,12 @@ fn main() {
 }
 
 /// Two namespaces, `a` and `b`, and a directory.
-struct Lab {
+struct BenchNetwork {
     names: [String; 2],
     dir: tempfile::TempDir,
 }
 
-impl Lab {
+impl BenchNetwork {
     fn new(mtu: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let names = ["a", "b"].map(|end| format!("bench{}{end}", std::process::id()));
@@ -184,7 +184,7 @@ impl Lab {
     }
 }
 
-impl Drop for Lab {
+impl Drop for BenchNetwork {
     fn drop(&mut self) {
         for name in &self.names {
             let _ = Command::new("ip").args(["netns", "del", name]).status();
@@ -225,7 +225,7 @@ fn cpu() -> f64 {
 async fn end(role: &str, way: &str, dir: &Path, gib: u64) {
     let pieces = (gib * GIB / u64::from(PIECE)) as u32;
     if role == "serve" {
-        let serving = Serving::begin(way, dir, pieces).await;
+        let serving = ServerKind::begin(way, dir, pieces).await;
         println!("ready");
         let before = cpu();
         let serving = tokio::spawn(serving.run());
@@ -276,20 +276,20 @@ fn member(seed: u8) -> (Arc<ClusterKeys>, NodeKey) {
 
 fn transport(seed: u8, way: &str) -> Transport {
     let mode = if way.ends_with("quic") {
-        Mode::Quic
+        TransportMode::Quic
     } else {
-        Mode::Tcp
+        TransportMode::Tcp
     };
     let (keys, node) = member(seed);
     Transport::bind(listen(seed), mode, keys, &node, Arc::default()).unwrap()
 }
 
 fn store(dir: &Path, end: &str) -> Arc<Store> {
-    let settings = Settings {
+    let settings = StoreSettings {
         dir: dir.join(format!("{end}-{}", std::process::id())),
         runtime_blobs: None,
-        max_size: Space::Bytes(u64::MAX),
-        min_free: Space::Bytes(0),
+        max_size: DiskSpace::Bytes(u64::MAX),
+        min_free: DiskSpace::Bytes(0),
         relay_bytes: 0,
         idle: Duration::MAX,
         verify_before_stream: false,
@@ -314,7 +314,7 @@ fn task(pieces: u32) -> (TaskId, Geometry) {
     )
 }
 
-enum Serving {
+enum ServerKind {
     Plain(TcpListener),
     Rustls(
         TcpListener,
@@ -324,7 +324,7 @@ enum Serving {
     Ours(Transport, Option<(Arc<Store>, TaskId)>),
 }
 
-impl Serving {
+impl ServerKind {
     async fn begin(way: &str, dir: &Path, pieces: u32) -> Self {
         match way {
             "plain" => Self::Plain(TcpListener::bind(listen(1)).await.unwrap()),
@@ -406,7 +406,7 @@ impl Serving {
 async fn fill(dir: &Path, pieces: u32) -> (Arc<Store>, TaskId) {
     let (store, (task, geometry)) = (store(dir, "serve"), task(pieces));
     let blob = store.create(&task, geometry).unwrap();
-    let (node, hashed) = (member(1).1, Hashed::of(piece()).await.unwrap());
+    let (node, hashed) = (member(1).1, HashedBytes::of(piece()).await.unwrap());
     for index in (0..pieces).map(PieceIndex) {
         let proof = node.sign_piece(&task, &geometry, index, hashed.digest());
         blob.write(index, &proof, hashed.clone(), PieceOrigin::Registry)
@@ -414,7 +414,7 @@ async fn fill(dir: &Path, pieces: u32) -> (Arc<Store>, TaskId) {
             .unwrap();
     }
     blob.state()
-        .wait_for(|progress| progress.outcome == Outcome::Complete)
+        .wait_for(|progress| progress.outcome == BlobStatus::Complete)
         .await
         .unwrap();
     (store, task)
@@ -492,7 +492,7 @@ async fn get(way: &str, dir: &Path, pieces: u32, into: Option<Arc<Blob>>) {
                         let bytes = stream.receive_bytes(PIECE as usize).await.unwrap();
                         drop(stream);
                         if let Some(blob) = &into {
-                            let hashed = Hashed::of(bytes).await.unwrap();
+                            let hashed = HashedBytes::of(bytes).await.unwrap();
                             blob.write(PieceIndex(index), &proof, hashed, PieceOrigin::Peer)
                                 .await
                                 .unwrap();
@@ -503,7 +503,7 @@ async fn get(way: &str, dir: &Path, pieces: u32, into: Option<Arc<Blob>>) {
             jobs.join_all().await;
             if let Some(blob) = into {
                 blob.state()
-                    .wait_for(|progress| progress.outcome == Outcome::Complete)
+                    .wait_for(|progress| progress.outcome == BlobStatus::Complete)
                     .await
                     .unwrap();
             }

@@ -14,6 +14,6 @@ mod process;
 pub mod server;
 mod tasks;
 
-pub use self::access::Access;
-pub use self::page::Seats;
-pub use self::server::{Admin, Readiness};
+pub use self::access::AdminAccess;
+pub use self::page::FeedPermits;
+pub use self::server::{AdminState, Readiness};

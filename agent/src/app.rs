@@ -32,8 +32,8 @@ use darter_config::{Config, DRAIN, Problems};
 use darter_discovery::Discovery;
 use darter_exchange::gossip::tracker::GossipTracker;
 use darter_exchange::gossip::{Gossip, LEAVE_TIMEOUT};
-use darter_exchange::pull::Flights;
-use darter_exchange::tally::Tally;
+use darter_exchange::pull::Pulls;
+use darter_exchange::tally::SourceTally;
 use darter_images::Images;
 use darter_store::Store;
 use darter_transport::{CLOSE_MAX, Transport};
@@ -42,7 +42,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use activation::Passed;
+use activation::InheritedListeners;
 
 /// The time allowed for pulls to end. Their goodbyes take at most a second.
 const PULLS_END: Duration = Duration::from_millis(1500);
@@ -73,28 +73,28 @@ const _: () = {
 };
 
 /// The membership and the transport to other members.
-type Peers = (Arc<Gossip>, Transport);
+type PeerNetwork = (Arc<Gossip>, Transport);
 
 /// A running agent.
-struct Running {
+struct RunningAgent {
     /// The time that clients get to finish at shutdown.
     drain: Duration,
     metrics: Arc<Metrics>,
-    tally: Arc<Tally>,
+    tally: Arc<SourceTally>,
     /// `None` without a secret, as is `discovery`.
-    peers: Option<Peers>,
+    peers: Option<PeerNetwork>,
     discovery: Option<Discovery>,
     tracker: Arc<GossipTracker>,
-    flights: Arc<Flights>,
+    pulls: Arc<Pulls>,
     images: Arc<Images>,
     store: Arc<Store>,
     home: JoinHandle<()>,
-    tasks: Tasks,
+    tasks: AgentTasks,
 }
 
 /// The agent's background tasks and their cancellation tokens.
 #[derive(Default)]
-struct Tasks {
+struct AgentTasks {
     /// Stops the tasks that accept work from clients.
     front: CancellationToken,
     fronts: TaskTracker,
@@ -103,7 +103,7 @@ struct Tasks {
     backs: TaskTracker,
 }
 
-impl Tasks {
+impl AgentTasks {
     /// Spawns a cancel-safe task that runs until the agent stops serving peers.
     fn keep(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.backs
@@ -118,10 +118,10 @@ impl Tasks {
 /// Fails if a component cannot start. The components that did start are stopped.
 pub async fn run(
     mut config: Config,
-    passed: Passed,
+    passed: InheritedListeners,
     (read, log): (
         impl Fn() -> Result<Config, Problems> + Clone + Send + 'static,
-        telemetry::Log,
+        telemetry::LogHandle,
     ),
 ) -> anyhow::Result<()> {
     // Install the handlers first, so that a signal during startup stops the agent right afterwards.
@@ -130,26 +130,26 @@ pub async fn run(
     let mut hang_up = signal(SignalKind::hangup())?;
     descriptors::raise();
     let running = start::start(&config, passed).await?;
-    notify::tell(notify::State::Ready);
+    notify::tell(notify::ServiceState::Ready);
     loop {
         tokio::select! {
             _ = terminate.recv() => break tracing::info!("told to stop"),
             _ = interrupt.recv() => break tracing::info!("interrupted"),
             _ = hang_up.recv() => {
                 let read = tokio::task::spawn_blocking(read.clone()).await?;
-                reload::take_over(&mut config, read, &log, &running.flights.limits());
+                reload::take_over(&mut config, read, &log, &running.pulls.limits());
             }
         }
     }
-    notify::tell(notify::State::Stopping);
+    notify::tell(notify::ServiceState::Stopping);
     running.stop().await;
     Ok(())
 }
 
-impl Running {
+impl RunningAgent {
     /// Leaves the cluster, drains clients and peers, and closes everything.
     async fn stop(self) {
-        let Tasks {
+        let AgentTasks {
             front,
             fronts,
             back,
@@ -171,7 +171,7 @@ impl Running {
         if drained.is_err() {
             tracing::warn!("disconnecting clients that did not finish in time");
         }
-        if tokio::time::timeout(PULLS_END, self.flights.stop())
+        if tokio::time::timeout(PULLS_END, self.pulls.stop())
             .await
             .is_err()
         {

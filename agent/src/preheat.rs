@@ -24,14 +24,14 @@ use tokio::io::DuplexStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::client::{Client, Failure};
-pub use self::image::Platform;
+use self::client::{FetchError, PreheatClient};
+pub use self::image::PlatformFilter;
 use darter_common::headers::FILE_MARK;
 use darter_common::lock::lock;
 use darter_common::model::Model;
 use darter_common::readable::named;
 use darter_config::KEEP_MAX;
-use darter_exchange::command::{Commander, Nodes, Report};
+use darter_exchange::command::{CommandReport, Commander, NodeSelector};
 use darter_exchange::pull::tasks_of;
 use darter_images::{ImageName, Images};
 
@@ -48,12 +48,12 @@ const FRESH: Duration = Duration::from_secs(60);
 const LONGEST: Duration = Duration::from_secs(6 * 3600);
 
 /// Opens a connection to the proxy as a local client.
-pub type Connect = Arc<dyn Fn() -> DuplexStream + Send + Sync>;
+pub type ProxyConnector = Arc<dyn Fn() -> DuplexStream + Send + Sync>;
 
 /// The kind of content to fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Kind {
+pub enum PreheatKind {
     /// All blobs of an image, named by the URL of its manifest.
     Image,
     /// The file at a URL.
@@ -64,10 +64,10 @@ pub enum Kind {
 
 /// A preheat request. Harbor's other fields repeat parts of the URL.
 #[derive(Clone, Deserialize)]
-pub struct Request {
+pub struct PreheatRequest {
     /// The kind of content.
     #[serde(rename = "type")]
-    pub kind: Kind,
+    pub kind: PreheatKind,
     /// The URL of the content.
     pub url: String,
     /// Query parameters to ignore when identifying a file, separated by `&`.
@@ -92,7 +92,7 @@ pub struct Request {
 
 /// The reason that a preheat was not started.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum PreheatError {
     /// The request is invalid.
     #[error("{0}")]
     Wrong(String),
@@ -101,7 +101,7 @@ pub enum Refusal {
     Busy,
 }
 
-impl Refusal {
+impl PreheatError {
     /// Returns the matching HTTP status.
     #[must_use]
     pub fn status(&self) -> StatusCode {
@@ -114,7 +114,7 @@ impl Refusal {
 
 /// The result of a request, with the preheat's ID.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum PreheatOutcome {
     /// The preheat is running.
     Started(String),
     /// The same preheat finished recently.
@@ -124,7 +124,7 @@ pub enum Outcome {
 /// A preheat's status in the format of Dragonfly v1, extended with progress counts.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Shown {
+pub struct PreheatStatus {
     #[serde(rename = "ID")]
     id: String,
     start_time: String,
@@ -141,7 +141,7 @@ pub struct Shown {
     nodes_done: u64,
 }
 
-impl Shown {
+impl PreheatStatus {
     /// Returns the Dragonfly 2 state and the error message.
     #[must_use]
     pub fn state(&self) -> (&'static str, &str) {
@@ -171,29 +171,29 @@ impl Shown {
 
 /// The progress of a preheat.
 #[derive(Debug, Default)]
-struct Progress {
+struct PreheatProgress {
     wanted: AtomicU64,
     done: AtomicU64,
     nodes: AtomicU64,
     nodes_done: AtomicU64,
 }
 
-struct Task {
+struct PreheatTask {
     started: SystemTime,
     ended: Option<(SystemTime, Result<(), String>)>,
-    progress: Arc<Progress>,
+    progress: Arc<PreheatProgress>,
     stop: CancellationToken,
 }
 
 /// The preheats of this node.
 pub struct Preheats {
-    connect: Connect,
+    connect: ProxyConnector,
     /// The model hub.
     hub: Option<Uri>,
     /// Sends commands to other members; `None` without peers.
     commander: Option<Commander>,
     images: Arc<Images>,
-    tasks: Mutex<LruCache<String, Task>>,
+    tasks: Mutex<LruCache<String, PreheatTask>>,
     jobs: TaskTracker,
     stopping: CancellationToken,
 }
@@ -202,7 +202,7 @@ impl Preheats {
     /// Creates an empty set. Cancelling `stopping` ends all preheats.
     #[must_use]
     pub fn new(
-        connect: Connect,
+        connect: ProxyConnector,
         hub: Option<Uri>,
         commander: Option<Commander>,
         images: Arc<Images>,
@@ -223,19 +223,22 @@ impl Preheats {
     /// Starts a preheat, unless an identical one is running or finished recently.
     ///
     /// # Errors
-    /// See [`Refusal`]. Nothing is started on error.
-    pub fn start(self: &Arc<Self>, request: Request) -> Result<Outcome, Refusal> {
+    /// See [`PreheatError`]. Nothing is started on error.
+    pub fn start(
+        self: &Arc<Self>,
+        request: PreheatRequest,
+    ) -> Result<PreheatOutcome, PreheatError> {
         let id = id_of(&request);
-        let job = Job::new(request, self)?;
+        let job = PreheatJob::new(request, self)?;
         let mut tasks = lock(&self.tasks);
         if let Some(task) = tasks.get(&id) {
             match &task.ended {
-                None => return Ok(Outcome::Started(id)),
+                None => return Ok(PreheatOutcome::Started(id)),
                 // A kept image may have been released since.
                 Some((at, Ok(())))
                     if job.keep.is_none() && at.elapsed().is_ok_and(|ago| ago < FRESH) =>
                 {
-                    return Ok(Outcome::Done(id));
+                    return Ok(PreheatOutcome::Done(id));
                 }
                 Some(_) => {}
             }
@@ -246,10 +249,13 @@ impl Preheats {
             .count()
             >= RUNNING_MAX
         {
-            return Err(Refusal::Busy);
+            return Err(PreheatError::Busy);
         }
-        let (progress, stop) = (Arc::<Progress>::default(), self.stopping.child_token());
-        let task = Task {
+        let (progress, stop) = (
+            Arc::<PreheatProgress>::default(),
+            self.stopping.child_token(),
+        );
+        let task = PreheatTask {
             started: SystemTime::now(),
             ended: None,
             progress: progress.clone(),
@@ -280,14 +286,14 @@ impl Preheats {
                 task.ended = Some((SystemTime::now(), ended));
             }
         });
-        Ok(Outcome::Started(id))
+        Ok(PreheatOutcome::Started(id))
     }
 
     /// Returns a preheat's status, or `None` if it is unknown.
     #[must_use]
-    pub fn look(&self, id: &str) -> Option<Shown> {
+    pub fn look(&self, id: &str) -> Option<PreheatStatus> {
         let mut tasks = lock(&self.tasks);
-        let Task {
+        let PreheatTask {
             started,
             ended,
             progress,
@@ -299,7 +305,7 @@ impl Preheats {
             Some((_, Ok(()))) => ("SUCCESS", ""),
             Some((_, Err(error))) => ("FAILED", error.as_str()),
         };
-        Some(Shown {
+        Some(PreheatStatus {
             id: id.to_owned(),
             start_time: time(*started),
             finish_time: ended.as_ref().map(|(at, _)| time(*at)),
@@ -334,16 +340,16 @@ impl Preheats {
 }
 
 /// The content that a request names.
-enum Source {
-    Image(Uri, Platform),
+enum PreheatSource {
+    Image(Uri, PlatformFilter),
     File(Uri),
     /// A hub's URL and a model on it.
     Model(Uri, Model),
 }
 
-impl Source {
+impl PreheatSource {
     /// Validates a request to keep the source on `copies` nodes.
-    fn kept(&self, copies: u8) -> Result<(ImageName, u8), Refusal> {
+    fn kept(&self, copies: u8) -> Result<(ImageName, u8), PreheatError> {
         let name = match self {
             Self::Image(url, _) => url
                 .authority()
@@ -353,24 +359,26 @@ impl Source {
         let order = name
             .filter(|_| (1..=KEEP_MAX).contains(&copies))
             .map(|name| (name, copies));
-        order.ok_or_else(|| Refusal::Wrong(format!("keep is for images, on 1 to {KEEP_MAX} nodes")))
+        order.ok_or_else(|| {
+            PreheatError::Wrong(format!("keep is for images, on 1 to {KEEP_MAX} nodes"))
+        })
     }
 }
 
 /// A validated request.
-struct Job {
-    client: Client,
-    source: Source,
+struct PreheatJob {
+    client: PreheatClient,
+    source: PreheatSource,
     /// The other nodes to preheat.
-    others: Option<(Commander, Nodes)>,
+    others: Option<(Commander, NodeSelector)>,
     /// The image to keep, and on how many nodes.
     keep: Option<(ImageName, u8)>,
     images: Arc<Images>,
 }
 
-impl Job {
-    fn new(request: Request, preheats: &Preheats) -> Result<Self, Refusal> {
-        let wrong = |what: &str| Refusal::Wrong(what.to_owned());
+impl PreheatJob {
+    fn new(request: PreheatRequest, preheats: &Preheats) -> Result<Self, PreheatError> {
+        let wrong = |what: &str| PreheatError::Wrong(what.to_owned());
         let mut headers = HeaderMap::new();
         for (name, value) in &request.headers {
             let value = value
@@ -392,7 +400,7 @@ impl Job {
                 .ok_or_else(|| wrong("url must use http or https"))
         };
         let source = match request.kind {
-            Kind::Image => {
+            PreheatKind::Image => {
                 let url = url()?;
                 if !image::is_manifest(&url) {
                     return Err(wrong(
@@ -402,22 +410,22 @@ impl Job {
                 let platform = request
                     .platform
                     .as_deref()
-                    .map_or_else(|| Ok(Platform::own()), str::parse);
-                Source::Image(
+                    .map_or_else(|| Ok(PlatformFilter::own()), str::parse);
+                PreheatSource::Image(
                     url,
                     platform.map_err(|_| wrong("platform must be all or look like linux/amd64"))?,
                 )
             }
-            Kind::File => Source::File(url()?),
-            Kind::Model => {
+            PreheatKind::File => PreheatSource::File(url()?),
+            PreheatKind::Model => {
                 let hub = preheats
                     .hub
                     .clone()
                     .ok_or_else(|| wrong("this agent has no hub: endpoints.hf is null"))?;
-                Source::Model(hub, request.url.parse().map_err(Refusal::Wrong)?)
+                PreheatSource::Model(hub, request.url.parse().map_err(PreheatError::Wrong)?)
             }
         };
-        if !matches!(source, Source::Image(..)) {
+        if !matches!(source, PreheatSource::Image(..)) {
             let mut form = form_urlencoded::Serializer::new(String::new());
             for (name, value) in [
                 ("filter", &request.filter),
@@ -436,15 +444,15 @@ impl Job {
         let nodes = request
             .nodes
             .as_deref()
-            .map(str::parse::<Nodes>)
+            .map(str::parse::<NodeSelector>)
             .transpose()
-            .map_err(Refusal::Wrong)?;
+            .map_err(PreheatError::Wrong)?;
         let others = match (nodes, preheats.commander.clone()) {
             (Some(_), None) => return Err(wrong("this agent has no peers: it has no secret")),
             (nodes, commander) => commander.zip(nodes),
         };
         let keep = request.keep.map(|copies| source.kept(copies)).transpose()?;
-        let client = Client::new(preheats.connect.clone(), headers);
+        let client = PreheatClient::new(preheats.connect.clone(), headers);
         Ok(Self {
             client,
             source,
@@ -454,7 +462,7 @@ impl Job {
         })
     }
 
-    async fn run(self, progress: &Progress) -> Result<(), Failure> {
+    async fn run(self, progress: &PreheatProgress) -> Result<(), FetchError> {
         progress.nodes.store(1, Ordering::Relaxed);
         let files = |files: Vec<(TaskId, u64)>| {
             files
@@ -462,14 +470,14 @@ impl Job {
                 .flat_map(|(task, length)| tasks_of(task, length))
         };
         let tasks = match &self.source {
-            Source::Image(url, platform) => {
+            PreheatSource::Image(url, platform) => {
                 image::fetch(&self.client, url, platform, progress).await?
             }
-            Source::File(url) => {
+            PreheatSource::File(url) => {
                 let (length, task) = self.client.drain(url, None, progress).await?;
                 files(task.map(|task| (task, length)).into_iter().collect()).collect()
             }
-            Source::Model(hub, model) => {
+            PreheatSource::Model(hub, model) => {
                 files(model::fetch(&self.client, hub, model, progress).await?).collect()
             }
         };
@@ -486,8 +494,8 @@ impl Job {
     /// Returns a name for messages.
     fn name(&self) -> String {
         match &self.source {
-            Source::Image(url, _) | Source::File(url) => url.path().to_owned(),
-            Source::Model(_, model) => model.to_string(),
+            PreheatSource::Image(url, _) | PreheatSource::File(url) => url.path().to_owned(),
+            PreheatSource::Model(_, model) => model.to_string(),
         }
     }
 
@@ -495,13 +503,13 @@ impl Job {
     async fn spread(
         &self,
         commander: &Commander,
-        nodes: &Nodes,
+        nodes: &NodeSelector,
         tasks: &[(TaskId, u64)],
-        progress: &Progress,
-    ) -> Result<(), Failure> {
+        progress: &PreheatProgress,
+    ) -> Result<(), FetchError> {
         // Use the smallest ID, so that the choice does not depend on arrival order.
         let Some((first, _)) = tasks.iter().min() else {
-            return Err(Failure::Unshared { path: self.name() });
+            return Err(FetchError::Unshared { path: self.name() });
         };
         let members = commander.others(nodes, first);
         let wanted = members.len() + 1;
@@ -511,7 +519,7 @@ impl Job {
         if report.failed.is_empty() {
             return Ok(());
         }
-        Err(Failure::Nodes {
+        Err(FetchError::Nodes {
             done: report.done + 1,
             wanted,
             missing: missing(&report),
@@ -520,7 +528,7 @@ impl Job {
 }
 
 /// Describes the members that failed, with advice.
-fn missing(report: &Report) -> String {
+fn missing(report: &CommandReport) -> String {
     let others: Vec<_> = report
         .failed
         .iter()
@@ -543,15 +551,15 @@ fn missing(report: &Report) -> String {
 }
 
 /// Derives an ID from the requested content. Credentials are excluded, because the cache is shared.
-fn id_of(request: &Request) -> String {
+fn id_of(request: &PreheatRequest) -> String {
     let mut hasher = blake3::Hasher::new_derive_key("darter: a preheat");
     let said = [&request.filter, &request.identifier, &request.platform]
         .map(|said| said.as_deref().unwrap_or_default());
     let nodes = request.nodes.as_deref();
     let kind = match request.kind {
-        Kind::Image => "image",
-        Kind::File => "file",
-        Kind::Model => "model",
+        PreheatKind::Image => "image",
+        PreheatKind::File => "file",
+        PreheatKind::Model => "model",
     };
     for part in [kind, request.url.as_str()]
         .into_iter()
@@ -575,10 +583,10 @@ mod tests {
         let member = |last: u8| std::net::SocketAddr::from(([10, 0, 0, last], 1));
         let said = |failed: &[u8], earlier: &[u8]| {
             let members = |all: &[u8]| all.iter().copied().map(member).collect();
-            missing(&Report {
+            missing(&CommandReport {
                 failed: members(failed),
                 earlier: members(earlier),
-                ..Report::default()
+                ..CommandReport::default()
             })
         };
         assert_eq!(

@@ -2,10 +2,10 @@
 
 use std::process::ExitCode;
 
-use crate::app::telemetry::{Log, journal};
+use crate::app::telemetry::{LogHandle, journal};
 use crate::app::{self, activation};
-use crate::cli::pod::install::{self, Install};
-use crate::cli::{self, Args, Command, NodeCommand};
+use crate::cli::pod::install::{self, InstallArgs};
+use crate::cli::{self, Args, CliCommand, NodeCommand};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser as _};
 use darter_common::version;
 use darter_config::Config;
@@ -19,7 +19,7 @@ pub fn main(commit: Option<&'static str>) -> ExitCode {
     version::built_from(commit);
     write_no_core();
     if install::is_called(std::env::args_os().next().as_ref()) {
-        return done(install::run(&Install::parse()));
+        return done(install::run(&InstallArgs::parse()));
     }
     if dfget::is_called(std::env::args_os().next().as_ref()) {
         return match Dfget::read(std::env::args_os()) {
@@ -31,29 +31,29 @@ pub fn main(commit: Option<&'static str>) -> ExitCode {
     let args =
         Args::from_arg_matches(&command.clone().get_matches()).unwrap_or_else(|error| error.exit());
     match args.command {
-        Command::Agent(args) => agent(&args),
-        Command::Get(args) => run(get::run(&args)),
-        Command::Demo(args) => demonstrate(&args),
-        Command::GenCa(args) => done(cli::keys::gen_ca(&args)),
-        Command::Secret => match cli::keys::secret() {
+        CliCommand::Agent(args) => agent(&args),
+        CliCommand::Get(args) => run(get::run(&args)),
+        CliCommand::Demo(args) => demonstrate(&args),
+        CliCommand::GenCa(args) => done(cli::keys::gen_ca(&args)),
+        CliCommand::Secret => match cli::keys::secret() {
             Ok(secret) => cli::print(&secret),
             Err(error) => done(Err(error)),
         },
-        Command::Config { command } => cli::config::run(&command),
-        Command::Node {
+        CliCommand::Config { command } => cli::config::run(&command),
+        CliCommand::Node {
             command: NodeCommand::Configure(args),
         } => ask(cli::node::configure(&args)),
-        Command::Pod { command } => ask(cli::pod::run(&command)),
-        Command::Status(args) => show(cli::status::status(&args)),
-        Command::Peers(args) => show(cli::status::peers(&args)),
-        Command::Tasks(args) => show(cli::status::tasks(&args)),
-        Command::Why(args) => show(cli::why::why(&args)),
-        Command::Preheat(args) => ask(cli::preheat::preheat(&args)),
-        Command::Images(args) => show(cli::images::images(&args)),
-        Command::Forget(args) => ask(cli::forget::forget(&args)),
-        Command::Completion { shell } => cli::manual::completion(shell, command),
-        Command::Manual => cli::manual::manual(command),
-        Command::Version => cli::print(&version::version()),
+        CliCommand::Pod { command } => ask(cli::pod::run(&command)),
+        CliCommand::Status(args) => show(cli::status::status(&args)),
+        CliCommand::Peers(args) => show(cli::status::peers(&args)),
+        CliCommand::Tasks(args) => show(cli::status::tasks(&args)),
+        CliCommand::Why(args) => show(cli::why::why(&args)),
+        CliCommand::Preheat(args) => ask(cli::preheat::preheat(&args)),
+        CliCommand::Images(args) => show(cli::images::images(&args)),
+        CliCommand::Forget(args) => ask(cli::forget::forget(&args)),
+        CliCommand::Completion { shell } => cli::manual::completion(shell, command),
+        CliCommand::Manual => cli::manual::manual(command),
+        CliCommand::Version => cli::print(&version::version()),
     }
 }
 
@@ -106,7 +106,7 @@ fn agent(args: &cli::AgentArgs) -> ExitCode {
             return cli::refuse(&journal::last_words(&problems.to_string()));
         }
     };
-    let log = match Log::start(config.log.as_deref(), config.log_file.as_deref()) {
+    let log = match LogHandle::start(config.log.as_deref(), config.log_file.as_deref()) {
         Ok(log) => log,
         Err(error) => return cli::refuse(&journal::last_words(&error.to_string())),
     };
@@ -121,7 +121,7 @@ fn agent(args: &cli::AgentArgs) -> ExitCode {
 
 /// Runs the demo. Any failure exits with 1.
 fn demonstrate(args: &cli::DemoArgs) -> ExitCode {
-    let options = demo::Options {
+    let options = demo::DemoOptions {
         agents: usize::from(args.agents),
         size_bytes: args.size_bytes.unwrap_or(demo::SIZE_BYTES),
         json: args.json,

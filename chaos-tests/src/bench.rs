@@ -32,27 +32,27 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser as _};
 
 use crate::lab::world;
-use args::{Arguments, Command};
+use args::{BenchArgs, BenchCommand};
 
 /// Runs the benchmark as the command line specifies.
 pub async fn main() -> Result<ExitCode> {
-    let Arguments { rollout, command } = Arguments::parse();
+    let BenchArgs { rollout, command } = BenchArgs::parse();
     match (rollout, command) {
         (Some(settings), _) => {
             if let Err(problem) = settings.check() {
-                Arguments::command()
+                BenchArgs::command()
                     .error(ErrorKind::ArgumentConflict, problem)
                     .exit();
             }
             world::clearing_up(series::series(&settings)).await
         }
-        (_, Some(Command::Fast { runs, stages })) => {
+        (_, Some(BenchCommand::Fast { runs, stages })) => {
             world::clearing_up(fast::fast(runs, &stages)).await
         }
-        (_, Some(Command::Links { mbps, streams })) => {
+        (_, Some(BenchCommand::Links { mbps, streams })) => {
             world::clearing_up(links::links(mbps, streams)).await
         }
-        (_, Some(Command::Inside(inside))) => inside.run().await,
+        (_, Some(BenchCommand::Inside(inside))) => inside.run().await,
         (None, None) => bail!("no mode is given"),
     }
 }

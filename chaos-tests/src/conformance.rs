@@ -1,7 +1,7 @@
 //! A conformance suite for the OCI [distribution specification] 1.1 that runs against any base URL.
 //! It covers pulls, ranges, pushes, mounts, referrers and deletion.
 //!
-//! A [`Verdict`] holds a case's outcome and all its responses, with run-specific values replaced by
+//! A [`CaseVerdict`] holds a case's outcome and all its responses, with run-specific values replaced by
 //! names. A registry must therefore yield equal verdicts directly and through an agent, regardless
 //! of the features that it supports.
 //!
@@ -24,21 +24,21 @@ use anyhow::{Context as _, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use content::{Content, Made};
-use http::{Ask, Reply, Sent};
-pub use http::{Target, trust};
-use talk::{Flaw, Session, Talk};
+use content::{Artifact, GeneratedImage};
+use http::{HttpRequest, HttpResponse, RequestBody};
+pub use http::{RegistryTarget, trust};
+use talk::{Conversation, Flaw, Session};
 
 pub use args::main;
-pub(crate) use args::{Arguments, suite};
-pub use talk::Answer;
+pub(crate) use args::{ConformanceArgs, suite};
+pub use talk::Exchange;
 
 /// Usable layer sizes: large enough for ranges, small enough to read several times.
 const LAYER_BYTES: std::ops::RangeInclusive<u64> = 256..=64 << 20;
 
 /// The content to test with.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Subject {
+pub enum ContentOrigin {
     /// Content that the suite pushes. The same seed in another repository is new to the registry
     /// but not to caches.
     Pushed {
@@ -54,7 +54,7 @@ pub enum Subject {
 
 /// The outcome of a case.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Outcome {
+pub enum CaseOutcome {
     /// The registry behaves as specified.
     Conforms,
     /// The registry lacks an optional feature.
@@ -65,44 +65,44 @@ pub enum Outcome {
 
 /// One case's result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Verdict {
+pub struct CaseVerdict {
     /// The name of the case.
     pub case: String,
     /// The outcome of the case.
-    pub outcome: Outcome,
+    pub outcome: CaseOutcome,
     /// The requests and responses of the case.
-    pub answers: Vec<Answer>,
+    pub answers: Vec<Exchange>,
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for CaseVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.outcome {
-            Outcome::Conforms => write!(f, "{:28} conforms", self.case),
-            Outcome::Unsupported(why) => write!(f, "{:28} not supported: {why}", self.case),
-            Outcome::Violates(why) => write!(f, "{:28} VIOLATES: {why}", self.case),
+            CaseOutcome::Conforms => write!(f, "{:28} conforms", self.case),
+            CaseOutcome::Unsupported(why) => write!(f, "{:28} not supported: {why}", self.case),
+            CaseOutcome::Violates(why) => write!(f, "{:28} VIOLATES: {why}", self.case),
         }
     }
 }
 
-type Running<'a> = Pin<Box<dyn Future<Output = Result<(), Flaw>> + Send + 'a>>;
+type RunningCase<'a> = Pin<Box<dyn Future<Output = Result<(), Flaw>> + Send + 'a>>;
 
-struct Case {
+struct ConformanceCase {
     name: &'static str,
     /// Whether the case needs to push the suite's own content.
     pushes: bool,
-    run: for<'a> fn(&'a mut Talk) -> Running<'a>,
+    run: for<'a> fn(&'a mut Conversation) -> RunningCase<'a>,
 }
 
 macro_rules! case {
     ($name:literal, pull, $run:path) => {
-        Case {
+        ConformanceCase {
             name: $name,
             pushes: false,
             run: |talk| Box::pin($run(talk)),
         }
     };
     ($name:literal, push, $run:path) => {
-        Case {
+        ConformanceCase {
             name: $name,
             pushes: true,
             run: |talk| Box::pin($run(talk)),
@@ -112,7 +112,7 @@ macro_rules! case {
 
 /// The cases in order: pushes, pulls, then deletions. Ranges are read both before and after the
 /// whole layer.
-const CASES: &[Case] = &[
+const CASES: &[ConformanceCase] = &[
     case!("base", pull, pull::base),
     case!("blob-post-put", push, push::post_and_put),
     case!("blob-post-with-digest", push, push::post_with_digest),
@@ -170,17 +170,17 @@ const CASES: &[Case] = &[
 ///
 /// # Errors
 /// Fails if an existing image cannot be read. Errors within a case go into its verdict.
-pub async fn run(target: &Target, subject: &Subject) -> Result<Vec<Verdict>> {
+pub async fn run(target: &RegistryTarget, subject: &ContentOrigin) -> Result<Vec<CaseVerdict>> {
     let session = Arc::new(match subject {
-        Subject::Pushed { seed, repository } => made(target, seed, repository),
-        Subject::There(repository, tag) => found(target, repository, tag).await?,
+        ContentOrigin::Pushed { seed, repository } => made(target, seed, repository),
+        ContentOrigin::There(repository, tag) => found(target, repository, tag).await?,
     });
     let mut verdicts = Vec::new();
     for case in CASES
         .iter()
         .filter(|case| session.made.is_some() || !case.pushes)
     {
-        let mut talk = Talk::new(Arc::clone(&session));
+        let mut talk = Conversation::new(Arc::clone(&session));
         let ended = (case.run)(&mut talk).await;
         let why = match &ended {
             Ok(()) => "",
@@ -188,11 +188,11 @@ pub async fn run(target: &Target, subject: &Subject) -> Result<Vec<Verdict>> {
         };
         let (answers, why) = talk.end(why);
         let outcome = match ended {
-            Ok(()) => Outcome::Conforms,
-            Err(Flaw::Unsupported(_)) => Outcome::Unsupported(why),
-            Err(Flaw::Violates(_)) => Outcome::Violates(why),
+            Ok(()) => CaseOutcome::Conforms,
+            Err(Flaw::Unsupported(_)) => CaseOutcome::Unsupported(why),
+            Err(Flaw::Violates(_)) => CaseOutcome::Violates(why),
         };
-        verdicts.push(Verdict {
+        verdicts.push(CaseVerdict {
             case: case.name.to_owned(),
             outcome,
             answers,
@@ -203,7 +203,7 @@ pub async fn run(target: &Target, subject: &Subject) -> Result<Vec<Verdict>> {
 
 /// Compares the verdicts from two routes to one registry and returns a line per differing case.
 #[must_use]
-pub fn differences(own: &[Verdict], other: &[Verdict]) -> Vec<String> {
+pub fn differences(own: &[CaseVerdict], other: &[CaseVerdict]) -> Vec<String> {
     let mut lines = Vec::new();
     if own.len() != other.len() {
         lines.push(format!("{} cases instead of {}", other.len(), own.len()));
@@ -228,8 +228,8 @@ pub fn differences(own: &[Verdict], other: &[Verdict]) -> Vec<String> {
     lines
 }
 
-fn made(target: &Target, seed: &str, repository: &str) -> Session {
-    let made = Made::new(seed);
+fn made(target: &RegistryTarget, seed: &str, repository: &str) -> Session {
+    let made = GeneratedImage::new(seed);
     Session {
         target: target.clone(),
         repository: repository.to_owned(),
@@ -243,7 +243,7 @@ fn made(target: &Target, seed: &str, repository: &str) -> Session {
 }
 
 /// Reads an existing image, or the first image of an index, and one of its layers.
-async fn found(target: &Target, repository: &str, tag: &str) -> Result<Session> {
+async fn found(target: &RegistryTarget, repository: &str, tag: &str) -> Result<Session> {
     let manifest = |reference: &str| format!("/v2/{repository}/manifests/{reference}");
     let mut reference = tag.to_owned();
     let mut reply = read(target, manifest(tag)).await?;
@@ -257,7 +257,7 @@ async fn found(target: &Target, repository: &str, tag: &str) -> Result<Session> 
         .header("content-type")
         .context("a manifest without a type")?
         .to_owned();
-    let image = Content::new("image", &media_type, reply.body);
+    let image = Artifact::new("image", &media_type, reply.body);
     let layers = value["layers"]
         .as_array()
         .context("an image without layers")?;
@@ -272,7 +272,7 @@ async fn found(target: &Target, repository: &str, tag: &str) -> Result<Session> 
     let bytes = read(target, format!("/v2/{repository}/blobs/{digest}"))
         .await?
         .body;
-    let layer = Content::new("layer", content::BLOB, bytes);
+    let layer = Artifact::new("layer", content::BLOB, bytes);
     ensure!(layer.digest == digest, "{digest} came as {}", layer.digest);
     Ok(Session {
         target: target.clone(),
@@ -286,13 +286,13 @@ async fn found(target: &Target, repository: &str, tag: &str) -> Result<Session> 
     })
 }
 
-async fn read(target: &Target, to: String) -> Result<Reply> {
+async fn read(target: &RegistryTarget, to: String) -> Result<HttpResponse> {
     let headers = vec![("accept", pull::ACCEPTED.to_owned())];
-    let ask = Ask {
+    let ask = HttpRequest {
         method: hyper::Method::GET,
         to,
         headers,
-        body: Sent::Nothing,
+        body: RequestBody::Nothing,
     };
     let reply = target.send(&ask).await?;
     if reply.status != 200 || reply.cut {

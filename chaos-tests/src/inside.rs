@@ -28,7 +28,7 @@ pub(crate) enum Inside {
     },
     /// The conformance suite
     #[command(hide = true)]
-    Suite(Box<conformance::Arguments>),
+    Suite(Box<conformance::ConformanceArgs>),
     /// A client of aria2 or rqbit that starts at a Unix time in microseconds, or immediately
     #[command(hide = true)]
     Join {

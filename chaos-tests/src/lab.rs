@@ -58,7 +58,7 @@ use command::{absolute, beside};
     args_conflicts_with_subcommands = true,
     disable_help_subcommand = true
 )]
-struct Arguments {
+struct LabArgs {
     /// Run only the cases whose names contain this; by default all except the on-demand ones
     #[arg(default_value = "")]
     filter: String,
@@ -76,7 +76,7 @@ struct Arguments {
 
 /// Runs the lab as the command line specifies.
 pub async fn main() -> Result<ExitCode> {
-    let arguments = Arguments::parse();
+    let arguments = LabArgs::parse();
     match arguments.inside {
         Some(inside) => inside.run().await,
         None => world::clearing_up(runner::run(&arguments.filter, &arguments.darter)).await,

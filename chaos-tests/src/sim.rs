@@ -33,20 +33,23 @@ pub mod trace;
 pub mod transfer;
 pub mod world;
 
-pub use report::Report;
+pub use report::SimReport;
 pub use scenario::Scenario;
 
-use world::World;
+use world::SimWorld;
 
 /// Runs a scenario to completion. `observe` sees every event before it is handled.
 #[must_use]
-pub fn play(scenario: &Scenario, observe: &mut dyn FnMut(agenda::Nanos, &event::Event)) -> Report {
-    let mut world = World::new(scenario);
+pub fn play(
+    scenario: &Scenario,
+    observe: &mut dyn FnMut(agenda::Nanos, &event::SimEvent),
+) -> SimReport {
+    let mut world = SimWorld::new(scenario);
     while let Some((at, event)) = world.advance() {
         observe(at, &event);
         world.happen(event);
     }
-    Report::of(&world)
+    SimReport::of(&world)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Seeds from DNS, as served for a headless service: SRV records, or else A and AAAA records with
 //! the gossip port.
 //!
-//! [`Query`] describes the lookup, `run` schedules it, and `ask` performs it. A name is resolved
+//! [`DnsQuery`] describes the lookup, `run` schedules it, and `ask` performs it. A name is resolved
 //! again when its records expire. The last good result is kept while the resolver is unavailable.
 //! An empty result counts as a good one.
 
@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use crate::Update;
+use crate::SourceUpdate;
 use crate::backoff::Backoff;
 use crate::index::SourceId;
-use ask::{Asker, Round};
+use ask::{DnsClient, LookupRound};
 
 /// Timeout for all queries of a round: two attempts at each of two servers, plus some margin.
 const ROUND_MAX: Duration = Duration::from_secs(10);
@@ -42,7 +42,7 @@ const NOTHING_MAX: Duration = Duration::from_secs(5);
 
 /// A name to resolve and the resolvers to use.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Query {
+pub struct DnsQuery {
     /// The name, always treated as fully qualified. The host's search list is not used. A name that
     /// starts with an underscore, such as `_gossip._udp.darter.example.org`, has only SRV records.
     pub name: String,
@@ -52,7 +52,7 @@ pub struct Query {
     pub servers: Vec<SocketAddr>,
 }
 
-impl Query {
+impl DnsQuery {
     /// The names to query for SRV records, best first. The port-specific name comes first, because
     /// a service with several named ports lists all of them under its plain name.
     fn srv_names(&self) -> Vec<String> {
@@ -82,8 +82,8 @@ impl Query {
 }
 
 /// Resolves the name repeatedly until `updates` is closed.
-pub(crate) async fn run(source: SourceId, query: Query, updates: mpsc::Sender<Update>) {
-    let mut asker = Asker::default();
+pub(crate) async fn run(source: SourceId, query: DnsQuery, updates: mpsc::Sender<SourceUpdate>) {
+    let mut asker = DnsClient::default();
     let mut backoff = Backoff::up_to(DELAY_MAX);
     let mut failing = false;
     loop {
@@ -91,14 +91,14 @@ pub(crate) async fn run(source: SourceId, query: Query, updates: mpsc::Sender<Up
             answer = tokio::time::timeout(ROUND_MAX, asker.ask(&query)) => answer,
             () = updates.closed() => return,
         };
-        let wait = match answer.unwrap_or(Err(ask::Failure::Late)) {
+        let wait = match answer.unwrap_or(Err(ask::LookupError::Late)) {
             Ok(round) => {
                 let wait = next(&round, &mut backoff, rand::random());
                 if std::mem::replace(&mut failing, !round.complete) && round.complete {
                     tracing::info!(name = query.name, "the seed name resolves again");
                 }
                 if updates
-                    .send(Update {
+                    .send(SourceUpdate {
                         source,
                         seeds: round.seeds,
                         complete: round.complete,
@@ -132,7 +132,7 @@ pub(crate) async fn run(source: SourceId, query: Query, updates: mpsc::Sender<Up
 }
 
 /// Returns the delay after a round. An incomplete round is retried with backoff if that is sooner.
-fn next(round: &Round, backoff: &mut Backoff, jitter: f64) -> Duration {
+fn next(round: &LookupRound, backoff: &mut Backoff, jitter: f64) -> Duration {
     let lives = if round.seeds.is_empty() {
         round.ttl.min(NOTHING_MAX)
     } else {

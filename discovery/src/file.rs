@@ -11,9 +11,9 @@ use std::{fmt, io};
 
 use tokio::io::AsyncReadExt as _;
 
-use crate::Address;
+use crate::SeedAddress;
 use crate::index::SEEDS_PER_SOURCE_MAX;
-use crate::list::List;
+use crate::list::SeedList;
 
 /// The polling interval. Reading a few lines from the page cache takes microseconds.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -27,8 +27,8 @@ const QUOTED_CHARS_MAX: usize = 60;
 
 /// The addresses in a file, and its errors.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Parsed {
-    addresses: Vec<Address>,
+struct SeedFile {
+    addresses: Vec<SeedAddress>,
     /// The number of invalid lines.
     wrong: usize,
     /// The first invalid line: its 1-based number and the start of its text, with control
@@ -40,8 +40,8 @@ struct Parsed {
 
 /// Parses one address per line. `#` starts a comment. Invalid lines are skipped. Whitespace, commas
 /// and a byte-order mark around an address are ignored.
-fn parse(text: &str) -> Parsed {
-    let mut parsed = Parsed::default();
+fn parse(text: &str) -> SeedFile {
+    let mut parsed = SeedFile::default();
     for (at, line) in text.lines().enumerate() {
         let line = line.split('#').next().unwrap_or_default();
         let line = line.trim_matches(|around: char| {
@@ -69,7 +69,7 @@ fn parse(text: &str) -> Parsed {
 }
 
 /// Polls the file until the receiver is dropped.
-pub(crate) async fn run(path: PathBuf, mut list: List) {
+pub(crate) async fn run(path: PathBuf, mut list: SeedList) {
     // The previous result, so that only changes are logged and applied.
     let mut before = None;
     loop {
@@ -100,8 +100,8 @@ pub(crate) async fn run(path: PathBuf, mut list: List) {
 }
 
 /// Parses a changed list and logs its errors.
-pub(crate) fn take(from: &dyn fmt::Display, text: &str) -> Vec<Address> {
-    let Parsed {
+pub(crate) fn take(from: &dyn fmt::Display, text: &str) -> Vec<SeedAddress> {
+    let SeedFile {
         addresses,
         wrong,
         first_wrong,
@@ -189,12 +189,12 @@ mod tests {
         );
         assert_eq!((parsed.wrong, parsed.surplus), (1, 0));
         assert_eq!(parsed.first_wrong, Some((5, "10.0.0.2".to_owned())));
-        assert_eq!(parse(""), Parsed::default());
+        assert_eq!(parse(""), SeedFile::default());
     }
 
     #[test]
     fn a_file_is_read_however_it_was_saved() {
-        let expected: Vec<Address> = ["10.77.0.1:8002", "seed.example.org:8002"]
+        let expected: Vec<SeedAddress> = ["10.77.0.1:8002", "seed.example.org:8002"]
             .map(|a| a.parse().unwrap())
             .into();
         let text = "\u{feff}10.77.0.1:8002,\r\n\t seed.example.org:8002 ,\u{a0}\r\n";

@@ -8,7 +8,7 @@ use darter_common::host::is_host_name;
 
 /// An IP address or host name, with a port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Address {
+pub enum SeedAddress {
     /// An IP address.
     Literal(SocketAddr),
     /// A host name, which is resolved periodically.
@@ -22,7 +22,7 @@ pub enum Address {
 
 /// An invalid address. This is a configuration error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum AddressError {
+pub enum SeedAddressError {
     /// The port is missing or is not a number between 1 and 65535.
     #[error("a port between 1 and 65535 must follow the host, as in host:8002")]
     Port,
@@ -31,25 +31,25 @@ pub enum AddressError {
     Host,
 }
 
-impl FromStr for Address {
-    type Err = AddressError;
+impl FromStr for SeedAddress {
+    type Err = SeedAddressError;
 
-    fn from_str(text: &str) -> Result<Self, AddressError> {
+    fn from_str(text: &str) -> Result<Self, SeedAddressError> {
         if let Ok(address) = text.parse::<SocketAddr>() {
             return if address.port() == 0 {
-                Err(AddressError::Port)
+                Err(SeedAddressError::Port)
             } else {
                 Ok(Self::Literal(address))
             };
         }
-        let (host, port) = text.rsplit_once(':').ok_or(AddressError::Port)?;
+        let (host, port) = text.rsplit_once(':').ok_or(SeedAddressError::Port)?;
         let port = port
             .parse()
             .ok()
             .filter(|port| *port != 0)
-            .ok_or(AddressError::Port)?;
+            .ok_or(SeedAddressError::Port)?;
         if !is_host_name(host) {
-            return Err(AddressError::Host);
+            return Err(SeedAddressError::Host);
         }
         Ok(Self::Name {
             host: host.to_ascii_lowercase(),
@@ -58,7 +58,7 @@ impl FromStr for Address {
     }
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for SeedAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Literal(address) => address.fmt(f),
@@ -77,42 +77,42 @@ mod tests {
         for (text, expected) in [
             (
                 "10.0.0.1:8002",
-                Ok(Address::Literal("10.0.0.1:8002".parse().unwrap())),
+                Ok(SeedAddress::Literal("10.0.0.1:8002".parse().unwrap())),
             ),
             (
                 "[fd00::1]:8002",
-                Ok(Address::Literal("[fd00::1]:8002".parse().unwrap())),
+                Ok(SeedAddress::Literal("[fd00::1]:8002".parse().unwrap())),
             ),
             (
                 "Seed-1.Example.org:80",
-                Ok(Address::Name {
+                Ok(SeedAddress::Name {
                     host: "seed-1.example.org".into(),
                     port: 80,
                 }),
             ),
             (
                 "seed.:80",
-                Ok(Address::Name {
+                Ok(SeedAddress::Name {
                     host: "seed.".into(),
                     port: 80,
                 }),
             ),
-            ("10.0.0.1", Err(AddressError::Port)),
-            ("10.0.0.1:0", Err(AddressError::Port)),
-            ("seed", Err(AddressError::Port)),
-            ("seed:", Err(AddressError::Port)),
-            ("seed:0", Err(AddressError::Port)),
-            ("seed:65536", Err(AddressError::Port)),
-            ("10.0.0.300:8002", Err(AddressError::Host)),
-            ("fd00::1:8002", Err(AddressError::Host)),
-            (":8002", Err(AddressError::Host)),
-            ("a..b:8002", Err(AddressError::Host)),
-            ("-a:8002", Err(AddressError::Host)),
-            ("http://seed:8002", Err(AddressError::Host)),
-            ("", Err(AddressError::Port)),
+            ("10.0.0.1", Err(SeedAddressError::Port)),
+            ("10.0.0.1:0", Err(SeedAddressError::Port)),
+            ("seed", Err(SeedAddressError::Port)),
+            ("seed:", Err(SeedAddressError::Port)),
+            ("seed:0", Err(SeedAddressError::Port)),
+            ("seed:65536", Err(SeedAddressError::Port)),
+            ("10.0.0.300:8002", Err(SeedAddressError::Host)),
+            ("fd00::1:8002", Err(SeedAddressError::Host)),
+            (":8002", Err(SeedAddressError::Host)),
+            ("a..b:8002", Err(SeedAddressError::Host)),
+            ("-a:8002", Err(SeedAddressError::Host)),
+            ("http://seed:8002", Err(SeedAddressError::Host)),
+            ("", Err(SeedAddressError::Port)),
         ] {
-            assert_eq!(text.parse::<Address>(), expected, "{text}");
-            if let Ok(address) = text.parse::<Address>() {
+            assert_eq!(text.parse::<SeedAddress>(), expected, "{text}");
+            if let Ok(address) = text.parse::<SeedAddress>() {
                 assert_eq!(address.to_string().parse(), Ok(address));
             }
         }

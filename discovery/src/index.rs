@@ -14,7 +14,7 @@ pub(crate) struct SourceId(pub(crate) usize);
 
 /// The seeds of every source.
 #[derive(Debug)]
-pub(crate) struct Index {
+pub(crate) struct SeedIndex {
     own: BTreeSet<SocketAddr>,
     /// Whether this agent listens on loopback, as in a demo. Its peers may then do so too.
     loopback: bool,
@@ -22,7 +22,7 @@ pub(crate) struct Index {
     union: BTreeSet<SocketAddr>,
 }
 
-impl Index {
+impl SeedIndex {
     /// Creates an empty index. Addresses in `own` never count as seeds. Loopback addresses count
     /// only if one of `own` is on loopback, since they would otherwise point back at this host.
     pub(crate) fn new(own: impl IntoIterator<Item = SocketAddr>) -> Self {
@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn the_union_changes_only_when_it_changes() {
         let (a, b) = (SourceId(0), SourceId(1));
-        let mut index = Index::new([]);
+        let mut index = SeedIndex::new([]);
         assert_eq!(index.apply(a, []), None);
         assert_eq!(
             index.apply(a, seeds(&["10.0.0.1:8002"])),
@@ -129,7 +129,7 @@ mod tests {
             "10.0.0.1:8002".parse().unwrap(),
             "[fd00::1]:8002".parse().unwrap(),
         ];
-        let mut index = Index::new(own);
+        let mut index = SeedIndex::new(own);
         let said = seeds(&[
             "10.0.0.1:8002",
             "[::ffff:10.0.0.1]:8002",
@@ -156,16 +156,16 @@ mod tests {
             "[::ffff:127.0.0.1]:8003",
             "127.0.0.9:8002",
         ];
-        let mut index = Index::new(["10.0.0.1:8002".parse().unwrap()]);
+        let mut index = SeedIndex::new(["10.0.0.1:8002".parse().unwrap()]);
         assert_eq!(index.apply(SourceId(0), seeds(&said)), None);
-        let mut index = Index::new(["127.0.0.1:8002".parse().unwrap()]);
+        let mut index = SeedIndex::new(["127.0.0.1:8002".parse().unwrap()]);
         let others = seeds(&["[::1]:8002", "127.0.0.1:8003", "127.0.0.9:8002"]);
         assert_eq!(index.apply(SourceId(0), seeds(&said)), Some(others));
     }
 
     #[test]
     fn a_source_is_bounded() {
-        let mut index = Index::new([]);
+        let mut index = SeedIndex::new([]);
         let many = (1..2000u16).map(|port| SocketAddr::from(([10, 0, 0, 1], port)));
         assert_eq!(
             index.apply(SourceId(0), many).unwrap().len(),
@@ -185,7 +185,7 @@ mod tests {
         ) {
             let address = |port: u16| SocketAddr::from(([10, 0, 0, 1], port));
             let own = address(7);
-            let mut index = Index::new([own]);
+            let mut index = SeedIndex::new([own]);
             let mut last: BTreeMap<usize, BTreeSet<u16>> = BTreeMap::new();
             let mut published = BTreeSet::new();
             for (source, ports) in updates {

@@ -28,10 +28,10 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, watch};
 
 use crate::index::SourceId;
-use crate::{Update, chain};
-use follow::Failure;
+use crate::{SourceUpdate, chain};
+use follow::WatchError;
 pub use node::{untaint, zone};
-use read::{Endpoint, EndpointSlice, Node, Object};
+use read::{EndpointSlice, KubernetesNode, Object, SliceEndpoint};
 pub use rollout::finish;
 
 /// The documented label that links endpoint slices to their service.
@@ -52,9 +52,9 @@ const CONNECT_MAX: Duration = Duration::from_secs(5);
 
 /// The objects to watch and the way to reach the API server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Query {
+pub struct KubernetesQuery {
     /// The objects to watch.
-    pub what: Watched,
+    pub what: WatchedKind,
     /// The port for nodes, and for endpoints whose slice has no gossip port.
     pub port: u16,
     /// The kubeconfig file. `None` uses the defaults of `kubectl`, or else the in-cluster
@@ -62,24 +62,24 @@ pub struct Query {
     pub kubeconfig: Option<PathBuf>,
 }
 
-impl Query {
+impl KubernetesQuery {
     /// Describes the query in the operator's terms.
     pub(crate) fn describe(&self) -> String {
         match &self.what {
-            Watched::Service { namespace, service } => {
+            WatchedKind::Service { namespace, service } => {
                 let namespace = namespace
                     .as_deref()
                     .map_or(String::new(), |namespace| format!("{namespace}/"));
                 format!("the endpoints of the Kubernetes service {namespace}{service}")
             }
-            Watched::Nodes => "the Kubernetes nodes".to_owned(),
+            WatchedKind::Nodes => "the Kubernetes nodes".to_owned(),
         }
     }
 }
 
 /// The kinds of objects that provide seeds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Watched {
+pub enum WatchedKind {
     /// The endpoints of a service, ready or not. An agent that is still starting is a valid seed.
     Service {
         /// The namespace. `None` means the agent's own.
@@ -97,24 +97,24 @@ pub const PORT_NAME: &str = "gossip";
 /// Follows the objects until `updates` is closed. It watches them only while not `joined`.
 pub(crate) async fn run(
     source: SourceId,
-    query: Query,
-    updates: mpsc::Sender<Update>,
+    query: KubernetesQuery,
+    updates: mpsc::Sender<SourceUpdate>,
     joined: watch::Receiver<bool>,
 ) {
     match query.what {
-        Watched::Service { .. } => {
+        WatchedKind::Service { .. } => {
             follow::run::<EndpointSlice>(query, source, updates, joined).await
         }
-        Watched::Nodes => follow::run::<Node>(query, source, updates, joined).await,
+        WatchedKind::Nodes => follow::run::<KubernetesNode>(query, source, updates, joined).await,
     }
 }
 
 /// Extracts seeds from an object. `port` is used if the object names no gossip port.
-trait Seeds: Object {
+trait SeedObject: Object {
     fn seeds(&self, port: u16) -> BTreeSet<SocketAddr>;
 }
 
-impl Seeds for EndpointSlice {
+impl SeedObject for EndpointSlice {
     fn seeds(&self, port: u16) -> BTreeSet<SocketAddr> {
         let named = self
             .ports
@@ -125,7 +125,7 @@ impl Seeds for EndpointSlice {
             .and_then(|named| named.port)
             .and_then(|port| u16::try_from(port).ok());
         let port = named.unwrap_or(port);
-        let leaving = |endpoint: &&Endpoint| {
+        let leaving = |endpoint: &&SliceEndpoint| {
             let conditions = endpoint.conditions.as_ref();
             conditions.is_some_and(|is| is.serving == Some(false) && is.terminating == Some(true))
         };
@@ -142,7 +142,7 @@ impl Seeds for EndpointSlice {
     }
 }
 
-impl Seeds for Node {
+impl SeedObject for KubernetesNode {
     fn seeds(&self, port: u16) -> BTreeSet<SocketAddr> {
         let addresses = self
             .status
@@ -156,15 +156,15 @@ impl Seeds for Node {
 }
 
 /// An API client for one kind of object.
-struct Server<K> {
-    query: Query,
+struct ApiServer<K> {
+    query: KubernetesQuery,
     /// Dropped after a failure, since the credentials may have changed.
     client: Option<Client>,
     kind: std::marker::PhantomData<fn() -> K>,
 }
 
-impl<K: Seeds> Server<K> {
-    fn new(query: Query) -> Self {
+impl<K: SeedObject> ApiServer<K> {
+    fn new(query: KubernetesQuery) -> Self {
         Self {
             query,
             client: None,
@@ -173,7 +173,7 @@ impl<K: Seeds> Server<K> {
     }
 
     /// Fetches one page of the list.
-    async fn page(&mut self, token: Option<String>) -> Result<ObjectList<K>, Failure> {
+    async fn page(&mut self, token: Option<String>) -> Result<ObjectList<K>, WatchError> {
         let (client, request, label_selector) = self.request().await?;
         // Omit the version to get the latest state. Unlike a response from the server's cache, that
         // honours the limit.
@@ -187,7 +187,7 @@ impl<K: Seeds> Server<K> {
     }
 
     /// Starts a watch from `version`.
-    async fn watch(&mut self, version: &str, lives: Duration) -> Result<Body, Failure> {
+    async fn watch(&mut self, version: &str, lives: Duration) -> Result<Body, WatchError> {
         let (client, request, label_selector) = self.request().await?;
         let seconds = u32::try_from(lives.as_secs()).unwrap_or(u32::MAX);
         let watch = WatchParams {
@@ -199,7 +199,7 @@ impl<K: Seeds> Server<K> {
     }
 
     /// Returns the client, the resource path and the label selector for a list or watch.
-    async fn request(&mut self) -> Result<(Client, Request, Option<String>), Failure> {
+    async fn request(&mut self) -> Result<(Client, Request, Option<String>), WatchError> {
         let client = match &self.client {
             Some(client) => client.clone(),
             None => self
@@ -208,22 +208,22 @@ impl<K: Seeds> Server<K> {
                 .clone(),
         };
         let (path, label) = match &self.query.what {
-            Watched::Service { namespace, service } => {
+            WatchedKind::Service { namespace, service } => {
                 let namespace = namespace.as_deref().unwrap_or(client.default_namespace());
                 (
                     K::Kind::url_path(&(), Some(namespace)),
                     Some(format!("{SERVICE_LABEL}={service}")),
                 )
             }
-            Watched::Nodes => (K::Kind::url_path(&(), None), None),
+            WatchedKind::Nodes => (K::Kind::url_path(&(), None), None),
         };
         Ok((client, Request::new(path), label))
     }
 }
 
 /// Creates a client. Its default namespace comes from the credentials.
-async fn connect(kubeconfig: Option<&Path>) -> Result<Client, Failure> {
-    let unusable = |error: &dyn std::error::Error| Failure::Configuration(chain(error));
+async fn connect(kubeconfig: Option<&Path>) -> Result<Client, WatchError> {
+    let unusable = |error: &dyn std::error::Error| WatchError::Configuration(chain(error));
     let mut config = match kubeconfig {
         Some(path) => {
             let read = Kubeconfig::read_from(path).map_err(|error| unusable(&error))?;
@@ -246,10 +246,10 @@ async fn connect(kubeconfig: Option<&Path>) -> Result<Client, Failure> {
 async fn send(
     client: &Client,
     request: Result<http::Request<Vec<u8>>, kube::core::request::Error>,
-) -> Result<Body, Failure> {
-    let request = request.map_err(|error| Failure::Configuration(chain(&error)))?;
+) -> Result<Body, WatchError> {
+    let request = request.map_err(|error| WatchError::Configuration(chain(&error)))?;
     let sent = client.send(request.map(Body::from)).await;
-    let response = sent.map_err(|error| Failure::Unreachable(chain(&error)))?;
+    let response = sent.map_err(|error| WatchError::Unreachable(chain(&error)))?;
     if response.status().is_success() {
         return Ok(response.into_body());
     }
@@ -270,26 +270,26 @@ async fn send(
 }
 
 /// Reads a body of at most `bytes_max` and parses it as JSON.
-async fn body<T: DeserializeOwned>(body: Body, bytes_max: usize) -> Result<T, Failure> {
+async fn body<T: DeserializeOwned>(body: Body, bytes_max: usize) -> Result<T, WatchError> {
     let body = Limited::new(body, bytes_max).collect().await;
     let body = body
-        .map_err(|error| Failure::Broken(chain(&*error)))?
+        .map_err(|error| WatchError::Broken(chain(&*error)))?
         .to_bytes();
-    serde_json::from_slice(&body).map_err(|error| Failure::Malformed(error.to_string()))
+    serde_json::from_slice(&body).map_err(|error| WatchError::Malformed(error.to_string()))
 }
 
 /// Classifies an error. `code` comes from the HTTP response or from a watch's error event.
-fn refusal(code: u16, status: &Status, pause: Option<Duration>) -> Failure {
+fn refusal(code: u16, status: &Status, pause: Option<Duration>) -> WatchError {
     let message = if status.message.is_empty() {
         status.reason.clone()
     } else {
         status.message.clone()
     };
     match code {
-        410 => Failure::Expired,
-        _ if matches!(status.reason.as_str(), "Expired" | "Gone") => Failure::Expired,
-        401 | 403 => Failure::Forbidden { code, message },
-        _ => Failure::Refused {
+        410 => WatchError::Expired,
+        _ if matches!(status.reason.as_str(), "Expired" | "Gone") => WatchError::Expired,
+        401 | 403 => WatchError::Forbidden { code, message },
+        _ => WatchError::Refused {
             code,
             message,
             pause,

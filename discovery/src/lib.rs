@@ -29,9 +29,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-pub use fixed::{Address, AddressError};
-use index::{Index, SourceId};
-use list::List;
+pub use fixed::{SeedAddress, SeedAddressError};
+use index::{SeedIndex, SourceId};
+use list::SeedList;
 use seeds::Findings;
 pub use seeds::Seeds;
 
@@ -45,11 +45,11 @@ const UPDATES_QUEUED_MAX: usize = 16;
 
 /// A source of seed addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Source {
+pub enum SeedSource {
     /// A list from the configuration.
     Fixed {
         /// The gossip addresses of some members, as IP addresses or host names.
-        addresses: Vec<Address>,
+        addresses: Vec<SeedAddress>,
     },
     /// A file of such addresses, one per line.
     File {
@@ -62,20 +62,20 @@ pub enum Source {
         url: http::Uri,
     },
     /// A DNS name.
-    Dns(dns::Query),
+    Dns(dns::DnsQuery),
     /// Objects of a Kubernetes API server.
-    Kubernetes(kubernetes::Query),
+    Kubernetes(kubernetes::KubernetesQuery),
     /// Members known from a previous run. They are contacted but do not count as discovered.
     Remembered {
         /// Their gossip addresses.
-        addresses: Vec<Address>,
+        addresses: Vec<SeedAddress>,
     },
 }
 
 /// Addresses shown when describing a list that yields no seeds.
 const NAMED_MAX: usize = 4;
 
-impl Source {
+impl SeedSource {
     /// Whether the source is expected to find members. Remembered members and a deliberately empty
     /// list are not.
     fn is_to_find(&self) -> bool {
@@ -112,7 +112,7 @@ impl Source {
 
 /// The result of querying a source.
 #[derive(Debug)]
-struct Update {
+struct SourceUpdate {
     source: SourceId,
     /// The source's full set of seeds, replacing the previous one.
     seeds: BTreeSet<SocketAddr>,
@@ -142,7 +142,7 @@ impl Discovery {
     ///
     /// Must be called within a tokio runtime. This cannot fail, since a failing source is retried.
     #[must_use]
-    pub fn start(sources: Vec<Source>, own: Vec<SocketAddr>) -> Self {
+    pub fn start(sources: Vec<SeedSource>, own: Vec<SocketAddr>) -> Self {
         let (seeds_tx, seeds) = watch::channel(BTreeSet::new());
         let (first_round_tx, first_round) = watch::channel(sources.is_empty());
         let (updates_tx, updates) = mpsc::channel(UPDATES_QUEUED_MAX);
@@ -166,13 +166,15 @@ impl Discovery {
             let updates = updates_tx.clone();
             let id = SourceId(at);
             match source {
-                Source::Fixed { addresses } | Source::Remembered { addresses } => {
-                    tasks.spawn(List::new(id, updates).keep(addresses))
+                SeedSource::Fixed { addresses } | SeedSource::Remembered { addresses } => {
+                    tasks.spawn(SeedList::new(id, updates).keep(addresses))
                 }
-                Source::File { path } => tasks.spawn(file::run(path, List::new(id, updates))),
-                Source::Web { url } => tasks.spawn(web::run(url, List::new(id, updates))),
-                Source::Dns(query) => tasks.spawn(dns::run(id, query, updates)),
-                Source::Kubernetes(query) => {
+                SeedSource::File { path } => {
+                    tasks.spawn(file::run(path, SeedList::new(id, updates)))
+                }
+                SeedSource::Web { url } => tasks.spawn(web::run(url, SeedList::new(id, updates))),
+                SeedSource::Dns(query) => tasks.spawn(dns::run(id, query, updates)),
+                SeedSource::Kubernetes(query) => {
                     tasks.spawn(kubernetes::run(id, query, updates, link.joined.subscribe()))
                 }
             };
@@ -182,8 +184,8 @@ impl Discovery {
             .filter(|own| own.ip().is_unspecified())
             .map(SocketAddr::port)
             .collect();
-        let collector = Collector {
-            index: Index::new(own),
+        let collector = SeedCollector {
+            index: SeedIndex::new(own),
             everywhere,
             waiting,
             aside,
@@ -208,8 +210,8 @@ impl Discovery {
 
 /// Owns the index. It applies updates, publishes the union when it changes, and ends the first
 /// round.
-struct Collector {
-    index: Index,
+struct SeedCollector {
+    index: SeedIndex,
     /// The ports on which this agent listens on all of the host's addresses.
     everywhere: BTreeSet<u16>,
     /// Sources whose first round is not over.
@@ -221,8 +223,8 @@ struct Collector {
     first_round: watch::Sender<bool>,
 }
 
-impl Collector {
-    async fn run(mut self, mut updates: mpsc::Receiver<Update>) {
+impl SeedCollector {
+    async fn run(mut self, mut updates: mpsc::Receiver<SourceUpdate>) {
         let patience = Instant::now() + FIRST_ROUND_PATIENCE;
         loop {
             tokio::select! {
@@ -248,7 +250,7 @@ impl Collector {
         }
     }
 
-    fn take(&mut self, update: Update) {
+    fn take(&mut self, update: SourceUpdate) {
         if update.complete {
             self.waiting.remove(&update.source);
         }

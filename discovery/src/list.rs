@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::backoff::Backoff;
 use crate::index::SourceId;
-use crate::{Address, Update};
+use crate::{SeedAddress, SourceUpdate};
 
 /// The refresh interval for resolved names. It is the usual TTL of a host that moves.
 pub(crate) const REFRESH: Duration = Duration::from_secs(30);
@@ -22,9 +22,9 @@ const LOOKUP_MAX: Duration = Duration::from_secs(6);
 
 /// A source's addresses, and the last results for its names.
 #[derive(Debug)]
-pub(crate) struct List {
+pub(crate) struct SeedList {
     source: SourceId,
-    updates: mpsc::Sender<Update>,
+    updates: mpsc::Sender<SourceUpdate>,
     literals: BTreeSet<SocketAddr>,
     names: BTreeSet<(String, u16)>,
     resolved: BTreeMap<(String, u16), Vec<SocketAddr>>,
@@ -32,8 +32,8 @@ pub(crate) struct List {
     backoff: Backoff,
 }
 
-impl List {
-    pub(crate) fn new(source: SourceId, updates: mpsc::Sender<Update>) -> Self {
+impl SeedList {
+    pub(crate) fn new(source: SourceId, updates: mpsc::Sender<SourceUpdate>) -> Self {
         Self {
             source,
             updates,
@@ -46,20 +46,20 @@ impl List {
     }
 
     /// Maintains a fixed list until the receiver is dropped.
-    pub(crate) async fn keep(mut self, addresses: Vec<Address>) {
+    pub(crate) async fn keep(mut self, addresses: Vec<SeedAddress>) {
         self.replace(addresses).await;
         while self.rest(REFRESH).await {}
     }
 
     /// Replaces the list and reports it immediately, so literal addresses do not wait for lookups.
     /// Names that are in both lists keep their addresses.
-    pub(crate) async fn replace(&mut self, addresses: Vec<Address>) {
+    pub(crate) async fn replace(&mut self, addresses: Vec<SeedAddress>) {
         self.literals.clear();
         self.names.clear();
         for address in addresses {
             match address {
-                Address::Literal(address) => self.literals.insert(address),
-                Address::Name { host, port } => self.names.insert((host, port)),
+                SeedAddress::Literal(address) => self.literals.insert(address),
+                SeedAddress::Name { host, port } => self.names.insert((host, port)),
             };
         }
         self.resolved.retain(|name, _| self.names.contains(name));
@@ -102,7 +102,7 @@ impl List {
     }
 
     async fn report(&self, complete: bool) {
-        let update = Update {
+        let update = SourceUpdate {
             source: self.source,
             seeds: self.seeds(),
             complete,
@@ -163,7 +163,7 @@ mod tests {
         let before: SocketAddr = "10.0.0.9:8002".parse().unwrap();
         let gone = ("gone.invalid".to_owned(), 8002);
         let found = ("127.0.0.3".to_owned(), 8002);
-        let mut list = List::new(SourceId(0), mpsc::channel(1).0);
+        let mut list = SeedList::new(SourceId(0), mpsc::channel(1).0);
         list.names.extend([gone.clone(), found.clone()]);
         list.resolved.insert(gone.clone(), vec![before]);
         assert!(!list.look_up().await);

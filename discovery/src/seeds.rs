@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use crate::index::SourceId;
-use crate::{Discovery, Source};
+use crate::{Discovery, SeedSource};
 
 /// The results of the configured sources so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub struct Seeds {
     pub(crate) addresses: watch::Receiver<BTreeSet<SocketAddr>>,
     /// `None` for a plain list, whose addresses have no known source.
     pub(crate) findings: Option<watch::Receiver<Findings>>,
-    pub(crate) sources: Arc<[Source]>,
+    pub(crate) sources: Arc<[SeedSource]>,
     pub(crate) joined: watch::Sender<bool>,
 }
 
@@ -78,7 +78,7 @@ impl Seeds {
         silent
             .into_iter()
             .filter_map(|id| self.sources.get(id.0))
-            .map(Source::describe)
+            .map(SeedSource::describe)
             .collect()
     }
 

@@ -5,8 +5,8 @@
 use super::*;
 use crate::testing::{DEADLINE, first_round, seeds, until};
 
-fn fixed(addresses: &[&str]) -> Source {
-    Source::Fixed {
+fn fixed(addresses: &[&str]) -> SeedSource {
+    SeedSource::Fixed {
         addresses: addresses
             .iter()
             .map(|address| address.parse().unwrap())
@@ -99,13 +99,13 @@ async fn a_name_that_does_not_resolve_holds_up_neither_the_others_nor_the_first_
 
 #[tokio::test]
 async fn what_is_remembered_is_a_seed_and_nothing_that_was_found() {
-    let remembered = Source::Remembered {
+    let remembered = SeedSource::Remembered {
         addresses: vec!["10.0.0.2:8002".parse().unwrap()],
     };
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("peers");
     let sources = vec![
-        Source::File { path: path.clone() },
+        SeedSource::File { path: path.clone() },
         remembered,
         fixed(&["10.0.0.1:8002"]),
     ];
@@ -140,7 +140,7 @@ fn a_source_says_what_it_asks_and_whom() {
             .iter()
             .map(|server| server.parse().unwrap())
             .collect();
-        Source::Dns(dns::Query {
+        SeedSource::Dns(dns::DnsQuery {
             name: "darter.kube-system.svc.cluster.local".to_owned(),
             port: 8002,
             servers,
@@ -158,11 +158,11 @@ fn a_source_says_what_it_asks_and_whom() {
         "{}",
         dns(&[]).describe()
     );
-    let what = kubernetes::Watched::Service {
+    let what = kubernetes::WatchedKind::Service {
         namespace: Some("a".to_owned()),
         service: "b".to_owned(),
     };
-    let kubernetes = Source::Kubernetes(kubernetes::Query {
+    let kubernetes = SeedSource::Kubernetes(kubernetes::KubernetesQuery {
         what,
         port: 1,
         kubeconfig: None,
@@ -192,7 +192,7 @@ async fn a_file_is_read_again_when_it_changes_and_may_be_missing() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("peers");
     let sources = vec![
-        Source::File { path: path.clone() },
+        SeedSource::File { path: path.clone() },
         fixed(&["10.0.0.9:8002"]),
     ];
     let discovery = Discovery::start(sources, Vec::new());
@@ -221,7 +221,7 @@ async fn names_in_a_file_are_looked_up() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("peers");
     std::fs::write(&path, "localhost:8002\n10.0.0.1:8002\n").unwrap();
-    let discovery = Discovery::start(vec![Source::File { path }], local());
+    let discovery = Discovery::start(vec![SeedSource::File { path }], local());
     let mut updates = discovery.seeds.clone();
     let both = |set: &BTreeSet<SocketAddr>| {
         set.iter().any(|seed| seed.ip().is_loopback())
@@ -244,17 +244,17 @@ async fn an_agent_is_useful_while_every_source_is_down() {
         .unwrap()
         .local_addr()
         .unwrap();
-    let what = kubernetes::Watched::Nodes;
+    let what = kubernetes::WatchedKind::Nodes;
     let sources = vec![
-        Source::File {
+        SeedSource::File {
             path: nowhere.clone(),
         },
-        Source::Dns(dns::Query {
+        SeedSource::Dns(dns::DnsQuery {
             name: "a.b".to_owned(),
             port: 8002,
             servers: vec![closed],
         }),
-        Source::Kubernetes(kubernetes::Query {
+        SeedSource::Kubernetes(kubernetes::KubernetesQuery {
             what,
             port: 8002,
             kubeconfig: Some(nowhere),

@@ -13,15 +13,15 @@ use hyper_util::rt::TokioExecutor;
 use crate::backoff::Backoff;
 use crate::chain;
 use crate::file::{FILE_BYTES_MAX, decode, take};
-use crate::list::{List, REFRESH};
+use crate::list::{REFRESH, SeedList};
 
 /// Timeout for the whole response. The request is retried later.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-type Web = Client<HttpsConnector<HttpConnector>, Empty<&'static [u8]>>;
+type WebClient = Client<HttpsConnector<HttpConnector>, Empty<&'static [u8]>>;
 
 /// Polls the URL until the receiver is dropped.
-pub(crate) async fn run(url: Uri, mut list: List) {
+pub(crate) async fn run(url: Uri, mut list: SeedList) {
     let mut backoff = Backoff::default();
     // The previous result, so that only changes are logged and applied.
     let mut before = None;
@@ -83,7 +83,7 @@ async fn ask(url: &Uri) -> Result<String, String> {
 
 /// Builds a new client for each request, since requests are rare and the system's trust store may
 /// change.
-fn client() -> Result<Web, String> {
+fn client() -> Result<WebClient, String> {
     let provider = rustls::crypto::aws_lc_rs::default_provider();
     let trusting = HttpsConnectorBuilder::new().with_provider_and_native_roots(provider);
     let trusting = trusting
@@ -139,7 +139,7 @@ mod tests {
         .parse()
         .unwrap();
         let (updates, mut heard) = mpsc::channel(1);
-        let follower = tokio::spawn(run(url.clone(), List::new(SourceId(3), updates)));
+        let follower = tokio::spawn(run(url.clone(), SeedList::new(SourceId(3), updates)));
         assert_eq!(
             ask(&url).await,
             Err("the server returned 503 Service Unavailable".to_owned())

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use darter_agent::cli::keys::{CERT_FILE, KEY_FILE, gen_ca};
-use darter_agent::cli::node::args::{NodeConfigureArgs, Runtime};
+use darter_agent::cli::node::args::{NodeConfigureArgs, RuntimeKind};
 use darter_agent::cli::{GenCaArgs, node};
 use tempfile::TempDir;
 
@@ -24,28 +24,32 @@ const CONFIG: &str = "registry_mirror: {remote: https://registry.example.org}\n\
     hijack: {cert: CERT, key: KEY, hosts: [registry.example.org]}\n";
 
 /// The runtime, the path of its existing file, and whether the command edits that file.
-const FILES: [(Runtime, &str, bool); 8] = [
+const FILES: [(RuntimeKind, &str, bool); 8] = [
     (
-        Runtime::Containerd,
+        RuntimeKind::Containerd,
         "etc/containerd/certs.d/registry.example.org/hosts.toml",
         true,
     ),
     (
-        Runtime::Containerd,
+        RuntimeKind::Containerd,
         "etc/containerd/certs.d/_default/hosts.toml",
         false,
     ),
-    (Runtime::Containerd, "etc/containerd/config.toml", false),
-    (Runtime::Containerd, "etc/rancher/k3s/registries.yaml", true),
-    (Runtime::Crio, "etc/containers/registries.conf", false),
+    (RuntimeKind::Containerd, "etc/containerd/config.toml", false),
     (
-        Runtime::Docker,
+        RuntimeKind::Containerd,
+        "etc/rancher/k3s/registries.yaml",
+        true,
+    ),
+    (RuntimeKind::Crio, "etc/containers/registries.conf", false),
+    (
+        RuntimeKind::Docker,
         "etc/docker/certs.d/registry.example.org/hosts.toml",
         false,
     ),
-    (Runtime::Docker, "etc/docker/daemon.json", false),
+    (RuntimeKind::Docker, "etc/docker/daemon.json", false),
     (
-        Runtime::Docker,
+        RuntimeKind::Docker,
         "etc/systemd/system/docker.service.d/proxy.conf",
         false,
     ),
@@ -117,7 +121,7 @@ fn configure(args: &NodeConfigureArgs) -> Result<(), String> {
         .map_err(|error| format!("{error:#}"))
 }
 
-fn args(runtime: Runtime, agent: &Path, root: &Path) -> NodeConfigureArgs {
+fn args(runtime: RuntimeKind, agent: &Path, root: &Path) -> NodeConfigureArgs {
     let [cert, key, config] = [CERT_FILE, KEY_FILE, "config.yaml"].map(|name| agent.join(name));
     fs::write(&cert, &CA[0]).unwrap();
     fs::write(&key, &CA[1]).unwrap();

@@ -4,11 +4,11 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 use crate::parsers::{frame, framed};
-use darter_swarm::node::{Message, Node, Output};
-use darter_swarm::tags::{Accepts, TagId, TagNews};
+use darter_swarm::node::{Node, NodeMessage, NodeOutput};
+use darter_swarm::tags::{AcceptHash, TagId, TagNews};
 use darter_swarm::tuning::Tuning;
 use darter_swarm::wire::{
-    Call, Command, CommandReply, HomeNews, LineFrame, Offer, Open, PieceReply, Reply, SessionFrame,
+    Call, Command, CommandReply, HomeNews, Offer, Open, PieceReply, Reply, SessionFrame, TurnFrame,
     TurnReply,
 };
 use darter_tracker::{
@@ -80,14 +80,16 @@ impl Listener {
         let (from, asked) = (peer(1 + kind / 16 % 4), self.asked);
         let message = match kind % 16 {
             0 => match read(body) {
-                Some(Open::Call(call)) => Some(Message::Call(0, Box::new(call))),
-                Some(Open::Session(offer)) => Some(Message::Offer(0, Box::new(offer))),
-                Some(Open::Ask { holds, .. }) => Some(Message::Ask(holds)),
+                Some(Open::Call(call)) => Some(NodeMessage::Call(0, Box::new(call))),
+                Some(Open::Session(offer)) => Some(NodeMessage::Offer(0, Box::new(offer))),
+                Some(Open::Ask { holds, .. }) => Some(NodeMessage::Ask(holds)),
                 Some(Open::Piece { .. } | Open::Command(_)) | None => None,
             },
-            1 => read(body).map(|reply| Message::Reply(asked, Box::new(reply))),
+            1 => read(body).map(|reply| NodeMessage::Reply(asked, Box::new(reply))),
             2 => match read(body) {
-                Some(SessionFrame::Offer(offer)) => Some(Message::Offered(asked, Box::new(offer))),
+                Some(SessionFrame::Offer(offer)) => {
+                    Some(NodeMessage::Offered(asked, Box::new(offer)))
+                }
                 Some(SessionFrame::Have(runs)) => {
                     self.node.handle_have(from, &task(), &runs, self.now);
                     None
@@ -95,8 +97,8 @@ impl Listener {
                 Some(SessionFrame::Finished | SessionFrame::Home(_)) | None => None,
             },
             3 => read(body).and_then(|reply| match reply {
-                TurnReply::Busy => Some(Message::NoTurn(None)),
-                TurnReply::NotHeld => Some(Message::NoTurn(Some(ErrorKind::NotFound))),
+                TurnReply::Busy => Some(NodeMessage::NoTurn(None)),
+                TurnReply::NotHeld => Some(NodeMessage::NoTurn(Some(ErrorKind::NotFound))),
                 TurnReply::Turn { .. } | TurnReply::Queued => None,
             }),
             4 => {
@@ -104,7 +106,7 @@ impl Listener {
                 None
             }
             5 => {
-                read::<LineFrame>(body);
+                read::<TurnFrame>(body);
                 None
             }
             6 => {
@@ -127,14 +129,14 @@ impl Listener {
     /// Drains the node's outputs and checks that each fits into a frame.
     fn settle(&mut self) {
         while let Some(output) = self.node.poll_output() {
-            let Output::Send { message, .. } = output else {
+            let NodeOutput::Send { message, .. } = output else {
                 continue;
             };
             self.asked = message.awaited().unwrap_or(self.asked);
             let fits = match message {
-                Message::Call(_, call) => framed(&Open::Call(*call)),
-                Message::Reply(_, reply) => framed(&*reply),
-                Message::Offer(_, offer) | Message::Offered(_, offer) => {
+                NodeMessage::Call(_, call) => framed(&Open::Call(*call)),
+                NodeMessage::Reply(_, reply) => framed(&*reply),
+                NodeMessage::Offer(_, offer) | NodeMessage::Offered(_, offer) => {
                     framed(&Open::Session(*offer))
                 }
                 _ => continue,
@@ -229,7 +231,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         Call::Compare(news.clone()),
         Call::AskTag {
             tag,
-            accepts: Accepts::new(["c/d"]),
+            accepts: AcceptHash::new(["c/d"]),
             fresh: lapse,
         },
         Call::TellTag {
@@ -278,7 +280,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let proof = PieceProof::new(PieceDigest::of(b"x"), signer, &[3; 64]);
     let turn = TurnReply::Turn {
         ticket: 200,
-        rather: Added(Some(PieceIndex(3))),
+        preferred: Added(Some(PieceIndex(3))),
     };
 
     let mut seeds: Vec<Vec<u8>> = calls
@@ -302,7 +304,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         said(2, &SessionFrame::Have(vec![run])),
         said(3, &turn),
         said(4, &PieceReply::Piece { proof, length: 5 }),
-        said(5, &LineFrame::Again { holds: 4 }),
+        said(5, &TurnFrame::Again { holds: 4 }),
         said(6, &CommandReply::Working),
         said(0x1f, &()),
     ]);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_swarm::membership::seal::{
-    DATAGRAM_BYTES_MAX, Opener, Outcome, PLAINTEXT_BYTES_MAX, Sealer,
+    DATAGRAM_BYTES_MAX, OpenOutcome, Opener, PLAINTEXT_BYTES_MAX, Sealer,
 };
 use darter_swarm::membership::{Member, Membership};
 use darter_tracker::{Digest, EventBody, Geometry, PieceSize, Role, TaskId};
@@ -128,7 +128,7 @@ impl Speaker {
         let hello = self.sealer.seal(b"").unwrap();
         let _ = member.handle_datagram(address(self.number), &hello, now);
         while let Some((_, challenge)) = member.poll_transmit() {
-            if let Outcome::Reply(answer) =
+            if let OpenOutcome::Reply(answer) =
                 self.opener
                     .handle(now, &challenge, &mut self.sealer, &mut self.rng)
             {
@@ -143,12 +143,12 @@ impl Speaker {
             .opener
             .handle(now, datagram, &mut self.sealer, &mut self.rng)
         {
-            Outcome::Deliver(words) => words,
-            Outcome::Reply(challenge) => {
+            OpenOutcome::Deliver(words) => words,
+            OpenOutcome::Reply(challenge) => {
                 let _ = member.handle_datagram(address(self.number), &challenge, now);
                 Vec::new()
             }
-            Outcome::Held | Outcome::Drop(_) => Vec::new(),
+            OpenOutcome::Held | OpenOutcome::Drop(_) => Vec::new(),
         }
     }
 }

@@ -19,7 +19,7 @@ mod requests;
 
 /// A fuzz target.
 #[derive(Clone, Copy, Debug)]
-pub struct Target {
+pub struct FuzzTarget {
     /// Its name on the command line.
     pub name: &'static str,
     /// Panics if an invariant fails for these bytes.
@@ -31,56 +31,56 @@ pub struct Target {
 }
 
 /// All targets.
-pub static TARGETS: [Target; 9] = [
-    Target {
+pub static TARGETS: [FuzzTarget; 9] = [
+    FuzzTarget {
         name: "gossip",
         check: gossip::check,
         seeds: gossip::seeds,
         mutations: 10_000,
     },
-    Target {
+    FuzzTarget {
         name: "frames",
         check: frames::check,
         seeds: frames::seeds,
         mutations: 10_000,
     },
-    Target {
+    FuzzTarget {
         name: "http",
         check: requests::check,
         seeds: requests::seeds,
         mutations: 10_000,
     },
-    Target {
+    FuzzTarget {
         name: "ranges",
         check: ranges::check,
         seeds: ranges::seeds,
         mutations: 10_000,
     },
-    Target {
+    FuzzTarget {
         name: "names",
         check: names::check,
         seeds: names::seeds,
         mutations: 10_000,
     },
-    Target {
+    FuzzTarget {
         name: "manifest",
         check: manifest::check,
         seeds: manifest::seeds,
         mutations: 10_000,
     },
-    Target {
+    FuzzTarget {
         name: "index",
         check: index::check,
         seeds: index::seeds,
         mutations: 10_000,
     },
-    Target {
+    FuzzTarget {
         name: "journal",
         check: journal::check,
         seeds: journal::seeds,
         mutations: 10_000,
     },
-    Target {
+    FuzzTarget {
         name: "configure",
         check: configure::check,
         seeds: configure::seeds,

@@ -11,17 +11,17 @@ use std::thread::Builder;
 use std::time::Instant;
 
 use darter_fuzz::mutate::mutation;
-use darter_fuzz::{TARGETS, Target};
+use darter_fuzz::{FuzzTarget, TARGETS};
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let targets: Vec<Target> = match args.as_slice() {
+    let targets: Vec<FuzzTarget> = match args.as_slice() {
         [] => TARGETS.to_vec(),
         [name, mutations] => {
             let wanted = TARGETS.into_iter().filter(|target| target.name == name);
             wanted
                 .filter_map(|target| {
-                    Some(Target {
+                    Some(FuzzTarget {
                         mutations: mutations.parse().ok()?,
                         ..target
                     })
@@ -38,7 +38,7 @@ fn main() -> ExitCode {
         return ExitCode::FAILURE;
     }
     // Run all targets in parallel.
-    let run = |target: Target| {
+    let run = |target: FuzzTarget| {
         Builder::new()
             .name(target.name.to_owned())
             .spawn(move || replay(&target))
@@ -59,7 +59,7 @@ fn main() -> ExitCode {
 }
 
 /// Runs a target until the first failing input. Returns a summary and whether it passed.
-fn replay(target: &Target) -> (String, bool) {
+fn replay(target: &FuzzTarget) -> (String, bool) {
     let (start, seeds) = (Instant::now(), (target.seeds)());
     let mutations = (0..target.mutations).map(|number| mutation(&seeds, number));
     let fails = |input: &Vec<u8>| catch_unwind(|| (target.check)(input)).is_err();

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use darter_images::manifest::Manifest;
+use darter_images::manifest::ImageManifest;
 use serde_json::{Map, Value};
 
 const IMAGE: &str = "application/vnd.oci.image.manifest.v1+json";
@@ -12,7 +12,7 @@ const IMAGE: &str = "application/vnd.oci.image.manifest.v1+json";
 const NAMES: [&str; 6] = ["MEDIATYPE", "CONFIG", "LAYERS", "DIGEST", "SIZE", "URLS"];
 
 pub(crate) fn check(input: &[u8]) {
-    let Some(manifest) = Manifest::parse(IMAGE, input) else {
+    let Some(manifest) = ImageManifest::parse(IMAGE, input) else {
         return;
     };
     let digests: BTreeSet<_> = manifest.blobs.iter().map(|blob| blob.digest).collect();

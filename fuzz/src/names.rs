@@ -8,7 +8,7 @@ use darter_config as config;
 use darter_proxy::address::Endpoint;
 use darter_tracker::{Digest, TaskId};
 
-use crate::parsers::{Route, route};
+use crate::parsers::{ParsedRoute, route};
 
 pub(crate) fn check(input: &[u8]) {
     let Ok(text) = std::str::from_utf8(input) else {
@@ -38,12 +38,12 @@ fn comes_back<T: FromStr + Display + Debug + PartialEq>(text: &str) {
 /// Checks that a blob or manifest path is exactly the canonical path of its name.
 fn path(text: &str) {
     let (name, rest) = match route(text) {
-        Route::Blob(name, digest) => (name, format!("/blobs/{digest}")),
-        Route::Manifest(name, tag, digest) => {
+        ParsedRoute::Blob(name, digest) => (name, format!("/blobs/{digest}")),
+        ParsedRoute::Manifest(name, tag, digest) => {
             let reference = digest.map(|digest| digest.to_string()).or(tag);
             (name, format!("/manifests/{}", reference.unwrap()))
         }
-        Route::Other => return,
+        ParsedRoute::Other => return,
     };
     let root = if name.starts_with('/') { "" } else { "/v2/" };
     assert_eq!(text, format!("{root}{name}{rest}"));

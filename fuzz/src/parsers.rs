@@ -59,10 +59,12 @@ pub fn watch<I: AsyncRead>(io: I) -> (impl AsyncRead, impl Fn() -> bool) {
 /// registry, and an empty list for the whole blob.
 pub fn ranges(header: &str, length: u64) -> Option<Vec<Range<u64>>> {
     match range::parse(header) {
-        range::Wanted::Whole => Some(Vec::new()),
-        range::Wanted::One(spec) => spec.within(length).map(|range| vec![range]),
-        range::Wanted::Several(specs) => range::parts(&specs, length),
-        range::Wanted::TooMany | range::Wanted::Registrys | range::Wanted::Invalid => None,
+        range::RangeRequest::Whole => Some(Vec::new()),
+        range::RangeRequest::One(spec) => spec.within(length).map(|range| vec![range]),
+        range::RangeRequest::Several(specs) => range::parts(&specs, length),
+        range::RangeRequest::TooMany
+        | range::RangeRequest::Registrys
+        | range::RangeRequest::Invalid => None,
     }
 }
 
@@ -77,7 +79,7 @@ pub fn links(index: &Url, html: &str) -> Vec<(Url, PathBuf)> {
 }
 
 /// The kind of resource that a path names.
-pub enum Route {
+pub enum ParsedRoute {
     /// A blob of a repository.
     Blob(String, Digest),
     /// A manifest of a repository, with its tag or digest.
@@ -87,13 +89,13 @@ pub enum Route {
 }
 
 /// Classifies a request path.
-pub fn route(path: &str) -> Route {
+pub fn route(path: &str) -> ParsedRoute {
     match route::route(path) {
-        route::Route::Blob { name, digest } => Route::Blob(name, digest),
+        route::Route::Blob { name, digest } => ParsedRoute::Blob(name, digest),
         route::Route::Manifest { name, digest } => {
-            Route::Manifest(name, route::tag(path).map(str::to_owned), digest)
+            ParsedRoute::Manifest(name, route::tag(path).map(str::to_owned), digest)
         }
-        route::Route::MalformedDigest | route::Route::Other => Route::Other,
+        route::Route::MalformedDigest | route::Route::Other => ParsedRoute::Other,
     }
 }
 

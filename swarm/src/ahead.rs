@@ -58,18 +58,18 @@ const IMAGE_IDLE: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AheadId(u64);
 
-/// Identifies a client's request for a layer until it is [done](Ahead::done).
+/// Identifies a client's request for a layer until it is [done](AheadPlanner::done).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Asked {
+pub struct LayerRequest {
     image: u64,
     layer: usize,
 }
 
 /// An action for the caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Move<T> {
-    /// Start prefetching a layer. Call [`Ahead::ended`] if it ends on its own, or
-    /// [`Ahead::stopped`] after a `Stop`.
+pub enum AheadAction<T> {
+    /// Start prefetching a layer. Call [`AheadPlanner::ended`] if it ends on its own, or
+    /// [`AheadPlanner::stopped`] after a `Stop`.
     Start {
         /// Identifies the prefetch.
         id: AheadId,
@@ -78,7 +78,7 @@ pub enum Move<T> {
         /// The blob's length in bytes.
         length: u64,
         /// The parameters of the client's latest layer request.
-        how: T,
+        template: T,
     },
     /// Stop prefetching a layer, because the client has requested it or it was cancelled.
     Stop {
@@ -90,9 +90,9 @@ pub enum Move<T> {
 /// The manifests served to clients, and their prefetches. `C` identifies a client, and `T` holds
 /// the parameters of its layer requests.
 #[derive(Debug)]
-pub struct Ahead<C, T> {
+pub struct AheadPlanner<C, T> {
     /// Least recently used first.
-    images: VecDeque<Image<C, T>>,
+    images: VecDeque<ListedManifest<C, T>>,
     /// Prefetches of evicted images.
     orphans: Vec<AheadId>,
     unread: u64,
@@ -103,11 +103,11 @@ pub struct Ahead<C, T> {
 
 /// A manifest served to one client.
 #[derive(Debug)]
-struct Image<C, T> {
+struct ListedManifest<C, T> {
     id: u64,
     client: C,
-    layers: Vec<Layer>,
-    how: Option<T>,
+    layers: Vec<ListedLayer>,
+    template: Option<T>,
     used: Instant,
     /// The client's peak number of concurrent requests. `free_since` is when it dropped below that.
     peak: usize,
@@ -115,7 +115,7 @@ struct Image<C, T> {
 }
 
 #[derive(Debug)]
-struct Layer {
+struct ListedLayer {
     task: TaskId,
     length: u64,
     asked: bool,
@@ -125,7 +125,7 @@ struct Layer {
     flows: bool,
     /// When a later layer was first requested.
     passed: Option<Instant>,
-    started: Option<Started>,
+    started: Option<StartedLayer>,
     /// Whether a `Stop` was issued and the prefetch has not ended yet.
     stopping: bool,
     /// Prevents a restart until the client requests a new layer.
@@ -136,7 +136,7 @@ struct Layer {
 
 /// The work in progress for one client's image.
 #[derive(Clone, Copy, Debug)]
-struct Begun {
+struct AheadTotals {
     /// Bytes remaining of the layers being read or prefetched.
     left: u64,
     /// Prefetched layers, running or complete, that the client has not requested yet.
@@ -145,7 +145,7 @@ struct Begun {
     bytes: u64,
 }
 
-impl Begun {
+impl AheadTotals {
     /// Whether the limits allow another prefetch.
     fn has_room(&self) -> bool {
         self.layers < LAYERS_MAX && self.bytes < AHEAD_BYTES
@@ -153,13 +153,13 @@ impl Begun {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Started {
+struct StartedLayer {
     id: AheadId,
     running: bool,
     bytes: u64,
 }
 
-impl<C, T> Default for Ahead<C, T> {
+impl<C, T> Default for AheadPlanner<C, T> {
     fn default() -> Self {
         Self {
             images: VecDeque::new(),
@@ -171,10 +171,10 @@ impl<C, T> Default for Ahead<C, T> {
     }
 }
 
-impl<C: PartialEq, T: Clone> Ahead<C, T> {
+impl<C: PartialEq, T: Clone> AheadPlanner<C, T> {
     /// Records that a manifest with these layers was served to `client`.
     pub fn listed(&mut self, client: C, layers: &[(TaskId, u64)], now: Instant) {
-        let same = |image: &Image<C, T>| {
+        let same = |image: &ListedManifest<C, T>| {
             image.client == client
                 && image
                     .layers
@@ -188,20 +188,20 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
             .position(same)
             .and_then(|at| self.images.remove(at))
         {
-            Some(image) => Image { used: now, ..image },
+            Some(image) => ListedManifest { used: now, ..image },
             // Too few layers to prefetch any.
             None if layers.len() <= EVIDENCE => return,
             None => {
                 self.next += 1;
                 let layers = layers
                     .iter()
-                    .map(|(task, length)| Layer::new(*task, *length))
+                    .map(|(task, length)| ListedLayer::new(*task, *length))
                     .collect();
-                Image {
+                ListedManifest {
                     id: self.next,
                     client,
                     layers,
-                    how: None,
+                    template: None,
                     used: now,
                     peak: 0,
                     free_since: None,
@@ -223,21 +223,21 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
         client: &C,
         task: TaskId,
         whole: bool,
-        how: T,
+        template: T,
         now: Instant,
-    ) -> Option<Asked> {
-        let lists = |image: &Image<C, T>| {
+    ) -> Option<LayerRequest> {
+        let lists = |image: &ListedManifest<C, T>| {
             image.client == *client && image.layers.iter().any(|layer| layer.task == task)
         };
         let at = self.images.iter().rposition(lists)?;
         let mut image = self.images.remove(at)?;
-        let asked = image.ask(task, whole, how, now);
+        let asked = image.ask(task, whole, template, now);
         self.images.push_back(image);
         asked
     }
 
     /// Records that the client has received a whole piece of the requested layer.
-    pub fn given(&mut self, asked: Asked) {
+    pub fn given(&mut self, asked: LayerRequest) {
         if let Some(layer) = self
             .image(asked.image)
             .and_then(|image| image.layers.get_mut(asked.layer))
@@ -247,7 +247,7 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
     }
 
     /// Records that a request has finished or its client has disconnected.
-    pub fn done(&mut self, asked: Asked, now: Instant) {
+    pub fn done(&mut self, asked: LayerRequest, now: Instant) {
         let Some(image) = self.image(asked.image) else {
             return;
         };
@@ -295,25 +295,25 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
         &mut self,
         lacks: impl Fn(&TaskId) -> Option<u64>,
         now: Instant,
-    ) -> Option<Move<T>> {
+    ) -> Option<AheadAction<T>> {
         self.look_at = None;
         self.forget_idle(now);
         if let Some(id) = self.orphans.pop() {
-            return Some(Move::Stop { id });
+            return Some(AheadAction::Stop { id });
         }
         if let Some(id) = self
             .images
             .iter_mut()
             .find_map(|image| image.next_to_stop(now))
         {
-            return Some(Move::Stop { id });
+            return Some(AheadAction::Stop { id });
         }
         if self.running() >= LAYERS_MAX {
             return None;
         }
         // The most recent client is the most likely to still be there.
         for image in self.images.iter_mut().rev() {
-            let Some(how) = image.how.clone() else {
+            let Some(template) = image.template.clone() else {
                 continue;
             };
             let begun = image.begun(&lacks);
@@ -325,18 +325,18 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
                 self.next += 1;
                 let id = AheadId(self.next);
                 (layer.started, layer.tried) = (
-                    Some(Started {
+                    Some(StartedLayer {
                         id,
                         running: true,
                         bytes: 0,
                     }),
                     true,
                 );
-                return Some(Move::Start {
+                return Some(AheadAction::Start {
                     id,
                     task: layer.task,
                     length: layer.length,
-                    how,
+                    template,
                 });
             }
         }
@@ -358,8 +358,8 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
     /// The time of the next poll if no event occurs earlier.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
-        let of = |image: &Image<C, T>| {
-            let ahead = image.layers.iter().any(Layer::is_ahead);
+        let of = |image: &ListedManifest<C, T>| {
+            let ahead = image.layers.iter().any(ListedLayer::is_ahead);
             let free = image
                 .free_since
                 .filter(|_| ahead)
@@ -392,11 +392,11 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
             .count()
     }
 
-    fn image(&mut self, id: u64) -> Option<&mut Image<C, T>> {
+    fn image(&mut self, id: u64) -> Option<&mut ListedManifest<C, T>> {
         self.images.iter_mut().find(|image| image.id == id)
     }
 
-    fn layer(&mut self, id: AheadId) -> Option<&mut Layer> {
+    fn layer(&mut self, id: AheadId) -> Option<&mut ListedLayer> {
         let layers = self.images.iter_mut().flat_map(|image| &mut image.layers);
         layers
             .into_iter()
@@ -414,7 +414,7 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
         }
     }
 
-    fn forget(&mut self, image: Image<C, T>) {
+    fn forget(&mut self, image: ListedManifest<C, T>) {
         for layer in image.layers {
             self.unread += layer.given_up.map_or(0, |(bytes, _)| bytes);
             // A running prefetch reports its bytes once it has stopped.
@@ -430,12 +430,18 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
     }
 }
 
-impl<C, T> Image<C, T> {
+impl<C, T> ListedManifest<C, T> {
     fn open(&self) -> usize {
         self.layers.iter().map(|layer| layer.open).sum()
     }
 
-    fn ask(&mut self, task: TaskId, whole: bool, how: T, now: Instant) -> Option<Asked> {
+    fn ask(
+        &mut self,
+        task: TaskId,
+        whole: bool,
+        template: T,
+        now: Instant,
+    ) -> Option<LayerRequest> {
         let at = self.layers.iter().position(|layer| layer.task == task)?;
         // A client resumes an interrupted download with a partial request.
         if !whole && !self.layers[at].asked {
@@ -444,7 +450,7 @@ impl<C, T> Image<C, T> {
         let new = !std::mem::replace(&mut self.layers[at].asked, true);
         self.layers[at].open += 1;
         self.layers[at].given_up = None;
-        (self.how, self.used) = (Some(how), now);
+        (self.template, self.used) = (Some(template), now);
         if new {
             for before in &mut self.layers[..at] {
                 before.passed.get_or_insert(now);
@@ -458,7 +464,7 @@ impl<C, T> Image<C, T> {
         if open >= self.peak {
             self.free_since = None;
         }
-        Some(Asked {
+        Some(LayerRequest {
             image: self.id,
             layer: at,
         })
@@ -491,7 +497,7 @@ impl<C, T> Image<C, T> {
     }
 
     /// Returns a layer that the client will request soon.
-    fn next_to_start(&mut self) -> Option<&mut Layer> {
+    fn next_to_start(&mut self) -> Option<&mut ListedLayer> {
         let lacks = self
             .layers
             .windows(EVIDENCE)
@@ -515,9 +521,9 @@ impl<C, T> Image<C, T> {
     }
 
     /// Sums up the requested and prefetched layers.
-    fn begun(&self, lacks: impl Fn(&TaskId) -> Option<u64>) -> Begun {
+    fn begun(&self, lacks: impl Fn(&TaskId) -> Option<u64>) -> AheadTotals {
         // A layer that has only just started is not being fetched yet.
-        let coming = |layer: &Layer| {
+        let coming = |layer: &ListedLayer| {
             layer
                 .started
                 .filter(|started| started.running)
@@ -532,7 +538,7 @@ impl<C, T> Image<C, T> {
                 .iter()
                 .filter(|layer| !layer.asked && layer.started.is_some())
         };
-        Begun {
+        AheadTotals {
             left: fetched
                 .map(|layer| lacks(&layer.task).unwrap_or_else(|| coming(layer)))
                 .fold(0, u64::saturating_add),
@@ -544,7 +550,7 @@ impl<C, T> Image<C, T> {
     }
 }
 
-impl Layer {
+impl ListedLayer {
     fn new(task: TaskId, length: u64) -> Self {
         Self {
             task,

@@ -10,9 +10,9 @@
 
 use std::collections::BTreeMap;
 
-use darter_tracker::{Bitmap, Event, EventBody, Geometry, NodeId, TaskId};
+use darter_tracker::{Bitmap, EventBody, Geometry, GossipEvent, NodeId, TaskId};
 
-use crate::recent::Recent;
+use crate::recent::LruMap;
 
 /// Limit on tracked tasks, enough for the layers of a few thousand images. A task takes under 1 KiB
 /// with the few authors that a home nominates. At the limit, the least recently announced task is
@@ -34,17 +34,17 @@ pub fn quarters(have: &Bitmap) -> u8 {
 }
 
 /// The (epoch, sequence) of the event stored in a register.
-type Version = (u64, u64);
+type EventVersion = (u64, u64);
 
 /// One author's registers for one task.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Record {
+struct AuthorRecord {
     /// Quarters held. `None` is a tombstone that stops a late Start from undoing a Remove.
-    holding: Option<(Version, Option<u8>)>,
-    length: Option<(Version, Geometry)>,
+    holding: Option<(EventVersion, Option<u8>)>,
+    length: Option<(EventVersion, Geometry)>,
 }
 
-impl Record {
+impl AuthorRecord {
     fn quarters(&self) -> Option<u8> {
         self.holding.and_then(|(_, quarters)| quarters)
     }
@@ -53,15 +53,15 @@ impl Record {
 /// The holders of all known tasks.
 #[derive(Clone, Debug)]
 pub struct Holdings {
-    tasks: Recent<TaskId, Recent<NodeId, Record>>,
-    down: Recent<NodeId, ()>,
+    tasks: LruMap<TaskId, LruMap<NodeId, AuthorRecord>>,
+    down: LruMap<NodeId, ()>,
 }
 
 impl Default for Holdings {
     fn default() -> Self {
         Self {
-            tasks: Recent::new(TASKS_MAX),
-            down: Recent::new(DOWN_MAX),
+            tasks: LruMap::new(TASKS_MAX),
+            down: LruMap::new(DOWN_MAX),
         }
     }
 }
@@ -70,22 +70,22 @@ impl Holdings {
     /// Applies an event and returns whether the state changed.
     ///
     /// Recover is a request and changes nothing. A Progress outside 1 to 4 quarters is ignored.
-    pub fn apply(&mut self, event: &Event) -> bool {
+    pub fn apply(&mut self, event: &GossipEvent) -> bool {
         let version = (event.epoch, event.sequence);
         let (task, said) = match event.body {
-            EventBody::Start { task } => (task, Said::Holding(Some(0))),
+            EventBody::Start { task } => (task, RecordUpdate::Holding(Some(0))),
             EventBody::Progress { task, quarters } if (1..=QUARTERS_ALL).contains(&quarters) => {
-                (task, Said::Holding(Some(quarters)))
+                (task, RecordUpdate::Holding(Some(quarters)))
             }
-            EventBody::Remove { task } => (task, Said::Holding(None)),
-            EventBody::Length { task, geometry } => (task, Said::Length(geometry)),
+            EventBody::Remove { task } => (task, RecordUpdate::Holding(None)),
+            EventBody::Length { task, geometry } => (task, RecordUpdate::Length(geometry)),
             EventBody::Progress { .. } | EventBody::Recover { .. } => return false,
         };
         let authors = self.authors(task);
         let mut record = authors.peek(&event.author).copied().unwrap_or_default();
         let newer = match said {
-            Said::Holding(quarters) => replace(&mut record.holding, version, quarters),
-            Said::Length(geometry) => replace(&mut record.length, version, geometry),
+            RecordUpdate::Holding(quarters) => replace(&mut record.holding, version, quarters),
+            RecordUpdate::Length(geometry) => replace(&mut record.length, version, geometry),
         };
         if newer {
             if authors.peek(&event.author).is_none() && authors.len() >= AUTHORS_PER_TASK_MAX {
@@ -100,7 +100,7 @@ impl Holdings {
     /// progress in quarters (0 to 4).
     #[must_use]
     pub fn holders(&self, task: &TaskId) -> Vec<(NodeId, u8)> {
-        let records = self.tasks.peek(task).into_iter().flat_map(Recent::iter);
+        let records = self.tasks.peek(task).into_iter().flat_map(LruMap::iter);
         let live = records.filter(|(node, _)| self.down.peek(node).is_none());
         live.filter_map(|(node, record)| Some((*node, record.quarters()?)))
             .collect()
@@ -160,19 +160,19 @@ impl Holdings {
         }
     }
 
-    fn authors(&mut self, task: TaskId) -> &mut Recent<NodeId, Record> {
+    fn authors(&mut self, task: TaskId) -> &mut LruMap<NodeId, AuthorRecord> {
         self.tasks
-            .get_or_insert_with(task, || Recent::new(AUTHORS_PER_TASK_MAX))
+            .get_or_insert_with(task, || LruMap::new(AUTHORS_PER_TASK_MAX))
     }
 }
 
-enum Said {
+enum RecordUpdate {
     Holding(Option<u8>),
     Length(Geometry),
 }
 
 /// Writes a register if `version` is newer than its content.
-fn replace<T>(register: &mut Option<(Version, T)>, version: Version, value: T) -> bool {
+fn replace<T>(register: &mut Option<(EventVersion, T)>, version: EventVersion, value: T) -> bool {
     if register
         .as_ref()
         .is_some_and(|(known, _)| *known >= version)
@@ -184,7 +184,7 @@ fn replace<T>(register: &mut Option<(Version, T)>, version: Version, value: T) -
 }
 
 /// Evicts the least recently updated author, preferring one that holds nothing.
-fn make_room(authors: &mut Recent<NodeId, Record>) {
+fn make_room(authors: &mut LruMap<NodeId, AuthorRecord>) {
     let first = authors.oldest_first().next().map(|(node, _)| *node);
     let idle = authors
         .oldest_first()

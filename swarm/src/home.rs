@@ -30,7 +30,7 @@ use rand::{RngExt as _, SeedableRng};
 use self::introductions::Zone;
 use self::swarm::Swarm;
 use crate::holdings::QUARTERS_ALL;
-use crate::tags::Tags;
+use crate::tags::TagCache;
 use crate::times;
 use crate::tuning::Tuning;
 use crate::wire::{Call, HomeNews, Reply};
@@ -56,7 +56,7 @@ pub struct Home {
     /// The zone of each member that has one.
     zones: BTreeMap<NodeId, Zone>,
     tasks: BTreeMap<TaskId, Swarm>,
-    tags: Tags,
+    tags: TagCache,
     next_lease: u64,
     /// When the next pulse is due.
     pulse: Option<Instant>,
@@ -77,7 +77,7 @@ impl Home {
             cluster_size: 1,
             zones: BTreeMap::new(),
             tasks: BTreeMap::new(),
-            tags: Tags::default(),
+            tags: TagCache::default(),
             next_lease: seed & (u64::MAX >> 1),
             pulse: None,
             news_at: None,

@@ -13,7 +13,7 @@ use std::fmt;
 use aws_lc_rs::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use aws_lc_rs::{aead, constant_time, hkdf, hmac};
 use darter_tracker::{
-    Event, Geometry, NodeId, PieceDigest, PieceIndex, PieceProof, Signer, TaskId,
+    Geometry, GossipEvent, NodeId, PieceDigest, PieceIndex, PieceProof, Signer, TaskId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -57,9 +57,9 @@ pub struct ClusterKeys {
 }
 
 /// HKDF output sizes are types in the crypto library.
-struct Bytes(usize);
+struct KeyLength(usize);
 
-impl hkdf::KeyType for Bytes {
+impl hkdf::KeyType for KeyLength {
     fn len(&self) -> usize {
         self.0
     }
@@ -68,7 +68,7 @@ impl hkdf::KeyType for Bytes {
 fn expand<const N: usize>(prk: &hkdf::Prk, info: &[&[u8]]) -> [u8; N] {
     let mut out = [0; N];
     let filled = prk
-        .expand(info, Bytes(N))
+        .expand(info, KeyLength(N))
         .and_then(|okm| okm.fill(&mut out));
     // HKDF-SHA-256 yields up to 8160 bytes, and N is at most 32.
     debug_assert!(filled.is_ok());
@@ -228,7 +228,7 @@ impl NodeKey {
 
     /// Signs an event of this node.
     #[must_use]
-    pub fn sign_event(&self, event: Event) -> SignedEvent {
+    pub fn sign_event(&self, event: GossipEvent) -> SignedEvent {
         let (mut signature_r, mut signature_s) = ([0; 32], [0; 32]);
         let signature = self.sign(&event_message(&event));
         signature_r.copy_from_slice(&signature[..32]);
@@ -258,7 +258,7 @@ impl fmt::Debug for NodeKey {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedEvent {
     /// The event.
-    pub event: Event,
+    pub event: GossipEvent,
     /// The author's key.
     pub signer: Signer,
     signature_r: [u8; 32],
@@ -346,7 +346,7 @@ fn piece_message(
 }
 
 /// The signed message for an event.
-fn event_message(event: &Event) -> Vec<u8> {
+fn event_message(event: &GossipEvent) -> Vec<u8> {
     let mut message = b"darter event v1\0".to_vec();
     // Encoding plain data into a `Vec` cannot fail. If it ever did, nothing would verify.
     message.extend(postcard::to_stdvec(event).unwrap_or_default());
@@ -433,7 +433,7 @@ mod tests {
     fn events_are_bound_to_their_author() {
         let ring = keys("lab", 1);
         let node = NodeKey::new(&ring, &[9; 32], 5).unwrap();
-        let event = Event {
+        let event = GossipEvent {
             author: node.id(),
             epoch: 5,
             sequence: 1,

@@ -17,7 +17,7 @@ const PEERS_MAX: usize = 256;
 
 /// Latency and throughput samples of uploads.
 #[derive(Debug)]
-pub(crate) struct Lag {
+pub(crate) struct LagEstimator {
     /// Limit on extra pieces in flight.
     most: usize,
     /// Each peer's fastest response. Slower ones include waiting for the CPU and queueing at a busy
@@ -28,7 +28,7 @@ pub(crate) struct Lag {
     between: Duration,
 }
 
-impl Lag {
+impl LagEstimator {
     /// Creates an estimator that allows at most `most` extra pieces.
     pub(crate) fn new(most: usize) -> Self {
         Self {
@@ -110,8 +110,8 @@ mod tests {
         NodeId::from_bytes([byte; 16])
     }
 
-    fn lag(answers_us: &[u64], between_us: u64) -> Lag {
-        let mut lag = Lag::new(MORE_MAX);
+    fn lag(answers_us: &[u64], between_us: u64) -> LagEstimator {
+        let mut lag = LagEstimator::new(MORE_MAX);
         for number in 0..SAMPLES.next_multiple_of(answers_us.len()) {
             assert!(
                 number >= SAMPLES || (lag.more(), lag.turns()) == (0, 0),

@@ -9,18 +9,18 @@ use crate::times;
 
 /// The members that recently failed to answer a call. Bounded by the cluster size.
 #[derive(Debug, Default)]
-pub struct Silence {
-    members: BTreeMap<NodeId, Silent>,
+pub struct SilentMembers {
+    members: BTreeMap<NodeId, SilentMember>,
 }
 
 #[derive(Debug)]
-struct Silent {
+struct SilentMember {
     until: Instant,
     /// The member's packet count, if no packet arrived after the call.
     received: Option<u64>,
 }
 
-impl Silence {
+impl SilentMembers {
     /// Records that `member` did not answer a call. `received` is its packet count at the time of
     /// the call, if no packet has arrived since. One more packet then shows that it was slow rather
     /// than dead.
@@ -28,7 +28,7 @@ impl Silence {
         self.members.retain(|_, silent| now < silent.until);
         self.members.insert(
             member,
-            Silent {
+            SilentMember {
                 until: now + times::STALE,
                 received,
             },
@@ -54,12 +54,12 @@ impl Silence {
 
 /// Detects signs of life from packet counts. Acknowledgements count too.
 #[derive(Debug, Default)]
-pub struct Packets {
+pub struct PacketCounts {
     /// The packet count of each member in the previous query.
     received: BTreeMap<NodeId, u64>,
 }
 
-impl Packets {
+impl PacketCounts {
     /// Returns the `members` that have sent packets since the previous call, provided that call
     /// listed them too. `received` returns a member's packet count.
     pub fn since(
@@ -86,14 +86,14 @@ impl Packets {
 /// Detects stalls of this node (frozen, paused or starved of CPU). A peer's silence during a stall
 /// is not a failure.
 #[derive(Clone, Debug, Default)]
-pub struct Awake {
+pub struct WakeMonitor {
     /// The next planned wake-up.
     due: Option<Instant>,
     grace_until: Option<Instant>,
     stalled_until: Option<Instant>,
 }
 
-impl Awake {
+impl WakeMonitor {
     /// Records activity. The first event after a stall reveals it by being late.
     pub fn wake(&mut self, now: Instant) {
         let late = self
@@ -140,8 +140,8 @@ mod tests {
     #[test]
     fn who_did_not_answer_is_left_out_until_it_gives_a_sign_of_life_or_for_a_while() {
         let (member, now) = (NodeId::from_bytes([1; 16]), Instant::now());
-        let mut silence = Silence::default();
-        let has = |silence: &Silence, received, now| silence.has(member, |_| received, now);
+        let mut silence = SilentMembers::default();
+        let has = |silence: &SilentMembers, received, now| silence.has(member, |_| received, now);
         assert!(!has(&silence, 0, now));
         silence.begin(member, Some(7), now);
         assert!(
@@ -158,7 +158,7 @@ mod tests {
     #[test]
     fn who_sends_packets_is_alive() {
         let [one, other] = [1, 2].map(|byte| NodeId::from_bytes([byte; 16]));
-        let mut packets = Packets::default();
+        let mut packets = PacketCounts::default();
         let received = |count: u64| move |node| if node == one { count } else { 5 };
         assert_eq!(
             packets.since([one, other], received(1)),
@@ -177,8 +177,8 @@ mod tests {
     #[test]
     fn a_node_that_stood_still_judges_nobody_for_a_while() {
         let mut now = Instant::now();
-        let mut awake = Awake::default();
-        let mut step = |awake: &mut Awake, late| {
+        let mut awake = WakeMonitor::default();
+        let mut step = |awake: &mut WakeMonitor, late| {
             now += Duration::from_millis(100) + late;
             awake.wake(now);
             awake.sleep(now + Duration::from_millis(100));

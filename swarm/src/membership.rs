@@ -25,7 +25,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
-use darter_tracker::{Event, EventBody, NodeId};
+use darter_tracker::{EventBody, GossipEvent, NodeId};
 use foca::{
     AccumulatingRuntime, Codec, Foca, Header, Message, OwnedNotification, PostcardCodec, State,
     Timer,
@@ -59,13 +59,13 @@ pub use seal::DropReason;
 use compare::Comparison;
 use datagrams::Datagrams;
 use farewell::Farewell;
-use hearsay::Hearsay;
-use identity::Identity;
+use hearsay::LossReports;
+use identity::SwimIdentity;
 use paths::Paths;
 use rejoin::Rejoin;
-use relay::{Accepted, Relay};
-use seal::Outcome;
-use seek::Seek;
+use relay::{AcceptedEvents, Relay};
+use seal::OpenOutcome;
+use seek::SeedSchedule;
 use timers::Timers;
 
 /// Backlog at which other members' events are no longer forwarded.
@@ -136,13 +136,13 @@ pub struct Membership {
     rng: StdRng,
     datagrams: Datagrams,
     paths: Paths,
-    foca: Foca<Identity, PostcardCodec, StdRng, Relay>,
-    runtime: AccumulatingRuntime<Identity>,
+    foca: Foca<SwimIdentity, PostcardCodec, StdRng, Relay>,
+    runtime: AccumulatingRuntime<SwimIdentity>,
     timers: Timers,
-    seek: Seek,
+    seek: SeedSchedule,
     members: BTreeMap<NodeId, Member>,
-    hearsay: Hearsay,
-    accepted: Accepted,
+    hearsay: LossReports,
+    accepted: AcceptedEvents,
     events: VecDeque<MembershipEvent>,
     sequence: u64,
     /// Whether any member has responded to the current identity.
@@ -165,7 +165,7 @@ impl Membership {
         node: Arc<NodeKey>,
         mut rng: StdRng,
     ) -> Result<Self, MembershipError> {
-        let me = Identity::of(&Member {
+        let me = SwimIdentity::of(&Member {
             id: node.id(),
             ..me
         })
@@ -175,13 +175,13 @@ impl Membership {
         let foca_rng = StdRng::from_rng(&mut rng);
         Ok(Self {
             foca: Foca::with_custom_broadcast(
-                Identity::of(&me),
+                SwimIdentity::of(&me),
                 config::config(),
                 foca_rng,
                 PostcardCodec,
                 relay,
             ),
-            seek: Seek::new(me.gossip),
+            seek: SeedSchedule::new(me.gossip),
             me,
             node,
             rng,
@@ -190,7 +190,7 @@ impl Membership {
             runtime: AccumulatingRuntime::new(),
             timers: Timers::default(),
             members: BTreeMap::new(),
-            hearsay: Hearsay::default(),
+            hearsay: LossReports::default(),
             accepted,
             events: VecDeque::new(),
             sequence: 0,
@@ -242,7 +242,9 @@ impl Membership {
 
     /// Announces this member to the gossip `address` in order to join its cluster.
     pub fn announce(&mut self, address: SocketAddr, now: Instant) {
-        let result = self.foca.announce(Identity::at(address), &mut self.runtime);
+        let result = self
+            .foca
+            .announce(SwimIdentity::at(address), &mut self.runtime);
         self.settle(now, result);
     }
 
@@ -258,7 +260,7 @@ impl Membership {
             return Err(PublishError::Backlog);
         }
         let sequence = self.sequence + 1;
-        let event = Event {
+        let event = GossipEvent {
             author: self.me.id,
             epoch: self.node.signer().epoch,
             sequence,
@@ -317,19 +319,19 @@ impl Membership {
         now: Instant,
     ) -> Result<(), DropReason> {
         match self.datagrams.open(datagram, now, &mut self.rng) {
-            Outcome::Deliver(plaintexts) => {
+            OpenOutcome::Deliver(plaintexts) => {
                 let mut result = Ok(());
                 for plaintext in plaintexts {
                     result = result.and(self.handle_plaintext(from, &plaintext, now));
                 }
                 result
             }
-            Outcome::Reply(datagram) => {
+            OpenOutcome::Reply(datagram) => {
                 self.datagrams.transmit(from, datagram);
                 Ok(())
             }
-            Outcome::Held => Ok(()),
-            Outcome::Drop(reason) => Err(reason),
+            OpenOutcome::Held => Ok(()),
+            OpenOutcome::Drop(reason) => Err(reason),
         }
     }
 
@@ -355,9 +357,9 @@ impl Membership {
         let congested = self.foca.custom_broadcast_backlog() >= RELAY_BACKLOG_MAX;
         self.accepted.set_congested(congested);
         let mut rest = plaintext;
-        let header: Header<Identity> = PostcardCodec.decode_header(&mut rest).ok()?;
+        let header: Header<SwimIdentity> = PostcardCodec.decode_header(&mut rest).ok()?;
         self.paths.hear(foca::Identity::addr(&header.src), from);
-        let reached = |member: &Identity| self.paths.lead_to(foca::Identity::addr(member));
+        let reached = |member: &SwimIdentity| self.paths.lead_to(foca::Identity::addr(member));
         if !reached(&header.src) {
             return Some(());
         }
@@ -426,8 +428,8 @@ impl Membership {
     }
 
     /// All known members, including dead ones and this one.
-    fn known(&self) -> Vec<foca::Member<Identity>> {
-        let me = foca::Member::alive(Identity::of(&self.me));
+    fn known(&self) -> Vec<foca::Member<SwimIdentity>> {
+        let me = foca::Member::alive(SwimIdentity::of(&self.me));
         self.foca
             .iter_membership_state()
             .cloned()
@@ -437,11 +439,11 @@ impl Membership {
 
     /// Rewrites the destination of an announcement to this member. A newcomer may know a seed by a
     /// service address or one of the other family, and foca would ignore such an announcement.
-    fn redirect(&self, mut header: Header<Identity>) -> Option<Vec<u8>> {
+    fn redirect(&self, mut header: Header<SwimIdentity>) -> Option<Vec<u8>> {
         if header.message != Message::Announce || !header.dst.is_anonymous() {
             return None;
         }
-        header.dst = Identity::of(&self.me);
+        header.dst = SwimIdentity::of(&self.me);
         let mut redirected = Vec::new();
         PostcardCodec.encode_header(&header, &mut redirected).ok()?;
         Some(redirected)
@@ -450,12 +452,12 @@ impl Membership {
     /// Sends a member the epoch that it must exceed. foca treats a member as a former process, and
     /// ignores it, if its address is known with a higher epoch. That is wrong if the member's clock
     /// was set back.
-    fn tell_epoch(&mut self, to: SocketAddr, speaker: &Identity) {
-        let at_address = |known: &&foca::Member<Identity>| {
+    fn tell_epoch(&mut self, to: SocketAddr, speaker: &SwimIdentity) {
+        let at_address = |known: &&foca::Member<SwimIdentity>| {
             foca::Identity::addr(known.id()) == foca::Identity::addr(speaker)
         };
         let known = self.foca.iter_membership_state().find(at_address);
-        let ignored = |known: &&foca::Member<Identity>| {
+        let ignored = |known: &&foca::Member<SwimIdentity>| {
             known.id().node != speaker.node
                 && foca::Identity::win_addr_conflict(known.id(), speaker)
         };
@@ -519,7 +521,7 @@ impl Membership {
 
     /// Whether `timer` belongs to a refuted suspicion. foca would fail to mark the member down but
     /// still notify it of its death, causing a needless rejoin.
-    fn is_moot(&self, timer: &Timer<Identity>) -> bool {
+    fn is_moot(&self, timer: &Timer<SwimIdentity>) -> bool {
         let Timer::ChangeSuspectToDown {
             member_id,
             incarnation,
@@ -557,7 +559,7 @@ impl Membership {
         }
     }
 
-    fn notice(&mut self, notification: OwnedNotification<Identity>, now: Instant) {
+    fn notice(&mut self, notification: OwnedNotification<SwimIdentity>, now: Instant) {
         match notification {
             OwnedNotification::MemberUp(identity) => self.up(identity.member()),
             OwnedNotification::MemberDown(identity) => self.down(&identity.member(), now),
@@ -625,7 +627,7 @@ impl Membership {
         }
         self.up(new);
         // The new epoch may be reported dead before the member could announce it.
-        let dead = |member: &foca::Member<Identity>| {
+        let dead = |member: &foca::Member<SwimIdentity>| {
             member.state() == State::Down && member.id().node == new.id
         };
         if self.foca.iter_membership_state().any(dead) {
@@ -675,7 +677,7 @@ impl Membership {
         self.joined = false;
         let result = self
             .foca
-            .change_identity(Identity::of(&self.me), &mut self.runtime);
+            .change_identity(SwimIdentity::of(&self.me), &mut self.runtime);
         self.settle(now, result);
         self.seek.hurry(now, &mut self.rng);
     }

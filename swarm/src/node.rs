@@ -25,15 +25,15 @@ use darter_tracker::{
 
 use crate::home::Home;
 use crate::intake::Intake;
-use crate::liveness::Silence;
-use crate::pull::{Progress, Pull};
+use crate::liveness::SilentMembers;
+use crate::pull::{Advertisement, Pull};
 use crate::rendezvous;
-use crate::task::{Action, Task};
+use crate::task::{Action, Downloader};
 use crate::tuning::Tuning;
-use crate::upload::{Ticket, Unshared, Uploads};
+use crate::upload::{Ticket, UnsharedPieces, Uploads};
 use crate::wire::{Call, Offer, Reply};
-use give::Turn;
-pub use message::{Message, Output};
+use give::UploadTurn;
+pub use message::{NodeMessage, NodeOutput};
 
 /// A node and its pulls.
 #[derive(Debug)]
@@ -42,34 +42,34 @@ pub struct Node {
     tuning: Tuning,
     home: Home,
     uploads: Uploads,
-    turns: BTreeMap<Ticket, Turn>,
+    turns: BTreeMap<Ticket, UploadTurn>,
     intake: Intake<usize>,
     /// In start order.
-    pulls: Vec<Getting>,
+    pulls: Vec<ActivePull>,
     /// Pieces held of tasks that are not being pulled.
     kept: BTreeMap<TaskId, (Geometry, Bitmap)>,
-    silence: Silence,
+    silence: SilentMembers,
     /// The sequence number of the last call or offer.
     asked: u64,
-    outputs: VecDeque<Output>,
+    outputs: VecDeque<NodeOutput>,
 }
 
 /// A pull and its outstanding requests.
 #[derive(Debug)]
-struct Getting {
+struct ActivePull {
     pull: Pull,
     /// Unanswered calls and offers.
-    open: BTreeMap<u64, Open>,
+    open: BTreeMap<u64, PendingRequest>,
     /// Pieces in flight, with their senders.
     places: BTreeSet<(NodeId, PieceIndex)>,
-    unshared: Unshared,
+    unshared: UnsharedPieces,
     /// The run count last reported to the other pulls.
     fetching: usize,
     wake: Instant,
 }
 
 #[derive(Debug)]
-enum Open {
+enum PendingRequest {
     /// A call, with the lease that it reports on.
     Call(Option<LeaseId>),
     Offer,
@@ -90,7 +90,7 @@ impl Node {
             intake: Intake::new(tuning),
             pulls: Vec::new(),
             kept: BTreeMap::new(),
-            silence: Silence::default(),
+            silence: SilentMembers::default(),
             asked: 0,
             outputs: VecDeque::new(),
         }
@@ -115,17 +115,17 @@ impl Node {
 
     /// Returns the task of a running or finished pull.
     #[must_use]
-    pub fn task(&self, id: &TaskId) -> Option<&Task> {
+    pub fn task(&self, id: &TaskId) -> Option<&Downloader> {
         Some(self.at(self.find(id)?))
     }
 
     /// All tasks, in start order.
-    pub fn tasks(&self) -> impl Iterator<Item = &Task> {
-        self.pulls.iter().map(|getting| &getting.pull.task)
+    pub fn tasks(&self) -> impl Iterator<Item = &Downloader> {
+        self.pulls.iter().map(|active| &active.pull.task)
     }
 
     /// Returns the next output.
-    pub fn poll_output(&mut self) -> Option<Output> {
+    pub fn poll_output(&mut self) -> Option<NodeOutput> {
         self.outputs.pop_front()
     }
 
@@ -147,13 +147,13 @@ impl Node {
         seed: u64,
         now: Instant,
     ) {
-        let mut task = Task::new(id, geometry, have, self.homes(ranked, now), seed, now);
+        let mut task = Downloader::new(id, geometry, have, self.homes(ranked, now), seed, now);
         task.set_tuning(self.tuning);
-        self.pulls.push(Getting {
+        self.pulls.push(ActivePull {
             pull: Pull::new(task, false),
             open: BTreeMap::new(),
             places: BTreeSet::new(),
-            unshared: Unshared::default(),
+            unshared: UnsharedPieces::default(),
             fetching: 0,
             wake: now,
         });
@@ -169,7 +169,7 @@ impl Node {
     }
 
     /// Delivers an event that concerns only one task, such as one from its registry or readers.
-    pub fn tell(&mut self, id: &TaskId, now: Instant, tell: impl FnOnce(&mut Task)) {
+    pub fn tell(&mut self, id: &TaskId, now: Instant, tell: impl FnOnce(&mut Downloader)) {
         if let Some(pull) = self.find(id) {
             self.with(pull, now, |pull| tell(&mut pull.task));
         }
@@ -226,7 +226,7 @@ impl Node {
             self.send(
                 to,
                 task,
-                Message::Call(number, Box::new(Call::Compare(news))),
+                NodeMessage::Call(number, Box::new(Call::Compare(news))),
             );
         }
     }
@@ -234,25 +234,25 @@ impl Node {
     // === messages ===
 
     /// Handles a message from another node.
-    pub fn handle_message(&mut self, from: NodeId, id: TaskId, message: Message, now: Instant) {
+    pub fn handle_message(&mut self, from: NodeId, id: TaskId, message: NodeMessage, now: Instant) {
         let pull = self.find(&id);
         match (message, pull) {
-            (Message::Call(number, call), _) => {
+            (NodeMessage::Call(number, call), _) => {
                 let heeded = !matches!(*call, Call::ReportError(_));
                 let reply = self.home.answer(from, *call, now);
                 if heeded && reply != Reply::Compared(None) {
-                    self.send(from, id, Message::Reply(number, Box::new(reply)));
+                    self.send(from, id, NodeMessage::Reply(number, Box::new(reply)));
                 }
             }
-            (Message::Reply(number, reply), _) => self.replied(from, pull, number, *reply, now),
-            (Message::Offer(number, theirs), _) => {
+            (NodeMessage::Reply(number, reply), _) => self.replied(from, pull, number, *reply, now),
+            (NodeMessage::Offer(number, theirs), _) => {
                 let ours = self.offer(id);
                 if let Some(pull) = pull {
                     self.with(pull, now, |pull| _ = pull.handle_offer(from, *theirs, now));
                 }
-                self.send(from, id, Message::Offered(number, ours));
+                self.send(from, id, NodeMessage::Offered(number, ours));
             }
-            (Message::Offered(number, theirs), Some(pull))
+            (NodeMessage::Offered(number, theirs), Some(pull))
                 if self.pulls[pull].open.remove(&number).is_some() =>
             {
                 // A peer with all pieces sends no further updates.
@@ -263,20 +263,20 @@ impl Node {
                     }
                 });
             }
-            (Message::Ask(holds), _) => self.asked(id, from, holds, now),
-            (Message::Turn(ticket, named), Some(pull)) => {
+            (NodeMessage::Ask(holds), _) => self.asked(id, from, holds, now),
+            (NodeMessage::Turn(ticket, named), Some(pull)) => {
                 self.offered(pull, from, ticket, named, now)
             }
-            (Message::NoTurn(why), Some(pull)) => {
+            (NodeMessage::NoTurn(why), Some(pull)) => {
                 self.with(pull, now, |pull| {
                     pull.task.handle_turn_failed(from, why, now)
                 });
             }
-            (Message::Leave, _) => self.end_turn_of(id, from, None, now),
-            (Message::Pass(ticket), _) => self.handle_lapsed(ticket, now),
-            (Message::Take(ticket, piece), _) => self.taken(id, from, ticket, piece, now),
-            (Message::Cancel(piece), _) => self.end_turn_of(id, from, Some(piece), now),
-            (Message::NoPiece(piece, why), _) => {
+            (NodeMessage::Leave, _) => self.end_turn_of(id, from, None, now),
+            (NodeMessage::Pass(ticket), _) => self.handle_lapsed(ticket, now),
+            (NodeMessage::Take(ticket, piece), _) => self.taken(id, from, ticket, piece, now),
+            (NodeMessage::Cancel(piece), _) => self.end_turn_of(id, from, Some(piece), now),
+            (NodeMessage::NoPiece(piece, why), _) => {
                 self.handle_piece_failed(from, &id, piece, why, now)
             }
             // A stale response, or a message for a task that is not being pulled.
@@ -293,7 +293,7 @@ impl Node {
     pub fn handle_unanswered(&mut self, by: NodeId, id: &TaskId, number: u64, now: Instant) {
         let Some(pull) = self.find(id) else { return };
         match self.pulls[pull].open.remove(&number) {
-            Some(Open::Call(_)) => {
+            Some(PendingRequest::Call(_)) => {
                 self.silence.begin(by, None, now);
                 let error = TrackerError::Unreachable {
                     reason: String::new(),
@@ -302,7 +302,9 @@ impl Node {
                     pull.handle_reply(by, None, Reply::Failed(error), now)
                 });
             }
-            Some(Open::Offer) => self.with(pull, now, |pull| pull.task.handle_unreachable(by, now)),
+            Some(PendingRequest::Offer) => {
+                self.with(pull, now, |pull| pull.task.handle_unreachable(by, now))
+            }
             None => {}
         }
     }
@@ -326,7 +328,7 @@ impl Node {
             return self.home.handle_news(home, news, now);
         }
         let Some(pull) = pull else { return };
-        let Some(Open::Call(lease)) = self.pulls[pull].open.remove(&number) else {
+        let Some(PendingRequest::Call(lease)) = self.pulls[pull].open.remove(&number) else {
             return;
         };
         self.silence.end(home);
@@ -358,23 +360,23 @@ impl Node {
         named: Option<PieceIndex>,
         now: Instant,
     ) {
-        let Getting {
-            pull: getting,
+        let ActivePull {
+            pull: active,
             places,
             ..
         } = &mut self.pulls[pull];
         let (id, bytes) = (
-            getting.task.id(),
-            getting.task.geometry().piece_size().bytes(),
+            active.task.id(),
+            active.task.geometry().piece_size().bytes(),
         );
         let room = self.intake.take(bytes);
-        let piece = getting.task.handle_turn(from, named, room, now);
+        let piece = active.task.handle_turn(from, named, room, now);
         match piece {
             Some(piece) => {
                 places.insert((from, piece));
-                self.send(from, id, Message::Take(ticket, piece));
+                self.send(from, id, NodeMessage::Take(ticket, piece));
             }
-            None => self.send(from, id, Message::Pass(ticket)),
+            None => self.send(from, id, NodeMessage::Pass(ticket)),
         }
         self.settle(pull, now);
         if piece.is_none() && room {
@@ -456,12 +458,12 @@ impl Node {
             self.carry_out(at, action, now);
         }
         let pull = &mut self.pulls[at].pull;
-        if let Some(Progress { quarters, .. }) = pull.poll_progress(pull.task.is_complete()) {
+        if let Some(Advertisement { quarters, .. }) = pull.poll_progress(pull.task.is_complete()) {
             self.outputs
-                .push_back(Output::Announce(pull.task.id(), quarters));
+                .push_back(NodeOutput::Announce(pull.task.id(), quarters));
         }
         self.share_the_fetching(at, now);
-        let Getting {
+        let ActivePull {
             pull: Pull { task, .. },
             wake,
             ..
@@ -491,16 +493,16 @@ impl Node {
             }
             Action::Connect { peer } => {
                 let (offer, number) = (self.offer(id), self.number());
-                self.pulls[at].open.insert(number, Open::Offer);
-                self.send(peer, id, Message::Offer(number, offer));
+                self.pulls[at].open.insert(number, PendingRequest::Offer);
+                self.send(peer, id, NodeMessage::Offer(number, offer));
             }
-            Action::Ask { peer } => self.send(peer, id, Message::Ask(task.have().count())),
-            Action::Decline { peer } => self.send(peer, id, Message::Leave),
+            Action::Ask { peer } => self.send(peer, id, NodeMessage::Ask(task.have().count())),
+            Action::Decline { peer } => self.send(peer, id, NodeMessage::Leave),
             Action::Cancel { peer, piece } => {
                 self.leave_place(at, peer, piece, now);
-                self.send(peer, id, Message::Cancel(piece));
+                self.send(peer, id, NodeMessage::Cancel(piece));
             }
-            Action::Have { peers, pieces } => self.outputs.push_back(Output::Have {
+            Action::Have { peers, pieces } => self.outputs.push_back(NodeOutput::Have {
                 peers,
                 task: id,
                 pieces,
@@ -509,7 +511,7 @@ impl Node {
             | Action::ReadOn { .. }
             | Action::Stop { .. }
             | Action::CountFallback(_) => {
-                self.outputs.push_back(Output::Registry(id, action));
+                self.outputs.push_back(NodeOutput::Registry(id, action));
             }
         }
     }
@@ -517,19 +519,21 @@ impl Node {
     fn call(&mut self, at: usize, home: NodeId, lease: Option<LeaseId>, call: Call) {
         let (id, message) = (
             self.at(at).id(),
-            Message::Call(self.number(), Box::new(call)),
+            NodeMessage::Call(self.number(), Box::new(call)),
         );
         if let Some(number) = message.awaited() {
-            self.pulls[at].open.insert(number, Open::Call(lease));
+            self.pulls[at]
+                .open
+                .insert(number, PendingRequest::Call(lease));
         }
         self.send(home, id, message);
     }
 
     /// Notifies the other tasks when one's run count changes.
     fn share_the_fetching(&mut self, at: usize, now: Instant) {
-        let getting = &mut self.pulls[at];
-        let fetching = getting.pull.task.fetching();
-        if std::mem::replace(&mut getting.fetching, fetching) == fetching {
+        let active = &mut self.pulls[at];
+        let fetching = active.pull.task.fetching();
+        if std::mem::replace(&mut active.fetching, fetching) == fetching {
             return;
         }
         for other in (0..self.pulls.len()).filter(|other| *other != at) {
@@ -545,8 +549,9 @@ impl Node {
         }
     }
 
-    fn send(&mut self, to: NodeId, task: TaskId, message: Message) {
-        self.outputs.push_back(Output::Send { to, task, message });
+    fn send(&mut self, to: NodeId, task: TaskId, message: NodeMessage) {
+        self.outputs
+            .push_back(NodeOutput::Send { to, task, message });
     }
 
     fn number(&mut self) -> u64 {
@@ -554,7 +559,7 @@ impl Node {
         self.asked
     }
 
-    fn at(&self, pull: usize) -> &Task {
+    fn at(&self, pull: usize) -> &Downloader {
         &self.pulls[pull].pull.task
     }
 
@@ -569,7 +574,7 @@ impl Node {
     fn find(&self, id: &TaskId) -> Option<usize> {
         self.pulls
             .iter()
-            .position(|getting| getting.pull.task.id() == *id)
+            .position(|active| active.pull.task.id() == *id)
     }
 
     /// Returns the homes to use for a task, skipping unresponsive members.

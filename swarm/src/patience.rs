@@ -20,7 +20,7 @@ const PEERS_MAX: usize = 256;
 /// One peer's gaps extend only its own timeout, so it cannot slow down the detection of others.
 /// Gaps of two peers indicate a slow local path and extend all timeouts.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Patience {
+pub(crate) struct SilenceEstimator {
     recent: BTreeMap<NodeId, Duration>,
     before: BTreeMap<NodeId, Duration>,
     /// When `recent` was started.
@@ -32,7 +32,7 @@ pub(crate) struct Patience {
     given_up: BTreeMap<NodeId, Instant>,
 }
 
-impl Patience {
+impl SilenceEstimator {
     /// Records a sign of life from `peer` after it was overdue for `gap`. Returns whether the state
     /// changed.
     pub(crate) fn note(&mut self, peer: NodeId, gap: Duration, now: Instant) -> bool {
@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     fn one_slow_peer_is_waited_for_and_two_make_everybody_waited_for() {
-        let (mut patience, now) = (Patience::default(), Instant::now());
+        let (mut patience, now) = (SilenceEstimator::default(), Instant::now());
         patience.note(peer(1), Duration::from_millis(100), now);
         assert_eq!(patience.with(peer(1), LEAST), LEAST, "that is everyday");
         patience.note(peer(1), Duration::from_secs(1), now);
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn patience_is_bounded_and_ends() {
-        let (mut patience, mut now) = (Patience::default(), Instant::now());
+        let (mut patience, mut now) = (SilenceEstimator::default(), Instant::now());
         patience.note(peer(1), times::GONE * 2, now);
         assert_eq!(patience.with(peer(1), LEAST), LEAST, "it stood still");
         patience.note(peer(1), times::GONE, now);

@@ -1,4 +1,4 @@
-//! One pull: the downloader [`Task`], its sessions with neighbours, and the progress that it
+//! One pull: the downloader [`Downloader`], its sessions with neighbours, and the progress that it
 //! gossips.
 //!
 //! [`crate::node::Node`] has one per task, as does an agent. Events that concern only the registry,
@@ -10,7 +10,7 @@ use std::time::Instant;
 use darter_tracker::{Bitmap, LeaseId, NodeId};
 
 use crate::holdings::{QUARTERS_ALL, quarters};
-use crate::task::Task;
+use crate::task::Downloader;
 use crate::task::neighbour::NEIGHBOURS_MAX;
 use crate::wire::{Offer, Reply};
 
@@ -22,7 +22,7 @@ const SESSIONS_PER_PEER: usize = 2;
 #[derive(Debug)]
 pub struct Pull {
     /// The downloader.
-    pub task: Task,
+    pub task: Downloader,
     /// Whether peers are excluded.
     alone: bool,
     /// The number of sessions with each peer.
@@ -35,7 +35,7 @@ pub struct Pull {
 
 /// A progress update for the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Progress {
+pub struct Advertisement {
     /// Whether this is the first update.
     pub first: bool,
     /// How many quarters of the task this node holds.
@@ -46,7 +46,7 @@ impl Pull {
     /// Creates a pull without sessions. `alone` is for a blob that has already failed its digest
     /// check. Such a pull uses no homes or peers.
     #[must_use]
-    pub fn new(task: Task, alone: bool) -> Self {
+    pub fn new(task: Downloader, alone: bool) -> Self {
         Self {
             task,
             alone,
@@ -129,7 +129,7 @@ impl Pull {
 
     /// Returns the next progress update, if any. The last quarter counts only once the blob is
     /// `whole`: complete and matching its digest.
-    pub fn poll_progress(&mut self, whole: bool) -> Option<Progress> {
+    pub fn poll_progress(&mut self, whole: bool) -> Option<Advertisement> {
         let quarters = if whole {
             QUARTERS_ALL
         } else {
@@ -139,7 +139,7 @@ impl Pull {
             return None;
         }
         let first = self.advertised.replace(quarters).is_none();
-        Some(Progress { first, quarters })
+        Some(Advertisement { first, quarters })
     }
 
     // === neighbours ===
@@ -223,7 +223,7 @@ mod tests {
         let geometry = Geometry::new(8 << 20, PieceSize::new(1 << 20).unwrap()).unwrap();
         let id = TaskId::blob(Digest::Sha256([7; 32]));
         Pull::new(
-            Task::new(id, geometry, Bitmap::new(8), vec![node(9)], 1, now),
+            Downloader::new(id, geometry, Bitmap::new(8), vec![node(9)], 1, now),
             false,
         )
     }
@@ -282,7 +282,7 @@ mod tests {
         pull.handle_reply(node(9), None, Reply::Reported(reported), now);
         assert_eq!(
             pull.poll_progress(false),
-            Some(Progress {
+            Some(Advertisement {
                 first: true,
                 quarters: 0
             })
@@ -292,7 +292,7 @@ mod tests {
         }
         assert_eq!(
             pull.poll_progress(false),
-            Some(Progress {
+            Some(Advertisement {
                 first: false,
                 quarters: 3
             })
@@ -300,7 +300,7 @@ mod tests {
         assert_eq!(pull.poll_progress(false), None);
         assert_eq!(
             pull.poll_progress(true),
-            Some(Progress {
+            Some(Advertisement {
                 first: false,
                 quarters: 4
             })

@@ -6,20 +6,20 @@ use std::collections::BTreeMap;
 
 /// An LRU map of at most `max` entries.
 #[derive(Debug, Clone)]
-pub(crate) struct Recent<K, V> {
-    entries: BTreeMap<K, Entry<V>>,
+pub(crate) struct LruMap<K, V> {
+    entries: BTreeMap<K, LruEntry<V>>,
     order: BTreeMap<u64, K>,
     uses: u64,
     max: usize,
 }
 
 #[derive(Debug, Clone)]
-struct Entry<V> {
+struct LruEntry<V> {
     used: u64,
     value: V,
 }
 
-impl<K: Ord + Clone, V> Recent<K, V> {
+impl<K: Ord + Clone, V> LruMap<K, V> {
     pub(crate) fn new(max: usize) -> Self {
         Self {
             entries: BTreeMap::new(),
@@ -55,7 +55,7 @@ impl<K: Ord + Clone, V> Recent<K, V> {
         self.order.insert(self.uses, key.clone());
         if let Some(before) = self.entries.insert(
             key,
-            Entry {
+            LruEntry {
                 used: self.uses,
                 value,
             },
@@ -82,7 +82,7 @@ impl<K: Ord + Clone, V> Recent<K, V> {
         self.uses += 1;
         let used = self.uses;
         self.order.insert(used, key.clone());
-        let entry = self.entries.entry(key).or_insert_with(|| Entry {
+        let entry = self.entries.entry(key).or_insert_with(|| LruEntry {
             used,
             value: make(),
         });
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn forgets_the_least_recently_used() {
-        let mut recent = Recent::new(2);
+        let mut recent = LruMap::new(2);
         assert_eq!(recent.insert("a", 1), None);
         assert_eq!(recent.insert("b", 2), None);
         assert_eq!(recent.get_mut(&"a"), Some(&mut 1));

@@ -3,7 +3,7 @@
 //!
 //! The home of a tag keeps this cache for the cluster, so that only one member asks the registry.
 //! Each agent also keeps one for its own results. Entries are keyed by hashes of the tag
-//! ([`TagId`]) and of the accepted media types ([`Accepts`]). A registry may choose its response by
+//! ([`TagId`]) and of the accepted media types ([`AcceptHash`]). A registry may choose its response by
 //! those types, so different kinds of client never share an entry.
 //!
 //! An entry grants no access: the registry must still authorize the client for the manifest. Each
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use darter_tracker::{Digest, NodeId, TaskId};
 use serde::{Deserialize, Serialize};
 
-use crate::recent::Recent;
+use crate::recent::LruMap;
 use crate::times;
 
 /// The maximum age of an entry. A credential counts as seen for this long during a registry outage,
@@ -61,9 +61,9 @@ impl TagId {
 
 /// A hash of the media types that a client accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Accepts([u8; 32]);
+pub struct AcceptHash([u8; 32]);
 
-impl Accepts {
+impl AcceptHash {
     /// Hashes the values of a request's `Accept` headers. Only order, repetition and case are
     /// ignored (RFC 9110, section 12.5.1).
     #[must_use]
@@ -109,7 +109,7 @@ pub enum ManifestType {
 
 /// The manifest that a tag resolves to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Meaning {
+pub struct TagMeaning {
     /// The manifest's digest.
     pub digest: Digest,
     /// Its media type.
@@ -124,7 +124,7 @@ pub enum TagAnswer {
     /// The tag is cached.
     Means {
         /// The manifest.
-        meaning: Meaning,
+        meaning: TagMeaning,
         /// The time since the registry request.
         age: Duration,
     },
@@ -143,16 +143,16 @@ pub enum TagNews {
     /// The registry resolved the tag.
     Means {
         /// The media types of the request.
-        accepts: Accepts,
+        accepts: AcceptHash,
         /// The manifest.
-        meaning: Meaning,
+        meaning: TagMeaning,
         /// The time since the registry request.
         age: Duration,
     },
     /// The designated member got no usable response. Another member may try.
     Failed {
         /// The media types of the request.
-        accepts: Accepts,
+        accepts: AcceptHash,
     },
     /// The tag was pushed or deleted, which invalidates earlier results.
     Forget,
@@ -160,26 +160,26 @@ pub enum TagNews {
 
 /// The cache of resolved tags.
 #[derive(Debug)]
-pub struct Tags {
-    tags: Recent<TagId, Tag>,
+pub struct TagCache {
+    tags: LruMap<TagId, TagEntry>,
 }
 
 #[derive(Debug)]
-struct Tag {
-    accepts: Recent<Accepts, Known>,
+struct TagEntry {
+    accepts: LruMap<AcceptHash, TagVariant>,
     /// When the tag was last pushed or deleted. Results of earlier registry requests may be stale.
     forgotten: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
-    held: Option<Held>,
-    asker: Option<Asker>,
+struct TagVariant {
+    held: Option<CachedMeaning>,
+    asker: Option<TagFetcher>,
 }
 
 #[derive(Debug)]
-struct Held {
-    meaning: Meaning,
+struct CachedMeaning {
+    meaning: TagMeaning,
     told: Instant,
     /// The age of the result at `told`.
     age: Duration,
@@ -187,37 +187,37 @@ struct Held {
 
 /// The member that is asking the registry.
 #[derive(Debug)]
-struct Asker {
+struct TagFetcher {
     node: NodeId,
     since: Instant,
     /// The number of lookups that have had to wait for it.
     waiting: u32,
 }
 
-impl Default for Tags {
+impl Default for TagCache {
     fn default() -> Self {
         Self {
-            tags: Recent::new(TAGS_MAX),
+            tags: LruMap::new(TAGS_MAX),
         }
     }
 }
 
-impl Tags {
+impl TagCache {
     /// Looks up a tag for `from`, which accepts results younger than `fresh`. A member that is sent
     /// to the registry has [`times::GONE`] to report back before another is sent.
     pub fn ask(
         &mut self,
         from: NodeId,
         tag: TagId,
-        accepts: Accepts,
+        accepts: AcceptHash,
         fresh: Duration,
         now: Instant,
     ) -> TagAnswer {
         let known = self
             .tags
-            .get_or_insert_with(tag, Tag::new)
+            .get_or_insert_with(tag, TagEntry::new)
             .accepts
-            .get_or_insert_with(accepts, Known::default);
+            .get_or_insert_with(accepts, TagVariant::default);
         if let Some((meaning, age)) = known.held.as_ref().and_then(|held| held.within(fresh, now)) {
             return TagAnswer::Means { meaning, age };
         }
@@ -230,7 +230,7 @@ impl Tags {
                 TagAnswer::Wait { retry_after }
             }
             asker => {
-                *asker = Some(Asker {
+                *asker = Some(TagFetcher {
                     node: from,
                     since: now,
                     waiting: 0,
@@ -245,10 +245,10 @@ impl Tags {
     pub fn meaning(
         &self,
         tag: TagId,
-        accepts: Accepts,
+        accepts: AcceptHash,
         fresh: Duration,
         now: Instant,
-    ) -> Option<(Meaning, Duration)> {
+    ) -> Option<(TagMeaning, Duration)> {
         self.tags
             .peek(&tag)?
             .accepts
@@ -270,14 +270,14 @@ impl Tags {
                 if age >= TTL_MAX || meaning.length == 0 || meaning.length > LENGTH_MAX {
                     return;
                 }
-                let tag = self.tags.get_or_insert_with(tag, Tag::new);
+                let tag = self.tags.get_or_insert_with(tag, TagEntry::new);
                 let outdated = tag
                     .forgotten
                     .is_some_and(|at| now.saturating_duration_since(at) <= age);
-                let known = tag.accepts.get_or_insert_with(accepts, Known::default);
+                let known = tag.accepts.get_or_insert_with(accepts, TagVariant::default);
                 let younger = known.held.as_ref().is_none_or(|held| age < held.age(now));
                 if younger && !outdated {
-                    known.held = Some(Held {
+                    known.held = Some(CachedMeaning {
                         meaning,
                         told: now,
                         age,
@@ -300,9 +300,9 @@ impl Tags {
             TagNews::Forget => {
                 self.tags.insert(
                     tag,
-                    Tag {
+                    TagEntry {
                         forgotten: Some(now),
-                        ..Tag::new()
+                        ..TagEntry::new()
                     },
                 );
             }
@@ -310,28 +310,28 @@ impl Tags {
     }
 }
 
-impl Tag {
+impl TagEntry {
     fn new() -> Self {
         Self {
-            accepts: Recent::new(ACCEPTS_MAX),
+            accepts: LruMap::new(ACCEPTS_MAX),
             forgotten: None,
         }
     }
 }
 
-impl Known {
+impl TagVariant {
     fn no_longer_asks(&mut self, node: NodeId) {
         self.asker = self.asker.take().filter(|asker| asker.node != node);
     }
 }
 
-impl Held {
+impl CachedMeaning {
     fn age(&self, now: Instant) -> Duration {
         self.age
             .saturating_add(now.saturating_duration_since(self.told))
     }
 
-    fn within(&self, fresh: Duration, now: Instant) -> Option<(Meaning, Duration)> {
+    fn within(&self, fresh: Duration, now: Instant) -> Option<(TagMeaning, Duration)> {
         let age = self.age(now);
         (age < fresh.min(TTL_MAX)).then_some((self.meaning, age))
     }

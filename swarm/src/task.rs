@@ -48,32 +48,32 @@ use rand::rngs::StdRng;
 
 pub use self::action::{Action, Fallback, OriginFailure, ReaderId, RunId};
 use self::alarm::Alarm;
-use self::fallback::Stranded;
-use self::link::Link;
+use self::fallback::StalledPieces;
+use self::link::HomeLink;
 use self::neighbour::Neighbour;
-use self::news::News;
-use self::origin::Origin;
-use self::pick::Questions;
+use self::news::UnannouncedPieces;
+use self::origin::OriginRuns;
+use self::pick::TurnRequests;
 use self::pieces::Pieces;
-use crate::patience::Patience;
+use crate::patience::SilenceEstimator;
 use crate::times;
 use crate::tuning::Tuning;
 
 /// The downloader of one task.
 #[derive(Debug)]
-pub struct Task {
+pub struct Downloader {
     id: TaskId,
     tuning: Tuning,
     geometry: Geometry,
     pieces: Pieces,
     neighbours: BTreeMap<NodeId, Neighbour>,
-    link: Link,
-    origin: Origin,
-    questions: Questions,
+    link: HomeLink,
+    origin: OriginRuns,
+    questions: TurnRequests,
     readers: Readers,
-    stranded: Stranded,
-    patience: Patience,
-    news: News,
+    stranded: StalledPieces,
+    patience: SilenceEstimator,
+    news: UnannouncedPieces,
     alarm: Alarm,
     actions: VecDeque<Action>,
     rng: StdRng,
@@ -82,19 +82,19 @@ pub struct Task {
 /// The local clients that are reading the blob.
 #[derive(Debug, Default)]
 struct Readers {
-    waiting: BTreeMap<ReaderId, Waiting>,
+    waiting: BTreeMap<ReaderId, WaitingReader>,
     /// Whether the blob is being prefetched.
     background: bool,
 }
 
 /// The piece that a local client is waiting for.
 #[derive(Clone, Copy, Debug)]
-struct Waiting {
+struct WaitingReader {
     piece: PieceIndex,
     since: Instant,
 }
 
-impl Task {
+impl Downloader {
     /// Creates a downloader that already holds `have`. `seed` seeds the tie-breaks.
     ///
     /// `homes` lists the homes to try, best first. It ends with this node, since a node that
@@ -113,15 +113,15 @@ impl Task {
             id,
             tuning: Tuning::DEFAULT,
             geometry,
-            origin: Origin::new(&have),
+            origin: OriginRuns::new(&have),
             pieces: Pieces::new(have),
             neighbours: BTreeMap::new(),
-            link: Link::new(homes, now),
-            questions: Questions::default(),
+            link: HomeLink::new(homes, now),
+            questions: TurnRequests::default(),
             readers: Readers::default(),
-            stranded: Stranded::default(),
-            patience: Patience::default(),
-            news: News::default(),
+            stranded: StalledPieces::default(),
+            patience: SilenceEstimator::default(),
+            news: UnannouncedPieces::default(),
             alarm: Alarm::new(now),
             actions: VecDeque::new(),
             rng: StdRng::seed_from_u64(seed),
@@ -435,9 +435,9 @@ impl Task {
             .readers
             .waiting
             .entry(reader)
-            .or_insert(Waiting { piece, since: now });
+            .or_insert(WaitingReader { piece, since: now });
         if waiting.piece != piece {
-            *waiting = Waiting { piece, since: now };
+            *waiting = WaitingReader { piece, since: now };
         }
         self.advance(now);
     }

@@ -122,10 +122,10 @@ impl Default for Tuning {
 const NEVER: Duration = Duration::from_secs(1 << 20);
 
 /// A rule's name and the function that disables it.
-type Rule = (&'static str, fn(&mut Tuning));
+type RuleSwitch = (&'static str, fn(&mut Tuning));
 
 /// The rules that can be disabled to measure their effect.
-pub const RULES: &[Rule] = &[
+pub const RULES: &[RuleSwitch] = &[
     ("first-alone", |it| it.first_alone = Duration::ZERO),
     ("homes-told", |it| it.homes_told = 0),
     ("more-in-flight", |it| it.more_in_flight = 0),

@@ -20,9 +20,9 @@ use std::time::Duration;
 use darter_tracker::{Bitmap, NodeId, PieceIndex, TaskId};
 
 use crate::intake::BYTES_MAX;
-use crate::lag::Lag;
+use crate::lag::LagEstimator;
 use crate::tuning::{PIECES_BEFORE, Tuning};
-use slots::Slots;
+use slots::UploadSlots;
 
 /// Turns that may be offered or accepted in addition to the active uploads. The next piece is
 /// requested while one is being sent, so the link never idles for a round trip.
@@ -40,7 +40,7 @@ pub struct Ticket(pub u64);
 
 /// The next step for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum UploadStep {
     /// Offer the turn. Call [`Uploads::take`] when the peer picks a piece, or [`Uploads::finish`]
     /// if it passes.
     Offer(Ticket),
@@ -52,7 +52,7 @@ pub enum Step {
 #[derive(Debug)]
 pub struct Uploads {
     next: u64,
-    requests: BTreeMap<Ticket, Request>,
+    requests: BTreeMap<Ticket, UploadRequest>,
     /// Per task: when it last got a turn. A new task starts at the back of the queue.
     offered: BTreeMap<TaskId, u64>,
     /// The number of turns offered so far.
@@ -60,13 +60,13 @@ pub struct Uploads {
     /// The number of pieces served, per task and peer.
     shares: BTreeMap<(TaskId, NodeId), u32>,
     /// Suggestion state for requested tasks that this node is not pulling.
-    stocks: BTreeMap<TaskId, Stock>,
-    slots: Slots,
-    lag: Lag,
+    stocks: BTreeMap<TaskId, UnnamedPieces>,
+    slots: UploadSlots,
+    lag: LagEstimator,
 }
 
 #[derive(Debug)]
-struct Request {
+struct UploadRequest {
     task: TaskId,
     peer: NodeId,
     /// The number of pieces that the peer holds. Fewer means higher priority.
@@ -75,11 +75,11 @@ struct Request {
     piece: Option<PieceIndex>,
     /// An upper bound on the size of the chosen piece.
     bytes: u32,
-    state: State,
+    state: UploadState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum UploadState {
     Waiting,
     Offered,
     /// The peer has chosen a piece and is waiting for a slot.
@@ -104,8 +104,8 @@ impl Uploads {
             offers: 0,
             shares: BTreeMap::new(),
             stocks: BTreeMap::new(),
-            slots: Slots::new(tuning),
-            lag: Lag::new(tuning.more_in_flight),
+            slots: UploadSlots::new(tuning),
+            lag: LagEstimator::new(tuning.more_in_flight),
         }
     }
 
@@ -116,10 +116,10 @@ impl Uploads {
         task: TaskId,
         peer: NodeId,
         holds: u32,
-    ) -> Option<(Ticket, Vec<Step>)> {
+    ) -> Option<(Ticket, Vec<UploadStep>)> {
         let waiting = || {
             self.of(&task)
-                .filter(|request| request.state == State::Waiting)
+                .filter(|request| request.state == UploadState::Waiting)
         };
         if waiting().count() >= QUEUE_PER_TASK || waiting().any(|request| request.peer == peer) {
             return None;
@@ -130,13 +130,13 @@ impl Uploads {
         let ticket = Ticket(self.next);
         self.requests.insert(
             ticket,
-            Request {
+            UploadRequest {
                 task,
                 peer,
                 holds,
                 piece: None,
                 bytes: 0,
-                state: State::Waiting,
+                state: UploadState::Waiting,
             },
         );
         self.offered.entry(task).or_insert(self.offers);
@@ -151,10 +151,10 @@ impl Uploads {
         piece: PieceIndex,
         bytes: u32,
         after: Duration,
-    ) -> Vec<Step> {
+    ) -> Vec<UploadStep> {
         match self.requests.get_mut(&ticket) {
-            Some(request) if request.state == State::Offered => {
-                (request.state, request.bytes) = (State::Ready, bytes);
+            Some(request) if request.state == UploadState::Offered => {
+                (request.state, request.bytes) = (UploadState::Ready, bytes);
                 let named = request.piece.replace(piece);
                 if let Some(stock) = self.stocks.get_mut(&request.task) {
                     stock.left.remove(piece);
@@ -184,7 +184,7 @@ impl Uploads {
         let task = self.requests.get(&ticket)?.task;
         let under_way: BTreeSet<PieceIndex> =
             self.of(&task).filter_map(|request| request.piece).collect();
-        let stock = self.stocks.entry(task).or_insert_with(|| Stock {
+        let stock = self.stocks.entry(task).or_insert_with(|| UnnamedPieces {
             left: have.clone(),
             spreads: false,
         });
@@ -197,7 +197,7 @@ impl Uploads {
     }
 
     /// Ends an active or queued request and returns the steps for other requests.
-    pub fn finish(&mut self, ticket: Ticket) -> Vec<Step> {
+    pub fn finish(&mut self, ticket: Ticket) -> Vec<UploadStep> {
         if let Some(request) = self.requests.remove(&ticket)
             && self.of(&request.task).next().is_none()
         {
@@ -247,36 +247,36 @@ impl Uploads {
     pub fn active(&self) -> usize {
         self.requests
             .values()
-            .filter(|request| request.state == State::Active)
+            .filter(|request| request.state == UploadState::Active)
             .count()
     }
 
-    fn of<'a>(&'a self, task: &'a TaskId) -> impl Iterator<Item = &'a Request> {
+    fn of<'a>(&'a self, task: &'a TaskId) -> impl Iterator<Item = &'a UploadRequest> {
         self.requests
             .values()
             .filter(move |request| request.task == *task)
     }
 
     /// Fills free slots with peers that have chosen a piece, then offers turns.
-    fn proceed(&mut self) -> Vec<Step> {
+    fn proceed(&mut self) -> Vec<UploadStep> {
         let mut steps = Vec::new();
         // The loops below change neither value.
         let (slots, turns) = (self.slots(), AHEAD + self.lag.turns().min(self.more()));
         while self.active() < slots
-            && let Some(ticket) = self.foremost(State::Ready)
+            && let Some(ticket) = self.foremost(UploadState::Ready)
         {
-            self.set(ticket, State::Active);
-            steps.push(Step::Serve(ticket));
+            self.set(ticket, UploadState::Active);
+            steps.push(UploadStep::Serve(ticket));
         }
         while self.placed() < slots + turns
-            && let Some(ticket) = self.foremost(State::Waiting)
+            && let Some(ticket) = self.foremost(UploadState::Waiting)
         {
-            self.set(ticket, State::Offered);
+            self.set(ticket, UploadState::Offered);
             self.offers += 1;
             if let Some(request) = self.requests.get(&ticket) {
                 self.offered.insert(request.task, self.offers);
             }
-            steps.push(Step::Offer(ticket));
+            steps.push(UploadStep::Offer(ticket));
         }
         steps
     }
@@ -285,11 +285,11 @@ impl Uploads {
     fn placed(&self) -> usize {
         self.requests
             .values()
-            .filter(|request| request.state != State::Waiting)
+            .filter(|request| request.state != UploadState::Waiting)
             .count()
     }
 
-    fn set(&mut self, ticket: Ticket, state: State) {
+    fn set(&mut self, ticket: Ticket, state: UploadState) {
         if let Some(request) = self.requests.get_mut(&ticket) {
             request.state = state;
         }
@@ -298,12 +298,12 @@ impl Uploads {
     /// Returns the neediest peer of the task that has waited longest for a turn. A task whose
     /// pieces have all been served once is delayed by a few turns, since its receivers can spread
     /// it.
-    fn foremost(&self, state: State) -> Option<Ticket> {
+    fn foremost(&self, state: UploadState) -> Option<Ticket> {
         let candidates = self
             .requests
             .iter()
             .filter(|(_, request)| request.state == state);
-        let last = |request: &Request| {
+        let last = |request: &UploadRequest| {
             let spreads = self
                 .stocks
                 .get(&request.task)
@@ -323,12 +323,12 @@ impl Uploads {
 /// thirteen pieces, the last is expected on the forty-first turn. In a simulation with 16 nodes,
 /// suggestions reduce the time from 1.091 to 1.062 times the bound.
 #[derive(Debug, Default)]
-pub struct Unshared {
+pub struct UnsharedPieces {
     /// How often each piece was suggested.
     named: BTreeMap<PieceIndex, u32>,
 }
 
-impl Unshared {
+impl UnsharedPieces {
     /// Limit on candidate pieces. It exceeds the number of concurrent turns, so each gets a
     /// different suggestion.
     pub const PIECES_MAX: usize = 32;
@@ -353,7 +353,7 @@ impl Unshared {
 
 /// Suggestion state for a task that this node is not pulling.
 #[derive(Debug)]
-struct Stock {
+struct UnnamedPieces {
     /// Pieces that no peer has taken in the current round.
     left: Bitmap,
     /// Whether every piece has been taken at least once.
@@ -376,7 +376,7 @@ mod tests {
     }
 
     /// The peer immediately chooses a small piece.
-    fn take(uploads: &mut Uploads, ticket: Ticket) -> Vec<Step> {
+    fn take(uploads: &mut Uploads, ticket: Ticket) -> Vec<UploadStep> {
         uploads.take(ticket, PieceIndex(0), 1, Duration::ZERO)
     }
 
@@ -411,15 +411,15 @@ mod tests {
         let first: Vec<Ticket> = (0..Tuning::DEFAULT.uploads as u8)
             .map(|number| {
                 let (ticket, steps) = ask(&mut uploads, number, 5);
-                assert_eq!(steps, [Step::Offer(ticket)]);
-                assert_eq!(take(&mut uploads, ticket), [Step::Serve(ticket)]);
+                assert_eq!(steps, [UploadStep::Offer(ticket)]);
+                assert_eq!(take(&mut uploads, ticket), [UploadStep::Serve(ticket)]);
                 ticket
             })
             .collect();
         let (ahead, steps) = ask(&mut uploads, 100, 5);
         assert_eq!(
             steps,
-            [Step::Offer(ahead)],
+            [UploadStep::Offer(ahead)],
             "one more says what it wants meanwhile"
         );
         let (rich, steps) = ask(&mut uploads, 101, 9);
@@ -434,11 +434,11 @@ mod tests {
         assert_eq!(take(&mut uploads, rich), [], "it was not offered anything");
         assert_eq!(
             uploads.finish(first[0]),
-            [Step::Serve(ahead), Step::Offer(poor)]
+            [UploadStep::Serve(ahead), UploadStep::Offer(poor)]
         );
         assert_eq!(
             uploads.finish(poor),
-            [Step::Offer(rich)],
+            [UploadStep::Offer(rich)],
             "a withdrawn turn goes to the next peer"
         );
         assert_eq!(uploads.active(), Tuning::DEFAULT.uploads);
@@ -457,8 +457,8 @@ mod tests {
             .collect();
         let (greedy, _) = uploads.request(task(1), peer(1), 0).unwrap();
         let (poor, _) = uploads.request(task(1), peer(2), 9).unwrap();
-        assert_eq!(uploads.finish(others[0]), [Step::Offer(poor)]);
-        assert_eq!(uploads.finish(others[1]), [Step::Offer(greedy)]);
+        assert_eq!(uploads.finish(others[0]), [UploadStep::Offer(poor)]);
+        assert_eq!(uploads.finish(others[1]), [UploadStep::Offer(greedy)]);
     }
 
     #[test]
@@ -474,8 +474,8 @@ mod tests {
         let mut served = BTreeMap::<TaskId, usize>::new();
         let mut steps = take(&mut uploads, first);
         while let Some(step) = steps.pop() {
-            let (Step::Offer(ticket) | Step::Serve(ticket)) = step;
-            if matches!(step, Step::Offer(_)) {
+            let (UploadStep::Offer(ticket) | UploadStep::Serve(ticket)) = step;
+            if matches!(step, UploadStep::Offer(_)) {
                 *served.entry(uploads.requests[&ticket].task).or_default() += 1;
             }
             steps.extend(uploads.finish(ticket));
@@ -503,8 +503,8 @@ mod tests {
         let mut turns = [0; 2];
         while turns[0] + turns[1] < 210 {
             let step = steps.remove(0);
-            let (Step::Offer(ticket) | Step::Serve(ticket)) = step;
-            let Request {
+            let (UploadStep::Offer(ticket) | UploadStep::Serve(ticket)) = step;
+            let UploadRequest {
                 task, peer, holds, ..
             } = uploads.requests[&ticket];
             turns[usize::from(holds > 0)] += 1;
@@ -517,7 +517,7 @@ mod tests {
 
     #[test]
     fn what_one_alone_has_is_named_to_one_after_the_other() {
-        let mut unshared = Unshared::default();
+        let mut unshared = UnsharedPieces::default();
         let mut name = |pieces: &[u32]| {
             unshared.set(pieces.iter().copied().map(PieceIndex));
             unshared.name().map(|piece| piece.0)
@@ -575,10 +575,10 @@ mod tests {
         for _ in 0..pieces {
             while let Some(step) = steps.pop() {
                 match step {
-                    Step::Offer(ticket) => {
+                    UploadStep::Offer(ticket) => {
                         steps.extend(uploads.take(ticket, PieceIndex(0), bytes, answer))
                     }
-                    Step::Serve(ticket) => active.push_back(ticket),
+                    UploadStep::Serve(ticket) => active.push_back(ticket),
                 }
             }
             most = most.max(active.len());

@@ -14,7 +14,7 @@ use darter_tracker::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::tags::{Accepts, TagAnswer, TagId, TagNews};
+use crate::tags::{AcceptHash, TagAnswer, TagId, TagNews};
 
 /// The first frame of a stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +36,7 @@ pub enum Open {
     /// Requests a turn. The response is a [`TurnReply`], possibly after some `Queued` frames.
     ///
     /// Closing the stream gives up the turn. A peer that uses the turn keeps the stream open until
-    /// the piece has arrived, or requests the next turn with a [`LineFrame`] once it has chosen the
+    /// the piece has arrived, or requests the next turn with a [`TurnFrame`] once it has chosen the
     /// piece.
     Ask {
         /// The task.
@@ -115,7 +115,7 @@ pub enum Call {
         /// The tag.
         tag: TagId,
         /// The media types that the caller's client accepts.
-        accepts: Accepts,
+        accepts: AcceptHash,
         /// A result must be younger than this.
         fresh: Duration,
     },
@@ -168,7 +168,7 @@ pub struct HomeNews {
 /// A requester's frame on an [`Open::Ask`] stream after [`TurnReply::Turn`]. Reusing the stream
 /// takes fewer packets than one stream per turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LineFrame {
+pub enum TurnFrame {
     /// Requests another turn, which is answered like the first. The previous turn counts as used:
     /// the requester has chosen its piece or is about to.
     Again {
@@ -214,7 +214,7 @@ pub enum TurnReply {
         ticket: u64,
         /// The piece that the sender prefers over equally rare ones. No other member has it, and
         /// other peers got different suggestions.
-        rather: Added<PieceIndex>,
+        preferred: Added<PieceIndex>,
     },
     /// The queue is full.
     Busy,
@@ -251,7 +251,10 @@ mod tests {
     /// docs/wire.md lists these bytes. An older member sees an unknown variant.
     #[test]
     fn what_was_added_stands_at_the_end() {
-        let (tag, accepts) = (TagId::new("https://r:443", "a", "b"), Accepts::new(["c/d"]));
+        let (tag, accepts) = (
+            TagId::new("https://r:443", "a", "b"),
+            AcceptHash::new(["c/d"]),
+        );
         let bytes = |call: Call| {
             let bytes = postcard::to_stdvec(&call).unwrap();
             assert_eq!(postcard::from_bytes::<Call>(&bytes), Ok(call));
@@ -278,7 +281,7 @@ mod tests {
         let turn = |piece| {
             postcard::to_stdvec(&TurnReply::Turn {
                 ticket: 200,
-                rather: Added(piece),
+                preferred: Added(piece),
             })
         };
         assert_eq!(

@@ -396,13 +396,13 @@ impl<T: Tracker> Suite<'_, T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memory::Cluster;
+    use crate::memory::MemoryCluster;
     use std::pin::pin;
     use std::task::{Context, Poll, Waker};
 
     #[test]
     fn the_in_memory_tracker_conforms() {
-        let cluster = Cluster::default();
+        let cluster = MemoryCluster::default();
         let member = |byte| {
             let id = NodeId::from_bytes([byte; 16]);
             (id, cluster.node(id))

@@ -117,7 +117,7 @@ fn nibble(digit: u8) -> Option<u8> {
 
 /// The wire form: the algorithm's number and the raw value, 34 bytes instead of 71.
 #[derive(Serialize, Deserialize)]
-enum Wire {
+enum WireDigest {
     Sha256([u8; 32]),
     Sha512([u8; 32], [u8; 32]),
 }
@@ -125,12 +125,12 @@ enum Wire {
 impl Serialize for Digest {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
-            Self::Sha256(value) => Wire::Sha256(*value),
+            Self::Sha256(value) => WireDigest::Sha256(*value),
             Self::Sha512(value) => {
                 let (mut first, mut second) = ([0; 32], [0; 32]);
                 first.copy_from_slice(&value[..32]);
                 second.copy_from_slice(&value[32..]);
-                Wire::Sha512(first, second)
+                WireDigest::Sha512(first, second)
             }
         }
         .serialize(serializer)
@@ -139,9 +139,9 @@ impl Serialize for Digest {
 
 impl<'de> Deserialize<'de> for Digest {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(match Wire::deserialize(deserializer)? {
-            Wire::Sha256(value) => Self::Sha256(value),
-            Wire::Sha512(first, second) => {
+        Ok(match WireDigest::deserialize(deserializer)? {
+            WireDigest::Sha256(value) => Self::Sha256(value),
+            WireDigest::Sha512(first, second) => {
                 let mut value = [0; 64];
                 value[..32].copy_from_slice(&first);
                 value[32..].copy_from_slice(&second);

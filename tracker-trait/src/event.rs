@@ -11,7 +11,7 @@ use crate::task::{Geometry, TaskId};
 
 /// An event and its position in its author's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Event {
+pub struct GossipEvent {
     /// The member that published the event.
     pub author: NodeId,
     /// The author's boot epoch.

@@ -27,7 +27,7 @@ pub mod task;
 pub use added::Added;
 pub use digest::{Digest, DigestError};
 pub use error::TrackerError;
-pub use event::{Event, EventBody};
+pub use event::{EventBody, GossipEvent};
 pub use pause::{Pause, RegistryTag};
 pub use peer::{NodeId, Role};
 pub use piece::{Bitmap, PieceDigest, PieceIndex, PieceProof, PieceRange, PieceSize, Signer};

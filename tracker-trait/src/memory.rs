@@ -1,6 +1,6 @@
 //! An in-memory tracker: the simplest one that meets every guarantee of the interface.
 //!
-//! One [`Cluster`] holds all state. [`Cluster::node`] returns a member's view of it, which
+//! One [`MemoryCluster`] holds all state. [`MemoryCluster::node`] returns a member's view of it, which
 //! implements [`Tracker`]. This tracker leases one piece at a time, introduces all members to each
 //! other and never expires state. It illustrates the interface and is not meant to be fast.
 
@@ -23,10 +23,10 @@ const LAPSE: Duration = Duration::MAX;
 
 /// The state that all members share.
 #[derive(Clone, Debug, Default)]
-pub struct Cluster(Arc<Mutex<BTreeMap<TaskId, Task>>>);
+pub struct MemoryCluster(Arc<Mutex<BTreeMap<TaskId, MemoryTask>>>);
 
 #[derive(Debug, Default)]
-struct Task {
+struct MemoryTask {
     geometry: Option<Geometry>,
     members: BTreeMap<NodeId, BTreeSet<PieceIndex>>,
     leases: BTreeMap<LeaseId, (NodeId, PieceIndex)>,
@@ -39,10 +39,10 @@ struct Task {
 #[derive(Clone, Debug)]
 pub struct MemoryTracker {
     me: NodeId,
-    cluster: Cluster,
+    cluster: MemoryCluster,
 }
 
-impl Cluster {
+impl MemoryCluster {
     /// Returns the tracker for member `me`.
     #[must_use]
     pub fn node(&self, me: NodeId) -> MemoryTracker {
@@ -52,12 +52,12 @@ impl Cluster {
         }
     }
 
-    fn tasks(&self) -> MutexGuard<'_, BTreeMap<TaskId, Task>> {
+    fn tasks(&self) -> MutexGuard<'_, BTreeMap<TaskId, MemoryTask>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Task {
+impl MemoryTask {
     fn merge(&mut self, node: NodeId, have: Option<&Bitmap>) {
         if let (Some(have), Some(held)) = (have, self.members.get_mut(&node)) {
             held.extend(have.iter());

@@ -7,9 +7,9 @@ use anyhow::{Context as _, Result, bail};
 use crate::step::{cargo, succeed};
 use crate::{deny, fence, fuzz, tidy};
 
-type Step = (&'static str, fn() -> Result<()>);
+type CiStep = (&'static str, fn() -> Result<()>);
 
-const STEPS: [Step; 7] = [
+const STEPS: [CiStep; 7] = [
     ("fmt", fmt),
     ("tidy", tidy::check),
     ("fence", fence::check),
@@ -21,7 +21,7 @@ const STEPS: [Step; 7] = [
 
 /// Runs all steps, or only the named one.
 pub(crate) fn run(only: Option<&str>) -> Result<()> {
-    let steps: Vec<&Step> = STEPS
+    let steps: Vec<&CiStep> = STEPS
         .iter()
         .filter(|(name, _)| only.is_none_or(|only| only == *name))
         .collect();

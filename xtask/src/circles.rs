@@ -11,9 +11,9 @@ type Module = (String, String);
 
 /// The dependencies between modules, excluding tests.
 #[derive(Default)]
-pub(crate) struct Uses(BTreeSet<(Module, Module)>);
+pub(crate) struct ModuleGraph(BTreeSet<(Module, Module)>);
 
-impl Uses {
+impl ModuleGraph {
     /// Records the modules that a file uses.
     pub(crate) fn note(&mut self, path: &str, text: &str) {
         let Some((room, file)) = path
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn a_circle_is_found_however_long_it_is() {
-        let mut uses = Uses::default();
+        let mut uses = ModuleGraph::default();
         uses.note(
             "swarm/src/home.rs",
             "use crate::task::link::WAIT;\nuse crate::home::lease;\n",

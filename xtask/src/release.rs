@@ -34,7 +34,7 @@ pub(crate) fn make() -> Result<()> {
         fs::remove_dir_all(&dist)?;
     }
     fs::create_dir_all(&dist)?;
-    let image = Image::begin()?;
+    let image = ReleaseImage::begin()?;
     for (platform, triple) in PLATFORMS {
         println!("{platform} ...");
         package::build(triple)?;
@@ -129,11 +129,11 @@ fn archive(dist: &Path, triple: &str, program: &Path) -> Result<()> {
 
 /// A multi-architecture image, built from the last stage of `deploy/image/Dockerfile` and the
 /// binaries built here.
-struct Image {
+struct ReleaseImage {
     name: String,
 }
 
-impl Image {
+impl ReleaseImage {
     fn begin() -> Result<Self> {
         let name = format!("localhost/darter-release:{VERSION}-{}", std::process::id());
         succeed(Command::new("buildah").args(["manifest", "create", &name]))?;

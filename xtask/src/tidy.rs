@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Result, bail};
 
-use crate::circles::Uses;
+use crate::circles::ModuleGraph;
 use crate::mentions::Mentions;
 use crate::names::TypeNames;
 use crate::prose::Prose;
@@ -102,7 +102,8 @@ pub(crate) fn check() -> Result<()> {
     let mut git = Command::new("git");
     git.current_dir(&root)
         .args(["ls-files", "--cached", "--others", "--exclude-standard"]);
-    let (mut problems, mut uses, mut mentions) = (Vec::new(), Uses::default(), Mentions::default());
+    let (mut problems, mut uses, mut mentions) =
+        (Vec::new(), ModuleGraph::default(), Mentions::default());
     let (mut names, mut prose) = (TypeNames::default(), Prose::default());
     for path in output(&mut git)?.lines() {
         // Deleted but not yet staged, or not text.

@@ -38,20 +38,20 @@ pub fn accept() -> String {
 pub struct Manifest {
     /// The per-platform manifests of an index.
     #[serde(default)]
-    pub manifests: Vec<Entry>,
+    pub manifests: Vec<ManifestEntry>,
     /// The image's configuration.
-    pub config: Option<Entry>,
+    pub config: Option<ManifestEntry>,
     /// The image's layers.
     #[serde(default)]
-    pub layers: Vec<Entry>,
+    pub layers: Vec<ManifestEntry>,
     /// The layers of a Docker schema 1 manifest.
     #[serde(default)]
-    pub fs_layers: Vec<Layer>,
+    pub fs_layers: Vec<Schema1Layer>,
 }
 
 /// A descriptor in a manifest.
 #[derive(Clone, Debug, Deserialize)]
-pub struct Entry {
+pub struct ManifestEntry {
     /// The media type.
     #[serde(rename = "mediaType")]
     pub media_type: Option<String>,
@@ -81,7 +81,7 @@ pub struct Platform {
 /// A layer in a Docker schema 1 manifest.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Layer {
+pub struct Schema1Layer {
     /// Its digest.
     pub blob_sum: String,
 }

@@ -16,14 +16,14 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Metric, Registry, Unit};
 
 pub use self::closed::ClosedPorts;
-pub use self::files::{FileFailure, Files};
+pub use self::files::{FileFailure, FileMetrics};
 pub use self::labels::{
-    DropLabel, DropReason, FallbackLabel, FallbackReason, PieceOrigin, TcpFallback,
-    TcpFallbackLabel, Way,
+    DatagramDropReason, DropLabel, FallbackLabel, FallbackReason, PieceOrigin, TcpFallback,
+    TcpFallbackLabel, TransportKind,
 };
 use self::labels::{SourceLabel, TransportLabel};
-pub use self::missed::{Asked, Miss, Missed, Misses, PassedBytes};
-pub use self::tunnels::{Tunnel, Tunnels};
+pub use self::missed::{MissLog, MissReason, MissRecord, PassedBytes, RequestedItem};
+pub use self::tunnels::{TunnelGuard, TunnelMetrics};
 
 /// All of the agent's counters and gauges. A clone of a field is cheap and updates the same series.
 /// The help texts in [`Metrics::default`] describe the fields.
@@ -46,12 +46,12 @@ pub struct Metrics {
     pub client_bytes: Counter,
     pub client_refusals: Counter,
     pub passed_bytes: Counter,
-    pub tunnels: Tunnels,
-    pub misses: Misses,
+    pub tunnels: TunnelMetrics,
+    pub misses: MissLog,
     pub ahead: Counter,
     pub unread_bytes: Counter,
     pub tags_known: Counter,
-    pub files: Files,
+    pub files: FileMetrics,
     pub active_tasks: Gauge,
     pieces: Family<SourceLabel, Counter>,
     pub evictions: Counter,
@@ -147,12 +147,12 @@ impl Default for Metrics {
                 "passed",
                 "Bytes passed from upstreams to clients outside the swarm",
             ),
-            tunnels: Tunnels::new(bytes(
+            tunnels: TunnelMetrics::new(bytes(
                 all,
                 "tunnelled",
                 "Bytes that bypassed the swarm through blind tunnels",
             )),
-            misses: Misses::default(),
+            misses: MissLog::default(),
             ahead: plain(
                 all,
                 "layers_ahead",
@@ -165,7 +165,7 @@ impl Default for Metrics {
             ),
             // These lookups needed no request to the registry.
             tags_known: plain(all, "tags_known", "Tag lookups answered by the cluster"),
-            files: Files::new(all),
+            files: FileMetrics::new(all),
             active_tasks: plain(all, "active_tasks", "Pulls in progress"),
             pieces: plain(all, "pieces", "Pieces stored, by source"),
             evictions: plain(all, "evictions", "Blobs evicted from the cache"),
@@ -226,7 +226,7 @@ impl Default for Metrics {
         for reason in FallbackReason::ALL {
             drop(metrics.fallbacks.get_or_create(&FallbackLabel { reason }));
         }
-        for transport in [Way::Quic, Way::Tcp] {
+        for transport in [TransportKind::Quic, TransportKind::Tcp] {
             drop(
                 metrics
                     .received_over
@@ -272,7 +272,7 @@ impl Metrics {
     }
 
     /// Counts a verified piece from a peer.
-    pub fn received(&self, way: Way, bytes: u64) {
+    pub fn received(&self, way: TransportKind, bytes: u64) {
         self.peer_received_bytes.inc_by(bytes);
         self.received_over
             .get_or_create(&TransportLabel { transport: way })
@@ -280,7 +280,7 @@ impl Metrics {
     }
 
     /// Counts a piece that was sent to a peer.
-    pub fn sent(&self, way: Way, bytes: u64) {
+    pub fn sent(&self, way: TransportKind, bytes: u64) {
         self.peer_sent_bytes.inc_by(bytes);
         self.sent_over
             .get_or_create(&TransportLabel { transport: way })
@@ -289,7 +289,7 @@ impl Metrics {
 
     /// Records a blind tunnel to a host such as `registry.example.org` or `10.0.0.1:5000`.
     #[must_use]
-    pub fn tunnel(&self, host: &str) -> Tunnel {
+    pub fn tunnel(&self, host: &str) -> TunnelGuard {
         self.tunnels.begin(host, &self.passed_bytes)
     }
 
@@ -305,7 +305,7 @@ impl Metrics {
     }
 
     /// Counts one dropped datagram.
-    pub fn dropped(&self, reason: DropReason) {
+    pub fn dropped(&self, reason: DatagramDropReason) {
         self.gossip_dropped
             .get_or_create(&DropLabel { reason })
             .inc();
@@ -347,7 +347,7 @@ mod tests {
         // Families without a series are not exported.
         metrics.piece(PieceOrigin::Disk);
         metrics.tcp_fallback(TcpFallback::Full);
-        metrics.dropped(DropReason::Full);
+        metrics.dropped(DatagramDropReason::Full);
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, metrics.exposition()).unwrap();
         let kinds = text

@@ -38,28 +38,28 @@ pub struct Model {
 
 /// The hub's description of a repository.
 #[derive(Debug, Deserialize)]
-pub struct List {
+pub struct ModelListing {
     /// The commit that the revision resolves to.
     pub sha: Option<String>,
     /// Its files.
-    pub siblings: Vec<File>,
+    pub siblings: Vec<ModelFile>,
 }
 
 /// A file of a repository.
 #[derive(Debug, Deserialize)]
-pub struct File {
+pub struct ModelFile {
     /// Its path.
     #[serde(rename = "rfilename")]
     pub path: String,
     /// Its length.
     pub size: Option<u64>,
     /// Its LFS metadata, if it is large.
-    pub lfs: Option<Stored>,
+    pub lfs: Option<LfsObject>,
 }
 
 /// A large file in LFS storage.
 #[derive(Debug, Deserialize)]
-pub struct Stored {
+pub struct LfsObject {
     /// Its digest, in hexadecimal digits.
     pub sha256: String,
 }

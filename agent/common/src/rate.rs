@@ -25,14 +25,14 @@ const LOOK: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct RateLimit {
     rate: Arc<AtomicU64>,
-    owed: Mutex<Owed>,
+    owed: Mutex<RateDebt>,
     /// Serves waiters in order of arrival.
     turn: tokio::sync::Mutex<()>,
 }
 
 /// The bytes in excess of the limit at time `at`.
 #[derive(Debug)]
-struct Owed {
+struct RateDebt {
     bytes: f64,
     at: Instant,
 }
@@ -42,7 +42,7 @@ impl RateLimit {
     pub fn following(rate: Arc<AtomicU64>) -> Self {
         Self {
             rate,
-            owed: Mutex::new(Owed {
+            owed: Mutex::new(RateDebt {
                 bytes: 0.0,
                 at: Instant::now(),
             }),
@@ -81,7 +81,7 @@ impl RateLimit {
         let mut owed = lock(&self.owed);
         let now = Instant::now();
         let paid = now.saturating_duration_since(owed.at).as_secs_f64() * rate;
-        *owed = Owed {
+        *owed = RateDebt {
             bytes: (owed.bytes - paid).max(0.0) + bytes as f64,
             at: now,
         };

@@ -7,9 +7,9 @@ use std::fmt;
 const NAMED_MAX: usize = 8;
 
 /// A number of bytes.
-pub struct Size(pub u64);
+pub struct ByteSize(pub u64);
 
-impl fmt::Display for Size {
+impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let units = [(1_u64 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB")];
         let (unit, name) = units

@@ -9,19 +9,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darter_common::host::{HostPattern, HostPort};
-use darter_store::{self as store, Space};
+use darter_store::{self as store, DiskSpace};
 
 use darter_tracker::Role;
 
-use super::check::{self, Listeners};
+use super::check::{self, ListenAddresses};
 use super::files;
-use super::read::{Reader, join};
+use super::read::{TreeReader, join};
 use super::repositories::Repositories;
-use super::scalar::{self, Parsed};
-use super::tree::Node;
+use super::scalar::{self, ParseResult};
+use super::tree::YamlNode;
 use super::types::{
-    Admin, Cache, Endpoints, Gossip, Hijack, Identity, Limits, MirrorListener, Node as ThisNode,
-    Peer, Proxy, Redacted, Registry, RegistryMirror, Rule,
+    AdminConfig, CacheConfig, EndpointsConfig, GossipConfig, HijackConfig, LimitsConfig,
+    MirrorListener, NodeConfig as ThisNode, PeerConfig, ProxyConfig, Redacted, RegistryConfig,
+    RegistryMirror, RuleConfig, TlsIdentity,
 };
 use super::{Config, DRAIN, coverage, host, quantity, sources};
 
@@ -48,7 +49,7 @@ const ALL_DIRECT: &str = "every one of the rules is direct, as is any URL that m
      the swarm";
 
 /// Builds the configuration from the reader's tree, or returns `None` if there are problems.
-pub(super) fn config(reader: &mut Reader<'_>) -> Option<Config> {
+pub(super) fn config(reader: &mut TreeReader<'_>) -> Option<Config> {
     let mut warnings = Vec::new();
     reader.sections();
     let mirrors = reader.each(
@@ -56,7 +57,7 @@ pub(super) fn config(reader: &mut Reader<'_>) -> Option<Config> {
         "registry_mirror.listeners",
         mirror_listener,
     );
-    let listeners = Listeners {
+    let listeners = ListenAddresses {
         proxy: reader.value("proxy.listen", scalar::listen),
         peer: check::for_members(reader, "peer.listen"),
         gossip: check::for_members(reader, "gossip.listen"),
@@ -100,7 +101,7 @@ pub(super) fn config(reader: &mut Reader<'_>) -> Option<Config> {
         reader.nullable("endpoints.hf", scalar::hub),
         reader.nullable("endpoints.pypi", scalar::index),
     );
-    let endpoints = Endpoints {
+    let endpoints = EndpointsConfig {
         listen: listeners.endpoints,
         hf,
         pypi,
@@ -145,18 +146,18 @@ pub(super) fn config(reader: &mut Reader<'_>) -> Option<Config> {
         node: node?,
         secret_file,
         secrets,
-        proxy: Proxy {
+        proxy: ProxyConfig {
             listen: listeners.proxy?,
             tls,
         },
-        peer: Peer {
+        peer: PeerConfig {
             listen: listeners.peer?,
             transport: transport?,
         },
-        gossip: Gossip {
+        gossip: GossipConfig {
             listen: listeners.gossip?,
         },
-        admin: Admin {
+        admin: AdminConfig {
             listen: listeners.admin?,
             token,
             public_metrics: public_metrics?,
@@ -183,11 +184,11 @@ pub(super) fn config(reader: &mut Reader<'_>) -> Option<Config> {
         log_file,
         traces,
         warnings,
-        origin: super::Origin::default(),
+        origin: super::ConfigSource::default(),
     })
 }
 
-fn secrets(reader: &mut Reader<'_>, file: &Path) -> Vec<Redacted<Vec<u8>>> {
+fn secrets(reader: &mut TreeReader<'_>, file: &Path) -> Vec<Redacted<Vec<u8>>> {
     if reader.skips(file.display()) {
         return Vec::new();
     }
@@ -199,7 +200,7 @@ fn secrets(reader: &mut Reader<'_>, file: &Path) -> Vec<Redacted<Vec<u8>>> {
     })
 }
 
-fn admin_token(reader: &mut Reader<'_>) -> Option<Arc<Redacted<String>>> {
+fn admin_token(reader: &mut TreeReader<'_>) -> Option<Arc<Redacted<String>>> {
     const PATH: &str = "admin.token_file";
     let file = reader
         .nullable(PATH, scalar::file)
@@ -210,7 +211,7 @@ fn admin_token(reader: &mut Reader<'_>) -> Option<Arc<Redacted<String>>> {
         .map(Arc::new)
 }
 
-fn node(reader: &mut Reader<'_>, listeners: &Listeners, peers: bool) -> Option<ThisNode> {
+fn node(reader: &mut TreeReader<'_>, listeners: &ListenAddresses, peers: bool) -> Option<ThisNode> {
     const HOST_NAMES: &str = "node.host_names";
     let name = reader.nullable("node.name", scalar::name);
     let host_names = reader.scalars(reader.node(HOST_NAMES), HOST_NAMES, parsed::<HostPattern>);
@@ -237,7 +238,7 @@ fn node(reader: &mut Reader<'_>, listeners: &Listeners, peers: bool) -> Option<T
 }
 
 /// Loads the certificate and key that a mapping names. It must name both or neither.
-fn identity(reader: &mut Reader<'_>, map: &Node, path: &str) -> Option<Arc<Identity>> {
+fn identity(reader: &mut TreeReader<'_>, map: &YamlNode, path: &str) -> Option<Arc<TlsIdentity>> {
     const MISSING: &str = "a certificate and its key belong together";
     // Report the missing one at the position of the other.
     let place = &map.given("cert").or(map.given("key"))?.place;
@@ -258,7 +259,7 @@ fn identity(reader: &mut Reader<'_>, map: &Node, path: &str) -> Option<Arc<Ident
     }
 }
 
-fn cache(reader: &mut Reader<'_>, role: Role) -> Option<Cache> {
+fn cache(reader: &mut TreeReader<'_>, role: Role) -> Option<CacheConfig> {
     let dir = reader.value("cache.dir", scalar::absolute);
     if let Some(dir) = dir.as_ref().filter(|_| !reader.offline)
         && let Some(objection) = store::objection(dir)
@@ -266,15 +267,15 @@ fn cache(reader: &mut Reader<'_>, role: Role) -> Option<Cache> {
         reader.problem("cache.dir", format!("{} {objection}", dir.display()));
     }
     let max_size = reader.value("cache.max_size", |text| match scalar::space(text)? {
-        Space::Bytes(bytes) if bytes < CACHE_BYTES_MIN => Err(format!(
+        DiskSpace::Bytes(bytes) if bytes < CACHE_BYTES_MIN => Err(format!(
             "less than {} MiB, the largest piece",
             CACHE_BYTES_MIN >> 20
         )),
-        Space::Percent(0) => Err("a cache of 0% cannot hold any piece".to_owned()),
+        DiskSpace::Percent(0) => Err("a cache of 0% cannot hold any piece".to_owned()),
         size => Ok(size),
     });
     let min_free = reader.value("cache.min_free", |text| match scalar::space(text)? {
-        Space::Percent(100) => Err("with 100% kept free nothing can be cached".to_owned()),
+        DiskSpace::Percent(100) => Err("with 100% kept free nothing can be cached".to_owned()),
         free => Ok(free),
     });
     let idle = reader.nullable("cache.idle", |text| match quantity::duration(text)? {
@@ -310,7 +311,7 @@ fn cache(reader: &mut Reader<'_>, role: Role) -> Option<Cache> {
         Role::Seed => IDLE_SEED,
     };
     let idle = idle.unwrap_or(by_role);
-    Some(Cache {
+    Some(CacheConfig {
         dir: dir?,
         max_size: max_size?,
         min_free: min_free?,
@@ -321,7 +322,7 @@ fn cache(reader: &mut Reader<'_>, role: Role) -> Option<Cache> {
     })
 }
 
-fn limits(reader: &mut Reader<'_>) -> Option<Limits> {
+fn limits(reader: &mut TreeReader<'_>) -> Option<LimitsConfig> {
     let mut limit = |path| {
         reader.value(path, |text| match scalar::rate(text)? {
             1..RATE_MIN => {
@@ -335,14 +336,18 @@ fn limits(reader: &mut Reader<'_>) -> Option<Limits> {
         limit("limits.upload"),
         limit("limits.per_task"),
     );
-    Some(Limits {
+    Some(LimitsConfig {
         download: download?,
         upload: upload?,
         per_task: per_task?,
     })
 }
 
-fn mirror_listener(reader: &mut Reader<'_>, node: &Node, path: &str) -> Option<MirrorListener> {
+fn mirror_listener(
+    reader: &mut TreeReader<'_>,
+    node: &YamlNode,
+    path: &str,
+) -> Option<MirrorListener> {
     const MISSING: &str = "each mirror needs its own port and one registry";
     let map = reader.map(node, path, &["listen", "remote"])?;
     let listen = reader.required(map, &node.place, path, "listen", MISSING, scalar::listen);
@@ -360,7 +365,7 @@ fn mirror_listener(reader: &mut Reader<'_>, node: &Node, path: &str) -> Option<M
     })
 }
 
-fn rule(reader: &mut Reader<'_>, node: &Node, path: &str) -> Option<Rule> {
+fn rule(reader: &mut TreeReader<'_>, node: &YamlNode, path: &str) -> Option<RuleConfig> {
     const MISSING: &str = "the regular expression to match URLs against";
     let map = reader.map(
         node,
@@ -376,7 +381,7 @@ fn rule(reader: &mut Reader<'_>, node: &Node, path: &str) -> Option<Rule> {
         .unwrap_or(false);
     let redirect = reader.field(map, path, "redirect", parsed::<HostPort>);
     let filter = reader.field(map, path, "filter", |text| Ok(text.to_owned()));
-    Some(Rule {
+    Some(RuleConfig {
         regex: regex?,
         direct,
         use_https,
@@ -385,7 +390,7 @@ fn rule(reader: &mut Reader<'_>, node: &Node, path: &str) -> Option<Rule> {
     })
 }
 
-fn hijack(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> Hijack {
+fn hijack(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> HijackConfig {
     const HOSTS: &str = "hijack.hosts";
     let hosts = reader.scalars(reader.node(HOSTS), HOSTS, parsed::<HostPattern>);
     if !hosts.is_empty() && !reader.given("hijack.cert") && !reader.given("hijack.key") {
@@ -400,16 +405,16 @@ fn hijack(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> Hijack {
     if let Some(identity) = &identity {
         warnings.extend(coverage::warnings(identity, &hosts));
     }
-    Hijack { identity, hosts }
+    HijackConfig { identity, hosts }
 }
 
-fn registries(reader: &mut Reader<'_>) -> BTreeMap<HostPort, Registry> {
+fn registries(reader: &mut TreeReader<'_>) -> BTreeMap<HostPort, RegistryConfig> {
     const PATH: &str = "registries";
     let mut registries = BTreeMap::new();
     let map = reader
         .node(PATH)
         .and_then(|node| reader.any_map(node, PATH));
-    for entry in map.map_or(&[][..], Node::entries) {
+    for entry in map.map_or(&[][..], YamlNode::entries) {
         let path = join(PATH, &entry.key);
         let host = entry.key.parse::<HostPort>();
         if let Err(error) = &host {
@@ -431,7 +436,7 @@ fn registries(reader: &mut Reader<'_>) -> BTreeMap<HostPort, Registry> {
     registries
 }
 
-fn registry(reader: &mut Reader<'_>, node: &Node, path: &str) -> Option<Registry> {
+fn registry(reader: &mut TreeReader<'_>, node: &YamlNode, path: &str) -> Option<RegistryConfig> {
     let map = reader.map(
         node,
         path,
@@ -478,7 +483,7 @@ fn registry(reader: &mut Reader<'_>, node: &Node, path: &str) -> Option<Registry
     if let Err(message) = checked {
         reader.problem_in(map, path, "credentials_file", message);
     }
-    Some(Registry {
+    Some(RegistryConfig {
         insecure_http,
         ca_file,
         authorities,
@@ -489,6 +494,6 @@ fn registry(reader: &mut Reader<'_>, node: &Node, path: &str) -> Option<Registry
 }
 
 /// Parses a scalar with `FromStr`.
-pub(super) fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Parsed<T> {
+pub(super) fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> ParseResult<T> {
     text.parse().map_err(|error| format!("'{text}': {error}"))
 }

@@ -4,15 +4,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use darter_common::route;
 
-use super::read::Reader;
-use super::tree::Value;
+use super::read::TreeReader;
+use super::tree::YamlValue;
 use super::{host, scalar};
 
 const ADVERTISE: &str = "node.advertise";
 
 /// The agent's listen addresses; `None` for an invalid one.
 #[derive(Clone)]
-pub(super) struct Listeners {
+pub(super) struct ListenAddresses {
     pub(super) proxy: Option<SocketAddr>,
     pub(super) peer: Option<SocketAddr>,
     pub(super) gossip: Option<SocketAddr>,
@@ -23,7 +23,7 @@ pub(super) struct Listeners {
 }
 
 /// A socket that the agent opens: its key, protocol and address.
-pub(super) type Opened = (&'static str, Protocol, SocketAddr);
+pub(super) type PlannedSocket = (&'static str, Protocol, SocketAddr);
 
 /// A transport protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,9 +32,9 @@ pub(super) enum Protocol {
     Udp,
 }
 
-impl Listeners {
+impl ListenAddresses {
     /// Returns all sockets that these addresses need. The peer port uses both protocols.
-    pub(super) fn opened(&self) -> Vec<Opened> {
+    pub(super) fn opened(&self) -> Vec<PlannedSocket> {
         use Protocol::{Tcp, Udp};
         let all = [
             ("proxy.listen", Tcp, self.proxy),
@@ -62,10 +62,10 @@ impl Listeners {
 
 /// Reads a listen address for members. The default switches to IPv6 if peers reach this host only
 /// that way.
-pub(super) fn for_members(reader: &mut Reader<'_>, key: &'static str) -> Option<SocketAddr> {
+pub(super) fn for_members(reader: &mut TreeReader<'_>, key: &'static str) -> Option<SocketAddr> {
     let listen = reader.value(key, scalar::listen)?;
     let v6 = match reader.node(ADVERTISE).map(|node| &node.value) {
-        Some(Value::Scalar(advertised)) => {
+        Some(YamlValue::Scalar(advertised)) => {
             scalar::ip(advertised.trim()).is_ok_and(|ip| ip.is_ipv6())
         }
         _ => !reader.offline && has_v6_alone(),
@@ -84,7 +84,7 @@ fn has_v6_alone() -> bool {
 }
 
 /// Checks that the listeners use this host's addresses and do not conflict.
-pub(super) fn listeners(reader: &mut Reader<'_>, listeners: &Listeners) {
+pub(super) fn listeners(reader: &mut TreeReader<'_>, listeners: &ListenAddresses) {
     let opened = listeners.opened();
     for (at, (key, protocol, listen)) in opened.iter().enumerate() {
         let ip = listen.ip();
@@ -109,7 +109,7 @@ pub(super) fn listeners(reader: &mut Reader<'_>, listeners: &Listeners) {
 }
 
 /// Returns whether an address belongs to the target machine. Loopback always does.
-fn is_own(reader: &mut Reader<'_>, ip: IpAddr) -> bool {
+fn is_own(reader: &mut TreeReader<'_>, ip: IpAddr) -> bool {
     (reader.offline && ip.is_loopback()) || reader.skips(ip) || host::has(ip)
 }
 
@@ -125,8 +125,8 @@ fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
 /// Returns the address to advertise, configured or detected. `peers` is false for a proxy-only
 /// agent.
 pub(super) fn advertise(
-    reader: &mut Reader<'_>,
-    listeners: &Listeners,
+    reader: &mut TreeReader<'_>,
+    listeners: &ListenAddresses,
     peers: bool,
 ) -> Option<IpAddr> {
     if !reader.given(ADVERTISE) {
@@ -170,7 +170,7 @@ pub(super) fn advertise(
 
 /// Returns whether the advertised address is unconstrained, so that any address of this host would
 /// work.
-pub(super) fn finds_address(reader: &Reader<'_>, listeners: &Listeners) -> bool {
+pub(super) fn finds_address(reader: &TreeReader<'_>, listeners: &ListenAddresses) -> bool {
     let anywhere = |listen: Option<SocketAddr>| {
         listen
             .map(|listen| listen.ip())
@@ -182,8 +182,8 @@ pub(super) fn finds_address(reader: &Reader<'_>, listeners: &Listeners) -> bool 
 
 /// Returns the listeners' address, or else this host's outward-facing address.
 fn default_advertise(
-    reader: &mut Reader<'_>,
-    listeners: &Listeners,
+    reader: &mut TreeReader<'_>,
+    listeners: &ListenAddresses,
     peers: bool,
 ) -> Option<IpAddr> {
     let reached = [

@@ -16,10 +16,10 @@ use rustls::server::ParsedCertificate;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::types::Identity;
+use super::types::TlsIdentity;
 
 /// Returns the reasons for which clients would reject `identity` for `hosts`.
-pub(super) fn warnings(identity: &Identity, hosts: &[HostPattern]) -> Vec<String> {
+pub(super) fn warnings(identity: &TlsIdentity, hosts: &[HostPattern]) -> Vec<String> {
     let file = identity.cert_file.display();
     let Some(first) = identity.chain.first() else {
         return Vec::new();
@@ -70,7 +70,7 @@ fn names(certificate: &CertificateDer<'_>, name: String) -> Result<(), Box<dyn E
 
 /// Checks that a client that trusts the CA accepts a leaf that it signs for a name.
 fn signs(
-    identity: &Identity,
+    identity: &TlsIdentity,
     ca: &CertificateDer<'static>,
     name: String,
 ) -> Result<(), Box<dyn Error>> {

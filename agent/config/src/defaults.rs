@@ -4,7 +4,7 @@
 //! config default` prints this table, so the two cannot drift apart.
 
 /// A key that has a default.
-pub(super) struct Key {
+pub(super) struct DefaultKey {
     /// The section and key, as in `proxy.listen`, or a top-level key.
     pub(super) path: &'static str,
     /// The default as YAML.
@@ -19,8 +19,8 @@ pub(super) struct Key {
     pub(super) plain: bool,
 }
 
-const fn scalar(path: &'static str, default: &'static str, why: &'static str) -> Key {
-    Key {
+const fn scalar(path: &'static str, default: &'static str, why: &'static str) -> DefaultKey {
+    DefaultKey {
         path,
         default,
         why,
@@ -35,8 +35,8 @@ const fn nested(
     default: &'static str,
     why: &'static str,
     example: &'static [&'static str],
-) -> Key {
-    Key {
+) -> DefaultKey {
+    DefaultKey {
         path,
         default,
         why,
@@ -46,15 +46,15 @@ const fn nested(
     }
 }
 
-const fn unsaid(path: &'static str, default: &'static str, why: &'static str) -> Key {
-    Key {
+const fn unsaid(path: &'static str, default: &'static str, why: &'static str) -> DefaultKey {
+    DefaultKey {
         plain: false,
         ..scalar(path, default, why)
     }
 }
 
 /// All keys in printing order. The keys of a section are adjacent.
-pub(super) const KEYS: &[Key] = &[
+pub(super) const KEYS: &[DefaultKey] = &[
     scalar(
         "node.name",
         "null",
@@ -478,7 +478,7 @@ pub fn yaml() -> String {
          1h30m or 5 minutes.",
     );
     let mut current = None;
-    for Key {
+    for DefaultKey {
         path,
         default,
         why,

@@ -18,9 +18,9 @@ use std::path::Path;
 use darter_common::host::{HostPattern, HostPort};
 use serde_json::{Value as Json, json};
 
-use super::problems::{Place, Problem, Problems};
-use super::read::{Reader, join};
-use super::tree::{self, Entry, Node, Value};
+use super::problems::{ConfigLocation, Problem, Problems};
+use super::read::{TreeReader, join};
+use super::tree::{self, YamlEntry, YamlNode, YamlValue};
 use super::{defaults, scalar, text_of};
 
 /// The header of the output.
@@ -37,7 +37,7 @@ const NO_PEERS: &str =
 
 /// The result of importing a `dfdaemon.yml`.
 #[derive(Clone, Debug)]
-pub struct Imported {
+pub struct ImportedConfig {
     /// The configuration; `darter config check` accepts it.
     pub yaml: String,
     /// The settings that were dropped or changed, and why. Never empty.
@@ -48,7 +48,7 @@ pub struct Imported {
 ///
 /// # Errors
 /// Fails like [`import`], or if the file cannot be read.
-pub fn load(path: &Path, offline: bool) -> Result<Imported, Problems> {
+pub fn load(path: &Path, offline: bool) -> Result<ImportedConfig, Problems> {
     import(&path.display().to_string(), &text_of(path)?, offline)
 }
 
@@ -57,17 +57,17 @@ pub fn load(path: &Path, offline: bool) -> Result<Imported, Problems> {
 ///
 /// # Errors
 /// Returns every problem in the file or its result, with lines and columns.
-pub fn import(file: &str, text: &str, offline: bool) -> Result<Imported, Problems> {
+pub fn import(file: &str, text: &str, offline: bool) -> Result<ImportedConfig, Problems> {
     let root = tree::parse(text).map_err(|problem| Problems::new(file, vec![problem]))?;
-    let mut import = Import {
-        reader: Reader::new(&root),
+    let mut import = Importer {
+        reader: TreeReader::new(&root),
         notes: Vec::new(),
         sources: BTreeMap::new(),
         filter: None,
         out: Json::Null,
     };
     import.file(&root);
-    let Import {
+    let Importer {
         reader,
         mut notes,
         sources,
@@ -79,14 +79,14 @@ pub fn import(file: &str, text: &str, offline: bool) -> Result<Imported, Problem
     }
     let yaml = yaml(&out).map_err(|error| {
         let message = format!("cannot be written as YAML: {error}");
-        Problems::new(file, vec![Problem::new(Place::Whole, "", message)])
+        Problems::new(file, vec![Problem::new(ConfigLocation::Whole, "", message)])
     })?;
     match super::read("", &yaml, std::iter::empty(), offline) {
         Ok((config, unseen)) => {
-            notes.push(Problem::new(Place::Whole, "", NO_PEERS));
+            notes.push(Problem::new(ConfigLocation::Whole, "", NO_PEERS));
             if !unseen.is_empty() {
                 notes.push(Problem::new(
-                    Place::Whole,
+                    ConfigLocation::Whole,
                     "",
                     format!("not checked: {}", unseen.join(", ")),
                 ));
@@ -96,8 +96,8 @@ pub fn import(file: &str, text: &str, offline: bool) -> Result<Imported, Problem
                 .warnings
                 .into_iter()
                 .filter(|warning| !warning.starts_with("secret_file"));
-            notes.extend(warnings.map(|warning| Problem::new(Place::Whole, "", warning)));
-            Ok(Imported {
+            notes.extend(warnings.map(|warning| Problem::new(ConfigLocation::Whole, "", warning)));
+            Ok(ImportedConfig {
                 yaml,
                 notes: Problems::new(file, notes),
             })
@@ -125,10 +125,10 @@ fn yaml(out: &Json) -> Result<String, serde_saphyr::ser::Error> {
 }
 
 /// Maps each key of the result to its v1 key and position.
-type Sources = BTreeMap<String, (String, Place)>;
+type SourceKeys = BTreeMap<String, (String, ConfigLocation)>;
 
 /// Maps a problem in the result back to the original file.
-fn traced(problem: &Problem, sources: &Sources) -> Problem {
+fn traced(problem: &Problem, sources: &SourceKeys) -> Problem {
     let nearest = sources
         .iter()
         .filter(|(key, _)| problem.key.starts_with(key.as_str()))
@@ -137,22 +137,26 @@ fn traced(problem: &Problem, sources: &Sources) -> Problem {
         Some((_, (key, place))) => {
             Problem::new(place.clone(), key.as_str(), problem.message.as_str())
         }
-        None => Problem::new(Place::Whole, problem.key.as_str(), problem.message.as_str()),
+        None => Problem::new(
+            ConfigLocation::Whole,
+            problem.key.as_str(),
+            problem.message.as_str(),
+        ),
     }
 }
 
-struct Import<'a> {
-    reader: Reader<'a>,
+struct Importer<'a> {
+    reader: TreeReader<'a>,
     notes: Vec<Problem>,
-    sources: Sources,
+    sources: SourceKeys,
     /// The query parameters that v1 ignored for all files.
     filter: Option<String>,
     /// The resulting configuration. Unset keys are absent.
     out: Json,
 }
 
-impl Import<'_> {
-    fn file(&mut self, root: &Node) {
+impl Importer<'_> {
+    fn file(&mut self, root: &YamlNode) {
         let Some(map) = self.reader.any_map(root, "") else {
             return;
         };
@@ -166,7 +170,7 @@ impl Import<'_> {
         self.copy(map, "", "ratelimit", "limits.download");
         self.copy(map, "", "ratelimit", "limits.upload");
         let mut rules = Vec::new();
-        for Entry { key, place, node } in
+        for YamlEntry { key, place, node } in
             map.entries().iter().filter(|entry| !is_empty(&entry.node))
         {
             match key.as_str() {
@@ -186,7 +190,7 @@ impl Import<'_> {
             rules.push(json!({"regex": "", "direct": true}));
             let message = "without proxies, v1 passed every proxied request through; an equivalent rule was \
                  added";
-            self.note(&Place::Whole, "proxies", message);
+            self.note(&ConfigLocation::Whole, "proxies", message);
         }
         if let Some(filter) = &self.filter {
             for rule in rules.iter_mut().filter(|rule| rule["direct"].is_null()) {
@@ -197,7 +201,7 @@ impl Import<'_> {
     }
 
     /// Imports the `proxy` and `peer` sections. `dfget_flags` can override `peer`.
-    fn listeners(&mut self, map: &Node) {
+    fn listeners(&mut self, map: &YamlNode) {
         let port = self.field(map, "", "port", "proxy.listen", port);
         let ip = self.field(map, "", "hostIp", "proxy.listen", scalar::ip);
         let entry = map.get("hostIp").or_else(|| map.get("port"));
@@ -228,7 +232,7 @@ impl Import<'_> {
         self.copy(map, "", "localIP", "node.advertise");
     }
 
-    fn proxies(&mut self, node: &Node) -> Vec<Json> {
+    fn proxies(&mut self, node: &YamlNode) -> Vec<Json> {
         let mut rules = Vec::new();
         for (at, item) in self.reader.list(node, "proxies").iter().enumerate() {
             let (path, ours) = (format!("proxies[{at}]"), format!("rules[{at}]"));
@@ -259,7 +263,7 @@ impl Import<'_> {
         rules
     }
 
-    fn hijack(&mut self, node: &Node) {
+    fn hijack(&mut self, node: &YamlNode) {
         const PATH: &str = "hijack_https";
         let Some(map) = self.reader.any_map(node, PATH) else {
             return;
@@ -300,7 +304,7 @@ impl Import<'_> {
         self.out["hijack"]["hosts"] = patterns.into();
     }
 
-    fn mirror(&mut self, node: &Node) {
+    fn mirror(&mut self, node: &YamlNode) {
         const PATH: &str = "registry_mirror";
         let Some(map) = self.reader.any_map(node, PATH) else {
             return;
@@ -330,7 +334,7 @@ impl Import<'_> {
     }
 
     /// Imports a host's `insecure` and `certs`.
-    fn trust(&mut self, map: &Node, path: &str, pattern: &HostPattern) {
+    fn trust(&mut self, map: &YamlNode, path: &str, pattern: &HostPattern) {
         if self.field(map, path, "insecure", "", scalar::boolean) == Some(true) {
             self.note_of(map, path, "insecure", keys::INSECURE);
         }
@@ -366,11 +370,11 @@ impl Import<'_> {
     /// check.
     fn field<T>(
         &mut self,
-        map: &Node,
+        map: &YamlNode,
         path: &str,
         key: &str,
         ours: &str,
-        parse: impl Fn(&str) -> scalar::Parsed<T>,
+        parse: impl Fn(&str) -> scalar::ParseResult<T>,
     ) -> Option<T> {
         let node = map.at(key).filter(|node| !is_empty(node))?;
         let path = join(path, key);
@@ -381,21 +385,21 @@ impl Import<'_> {
     }
 
     /// Copies a value unchanged.
-    fn copy(&mut self, map: &Node, path: &str, key: &str, ours: &str) {
+    fn copy(&mut self, map: &YamlNode, path: &str, key: &str, ours: &str) {
         if let Some((node, text)) = map.at(key).zip(self.field(map, path, key, ours, text)) {
             self.set(ours, &join(path, key), node, text);
         }
     }
 
     /// Sets a key of the result, such as `proxy.listen`, and records `key` as its source.
-    fn set(&mut self, ours: &str, key: &str, node: &Node, value: impl Into<Json>) {
+    fn set(&mut self, ours: &str, key: &str, node: &YamlNode, value: impl Into<Json>) {
         self.source(ours, key, node);
         *ours
             .split('.')
             .fold(&mut self.out, |out, key| &mut out[key]) = value.into();
     }
 
-    fn unknown(&mut self, map: &Node, path: &str, known: &[&str]) {
+    fn unknown(&mut self, map: &YamlNode, path: &str, known: &[&str]) {
         for entry in map
             .entries()
             .iter()
@@ -405,19 +409,19 @@ impl Import<'_> {
         }
     }
 
-    fn source(&mut self, ours: &str, key: &str, node: &Node) {
+    fn source(&mut self, ours: &str, key: &str, node: &YamlNode) {
         self.sources
             .insert(ours.to_owned(), (key.to_owned(), node.place.clone()));
     }
 
-    fn note_of(&mut self, map: &Node, path: &str, key: &str, message: impl Into<String>) {
+    fn note_of(&mut self, map: &YamlNode, path: &str, key: &str, message: impl Into<String>) {
         let place = map
             .get(key)
-            .map_or(Place::Whole, |entry| entry.place.clone());
+            .map_or(ConfigLocation::Whole, |entry| entry.place.clone());
         self.note(&place, &join(path, key), message);
     }
 
-    fn note(&mut self, place: &Place, key: &str, message: impl Into<String>) {
+    fn note(&mut self, place: &ConfigLocation, key: &str, message: impl Into<String>) {
         self.notes.push(Problem::new(place.clone(), key, message));
     }
 }
@@ -428,12 +432,12 @@ fn is_default_mirror(remote: &str) -> bool {
 }
 
 /// Returns whether a value is unset, which v1 writes as null, an empty string or an empty list.
-fn is_empty(node: &Node) -> bool {
+fn is_empty(node: &YamlNode) -> bool {
     match &node.value {
-        Value::Null => true,
-        Value::Scalar(text) => text.is_empty(),
-        Value::List(items) => items.is_empty(),
-        Value::Map(_) => false,
+        YamlValue::Null => true,
+        YamlValue::Scalar(text) => text.is_empty(),
+        YamlValue::List(items) => items.is_empty(),
+        YamlValue::Map(_) => false,
     }
 }
 
@@ -462,15 +466,15 @@ fn host_of(regex: &str) -> Option<HostPattern> {
     }
 }
 
-fn text(text: &str) -> scalar::Parsed<String> {
+fn text(text: &str) -> scalar::ParseResult<String> {
     Ok(text.to_owned())
 }
 
-fn number(text: &str) -> scalar::Parsed<u16> {
+fn number(text: &str) -> scalar::ParseResult<u16> {
     text.parse().map_err(|_| format!("'{text}' is not a port"))
 }
 
-fn port(text: &str) -> scalar::Parsed<u16> {
+fn port(text: &str) -> scalar::ParseResult<u16> {
     number(text).and_then(|port| {
         if port == 0 {
             Err("0 is not a port".to_owned())

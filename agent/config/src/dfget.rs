@@ -5,8 +5,8 @@
 use std::path::{Path, PathBuf};
 
 use super::problems::Problems;
-use super::read::Reader;
-use super::tree::{self, Node};
+use super::read::TreeReader;
+use super::tree::{self, YamlNode};
 use super::{scalar, text_of};
 
 /// The path of v1's file.
@@ -28,7 +28,7 @@ const KEYS: [&str; 7] = [
 
 /// The settings from the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct File {
+pub struct DfgetConfig {
     /// Bytes per second for one file.
     pub local_limit: Option<u64>,
     /// The minimum acceptable rate from the agent, in bytes per second.
@@ -39,7 +39,7 @@ pub struct File {
     pub work_home: Option<PathBuf>,
 }
 
-impl File {
+impl DfgetConfig {
     /// Loads this machine's file, and returns it with any notes.
     pub fn load() -> (Self, Vec<String>) {
         Self::read(Path::new(YAML), Path::new(INI))
@@ -71,7 +71,7 @@ impl File {
             Ok(root) => root,
             Err(problem) => return (said, vec![Problems::new(file, vec![problem]).to_string()]),
         };
-        let mut reader = Reader::new(&root);
+        let mut reader = TreeReader::new(&root);
         if let Some(map) = reader.map(&root, "", &KEYS) {
             said.local_limit = rate(&mut reader, map, "localLimit");
             said.min_rate = rate(&mut reader, map, "minRate");
@@ -89,7 +89,7 @@ impl File {
 }
 
 /// Reads a rate. As in v1, zero means unset.
-fn rate(reader: &mut Reader<'_>, map: &Node, key: &str) -> Option<u64> {
+fn rate(reader: &mut TreeReader<'_>, map: &YamlNode, key: &str) -> Option<u64> {
     reader
         .field(map, "", key, scalar::rate)
         .filter(|rate| *rate > 0)
@@ -104,28 +104,32 @@ mod tests {
     fn v1_s_template_is_understood() {
         let text = "---\nnodes:\n   - 127.0.0.1=1\n   - 10.10.10.1:8002=2\nlocalLimit: 20M\nminRate: \
              64KB\ntotalLimit: 20971520\nclientQueueSize: 6\nworkHome: /srv/dragonfly\n";
-        let expected = File {
+        let expected = DfgetConfig {
             local_limit: Some(20 << 20),
             min_rate: Some(64 << 10),
             total_limit: Some(20 << 20),
             work_home: Some("/srv/dragonfly".into()),
         };
-        assert_eq!(File::parse("dfget.yml", text), (expected, Vec::new()));
         assert_eq!(
-            File::parse("dfget.yml", "totalLimit: 0"),
-            (File::default(), Vec::new())
+            DfgetConfig::parse("dfget.yml", text),
+            (expected, Vec::new())
+        );
+        assert_eq!(
+            DfgetConfig::parse("dfget.yml", "totalLimit: 0"),
+            (DfgetConfig::default(), Vec::new())
         );
     }
 
     #[test]
     fn what_is_wrong_is_said_and_the_rest_counts() {
-        let (file, notes) = File::parse("dfget.yml", "localLimit: fast\nminRate: 1K\nspeed: 1\n");
+        let (file, notes) =
+            DfgetConfig::parse("dfget.yml", "localLimit: fast\nminRate: 1K\nspeed: 1\n");
         assert_eq!((file.local_limit, file.min_rate), (None, Some(1024)));
         assert!(
             notes[0].contains("dfget.yml:1:13") && notes[0].contains("speed"),
             "{notes:?}"
         );
-        assert!(!File::parse("dfget.yml", "a: [").1.is_empty());
+        assert!(!DfgetConfig::parse("dfget.yml", "a: [").1.is_empty());
     }
 
     #[test]
@@ -135,11 +139,14 @@ mod tests {
             folder.path().join("dfget.yml"),
             folder.path().join("dragonfly.conf"),
         );
-        assert_eq!(File::read(&yaml, &ini), (File::default(), Vec::new()));
+        assert_eq!(
+            DfgetConfig::read(&yaml, &ini),
+            (DfgetConfig::default(), Vec::new())
+        );
         std::fs::write(&ini, "[node]\naddress=127.0.0.1,10.10.10.1\n").unwrap();
-        assert!(File::read(&yaml, &ini).1[0].contains("supernodes"));
+        assert!(DfgetConfig::read(&yaml, &ini).1[0].contains("supernodes"));
         std::fs::write(&yaml, "localLimit: 1M").unwrap();
-        let (file, notes) = File::read(&yaml, &ini);
+        let (file, notes) = DfgetConfig::read(&yaml, &ini);
         assert_eq!((file.local_limit, notes.len()), (Some(1 << 20), 0));
     }
 }

@@ -4,10 +4,10 @@
 
 use regex::Regex;
 
-use super::defaults::{self, KEYS, Key};
-use super::problems::{Place, Problem};
+use super::defaults::{self, DefaultKey, KEYS};
+use super::problems::{ConfigLocation, Problem};
 use super::read::nearest;
-use super::tree::{Entry, Node, Value};
+use super::tree::{YamlEntry, YamlNode, YamlValue};
 
 /// The prefix of darter's variables.
 const PREFIX: &str = "DARTER_";
@@ -18,7 +18,7 @@ const ELSEWHERE: &[&str] = &["DARTER_CONFIG"];
 /// Applies the variables to the file's tree. An unknown variable is a problem, because a silently
 /// ignored typo is worse than a failed start.
 pub(super) fn overlay(
-    root: &mut Node,
+    root: &mut YamlNode,
     variables: impl Iterator<Item = (String, String)>,
     problems: &mut Vec<Problem>,
 ) {
@@ -33,17 +33,21 @@ pub(super) fn overlay(
             .iter()
             .find(|key| defaults::variable(key.path) == variable)
         {
-            Some(Key {
+            Some(DefaultKey {
                 path,
                 scalar: false,
                 ..
             }) => {
                 let message =
                     "a list or mapping cannot be set from the environment, only in the file";
-                problems.push(Problem::new(Place::Environment(variable), *path, message));
+                problems.push(Problem::new(
+                    ConfigLocation::Environment(variable),
+                    *path,
+                    message,
+                ));
             }
             Some(_) if value.is_empty() => {}
-            Some(Key { path, .. }) => set(root, path, &variable, value),
+            Some(DefaultKey { path, .. }) => set(root, path, &variable, value),
             None => {
                 let known = KEYS
                     .iter()
@@ -56,7 +60,7 @@ pub(super) fn overlay(
                         .to_owned(),
                 };
                 problems.push(Problem::new(
-                    Place::Environment(variable),
+                    ConfigLocation::Environment(variable),
                     "",
                     format!("no such setting{hint}"),
                 ));
@@ -75,37 +79,41 @@ fn is_service_link(variable: &str, value: &str) -> bool {
 }
 
 /// Sets a key from a variable. A section that is not a mapping is left alone and reported later.
-fn set(root: &mut Node, path: &str, variable: &str, value: String) {
-    let place = Place::Environment(variable.to_owned());
+fn set(root: &mut YamlNode, path: &str, variable: &str, value: String) {
+    let place = ConfigLocation::Environment(variable.to_owned());
     let value = if matches!(value.as_str(), "null" | "~") {
-        Value::Null
+        YamlValue::Null
     } else {
-        Value::Scalar(value)
+        YamlValue::Scalar(value)
     };
     if let Some(node) = path
         .split('.')
         .try_fold(root, |node, key| child(node, key, &place))
     {
-        *node = Node { place, value };
+        *node = YamlNode { place, value };
     }
 }
 
 /// Returns the value of a mapping's key, inserting it if missing. Null counts as an empty mapping.
-fn child<'a>(node: &'a mut Node, key: &str, place: &Place) -> Option<&'a mut Node> {
-    if matches!(node.value, Value::Null) {
-        node.value = Value::Map(Vec::new());
+fn child<'a>(
+    node: &'a mut YamlNode,
+    key: &str,
+    place: &ConfigLocation,
+) -> Option<&'a mut YamlNode> {
+    if matches!(node.value, YamlValue::Null) {
+        node.value = YamlValue::Map(Vec::new());
     }
-    let Value::Map(entries) = &mut node.value else {
+    let YamlValue::Map(entries) = &mut node.value else {
         return None;
     };
     let at = match entries.iter().position(|entry| entry.key == key) {
         Some(at) => at,
         None => {
-            let node = Node {
+            let node = YamlNode {
                 place: place.clone(),
-                value: Value::Null,
+                value: YamlValue::Null,
             };
-            entries.push(Entry {
+            entries.push(YamlEntry {
                 key: key.to_owned(),
                 place: place.clone(),
                 node,

@@ -15,7 +15,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::text;
-use super::types::{Identity, Redacted};
+use super::types::{Redacted, TlsIdentity};
 
 /// The size limit for a secret file, more than any rotation needs.
 const SECRET_FILE_BYTES_MAX: u64 = 64 * 1024;
@@ -123,7 +123,7 @@ pub fn authorities(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> 
 pub(super) fn identity(
     cert_file: &Path,
     key_file: &Path,
-) -> Result<Identity, Vec<(&'static str, String)>> {
+) -> Result<TlsIdentity, Vec<(&'static str, String)>> {
     let (chain, key) = match (certificates(cert_file), private_key(key_file)) {
         (Ok(chain), Ok(key)) => (chain, key),
         (chain, key) => {
@@ -150,7 +150,7 @@ pub(super) fn identity(
         }]
     })?;
     let (cert_file, key_file) = (cert_file.to_owned(), key_file.to_owned());
-    Ok(Identity {
+    Ok(TlsIdentity {
         cert_file,
         key_file,
         chain,

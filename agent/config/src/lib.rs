@@ -41,21 +41,22 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use darter_discovery::Source;
+use darter_discovery::SeedSource;
 use darter_swarm::identity::{ClusterKeys, KeyError};
 use darter_tracker::PieceSizeRule;
 
 pub use darter_common::host::{HostPattern, HostPort};
 pub use files::authorities;
-pub use names::Names;
-pub use problems::{Place, Problem, Problems};
+pub use names::HostNames;
+pub use problems::{ConfigLocation, Problem, Problems};
 pub use repositories::{KEEP_MAX, Repositories, RepositoryPolicy};
 pub use types::{
-    Admin, Cache, Endpoints, Gossip, Hijack, Identity, Limits, MirrorListener, Node, Peer, Proxy,
-    Redacted, Registry, RegistryMirror, Rule, Transport, Verify, WhenRegistryDown,
+    AdminConfig, CacheConfig, EndpointsConfig, GossipConfig, HijackConfig, LimitsConfig,
+    MirrorListener, NodeConfig, PeerConfig, ProxyConfig, Redacted, RegistryConfig, RegistryMirror,
+    RuleConfig, TlsIdentity, Transport, VerifyMode, WhenRegistryDown,
 };
 
-use check::{Listeners, Protocol};
+use check::{ListenAddresses, Protocol};
 
 /// The minimum `drain`. The agent leaves the cluster when this much of the drain remains.
 pub const DRAIN: Duration = Duration::from_secs(4);
@@ -67,36 +68,36 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The agent's identity.
-    pub node: Node,
+    pub node: NodeConfig,
     /// The file with the secrets; `None` for a proxy-only agent.
     pub secret_file: Option<PathBuf>,
     /// The cluster's secrets, starting with the one used for sending. Empty exactly if there is no
     /// secret file.
     pub secrets: Vec<Redacted<Vec<u8>>>,
     /// The port for container runtimes.
-    pub proxy: Proxy,
+    pub proxy: ProxyConfig,
     /// Pieces and tracker calls.
-    pub peer: Peer,
+    pub peer: PeerConfig,
     /// Membership and events.
-    pub gossip: Gossip,
+    pub gossip: GossipConfig,
     /// Health, metrics, status.
-    pub admin: Admin,
+    pub admin: AdminConfig,
     /// The sources of the first members' addresses.
-    pub discovery: Vec<Source>,
+    pub discovery: Vec<SeedSource>,
     /// The disk cache.
-    pub cache: Cache,
+    pub cache: CacheConfig,
     /// The rate limits.
-    pub limits: Limits,
+    pub limits: LimitsConfig,
     /// The registries for origin-form requests.
     pub registry_mirror: RegistryMirror,
     /// The endpoints that programs select with an environment variable.
-    pub endpoints: Endpoints,
+    pub endpoints: EndpointsConfig,
     /// The routing rules for URLs. The first match wins.
-    pub rules: Vec<Rule>,
+    pub rules: Vec<RuleConfig>,
     /// The hosts whose TLS is terminated.
-    pub hijack: Hijack,
+    pub hijack: HijackConfig,
     /// The settings of individual registries.
-    pub registries: BTreeMap<HostPort, Registry>,
+    pub registries: BTreeMap<HostPort, RegistryConfig>,
     /// The images that are shared without a registry or kept.
     pub repositories: Repositories,
     /// The access policy while a registry is down.
@@ -106,7 +107,7 @@ pub struct Config {
     /// The rule for piece sizes.
     pub piece_size: PieceSizeRule,
     /// The verification required before bytes are sent to a client.
-    pub verify: Verify,
+    pub verify: VerifyMode,
     /// The time that clients get to finish at shutdown.
     pub drain: Duration,
     /// The log filter, in the syntax of [`crate::log_filter`].
@@ -118,20 +119,20 @@ pub struct Config {
     /// Warnings about valid but probably unintended settings, to be logged once.
     pub warnings: Vec<String>,
     /// The source positions of all values.
-    origin: Origin,
+    origin: ConfigSource,
 }
 
 /// The source of a configuration, for reporting problems that only appear at run time.
 #[derive(Clone, Debug, Default)]
-struct Origin {
+struct ConfigSource {
     file: String,
-    root: tree::Node,
+    root: tree::YamlNode,
 }
 
 /// The result of a successful offline check. It has no [`Config`], because the referenced files
 /// were not read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Offline {
+pub struct OfflineReport {
     /// As [`Config::warnings`].
     pub warnings: Vec<String>,
     /// The files and addresses that were not checked.
@@ -170,9 +171,9 @@ impl Config {
     pub fn check_offline(
         path: &Path,
         env: impl Iterator<Item = (String, String)>,
-    ) -> Result<Offline, Problems> {
+    ) -> Result<OfflineReport, Problems> {
         let (config, unseen) = read(&path.display().to_string(), &text_of(path)?, env, true)?;
-        Ok(Offline {
+        Ok(OfflineReport {
             warnings: config.warnings,
             unseen,
         })
@@ -201,7 +202,7 @@ impl Config {
     }
 
     /// Returns the position at which a key was set.
-    fn place(&self, key: &str) -> Place {
+    fn place(&self, key: &str) -> ConfigLocation {
         self.origin
             .root
             .at(key)
@@ -245,7 +246,7 @@ impl Config {
     /// Returns a problem for each address that cannot be bound.
     pub fn try_listeners(&self, passed: &[SocketAddr]) -> Result<(), Problems> {
         let peers = !self.secrets.is_empty();
-        let listeners = Listeners {
+        let listeners = ListenAddresses {
             proxy: Some(self.proxy.listen),
             peer: peers.then_some(self.peer.listen),
             gossip: peers.then_some(self.gossip.listen),
@@ -286,7 +287,7 @@ fn text_of(path: &Path) -> Result<String, Problems> {
     files::text(path, FILE_BYTES_MAX).map_err(|message| {
         Problems::new(
             path.display().to_string(),
-            vec![Problem::new(Place::Whole, "", message)],
+            vec![Problem::new(ConfigLocation::Whole, "", message)],
         )
     })
 }
@@ -301,9 +302,9 @@ fn read(
 ) -> Result<(Config, Vec<String>), Problems> {
     let mut problems = Vec::new();
     let mut root = tree::parse(text).map_err(|problem| Problems::new(file, vec![problem]))?;
-    let is_empty = matches!(root.value, tree::Value::Null);
+    let is_empty = matches!(root.value, tree::YamlValue::Null);
     env::overlay(&mut root, env, &mut problems);
-    let mut reader = read::Reader::new(&root);
+    let mut reader = read::TreeReader::new(&root);
     (reader.problems, reader.offline) = (problems, offline);
     let Some(mut config) = build::config(&mut reader) else {
         return Err(Problems::new(file, reader.problems));
@@ -316,7 +317,7 @@ fn read(
                 .to_owned(),
         );
     }
-    config.origin = Origin {
+    config.origin = ConfigSource {
         file: file.to_owned(),
         root,
     };

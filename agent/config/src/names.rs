@@ -19,12 +19,12 @@ const HOSTS_FILE: &str = "/etc/hosts";
 
 /// The names of one machine.
 #[derive(Clone, Debug, Default)]
-pub struct Names {
+pub struct HostNames {
     own: Vec<String>,
     further: Vec<HostPattern>,
 }
 
-impl Names {
+impl HostNames {
     /// Combines `name`, the host name and the `further` names.
     #[must_use]
     pub fn new(name: &str, further: &[HostPattern]) -> Self {
@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn a_name_that_a_stranger_can_give_is_none_of_ours() {
         let further = ["mirror.example.org", "*.corp.example"].map(|name| name.parse().unwrap());
-        let names = Names::new("node-7", &further);
+        let names = HostNames::new("node-7", &further);
         let own = host::name();
         for (host, ours) in [
             ("127.0.0.1:15003", true),

@@ -5,7 +5,7 @@ use std::fmt;
 
 /// The position of a value. Problems are reported in this order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum ConfigLocation {
     /// No position: a default, or the whole file.
     #[default]
     Whole,
@@ -24,7 +24,7 @@ pub enum Place {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Problem {
     /// The position of the value.
-    pub place: Place,
+    pub place: ConfigLocation,
     /// The affected key, such as `proxy.listen`. Empty for the whole file.
     pub key: String,
     /// The description, which never contains a secret.
@@ -34,7 +34,7 @@ pub struct Problem {
 impl Problem {
     /// Creates a problem for `key`.
     #[must_use]
-    pub fn new(place: Place, key: impl Into<String>, message: impl Into<String>) -> Self {
+    pub fn new(place: ConfigLocation, key: impl Into<String>, message: impl Into<String>) -> Self {
         Self {
             place,
             key: key.into(),
@@ -86,9 +86,11 @@ impl fmt::Display for Problems {
                 f.write_str("\n")?;
             }
             match place {
-                Place::Whole => write!(f, "{}: ", self.file)?,
-                Place::File { line, column } => write!(f, "{}:{line}:{column}: ", self.file)?,
-                Place::Environment(variable) => write!(f, "{variable}: ")?,
+                ConfigLocation::Whole => write!(f, "{}: ", self.file)?,
+                ConfigLocation::File { line, column } => {
+                    write!(f, "{}:{line}:{column}: ", self.file)?
+                }
+                ConfigLocation::Environment(variable) => write!(f, "{variable}: ")?,
             }
             if !key.is_empty() {
                 write!(f, "{key}: ")?;

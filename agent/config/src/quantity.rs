@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// The base of the units K, M, G and T without an i.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Base {
+pub(crate) enum UnitBase {
     /// 1000, as in Kubernetes and disk sizes.
     Decimal,
     /// 1024, as in Dragonfly v1 and systemd.
@@ -33,8 +33,8 @@ const DURATION_UNITS: &[(&[&str], u64)] = &[
 ///
 /// # Errors
 /// Fails if the size does not fit in 64 bits.
-pub(crate) fn bytes(text: &str, base: Base) -> Result<Option<u64>, String> {
-    let found = Number::before(text.trim())
+pub(crate) fn bytes(text: &str, base: UnitBase) -> Result<Option<u64>, String> {
+    let found = DecimalNumber::before(text.trim())
         .and_then(|(number, unit)| Some((number, factor(unit.trim_start(), base)?)));
     let Some((number, factor)) = found else {
         return Ok(None);
@@ -46,15 +46,15 @@ pub(crate) fn bytes(text: &str, base: Base) -> Result<Option<u64>, String> {
 }
 
 /// Returns the number of bytes in a unit.
-fn factor(unit: &str, base: Base) -> Option<u64> {
+fn factor(unit: &str, base: UnitBase) -> Option<u64> {
     let unit = unit.to_ascii_lowercase();
     if matches!(unit.as_str(), "" | "b" | "byte" | "bytes") {
         return Some(1);
     }
     let power = PREFIXES.find(unit.chars().next()?)? + 1;
     let step: u64 = match (unit.get(1..)?, base) {
-        ("i" | "ib", _) | ("" | "b", Base::Binary) => 1024,
-        ("" | "b", Base::Decimal) => 1000,
+        ("i" | "ib", _) | ("" | "b", UnitBase::Binary) => 1024,
+        ("" | "b", UnitBase::Decimal) => 1000,
         _ => return None,
     };
     step.checked_pow(u32::try_from(power).ok()?)
@@ -78,7 +78,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         };
     }
     while !rest.is_empty() {
-        let (number, after) = Number::before(rest).ok_or_else(wrong)?;
+        let (number, after) = DecimalNumber::before(rest).ok_or_else(wrong)?;
         let after = after.trim_start();
         let letters = after.bytes().take_while(u8::is_ascii_alphabetic).count();
         let (unit, after) = after.split_at(letters);
@@ -108,12 +108,12 @@ pub(crate) fn is_number(text: &str) -> bool {
 }
 
 /// A non-negative decimal number in textual form.
-struct Number<'a> {
+struct DecimalNumber<'a> {
     whole: &'a str,
     fraction: &'a str,
 }
 
-impl<'a> Number<'a> {
+impl<'a> DecimalNumber<'a> {
     /// Splits a text into its leading number and the rest.
     fn before(text: &'a str) -> Option<(Self, &'a str)> {
         let digits =
@@ -146,7 +146,7 @@ mod tests {
 
     /// Parses a size with both bases.
     fn both(text: &str) -> [Option<u64>; 2] {
-        [Base::Decimal, Base::Binary].map(|base| bytes(text, base).ok().flatten())
+        [UnitBase::Decimal, UnitBase::Binary].map(|base| bytes(text, base).ok().flatten())
     }
 
     #[test]
@@ -207,7 +207,8 @@ mod tests {
             assert_eq!(both(text), [None, None], "{text}");
         }
         assert!(
-            bytes("99999999TiB", Base::Decimal).is_err_and(|message| message.contains("too large"))
+            bytes("99999999TiB", UnitBase::Decimal)
+                .is_err_and(|message| message.contains("too large"))
         );
     }
 

@@ -9,16 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use super::defaults::{self, KEYS};
-use super::problems::{Place, Problem};
-use super::scalar::Parsed;
-use super::tree::{Node, Value};
+use super::problems::{ConfigLocation, Problem};
+use super::scalar::ParseResult;
+use super::tree::{YamlNode, YamlValue};
 
 /// The largest edit distance for a suggestion.
 const DISTANCE_MAX: usize = 3;
 
 /// Reads a tree and collects its problems.
-pub(super) struct Reader<'a> {
-    root: &'a Node,
+pub(super) struct TreeReader<'a> {
+    root: &'a YamlNode,
     pub(super) problems: Vec<Problem>,
     /// Whether the configuration is for another machine.
     pub(super) offline: bool,
@@ -26,8 +26,8 @@ pub(super) struct Reader<'a> {
     pub(super) unseen: Vec<String>,
 }
 
-impl<'a> Reader<'a> {
-    pub(super) fn new(root: &'a Node) -> Self {
+impl<'a> TreeReader<'a> {
+    pub(super) fn new(root: &'a YamlNode) -> Self {
         Self {
             root,
             problems: Vec::new(),
@@ -63,7 +63,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the value of a key from the table, if present.
-    pub(super) fn node(&self, path: &str) -> Option<&'a Node> {
+    pub(super) fn node(&self, path: &str) -> Option<&'a YamlNode> {
         self.root.at(path)
     }
 
@@ -76,14 +76,14 @@ impl<'a> Reader<'a> {
     pub(super) fn problem(&mut self, path: &str, message: impl Into<String>) {
         let place = self
             .node(path)
-            .map_or(Place::Whole, |node| node.place.clone());
+            .map_or(ConfigLocation::Whole, |node| node.place.clone());
         self.problem_at(&place, path, message);
     }
 
     /// Reports a problem at a position.
     pub(super) fn problem_at(
         &mut self,
-        place: &Place,
+        place: &ConfigLocation,
         path: impl Into<String>,
         message: impl Into<String>,
     ) {
@@ -92,7 +92,11 @@ impl<'a> Reader<'a> {
     }
 
     /// Parses a key from the table, or its default.
-    pub(super) fn value<T>(&mut self, path: &str, parse: impl Fn(&str) -> Parsed<T>) -> Option<T> {
+    pub(super) fn value<T>(
+        &mut self,
+        path: &str,
+        parse: impl Fn(&str) -> ParseResult<T>,
+    ) -> Option<T> {
         match self.node(path) {
             Some(node) => self.scalar(node, path, parse),
             // A test checks that every default parses.
@@ -104,11 +108,12 @@ impl<'a> Reader<'a> {
     pub(super) fn nullable<T>(
         &mut self,
         path: &str,
-        parse: impl Fn(&str) -> Parsed<T>,
+        parse: impl Fn(&str) -> ParseResult<T>,
     ) -> Option<T> {
         match self.node(path) {
-            Some(Node {
-                value: Value::Null, ..
+            Some(YamlNode {
+                value: YamlValue::Null,
+                ..
             }) => None,
             None if defaults::of(path) == "null" => None,
             _ => self.value(path, parse),
@@ -119,12 +124,12 @@ impl<'a> Reader<'a> {
     /// environment files often add it.
     pub(super) fn scalar<T>(
         &mut self,
-        node: &Node,
+        node: &YamlNode,
         path: &str,
-        parse: impl Fn(&str) -> Parsed<T>,
+        parse: impl Fn(&str) -> ParseResult<T>,
     ) -> Option<T> {
         let parsed = match &node.value {
-            Value::Scalar(text) => parse(text.trim()),
+            YamlValue::Scalar(text) => parse(text.trim()),
             other => Err(format!(
                 "a single value is wanted here, not {}",
                 other.kind()
@@ -138,10 +143,10 @@ impl<'a> Reader<'a> {
     /// Parses a field of a mapping that is not in the table.
     pub(super) fn field<T>(
         &mut self,
-        map: &Node,
+        map: &YamlNode,
         path: &str,
         key: &str,
-        parse: impl Fn(&str) -> Parsed<T>,
+        parse: impl Fn(&str) -> ParseResult<T>,
     ) -> Option<T> {
         let node = map.given(key)?;
         self.scalar(node, &join(path, key), parse)
@@ -150,12 +155,12 @@ impl<'a> Reader<'a> {
     /// Parses a required field. A missing one is reported at `place`.
     pub(super) fn required<T>(
         &mut self,
-        map: &Node,
-        place: &Place,
+        map: &YamlNode,
+        place: &ConfigLocation,
         path: &str,
         key: &str,
         missing: &str,
-        parse: impl Fn(&str) -> Parsed<T>,
+        parse: impl Fn(&str) -> ParseResult<T>,
     ) -> Option<T> {
         if map.given(key).is_none() {
             self.problem_at(place, join(path, key), format!("missing: {missing}"));
@@ -166,7 +171,7 @@ impl<'a> Reader<'a> {
     /// Reports a problem with a field of a mapping.
     pub(super) fn problem_in(
         &mut self,
-        map: &Node,
+        map: &YamlNode,
         path: &str,
         key: &str,
         message: impl Into<String>,
@@ -175,10 +180,10 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the items of a list. Null counts as empty.
-    pub(super) fn list<'n>(&mut self, node: &'n Node, path: &str) -> &'n [Node] {
+    pub(super) fn list<'n>(&mut self, node: &'n YamlNode, path: &str) -> &'n [YamlNode] {
         match &node.value {
-            Value::Null => {}
-            Value::List(items) => return items,
+            YamlValue::Null => {}
+            YamlValue::List(items) => return items,
             other => {
                 let form = form(path);
                 self.problem_at(
@@ -194,9 +199,9 @@ impl<'a> Reader<'a> {
     /// Reads each item of an optional list.
     pub(super) fn each<T>(
         &mut self,
-        node: Option<&Node>,
+        node: Option<&YamlNode>,
         path: &str,
-        read: impl Fn(&mut Self, &Node, &str) -> Option<T>,
+        read: impl Fn(&mut Self, &YamlNode, &str) -> Option<T>,
     ) -> Vec<T> {
         let items = node.map_or(&[][..], |node| self.list(node, path));
         items
@@ -209,9 +214,9 @@ impl<'a> Reader<'a> {
     /// Parses an optional list of scalars.
     pub(super) fn scalars<T>(
         &mut self,
-        node: Option<&Node>,
+        node: Option<&YamlNode>,
         path: &str,
-        parse: impl Fn(&str) -> Parsed<T>,
+        parse: impl Fn(&str) -> ParseResult<T>,
     ) -> Vec<T> {
         self.each(node, path, |reader, item, path| {
             reader.scalar(item, path, &parse)
@@ -221,10 +226,10 @@ impl<'a> Reader<'a> {
     /// Checks that a mapping has only `known` keys and no duplicates. Null counts as empty.
     pub(super) fn map<'n>(
         &mut self,
-        node: &'n Node,
+        node: &'n YamlNode,
         path: &str,
         known: &[&str],
-    ) -> Option<&'n Node> {
+    ) -> Option<&'n YamlNode> {
         let map = self.any_map(node, path)?;
         let mut seen = BTreeSet::new();
         for entry in map.entries() {
@@ -245,8 +250,8 @@ impl<'a> Reader<'a> {
     }
 
     /// Checks that a mapping has no duplicate keys. Null counts as empty.
-    pub(super) fn any_map<'n>(&mut self, node: &'n Node, path: &str) -> Option<&'n Node> {
-        if !matches!(node.value, Value::Null | Value::Map(_)) {
+    pub(super) fn any_map<'n>(&mut self, node: &'n YamlNode, path: &str) -> Option<&'n YamlNode> {
+        if !matches!(node.value, YamlValue::Null | YamlValue::Map(_)) {
             let (form, kind) = (form(path), node.value.kind());
             self.problem_at(
                 &node.place,
@@ -258,7 +263,7 @@ impl<'a> Reader<'a> {
         let mut first = BTreeMap::new();
         for entry in node.entries() {
             if let Some(before) = first.insert(&entry.key, &entry.place) {
-                let line = if let Place::File { line, .. } = before {
+                let line = if let ConfigLocation::File { line, .. } = before {
                     format!(", first in line {line}")
                 } else {
                     String::new()

@@ -4,9 +4,9 @@ use std::str::FromStr;
 
 use darter_common::host::HostPort;
 
-use super::read::{Reader, join};
+use super::read::{TreeReader, join};
 use super::scalar;
-use super::tree::Node;
+use super::tree::YamlNode;
 
 /// The most nodes that can keep one image. Each polls all others once a minute; use `preheat
 /// --nodes` for more.
@@ -60,13 +60,13 @@ impl Repositories {
         self.0.iter().map(|(pattern, _)| &pattern.registry)
     }
 
-    pub(super) fn read(reader: &mut Reader<'_>) -> Self {
+    pub(super) fn read(reader: &mut TreeReader<'_>) -> Self {
         const PATH: &str = "repositories";
         let mut all = Vec::new();
         let map = reader
             .node(PATH)
             .and_then(|node| reader.any_map(node, PATH));
-        for entry in map.map_or(&[][..], Node::entries) {
+        for entry in map.map_or(&[][..], YamlNode::entries) {
             let path = join(PATH, &entry.key);
             let pattern = entry
                 .key

@@ -5,30 +5,30 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use darter_store::Space;
+use darter_store::DiskSpace;
 use darter_swarm::tags::TTL_MAX;
 use darter_tracker::{PieceSizeRule, Role};
 use regex::Regex;
 
-use super::quantity::{self, Base};
-use super::types::{Transport, Verify, WhenRegistryDown};
+use super::quantity::{self, UnitBase};
+use super::types::{Transport, VerifyMode, WhenRegistryDown};
 use crate::log_filter;
 
 /// A parsed scalar or an error message.
-pub(super) type Parsed<T> = Result<T, String>;
+pub(super) type ParseResult<T> = Result<T, String>;
 
 /// The longest name of a node, a cluster or a zone: they appear in tables and log lines.
 const NAME_CHARS_MAX: usize = 64;
 
 /// A size in bytes.
-pub fn size(text: &str) -> Parsed<u64> {
-    let bytes = quantity::bytes(text, Base::Decimal)?;
+pub fn size(text: &str) -> ParseResult<u64> {
+    let bytes = quantity::bytes(text, UnitBase::Decimal)?;
     bytes.ok_or_else(|| format!("'{text}' is not a size, as in 20GiB, 512MiB, 10MB or 1048576"))
 }
 
 /// A rate in bytes per second, or 0 for no limit. It uses Dragonfly v1's base, so that imported
 /// limits keep their meaning.
-pub fn rate(text: &str) -> Parsed<u64> {
+pub fn rate(text: &str) -> ParseResult<u64> {
     let amount = text.strip_suffix("/s").unwrap_or(text);
     if amount.ends_with('b') {
         // A wrong guess would be off by a factor of eight.
@@ -37,7 +37,7 @@ pub fn rate(text: &str) -> Parsed<u64> {
              or 64KB"
         ));
     }
-    quantity::bytes(amount, Base::Binary)?.ok_or_else(|| {
+    quantity::bytes(amount, UnitBase::Binary)?.ok_or_else(|| {
         format!(
             "'{text}' is not a rate in bytes per second, as in 20M, 64KB, 1GB or 0 for no limit"
         )
@@ -45,7 +45,7 @@ pub fn rate(text: &str) -> Parsed<u64> {
 }
 
 /// Disk space: a size, or a share in percent.
-pub(super) fn space(text: &str) -> Parsed<Space> {
+pub(super) fn space(text: &str) -> ParseResult<DiskSpace> {
     if let Some(percent) = text.strip_suffix('%') {
         let percent = percent
             .trim_end()
@@ -53,17 +53,17 @@ pub(super) fn space(text: &str) -> Parsed<Space> {
             .ok()
             .filter(|percent| *percent <= 100);
         return percent
-            .map(Space::Percent)
+            .map(DiskSpace::Percent)
             .ok_or_else(|| format!("'{text}' is not a share between 0% and 100%"));
     }
-    let bytes = quantity::bytes(text, Base::Decimal)?;
+    let bytes = quantity::bytes(text, UnitBase::Decimal)?;
     bytes
-        .map(Space::Bytes)
+        .map(DiskSpace::Bytes)
         .ok_or_else(|| format!("'{text}' is neither a size, as in 20GiB, nor a share, as in 15%"))
 }
 
 /// The time to live of a tag. A bare number means seconds, as in DNS and HTTP.
-pub(super) fn tag_ttl(text: &str) -> Parsed<Duration> {
+pub(super) fn tag_ttl(text: &str) -> ParseResult<Duration> {
     let seconds = text
         .parse()
         .ok()
@@ -79,7 +79,7 @@ pub(super) fn tag_ttl(text: &str) -> Parsed<Duration> {
 }
 
 /// A listen address.
-pub(super) fn listen(text: &str) -> Parsed<SocketAddr> {
+pub(super) fn listen(text: &str) -> ParseResult<SocketAddr> {
     text.parse().map_err(|_| {
         format!(
             "'{text}' is not an address and port, as in 127.0.0.1:65001 or [::1]:65001 (no host \
@@ -89,7 +89,7 @@ pub(super) fn listen(text: &str) -> Parsed<SocketAddr> {
 }
 
 /// An IP address. IPv4-mapped addresses become IPv4.
-pub(super) fn ip(text: &str) -> Parsed<IpAddr> {
+pub(super) fn ip(text: &str) -> ParseResult<IpAddr> {
     let parsed: Result<IpAddr, _> = text.parse();
     parsed
         .map(|ip| ip.to_canonical())
@@ -97,7 +97,7 @@ pub(super) fn ip(text: &str) -> Parsed<IpAddr> {
 }
 
 /// A name of a node, a cluster or a zone.
-pub(super) fn name(text: &str) -> Parsed<String> {
+pub(super) fn name(text: &str) -> ParseResult<String> {
     let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | '/' | ':');
     if text.is_empty() || text.len() > NAME_CHARS_MAX || !text.chars().all(fits) {
         return Err(format!(
@@ -108,7 +108,7 @@ pub(super) fn name(text: &str) -> Parsed<String> {
 }
 
 /// A file path. Relative paths start at the agent's working directory.
-pub(super) fn file(text: &str) -> Parsed<PathBuf> {
+pub(super) fn file(text: &str) -> ParseResult<PathBuf> {
     if text.is_empty() {
         Err("the path is empty".to_owned())
     } else {
@@ -117,7 +117,7 @@ pub(super) fn file(text: &str) -> Parsed<PathBuf> {
 }
 
 /// An absolute path.
-pub(super) fn absolute(text: &str) -> Parsed<PathBuf> {
+pub(super) fn absolute(text: &str) -> ParseResult<PathBuf> {
     let path = file(text)?;
     if path.is_absolute() {
         Ok(path)
@@ -127,7 +127,7 @@ pub(super) fn absolute(text: &str) -> Parsed<PathBuf> {
 }
 
 /// A boolean, including the YAML 1.1 spellings that 1.2 dropped.
-pub(super) fn boolean(text: &str) -> Parsed<bool> {
+pub(super) fn boolean(text: &str) -> ParseResult<bool> {
     let is = |words: &[&str]| words.iter().any(|word| word.eq_ignore_ascii_case(text));
     match (is(&["yes", "y", "on"]), is(&["no", "n", "off"])) {
         (true, _) => Ok(true),
@@ -137,12 +137,12 @@ pub(super) fn boolean(text: &str) -> Parsed<bool> {
 }
 
 /// A node's role.
-pub(super) fn role(text: &str) -> Parsed<Role> {
+pub(super) fn role(text: &str) -> ParseResult<Role> {
     one_of(text, &[("node", Role::Node), ("seed", Role::Seed)])
 }
 
 /// The transport between peers.
-pub(super) fn transport(text: &str) -> Parsed<Transport> {
+pub(super) fn transport(text: &str) -> ParseResult<Transport> {
     one_of(
         text,
         &[
@@ -154,38 +154,38 @@ pub(super) fn transport(text: &str) -> Parsed<Transport> {
 }
 
 /// The access policy while a registry is down.
-pub(super) fn when_registry_down(text: &str) -> Parsed<WhenRegistryDown> {
+pub(super) fn when_registry_down(text: &str) -> ParseResult<WhenRegistryDown> {
     use WhenRegistryDown::{Allow, Deny, Seen};
     one_of(text, &[("seen", Seen), ("allow", Allow), ("deny", Deny)])
 }
 
 /// The verification mode.
-pub(super) fn verify(text: &str) -> Parsed<Verify> {
+pub(super) fn verify(text: &str) -> ParseResult<VerifyMode> {
     one_of(
         text,
         &[
-            ("streaming", Verify::Streaming),
-            ("before_stream", Verify::BeforeStream),
+            ("streaming", VerifyMode::Streaming),
+            ("before_stream", VerifyMode::BeforeStream),
         ],
     )
 }
 
 /// A log filter.
-pub(super) fn log(text: &str) -> Parsed<String> {
+pub(super) fn log(text: &str) -> ParseResult<String> {
     log_filter::parse(text)
         .map(|_| text.to_owned())
         .map_err(|error| error.to_string())
 }
 
 /// The rule for piece sizes.
-pub(super) fn piece_size(text: &str) -> Parsed<PieceSizeRule> {
+pub(super) fn piece_size(text: &str) -> ParseResult<PieceSizeRule> {
     use darter_tracker::PieceSize;
     match text {
         "auto" => return Ok(PieceSizeRule::Auto),
         "dragonfly" => return Ok(PieceSizeRule::Dragonfly),
         _ => {}
     }
-    let bytes = quantity::bytes(text, Base::Decimal)?;
+    let bytes = quantity::bytes(text, UnitBase::Decimal)?;
     let bytes = bytes.ok_or_else(|| format!("'{text}' is not auto, dragonfly or a size"))?;
     let size = u32::try_from(bytes).ok().and_then(PieceSize::new);
     size.map(PieceSizeRule::Fixed)
@@ -193,7 +193,7 @@ pub(super) fn piece_size(text: &str) -> Parsed<PieceSizeRule> {
 }
 
 /// A regular expression.
-pub(super) fn regex(text: &str) -> Parsed<Regex> {
+pub(super) fn regex(text: &str) -> ParseResult<Regex> {
     Regex::new(text).map_err(|error| {
         // The library's message spans several lines. The last one has the cause.
         let picture = error.to_string();
@@ -209,8 +209,8 @@ pub(super) fn regex(text: &str) -> Parsed<Regex> {
 }
 
 /// The URL of a registry: scheme and authority, nothing else.
-pub(super) fn registry_url(text: &str) -> Parsed<http::Uri> {
-    const REGISTRY: Meant = Meant {
+pub(super) fn registry_url(text: &str) -> ParseResult<http::Uri> {
+    const REGISTRY: UrlPurpose = UrlPurpose {
         what: "a registry",
         example: "https://index.docker.io",
     };
@@ -222,10 +222,10 @@ pub(super) fn registry_url(text: &str) -> Parsed<http::Uri> {
 }
 
 /// The URL of a model hub, with an optional path prefix.
-pub(super) fn hub(text: &str) -> Parsed<http::Uri> {
+pub(super) fn hub(text: &str) -> ParseResult<http::Uri> {
     url(
         text,
-        Meant {
+        UrlPurpose {
             what: "a model hub",
             example: "https://huggingface.co",
         },
@@ -233,10 +233,10 @@ pub(super) fn hub(text: &str) -> Parsed<http::Uri> {
 }
 
 /// The URL of a Python package index, without the final `/simple`.
-pub(super) fn index(text: &str) -> Parsed<http::Uri> {
+pub(super) fn index(text: &str) -> ParseResult<http::Uri> {
     url(
         text,
-        Meant {
+        UrlPurpose {
             what: "a package index",
             example: "https://pypi.org",
         },
@@ -244,8 +244,8 @@ pub(super) fn index(text: &str) -> Parsed<http::Uri> {
 }
 
 /// The URL of an OpenTelemetry collector. The path defaults to the one for traces.
-pub(super) fn collector(text: &str) -> Parsed<http::Uri> {
-    const COLLECTOR: Meant = Meant {
+pub(super) fn collector(text: &str) -> ParseResult<http::Uri> {
+    const COLLECTOR: UrlPurpose = UrlPurpose {
         what: "a collector",
         example: "http://otel-collector:4318",
     };
@@ -259,8 +259,8 @@ pub(super) fn collector(text: &str) -> Parsed<http::Uri> {
 }
 
 /// The URL of a pull-through cache: the scheme, the authority and the path that replaces `/v2`.
-pub(super) fn via(text: &str) -> Parsed<http::Uri> {
-    const REGISTRY: Meant = Meant {
+pub(super) fn via(text: &str) -> ParseResult<http::Uri> {
+    const REGISTRY: UrlPurpose = UrlPurpose {
         what: "a registry",
         example: "https://harbor.example/v2/hub",
     };
@@ -279,12 +279,12 @@ pub(super) fn via(text: &str) -> Parsed<http::Uri> {
 
 /// The expected kind of URL, for error messages.
 #[derive(Clone, Copy)]
-struct Meant {
+struct UrlPurpose {
     what: &'static str,
     example: &'static str,
 }
 
-impl Meant {
+impl UrlPurpose {
     fn is_not(self, text: &str, why: &str) -> String {
         format!(
             "'{text}' is not the URL of {}, as in {}: {why}",
@@ -293,7 +293,7 @@ impl Meant {
     }
 }
 
-fn url(text: &str, meant: Meant) -> Parsed<http::Uri> {
+fn url(text: &str, meant: UrlPurpose) -> ParseResult<http::Uri> {
     let wrong = |why: &str| meant.is_not(text, why);
     if text.contains('@') {
         // Do not echo the text, because it may contain a password.
@@ -315,7 +315,7 @@ fn url(text: &str, meant: Meant) -> Parsed<http::Uri> {
 }
 
 /// One of several keywords, ignoring case.
-fn one_of<T: Copy>(text: &str, choices: &[(&str, T)]) -> Parsed<T> {
+fn one_of<T: Copy>(text: &str, choices: &[(&str, T)]) -> ParseResult<T> {
     choices
         .iter()
         .find(|(word, _)| word.eq_ignore_ascii_case(text))
@@ -356,17 +356,23 @@ mod tests {
         );
         assert_eq!(
             (space("20G"), space("1GiB")),
-            (Ok(Space::Bytes(20_000_000_000)), Ok(Space::Bytes(1 << 30)))
+            (
+                Ok(DiskSpace::Bytes(20_000_000_000)),
+                Ok(DiskSpace::Bytes(1 << 30))
+            )
         );
         assert_eq!(
             (space("15%"), space("15 %")),
-            (Ok(Space::Percent(15)), Ok(Space::Percent(15)))
+            (Ok(DiskSpace::Percent(15)), Ok(DiskSpace::Percent(15)))
         );
         for text in ["101%", "%", "-1%", "1.5%", "x"] {
             assert!(space(text).is_err(), "{text}");
         }
-        assert_eq!(Space::Percent(15).bytes(1000), 150);
-        assert_eq!(Space::Percent(100).bytes(u64::MAX), u64::MAX / 100 * 100);
+        assert_eq!(DiskSpace::Percent(15).bytes(1000), 150);
+        assert_eq!(
+            DiskSpace::Percent(100).bytes(u64::MAX),
+            u64::MAX / 100 * 100
+        );
     }
 
     #[test]

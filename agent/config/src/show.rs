@@ -7,8 +7,8 @@ use std::fmt::Write as _;
 
 use super::Config;
 use super::defaults::{self, KEYS};
-use super::problems::Place;
-use super::tree::{Node, Value};
+use super::problems::ConfigLocation;
+use super::tree::{YamlNode, YamlValue};
 
 /// The column of the comments, unless a value is longer.
 const COMMENT_AT: usize = 40;
@@ -27,9 +27,11 @@ impl Config {
             let indent = if section.is_some() { "  " } else { "" };
             let line = format!("{indent}{name}: {}", self.in_force(key.path, key.default));
             let given = match self.place(key.path) {
-                Place::File { line, column } => format!("{}:{line}:{column}", self.origin.file),
-                Place::Environment(variable) => variable,
-                Place::Whole => "default".to_owned(),
+                ConfigLocation::File { line, column } => {
+                    format!("{}:{line}:{column}", self.origin.file)
+                }
+                ConfigLocation::Environment(variable) => variable,
+                ConfigLocation::Whole => "default".to_owned(),
             };
             let _ = writeln!(out, "{line:<COMMENT_AT$} # {given}");
         }
@@ -45,14 +47,14 @@ impl Config {
             .at(path)
             .map_or_else(|| default.to_owned(), |node| flow(&node.value));
         match path {
-            "node.name" if text == "null" => flow(&Value::Scalar(self.node.name.clone())),
+            "node.name" if text == "null" => flow(&YamlValue::Scalar(self.node.name.clone())),
             // A detected address depends on the members that discovery finds.
             "node.advertise" if text == "null" && !self.node.advertise_found => {
-                flow(&Value::Scalar(self.node.advertise.to_string()))
+                flow(&YamlValue::Scalar(self.node.advertise.to_string()))
             }
             // On an IPv6-only host, the default differs from the table's.
-            "peer.listen" if !given => flow(&Value::Scalar(self.peer.listen.to_string())),
-            "gossip.listen" if !given => flow(&Value::Scalar(self.gossip.listen.to_string())),
+            "peer.listen" if !given => flow(&YamlValue::Scalar(self.peer.listen.to_string())),
+            "gossip.listen" if !given => flow(&YamlValue::Scalar(self.gossip.listen.to_string())),
             "cache.idle" if text == "null" => format!("{}s", self.cache.idle.as_secs()),
             _ => text,
         }
@@ -60,17 +62,20 @@ impl Config {
 }
 
 /// Renders a value on one line.
-fn flow(value: &Value) -> String {
+fn flow(value: &YamlValue) -> String {
     let all = |items: Vec<String>| items.join(", ");
     match value {
-        Value::Null => "null".to_owned(),
-        Value::Scalar(text) => quoted(text),
-        Value::List(items) => format!(
+        YamlValue::Null => "null".to_owned(),
+        YamlValue::Scalar(text) => quoted(text),
+        YamlValue::List(items) => format!(
             "[{}]",
-            all(items.iter().map(|Node { value, .. }| flow(value)).collect())
+            all(items
+                .iter()
+                .map(|YamlNode { value, .. }| flow(value))
+                .collect())
         ),
-        Value::Map(entries) => {
-            let entry = |key: &str, value: &Value| format!("{}: {}", quoted(key), flow(value));
+        YamlValue::Map(entries) => {
+            let entry = |key: &str, value: &YamlValue| format!("{}: {}", quoted(key), flow(value));
             format!(
                 "{{{}}}",
                 all(entries

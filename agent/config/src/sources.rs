@@ -3,13 +3,13 @@
 use std::net::{IpAddr, SocketAddr};
 
 use darter_common::host::is_host_name;
-use darter_discovery::{Address, Source, dns, kubernetes};
+use darter_discovery::{SeedAddress, SeedSource, dns, kubernetes};
 
 use super::build::parsed;
 use super::defaults;
-use super::read::{Reader, join};
-use super::scalar::{self, Parsed};
-use super::tree::{Entry, Node, Value};
+use super::read::{TreeReader, join};
+use super::scalar::{self, ParseResult};
+use super::tree::{YamlEntry, YamlNode, YamlValue};
 
 /// The most discovery sources. Each runs its own polling task.
 const SOURCES_MAX: usize = 16;
@@ -25,7 +25,10 @@ const LABEL_BYTES_MAX: usize = 63;
 
 /// Parses all sources. `gossip` is this agent's address, whose port is the default for other
 /// members.
-pub(super) fn discovery(reader: &mut Reader<'_>, gossip: Option<SocketAddr>) -> Vec<Source> {
+pub(super) fn discovery(
+    reader: &mut TreeReader<'_>,
+    gossip: Option<SocketAddr>,
+) -> Vec<SeedSource> {
     const PATH: &str = "discovery";
     // If this agent uses an ephemeral port, assume the default port for the others.
     let default = || scalar::listen(defaults::of("gossip.listen")).ok();
@@ -48,7 +51,12 @@ pub(super) fn discovery(reader: &mut Reader<'_>, gossip: Option<SocketAddr>) -> 
     sources
 }
 
-fn source(reader: &mut Reader<'_>, node: &Node, path: &str, port: u16) -> Option<Source> {
+fn source(
+    reader: &mut TreeReader<'_>,
+    node: &YamlNode,
+    path: &str,
+    port: u16,
+) -> Option<SeedSource> {
     let map = reader.map(node, path, &["static", "file", "http", "dns", "kubernetes"])?;
     let [entry] = map.entries() else {
         reader.problem_at(
@@ -63,13 +71,13 @@ fn source(reader: &mut Reader<'_>, node: &Node, path: &str, port: u16) -> Option
         "static" => list(reader, entry, path),
         "file" => {
             const MISSING: &str = "a file with an address per line";
-            Some(Source::File {
+            Some(SeedSource::File {
                 path: only(reader, entry, path, "path", MISSING, scalar::absolute)?,
             })
         }
         "http" => {
             const MISSING: &str = "the URL of the member list";
-            Some(Source::Web {
+            Some(SeedSource::Web {
                 url: only(reader, entry, path, "url", MISSING, web_url)?,
             })
         }
@@ -81,37 +89,37 @@ fn source(reader: &mut Reader<'_>, node: &Node, path: &str, port: u16) -> Option
 }
 
 /// Returns whether no source can ever find a member.
-pub(super) fn name_nobody(sources: &[Source]) -> bool {
+pub(super) fn name_nobody(sources: &[SeedSource]) -> bool {
     sources
         .iter()
-        .all(|source| matches!(source, Source::Fixed { addresses } if addresses.is_empty()))
+        .all(|source| matches!(source, SeedSource::Fixed { addresses } if addresses.is_empty()))
 }
 
 /// Parses a source's only field, whose key may be omitted.
 fn only<T>(
-    reader: &mut Reader<'_>,
-    entry: &Entry,
+    reader: &mut TreeReader<'_>,
+    entry: &YamlEntry,
     path: &str,
     key: &str,
     missing: &str,
-    parse: impl Fn(&str) -> Parsed<T>,
+    parse: impl Fn(&str) -> ParseResult<T>,
 ) -> Option<T> {
-    if let Value::Scalar(_) = entry.node.value {
+    if let YamlValue::Scalar(_) = entry.node.value {
         return reader.scalar(&entry.node, path, parse);
     }
     let map = reader.map(&entry.node, path, &[key])?;
     reader.required(map, &entry.place, path, key, missing, parse)
 }
 
-fn list(reader: &mut Reader<'_>, entry: &Entry, path: &str) -> Option<Source> {
+fn list(reader: &mut TreeReader<'_>, entry: &YamlEntry, path: &str) -> Option<SeedSource> {
     let addresses = match &entry.node.value {
         // A bare list, which most people write first.
-        Value::List(_) => reader.scalars(Some(&entry.node), path, parsed::<Address>),
-        Value::Scalar(_) => reader
-            .scalar(&entry.node, path, parsed::<Address>)
+        YamlValue::List(_) => reader.scalars(Some(&entry.node), path, parsed::<SeedAddress>),
+        YamlValue::Scalar(_) => reader
+            .scalar(&entry.node, path, parsed::<SeedAddress>)
             .into_iter()
             .collect(),
-        Value::Null | Value::Map(_) => {
+        YamlValue::Null | YamlValue::Map(_) => {
             let map = reader.map(&entry.node, path, &["addresses"])?;
             let path = join(path, "addresses");
             let addresses = map.at("addresses");
@@ -122,14 +130,14 @@ fn list(reader: &mut Reader<'_>, entry: &Entry, path: &str) -> Option<Source> {
                     "missing: a list as in [\"10.77.0.2:8002\"]",
                 );
             }
-            reader.scalars(addresses, &path, parsed::<Address>)
+            reader.scalars(addresses, &path, parsed::<SeedAddress>)
         }
     };
-    Some(Source::Fixed { addresses })
+    Some(SeedSource::Fixed { addresses })
 }
 
 /// Parses a URL without credentials, which would end up in the log.
-fn web_url(text: &str) -> Parsed<http::Uri> {
+fn web_url(text: &str) -> ParseResult<http::Uri> {
     let url = text.parse::<http::Uri>().ok();
     let url = url.filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
     let url = url.filter(|url| url.authority().is_some_and(|it| !it.as_str().contains('@')));
@@ -143,10 +151,15 @@ fn web_url(text: &str) -> Parsed<http::Uri> {
     })
 }
 
-fn name(reader: &mut Reader<'_>, entry: &Entry, path: &str, gossip: u16) -> Option<Source> {
-    if let Value::Scalar(_) = entry.node.value {
+fn name(
+    reader: &mut TreeReader<'_>,
+    entry: &YamlEntry,
+    path: &str,
+    gossip: u16,
+) -> Option<SeedSource> {
+    if let YamlValue::Scalar(_) = entry.node.value {
         let name = reader.scalar(&entry.node, path, dns_name)?;
-        return Some(Source::Dns(dns::Query {
+        return Some(SeedSource::Dns(dns::DnsQuery {
             name,
             port: gossip,
             servers: Vec::new(),
@@ -171,14 +184,19 @@ fn name(reader: &mut Reader<'_>, entry: &Entry, path: &str, gossip: u16) -> Opti
             format!("more than {SERVERS_MAX} resolvers"),
         );
     }
-    Some(Source::Dns(dns::Query {
+    Some(SeedSource::Dns(dns::DnsQuery {
         name: name?,
         port,
         servers,
     }))
 }
 
-fn objects(reader: &mut Reader<'_>, entry: &Entry, path: &str, port: u16) -> Option<Source> {
+fn objects(
+    reader: &mut TreeReader<'_>,
+    entry: &YamlEntry,
+    path: &str,
+    port: u16,
+) -> Option<SeedSource> {
     let map = reader.map(
         &entry.node,
         path,
@@ -212,17 +230,17 @@ fn objects(reader: &mut Reader<'_>, entry: &Entry, path: &str, port: u16) -> Opt
         _ => {}
     }
     let what = match service {
-        Some(service) => kubernetes::Watched::Service { namespace, service },
-        None => kubernetes::Watched::Nodes,
+        Some(service) => kubernetes::WatchedKind::Service { namespace, service },
+        None => kubernetes::WatchedKind::Nodes,
     };
-    Some(Source::Kubernetes(kubernetes::Query {
+    Some(SeedSource::Kubernetes(kubernetes::KubernetesQuery {
         what,
         port,
         kubeconfig,
     }))
 }
 
-pub(super) fn dns_name(text: &str) -> Parsed<String> {
+pub(super) fn dns_name(text: &str) -> ParseResult<String> {
     if is_host_name(text) {
         return Ok(text.to_ascii_lowercase());
     }
@@ -232,12 +250,12 @@ pub(super) fn dns_name(text: &str) -> Parsed<String> {
     ))
 }
 
-fn port(text: &str) -> Parsed<u16> {
+fn port(text: &str) -> ParseResult<u16> {
     let port = text.parse().ok().filter(|port| *port != 0);
     port.ok_or_else(|| format!("'{text}' is not a port between 1 and 65535"))
 }
 
-fn server(text: &str) -> Parsed<SocketAddr> {
+fn server(text: &str) -> ParseResult<SocketAddr> {
     let server = text
         .parse::<SocketAddr>()
         .or_else(|_| text.parse::<IpAddr>().map(|ip| (ip, DNS_PORT).into()));
@@ -249,7 +267,7 @@ fn server(text: &str) -> Parsed<SocketAddr> {
     })
 }
 
-fn label(text: &str) -> Parsed<String> {
+fn label(text: &str) -> ParseResult<String> {
     let fits = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     let good = (1..=LABEL_BYTES_MAX).contains(&text.len())
         && text.bytes().all(fits)

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use darter_store::Space;
+use darter_store::DiskSpace;
 use rcgen::{CertificateParams, KeyPair};
 use tempfile::TempDir;
 
@@ -55,9 +55,9 @@ fn assert_wrong(text: &str, begins: &str, contains: &str) {
 }
 
 /// A directory for the files that a configuration refers to.
-pub(super) struct Files(TempDir);
+pub(super) struct TestFiles(TempDir);
 
-impl Files {
+impl TestFiles {
     pub(super) fn new() -> Self {
         Self(tempfile::tempdir().unwrap())
     }
@@ -353,7 +353,7 @@ fn listeners_in_each_others_way_are_found() {
 
 #[test]
 fn bad_secret_files_are_found() {
-    let files = Files::new();
+    let files = TestFiles::new();
     let short = "c2hvcnQ=";
     for (content, mode, problems) in [
         (String::new(), 0o600, &["is empty"][..]),
@@ -412,7 +412,7 @@ fn bad_secret_files_are_found() {
 
 #[test]
 fn bad_certificates_and_keys_are_found() {
-    let files = Files::new();
+    let files = TestFiles::new();
     let (cert, key) = files.pair("one");
     let (_, other_key) = files.pair("other");
     let open_key = files.write("open.key", fs::read(&key).unwrap(), 0o644);
@@ -498,7 +498,7 @@ fn bad_certificates_and_keys_are_found() {
 
 #[test]
 fn a_cache_directory_that_no_agent_takes_is_found() {
-    let files = Files::new();
+    let files = TestFiles::new();
     let (open, link) = (files.path("open"), files.path("link"));
     fs::create_dir(&open).unwrap();
     fs::set_permissions(&open, fs::Permissions::from_mode(0o1777)).unwrap();
@@ -560,8 +560,8 @@ verify: y
         .iter()
         .map(|problem| (problem.place.clone(), problem.key.as_str()))
         .collect();
-    let at = |line, column| Place::File { line, column };
-    let variable = |name: &str| Place::Environment(name.to_owned());
+    let at = |line, column| ConfigLocation::File { line, column };
+    let variable = |name: &str| ConfigLocation::Environment(name.to_owned());
     assert_eq!(
         lines,
         [
@@ -590,7 +590,7 @@ verify: y
 
 #[test]
 fn files_that_cannot_be_read_are_said() {
-    let files = Files::new();
+    let files = TestFiles::new();
     let load = |path: &Path| {
         Config::load(path, std::iter::empty())
             .unwrap_err()
@@ -644,7 +644,7 @@ fn addresses_that_are_taken_are_all_told() {
 
 #[test]
 fn peers_need_their_port_for_tcp_unless_they_use_quic_alone() {
-    let files = Files::new();
+    let files = TestFiles::new();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port();
     let secret = files.write("secret", format!("{}\n", "A".repeat(44)), 0o600);

@@ -11,37 +11,37 @@ use serde_saphyr::{
     UserMessageFormatter,
 };
 
-use super::problems::{Place, Problem};
+use super::problems::{ConfigLocation, Problem};
 
 /// A value and its position.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Node {
-    pub(super) place: Place,
-    pub(super) value: Value,
+pub(super) struct YamlNode {
+    pub(super) place: ConfigLocation,
+    pub(super) value: YamlValue,
 }
 
 /// A YAML value.
 #[derive(Clone, Debug, Default)]
-pub(super) enum Value {
+pub(super) enum YamlValue {
     #[default]
     Null,
     Scalar(String),
-    List(Vec<Node>),
-    Map(Vec<Entry>),
+    List(Vec<YamlNode>),
+    Map(Vec<YamlEntry>),
 }
 
 /// One `key: value` of a mapping, in file order. Duplicates are kept for the reader to report.
 #[derive(Clone, Debug)]
-pub(super) struct Entry {
+pub(super) struct YamlEntry {
     pub(super) key: String,
-    pub(super) place: Place,
-    pub(super) node: Node,
+    pub(super) place: ConfigLocation,
+    pub(super) node: YamlNode,
 }
 
-impl Node {
+impl YamlNode {
     /// Returns the entries of a mapping, or none for other values.
-    pub(super) fn entries(&self) -> &[Entry] {
-        if let Value::Map(entries) = &self.value {
+    pub(super) fn entries(&self) -> &[YamlEntry] {
+        if let YamlValue::Map(entries) = &self.value {
             entries
         } else {
             &[]
@@ -49,7 +49,7 @@ impl Node {
     }
 
     /// Returns the first entry for a key.
-    pub(super) fn get(&self, key: &str) -> Option<&Entry> {
+    pub(super) fn get(&self, key: &str) -> Option<&YamlEntry> {
         self.entries().iter().find(|entry| entry.key == key)
     }
 
@@ -62,11 +62,11 @@ impl Node {
     /// Returns the value at a dotted path, unless it is null.
     pub(super) fn given(&self, path: &str) -> Option<&Self> {
         self.at(path)
-            .filter(|node| !matches!(node.value, Value::Null))
+            .filter(|node| !matches!(node.value, YamlValue::Null))
     }
 }
 
-impl Value {
+impl YamlValue {
     /// Describes the value's type for messages.
     pub(super) fn kind(&self) -> &'static str {
         match self {
@@ -78,11 +78,11 @@ impl Value {
     }
 }
 
-/// Parses a document. An empty document is [`Value::Null`].
+/// Parses a document. An empty document is [`YamlValue::Null`].
 ///
 /// # Errors
 /// Fails if the text is not YAML. This problem hides all others.
-pub(super) fn parse(text: &str) -> Result<Node, Problem> {
+pub(super) fn parse(text: &str) -> Result<YamlNode, Problem> {
     let options = serde_saphyr::options! {
         // Keep both occurrences, so that they are reported with the other problems.
         duplicate_keys: DuplicateKeyPolicy::LastWins,
@@ -95,11 +95,11 @@ pub(super) fn parse(text: &str) -> Result<Node, Problem> {
     // Templates can leave a separator after the last document.
     let text = text.trim_end();
     let text = text.strip_suffix("\n---").unwrap_or(text);
-    match serde_saphyr::from_str_with_options::<Spanned<Raw>>(text, options) {
+    match serde_saphyr::from_str_with_options::<Spanned<RawYaml>>(text, options) {
         Ok(raw) => Ok(node(raw, text)),
         Err(error) => {
             let error = error.without_snippet();
-            let place = error.location().map_or(Place::Whole, place);
+            let place = error.location().map_or(ConfigLocation::Whole, place);
             if let Error::MultipleDocuments { .. } = error {
                 let message = "a second document begins after ---: a configuration is a single document, so \
                      remove the other";
@@ -128,58 +128,60 @@ fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn place(location: Location) -> Place {
-    Place::File {
+fn place(location: Location) -> ConfigLocation {
+    ConfigLocation::File {
         line: location.line(),
         column: location.column(),
     }
 }
 
 /// The tree as the YAML library returns it.
-enum Raw {
+enum RawYaml {
     Null,
     /// A string, unescaped.
     Text(String),
     /// A number or boolean. Its text is read from the source at its location.
     Typed,
-    List(Vec<Spanned<Raw>>),
-    Map(Vec<(Spanned<Raw>, Spanned<Raw>)>),
+    List(Vec<Spanned<RawYaml>>),
+    Map(Vec<(Spanned<RawYaml>, Spanned<RawYaml>)>),
 }
 
-fn node(raw: Spanned<Raw>, source: &str) -> Node {
+fn node(raw: Spanned<RawYaml>, source: &str) -> YamlNode {
     let Spanned {
         value,
         referenced,
         defined,
     } = raw;
     let value = match value {
-        Raw::Null => Value::Null,
-        Raw::Text(text) => Value::Scalar(text),
-        Raw::Typed => Value::Scalar(written(defined, source)),
-        Raw::List(items) => Value::List(items.into_iter().map(|item| node(item, source)).collect()),
-        Raw::Map(entries) => Value::Map(
+        RawYaml::Null => YamlValue::Null,
+        RawYaml::Text(text) => YamlValue::Scalar(text),
+        RawYaml::Typed => YamlValue::Scalar(written(defined, source)),
+        RawYaml::List(items) => {
+            YamlValue::List(items.into_iter().map(|item| node(item, source)).collect())
+        }
+        RawYaml::Map(entries) => YamlValue::Map(
             entries
                 .into_iter()
                 .map(|entry| self::entry(entry, source))
                 .collect(),
         ),
     };
-    Node {
+    YamlNode {
         place: place(referenced),
         value,
     }
 }
 
-fn entry((key, value): (Spanned<Raw>, Spanned<Raw>), source: &str) -> Entry {
+fn entry((key, value): (Spanned<RawYaml>, Spanned<RawYaml>), source: &str) -> YamlEntry {
     let key = node(key, source);
     let text = match key.value {
-        Value::Scalar(text) => text,
+        YamlValue::Scalar(text) => text,
         // No schema has such keys, so they are reported as unknown under these names.
-        Value::Null => "null".to_owned(),
-        Value::List(_) => "[...]".to_owned(),
-        Value::Map(_) => "{...}".to_owned(),
+        YamlValue::Null => "null".to_owned(),
+        YamlValue::List(_) => "[...]".to_owned(),
+        YamlValue::Map(_) => "{...}".to_owned(),
     };
-    Entry {
+    YamlEntry {
         key: text,
         place: key.place,
         node: node(value, source),
@@ -199,7 +201,7 @@ fn written(location: Location, source: &str) -> String {
     range.unwrap_or_default().trim().to_owned()
 }
 
-impl<'de> Deserialize<'de> for Raw {
+impl<'de> Deserialize<'de> for RawYaml {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(RawVisitor)
     }
@@ -208,58 +210,58 @@ impl<'de> Deserialize<'de> for Raw {
 struct RawVisitor;
 
 impl<'de> Visitor<'de> for RawVisitor {
-    type Value = Raw;
+    type Value = RawYaml;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a YAML value")
     }
 
-    fn visit_unit<E: de::Error>(self) -> Result<Raw, E> {
-        Ok(Raw::Null)
+    fn visit_unit<E: de::Error>(self) -> Result<RawYaml, E> {
+        Ok(RawYaml::Null)
     }
 
-    fn visit_str<E: de::Error>(self, text: &str) -> Result<Raw, E> {
-        Ok(Raw::Text(text.to_owned()))
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<RawYaml, E> {
+        Ok(RawYaml::Text(text.to_owned()))
     }
 
-    fn visit_bool<E: de::Error>(self, _: bool) -> Result<Raw, E> {
-        Ok(Raw::Typed)
+    fn visit_bool<E: de::Error>(self, _: bool) -> Result<RawYaml, E> {
+        Ok(RawYaml::Typed)
     }
 
-    fn visit_i64<E: de::Error>(self, _: i64) -> Result<Raw, E> {
-        Ok(Raw::Typed)
+    fn visit_i64<E: de::Error>(self, _: i64) -> Result<RawYaml, E> {
+        Ok(RawYaml::Typed)
     }
 
-    fn visit_u64<E: de::Error>(self, _: u64) -> Result<Raw, E> {
-        Ok(Raw::Typed)
+    fn visit_u64<E: de::Error>(self, _: u64) -> Result<RawYaml, E> {
+        Ok(RawYaml::Typed)
     }
 
-    fn visit_i128<E: de::Error>(self, _: i128) -> Result<Raw, E> {
-        Ok(Raw::Typed)
+    fn visit_i128<E: de::Error>(self, _: i128) -> Result<RawYaml, E> {
+        Ok(RawYaml::Typed)
     }
 
-    fn visit_u128<E: de::Error>(self, _: u128) -> Result<Raw, E> {
-        Ok(Raw::Typed)
+    fn visit_u128<E: de::Error>(self, _: u128) -> Result<RawYaml, E> {
+        Ok(RawYaml::Typed)
     }
 
-    fn visit_f64<E: de::Error>(self, _: f64) -> Result<Raw, E> {
-        Ok(Raw::Typed)
+    fn visit_f64<E: de::Error>(self, _: f64) -> Result<RawYaml, E> {
+        Ok(RawYaml::Typed)
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Raw, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<RawYaml, A::Error> {
         let mut list = Vec::new();
         while let Some(item) = items.next_element()? {
             list.push(item);
         }
-        Ok(Raw::List(list))
+        Ok(RawYaml::List(list))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Raw, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<RawYaml, A::Error> {
         let mut map = Vec::new();
         while let Some(entry) = entries.next_entry()? {
             map.push(entry);
         }
-        Ok(Raw::Map(map))
+        Ok(RawYaml::Map(map))
     }
 }
 
@@ -269,20 +271,20 @@ mod tests {
     use super::*;
 
     /// Lists every key and scalar with its position.
-    fn flat(node: &Node, path: &str, out: &mut Vec<String>) {
-        let at = |place: &Place| match place {
-            Place::File { line, column } => format!("{line}:{column}"),
+    fn flat(node: &YamlNode, path: &str, out: &mut Vec<String>) {
+        let at = |place: &ConfigLocation| match place {
+            ConfigLocation::File { line, column } => format!("{line}:{column}"),
             other => format!("{other:?}"),
         };
         match &node.value {
-            Value::Null => out.push(format!("{path} null @{}", at(&node.place))),
-            Value::Scalar(text) => out.push(format!("{path} <{text}> @{}", at(&node.place))),
-            Value::List(items) => {
+            YamlValue::Null => out.push(format!("{path} null @{}", at(&node.place))),
+            YamlValue::Scalar(text) => out.push(format!("{path} <{text}> @{}", at(&node.place))),
+            YamlValue::List(items) => {
                 for (index, item) in items.iter().enumerate() {
                     flat(item, &format!("{path}[{index}]"), out);
                 }
             }
-            Value::Map(entries) => {
+            YamlValue::Map(entries) => {
                 for entry in entries {
                     out.push(format!("{path}.{} @{}", entry.key, at(&entry.place)));
                     flat(&entry.node, &format!("{path}.{}", entry.key), out);
@@ -330,7 +332,7 @@ mod tests {
     fn empty_documents_are_null() {
         for text in ["", "\n", "# nothing\n", "---\n", "null", "---\n---\n"] {
             assert!(
-                matches!(parse(text).unwrap().value, Value::Null),
+                matches!(parse(text).unwrap().value, YamlValue::Null),
                 "{text:?}"
             );
         }
@@ -346,12 +348,15 @@ mod tests {
         ] {
             let problem = parse(text).unwrap_err();
             assert!(
-                matches!(problem.place, Place::File { line: at, .. } if at >= line),
+                matches!(problem.place, ConfigLocation::File { line: at, .. } if at >= line),
                 "{text:?} {problem:?}"
             );
             assert!(!problem.message.contains('\n'));
         }
-        assert!(matches!(parse("a: 1\n---\n").unwrap().value, Value::Map(_)));
+        assert!(matches!(
+            parse("a: 1\n---\n").unwrap().value,
+            YamlValue::Map(_)
+        ));
         let told = parse("a: 1\n---\n# old\nb: 1\n").unwrap_err();
         assert!(
             told.message

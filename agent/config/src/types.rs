@@ -12,8 +12,8 @@ use regex::Regex;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use darter_common::host::{HostPattern, HostPort};
-use darter_store::Space;
-pub use darter_transport::Mode as Transport;
+use darter_store::DiskSpace;
+pub use darter_transport::TransportMode as Transport;
 
 /// A value that is never printed. `Debug` shows a placeholder, and there is no `Display`.
 #[derive(Clone)]
@@ -39,7 +39,7 @@ impl<T> fmt::Debug for Redacted<T> {
 
 /// Section `node`: the agent's identity.
 #[derive(Clone, Debug)]
-pub struct Node {
+pub struct NodeConfig {
     /// The display name, by default the host name.
     pub name: String,
     /// Additional names that local clients may use for this host.
@@ -64,16 +64,16 @@ pub struct Node {
 
 /// Section `proxy`: the port that container runtimes talk to.
 #[derive(Clone, Debug)]
-pub struct Proxy {
+pub struct ProxyConfig {
     /// The listen address.
     pub listen: SocketAddr,
     /// The TLS certificate, or `None` for plain HTTP.
-    pub tls: Option<Arc<Identity>>,
+    pub tls: Option<Arc<TlsIdentity>>,
 }
 
 /// A certificate chain and the key of its first certificate.
 #[derive(Debug)]
-pub struct Identity {
+pub struct TlsIdentity {
     /// The file that the chain came from.
     pub cert_file: PathBuf,
     /// The file that the key came from.
@@ -86,7 +86,7 @@ pub struct Identity {
 
 /// Section `peer`: pieces and tracker calls.
 #[derive(Clone, Debug)]
-pub struct Peer {
+pub struct PeerConfig {
     /// The listen address.
     pub listen: SocketAddr,
     /// The transport between members.
@@ -95,14 +95,14 @@ pub struct Peer {
 
 /// Section `gossip`: membership and events.
 #[derive(Clone, Debug)]
-pub struct Gossip {
+pub struct GossipConfig {
     /// The listen address.
     pub listen: SocketAddr,
 }
 
 /// Section `admin`: health, metrics, status.
 #[derive(Clone, Debug)]
-pub struct Admin {
+pub struct AdminConfig {
     /// The listen address.
     pub listen: SocketAddr,
     /// The token that clients must present. With `None`, only local clients have access.
@@ -113,13 +113,13 @@ pub struct Admin {
 
 /// Section `cache`: the disk cache.
 #[derive(Clone, Debug)]
-pub struct Cache {
+pub struct CacheConfig {
     /// The absolute path of the directory, which need not exist.
     pub dir: PathBuf,
     /// The size limit.
-    pub max_size: Space,
+    pub max_size: DiskSpace,
     /// The space to leave free on the file system.
-    pub min_free: Space,
+    pub min_free: DiskSpace,
     /// How long an unused blob is kept; never zero. The default is longer on a seed.
     pub idle: Duration,
     /// How often each blob is verified again, or `None` for never.
@@ -132,7 +132,7 @@ pub struct Cache {
 
 /// Section `limits`, in bytes per second. 0 means no limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
+pub struct LimitsConfig {
     /// All downloads together, from peers and registries.
     pub download: u64,
     /// All uploads to peers together.
@@ -163,7 +163,7 @@ pub struct MirrorListener {
 
 /// Section `endpoints`: the services that programs select with an environment variable.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Endpoints {
+pub struct EndpointsConfig {
     /// An additional address that serves only the endpoints.
     pub listen: Option<SocketAddr>,
     /// The model hub behind `/hf`, if enabled.
@@ -174,7 +174,7 @@ pub struct Endpoints {
 
 /// An entry of `rules`. The first rule that matches a URL wins.
 #[derive(Clone, Debug)]
-pub struct Rule {
+pub struct RuleConfig {
     /// An unanchored expression, matched against the whole URL.
     pub regex: Regex,
     /// Whether to bypass the swarm.
@@ -189,16 +189,16 @@ pub struct Rule {
 
 /// Section `hijack`: the hosts whose TLS the proxy terminates.
 #[derive(Clone, Debug)]
-pub struct Hijack {
+pub struct HijackConfig {
     /// The CA that signs leaves, or a static certificate. Always set if `hosts` is not empty.
-    pub identity: Option<Arc<Identity>>,
+    pub identity: Option<Arc<TlsIdentity>>,
     /// The hijacked hosts.
     pub hosts: Vec<HostPattern>,
 }
 
 /// An entry of `registries`: the settings for one host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Registry {
+pub struct RegistryConfig {
     /// Plain HTTP instead of HTTPS.
     pub insecure_http: bool,
     /// A PEM file with CAs to trust for this registry, in addition to the system's.
@@ -228,7 +228,7 @@ pub enum WhenRegistryDown {
 
 /// The verification required before bytes are sent to a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verify {
+pub enum VerifyMode {
     /// Send each piece once it is verified, but the last only after the whole blob is.
     Streaming,
     /// Send nothing until the whole blob is verified.

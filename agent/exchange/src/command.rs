@@ -19,12 +19,12 @@ use darter_store::{Removal, Store};
 use darter_swarm::rendezvous;
 use darter_swarm::wire::{Command, CommandReply, Open};
 use darter_tracker::{NodeId, TaskId};
-use darter_transport::{NetError, Peer, Stream, Transport};
+use darter_transport::{NetError, Peer, PeerStream, Transport};
 use futures_util::stream::{self, StreamExt as _};
 use tokio::sync::watch;
 
 use crate::gossip::{Member, Roster, zone_number};
-use crate::pull::Flights;
+use crate::pull::Pulls;
 
 /// Members that run commands at the same time. The rest start later, when more peers can serve
 /// them.
@@ -45,7 +45,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// The members that a command applies to. The member that the operator contacts is always included.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Nodes {
+pub enum NodeSelector {
     /// Every member.
     All,
     /// This many members, including the contacted one.
@@ -54,7 +54,7 @@ pub enum Nodes {
     Zone(String),
 }
 
-impl FromStr for Nodes {
+impl FromStr for NodeSelector {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -69,7 +69,7 @@ impl FromStr for Nodes {
     }
 }
 
-impl fmt::Display for Nodes {
+impl fmt::Display for NodeSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::All => f.write_str("all"),
@@ -81,7 +81,7 @@ impl fmt::Display for Nodes {
 
 /// The results of a command across members.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Report {
+pub struct CommandReport {
     /// The number of members that completed it.
     pub done: usize,
     /// For `Remove`: members that keep the task because they are pulling or reading it.
@@ -92,7 +92,7 @@ pub struct Report {
     pub earlier: Vec<SocketAddr>,
 }
 
-impl Report {
+impl CommandReport {
     fn add(&mut self, member: SocketAddr, reply: Option<CommandReply>) {
         match reply {
             Some(CommandReply::Done) => self.done += 1,
@@ -123,7 +123,7 @@ impl Commander {
 
     /// Returns the other members that `nodes` selects. A count selects the highest ranks for
     /// `task`, so the choice is stable.
-    pub fn others(&self, nodes: &Nodes, task: &TaskId) -> Vec<Member> {
+    pub fn others(&self, nodes: &NodeSelector, task: &TaskId) -> Vec<Member> {
         others(&self.roster.borrow().members, nodes, task)
     }
 
@@ -133,7 +133,7 @@ impl Commander {
         members: Vec<Member>,
         tasks: &[(TaskId, u64)],
         done: impl Fn(),
-    ) -> Report {
+    ) -> CommandReport {
         let commands: Vec<Command> = tasks
             .iter()
             .map(|(task, length)| Command::Fetch {
@@ -145,17 +145,22 @@ impl Commander {
     }
 
     /// Makes all other members remove `task`.
-    pub async fn remove(&self, task: TaskId) -> Report {
+    pub async fn remove(&self, task: TaskId) -> CommandReport {
         self.each(
-            self.others(&Nodes::All, &task),
+            self.others(&NodeSelector::All, &task),
             &[Command::Remove { task }],
             || {},
         )
         .await
     }
 
-    async fn each(&self, members: Vec<Member>, commands: &[Command], done: impl Fn()) -> Report {
-        let mut report = Report::default();
+    async fn each(
+        &self,
+        members: Vec<Member>,
+        commands: &[Command],
+        done: impl Fn(),
+    ) -> CommandReport {
+        let mut report = CommandReport::default();
         // Collected first: a stream of borrowing closures is not Send.
         let acts: Vec<_> = members
             .into_iter()
@@ -225,7 +230,7 @@ impl Commander {
     }
 }
 
-fn others(members: &BTreeMap<NodeId, Member>, nodes: &Nodes, task: &TaskId) -> Vec<Member> {
+fn others(members: &BTreeMap<NodeId, Member>, nodes: &NodeSelector, task: &TaskId) -> Vec<Member> {
     let ranked = rendezvous::order(
         task,
         members.values().map(|member| (member.id, member.role)),
@@ -234,9 +239,9 @@ fn others(members: &BTreeMap<NodeId, Member>, nodes: &Nodes, task: &TaskId) -> V
         .into_iter()
         .filter_map(|id| members.get(&id).copied());
     match nodes {
-        Nodes::All => ranked.collect(),
-        Nodes::Some(count) => ranked.take(count.get() - 1).collect(),
-        Nodes::Zone(zone) => ranked
+        NodeSelector::All => ranked.collect(),
+        NodeSelector::Some(count) => ranked.take(count.get() - 1).collect(),
+        NodeSelector::Zone(zone) => ranked
             .filter(|member| member.zone == zone_number(zone))
             .collect(),
     }
@@ -245,12 +250,12 @@ fn others(members: &BTreeMap<NodeId, Member>, nodes: &Nodes, task: &TaskId) -> V
 /// Runs an operator's command that `peer` forwarded, and replies with the result.
 pub(crate) async fn obey(
     (peer, command): (NodeId, Command),
-    flights: &Arc<Flights>,
+    pulls: &Arc<Pulls>,
     store: &Arc<Store>,
-    stream: &mut Stream,
+    stream: &mut PeerStream,
 ) -> Result<(), NetError> {
     tracing::info!(%peer, ?command, "received an operator's command from another member");
-    let mut work = pin!(carry_out(command, flights, store));
+    let mut work = pin!(carry_out(command, pulls, store));
     loop {
         match tokio::time::timeout(WORKING_EVERY, &mut work).await {
             Ok(reply) => return stream.send_last(&reply).await,
@@ -260,14 +265,14 @@ pub(crate) async fn obey(
     }
 }
 
-async fn carry_out(command: Command, flights: &Arc<Flights>, store: &Arc<Store>) -> CommandReply {
+async fn carry_out(command: Command, pulls: &Arc<Pulls>, store: &Arc<Store>) -> CommandReply {
     match command {
         Command::Fetch { task, length } => {
             for attempt in 0..ATTEMPTS {
                 if attempt > 0 {
                     tokio::time::sleep(PAUSE).await;
                 }
-                if flights.fetch_from_peers(task, length).await == Ok(true) {
+                if pulls.fetch_from_peers(task, length).await == Ok(true) {
                     return CommandReply::Done;
                 }
             }
@@ -296,7 +301,7 @@ mod tests {
     use darter_tracker::{Digest, Role};
 
     use super::*;
-    use darter_transport::Mode;
+    use darter_transport::TransportMode;
 
     #[test]
     fn members_are_chosen_as_they_are_named() {
@@ -336,7 +341,10 @@ mod tests {
         assert!(chosen("zone=odd").is_empty());
         for wrong in ["", "0", "-1", "zone=", "some"] {
             assert!(
-                wrong.parse::<Nodes>().unwrap_err().contains("zone=NAME"),
+                wrong
+                    .parse::<NodeSelector>()
+                    .unwrap_err()
+                    .contains("zone=NAME"),
                 "{wrong}"
             );
         }
@@ -344,7 +352,7 @@ mod tests {
 
     /// The first frame of a stream, as a member built from 7d49ef7 decodes it.
     #[derive(Debug, serde::Deserialize)]
-    enum OpenThen {
+    enum LegacyOpen {
         _Call,
         _Session,
         _Piece,
@@ -352,7 +360,7 @@ mod tests {
     }
 
     /// Creates a member that listens on loopback.
-    fn member(seed: u8, mode: Mode) -> (Transport, Member) {
+    fn member(seed: u8, mode: TransportMode) -> (Transport, Member) {
         let keys = Arc::new(ClusterKeys::new("lab", &[[1; 32]]).unwrap());
         let key = NodeKey::new(&keys, &[seed; 32], 1).unwrap();
         let transport =
@@ -371,7 +379,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_member_of_an_earlier_release_is_told_from_one_that_fails() {
-        for mode in [Mode::Quic, Mode::Tcp] {
+        for mode in [TransportMode::Quic, TransportMode::Tcp] {
             let ((own, me), (old, then), (new, now)) =
                 (member(1, mode), member(2, mode), member(3, mode));
             let roster = Roster {
@@ -381,7 +389,7 @@ mod tests {
             let commander = Commander::new(own, watch::channel(Arc::new(roster)).1);
             let answer_then = async {
                 let mut stream = old.accept().await.unwrap().stream;
-                stream.receive::<OpenThen>().await.unwrap_err();
+                stream.receive::<LegacyOpen>().await.unwrap_err();
                 drop(stream);
                 std::future::pending::<()>().await;
             };

@@ -35,11 +35,11 @@ mod drive;
 mod outbox;
 mod socket;
 
-pub use alone::Alone;
+pub use alone::AloneStatus;
 pub use darter_swarm::membership::{Member, MembershipEvent, Roster};
 
-use drive::{Driver, Wish};
-use socket::Socket;
+use drive::{GossipCommand, GossipLoop};
+use socket::GossipSocket;
 
 /// Requests queued for the gossip task, which drains them at once. Events beyond this are dropped
 /// and counted.
@@ -52,7 +52,7 @@ pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The gossip configuration.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct GossipSettings {
     /// The listen address. Port 0 picks a free port.
     pub listen: SocketAddr,
     /// The address at which other members reach this node.
@@ -102,7 +102,7 @@ pub enum GossipError {
 /// [`Self::leave`] shuts down gracefully.
 pub struct Gossip {
     local: SocketAddr,
-    wishes: mpsc::Sender<Wish>,
+    wishes: mpsc::Sender<GossipCommand>,
     roster: watch::Receiver<Arc<Roster>>,
     holdings: Arc<RwLock<Holdings>>,
     news: broadcast::Sender<MembershipEvent>,
@@ -122,7 +122,7 @@ impl Gossip {
     /// # Errors
     /// The error names the problem with the configuration or the system.
     pub fn start(
-        settings: &Settings,
+        settings: &GossipSettings,
         keys: Arc<ClusterKeys>,
         node: Arc<NodeKey>,
         seeds: impl Into<Seeds>,
@@ -135,7 +135,7 @@ impl Gossip {
             address: settings.listen,
             source,
         };
-        let socket = Socket::bind(settings.listen).map_err(bind_error)?;
+        let socket = GossipSocket::bind(settings.listen).map_err(bind_error)?;
         let local = socket.local_addr().map_err(bind_error)?;
         let me = Member {
             id: node.id(),
@@ -160,7 +160,7 @@ impl Gossip {
         let holdings = Arc::new(RwLock::new(Holdings::default()));
         let seeds = seeds.into();
         let (alone_sender, alone_since) = watch::channel(None);
-        let driver = Driver::new(drive::Parts {
+        let gossip_loop = GossipLoop::new(drive::GossipParts {
             socket,
             membership,
             wishes: wish_receiver,
@@ -174,7 +174,9 @@ impl Gossip {
             news: news.clone(),
             metrics: metrics.clone(),
         });
-        let task = Mutex::new(Some(AbortOnDropHandle::new(tokio::spawn(driver.run()))));
+        let task = Mutex::new(Some(AbortOnDropHandle::new(tokio::spawn(
+            gossip_loop.run(),
+        ))));
         Ok(Self {
             local,
             wishes,
@@ -203,9 +205,9 @@ impl Gossip {
     /// Returns how long this node has been alone, the addresses that it tries, and the discovery
     /// sources that yield none. Returns `None` while a member is known.
     #[must_use]
-    pub fn alone(&self) -> Option<Alone> {
+    pub fn alone(&self) -> Option<AloneStatus> {
         let since = *self.alone_since.borrow();
-        since.map(|since| Alone::new(since, &self.seeds, self.roster.borrow().me.gossip))
+        since.map(|since| AloneStatus::new(since, &self.seeds, self.roster.borrow().me.gossip))
     }
 
     /// Subscribes to future events. A lagging receiver misses the oldest events and gets an error.
@@ -218,7 +220,7 @@ impl Gossip {
     /// queued one on the same subject. Events that wait too long are dropped and counted. No
     /// download depends on them.
     pub fn publish(&self, body: EventBody) {
-        if self.wishes.try_send(Wish::Publish(body)).is_err() {
+        if self.wishes.try_send(GossipCommand::Publish(body)).is_err() {
             self.metrics.gossip_events_dropped.inc();
         }
     }
@@ -226,7 +228,7 @@ impl Gossip {
     /// Announces this node's zone if it was unknown at startup.
     pub async fn set_zone(&self, zone: u16) {
         // An error means that the task has ended, so nothing can be announced.
-        let _ = self.wishes.send(Wish::Zone(zone)).await;
+        let _ = self.wishes.send(GossipCommand::Zone(zone)).await;
     }
 
     /// Returns the other live members that hold or are pulling `task`, with their progress in
@@ -289,7 +291,7 @@ impl Gossip {
             return;
         };
         let farewell = async {
-            if self.wishes.send(Wish::Leave).await.is_ok()
+            if self.wishes.send(GossipCommand::Leave).await.is_ok()
                 && let Err(error) = (&mut task).await
             {
                 tracing::error!(%error, "gossip had failed");

@@ -29,7 +29,7 @@ const AGAIN: Duration = Duration::from_secs(60);
 const NAME_BYTES_MAX: usize = 253;
 
 /// A cache of the members' names.
-pub struct Introductions {
+pub struct MemberNames {
     name: String,
     zone: Arc<OnceLock<String>>,
     transport: Transport,
@@ -40,7 +40,7 @@ pub struct Introductions {
     asking: tokio::sync::Mutex<()>,
 }
 
-impl Introductions {
+impl MemberNames {
     /// Creates a cache for the members in `roster`. `name` and `zone` describe this node; the zone
     /// may be set later.
     #[must_use]

@@ -1,10 +1,12 @@
 //! The client side of piece requests and sessions with another member.
 
-use darter_store::Hashed;
+use darter_store::HashedBytes;
 use darter_swarm::identity::{ClusterKeys, verify_piece};
-use darter_swarm::wire::{LineFrame, Offer, Open, PieceReply, SessionFrame, TurnReply};
+use darter_swarm::wire::{Offer, Open, PieceReply, SessionFrame, TurnFrame, TurnReply};
 use darter_tracker::{ErrorKind, Geometry, PieceIndex, PieceProof, TaskId};
-use darter_transport::{NetError, Peer, Receiver, Sender, Stream, Transport, Way};
+use darter_transport::{
+    FrameReceiver, FrameSender, NetError, Peer, PeerStream, Transport, TransportKind,
+};
 use futures_util::FutureExt as _;
 
 /// The reason a peer did not deliver a piece.
@@ -42,12 +44,12 @@ impl PeerError {
 
 /// A stream for requesting turns for one task from one peer. Dropping it releases its turns.
 #[derive(Debug)]
-pub struct Line(Stream);
+pub struct TurnStream(PeerStream);
 
-impl Line {
+impl TurnStream {
     /// Declines the offered turn. Returns the stream if the message could be sent without waiting.
     pub fn pass(mut self) -> Option<Self> {
-        let said = self.0.send(&LineFrame::Pass).now_or_never();
+        let said = self.0.send(&TurnFrame::Pass).now_or_never();
         matches!(said, Some(Ok(()))).then_some(self)
     }
 }
@@ -55,29 +57,29 @@ impl Line {
 /// A turn that a peer has offered. Dropping its stream releases it, so the stream is kept until the
 /// piece has been requested.
 #[derive(Debug)]
-pub struct Turn {
+pub struct OfferedTurn {
     /// Identifies the turn in the piece request.
     pub ticket: u64,
     /// The piece that the peer prefers to send.
-    pub rather: Option<PieceIndex>,
+    pub preferred: Option<PieceIndex>,
     /// The stream on which to request the next turn.
-    pub line: Line,
+    pub turn_stream: TurnStream,
 }
 
 /// Waits for a turn at `peer`, which serves members with few pieces of `task` first. Reuses the
-/// stream `line` from an earlier turn if it still works.
+/// stream `turn_stream` from an earlier turn if it still works.
 ///
 /// # Errors
 /// See [`PeerError`]. Returns [`PeerError::NotHeld`] if the peer has no part of the task.
 pub async fn turn(
     transport: &Transport,
     peer: Peer,
-    line: Option<Line>,
+    turn_stream: Option<TurnStream>,
     task: TaskId,
     holds: u32,
-) -> Result<Turn, PeerError> {
-    if let Some(Line(mut stream)) = line
-        && stream.send(&LineFrame::Again { holds }).await.is_ok()
+) -> Result<OfferedTurn, PeerError> {
+    if let Some(TurnStream(mut stream)) = turn_stream
+        && stream.send(&TurnFrame::Again { holds }).await.is_ok()
     {
         match answer(stream).await {
             // The peer closed the stream or the connection is gone. That is not yet a failure of
@@ -92,14 +94,14 @@ pub async fn turn(
     answer(stream).await
 }
 
-async fn answer(mut stream: Stream) -> Result<Turn, PeerError> {
+async fn answer(mut stream: PeerStream) -> Result<OfferedTurn, PeerError> {
     loop {
         match stream.receive::<TurnReply>().await? {
-            Some(TurnReply::Turn { ticket, rather }) => {
-                return Ok(Turn {
+            Some(TurnReply::Turn { ticket, preferred }) => {
+                return Ok(OfferedTurn {
                     ticket,
-                    rather: rather.0,
-                    line: Line(stream),
+                    preferred: preferred.0,
+                    turn_stream: TurnStream(stream),
                 });
             }
             Some(TurnReply::Busy) => return Err(PeerError::Busy),
@@ -124,7 +126,7 @@ pub async fn piece(
     task: TaskId,
     geometry: Geometry,
     piece: PieceIndex,
-) -> Result<(PieceProof, Hashed, Way), PeerError> {
+) -> Result<(PieceProof, HashedBytes, TransportKind), PeerError> {
     let mut stream = transport.open_bulk(peer).await?;
     let way = stream.way();
     let open = Open::Piece {
@@ -134,8 +136,8 @@ pub async fn piece(
     };
     match way {
         // The stream is finished after the piece arrives, so that the same packet acknowledges it.
-        Way::Quic => stream.send(&open).await?,
-        Way::Tcp => stream.send_last(&open).await?,
+        TransportKind::Quic => stream.send(&open).await?,
+        TransportKind::Tcp => stream.send_last(&open).await?,
     }
     let expected = geometry.piece_length(piece);
     let proof = loop {
@@ -155,7 +157,7 @@ pub async fn piece(
     // Signals to the peer at once that the whole piece has arrived.
     drop(stream);
     // The store, which alone admits bytes, compares the digests again. This check assigns blame.
-    let bytes = Hashed::of(bytes).await.map_err(|_| NetError::Closed)?;
+    let bytes = HashedBytes::of(bytes).await.map_err(|_| NetError::Closed)?;
     if bytes.digest() != proof.digest {
         return Err(PeerError::Wrong("the bytes do not match their digest"));
     }
@@ -171,7 +173,7 @@ pub async fn session(
     transport: &Transport,
     peer: Peer,
     offer: Offer,
-) -> Result<(Sender, Receiver, Offer), PeerError> {
+) -> Result<(FrameSender, FrameReceiver, Offer), PeerError> {
     let task = offer.task;
     let (mut sender, mut receiver) = transport.open(peer).await?.split();
     sender.send(&Open::Session(offer)).await?;

@@ -1,7 +1,7 @@
 //! Turns a client's request for a blob into verified bytes. A node runs one pull per digest,
 //! however many clients request it.
 //!
-//! - [`flight`] finds or starts the pull and lets clients read from it.
+//! - [`handle`] finds or starts the pull and lets clients read from it.
 //! - [`task`] is the pull's loop, the sole owner of the [`darter_swarm::pull::Pull`] that makes the
 //!   decisions.
 //! - `execute` runs the core's actions, one future per action.
@@ -11,7 +11,7 @@
 //! - `account` produces the log line at the end of a pull.
 //! - `live` is the view of a pull for the status pages, `past` is the history of finished pulls,
 //!   and `names` maps blobs to images.
-//! - `place` limits the pieces in transit from peers, across all pulls.
+//! - `permit` limits the pieces in transit from peers, across all pulls.
 //! - `prefetch` starts layers before a client requests them, as [`darter_swarm::ahead`] decides.
 //! - `repair` replaces corrupted pieces from peers.
 //! - `parts` handles large files, and `segments` files of unknown length.
@@ -21,7 +21,7 @@
 //! HTTP is in `proxy`, disk storage in `store`, and the requests to peers and registries in `peer`
 //! and `upstream`.
 
-pub mod flight;
+pub mod handle;
 pub mod task;
 
 mod account;
@@ -37,7 +37,7 @@ mod names;
 mod origins;
 mod parts;
 mod past;
-mod place;
+mod permit;
 mod prefetch;
 pub mod repair;
 mod segments;
@@ -48,15 +48,15 @@ use std::ops::Range;
 use darter_tracker::TaskId;
 use http::HeaderMap;
 
-pub use self::account::{Ended, Received};
-pub use self::borrow::Borrowing;
+pub use self::account::{EndedPull, ReceivedBytes};
+pub use self::borrow::BlobBorrower;
 pub(crate) use self::execute::own_offer;
-pub use self::flight::{BlobStream, Context, Flights};
-pub use self::live::{Holder, Live};
-pub use self::names::Names;
+pub use self::handle::{BlobStream, PullContext, Pulls};
+pub use self::live::{PieceHolder, PullSnapshot};
+pub use self::names::TaskNames;
 pub use self::parts::tasks_of;
 use darter_store::StoreError;
-use darter_upstream::{BlobOrigin, Credential, OriginError, Redacted};
+use darter_upstream::{BlobOrigin, Credential, OriginError, RedactedHeaders};
 
 /// An authorized client request.
 #[derive(Clone, Debug)]
@@ -70,12 +70,12 @@ pub struct BlobRequest {
     /// The requested bytes, within `0..length`.
     pub range: Range<u64>,
     /// The client, if it can be identified. Layers of manifests that it received may be prefetched.
-    pub client: Option<Client>,
+    pub client: Option<ClientIdentity>,
 }
 
 /// The identity of a client, as far as it can be determined: a repository and a credential.
 #[derive(Clone)]
-pub struct Client {
+pub struct ClientIdentity {
     registry: String,
     repository: String,
     credential: Credential,
@@ -83,7 +83,7 @@ pub struct Client {
     headers: HeaderMap,
 }
 
-impl PartialEq for Client {
+impl PartialEq for ClientIdentity {
     fn eq(&self, other: &Self) -> bool {
         let who = |client: &Self| client.credential;
         (&self.registry, &self.repository, who(self))
@@ -91,19 +91,19 @@ impl PartialEq for Client {
     }
 }
 
-impl Eq for Client {}
+impl Eq for ClientIdentity {}
 
-impl fmt::Debug for Client {
+impl fmt::Debug for ClientIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client")
             .field("registry", &self.registry)
             .field("repository", &self.repository)
-            .field("headers", &Redacted(&self.headers))
+            .field("headers", &RedactedHeaders(&self.headers))
             .finish_non_exhaustive()
     }
 }
 
-impl Client {
+impl ClientIdentity {
     /// Identifies the client that sends `headers` to `repository` at `registry`.
     #[must_use]
     pub fn new(registry: &str, repository: &str, headers: &HeaderMap) -> Self {

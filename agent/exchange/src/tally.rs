@@ -13,11 +13,11 @@ const PEERS_MAX: usize = 16_384;
 
 /// Bytes per source.
 #[derive(Debug, Default)]
-pub struct Tally(Mutex<BTreeMap<SocketAddr, u64>>);
+pub struct SourceTally(Mutex<BTreeMap<SocketAddr, u64>>);
 
 /// A snapshot of the tally.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Sources {
+pub struct SourceTotals {
     /// Blob bytes from registries.
     pub registry_bytes: u64,
     /// Bytes to clients that bypassed the swarm.
@@ -26,7 +26,7 @@ pub struct Sources {
     pub peers: BTreeMap<SocketAddr, u64>,
 }
 
-impl Tally {
+impl SourceTally {
     /// Counts a piece from `peer`.
     pub fn peer(&self, peer: SocketAddr, bytes: u64) {
         let mut peers = lock(&self.0);
@@ -37,9 +37,9 @@ impl Tally {
 
     /// Returns the totals so far. The arguments come from the metrics, which count all other
     /// sources.
-    pub fn read(&self, registry_bytes: u64, passed_bytes: u64) -> Sources {
+    pub fn read(&self, registry_bytes: u64, passed_bytes: u64) -> SourceTotals {
         let peers = lock(&self.0).clone();
-        Sources {
+        SourceTotals {
             registry_bytes,
             passed_bytes,
             peers,

@@ -16,7 +16,7 @@ use rand::RngExt as _;
 use serde_json::Value;
 use tokio::sync::mpsc;
 
-pub use otlp::{Collector, Origin};
+pub use otlp::{TraceExporter, TraceResource};
 
 /// Separates these ids from every other use of the hash.
 const CONTEXT: &str = "darter: a trace";
@@ -31,11 +31,11 @@ pub struct Traces(Option<mpsc::Sender<Span>>);
 /// One step, as it is sent to the collector.
 #[derive(Debug)]
 struct Span {
-    ids: Ids,
+    ids: TraceIds,
     /// The span id, or `None` for the root span of the pull.
     step: Option<[u8; 8]>,
     name: &'static str,
-    side: Side,
+    side: SpanKind,
     began: SystemTime,
     ended: SystemTime,
     facts: Vec<(&'static str, Value)>,
@@ -44,12 +44,12 @@ struct Span {
 
 /// The ids of a trace and its root span.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Ids {
+struct TraceIds {
     trace: [u8; 16],
     pull: [u8; 8],
 }
 
-impl Ids {
+impl TraceIds {
     fn of(task: &TaskId, getter: NodeId) -> Self {
         let mut hash = blake3::Hasher::new_derive_key(CONTEXT);
         hash.update(getter.as_bytes())
@@ -67,7 +67,7 @@ impl Ids {
 
 /// The kind of a span.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Side {
+pub enum SpanKind {
     /// Internal work of the pulling node.
     Own,
     /// A request to a peer or registry.
@@ -77,11 +77,11 @@ pub enum Side {
 }
 
 /// An operation that has just finished.
-pub struct Work {
+pub struct FinishedSpan {
     /// The span name.
     pub name: &'static str,
     /// The span kind.
-    pub side: Side,
+    pub side: SpanKind,
     /// The duration.
     pub took: Duration,
     /// The attributes: strings and integers.
@@ -93,12 +93,12 @@ pub struct Work {
 impl Traces {
     /// Adds a span to the trace of a task that `getter` pulls. `work` is not called if the span
     /// would be dropped.
-    pub fn step(&self, task: &TaskId, getter: NodeId, work: impl FnOnce() -> Work) {
+    pub fn step(&self, task: &TaskId, getter: NodeId, work: impl FnOnce() -> FinishedSpan) {
         self.add(task, getter, || Some(rand::rng().random()), work);
     }
 
     /// Ends the trace with the root span of the pull.
-    pub fn pull(&self, task: &TaskId, getter: NodeId, work: impl FnOnce() -> Work) {
+    pub fn pull(&self, task: &TaskId, getter: NodeId, work: impl FnOnce() -> FinishedSpan) {
         self.add(task, getter, || None, work);
     }
 
@@ -107,12 +107,12 @@ impl Traces {
         task: &TaskId,
         getter: NodeId,
         id: fn() -> Option<[u8; 8]>,
-        work: impl FnOnce() -> Work,
+        work: impl FnOnce() -> FinishedSpan,
     ) {
         let Some(place) = self.0.as_ref().and_then(|spans| spans.try_reserve().ok()) else {
             return;
         };
-        let Work {
+        let FinishedSpan {
             name,
             side,
             took,
@@ -122,7 +122,7 @@ impl Traces {
         let ended = SystemTime::now();
         let began = ended.checked_sub(took).unwrap_or(ended);
         place.send(Span {
-            ids: Ids::of(task, getter),
+            ids: TraceIds::of(task, getter),
             step: id(),
             name,
             side,

@@ -7,20 +7,20 @@ use std::sync::Arc;
 
 use darter_common::image::Manifest as AnyManifest;
 use darter_store::Store;
-use darter_store::verify::Whole;
+use darter_store::verify::BlobHasher;
 use darter_swarm::tags::ManifestType;
 use darter_tracker::Digest;
 
 use crate::image::{ImagePart, PARTS_MAX};
-use crate::manifest::{self, MANIFEST_BYTES_MAX, Manifest};
+use crate::manifest::{self, ImageManifest, MANIFEST_BYTES_MAX};
 
 /// The blobs of this node.
-pub(crate) struct Content {
+pub(crate) struct ContentStore {
     store: Arc<Store>,
     runtime_blobs: Option<PathBuf>,
 }
 
-impl Content {
+impl ContentStore {
     pub(crate) fn new(store: Arc<Store>, runtime_blobs: Option<PathBuf>) -> Self {
         Self {
             store,
@@ -76,7 +76,7 @@ impl Content {
 
     /// Returns the blobs of one platform, if this node has all of them.
     async fn blobs(&self, kind: ManifestType, manifest: &[u8]) -> Option<Vec<ImagePart>> {
-        let blobs = Manifest::parse(manifest::media_type(kind), manifest)?
+        let blobs = ImageManifest::parse(manifest::media_type(kind), manifest)?
             .blobs
             .into_iter();
         let blobs: Vec<_> = blobs
@@ -102,7 +102,7 @@ impl Content {
             return Some(bytes);
         }
         let bytes = tokio::fs::read(self.runtime_file(part).await?).await.ok()?;
-        let mut hasher = Whole::new(&part.digest);
+        let mut hasher = BlobHasher::new(&part.digest);
         hasher.update(&bytes);
         hasher.matches(&part.digest).then_some(bytes)
     }
@@ -149,26 +149,26 @@ mod tests {
     use std::time::Duration;
 
     use darter_common::image::OCI_MANIFEST;
-    use darter_store::{Settings, Space};
+    use darter_store::{DiskSpace, StoreSettings};
     use serde_json::{Value, json};
     use sha2::{Digest as _, Sha256};
 
     use super::*;
 
-    fn content(folder: &Path) -> Content {
+    fn content(folder: &Path) -> ContentStore {
         std::fs::create_dir(folder.join("sha256")).unwrap();
-        let settings = Settings {
+        let settings = StoreSettings {
             dir: folder.join("cache"),
             runtime_blobs: None,
-            max_size: Space::Bytes(0),
-            min_free: Space::Bytes(0),
+            max_size: DiskSpace::Bytes(0),
+            min_free: DiskSpace::Bytes(0),
             relay_bytes: 0,
             idle: Duration::ZERO,
             verify_before_stream: false,
             memory_bytes: 0,
             put_off: Duration::ZERO,
         };
-        Content::new(
+        ContentStore::new(
             Store::open(settings, Arc::default()).unwrap(),
             Some(folder.to_owned()),
         )

@@ -14,7 +14,7 @@ use lru::LruCache;
 use tokio::time::{Instant, timeout};
 
 use crate::containerd::{self, ImageRecord};
-use crate::content::Content;
+use crate::content::ContentStore;
 use crate::image::{Image, ImageName, ImagePart, ImageSummary};
 
 /// Maximum number of names of pulled manifests; an image has two or three. The least recently
@@ -27,7 +27,7 @@ const RUNTIME_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The images of this node.
 pub(crate) struct Inventory {
-    content: Content,
+    content: ContentStore,
     socket: Option<PathBuf>,
     /// The time of the last query to containerd, and its last response.
     runtime: tokio::sync::Mutex<(Option<Instant>, Vec<ImageRecord>)>,
@@ -37,7 +37,7 @@ pub(crate) struct Inventory {
 }
 
 impl Inventory {
-    pub(crate) fn new(content: Content, socket: Option<PathBuf>) -> Self {
+    pub(crate) fn new(content: ContentStore, socket: Option<PathBuf>) -> Self {
         Self {
             content,
             socket,

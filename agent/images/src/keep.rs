@@ -16,7 +16,7 @@ use std::time::{Duration, SystemTime};
 use darter_common::lock::lock;
 use darter_config::{Config, Repositories};
 use darter_exchange::gossip::Member;
-use darter_exchange::pull::Flights;
+use darter_exchange::pull::Pulls;
 use darter_store::Store;
 use darter_swarm::times;
 use darter_tracker::Digest;
@@ -25,8 +25,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::image::{Image, ImageName, ImagePart, KeepOrder};
 use crate::inventory::Inventory;
-use crate::members::{KeepReply, Members};
-use ledger::Ledger;
+use crate::members::{KeepReply, MemberClient};
+use ledger::KeepLedger;
 
 /// The file in the cache directory that stores the orders.
 const FILE: &str = "kept";
@@ -75,11 +75,11 @@ pub(crate) struct Keeper {
     repositories: Repositories,
     file: PathBuf,
     inventory: Arc<Inventory>,
-    members: Members,
+    members: MemberClient,
     store: Arc<Store>,
-    flights: Arc<Flights>,
+    pulls: Arc<Pulls>,
     /// Locked while an order is carried out, so that two orders never claim the same space.
-    ledger: tokio::sync::Mutex<Ledger>,
+    ledger: tokio::sync::Mutex<KeepLedger>,
     problem: Mutex<Option<String>>,
 }
 
@@ -87,13 +87,13 @@ impl Keeper {
     pub(crate) fn new(
         config: &Config,
         inventory: Arc<Inventory>,
-        members: Members,
+        members: MemberClient,
         store: Arc<Store>,
-        flights: Arc<Flights>,
+        pulls: Arc<Pulls>,
     ) -> Self {
         let file = config.cache.dir.join(FILE);
         let repositories = config.repositories.clone();
-        let mut ledger = Ledger::read(&file);
+        let mut ledger = KeepLedger::read(&file);
         ledger.follow_rules(|name| repositories.policy(name.repository()).keep);
         store.pin(ledger.blobs().into_keys().collect());
         inventory.set_kept(ledger.images());
@@ -103,7 +103,7 @@ impl Keeper {
             inventory,
             members,
             store,
-            flights,
+            pulls,
             ledger: ledger.into(),
             problem: Mutex::default(),
         }
@@ -323,12 +323,7 @@ impl Keeper {
 
     async fn fetch(&self, part: ImagePart) -> bool {
         for _ in 0..FETCH_ATTEMPTS {
-            if self
-                .flights
-                .fetch_from_peers(part.task(), part.length)
-                .await
-                == Ok(true)
-            {
+            if self.pulls.fetch_from_peers(part.task(), part.length).await == Ok(true) {
                 // The runtimes of all nodes may delete an image at the same moment.
                 return self.store.copy_borrowed(&part.task()).await.is_ok();
             }
@@ -344,7 +339,7 @@ impl Keeper {
         self.commit(&mut ledger, next).await;
     }
 
-    async fn commit(&self, ledger: &mut Ledger, next: Ledger) {
+    async fn commit(&self, ledger: &mut KeepLedger, next: KeepLedger) {
         self.store.pin(next.blobs().into_keys().collect());
         if next == *ledger {
             return;

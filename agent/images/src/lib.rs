@@ -28,23 +28,23 @@ use std::time::Duration;
 
 use darter_config::{Config, Repositories};
 use darter_exchange::gossip::Roster;
-use darter_exchange::pull::{BlobStream, Flights, PullError};
+use darter_exchange::pull::{BlobStream, PullError, Pulls};
 use darter_store::Store;
 use darter_swarm::times;
-use darter_transport::{NetError, Stream, Transport};
+use darter_transport::{NetError, PeerStream, Transport};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use content::Content;
+use content::ContentStore;
 pub use image::{ImageName, ImagePart, NameError};
 use inventory::Inventory;
 pub use keep::KeepError;
 use keep::Keeper;
-use members::{ImageRequest, Members};
-use search::Search;
-pub use search::{ListedImage, Listing};
+use members::{ImageRequest, MemberClient};
+use search::ImageSearch;
+pub use search::{ImageListing, ListedImage};
 
 /// How long a client waits for a newly imported blob, which its node must read once before offering
 /// it. containerd waits 30 s.
@@ -53,9 +53,9 @@ const OFFER_PATIENCE: Duration = Duration::from_secs(20);
 /// The images of one cluster, as one agent sees them.
 pub struct Images {
     repositories: Repositories,
-    flights: Arc<Flights>,
+    pulls: Arc<Pulls>,
     inventory: Arc<Inventory>,
-    search: Search,
+    search: ImageSearch,
     keeper: Keeper,
 }
 
@@ -66,18 +66,18 @@ impl Images {
     pub fn new(
         config: &Config,
         store: Arc<Store>,
-        flights: Arc<Flights>,
+        pulls: Arc<Pulls>,
         peers: Option<(Transport, watch::Receiver<Arc<Roster>>)>,
     ) -> Arc<Self> {
-        let content = Content::new(store.clone(), config.cache.runtime_blobs.clone());
+        let content = ContentStore::new(store.clone(), config.cache.runtime_blobs.clone());
         let inventory = Arc::new(Inventory::new(content, config.cache.runtime_socket.clone()));
-        let members = Members::new(peers);
+        let members = MemberClient::new(peers);
         Arc::new(Self {
             repositories: config.repositories.clone(),
-            search: Search::new(inventory.clone(), members.clone()),
-            keeper: Keeper::new(config, inventory.clone(), members, store, flights.clone()),
+            search: ImageSearch::new(inventory.clone(), members.clone()),
+            keeper: Keeper::new(config, inventory.clone(), members, store, pulls.clone()),
             inventory,
-            flights,
+            pulls,
         })
     }
 
@@ -96,8 +96,8 @@ impl Images {
     pub async fn find(&self, name: &ImageName) -> Option<ImagePart> {
         let image = self.search.find(name).await?;
         let root = image.root()?.digest;
-        self.flights.names().name(root, &image.name.to_string());
-        self.flights
+        self.pulls.names().name(root, &image.name.to_string());
+        self.pulls
             .names()
             .list(root, image.parts.iter().map(|part| part.digest));
         image.part(name)
@@ -117,7 +117,7 @@ impl Images {
         let deadline = Instant::now() + OFFER_PATIENCE;
         loop {
             let mut bytes = self
-                .flights
+                .pulls
                 .open_from_peers(part.task(), part.length, range.clone())
                 .await?;
             match bytes.next().await {
@@ -133,7 +133,7 @@ impl Images {
     }
 
     /// Asks all members for their images.
-    pub async fn list(&self) -> Listing {
+    pub async fn list(&self) -> ImageListing {
         self.search.list().await
     }
 
@@ -162,7 +162,10 @@ impl Images {
     }
 
     /// Handles a request from another member.
-    pub fn serve(self: Arc<Self>, mut stream: Stream) -> BoxFuture<'static, Result<(), NetError>> {
+    pub fn serve(
+        self: Arc<Self>,
+        mut stream: PeerStream,
+    ) -> BoxFuture<'static, Result<(), NetError>> {
         Box::pin(async move {
             let Ok(request) = timeout(times::TIMEOUT, stream.receive()).await else {
                 return Ok(());

@@ -61,14 +61,14 @@ pub struct Descriptor {
 
 /// The blobs that a manifest lists.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Manifest {
+pub struct ImageManifest {
     /// Config and layers, in the manifest's order, each once.
     pub blobs: Vec<Descriptor>,
     /// The digest of the config blob.
     pub config: Option<Digest>,
 }
 
-impl Manifest {
+impl ImageManifest {
     /// Parses an OCI image manifest or a Docker schema 2 manifest, according to `content_type`.
     ///
     /// Returns `None` if the manifest is malformed, too large or declares a different type. Other
@@ -83,7 +83,7 @@ impl Manifest {
             return None;
         }
         serde_json::from_slice::<OwnSpelling>(body).ok()?;
-        let image: Image<'_> = serde_json::from_slice(body).ok()?;
+        let image: RawManifest<'_> = serde_json::from_slice(body).ok()?;
         image
             .media_type
             .is_none_or(|own| own == content_type)
@@ -107,16 +107,16 @@ impl Manifest {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Image<'a> {
+struct RawManifest<'a> {
     #[serde(borrow)]
     media_type: Option<Cow<'a, str>>,
-    config: Option<Entry<'a>>,
-    layers: Vec<Entry<'a>>,
+    config: Option<RawDescriptor<'a>>,
+    layers: Vec<RawDescriptor<'a>>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Entry<'a> {
+struct RawDescriptor<'a> {
     #[serde(borrow)]
     media_type: Option<Cow<'a, str>>,
     #[serde(borrow)]
@@ -130,20 +130,20 @@ struct Entry<'a> {
 pub fn own_type(body: &[u8]) -> Option<&str> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
-    struct Typed<'a> {
+    struct MediaTypeProbe<'a> {
         media_type: &'a str,
     }
-    serde_json::from_slice::<Typed<'_>>(body)
+    serde_json::from_slice::<MediaTypeProbe<'_>>(body)
         .ok()
         .map(|typed| typed.media_type)
 }
 
-fn entries<'a>(listed: impl IntoIterator<Item = Entry<'a>>) -> Vec<Descriptor> {
+fn entries<'a>(listed: impl IntoIterator<Item = RawDescriptor<'a>>) -> Vec<Descriptor> {
     let mut seen = BTreeSet::new();
     listed
         .into_iter()
         .take(ENTRIES_MAX)
-        .filter(Entry::is_in_repository)
+        .filter(RawDescriptor::is_in_repository)
         .filter_map(|entry| {
             // Blobs with an unknown algorithm pass through.
             let digest = entry.digest.parse().ok()?;
@@ -155,7 +155,7 @@ fn entries<'a>(listed: impl IntoIterator<Item = Entry<'a>>) -> Vec<Descriptor> {
         .collect()
 }
 
-impl Entry<'_> {
+impl RawDescriptor<'_> {
     /// Returns whether the registry has checked that the blob is in the manifest's repository.
     /// Registries do so on push, except for foreign layers. Trusting those would let any pusher
     /// name another repository's private blob and read it from the cache.
@@ -210,7 +210,7 @@ mod tests {
             IMAGE,
             "application/vnd.docker.distribution.manifest.v2+json; charset=utf-8",
         ] {
-            let manifest = Manifest::parse(content_type, body.as_bytes()).unwrap();
+            let manifest = ImageManifest::parse(content_type, body.as_bytes()).unwrap();
             assert_eq!(
                 manifest.blobs,
                 [descriptor('a', 7), descriptor('b', 8), descriptor('c', 9)]
@@ -220,7 +220,7 @@ mod tests {
                 [descriptor('b', 8), descriptor('c', 9)]
             );
         }
-        assert_eq!(Manifest::parse(INDEX, body.as_bytes()), None);
+        assert_eq!(ImageManifest::parse(INDEX, body.as_bytes()), None);
     }
 
     #[test]
@@ -230,7 +230,7 @@ mod tests {
             entry('a', 7),
             entry('b', 8)
         );
-        assert_eq!(Manifest::parse(INDEX, body.as_bytes()), None);
+        assert_eq!(ImageManifest::parse(INDEX, body.as_bytes()), None);
     }
 
     #[test]
@@ -244,7 +244,7 @@ mod tests {
             digest('c'),
         );
         assert_eq!(
-            Manifest::parse(IMAGE, body.as_bytes()).unwrap().blobs,
+            ImageManifest::parse(IMAGE, body.as_bytes()).unwrap().blobs,
             [descriptor('b', 1)]
         );
     }
@@ -264,7 +264,7 @@ mod tests {
             &ambiguous, &twice, &negative, &deep, &large, "", "{}", "null",
         ] {
             assert_eq!(
-                Manifest::parse(IMAGE, body.as_bytes()),
+                ImageManifest::parse(IMAGE, body.as_bytes()),
                 None,
                 "{:.80}",
                 body
@@ -276,7 +276,7 @@ mod tests {
             "application/json",
             "",
         ] {
-            assert_eq!(Manifest::parse(content_type, schema1.as_bytes()), None);
+            assert_eq!(ImageManifest::parse(content_type, schema1.as_bytes()), None);
         }
         // A Go registry sees a foreign blob in the first, and does not see the second's blob at
         // all.
@@ -292,7 +292,7 @@ mod tests {
             ),
         ];
         for body in other_letters {
-            assert_eq!(Manifest::parse(IMAGE, body.as_bytes()), None, "{body}");
+            assert_eq!(ImageManifest::parse(IMAGE, body.as_bytes()), None, "{body}");
         }
         // One odd entry does not spoil the others.
         let odd = format!(
@@ -300,7 +300,7 @@ mod tests {
             entry('a', 1)
         );
         assert_eq!(
-            Manifest::parse(IMAGE, odd.as_bytes()).unwrap().blobs,
+            ImageManifest::parse(IMAGE, odd.as_bytes()).unwrap().blobs,
             [descriptor('a', 1)]
         );
     }
@@ -312,7 +312,10 @@ mod tests {
             .collect();
         let body = format!(r#"{{"layers":[{}]}}"#, listed.join(","));
         assert_eq!(
-            Manifest::parse(IMAGE, body.as_bytes()).unwrap().blobs.len(),
+            ImageManifest::parse(IMAGE, body.as_bytes())
+                .unwrap()
+                .blobs
+                .len(),
             ENTRIES_MAX
         );
     }

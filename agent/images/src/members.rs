@@ -10,7 +10,7 @@ use std::time::Duration;
 use darter_exchange::gossip::{Member, Roster};
 use darter_swarm::times;
 use darter_swarm::wire::Open;
-use darter_transport::{NetError, Peer, Stream, Transport};
+use darter_transport::{NetError, Peer, PeerStream, Transport};
 use futures_util::stream::{self, StreamExt as _};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -51,9 +51,9 @@ pub(crate) enum KeepReply {
 
 /// The client for requests to other members. It is empty for an agent without a secret.
 #[derive(Clone)]
-pub(crate) struct Members(Option<(Transport, watch::Receiver<Arc<Roster>>)>);
+pub(crate) struct MemberClient(Option<(Transport, watch::Receiver<Arc<Roster>>)>);
 
-impl Members {
+impl MemberClient {
     pub(crate) fn new(peers: Option<(Transport, watch::Receiver<Arc<Roster>>)>) -> Self {
         Self(peers)
     }
@@ -118,7 +118,7 @@ impl Members {
         }
     }
 
-    async fn send(&self, member: Member, request: ImageRequest) -> Option<Stream> {
+    async fn send(&self, member: Member, request: ImageRequest) -> Option<PeerStream> {
         let (transport, _) = self.0.as_ref()?;
         let open = transport.open(Peer {
             id: member.id,
@@ -133,7 +133,7 @@ impl Members {
 
 /// Answers [`ImageRequest::List`].
 pub(crate) async fn send_list(
-    mut stream: Stream,
+    mut stream: PeerStream,
     images: Vec<ImageSummary>,
 ) -> Result<(), NetError> {
     for image in images {
@@ -145,7 +145,7 @@ pub(crate) async fn send_list(
 /// Answers [`ImageRequest::Keep`]. The work continues if the sender dies, because this node may be
 /// its replacement.
 pub(crate) async fn send_when_done(
-    mut stream: Stream,
+    mut stream: PeerStream,
     work: impl Future<Output = KeepReply>,
 ) -> Result<(), NetError> {
     let mut work = pin!(work);

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::image::{Image, ImageName, ImagePart, ImageSummary};
 use crate::inventory::Inventory;
-use crate::members::{ImageRequest, Members};
+use crate::members::{ImageRequest, MemberClient};
 
 /// How long a home waits for the members.
 const SURVEY_PATIENCE: Duration = Duration::from_secs(3);
@@ -39,7 +39,7 @@ type Survey = tokio::sync::Mutex<Option<(Instant, Option<Image>)>>;
 
 /// The images of the cluster.
 #[derive(Debug, Serialize)]
-pub struct Listing {
+pub struct ImageListing {
     /// Sorted by name. A tag that refers to different images on different nodes has an entry for
     /// each.
     pub images: Vec<ListedImage>,
@@ -60,15 +60,15 @@ pub struct ListedImage {
 }
 
 /// Finds images.
-pub(crate) struct Search {
+pub(crate) struct ImageSearch {
     inventory: Arc<Inventory>,
-    members: Members,
+    members: MemberClient,
     surveys: Mutex<LruCache<ImageName, Arc<Survey>>>,
     found: Mutex<LruCache<ImageName, (Instant, Image)>>,
 }
 
-impl Search {
-    pub(crate) fn new(inventory: Arc<Inventory>, members: Members) -> Self {
+impl ImageSearch {
+    pub(crate) fn new(inventory: Arc<Inventory>, members: MemberClient) -> Self {
         let surveys = Mutex::new(LruCache::new(REMEMBERED_MAX));
         Self {
             inventory,
@@ -126,7 +126,7 @@ impl Search {
         latest
     }
 
-    pub(crate) async fn list(&self) -> Listing {
+    pub(crate) async fn list(&self) -> ImageListing {
         let ask =
             |member: Member| async move { Some((member.peer, self.members.list(member).await?)) };
         let (own, others) = tokio::join!(
@@ -157,7 +157,7 @@ impl Search {
             listed.nodes += 1;
             listed.kept += usize::from(is_kept);
         }
-        Listing {
+        ImageListing {
             images: images.into_values().collect(),
             silent,
         }

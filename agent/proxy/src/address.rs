@@ -32,7 +32,7 @@ pub struct Endpoint {
 
 /// An invalid host or port.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum AddressError {
+pub enum EndpointError {
     /// Not a DNS name, an IPv4 address or an IPv6 address in brackets.
     #[error("not a host name or address")]
     Host,
@@ -49,9 +49,9 @@ impl Endpoint {
     ///
     /// # Errors
     /// If the text is none of these, or has no port and there is no `implied_port`.
-    pub fn parse(text: &str, implied_port: Option<u16>) -> Result<Self, AddressError> {
+    pub fn parse(text: &str, implied_port: Option<u16>) -> Result<Self, EndpointError> {
         let (host, port) = split(text)?;
-        let port = port.or(implied_port).ok_or(AddressError::NoPort)?;
+        let port = port.or(implied_port).ok_or(EndpointError::NoPort)?;
         Ok(Self {
             host: parse_host(host)?,
             port,
@@ -126,7 +126,7 @@ fn bracketed(host: &str) -> String {
 }
 
 /// Splits off the port, ignoring the colons inside an IPv6 address.
-fn split(text: &str) -> Result<(&str, Option<u16>), AddressError> {
+fn split(text: &str) -> Result<(&str, Option<u16>), EndpointError> {
     let colon = match text.rfind(']') {
         Some(bracket) => text[bracket..].find(':').map(|at| bracket + at),
         None => text.find(':'),
@@ -136,15 +136,15 @@ fn split(text: &str) -> Result<(&str, Option<u16>), AddressError> {
     };
     let digits = &text[colon + 1..];
     if digits.is_empty() || !digits.bytes().all(|digit| digit.is_ascii_digit()) {
-        return Err(AddressError::Port);
+        return Err(EndpointError::Port);
     }
     match digits.parse() {
-        Ok(0) | Err(_) => Err(AddressError::Port),
+        Ok(0) | Err(_) => Err(EndpointError::Port),
         Ok(port) => Ok((&text[..colon], Some(port))),
     }
 }
 
-fn parse_host(text: &str) -> Result<String, AddressError> {
+fn parse_host(text: &str) -> Result<String, EndpointError> {
     if let Some(inner) = text
         .strip_prefix('[')
         .and_then(|rest| rest.strip_suffix(']'))
@@ -152,12 +152,12 @@ fn parse_host(text: &str) -> Result<String, AddressError> {
         return inner
             .parse::<Ipv6Addr>()
             .map(|address| address.to_string())
-            .map_err(|_| AddressError::Host);
+            .map_err(|_| EndpointError::Host);
     }
     let good = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
     let dots = text.starts_with('.') || text.contains("..");
     if text.is_empty() || text.len() > HOST_BYTES_MAX || dots || !text.bytes().all(good) {
-        return Err(AddressError::Host);
+        return Err(EndpointError::Host);
     }
     Ok(text.to_ascii_lowercase())
 }
@@ -193,21 +193,21 @@ mod tests {
             );
         }
         for (text, error) in [
-            ("", AddressError::NoPort),
-            (":1", AddressError::Host),
-            ("h", AddressError::NoPort),
-            ("h:", AddressError::Port),
-            ("h:0", AddressError::Port),
-            ("h:+1", AddressError::Port),
-            ("h:65536", AddressError::Port),
-            ("a:1:2", AddressError::Port),
-            ("::1:5000", AddressError::Port),
-            ("[::1", AddressError::Port),
-            ("[nope]:1", AddressError::Host),
-            ("user@h:1", AddressError::Host),
-            ("a..b:1", AddressError::Host),
-            ("a/b:1", AddressError::Host),
-            ("é:1", AddressError::Host),
+            ("", EndpointError::NoPort),
+            (":1", EndpointError::Host),
+            ("h", EndpointError::NoPort),
+            ("h:", EndpointError::Port),
+            ("h:0", EndpointError::Port),
+            ("h:+1", EndpointError::Port),
+            ("h:65536", EndpointError::Port),
+            ("a:1:2", EndpointError::Port),
+            ("::1:5000", EndpointError::Port),
+            ("[::1", EndpointError::Port),
+            ("[nope]:1", EndpointError::Host),
+            ("user@h:1", EndpointError::Host),
+            ("a..b:1", EndpointError::Host),
+            ("a/b:1", EndpointError::Host),
+            ("é:1", EndpointError::Host),
         ] {
             assert_eq!(Endpoint::parse(text, None), Err(error), "{text}");
         }

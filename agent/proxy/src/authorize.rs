@@ -20,9 +20,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use darter_common::lock::lock;
 use darter_config::WhenRegistryDown;
-use darter_images::manifest::{Descriptor, Manifest};
+use darter_images::manifest::{Descriptor, ImageManifest};
 use darter_tracker::Digest;
-use darter_upstream::{BlobOrigin, OriginError, Redacted, Upstream};
+use darter_upstream::{BlobOrigin, OriginError, RedactedHeaders, Upstream};
 use http::header::{
     ACCEPT_RANGES, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG, HeaderMap,
     HeaderValue,
@@ -30,10 +30,10 @@ use http::header::{
 use http::{HeaderName, Response};
 use tokio::time::{Instant, timeout};
 
-use super::join::{Came, Joins};
+use super::join::{JoinOutcome, SingleFlight};
 use super::route::{self, Route};
-use asker::Asker;
-use memory::{Memory, SEEN};
+use asker::Principal;
+use memory::{SEEN, VerdictCache};
 
 /// The digest of the content, according to the registry.
 pub(super) const DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
@@ -57,7 +57,7 @@ pub struct Repository {
 
 /// The result of an authorization check.
 #[derive(Clone)]
-pub enum Verdict {
+pub enum AccessVerdict {
     /// The client may read the blob.
     Granted {
         /// The length in bytes, never zero. Unverified until the registry's first ranged response.
@@ -79,17 +79,17 @@ pub enum Verdict {
     Unavailable(Arc<OriginError>),
 }
 
-impl fmt::Debug for Verdict {
+impl fmt::Debug for AccessVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Granted { length, headers } => f
                 .debug_struct("Granted")
                 .field("length", length)
-                .field("headers", &Redacted(headers))
+                .field("headers", &RedactedHeaders(headers))
                 .finish(),
             Self::Unmeasured { headers } => f
                 .debug_struct("Unmeasured")
-                .field("headers", &Redacted(headers))
+                .field("headers", &RedactedHeaders(headers))
                 .finish(),
             Self::Refused(answer) => f.debug_tuple("Refused").field(&answer.status()).finish(),
             Self::PassThrough => f.write_str("PassThrough"),
@@ -100,19 +100,19 @@ impl fmt::Debug for Verdict {
 
 /// The key of an authorization check: a client, a repository and a digest.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Question {
+struct AccessQuery {
     repository: Repository,
-    asker: Asker,
+    asker: Principal,
     digest: Digest,
     /// Whether the request is for a manifest. A registry need not serve its manifests as blobs.
     manifest: bool,
 }
 
-impl Question {
+impl AccessQuery {
     fn of(origin: &BlobOrigin, repository: &Repository, digest: &Digest) -> Self {
         Self {
             repository: repository.clone(),
-            asker: Asker::of(&origin.headers).with_query(origin.url.query()),
+            asker: Principal::of(&origin.headers).with_query(origin.url.query()),
             digest: *digest,
             manifest: matches!(route::route(origin.url.path()), Route::Manifest { .. }),
         }
@@ -123,8 +123,8 @@ impl Question {
 pub struct Authorizer {
     upstream: Arc<Upstream>,
     when_down: WhenRegistryDown,
-    memory: Mutex<Memory>,
-    asking: Joins<Question, Verdict>,
+    memory: Mutex<VerdictCache>,
+    asking: SingleFlight<AccessQuery, AccessVerdict>,
 }
 
 impl Authorizer {
@@ -134,8 +134,8 @@ impl Authorizer {
         Self {
             upstream,
             when_down,
-            memory: Mutex::new(Memory::new()),
-            asking: Joins::new(Duration::MAX),
+            memory: Mutex::new(VerdictCache::new()),
+            asking: SingleFlight::new(Duration::MAX),
         }
     }
 
@@ -148,18 +148,18 @@ impl Authorizer {
         origin: &BlobOrigin,
         repository: &Repository,
         digest: &Digest,
-    ) -> Verdict {
-        let question = Question::of(origin, repository, digest);
+    ) -> AccessVerdict {
+        let question = AccessQuery::of(origin, repository, digest);
         if let Some(verdict) = self.memory().verdict(&question, Instant::now()) {
             return verdict;
         }
-        let ask = async { Came::<_, Verdict>::All(self.ask(origin, &question).await) };
+        let ask = async { JoinOutcome::<_, AccessVerdict>::All(self.ask(origin, &question).await) };
         match self.asking.join(question.clone(), ask).await {
-            Came::All(verdict) | Came::One(verdict) => verdict,
+            JoinOutcome::All(verdict) | JoinOutcome::One(verdict) => verdict,
         }
     }
 
-    async fn ask(&self, origin: &BlobOrigin, question: &Question) -> Verdict {
+    async fn ask(&self, origin: &BlobOrigin, question: &AccessQuery) -> AccessVerdict {
         let asked = Instant::now();
         let asking = ask::blob(&self.upstream, origin, question);
         let let_in = self
@@ -175,13 +175,13 @@ impl Authorizer {
         let mut memory = self.memory();
         if answer
             .as_ref()
-            .is_none_or(|verdict| matches!(verdict, Verdict::Unavailable(_)))
+            .is_none_or(|verdict| matches!(verdict, AccessVerdict::Unavailable(_)))
             && let Some(verdict) = self.decide(&mut memory, question, now)
         {
             return verdict;
         }
         // After a timeout, the registry authorizes the client's own request instead.
-        let verdict = answer.unwrap_or(Verdict::PassThrough);
+        let verdict = answer.unwrap_or(AccessVerdict::PassThrough);
         memory.heard(question, &verdict, asked);
         memory.answered(question.clone(), verdict.clone(), asked, now);
         verdict
@@ -189,14 +189,19 @@ impl Authorizer {
 
     /// Grants access without the registry, if the policy allows. The grant expires as quickly as a
     /// refusal.
-    fn decide(&self, memory: &mut Memory, question: &Question, now: Instant) -> Option<Verdict> {
+    fn decide(
+        &self,
+        memory: &mut VerdictCache,
+        question: &AccessQuery,
+        now: Instant,
+    ) -> Option<AccessVerdict> {
         let length = memory.when_down(self.when_down, question, now)?;
         let mut headers = described(&question.digest);
         if question.manifest {
             // The manifest itself has to say.
             headers.remove(CONTENT_TYPE);
         }
-        let verdict = Verdict::Granted { length, headers };
+        let verdict = AccessVerdict::Granted { length, headers };
         memory.decided(question.clone(), verdict.clone(), now);
         Some(verdict)
     }
@@ -208,9 +213,9 @@ impl Authorizer {
         origin: &BlobOrigin,
         repository: &Repository,
         said: Descriptor,
-    ) -> Option<Verdict> {
+    ) -> Option<AccessVerdict> {
         let (question, now) = (
-            Question::of(origin, repository, &said.digest),
+            AccessQuery::of(origin, repository, &said.digest),
             Instant::now(),
         );
         let mut memory = self.memory();
@@ -225,7 +230,7 @@ impl Authorizer {
         self.memory().lets_in(
             self.when_down,
             repository,
-            Asker::of(client),
+            Principal::of(client),
             Instant::now(),
         )
     }
@@ -234,14 +239,14 @@ impl Authorizer {
     pub(super) fn let_anybody_in(&self, repository: &Repository, age: Duration) {
         self.memory().saw(
             repository,
-            Asker::anybody(),
+            Principal::anybody(),
             Instant::now() + SEEN.saturating_sub(age),
         );
     }
 
     /// Returns whether the client is anonymous.
     pub(super) fn is_anybody(client: &HeaderMap) -> bool {
-        Asker::of(client).known_as == Asker::anybody()
+        Principal::of(client).known_as == Principal::anybody()
     }
 
     /// Records a refusal, if the response to a manifest request is one. Returns whether the
@@ -252,7 +257,7 @@ impl Authorizer {
         client: &HeaderMap,
         answer: &Response<B>,
     ) -> bool {
-        let asker = Asker::of(client);
+        let asker = Principal::of(client);
         asker.is_refused_by(answer)
             && self.memory().refused(repository, asker)
             && Self::is_anybody(client)
@@ -266,13 +271,13 @@ impl Authorizer {
         digest: &Digest,
     ) -> bool {
         self.memory()
-            .granted_at(&Question::of(origin, repository, digest))
+            .granted_at(&AccessQuery::of(origin, repository, digest))
             .is_some()
     }
 
     /// Checks the client's access to a file at `source`. The result is never cached, so that
     /// changes to the file are detected.
-    pub async fn file(&self, origin: &BlobOrigin, source: &str) -> Verdict {
+    pub async fn file(&self, origin: &BlobOrigin, source: &str) -> AccessVerdict {
         ask::file(&self.upstream, origin, source).await
     }
 
@@ -286,10 +291,14 @@ impl Authorizer {
         headers: &HeaderMap,
         content_type: &str,
         body: &[u8],
-    ) -> Manifest {
-        let manifest = Manifest::parse(content_type, body).unwrap_or_default();
-        self.memory()
-            .listed(repository, Asker::of(headers), &manifest, Instant::now());
+    ) -> ImageManifest {
+        let manifest = ImageManifest::parse(content_type, body).unwrap_or_default();
+        self.memory().listed(
+            repository,
+            Principal::of(headers),
+            &manifest,
+            Instant::now(),
+        );
         manifest
     }
 
@@ -316,13 +325,13 @@ impl Authorizer {
         if answer.contains_key(CONTENT_ENCODING) {
             return;
         }
-        let question = Question {
+        let question = AccessQuery {
             repository: repository.clone(),
-            asker: Asker::of(client),
+            asker: Principal::of(client),
             digest,
             manifest: true,
         };
-        let verdict = Verdict::Granted {
+        let verdict = AccessVerdict::Granted {
             length,
             headers: ask::said_again(answer),
         };
@@ -349,9 +358,9 @@ impl Authorizer {
         digest: &Digest,
         content_type: &str,
         body: &[u8],
-    ) -> Manifest {
-        let manifest = Manifest::parse(content_type, body).unwrap_or_default();
-        let question = Question::of(origin, repository, digest);
+    ) -> ImageManifest {
+        let manifest = ImageManifest::parse(content_type, body).unwrap_or_default();
+        let question = AccessQuery::of(origin, repository, digest);
         let mut memory = self.memory();
         match memory.granted_at(&question) {
             Some(asked) => memory.listed(repository, question.asker, &manifest, asked),
@@ -364,7 +373,7 @@ impl Authorizer {
         manifest
     }
 
-    fn memory(&self) -> MutexGuard<'_, Memory> {
+    fn memory(&self) -> MutexGuard<'_, VerdictCache> {
         lock(&self.memory)
     }
 }

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_common::metrics::{FallbackReason, Miss};
+use darter_common::metrics::{FallbackReason, MissReason};
 use darter_common::readable::chain;
-use darter_exchange::pull::{BlobRequest, BlobStream, Client, Flights, Names, PullError};
+use darter_exchange::pull::{BlobRequest, BlobStream, ClientIdentity, PullError, Pulls, TaskNames};
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{BlobOrigin, strip_hop_by_hop};
 use futures_util::future::BoxFuture;
@@ -25,10 +25,10 @@ use http::{Response, StatusCode, Version};
 use tokio::time::timeout;
 
 use super::Proxy;
-use super::authorize::{Repository, Verdict};
+use super::authorize::{AccessVerdict, Repository};
 use super::body::{self, AnswerBody, BlobBody, CutError};
 use super::missed::marked;
-use super::range::{self, Wanted};
+use super::range::{self, RangeRequest};
 use super::respond::{self, Refusal};
 
 /// How long the headers wait for the first bytes, so that a failure can still fall back to the
@@ -46,35 +46,35 @@ pub(super) const CONDITIONS: [HeaderName; 5] = [
 ];
 
 /// This node's pulls. The proxy's tests substitute a swarm with scripted failures.
-pub trait Blobs: Send + Sync {
-    /// See [`Flights::open`].
+pub trait BlobProvider: Send + Sync {
+    /// See [`Pulls::open`].
     fn open(
         self: Arc<Self>,
         request: BlobRequest,
     ) -> BoxFuture<'static, Result<BlobStream, PullError>>;
 
-    /// See [`Flights::open_file`].
+    /// See [`Pulls::open_file`].
     fn open_file(
         self: Arc<Self>,
         request: BlobRequest,
     ) -> BoxFuture<'static, Result<BlobStream, PullError>>;
 
-    /// See [`Flights::open_unmeasured`].
+    /// See [`Pulls::open_unmeasured`].
     fn open_unmeasured(self: Arc<Self>, name: TaskId, origin: BlobOrigin) -> BlobStream;
 
-    /// See [`Flights::expect`].
-    fn expect(self: Arc<Self>, client: Client, layers: Vec<(TaskId, u64)>);
+    /// See [`Pulls::expect`].
+    fn expect(self: Arc<Self>, client: ClientIdentity, layers: Vec<(TaskId, u64)>);
 
-    /// See [`Flights::keep`].
+    /// See [`Pulls::keep`].
     fn keep(self: Arc<Self>, task: TaskId, bytes: Bytes);
 
-    /// See [`Flights::names`].
-    fn names(&self) -> Option<&Names> {
+    /// See [`Pulls::names`].
+    fn names(&self) -> Option<&TaskNames> {
         None
     }
 }
 
-impl Blobs for Flights {
+impl BlobProvider for Pulls {
     fn open(
         self: Arc<Self>,
         request: BlobRequest,
@@ -93,7 +93,7 @@ impl Blobs for Flights {
         Self::open_unmeasured(&self, name, origin)
     }
 
-    fn expect(self: Arc<Self>, client: Client, layers: Vec<(TaskId, u64)>) {
+    fn expect(self: Arc<Self>, client: ClientIdentity, layers: Vec<(TaskId, u64)>) {
         Self::expect(&self, client, layers);
     }
 
@@ -101,13 +101,13 @@ impl Blobs for Flights {
         Self::keep(&self, task, bytes);
     }
 
-    fn names(&self) -> Option<&Names> {
+    fn names(&self) -> Option<&TaskNames> {
         Some(Self::names(self))
     }
 }
 
 /// An authorized blob response.
-pub(super) struct Delivery {
+pub(super) struct BlobDelivery {
     pub(super) task: TaskId,
     pub(super) length: u64,
     /// The registry's headers for the blob.
@@ -125,36 +125,38 @@ impl Proxy {
         digest: Digest,
     ) -> Result<Response<AnswerBody>, Refusal> {
         let wanted = wanted(&head.headers);
-        if wanted == Wanted::TooMany {
+        if wanted == RangeRequest::TooMany {
             return Err(Refusal::Ranges);
         }
-        let several = matches!(wanted, Wanted::Several(_));
-        if wanted == Wanted::Registrys
+        let several = matches!(wanted, RangeRequest::Several(_));
+        if wanted == RangeRequest::Registrys
             || CONDITIONS
                 .iter()
                 .any(|name| head.headers.contains_key(name))
         {
-            return self.leave(head, digest, several, (Miss::Unusual, "")).await;
+            return self
+                .leave(head, digest, several, (MissReason::Unusual, ""))
+                .await;
         }
         let origin = BlobOrigin::of(&head);
         let (length, headers) = match self.authorizer.blob(&origin, &repository, &digest).await {
-            Verdict::Granted { length, headers } => (length, headers),
-            Verdict::Refused(answer) => return Ok(respond::pass_on(answer)),
-            Verdict::PassThrough | Verdict::Unmeasured { .. } => {
+            AccessVerdict::Granted { length, headers } => (length, headers),
+            AccessVerdict::Refused(answer) => return Ok(respond::pass_on(answer)),
+            AccessVerdict::PassThrough | AccessVerdict::Unmeasured { .. } => {
                 return self
-                    .leave(head, digest, several, (Miss::Unsuited, ""))
+                    .leave(head, digest, several, (MissReason::Unsuited, ""))
                     .await;
             }
-            Verdict::Unavailable(error) => return Err(Refusal::Unavailable(error)),
+            AccessVerdict::Unavailable(error) => return Err(Refusal::Unavailable(error)),
         };
         let Some(task) = self.blob_task(&repository, digest) else {
             return self
-                .leave(head, digest, several, (Miss::Unsuited, ""))
+                .leave(head, digest, several, (MissReason::Unsuited, ""))
                 .await;
         };
         let parts = parts(&wanted, length)?;
-        // A query may contain credentials, which `Client` does not take into account.
-        let client = Client::new(&repository.registry, &repository.name, &origin.headers);
+        // A query may contain credentials, which `ClientIdentity` does not take into account.
+        let client = ClientIdentity::new(&repository.registry, &repository.name, &origin.headers);
         let client = Some(client).filter(|_| head.uri.query().is_none());
         let range = parts.first().cloned().unwrap_or(0..length);
         let single = range.clone();
@@ -169,7 +171,7 @@ impl Proxy {
             self.deliver_parts(request, headers, parts).await
         } else {
             let part = parts.into_iter().next();
-            let delivery = Delivery {
+            let delivery = BlobDelivery {
                 task,
                 length,
                 headers,
@@ -191,13 +193,13 @@ impl Proxy {
                 self.metrics.fallback(FallbackReason::NoCache);
                 // A client that reads ranges may have learned that the blob is here, and stopped
                 // following redirects.
-                if wanted != Wanted::Whole
+                if wanted != RangeRequest::Whole
                     && !several
                     && let Some(answer) = self.pass_part(&head, &single).await
                 {
-                    return Ok(marked(answer, Miss::Uncached, &error));
+                    return Ok(marked(answer, MissReason::Uncached, &error));
                 }
-                self.leave(head, digest, several, (Miss::Uncached, &error))
+                self.leave(head, digest, several, (MissReason::Uncached, &error))
                     .await
             }
         }
@@ -210,7 +212,7 @@ impl Proxy {
         head: Parts,
         digest: Digest,
         several: bool,
-        (miss, detail): (Miss, &str),
+        (miss, detail): (MissReason, &str),
     ) -> Result<Response<AnswerBody>, Refusal> {
         if several {
             return Err(Refusal::Ranges);
@@ -247,11 +249,11 @@ impl Proxy {
 
     pub(super) fn delivered(
         &self,
-        delivery: Delivery,
+        delivery: BlobDelivery,
         first: Option<Bytes>,
         rest: BlobStream,
     ) -> Response<AnswerBody> {
-        let Delivery {
+        let BlobDelivery {
             task,
             length,
             mut headers,
@@ -297,22 +299,22 @@ pub(super) async fn first_bytes(
 }
 
 /// Resolves the requested ranges. An empty list means the whole blob.
-pub(super) fn parts(wanted: &Wanted, length: u64) -> Result<Vec<Range<u64>>, Refusal> {
+pub(super) fn parts(wanted: &RangeRequest, length: u64) -> Result<Vec<Range<u64>>, Refusal> {
     let past_end = Refusal::RangePastEnd { length };
     match wanted {
-        Wanted::One(spec) => spec.within(length).map(|part| vec![part]).ok_or(past_end),
-        Wanted::Several(specs) => range::parts(specs, length).ok_or(past_end),
-        Wanted::Invalid => Err(Refusal::RangeSyntax),
-        Wanted::Whole | Wanted::Registrys | Wanted::TooMany => Ok(Vec::new()),
+        RangeRequest::One(spec) => spec.within(length).map(|part| vec![part]).ok_or(past_end),
+        RangeRequest::Several(specs) => range::parts(specs, length).ok_or(past_end),
+        RangeRequest::Invalid => Err(Refusal::RangeSyntax),
+        RangeRequest::Whole | RangeRequest::Registrys | RangeRequest::TooMany => Ok(Vec::new()),
     }
 }
 
 /// Parses the request's `Range` header. A request with several of them is left to the registry.
-pub(super) fn wanted(headers: &HeaderMap) -> Wanted {
+pub(super) fn wanted(headers: &HeaderMap) -> RangeRequest {
     let mut values = headers.get_all(RANGE).iter();
     match (values.next(), values.next()) {
-        (None, _) => Wanted::Whole,
-        (Some(value), None) => value.to_str().map_or(Wanted::Invalid, range::parse),
-        (Some(_), Some(_)) => Wanted::Registrys,
+        (None, _) => RangeRequest::Whole,
+        (Some(value), None) => value.to_str().map_or(RangeRequest::Invalid, range::parse),
+        (Some(_), Some(_)) => RangeRequest::Registrys,
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use darter_common::readable::chain;
 use darter_exchange::pull::BlobStream;
-use darter_store::verify::Whole;
+use darter_store::verify::BlobHasher;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::ProxyBody;
 use futures_util::StreamExt as _;
@@ -198,7 +198,7 @@ pub(super) struct CheckedBody<B> {
     body: B,
     digest: Digest,
     /// `None` after the end of the body.
-    hasher: Option<Whole>,
+    hasher: Option<BlobHasher>,
     withheld: Option<Bytes>,
     /// Read before the headers were sent.
     first: Option<Bytes>,
@@ -210,7 +210,7 @@ impl<B> CheckedBody<B> {
         Self {
             body,
             digest,
-            hasher: Some(Whole::new(&digest)),
+            hasher: Some(BlobHasher::new(&digest)),
             withheld: None,
             first: None,
         }

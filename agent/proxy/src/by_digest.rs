@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use darter_common::readable::chain;
 use darter_exchange::pull::{BlobRequest, PullError};
 use darter_images::manifest;
-use darter_swarm::tags::Meaning;
+use darter_swarm::tags::TagMeaning;
 use darter_tracker::Digest;
 use darter_upstream::{BlobOrigin, OriginError};
 use futures_util::StreamExt as _;
@@ -17,11 +17,11 @@ use http::request::Parts;
 use http::{Response, StatusCode};
 
 use super::Proxy;
-use super::authorize::{Repository, Verdict};
+use super::authorize::{AccessVerdict, Repository};
 use super::body::{self, AnswerBody};
 use super::pass::{can_be_held, is_usual, known_type};
 use super::respond::{self, Refusal};
-use super::tags::Question;
+use super::tags::TagQuery;
 
 impl Proxy {
     /// Handles a GET, without a body or query, of a manifest that the swarm may serve.
@@ -36,7 +36,7 @@ impl Proxy {
         self.or_remembered(
             &asked,
             &repository,
-            &Question::plain(&repository, &digest.to_string()),
+            &TagQuery::plain(&repository, &digest.to_string()),
             answer,
         )
         .await
@@ -51,7 +51,7 @@ impl Proxy {
         if is_usual(&head.headers) {
             let origin = BlobOrigin::of(&head);
             match self.authorizer.blob(&origin, repository, &digest).await {
-                Verdict::Granted { length, headers } if can_be_held(length, &headers) => {
+                AccessVerdict::Granted { length, headers } if can_be_held(length, &headers) => {
                     if let Some(answer) = self
                         .held_manifest(&origin, repository, digest, length, headers)
                         .await?
@@ -63,7 +63,7 @@ impl Proxy {
                             self.remember(
                                 repository,
                                 &head.headers,
-                                Meaning {
+                                TagMeaning {
                                     digest,
                                     media_type,
                                     length,
@@ -75,12 +75,12 @@ impl Proxy {
                 }
                 // A registry that answered with a failure is asked again below, so the client sees
                 // its error.
-                Verdict::Unavailable(error) if !matches!(*error, OriginError::Failed(_)) => {
+                AccessVerdict::Unavailable(error) if !matches!(*error, OriginError::Failed(_)) => {
                     return Err(Refusal::Unavailable(error));
                 }
                 // A challenge needs no body. Other refusals pass through to get the registry's
                 // body.
-                Verdict::Refused(answer) if answer.status() == StatusCode::UNAUTHORIZED => {
+                AccessVerdict::Refused(answer) if answer.status() == StatusCode::UNAUTHORIZED => {
                     return Ok(respond::pass_on(answer));
                 }
                 _ => {}
@@ -103,7 +103,7 @@ impl Proxy {
         self.or_remembered(
             &asked,
             &repository,
-            &Question::plain(&repository, &digest.to_string()),
+            &TagQuery::plain(&repository, &digest.to_string()),
             answer,
         )
         .await

@@ -15,7 +15,7 @@ use regex::Regex;
 
 use super::authorize::API_VERSION;
 use super::body::{self, AnswerBody};
-use super::respond::{Fault, Refusal};
+use super::respond::{Refusal, UpstreamFault};
 
 /// Registries whose challenges are stored; more than a cluster uses. The least recently used is
 /// evicted, and nothing is replayed for it.
@@ -28,7 +28,7 @@ static SCOPE: LazyLock<Option<Regex>> =
 
 /// A registry's latest responses to clients without credentials.
 #[derive(Clone, Debug, Default)]
-struct Said {
+struct LastChallenge {
     /// Its challenges, for any path.
     challenges: Vec<HeaderValue>,
     /// Whether it serves `/v2/` without credentials.
@@ -38,16 +38,16 @@ struct Said {
 /// The stored challenges of all registries.
 pub(super) struct Challenges {
     policy: WhenRegistryDown,
-    said: Mutex<LruCache<String, Said>>,
+    said: Mutex<LruCache<String, LastChallenge>>,
 }
 
 /// A client's initial request, which has no credentials yet.
-pub(super) struct First {
+pub(super) struct AnonymousRequest {
     registry: String,
     root: bool,
 }
 
-impl First {
+impl AnonymousRequest {
     /// Returns `None` unless the request is a GET or HEAD without credentials.
     pub(super) fn of(
         method: &Method,
@@ -75,7 +75,7 @@ impl Challenges {
     /// Records the registry's response, or replays an earlier one if the registry is down.
     pub(super) fn answer(
         &self,
-        first: &First,
+        first: &AnonymousRequest,
         came: Result<Response<AnswerBody>, Refusal>,
     ) -> Result<Response<AnswerBody>, Refusal> {
         if is_down(&came) {
@@ -92,7 +92,7 @@ impl Challenges {
         let open = first.root && answer.status() == StatusCode::OK;
         if asks || open {
             let mut said = lock(&self.said);
-            let said = said.get_or_insert_mut(first.registry.clone(), Said::default);
+            let said = said.get_or_insert_mut(first.registry.clone(), LastChallenge::default);
             if asks {
                 said.challenges = challenges;
             }
@@ -103,7 +103,7 @@ impl Challenges {
         came
     }
 
-    fn again(&self, first: &First) -> Option<Response<AnswerBody>> {
+    fn again(&self, first: &AnonymousRequest) -> Option<Response<AnswerBody>> {
         if self.policy == WhenRegistryDown::Deny {
             return None;
         }
@@ -143,7 +143,10 @@ pub(super) fn is_down<B>(came: &Result<Response<B>, Refusal>) -> bool {
     match came {
         Ok(answer) => is_out(answer.status()),
         Err(Refusal::Upstream { fault, .. }) => {
-            matches!(fault, Fault::Unreachable | Fault::Busy { .. })
+            matches!(
+                fault,
+                UpstreamFault::Unreachable | UpstreamFault::Busy { .. }
+            )
         }
         Err(refusal) => matches!(refusal, Refusal::Unavailable(_)),
     }

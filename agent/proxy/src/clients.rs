@@ -14,8 +14,8 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use self::places::{Places, Rules};
-use self::pulse::Watched;
+use self::places::{ConnectionLimits, ConnectionSlots};
+use self::pulse::WatchedConnection;
 
 /// Pause after a failed accept. The usual cause is too few file descriptors, which passes as
 /// connections end.
@@ -25,18 +25,18 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// that are still open.
 pub async fn serve<F>(
     listener: &TcpListener,
-    rules: Rules,
+    rules: ConnectionLimits,
     stop: &CancellationToken,
-    begin: impl Fn(Watched<TcpStream>, SocketAddr) -> F,
+    begin: impl Fn(WatchedConnection<TcpStream>, SocketAddr) -> F,
 ) -> JoinSet<()>
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let mut places = Places::new(rules);
+    let mut places = ConnectionSlots::new(rules);
     let mut connections = JoinSet::new();
     loop {
         while let Some((client, stream)) = places.next() {
-            let stream = Watched::new(stream, rules.give_up);
+            let stream = WatchedConnection::new(stream, rules.give_up);
             let pulse = stream.pulse();
             places.take(client.ip(), pulse, connections.spawn(begin(stream, client)));
         }
@@ -83,12 +83,12 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
-    use crate::clients::pulse::Pulse;
+    use crate::clients::pulse::Activity;
 
-    const RULES: Rules = Rules {
+    const RULES: ConnectionLimits = ConnectionLimits {
         places: 3,
         per_address: 2,
-        idle: Pulse::refuses,
+        idle: Activity::refuses,
         patience: Duration::from_secs(90),
         give_up: Duration::from_secs(1800),
     };
@@ -101,7 +101,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
-        let answer = |mut stream: Watched<TcpStream>, _| async move {
+        let answer = |mut stream: WatchedConnection<TcpStream>, _| async move {
             let _ = stream.write_all(ANSWER).await;
         };
         let clients = async {

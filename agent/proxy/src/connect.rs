@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use darter_common::metrics::{Asked, Miss, Tunnel};
+use darter_common::metrics::{MissReason, RequestedItem, TunnelGuard};
 use darter_common::readable::chain;
-use darter_upstream::dial::link::Link;
+use darter_upstream::dial::link::UpstreamStream;
 use http::uri::Scheme;
 use http::{Request, Response, Uri};
 use hyper::body::Incoming;
@@ -21,8 +21,8 @@ use super::Proxy;
 use super::address::Endpoint;
 use super::body::AnswerBody;
 use super::hijack::HijackError;
-use super::listener::Arrival;
-use super::respond::{self, Fault, Refusal};
+use super::listener::ConnectionInfo;
+use super::respond::{self, Refusal, UpstreamFault};
 use super::tls::speaks_http2;
 
 /// Timeout for connecting to a tunnel's target, as in Dragonfly v1.
@@ -44,7 +44,7 @@ const PORTS_CLOSED: [u16; 10] = [22, 23, 25, 80, 465, 587, 2379, 2380, 6443, 102
 /// The use of a client's connection after a CONNECT.
 pub(super) enum Upgrade {
     /// A blind tunnel to an established connection.
-    Tunnel(Link, Tunnel),
+    Tunnel(UpstreamStream, TunnelGuard),
     /// TLS termination for this host.
     Hijack(Endpoint),
 }
@@ -55,7 +55,7 @@ impl Proxy {
     pub(super) async fn connect(
         &self,
         mut request: Request<Incoming>,
-        arrival: &Arrival,
+        arrival: &ConnectionInfo,
     ) -> Result<Response<AnswerBody>, Refusal> {
         let Some(slot) = &arrival.upgrade else {
             return Err(Refusal::Malformed("tunnels cannot be nested"));
@@ -82,7 +82,7 @@ impl Proxy {
         Ok(respond::connected())
     }
 
-    async fn dial(&self, address: &Endpoint) -> Result<Link, Refusal> {
+    async fn dial(&self, address: &Endpoint) -> Result<UpstreamStream, Refusal> {
         let failed = |fault, source| Refusal::Upstream {
             host: address.to_string(),
             fault,
@@ -95,8 +95,8 @@ impl Proxy {
         .await
         {
             Ok(Ok(stream)) => Ok(stream),
-            Ok(Err(error)) => Err(failed(Fault::of(&error), error.into())),
-            Err(late) => Err(failed(Fault::Unreachable, late.into())),
+            Ok(Err(error)) => Err(failed(UpstreamFault::of(&error), error.into())),
+            Err(late) => Err(failed(UpstreamFault::Unreachable, late.into())),
         }
     }
 
@@ -104,7 +104,7 @@ impl Proxy {
     pub(super) async fn upgraded(
         self: &Arc<Self>,
         (client, upgrade): (OnUpgrade, Upgrade),
-        arrival: Arrival,
+        arrival: ConnectionInfo,
         stop: &CancellationToken,
     ) {
         let client = match client.await {
@@ -124,7 +124,7 @@ impl Proxy {
         self: &Arc<Self>,
         client: I,
         host: Endpoint,
-        arrival: Arrival,
+        arrival: ConnectionInfo,
         stop: &CancellationToken,
     ) where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -133,7 +133,7 @@ impl Proxy {
         let Some(hijack) = &self.hijack else { return };
         match hijack.accept(client, &host).await {
             Ok(client) => {
-                let arrival = Arrival {
+                let arrival = ConnectionInfo {
                     remote: None,
                     hijacked: Some(host),
                     upgrade: None,
@@ -148,12 +148,12 @@ impl Proxy {
             Err(error) => {
                 self.metrics.client_refusals.inc();
                 if matches!(&error, HijackError::Tls(error) if error.is_distrust()) {
-                    let asked = Asked {
+                    let asked = RequestedItem {
                         host: host.authority(&Scheme::HTTPS),
                         name: String::new(),
                         is_image: true,
                     };
-                    self.metrics.misses.note(&asked, Miss::Distrusted, "");
+                    self.metrics.misses.note(&asked, MissReason::Distrusted, "");
                 }
                 tracing::info!(%host, error = %chain(&error), "cannot terminate a client's TLS");
             }
@@ -194,11 +194,11 @@ impl Proxy {
 }
 
 /// Copies both ways until both ends have closed or the tunnel is idle. Half-closes are propagated.
-async fn tunnel<I>(client: I, far: Link, passed: &Tunnel, stop: &CancellationToken)
+async fn tunnel<I>(client: I, far: UpstreamStream, passed: &TunnelGuard, stop: &CancellationToken)
 where
     I: AsyncRead + AsyncWrite + Unpin,
 {
-    let moved = Moved::new();
+    let moved = TunnelActivity::new();
     let mut client = InspectReader::new(client, |_: &[u8]| moved.note());
     let mut far = InspectReader::new(far, |bytes: &[u8]| {
         moved.note();
@@ -216,13 +216,13 @@ where
 }
 
 /// The time of a tunnel's last traffic.
-struct Moved {
+struct TunnelActivity {
     start: Instant,
     /// Milliseconds after `start`.
     last: AtomicU64,
 }
 
-impl Moved {
+impl TunnelActivity {
     fn new() -> Self {
         Self {
             start: Instant::now(),

@@ -14,7 +14,7 @@ mod signed;
 use std::net::SocketAddr;
 
 use darter_common::headers::{FILE_MARK, FILE_PROGRESS};
-use darter_common::metrics::{FallbackReason, Miss};
+use darter_common::metrics::{FallbackReason, MissReason};
 use darter_common::readable::chain;
 use darter_exchange::pull::{BlobRequest, PullError};
 use darter_tracker::{Digest, TaskId};
@@ -29,13 +29,13 @@ use http::{HeaderName, Response, StatusCode};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 
-pub(super) use call::Call;
+pub(super) use call::FileCall;
 
 use super::Proxy;
-use super::authorize::Verdict;
-use super::blob::{Delivery, first_bytes, parts, wanted};
+use super::authorize::AccessVerdict;
+use super::blob::{BlobDelivery, first_bytes, parts, wanted};
 use super::body::{self, AnswerBody};
-use super::range::Wanted;
+use super::range::RangeRequest;
 use super::respond::{self, Refusal};
 use super::route::is_content;
 
@@ -52,7 +52,7 @@ const CONDITIONS: [HeaderName; 3] = [IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODI
 
 /// The client's description of its file, form-encoded in the header that marks the request.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Said {
+pub(super) struct FileHints {
     /// `filter`: query parameters, separated by `&`, that do not identify the file.
     filter: Vec<String>,
     /// Whether an operator's rule has the same filter.
@@ -63,7 +63,7 @@ pub(super) struct Said {
     digest: Option<Digest>,
 }
 
-impl Said {
+impl FileHints {
     /// Creates a description with only a digest.
     pub(super) fn digest(digest: Digest) -> Self {
         Self {
@@ -110,30 +110,30 @@ impl Proxy {
         &self,
         head: Parts,
         source: &str,
-        said: Option<Said>,
+        said: Option<FileHints>,
         filter: Option<&str>,
     ) -> Result<Response<AnswerBody>, Refusal> {
         let wanted = wanted(&head.headers);
-        let usual = matches!(wanted, Wanted::Whole | Wanted::One(_));
+        let usual = matches!(wanted, RangeRequest::Whole | RangeRequest::One(_));
         if !usual
             || CONDITIONS
                 .iter()
                 .any(|name| head.headers.contains_key(name))
         {
-            return self.pass_by(head, Miss::Unusual).await;
+            return self.pass_by(head, MissReason::Unusual).await;
         }
         let mut origin = BlobOrigin::of(&head);
         let (length, headers) = match self.authorizer.file(&origin, source).await {
-            Verdict::Granted { length, headers } => (Some(length), headers),
-            Verdict::Unmeasured { headers } => (None, headers),
+            AccessVerdict::Granted { length, headers } => (Some(length), headers),
+            AccessVerdict::Unmeasured { headers } => (None, headers),
             // The credentials may be valid only for the client's exact request: some sign its
             // method and range.
-            Verdict::Refused(answer) if answer.status() == StatusCode::FORBIDDEN => {
+            AccessVerdict::Refused(answer) if answer.status() == StatusCode::FORBIDDEN => {
                 return self.pass_bare(head).await;
             }
-            Verdict::Refused(answer) => return Ok(respond::pass_on(answer)),
-            Verdict::PassThrough => return self.pass_by(head, Miss::Unsuited).await,
-            Verdict::Unavailable(error) => return Err(Refusal::Unavailable(error)),
+            AccessVerdict::Refused(answer) => return Ok(respond::pass_on(answer)),
+            AccessVerdict::PassThrough => return self.pass_by(head, MissReason::Unsuited).await,
+            AccessVerdict::Unavailable(error) => return Err(Refusal::Unavailable(error)),
         };
         if is_page(&headers) || !is_matched(&head.headers, &headers) {
             return self.pass_bare(head).await;
@@ -142,25 +142,26 @@ impl Proxy {
             && length.is_some_and(|length| length <= TEXT_BYTES_MAX)
             && is_compressed_for(&head.headers, &headers)
         {
-            return self.pass_by(head, Miss::Unsuited).await;
+            return self.pass_by(head, MissReason::Unsuited).await;
         }
         let marked = said.is_some();
         let ruled = parameters(filter.unwrap_or_default());
-        let mut said = said.unwrap_or_else(|| Said {
+        let mut said = said.unwrap_or_else(|| FileHints {
             filter: ruled.clone(),
-            ..Said::default()
+            ..FileHints::default()
         });
         said.is_by_rule = said.filter == ruled;
         origin.version = FileVersion::of(&headers);
         let Some(length) = length else {
-            let name = name::of(&origin, &said, &headers, None).filter(|_| wanted == Wanted::Whole);
+            let name =
+                name::of(&origin, &said, &headers, None).filter(|_| wanted == RangeRequest::Whole);
             let Some(name) = name else {
-                return self.pass_by(head, Miss::Unsuited).await;
+                return self.pass_by(head, MissReason::Unsuited).await;
             };
             return self.deliver_unmeasured(head, name, origin, headers).await;
         };
         let Some(task) = name::of(&origin, &said, &headers, Some(length)) else {
-            return self.pass_by(head, Miss::Unsuited).await;
+            return self.pass_by(head, MissReason::Unsuited).await;
         };
         if task.content().is_some() {
             // The digest is stronger than a validator, which some sources send only in response to
@@ -170,7 +171,7 @@ impl Proxy {
         match self
             .try_swarm(
                 &head.headers,
-                Found {
+                SourceFile {
                     task,
                     length,
                     headers,
@@ -190,24 +191,24 @@ impl Proxy {
     pub(super) async fn try_swarm(
         &self,
         client: &HeaderMap,
-        Found {
+        SourceFile {
             task,
             length,
             headers,
             origin,
-        }: Found,
-    ) -> Result<Result<Response<AnswerBody>, Miss>, Refusal> {
+        }: SourceFile,
+    ) -> Result<Result<Response<AnswerBody>, MissReason>, Refusal> {
         let wanted = wanted(client);
         if length < LENGTH_MIN {
-            return Ok(Err(Miss::Small));
+            return Ok(Err(MissReason::Small));
         }
-        if !matches!(wanted, Wanted::Whole | Wanted::One(_)) {
-            return Ok(Err(Miss::Unusual));
+        if !matches!(wanted, RangeRequest::Whole | RangeRequest::One(_)) {
+            return Ok(Err(MissReason::Unusual));
         }
         let wanted = if is_of_this_version(client, &headers) {
             wanted
         } else {
-            Wanted::Whole
+            RangeRequest::Whole
         };
         let part = parts(&wanted, length)?.into_iter().next();
         let range = part.clone().unwrap_or(0..length);
@@ -221,7 +222,7 @@ impl Proxy {
         };
         match first_bytes(self.blobs.clone().open_file(request), missing).await {
             Ok((first, rest)) => Ok(Ok(self.delivered(
-                Delivery {
+                BlobDelivery {
                     task,
                     length,
                     headers,
@@ -233,7 +234,7 @@ impl Proxy {
             Err(error @ PullError::Poisoned) => Err(Refusal::Wrong(error.into())),
             Err(error) => {
                 self.left_to_source(&task, &error);
-                Ok(Err(Miss::Uncached))
+                Ok(Err(MissReason::Uncached))
             }
         }
     }
@@ -252,7 +253,7 @@ impl Proxy {
         let first = match bytes.next().await {
             Some(Err(error)) => {
                 self.left_to_source(&name, &error);
-                return self.pass_by(head, Miss::Uncached).await;
+                return self.pass_by(head, MissReason::Uncached).await;
             }
             first => first,
         };
@@ -300,7 +301,7 @@ impl Proxy {
 }
 
 /// An authorized file, as described by its source.
-pub(super) struct Found {
+pub(super) struct SourceFile {
     pub(super) task: TaskId,
     pub(super) length: u64,
     pub(super) headers: HeaderMap,
@@ -309,7 +310,7 @@ pub(super) struct Found {
 
 /// Returns the task for a file that only its source has described.
 pub(super) fn name(origin: &BlobOrigin, headers: &HeaderMap, length: u64) -> Option<TaskId> {
-    name::of(origin, &Said::default(), headers, Some(length))
+    name::of(origin, &FileHints::default(), headers, Some(length))
 }
 
 /// Returns whether the response is a web page. Its relative links need the client to follow the
@@ -412,24 +413,24 @@ mod tests {
             "filter=Expires%26Signature&identifier=a%26b+%C3%A9&digest=sha256%3A{hex}&later=1"
         );
         let mut headers: HeaderMap = [(FILE_MARK, form.parse().unwrap())].into_iter().collect();
-        let said = Said::take(&mut headers).unwrap().unwrap();
+        let said = FileHints::take(&mut headers).unwrap().unwrap();
         let digest = Some(format!("sha256:{hex}").parse().unwrap());
         let filter = vec!["Expires".to_owned(), "Signature".to_owned()];
         assert_eq!(
             said,
-            Said {
+            FileHints {
                 filter,
                 is_by_rule: false,
                 identifier: "a&b é".to_owned(),
                 digest
             }
         );
-        assert!(headers.is_empty() && Said::take(&mut headers).unwrap().is_none());
+        assert!(headers.is_empty() && FileHints::take(&mut headers).unwrap().is_none());
         let file = TaskId::file([1; 32]).digest().to_string();
         for wrong in ["digest=md5%3Aab", "digest=", &format!("digest={file}")] {
             headers.insert(FILE_MARK, wrong.parse().unwrap());
             assert!(
-                matches!(Said::take(&mut headers), Err(Refusal::Digest)),
+                matches!(FileHints::take(&mut headers), Err(Refusal::Digest)),
                 "{wrong}"
             );
         }

@@ -13,15 +13,15 @@ use darter_config::HostPattern;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::address::Endpoint;
-use super::tls::{Identity, Pair, TlsError, TlsStream};
-use distrust::Distrust;
-use leaf::{Authority, LeafError};
+use super::tls::{CertificatePair, ServerIdentity, TlsError, TlsStream};
+use distrust::DistrustWarnings;
+use leaf::{LeafError, LeafIssuer};
 
 /// The hosts to hijack and the certificate to use.
 #[derive(Clone)]
 pub struct HijackSettings {
     /// A CA, or a certificate that names the hijacked hosts, with its key.
-    pub pair: Pair,
+    pub pair: CertificatePair,
     /// The hosts whose TLS is terminated. An empty list disables hijacking.
     pub hosts: Vec<HostPattern>,
 }
@@ -38,30 +38,30 @@ pub enum HijackError {
 }
 
 /// The hijacked hosts and their certificates.
-pub(super) struct Hijack {
+pub(super) struct Hijacker {
     hosts: Vec<HostPattern>,
-    shown: Shown,
-    distrust: Distrust,
+    shown: CertificateSource,
+    distrust: DistrustWarnings,
 }
 
-enum Shown {
+enum CertificateSource {
     /// One certificate for all hosts.
-    Certificate(Identity),
+    Certificate(ServerIdentity),
     /// A leaf per host.
-    Leaves(Box<Authority>),
+    Leaves(Box<LeafIssuer>),
 }
 
-impl Hijack {
+impl Hijacker {
     /// Treats the certificate as a CA if it may issue other certificates.
     pub(super) fn new(settings: &HijackSettings) -> Result<Self, HijackError> {
-        let shown = match Authority::new(&settings.pair)? {
-            Some(authority) => Shown::Leaves(Box::new(authority)),
-            None => Shown::Certificate(Identity::inside(settings.pair.clone())?),
+        let shown = match LeafIssuer::new(&settings.pair)? {
+            Some(authority) => CertificateSource::Leaves(Box::new(authority)),
+            None => CertificateSource::Certificate(ServerIdentity::inside(settings.pair.clone())?),
         };
         Ok(Self {
             hosts: settings.hosts.clone(),
             shown,
-            distrust: Distrust::new(),
+            distrust: DistrustWarnings::new(),
         })
     }
 
@@ -83,8 +83,10 @@ impl Hijack {
         I: AsyncRead + AsyncWrite + Unpin,
     {
         let identity = match &self.shown {
-            Shown::Certificate(identity) => identity.clone(),
-            Shown::Leaves(authority) => authority.leaf(host.host(), SystemTime::now())?,
+            CertificateSource::Certificate(identity) => identity.clone(),
+            CertificateSource::Leaves(authority) => {
+                authority.leaf(host.host(), SystemTime::now())?
+            }
         };
         let accepted = identity.accept(io, Some(host.host())).await;
         if accepted.as_ref().is_err_and(TlsError::is_distrust) {

@@ -10,7 +10,7 @@
 mod listing;
 mod seen;
 
-use darter_common::metrics::Miss;
+use darter_common::metrics::MissReason;
 use darter_config::WhenRegistryDown;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{BlobOrigin, FileVersion, OriginError, ProxyBody, resolve, strip_hop_by_hop};
@@ -25,11 +25,11 @@ use hyper::body::{Body as _, Incoming};
 
 use super::body::{self, AnswerBody, CheckedBody};
 use super::challenge::is_down;
-use super::file::{self, Found};
-use super::mirror::{MirrorError, Mirrored, Remote};
-use super::respond::{Fault, Refusal};
+use super::file::{self, SourceFile};
+use super::mirror::{MirrorError, MirroredRequest, RemoteRegistry};
+use super::respond::{Refusal, UpstreamFault};
 use super::{Proxy, claim, missed, upstream_request};
-use seen::Seen;
+use seen::HubFileCache;
 
 /// The path prefix of the hub on the agent.
 const PREFIX: &str = "/hf";
@@ -65,13 +65,13 @@ const CONTEXT: &str = "darter: a repository of a hub of models";
 #[derive(Debug)]
 pub(super) struct Hub {
     url: Uri,
-    seen: Seen,
+    seen: HubFileCache,
     when_down: WhenRegistryDown,
 }
 
 /// A file as the hub describes it to one client.
 #[derive(Clone, Debug)]
-struct File {
+struct HubFile {
     /// The file's URL after redirects within the hub.
     url: Uri,
     length: u64,
@@ -82,7 +82,7 @@ struct File {
     headers: HeaderMap,
 }
 
-impl File {
+impl HubFile {
     /// Returns the file's version, for use when the hub reports no SHA-256.
     fn version(&self) -> Option<FileVersion> {
         let tag = self.headers.get(ETAG).filter(|_| self.is_fixed);
@@ -95,10 +95,10 @@ impl File {
 impl Hub {
     /// Validates the URL. Its path is prepended to the hub's paths.
     pub(super) fn new(url: &Uri, when_down: WhenRegistryDown) -> Result<Self, MirrorError> {
-        Remote::of(url)?;
+        RemoteRegistry::of(url)?;
         Ok(Self {
             url: url.clone(),
-            seen: Seen::new(),
+            seen: HubFileCache::new(),
             when_down,
         })
     }
@@ -137,7 +137,7 @@ impl Hub {
         &self,
         request: &Request<Incoming>,
         scheme: &str,
-    ) -> Option<Result<Mirrored, Refusal>> {
+    ) -> Option<Result<MirroredRequest, Refusal>> {
         let uri = request.uri();
         let rest = uri
             .path()
@@ -161,7 +161,11 @@ impl Hub {
             .get(HOST)
             .and_then(|host| host.to_str().ok())
             .unwrap_or_default();
-        Some(url.map(|url| Mirrored::below(format!("{scheme}://{here}{PREFIX}"), url, folder)))
+        Some(
+            url.map(|url| {
+                MirroredRequest::below(format!("{scheme}://{here}{PREFIX}"), url, folder)
+            }),
+        )
     }
 }
 
@@ -209,8 +213,8 @@ impl Proxy {
         let file = match known {
             Some(file) => file,
             None => match self.describe(hub, &head).await? {
-                Described::File(file) => *file,
-                Described::Answer(answer) => return Ok(answer),
+                HubReply::File(file) => *file,
+                HubReply::Answer(answer) => return Ok(answer),
             },
         };
         if !gets {
@@ -241,7 +245,7 @@ impl Proxy {
         };
         let miss = match task {
             Some(task) => {
-                let found = Found {
+                let found = SourceFile {
                     task,
                     length: file.length,
                     headers: file.headers.clone(),
@@ -253,7 +257,7 @@ impl Proxy {
                     Err(miss) => miss,
                 }
             }
-            None => Miss::Unsuited,
+            None => MissReason::Unsuited,
         };
         Ok(missed::marked(
             self.read_from_hub(&head, &origin, file).await?,
@@ -267,7 +271,7 @@ impl Proxy {
         &self,
         head: &Parts,
         origin: &BlobOrigin,
-        file: File,
+        file: HubFile,
     ) -> Result<Response<AnswerBody>, Refusal> {
         let mut origin = origin.clone();
         let ranges = [RANGE, IF_RANGE]
@@ -276,9 +280,9 @@ impl Proxy {
         let unread = |error: OriginError| Refusal::Upstream {
             host: origin.url.host().unwrap_or_default().to_owned(),
             fault: if error.is_down() {
-                Fault::Unreachable
+                UpstreamFault::Unreachable
             } else {
-                Fault::Broken
+                UpstreamFault::Broken
             },
             source: error.into(),
         };
@@ -305,7 +309,7 @@ impl Proxy {
     }
 
     /// Requests a file's metadata from the hub, with the client's headers.
-    async fn describe(&self, hub: &Hub, head: &Parts) -> Result<Described, Refusal> {
+    async fn describe(&self, hub: &Hub, head: &Parts) -> Result<HubReply, Refusal> {
         let mut question = head.clone();
         question.method = Method::HEAD;
         question.headers.remove(RANGE);
@@ -319,7 +323,7 @@ impl Proxy {
                 && hub.when_down != WhenRegistryDown::Deny
                 && let Some(file) = hub.seen.while_down(head)
             {
-                return Ok(Described::File(Box::new(file)));
+                return Ok(HubReply::File(Box::new(file)));
             }
             let answer = answer?;
             hub.seen.forget_refused(head, answer.status());
@@ -328,20 +332,20 @@ impl Proxy {
                 && let Some(file) = file_of(&question.uri, headers)
             {
                 hub.seen.note(head, file.clone());
-                return Ok(Described::File(Box::new(file)));
+                return Ok(HubReply::File(Box::new(file)));
             }
             let next = headers.get(LOCATION).filter(|_| status.is_redirection());
             let next =
                 next.and_then(|location| resolve(&question.uri, location.to_str().ok()?).ok());
             match next {
                 Some(next) if self.is_same_origin(&next, &question.uri) => question.uri = next,
-                _ => return self.leave_to_hub(head, answer).await.map(Described::Answer),
+                _ => return self.leave_to_hub(head, answer).await.map(HubReply::Answer),
             }
         }
         let host = head.uri.host().unwrap_or_default().to_owned();
         Err(Refusal::Upstream {
             host,
-            fault: Fault::Broken,
+            fault: UpstreamFault::Broken,
             source: "too many redirects".into(),
         })
     }
@@ -381,8 +385,8 @@ impl Proxy {
 }
 
 /// The hub's response to a metadata request.
-enum Described {
-    File(Box<File>),
+enum HubReply {
+    File(Box<HubFile>),
     Answer(Response<AnswerBody>),
 }
 
@@ -393,7 +397,7 @@ fn ask_for_the_file(headers: &mut HeaderMap) {
 }
 
 /// Returns the file that a response describes, if it has a length and an entity tag.
-fn file_of(url: &Uri, answer: &HeaderMap) -> Option<File> {
+fn file_of(url: &Uri, answer: &HeaderMap) -> Option<HubFile> {
     let linked = answer.get(LINKED_TAG);
     let tag = linked.or_else(|| answer.get(ETAG).filter(|_| !answer.contains_key(LOCATION)))?;
     let size = answer.get(if linked.is_some() {
@@ -430,7 +434,7 @@ fn file_of(url: &Uri, answer: &HeaderMap) -> Option<File> {
     let commit = answer
         .get(COMMIT)
         .and_then(|commit| at_commit(url, commit.to_str().ok()?));
-    Some(File {
+    Some(HubFile {
         is_fixed: commit.is_some(),
         url: commit.unwrap_or_else(|| url.clone()),
         length,

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use darter_common::lock::lock;
-use darter_swarm::tags::{Accepts, TagId};
+use darter_swarm::tags::{AcceptHash, TagId};
 use darter_upstream::{Credential, strip_hop_by_hop};
 use http::header::{ACCEPT, ACCEPT_ENCODING, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
@@ -22,9 +22,9 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 
 /// The coalescing key of a request. It is a hash, so no credentials are stored in clear.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Same([u8; 32]);
+pub(super) struct RequestKey([u8; 32]);
 
-impl Same {
+impl RequestKey {
     /// Returns the key of a manifest request: its URL, method, accepted types and encodings, and
     /// credentials.
     pub(super) fn question(head: &Parts) -> Self {
@@ -60,7 +60,7 @@ impl Same {
     }
 
     /// Returns the key of a tag lookup, which is the same for all clients.
-    pub(super) fn tag(tag: &TagId, accepts: &Accepts) -> Self {
+    pub(super) fn tag(tag: &TagId, accepts: &AcceptHash) -> Self {
         let mut hasher = blake3::Hasher::new();
         for part in [b"tag", &tag.as_bytes()[..], accepts.as_bytes()] {
             part_of(&mut hasher, part);
@@ -94,7 +94,7 @@ fn part_of(hasher: &mut blake3::Hasher, part: &[u8]) {
 }
 
 /// The result of a request, and whether it may be shared.
-pub(super) enum Came<T, R> {
+pub(super) enum JoinOutcome<T, R> {
     /// Shared with all waiters.
     All(T),
     /// Private to the sender. The waiters send their own requests.
@@ -102,96 +102,96 @@ pub(super) enum Came<T, R> {
 }
 
 /// The pending requests. There is at most one per waiting client.
-pub(super) struct Joins<K, T> {
-    flights: Mutex<HashMap<K, Arc<Flight<T>>>>,
+pub(super) struct SingleFlight<K, T> {
+    requests: Mutex<HashMap<K, Arc<SharedRequest<T>>>>,
     patience: Duration,
 }
 
 /// A pending request. The lock holder sends it and stores the result, or `Some(None)` if that is
 /// private.
-type Flight<T> = tokio::sync::Mutex<Option<Option<T>>>;
+type SharedRequest<T> = tokio::sync::Mutex<Option<Option<T>>>;
 
-impl<K: Clone + Eq + Hash, T: Clone> Joins<K, T> {
+impl<K: Clone + Eq + Hash, T: Clone> SingleFlight<K, T> {
     /// Creates an empty set. A waiter sends its own request after `patience`.
     pub(super) fn new(patience: Duration) -> Self {
         Self {
-            flights: Mutex::default(),
+            requests: Mutex::default(),
             patience,
         }
     }
 
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
-        lock(&self.flights).is_empty()
+        lock(&self.requests).is_empty()
     }
 
     /// Runs `ask`, or waits for the result of an identical pending request. If that request is
     /// cancelled, the next waiter takes over.
     pub(super) async fn join<R>(
         &self,
-        same: K,
-        ask: impl Future<Output = Came<T, R>>,
-    ) -> Came<T, R> {
-        let place = self.place(same);
-        let Ok(mut left) = timeout(self.patience, place.flight.lock()).await else {
+        key: K,
+        ask: impl Future<Output = JoinOutcome<T, R>>,
+    ) -> JoinOutcome<T, R> {
+        let guard = self.guard(key);
+        let Ok(mut left) = timeout(self.patience, guard.shared.lock()).await else {
             return ask.await;
         };
         match &*left {
-            Some(Some(answer)) => return Came::All(answer.clone()),
+            Some(Some(answer)) => return JoinOutcome::All(answer.clone()),
             Some(None) => {
                 drop(left);
                 return ask.await;
             }
             None => {}
         }
-        let came = ask.await;
+        let outcome = ask.await;
         // Later arrivals send a new request.
-        place.end();
-        *left = Some(match &came {
-            Came::All(answer) => Some(answer.clone()),
-            Came::One(_) => None,
+        guard.end();
+        *left = Some(match &outcome {
+            JoinOutcome::All(answer) => Some(answer.clone()),
+            JoinOutcome::One(_) => None,
         });
-        came
+        outcome
     }
 
-    fn place(&self, same: K) -> Place<'_, K, T> {
-        let flight = lock(&self.flights).entry(same.clone()).or_default().clone();
-        Place {
+    fn guard(&self, key: K) -> JoinGuard<'_, K, T> {
+        let shared = lock(&self.requests).entry(key.clone()).or_default().clone();
+        JoinGuard {
             joins: self,
-            same,
-            flight,
+            key,
+            shared,
         }
     }
 }
 
 /// A client's handle on a pending request. The request is removed once it completes or its last
 /// client leaves.
-struct Place<'a, K: Eq + Hash, T> {
-    joins: &'a Joins<K, T>,
-    same: K,
-    flight: Arc<Flight<T>>,
+struct JoinGuard<'a, K: Eq + Hash, T> {
+    joins: &'a SingleFlight<K, T>,
+    key: K,
+    shared: Arc<SharedRequest<T>>,
 }
 
-impl<K: Eq + Hash, T> Place<'_, K, T> {
+impl<K: Eq + Hash, T> JoinGuard<'_, K, T> {
     fn end(&self) {
         self.remove_if(|_| true);
     }
 
-    fn remove_if(&self, condition: impl Fn(&Arc<Flight<T>>) -> bool) {
-        let mut flights = lock(&self.joins.flights);
-        if flights
-            .get(&self.same)
-            .is_some_and(|flight| Arc::ptr_eq(flight, &self.flight) && condition(flight))
+    fn remove_if(&self, condition: impl Fn(&Arc<SharedRequest<T>>) -> bool) {
+        let mut requests = lock(&self.joins.requests);
+        if requests
+            .get(&self.key)
+            .is_some_and(|shared| Arc::ptr_eq(shared, &self.shared) && condition(shared))
         {
-            flights.remove(&self.same);
+            requests.remove(&self.key);
         }
     }
 }
 
-impl<K: Eq + Hash, T> Drop for Place<'_, K, T> {
+impl<K: Eq + Hash, T> Drop for JoinGuard<'_, K, T> {
     fn drop(&mut self) {
         // The two references are the map's and this one. The map's lock prevents new ones.
-        self.remove_if(|flight| Arc::strong_count(flight) == 2);
+        self.remove_if(|shared| Arc::strong_count(shared) == 2);
     }
 }
 
@@ -222,13 +222,13 @@ mod tests {
             ("accept", "x"),
             ("user-agent", "docker"),
         ];
-        let same = Same::question(&head("GET", url, &alice));
+        let key = RequestKey::question(&head("GET", url, &alice));
         let agent = [
             ("user-agent", "skopeo"),
             ("accept", "x"),
             ("authorization", "Basic a"),
         ];
-        assert!(Same::question(&head("GET", url, &agent)) == same);
+        assert!(RequestKey::question(&head("GET", url, &agent)) == key);
         for other in [
             head("HEAD", url, &alice),
             head("GET", "https://r/v2/a/manifests/1", &alice),
@@ -254,59 +254,65 @@ mod tests {
                 ],
             ),
         ] {
-            assert!(Same::question(&other) != same, "{other:?}");
+            assert!(RequestKey::question(&other) != key, "{other:?}");
         }
         // The exact key ignores only hop-by-hop headers and header order.
-        let same = Same::bytes(&head("GET", url, &alice));
+        let key = RequestKey::bytes(&head("GET", url, &alice));
         let mut turned = alice.to_vec();
         turned.reverse();
         turned.push(("connection", "keep-alive"));
-        assert!(Same::bytes(&head("GET", url, &turned)) == same);
-        assert!(Same::bytes(&head("GET", url, &agent)) != same);
+        assert!(RequestKey::bytes(&head("GET", url, &turned)) == key);
+        assert!(RequestKey::bytes(&head("GET", url, &agent)) != key);
         assert!(
-            Same::bytes(&head("GET", url, &alice)) != Same::question(&head("GET", url, &alice))
+            RequestKey::bytes(&head("GET", url, &alice))
+                != RequestKey::question(&head("GET", url, &alice))
         );
     }
 
-    fn same(name: &str) -> Same {
-        Same::bytes(&head("GET", name, &[]))
+    fn key(name: &str) -> RequestKey {
+        RequestKey::bytes(&head("GET", name, &[]))
     }
 
     async fn joined(
-        joins: &Joins<Same, usize>,
+        joins: &SingleFlight<RequestKey, usize>,
         name: &str,
-        came: Came<usize, usize>,
+        outcome: JoinOutcome<usize, usize>,
         asked: &AtomicUsize,
     ) -> usize {
         let ask = async {
             asked.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_secs(1)).await;
-            came
+            outcome
         };
-        match joins.join(same(name), ask).await {
-            Came::All(answer) | Came::One(answer) => answer,
+        match joins.join(key(name), ask).await {
+            JoinOutcome::All(answer) | JoinOutcome::One(answer) => answer,
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_hundred_equal_requests_are_one_and_nothing_is_kept() {
-        let (joins, asked) = (Joins::new(PATIENCE), AtomicUsize::new(0));
+        let (joins, asked) = (SingleFlight::new(PATIENCE), AtomicUsize::new(0));
         for round in 1..=2 {
-            let came = join_all((0..100).map(|n| joined(&joins, "/a", Came::All(n), &asked))).await;
-            assert_eq!((came, asked.load(Ordering::Relaxed)), (vec![0; 100], round));
+            let outcome =
+                join_all((0..100).map(|n| joined(&joins, "/a", JoinOutcome::All(n), &asked))).await;
+            assert_eq!(
+                (outcome, asked.load(Ordering::Relaxed)),
+                (vec![0; 100], round)
+            );
             assert!(joins.is_empty());
         }
-        join_all(["/a", "/b"].map(|name| joined(&joins, name, Came::All(0), &asked))).await;
+        join_all(["/a", "/b"].map(|name| joined(&joins, name, JoinOutcome::All(0), &asked))).await;
         assert_eq!(asked.load(Ordering::Relaxed), 4);
     }
 
     #[tokio::test(start_paused = true)]
     async fn what_is_for_one_is_asked_by_all_at_once() {
-        let (joins, asked) = (Joins::new(PATIENCE), AtomicUsize::new(0));
+        let (joins, asked) = (SingleFlight::new(PATIENCE), AtomicUsize::new(0));
         let begin = tokio::time::Instant::now();
-        let came = join_all((0..10).map(|n| joined(&joins, "/a", Came::One(n), &asked))).await;
+        let outcome =
+            join_all((0..10).map(|n| joined(&joins, "/a", JoinOutcome::One(n), &asked))).await;
         assert_eq!(
-            (came, asked.load(Ordering::Relaxed)),
+            (outcome, asked.load(Ordering::Relaxed)),
             ((0..10).collect(), 10)
         );
         assert_eq!(
@@ -318,34 +324,38 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_request_that_is_given_up_is_made_by_the_next() {
-        let (joins, asked) = (Joins::new(PATIENCE), AtomicUsize::new(0));
-        let never = async { std::future::pending::<Came<usize, usize>>().await };
+        let (joins, asked) = (SingleFlight::new(PATIENCE), AtomicUsize::new(0));
+        let never = async { std::future::pending::<JoinOutcome<usize, usize>>().await };
         tokio::select! {
             biased;
-            _ = joins.join(same("/a"), never) => panic!("it never ends"),
+            _ = joins.join(key("/a"), never) => panic!("it never ends"),
             answer = async {
                 tokio::select! {
-                    answer = joined(&joins, "/a", Came::All(7), &asked) => answer,
+                    answer = joined(&joins, "/a", JoinOutcome::All(7), &asked) => answer,
                     () = tokio::time::sleep(Duration::from_secs(1)) => 0,
                 }
             } => assert_eq!(answer, 0, "it waits for the first"),
         }
-        assert_eq!(joined(&joins, "/a", Came::All(7), &asked).await, 7);
+        assert_eq!(joined(&joins, "/a", JoinOutcome::All(7), &asked).await, 7);
         assert!(joins.is_empty());
     }
 
     #[tokio::test(start_paused = true)]
     async fn nobody_waits_for_ever_for_another() {
-        let (joins, asked, stop) = (Joins::new(PATIENCE), AtomicUsize::new(0), Notify::new());
+        let (joins, asked, stop) = (
+            SingleFlight::new(PATIENCE),
+            AtomicUsize::new(0),
+            Notify::new(),
+        );
         let stalled = async {
             stop.notified().await;
-            Came::<usize, usize>::All(1)
+            JoinOutcome::<usize, usize>::All(1)
         };
-        let (first, second) = tokio::join!(joins.join(same("/a"), stalled), async {
-            let answer = joined(&joins, "/a", Came::All(2), &asked).await;
+        let (first, second) = tokio::join!(joins.join(key("/a"), stalled), async {
+            let answer = joined(&joins, "/a", JoinOutcome::All(2), &asked).await;
             stop.notify_one();
             answer
         });
-        assert!(matches!(first, Came::All(1)) && second == 2);
+        assert!(matches!(first, JoinOutcome::All(1)) && second == 2);
     }
 }

@@ -58,7 +58,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darter_common::metrics::Metrics;
-use darter_config::{HostPattern, Rule, WhenRegistryDown};
+use darter_config::{HostPattern, RuleConfig, WhenRegistryDown};
 use darter_images::Images;
 use darter_upstream::{ProxyBody, Upstream};
 use http::header::HOST;
@@ -70,32 +70,32 @@ use tokio::sync::Semaphore;
 
 use address::Endpoint;
 use authorize::{Authorizer, Repository};
-use blob::Blobs;
+use blob::BlobProvider;
 use body::AnswerBody;
-use challenge::{Challenges, First};
-use file::{Call, Said};
-use hijack::{Hijack, HijackError, HijackSettings};
+use challenge::{AnonymousRequest, Challenges};
+use file::{FileCall, FileHints};
+use hijack::{HijackError, HijackSettings, Hijacker};
 use hub::Hub;
-use join::{Joins, Same};
-pub use listener::Port;
+use join::{RequestKey, SingleFlight};
+pub use listener::ListenerKind;
 
-use listener::Arrival;
-use mirror::{Mirror, MirrorError, MirrorSettings, Mirrored, implied_port};
-use missed::Subject;
-use packages::Index;
-use pass::Answered;
+use listener::ConnectionInfo;
+use mirror::{Mirror, MirrorError, MirrorSettings, MirroredRequest, implied_port};
+use missed::MissSubject;
+use packages::PackageIndex;
+use pass::SharedResponse;
 use respond::Refusal;
 use route::Route;
-use rules::{Decision, Rules};
+use rules::{RuleDecision, Rules};
 use shared::PartRequest;
-use tags::{TagHomes, TagTtls, Tags};
-use tls::{Identity, Pair, TlsError};
+use tags::{TagHomes, TagResolver, TagTtls};
+use tls::{CertificatePair, ServerIdentity, TlsError};
 
 /// The proxy's settings, apart from its listen address.
 #[derive(Clone)]
-pub struct Settings {
+pub struct ProxySettings {
     /// Enables TLS on the listener. Docker sends credentials to a mirror only over TLS or loopback.
-    pub tls: Option<Pair>,
+    pub tls: Option<CertificatePair>,
     /// Maps bare paths to registries.
     pub mirror: MirrorSettings,
     /// The model hub served under `/hf`.
@@ -103,7 +103,7 @@ pub struct Settings {
     /// The Python package index served under `/pypi`.
     pub index: Option<Uri>,
     /// Rules for proxied GETs. Without rules, the swarm may serve every blob requested by digest.
-    pub rules: Vec<Rule>,
+    pub rules: Vec<RuleConfig>,
     /// The hosts whose TLS is terminated here.
     pub hijack: Option<HijackSettings>,
     /// Registries that the operator named. If the proxy does not listen on loopback, clients can
@@ -137,22 +137,22 @@ pub enum ProxyError {
 
 /// The front end of one agent.
 pub struct Proxy {
-    tls: Option<Identity>,
+    tls: Option<ServerIdentity>,
     mirror: Mirror,
     hub: Option<Hub>,
-    index: Option<Index>,
+    index: Option<PackageIndex>,
     rules: Rules,
-    hijack: Option<Hijack>,
+    hijack: Option<Hijacker>,
     /// Hosts that clients may reach from anywhere.
     named: Vec<HostPattern>,
     /// Limits the number of concurrent HTTP/2 requests.
     streams: Arc<Semaphore>,
     upstream: Arc<Upstream>,
     authorizer: Authorizer,
-    blobs: Arc<dyn Blobs>,
-    joins: Joins<Same, Answered>,
+    blobs: Arc<dyn BlobProvider>,
+    joins: SingleFlight<RequestKey, SharedResponse>,
     challenges: Challenges,
-    tags: Tags,
+    tags: TagResolver,
     images: Option<Arc<Images>>,
     admin: Option<SocketAddr>,
     metrics: Arc<Metrics>,
@@ -160,18 +160,18 @@ pub struct Proxy {
 }
 
 /// The target of a request.
-enum Asked {
+enum RequestTarget {
     /// An absolute URL.
     Url(Uri),
     /// A path on a mirrored registry.
-    Mirrored(Mirrored),
+    Mirrored(MirroredRequest),
     /// A path on the model hub.
-    Hub(Mirrored),
+    Hub(MirroredRequest),
     /// A path on the package index.
-    Index(Mirrored),
+    Index(MirroredRequest),
 }
 
-impl Asked {
+impl RequestTarget {
     /// Returns the registry that the client means, even if another one is contacted instead.
     fn registry(&self) -> Option<String> {
         match self {
@@ -196,15 +196,15 @@ impl Proxy {
     /// # Errors
     /// If a setting is invalid.
     pub fn new(
-        settings: &Settings,
+        settings: &ProxySettings,
         upstream: Arc<Upstream>,
-        blobs: Arc<dyn Blobs>,
+        blobs: Arc<dyn BlobProvider>,
         metrics: Arc<Metrics>,
     ) -> Result<Self, ProxyError> {
         let tls = settings
             .tls
             .clone()
-            .map(Identity::of_listener)
+            .map(ServerIdentity::of_listener)
             .transpose()?;
         let mirror = Mirror::new(&settings.mirror)?;
         let hub = settings
@@ -224,7 +224,7 @@ impl Proxy {
                 .iter()
                 .flat_map(|hijack| hijack.hosts.iter().cloned()),
         );
-        let hijack = hijack.map(Hijack::new).transpose()?;
+        let hijack = hijack.map(Hijacker::new).transpose()?;
         let streams = Arc::new(Semaphore::new(listener::CONNECTIONS_MAX));
         Ok(Self {
             tls,
@@ -233,7 +233,7 @@ impl Proxy {
             index: settings
                 .index
                 .as_ref()
-                .map(Index::new)
+                .map(PackageIndex::new)
                 .transpose()
                 .map_err(ProxyError::Endpoint)?,
             rules,
@@ -243,9 +243,9 @@ impl Proxy {
             authorizer: Authorizer::new(upstream.clone(), settings.when_registry_down),
             upstream,
             blobs,
-            joins: Joins::new(join::PATIENCE),
+            joins: SingleFlight::new(join::PATIENCE),
             challenges: Challenges::new(settings.when_registry_down),
-            tags: Tags::new(settings.when_registry_down != WhenRegistryDown::Deny),
+            tags: TagResolver::new(settings.when_registry_down != WhenRegistryDown::Deny),
             images: None,
             admin: settings.admin,
             drain: settings.drain,
@@ -273,11 +273,15 @@ impl Proxy {
     }
 
     /// Handles one request, turning any error into a response.
-    async fn handle(&self, request: Request<Incoming>, arrival: &Arrival) -> Response<AnswerBody> {
+    async fn handle(
+        &self,
+        request: Request<Incoming>,
+        arrival: &ConnectionInfo,
+    ) -> Response<AnswerBody> {
         if !arrival.is_own() {
             self.metrics.misses.ask();
         }
-        let mut subject = Subject::of(&request);
+        let mut subject = MissSubject::of(&request);
         match self.answer(request, arrival, &mut subject).await {
             Ok(answer) => self.note_answer(&subject, answer),
             Err(refusal) => {
@@ -290,27 +294,27 @@ impl Proxy {
     async fn answer(
         &self,
         mut request: Request<Incoming>,
-        arrival: &Arrival,
-        subject: &mut Subject,
+        arrival: &ConnectionInfo,
+        subject: &mut MissSubject,
     ) -> Result<Response<AnswerBody>, Refusal> {
         framing::check(&request)?;
-        let said = Said::take(request.headers_mut())?;
-        let call = said.as_ref().map(|_| Call::begin(&self.metrics));
+        let said = FileHints::take(request.headers_mut())?;
+        let call = said.as_ref().map(|_| FileCall::begin(&self.metrics));
         if request.method() == Method::CONNECT && !arrival.endpoints_alone {
             return self.connect(request, arrival).await;
         }
         let asked = self.asked(&request, arrival)?;
-        if matches!(asked, Asked::Hub(_) | Asked::Index(_))
+        if matches!(asked, RequestTarget::Hub(_) | RequestTarget::Index(_))
             && let Ok(source) = self.upstream.origin_of(asked.url())
         {
             self.tell_host(subject, &source, asked.url().path());
         }
-        if let (Asked::Hub(asked), Some(hub)) = (&asked, &self.hub) {
+        if let (RequestTarget::Hub(asked), Some(hub)) = (&asked, &self.hub) {
             let mut answer = self.ask_hub(hub, request, asked.url.clone()).await?;
             references::translate(answer.headers_mut(), asked, &self.upstream);
             return Ok(answer);
         }
-        if let (Asked::Index(asked), Some(index)) = (&asked, &self.index) {
+        if let (RequestTarget::Index(asked), Some(index)) = (&asked, &self.index) {
             let mut answer = self.ask_index(index, request, asked).await?;
             references::translate(answer.headers_mut(), asked, &self.upstream);
             return Ok(answer);
@@ -329,7 +333,8 @@ impl Proxy {
             .map_err(|_| Refusal::Malformed("the URL cannot be rewritten"))?;
         let registry = self.reachable(&url, arrival)?;
         self.tell_host(subject, &registry, url.path());
-        let first = First::of(request.method(), request.headers(), &registry, url.path());
+        let first =
+            AnonymousRequest::of(request.method(), request.headers(), &registry, url.path());
         let path = url.path().to_owned();
         // Only a registry that the operator named is trusted about its images. A query may change
         // its response.
@@ -356,7 +361,7 @@ impl Proxy {
         if let Some(meant) = meant.filter(|_| is_root) {
             answer = self.or_shared_root(&meant, answer);
         }
-        if let (Ok(answer), Asked::Mirrored(mirrored)) = (&mut answer, &asked) {
+        if let (Ok(answer), RequestTarget::Mirrored(mirrored)) = (&mut answer, &asked) {
             references::translate(answer.headers_mut(), mirrored, &self.upstream);
         }
         match call {
@@ -371,7 +376,7 @@ impl Proxy {
         request: Request<Incoming>,
         url: Uri,
         registry: String,
-        (decision, said): (&Decision<'_>, Option<Said>),
+        (decision, said): (&RuleDecision<'_>, Option<FileHints>),
     ) -> Result<Response<AnswerBody>, Refusal> {
         let bare = request.body().is_end_stream();
         let swarm = decision.blobs && bare;
@@ -473,15 +478,19 @@ impl Proxy {
         answer
     }
 
-    fn asked(&self, request: &Request<Incoming>, arrival: &Arrival) -> Result<Asked, Refusal> {
+    fn asked(
+        &self,
+        request: &Request<Incoming>,
+        arrival: &ConnectionInfo,
+    ) -> Result<RequestTarget, Refusal> {
         let uri = request.uri();
         if let Some(tunnel) = &arrival.hijacked {
-            return Ok(Asked::Url(inside_tunnel(request, tunnel)?));
+            return Ok(RequestTarget::Url(inside_tunnel(request, tunnel)?));
         }
         match uri.scheme() {
             Some(_) if arrival.endpoints_alone => Err(Refusal::EndpointsAlone),
             Some(scheme) if *scheme == Scheme::HTTP || *scheme == Scheme::HTTPS => {
-                Ok(Asked::Url(uri.clone()))
+                Ok(RequestTarget::Url(uri.clone()))
             }
             Some(_) => Err(Refusal::Malformed("only http and https are proxied")),
             None if uri.path().starts_with('/') && uri.authority().is_none() => {
@@ -496,7 +505,7 @@ impl Proxy {
                 if arrival.endpoints_alone {
                     return Err(Refusal::EndpointsAlone);
                 }
-                Ok(Asked::Mirrored(self.mirror.request(
+                Ok(RequestTarget::Mirrored(self.mirror.request(
                     uri,
                     request.headers(),
                     arrival,
@@ -512,8 +521,8 @@ impl Proxy {
     fn endpoint(
         &self,
         request: &Request<Incoming>,
-        arrival: &Arrival,
-    ) -> Option<Result<Asked, Refusal>> {
+        arrival: &ConnectionInfo,
+    ) -> Option<Result<RequestTarget, Refusal>> {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         let hub = self
             .hub
@@ -524,19 +533,19 @@ impl Proxy {
                 .as_ref()
                 .and_then(|index| index.request(request, scheme, arrival))
         };
-        hub.map(|asked| asked.map(Asked::Hub))
-            .or_else(|| index().map(|asked| asked.map(Asked::Index)))
+        hub.map(|asked| asked.map(RequestTarget::Hub))
+            .or_else(|| index().map(|asked| asked.map(RequestTarget::Index)))
     }
 
-    fn decide(&self, method: &Method, asked: &Asked) -> Decision<'_> {
+    fn decide(&self, method: &Method, asked: &RequestTarget) -> RuleDecision<'_> {
         match asked {
-            Asked::Mirrored(_) if self.mirror.direct => Decision {
+            RequestTarget::Mirrored(_) if self.mirror.direct => RuleDecision {
                 direct: true,
-                ..Decision::DIRECT
+                ..RuleDecision::DIRECT
             },
-            Asked::Mirrored(mirrored) => self.rules.decide_mirrored(method, &mirrored.url),
-            Asked::Hub(_) | Asked::Index(_) => Decision::SWARM,
-            Asked::Url(url) => self.rules.decide_image(method, url),
+            RequestTarget::Mirrored(mirrored) => self.rules.decide_mirrored(method, &mirrored.url),
+            RequestTarget::Hub(_) | RequestTarget::Index(_) => RuleDecision::SWARM,
+            RequestTarget::Url(url) => self.rules.decide_image(method, url),
         }
     }
 
@@ -544,7 +553,7 @@ impl Proxy {
     ///
     /// Returns the registry's name as `scheme://host:port`. The scheme is included because a
     /// response over HTTP proves nothing about the HTTPS server.
-    fn reachable(&self, url: &Uri, arrival: &Arrival) -> Result<String, Refusal> {
+    fn reachable(&self, url: &Uri, arrival: &ConnectionInfo) -> Result<String, Refusal> {
         let (Some(scheme), Some(authority)) = (url.scheme(), url.authority()) else {
             return Err(Refusal::Malformed("the URL names no host"));
         };

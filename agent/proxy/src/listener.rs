@@ -30,10 +30,10 @@ use super::address::Endpoint;
 use super::connect::Upgrade;
 use super::framing::heads::watch;
 use super::framing::{HEADER_BYTES_MAX, HEADERS_MAX, is_last};
-use super::mirror::Remote;
+use super::mirror::RemoteRegistry;
 use super::respond::{self, Refusal};
-use crate::clients::places::Rules;
-use crate::clients::pulse::{Pulse, Watched};
+use crate::clients::places::ConnectionLimits;
+use crate::clients::pulse::{Activity, WatchedConnection};
 use crate::clients::{self, is_loopback};
 
 /// Maximum number of connections, including tunnels, and also of concurrent HTTP/2 requests. The
@@ -43,11 +43,11 @@ pub(super) const CONNECTIONS_MAX: usize = 1024;
 /// The proxy's connection limits. A client that stops reading keeps its slot while no other client
 /// needs it: runtimes pause one layer while they unpack others, sometimes for a minute. None pauses
 /// for half an hour.
-const PLACES: Rules = Rules {
+const PLACES: ConnectionLimits = ConnectionLimits {
     places: CONNECTIONS_MAX,
     // Many machines may share one address, so it may use most of the slots.
     per_address: CONNECTIONS_MAX / 4 * 3,
-    idle: Pulse::refuses,
+    idle: Activity::refuses,
     patience: Duration::from_secs(90),
     give_up: Duration::from_secs(30 * 60),
 };
@@ -68,15 +68,15 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The connection that a request arrived on.
 #[derive(Clone)]
-pub(super) struct Arrival {
+pub(super) struct ConnectionInfo {
     /// Whether client and listener are both on loopback, so the client is on this machine.
     pub(super) trusted: bool,
     /// Whether the client connected over loopback. A hostile web page can do that too.
     pub(super) local: bool,
     /// Tracks whether the client is reading.
-    pub(super) pulse: Pulse,
-    /// The registry that this listener mirrors, or `None` for the one in [`super::Settings`].
-    pub(super) remote: Option<Arc<Remote>>,
+    pub(super) pulse: Activity,
+    /// The registry that this listener mirrors, or `None` for the one in [`super::ProxySettings`].
+    pub(super) remote: Option<Arc<RemoteRegistry>>,
     /// Whether the listener serves only models and packages.
     pub(super) endpoints_alone: bool,
     /// The target of the hijacked tunnel that carried the request.
@@ -85,7 +85,7 @@ pub(super) struct Arrival {
     pub(super) upgrade: Option<UpgradeSlot>,
 }
 
-impl Arrival {
+impl ConnectionInfo {
     /// Returns whether the client may request models and packages. Remote clients need the listener
     /// that the operator opened for this.
     pub(super) fn may_ask_endpoints(&self) -> bool {
@@ -99,11 +99,11 @@ impl Arrival {
 }
 
 /// The role of a listener.
-pub enum Port {
-    /// Serves everything in [`super::Settings`].
+pub enum ListenerKind {
+    /// Serves everything in [`super::ProxySettings`].
     Proxy,
     /// Serves the same, but mirrors another registry.
-    Mirror(Remote),
+    Mirror(RemoteRegistry),
     /// Serves only models and packages, for programs pointed here by an environment variable.
     Endpoints,
 }
@@ -128,12 +128,12 @@ impl Proxy {
     pub fn serve(
         self: Arc<Self>,
         listener: TcpListener,
-        port: Port,
+        port: ListenerKind,
         stop: CancellationToken,
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let endpoints_alone = matches!(port, Port::Endpoints);
-            let remote = if let Port::Mirror(remote) = port {
+            let endpoints_alone = matches!(port, ListenerKind::Endpoints);
+            let remote = if let ListenerKind::Mirror(remote) = port {
                 Some(Arc::new(remote))
             } else {
                 None
@@ -145,7 +145,7 @@ impl Proxy {
                 let local = is_loopback(client.ip());
                 let (trusted, pulse, remote) =
                     (on_loopback && local, stream.pulse(), remote.clone());
-                let arrival = Arrival {
+                let arrival = ConnectionInfo {
                     trusted,
                     local,
                     pulse,
@@ -182,8 +182,8 @@ impl Proxy {
         stop: CancellationToken,
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let pulse = Pulse::new();
-            let arrival = Arrival {
+            let pulse = Activity::new();
+            let arrival = ConnectionInfo {
                 trusted: true,
                 local: false,
                 pulse,
@@ -198,8 +198,8 @@ impl Proxy {
 
     async fn connection(
         self: &Arc<Self>,
-        stream: Watched<TcpStream>,
-        arrival: Arrival,
+        stream: WatchedConnection<TcpStream>,
+        arrival: ConnectionInfo,
         stop: &CancellationToken,
     ) {
         // Nagle's algorithm would delay the first byte of a blob.
@@ -213,14 +213,14 @@ impl Proxy {
         }
     }
 
-    async fn client<I>(self: &Arc<Self>, io: I, arrival: Arrival, stop: &CancellationToken)
+    async fn client<I>(self: &Arc<Self>, io: I, arrival: ConnectionInfo, stop: &CancellationToken)
     where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let slot = UpgradeSlot::default();
         self.requests(
             io,
-            Arrival {
+            ConnectionInfo {
                 upgrade: Some(slot.clone()),
                 ..arrival.clone()
             },
@@ -237,7 +237,7 @@ impl Proxy {
     pub(super) async fn requests<I>(
         self: &Arc<Self>,
         io: I,
-        arrival: Arrival,
+        arrival: ConnectionInfo,
         stop: &CancellationToken,
     ) where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -264,7 +264,7 @@ impl Proxy {
             }
         });
         let connection = http1::Builder::new()
-            .timer(Patience::default())
+            .timer(HeaderTimer::default())
             .header_read_timeout(HEADERS_TIMEOUT)
             .max_headers(HEADERS_MAX)
             .max_header_size(HEADER_BYTES_MAX)
@@ -289,9 +289,9 @@ impl Proxy {
 /// hyper starts one sleep per request. The first is left unchanged, and later ones are extended to
 /// the idle timeout.
 #[derive(Clone, Default)]
-struct Patience(Arc<AtomicBool>);
+struct HeaderTimer(Arc<AtomicBool>);
 
-impl Timer for Patience {
+impl Timer for HeaderTimer {
     fn sleep(&self, duration: Duration) -> Pin<Box<dyn Sleep>> {
         TokioTimer::new().sleep(duration)
     }

@@ -5,14 +5,14 @@
 use std::borrow::Cow;
 use std::str::FromStr;
 
-use darter_config::{HostPattern, Names};
+use darter_config::{HostNames, HostPattern};
 use http::header::{HeaderMap, USER_AGENT};
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderValue, Uri};
 use percent_encoding::percent_decode_str;
 
-use super::address::{AddressError, Endpoint, HUB};
-use super::listener::Arrival;
+use super::address::{Endpoint, EndpointError, HUB};
+use super::listener::ConnectionInfo;
 use super::respond::Refusal;
 
 /// The API root in the distribution specification.
@@ -37,7 +37,7 @@ pub struct MirrorSettings {
     /// `/v2`.
     pub via: Vec<(HostPattern, Uri)>,
     /// The host names that loopback clients may use for this machine.
-    pub names: Names,
+    pub names: HostNames,
 }
 
 /// An invalid URL for a mirrored registry.
@@ -51,17 +51,17 @@ pub enum MirrorError {
     More,
     /// The host is invalid.
     #[error("the URL has an invalid host")]
-    Host(#[from] AddressError),
+    Host(#[from] EndpointError),
 }
 
 /// A registry that is mirrored.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Remote {
+pub struct RemoteRegistry {
     scheme: Scheme,
     host: Endpoint,
 }
 
-impl FromStr for Remote {
+impl FromStr for RemoteRegistry {
     type Err = MirrorError;
 
     fn from_str(text: &str) -> Result<Self, MirrorError> {
@@ -75,7 +75,7 @@ impl FromStr for Remote {
     }
 }
 
-impl Remote {
+impl RemoteRegistry {
     pub(super) fn of(url: &Uri) -> Result<Self, MirrorError> {
         let scheme = url
             .scheme()
@@ -117,9 +117,9 @@ impl Remote {
 
 /// A registry in front of another.
 #[derive(Debug)]
-struct Via {
+struct ViaRegistry {
     of: HostPattern,
-    remote: Remote,
+    remote: RemoteRegistry,
     /// The path that replaces [`API`].
     folder: String,
 }
@@ -127,17 +127,17 @@ struct Via {
 /// Maps bare paths to registry URLs.
 #[derive(Debug)]
 pub(super) struct Mirror {
-    remote: Option<Remote>,
+    remote: Option<RemoteRegistry>,
     chosen: bool,
-    via: Vec<Via>,
-    names: Names,
+    via: Vec<ViaRegistry>,
+    names: HostNames,
     /// Whether mirrored blobs stay out of the swarm.
     pub(super) direct: bool,
 }
 
 /// A bare path mapped to its upstream URL.
 #[derive(Debug)]
-pub(super) struct Mirrored {
+pub(super) struct MirroredRequest {
     /// The absolute URL, without the `ns` parameter.
     pub(super) url: Uri,
     /// The registry that the client means, before `via` is applied.
@@ -149,7 +149,7 @@ pub(super) struct Mirrored {
     namespace: Option<String>,
 }
 
-impl Mirrored {
+impl MirroredRequest {
     /// Creates a request under the upstream path `folder`, which clients see as `prefix`.
     pub(super) fn below(prefix: String, url: Uri, folder: &str) -> Self {
         Self {
@@ -204,9 +204,9 @@ impl Mirror {
     pub(super) fn new(settings: &MirrorSettings) -> Result<Self, MirrorError> {
         let via = settings.via.iter().map(|(of, url)| {
             let folder = url.path().trim_end_matches('/').to_owned();
-            Ok(Via {
+            Ok(ViaRegistry {
                 of: of.clone(),
-                remote: Remote::of(url)?,
+                remote: RemoteRegistry::of(url)?,
                 folder,
             })
         });
@@ -225,7 +225,7 @@ impl Mirror {
             .remote
             .iter()
             .chain(self.via.iter().map(|via| &via.remote));
-        remotes.map(Remote::pattern)
+        remotes.map(RemoteRegistry::pattern)
     }
 
     /// Checks the `Host` header and maps the request to its registry.
@@ -233,15 +233,19 @@ impl Mirror {
         &self,
         uri: &Uri,
         headers: &HeaderMap,
-        arrival: &Arrival,
-    ) -> Result<Mirrored, Refusal> {
+        arrival: &ConnectionInfo,
+    ) -> Result<MirroredRequest, Refusal> {
         self.check_name(headers, arrival)?;
         self.meant(uri, headers, arrival.remote.as_deref())
     }
 
     /// Checks that a loopback client uses a known name for this machine. Remote clients are exempt,
     /// because they get nothing here that they could not request from the registry.
-    pub(super) fn check_name(&self, headers: &HeaderMap, arrival: &Arrival) -> Result<(), Refusal> {
+    pub(super) fn check_name(
+        &self,
+        headers: &HeaderMap,
+        arrival: &ConnectionInfo,
+    ) -> Result<(), Refusal> {
         if arrival.local && !self.names.are_in(headers) {
             Err(Refusal::Renamed)
         } else {
@@ -255,8 +259,8 @@ impl Mirror {
         &self,
         uri: &Uri,
         headers: &HeaderMap,
-        listener: Option<&Remote>,
-    ) -> Result<Mirrored, Refusal> {
+        listener: Option<&RemoteRegistry>,
+    ) -> Result<MirroredRequest, Refusal> {
         let (namespace, query) = split_namespace(uri.query().unwrap_or_default())?;
         let client = headers
             .get(USER_AGENT)
@@ -290,7 +294,7 @@ impl Mirror {
             .build()
             .map_err(|_| Refusal::Malformed("the path is invalid"))?;
         let registry = Some(registry.host.authority(&registry.scheme));
-        Ok(Mirrored {
+        Ok(MirroredRequest {
             url,
             registry,
             prefix: API.to_owned(),
@@ -299,7 +303,7 @@ impl Mirror {
         })
     }
 
-    fn named(&self, namespace: &str, docker: bool) -> Result<Remote, Refusal> {
+    fn named(&self, namespace: &str, docker: bool) -> Result<RemoteRegistry, Refusal> {
         let unknown = || Refusal::Malformed("ns is not the name of a registry");
         let namespace = unescape(namespace).ok_or_else(unknown)?;
         let host = Endpoint::parse(&namespace, Some(implied_port(&Scheme::HTTPS)))
@@ -308,7 +312,7 @@ impl Mirror {
             return Ok(remote.clone());
         }
         if host.host() != HUB[0] {
-            return Ok(Remote {
+            return Ok(RemoteRegistry {
                 scheme: Scheme::HTTPS,
                 host,
             });
@@ -323,7 +327,7 @@ impl Mirror {
             .filter(|remote| stands_in || remote.is_hub())
         {
             Some(remote) => Ok(remote.clone()),
-            None => Remote::hub(host.port()).map_err(|_| unknown()),
+            None => RemoteRegistry::hub(host.port()).map_err(|_| unknown()),
         }
     }
 }
@@ -397,12 +401,12 @@ mod tests {
             chosen,
             direct: false,
             via,
-            names: Names::default(),
+            names: HostNames::default(),
         })
         .unwrap()
     }
 
-    fn ask(mirror: &Mirror, client: &str, asked: &str) -> Result<Mirrored, Refusal> {
+    fn ask(mirror: &Mirror, client: &str, asked: &str) -> Result<MirroredRequest, Refusal> {
         let headers = HeaderMap::from_iter([(USER_AGENT, client.parse().unwrap())]);
         mirror.meant(&asked.parse().unwrap(), &headers, None)
     }
@@ -508,7 +512,7 @@ mod tests {
                 matches!(ask(&default, client, "/v2/"), Err(Refusal::Unnamed)),
                 "{client}"
             );
-            let listener: Remote = "https://quay.io".parse().unwrap();
+            let listener: RemoteRegistry = "https://quay.io".parse().unwrap();
             let asked = default
                 .meant(
                     &"/v2/a".parse().unwrap(),
@@ -620,9 +624,13 @@ mod tests {
             ("https://a/b", MirrorError::More),
             ("https://a/?b", MirrorError::More),
             ("https://u:p@a", MirrorError::More),
-            ("https://a..b", MirrorError::Host(AddressError::Host)),
+            ("https://a..b", MirrorError::Host(EndpointError::Host)),
         ] {
-            assert_eq!(remote.parse::<Remote>().unwrap_err(), error, "{remote}");
+            assert_eq!(
+                remote.parse::<RemoteRegistry>().unwrap_err(),
+                error,
+                "{remote}"
+            );
         }
     }
 }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use darter_common::image::Manifest;
-use darter_common::metrics::{Asked, Miss};
+use darter_common::metrics::{MissReason, RequestedItem};
 use darter_common::readable::chain;
 use darter_tracker::Digest;
 use http::header::AUTHORIZATION;
@@ -27,11 +27,11 @@ const UNNAMED: &str = "a registry without a name";
 
 /// Marks a response that bypassed the swarm.
 #[derive(Clone)]
-struct Mark(Miss, Arc<str>);
+struct MissMarker(MissReason, Arc<str>);
 
 /// The description of a request in a miss record.
-pub(super) struct Subject {
-    asked: Asked,
+pub(super) struct MissSubject {
+    asked: RequestedItem,
     /// Whether an error from the source may explain a failed pull. A HEAD of a blob before its push
     /// does not.
     is_pull: bool,
@@ -39,7 +39,7 @@ pub(super) struct Subject {
     is_known: bool,
 }
 
-impl Subject {
+impl MissSubject {
     /// Describes a request before its upstream host is resolved.
     pub(super) fn of<B>(request: &Request<B>) -> Self {
         let host = request
@@ -54,7 +54,7 @@ impl Subject {
             request.method() == Method::HEAD,
         );
         Self {
-            asked: Asked {
+            asked: RequestedItem {
                 host,
                 name: String::new(),
                 is_image: route::is_api(path),
@@ -68,10 +68,12 @@ impl Subject {
 /// Marks a response with the reason for the miss.
 pub(super) fn marked(
     mut answer: Response<AnswerBody>,
-    miss: Miss,
+    miss: MissReason,
     detail: &str,
 ) -> Response<AnswerBody> {
-    answer.extensions_mut().insert(Mark(miss, detail.into()));
+    answer
+        .extensions_mut()
+        .insert(MissMarker(miss, detail.into()));
     answer
 }
 
@@ -80,13 +82,13 @@ impl Proxy {
     pub(super) async fn pass_by(
         &self,
         head: Parts,
-        miss: Miss,
+        miss: MissReason,
     ) -> Result<Response<AnswerBody>, Refusal> {
         Ok(marked(self.pass_bare(head).await?, miss, ""))
     }
 
     /// Fills in the request's host and name. `registry` is `scheme://host:port`.
-    pub(super) fn tell_host(&self, subject: &mut Subject, registry: &str, path: &str) {
+    pub(super) fn tell_host(&self, subject: &mut MissSubject, registry: &str, path: &str) {
         let Some((scheme, address)) = registry.split_once("://") else {
             return;
         };
@@ -115,7 +117,7 @@ impl Proxy {
             Route::Other if route::is_api(path) => (String::new(), true),
             Route::Other => (format!("{host}{path}"), false),
         };
-        subject.asked = Asked {
+        subject.asked = RequestedItem {
             host,
             name,
             is_image,
@@ -126,7 +128,7 @@ impl Proxy {
     /// known.
     pub(super) fn name_manifest(
         &self,
-        subject: &Subject,
+        subject: &MissSubject,
         path: &str,
         answer: &Response<AnswerBody>,
     ) {
@@ -167,11 +169,11 @@ impl Proxy {
     /// Records a response that bypassed the swarm, or a refusal from the source.
     pub(super) fn note_answer(
         &self,
-        subject: &Subject,
+        subject: &MissSubject,
         mut answer: Response<AnswerBody>,
     ) -> Response<AnswerBody> {
         let status = answer.status();
-        let mark = answer.extensions_mut().remove::<Mark>();
+        let mark = answer.extensions_mut().remove::<MissMarker>();
         if status.is_client_error() || status.is_server_error() {
             let is_challenge = status == StatusCode::UNAUTHORIZED && !subject.is_known;
             if subject.is_pull
@@ -181,13 +183,13 @@ impl Proxy {
             {
                 self.metrics.misses.note(
                     &subject.asked,
-                    Miss::Denied,
+                    MissReason::Denied,
                     &format!("the registry answered {status}"),
                 );
             }
             return answer;
         }
-        let Some(Mark(miss, detail)) = mark else {
+        let Some(MissMarker(miss, detail)) = mark else {
             return answer;
         };
         let bytes = self.metrics.misses.note(&subject.asked, miss, &detail);
@@ -200,18 +202,18 @@ impl Proxy {
     }
 
     /// Records a request that failed here, unless only the client can fix it.
-    pub(super) fn note_refusal(&self, subject: &Subject, refusal: &Refusal) {
+    pub(super) fn note_refusal(&self, subject: &MissSubject, refusal: &Refusal) {
         let (miss, detail) = match refusal {
-            Refusal::Unnamed | Refusal::Renamed => (Miss::Refused, refusal.to_string()),
+            Refusal::Unnamed | Refusal::Renamed => (MissReason::Refused, refusal.to_string()),
             Refusal::Forbidden { .. } => (
-                Miss::Refused,
+                MissReason::Refused,
                 format!(
                     "{refusal} for clients of other hosts, unless `registries` or `hijack.hosts` \
                      names it"
                 ),
             ),
             Refusal::Upstream { .. } | Refusal::Unavailable(_) | Refusal::Wrong(_) => {
-                (Miss::Failed, chain(refusal))
+                (MissReason::Failed, chain(refusal))
             }
             _ => return,
         };

@@ -11,32 +11,37 @@
 
 use bytes::Bytes;
 use darter_images::manifest::Descriptor;
-use darter_swarm::tags::Meaning;
+use darter_swarm::tags::TagMeaning;
 use darter_upstream::BlobOrigin;
 use http::request::Parts;
 use http::{HeaderMap, Method, Response};
 
 use super::Proxy;
-use super::authorize::{Authorizer, Repository, Verdict};
+use super::authorize::{AccessVerdict, Authorizer, Repository};
 use super::body::{self, AnswerBody};
 use super::challenge::is_down;
 use super::pass::is_usual;
 use super::respond::Refusal;
-use super::tags::{Question, url_of};
+use super::tags::{TagQuery, url_of};
 
 /// Marks a response that did not come from the registry.
 #[derive(Clone)]
-pub(super) struct Remembered;
+pub(super) struct OutageMarker;
 
 impl Proxy {
     /// Records a manifest that the registry served to a client.
-    pub(super) fn remember(&self, repository: &Repository, client: &HeaderMap, meaning: Meaning) {
+    pub(super) fn remember(
+        &self,
+        repository: &Repository,
+        client: &HeaderMap,
+        meaning: TagMeaning,
+    ) {
         self.tags.note(
-            &Question::plain(repository, &meaning.digest.to_string()),
+            &TagQuery::plain(repository, &meaning.digest.to_string()),
             meaning,
         );
         if Authorizer::is_anybody(client) {
-            self.tags.note(&Question::open(repository), meaning);
+            self.tags.note(&TagQuery::open(repository), meaning);
         }
     }
 
@@ -45,7 +50,7 @@ impl Proxy {
         &self,
         head: &Parts,
         repository: &Repository,
-        question: &Question,
+        question: &TagQuery,
         came: Result<Response<AnswerBody>, Refusal>,
     ) -> Result<Response<AnswerBody>, Refusal> {
         if !self.tags.remembers || !is_down(&came) || !is_usual(&head.headers) || question.anew {
@@ -53,7 +58,7 @@ impl Proxy {
         }
         match self.remembered(head, repository, question).await? {
             Some(mut held) => {
-                held.extensions_mut().insert(Remembered);
+                held.extensions_mut().insert(OutageMarker);
                 Ok(held)
             }
             None => came,
@@ -64,7 +69,7 @@ impl Proxy {
         &self,
         head: &Parts,
         repository: &Repository,
-        question: &Question,
+        question: &TagQuery,
     ) -> Result<Option<Response<AnswerBody>>, Refusal> {
         if !self.is_let_in(repository, &head.headers).await {
             return Ok(None);
@@ -85,7 +90,7 @@ impl Proxy {
             digest: meaning.digest,
             size: meaning.length,
         };
-        let Some(Verdict::Granted { length, headers }) =
+        let Some(AccessVerdict::Granted { length, headers }) =
             self.authorizer.without_registry(&origin, repository, said)
         else {
             return Ok(None);
@@ -107,7 +112,7 @@ impl Proxy {
         if self.authorizer.lets_in(repository, client) {
             return true;
         }
-        let Some((_, age)) = self.tags.recall(&Question::open(repository)).await else {
+        let Some((_, age)) = self.tags.recall(&TagQuery::open(repository)).await else {
             return false;
         };
         self.authorizer.let_anybody_in(repository, age);

@@ -24,10 +24,10 @@ use regex::{Captures, Regex};
 use serde_json::Value;
 
 use super::body::{self, AnswerBody};
-use super::file::Said;
-use super::listener::Arrival;
-use super::mirror::{MirrorError, Mirrored, Remote};
-use super::pass::Read;
+use super::file::FileHints;
+use super::listener::ConnectionInfo;
+use super::mirror::{MirrorError, MirroredRequest, RemoteRegistry};
+use super::pass::BufferedResponse;
 use super::respond::Refusal;
 use super::{Proxy, upstream_request};
 
@@ -56,16 +56,16 @@ const METADATA: &str = ".metadata";
 
 /// The upstream package index.
 #[derive(Debug)]
-pub(super) struct Index {
+pub(super) struct PackageIndex {
     url: Uri,
     /// The hosts that its pages link to.
     hosts: Mutex<LruCache<String, ()>>,
 }
 
-impl Index {
+impl PackageIndex {
     /// Validates the URL. Its path is prepended to `/simple`.
     pub(super) fn new(url: &Uri) -> Result<Self, MirrorError> {
-        Remote::of(url)?;
+        RemoteRegistry::of(url)?;
         Ok(Self {
             url: url.clone(),
             hosts: Mutex::new(LruCache::new(HOSTS_MAX)),
@@ -78,8 +78,8 @@ impl Index {
         &self,
         request: &Request<Incoming>,
         scheme: &str,
-        arrival: &Arrival,
-    ) -> Option<Result<Mirrored, Refusal>> {
+        arrival: &ConnectionInfo,
+    ) -> Option<Result<MirroredRequest, Refusal>> {
         let uri = request.uri();
         let rest = uri
             .path()
@@ -95,7 +95,7 @@ impl Index {
             .map(|query| format!("?{query}"))
             .unwrap_or_default();
         let malformed = || Refusal::Malformed("the path is invalid");
-        if let Some(Package { server, path, .. }) = Package::of(uri.path()) {
+        if let Some(PackagePath { server, path, .. }) = PackagePath::of(uri.path()) {
             // Local clients may reach any host. Remote clients may reach only hosts that the index
             // links to.
             if !arrival.trusted && !lock(&self.hosts).contains(server) {
@@ -106,17 +106,19 @@ impl Index {
             let url = format!("https://{server}{path}{query}")
                 .parse()
                 .map_err(|_| malformed());
-            return Some(
-                url.map(|url| {
-                    Mirrored::below(format!("{scheme}://{host}{FILES}{server}"), url, "")
-                }),
-            );
+            return Some(url.map(|url| {
+                MirroredRequest::below(format!("{scheme}://{host}{FILES}{server}"), url, "")
+            }));
         }
         let folder = self.url.path().trim_end_matches('/');
         let mut parts = self.url.clone().into_parts();
         parts.path_and_query = PathAndQuery::try_from(format!("{folder}{rest}{query}")).ok();
         let url = Uri::from_parts(parts).map_err(|_| malformed());
-        Some(url.map(|url| Mirrored::below(format!("{scheme}://{host}{PREFIX}"), url, folder)))
+        Some(
+            url.map(|url| {
+                MirroredRequest::below(format!("{scheme}://{host}{PREFIX}"), url, folder)
+            }),
+        )
     }
 
     /// Rewrites the links of an HTML or JSON (PEP 691) page to point at the agent.
@@ -158,13 +160,13 @@ impl Index {
 }
 
 /// A parsed package path.
-struct Package<'a> {
+struct PackagePath<'a> {
     digest: Option<Digest>,
     server: &'a str,
     path: &'a str,
 }
 
-impl<'a> Package<'a> {
+impl<'a> PackagePath<'a> {
     fn of(path: &'a str) -> Option<Self> {
         let rest = path.strip_prefix(FILES)?;
         let (digest, rest) = match rest.split_once('/') {
@@ -186,12 +188,12 @@ impl Proxy {
     /// Handles a request for the index or one of its packages.
     pub(super) async fn ask_index(
         &self,
-        index: &Index,
+        index: &PackageIndex,
         request: Request<Incoming>,
-        asked: &Mirrored,
+        asked: &MirroredRequest,
     ) -> Result<Response<AnswerBody>, Refusal> {
         let bare = request.body().is_end_stream();
-        let package = Package::of(request.uri().path()).map(|package| package.digest);
+        let package = PackagePath::of(request.uri().path()).map(|package| package.digest);
         let (mut head, body) = request.into_parts();
         head.uri = asked.url.clone();
         if head.method != Method::GET || !bare {
@@ -208,7 +210,7 @@ impl Proxy {
                 .upstream
                 .origin_of(&head.uri)
                 .map_err(|_| Refusal::Malformed("the URL names no host"))?;
-            let said = package.flatten().map(Said::digest);
+            let said = package.flatten().map(FileHints::digest);
             let mut answer = self.deliver_file(head, &source, said, None).await?;
             // Package clients do not follow the progress.
             answer.headers_mut().remove(FILE_PROGRESS);
@@ -225,8 +227,8 @@ impl Proxy {
             .read(upstream_request(head, body), PAGE_BYTES_MAX)
             .await?
         {
-            Read::Whole(answer) => answer,
-            Read::More(answer) => return Ok(answer),
+            BufferedResponse::Whole(answer) => answer,
+            BufferedResponse::More(answer) => return Ok(answer),
         };
         let page = std::str::from_utf8(answer.body())
             .ok()
@@ -251,7 +253,7 @@ mod tests {
 
     #[test]
     fn links_to_packages_lead_to_the_agent() {
-        let index = Index::new(&"https://pypi.org".parse().unwrap()).unwrap();
+        let index = PackageIndex::new(&"https://pypi.org".parse().unwrap()).unwrap();
         for (page, led) in [
             (
                 r#"<a href="https://f.example/p/a.whl#sha256=DIGEST" data-x="https://f.example/">a</a>"#,
@@ -271,26 +273,26 @@ mod tests {
         }
         assert_eq!(index.hosts.lock().unwrap().len(), 2);
         let path = format!("/pypi/files/{}/f.example/p/a.whl", "ab".repeat(32));
-        let package = Package::of(&path).unwrap();
+        let package = PackagePath::of(&path).unwrap();
         assert_eq!(
             (package.server, package.path, package.digest.is_some()),
             ("f.example", "/p/a.whl", true)
         );
         assert!(
-            Package::of(&format!("{path}.metadata"))
+            PackagePath::of(&format!("{path}.metadata"))
                 .unwrap()
                 .digest
                 .is_none()
         );
         assert!(
-            Package::of("/pypi/files/f.example/a")
+            PackagePath::of("/pypi/files/f.example/a")
                 .unwrap()
                 .digest
                 .is_none()
         );
         assert!(
-            Package::of("/pypi/files/f.example").is_none()
-                && Package::of("/pypi/simple/a/").is_none()
+            PackagePath::of("/pypi/files/f.example").is_none()
+                && PackagePath::of("/pypi/simple/a/").is_none()
         );
     }
 }

@@ -20,14 +20,14 @@ use super::Proxy;
 use super::body::{self, AnswerBody, BlobBody, CutError};
 
 /// The delimiters between the parts.
-struct Frames {
+struct MultipartFraming {
     /// Must be unpredictable, or a layer's author could embed it in the content.
     boundary: String,
     content_type: String,
     length: u64,
 }
 
-impl Frames {
+impl MultipartFraming {
     fn before(&self, part: &Range<u64>, is_first: bool) -> Bytes {
         let Self {
             boundary,
@@ -60,7 +60,7 @@ impl Proxy {
         let content_type = headers
             .get(CONTENT_TYPE)
             .and_then(|value| value.to_str().ok());
-        let frames = Frames {
+        let frames = MultipartFraming {
             boundary: format!("{:032x}", rand::rng().random::<u128>()),
             content_type: content_type
                 .unwrap_or("application/octet-stream")

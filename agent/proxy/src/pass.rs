@@ -7,10 +7,12 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use darter_common::readable::chain;
-use darter_exchange::pull::Client;
-use darter_images::manifest::{self, Descriptor, MANIFEST_BYTES_MAX, MANIFEST_TYPES, Manifest};
-use darter_store::verify::Whole;
-use darter_swarm::tags::Meaning;
+use darter_exchange::pull::ClientIdentity;
+use darter_images::manifest::{
+    self, Descriptor, ImageManifest, MANIFEST_BYTES_MAX, MANIFEST_TYPES,
+};
+use darter_store::verify::BlobHasher;
+use darter_swarm::tags::TagMeaning;
 use darter_tracker::Digest;
 use darter_upstream::ProxyBody;
 use futures_util::{StreamExt as _, future, stream};
@@ -28,26 +30,26 @@ use super::Proxy;
 use super::authorize::{DIGEST, Repository};
 use super::blob::{CONDITIONS, FIRST_BYTES_WAIT};
 use super::body::{self, AnswerBody, BoxError, CheckedBody, CutError, SilentError};
-use super::join::{Came, Same};
-use super::respond::{Fault, Refusal};
+use super::join::{JoinOutcome, RequestKey};
+use super::respond::{Refusal, UpstreamFault};
 use super::route::{Route, route};
 
 /// Maximum size of a shared token response. A token with many scopes takes a few kilobytes.
 const TOKEN_BYTES_MAX: usize = 64 * 1024;
 
 /// The shared result of a coalesced request.
-pub(super) type Answered = Result<Response<Bytes>, Failed>;
+pub(super) type SharedResponse = Result<Response<Bytes>, UpstreamFailure>;
 
 /// A cloneable upstream failure.
 #[derive(Clone)]
-pub(super) struct Failed {
+pub(super) struct UpstreamFailure {
     host: String,
-    pub(super) fault: Fault,
+    pub(super) fault: UpstreamFault,
     said: Arc<str>,
 }
 
-impl From<Failed> for Refusal {
-    fn from(failed: Failed) -> Self {
+impl From<UpstreamFailure> for Refusal {
+    fn from(failed: UpstreamFailure) -> Self {
         Self::Upstream {
             host: failed.host,
             fault: failed.fault,
@@ -97,7 +99,7 @@ impl Proxy {
             Ok(Ok(())) | Err(_) => Ok(answer.map(body::streamed)),
             Ok(Err(CutError::Source(source))) => Err(Refusal::Upstream {
                 host,
-                fault: Fault::Broken,
+                fault: UpstreamFault::Broken,
                 source,
             }),
             Ok(Err(wrong)) => Err(Refusal::Wrong(wrong.into())),
@@ -112,7 +114,7 @@ impl Proxy {
         repository: &Repository,
         see: impl FnOnce(&Response<Bytes>),
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let same = is_usual(&head.headers).then(|| Same::question(&head));
+        let same = is_usual(&head.headers).then(|| RequestKey::question(&head));
         let (client, method) = (head.headers.clone(), head.method.clone());
         let request = Request::from_parts(head, ProxyBody::empty());
         let see = |answer: &Response<Bytes>| {
@@ -126,7 +128,7 @@ impl Proxy {
     /// Forwards a GET of a token. Only concurrent identical requests share the response; the agent
     /// never caches tokens.
     pub(super) async fn pass_token(&self, head: Parts) -> Result<Response<AnswerBody>, Refusal> {
-        let same = Some(Same::bytes(&head));
+        let same = Some(RequestKey::bytes(&head));
         self.pass_joined(
             same,
             Request::from_parts(head, ProxyBody::empty()),
@@ -139,24 +141,24 @@ impl Proxy {
     /// Forwards a bodiless request, or shares the response to an identical pending one.
     async fn pass_joined(
         &self,
-        same: Option<Same>,
+        same: Option<RequestKey>,
         request: Request<ProxyBody>,
         bytes_max: usize,
         see: impl FnOnce(&Response<Bytes>),
     ) -> Result<Response<AnswerBody>, Refusal> {
         let ask = async {
             match self.read(request, bytes_max).await {
-                Ok(Read::Whole(answer)) => {
+                Ok(BufferedResponse::Whole(answer)) => {
                     see(&answer);
                     // A cookie is private to one client.
                     if answer.headers().contains_key(SET_COOKIE) {
-                        Came::One(Ok(answer))
+                        JoinOutcome::One(Ok(answer))
                     } else {
-                        Came::All(Ok(answer))
+                        JoinOutcome::All(Ok(answer))
                     }
                 }
-                Ok(Read::More(answer)) => Came::One(Err(answer)),
-                Err(failed) => Came::All(Err(failed)),
+                Ok(BufferedResponse::More(answer)) => JoinOutcome::One(Err(answer)),
+                Err(failed) => JoinOutcome::All(Err(failed)),
             }
         };
         let came = match same {
@@ -164,9 +166,9 @@ impl Proxy {
             None => ask.await,
         };
         let answer = match came {
-            Came::All(answered) => answered?,
-            Came::One(Ok(whole)) => whole,
-            Came::One(Err(streamed)) => return Ok(streamed),
+            JoinOutcome::All(answered) => answered?,
+            JoinOutcome::One(Ok(whole)) => whole,
+            JoinOutcome::One(Err(streamed)) => return Ok(streamed),
         };
         self.metrics.passed_bytes.inc_by(answer.body().len() as u64);
         Ok(answer.map(body::full))
@@ -177,7 +179,7 @@ impl Proxy {
         &self,
         request: Request<ProxyBody>,
         bytes_max: usize,
-    ) -> Result<Read, Failed> {
+    ) -> Result<BufferedResponse, UpstreamFailure> {
         let host = request.uri().host().unwrap_or_default().to_owned();
         let answer = self
             .exchange(request)
@@ -187,22 +189,22 @@ impl Proxy {
                     host,
                     fault,
                     source,
-                } => Failed {
+                } => UpstreamFailure {
                     host,
                     fault,
                     said: chain(&*source).into(),
                 },
-                other => Failed {
+                other => UpstreamFailure {
                     host: host.clone(),
-                    fault: Fault::Broken,
+                    fault: UpstreamFault::Broken,
                     said: chain(&other).into(),
                 },
             })?;
         self.collected(answer, bytes_max)
             .await
-            .map_err(|error| Failed {
+            .map_err(|error| UpstreamFailure {
                 host,
-                fault: Fault::Broken,
+                fault: UpstreamFault::Broken,
                 said: chain(&error).into(),
             })
     }
@@ -211,13 +213,16 @@ impl Proxy {
         &self,
         answer: Response<Incoming>,
         bytes_max: usize,
-    ) -> Result<Read, hyper::Error> {
+    ) -> Result<BufferedResponse, hyper::Error> {
         let (head, mut body) = answer.into_parts();
         let mut kept = BytesMut::new();
         let large = body.size_hint().lower() > bytes_max as u64;
         while !large && kept.len() <= bytes_max {
             let Some(frame) = body.frame().await else {
-                return Ok(Read::Whole(Response::from_parts(head, kept.freeze())));
+                return Ok(BufferedResponse::Whole(Response::from_parts(
+                    head,
+                    kept.freeze(),
+                )));
             };
             // Clients do not use trailers.
             if let Ok(bytes) = frame?.into_data() {
@@ -226,7 +231,10 @@ impl Proxy {
         }
         let first = stream::once(future::ready(Ok(Frame::data(kept.freeze()))));
         let all = StreamBody::new(first.chain(BodyStream::new(body)));
-        Ok(Read::More(Response::from_parts(head, self.counted(all))))
+        Ok(BufferedResponse::More(Response::from_parts(
+            head,
+            self.counted(all),
+        )))
     }
 
     /// Records the registry's response to a client's manifest request.
@@ -268,12 +276,17 @@ impl Proxy {
     }
 
     /// Notifies the swarm that the client has this manifest and may request its layers soon.
-    pub(super) fn expect(&self, repository: &Repository, client: &HeaderMap, manifest: &Manifest) {
+    pub(super) fn expect(
+        &self,
+        repository: &Repository,
+        client: &HeaderMap,
+        manifest: &ImageManifest,
+    ) {
         let task =
             |layer: Descriptor| Some((self.blob_task(repository, layer.digest)?, layer.size));
         let layers = manifest.layers().filter_map(task).collect();
         self.blobs.clone().expect(
-            Client::new(&repository.registry, &repository.name, client),
+            ClientIdentity::new(&repository.registry, &repository.name, client),
             layers,
         );
     }
@@ -298,7 +311,7 @@ impl Proxy {
         *request.version_mut() = Version::HTTP_11;
         let host = request.uri().host().unwrap_or_default().to_owned();
         let answer = self.upstream.send(request).await;
-        let mut answer = answer.map_err(|error| match Fault::of(&error) {
+        let mut answer = answer.map_err(|error| match UpstreamFault::of(&error) {
             _ if SilentError::is_behind(&error) => Refusal::Silent(SilentError),
             fault => Refusal::Upstream {
                 host,
@@ -313,7 +326,7 @@ impl Proxy {
 }
 
 /// An upstream response.
-pub(super) enum Read {
+pub(super) enum BufferedResponse {
     /// Fully buffered.
     Whole(Response<Bytes>),
     /// Too long to buffer, so it is streamed.
@@ -355,13 +368,13 @@ pub(super) fn digest_of(answer: &Response<Bytes>) -> Option<Digest> {
         return Some(Digest::Sha256(Sha256::digest(answer.body()).into()));
     };
     let digest = named.to_str().ok()?.parse().ok()?;
-    let mut whole = Whole::new(&digest);
+    let mut whole = BlobHasher::new(&digest);
     whole.update(answer.body());
     whole.matches(&digest).then_some(digest)
 }
 
 /// Returns the manifest that a 200 response identifies. For a GET, the body is verified.
-pub(super) fn meaning_of(method: &Method, answer: &Response<Bytes>) -> Option<Meaning> {
+pub(super) fn meaning_of(method: &Method, answer: &Response<Bytes>) -> Option<TagMeaning> {
     let media_type = manifest::named(manifest_type(answer)?)?;
     let named = |name| answer.headers().get(name)?.to_str().ok();
     let (digest, length) = if *method == Method::HEAD {
@@ -373,7 +386,7 @@ pub(super) fn meaning_of(method: &Method, answer: &Response<Bytes>) -> Option<Me
         (digest_of(answer)?, answer.body().len() as u64)
     };
     let usable = (1..=MANIFEST_BYTES_MAX as u64).contains(&length);
-    usable.then_some(Meaning {
+    usable.then_some(TagMeaning {
         digest,
         media_type,
         length,

@@ -13,13 +13,13 @@ const RANGES_MAX: usize = 256;
 
 /// A parsed `Range` header, not yet resolved against a length.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Wanted {
+pub(super) enum RangeRequest {
     /// The whole blob.
     Whole,
     /// One range.
-    One(Spec),
+    One(RangeSpec),
     /// Several ranges.
-    Several(Vec<Spec>),
+    Several(Vec<RangeSpec>),
     /// More ranges than the limit.
     TooMany,
     /// A header that is left to the registry.
@@ -30,7 +30,7 @@ pub(super) enum Wanted {
 
 /// One range of a Range header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Spec {
+pub(super) enum RangeSpec {
     /// From an offset to the end, or to an inclusive offset.
     From(u64, Option<u64>),
     /// This many bytes at the end, at least one.
@@ -38,29 +38,29 @@ pub(super) enum Spec {
 }
 
 /// Parses a `Range` header.
-pub(super) fn parse(header: &str) -> Wanted {
+pub(super) fn parse(header: &str) -> RangeRequest {
     let Some(list) = header.strip_prefix("bytes=") else {
-        return Wanted::Invalid;
+        return RangeRequest::Invalid;
     };
     let specs = list
         .split(',')
         .map(str::trim)
         .filter(|spec| !spec.is_empty());
-    let mut wanted: Vec<Wanted> = specs.take(RANGES_MAX + 1).map(one).collect();
+    let mut wanted: Vec<RangeRequest> = specs.take(RANGES_MAX + 1).map(one).collect();
     if wanted.len() > RANGES_MAX {
-        return Wanted::TooMany;
+        return RangeRequest::TooMany;
     }
     if wanted.len() <= 1 {
-        return wanted.pop().unwrap_or(Wanted::Whole);
+        return wanted.pop().unwrap_or(RangeRequest::Whole);
     }
-    if wanted.contains(&Wanted::Invalid) {
-        return Wanted::Invalid;
+    if wanted.contains(&RangeRequest::Invalid) {
+        return RangeRequest::Invalid;
     }
-    Wanted::Several(
+    RangeRequest::Several(
         wanted
             .into_iter()
             .filter_map(|one| {
-                if let Wanted::One(spec) = one {
+                if let RangeRequest::One(spec) = one {
                     Some(spec)
                 } else {
                     None
@@ -72,7 +72,7 @@ pub(super) fn parse(header: &str) -> Wanted {
 
 /// Resolves ranges against a blob of `length` bytes. An empty result means the whole blob. Returns
 /// `None` if all ranges start past the end.
-pub(super) fn parts(specs: &[Spec], length: u64) -> Option<Vec<Range<u64>>> {
+pub(super) fn parts(specs: &[RangeSpec], length: u64) -> Option<Vec<Range<u64>>> {
     let parts: Vec<Range<u64>> = specs
         .iter()
         .filter_map(|spec| spec.within(length))
@@ -91,26 +91,26 @@ pub(super) fn parts(specs: &[Spec], length: u64) -> Option<Vec<Range<u64>>> {
     })
 }
 
-fn one(spec: &str) -> Wanted {
+fn one(spec: &str) -> RangeRequest {
     let Some((first, last)) = spec.split_once('-') else {
-        return Wanted::Invalid;
+        return RangeRequest::Invalid;
     };
     let (first, last) = (first.trim(), last.trim());
     match (first.is_empty(), last.is_empty()) {
-        (true, true) => Wanted::Invalid,
+        (true, true) => RangeRequest::Invalid,
         (true, false) => match number(last) {
-            None => Wanted::Invalid,
-            Some(0) => Wanted::Registrys,
-            Some(count) => Wanted::One(Spec::Last(count)),
+            None => RangeRequest::Invalid,
+            Some(0) => RangeRequest::Registrys,
+            Some(count) => RangeRequest::One(RangeSpec::Last(count)),
         },
-        (false, true) => number(first).map_or(Wanted::Invalid, |first| {
-            Wanted::One(Spec::From(first, None))
+        (false, true) => number(first).map_or(RangeRequest::Invalid, |first| {
+            RangeRequest::One(RangeSpec::From(first, None))
         }),
         (false, false) => match (number(first), number(last)) {
             (Some(first), Some(last)) if first <= last => {
-                Wanted::One(Spec::From(first, Some(last)))
+                RangeRequest::One(RangeSpec::From(first, Some(last)))
             }
-            _ => Wanted::Invalid,
+            _ => RangeRequest::Invalid,
         },
     }
 }
@@ -123,7 +123,7 @@ fn number(text: &str) -> Option<u64> {
         .flatten()
 }
 
-impl Spec {
+impl RangeSpec {
     /// Clamps the range to a non-empty blob of `length` bytes. The result is never empty. Returns
     /// `None` if the range starts past the end.
     pub(super) fn within(self, length: u64) -> Option<Range<u64>> {
@@ -157,32 +157,32 @@ mod tests {
             ("bytes=3-4,", part(3..5)),
             ("bytes=1500-", Ok(None)),
             ("bytes=2000-5000", Ok(None)),
-            ("bytes=", Err(Wanted::Whole)),
+            ("bytes=", Err(RangeRequest::Whole)),
             (
                 "bytes=0-1,4-5",
-                Err(Wanted::Several(vec![
-                    Spec::From(0, Some(1)),
-                    Spec::From(4, Some(5)),
+                Err(RangeRequest::Several(vec![
+                    RangeSpec::From(0, Some(1)),
+                    RangeSpec::From(4, Some(5)),
                 ])),
             ),
             (
                 "bytes=0-1,-0",
-                Err(Wanted::Several(vec![Spec::From(0, Some(1))])),
+                Err(RangeRequest::Several(vec![RangeSpec::From(0, Some(1))])),
             ),
-            ("bytes=0-1,5-4", Err(Wanted::Invalid)),
-            ("bytes=-0", Err(Wanted::Registrys)),
-            ("bytes=500-0", Err(Wanted::Invalid)),
-            ("bytes=-", Err(Wanted::Invalid)),
-            ("bytes=5", Err(Wanted::Invalid)),
-            ("bytes=a-b", Err(Wanted::Invalid)),
-            ("bytes=+1-2", Err(Wanted::Invalid)),
-            ("bytes=--2", Err(Wanted::Invalid)),
-            ("bytes=0-99999999999999999999", Err(Wanted::Invalid)),
-            ("pieces=0-1", Err(Wanted::Invalid)),
-            ("", Err(Wanted::Invalid)),
+            ("bytes=0-1,5-4", Err(RangeRequest::Invalid)),
+            ("bytes=-0", Err(RangeRequest::Registrys)),
+            ("bytes=500-0", Err(RangeRequest::Invalid)),
+            ("bytes=-", Err(RangeRequest::Invalid)),
+            ("bytes=5", Err(RangeRequest::Invalid)),
+            ("bytes=a-b", Err(RangeRequest::Invalid)),
+            ("bytes=+1-2", Err(RangeRequest::Invalid)),
+            ("bytes=--2", Err(RangeRequest::Invalid)),
+            ("bytes=0-99999999999999999999", Err(RangeRequest::Invalid)),
+            ("pieces=0-1", Err(RangeRequest::Invalid)),
+            ("", Err(RangeRequest::Invalid)),
         ] {
             let got = match parse(header) {
-                Wanted::One(spec) => Ok(spec.within(LENGTH)),
+                RangeRequest::One(spec) => Ok(spec.within(LENGTH)),
                 other => Err(other),
             };
             assert_eq!(got, expected, "{header}");
@@ -192,7 +192,7 @@ mod tests {
     #[test]
     fn several_ranges_are_parts_or_the_whole() {
         let parts = |header: &str| match parse(header) {
-            Wanted::Several(specs) => super::parts(&specs, 1500),
+            RangeRequest::Several(specs) => super::parts(&specs, 1500),
             other => panic!("{other:?}"),
         };
         assert_eq!(
@@ -206,16 +206,16 @@ mod tests {
             "they overlap: the whole is less"
         );
         assert_eq!(parts("bytes=1500-,2000-"), None);
-        let (all, twice) = (Spec::From(0, None), [Spec::From(0, None); 2]);
+        let (all, twice) = (RangeSpec::From(0, None), [RangeSpec::From(0, None); 2]);
         assert_eq!(
             (all.within(u64::MAX), super::parts(&twice, u64::MAX)),
             (Some(0..u64::MAX), Some(Vec::new()))
         );
         let many = |count| format!("bytes={}", vec!["0-0"; count].join(","));
         assert!(
-            matches!(parse(&many(RANGES_MAX)), Wanted::Several(specs) if specs.len() == RANGES_MAX)
+            matches!(parse(&many(RANGES_MAX)), RangeRequest::Several(specs) if specs.len() == RANGES_MAX)
         );
-        assert_eq!(parse(&many(RANGES_MAX + 1)), Wanted::TooMany);
+        assert_eq!(parse(&many(RANGES_MAX + 1)), RangeRequest::TooMany);
     }
 
     proptest! {
@@ -226,9 +226,9 @@ mod tests {
             length in 1u64..,
             header in "bytes=[0-9, -]{0,12}"
         ) {
-            let mut specs = vec![Spec::From(first, None), Spec::Last(first.max(1))];
-            specs.extend((first <= last).then_some(Spec::From(first, Some(last))));
-            if let Wanted::One(spec) = parse(&header) {
+            let mut specs = vec![RangeSpec::From(first, None), RangeSpec::Last(first.max(1))];
+            specs.extend((first <= last).then_some(RangeSpec::From(first, Some(last))));
+            if let RangeRequest::One(spec) = parse(&header) {
                 specs.push(spec);
             }
             for spec in specs {

@@ -9,10 +9,10 @@ use darter_upstream::{Upstream, resolve};
 use http::Uri;
 use http::header::{HeaderMap, HeaderName, HeaderValue, LINK, LOCATION};
 
-use super::mirror::Mirrored;
+use super::mirror::MirroredRequest;
 
 /// Rewrites the response headers that contain URLs.
-pub(super) fn translate(headers: &mut HeaderMap, mirrored: &Mirrored, upstream: &Upstream) {
+pub(super) fn translate(headers: &mut HeaderMap, mirrored: &MirroredRequest, upstream: &Upstream) {
     let named = |text: &str| named(text, mirrored, upstream);
     rewrite(headers, &LOCATION, named);
     rewrite(headers, &LINK, |text| link(text, named));
@@ -38,7 +38,7 @@ fn rewrite(
 }
 
 /// Returns the URL that the client must request, or `None` if `text` is invalid.
-fn named(text: &str, mirrored: &Mirrored, upstream: &Upstream) -> Option<String> {
+fn named(text: &str, mirrored: &MirroredRequest, upstream: &Upstream) -> Option<String> {
     let url: Uri = resolve(&mirrored.url, text).ok()?;
     let same = matches!(
         (upstream.origin_of(&url), upstream.origin_of(&mirrored.url)),

@@ -90,7 +90,7 @@ pub(super) enum Refusal {
         /// The upstream host.
         host: String,
         /// The kind of failure.
-        fault: Fault,
+        fault: UpstreamFault,
         /// The underlying error.
         #[source]
         source: BoxError,
@@ -105,7 +105,7 @@ pub(super) enum Refusal {
 
 /// The kind of an upstream failure. Clients see no further detail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(super) enum UpstreamFault {
     /// The agent does not connect to this address. Retrying will not help.
     Forbidden,
     /// The host is unreachable or timed out. May be retried.
@@ -121,7 +121,7 @@ pub(super) enum Fault {
     Broken,
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for UpstreamFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Busy { .. } => "asked to retry later",
@@ -130,7 +130,7 @@ impl fmt::Display for Fault {
     }
 }
 
-impl Fault {
+impl UpstreamFault {
     pub(super) fn of(error: &UpstreamError) -> Self {
         if let UpstreamError::Busy {
             status,
@@ -165,17 +165,17 @@ impl Refusal {
             | Self::EndpointsElsewhere
             | Self::Forbidden { .. }
             | Self::Upstream {
-                fault: Fault::Forbidden,
+                fault: UpstreamFault::Forbidden,
                 ..
             } => StatusCode::FORBIDDEN,
             Self::Misdirected { .. } => StatusCode::MISDIRECTED_REQUEST,
             Self::RangeSyntax | Self::RangePastEnd { .. } => StatusCode::RANGE_NOT_SATISFIABLE,
             Self::Upstream {
-                fault: Fault::Busy { status, .. },
+                fault: UpstreamFault::Busy { status, .. },
                 ..
             } => *status,
             Self::Upstream {
-                fault: Fault::Unreachable,
+                fault: UpstreamFault::Unreachable,
                 ..
             } => StatusCode::SERVICE_UNAVAILABLE,
             Self::Unavailable(error) => match **error {
@@ -183,7 +183,7 @@ impl Refusal {
                 _ => StatusCode::SERVICE_UNAVAILABLE,
             },
             Self::Upstream {
-                fault: Fault::Broken,
+                fault: UpstreamFault::Broken,
                 ..
             }
             | Self::Wrong(_) => StatusCode::BAD_GATEWAY,
@@ -194,7 +194,7 @@ impl Refusal {
     fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Upstream {
-                fault: Fault::Busy { retry_after, .. },
+                fault: UpstreamFault::Busy { retry_after, .. },
                 ..
             } => Some(*retry_after),
             Self::Unavailable(error) => match **error {

@@ -56,13 +56,13 @@ pub(super) fn route(path: &str) -> Route {
         .filter(|(name, _)| is_name(name))
     {
         return match blob(digest) {
-            Blob::Is(digest) => Route::Blob {
+            BlobSegment::Is(digest) => Route::Blob {
                 name: named(name),
                 digest,
             },
             // A path under a prefix need not belong to a registry.
-            Blob::Malformed if folder.is_empty() => Route::MalformedDigest,
-            Blob::Malformed | Blob::Other => Route::Other,
+            BlobSegment::Malformed if folder.is_empty() => Route::MalformedDigest,
+            BlobSegment::Malformed | BlobSegment::Other => Route::Other,
         };
     }
     match rest.rsplit_once("/manifests/") {
@@ -102,22 +102,22 @@ pub(super) fn is_api(path: &str) -> bool {
 }
 
 /// The part of a path after `/blobs/`.
-enum Blob {
+enum BlobSegment {
     Is(Digest),
     Malformed,
     Other,
 }
 
-fn blob(text: &str) -> Blob {
+fn blob(text: &str) -> BlobSegment {
     // An upload's status, or a path that the registry could parse differently.
     if text == "uploads" || text.contains(['/', '%']) {
-        return Blob::Other;
+        return BlobSegment::Other;
     }
     match text.parse() {
-        Ok(digest) if is_content(&digest) => Blob::Is(digest),
+        Ok(digest) if is_content(&digest) => BlobSegment::Is(digest),
         // A well-formed digest with an unsupported algorithm. The registry may support it.
-        Err(_) if is_foreign_digest(text) => Blob::Other,
-        _ => Blob::Malformed,
+        Err(_) if is_foreign_digest(text) => BlobSegment::Other,
+        _ => BlobSegment::Malformed,
     }
 }
 

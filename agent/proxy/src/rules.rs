@@ -5,8 +5,8 @@
 //! requests. A request that matches no rule is direct. Without any rules, the swarm serves every
 //! blob requested by digest. As in v1, a rule can send any file to the swarm.
 
-use darter_common::metrics::Miss;
-use darter_config::{HostPattern, HostPort, Rule};
+use darter_common::metrics::MissReason;
+use darter_config::{HostPattern, HostPort, RuleConfig};
 use http::uri::{PathAndQuery, Scheme};
 use http::{Method, Uri};
 
@@ -24,11 +24,11 @@ const PACKAGES: [&str; 14] = [
 
 /// The configured rules, in order.
 #[derive(Debug, Default)]
-pub struct Rules(Vec<Rule>);
+pub struct Rules(Vec<RuleConfig>);
 
 /// The result of matching a URL against the rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Decision<'a> {
+pub struct RuleDecision<'a> {
     /// Whether the swarm may serve the URL if it is a blob.
     pub blobs: bool,
     /// Whether the swarm may serve the URL if it is any other file. This needs a matching rule.
@@ -43,7 +43,7 @@ pub struct Decision<'a> {
     pub filter: Option<&'a str>,
 }
 
-impl Decision<'_> {
+impl RuleDecision<'_> {
     /// Bypasses the swarm and rewrites nothing.
     pub const DIRECT: Self = Self {
         blobs: false,
@@ -60,11 +60,11 @@ impl Decision<'_> {
     };
 
     /// Returns the reason that the swarm may not serve the request.
-    pub(super) fn miss(&self) -> Miss {
+    pub(super) fn miss(&self) -> MissReason {
         if self.direct {
-            Miss::Direct
+            MissReason::Direct
         } else {
-            Miss::Unruled
+            MissReason::Unruled
         }
     }
 
@@ -101,23 +101,23 @@ impl Decision<'_> {
 impl Rules {
     /// Copies the rules from the configuration.
     #[must_use]
-    pub fn new(rules: &[Rule]) -> Self {
+    pub fn new(rules: &[RuleConfig]) -> Self {
         Self(rules.to_vec())
     }
 
     /// Matches a request against the rules.
     #[must_use]
-    pub fn decide(&self, method: &Method, url: &str) -> Decision<'_> {
+    pub fn decide(&self, method: &Method, url: &str) -> RuleDecision<'_> {
         if method != Method::GET {
-            return Decision::DIRECT;
+            return RuleDecision::DIRECT;
         }
         if self.0.is_empty() {
-            return Decision::SWARM;
+            return RuleDecision::SWARM;
         }
         self.0
             .iter()
             .find(|rule| rule.regex.is_match(url))
-            .map_or(Decision::DIRECT, |rule| Decision {
+            .map_or(RuleDecision::DIRECT, |rule| RuleDecision {
                 blobs: !rule.direct,
                 files: !rule.direct,
                 direct: rule.direct,
@@ -129,25 +129,25 @@ impl Rules {
 
     /// Matches a mirror request. The swarm serves images and packages, and other files if a rule
     /// matches. Nothing is rewritten.
-    pub(super) fn decide_mirrored(&self, method: &Method, url: &Uri) -> Decision<'_> {
-        let Decision {
+    pub(super) fn decide_mirrored(&self, method: &Method, url: &Uri) -> RuleDecision<'_> {
+        let RuleDecision {
             files,
             direct,
             filter,
             ..
         } = self.decide(method, &url.to_string());
         let is_package = PACKAGES.iter().any(|ending| url.path().ends_with(ending));
-        Decision {
+        RuleDecision {
             files: files || is_package && !direct,
             direct,
             filter,
-            ..Decision::SWARM
+            ..RuleDecision::SWARM
         }
     }
 
     /// Matches a proxied request. A rule for a repository's blobs also covers its manifests, unless
     /// another rule matches them. Users who write rules for blobs mean whole images.
-    pub(super) fn decide_image(&self, method: &Method, url: &Uri) -> Decision<'_> {
+    pub(super) fn decide_image(&self, method: &Method, url: &Uri) -> RuleDecision<'_> {
         let text = url.to_string();
         let named = self.0.iter().any(|rule| rule.regex.is_match(&text));
         match text.rsplit_once("/manifests/") {
@@ -155,9 +155,9 @@ impl Rules {
                 if !named && matches!(route(url.path()), Route::Manifest { .. }) =>
             {
                 let blob = format!("{repository}/blobs/{ANY_BLOB}");
-                Decision {
+                RuleDecision {
                     blobs: self.decide(method, &blob).blobs,
-                    ..Decision::DIRECT
+                    ..RuleDecision::DIRECT
                 }
             }
             _ => self.decide(method, &text),
@@ -176,8 +176,8 @@ impl Rules {
 mod tests {
     use super::*;
 
-    fn rule(regex: &str, direct: bool, use_https: bool) -> Rule {
-        Rule {
+    fn rule(regex: &str, direct: bool, use_https: bool) -> RuleConfig {
+        RuleConfig {
             regex: regex.parse().unwrap(),
             direct,
             use_https,
@@ -186,8 +186,8 @@ mod tests {
         }
     }
 
-    fn redirect(regex: &str, direct: bool, use_https: bool, host: &str) -> Rule {
-        Rule {
+    fn redirect(regex: &str, direct: bool, use_https: bool, host: &str) -> RuleConfig {
+        RuleConfig {
             redirect: Some(host.parse().unwrap()),
             ..rule(regex, direct, use_https)
         }
@@ -314,11 +314,11 @@ mod tests {
         }
         assert_eq!(
             Rules::default().decide(&Method::GET, "http://h/any"),
-            Decision::SWARM
+            RuleDecision::SWARM
         );
         assert_eq!(
             Rules::default().decide(&Method::HEAD, "http://h/any"),
-            Decision::DIRECT
+            RuleDecision::DIRECT
         );
     }
 }

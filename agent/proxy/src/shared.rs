@@ -20,10 +20,10 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 
 use super::Proxy;
 use super::authorize::{API_VERSION, DIGEST, described};
-use super::blob::{Delivery, parts, wanted};
+use super::blob::{BlobDelivery, parts, wanted};
 use super::body::{self, AnswerBody};
 use super::challenge::is_down;
-use super::outage::Remembered;
+use super::outage::OutageMarker;
 use super::pass::known_type;
 use super::respond::Refusal;
 use super::route::{self, Route};
@@ -32,7 +32,7 @@ use super::tags::is_anew;
 /// User agents that start a pull with a HEAD, and whose pushes can be told apart from pulls.
 const RUNTIMES: [&str; 3] = ["containerd/", "docker/", "buildkit/"];
 
-type Answer = Result<Response<AnswerBody>, Refusal>;
+type ProxyResult = Result<Response<AnswerBody>, Refusal>;
 
 /// A GET or HEAD of a manifest or a blob.
 pub(super) struct PartRequest {
@@ -82,7 +82,7 @@ impl PartRequest {
 
     /// Returns whether the registry has definitely not served the part. Many answer 401 or 403 for
     /// a missing repository.
-    fn is_unmet_by(&self, came: &Answer) -> bool {
+    fn is_unmet_by(&self, came: &ProxyResult) -> bool {
         let Ok(answer) = came else {
             return is_down(came);
         };
@@ -96,7 +96,7 @@ impl PartRequest {
             StatusCode::UNAUTHORIZED => {
                 self.headers.contains_key(AUTHORIZATION) && !challenge.contains("invalid_token")
             }
-            _ => is_down(came) || answer.extensions().get::<Remembered>().is_some(),
+            _ => is_down(came) || answer.extensions().get::<OutageMarker>().is_some(),
         }
     }
 }
@@ -106,8 +106,8 @@ impl Proxy {
     pub(super) async fn or_shared(
         &self,
         request: Option<PartRequest>,
-        from_registry: impl Future<Output = Answer>,
-    ) -> Answer {
+        from_registry: impl Future<Output = ProxyResult>,
+    ) -> ProxyResult {
         let Some((images, request)) = self.images.as_ref().zip(request) else {
             return from_registry.await;
         };
@@ -146,7 +146,7 @@ impl Proxy {
 
     /// Answers `/v2/` for an unreachable registry with shared repositories. Docker and Podman
     /// request nothing else until it succeeds.
-    pub(super) fn or_shared_root(&self, registry: &str, came: Answer) -> Answer {
+    pub(super) fn or_shared_root(&self, registry: &str, came: ProxyResult) -> ProxyResult {
         let shared = self.images.as_ref().zip(registry.parse::<HostPort>().ok());
         if !is_down(&came)
             || !shared.is_some_and(|(images, registry)| images.repositories().shares_any(&registry))
@@ -188,7 +188,7 @@ impl Proxy {
         if ranges.len() > 1 {
             return Err(Refusal::Ranges);
         }
-        let delivery = Delivery {
+        let delivery = BlobDelivery {
             task: part.task(),
             length: part.length,
             headers,
@@ -213,7 +213,7 @@ impl Proxy {
 
 /// Returns the manifest that the registry served for `name`.
 fn manifest_in(name: &ImageName, answer: &Response<AnswerBody>) -> Option<ImagePart> {
-    if answer.status() != StatusCode::OK || answer.extensions().get::<Remembered>().is_some() {
+    if answer.status() != StatusCode::OK || answer.extensions().get::<OutageMarker>().is_some() {
         return None;
     }
     let headers = answer.headers();

@@ -21,7 +21,7 @@ use darter_common::lock::lock;
 use darter_config::HostPattern;
 use darter_exchange::gossip::tracker;
 use darter_images::manifest::{MANIFEST_BYTES_MAX, media_type};
-use darter_swarm::tags::{Accepts, Meaning, TTL_MAX, TagId, TagNews, Tags as HeldTags};
+use darter_swarm::tags::{AcceptHash, TTL_MAX, TagCache as HeldTags, TagId, TagMeaning, TagNews};
 use darter_tracker::NodeId;
 use darter_upstream::{BlobOrigin, ProxyBody};
 use futures_util::FutureExt as _;
@@ -37,11 +37,11 @@ use tokio::time::Instant;
 
 use super::Proxy;
 use super::address::Endpoint;
-use super::authorize::{DIGEST, Repository, Verdict};
+use super::authorize::{AccessVerdict, DIGEST, Repository};
 use super::body::{self, AnswerBody};
 use super::challenge::is_out;
-use super::join::{Came, Joins, PATIENCE, Same};
-use super::pass::{Failed, Read, can_be_held, is_usual, meaning_of};
+use super::join::{JoinOutcome, PATIENCE, RequestKey, SingleFlight};
+use super::pass::{BufferedResponse, UpstreamFailure, can_be_held, is_usual, meaning_of};
 use super::respond::{self, Refusal};
 
 /// The member ID for the local cache, whose only user is this agent.
@@ -86,25 +86,25 @@ impl TagTtls {
 
 /// The members that store resolved tags for the cluster. The proxy's tests substitute their own.
 pub trait TagHomes: Send + Sync {
-    /// See [`tracker::tags::TagHomes::ask`].
+    /// See [`tracker::tags::TagHomeClient::ask`].
     fn ask(
         &self,
         tag: TagId,
-        accepts: Accepts,
+        accepts: AcceptHash,
         fresh: Duration,
-    ) -> BoxFuture<'_, Option<(Meaning, Duration)>>;
+    ) -> BoxFuture<'_, Option<(TagMeaning, Duration)>>;
 
-    /// See [`tracker::tags::TagHomes::tell`].
+    /// See [`tracker::tags::TagHomeClient::tell`].
     fn tell(&self, tag: TagId, news: TagNews) -> BoxFuture<'_, ()>;
 }
 
-impl TagHomes for tracker::tags::TagHomes {
+impl TagHomes for tracker::tags::TagHomeClient {
     fn ask(
         &self,
         tag: TagId,
-        accepts: Accepts,
+        accepts: AcceptHash,
         fresh: Duration,
-    ) -> BoxFuture<'_, Option<(Meaning, Duration)>> {
+    ) -> BoxFuture<'_, Option<(TagMeaning, Duration)>> {
         Self::ask(self, tag, accepts, fresh).boxed()
     }
 
@@ -114,10 +114,15 @@ impl TagHomes for tracker::tags::TagHomes {
 }
 
 /// The homes of an agent without a cluster.
-struct Alone;
+struct NoTagHomes;
 
-impl TagHomes for Alone {
-    fn ask(&self, _: TagId, _: Accepts, _: Duration) -> BoxFuture<'_, Option<(Meaning, Duration)>> {
+impl TagHomes for NoTagHomes {
+    fn ask(
+        &self,
+        _: TagId,
+        _: AcceptHash,
+        _: Duration,
+    ) -> BoxFuture<'_, Option<(TagMeaning, Duration)>> {
         async { None }.boxed()
     }
 
@@ -127,36 +132,36 @@ impl TagHomes for Alone {
 }
 
 /// The local tag cache and the link to the homes.
-pub(super) struct Tags {
+pub(super) struct TagResolver {
     ttls: TagTtls,
     /// Whether tags are recorded for outages.
     pub(super) remembers: bool,
     held: Mutex<HeldTags>,
     homes: Arc<dyn TagHomes>,
     /// Coalesces identical lookups by this agent's clients.
-    asking: Joins<Same, Result<Meaning, Failed>>,
+    asking: SingleFlight<RequestKey, Result<TagMeaning, UpstreamFailure>>,
     /// Background reports to the homes.
     telling: Mutex<JoinSet<()>>,
 }
 
 /// A tag lookup.
 #[derive(Clone, Copy)]
-pub(super) struct Question {
+pub(super) struct TagQuery {
     tag: TagId,
-    accepts: Accepts,
+    accepts: AcceptHash,
     /// The maximum age of the result, unless the registry is down.
     fresh: Duration,
     /// Whether the client insists on a response from the registry.
     pub(super) anew: bool,
 }
 
-impl Question {
+impl TagQuery {
     /// Creates a lookup whose result is the same for all clients, such as that of a digest.
     pub(super) fn plain(repository: &Repository, name: &str) -> Self {
         let tag = TagId::new(&repository.registry, &repository.name, name);
         Self {
             tag,
-            accepts: Accepts::new([]),
+            accepts: AcceptHash::new([]),
             fresh: Duration::ZERO,
             anew: false,
         }
@@ -169,15 +174,15 @@ impl Question {
     }
 }
 
-impl Tags {
+impl TagResolver {
     /// Creates a cache without a cluster. It records tags for outages if `remembers` is set.
     pub(super) fn new(remembers: bool) -> Self {
         Self {
             ttls: TagTtls::default(),
             remembers,
             held: Mutex::default(),
-            homes: Arc::new(Alone),
-            asking: Joins::new(PATIENCE),
+            homes: Arc::new(NoTagHomes),
+            asking: SingleFlight::new(PATIENCE),
             telling: Mutex::default(),
         }
     }
@@ -197,7 +202,7 @@ impl Tags {
         head: &Parts,
         repository: &Repository,
         tag: &str,
-    ) -> Option<Question> {
+    ) -> Option<TagQuery> {
         let fresh = self.ttls.of(&repository.registry);
         if (fresh.is_zero() && !self.remembers) || !is_usual(&head.headers) {
             return None;
@@ -213,9 +218,9 @@ impl Tags {
             .map(|value| value.filter(|value| !value.contains('"')))
             .collect::<Option<_>>()?;
         let tag = TagId::new(&repository.registry, &repository.name, tag);
-        Some(Question {
+        Some(TagQuery {
             tag,
-            accepts: Accepts::new(values),
+            accepts: AcceptHash::new(values),
             fresh,
             anew: is_anew(&head.headers),
         })
@@ -232,7 +237,7 @@ impl Tags {
     }
 
     /// Looks a tag up at its home and caches the result.
-    async fn ask_home(&self, question: &Question) -> Option<Meaning> {
+    async fn ask_home(&self, question: &TagQuery) -> Option<TagMeaning> {
         // Read the clock first, so that the result's age is never underestimated.
         let now = now();
         let (meaning, age) = self
@@ -253,7 +258,7 @@ impl Tags {
     }
 
     /// Caches the result of a registry request sent at `asked`, and reports it to the homes.
-    async fn learn(&self, question: &Question, meaning: Meaning, asked: Instant) {
+    async fn learn(&self, question: &TagQuery, meaning: TagMeaning, asked: Instant) {
         if question.fresh.is_zero() {
             return self.note(question, meaning);
         }
@@ -268,7 +273,7 @@ impl Tags {
     }
 
     /// Records a fresh result for outages, and reports it to the homes in the background.
-    pub(super) fn note(&self, question: &Question, meaning: Meaning) {
+    pub(super) fn note(&self, question: &TagQuery, meaning: TagMeaning) {
         let (now, accepts) = (now(), question.accepts);
         let known = self.held().meaning(question.tag, accepts, TOLD_AGAIN, now);
         if !self.remembers || known.is_some_and(|(known, _)| known == meaning) {
@@ -284,8 +289,8 @@ impl Tags {
     }
 
     /// Returns the latest result that the cluster has for a name, and its age.
-    pub(super) async fn recall(&self, question: &Question) -> Option<(Meaning, Duration)> {
-        let Question { tag, accepts, .. } = *question;
+    pub(super) async fn recall(&self, question: &TagQuery) -> Option<(TagMeaning, Duration)> {
+        let TagQuery { tag, accepts, .. } = *question;
         let own = self.held().meaning(tag, accepts, TTL_MAX, now());
         let younger = self
             .homes
@@ -305,7 +310,7 @@ impl Tags {
 
     /// Records that a repository is no longer open, here and at its homes.
     pub(super) fn close(&self, repository: &Repository) {
-        let tag = Question::open(repository).tag;
+        let tag = TagQuery::open(repository).tag;
         self.held().tell(SELF, tag, TagNews::Forget, now());
         self.tell_meanwhile(tag, TagNews::Forget);
     }
@@ -320,7 +325,7 @@ impl Tags {
     }
 
     /// Reports a failed lookup, so that the home lets another member try.
-    async fn failed(&self, question: &Question) {
+    async fn failed(&self, question: &TagQuery) {
         self.homes
             .tell(
                 question.tag,
@@ -354,7 +359,7 @@ pub(super) fn is_anew(headers: &HeaderMap) -> bool {
 
 /// The result of a lookup. A resolved tag or a failure is shared. A refusal is private, and has a
 /// response only if that needs no body.
-type Resolved = Came<Result<Meaning, Failed>, Option<Response<AnswerBody>>>;
+type TagResolution = JoinOutcome<Result<TagMeaning, UpstreamFailure>, Option<Response<AnswerBody>>>;
 
 impl Proxy {
     /// Handles a GET or HEAD, without a body or query, of a manifest by tag.
@@ -362,7 +367,7 @@ impl Proxy {
         &self,
         head: Parts,
         repository: Repository,
-        question: Question,
+        question: TagQuery,
     ) -> Result<Response<AnswerBody>, Refusal> {
         let asked = head.clone();
         let answer = self.ask_for_tag(head, &repository, &question).await;
@@ -374,18 +379,18 @@ impl Proxy {
         &self,
         head: Parts,
         repository: &Repository,
-        question: &Question,
+        question: &TagQuery,
     ) -> Result<Response<AnswerBody>, Refusal> {
         if !question.fresh.is_zero() && !question.anew {
             match self.resolve(&head, repository, question).await {
-                Came::All(Ok(meaning)) => {
+                JoinOutcome::All(Ok(meaning)) => {
                     if let Some(answer) = self.meant(&head, repository, meaning).await? {
                         return Ok(answer);
                     }
                 }
-                Came::All(Err(failed)) => return Err(failed.into()),
-                Came::One(Some(refusal)) => return Ok(refusal),
-                Came::One(None) => {}
+                JoinOutcome::All(Err(failed)) => return Err(failed.into()),
+                JoinOutcome::One(Some(refusal)) => return Ok(refusal),
+                JoinOutcome::One(None) => {}
             }
         }
         let (asked, mut seen) = (Instant::now(), None);
@@ -411,20 +416,20 @@ impl Proxy {
         &self,
         head: &Parts,
         repository: &Repository,
-        question: &Question,
-    ) -> Resolved {
+        question: &TagQuery,
+    ) -> TagResolution {
         let ask = async {
             match self.tags.ask_home(question).await {
                 Some(meaning) => {
                     self.metrics.tags_known.inc();
-                    Came::All(Ok(meaning))
+                    JoinOutcome::All(Ok(meaning))
                 }
                 None => self.ask_registry(head, repository, question).await,
             }
         };
         self.tags
             .asking
-            .join(Same::tag(&question.tag, &question.accepts), ask)
+            .join(RequestKey::tag(&question.tag, &question.accepts), ask)
             .await
     }
 
@@ -432,33 +437,33 @@ impl Proxy {
         &self,
         head: &Parts,
         repository: &Repository,
-        question: &Question,
-    ) -> Resolved {
+        question: &TagQuery,
+    ) -> TagResolution {
         let asked = Instant::now();
         let mut request = Request::from_parts(head.clone(), ProxyBody::empty());
         *request.method_mut() = Method::HEAD;
         let came = self.read(request, MANIFEST_BYTES_MAX).await;
-        if let Ok(Read::Whole(answer)) = &came {
+        if let Ok(BufferedResponse::Whole(answer)) = &came {
             self.saw_manifest(repository, &head.headers, &Method::HEAD, answer);
             if let Some(meaning) = meaning_of(&Method::HEAD, answer) {
                 self.tags.learn(question, meaning, asked).await;
-                return Came::All(Ok(meaning));
+                return JoinOutcome::All(Ok(meaning));
             }
         }
         self.tags.failed(question).await;
         match came {
-            Err(failed) => Came::All(Err(failed)),
+            Err(failed) => JoinOutcome::All(Err(failed)),
             // A challenge needs no body, and an overloaded or rate-limiting registry is not
             // retried. Other refusals pass through to get the registry's body.
-            Ok(Read::Whole(mut answer))
+            Ok(BufferedResponse::Whole(mut answer))
                 if answer.status() == StatusCode::UNAUTHORIZED || is_out(answer.status()) =>
             {
                 if head.method != Method::HEAD {
                     answer.headers_mut().remove(CONTENT_LENGTH);
                 }
-                Came::One(Some(respond::pass_on(answer)))
+                JoinOutcome::One(Some(respond::pass_on(answer)))
             }
-            Ok(_) => Came::One(None),
+            Ok(_) => JoinOutcome::One(None),
         }
     }
 
@@ -468,7 +473,7 @@ impl Proxy {
         &self,
         head: &Parts,
         repository: &Repository,
-        meaning: Meaning,
+        meaning: TagMeaning,
     ) -> Result<Option<Response<AnswerBody>>, Refusal> {
         let Some(url) = url_of(&head.uri, &meaning) else {
             return Ok(None);
@@ -484,7 +489,7 @@ impl Proxy {
             .blob(&origin, repository, &meaning.digest)
             .await
         {
-            Verdict::Granted {
+            AccessVerdict::Granted {
                 length,
                 mut headers,
             } if length == meaning.length && can_be_held(length, &headers) => {
@@ -498,7 +503,7 @@ impl Proxy {
                 self.held_manifest(&origin, repository, meaning.digest, length, headers)
                     .await
             }
-            Verdict::Refused(answer) if answer.status() == StatusCode::UNAUTHORIZED => {
+            AccessVerdict::Refused(answer) if answer.status() == StatusCode::UNAUTHORIZED => {
                 Ok(Some(respond::pass_on(answer)))
             }
             _ => Ok(None),
@@ -507,7 +512,7 @@ impl Proxy {
 }
 
 /// Builds the response to a HEAD.
-fn described(meaning: Meaning, mut headers: HeaderMap) -> Response<AnswerBody> {
+fn described(meaning: TagMeaning, mut headers: HeaderMap) -> Response<AnswerBody> {
     headers.remove(ACCEPT_RANGES);
     headers.insert(CONTENT_LENGTH, meaning.length.into());
     headers
@@ -519,7 +524,7 @@ fn described(meaning: Meaning, mut headers: HeaderMap) -> Response<AnswerBody> {
 }
 
 /// Returns the manifest's URL by digest.
-pub(super) fn url_of(url: &Uri, meaning: &Meaning) -> Option<Uri> {
+pub(super) fn url_of(url: &Uri, meaning: &TagMeaning) -> Option<Uri> {
     let (repository, _) = url.path().rsplit_once("/manifests/")?;
     let mut parts = url.clone().into_parts();
     parts.path_and_query =

@@ -26,14 +26,14 @@ const LISTENER: &[&[u8]] = &[b"http/1.1"];
 const HTTP_2: &[u8] = b"h2";
 
 /// A certificate chain and its key, as read from the configuration.
-pub struct Pair {
+pub struct CertificatePair {
     /// One or more certificates, the server's own first.
     pub chain: Vec<CertificateDer<'static>>,
     /// Its private key.
     pub key: PrivateKeyDer<'static>,
 }
 
-impl Clone for Pair {
+impl Clone for CertificatePair {
     fn clone(&self) -> Self {
         Self {
             chain: self.chain.clone(),
@@ -79,20 +79,23 @@ impl TlsError {
 
 /// The certificate chain and key that the agent presents to clients.
 #[derive(Clone)]
-pub(super) struct Identity(Arc<ServerConfig>);
+pub(super) struct ServerIdentity(Arc<ServerConfig>);
 
-impl Identity {
+impl ServerIdentity {
     /// Creates the listener's identity.
-    pub(super) fn of_listener(pair: Pair) -> Result<Self, TlsError> {
+    pub(super) fn of_listener(pair: CertificatePair) -> Result<Self, TlsError> {
         Self::new(pair, LISTENER)
     }
 
     /// Creates an identity for hijacked tunnels.
-    pub(super) fn inside(pair: Pair) -> Result<Self, TlsError> {
+    pub(super) fn inside(pair: CertificatePair) -> Result<Self, TlsError> {
         Self::new(pair, INSIDE)
     }
 
-    fn new(Pair { chain, key }: Pair, protocols: &[&[u8]]) -> Result<Self, TlsError> {
+    fn new(
+        CertificatePair { chain, key }: CertificatePair,
+        protocols: &[&[u8]],
+    ) -> Result<Self, TlsError> {
         let mut config =
             ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
                 .with_safe_default_protocol_versions()

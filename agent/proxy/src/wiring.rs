@@ -3,19 +3,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use darter_config::{Config, HostPattern, HostPort, Identity, Names, Registry};
-use darter_upstream::{RegistryPolicy, Settings as UpstreamSettings};
+use darter_config::{Config, HostNames, HostPattern, HostPort, RegistryConfig, TlsIdentity};
+use darter_upstream::{ConnectionPolicy, UpstreamSettings};
 
-use crate::Settings;
+use crate::ProxySettings;
 use crate::address::names_of;
 use crate::hijack::HijackSettings;
-use crate::mirror::{MirrorSettings, Remote};
+use crate::mirror::{MirrorSettings, RemoteRegistry};
 use crate::tags::TagTtls;
-use crate::tls::Pair;
+use crate::tls::CertificatePair;
 
 /// Returns each registry's settings under all of its names. A name's own entry comes before those
 /// of its aliases.
-fn registries(config: &Config) -> Vec<(HostPort, &Registry)> {
+fn registries(config: &Config) -> Vec<(HostPort, &RegistryConfig)> {
     let mut named = Vec::new();
     for (host, registry) in &config.registries {
         let names = names_of(&host.host);
@@ -41,10 +41,10 @@ fn registries(config: &Config) -> Vec<(HostPort, &Registry)> {
 /// Returns the registry client's settings.
 #[must_use]
 pub fn upstream(config: &Config) -> UpstreamSettings {
-    let mut policies = BTreeMap::<HostPattern, RegistryPolicy>::new();
+    let mut policies = BTreeMap::<HostPattern, ConnectionPolicy>::new();
     for (host, policy) in registries(config) {
         let known = policies.entry(host.into()).or_default();
-        if *known == RegistryPolicy::default() {
+        if *known == ConnectionPolicy::default() {
             known.insecure_http = policy.insecure_http;
             known.authorities.clone_from(&policy.authorities);
         }
@@ -105,8 +105,8 @@ fn mirrored(config: &Config) -> impl Iterator<Item = &http::Uri> {
         .chain(via)
 }
 
-fn names(config: &Config) -> Names {
-    Names::new(&config.node.name, &config.node.host_names)
+fn names(config: &Config) -> HostNames {
+    HostNames::new(&config.node.name, &config.node.host_names)
 }
 
 /// Returns the lifetimes of resolved tags.
@@ -120,7 +120,7 @@ pub fn tag_ttls(config: &Config) -> anyhow::Result<TagTtls> {
         .collect();
     // A pattern with a port takes precedence.
     named.sort_by_key(|(host, ..)| host.port.is_none());
-    let pattern = |(host, registry, ttl): (HostPort, &Registry, _)| {
+    let pattern = |(host, registry, ttl): (HostPort, &RegistryConfig, _)| {
         // Tags are keyed by the address that is actually contacted.
         let via = registry.via.as_ref().and_then(http::Uri::authority);
         let host = via.map_or(Ok(host), |via| {
@@ -142,8 +142,8 @@ pub fn tag_ttls(config: &Config) -> anyhow::Result<TagTtls> {
 ///
 /// # Errors
 /// If a mirrored registry's URL has an invalid host.
-pub fn proxy(config: &Config) -> anyhow::Result<Settings> {
-    let pair = |identity: &Identity| Pair {
+pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
+    let pair = |identity: &TlsIdentity| CertificatePair {
         chain: identity.chain.clone(),
         key: identity.key.expose().clone_key(),
     };
@@ -154,8 +154,8 @@ pub fn proxy(config: &Config) -> anyhow::Result<Settings> {
         hosts,
     });
     let listeners = config.registry_mirror.listeners.iter();
-    let listeners = listeners.map(|listener| listener.remote.to_string().parse::<Remote>());
-    Ok(Settings {
+    let listeners = listeners.map(|listener| listener.remote.to_string().parse::<RemoteRegistry>());
+    Ok(ProxySettings {
         tls: config.proxy.tls.as_deref().map(pair),
         mirror: MirrorSettings {
             remote: config
@@ -196,7 +196,7 @@ mod tests {
 
     use super::*;
     use crate::address::{Endpoint, HUB};
-    use crate::rules::{Decision, Rules};
+    use crate::rules::{RuleDecision, Rules};
 
     fn parse(text: &str) -> Result<Config, darter_config::Problems> {
         Config::parse("f.yaml", text, std::iter::empty())
@@ -317,35 +317,35 @@ mod tests {
     "#;
         let rules = rules_of(text);
         let blob = format!("blobs/sha256:{}", "ab".repeat(32));
-        let swarm = Decision {
+        let swarm = RuleDecision {
             files: true,
             use_https: true,
-            ..Decision::SWARM
+            ..RuleDecision::SWARM
         };
         for (image, expected) in [
             ("wikimedia/mediawiki", swarm),
             ("restricted/mediawiki-multiversion", swarm),
-            ("wikimedia/mediawiki-services-parsoid", Decision::DIRECT),
-            ("restricted/mediawiki-webserver", Decision::DIRECT),
-            ("python3-build-bullseye", Decision::DIRECT),
-            ("mediawiki", Decision::DIRECT),
+            ("wikimedia/mediawiki-services-parsoid", RuleDecision::DIRECT),
+            ("restricted/mediawiki-webserver", RuleDecision::DIRECT),
+            ("python3-build-bullseye", RuleDecision::DIRECT),
+            ("mediawiki", RuleDecision::DIRECT),
         ] {
             let url =
                 |rest: &str| format!("https://docker-registry.discovery.wmnet/v2/{image}/{rest}");
             assert_eq!(rules.decide(&Method::GET, &url(&blob)), expected, "{image}");
             assert_eq!(
                 rules.decide(&Method::HEAD, &url(&blob)),
-                Decision::DIRECT,
+                RuleDecision::DIRECT,
                 "{image}"
             );
             assert_eq!(
                 rules.decide(&Method::GET, &url("manifests/latest")),
-                Decision::DIRECT,
+                RuleDecision::DIRECT,
                 "{image}"
             );
             assert_eq!(
                 rules.decide(&Method::GET, &url("blobs/uploads/")),
-                Decision::DIRECT,
+                RuleDecision::DIRECT,
                 "{image}"
             );
         }
@@ -361,9 +361,9 @@ mod tests {
         ] {
             let (rules, said) = (
                 rules_of(text),
-                Decision {
+                RuleDecision {
                     direct: true,
-                    ..Decision::DIRECT
+                    ..RuleDecision::DIRECT
                 },
             );
             assert_eq!(

@@ -6,7 +6,7 @@
 //! | `/metrics`, unless `admin.public_metrics` is false | any client | any client |
 //! | everything else | local clients | clients with the token |
 //!
-//! A web page that rebinds its own name to this host is not a local client (see `config::Names`).
+//! A web page that rebinds its own name to this host is not a local client (see `config::HostNames`).
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use darter_config::Names;
+use darter_config::HostNames;
 use darter_proxy::clients::is_loopback;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, StatusCode};
@@ -27,18 +27,18 @@ const METRICS: &str = "/metrics";
 
 /// The access settings from the configuration.
 #[derive(Clone, Debug)]
-pub struct Access {
+pub struct AdminAccess {
     /// The token that clients must present. Without one, only local clients have access.
     pub token: Option<Arc<str>>,
     /// Whether any client may read the metrics.
     pub public_metrics: bool,
     /// The names that clients may use for this host.
-    pub names: Names,
+    pub names: HostNames,
 }
 
 /// The client of a request.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Client {
+pub(super) struct AdminClient {
     pub(super) address: SocketAddr,
     /// The local address that the client connected to.
     pub(super) came_to: IpAddr,
@@ -46,7 +46,7 @@ pub(super) struct Client {
 
 /// The reason that a client is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Refusal {
+pub(super) enum AccessDenied {
     #[error(
         "send the token from admin.token_file, as a Bearer token or as the password of any user"
     )]
@@ -63,7 +63,7 @@ pub(super) enum Refusal {
     Renamed,
 }
 
-impl Refusal {
+impl AccessDenied {
     pub(super) fn status(self) -> StatusCode {
         match self {
             Self::Token => StatusCode::UNAUTHORIZED,
@@ -72,14 +72,14 @@ impl Refusal {
     }
 }
 
-impl Access {
+impl AdminAccess {
     /// Checks whether a client may access a path.
     pub(super) fn check(
         &self,
         path: &str,
         headers: &HeaderMap,
-        client: Client,
-    ) -> Result<(), Refusal> {
+        client: AdminClient,
+    ) -> Result<(), AccessDenied> {
         if OPEN.contains(&path) {
             Ok(())
         } else {
@@ -92,8 +92,8 @@ impl Access {
         &self,
         path: &str,
         headers: &HeaderMap,
-        client: Client,
-    ) -> Result<(), Refusal> {
+        client: AdminClient,
+    ) -> Result<(), AccessDenied> {
         let local = is_loopback(client.address.ip());
         let here = local || client.address.ip().to_canonical() == client.came_to.to_canonical();
         let renamed = here && !self.names.are_in(headers);
@@ -104,13 +104,13 @@ impl Access {
             return if shows(headers, token) {
                 Ok(())
             } else {
-                Err(Refusal::Token)
+                Err(AccessDenied::Token)
             };
         }
         match here {
-            true if renamed => Err(Refusal::Renamed),
+            true if renamed => Err(AccessDenied::Renamed),
             true => Ok(()),
-            false => Err(Refusal::Elsewhere),
+            false => Err(AccessDenied::Elsewhere),
         }
     }
 }
@@ -154,15 +154,15 @@ mod tests {
         if !authorization.is_empty() {
             headers.insert(AUTHORIZATION, authorization.parse().unwrap());
         }
-        let client = Client {
+        let client = AdminClient {
             address: SocketAddr::new(client.parse().unwrap(), 9),
             came_to: "10.0.0.1".parse().unwrap(),
         };
         [None, Some(TOKEN.into())].map(|token| {
-            let access = Access {
+            let access = AdminAccess {
                 token,
                 public_metrics,
-                names: Names::new("node-7", &[]),
+                names: HostNames::new("node-7", &[]),
             };
             access
                 .check(path, &headers, client)

@@ -9,13 +9,13 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
-use darter_common::metrics::Missed;
-use darter_common::readable::{Size, named, plain};
-use darter_exchange::gossip::Alone;
+use darter_common::metrics::MissRecord;
+use darter_common::readable::{ByteSize, named, plain};
+use darter_exchange::gossip::AloneStatus;
 use darter_store as store;
 use serde::Serialize;
 
-use super::{Admin, members};
+use super::{AdminState, members};
 
 /// Token servers and package mirrors send less than this. A tunnel that carries more probably
 /// carries layers.
@@ -30,7 +30,7 @@ const HOSTS_MAX: usize = 3;
 
 /// A node's health.
 #[derive(Debug)]
-pub(super) struct Health {
+pub(super) struct NodeHealth {
     /// Whether `/readyz` succeeds.
     pub(super) ready: bool,
     /// The proxy's address.
@@ -38,8 +38,8 @@ pub(super) struct Health {
     /// The name of the cluster.
     pub(super) cluster: String,
     /// `None` without a secret.
-    pub(super) peers: Option<Peers>,
-    pub(super) cache: store::Health,
+    pub(super) peers: Option<PeerHealth>,
+    pub(super) cache: store::CacheHealth,
     /// The bytes received from each host through opaque tunnels.
     pub(super) tunnels: BTreeMap<String, u64>,
     /// Whether any client has sent this agent a request.
@@ -47,18 +47,18 @@ pub(super) struct Health {
     /// Whether the container runtime pulls images but has never used this agent.
     pub(super) evaded: bool,
     /// Requests that failed or that the swarm should have served, newest first.
-    pub(super) missed: Vec<Missed>,
+    pub(super) missed: Vec<MissRecord>,
     /// Why containerd lists no images, or too few nodes keep one.
     pub(super) images: Option<String>,
 }
 
 /// The state of the connections to other members.
 #[derive(Debug)]
-pub(super) struct Peers {
+pub(super) struct PeerHealth {
     /// The number of other members.
     pub(super) members: usize,
     /// Set if there are no other members.
-    pub(super) alone: Option<Alone>,
+    pub(super) alone: Option<AloneStatus>,
     /// Discovered addresses that are not members.
     pub(super) silent: Vec<SocketAddr>,
     /// Whether no peer could be reached for pieces.
@@ -69,11 +69,11 @@ pub(super) struct Peers {
     pub(super) closed: Vec<SocketAddr>,
 }
 
-impl Health {
-    pub(super) fn of(admin: &Admin) -> Self {
+impl NodeHealth {
+    pub(super) fn of(admin: &AdminState) -> Self {
         let peers = admin.gossip.as_ref().map(|gossip| {
             let roster = gossip.roster().borrow().clone();
-            Peers {
+            PeerHealth {
                 members: roster.members.len(),
                 alone: gossip.alone(),
                 silent: members::silent(&roster, &admin.seeds()).collect(),
@@ -91,7 +91,7 @@ impl Health {
             }
         });
         let misses = &admin.metrics.misses;
-        let is_late = |missed: &Missed| {
+        let is_late = |missed: &MissRecord| {
             SystemTime::now()
                 .duration_since(missed.last)
                 .is_ok_and(|ago| ago > LATELY)
@@ -116,18 +116,18 @@ impl Health {
 }
 
 /// A check's message: its status, or the problem and advice.
-type Said = Result<String, String>;
+type CheckResult = Result<String, String>;
 
 /// The result of one check.
 #[derive(Debug, Serialize)]
-pub(super) struct Line {
+pub(super) struct HealthCheck {
     name: &'static str,
     well: bool,
     says: String,
 }
 
-impl Health {
-    pub(super) fn lines(&self) -> Vec<Line> {
+impl NodeHealth {
+    pub(super) fn lines(&self) -> Vec<HealthCheck> {
         let mut lines = vec![("proxy", Ok(format!("listens on {}", self.proxy)))];
         match &self.peers {
             Some(peers) => lines.extend([
@@ -145,9 +145,9 @@ impl Health {
             ("tunnels", self.tunnels()),
         ]);
         lines.extend(self.images.clone().map(|problem| ("images", Err(problem))));
-        let line = |(name, said): (_, Said)| {
+        let line = |(name, said): (_, CheckResult)| {
             let well = said.is_ok();
-            Line {
+            HealthCheck {
                 name,
                 well,
                 says: plain(&said.unwrap_or_else(|amiss| amiss)).into_owned(),
@@ -157,9 +157,9 @@ impl Health {
     }
 }
 
-impl fmt::Display for Health {
+impl fmt::Display for NodeHealth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for Line { name, well, says } in self.lines() {
+        for HealthCheck { name, well, says } in self.lines() {
             if well {
                 writeln!(f, "[+]{name} ok: {says}")?;
             } else {
@@ -181,8 +181,8 @@ impl fmt::Display for Health {
 const NO_SECRET: &str = "none: this node has no peers and only caches. Copy the secret from another node (`darter \
      secret` creates the first one) and set secret_file";
 
-impl Peers {
-    fn members(&self) -> Said {
+impl PeerHealth {
+    fn members(&self) -> CheckResult {
         match &self.alone {
             Some(alone) => Err(alone.to_string()),
             None if self.silent.is_empty() => Ok(format!("{} beside this one", self.members)),
@@ -194,7 +194,7 @@ impl Peers {
         }
     }
 
-    fn isolation(&self) -> Said {
+    fn isolation(&self) -> CheckResult {
         if !self.isolated {
             return Ok("none".to_owned());
         }
@@ -205,7 +205,7 @@ impl Peers {
         ))
     }
 
-    fn tcp(&self) -> Said {
+    fn tcp(&self) -> CheckResult {
         let Self { port, closed, .. } = self;
         if closed.is_empty() {
             return Ok("open wherever it was tried".to_owned());
@@ -218,9 +218,9 @@ impl Peers {
     }
 }
 
-impl Health {
-    fn cache(&self) -> Said {
-        let store::Health {
+impl NodeHealth {
+    fn cache(&self) -> CheckResult {
+        let store::CacheHealth {
             fault,
             held_bytes,
             max_bytes,
@@ -232,16 +232,16 @@ impl Health {
         }
         let free = free_bytes.map_or_else(
             || "an unknown amount".to_owned(),
-            |free| Size(free).to_string(),
+            |free| ByteSize(free).to_string(),
         );
         Ok(format!(
             "{} of {}, {free} free on the disk",
-            Size(*held_bytes),
-            Size(*max_bytes)
+            ByteSize(*held_bytes),
+            ByteSize(*max_bytes)
         ))
     }
 
-    fn clients(&self) -> Said {
+    fn clients(&self) -> CheckResult {
         const TRY: &str = "`darter node configure --pull IMAGE`";
         if self.evaded {
             return Err(format!(
@@ -258,11 +258,11 @@ impl Health {
         })
     }
 
-    fn requests(&self) -> Said {
+    fn requests(&self) -> CheckResult {
         if self.missed.is_empty() {
             return Ok("no image failed or came past the swarm lately".to_owned());
         }
-        let line = |missed: &Missed| {
+        let line = |missed: &MissRecord| {
             let what = missed.names.back().unwrap_or(&missed.asked.host);
             let became = if missed.miss.is_passed() {
                 "came past the swarm"
@@ -278,7 +278,7 @@ impl Health {
         Err(lines.join("; "))
     }
 
-    fn tunnels(&self) -> Said {
+    fn tunnels(&self) -> CheckResult {
         let mut past: Vec<_> = self
             .tunnels
             .iter()
@@ -293,7 +293,7 @@ impl Health {
         past.sort_by_key(|(_, bytes)| std::cmp::Reverse(**bytes));
         let past: Vec<_> = past
             .into_iter()
-            .map(|(host, bytes)| format!("{host} ({})", Size(*bytes)))
+            .map(|(host, bytes)| format!("{host} ({})", ByteSize(*bytes)))
             .collect();
         Err(format!(
             "unread, past the swarm: {}. Add any registries among them to hijack.hosts",
@@ -305,12 +305,12 @@ impl Health {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use darter_common::metrics::{Asked, Miss, Misses};
+    use darter_common::metrics::{MissLog, MissReason, RequestedItem};
 
     const GIB: u64 = 1 << 30;
 
-    fn well() -> Health {
-        let peers = Peers {
+    fn well() -> NodeHealth {
+        let peers = PeerHealth {
             members: 3,
             alone: None,
             silent: Vec::new(),
@@ -318,13 +318,13 @@ mod tests {
             port: 15001,
             closed: Vec::new(),
         };
-        Health {
+        NodeHealth {
             ready: true,
             images: None,
             proxy: SocketAddr::from(([127, 0, 0, 1], 65001)),
             cluster: "dc1".to_owned(),
             peers: Some(peers),
-            cache: store::Health {
+            cache: store::CacheHealth {
                 fault: None,
                 held_bytes: GIB * 5 / 4,
                 max_bytes: 20 * GIB,
@@ -338,7 +338,7 @@ mod tests {
     }
 
     /// Returns the lines of failed checks.
-    fn amiss(health: &Health) -> Vec<String> {
+    fn amiss(health: &NodeHealth) -> Vec<String> {
         health
             .to_string()
             .lines()
@@ -364,31 +364,31 @@ mod tests {
 
     #[test]
     fn what_is_amiss_is_told_with_what_helps() {
-        let cut_off = Health {
-            peers: well().peers.map(|peers| Peers {
+        let cut_off = NodeHealth {
+            peers: well().peers.map(|peers| PeerHealth {
                 isolated: true,
                 ..peers
             }),
             ..well()
         };
-        let full = store::Health {
+        let full = store::CacheHealth {
             fault: Some("free some space".to_owned()),
             ..well().cache
         };
         let closed = vec![SocketAddr::from(([10, 0, 0, 2], 15001))];
-        let slow = Health {
-            peers: well().peers.map(|peers| Peers { closed, ..peers }),
+        let slow = NodeHealth {
+            peers: well().peers.map(|peers| PeerHealth { closed, ..peers }),
             ..well()
         };
-        let misses = Misses::default();
+        let misses = MissLog::default();
         let name = "registry.example.org/app:1.2".to_owned();
         misses.note(
-            &Asked {
+            &RequestedItem {
                 host: "registry.example.org".to_owned(),
                 name,
                 is_image: true,
             },
-            Miss::Unruled,
+            MissReason::Unruled,
             "",
         );
         let past = [
@@ -400,7 +400,7 @@ mod tests {
         for (health, helps) in [
             (cut_off, "15001/tcp and 15001/udp"),
             (
-                Health {
+                NodeHealth {
                     peers: None,
                     ..well()
                 },
@@ -408,28 +408,28 @@ mod tests {
             ),
             (slow, "10.0.0.2:15001 come over QUIC"),
             (
-                Health {
+                NodeHealth {
                     evaded: true,
                     ..well()
                 },
                 "darter node configure --pull IMAGE",
             ),
             (
-                Health {
+                NodeHealth {
                     missed: misses.all(),
                     ..well()
                 },
                 "registry.example.org/app:1.2 came past the swarm: none of the `rules`",
             ),
             (
-                Health {
+                NodeHealth {
                     cache: full,
                     ..well()
                 },
                 "free some space",
             ),
             (
-                Health {
+                NodeHealth {
                     tunnels: past,
                     ..well()
                 },
@@ -449,8 +449,8 @@ mod tests {
         let silent = (1..=200)
             .map(|last| SocketAddr::from(([10, 0, 0, last], 8002)))
             .collect();
-        let health = Health {
-            peers: well().peers.map(|peers| Peers { silent, ..peers }),
+        let health = NodeHealth {
+            peers: well().peers.map(|peers| PeerHealth { silent, ..peers }),
             ..well()
         };
         assert!(

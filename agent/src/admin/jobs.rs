@@ -9,8 +9,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::preheats::{failed, read, reply};
-use super::server::Answer;
-use crate::preheat::{self, Outcome, Preheats, Shown};
+use super::server::AdminResponse;
+use crate::preheat::{self, PreheatOutcome, PreheatStatus, Preheats};
 
 /// Harbor's health check.
 pub(super) const HEALTH: &str = "/healthy";
@@ -23,16 +23,16 @@ const DIGITS: usize = 13;
 
 /// A job request. Other Dragonfly fields, such as timeouts and clusters, are ignored.
 #[derive(Deserialize)]
-struct Job {
+struct JobRequest {
     #[serde(rename = "type")]
     kind: String,
-    args: Args,
+    args: JobArgs,
 }
 
 #[derive(Deserialize)]
-struct Args {
+struct JobArgs {
     #[serde(rename = "type")]
-    kind: preheat::Kind,
+    kind: preheat::PreheatKind,
     url: String,
     #[serde(default)]
     tag: Option<String>,
@@ -46,8 +46,8 @@ struct Args {
     scope: Option<String>,
 }
 
-impl From<Args> for preheat::Request {
-    fn from(args: Args) -> Self {
+impl From<JobArgs> for preheat::PreheatRequest {
+    fn from(args: JobArgs) -> Self {
         let said = |text: Option<String>| text.filter(|text| !text.is_empty());
         Self {
             keep: None,
@@ -71,7 +71,7 @@ pub(super) fn is_for(path: &str) -> bool {
 }
 
 /// Handles an authorized request.
-pub(super) async fn answer(request: Request<Incoming>, preheats: &Arc<Preheats>) -> Answer {
+pub(super) async fn answer(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminResponse {
     let path = request.uri().path().to_owned();
     if path == HEALTH {
         return reply(StatusCode::OK, &json!("OK"));
@@ -80,7 +80,7 @@ pub(super) async fn answer(request: Request<Incoming>, preheats: &Arc<Preheats>)
         .strip_prefix("/oapi/v1/jobs/")
         .filter(|id| !id.is_empty());
     match (request.method().clone(), id) {
-        (Method::POST, None) => match read::<Job>(request).await {
+        (Method::POST, None) => match read::<JobRequest>(request).await {
             Ok(job) => start(job, preheats),
             Err(refused) => refused,
         },
@@ -101,7 +101,7 @@ pub(super) async fn answer(request: Request<Incoming>, preheats: &Arc<Preheats>)
     }
 }
 
-fn start(job: Job, preheats: &Arc<Preheats>) -> Answer {
+fn start(job: JobRequest, preheats: &Arc<Preheats>) -> AdminResponse {
     if job.kind != "preheat" {
         return failed(
             StatusCode::UNPROCESSABLE_ENTITY,
@@ -109,18 +109,20 @@ fn start(job: Job, preheats: &Arc<Preheats>) -> Answer {
         );
     }
     match preheats.start(job.args.into()) {
-        Ok(Outcome::Started(name) | Outcome::Done(name)) => match preheats.look(&name) {
-            Some(shown) => reply(StatusCode::OK, &told(&shown)),
-            None => failed(
-                StatusCode::NOT_FOUND,
-                "the job was dropped immediately; try again",
-            ),
-        },
+        Ok(PreheatOutcome::Started(name) | PreheatOutcome::Done(name)) => {
+            match preheats.look(&name) {
+                Some(shown) => reply(StatusCode::OK, &told(&shown)),
+                None => failed(
+                    StatusCode::NOT_FOUND,
+                    "the job was dropped immediately; try again",
+                ),
+            }
+        }
         Err(refusal) => failed(refusal.status(), &refusal.to_string()),
     }
 }
 
-fn told(shown: &Shown) -> Value {
+fn told(shown: &PreheatStatus) -> Value {
     let ((state, error), [created, updated]) = (shown.state(), shown.times());
     let states = if error.is_empty() {
         json!([])

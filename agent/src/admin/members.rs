@@ -11,7 +11,7 @@ use serde::Serialize;
 /// The state of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum State {
+pub(super) enum MemberStatus {
     /// This node.
     Me,
     /// Gossip receives its datagrams.
@@ -22,16 +22,16 @@ pub(super) enum State {
 
 /// One list entry. A silent entry has only an address.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-pub(super) struct Shown {
-    state: State,
+pub(super) struct MemberView {
+    state: MemberStatus,
     /// The gossip address.
     gossip: SocketAddr,
     #[serde(flatten)]
-    known: Option<Known>,
+    known: Option<MemberDetails>,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
-struct Known {
+struct MemberDetails {
     /// The member's `node.name`. Omitted if it has not sent one, as with an earlier release.
     #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<String>,
@@ -54,18 +54,18 @@ pub(super) fn shown(
     roster: &Roster,
     seeds: &BTreeSet<SocketAddr>,
     name: impl Fn(&NodeId) -> Option<Introduction>,
-) -> Vec<Shown> {
+) -> Vec<MemberView> {
     let mut others: Vec<&Member> = roster.members.values().collect();
     others.sort_by_key(|member| member.gossip);
     let others = others
         .into_iter()
-        .map(|member| known(State::Alive, member, name(&member.id)));
-    let silent = silent(roster, seeds).map(|gossip| Shown {
-        state: State::Silent,
+        .map(|member| known(MemberStatus::Alive, member, name(&member.id)));
+    let silent = silent(roster, seeds).map(|gossip| MemberView {
+        state: MemberStatus::Silent,
         gossip,
         known: None,
     });
-    std::iter::once(known(State::Me, &roster.me, name(&roster.me.id)))
+    std::iter::once(known(MemberStatus::Me, &roster.me, name(&roster.me.id)))
         .chain(others)
         .chain(silent)
         .collect()
@@ -88,7 +88,7 @@ pub(super) fn silent<'a>(
         .filter(move |seed| !members.contains(seed))
 }
 
-fn known(state: State, member: &Member, said: Option<Introduction>) -> Shown {
+fn known(state: MemberStatus, member: &Member, said: Option<Introduction>) -> MemberView {
     let Member {
         id,
         gossip,
@@ -99,10 +99,10 @@ fn known(state: State, member: &Member, said: Option<Introduction>) -> Shown {
     } = *member;
     let (name, zone_name) = said.map(|said| (said.name, said.zone)).unzip();
     let zone_name = zone_name.filter(|zone| !zone.is_empty());
-    Shown {
+    MemberView {
         state,
         gossip,
-        known: Some(Known {
+        known: Some(MemberDetails {
             name,
             peer,
             node: id.to_string(),

@@ -2,12 +2,12 @@
 
 use std::collections::VecDeque;
 
-use darter_common::metrics::Missed;
+use darter_common::metrics::MissRecord;
 use serde::Serialize;
 
 /// The requests to one host that were missed for the same reason.
 #[derive(Debug, Serialize)]
-pub(super) struct Shown {
+pub(super) struct MissView {
     host: String,
     /// Whether they were for images.
     image: bool,
@@ -25,8 +25,8 @@ pub(super) struct Shown {
 }
 
 /// Converts missed requests to their JSON form.
-pub(super) fn shown(missed: Vec<Missed>) -> Vec<Shown> {
-    let shown = |missed: Missed| Shown {
+pub(super) fn shown(missed: Vec<MissRecord>) -> Vec<MissView> {
+    let shown = |missed: MissRecord| MissView {
         bytes: missed.bytes(),
         host: missed.asked.host,
         image: missed.asked.is_image,

@@ -16,9 +16,9 @@ use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Frame, Incoming};
 
-pub use self::feed::Seats;
-use super::Admin;
-use super::server::{Answer, TEXT, reply};
+pub use self::feed::FeedPermits;
+use super::AdminState;
+use super::server::{AdminResponse, TEXT, reply};
 
 /// The path of the event stream.
 const EVENTS: &str = "/api/v1/events";
@@ -60,7 +60,7 @@ pub(super) fn is_for(path: &str) -> bool {
 }
 
 /// Handles an authorized request.
-pub(super) fn answer(request: &Request<Incoming>, admin: &Arc<Admin>) -> Answer {
+pub(super) fn answer(request: &Request<Incoming>, admin: &Arc<AdminState>) -> AdminResponse {
     let mut answer = content(request, admin);
     for (name, value) in [
         (CONTENT_SECURITY_POLICY, POLICY),
@@ -76,7 +76,7 @@ pub(super) fn answer(request: &Request<Incoming>, admin: &Arc<Admin>) -> Answer 
     answer
 }
 
-fn content(request: &Request<Incoming>, admin: &Arc<Admin>) -> Answer {
+fn content(request: &Request<Incoming>, admin: &Arc<AdminState>) -> AdminResponse {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         let mut answer = reply(StatusCode::METHOD_NOT_ALLOWED, TEXT, "read-only\n");
         answer

@@ -10,8 +10,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::jobs;
-use super::server::{self, Answer};
-use crate::preheat::{self, Outcome, Preheats};
+use super::server::{self, AdminResponse};
+use crate::preheat::{self, PreheatOutcome, Preheats};
 
 /// Harbor's health check.
 const PING: &str = "/_ping";
@@ -27,7 +27,7 @@ pub(super) fn is_for(path: &str) -> bool {
 }
 
 /// Handles an authorized request.
-pub(super) async fn answer(request: Request<Incoming>, preheats: &Arc<Preheats>) -> Answer {
+pub(super) async fn answer(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminResponse {
     let path = request.uri().path().to_owned();
     if jobs::is_for(&path) {
         return jobs::answer(request, preheats).await;
@@ -52,7 +52,9 @@ pub(super) async fn answer(request: Request<Incoming>, preheats: &Arc<Preheats>)
 }
 
 /// Parses a JSON request, or returns the error response.
-pub(super) async fn read<T: DeserializeOwned>(request: Request<Incoming>) -> Result<T, Answer> {
+pub(super) async fn read<T: DeserializeOwned>(
+    request: Request<Incoming>,
+) -> Result<T, AdminResponse> {
     // Browsers let any web page send other content types to this host without a preflight.
     let json = request
         .headers()
@@ -79,14 +81,14 @@ pub(super) async fn read<T: DeserializeOwned>(request: Request<Incoming>) -> Res
         .map_err(|error| failed(StatusCode::BAD_REQUEST, &error.to_string()))
 }
 
-async fn start(request: Request<Incoming>, preheats: &Arc<Preheats>) -> Answer {
-    let asked: preheat::Request = match read(request).await {
+async fn start(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminResponse {
+    let asked: preheat::PreheatRequest = match read(request).await {
         Ok(asked) => asked,
         Err(refused) => return refused,
     };
     match preheats.start(asked) {
-        Ok(Outcome::Started(id)) => reply(StatusCode::CREATED, &json!({"ID": id})),
-        Ok(Outcome::Done(id)) => {
+        Ok(PreheatOutcome::Started(id)) => reply(StatusCode::CREATED, &json!({"ID": id})),
+        Ok(PreheatOutcome::Done(id)) => {
             let message = format!("preheat task already exists, id:{id}");
             reply(
                 StatusCode::ALREADY_REPORTED,
@@ -97,17 +99,17 @@ async fn start(request: Request<Incoming>, preheats: &Arc<Preheats>) -> Answer {
     }
 }
 
-fn unknown(id: &str) -> Answer {
+fn unknown(id: &str) -> AdminResponse {
     failed(StatusCode::NOT_FOUND, &format!("{id} doesn't exists"))
 }
 
-pub(super) fn failed(status: StatusCode, message: &str) -> Answer {
+pub(super) fn failed(status: StatusCode, message: &str) -> AdminResponse {
     reply(
         status,
         &json!({"code": status.as_u16(), "message": message}),
     )
 }
 
-pub(super) fn reply(status: StatusCode, body: &Value) -> Answer {
+pub(super) fn reply(status: StatusCode, body: &Value) -> AdminResponse {
     server::reply(status, "application/json", body.to_string())
 }

@@ -33,7 +33,7 @@ const HARMLESS: [&str; 11] = [
 
 /// Build information.
 #[derive(Debug, Serialize)]
-pub(super) struct Version {
+pub(super) struct BuildInfo {
     version: &'static str,
     arch: &'static str,
     os: &'static str,
@@ -42,7 +42,7 @@ pub(super) struct Version {
 }
 
 /// The version of this program.
-pub(super) const VERSION: Version = Version {
+pub(super) const VERSION: BuildInfo = BuildInfo {
     version: env!("CARGO_PKG_VERSION"),
     arch: std::env::consts::ARCH,
     os: std::env::consts::OS,

@@ -13,12 +13,12 @@ use darter_common::metrics::Metrics;
 use darter_exchange::command::Commander;
 use darter_exchange::gossip::Gossip;
 use darter_exchange::gossip::tracker::GossipTracker;
-use darter_exchange::introductions::Introductions;
-use darter_exchange::pull::Flights;
-use darter_exchange::tally::Tally;
+use darter_exchange::introductions::MemberNames;
+use darter_exchange::pull::Pulls;
+use darter_exchange::tally::SourceTally;
 use darter_images::{ImageName, Images};
-use darter_proxy::clients::places::Rules;
-use darter_proxy::clients::pulse::{Pulse, Watched};
+use darter_proxy::clients::places::ConnectionLimits;
+use darter_proxy::clients::pulse::{Activity, WatchedConnection};
 use darter_proxy::{Proxy, clients};
 use darter_store::Store;
 use darter_tracker::{Digest, NodeId, TaskId};
@@ -35,17 +35,17 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::access::{Client, Refusal};
-use super::health::Health;
-use super::{Access, Seats, members, missed, page, preheats, process, tasks};
+use super::access::{AccessDenied, AdminClient};
+use super::health::NodeHealth;
+use super::{AdminAccess, FeedPermits, members, missed, page, preheats, process, tasks};
 use crate::preheat::Preheats;
 
 /// The connection limits, sized for a few scrapers and a person. A new client, such as a kubelet
 /// probe, never waits: if all slots are taken, the longest-idle client is dropped.
-const PLACES: Rules = Rules {
+const PLACES: ConnectionLimits = ConnectionLimits {
     places: 64,
     per_address: 48,
-    idle: Pulse::silent,
+    idle: Activity::silent,
     patience: Duration::ZERO,
     // Responses are a few megabytes at most.
     give_up: Duration::from_secs(30),
@@ -69,7 +69,7 @@ const MEMBERS: &str = "/api/v1/members";
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 
 /// An HTTP response.
-pub(super) type Answer = Response<UnsyncBoxBody<Bytes, Infallible>>;
+pub(super) type AdminResponse = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
 /// Whether the agent is ready: the proxy listens, and discovery has finished its first round or had
 /// three seconds.
@@ -90,11 +90,11 @@ impl Readiness {
 }
 
 /// The state behind the admin port.
-pub struct Admin {
+pub struct AdminState {
     /// The agent's metrics.
     pub metrics: Arc<Metrics>,
     /// The bytes received from each peer.
-    pub tally: Arc<Tally>,
+    pub tally: Arc<SourceTally>,
     /// The members and their known holdings; `None` without peers.
     pub gossip: Option<Arc<Gossip>>,
     /// The discovered addresses; `None` without peers.
@@ -104,7 +104,7 @@ pub struct Admin {
     /// The cache.
     pub store: Arc<Store>,
     /// The pulls.
-    pub flights: Arc<Flights>,
+    pub pulls: Arc<Pulls>,
     /// The images of the cluster.
     pub images: Arc<Images>,
     /// The running and recent preheats.
@@ -112,11 +112,11 @@ pub struct Admin {
     /// Sends commands to other members; `None` without peers.
     pub commander: Option<Commander>,
     /// The members' names; `None` without peers.
-    pub introductions: Option<Arc<Introductions>>,
+    pub introductions: Option<Arc<MemberNames>>,
     /// The access rules.
-    pub access: Access,
+    pub access: AdminAccess,
     /// The slots for open web pages.
-    pub seats: Seats,
+    pub feed_permits: FeedPermits,
     /// Cancelled when the agent begins to stop.
     pub leaving: CancellationToken,
     /// The name of the cluster.
@@ -129,7 +129,7 @@ pub struct Admin {
     pub readiness: Readiness,
 }
 
-impl Admin {
+impl AdminState {
     /// Serves on `listener` until `stopping`.
     pub async fn run(self, listener: TcpListener, stopping: CancellationToken) {
         let admin = Arc::new(self);
@@ -140,11 +140,15 @@ impl Admin {
             .await;
     }
 
-    async fn connection(self: Arc<Self>, stream: Watched<TcpStream>, address: SocketAddr) {
+    async fn connection(
+        self: Arc<Self>,
+        stream: WatchedConnection<TcpStream>,
+        address: SocketAddr,
+    ) {
         let Ok(own) = stream.get_ref().local_addr() else {
             return;
         };
-        let client = Client {
+        let client = AdminClient {
             address,
             came_to: own.ip(),
         };
@@ -161,7 +165,11 @@ impl Admin {
         }
     }
 
-    async fn respond(self: &Arc<Self>, request: Request<Incoming>, client: Client) -> Answer {
+    async fn respond(
+        self: &Arc<Self>,
+        request: Request<Incoming>,
+        client: AdminClient,
+    ) -> AdminResponse {
         let path = request.uri().path();
         if let Err(refusal) = self.access.check(path, request.headers(), client) {
             return refuse(path, refusal);
@@ -198,7 +206,7 @@ impl Admin {
         }
     }
 
-    async fn release(&self, image: &str) -> Answer {
+    async fn release(&self, image: &str) -> AdminResponse {
         match image.parse::<ImageName>() {
             Ok(name) => {
                 self.images.release(&name).await;
@@ -254,7 +262,7 @@ impl Admin {
             .set(gauge(cache.free_bytes.unwrap_or(0)));
     }
 
-    pub(super) fn members(&self) -> Vec<members::Shown> {
+    pub(super) fn members(&self) -> Vec<members::MemberView> {
         let roster = self
             .gossip
             .as_ref()
@@ -292,7 +300,7 @@ impl Admin {
     }
 
     /// Reports readiness, with the verbose health report for authorized clients.
-    fn ready(&self, request: &Request<Incoming>, client: Client) -> Answer {
+    fn ready(&self, request: &Request<Incoming>, client: AdminClient) -> AdminResponse {
         let (status, word) = match self.readiness.is_set() {
             true => (StatusCode::OK, "ok"),
             false => (StatusCode::SERVICE_UNAVAILABLE, "starting"),
@@ -305,7 +313,7 @@ impl Admin {
             .access
             .check_closed(request.uri().path(), request.headers(), client)
         {
-            Ok(()) => reply(status, TEXT, Health::of(self).to_string()),
+            Ok(()) => reply(status, TEXT, NodeHealth::of(self).to_string()),
             Err(refusal) => challenged(
                 reply(status, TEXT, format!("{word}\nfor more: {refusal}\n")),
                 refusal,
@@ -314,7 +322,7 @@ impl Admin {
     }
 
     /// Looks up the path before checking the method, so that all paths are in one table.
-    fn answer(&self, request: &Request<Incoming>, client: Client) -> Answer {
+    fn answer(&self, request: &Request<Incoming>, client: AdminClient) -> AdminResponse {
         let Some(answer) = self.read(request, client) else {
             return reply(StatusCode::NOT_FOUND, TEXT, "not found\n");
         };
@@ -334,7 +342,7 @@ impl Admin {
     }
 
     /// Returns the response for a readable path, or `None` for an unknown one.
-    fn read(&self, request: &Request<Incoming>, client: Client) -> Option<Answer> {
+    fn read(&self, request: &Request<Incoming>, client: AdminClient) -> Option<AdminResponse> {
         let path = request.uri().path();
         Some(match path {
             "/livez" => reply(StatusCode::OK, TEXT, "ok\n"),
@@ -367,11 +375,11 @@ impl Admin {
             MEMBERS => json(&self.members()),
             tasks::PATH => json(
                 &match self.gossip.as_ref().filter(|_| is_of_cluster(request)) {
-                    Some(gossip) => tasks::everywhere(&self.store, &self.flights, gossip),
-                    None => tasks::all(&self.store, &self.flights),
+                    Some(gossip) => tasks::everywhere(&self.store, &self.pulls, gossip),
+                    None => tasks::all(&self.store, &self.pulls),
                 },
             ),
-            "/api/v1/pulls" => json(&self.flights.ended()),
+            "/api/v1/pulls" => json(&self.pulls.ended()),
             "/api/v1/missed" => json(&missed::shown(self.metrics.misses.all())),
             "/api/v1/tunnels" => json(&self.metrics.tunnels.hosts()),
             "/api/v1/holdings" => json(&self.holdings()),
@@ -383,7 +391,7 @@ impl Admin {
                     "ask for ?digest=sha256:...\n",
                 ),
             },
-            _ => match tasks::one(tasks::named(path)?, &self.store, &self.flights) {
+            _ => match tasks::one(tasks::named(path)?, &self.store, &self.pulls) {
                 Some(task) => json(&task),
                 None => reply(StatusCode::NOT_FOUND, TEXT, "no such task on this node\n"),
             },
@@ -406,7 +414,7 @@ fn asks_for_all(query: &str) -> bool {
         .any(|part| part.split('=').next() == Some("verbose"))
 }
 
-fn json(value: &impl Serialize) -> Answer {
+fn json(value: &impl Serialize) -> AdminResponse {
     match serde_json::to_string(value) {
         Ok(json) => reply(StatusCode::OK, "application/json", json),
         Err(_) => reply(
@@ -417,7 +425,7 @@ fn json(value: &impl Serialize) -> Answer {
     }
 }
 
-fn refuse(path: &str, refusal: Refusal) -> Answer {
+fn refuse(path: &str, refusal: AccessDenied) -> AdminResponse {
     let answer = if preheats::is_for(path) {
         preheats::failed(refusal.status(), &refusal.to_string())
     } else {
@@ -428,8 +436,8 @@ fn refuse(path: &str, refusal: Refusal) -> Answer {
 
 /// Adds a challenge if the token would help. This is allowed with any status (RFC 9110, section
 /// 11.6.1).
-fn challenged(mut answer: Answer, refusal: Refusal) -> Answer {
-    if refusal == Refusal::Token {
+fn challenged(mut answer: AdminResponse, refusal: AccessDenied) -> AdminResponse {
+    if refusal == AccessDenied::Token {
         answer.headers_mut().insert(
             WWW_AUTHENTICATE,
             HeaderValue::from_static("Basic realm=\"darter\""),
@@ -442,7 +450,7 @@ pub(super) fn reply(
     status: StatusCode,
     content_type: &'static str,
     body: impl Into<Bytes>,
-) -> Answer {
+) -> AdminResponse {
     let mut response = Response::new(Full::new(body.into()).boxed_unsync());
     *response.status_mut() = status;
     response

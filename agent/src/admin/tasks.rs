@@ -8,7 +8,7 @@ use std::sync::Arc;
 use darter_common::readable;
 use darter_exchange::command::{self, Commander};
 use darter_exchange::gossip::Gossip;
-use darter_exchange::pull::{Flights, Received};
+use darter_exchange::pull::{Pulls, ReceivedBytes};
 use darter_store::Store;
 use darter_swarm::holdings::QUARTERS_ALL;
 use darter_swarm::wire::CommandReply;
@@ -16,14 +16,14 @@ use darter_tracker::{Bitmap, Geometry, TaskId};
 use http::StatusCode;
 use serde::Serialize;
 
-use super::server::{Answer, TEXT, reply};
+use super::server::{AdminResponse, TEXT, reply};
 
 /// The path of the list, and the prefix for individual tasks.
 pub(super) const PATH: &str = "/api/v1/tasks";
 
 /// One task.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-pub(super) struct Shown {
+pub(super) struct TaskView {
     task: String,
     /// The image or file name, if a local client requested it recently.
     name: Option<String>,
@@ -41,7 +41,7 @@ pub(super) struct Shown {
     members: Option<BTreeMap<SocketAddr, u8>>,
 }
 
-impl Shown {
+impl TaskView {
     /// Adds the other holders, given in quarters.
     fn with(self, members: BTreeMap<SocketAddr, u8>) -> Self {
         let percent = |(member, quarters)| (member, quarters * (100 / QUARTERS_ALL));
@@ -58,7 +58,7 @@ pub(super) fn named(path: &str) -> Option<&str> {
 }
 
 /// Removes a task from this node's cache. The cluster is notified.
-pub(super) async fn remove(name: &str, store: &Arc<Store>) -> Answer {
+pub(super) async fn remove(name: &str, store: &Arc<Store>) -> AdminResponse {
     let removed = match name.parse() {
         Ok(task) => command::remove(task, store).await,
         Err(_) => CommandReply::NotHeld,
@@ -82,7 +82,7 @@ pub(super) async fn remove_everywhere(
     name: &str,
     store: &Arc<Store>,
     commander: &Commander,
-) -> Answer {
+) -> AdminResponse {
     let Ok(task) = name.parse::<TaskId>() else {
         return remove(name, store).await;
     };
@@ -117,29 +117,29 @@ pub(super) async fn remove_everywhere(
 }
 
 /// Lists all tasks that this node holds at least partly.
-pub(super) fn all(store: &Store, flights: &Flights) -> Vec<Shown> {
+pub(super) fn all(store: &Store, pulls: &Pulls) -> Vec<TaskView> {
     store
         .tasks()
         .iter()
-        .map(|task| shown(task, flights))
+        .map(|task| shown(task, pulls))
         .collect()
 }
 
 /// Lists the cluster's tasks as far as this node knows them. Only the first few members that pull a
 /// task announce it.
-pub(super) fn everywhere(store: &Store, flights: &Flights, gossip: &Gossip) -> Vec<Shown> {
+pub(super) fn everywhere(store: &Store, pulls: &Pulls, gossip: &Gossip) -> Vec<TaskView> {
     let mut known = gossip.known();
     let here = store.tasks();
-    let mut all: Vec<Shown> = here
+    let mut all: Vec<TaskView> = here
         .iter()
-        .map(|task| shown(task, flights).with(known.remove(&task.0).unwrap_or_default()))
+        .map(|task| shown(task, pulls).with(known.remove(&task.0).unwrap_or_default()))
         .collect();
     all.extend(known.into_iter().map(|(task, members)| {
         let bytes = gossip
             .geometry(&task)
             .map_or(0, |geometry| geometry.length());
-        let name = flights.name(&task);
-        Shown {
+        let name = pulls.name(&task);
+        TaskView {
             task: task.to_string(),
             name,
             bytes,
@@ -154,20 +154,20 @@ pub(super) fn everywhere(store: &Store, flights: &Flights, gossip: &Gossip) -> V
 }
 
 /// Looks up a task by name. Returns `None` if this node has nothing of it.
-pub(super) fn one(name: &str, store: &Store, flights: &Flights) -> Option<Shown> {
+pub(super) fn one(name: &str, store: &Store, pulls: &Pulls) -> Option<TaskView> {
     let task: TaskId = name.parse().ok()?;
     match store.look(&task) {
-        Some((geometry, held)) => Some(shown(&(task, geometry, held), flights)),
-        None => flights.large_file(&task).map(
+        Some((geometry, held)) => Some(shown(&(task, geometry, held), pulls)),
+        None => pulls.large_file(&task).map(
             |(
                 bytes,
-                Received {
+                ReceivedBytes {
                     from_peers,
                     from_source,
                 },
-            )| Shown {
+            )| TaskView {
                 task: task.to_string(),
-                name: flights.name(&task),
+                name: pulls.name(&task),
                 bytes,
                 held: 0,
                 from_peers,
@@ -178,17 +178,17 @@ pub(super) fn one(name: &str, store: &Store, flights: &Flights) -> Option<Shown>
     }
 }
 
-fn shown((task, geometry, held): &(TaskId, Geometry, Bitmap), flights: &Flights) -> Shown {
-    let Received {
+fn shown((task, geometry, held): &(TaskId, Geometry, Bitmap), pulls: &Pulls) -> TaskView {
+    let ReceivedBytes {
         from_peers,
         from_source,
-    } = flights.received(task).unwrap_or_default();
+    } = pulls.received(task).unwrap_or_default();
     let held = held
         .iter()
         .map(|piece| u64::from(geometry.piece_length(piece)))
         .sum();
-    let (name, bytes) = (flights.name(task), geometry.length());
-    Shown {
+    let (name, bytes) = (pulls.name(task), geometry.length());
+    TaskView {
         task: task.to_string(),
         name,
         bytes,

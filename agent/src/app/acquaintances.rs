@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use darter_discovery::{Address, Source};
+use darter_discovery::{SeedAddress, SeedSource};
 use darter_exchange::gossip::Roster;
 use tokio::sync::watch;
 
@@ -26,14 +26,14 @@ const KEPT_MAX: usize = 32;
 const KEEP_EVERY: Duration = Duration::from_secs(2);
 
 /// Loads the members of an earlier run as a discovery source. Invalid lines are ignored.
-pub(super) fn recall(dir: &Path) -> Option<Source> {
+pub(super) fn recall(dir: &Path) -> Option<SeedSource> {
     let text = fs::read_to_string(dir.join(FILE)).ok()?;
-    let addresses: Vec<Address> = text
+    let addresses: Vec<SeedAddress> = text
         .lines()
         .take(KEPT_MAX)
-        .filter_map(|line| line.parse().ok().map(Address::Literal))
+        .filter_map(|line| line.parse().ok().map(SeedAddress::Literal))
         .collect();
-    (!addresses.is_empty()).then_some(Source::Remembered { addresses })
+    (!addresses.is_empty()).then_some(SeedSource::Remembered { addresses })
 }
 
 /// How often to check that the files still exist. People empty cache directories while the agent
@@ -124,10 +124,10 @@ mod tests {
             .map(|a| a.parse().unwrap())
             .into();
         write(dir.path(), &addresses).unwrap();
-        let expected = addresses.into_iter().map(Address::Literal).collect();
+        let expected = addresses.into_iter().map(SeedAddress::Literal).collect();
         assert_eq!(
             recall(dir.path()),
-            Some(Source::Remembered {
+            Some(SeedSource::Remembered {
                 addresses: expected
             })
         );

@@ -17,7 +17,7 @@ use rustix::net::sockopt::socket_acceptconn;
 const SOCKETS_MAX: usize = 64;
 
 /// The listeners passed to this process, by address.
-pub type Passed = BTreeMap<SocketAddr, TcpListener>;
+pub type InheritedListeners = BTreeMap<SocketAddr, TcpListener>;
 
 /// A passed socket is unusable. Nothing was started; the operator must fix the unit or the
 /// configuration.
@@ -60,7 +60,7 @@ fn written(addresses: &[SocketAddr]) -> String {
 ///
 /// # Errors
 /// Fails if anything other than TCP listeners on these addresses was passed.
-pub fn take(wanted: &[SocketAddr]) -> Result<Passed, ActivationError> {
+pub fn take(wanted: &[SocketAddr]) -> Result<InheritedListeners, ActivationError> {
     let variable = |name| std::env::var(name).ok();
     let count = count(
         variable("LISTEN_PID").as_deref(),
@@ -68,7 +68,7 @@ pub fn take(wanted: &[SocketAddr]) -> Result<Passed, ActivationError> {
         std::process::id(),
     );
     if count == 0 {
-        return Ok(Passed::new());
+        return Ok(InheritedListeners::new());
     }
     let mut sockets = ListenFd::from_env();
     let mut take = |at| {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use darter_exchange::gossip::Gossip;
 use darter_exchange::gossip::tracker::GossipTracker;
-use darter_exchange::pull::{Borrowing, Flights};
+use darter_exchange::pull::{BlobBorrower, Pulls};
 use darter_store::Store;
 use darter_swarm::holdings::QUARTERS_ALL;
 use darter_swarm::home::swarm::ADVERTISERS;
@@ -36,7 +36,7 @@ const ANSWER_SPREAD: Duration = Duration::from_millis(10);
 const QUESTIONS_MAX: usize = 64;
 
 /// A home's query for the holders of a blob, and when the reply is due.
-struct Question {
+struct HolderQuery {
     task: TaskId,
     home: NodeId,
     due: Instant,
@@ -47,7 +47,7 @@ pub(super) struct Informer {
     pub(super) gossip: Arc<Gossip>,
     pub(super) tracker: Arc<GossipTracker>,
     pub(super) store: Arc<Store>,
-    pub(super) flights: Arc<Flights>,
+    pub(super) pulls: Arc<Pulls>,
 }
 
 impl Informer {
@@ -81,7 +81,7 @@ impl Informer {
             loop {
                 let next = questions
                     .iter()
-                    .map(|question: &Question| question.due)
+                    .map(|question: &HolderQuery| question.due)
                     .min();
                 tokio::select! {
                     changed = roster.changed() => match changed {
@@ -116,8 +116,8 @@ impl Informer {
                 continue;
             };
             // A running pull has already registered and keeps its home.
-            if meant(home) && !self.flights.active().contains(&task) {
-                self.flights
+            if meant(home) && !self.pulls.active().contains(&task) {
+                self.pulls
                     .make_known(home, (task, geometry, have), true)
                     .await;
                 tokio::time::sleep(KNOWN_AGAIN_PAUSE).await;
@@ -127,19 +127,19 @@ impl Informer {
 
     /// Offers the local container runtime's blobs to peers and reports them to their homes.
     pub(super) async fn offer_borrowed(&self) {
-        let mut borrowing = Borrowing::new(self.flights.clone());
+        let mut borrowing = BlobBorrower::new(self.pulls.clone());
         loop {
             let task = borrowing.next().await;
             let home = self.tracker.homes(&task).first().copied();
             if let Some((home, (geometry, have))) = home.zip(self.store.look(&task)) {
-                self.flights
+                self.pulls
                     .make_known(home, (task, geometry, have), true)
                     .await;
             }
         }
     }
 
-    fn note(&self, questions: &mut Vec<Question>, task: TaskId, home: NodeId) {
+    fn note(&self, questions: &mut Vec<HolderQuery>, task: TaskId, home: NodeId) {
         let here = self
             .store
             .find(&task)
@@ -152,7 +152,7 @@ impl Informer {
         let members = roster.borrow().members.len() as u32;
         let spread = (ANSWER_SPREAD * members).min(times::TIMEOUT);
         let due = Instant::now() + spread.mul_f64(rand::rng().random());
-        questions.push(Question { task, home, due });
+        questions.push(HolderQuery { task, home, due });
     }
 
     async fn answer(&self, task: TaskId, home: NodeId) {
@@ -165,8 +165,8 @@ impl Informer {
         let Some(blob) = self.store.find(&task).filter(|_| holders < ADVERTISERS) else {
             return;
         };
-        if !self.flights.active().contains(&task) {
-            self.flights
+        if !self.pulls.active().contains(&task) {
+            self.pulls
                 .make_known(home, (task, *blob.geometry(), blob.held()), true)
                 .await;
         }

@@ -11,14 +11,14 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 /// A state to report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum State {
+pub enum ServiceState {
     /// All sockets are open and the proxy is serving.
     Ready,
     /// The agent received a stop signal.
     Stopping,
 }
 
-impl State {
+impl ServiceState {
     const fn message(self) -> &'static [u8] {
         match self {
             Self::Ready => b"READY=1\n",
@@ -29,7 +29,7 @@ impl State {
 
 /// Notifies the service manager, if any. A failure is only logged, because the manager handles a
 /// missing notification.
-pub fn tell(state: State) {
+pub fn tell(state: ServiceState) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) else {
         return;
     };
@@ -38,7 +38,7 @@ pub fn tell(state: State) {
     }
 }
 
-fn send(socket: &OsStr, state: State) -> io::Result<()> {
+fn send(socket: &OsStr, state: ServiceState) -> io::Result<()> {
     let address = match socket.as_bytes() {
         // systemd marks abstract socket names with an @.
         [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
@@ -64,15 +64,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let socket = UnixDatagram::bind(&path).unwrap();
-        send(path.as_os_str(), State::Ready).unwrap();
+        send(path.as_os_str(), ServiceState::Ready).unwrap();
         assert_eq!(received(&socket), b"READY=1\n");
 
         let name = format!("darter-test-{}", std::process::id());
         let socket =
             UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
-        send(OsStr::new(&format!("@{name}")), State::Stopping).unwrap();
+        send(OsStr::new(&format!("@{name}")), ServiceState::Stopping).unwrap();
         assert_eq!(received(&socket), b"STOPPING=1\n");
 
-        assert!(send(dir.path().join("nobody").as_os_str(), State::Ready).is_err());
+        assert!(send(dir.path().join("nobody").as_os_str(), ServiceState::Ready).is_err());
     }
 }

@@ -7,15 +7,15 @@
 use std::path::Path;
 
 use darter_common::rate::RateLimits;
-use darter_config::{Config, Identity, Limits, Problems};
+use darter_config::{Config, LimitsConfig, Problems, TlsIdentity};
 
-use super::telemetry::Log;
+use super::telemetry::LogHandle;
 
 /// Applies the reloadable settings and logs which others differ from the running ones.
 pub(super) fn take_over(
     running: &mut Config,
     read: Result<Config, Problems>,
-    log: &Log,
+    log: &LogHandle,
     limits: &RateLimits,
 ) {
     match read {
@@ -26,7 +26,7 @@ pub(super) fn take_over(
                 running.log.clone_from(&read.log);
             }
             if running.limits != read.limits {
-                let Limits {
+                let LimitsConfig {
                     download,
                     upload,
                     per_task,
@@ -98,7 +98,7 @@ fn changed(running: &Config, read: &Config) -> Vec<&'static str> {
 /// Returns each top-level key with a value that is only for comparison. Secrets and keys appear as
 /// digests.
 fn values(config: &Config) -> [(&'static str, String); 22] {
-    let identity = |identity: Option<&Identity>| {
+    let identity = |identity: Option<&TlsIdentity>| {
         identity.map(|identity| {
             let key = blake3::hash(identity.key.expose().secret_der());
             (

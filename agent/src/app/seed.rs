@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use darter_exchange::gossip::Gossip;
 use darter_exchange::gossip::tracker::GossipTracker;
-use darter_exchange::pull::Flights;
+use darter_exchange::pull::Pulls;
 use darter_swarm::holdings::QUARTERS_ALL;
 use darter_swarm::membership::MembershipEvent;
 use darter_tracker::{EventBody, TaskId};
@@ -25,16 +25,16 @@ const PULLS_MAX: usize = 4;
 const WAITING_MAX: usize = 1024;
 
 /// Fetches blobs until gossip ends.
-pub(super) async fn keep(gossip: Arc<Gossip>, tracker: Arc<GossipTracker>, flights: Arc<Flights>) {
+pub(super) async fn keep(gossip: Arc<Gossip>, tracker: Arc<GossipTracker>, pulls: Arc<Pulls>) {
     let mut events = gossip.events();
     members_known(gossip.roster()).await;
     let known = gossip.known().into_iter();
     let whole =
         known.filter(|(_, holders)| holders.values().any(|quarters| *quarters == QUARTERS_ALL));
     let mut waiting: BTreeSet<TaskId> = whole.map(|(task, _)| task).take(WAITING_MAX).collect();
-    let mut pulls = JoinSet::new();
+    let mut jobs = JoinSet::new();
     loop {
-        while pulls.len() < PULLS_MAX
+        while jobs.len() < PULLS_MAX
             && let Some(task) = waiting.pop_first()
         {
             let is_home = tracker.homes(&task).first() == Some(&gossip.roster().borrow().me.id);
@@ -42,13 +42,10 @@ pub(super) async fn keep(gossip: Arc<Gossip>, tracker: Arc<GossipTracker>, fligh
                 .geometry(&task)
                 .filter(|_| is_home && task.content().is_some())
             {
-                let flights = flights.clone();
-                pulls.spawn(async move {
-                    (
-                        task,
-                        flights.fetch_from_peers(task, geometry.length()).await,
-                    )
-                });
+                let pulls = pulls.clone();
+                jobs.spawn(
+                    async move { (task, pulls.fetch_from_peers(task, geometry.length()).await) },
+                );
             }
         }
         tokio::select! {
@@ -57,7 +54,7 @@ pub(super) async fn keep(gossip: Arc<Gossip>, tracker: Arc<GossipTracker>, fligh
                 Some(_) => {}
                 None => return,
             },
-            Some(Ok((task, kept))) = pulls.join_next() => {
+            Some(Ok((task, kept))) = jobs.join_next() => {
                 tracing::debug!(%task, ?kept, "a blob is kept for others")
             }
         }

@@ -12,15 +12,15 @@ use darter_discovery::Discovery;
 use darter_exchange::command::Commander;
 use darter_exchange::gossip::home::HomeHandle;
 use darter_exchange::gossip::tracker::GossipTracker;
-use darter_exchange::gossip::tracker::tags::TagHomes;
-use darter_exchange::gossip::{Gossip, Roster, Settings as GossipSettings};
-use darter_exchange::introductions::Introductions;
-use darter_exchange::pull::{Context, Flights, repair};
-use darter_exchange::tally::Tally;
-use darter_exchange::traces::{self, Collector, Traces};
+use darter_exchange::gossip::tracker::tags::TagHomeClient;
+use darter_exchange::gossip::{Gossip, GossipSettings, Roster};
+use darter_exchange::introductions::MemberNames;
+use darter_exchange::pull::{PullContext, Pulls, repair};
+use darter_exchange::tally::SourceTally;
+use darter_exchange::traces::{self, TraceExporter, Traces};
 use darter_exchange::upload::{ServeImages, Uploader};
 use darter_images::Images;
-use darter_proxy::Port;
+use darter_proxy::ListenerKind;
 use darter_proxy::Proxy;
 use darter_proxy::wiring as front;
 use darter_store::Store;
@@ -33,14 +33,14 @@ use rand::RngExt as _;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use super::activation::Passed;
+use super::activation::InheritedListeners;
 use super::inform::{Informer, members_known};
 use super::{
-    Peers, Running, STOP_MAX, Tasks, UPLOAD_DRAIN, acquaintances, epoch, housekeeping, seed, taint,
-    wiring, zone,
+    AgentTasks, PeerNetwork, RunningAgent, STOP_MAX, UPLOAD_DRAIN, acquaintances, epoch,
+    housekeeping, seed, taint, wiring, zone,
 };
-use crate::admin::{Admin, Readiness, Seats};
-use crate::preheat::{Connect, Preheats};
+use crate::admin::{AdminState, FeedPermits, Readiness};
+use crate::preheat::{Preheats, ProxyConnector};
 
 /// How long readiness waits for a reply from a discovered address. A cluster's first node gets
 /// none.
@@ -56,7 +56,10 @@ const OWN_CLIENT_BYTES: usize = 256 * 1024;
 ///
 /// # Errors
 /// Fails if a component cannot start.
-pub(super) async fn start(config: &Config, passed: Passed) -> anyhow::Result<Running> {
+pub(super) async fn start(
+    config: &Config,
+    passed: InheritedListeners,
+) -> anyhow::Result<RunningAgent> {
     let metrics = Arc::new(Metrics::default());
     let store =
         Store::open(wiring::store(config), metrics.clone()).context("the cache cannot be used")?;
@@ -64,7 +67,7 @@ pub(super) async fn start(config: &Config, passed: Passed) -> anyhow::Result<Run
     let upstream = upstream(config, &metrics)?;
     // Bind everything before announcing anything.
     let listeners = Listeners::bind(config, passed).await?;
-    let tasks = Tasks::default();
+    let tasks = AgentTasks::default();
     let zone = Arc::default();
     let (peers, discovery) = join(config, &keys, &node, &metrics, &tasks, &zone)
         .await?
@@ -86,10 +89,10 @@ pub(super) async fn start(config: &Config, passed: Passed) -> anyhow::Result<Run
     ));
     let introductions = members
         .clone()
-        .map(|members| Arc::new(Introductions::new(members, config.node.name.clone(), zone)));
-    let tally = Arc::new(Tally::default());
+        .map(|members| Arc::new(MemberNames::new(members, config.node.name.clone(), zone)));
+    let tally = Arc::new(SourceTally::default());
     let (gossip, transport) = peers.clone().unzip();
-    let flights = Flights::new(Context {
+    let pulls = Pulls::new(PullContext {
         store: store.clone(),
         upstream: upstream.clone(),
         tracker: tracker.clone(),
@@ -103,12 +106,12 @@ pub(super) async fn start(config: &Config, passed: Passed) -> anyhow::Result<Run
         tally: tally.clone(),
         traces: traces(config, &node, &upstream, &tasks),
     });
-    let images = Images::new(config, store.clone(), flights.clone(), members);
+    let images = Images::new(config, store.clone(), pulls.clone(), members);
     let mut settings = front::proxy(config)?;
     // Pulls are stopped first, which also ends their responses.
     settings.drain += STOP_MAX - DRAIN;
-    let proxy = Proxy::new(&settings, upstream, flights.clone(), metrics.clone())?;
-    let tag_homes = Arc::new(TagHomes::new(tracker.clone()));
+    let proxy = Proxy::new(&settings, upstream, pulls.clone(), metrics.clone())?;
+    let tag_homes = Arc::new(TagHomeClient::new(tracker.clone()));
     let proxy = Arc::new(
         proxy
             .with_tags(front::tag_ttls(config)?, tag_homes)
@@ -116,14 +119,14 @@ pub(super) async fn start(config: &Config, passed: Passed) -> anyhow::Result<Run
     );
 
     let drain = config.drain;
-    let running = Running {
+    let running = RunningAgent {
         drain,
         metrics,
         tally,
         peers,
         discovery,
         tracker,
-        flights,
+        pulls,
         images,
         store,
         home: home_loop,
@@ -176,12 +179,12 @@ fn identity(config: &Config) -> anyhow::Result<(Arc<ClusterKeys>, Arc<NodeKey>)>
 struct Listeners {
     proxy: TcpListener,
     /// Additional listeners with their roles.
-    further: Vec<(TcpListener, Port)>,
+    further: Vec<(TcpListener, ListenerKind)>,
     admin: TcpListener,
 }
 
 impl Listeners {
-    async fn bind(config: &Config, mut passed: Passed) -> anyhow::Result<Self> {
+    async fn bind(config: &Config, mut passed: InheritedListeners) -> anyhow::Result<Self> {
         let proxy = listen(config.proxy.listen, &mut passed)
             .await
             .context("proxy.listen")?;
@@ -190,14 +193,17 @@ impl Listeners {
             let listener = listen(mirror.listen, &mut passed)
                 .await
                 .context("registry_mirror.listeners")?;
-            further.push((listener, Port::Mirror(mirror.remote.to_string().parse()?)));
+            further.push((
+                listener,
+                ListenerKind::Mirror(mirror.remote.to_string().parse()?),
+            ));
         }
         if let Some(address) = config.endpoints.listen {
             further.push((
                 listen(address, &mut passed)
                     .await
                     .context("endpoints.listen")?,
-                Port::Endpoints,
+                ListenerKind::Endpoints,
             ));
         }
         let admin = TcpListener::bind(config.admin.listen)
@@ -212,7 +218,10 @@ impl Listeners {
 }
 
 /// Returns the listener passed for this address, or binds a new one.
-async fn listen(address: SocketAddr, passed: &mut Passed) -> std::io::Result<TcpListener> {
+async fn listen(
+    address: SocketAddr,
+    passed: &mut InheritedListeners,
+) -> std::io::Result<TcpListener> {
     match passed.remove(&address) {
         Some(passed) => {
             tracing::info!(proxy = %address,
@@ -229,9 +238,9 @@ async fn join(
     keys: &Arc<ClusterKeys>,
     node: &Arc<NodeKey>,
     metrics: &Arc<Metrics>,
-    tasks: &Tasks,
+    tasks: &AgentTasks,
     zone: &Arc<OnceLock<String>>,
-) -> anyhow::Result<Option<(Peers, Discovery)>> {
+) -> anyhow::Result<Option<(PeerNetwork, Discovery)>> {
     if config.secrets.is_empty() {
         metrics.members.set(1);
         return Ok(None);
@@ -281,30 +290,34 @@ async fn join(
 }
 
 /// Starts the trace exporter, if a collector is configured.
-fn traces(config: &Config, node: &NodeKey, upstream: &Arc<Upstream>, tasks: &Tasks) -> Traces {
+fn traces(config: &Config, node: &NodeKey, upstream: &Arc<Upstream>, tasks: &AgentTasks) -> Traces {
     let Some(url) = &config.traces else {
         return Traces::default();
     };
     let (host, cluster) = (config.node.name.clone(), config.node.cluster.clone());
-    let origin = traces::Origin {
+    let origin = traces::TraceResource {
         host,
         cluster,
         instance: node.id().to_string(),
     };
-    let (traces, collector) = Collector::new(upstream.clone(), url.clone(), origin);
+    let (traces, collector) = TraceExporter::new(upstream.clone(), url.clone(), origin);
     tasks.backs.spawn(collector.run(tasks.back.clone()));
     traces
 }
 
-impl Running {
+impl RunningAgent {
     fn serve_clients(
         &self,
         proxy: &Arc<Proxy>,
         listener: TcpListener,
-        further: Vec<(TcpListener, Port)>,
+        further: Vec<(TcpListener, ListenerKind)>,
     ) {
-        let Tasks { front, fronts, .. } = &self.tasks;
-        fronts.spawn(proxy.clone().serve(listener, Port::Proxy, front.clone()));
+        let AgentTasks { front, fronts, .. } = &self.tasks;
+        fronts.spawn(
+            proxy
+                .clone()
+                .serve(listener, ListenerKind::Proxy, front.clone()),
+        );
         for (listener, port) in further {
             fronts.spawn(proxy.clone().serve(listener, port, front.clone()));
         }
@@ -315,9 +328,9 @@ impl Running {
         config: &Config,
         proxy: &Arc<Proxy>,
         listener: TcpListener,
-        (readiness, introductions): (Readiness, Option<Arc<Introductions>>),
+        (readiness, introductions): (Readiness, Option<Arc<MemberNames>>),
     ) {
-        let Tasks {
+        let AgentTasks {
             front,
             fronts,
             back,
@@ -328,7 +341,7 @@ impl Running {
             .as_ref()
             .map(|(gossip, transport)| Commander::new(transport.clone(), gossip.roster()));
         let own_client = own_client(proxy, &self.tasks);
-        let admin = Admin {
+        let admin = AdminState {
             metrics: self.metrics.clone(),
             tally: self.tally.clone(),
             gossip: self.gossip(),
@@ -338,7 +351,7 @@ impl Running {
                 .map(|discovery| discovery.seeds.clone()),
             tracker: self.tracker.clone(),
             store: self.store.clone(),
-            flights: self.flights.clone(),
+            pulls: self.pulls.clone(),
             images: self.images.clone(),
             preheats: Preheats::new(
                 own_client,
@@ -351,7 +364,7 @@ impl Running {
             commander,
             introductions,
             access: wiring::access(config),
-            seats: Seats::default(),
+            feed_permits: FeedPermits::default(),
             leaving: front.clone(),
             cluster: config.node.cluster.clone(),
             proxy: config.proxy.listen,
@@ -361,16 +374,16 @@ impl Running {
         backs.spawn(admin.run(listener, back.clone()));
     }
 
-    fn serve_peers(&self, home: HomeHandle, introductions: Option<Arc<Introductions>>) {
+    fn serve_peers(&self, home: HomeHandle, introductions: Option<Arc<MemberNames>>) {
         let Some(((_, transport), introductions)) = self.peers.as_ref().zip(introductions) else {
             return;
         };
-        let Tasks { back, backs, .. } = &self.tasks;
+        let AgentTasks { back, backs, .. } = &self.tasks;
         let images = self.images.clone();
         let images: ServeImages = Box::new(move |stream| images.clone().serve(stream));
         let uploader = Uploader::new(
             self.store.clone(),
-            self.flights.clone(),
+            self.pulls.clone(),
             home,
             introductions,
             images,
@@ -381,13 +394,10 @@ impl Running {
 
     /// Starts the tasks that maintain the cache and this node's announced and saved state.
     fn keep_up(&self, config: &Config, readiness: Readiness) {
-        let (store, flights, tracker) = (
-            self.store.clone(),
-            self.flights.clone(),
-            self.tracker.clone(),
-        );
+        let (store, pulls, tracker) =
+            (self.store.clone(), self.pulls.clone(), self.tracker.clone());
         self.tasks
-            .keep(repair::run(flights.clone(), config.cache.scrub));
+            .keep(repair::run(pulls.clone(), config.cache.scrub));
         self.tasks.keep(housekeeping::keep(
             store.clone(),
             self.gossip(),
@@ -405,7 +415,7 @@ impl Running {
         ));
         if config.node.role == Role::Seed {
             self.tasks
-                .keep(seed::keep(gossip.clone(), tracker.clone(), flights.clone()));
+                .keep(seed::keep(gossip.clone(), tracker.clone(), pulls.clone()));
         }
         let sought = (discovery.first_round.clone(), discovery.seeds.clone());
         self.tasks.keep(become_ready(
@@ -416,7 +426,7 @@ impl Running {
                 gossip,
                 tracker,
                 store,
-                flights,
+                pulls,
             },
         ));
     }
@@ -427,7 +437,7 @@ impl Running {
 }
 
 /// Returns a connector from in-process clients to the proxy.
-fn own_client(proxy: &Arc<Proxy>, tasks: &Tasks) -> Connect {
+fn own_client(proxy: &Arc<Proxy>, tasks: &AgentTasks) -> ProxyConnector {
     let (proxy, served, stop) = (proxy.clone(), tasks.fronts.clone(), tasks.front.clone());
     Arc::new(move || {
         let (near, far) = tokio::io::duplex(OWN_CLIENT_BYTES);

@@ -34,9 +34,9 @@ pub enum LogError {
 
 /// A handle for changing the log filter.
 #[derive(Debug)]
-pub struct Log(reload::Handle<EnvFilter, Registry>);
+pub struct LogHandle(reload::Handle<EnvFilter, Registry>);
 
-impl Log {
+impl LogHandle {
     /// Sets up logging to `file`, or else to stderr. A `filter` of `None` selects the default. Call
     /// this once, at startup.
     ///
@@ -56,7 +56,7 @@ impl Log {
         let text = filter.unwrap_or_default();
         let (filter, handle) = reload::Layer::new(log_filter::parse(text)?);
         let lines = fmt::layer()
-            .fmt_fields(plain::Plain::default())
+            .fmt_fields(plain::PlainFields::default())
             .with_writer(writer);
         let lines = if file.is_none() && journal::is_stderr() {
             let line = Format::default()
@@ -65,7 +65,7 @@ impl Log {
                 .with_ansi(false);
             lines
                 .with_ansi(false)
-                .event_format(journal::Weighted(line))
+                .event_format(journal::JournalFormat(line))
                 .boxed()
         } else {
             lines

@@ -4,22 +4,22 @@
 use std::sync::Arc;
 
 use darter_common::rate::RateLimits;
-use darter_config::{Config, Limits, Names, Verify};
+use darter_config::{Config, HostNames, LimitsConfig, VerifyMode};
 use darter_store as store;
 
-use crate::admin::Access;
+use crate::admin::AdminAccess;
 
 /// Returns the cache's settings.
 #[must_use]
-pub fn store(config: &Config) -> store::Settings {
-    store::Settings {
+pub fn store(config: &Config) -> store::StoreSettings {
+    store::StoreSettings {
         dir: config.cache.dir.clone(),
         runtime_blobs: config.cache.runtime_blobs.clone(),
         max_size: config.cache.max_size,
         min_free: config.cache.min_free,
         relay_bytes: store::RELAY_BYTES,
         idle: config.cache.idle,
-        verify_before_stream: config.verify == Verify::BeforeStream,
+        verify_before_stream: config.verify == VerifyMode::BeforeStream,
         memory_bytes: store::MEMORY_BYTES,
         put_off: store::PUT_OFF,
     }
@@ -28,7 +28,7 @@ pub fn store(config: &Config) -> store::Settings {
 /// Returns the rate limits for swarm traffic.
 #[must_use]
 pub fn limits(config: &Config) -> Arc<RateLimits> {
-    let Limits {
+    let LimitsConfig {
         download,
         upload,
         per_task,
@@ -38,14 +38,14 @@ pub fn limits(config: &Config) -> Arc<RateLimits> {
 
 /// Returns the access rules for the admin port.
 #[must_use]
-pub fn access(config: &Config) -> Access {
-    Access {
+pub fn access(config: &Config) -> AdminAccess {
+    AdminAccess {
         token: config
             .admin
             .token
             .as_ref()
             .map(|token| token.expose().as_str().into()),
         public_metrics: config.admin.public_metrics,
-        names: Names::new(&config.node.name, &config.node.host_names),
+        names: HostNames::new(&config.node.name, &config.node.host_names),
     }
 }

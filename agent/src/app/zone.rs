@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use darter_discovery::{Source, kubernetes};
+use darter_discovery::{SeedSource, kubernetes};
 
 use darter_config::Config;
 use darter_exchange::gossip::zone_number;
@@ -41,7 +41,7 @@ pub(super) fn find(
 /// Returns the kubeconfig named in `discovery`, if any.
 pub(super) fn kubeconfig(config: &Config) -> Option<PathBuf> {
     config.discovery.iter().find_map(|source| match source {
-        Source::Kubernetes(query) => query.kubeconfig.clone(),
+        SeedSource::Kubernetes(query) => query.kubeconfig.clone(),
         _ => None,
     })
 }

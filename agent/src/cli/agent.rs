@@ -24,7 +24,7 @@ const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The agent to contact.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Agent {
+pub struct AdminArgs {
     /// The address of the agent's admin port.
     #[arg(
         long,
@@ -39,7 +39,7 @@ pub struct Agent {
     pub token_file: Option<PathBuf>,
 }
 
-impl Agent {
+impl AdminArgs {
     /// Fetches a route as JSON.
     pub(super) async fn get(&self, path: &str) -> anyhow::Result<Value> {
         let (status, answer) = self.ask(Method::GET, path, &Value::Null).await?;

@@ -40,12 +40,12 @@ const CA_DAYS_MAX: i64 = 36_500;
 pub struct Args {
     /// The command to run.
     #[command(subcommand)]
-    pub command: Command,
+    pub command: CliCommand,
 }
 
 /// The top-level commands.
 #[derive(Clone, Debug, Subcommand)]
-pub enum Command {
+pub enum CliCommand {
     /// Run the node agent in the foreground, logging to stderr.
     Agent(AgentArgs),
     /// Download a file over HTTP, through the local agent if there is one.
@@ -211,7 +211,7 @@ mod tests {
     use super::*;
     use clap::CommandFactory;
 
-    fn parse(line: &str) -> Result<Command, clap::Error> {
+    fn parse(line: &str) -> Result<CliCommand, clap::Error> {
         Args::try_parse_from(line.split_whitespace()).map(|args| args.command)
     }
 
@@ -226,16 +226,16 @@ mod tests {
             ("darter agent --config a.yaml", "a.yaml"),
             ("darter agent", "/etc/darter/config.yaml"),
         ] {
-            let Command::Agent(agent) = parse(line).unwrap() else {
+            let CliCommand::Agent(agent) = parse(line).unwrap() else {
                 panic!()
             };
             assert_eq!(agent.config, PathBuf::from(path), "{line}");
         }
-        let Command::Demo(demo) = parse("darter demo").unwrap() else {
+        let CliCommand::Demo(demo) = parse("darter demo").unwrap() else {
             panic!()
         };
         assert_eq!((demo.agents, demo.size_bytes, demo.json), (3, None, false));
-        let Command::Demo(demo) = parse("darter demo --agents 5 --size 10MiB --json").unwrap()
+        let CliCommand::Demo(demo) = parse("darter demo --agents 5 --size 10MiB --json").unwrap()
         else {
             panic!()
         };
@@ -244,20 +244,27 @@ mod tests {
             (5, Some(10 << 20), true)
         );
         for (size, bytes) in [("20B", 20), ("20Mi", 20 << 20), ("10485760", 10 << 20)] {
-            let Command::Demo(demo) = parse(&format!("darter demo --size {size}")).unwrap() else {
+            let CliCommand::Demo(demo) = parse(&format!("darter demo --size {size}")).unwrap()
+            else {
                 panic!()
             };
             assert_eq!(demo.size_bytes, Some(bytes), "{size}");
         }
-        let Command::GenCa(ca) =
+        let CliCommand::GenCa(ca) =
             parse("darter gen-ca --out d --hosts a.org,*.b.org,10.0.0.1:5000").unwrap()
         else {
             panic!()
         };
         assert_eq!((ca.days, ca.overwrite, ca.hosts.len()), (3650, false, 3));
         assert_eq!(ca.hosts[1].to_string(), "*.b.org");
-        assert!(matches!(parse("darter secret").unwrap(), Command::Secret));
-        assert!(matches!(parse("darter version").unwrap(), Command::Version));
+        assert!(matches!(
+            parse("darter secret").unwrap(),
+            CliCommand::Secret
+        ));
+        assert!(matches!(
+            parse("darter version").unwrap(),
+            CliCommand::Version
+        ));
         for (line, path, expected) in [
             ("darter config check f.yaml", "f.yaml", (false, false)),
             ("darter config check", CONFIG_FILE, (false, false)),
@@ -268,7 +275,7 @@ mod tests {
             ),
             ("darter config check --show", CONFIG_FILE, (false, true)),
         ] {
-            let Command::Config {
+            let CliCommand::Config {
                 command:
                     ConfigCommand::Check {
                         file,
@@ -293,7 +300,7 @@ mod tests {
             "--hosts",
             "a.org, *.b.org ,10.0.0.1",
         ];
-        let Command::GenCa(ca) = Args::try_parse_from(hosts).unwrap().command else {
+        let CliCommand::GenCa(ca) = Args::try_parse_from(hosts).unwrap().command else {
             panic!()
         };
         assert_eq!(
@@ -301,7 +308,7 @@ mod tests {
             ["a.org", "*.b.org", "10.0.0.1"]
         );
         let import = parse("darter config import d.yml --output c.yaml").unwrap();
-        let Command::Config {
+        let CliCommand::Config {
             command:
                 ConfigCommand::Import {
                     file,
@@ -320,7 +327,7 @@ mod tests {
         assert!(!overwrite && !offline);
         assert!(matches!(
             parse("darter config default").unwrap(),
-            Command::Config {
+            CliCommand::Config {
                 command: ConfigCommand::Default
             }
         ));

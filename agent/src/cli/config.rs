@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use darter_config::{Config, Offline, defaults, dfdaemon};
+use darter_config::{Config, OfflineReport, defaults, dfdaemon};
 
 use super::args::ConfigCommand;
 use super::{complain, fail, file, print, refuse};
@@ -42,7 +42,7 @@ fn check(file: &Path, show: bool) -> ExitCode {
 
 fn check_offline(file: &Path) -> ExitCode {
     match Config::check_offline(file, variables()) {
-        Ok(Offline { warnings, unseen }) => {
+        Ok(OfflineReport { warnings, unseen }) => {
             if !unseen.is_empty() {
                 complain(&format!("not checked: {}", unseen.join(", ")));
             }

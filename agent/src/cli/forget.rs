@@ -4,7 +4,7 @@ use anyhow::{Context as _, bail};
 use http::Method;
 use serde_json::Value;
 
-use super::agent::Agent;
+use super::agent::AdminArgs;
 use super::{preheat, print};
 
 /// Arguments of `darter forget`.
@@ -15,7 +15,7 @@ pub struct ForgetArgs {
     pub image: String,
     /// The agent to contact.
     #[command(flatten)]
-    pub agent: Agent,
+    pub agent: AdminArgs,
 }
 
 /// Forgets a tag that was overwritten by a push that bypassed the agents.

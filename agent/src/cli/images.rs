@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::{Context as _, ensure};
-use darter_common::readable::{Size, named, plain, plain_json};
+use darter_common::readable::{ByteSize, named, plain, plain_json};
 use http::Method;
 use serde_json::Value;
 
@@ -73,7 +73,7 @@ pub async fn images(args: &ImagesArgs) -> anyhow::Result<ExitCode> {
         [
             name(image),
             digest,
-            Size(number("bytes")).to_string(),
+            ByteSize(number("bytes")).to_string(),
             number("nodes").to_string(),
             number("kept").to_string(),
         ]

@@ -29,12 +29,12 @@ use darter_config::{Config, HostPort};
 use darter_proxy::address::HUB;
 
 use super::{complain, file, print};
-use args::{NodeConfigureArgs, Runtime};
-use record::{Record, Root};
+use args::{NodeConfigureArgs, RuntimeKind};
+use record::{ChangeRecord, FsRoot};
 
 /// The desired state of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Wanted {
+struct DesiredFile {
     path: PathBuf,
     text: String,
     /// Whether `text` preserves the existing content. Otherwise an existing foreign file is a
@@ -44,11 +44,11 @@ struct Wanted {
     link: bool,
     /// The permissions for a new file.
     mode: u32,
-    /// Whether the file needs to be written; see [`Record::compare`].
+    /// Whether the file needs to be written; see [`ChangeRecord::compare`].
     changed: bool,
 }
 
-impl Wanted {
+impl DesiredFile {
     /// A file that only the agent needs.
     fn own(path: impl Into<PathBuf>, text: String) -> Self {
         Self {
@@ -84,8 +84,8 @@ impl Wanted {
 
 /// The changes that a runtime needs.
 #[derive(Debug, Default)]
-struct Plan {
-    files: Vec<Wanted>,
+struct RuntimePlan {
+    files: Vec<DesiredFile>,
     /// Registries that are skipped. `notes` explains why.
     left_out: Vec<HostPort>,
     /// Messages for the operator.
@@ -95,16 +95,16 @@ struct Plan {
 }
 
 /// The inputs of a plan: the agent as its clients see it, and the registries to configure.
-struct Setup<'a> {
+struct RuntimeSetup<'a> {
     args: &'a NodeConfigureArgs,
-    root: Root,
+    root: FsRoot,
     config: Config,
     registries: Vec<HostPort>,
 }
 
-impl<'a> Setup<'a> {
+impl<'a> RuntimeSetup<'a> {
     fn new(args: &'a NodeConfigureArgs, config: Config) -> anyhow::Result<Self> {
-        let root = Root::new(&args.root);
+        let root = FsRoot::new(&args.root);
         let registries = registries(args, &root, &config)?;
         Ok(Self {
             args,
@@ -156,7 +156,7 @@ fn local(listen: SocketAddr) -> SocketAddr {
 /// Fails on a conflict or an I/O error. Some files may already be written; `--undo` restores them.
 pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
     if args.undo {
-        let root = Root::new(&args.root);
+        let root = FsRoot::new(&args.root);
         return report(
             &root,
             args.runtime,
@@ -166,7 +166,7 @@ pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
     }
     let config = Config::load(&args.config, super::config::variables())
         .map_err(|problems| anyhow!("the agent's configuration is invalid\n{problems}"))?;
-    let mut setup = Setup::new(args, config)?;
+    let mut setup = RuntimeSetup::new(args, config)?;
     if args.pull.is_some() && !setup.root.is_host() {
         bail!("--pull uses this host's runtime, so it cannot be combined with --root");
     }
@@ -193,41 +193,41 @@ pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
 }
 
 /// Plans the files and compares them with the disk. Removes skipped registries from `setup`.
-fn prepare(setup: &mut Setup<'_>) -> anyhow::Result<(Plan, Record)> {
+fn prepare(setup: &mut RuntimeSetup<'_>) -> anyhow::Result<(RuntimePlan, ChangeRecord)> {
     let mut plan = plan(setup)?;
     setup
         .registries
         .retain(|host| !plan.left_out.contains(host));
-    let mut record = Record::load(&setup.root, setup.args.runtime)?;
+    let mut record = ChangeRecord::load(&setup.root, setup.args.runtime)?;
     record.compare(&setup.root, &mut plan.files)?;
     Ok((plan, record))
 }
 
-fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
+fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     let args = setup.args;
     for (option, given, runtime) in [
         (
             "--containerd",
             args.containerd.is_some(),
-            Runtime::Containerd,
+            RuntimeKind::Containerd,
         ),
-        ("--no-proxy", !args.no_proxy.is_empty(), Runtime::Docker),
+        ("--no-proxy", !args.no_proxy.is_empty(), RuntimeKind::Docker),
     ] {
         if given && args.runtime != runtime {
             bail!("{option} requires --runtime {}", args::name(&runtime));
         }
     }
     match args.runtime {
-        Runtime::Containerd => containerd::plan(setup),
-        Runtime::Docker => docker::plan(setup),
-        Runtime::Crio => crio::plan(setup),
+        RuntimeKind::Containerd => containerd::plan(setup),
+        RuntimeKind::Docker => docker::plan(setup),
+        RuntimeKind::Crio => crio::plan(setup),
     }
 }
 
 /// Prints the outcome for each file, then `effect` or the usual next step.
 fn report(
-    root: &Root,
-    runtime: Runtime,
+    root: &FsRoot,
+    runtime: RuntimeKind,
     done: &[(PathBuf, &str)],
     effect: Option<String>,
 ) -> anyhow::Result<()> {
@@ -249,7 +249,7 @@ fn report(
 /// from the agent's configuration.
 fn registries(
     args: &NodeConfigureArgs,
-    root: &Root,
+    root: &FsRoot,
     config: &Config,
 ) -> anyhow::Result<Vec<HostPort>> {
     let mirrored = || {
@@ -269,17 +269,17 @@ fn registries(
         .filter(|pattern| !pattern.below)
         .map(|pattern| pattern.host.clone());
     let found: Vec<HostPort> = match (args.registries.as_slice(), args.runtime) {
-        ([], Runtime::Docker) => {
+        ([], RuntimeKind::Docker) => {
             let plain = docker::plain(root, config, &args.no_proxy)?;
             named
                 .chain(plain.iter().filter_map(|it| it.parse().ok()))
                 .collect()
         }
-        ([], Runtime::Crio) => crio::mirrors(config)
+        ([], RuntimeKind::Crio) => crio::mirrors(config)
             .into_iter()
             .map(|mirror| mirror.registry)
             .collect(),
-        ([], Runtime::Containerd) => {
+        ([], RuntimeKind::Containerd) => {
             // Docker Hub is only the default, so it does not count unless the operator set it.
             let mirrored = mirrored().filter(|_| config.is_given("registry_mirror.remote"));
             config
@@ -299,16 +299,16 @@ fn registries(
         .collect();
     if found.is_empty() {
         let named: Vec<_> = config.registries.keys().cloned().collect();
-        if args.runtime == Runtime::Crio && !named.is_empty() {
+        if args.runtime == RuntimeKind::Crio && !named.is_empty() {
             bail!(crio::unmirrored(config, &named));
         }
         bail!(match args.runtime {
-            Runtime::Containerd =>
+            RuntimeKind::Containerd =>
                 "the agent's configuration names no registry; pass one with --registry",
-            Runtime::Docker =>
+            RuntimeKind::Docker =>
                 "hijack.hosts in the agent's configuration names no registry; docker requires it \
                  there",
-            Runtime::Crio => {
+            RuntimeKind::Crio => {
                 "CRI-O and podman do not name the registry in their requests: set \
                  registry_mirror.remote in the agent's configuration, and \
                  registry_mirror.listeners for additional registries"

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use darter_common::model::{self, Model};
-use darter_common::readable::Size;
+use darter_common::readable::ByteSize;
 use darter_config::{KEEP_MAX, host};
-use darter_exchange::command::Nodes;
+use darter_exchange::command::NodeSelector;
 use darter_images::ImageName;
 use http::Method;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
-use super::agent::Agent;
+use super::agent::AdminArgs;
 use super::print;
 
 /// The interval between progress polls.
@@ -42,7 +42,7 @@ pub struct PreheatArgs {
     pub platform: Option<String>,
     /// The nodes to preheat: all, a number, or zone=NAME. Defaults to this node only.
     #[arg(long, value_name = "NODES")]
-    pub nodes: Option<Nodes>,
+    pub nodes: Option<NodeSelector>,
     /// Keep the image on this many nodes, replacing any that leave, until `darter images
     /// --release`.
     #[arg(
@@ -53,7 +53,7 @@ pub struct PreheatArgs {
     pub keep: Option<u8>,
     /// The agent to contact.
     #[command(flatten)]
-    pub agent: Agent,
+    pub agent: AdminArgs,
     /// Allow sending passwords and tokens to a remote agent without encryption.
     #[arg(long)]
     pub unencrypted: bool,
@@ -61,7 +61,7 @@ pub struct PreheatArgs {
 
 /// An image's URL and the names under which its registry's credentials may be stored.
 #[derive(Debug, PartialEq, Eq)]
-struct Image {
+struct ImageLocation {
     url: String,
     logins: Vec<String>,
 }
@@ -158,7 +158,7 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
                 let _ = print(&format!(
                     "{} is in the {whose}{kept}: {}",
                     args.what,
-                    Size(done)
+                    ByteSize(done)
                 ));
                 return Ok(());
             }
@@ -185,7 +185,7 @@ fn stay_here(admin: SocketAddr, secrets: &[&str]) -> anyhow::Result<()> {
 }
 
 /// Parses an image name as docker does.
-fn image(name: &str) -> Option<Image> {
+fn image(name: &str) -> Option<ImageLocation> {
     let (host, path) = match name.split_once('/') {
         Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => {
             (host, path.to_owned())
@@ -214,7 +214,7 @@ fn image(name: &str) -> Option<Image> {
         (host, host)
     };
     let logins = vec![login.to_owned(), format!("https://{host}")];
-    Some(Image {
+    Some(ImageLocation {
         url: format!("https://{served}/v2/{path}/manifests/{reference}"),
         logins,
     })

@@ -5,11 +5,11 @@ use std::fmt::Write as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use darter_common::readable::{Size, plain, plain_json};
+use darter_common::readable::{ByteSize, plain, plain_json};
 use darter_common::terminal;
 use serde_json::{Value, json};
 
-use super::agent::Agent;
+use super::agent::AdminArgs;
 use super::{EXIT_FAILED, print};
 
 /// The refresh interval of `status --watch`.
@@ -26,7 +26,7 @@ const DIGEST: usize = 19;
 pub struct StatusArgs {
     /// The agent to contact.
     #[command(flatten)]
-    pub agent: Agent,
+    pub agent: AdminArgs,
     /// Refresh every two seconds until interrupted.
     #[arg(long)]
     pub watch: bool,
@@ -43,7 +43,7 @@ pub struct StatusArgs {
 pub struct ListArgs {
     /// The agent to contact.
     #[command(flatten)]
-    pub agent: Agent,
+    pub agent: AdminArgs,
     /// Print JSON.
     #[arg(long)]
     pub json: bool,
@@ -89,25 +89,25 @@ pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Fetches the requests that failed or bypassed the swarm. An older agent returns none.
-pub(super) async fn missed(agent: &Agent) -> Value {
+pub(super) async fn missed(agent: &AdminArgs) -> Value {
     agent.get("/api/v1/missed").await.unwrap_or_default()
 }
 
 /// A line of `/readyz?verbose`.
-struct Check<'a> {
+struct ReadinessCheck<'a> {
     name: &'a str,
     well: bool,
     says: &'a str,
 }
 
-fn checks(health: &str) -> impl Iterator<Item = Check<'_>> {
+fn checks(health: &str) -> impl Iterator<Item = ReadinessCheck<'_>> {
     health.lines().filter_map(|line| {
         let (well, rest) = match line.strip_prefix("[+]") {
             Some(rest) => (true, rest),
             None => (false, line.strip_prefix("[-]")?),
         };
         let (name, says) = rest.split_once(' ')?;
-        Some(Check {
+        Some(ReadinessCheck {
             name,
             well,
             says: if well {
@@ -121,8 +121,9 @@ fn checks(health: &str) -> impl Iterator<Item = Check<'_>> {
 
 /// Returns [`overview`] as JSON.
 fn summary(health: &str, sources: &Value, pulls: &Value, missed: &Value) -> Value {
-    let checks = checks(health)
-        .map(|Check { name, well, says }| json!({"name": name, "well": well, "says": says}));
+    let checks = checks(health).map(
+        |ReadinessCheck { name, well, says }| json!({"name": name, "well": well, "says": says}),
+    );
     json!({
         "checks": checks.collect::<Vec<_>>(),
         "from_members": from_members(sources),
@@ -174,7 +175,7 @@ pub async fn peers(args: &ListArgs) -> anyhow::Result<ExitCode> {
             text("gossip"),
             text("role"),
             zone,
-            given.map_or_else(|| "-".to_owned(), |it| Size(it).to_string()),
+            given.map_or_else(|| "-".to_owned(), |it| ByteSize(it).to_string()),
         ]
     };
     let rows = members.as_array().into_iter().flatten().map(row);
@@ -209,7 +210,7 @@ pub async fn tasks(args: &ListArgs) -> anyhow::Result<ExitCode> {
         let share = held * 100 / bytes.max(1);
         let digest = text(task, "task").unwrap_or_default();
         let came =
-            [number("from_peers"), number("from_source")].map(|bytes| Size(bytes).to_string());
+            [number("from_peers"), number("from_source")].map(|bytes| ByteSize(bytes).to_string());
         let [peers, source] = came;
         let others = task["members"]
             .as_object()
@@ -217,7 +218,7 @@ pub async fn tasks(args: &ListArgs) -> anyhow::Result<ExitCode> {
             .to_string();
         [
             short(&digest).to_owned(),
-            Size(bytes).to_string(),
+            ByteSize(bytes).to_string(),
             format!("{share} %"),
             peers,
             source,
@@ -255,9 +256,9 @@ fn overview(health: &str, sources: &Value, pulls: &Value, missed: &Value) -> Str
         number("passed_bytes"),
     );
     let spared = share(peers, peers + registry + passed);
-    let (peers, registry) = (Size(peers), Size(registry));
+    let (peers, registry) = (ByteSize(peers), ByteSize(registry));
     let _ = if passed > 0 {
-        let passed = Size(passed);
+        let passed = ByteSize(passed);
         writeln!(
             text,
             "\nreceived {peers} from members, {registry} from registries, and {passed} past the \
@@ -298,7 +299,7 @@ pub(super) fn missed_line(missed: &Value) -> String {
         "requests"
     };
     let became = if missed["passed"] == true {
-        format!("came past the swarm with {}", Size(number("bytes")))
+        format!("came past the swarm with {}", ByteSize(number("bytes")))
     } else {
         "failed".to_owned()
     };
@@ -329,7 +330,7 @@ pub(super) fn line(pull: &Value) -> String {
         text("ended").unwrap_or_default(),
         name(pull),
         short(&text("task").unwrap_or_default()),
-        Size(number("bytes")),
+        ByteSize(number("bytes")),
         number("ms") as f64 / 1000.0,
         number("peers"),
         if number("peers") == 1 {

@@ -3,11 +3,11 @@
 
 use std::process::ExitCode;
 
-use darter_common::readable::{Size, named, plain, plain_json};
+use darter_common::readable::{ByteSize, named, plain, plain_json};
 use darter_proxy::address::HUB;
 use serde_json::Value;
 
-use super::agent::Agent;
+use super::agent::AdminArgs;
 use super::print;
 use super::status::{line, missed, missed_line};
 
@@ -19,7 +19,7 @@ pub struct WhyArgs {
     pub what: String,
     /// The agent to contact.
     #[command(flatten)]
-    pub agent: Agent,
+    pub agent: AdminArgs,
     /// Print JSON.
     #[arg(long)]
     pub json: bool,
@@ -30,7 +30,7 @@ pub struct WhyArgs {
 /// # Errors
 /// Fails if a request to the agent fails.
 pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
-    let wanted = Name::of(&args.what);
+    let wanted = ItemName::of(&args.what);
     let pulls = args.agent.get("/api/v1/pulls").await?;
     let pulls: Vec<&Value> = pulls
         .as_array()
@@ -62,7 +62,7 @@ pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Returns the explanation for a name without pulls or missed requests.
-fn nothing(what: &str, wanted: &Name<'_>, tasks: &Value, tunnels: &Value) -> Vec<String> {
+fn nothing(what: &str, wanted: &ItemName<'_>, tasks: &Value, tunnels: &Value) -> Vec<String> {
     let what = plain(what);
     let held = tasks
         .as_array()
@@ -73,7 +73,7 @@ fn nothing(what: &str, wanted: &Name<'_>, tasks: &Value, tunnels: &Value) -> Vec
     let mut lines = vec![if held > 0 {
         format!(
             "This agent has fetched nothing of {what} lately: {} of it are in its cache.",
-            Size(held)
+            ByteSize(held)
         )
     } else {
         format!(
@@ -103,7 +103,7 @@ fn nothing(what: &str, wanted: &Name<'_>, tasks: &Value, tunnels: &Value) -> Vec
 
 /// The name of an image or file, as written by a user or by the agent.
 #[derive(Debug, Default)]
-struct Name<'a> {
+struct ItemName<'a> {
     host: Option<&'a str>,
     /// The name without host, tag and digest.
     path: &'a str,
@@ -111,7 +111,7 @@ struct Name<'a> {
     digest: Option<&'a str>,
 }
 
-impl<'a> Name<'a> {
+impl<'a> ItemName<'a> {
     fn of(text: &'a str) -> Self {
         if text.starts_with("sha256:") || text.starts_with("sha512:") {
             return Self {
@@ -174,7 +174,7 @@ impl<'a> Name<'a> {
     /// Returns whether one of the agent's names matches. A part that either side omits matches
     /// anything.
     fn means(&self, name: &str) -> bool {
-        let other = Name::of(name);
+        let other = ItemName::of(name);
         let same = |one: Option<&str>, other: Option<&str>| {
             one.is_none() || other.is_none() || one == other
         };
@@ -237,20 +237,24 @@ mod tests {
             ),
             (digest, "r.example/b:1", false),
         ] {
-            assert_eq!(Name::of(wanted).means(name), expected, "{wanted} {name}");
+            assert_eq!(
+                ItemName::of(wanted).means(name),
+                expected,
+                "{wanted} {name}"
+            );
         }
-        assert!(Name::of(digest).is_of(&json!({"task": "sha256:0123456789", "what": "b"})));
+        assert!(ItemName::of(digest).is_of(&json!({"task": "sha256:0123456789", "what": "b"})));
     }
 
     #[test]
     fn a_registry_that_fails_as_a_whole_fails_each_image() {
         let failed = json!({"host": "r.example", "names": []});
         assert!(
-            Name::of("r.example/app:1").is_among(&failed)
-                && !Name::of("other.example/app:1").is_among(&failed)
+            ItemName::of("r.example/app:1").is_among(&failed)
+                && !ItemName::of("other.example/app:1").is_among(&failed)
         );
         let passed = json!({"host": "r.example", "names": ["r.example/app:2"]});
-        assert!(!Name::of("r.example/app:1").is_among(&passed));
+        assert!(!ItemName::of("r.example/app:1").is_among(&passed));
     }
 
     #[test]
@@ -258,7 +262,7 @@ mod tests {
         let said = |tasks, tunnels| {
             nothing(
                 "r.example/app:1",
-                &Name::of("r.example/app:1"),
+                &ItemName::of("r.example/app:1"),
                 &tasks,
                 &tunnels,
             )

@@ -17,7 +17,7 @@ use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::{Body as _, Incoming};
 use tokio::time::timeout;
 
-use super::{Connect, Progress};
+use super::{PreheatProgress, ProxyConnector};
 
 /// The timeout for a silent proxy. It exceeds the proxy's own timeouts, which abort the response.
 const STALL_MAX: Duration = Duration::from_secs(900);
@@ -27,7 +27,7 @@ const BYTES_MAX: usize = darter_common::model::LIST_BYTES_MAX;
 
 /// The reason that a fetch failed. The request can be retried.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Failure {
+pub(super) enum FetchError {
     /// The response has an error status.
     #[error("{path} returned {status}: {said}")]
     Status {
@@ -68,18 +68,18 @@ pub(super) enum Failure {
     Platform { path: String, platform: String },
 }
 
-pub(super) struct Client {
-    connect: Connect,
+pub(super) struct PreheatClient {
+    connect: ProxyConnector,
     /// Headers for every request to the named host. They may contain credentials.
     headers: HeaderMap,
     /// The most recent token.
     token: Mutex<Option<HeaderValue>>,
 }
 
-struct Answer(Response<Incoming>);
+struct PreheatResponse(Response<Incoming>);
 
-impl Answer {
-    async fn whole(mut self, url: &Uri) -> Result<Bytes, Failure> {
+impl PreheatResponse {
+    async fn whole(mut self, url: &Uri) -> Result<Bytes, FetchError> {
         let whole = timeout(
             STALL_MAX,
             Limited::new(self.0.body_mut(), BYTES_MAX).collect(),
@@ -92,7 +92,7 @@ impl Answer {
     }
 
     /// Turns any status but 200 into an error.
-    async fn success(self, url: &Uri) -> Result<Self, Failure> {
+    async fn success(self, url: &Uri) -> Result<Self, FetchError> {
         let status = self.0.status();
         if status == StatusCode::OK {
             return Ok(self);
@@ -102,7 +102,7 @@ impl Answer {
             .trim()
             .escape_debug()
             .to_string();
-        Err(Failure::Status {
+        Err(FetchError::Status {
             path: url.path().to_owned(),
             status,
             said,
@@ -110,14 +110,14 @@ impl Answer {
     }
 }
 
-fn broken(url: &Uri) -> Failure {
-    Failure::Broken {
+fn broken(url: &Uri) -> FetchError {
+    FetchError::Broken {
         path: url.path().to_owned(),
     }
 }
 
-impl Client {
-    pub(super) fn new(connect: Connect, headers: HeaderMap) -> Self {
+impl PreheatClient {
+    pub(super) fn new(connect: ProxyConnector, headers: HeaderMap) -> Self {
         Self {
             connect,
             headers,
@@ -126,7 +126,7 @@ impl Client {
     }
 
     /// Fetches a small document of the accepted media types.
-    pub(super) async fn read(&self, url: &Uri, accept: String) -> Result<Bytes, Failure> {
+    pub(super) async fn read(&self, url: &Uri, accept: String) -> Result<Bytes, FetchError> {
         self.get(url, Some(accept)).await?.whole(url).await
     }
 
@@ -136,9 +136,9 @@ impl Client {
         &self,
         url: &Uri,
         length: Option<u64>,
-        progress: &Progress,
-    ) -> Result<(u64, Option<TaskId>), Failure> {
-        let Answer(mut response) = self.get(url, None).await?;
+        progress: &PreheatProgress,
+    ) -> Result<(u64, Option<TaskId>), FetchError> {
+        let PreheatResponse(mut response) = self.get(url, None).await?;
         if length.is_none() {
             progress.wanted.fetch_add(
                 response.body().size_hint().exact().unwrap_or(0),
@@ -159,7 +159,7 @@ impl Client {
         Ok((come, shown))
     }
 
-    async fn get(&self, url: &Uri, accept: Option<String>) -> Result<Answer, Failure> {
+    async fn get(&self, url: &Uri, accept: Option<String>) -> Result<PreheatResponse, FetchError> {
         let mut headers = self.headers.clone();
         if let Some(accept) = accept {
             headers.insert(
@@ -188,8 +188,8 @@ impl Client {
 
     /// Requests a token from the registry's token server with the given credentials (distribution
     /// specification, token authentication).
-    async fn token(&self, url: &Uri, challenge: &str) -> Result<HeaderValue, Failure> {
-        let none = |why| Failure::Token {
+    async fn token(&self, url: &Uri, challenge: &str) -> Result<HeaderValue, FetchError> {
+        let none = |why| FetchError::Token {
             path: url.path().to_owned(),
             why,
         };
@@ -212,7 +212,7 @@ impl Client {
         token::bearer(&answer).ok_or_else(|| none("the token server returned no token"))
     }
 
-    async fn ask(&self, url: &Uri, mut headers: HeaderMap) -> Result<Answer, Failure> {
+    async fn ask(&self, url: &Uri, mut headers: HeaderMap) -> Result<PreheatResponse, FetchError> {
         let host = url
             .authority()
             .and_then(|host| HeaderValue::from_str(host.as_str()).ok())
@@ -224,6 +224,6 @@ impl Client {
         let answer = timeout(STALL_MAX, send((self.connect)(), request))
             .await
             .map_err(|_| broken(url))?;
-        answer.map(Answer).map_err(|_| broken(url))
+        answer.map(PreheatResponse).map_err(|_| broken(url))
     }
 }

@@ -5,13 +5,13 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::atomic::Ordering;
 
-use darter_common::image::{Entry, Manifest, accept};
+use darter_common::image::{Manifest, ManifestEntry, accept};
 use darter_tracker::{Digest, TaskId};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use http::Uri;
 
-use super::Progress;
-use super::client::{Client, Failure};
+use super::PreheatProgress;
+use super::client::{FetchError, PreheatClient};
 
 /// The number of concurrent blob downloads, as in docker and containerd.
 const AT_ONCE: usize = 3;
@@ -21,14 +21,14 @@ const MANIFESTS_MAX: usize = 256;
 
 /// The images to select from an index.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Platform {
+pub enum PlatformFilter {
     /// All of them.
     All,
     /// The images for an OS, an architecture and an optional variant.
     One(Vec<String>),
 }
 
-impl Platform {
+impl PlatformFilter {
     /// Returns this node's platform.
     #[must_use]
     pub fn own() -> Self {
@@ -40,7 +40,7 @@ impl Platform {
         Self::One(vec!["linux".to_owned(), architecture.to_owned()])
     }
 
-    fn takes(&self, entry: &Entry) -> bool {
+    fn takes(&self, entry: &ManifestEntry) -> bool {
         match (self, &entry.platform) {
             (Self::All, _) => true,
             // An entry without a platform matches any.
@@ -56,7 +56,7 @@ impl Platform {
     }
 }
 
-impl fmt::Display for Platform {
+impl fmt::Display for PlatformFilter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::All => f.write_str("all"),
@@ -65,7 +65,7 @@ impl fmt::Display for Platform {
     }
 }
 
-impl FromStr for Platform {
+impl FromStr for PlatformFilter {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
@@ -88,13 +88,13 @@ pub(super) fn is_manifest(url: &Uri) -> bool {
 
 /// Fetches an image through the proxy and returns its blobs.
 pub(super) async fn fetch(
-    client: &Client,
+    client: &PreheatClient,
     url: &Uri,
-    platform: &Platform,
-    progress: &Progress,
-) -> Result<Vec<(TaskId, u64)>, Failure> {
+    platform: &PlatformFilter,
+    progress: &PreheatProgress,
+) -> Result<Vec<(TaskId, u64)>, FetchError> {
     let path = || url.path().to_owned();
-    let unknown = || Failure::Manifest { path: path() };
+    let unknown = || FetchError::Manifest { path: path() };
     let (mut manifests, mut at) = (vec![url.clone()], 0);
     let mut blobs: BTreeSet<(Digest, Option<u64>)> = BTreeSet::new();
     while let Some(next) = manifests.get(at).cloned() {
@@ -114,7 +114,7 @@ pub(super) async fn fetch(
             return Err(unknown());
         }
         if !manifest.manifests.is_empty() && manifests.len() == before {
-            return Err(Failure::Platform {
+            return Err(FetchError::Platform {
                 path: path(),
                 platform: platform.to_string(),
             });
@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn platforms_are_chosen_as_clients_choose_them() {
-        let entry = |platform: &str| -> Entry {
+        let entry = |platform: &str| -> ManifestEntry {
             serde_json::from_str(&format!(r#"{{"digest":"d","size":1{platform}}}"#)).unwrap()
         };
         let arm = entry(r#","platform":{"os":"linux","architecture":"arm","variant":"v7"}"#);
@@ -183,12 +183,12 @@ mod tests {
             ("linux/amd64", [false, true]),
             ("linux/amd64/v2", [false, false]),
         ] {
-            let wanted: Platform = wanted.parse().unwrap();
+            let wanted: PlatformFilter = wanted.parse().unwrap();
             assert_eq!([wanted.takes(&arm), wanted.takes(&amd)], takes, "{wanted}");
             assert!(wanted.takes(&entry("")));
         }
         for wrong in ["", "linux", "linux/", "a/b/c/d"] {
-            assert!(wrong.parse::<Platform>().is_err(), "{wrong}");
+            assert!(wrong.parse::<PlatformFilter>().is_err(), "{wrong}");
         }
     }
 }

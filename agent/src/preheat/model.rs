@@ -2,13 +2,13 @@
 
 use std::sync::atomic::Ordering;
 
-use darter_common::model::{List, Model};
+use darter_common::model::{Model, ModelListing};
 use darter_tracker::TaskId;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use http::Uri;
 
-use super::Progress;
-use super::client::{Client, Failure};
+use super::PreheatProgress;
+use super::client::{FetchError, PreheatClient};
 
 /// The number of concurrent file downloads.
 const AT_ONCE: usize = 3;
@@ -16,18 +16,18 @@ const AT_ONCE: usize = 3;
 /// Fetches a model or one of its files through the proxy, and returns the tasks. Small files have
 /// none.
 pub(super) async fn fetch(
-    client: &Client,
+    client: &PreheatClient,
     hub: &Uri,
     model: &Model,
-    progress: &Progress,
-) -> Result<Vec<(TaskId, u64)>, Failure> {
+    progress: &PreheatProgress,
+) -> Result<Vec<(TaskId, u64)>, FetchError> {
     let hub = hub.to_string();
-    let unknown = || Failure::Model {
+    let unknown = || FetchError::Model {
         model: model.to_string(),
     };
     let url = model.list(&hub).ok_or_else(unknown)?;
     let list = client.read(&url, "application/json".to_owned()).await?;
-    let list: List = serde_json::from_slice(&list).map_err(|_| unknown())?;
+    let list: ModelListing = serde_json::from_slice(&list).map_err(|_| unknown())?;
     let wanted = |path: &String| model.file.as_ref().is_none_or(|file| file == path);
     let files: Vec<_> = list
         .siblings
@@ -45,7 +45,7 @@ pub(super) async fn fetch(
     let fetches = files.iter().map(|file| async move {
         let url = model.url(hub, commit, &file.path).ok_or_else(unknown)?;
         let (length, task) = client.drain(&url, file.size, progress).await?;
-        Ok::<_, Failure>(task.map(|task| (task, length)))
+        Ok::<_, FetchError>(task.map(|task| (task, length)))
     });
     // Collected first: a stream of borrowing closures is not Send.
     let fetches: Vec<_> = fetches.collect();

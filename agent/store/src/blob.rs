@@ -9,47 +9,47 @@ use darter_common::metrics::PieceOrigin;
 use darter_tracker::{Bitmap, Geometry, PieceIndex, PieceProof, TaskId};
 use tokio::sync::{oneshot, watch};
 
-use super::directory::Place;
+use super::directory::CacheArea;
 use super::error::StoreError;
 use super::memory::BlobId;
-use super::partial::{Files, Left};
-use super::state::{Outcome, Progress, State};
-use super::verify::{self, Hashed, VerifiedPiece};
-use super::{Context, publish};
+use super::partial::{BlobFiles, CheckMemo};
+use super::state::{BlobProgress, BlobState, BlobStatus};
+use super::verify::{self, HashedBytes, VerifiedPiece};
+use super::{StoreContext, publish};
 
 /// One blob of the cache.
 ///
-/// Holding an `Arc<Blob>` prevents eviction. Pulls, uploads and each [`Reader`](super::Reader) hold
+/// Holding an `Arc<Blob>` prevents eviction. Pulls, uploads and each [`BlobReader`](super::BlobReader) hold
 /// one. The store's own reference does not count.
 pub struct Blob {
     pub(super) id: BlobId,
     task: TaskId,
     geometry: Geometry,
-    state: Mutex<State>,
-    progress: watch::Sender<Progress>,
+    state: Mutex<BlobState>,
+    progress: watch::Sender<BlobProgress>,
     /// The open files, while they are in use. Locked while they are opened or moved.
-    pub(super) files: Mutex<Weak<Files>>,
+    pub(super) files: Mutex<Weak<BlobFiles>>,
     /// Held while a piece is written, because the kernel serializes writes to a file and makes
     /// other writers spin. Also held while a piece is dropped, so that it is not rewritten before
     /// its record is erased.
     pub(super) writing: Mutex<()>,
     /// The pieces that were verified when the files were last open.
-    left: Arc<Left>,
-    pub(super) context: Arc<Context>,
+    left: Arc<CheckMemo>,
+    pub(super) context: Arc<StoreContext>,
 }
 
 impl Blob {
     /// Creates a blob whose files are at `place` and contain the pieces `held`. It was last used
     /// `idle` ago.
     pub(super) fn new(
-        context: &Arc<Context>,
+        context: &Arc<StoreContext>,
         task: TaskId,
         geometry: Geometry,
         held: Bitmap,
-        place: Place,
+        place: CacheArea,
         idle: Duration,
     ) -> Self {
-        let state = State::new(*task.digest(), geometry, held, place, idle);
+        let state = BlobState::new(*task.digest(), geometry, held, place, idle);
         Self {
             id: context.memory.name(),
             task,
@@ -87,18 +87,18 @@ impl Blob {
 
     /// Subscribes to the blob's progress. The receiver sees the current value at once, and always
     /// the latest one after that.
-    pub fn state(&self) -> watch::Receiver<Progress> {
+    pub fn state(&self) -> watch::Receiver<BlobProgress> {
         self.progress.subscribe()
     }
 
     /// Returns the proofs of the stored pieces, or nothing if the journal cannot be read. After
-    /// [`Outcome::Poisoned`], returns the proofs of the former pieces, but only once.
+    /// [`BlobStatus::Poisoned`], returns the proofs of the former pieces, but only once.
     ///
     /// Blocks the thread to read the journal, about 170 bytes per piece. It is meant for the rare
     /// case of assigning blame.
     #[must_use]
     pub fn proofs(&self) -> Vec<(PieceIndex, PieceProof)> {
-        if self.look(|state| state.outcome()) == Outcome::Poisoned {
+        if self.look(|state| state.outcome()) == BlobStatus::Poisoned {
             return self.look(|state| std::mem::take(&mut state.blame));
         }
         let held = self.held();
@@ -134,7 +134,7 @@ impl Blob {
         self: &Arc<Self>,
         piece: PieceIndex,
         proof: &PieceProof,
-        bytes: Hashed,
+        bytes: HashedBytes,
         source: PieceOrigin,
     ) -> Result<bool, StoreError> {
         if !self.geometry.contains(piece) {
@@ -162,9 +162,9 @@ impl Blob {
         &self,
         piece: PieceIndex,
         proof: &PieceProof,
-        bytes: Hashed,
+        bytes: HashedBytes,
         source: PieceOrigin,
-    ) -> Result<Option<Arc<Files>>, StoreError> {
+    ) -> Result<Option<Arc<BlobFiles>>, StoreError> {
         let _writing = lock(&self.writing);
         if self.look(|state| state.usable().map(|()| state.held().contains(piece)))? {
             return Ok(None);
@@ -230,17 +230,17 @@ impl Blob {
     }
 
     /// Returns the blob's files if they are already open.
-    fn open_files(&self) -> Option<Arc<Files>> {
+    fn open_files(&self) -> Option<Arc<BlobFiles>> {
         self.files.try_lock().ok()?.upgrade()
     }
 
     /// Accesses the state without waking subscribers.
-    pub(super) fn look<T>(&self, look: impl FnOnce(&mut State) -> T) -> T {
+    pub(super) fn look<T>(&self, look: impl FnOnce(&mut BlobState) -> T) -> T {
         look(&mut lock(&self.state))
     }
 
     /// Changes the state and wakes subscribers.
-    pub(super) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+    pub(super) fn change<T>(&self, change: impl FnOnce(&mut BlobState) -> T) -> T {
         let mut state = lock(&self.state);
         let outcome = change(&mut state);
         self.progress.send_replace(state.progress());
@@ -248,7 +248,7 @@ impl Blob {
     }
 
     /// Returns the blob's files, opening them if necessary. Blocking.
-    pub(super) fn files(&self) -> Result<Arc<Files>, StoreError> {
+    pub(super) fn files(&self) -> Result<Arc<BlobFiles>, StoreError> {
         let opened = {
             let mut files = lock(&self.files);
             if let Some(files) = files.upgrade() {
@@ -258,7 +258,8 @@ impl Blob {
                 self.look(|state| state.usable().map(|()| (state.place, state.suspect)))?;
             match self.context.directory.open_pair(place, self.task.digest()) {
                 Ok(pair) => {
-                    let opened = Arc::new(Files::new(self.task, self.geometry, pair, &self.left));
+                    let opened =
+                        Arc::new(BlobFiles::new(self.task, self.geometry, pair, &self.left));
                     if suspect {
                         opened.distrust();
                     }
@@ -280,7 +281,7 @@ impl Blob {
         let files = lock(&self.files);
         let (outcome, place) = self.look(|state| (state.outcome(), state.place));
         // A poisoned blob has no files.
-        outcome == Outcome::Poisoned
+        outcome == BlobStatus::Poisoned
             || files.strong_count() > 0
             || self.context.directory.has(place, self.task.digest())
     }
@@ -297,7 +298,7 @@ impl Blob {
     pub(super) fn vanish(&self) {
         match self.context.store.upgrade() {
             Some(store) => store.forget(self),
-            None => self.change(State::leave),
+            None => self.change(BlobState::leave),
         }
     }
 
@@ -314,7 +315,7 @@ impl Blob {
 
     /// Returns whether the bytes belong to a container runtime, which controls their lifetime.
     pub(super) fn is_borrowed(&self) -> bool {
-        self.look(|state| state.place) == Place::Borrowed
+        self.look(|state| state.place) == CacheArea::Borrowed
     }
 }
 

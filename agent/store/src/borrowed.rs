@@ -18,11 +18,11 @@ use darter_common::rate::RateLimit;
 use darter_tracker::{Bitmap, Geometry, PieceDigest, PieceIndex, PieceProof, TaskId};
 
 use super::blob::Blob;
-use super::directory::Place;
+use super::directory::CacheArea;
 use super::error::StoreError;
-use super::partial::Files;
-use super::verify::{self, Whole};
-use super::{Context, Store, in_use, journal, listing};
+use super::partial::BlobFiles;
+use super::verify::{self, BlobHasher};
+use super::{Store, StoreContext, in_use, journal, listing};
 
 /// Runtime blobs that are offered, enough for a few hundred images. The newest come first, and the
 /// rest are not shared.
@@ -30,7 +30,7 @@ const BORROWED_MAX: usize = 4096;
 
 /// A blob that the runtime has and the cache does not.
 #[derive(Clone, Copy, Debug)]
-pub struct Lent {
+pub struct RuntimeBlob {
     /// The blob's task.
     pub task: TaskId,
     /// The length in bytes.
@@ -50,7 +50,7 @@ impl Store {
     ///
     /// The second value is an error that made some or all blobs unreadable. The operator has to fix
     /// it.
-    pub fn lent(&self) -> (Vec<Lent>, Option<io::Error>) {
+    pub fn lent(&self) -> (Vec<RuntimeBlob>, Option<io::Error>) {
         let Some(runtime) = self.context.directory.runtime() else {
             return (Vec::new(), None);
         };
@@ -75,7 +75,7 @@ impl Store {
             {
                 Ok(file) => {
                     let changed = file.modified().unwrap_or(SystemTime::UNIX_EPOCH);
-                    found.push(Lent {
+                    found.push(RuntimeBlob {
                         task: TaskId::blob(digest),
                         length: file.len(),
                         changed,
@@ -112,7 +112,7 @@ impl Store {
             .directory
             .open_lent(task.digest())
             .map_err(|error| self.unread(error))?;
-        let (file, mut whole) = (Arc::new(file), Whole::new(task.digest()));
+        let (file, mut whole) = (Arc::new(file), BlobHasher::new(task.digest()));
         let mut proofs = Vec::new();
         for piece in (0..geometry.pieces()).map(PieceIndex) {
             limit.clear().await;
@@ -214,7 +214,7 @@ impl Store {
                 return Err(StoreError::Gone);
             }
             self.make_room(geometry.length())?;
-            Files::create(directory, *blob.task(), geometry)?
+            BlobFiles::create(directory, *blob.task(), geometry)?
         };
         let copied = (0..geometry.pieces())
             .map(PieceIndex)
@@ -234,7 +234,7 @@ impl Store {
                 // Another blob for this task may own the partial files by now.
                 if !lock(&self.index).contains_key(blob.task()) {
                     directory
-                        .remove(Place::Partial, digest)
+                        .remove(CacheArea::Partial, digest)
                         .map_err(unwritten)?;
                 }
                 return Err(StoreError::Gone);
@@ -242,14 +242,15 @@ impl Store {
             let mut open = lock(&blob.files);
             let moved = copied.and_then(|()| {
                 directory
-                    .relocate(Place::Partial, Place::Blobs, digest)
+                    .relocate(CacheArea::Partial, CacheArea::Blobs, digest)
                     .map_err(unwritten)
             });
-            let moved = moved.inspect_err(|_| drop(directory.remove(Place::Partial, digest)))?;
-            blob.look(|state| state.place = Place::Blobs);
+            let moved =
+                moved.inspect_err(|_| drop(directory.remove(CacheArea::Partial, digest)))?;
+            blob.look(|state| state.place = CacheArea::Blobs);
             *open = Weak::new();
             directory
-                .remove(Place::Borrowed, digest)
+                .remove(CacheArea::Borrowed, digest)
                 .map_err(unwritten)?;
             moved
         };
@@ -267,7 +268,7 @@ impl Store {
 
 /// Restores the blobs that an earlier run borrowed. Drops those that are now in the cache or no
 /// longer in the runtime. Blocking.
-pub(super) fn recover(context: &Arc<Context>, index: &mut BTreeMap<TaskId, Arc<Blob>>) {
+pub(super) fn recover(context: &Arc<StoreContext>, index: &mut BTreeMap<TaskId, Arc<Blob>>) {
     let directory = &context.directory;
     let journals = listing::borrowed(directory).unwrap_or_else(|error| {
         tracing::warn!(%error, "the blobs of the container runtime will be read again");
@@ -275,17 +276,17 @@ pub(super) fn recover(context: &Arc<Context>, index: &mut BTreeMap<TaskId, Arc<B
     });
     for digest in journals {
         let task = TaskId::blob(digest);
-        let whole = |files: &Files| {
+        let whole = |files: &BlobFiles| {
             files
                 .length()
                 .is_ok_and(|length| length == files.geometry.length())
         };
-        match Files::found(directory, Place::Borrowed, digest) {
+        match BlobFiles::found(directory, CacheArea::Borrowed, digest) {
             Ok(Some(files)) if !index.contains_key(&task) && whole(&files) => {
                 index.insert(task, Arc::new(known(context, task, files.geometry)));
             }
             _ => {
-                if let Err(error) = directory.remove(Place::Borrowed, &digest) {
+                if let Err(error) = directory.remove(CacheArea::Borrowed, &digest) {
                     tracing::warn!(%task, %error, "a file of the cache was left behind");
                 }
             }
@@ -298,13 +299,13 @@ fn is_abandoned(blob: &Arc<Blob>) -> bool {
     !in_use(blob) && blob.held().count() < blob.geometry().pieces()
 }
 
-fn known(context: &Arc<Context>, task: TaskId, geometry: Geometry) -> Blob {
+fn known(context: &Arc<StoreContext>, task: TaskId, geometry: Geometry) -> Blob {
     Blob::new(
         context,
         task,
         geometry,
         Bitmap::full(geometry.pieces()),
-        Place::Borrowed,
+        CacheArea::Borrowed,
         Duration::ZERO,
     )
 }

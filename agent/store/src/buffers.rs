@@ -13,16 +13,16 @@ const KEPT_MAX: usize = 32;
 
 /// A pool of idle chunk-sized buffers.
 #[derive(Debug, Default)]
-pub(super) struct Buffers(Mutex<Vec<Vec<u8>>>);
+pub(super) struct BufferPool(Mutex<Vec<Vec<u8>>>);
 
 /// The filled prefix of a buffer. The buffer returns to the pool when its last reader is done.
-struct Lent {
+struct PooledBuffer {
     buffer: Vec<u8>,
     length: usize,
-    home: Arc<Buffers>,
+    home: Arc<BufferPool>,
 }
 
-impl Buffers {
+impl BufferPool {
     /// Lets `fill` write `length` bytes, at most one chunk. Returns `None` if that fails.
     pub(super) fn filled(
         self: &Arc<Self>,
@@ -36,7 +36,7 @@ impl Buffers {
         }
         let spare = lock(&self.0).pop();
         let buffer = spare.unwrap_or_else(|| vec![0; CHUNK_BYTES]);
-        let mut lent = Lent {
+        let mut lent = PooledBuffer {
             buffer,
             length,
             home: Arc::clone(self),
@@ -46,13 +46,13 @@ impl Buffers {
     }
 }
 
-impl AsRef<[u8]> for Lent {
+impl AsRef<[u8]> for PooledBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.buffer[..self.length]
     }
 }
 
-impl Drop for Lent {
+impl Drop for PooledBuffer {
     fn drop(&mut self) {
         let mut spare = lock(&self.home.0);
         if spare.len() < KEPT_MAX {
@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn a_buffer_is_used_again_when_its_last_reader_is_done() {
-        let buffers = Arc::new(Buffers::default());
+        let buffers = Arc::new(BufferPool::default());
         let spare = || lock(&buffers.0).len();
         let fill = |byte| {
             move |into: &mut [u8]| {

@@ -63,7 +63,7 @@ const PROBE: &str = "probe";
 
 /// The subdirectory that holds a blob's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum CacheArea {
     /// Incomplete, or not yet verified.
     Partial,
     /// Published.
@@ -72,7 +72,7 @@ pub(super) enum Place {
     Borrowed,
 }
 
-impl Place {
+impl CacheArea {
     fn name(self) -> &'static str {
         match self {
             Self::Partial => "partial",
@@ -83,7 +83,7 @@ impl Place {
 }
 
 /// The cache directory, locked while it is open.
-pub(super) struct Directory {
+pub(super) struct CacheDirectory {
     path: PathBuf,
     /// The directory in which a container runtime stores blobs, as `<algorithm>/<hex>`.
     runtime: Option<PathBuf>,
@@ -93,11 +93,11 @@ pub(super) struct Directory {
 
 /// The directories that a move changed.
 #[must_use = "a move is durable only after its directories were synced"]
-pub(super) struct Moved {
+pub(super) struct ChangedDirectories {
     changed: Vec<OwnedFd>,
 }
 
-impl Moved {
+impl ChangedDirectories {
     /// Makes the move durable.
     pub(super) fn sync(&self) -> io::Result<()> {
         for folder in &self.changed {
@@ -107,7 +107,7 @@ impl Moved {
     }
 }
 
-impl Directory {
+impl CacheDirectory {
     /// Creates an unopened handle for the cache at `path`. `runtime` is the runtime's blob
     /// directory.
     pub(super) fn new(path: &Path, runtime: Option<&Path>) -> Self {
@@ -181,7 +181,7 @@ impl Directory {
 
     /// Creates the subdirectories that all blobs share.
     fn make_folders(&self, root: BorrowedFd<'_>) -> Result<(), StoreError> {
-        for place in [Place::Partial, Place::Blobs] {
+        for place in [CacheArea::Partial, CacheArea::Blobs] {
             let path = self.path.join(place.name());
             let folder = made(root, &path)?;
             for algorithm in ALGORITHMS {
@@ -200,13 +200,13 @@ impl Directory {
     /// their parents to it.
     fn folder(
         &self,
-        place: Place,
+        place: CacheArea,
         digest: &Digest,
         mut made: Option<&mut Vec<OwnedFd>>,
     ) -> io::Result<OwnedFd> {
         let hex = digest.hex();
         let names = [place.name(), digest.algorithm(), &hex[..2]];
-        let depth = if place == Place::Blobs { 3 } else { 2 };
+        let depth = if place == CacheArea::Blobs { 3 } else { 2 };
         let mut folder = self.root()?.try_clone()?;
         for name in &names[..depth] {
             if let Some(made) = &mut made {
@@ -245,12 +245,12 @@ impl Directory {
     }
 
     /// Returns whether a blob's files still exist. Other disk errors count as `true`.
-    pub(super) fn has(&self, place: Place, digest: &Digest) -> bool {
+    pub(super) fn has(&self, place: CacheArea, digest: &Digest) -> bool {
         let [bytes, journal] = names(place, digest);
         let looked = self.folder(place, digest, None).and_then(|folder| {
             match place {
-                Place::Borrowed => rustix::fs::lstat(self.lent(digest)?)?,
-                Place::Partial | Place::Blobs => {
+                CacheArea::Borrowed => rustix::fs::lstat(self.lent(digest)?)?,
+                CacheArea::Partial | CacheArea::Blobs => {
                     rustix::fs::statat(&folder, &bytes, AtFlags::SYMLINK_NOFOLLOW)?
                 }
             };
@@ -264,7 +264,7 @@ impl Directory {
     }
 
     /// Opens a blob's data file and journal, read-only if the disk is read-only.
-    pub(super) fn open_pair(&self, place: Place, digest: &Digest) -> io::Result<(File, File)> {
+    pub(super) fn open_pair(&self, place: CacheArea, digest: &Digest) -> io::Result<(File, File)> {
         let (folder, [bytes, journal]) = (self.folder(place, digest, None)?, names(place, digest));
         let pair = |flags: OFlags| -> io::Result<(File, File)> {
             let open = |name: &str| {
@@ -275,7 +275,7 @@ impl Directory {
                     Mode::empty(),
                 ))
             };
-            let bytes = if place == Place::Borrowed {
+            let bytes = if place == CacheArea::Borrowed {
                 self.open_lent(digest)
             } else {
                 open(&bytes)
@@ -291,8 +291,8 @@ impl Directory {
     /// Creates empty files for a partial blob, replacing any existing ones.
     pub(super) fn create_pair(&self, digest: &Digest) -> io::Result<(File, File)> {
         let (folder, [bytes, journal]) = (
-            self.cleared(Place::Partial, digest)?,
-            names(Place::Partial, digest),
+            self.cleared(CacheArea::Partial, digest)?,
+            names(CacheArea::Partial, digest),
         );
         Ok((create(&folder, &bytes)?, create(&folder, &journal)?))
     }
@@ -300,20 +300,20 @@ impl Directory {
     /// Creates an empty journal for a borrowed blob, replacing any existing one.
     pub(super) fn create_journal(&self, digest: &Digest) -> io::Result<File> {
         let (folder, [_, journal]) = (
-            self.cleared(Place::Borrowed, digest)?,
-            names(Place::Borrowed, digest),
+            self.cleared(CacheArea::Borrowed, digest)?,
+            names(CacheArea::Borrowed, digest),
         );
         create(&folder, &journal)
     }
 
     /// Removes a blob's files and returns their directory.
-    fn cleared(&self, place: Place, digest: &Digest) -> io::Result<OwnedFd> {
+    fn cleared(&self, place: CacheArea, digest: &Digest) -> io::Result<OwnedFd> {
         self.remove(place, digest)?;
         self.folder(place, digest, Some(&mut Vec::new()))
     }
 
     /// Removes a blob's files. Missing files are not an error.
-    pub(super) fn remove(&self, place: Place, digest: &Digest) -> io::Result<()> {
+    pub(super) fn remove(&self, place: CacheArea, digest: &Digest) -> io::Result<()> {
         let folder = match self.folder(place, digest, None) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             folder => folder?,
@@ -332,7 +332,12 @@ impl Directory {
     /// Moves those of a blob's files that are at `from`. Calling it again completes a move that a
     /// crash interrupted. The move is durable once the returned directories are synced. That may
     /// take seconds, so the caller does it without holding a lock.
-    pub(super) fn relocate(&self, from: Place, to: Place, digest: &Digest) -> io::Result<Moved> {
+    pub(super) fn relocate(
+        &self,
+        from: CacheArea,
+        to: CacheArea,
+        digest: &Digest,
+    ) -> io::Result<ChangedDirectories> {
         let mut changed = Vec::new();
         let source = self.folder(from, digest, None)?;
         let target = self.folder(to, digest, Some(&mut changed))?;
@@ -348,7 +353,7 @@ impl Directory {
             }
         }
         changed.extend([target, source]);
-        Ok(Moved { changed })
+        Ok(ChangedDirectories { changed })
     }
 
     /// Returns the size of the file system and the bytes available to an unprivileged process.
@@ -362,8 +367,8 @@ impl Directory {
 }
 
 /// Returns the names of a blob's data file and journal.
-fn names(place: Place, digest: &Digest) -> [String; 2] {
-    let suffix = if place == Place::Partial {
+fn names(place: CacheArea, digest: &Digest) -> [String; 2] {
+    let suffix = if place == CacheArea::Partial {
         "journal"
     } else {
         "pieces"

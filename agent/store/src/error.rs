@@ -72,7 +72,7 @@ pub enum StoreError {
     },
     /// A piece that was stored when the reader was created was corrupt on disk and has been
     /// dropped. All bytes returned so far are correct. Check [`Blob::held`](super::Blob::held)
-    /// again, fetch the missing pieces, and resume from [`Reader::offset`](super::Reader::offset)
+    /// again, fetch the missing pieces, and resume from [`BlobReader::offset`](super::BlobReader::offset)
     /// with a new reader.
     #[error("a piece was lost on the disk")]
     Lost,

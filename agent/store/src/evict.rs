@@ -12,14 +12,14 @@ use darter_tracker::TaskId;
 
 /// An amount of disk space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Space {
+pub enum DiskSpace {
     /// Bytes.
     Bytes(u64),
     /// Percent of the file system that the cache is on, 0 to 100.
     Percent(u8),
 }
 
-impl Space {
+impl DiskSpace {
     /// Returns the amount in bytes on a file system of `total_bytes`.
     #[must_use]
     pub fn bytes(self, total_bytes: u64) -> u64 {
@@ -49,7 +49,7 @@ const RELAY_IDLE: Duration = Duration::from_secs(60);
 
 /// The cache limits, resolved for the current disk.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Limits {
+pub(super) struct CacheLimits {
     /// Bytes that may be stored for peers even when the limits are reached.
     pub(super) relay_bytes: u64,
     /// The total size of all blobs.
@@ -62,7 +62,7 @@ pub(super) struct Limits {
 
 /// A blob that is considered for eviction.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Candidate {
+pub(super) struct EvictionCandidate {
     pub(super) task: TaskId,
     pub(super) bytes: u64,
     pub(super) idle: Duration,
@@ -78,8 +78,8 @@ pub(super) struct Candidate {
 /// enough, and then nothing should be evicted.
 pub(super) fn room_for(
     wanted: u64,
-    candidates: Vec<Candidate>,
-    limits: &Limits,
+    candidates: Vec<EvictionCandidate>,
+    limits: &CacheLimits,
     free_bytes: u64,
 ) -> Option<Vec<TaskId>> {
     let evictable: u64 = candidates
@@ -98,7 +98,11 @@ pub(super) fn room_for(
 
 /// Returns the blobs for a periodic sweep to evict: those idle for too long, then as much of the
 /// excess over the limits as possible.
-pub(super) fn overdue(candidates: Vec<Candidate>, limits: &Limits, free_bytes: u64) -> Vec<TaskId> {
+pub(super) fn overdue(
+    candidates: Vec<EvictionCandidate>,
+    limits: &CacheLimits,
+    free_bytes: u64,
+) -> Vec<TaskId> {
     let (expired, rest): (Vec<_>, Vec<_>) = candidates
         .into_iter()
         .partition(|blob| !blob.in_use && (blob.void || !blob.pinned && blob.idle > limits.idle));
@@ -122,10 +126,10 @@ pub(super) fn overdue(candidates: Vec<Candidate>, limits: &Limits, free_bytes: u
 
 /// Filters out the blobs that peers may still request, most recently used first.
 fn without_relayed(
-    mut candidates: Vec<Candidate>,
-    limits: &Limits,
+    mut candidates: Vec<EvictionCandidate>,
+    limits: &CacheLimits,
     free_bytes: u64,
-) -> Vec<Candidate> {
+) -> Vec<EvictionCandidate> {
     let mut room = relay(limits, &candidates, free_bytes);
     candidates.sort_by_key(|blob| blob.idle);
     candidates.retain(|blob| {
@@ -137,7 +141,7 @@ fn without_relayed(
 }
 
 /// Returns the total size that blobs may have regardless of the other limits.
-fn relay(limits: &Limits, candidates: &[Candidate], free_bytes: u64) -> u64 {
+fn relay(limits: &CacheLimits, candidates: &[EvictionCandidate], free_bytes: u64) -> u64 {
     if limits.relay_bytes == 0 {
         return 0;
     }
@@ -146,14 +150,19 @@ fn relay(limits: &Limits, candidates: &[Candidate], free_bytes: u64) -> u64 {
     limits.relay_bytes.max(large).min(free / RELAY_PART)
 }
 
-fn total(candidates: &[Candidate]) -> u64 {
+fn total(candidates: &[EvictionCandidate]) -> u64 {
     candidates
         .iter()
         .fold(0, |sum, blob| sum.saturating_add(blob.bytes))
 }
 
 /// Returns the number of bytes by which the cache would exceed one of its limits.
-fn excess(wanted: u64, candidates: &[Candidate], limits: &Limits, free_bytes: u64) -> u64 {
+fn excess(
+    wanted: u64,
+    candidates: &[EvictionCandidate],
+    limits: &CacheLimits,
+    free_bytes: u64,
+) -> u64 {
     let over_size = total(candidates)
         .saturating_add(wanted)
         .saturating_sub(limits.max_bytes);
@@ -164,7 +173,7 @@ fn excess(wanted: u64, candidates: &[Candidate], limits: &Limits, free_bytes: u6
     over_size.max(over_free)
 }
 
-fn shed(mut candidates: Vec<Candidate>, over: u64) -> Vec<TaskId> {
+fn shed(mut candidates: Vec<EvictionCandidate>, over: u64) -> Vec<TaskId> {
     candidates.retain(|blob| !blob.in_use && blob.bytes > 0);
     candidates.sort_by_key(|blob| std::cmp::Reverse(blob.idle));
     let mut freed = 0_u64;
@@ -185,16 +194,16 @@ mod tests {
     use darter_tracker::Digest;
     use proptest::prelude::*;
 
-    const LIMITS: Limits = Limits {
+    const LIMITS: CacheLimits = CacheLimits {
         relay_bytes: 0,
         max_bytes: 100,
         min_free_bytes: 10,
         idle: Duration::from_secs(3600),
     };
 
-    fn blob(id: u8, bytes: u64, idle: u64, in_use: bool) -> Candidate {
+    fn blob(id: u8, bytes: u64, idle: u64, in_use: bool) -> EvictionCandidate {
         let task = TaskId::blob(Digest::Sha256([id; 32]));
-        Candidate {
+        EvictionCandidate {
             task,
             bytes,
             idle: Duration::from_secs(idle),
@@ -215,7 +224,7 @@ mod tests {
     fn a_pinned_blob_goes_only_when_others_fill_the_disk() {
         let cache = || {
             vec![
-                Candidate {
+                EvictionCandidate {
                     pinned: true,
                     ..blob(1, 40, 9999, false)
                 },
@@ -225,7 +234,7 @@ mod tests {
         assert!(overdue(cache(), &LIMITS, 1000).is_empty());
         assert_eq!(room_for(60, cache(), &LIMITS, 1000).map(ids), Some(vec![2]));
         assert_eq!(room_for(61, cache(), &LIMITS, 1000), None);
-        let crowded = Limits {
+        let crowded = CacheLimits {
             min_free_bytes: 100,
             ..LIMITS
         };
@@ -265,7 +274,7 @@ mod tests {
 
     #[test]
     fn what_is_pulled_is_passed_on_by_a_disk_that_may_keep_nothing() {
-        let limits = Limits {
+        let limits = CacheLimits {
             relay_bytes: 50,
             min_free_bytes: 5000,
             ..LIMITS
@@ -306,7 +315,7 @@ mod tests {
 
     #[test]
     fn idle_blobs_go_by_themselves() {
-        const LIMITS: Limits = Limits {
+        const LIMITS: CacheLimits = CacheLimits {
             idle: Duration::from_secs(60),
             ..super::tests::LIMITS
         };
@@ -317,7 +326,7 @@ mod tests {
             blob(4, 30, 7, false),
         ];
         assert_eq!(ids(overdue(cache, &LIMITS, 1000)), [1, 3]);
-        let void = Candidate {
+        let void = EvictionCandidate {
             void: true,
             ..blob(1, 0, 0, false)
         };
@@ -347,7 +356,7 @@ mod tests {
                     .map(|((bytes, idle, used), id)| blob(id, bytes, idle, used))
                     .collect();
             let fits = |gone: &[TaskId]| {
-                let (out, stay): (Vec<Candidate>, Vec<Candidate>) =
+                let (out, stay): (Vec<EvictionCandidate>, Vec<EvictionCandidate>) =
                     cache.iter().copied().partition(|blob| gone.contains(&blob.task));
                 let freed: u64 = out.iter().map(|blob| blob.bytes).sum();
                 let kept: u64 = stay.iter().map(|blob| blob.bytes).sum();

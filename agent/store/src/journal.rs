@@ -42,7 +42,7 @@ pub(super) fn header(task: &TaskId, geometry: &Geometry) -> Vec<u8> {
 /// another version or task.
 pub(super) fn read_header(task: &TaskId, bytes: &[u8]) -> Option<Geometry> {
     let bytes: &[u8; HEADER_BYTES] = bytes.get(..HEADER_BYTES)?.try_into().ok()?;
-    let mut rest = Reader(bytes);
+    let mut rest = JournalCursor(bytes);
     if rest.take::<8>()? != MAGIC || u32::from_le_bytes(rest.take()?) != VERSION {
         return None;
     }
@@ -82,7 +82,7 @@ pub(super) fn read_record(
     bytes: &[u8],
 ) -> Option<PieceProof> {
     let bytes: &[u8; RECORD_BYTES] = bytes.try_into().ok()?;
-    let mut rest = Reader(bytes);
+    let mut rest = JournalCursor(bytes);
     if u32::from_le_bytes(rest.take()?) != piece.0 || !sealed(task, geometry, bytes) {
         return None;
     }
@@ -140,9 +140,9 @@ fn seal(task: &TaskId, geometry: &Geometry, mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-struct Reader<'a>(&'a [u8]);
+struct JournalCursor<'a>(&'a [u8]);
 
-impl Reader<'_> {
+impl JournalCursor<'_> {
     fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (field, rest) = self.0.split_first_chunk::<N>()?;
         self.0 = rest;

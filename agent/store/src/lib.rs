@@ -16,7 +16,7 @@
 //!
 //! Invariants:
 //!
-//! - Bytes leave through a [`Reader`] or [`Blob::piece`] only after `verify` has checked them, and
+//! - Bytes leave through a [`BlobReader`] or [`Blob::piece`] only after `verify` has checked them, and
 //!   never from a blob that is known to be poisoned.
 //! - A record enters the journal only after the kernel has accepted its piece, and the piece
 //!   becomes readable only after that.
@@ -56,24 +56,24 @@ use tokio::sync::broadcast;
 use tokio_util::task::TaskTracker;
 
 pub use self::blob::Blob;
-pub use self::borrowed::Lent;
+pub use self::borrowed::RuntimeBlob;
 pub use self::error::StoreError;
-pub use self::evict::{RELAY_BYTES, Space};
-pub use self::read::Reader;
-pub use self::state::{Outcome, Progress};
-pub use self::upkeep::Health;
-pub use self::verify::Hashed;
+pub use self::evict::{DiskSpace, RELAY_BYTES};
+pub use self::read::BlobReader;
+pub use self::state::{BlobProgress, BlobStatus};
+pub use self::upkeep::CacheHealth;
+pub use self::verify::HashedBytes;
 
-use self::buffers::Buffers;
+use self::buffers::BufferPool;
 pub use self::directory::objection;
-use self::directory::{Directory, Place};
-use self::evict::{Candidate, Limits};
-use self::memory::Memory;
-use self::partial::Files;
-use self::state::State;
+use self::directory::{CacheArea, CacheDirectory};
+use self::evict::{CacheLimits, EvictionCandidate};
+use self::memory::PieceCache;
+use self::partial::BlobFiles;
+use self::state::BlobState;
 use darter_common::lock::lock;
 use darter_common::metrics::Metrics;
-use darter_common::readable::Size;
+use darter_common::readable::ByteSize;
 
 /// Removals by which a listener may lag, more than one sweep evicts from a typical cache. A
 /// listener that lags further gets an error and announces [`Store::tasks`] again.
@@ -94,16 +94,16 @@ const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// The cache configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
+pub struct StoreSettings {
     /// The cache directory. It is created if missing, and rejected unless the agent's user has sole
     /// control of it.
     pub dir: PathBuf,
     /// The blob directory of a container runtime, whose blobs are served to peers in place.
     pub runtime_blobs: Option<PathBuf>,
     /// The total size of all blobs, with partial ones counted in full. 0 disables the cache.
-    pub max_size: Space,
+    pub max_size: DiskSpace,
     /// The space to leave free on the file system.
-    pub min_free: Space,
+    pub min_free: DiskSpace,
     /// Bytes that may be stored for peers beyond both limits, as long as the nodes of a rollout
     /// request them. Ignored if `max_size` is 0.
     pub relay_bytes: u64,
@@ -117,12 +117,12 @@ pub struct Settings {
     pub put_off: Duration,
 }
 
-impl Settings {
-    fn limits(&self, total_bytes: u64) -> Limits {
+impl StoreSettings {
+    fn limits(&self, total_bytes: u64) -> CacheLimits {
         let [max_bytes, min_free_bytes] =
             [self.max_size, self.min_free].map(|space| space.bytes(total_bytes));
         let relay_bytes = if max_bytes == 0 { 0 } else { self.relay_bytes };
-        Limits {
+        CacheLimits {
             relay_bytes,
             max_bytes,
             min_free_bytes,
@@ -144,7 +144,7 @@ pub enum Removal {
 
 /// The cache of one agent.
 pub struct Store {
-    context: Arc<Context>,
+    context: Arc<StoreContext>,
     index: Mutex<BTreeMap<TaskId, Arc<Blob>>>,
     removed: broadcast::Sender<TaskId>,
     /// The reason the cache is unwritable.
@@ -156,15 +156,15 @@ pub struct Store {
 }
 
 /// The state that the store shares with its blobs.
-struct Context {
+struct StoreContext {
     store: Weak<Store>,
-    settings: Settings,
-    directory: Directory,
+    settings: StoreSettings,
+    directory: CacheDirectory,
     metrics: Arc<Metrics>,
     /// Recently received pieces.
-    memory: Memory,
+    memory: PieceCache,
     /// Buffers for client reads.
-    buffers: Arc<Buffers>,
+    buffers: Arc<BufferPool>,
     /// Lets one blob be synced at a time.
     publishing: tokio::sync::Mutex<()>,
     /// All jobs that run on blocking threads or are waiting to.
@@ -177,7 +177,7 @@ struct Context {
     disk: Mutex<()>,
 }
 
-impl Context {
+impl StoreContext {
     /// Runs `work` on a blocking thread. Closing the store waits for it.
     async fn blocking<T: Send + 'static>(
         &self,
@@ -198,13 +198,13 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the directory is in use by another process, or is open to other users.
-    pub fn open(settings: Settings, metrics: Arc<Metrics>) -> Result<Arc<Self>, StoreError> {
+    pub fn open(settings: StoreSettings, metrics: Arc<Metrics>) -> Result<Arc<Self>, StoreError> {
         let store = Arc::new_cyclic(|store| {
-            let context = Context {
+            let context = StoreContext {
                 store: store.clone(),
-                directory: Directory::new(&settings.dir, settings.runtime_blobs.as_deref()),
+                directory: CacheDirectory::new(&settings.dir, settings.runtime_blobs.as_deref()),
                 metrics,
-                memory: Memory::new(settings.memory_bytes),
+                memory: PieceCache::new(settings.memory_bytes),
                 buffers: Arc::default(),
                 publishing: tokio::sync::Mutex::default(),
                 jobs: TaskTracker::new(),
@@ -267,14 +267,14 @@ impl Store {
             return Ok(blob);
         }
         self.make_room(geometry.length())?;
-        drop(Files::create(&self.context.directory, *task, geometry)?);
+        drop(BlobFiles::create(&self.context.directory, *task, geometry)?);
         let held = Bitmap::new(geometry.pieces());
         let blob = Arc::new(Blob::new(
             &self.context,
             *task,
             geometry,
             held,
-            Place::Partial,
+            CacheArea::Partial,
             Duration::ZERO,
         ));
         lock(&self.index).insert(*task, Arc::clone(&blob));
@@ -296,7 +296,7 @@ impl Store {
     pub fn remove(&self, task: &TaskId) -> Removal {
         let _disk = lock(&self.context.disk);
         let mut removal = Removal::NotHeld;
-        let choose = |candidates: Vec<Candidate>| {
+        let choose = |candidates: Vec<EvictionCandidate>| {
             match candidates.iter().find(|candidate| candidate.task == *task) {
                 Some(candidate) if candidate.in_use => removal = Removal::InUse,
                 Some(_) => removal = Removal::Done,
@@ -412,7 +412,7 @@ impl Store {
         };
         let held = *blob.geometry();
         let outcome = blob.look(|state| state.outcome());
-        if outcome == Outcome::Poisoned {
+        if outcome == BlobStatus::Poisoned {
             return Err(StoreError::Poisoned);
         }
         if !blob.is_there() {
@@ -420,11 +420,12 @@ impl Store {
             self.take_out(task);
             return Ok(None);
         }
-        if held == geometry || (outcome == Outcome::Complete && held.length() == geometry.length())
+        if held == geometry
+            || (outcome == BlobStatus::Complete && held.length() == geometry.length())
         {
             return Ok(Some(Arc::clone(blob)));
         }
-        if outcome == Outcome::Complete || in_use(blob) {
+        if outcome == BlobStatus::Complete || in_use(blob) {
             return Err(StoreError::Geometry { held });
         }
         if let Some(blob) = index.remove(task) {
@@ -436,7 +437,7 @@ impl Store {
 
     /// Returns the limits and the free bytes for the current disk, which may have been mounted or
     /// resized since startup. A disk that reports no size counts as unlimited and empty.
-    fn limits(&self) -> (Limits, u64) {
+    fn limits(&self) -> (CacheLimits, u64) {
         let (total_bytes, free_bytes) = self
             .context
             .directory
@@ -460,7 +461,7 @@ impl Store {
         if fits {
             return Ok(());
         }
-        let Limits {
+        let CacheLimits {
             max_bytes,
             min_free_bytes,
             ..
@@ -468,10 +469,10 @@ impl Store {
         let reason = format!(
             "cache.max_size is {}; {} are free on the disk of {}, of which cache.min_free leaves \
              {} to others",
-            Size(max_bytes),
-            Size(free_bytes),
+            ByteSize(max_bytes),
+            ByteSize(free_bytes),
             self.context.directory.path().display(),
-            Size(min_free_bytes)
+            ByteSize(min_free_bytes)
         );
         Err(StoreError::Full {
             bytes: wanted,
@@ -480,19 +481,19 @@ impl Store {
     }
 
     /// Evicts the blobs that `choose` returns. The caller holds the disk lock.
-    fn evict(&self, choose: impl FnOnce(Vec<Candidate>) -> Vec<TaskId>, now: Instant) {
+    fn evict(&self, choose: impl FnOnce(Vec<EvictionCandidate>) -> Vec<TaskId>, now: Instant) {
         let gone: Vec<Arc<Blob>> = {
             // While this lock is held, no caller can acquire an unused blob.
             let mut index = lock(&self.index);
             let pinned = lock(&self.pinned);
             let own = index.values().filter(|blob| !blob.is_borrowed());
-            let candidates = own.map(|blob| Candidate {
+            let candidates = own.map(|blob| EvictionCandidate {
                 task: *blob.task(),
                 bytes: blob.allocated_bytes(),
                 idle: blob.look(|state| state.idle(now)),
                 in_use: in_use(blob),
                 pinned: pinned.contains(blob.task()),
-                void: blob.look(|state| state.outcome()) == Outcome::Poisoned,
+                void: blob.look(|state| state.outcome()) == BlobStatus::Poisoned,
             });
             let chosen = choose(candidates.collect());
             chosen
@@ -512,7 +513,7 @@ impl Store {
     /// Removes the files of a blob that has left the index. The caller holds the disk lock.
     fn erase(&self, blob: &Blob) {
         let place = blob.look(|state| state.place);
-        blob.change(State::leave);
+        blob.change(BlobState::leave);
         blob.context.memory.forget_all(blob.id);
         if let Err(error) = self.context.directory.remove(place, blob.task().digest()) {
             tracing::warn!(task = %blob.task(), %error, "a file of the cache could not be removed");
@@ -524,7 +525,9 @@ impl Store {
     fn note_uses(&self) {
         let used: Vec<_> = {
             let index = lock(&self.index);
-            let used = index.values().filter(|blob| blob.look(State::take_used));
+            let used = index
+                .values()
+                .filter(|blob| blob.look(BlobState::take_used));
             used.map(|blob| (*blob.task(), blob.look(|state| state.place)))
                 .collect()
         };
@@ -541,7 +544,7 @@ impl Store {
     }
 
     fn used(&self, blob: &Arc<Blob>) {
-        blob.look(State::touch);
+        blob.look(BlobState::touch);
         // A recovered partial blob may be complete, or may have a prefix that is not hashed yet.
         verify::kick(blob);
     }
@@ -549,9 +552,9 @@ impl Store {
     /// Returns whether any blob is being written.
     pub fn is_fetching(&self) -> bool {
         let index = lock(&self.index);
-        index
-            .values()
-            .any(|blob| in_use(blob) && blob.look(|state| state.outcome()) == Outcome::Incomplete)
+        index.values().any(|blob| {
+            in_use(blob) && blob.look(|state| state.outcome()) == BlobStatus::Incomplete
+        })
     }
 
     /// Returns whether `blob` is the indexed blob for its task.

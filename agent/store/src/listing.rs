@@ -6,17 +6,17 @@ use std::path::Path;
 
 use darter_tracker::Digest;
 
-use super::directory::{ALGORITHMS, Directory, check};
+use super::directory::{ALGORITHMS, CacheDirectory, check};
 use super::error::StoreError;
 
 /// Records which of a blob's two files exist in one subdirectory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Pair {
+pub(super) struct FilePresence {
     pub(super) bytes: bool,
     pub(super) journal: bool,
 }
 
-impl Pair {
+impl FilePresence {
     fn add(&mut self, is_journal: bool) {
         if is_journal {
             self.journal = true
@@ -28,15 +28,15 @@ impl Pair {
 
 /// The files on disk for one digest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Found {
-    pub(super) partial: Pair,
-    pub(super) blobs: Pair,
+pub(super) struct DiskEntry {
+    pub(super) partial: FilePresence,
+    pub(super) blobs: FilePresence,
 }
 
 /// Returns the regular files of every digest, ignoring other names. The directory must have just
 /// been opened, which guarantees that the algorithm subdirectories exist and are safe.
-pub(super) fn scan(directory: &Directory) -> Result<BTreeMap<Digest, Found>, StoreError> {
-    let mut found: BTreeMap<Digest, Found> = BTreeMap::new();
+pub(super) fn scan(directory: &CacheDirectory) -> Result<BTreeMap<Digest, DiskEntry>, StoreError> {
+    let mut found: BTreeMap<Digest, DiskEntry> = BTreeMap::new();
     let read = |folder: &Path, algorithm, suffix| {
         files(folder, algorithm, suffix).map_err(|error| StoreError::unreadable(folder, error))
     };
@@ -62,7 +62,7 @@ pub(super) fn scan(directory: &Directory) -> Result<BTreeMap<Digest, Found>, Sto
 }
 
 /// Returns the borrowed blobs that have a journal.
-pub(super) fn borrowed(directory: &Directory) -> io::Result<Vec<Digest>> {
+pub(super) fn borrowed(directory: &CacheDirectory) -> io::Result<Vec<Digest>> {
     digests(&directory.path().join("borrowed"), ".pieces")
 }
 

@@ -28,30 +28,30 @@ const PART_MAX: u64 = 2;
 pub(super) struct BlobId(u64);
 
 /// The pieces of all blobs.
-pub(super) struct Memory {
+pub(super) struct PieceCache {
     bytes_max: u64,
     /// The number of ids issued.
     named: AtomicU64,
-    shelf: Mutex<Shelf>,
+    shelf: Mutex<PieceLru>,
 }
 
-struct Shelf {
-    pieces: LruCache<(BlobId, PieceIndex), Kept>,
+struct PieceLru {
+    pieces: LruCache<(BlobId, PieceIndex), CachedPiece>,
     bytes: u64,
 }
 
-struct Kept {
+struct CachedPiece {
     piece: VerifiedPiece,
     used: Instant,
 }
 
-impl Memory {
+impl PieceCache {
     /// Creates a cache that holds up to `bytes_max`.
     pub(super) fn new(bytes_max: u64) -> Self {
         Self {
             bytes_max,
             named: AtomicU64::new(0),
-            shelf: Mutex::new(Shelf {
+            shelf: Mutex::new(PieceLru {
                 pieces: LruCache::unbounded(),
                 bytes: 0,
             }),
@@ -73,7 +73,7 @@ impl Memory {
         let key = (blob, piece.piece());
         let before = shelf.pieces.put(
             key,
-            Kept {
+            CachedPiece {
                 piece,
                 used: Instant::now(),
             },
@@ -113,12 +113,12 @@ impl Memory {
     /// Drops the pieces that have expired.
     pub(super) fn sweep(&self, now: Instant) {
         let mut shelf = lock(&self.shelf);
-        let old = |kept: &Kept| now.saturating_duration_since(kept.used) >= KEPT;
+        let old = |kept: &CachedPiece| now.saturating_duration_since(kept.used) >= KEPT;
         while shelf.pieces.peek_lru().is_some_and(|(_, kept)| old(kept)) && shelf.drop_oldest() {}
     }
 }
 
-impl Shelf {
+impl PieceLru {
     fn drop_one(&mut self, key: &(BlobId, PieceIndex)) {
         self.bytes -= self.pieces.pop(key).map_or(0, |kept| kept.bytes());
     }
@@ -130,7 +130,7 @@ impl Shelf {
     }
 }
 
-impl Kept {
+impl CachedPiece {
     fn bytes(&self) -> u64 {
         self.piece.bytes().len() as u64
     }

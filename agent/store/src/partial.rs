@@ -19,8 +19,8 @@ use darter_tracker::{Bitmap, Digest, Geometry, PieceIndex, PieceProof, TaskId};
 use rustix::fs::{Advice, FallocateFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
-use super::buffers::Buffers;
-use super::directory::{Directory, Place};
+use super::buffers::BufferPool;
+use super::directory::{CacheArea, CacheDirectory};
 use super::error::StoreError;
 use super::journal;
 use super::verify::VerifiedPiece;
@@ -32,7 +32,7 @@ const COMPARED_FOR: Duration = Duration::from_secs(60);
 const TICK: Duration = Duration::from_millis(20);
 
 /// The open data file and journal of a blob.
-pub(super) struct Files {
+pub(super) struct BlobFiles {
     pub(super) task: TaskId,
     pub(super) geometry: Geometry,
     bytes: File,
@@ -42,17 +42,17 @@ pub(super) struct Files {
     /// The earliest time at which any of them was verified.
     since: Instant,
     /// Carries `checked` over to the next opening of the files.
-    left: Arc<Left>,
+    left: Arc<CheckMemo>,
     /// Whether every read must be verified again.
     suspect: AtomicBool,
 }
 
-impl Files {
+impl BlobFiles {
     pub(super) fn new(
         task: TaskId,
         geometry: Geometry,
         (bytes, journal): (File, File),
-        left: &Arc<Left>,
+        left: &Arc<CheckMemo>,
     ) -> Self {
         let (checked, since) = left
             .take(&bytes)
@@ -72,8 +72,8 @@ impl Files {
     /// Opens the files that an earlier run left. Returns `None` if the journal is torn, or belongs
     /// to another version or task.
     pub(super) fn found(
-        directory: &Directory,
-        place: Place,
+        directory: &CacheDirectory,
+        place: CacheArea,
         digest: Digest,
     ) -> io::Result<Option<Self>> {
         let (task, pair) = (TaskId::blob(digest), directory.open_pair(place, &digest)?);
@@ -85,7 +85,7 @@ impl Files {
     /// Creates the files of a new partial blob and reserves all its space. A disk that is too small
     /// then fails before the first byte, not halfway.
     pub(super) fn create(
-        directory: &Directory,
+        directory: &CacheDirectory,
         task: TaskId,
         geometry: Geometry,
     ) -> Result<Self, StoreError> {
@@ -104,7 +104,7 @@ impl Files {
                 .write_all_at(&journal::header(&task, &geometry), 0)
         });
         if let Err(source) = outcome {
-            if let Err(error) = directory.remove(Place::Partial, task.digest()) {
+            if let Err(error) = directory.remove(CacheArea::Partial, task.digest()) {
                 tracing::warn!(%task, %error, "a file of the cache was left behind");
             }
             return Err(failed(source));
@@ -148,7 +148,7 @@ impl Files {
     /// waits for the disk.
     pub(super) fn read_cached(
         &self,
-        buffers: &Arc<Buffers>,
+        buffers: &Arc<BufferPool>,
         offset: u64,
         length: usize,
     ) -> Option<Bytes> {
@@ -254,7 +254,7 @@ impl Files {
     }
 }
 
-impl Drop for Files {
+impl Drop for BlobFiles {
     fn drop(&mut self) {
         if !self.suspect.load(Ordering::Relaxed) {
             self.left
@@ -266,25 +266,25 @@ impl Drop for Files {
 /// The pieces that were verified when a blob's files were last open. This avoids verifying them
 /// again for each successive client.
 #[derive(Debug, Default)]
-pub(super) struct Left(Mutex<Option<Compared>>);
+pub(super) struct CheckMemo(Mutex<Option<CheckedPieces>>);
 
 #[derive(Debug)]
-struct Compared {
+struct CheckedPieces {
     pieces: Bitmap,
-    file: Stamp,
+    file: FileStamp,
     /// The earliest time at which any of them was verified.
     since: Instant,
 }
 
 /// An inode and its modification time, which identify one version of one file.
-type Stamp = (u64, SystemTime);
+type FileStamp = (u64, SystemTime);
 
-impl Left {
+impl CheckMemo {
     fn put(&self, file: &File, pieces: Bitmap, since: Instant) {
         // File timestamps advance in ticks, so a second change within one tick would go unnoticed.
         let settled =
             stamp(file).filter(|(_, changed)| changed.elapsed().is_ok_and(|ago| ago > TICK));
-        *lock(&self.0) = settled.map(|file| Compared {
+        *lock(&self.0) = settled.map(|file| CheckedPieces {
             pieces,
             file,
             since,
@@ -293,7 +293,7 @@ impl Left {
 
     /// Returns the verified pieces and their time, if they are still valid for this file.
     fn take(&self, file: &File) -> Option<(Bitmap, Instant)> {
-        let Compared {
+        let CheckedPieces {
             pieces,
             file: before,
             since,
@@ -302,7 +302,7 @@ impl Left {
     }
 }
 
-fn stamp(file: &File) -> Option<Stamp> {
+fn stamp(file: &File) -> Option<FileStamp> {
     let metadata = file.metadata().ok()?;
     Some((metadata.ino(), metadata.modified().ok()?))
 }

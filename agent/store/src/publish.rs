@@ -13,11 +13,11 @@ use darter_common::lock::lock;
 
 use darter_tracker::PieceIndex;
 
-use super::Context;
+use super::StoreContext;
 use super::blob::Blob;
-use super::directory::Place;
-use super::partial::Files;
-use super::state::Outcome;
+use super::directory::CacheArea;
+use super::partial::BlobFiles;
+use super::state::BlobStatus;
 
 /// How often to check whether other fetches have finished or the store is closing.
 const LOOK: Duration = Duration::from_millis(500);
@@ -31,8 +31,8 @@ const CLOSING_MAX: Duration = Duration::from_secs(5);
 /// publishes it.
 ///
 /// Returns `false` if the bytes have changed since they were hashed, so hashing must start over.
-pub(super) fn complete(blob: &Arc<Blob>, files: &Arc<Files>, generation: u64) -> bool {
-    if !blob.change(|state| state.decide(generation, Outcome::Complete)) {
+pub(super) fn complete(blob: &Arc<Blob>, files: &Arc<BlobFiles>, generation: u64) -> bool {
+    if !blob.change(|state| state.decide(generation, BlobStatus::Complete)) {
         return false;
     }
     blob.context.memory.forget_all(blob.id);
@@ -53,7 +53,7 @@ pub(super) fn complete(blob: &Arc<Blob>, files: &Arc<Files>, generation: u64) ->
 /// evicted in the meantime.
 ///
 /// The files stay open until then, so the next reader finds the pieces already verified.
-async fn publish_later(context: Arc<Context>, blob: Weak<Blob>, files: Arc<Files>) {
+async fn publish_later(context: Arc<StoreContext>, blob: Weak<Blob>, files: Arc<BlobFiles>) {
     let until = Instant::now() + context.settings.put_off;
     while Instant::now() < until && !context.stopping.load(Ordering::Relaxed) {
         tokio::time::sleep(LOOK).await;
@@ -87,16 +87,21 @@ async fn publish_later(context: Arc<Context>, blob: Weak<Blob>, files: Arc<Files
     drop(published.await);
 }
 
-fn publish(blob: &Blob, files: &Files) {
+fn publish(blob: &Blob, files: &BlobFiles) {
     let synced = files.sync().inspect_err(|_| {
         // The kernel may drop pages that it failed to write, so earlier checks do not apply to the
         // disk.
         blob.look(|state| state.suspect = true);
         files.distrust();
     });
-    if let Err(error) =
-        synced.and_then(|()| relocate(blob, Outcome::Complete, Place::Partial, Place::Blobs))
-    {
+    if let Err(error) = synced.and_then(|()| {
+        relocate(
+            blob,
+            BlobStatus::Complete,
+            CacheArea::Partial,
+            CacheArea::Blobs,
+        )
+    }) {
         // The blob is served from `partial/`. After a restart it is hashed and published again.
         tracing::warn!(
             task = %blob.task(),
@@ -107,7 +112,12 @@ fn publish(blob: &Blob, files: &Files) {
 }
 
 /// Moves the files of a blob, if they are at `from` and its outcome is `wanted`.
-fn relocate(blob: &Blob, wanted: Outcome, from: Place, to: Place) -> std::io::Result<()> {
+fn relocate(
+    blob: &Blob,
+    wanted: BlobStatus,
+    from: CacheArea,
+    to: CacheArea,
+) -> std::io::Result<()> {
     let moved = {
         let _disk = lock(&blob.context.disk);
         let _opening = lock(&blob.files);
@@ -131,7 +141,7 @@ fn relocate(blob: &Blob, wanted: Outcome, from: Place, to: Place) -> std::io::Re
 /// proofs for assigning blame, and removes the files.
 ///
 /// Returns `false` if the bytes have changed since they were hashed, so hashing must start over.
-pub(super) fn poison(blob: &Arc<Blob>, files: &Files, generation: u64) -> bool {
+pub(super) fn poison(blob: &Arc<Blob>, files: &BlobFiles, generation: u64) -> bool {
     let proofs = files.proofs().unwrap_or_else(|error| {
         tracing::warn!(task = %blob.task(), %error, "the proofs of a poisoned blob cannot be read");
         Vec::new()
@@ -140,7 +150,7 @@ pub(super) fn poison(blob: &Arc<Blob>, files: &Files, generation: u64) -> bool {
     // free.
     let _disk = lock(&blob.context.disk);
     let decided = blob.change(|state| {
-        let decided = state.decide(generation, Outcome::Poisoned);
+        let decided = state.decide(generation, BlobStatus::Poisoned);
         if decided {
             state.blame = proofs;
             // Count it before a reader can see the outcome.
@@ -157,7 +167,7 @@ pub(super) fn poison(blob: &Arc<Blob>, files: &Files, generation: u64) -> bool {
         && let Err(error) = blob
             .context
             .directory
-            .remove(Place::Partial, blob.task().digest())
+            .remove(CacheArea::Partial, blob.task().digest())
     {
         tracing::warn!(task = %blob.task(), %error, "a file of the cache was left behind");
     }
@@ -166,7 +176,7 @@ pub(super) fn poison(blob: &Arc<Blob>, files: &Files, generation: u64) -> bool {
 
 /// Drops a piece that is corrupt on disk and keeps the rest. A published blob becomes partial
 /// again, because the replacement piece has not been hashed with the others.
-pub(super) fn lose(blob: &Blob, files: &Files, piece: PieceIndex) {
+pub(super) fn lose(blob: &Blob, files: &BlobFiles, piece: PieceIndex) {
     // Block rewrites of the piece until the end, so that a crash cannot leave it in a published
     // blob.
     let _writing = lock(&blob.writing);
@@ -199,5 +209,10 @@ fn demote(blob: &Blob) -> std::io::Result<()> {
             "its bytes belong to the container runtime",
         ));
     }
-    relocate(blob, Outcome::Incomplete, Place::Blobs, Place::Partial)
+    relocate(
+        blob,
+        BlobStatus::Incomplete,
+        CacheArea::Blobs,
+        CacheArea::Partial,
+    )
 }

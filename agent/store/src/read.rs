@@ -4,7 +4,7 @@
 //!
 //! - A piece that matched its digest is available as soon as it is stored.
 //! - Bytes that this node fetches from the registry are available as they arrive
-//!   ([`Reader::run_ahead`]), because they cannot be verified before the blob is complete. They are
+//!   ([`BlobReader::run_ahead`]), because they cannot be verified before the blob is complete. They are
 //!   compared with the stored piece before the reader continues, since that piece may have come
 //!   from elsewhere.
 //! - If the range starts at the first byte, the last piece is withheld until the blob matches its
@@ -22,17 +22,17 @@ use tokio::sync::watch;
 
 use super::blob::Blob;
 use super::error::StoreError;
-use super::partial::Files;
+use super::partial::BlobFiles;
 use super::publish;
-use super::state::{Outcome, Progress};
+use super::state::{BlobProgress, BlobStatus};
 use super::verify::{self, VerifiedRange};
 
 /// Reads a range of a blob in order, waiting for missing pieces. It holds at most one chunk in
 /// memory, and keeps the blob from being evicted.
-pub struct Reader {
+pub struct BlobReader {
     blob: Arc<Blob>,
-    progress: watch::Receiver<Progress>,
-    files: Option<Arc<Files>>,
+    progress: watch::Receiver<BlobProgress>,
+    files: Option<Arc<BlobFiles>>,
     offset: u64,
     end: u64,
     from_start: bool,
@@ -45,9 +45,9 @@ pub struct Reader {
 impl Blob {
     /// Returns a reader for `range`, clamped to the end of the blob.
     #[must_use]
-    pub fn reader(self: &Arc<Self>, range: Range<u64>) -> Reader {
+    pub fn reader(self: &Arc<Self>, range: Range<u64>) -> BlobReader {
         let end = range.end.min(self.geometry().length());
-        Reader {
+        BlobReader {
             blob: Arc::clone(self),
             progress: self.state(),
             files: None,
@@ -60,7 +60,7 @@ impl Blob {
     }
 }
 
-impl Reader {
+impl BlobReader {
     /// Returns the next 1 byte to 256 KiB, or `None` at the end of the range. Waits without a
     /// timeout, so the caller sets deadlines. Cancel safe.
     ///
@@ -189,7 +189,7 @@ impl Reader {
     /// Reads the next bytes of a piece on a blocking thread.
     async fn elsewhere(
         &self,
-        files: &Arc<Files>,
+        files: &Arc<BlobFiles>,
         piece: PieceIndex,
         offset: u64,
         left: u64,
@@ -206,7 +206,7 @@ impl Reader {
         chunk.await?
     }
 
-    async fn files(&mut self) -> Result<Arc<Files>, StoreError> {
+    async fn files(&mut self) -> Result<Arc<BlobFiles>, StoreError> {
         if let Some(files) = &self.files {
             return Ok(Arc::clone(files));
         }
@@ -223,7 +223,7 @@ impl Reader {
         self.blob.look(|state| {
             state.usable()?;
             let withheld = before_stream || self.from_start && piece == self.blob.geometry().last();
-            let open = state.outcome() == Outcome::Complete || !withheld;
+            let open = state.outcome() == BlobStatus::Complete || !withheld;
             state.touch();
             if open && state.held().contains(piece) {
                 Ok(Some(state.lost()))

@@ -14,11 +14,11 @@ use darter_common::metrics::PieceOrigin;
 use darter_tracker::{Bitmap, Digest, TaskId};
 
 use super::blob::Blob;
-use super::directory::{Directory, Place};
+use super::directory::{CacheArea, CacheDirectory};
 use super::error::StoreError;
-use super::listing::{self, Found, Pair};
-use super::partial::Files;
-use super::{Context, verify};
+use super::listing::{self, DiskEntry, FilePresence};
+use super::partial::BlobFiles;
+use super::{StoreContext, verify};
 
 /// How long pieces are verified at startup. This covers several GiB at 2 GiB/s from the page cache,
 /// without delaying a restart too much.
@@ -26,7 +26,7 @@ const CHECKING_MAX: Duration = Duration::from_secs(2);
 
 /// The classification of one digest's files.
 #[derive(Debug, PartialEq, Eq)]
-enum Verdict {
+enum RecoveryVerdict {
     Published,
     Partial,
     /// A crash occurred between the two renames of a move. Both files are complete and were synced
@@ -35,33 +35,35 @@ enum Verdict {
     Rubbish,
 }
 
-fn judge(found: &Found) -> Verdict {
-    const BOTH: Pair = Pair {
+fn judge(found: &DiskEntry) -> RecoveryVerdict {
+    const BOTH: FilePresence = FilePresence {
         bytes: true,
         journal: true,
     };
-    let other = |pair: Pair| Pair {
+    let other = |pair: FilePresence| FilePresence {
         bytes: !pair.bytes,
         journal: !pair.journal,
     };
     match found {
-        Found { blobs: BOTH, .. } => Verdict::Published,
-        Found { partial: BOTH, .. } => Verdict::Partial,
-        Found { partial, blobs } if *partial == other(*blobs) => Verdict::HalfMoved,
-        Found { .. } => Verdict::Rubbish,
+        DiskEntry { blobs: BOTH, .. } => RecoveryVerdict::Published,
+        DiskEntry { partial: BOTH, .. } => RecoveryVerdict::Partial,
+        DiskEntry { partial, blobs } if *partial == other(*blobs) => RecoveryVerdict::HalfMoved,
+        DiskEntry { .. } => RecoveryVerdict::Rubbish,
     }
 }
 
 /// A recovered blob and the time of its last use.
-struct Kept {
-    files: Files,
+struct RecoveredBlob {
+    files: BlobFiles,
     held: Bitmap,
-    place: Place,
+    place: CacheArea,
     used: SystemTime,
 }
 
 /// Reads the directory. Blocking.
-pub(super) fn recover(context: &Arc<Context>) -> Result<BTreeMap<TaskId, Arc<Blob>>, StoreError> {
+pub(super) fn recover(
+    context: &Arc<StoreContext>,
+) -> Result<BTreeMap<TaskId, Arc<Blob>>, StoreError> {
     let deadline = Instant::now() + CHECKING_MAX;
     let directory = &context.directory;
     let mut kept = Vec::new();
@@ -81,14 +83,14 @@ pub(super) fn recover(context: &Arc<Context>) -> Result<BTreeMap<TaskId, Arc<Blo
         .max()
         .unwrap_or(SystemTime::UNIX_EPOCH);
     let mut index = BTreeMap::new();
-    for Kept {
+    for RecoveredBlob {
         files,
         held,
         place,
         used,
     } in kept
     {
-        if place == Place::Partial {
+        if place == CacheArea::Partial {
             for _ in held.iter() {
                 context.metrics.piece(PieceOrigin::Disk);
             }
@@ -101,36 +103,38 @@ pub(super) fn recover(context: &Arc<Context>) -> Result<BTreeMap<TaskId, Arc<Blo
 }
 
 fn inspect(
-    directory: &Directory,
+    directory: &CacheDirectory,
     digest: Digest,
-    found: &Found,
+    found: &DiskEntry,
     deadline: Instant,
-) -> io::Result<Option<Kept>> {
+) -> io::Result<Option<RecoveredBlob>> {
     let verdict = judge(found);
-    if verdict == Verdict::HalfMoved {
+    if verdict == RecoveryVerdict::HalfMoved {
         directory
-            .relocate(Place::Partial, Place::Blobs, &digest)?
+            .relocate(CacheArea::Partial, CacheArea::Blobs, &digest)?
             .sync()?;
     }
     let (place, other) = match verdict {
-        Verdict::Published | Verdict::HalfMoved => (Place::Blobs, Place::Partial),
-        Verdict::Partial => (Place::Partial, Place::Blobs),
-        Verdict::Rubbish => {
-            directory.remove(Place::Partial, &digest)?;
-            directory.remove(Place::Blobs, &digest)?;
+        RecoveryVerdict::Published | RecoveryVerdict::HalfMoved => {
+            (CacheArea::Blobs, CacheArea::Partial)
+        }
+        RecoveryVerdict::Partial => (CacheArea::Partial, CacheArea::Blobs),
+        RecoveryVerdict::Rubbish => {
+            directory.remove(CacheArea::Partial, &digest)?;
+            directory.remove(CacheArea::Blobs, &digest)?;
             return Ok(None);
         }
     };
-    let rest = if other == Place::Partial {
+    let rest = if other == CacheArea::Partial {
         found.partial
     } else {
         found.blobs
     };
     // Nothing can be removed from a read-only disk, but its published blobs are still readable.
-    if verdict != Verdict::HalfMoved && rest != Pair::default() {
+    if verdict != RecoveryVerdict::HalfMoved && rest != FilePresence::default() {
         directory.remove(other, &digest)?;
     }
-    let kept = if place == Place::Partial {
+    let kept = if place == CacheArea::Partial {
         partial(directory, digest, deadline)
     } else {
         published(directory, digest)
@@ -142,24 +146,28 @@ fn inspect(
     Ok(kept)
 }
 
-fn published(directory: &Directory, digest: Digest) -> io::Result<Option<Kept>> {
-    let Some(files) = Files::found(directory, Place::Blobs, digest)? else {
+fn published(directory: &CacheDirectory, digest: Digest) -> io::Result<Option<RecoveredBlob>> {
+    let Some(files) = BlobFiles::found(directory, CacheArea::Blobs, digest)? else {
         return Ok(None);
     };
     if files.length()? != files.geometry.length() {
         return Ok(None);
     }
     let (held, used) = (Bitmap::full(files.geometry.pieces()), files.used()?);
-    Ok(Some(Kept {
+    Ok(Some(RecoveredBlob {
         files,
         held,
-        place: Place::Blobs,
+        place: CacheArea::Blobs,
         used,
     }))
 }
 
-fn partial(directory: &Directory, digest: Digest, deadline: Instant) -> io::Result<Option<Kept>> {
-    let Some(files) = Files::found(directory, Place::Partial, digest)? else {
+fn partial(
+    directory: &CacheDirectory,
+    digest: Digest,
+    deadline: Instant,
+) -> io::Result<Option<RecoveredBlob>> {
+    let Some(files) = BlobFiles::found(directory, CacheArea::Partial, digest)? else {
         return Ok(None);
     };
     let used = files.used()?;
@@ -182,10 +190,10 @@ fn partial(directory: &Directory, digest: Digest, deadline: Instant) -> io::Resu
     if held.is_empty() {
         return Ok(None);
     }
-    Ok(Some(Kept {
+    Ok(Some(RecoveredBlob {
         files,
         held,
-        place: Place::Partial,
+        place: CacheArea::Partial,
         used,
     }))
 }
@@ -196,20 +204,20 @@ mod tests {
 
     #[test]
     fn every_combination_of_files_is_judged() {
-        let pair = |bits: u8| Pair {
+        let pair = |bits: u8| FilePresence {
             bytes: bits & 1 != 0,
             journal: bits & 2 != 0,
         };
         for partial in 0..4 {
             for blobs in 0..4 {
                 let expected = match (partial, blobs) {
-                    (_, 3) => Verdict::Published,
-                    (3, _) => Verdict::Partial,
-                    (1, 2) | (2, 1) => Verdict::HalfMoved,
-                    _ => Verdict::Rubbish,
+                    (_, 3) => RecoveryVerdict::Published,
+                    (3, _) => RecoveryVerdict::Partial,
+                    (1, 2) | (2, 1) => RecoveryVerdict::HalfMoved,
+                    _ => RecoveryVerdict::Rubbish,
                 };
                 assert_eq!(
-                    judge(&Found {
+                    judge(&DiskEntry {
                         partial: pair(partial),
                         blobs: pair(blobs)
                     }),

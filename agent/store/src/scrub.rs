@@ -13,7 +13,7 @@ use darter_common::rate::RateLimit;
 use darter_tracker::{PieceIndex, TaskId};
 
 use super::blob::Blob;
-use super::state::{Outcome, State};
+use super::state::{BlobState, BlobStatus};
 use super::{Store, in_use, publish, verify};
 
 /// How often to check whether pulls have finished.
@@ -58,8 +58,9 @@ impl Store {
             .values()
             .filter(|blob| !in_use(blob) && !blob.is_borrowed());
         let due = idle.filter_map(|blob| {
-            let compared = blob
-                .look(|state| (state.outcome() == Outcome::Complete).then_some(state.compared))?;
+            let compared = blob.look(|state| {
+                (state.outcome() == BlobStatus::Complete).then_some(state.compared)
+            })?;
             (now.saturating_duration_since(compared) >= every).then_some((compared, blob))
         });
         let (_, blob) = due.min_by_key(|(compared, _)| *compared)?;
@@ -73,7 +74,7 @@ impl Store {
         let index = lock(&self.index);
         let damaged = index
             .values()
-            .filter(|blob| !in_use(blob) && blob.look(State::take_damaged));
+            .filter(|blob| !in_use(blob) && blob.look(BlobState::take_damaged));
         damaged
             .map(|blob| (*blob.task(), blob.geometry().length()))
             .collect()

@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 
 use darter_tracker::{Bitmap, Digest, Geometry, PieceIndex, PieceProof};
 
-use super::directory::Place;
+use super::directory::CacheArea;
 use super::error::StoreError;
-use super::verify::Whole;
+use super::verify::BlobHasher;
 
 /// The status of a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum BlobStatus {
     /// Pieces are missing, or the blob has not been checked against its digest.
     Incomplete,
     /// All bytes are stored and match the digest.
@@ -31,43 +31,43 @@ pub enum Outcome {
 
 /// The progress of a blob, as its subscribers see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Progress {
+pub struct BlobProgress {
     /// The number of pieces that were dropped as corrupt. When it grows, check
     /// [`Blob::held`](super::Blob::held) again, because a stored piece has to be fetched again.
     pub lost: u64,
     /// The blob's status.
-    pub outcome: Outcome,
+    pub outcome: BlobStatus,
 }
 
 /// The next step of hashing the whole blob.
-pub(super) struct Turn {
+pub(super) struct HashStep {
     pub(super) generation: u64,
-    pub(super) hasher: Whole,
+    pub(super) hasher: BlobHasher,
     /// `None` when every piece has been hashed.
     pub(super) piece: Option<PieceIndex>,
 }
 
 /// The progress of hashing the whole blob.
-struct Hashing {
+struct HashProgress {
     /// Incremented when a hashed piece is dropped, which invalidates any step in progress.
     generation: u64,
     next: PieceIndex,
     /// `None` while a thread holds it, so only one thread hashes at a time.
-    hasher: Option<Whole>,
+    hasher: Option<BlobHasher>,
 }
 
 /// The state of one blob.
-pub(super) struct State {
+pub(super) struct BlobState {
     digest: Digest,
     pieces: u32,
     held: Bitmap,
     lost: u64,
-    outcome: Outcome,
-    hashing: Hashing,
+    outcome: BlobStatus,
+    hashing: HashProgress,
     used: LastUse,
     used_on_disk: bool,
     /// The location of the files.
-    pub(super) place: Place,
+    pub(super) place: CacheArea,
     /// Whether a sync failed. Pieces are then verified on every read.
     pub(super) suspect: bool,
     /// The time of the last scrub, or else the time at which the blob was loaded.
@@ -87,18 +87,18 @@ struct LastUse {
     before: Duration,
 }
 
-impl State {
+impl BlobState {
     pub(super) fn new(
         digest: Digest,
         geometry: Geometry,
         held: Bitmap,
-        place: Place,
+        place: CacheArea,
         idle: Duration,
     ) -> Self {
-        let outcome = if place == Place::Blobs {
-            Outcome::Complete
+        let outcome = if place == CacheArea::Blobs {
+            BlobStatus::Complete
         } else {
-            Outcome::Incomplete
+            BlobStatus::Incomplete
         };
         Self {
             digest,
@@ -106,10 +106,10 @@ impl State {
             held,
             lost: 0,
             outcome,
-            hashing: Hashing {
+            hashing: HashProgress {
                 generation: 0,
                 next: PieceIndex(0),
-                hasher: Some(Whole::new(&digest)),
+                hasher: Some(BlobHasher::new(&digest)),
             },
             used: LastUse {
                 at: Instant::now(),
@@ -124,8 +124,8 @@ impl State {
         }
     }
 
-    pub(super) fn progress(&self) -> Progress {
-        Progress {
+    pub(super) fn progress(&self) -> BlobProgress {
+        BlobProgress {
             lost: self.lost,
             outcome: self.outcome,
         }
@@ -135,16 +135,16 @@ impl State {
         &self.held
     }
 
-    pub(super) fn outcome(&self) -> Outcome {
+    pub(super) fn outcome(&self) -> BlobStatus {
         self.outcome
     }
 
     /// Returns an error if the blob can no longer serve or accept pieces.
     pub(super) fn usable(&self) -> Result<(), StoreError> {
         match self.outcome {
-            Outcome::Incomplete | Outcome::Complete => Ok(()),
-            Outcome::Poisoned => Err(StoreError::Poisoned),
-            Outcome::Gone => Err(StoreError::Gone),
+            BlobStatus::Incomplete | BlobStatus::Complete => Ok(()),
+            BlobStatus::Poisoned => Err(StoreError::Poisoned),
+            BlobStatus::Gone => Err(StoreError::Gone),
         }
     }
 
@@ -173,7 +173,7 @@ impl State {
 
     /// Returns whether the blob is incomplete and has lost pieces since the last call.
     pub(super) fn take_damaged(&mut self) -> bool {
-        self.outcome == Outcome::Incomplete && std::mem::take(&mut self.damaged)
+        self.outcome == BlobStatus::Incomplete && std::mem::take(&mut self.damaged)
     }
 
     /// Checks that a piece may be served to a peer, and marks the blob as used.
@@ -204,34 +204,34 @@ impl State {
         self.lost += 1;
         self.damaged = true;
         let at_it = self.hashing.hasher.is_none() && piece == self.hashing.next;
-        if piece < self.hashing.next || at_it || self.outcome == Outcome::Complete {
+        if piece < self.hashing.next || at_it || self.outcome == BlobStatus::Complete {
             self.hashing.generation += 1;
             self.hashing.next = PieceIndex(0);
-            if self.hashing.hasher.is_some() || self.outcome == Outcome::Complete {
-                self.hashing.hasher = Some(Whole::new(&self.digest));
+            if self.hashing.hasher.is_some() || self.outcome == BlobStatus::Complete {
+                self.hashing.hasher = Some(BlobHasher::new(&self.digest));
             }
         }
-        self.outcome = Outcome::Incomplete;
+        self.outcome = BlobStatus::Incomplete;
         true
     }
 
     /// Returns whether there is data to hash and no thread is hashing.
     pub(super) fn has_turn(&self) -> bool {
         let next = self.hashing.next;
-        self.outcome == Outcome::Incomplete
+        self.outcome == BlobStatus::Incomplete
             && self.hashing.hasher.is_some()
             && (next.0 == self.pieces || self.held.contains(next))
     }
 
     /// Claims the next step of hashing the whole blob.
-    pub(super) fn take_turn(&mut self) -> Option<Turn> {
+    pub(super) fn take_turn(&mut self) -> Option<HashStep> {
         if !self.has_turn() {
             return None;
         }
         let next = self.hashing.next;
         let piece = (next.0 < self.pieces).then_some(next);
         let generation = self.hashing.generation;
-        self.hashing.hasher.take().map(|hasher| Turn {
+        self.hashing.hasher.take().map(|hasher| HashStep {
             generation,
             hasher,
             piece,
@@ -239,10 +239,10 @@ impl State {
     }
 
     /// Puts the hasher back, one piece further if `advanced`.
-    pub(super) fn end_turn(&mut self, generation: u64, hasher: Whole, advanced: bool) {
+    pub(super) fn end_turn(&mut self, generation: u64, hasher: BlobHasher, advanced: bool) {
         if generation != self.hashing.generation {
             if self.hashing.hasher.is_none() {
-                self.hashing.hasher = Some(Whole::new(&self.digest));
+                self.hashing.hasher = Some(BlobHasher::new(&self.digest));
             }
             return;
         }
@@ -254,12 +254,12 @@ impl State {
 
     /// Records the result of the digest check. Returns whether it still applies to the stored
     /// bytes.
-    pub(super) fn decide(&mut self, generation: u64, outcome: Outcome) -> bool {
-        if self.outcome != Outcome::Incomplete
+    pub(super) fn decide(&mut self, generation: u64, outcome: BlobStatus) -> bool {
+        if self.outcome != BlobStatus::Incomplete
             || generation != self.hashing.generation
             || !self.held.is_full()
         {
-            self.end_turn(generation, Whole::new(&self.digest), false);
+            self.end_turn(generation, BlobHasher::new(&self.digest), false);
             return false;
         }
         self.outcome = outcome;
@@ -268,8 +268,8 @@ impl State {
 
     /// Marks the blob as gone. A poisoned blob stays poisoned, so that its readers see the reason.
     pub(super) fn leave(&mut self) {
-        if self.outcome != Outcome::Poisoned {
-            self.outcome = Outcome::Gone;
+        if self.outcome != BlobStatus::Poisoned {
+            self.outcome = BlobStatus::Gone;
         }
     }
 }
@@ -280,19 +280,19 @@ mod tests {
     use super::*;
     use darter_tracker::PieceSize;
 
-    fn state(pieces: u32) -> State {
+    fn state(pieces: u32) -> BlobState {
         let size = PieceSize::new(PieceSize::MIN_BYTES).unwrap();
         let geometry = Geometry::new(u64::from(pieces * PieceSize::MIN_BYTES), size).unwrap();
-        State::new(
+        BlobState::new(
             Digest::Sha256([0; 32]),
             geometry,
             Bitmap::new(pieces),
-            Place::Partial,
+            CacheArea::Partial,
             Duration::ZERO,
         )
     }
 
-    fn arrive(state: &mut State, piece: u32) {
+    fn arrive(state: &mut BlobState, piece: u32) {
         state.arrived(PieceIndex(piece)).unwrap();
     }
 
@@ -315,7 +315,7 @@ mod tests {
         state.end_turn(turn.generation, turn.hasher, true);
         let turn = state.take_turn().unwrap();
         assert_eq!(turn.piece, None);
-        assert!(state.decide(turn.generation, Outcome::Complete));
+        assert!(state.decide(turn.generation, BlobStatus::Complete));
         assert!(!state.has_turn());
     }
 
@@ -346,8 +346,8 @@ mod tests {
         state.end_turn(turn.generation, turn.hasher, true);
         let last = state.take_turn().unwrap();
         assert!(state.lose(PieceIndex(0)));
-        assert!(!state.decide(last.generation, Outcome::Complete));
-        assert_eq!(state.outcome(), Outcome::Incomplete);
+        assert!(!state.decide(last.generation, BlobStatus::Complete));
+        assert_eq!(state.outcome(), BlobStatus::Incomplete);
         arrive(&mut state, 0);
         assert_eq!(state.take_turn().unwrap().piece, Some(PieceIndex(0)));
     }

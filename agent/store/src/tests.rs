@@ -24,7 +24,7 @@ use darter_tracker::{Digest, PieceDigest, PieceIndex, PieceProof, PieceSize, Sig
 use sha2::{Digest as _, Sha256, Sha512};
 
 use super::verify::CHUNK_BYTES;
-use super::verify::Hashed;
+use super::verify::HashedBytes;
 use super::*;
 
 const PIECE: u64 = 4096;
@@ -34,13 +34,13 @@ const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A blob's bytes, with its task and piece layout.
 #[derive(Clone)]
-struct Content {
+struct TestContent {
     bytes: Vec<u8>,
     task: TaskId,
     geometry: Geometry,
 }
 
-impl Content {
+impl TestContent {
     fn cut(length: u64, piece_size: u64, seed: u8) -> Self {
         let mut bytes = vec![0; length as usize];
         blake3::Hasher::new()
@@ -90,7 +90,7 @@ impl Content {
     async fn store(&self, store: &Arc<Store>) -> Arc<Blob> {
         let blob = self.begin(store);
         self.write_all(&blob).await;
-        outcome(&blob, Outcome::Complete).await;
+        outcome(&blob, BlobStatus::Complete).await;
         published(&blob).await;
         blob
     }
@@ -105,7 +105,7 @@ async fn write(
     blob.write(
         PieceIndex(piece),
         &proof,
-        Hashed::now(bytes),
+        HashedBytes::now(bytes),
         PieceOrigin::Peer,
     )
     .await
@@ -120,12 +120,12 @@ fn proof_of(bytes: &[u8]) -> PieceProof {
     PieceProof::new(PieceDigest::of(bytes), signer, &[5; 64])
 }
 
-fn settings(dir: &Path) -> Settings {
-    Settings {
+fn settings(dir: &Path) -> StoreSettings {
+    StoreSettings {
         dir: dir.to_path_buf(),
         runtime_blobs: None,
-        max_size: Space::Bytes(u64::MAX),
-        min_free: Space::Bytes(0),
+        max_size: DiskSpace::Bytes(u64::MAX),
+        min_free: DiskSpace::Bytes(0),
         relay_bytes: 0,
         idle: Duration::MAX,
         verify_before_stream: false,
@@ -151,7 +151,7 @@ fn cache() -> (tempfile::TempDir, Arc<Store>) {
     (dir, store)
 }
 
-async fn outcome(blob: &Arc<Blob>, wanted: Outcome) {
+async fn outcome(blob: &Arc<Blob>, wanted: BlobStatus) {
     let mut state = blob.state();
     let reached = state.wait_for(|progress| progress.outcome == wanted);
     tokio::time::timeout(PATIENCE, reached)
@@ -163,11 +163,11 @@ async fn outcome(blob: &Arc<Blob>, wanted: Outcome) {
 /// Waits for publishing, which continues after the blob is complete.
 async fn published(blob: &Arc<Blob>) {
     settled(&blob.context).await;
-    assert_eq!(blob.look(|state| state.place), Place::Blobs);
+    assert_eq!(blob.look(|state| state.place), CacheArea::Blobs);
 }
 
 /// Waits for the background jobs, which hold their blobs and files.
-async fn settled(context: &Context) {
+async fn settled(context: &StoreContext) {
     context.jobs.close();
     tokio::time::timeout(PATIENCE, context.jobs.wait())
         .await
@@ -175,14 +175,14 @@ async fn settled(context: &Context) {
     context.jobs.reopen();
 }
 
-async fn next(reader: &mut Reader) -> Result<Option<Bytes>, StoreError> {
+async fn next(reader: &mut BlobReader) -> Result<Option<Bytes>, StoreError> {
     tokio::time::timeout(PATIENCE, reader.next())
         .await
         .expect("the reader answers in time")
 }
 
 /// Reads until the end or the first error.
-async fn drain(reader: &mut Reader) -> (Vec<u8>, Option<StoreError>) {
+async fn drain(reader: &mut BlobReader) -> (Vec<u8>, Option<StoreError>) {
     let mut bytes = Vec::new();
     loop {
         match next(reader).await {
@@ -197,21 +197,21 @@ async fn drain(reader: &mut Reader) -> (Vec<u8>, Option<StoreError>) {
 }
 
 /// Returns whether the reader is blocked.
-async fn waits(reader: &mut Reader) -> bool {
+async fn waits(reader: &mut BlobReader) -> bool {
     let mut waiting = Box::pin(reader.next());
     let short = Duration::from_millis(50);
     tokio::time::timeout(short, &mut waiting).await.is_err()
 }
 
-fn path(dir: &Path, content: &Content, place: Place) -> std::path::PathBuf {
+fn path(dir: &Path, content: &TestContent, place: CacheArea) -> std::path::PathBuf {
     let (algorithm, hex) = (
         content.task.digest().algorithm(),
         content.task.digest().hex(),
     );
     match place {
-        Place::Partial => dir.join("partial").join(algorithm).join(hex),
-        Place::Blobs => dir.join("blobs").join(algorithm).join(&hex[..2]).join(hex),
-        Place::Borrowed => dir.join("borrowed").join(algorithm).join(hex),
+        CacheArea::Partial => dir.join("partial").join(algorithm).join(hex),
+        CacheArea::Blobs => dir.join("blobs").join(algorithm).join(&hex[..2]).join(hex),
+        CacheArea::Borrowed => dir.join("borrowed").join(algorithm).join(hex),
     }
 }
 
@@ -240,9 +240,9 @@ async fn blobs_of_every_awkward_size_arrive_backwards_and_survive() {
         3 * PIECE,
         3 * PIECE + 1,
     ];
-    let contents: Vec<Content> = sizes
+    let contents: Vec<TestContent> = sizes
         .into_iter()
-        .map(|size| Content::new(size, size as u8))
+        .map(|size| TestContent::new(size, size as u8))
         .collect();
     {
         let store = open(dir.path());
@@ -264,7 +264,7 @@ async fn blobs_of_every_awkward_size_arrive_backwards_and_survive() {
     assert_eq!(store.tasks().len(), contents.len());
     for content in &contents {
         let blob = store.find(&content.task).unwrap();
-        assert_eq!(blob.state().borrow().outcome, Outcome::Complete);
+        assert_eq!(blob.state().borrow().outcome, BlobStatus::Complete);
         assert_eq!(*blob.geometry(), content.geometry);
         let (bytes, error) = drain(&mut blob.reader(0..content.geometry.length())).await;
         assert!(error.is_none() && bytes == content.bytes);
@@ -279,12 +279,12 @@ async fn blobs_of_every_awkward_size_arrive_backwards_and_survive() {
 
 /// Returns a store that defers syncs, a complete blob, and an empty blob that is being fetched.
 async fn whole_beside_one_that_comes(
-    settings: Settings,
-    whole: &Content,
-    other: &Content,
+    settings: StoreSettings,
+    whole: &TestContent,
+    other: &TestContent,
 ) -> (Arc<Store>, Arc<Blob>, Arc<Blob>) {
     let store = Store::open(
-        Settings {
+        StoreSettings {
             put_off: PATIENCE * 2,
             ..settings
         },
@@ -294,14 +294,17 @@ async fn whole_beside_one_that_comes(
     let coming = other.begin(&store);
     let blob = whole.begin(&store);
     whole.write_all(&blob).await;
-    outcome(&blob, Outcome::Complete).await;
+    outcome(&blob, BlobStatus::Complete).await;
     (store, blob, coming)
 }
 
 #[tokio::test]
 async fn a_whole_blob_is_not_synced_while_another_one_comes() {
     let dir = tempfile::tempdir().unwrap();
-    let (first, second) = (Content::new(2 * PIECE, 1), Content::new(2 * PIECE, 2));
+    let (first, second) = (
+        TestContent::new(2 * PIECE, 1),
+        TestContent::new(2 * PIECE, 2),
+    );
     let (store, blob, coming) =
         whole_beside_one_that_comes(settings(dir.path()), &first, &second).await;
     let job = async { store.context.jobs.wait().await };
@@ -313,13 +316,13 @@ async fn a_whole_blob_is_not_synced_while_another_one_comes() {
         "it is put off"
     );
     store.context.jobs.reopen();
-    assert_eq!(blob.look(|state| state.place), Place::Partial);
+    assert_eq!(blob.look(|state| state.place), CacheArea::Partial);
     assert!(
         drain(&mut blob.reader(0..2 * PIECE)).await.0 == first.bytes,
         "and given meanwhile"
     );
     second.write_all(&coming).await;
-    outcome(&coming, Outcome::Complete).await;
+    outcome(&coming, BlobStatus::Complete).await;
     published(&blob).await;
     published(&coming).await;
 }
@@ -327,8 +330,8 @@ async fn a_whole_blob_is_not_synced_while_another_one_comes() {
 #[tokio::test]
 async fn a_blob_whose_syncing_is_put_off_can_be_evicted_and_does_not_keep_the_store_open() {
     let dir = tempfile::tempdir().unwrap();
-    let (first, second) = (Content::new(PIECE, 1), Content::new(2 * PIECE, 2));
-    let settings = Settings {
+    let (first, second) = (TestContent::new(PIECE, 1), TestContent::new(2 * PIECE, 2));
+    let settings = StoreSettings {
         idle: Duration::ZERO,
         ..settings(dir.path())
     };
@@ -351,7 +354,10 @@ async fn a_blob_whose_syncing_is_put_off_can_be_evicted_and_does_not_keep_the_st
 #[tokio::test]
 async fn what_is_not_synced_in_time_when_the_store_closes_is_whole_at_the_next_start() {
     let dir = tempfile::tempdir().unwrap();
-    let (first, second) = (Content::new(2 * PIECE, 1), Content::new(2 * PIECE, 2));
+    let (first, second) = (
+        TestContent::new(2 * PIECE, 1),
+        TestContent::new(2 * PIECE, 2),
+    );
     let (store, blob, coming) =
         whole_beside_one_that_comes(settings(dir.path()), &first, &second).await;
     store
@@ -362,7 +368,7 @@ async fn what_is_not_synced_in_time_when_the_store_closes_is_whole_at_the_next_s
     tokio::time::timeout(PATIENCE, store.close())
         .await
         .expect("the store closes");
-    assert!(path(dir.path(), &first, Place::Partial).exists());
+    assert!(path(dir.path(), &first, CacheArea::Partial).exists());
     drop((coming, blob, store));
     let store = open(dir.path());
     let blob = store.find(&first.task).unwrap();
@@ -373,21 +379,21 @@ async fn what_is_not_synced_in_time_when_the_store_closes_is_whole_at_the_next_s
 #[tokio::test]
 async fn a_sha512_blob_is_checked_with_sha512() {
     let (dir, store) = cache();
-    let mut content = Content::new(2 * PIECE + 9, 1);
+    let mut content = TestContent::new(2 * PIECE + 9, 1);
     content.task = TaskId::blob(Digest::Sha512(Sha512::digest(&content.bytes).into()));
     content.store(&store).await;
-    assert!(path(dir.path(), &content, Place::Blobs).exists());
-    let mut wrong = Content::new(PIECE, 2);
+    assert!(path(dir.path(), &content, CacheArea::Blobs).exists());
+    let mut wrong = TestContent::new(PIECE, 2);
     wrong.task = TaskId::blob(Digest::Sha512([1; 64]));
     let blob = wrong.begin(&store);
     wrong.write(&blob, 0).await;
-    outcome(&blob, Outcome::Poisoned).await;
+    outcome(&blob, BlobStatus::Poisoned).await;
 }
 
 #[tokio::test]
 async fn the_last_piece_waits_for_the_whole_and_a_later_range_does_not() {
     let (_dir, store) = cache();
-    let content = Content::new(3 * PIECE, 4);
+    let content = TestContent::new(3 * PIECE, 4);
     let blob = content.begin(&store);
     let (mut whole, mut tail) = (blob.reader(0..3 * PIECE), blob.reader(1..3 * PIECE));
     let mut end = blob.reader(2 * PIECE..3 * PIECE);
@@ -415,7 +421,7 @@ async fn the_last_piece_waits_for_the_whole_and_a_later_range_does_not() {
 #[tokio::test]
 async fn what_does_not_match_its_proof_is_not_stored() {
     let (_dir, store) = cache();
-    let content = Content::new(2 * PIECE + 5, 6);
+    let content = TestContent::new(2 * PIECE + 5, 6);
     let blob = content.begin(&store);
     let mut wrong = content.piece(0).to_vec();
     wrong[9] ^= 1;
@@ -450,13 +456,13 @@ async fn what_does_not_match_its_proof_is_not_stored() {
         Err(StoreError::NotHeld { .. })
     ));
     content.write_all(&blob).await;
-    outcome(&blob, Outcome::Complete).await;
+    outcome(&blob, BlobStatus::Complete).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn pieces_are_written_by_many_at_once_and_each_counts_once() {
     let (_dir, store) = cache();
-    let content = Content::new(40 * PIECE + 1, 7);
+    let content = TestContent::new(40 * PIECE + 1, 7);
     let blob = content.begin(&store);
     let mut readers = tokio::task::JoinSet::new();
     for _ in 0..4 {
@@ -489,7 +495,7 @@ async fn a_poisoned_blob_gives_nothing_away_and_starts_over() {
     let dir = tempfile::tempdir().unwrap();
     let metrics = Arc::new(Metrics::default());
     let store = Store::open(settings(dir.path()), Arc::clone(&metrics)).unwrap();
-    let right = Content::new(3 * PIECE, 8);
+    let right = TestContent::new(3 * PIECE, 8);
     // A member signed the wrong bytes for piece 1.
     let mut lie = right.clone();
     lie.bytes[PIECE as usize] ^= 1;
@@ -539,7 +545,7 @@ async fn a_poisoned_blob_gives_nothing_away_and_starts_over() {
     );
     assert_eq!(
         blob.state().borrow().outcome,
-        Outcome::Poisoned,
+        BlobStatus::Poisoned,
         "its readers must not take it for the new one"
     );
 }
@@ -547,7 +553,7 @@ async fn a_poisoned_blob_gives_nothing_away_and_starts_over() {
 #[tokio::test]
 async fn a_poisoned_blob_of_one_piece_is_withheld_whole() {
     let (dir, store) = cache();
-    let mut content = Content::new(1, 9);
+    let mut content = TestContent::new(1, 9);
     content.task = TaskId::blob(Digest::Sha256([9; 32]));
     let blob = content.begin(&store);
     let mut reader = blob.reader(0..1);
@@ -557,5 +563,5 @@ async fn a_poisoned_blob_of_one_piece_is_withheld_whole() {
     // Readers may see the outcome before the files are removed. The next holder of the disk lock
     // cannot.
     store.sweep_at(Instant::now());
-    assert!(!path(dir.path(), &content, Place::Partial).exists());
+    assert!(!path(dir.path(), &content, CacheArea::Partial).exists());
 }

@@ -9,19 +9,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use darter_common::lock::lock;
-use darter_common::readable::Size;
+use darter_common::readable::ByteSize;
 
 use darter_tracker::TaskId;
 
 use super::blob::Blob;
 use super::error::StoreError;
-use super::evict::Limits;
-use super::state::State;
+use super::evict::CacheLimits;
+use super::state::BlobState;
 use super::{Store, borrowed, in_use, recover};
 
 /// The health of the cache, for monitoring.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Health {
+pub struct CacheHealth {
     /// The reason the cache is unwritable and the remedy, or `None` if it is healthy.
     pub fault: Option<String>,
     /// The total size of all blobs, with partial ones counted in full.
@@ -35,14 +35,14 @@ pub struct Health {
 impl Store {
     /// Returns the current health. Faults are detected on writes and by each [sweep](Self::sweep).
     #[must_use]
-    pub fn health(&self) -> Health {
+    pub fn health(&self) -> CacheHealth {
         let held_bytes = lock(&self.index)
             .values()
             .map(|blob| blob.allocated_bytes())
             .sum();
         let size = self.context.directory.size().ok();
         let free_bytes = size.map(|(_, free)| free);
-        let Limits {
+        let CacheLimits {
             max_bytes,
             min_free_bytes,
             ..
@@ -58,12 +58,12 @@ impl Store {
                 "no image is kept longer than it is pulled: {} are free on the disk of {path}, and \
                  cache.min_free leaves {} to others: free some space there, or lower \
                  cache.min_free",
-                Size(free),
-                Size(min_free_bytes)
+                ByteSize(free),
+                ByteSize(min_free_bytes)
             )
         });
         let fault = lock(&self.fault).clone().or(crowded);
-        Health {
+        CacheHealth {
             fault,
             held_bytes,
             max_bytes,
@@ -175,7 +175,7 @@ impl Store {
         if self.knows(blob) {
             self.take_out(blob.task())
         } else {
-            blob.change(State::leave)
+            blob.change(BlobState::leave)
         }
     }
 }

@@ -19,11 +19,11 @@ use darter_tracker::{Digest, Geometry, PieceDigest, PieceIndex, PieceProof, Task
 use sha2::{Digest as _, Sha256, Sha512};
 
 use super::blob::Blob;
-use super::buffers::Buffers;
+use super::buffers::BufferPool;
 use super::error::StoreError;
-use super::partial::Files;
+use super::partial::BlobFiles;
 use super::publish;
-use super::state::Turn;
+use super::state::HashStep;
 
 /// The size of one disk read. It makes system call overhead negligible, while a thousand readers
 /// still fit in memory.
@@ -31,12 +31,12 @@ pub(super) const CHUNK_BYTES: usize = 256 * 1024;
 
 /// Bytes with their digest. Only hashing can construct this, so the holder need not hash again.
 #[derive(Clone, Debug)]
-pub struct Hashed {
+pub struct HashedBytes {
     bytes: Bytes,
     digest: PieceDigest,
 }
 
-impl Hashed {
+impl HashedBytes {
     /// Hashes a piece. Up to one chunk is hashed inline, which is faster than waking a thread.
     /// Larger pieces go to a blocking thread.
     ///
@@ -85,9 +85,9 @@ pub(super) struct VerifiedRange {
 
 /// The bytes on disk do not match the journal, or cannot be read.
 #[derive(Debug)]
-pub(super) struct Rotten;
+pub(super) struct CorruptPiece;
 
-impl From<io::Error> for Rotten {
+impl From<io::Error> for CorruptPiece {
     fn from(error: io::Error) -> Self {
         tracing::warn!(%error, "a piece of the cache cannot be read");
         Self
@@ -132,7 +132,7 @@ pub(super) fn received(
     geometry: &Geometry,
     piece: PieceIndex,
     proof: &PieceProof,
-    hashed: Hashed,
+    hashed: HashedBytes,
 ) -> Result<VerifiedPiece, StoreError> {
     let expected = geometry.piece_length(piece) as usize;
     if hashed.bytes.len() != expected || hashed.digest != proof.digest {
@@ -147,8 +147,8 @@ pub(super) fn received(
 
 /// Reads a whole piece for a peer. Skips verification if the piece was verified recently, since the
 /// peer checks it too.
-pub(super) fn stored(files: &Files, piece: PieceIndex) -> Result<VerifiedPiece, Rotten> {
-    let proof = files.proof(piece)?.ok_or(Rotten)?;
+pub(super) fn stored(files: &BlobFiles, piece: PieceIndex) -> Result<VerifiedPiece, CorruptPiece> {
+    let proof = files.proof(piece)?.ok_or(CorruptPiece)?;
     let mut bytes = Vec::new();
     files.read(
         files.geometry.offset(piece),
@@ -160,8 +160,8 @@ pub(super) fn stored(files: &Files, piece: PieceIndex) -> Result<VerifiedPiece, 
 
 /// Reads a whole piece without waiting for the disk, like [`at_hand`].
 pub(super) fn stored_at_hand(
-    files: &Files,
-    buffers: &Arc<Buffers>,
+    files: &BlobFiles,
+    buffers: &Arc<BufferPool>,
     piece: PieceIndex,
 ) -> Option<VerifiedPiece> {
     let (offset, length) = (
@@ -176,11 +176,11 @@ pub(super) fn stored_at_hand(
 }
 
 fn whole_piece(
-    files: &Files,
+    files: &BlobFiles,
     piece: PieceIndex,
     proof: PieceProof,
     bytes: Bytes,
-) -> Result<VerifiedPiece, Rotten> {
+) -> Result<VerifiedPiece, CorruptPiece> {
     if files.is_checked(piece) && bytes.len() == files.geometry.piece_length(piece) as usize {
         return Ok(VerifiedPiece {
             piece,
@@ -188,8 +188,8 @@ fn whole_piece(
             bytes,
         });
     }
-    let verified =
-        received(&files.geometry, piece, &proof, Hashed::now(bytes)).map_err(|_| Rotten)?;
+    let verified = received(&files.geometry, piece, &proof, HashedBytes::now(bytes))
+        .map_err(|_| CorruptPiece)?;
     files.set_checked(piece);
     Ok(verified)
 }
@@ -197,11 +197,11 @@ fn whole_piece(
 /// Reads up to `length` bytes of a piece, starting at blob offset `offset`. Verifies the piece
 /// first, unless that was done since its files were opened.
 pub(super) fn range(
-    files: &Files,
+    files: &BlobFiles,
     piece: PieceIndex,
     offset: u64,
     length: u64,
-) -> Result<VerifiedRange, Rotten> {
+) -> Result<VerifiedRange, CorruptPiece> {
     if !files.is_checked(piece) {
         if files.geometry.piece_length(piece) as usize <= CHUNK_BYTES {
             return Ok(stored(files, piece)?.range(&files.geometry, offset, length));
@@ -218,15 +218,15 @@ pub(super) fn range(
             bytes: bytes.into(),
         })
     } else {
-        Err(Rotten)
+        Err(CorruptPiece)
     }
 }
 
 /// Reads part of a piece inline, which is faster than waking a thread. Returns `None` if that would
 /// wait for the disk or process more than one chunk.
 pub(super) fn at_hand(
-    files: &Files,
-    buffers: &Arc<Buffers>,
+    files: &BlobFiles,
+    buffers: &Arc<BufferPool>,
     piece: PieceIndex,
     offset: u64,
     length: u64,
@@ -250,24 +250,28 @@ fn part_length(geometry: &Geometry, piece: PieceIndex, offset: u64, length: u64)
 
 /// Reads a piece in chunks, passes each to `see`, and verifies the piece against its record.
 pub(super) fn compare(
-    files: &Files,
+    files: &BlobFiles,
     piece: PieceIndex,
     mut see: impl FnMut(&[u8]),
-) -> Result<(), Rotten> {
-    let proof = files.proof(piece)?.ok_or(Rotten)?;
+) -> Result<(), CorruptPiece> {
+    let proof = files.proof(piece)?.ok_or(CorruptPiece)?;
     let mut hasher = blake3::Hasher::new();
     read_chunks(files, piece, |chunk| {
         hasher.update(chunk);
         see(chunk);
     })?;
     if hasher.finalize().as_bytes() != proof.digest.as_bytes() {
-        return Err(Rotten);
+        return Err(CorruptPiece);
     }
     files.set_checked(piece);
     Ok(())
 }
 
-fn read_chunks(files: &Files, piece: PieceIndex, mut see: impl FnMut(&[u8])) -> Result<(), Rotten> {
+fn read_chunks(
+    files: &BlobFiles,
+    piece: PieceIndex,
+    mut see: impl FnMut(&[u8]),
+) -> Result<(), CorruptPiece> {
     let mut chunk = Vec::new();
     let mut offset = files.geometry.offset(piece);
     let end = offset + u64::from(files.geometry.piece_length(piece));
@@ -278,7 +282,7 @@ fn read_chunks(files: &Files, piece: PieceIndex, mut see: impl FnMut(&[u8])) -> 
             &mut chunk,
         )?;
         if chunk.is_empty() {
-            return Err(Rotten);
+            return Err(CorruptPiece);
         }
         see(&chunk);
         offset += chunk.len() as u64;
@@ -288,7 +292,7 @@ fn read_chunks(files: &Files, piece: PieceIndex, mut see: impl FnMut(&[u8])) -> 
 
 /// The running digest of a whole blob.
 #[derive(Clone)]
-pub enum Whole {
+pub enum BlobHasher {
     /// A SHA-256 hasher.
     Sha256(Sha256),
     /// A SHA-512 hasher.
@@ -297,7 +301,7 @@ pub enum Whole {
     Unknown,
 }
 
-impl Whole {
+impl BlobHasher {
     /// Creates a hasher for the algorithm of `digest`.
     pub fn new(digest: &Digest) -> Self {
         match TaskId::blob(*digest).content() {
@@ -354,9 +358,9 @@ pub(super) fn kick(blob: &Arc<Blob>) {
 
 /// Hashes the stored prefix piece by piece, and checks the digest at the end. Does nothing if
 /// another thread is hashing. Blocking.
-pub(super) fn run_along(blob: &Arc<Blob>, files: &Arc<Files>) {
+pub(super) fn run_along(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
     while !blob.context.stopping.load(Ordering::Relaxed) {
-        let Some(Turn {
+        let Some(HashStep {
             generation,
             mut hasher,
             piece,
@@ -371,7 +375,7 @@ pub(super) fn run_along(blob: &Arc<Blob>, files: &Arc<Files>) {
                 // No signer is to blame: the disk has changed these bytes since they were verified.
                 publish::lose(blob, files, rotten);
                 blob.look(|state| {
-                    state.end_turn(generation, Whole::new(blob.task().digest()), false)
+                    state.end_turn(generation, BlobHasher::new(blob.task().digest()), false)
                 });
                 false
             } else {
@@ -406,7 +410,7 @@ pub(super) fn run_along(blob: &Arc<Blob>, files: &Arc<Files>) {
 }
 
 /// Returns the first piece that is corrupt on disk.
-fn first_rotten(files: &Files) -> Option<PieceIndex> {
+fn first_rotten(files: &BlobFiles) -> Option<PieceIndex> {
     (0..files.geometry.pieces())
         .map(PieceIndex)
         .find(|piece| compare(files, *piece, |_| {}).is_err())

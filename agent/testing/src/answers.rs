@@ -7,7 +7,7 @@ use darter_tracker::Digest;
 use serde_json::json;
 use sha2::{Digest as _, Sha256, Sha512};
 
-use crate::server::{Reply, Seen, reply};
+use crate::server::{ScriptedReply, SeenRequest, reply};
 
 /// Returns the `sha512` or `sha256` digest of `bytes`, in registry format.
 pub fn digest(algorithm: &str, bytes: &[u8]) -> String {
@@ -32,12 +32,12 @@ pub fn manifest<'a>(layers: impl Iterator<Item = (&'a String, &'a Vec<u8>)>) -> 
 }
 
 /// Responds like a server that supports ranges.
-pub fn serve(seen: &Seen, bytes: &[u8], headers: &[(&str, &str)]) -> Reply {
-    Reply::Say(right(seen, bytes, headers))
+pub fn serve(seen: &SeenRequest, bytes: &[u8], headers: &[(&str, &str)]) -> ScriptedReply {
+    ScriptedReply::Say(right(seen, bytes, headers))
 }
 
 /// Returns the correct response with additional headers, which may override its framing.
-pub fn right(seen: &Seen, bytes: &[u8], headers: &[(&str, &str)]) -> Vec<u8> {
+pub fn right(seen: &SeenRequest, bytes: &[u8], headers: &[(&str, &str)]) -> Vec<u8> {
     let (status, range, part) = part(seen, bytes);
     let range = range.iter().map(|range| ("content-range", range.as_str()));
     said(
@@ -51,7 +51,7 @@ pub fn right(seen: &Seen, bytes: &[u8], headers: &[(&str, &str)]) -> Vec<u8> {
 }
 
 /// Returns the status, `Content-Range` and body of the correct response.
-pub fn part<'a>(seen: &Seen, bytes: &'a [u8]) -> (u16, Option<String>, &'a [u8]) {
+pub fn part<'a>(seen: &SeenRequest, bytes: &'a [u8]) -> (u16, Option<String>, &'a [u8]) {
     let length = bytes.len();
     match seen
         .range()
@@ -70,7 +70,7 @@ pub fn part<'a>(seen: &Seen, bytes: &'a [u8]) -> (u16, Option<String>, &'a [u8])
 }
 
 /// Removes the body from a response if the request was a HEAD.
-pub fn said(seen: &Seen, mut reply: Vec<u8>) -> Vec<u8> {
+pub fn said(seen: &SeenRequest, mut reply: Vec<u8>) -> Vec<u8> {
     if seen.method == "HEAD" {
         let end = reply
             .windows(4)

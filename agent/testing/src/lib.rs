@@ -1,6 +1,6 @@
 //! Test registries and file servers that send scripted bytes, valid or not.
 //!
-//! [`Origin`] is the server. [`serve`] and related functions build correct responses. [`upstream`]
+//! [`ScriptedServer`] is the server. [`serve`] and related functions build correct responses. [`upstream`]
 //! creates a registry client that may connect to this machine.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
@@ -16,32 +16,32 @@ use http::{HeaderName, HeaderValue};
 pub use answers::{digest, manifest, part, right, said, serve};
 use darter_common::metrics::Metrics;
 use darter_upstream::dial::proxies::Proxies;
-use darter_upstream::{BlobOrigin, RegistryPolicy, Settings, Upstream};
-pub use server::{Origin, Reply, Seen, reply};
+use darter_upstream::{BlobOrigin, ConnectionPolicy, Upstream, UpstreamSettings};
+pub use server::{ScriptedReply, ScriptedServer, SeenRequest, reply};
 
 /// Returns a registry client that may connect to 127.0.0.1, and its metrics.
 pub fn upstream() -> (Arc<Upstream>, Arc<Metrics>) {
-    upstream_with(&[("127.0.0.1", RegistryPolicy::default())])
+    upstream_with(&[("127.0.0.1", ConnectionPolicy::default())])
 }
 
 /// Returns a registry client with these policies.
-pub fn upstream_with(policies: &[(&str, RegistryPolicy)]) -> (Arc<Upstream>, Arc<Metrics>) {
+pub fn upstream_with(policies: &[(&str, ConnectionPolicy)]) -> (Arc<Upstream>, Arc<Metrics>) {
     upstream_through(Proxies::none(), policies)
 }
 
 /// Returns a registry client with these proxies and policies.
 pub fn upstream_through(
     proxies: Proxies,
-    policies: &[(&str, RegistryPolicy)],
+    policies: &[(&str, ConnectionPolicy)],
 ) -> (Arc<Upstream>, Arc<Metrics>) {
     let metrics = Arc::new(Metrics::default());
     let policies: BTreeMap<_, _> = policies
         .iter()
         .map(|(host, policy)| (host.parse().unwrap(), policy.clone()))
         .collect();
-    let settings = Settings {
+    let settings = UpstreamSettings {
         policies,
-        ..Settings::default()
+        ..UpstreamSettings::default()
     };
     (
         Arc::new(Upstream::through(proxies, settings, metrics.clone()).unwrap()),

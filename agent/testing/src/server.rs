@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 
 /// One request as it arrived.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct SeenRequest {
     /// The number of its connection.
     pub connection: usize,
     /// Its method.
@@ -33,7 +33,7 @@ pub struct Seen {
     pub body: Vec<u8>,
 }
 
-impl Seen {
+impl SeenRequest {
     /// Returns a header's value as text.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(|value| value.to_str().unwrap())
@@ -50,7 +50,7 @@ impl Seen {
 }
 
 /// The server's reaction to a request.
-pub enum Reply {
+pub enum ScriptedReply {
     /// Send this and wait for the next request.
     Say(Vec<u8>),
     /// Send this and close the connection.
@@ -87,10 +87,10 @@ pub fn reply(status: u16, headers: &[(&str, &str)], body: &[u8]) -> Vec<u8> {
 }
 
 /// A running server. Dropping it closes everything.
-pub struct Origin {
+pub struct ScriptedServer {
     /// The listen address.
     pub address: SocketAddr,
-    seen: Arc<Mutex<Vec<Seen>>>,
+    seen: Arc<Mutex<Vec<SeenRequest>>>,
     connections: Arc<AtomicUsize>,
     scheme: &'static str,
     tasks: JoinSet<()>,
@@ -98,9 +98,11 @@ pub struct Origin {
     _reserved: TcpSocket,
 }
 
-impl Origin {
+impl ScriptedServer {
     /// Starts a server on a free port that responds with `handler`.
-    pub async fn start(handler: impl Fn(&Seen) -> Reply + Send + Sync + 'static) -> Self {
+    pub async fn start(
+        handler: impl Fn(&SeenRequest) -> ScriptedReply + Send + Sync + 'static,
+    ) -> Self {
         Self::start_at("127.0.0.1:0", None, handler).await
     }
 
@@ -108,13 +110,13 @@ impl Origin {
     pub async fn start_at(
         address: &str,
         tls: Option<tokio_rustls::TlsAcceptor>,
-        handler: impl Fn(&Seen) -> Reply + Send + Sync + 'static,
+        handler: impl Fn(&SeenRequest) -> ScriptedReply + Send + Sync + 'static,
     ) -> Self {
         let listening = bound(lookup_host(address).await.unwrap().next().unwrap());
         let address = listening.local_addr().unwrap();
         let reserved = bound(address);
         let listener = listening.listen(1024).unwrap();
-        let seen: Arc<Mutex<Vec<Seen>>> = Arc::default();
+        let seen: Arc<Mutex<Vec<SeenRequest>>> = Arc::default();
         let connections: Arc<AtomicUsize> = Arc::default();
         let scheme = if tls.is_some() { "https" } else { "http" };
         let mut tasks = JoinSet::new();
@@ -160,7 +162,7 @@ impl Origin {
     }
 
     /// Returns all requests so far.
-    pub fn seen(&self) -> Vec<Seen> {
+    pub fn seen(&self) -> Vec<SeenRequest> {
         self.seen.lock().unwrap().clone()
     }
 
@@ -193,23 +195,23 @@ async fn answer(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     socket: &std::net::TcpStream,
     connection: usize,
-    handler: &(impl Fn(&Seen) -> Reply + Send + Sync),
-    log: &Mutex<Vec<Seen>>,
+    handler: &(impl Fn(&SeenRequest) -> ScriptedReply + Send + Sync),
+    log: &Mutex<Vec<SeenRequest>>,
 ) {
     let mut stream = BufReader::new(stream);
     while let Some(seen) = receive(&mut stream, connection).await {
         log.lock().unwrap().push(seen.clone());
         let said = match handler(&seen) {
-            Reply::Say(bytes) => say(&mut stream, &bytes).await,
-            Reply::Dribble { bytes, step, pause } => {
+            ScriptedReply::Say(bytes) => say(&mut stream, &bytes).await,
+            ScriptedReply::Dribble { bytes, step, pause } => {
                 dribble(&mut stream, &bytes, step, pause).await
             }
-            Reply::Close(bytes) => {
+            ScriptedReply::Close(bytes) => {
                 let _ = say(&mut stream, &bytes).await;
                 let _ = stream.shutdown().await;
                 return;
             }
-            Reply::Reset(bytes) => {
+            ScriptedReply::Reset(bytes) => {
                 let _ = say(&mut stream, &bytes).await;
                 // Closing resets instead of ending the stream.
                 socket2::SockRef::from(socket)
@@ -217,14 +219,14 @@ async fn answer(
                     .unwrap();
                 return;
             }
-            Reply::Tunnel(address) => {
+            ScriptedReply::Tunnel(address) => {
                 let mut far = TcpStream::connect(address).await.unwrap();
                 let _ = say(&mut stream, b"HTTP/1.1 200 Connection established\r\n\r\n").await;
                 // Copy until either side disconnects.
                 let _ = tokio::io::copy_bidirectional(&mut stream, &mut far).await;
                 return;
             }
-            Reply::Hang(bytes) => {
+            ScriptedReply::Hang(bytes) => {
                 let _ = say(&mut stream, &bytes).await;
                 // Wait until the client closes the connection.
                 let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
@@ -256,7 +258,10 @@ async fn dribble(
 }
 
 /// Reads the next request, or returns `None` if the client closes the connection.
-async fn receive(stream: &mut (impl AsyncBufRead + Unpin), connection: usize) -> Option<Seen> {
+async fn receive(
+    stream: &mut (impl AsyncBufRead + Unpin),
+    connection: usize,
+) -> Option<SeenRequest> {
     let first = line(stream).await?;
     let mut words = first.split(' ');
     let (method, path) = (words.next()?.to_owned(), words.next()?.to_owned());
@@ -283,7 +288,7 @@ async fn receive(stream: &mut (impl AsyncBufRead + Unpin), connection: usize) ->
     } else if let Some(length) = headers.get("content-length") {
         body = take(stream, length.to_str().unwrap().parse().unwrap()).await?;
     }
-    Some(Seen {
+    Some(SeenRequest {
         connection,
         method,
         path,

@@ -5,15 +5,15 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 
-use crate::stage::{MIB, Plan, Stage, admin, command, is_ready, program};
+use crate::stage::{MIB, Stage, StagePlan, admin, command, is_ready, program};
 use crate::wire;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_process_is_described_and_its_secrets_are_not() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let planted = [
@@ -93,10 +93,10 @@ async fn the_process_is_described_and_its_secrets_are_not() {
 /// Shells and container runtimes set a soft limit that is too low for an agent under full load.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn as_many_files_may_be_open_as_the_hard_limit_allows() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     stage.agent_mut(0).stop().await;
@@ -137,10 +137,10 @@ async fn as_many_files_may_be_open_as_the_hard_limit_allows() {
 /// Row 85.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_direct_mirror_gives_no_peer_a_byte() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![3 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let remote = format!("https://{}", stage.registry.address());

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use darter_tools::demo::cluster::Agent;
+use darter_tools::demo::cluster::AgentProcess;
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 use tokio::process::Child;
 use tokio::time::timeout;
 
-use crate::stage::{MIB, Plan, Stage, command, is_ready, log, program, reconfigure, signal};
+use crate::stage::{MIB, Stage, StagePlan, command, is_ready, log, program, reconfigure, signal};
 use crate::wait::{self, PATIENCE};
 
 /// Time limit for an agent to exit.
@@ -35,7 +35,7 @@ const AS_SYSTEMD: &str = r#"exec 3<&0 4<&1 </dev/null >/dev/null
 LISTEN_PID=$$ LISTEN_FDS=$2 exec "$0" agent --config "$1""#;
 
 /// Starts a stopped agent with one or two listeners and a notification socket.
-fn start(agent: &Agent, listeners: &[&TcpListener], notify: &Path) -> Child {
+fn start(agent: &AgentProcess, listeners: &[&TcpListener], notify: &Path) -> Child {
     let log = File::options()
         .create(true)
         .append(true)
@@ -109,11 +109,11 @@ async fn answer(mut stream: TcpStream) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn passed_listeners_outlive_the_agent() {
-    let plan = Plan {
+    let plan = StagePlan {
         agents: 1,
         layers: vec![MIB],
         tls: false,
-        ..Plan::default()
+        ..StagePlan::default()
     };
     let mut stage = Stage::start(plan).await;
     stage.agent_mut(0).stop().await;
@@ -186,11 +186,11 @@ async fn passed_listeners_outlive_the_agent() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_listener_on_another_address_is_refused() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
         tls: false,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     stage.agent_mut(0).stop().await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use darter_tools::client::LAYERS_AT_ONCE;
 use futures_util::future::join_all;
 
-use crate::stage::{KIB, MIB, Plan, Stage, at_rate, metric};
+use crate::stage::{KIB, MIB, Stage, StagePlan, at_rate, metric};
 use crate::{wait, wire};
 
 /// An image of ten layers, each of several pieces.
@@ -21,11 +21,11 @@ const COUNTED_MAX: Duration = Duration::from_secs(40);
 async fn the_next_layers_are_there_when_the_client_comes_for_them() {
     // The registry needs a second per layer, whether it serves three at a time or six.
     let registry = at_rate(MIB);
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 2,
         layers: LAYERS.to_vec(),
         registry,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     stage.pull_all().await;
@@ -39,10 +39,10 @@ async fn the_next_layers_are_there_when_the_client_comes_for_them() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sixteen_clients_that_hold_nine_layers_of_ten_cost_that_layer() {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 16,
         layers: LAYERS.to_vec(),
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let blobs: Vec<_> = stage.image.blobs().cloned().collect();
@@ -76,11 +76,11 @@ async fn sixteen_clients_that_hold_nine_layers_of_ten_cost_that_layer() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_the_client_does_not_come_for_is_given_up_and_counted() {
     let registry = at_rate(256 * KIB);
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 1,
         layers: LAYERS.to_vec(),
         registry,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let blobs: Vec<_> = stage.image.blobs().cloned().collect();

@@ -5,15 +5,15 @@ use serde_json::{Value, json};
 
 use crate::input::write;
 use crate::ports::listening;
-use crate::stage::{MIB, Plan, Stage, is_ready, log, metric, reconfigure, samples};
+use crate::stage::{MIB, Stage, StagePlan, is_ready, log, metric, reconfigure, samples};
 use crate::wait;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_secret_an_agent_is_a_proxy_only() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![MIB, 3 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let mut seen = Vec::new();
@@ -56,10 +56,10 @@ async fn without_a_secret_an_agent_is_a_proxy_only() {
 /// Row 22: clusters on one network share nothing if either the ID or the secret differs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_clusters_never_meet() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![2 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let other_secret = stage.cluster.directory().join("other-secret");

@@ -1,14 +1,14 @@
 //! Images that a node's container runtime already had when the agent started.
 
-use crate::stage::{MIB, Plan, Stage, metric};
+use crate::stage::{MIB, Stage, StagePlan, metric};
 use crate::wait;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_runtime_has_needs_no_registry() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 3,
         layers: vec![6 * MIB + 5, 3 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let runtime = stage.cluster.directory().join("runtime");

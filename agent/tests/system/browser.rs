@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
-use crate::wire::{self, Way};
+use crate::wire::{self, RequestPath};
 
 /// Time limit for `chromedriver` to start.
 const START_MAX: Duration = Duration::from_secs(30);
@@ -21,7 +21,7 @@ const START_MAX: Duration = Duration::from_secs(30);
 /// A browser window.
 pub(crate) struct Browser {
     driver: Child,
-    way: Way,
+    way: RequestPath,
     session: String,
 }
 
@@ -57,7 +57,7 @@ impl Browser {
         let port = tokio::time::timeout(START_MAX, port)
             .await
             .expect("chromedriver starts");
-        let way = Way::To(SocketAddr::from(([127, 0, 0, 1], port)), None);
+        let way = RequestPath::To(SocketAddr::from(([127, 0, 0, 1], port)), None);
         let mut browser = Self {
             driver,
             way,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use darter_tools::client::LAYERS_AT_ONCE;
 
-use crate::stage::{KIB, MIB, Plan, Stage, at_rate};
+use crate::stage::{KIB, MIB, Stage, StagePlan, at_rate};
 use crate::wait;
 
 /// The backoff that the registry requests.
@@ -21,11 +21,11 @@ const FETCHES_MAX: u64 = 16;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_whole_cluster_leaves_a_registry_alone_that_says_so_to_one() {
-    let plan = Plan {
+    let plan = StagePlan {
         agents: 5,
         layers: vec![24 * MIB],
         registry: at_rate(4 * MIB),
-        ..Plan::default()
+        ..StagePlan::default()
     };
     let stage = Stage::start(plan).await;
     let pull = async {
@@ -55,11 +55,11 @@ async fn the_whole_cluster_leaves_a_registry_alone_that_says_so_to_one() {
 async fn many_layers_are_not_many_requests_at_a_time() {
     const AGENTS: u64 = 3;
     let registry = at_rate(2 * MIB);
-    let plan = Plan {
+    let plan = StagePlan {
         agents: AGENTS as usize,
         layers: vec![600 * KIB; 40],
         registry,
-        ..Plan::default()
+        ..StagePlan::default()
     };
     let stage = Stage::start(plan).await;
     stage.pull_all().await;

@@ -2,17 +2,17 @@
 
 use http::StatusCode;
 
-use crate::stage::{MIB, Plan, Stage, private, puller};
+use crate::stage::{MIB, Stage, StagePlan, private, puller};
 use crate::wire;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_manifest_leaves_the_registry_once_and_reaches_whom_it_lets_in() {
     const AGENTS: usize = 3;
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: AGENTS,
         layers: vec![MIB],
         registry: private(),
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let digest = stage.image.manifest_digest();

@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::stage::{MIB, Plan, Stage, log};
+use crate::stage::{MIB, Stage, StagePlan, log};
 use crate::wait;
 
 const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
@@ -10,10 +10,10 @@ const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
 /// The other members remember the epoch from the wrong clock, and the node has lost its epoch file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_clock_was_ahead_is_believed_again_at_once() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 3,
         layers: vec![MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let now = SystemTime::now()

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::MissedTickBehavior;
 
-use crate::stage::{KIB, MIB, Plan, Stage, WHOLE, at_rate, holders, metric, pieces};
+use crate::stage::{KIB, MIB, Stage, StagePlan, WHOLE, at_rate, holders, metric, pieces};
 use crate::wait;
 
 /// Polling interval for child processes. A process per layer would be seen or leave a zombie.
@@ -18,10 +18,10 @@ const LAYERS: [u64; 4] = [300 * KIB, 3 * MIB + 17, 9 * MIB, 16 * MIB];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_piece_leaves_the_registry_once() {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 5,
         layers: LAYERS.to_vec(),
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     // Cold: five agents pull at once, and the registry sends the image once.
@@ -73,10 +73,10 @@ async fn a_latecomer_that_is_home_needs_no_registry() {
 
 async fn late(is_home: bool) {
     let layers = (0..12).map(|at| 900 * KIB + at).collect();
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 4,
         layers,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let late = 3;
@@ -120,12 +120,12 @@ async fn late(is_home: bool) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_registry_is_asked_once_too() {
     let registry = at_rate(2 * MIB);
-    let plan = Plan {
+    let plan = StagePlan {
         agents: 4,
         layers: vec![10 * MIB],
         registry,
         piece_bytes: Some(MIB),
-        ..Plan::default()
+        ..StagePlan::default()
     };
     let stage = Stage::start(plan).await;
     stage.pull_all().await;
@@ -136,10 +136,10 @@ async fn a_slow_registry_is_asked_once_too() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_layers_need_one_process() {
     let layers: Vec<u64> = (0..100).map(|at| 20 * KIB + at).collect();
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 2,
         layers,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let agents: Vec<u32> = stage
@@ -197,11 +197,11 @@ fn children(parent: u32) -> Vec<u32> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_layer_larger_than_the_cache_leaves_the_registry_once() {
     let overrides = serde_json::json!({"cache": {"max_size": "600MiB"}});
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         layers: vec![1030 * MIB],
         tls: false,
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     stage.pull_all().await;

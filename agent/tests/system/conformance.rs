@@ -8,25 +8,27 @@ pub(crate) mod registry;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use chaos_tests::conformance::{Outcome, Subject, Target, Verdict, differences, run};
-use darter_testing::Origin;
-use darter_tools::demo::authority::Authority;
-use darter_tools::demo::image::Image;
-use darter_tools::demo::registry::{Options, Registry};
+use chaos_tests::conformance::{
+    CaseOutcome, CaseVerdict, ContentOrigin, RegistryTarget, differences, run,
+};
+use darter_testing::ScriptedServer;
+use darter_tools::demo::authority::CertificateAuthority;
+use darter_tools::demo::image::DemoImage;
+use darter_tools::demo::registry::{DemoRegistry, RegistryOptions};
 use http::Uri;
 use serde_json::{Value, json};
 use tokio_rustls::TlsAcceptor;
 
-use crate::stage::{KIB, Plan, Stage};
+use crate::stage::{KIB, Stage, StagePlan};
 use crate::unruly::checked;
-use registry::{Slip, Store};
+use registry::{RegistryBug, RegistryStore};
 
 fn url(scheme: &str, address: SocketAddr) -> Uri {
     format!("{scheme}://{address}").parse().unwrap()
 }
 
-async fn verdicts(target: &Target, seed: &str, repository: &str) -> Vec<Verdict> {
-    let subject = Subject::Pushed {
+async fn verdicts(target: &RegistryTarget, seed: &str, repository: &str) -> Vec<CaseVerdict> {
+    let subject = ContentOrigin::Pushed {
         seed: seed.to_owned(),
         repository: repository.to_owned(),
     };
@@ -34,12 +36,12 @@ async fn verdicts(target: &Target, seed: &str, repository: &str) -> Vec<Verdict>
 }
 
 /// Starts an HTTP and an HTTPS registry with shared content at the stage's address.
-async fn registries(stage: &Stage) -> (Origin, Origin) {
-    let store = Arc::new(Store::default());
+async fn registries(stage: &Stage) -> (ScriptedServer, ScriptedServer) {
+    let store = Arc::new(RegistryStore::default());
     let (plain, secure) = (Arc::clone(&store), store);
     let host = stage.subnet.registry().to_string();
     let tls = TlsAcceptor::from(stage.authority.server(&host).unwrap());
-    let secure = Origin::start_at(&format!("{host}:0"), Some(tls), move |seen| {
+    let secure = ScriptedServer::start_at(&format!("{host}:0"), Some(tls), move |seen| {
         secure.answer(seen)
     })
     .await;
@@ -48,10 +50,10 @@ async fn registries(stage: &Stage) -> (Origin, Origin) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_way_gets_the_registrys_verdict_case_by_case() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![64 * KIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let (plain, secure) = registries(&stage).await;
@@ -66,28 +68,28 @@ async fn every_way_gets_the_registrys_verdict_case_by_case() {
 
     let trusts_registry = stage.authority.client().unwrap();
     let proxy = |at: usize| Some(url("http", stage.agent(at).addresses().proxy));
-    let direct = Target::direct(url("https", secure.address), Arc::clone(&trusts_registry));
+    let direct = RegistryTarget::direct(url("https", secure.address), Arc::clone(&trusts_registry));
     let own = verdicts(&direct, "00000000", "a/0").await;
     assert!(
         own.iter()
-            .all(|verdict| verdict.outcome == Outcome::Conforms),
+            .all(|verdict| verdict.outcome == CaseOutcome::Conforms),
         "{own:#?}"
     );
 
-    let by_url = Target {
+    let by_url = RegistryTarget {
         proxy: proxy(0),
-        ..Target::direct(url("http", plain.address), Arc::clone(&trusts_registry))
+        ..RegistryTarget::direct(url("http", plain.address), Arc::clone(&trusts_registry))
     };
-    let hijacked = Target {
+    let hijacked = RegistryTarget {
         proxy: proxy(1),
         tls: stage.agent(1).tls(),
         ..direct.clone()
     };
-    let mirror = Target::direct(
+    let mirror = RegistryTarget::direct(
         url("http", stage.agent(0).addresses().proxy),
         Arc::clone(&trusts_registry),
     );
-    let by_namespace = Target {
+    let by_namespace = RegistryTarget {
         namespace: Some(secure.address.to_string()),
         ..mirror.clone()
     };
@@ -128,22 +130,23 @@ async fn every_way_gets_the_registrys_verdict_case_by_case() {
 /// The read-only mode is for third-party registries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_image_that_is_there_is_only_read() {
-    let image = Image::new("some/app", "latest", &[100, 600 * KIB], 1);
-    let registry = Registry::start(std::slice::from_ref(&image), Options::default())
+    let image = DemoImage::new("some/app", "latest", &[100, 600 * KIB], 1);
+    let registry = DemoRegistry::start(std::slice::from_ref(&image), RegistryOptions::default())
         .await
         .unwrap();
-    let authority = Authority::new("nobody", &["localhost"]).unwrap();
-    let target = Target::direct(url("http", registry.address()), authority.client().unwrap());
-    let there = Subject::There("some/app".to_owned(), "latest".to_owned());
+    let authority = CertificateAuthority::new("nobody", &["localhost"]).unwrap();
+    let target =
+        RegistryTarget::direct(url("http", registry.address()), authority.client().unwrap());
+    let there = ContentOrigin::There("some/app".to_owned(), "latest".to_owned());
     let verdicts = run(&target, &there).await.unwrap();
     let outcomes = verdicts
         .iter()
-        .filter(|verdict| matches!(verdict.outcome, Outcome::Violates(_)));
+        .filter(|verdict| matches!(verdict.outcome, CaseOutcome::Violates(_)));
     assert_eq!(outcomes.count(), 0, "{verdicts:#?}");
     assert!(
         verdicts
             .iter()
-            .any(|verdict| verdict.case == "blob" && verdict.outcome == Outcome::Conforms)
+            .any(|verdict| verdict.case == "blob" && verdict.outcome == CaseOutcome::Conforms)
     );
     let mut asked = verdicts
         .iter()
@@ -155,11 +158,11 @@ async fn an_image_that_is_there_is_only_read() {
 /// Checks the suite itself, which is useless if it passes everything.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whatever_a_registry_gets_wrong_is_noticed() {
-    let authority = Authority::new("nobody", &["localhost"]).unwrap();
+    let authority = CertificateAuthority::new("nobody", &["localhost"]).unwrap();
     for (slip, cases) in [
-        (Slip::None, &[][..]),
+        (RegistryBug::None, &[][..]),
         (
-            Slip::Range,
+            RegistryBug::Range,
             &[
                 "range-first-bytes",
                 "range-middle",
@@ -168,9 +171,9 @@ async fn whatever_a_registry_gets_wrong_is_noticed() {
                 "range-past-the-end",
             ],
         ),
-        (Slip::Order, &["blob-chunk-out-of-order"]),
+        (RegistryBug::Order, &["blob-chunk-out-of-order"]),
         (
-            Slip::Words,
+            RegistryBug::Words,
             &[
                 "manifest-unknown",
                 "blob-unknown",
@@ -180,15 +183,16 @@ async fn whatever_a_registry_gets_wrong_is_noticed() {
             ],
         ),
         (
-            Slip::Deletion,
+            RegistryBug::Deletion,
             &["delete-tag", "delete-manifest", "delete-blob"],
         ),
     ] {
-        let store = Store::new(slip);
-        let registry = Origin::start(move |seen| store.answer(seen)).await;
-        let target = Target::direct(url("http", registry.address), authority.client().unwrap());
+        let store = RegistryStore::new(slip);
+        let registry = ScriptedServer::start(move |seen| store.answer(seen)).await;
+        let target =
+            RegistryTarget::direct(url("http", registry.address), authority.client().unwrap());
         let verdicts = verdicts(&target, "00000000", "a/0").await;
-        let wrong = |verdict: &&Verdict| matches!(verdict.outcome, Outcome::Violates(_));
+        let wrong = |verdict: &&CaseVerdict| matches!(verdict.outcome, CaseOutcome::Violates(_));
         let found: Vec<_> = verdicts
             .iter()
             .filter(wrong)
@@ -198,15 +202,15 @@ async fn whatever_a_registry_gets_wrong_is_noticed() {
             cases.iter().all(|case| found.contains(case)),
             "{slip:?}: {found:?}"
         );
-        assert!(slip != Slip::None || found.is_empty(), "{found:?}");
+        assert!(slip != RegistryBug::None || found.is_empty(), "{found:?}");
         // The comparison of two runs detects the fault as well.
-        let sound = Store::default();
-        let sound = Origin::start(move |seen| sound.answer(seen)).await;
-        let sound = Target::direct(url("http", sound.address), authority.client().unwrap());
+        let sound = RegistryStore::default();
+        let sound = ScriptedServer::start(move |seen| sound.answer(seen)).await;
+        let sound = RegistryTarget::direct(url("http", sound.address), authority.client().unwrap());
         let own = self::verdicts(&sound, "00000001", "a/1").await;
         assert_eq!(
             differences(&own, &verdicts).is_empty(),
-            slip == Slip::None,
+            slip == RegistryBug::None,
             "{slip:?}"
         );
     }

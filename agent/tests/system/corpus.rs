@@ -19,8 +19,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 
-use darter_testing::{Origin, Reply, Seen, reply};
-use darter_tools::demo::authority::Authority;
+use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, reply};
+use darter_tools::demo::authority::CertificateAuthority;
 use rustls_pki_types::ServerName;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
@@ -28,7 +28,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use crate::stage::{KIB, Plan, Stage, admin, log, reconfigure};
+use crate::stage::{KIB, Stage, StagePlan, admin, log, reconfigure};
 use crate::wait::PATIENCE;
 use crate::wire;
 use recorder::{Recorder, Trap};
@@ -48,7 +48,7 @@ const CASES_MIN: usize = 200;
 
 /// The expected result of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Want {
+enum Expectation {
     /// These statuses, then the connection closes. Only requests that get a 200 reach the registry.
     Exactly(&'static [u16]),
     /// No success, and the registry sees no complete request.
@@ -56,14 +56,14 @@ enum Want {
 }
 
 /// The agent and all servers that the cases use.
-struct World {
+struct CorpusWorld {
     stage: Stage,
     registry: Recorder,
-    redirector: Origin,
+    redirector: ScriptedServer,
     /// Redirect targets.
-    others: Vec<Origin>,
+    others: Vec<ScriptedServer>,
     traps: Vec<Trap>,
-    names: Names,
+    names: Placeholders,
     process: u32,
     cases: usize,
     faults: Vec<String>,
@@ -71,9 +71,9 @@ struct World {
 
 /// The placeholders in the tables and their values.
 #[derive(Clone)]
-struct Names(Vec<(&'static str, String)>);
+struct Placeholders(Vec<(&'static str, String)>);
 
-impl Names {
+impl Placeholders {
     fn fill(&self, text: &str) -> String {
         self.0.iter().fold(text.to_owned(), |text, (name, value)| {
             text.replace(name, value)
@@ -83,7 +83,7 @@ impl Names {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hundreds_of_hostile_requests_reach_nothing_and_give_nothing_away() {
-    let mut world = World::start().await;
+    let mut world = CorpusWorld::start().await;
     let begun = world.cases;
     for way in [Framed::Absolute, Framed::Mirror, Framed::Inside] {
         for (text, want) in framing::CASES {
@@ -140,13 +140,13 @@ enum Framed {
 
 // === impl World ===
 
-impl World {
+impl CorpusWorld {
     async fn start() -> Self {
-        let mut stage = Stage::start(Plan {
+        let mut stage = Stage::start(StagePlan {
             agents: 1,
             layers: vec![64 * KIB],
             tls: false,
-            ..Plan::default()
+            ..StagePlan::default()
         })
         .await;
         let host = stage.subnet.registry();
@@ -155,23 +155,23 @@ impl World {
             IpAddr::from(Ipv4Addr::LOCALHOST),
             "the traps need loopback addresses that nobody named"
         );
-        let places = Arc::new(OnceLock::<Names>::new());
+        let places = Arc::new(OnceLock::<Placeholders>::new());
         let registry = Recorder::start(SocketAddr::new(host, 0)).await;
         let at = |host: IpAddr| format!("{host}:0");
-        let elsewhere = |places: &Arc<OnceLock<Names>>| {
+        let elsewhere = |places: &Arc<OnceLock<Placeholders>>| {
             let places = places.clone();
-            move |seen: &Seen| store(places.get().unwrap(), seen)
+            move |seen: &SeenRequest| store(places.get().unwrap(), seen)
         };
         let to = places.clone();
-        let redirector = Origin::start_at(&at(host), None, move |seen| {
+        let redirector = ScriptedServer::start_at(&at(host), None, move |seen| {
             redirect(to.get().unwrap(), seen)
         })
         .await;
-        let authority = Authority::new("secure", &[&host.to_string()]).unwrap();
+        let authority = CertificateAuthority::new("secure", &[&host.to_string()]).unwrap();
         let tls = TlsAcceptor::from(authority.server(&host.to_string()).unwrap());
-        let storage = Origin::start_at(&at(host), None, elsewhere(&places)).await;
-        let secure = Origin::start_at(&at(host), Some(tls), elsewhere(&places)).await;
-        let plain = Origin::start_at(&at(host), None, elsewhere(&places)).await;
+        let storage = ScriptedServer::start_at(&at(host), None, elsewhere(&places)).await;
+        let secure = ScriptedServer::start_at(&at(host), Some(tls), elsewhere(&places)).await;
+        let plain = ScriptedServer::start_at(&at(host), None, elsewhere(&places)).await;
 
         let mut traps = vec![
             Trap::set(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 0))
@@ -189,7 +189,7 @@ impl World {
         }
 
         let own = *stage.agent(0).addresses();
-        let names = Names(vec![
+        let names = Placeholders(vec![
             ("{registry}", registry.address.to_string()),
             ("{redirector}", redirector.address.to_string()),
             ("{store}", storage.address.to_string()),
@@ -278,7 +278,7 @@ impl World {
         }
     }
 
-    async fn framed(&mut self, way: Framed, text: &str, want: Want) {
+    async fn framed(&mut self, way: Framed, text: &str, want: Expectation) {
         let registry = self.registry.address.to_string();
         let (front, host) = match way {
             Framed::Absolute => (format!("http://{registry}"), registry.clone()),
@@ -302,15 +302,15 @@ impl World {
         let last =
             format!("GET {front}/v2/last HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
         let answers = self
-            .say(way, &(filled + &last), want == Want::Nothing)
+            .say(way, &(filled + &last), want == Expectation::Nothing)
             .await;
         let seen = self.registry.take();
         let holds = match want {
-            Want::Exactly(expected) => {
+            Expectation::Exactly(expected) => {
                 let served = expected.iter().filter(|status| **status == 200).count();
                 answers == expected && seen.len() == served
             }
-            Want::Nothing => answers.iter().all(|status| *status >= 400) && seen.is_empty(),
+            Expectation::Nothing => answers.iter().all(|status| *status >= 400) && seen.is_empty(),
         };
         let faults: Vec<_> = seen
             .iter()
@@ -513,10 +513,10 @@ impl World {
             .seen()
             .into_iter()
             .filter(|seen| seen.path.starts_with("/returned"));
-        let strangers: Vec<Seen> = self
+        let strangers: Vec<SeenRequest> = self
             .others
             .iter()
-            .flat_map(Origin::seen)
+            .flat_map(ScriptedServer::seen)
             .chain(returned)
             .collect();
         let asked: BTreeSet<&str> = strangers.iter().map(|seen| seen.path.as_str()).collect();
@@ -643,7 +643,7 @@ fn answer(bytes: &[u8]) -> Option<(u16, &[u8])> {
 }
 
 /// The redirecting registry. Each repository sends a different redirect.
-fn redirect(names: &Names, seen: &Seen) -> Reply {
+fn redirect(names: &Placeholders, seen: &SeenRequest) -> ScriptedReply {
     let repository = seen
         .path
         .strip_prefix("/v2/r")
@@ -652,7 +652,7 @@ fn redirect(names: &Names, seen: &Seen) -> Reply {
         Some(_) if seen.path.ends_with("/stored/blob") => blob(seen),
         Some(Redirect::Followed(header) | Redirect::Refused(header)) => {
             let header = names.fill(header).replace("{n}", &seen.path);
-            Reply::Say(
+            ScriptedReply::Say(
                 format!("HTTP/1.1 307 Status\r\n{header}\r\ncontent-length: 0\r\n\r\n")
                     .into_bytes(),
             )
@@ -662,7 +662,7 @@ fn redirect(names: &Names, seen: &Seen) -> Reply {
 }
 
 /// The redirect targets, which serve the blob or redirect again.
-fn store(names: &Names, seen: &Seen) -> Reply {
+fn store(names: &Placeholders, seen: &SeenRequest) -> ScriptedReply {
     let to = match seen.path.as_str() {
         "/hop/store" => "http://{store}/blob",
         "/hop/home" => "http://{redirector}/returned/blob",
@@ -673,12 +673,12 @@ fn store(names: &Names, seen: &Seen) -> Reply {
         "/hop/circle" => "http://{store}/hop/circle",
         _ => return blob(seen),
     };
-    Reply::Say(reply(307, &[("location", &names.fill(to))], b""))
+    ScriptedReply::Say(reply(307, &[("location", &names.fill(to))], b""))
 }
 
-fn blob(seen: &Seen) -> Reply {
+fn blob(seen: &SeenRequest) -> ScriptedReply {
     let length = BLOB.len().to_string();
-    Reply::Say(
+    ScriptedReply::Say(
         match (
             seen.method.as_str(),
             seen.range().filter(|range| range.end <= BLOB.len()),

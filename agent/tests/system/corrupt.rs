@@ -2,21 +2,21 @@
 
 use std::path::Path;
 
-use darter_tools::demo::image::Blob;
+use darter_tools::demo::image::DemoBlob;
 use futures_util::future::join_all;
 use http::StatusCode;
 use serde_json::json;
 
-use crate::stage::{MIB, Plan, Stage, homes, metric, pieces, published};
+use crate::stage::{MIB, Stage, StagePlan, homes, metric, pieces, published};
 use crate::wait;
 use crate::wire;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lying_registry_is_never_believed() {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 3,
         layers: vec![MIB, 8 * MIB + 5],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let blob = stage.image.layers()[1].clone();
@@ -75,10 +75,10 @@ async fn a_lying_registry_is_never_believed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_of_a_wrong_blob_of_one_piece_leaves() {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![100_000],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let blob = &stage.image.layers()[0];
@@ -118,10 +118,10 @@ async fn a_rotten_cache_of_the_home_harms_nobody() {
 
 /// Flips a bit in the only copy of a blob, which is on the home or on another agent.
 async fn rotten_cache(of_home: bool) {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 4,
         layers: vec![2 * MIB, 12 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let blob = stage.image.layers()[1].clone();
@@ -177,11 +177,11 @@ async fn rotten_cache(of_home: bool) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rotten_piece_is_replaced_before_anybody_asks() {
     let overrides = json!({"cache": {"scrub": "1s"}});
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 3,
         layers: vec![12 * MIB],
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let blob = stage.image.layers()[0].clone();
@@ -205,10 +205,10 @@ async fn a_rotten_piece_is_replaced_before_anybody_asks() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pull_outlives_the_files_that_it_comes_from() {
     let overrides = json!({"limits": {"upload": "3M"}});
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         layers: vec![12 * MIB],
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let layer = stage.image.layers()[0].digest();
@@ -243,7 +243,7 @@ fn flip(path: &Path, at: u64) {
 /// Checks the helper that the tests above depend on.
 #[test]
 fn a_flipped_bit_is_seen() {
-    let blob = Blob::layer(1, 1000);
+    let blob = DemoBlob::layer(1, 1000);
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("blob");
     std::fs::write(&path, blob.read(0..1000)).unwrap();

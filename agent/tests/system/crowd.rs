@@ -1,7 +1,7 @@
 //! Many clients on one agent: a shared pull, bounded memory for stalled clients, and the connection
 //! limit.
 
-use darter_tools::demo::image::Blob;
+use darter_tools::demo::image::DemoBlob;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -9,9 +9,9 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 
 use crate::shapes::{MEMORY_BYTES_MAX, memory_peak};
-use crate::stage::{MIB, Plan, Stage, at_rate, metric};
+use crate::stage::{MIB, Stage, StagePlan, at_rate, metric};
 use crate::wait;
-use crate::wire::{self, Reply};
+use crate::wire::{self, StreamingReply};
 
 const CROWD: usize = 1000;
 
@@ -45,7 +45,7 @@ pub(crate) async fn sent_at_last(stage: &Stage, before: u64) -> u64 {
 }
 
 /// Starts a stage after raising the open file limit of this process and its agents to the maximum.
-async fn stage(plan: Plan) -> Stage {
+async fn stage(plan: StagePlan) -> Stage {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(
         Resource::Nofile,
@@ -59,7 +59,7 @@ async fn stage(plan: Plan) -> Stage {
 }
 
 /// Sends `clients` requests and returns the responses with their bodies unread.
-async fn begun(stage: &Stage, blob: &Blob, clients: usize) -> Vec<Reply> {
+async fn begun(stage: &Stage, blob: &DemoBlob, clients: usize) -> Vec<StreamingReply> {
     let (way, path) = (stage.through(0), stage.blob_path(&blob.digest()));
     stream::iter(0..clients)
         .map(|_| wire::get(&way, &path, &[]))
@@ -71,18 +71,18 @@ async fn begun(stage: &Stage, blob: &Blob, clients: usize) -> Vec<Reply> {
 /// Row 60. Also checks the memory budget at the number of clients that it is designed for.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_clients_are_one_pull() {
-    let stage = stage(Plan {
+    let stage = stage(StagePlan {
         agents: 1,
         layers: vec![MIB / 2],
         registry: at_rate(MIB),
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let layer = stage.image.layers()[0].clone();
     // Every client has an unfinished response.
     let begun = begun(&stage, &layer, CROWD).await;
     let whole = layer.read(0..layer.length());
-    for bytes in join_all(begun.into_iter().map(Reply::whole)).await {
+    for bytes in join_all(begun.into_iter().map(StreamingReply::whole)).await {
         assert!(bytes == whole);
     }
     let sent = stage.settled().await.blobs[&layer.digest()].clone();
@@ -101,10 +101,10 @@ async fn a_thousand_clients_are_one_pull() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_that_read_nothing_cost_little_memory() {
-    let stage = stage(Plan {
+    let stage = stage(StagePlan {
         agents: 1,
         layers: vec![32 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let layer = stage.image.layers()[0].clone();
@@ -126,10 +126,10 @@ async fn clients_that_read_nothing_cost_little_memory() {
 /// Silent clients hold their slots until the header timeout, and new clients wait until then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_comes_when_all_places_are_taken_waits_for_one() {
-    let stage = stage(Plan {
+    let stage = stage(StagePlan {
         agents: 1,
         layers: vec![MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let proxy = stage.agent(0).addresses().proxy;

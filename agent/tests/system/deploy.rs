@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use darter_agent::app::wiring;
 use darter_config::{Config, host};
-use darter_store::{Space, Store};
+use darter_store::{DiskSpace, Store};
 use serde_json::Value;
 
 use crate::input::write;
@@ -331,7 +331,9 @@ fn the_cache_leaves_more_free_than_a_kubelet_wants() {
             .unwrap();
         assert!(percent > KUBELET_FREE, "{free}");
     }
-    assert!(matches!(defaults().cache.min_free, Space::Percent(percent) if percent > KUBELET_FREE));
+    assert!(
+        matches!(defaults().cache.min_free, DiskSpace::Percent(percent) if percent > KUBELET_FREE)
+    );
 }
 
 /// The directory may belong to root (from the kubelet) or to an earlier agent under systemd.

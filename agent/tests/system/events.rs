@@ -1,14 +1,14 @@
 //! Gossip events that announce which member has gained or lost a blob.
 
 use darter_swarm::home::swarm::ADVERTISERS;
-use darter_tools::demo::registry::Stats;
+use darter_tools::demo::registry::RegistryStats;
 use darter_tracker::Digest;
 use futures_util::future::join_all;
 use http::{Method, StatusCode};
 use serde_json::json;
 
 use crate::stage::{
-    MIB, Plan, Stage, WHOLE, admin, at_rate, holders, homes, log, metric, published,
+    MIB, Stage, StagePlan, WHOLE, admin, at_rate, holders, homes, log, metric, published,
 };
 use crate::wait;
 use crate::wire;
@@ -19,11 +19,11 @@ async fn others_hear_who_has_a_blob_and_who_has_it_no_longer() {
     // The cache fits one of the two layers at a time.
     let overrides = json!({"cache": {"max_size": "24MiB"}});
     let layers = vec![14 * MIB, 15 * MIB];
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 3,
         layers,
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     // A third node is the home of both, so the observer can only learn from gossip.
@@ -42,10 +42,10 @@ async fn others_hear_who_has_a_blob_and_who_has_it_no_longer() {
 /// Row 135: an operator can remove a blob from a node, but a foreign web page cannot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn others_hear_what_an_operator_removes() {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![2 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let layer = stage.image.layers()[0].digest();
@@ -69,11 +69,11 @@ async fn others_hear_what_an_operator_removes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn others_hear_what_was_idle_for_too_long() {
     let overrides = json!({"cache": {"idle": "3s"}});
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![2 * MIB],
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let layer = stage.image.layers()[0].digest();
@@ -115,11 +115,11 @@ async fn a_holder_that_nobody_announced_is_found_when_the_others_are_gone() {
     // The registry needs four seconds for half a layer, enough for the query on a busy machine.
     let registry = at_rate(MIB / 2);
     let layers = (0..8).map(|at| 4 * MIB + at).collect();
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: ADVERTISERS + 2,
         layers,
         registry,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let (announced, silent, newcomer) = (0..ADVERTISERS, ADVERTISERS, ADVERTISERS + 1);
@@ -141,7 +141,7 @@ async fn a_holder_that_nobody_announced_is_found_when_the_others_are_gone() {
     stage.pull([newcomer]).await;
     let after = stage.settled().await;
     for layer in stage.image.layers() {
-        let sent = |stats: &Stats| stats.blobs[&layer.digest()].body_bytes;
+        let sent = |stats: &RegistryStats| stats.blobs[&layer.digest()].body_bytes;
         let sent = sent(&after) - sent(&before);
         assert!(
             sent <= layer.length() / 2,

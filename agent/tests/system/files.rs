@@ -7,15 +7,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_testing::{Origin, Reply, Seen, reply, said, serve};
-use darter_tools::demo::image::Blob;
+use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, reply, said, serve};
+use darter_tools::demo::image::DemoBlob;
 use futures_util::future::join_all;
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use crate::stage::{KIB, MIB, Plan, Stage, ask, metric, program};
+use crate::stage::{KIB, MIB, Stage, StagePlan, ask, metric, program};
 use crate::wait;
-use crate::wire::{self, Ended};
+use crate::wire::{self, EndedBody};
 
 const FILE_BYTES: u64 = 8 * MIB;
 
@@ -25,27 +25,27 @@ async fn stage(agents: usize) -> Stage {
         "registries": {"{host}": {"insecure_http": true}},
         "rules": [{"regex": "/files/", "filter": "Expires&Signature"}, {"regex": "blobs/sha256"}],
     });
-    Stage::start(Plan {
+    Stage::start(StagePlan {
         agents,
         layers: vec![64 * KIB],
         tls: false,
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await
 }
 
 fn content(seed: u64) -> Bytes {
-    Bytes::copy_from_slice(&Blob::layer(seed, FILE_BYTES).read(0..FILE_BYTES))
+    Bytes::copy_from_slice(&DemoBlob::layer(seed, FILE_BYTES).read(0..FILE_BYTES))
 }
 
 async fn get(
     stage: &Stage,
     at: usize,
-    source: &Origin,
+    source: &ScriptedServer,
     path: &str,
     headers: &[(&'static str, &str)],
-) -> Ended {
+) -> EndedBody {
     let reply = wire::get(&stage.way(at, source.address), path, headers).await;
     assert_eq!(reply.status, StatusCode::OK, "{}", stage.logs());
     reply.end().await
@@ -124,7 +124,7 @@ async fn what_changes_in_mid_download_is_never_mixed() {
             serve(seen, &held[at], &[("etag", ["\"1\"", "\"2\""][at])])
         })
         .await;
-    let mixed = |came: &Ended| {
+    let mixed = |came: &EndedBody| {
         !versions
             .iter()
             .any(|version| version.starts_with(&came.bytes))
@@ -154,7 +154,7 @@ async fn nobody_gets_what_the_source_gives_to_others() {
         .origin(move |seen| match seen.header("authorization") {
             Some("Bearer ours") => serve(seen, &held[0], &[("etag", "\"1\"")]),
             Some("Bearer theirs") => serve(seen, &held[1], &[("etag", "\"1\"")]),
-            _ => Reply::Say(reply(401, &[("www-authenticate", "Bearer")], b"")),
+            _ => ScriptedReply::Say(reply(401, &[("www-authenticate", "Bearer")], b"")),
         })
         .await;
     for (who, right) in [
@@ -188,7 +188,7 @@ async fn a_length_that_comes_with_ranges_alone_is_enough() {
                     ("accept-ranges", "bytes"),
                     ("transfer-encoding", "chunked"),
                 ];
-                Reply::Say(reply(200, &headers, b""))
+                ScriptedReply::Say(reply(200, &headers, b""))
             }
             _ => serve(seen, &held, &[("etag", "\"1\"")]),
         })
@@ -206,20 +206,20 @@ async fn a_length_that_comes_with_ranges_alone_is_enough() {
 
 /// Responds like a server that generates files on the fly, without lengths or ranges. A file takes
 /// a second or two.
-fn stream(seen: &Seen, file: &[u8]) -> Reply {
+fn stream(seen: &SeenRequest, file: &[u8]) -> ScriptedReply {
     let headers = [
         ("etag", "\"1\""),
         ("transfer-encoding", "chunked"),
         ("x-index", "yes"),
     ];
     if seen.method == "HEAD" {
-        return Reply::Say(reply(200, &headers, b""));
+        return ScriptedReply::Say(reply(200, &headers, b""));
     }
     let chunks = file.chunks(64 * KIB as usize);
     let chunks = chunks
         .flat_map(|chunk| [format!("{:x}\r\n", chunk.len()).as_bytes(), chunk, b"\r\n"].concat());
     let body: Vec<u8> = chunks.chain(*b"0\r\n\r\n").collect();
-    Reply::Dribble {
+    ScriptedReply::Dribble {
         bytes: reply(200, &headers, &body),
         step: 256 * KIB as usize,
         pause: Duration::from_millis(30),
@@ -315,14 +315,16 @@ async fn a_file_of_unknown_length_that_breaks_off_is_not_taken_for_a_whole_one()
             let reply = stream(seen, &held);
             if seen.path == "/files/unframed" {
                 let head = b"HTTP/1.1 200 Status\r\netag: \"1\"\r\nconnection: close\r\n\r\n";
-                return Reply::Close(
+                return ScriptedReply::Close(
                     [&head[..], if seen.method == "HEAD" { b"" } else { &held }].concat(),
                 );
             }
             match reply {
-                Reply::Dribble { mut bytes, .. } if asked.fetch_add(1, Ordering::SeqCst) == 0 => {
+                ScriptedReply::Dribble { mut bytes, .. }
+                    if asked.fetch_add(1, Ordering::SeqCst) == 0 =>
+                {
                     bytes.truncate(bytes.len() / 2);
-                    Reply::Close(bytes)
+                    ScriptedReply::Close(bytes)
                 }
                 reply => reply,
             }
@@ -352,7 +354,7 @@ async fn a_marked_request_is_for_the_swarm_whatever_the_source_can_do() {
                 seen.header("darter-file").is_none(),
                 "it is for the agent alone"
             );
-            Reply::Say(said(seen, reply(200, &[("etag", "\"1\"")], &held)))
+            ScriptedReply::Say(said(seen, reply(200, &[("etag", "\"1\"")], &held)))
         })
         .await;
     let mut tasks = BTreeSet::new();
@@ -452,7 +454,7 @@ async fn a_file_larger_than_the_caches_leaves_its_source_once() {
     stage
         .restart_all(|config| config["cache"]["max_size"] = "300MiB".into())
         .await;
-    let file = Blob::layer(7, LENGTH);
+    let file = DemoBlob::layer(7, LENGTH);
     let source = stage
         .origin(move |seen| {
             let range = seen.range().map_or(0..LENGTH, |range| {
@@ -461,11 +463,11 @@ async fn a_file_larger_than_the_caches_leaves_its_source_once() {
             let span = format!("bytes {}-{}/{LENGTH}", range.start, range.end - 1);
             let length = LENGTH.to_string();
             match seen.method.as_str() {
-                "HEAD" => Reply::Say(said(
+                "HEAD" => ScriptedReply::Say(said(
                     seen,
                     reply(200, &[("etag", "\"1\""), ("content-length", &length)], b""),
                 )),
-                _ => Reply::Say(reply(
+                _ => ScriptedReply::Say(reply(
                     206,
                     &[("etag", "\"1\""), ("content-range", &span)],
                     &file.read(range),
@@ -485,7 +487,7 @@ async fn a_file_larger_than_the_caches_leaves_its_source_once() {
                 .await
         }
     });
-    let right = Blob::layer(7, LENGTH).read(range.clone());
+    let right = DemoBlob::layer(7, LENGTH).read(range.clone());
     for came in join_all(downloads).await {
         assert!(came == right, "{}", stage.logs());
     }

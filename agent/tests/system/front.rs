@@ -4,25 +4,25 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use darter_tools::demo::image::Image;
-use darter_tools::demo::registry::Registry;
+use darter_tools::demo::image::DemoImage;
+use darter_tools::demo::registry::DemoRegistry;
 use futures_util::future::join_all;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 
-use crate::stage::{MIB, Plan, Stage, at_rate, log, metric};
-use crate::wire::{self, Way};
+use crate::stage::{MIB, Stage, StagePlan, at_rate, log, metric};
+use crate::wire::{self, RequestPath};
 
 /// Method, path and headers.
-type Asked<'a> = (Method, &'a str, Vec<(&'static str, &'a str)>);
+type RequestSpec<'a> = (Method, &'a str, Vec<(&'static str, &'a str)>);
 
 /// Compares statuses, headers and bodies with a cold and a warm cache.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn answers_are_the_registrys() {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![3 * MIB + 5],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let blob = stage.image.layers()[0].clone();
@@ -52,7 +52,7 @@ async fn answers_are_the_registrys() {
         format!("bytes={end}-"),
         format!("bytes={}-{}", end + 10, end + 20),
     ];
-    let mut asked: Vec<Asked<'_>> = vec![
+    let mut asked: Vec<RequestSpec<'_>> = vec![
         (Method::HEAD, &path, vec![]),
         (Method::GET, &manifest, vec![]),
         (Method::HEAD, &manifest, vec![]),
@@ -113,10 +113,10 @@ async fn answers_are_the_registrys() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_no_registry_would_take_is_refused_as_it_would() {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let path = stage.blob_path(&stage.image.layers()[0].digest());
@@ -146,8 +146,8 @@ async fn what_no_registry_would_take_is_refused_as_it_would() {
 }
 
 /// Starts a second registry that the agents trust but do not hijack. The agents mirror the first.
-async fn site(stage: &mut Stage) -> (Registry, Image) {
-    let image = Image::new("other/app", "latest", &[MIB], 99);
+async fn site(stage: &mut Stage) -> (DemoRegistry, DemoImage) {
+    let image = DemoImage::new("other/app", "latest", &[MIB], 99);
     let tls = stage
         .authority
         .server(&stage.subnet.registry().to_string())
@@ -165,10 +165,10 @@ async fn site(stage: &mut Stage) -> (Registry, Image) {
 /// The registry's manual recommends a self-signed CA certificate in the system trust store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_certificate_that_the_machine_trusts_may_be_the_registrys_own() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let key = rcgen::KeyPair::generate().unwrap();
@@ -205,10 +205,10 @@ async fn a_certificate_that_the_machine_trusts_may_be_the_registrys_own() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tunnels_are_blind_and_hijacks_are_not() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let (site, image) = site(&mut stage).await;
@@ -216,12 +216,12 @@ async fn tunnels_are_blind_and_hijacks_are_not() {
 
     let trusts_site = stage.authority.client().unwrap();
     let own = wire::get(
-        &Way::To(site.address(), Some(trusts_site.clone())),
+        &RequestPath::To(site.address(), Some(trusts_site.clone())),
         "/v2/",
         &[],
     )
     .await;
-    let tunnel = Way::Tunnel {
+    let tunnel = RequestPath::Tunnel {
         proxy,
         to: site.address(),
         tls: trusts_site,
@@ -256,7 +256,7 @@ async fn tunnels_are_blind_and_hijacks_are_not() {
 
     // If a client does not trust the agent, the log names the missing certificate file.
     let (host, tls) = (stage.registry.address(), stage.authority.client().unwrap());
-    let stranger = darter_tools::client::Client::direct(host, Some(tls)).through(proxy);
+    let stranger = darter_tools::client::RegistryClient::direct(host, Some(tls)).through(proxy);
     assert!(
         stranger
             .request(Method::GET, "/v2/", http::HeaderMap::new())
@@ -274,10 +274,10 @@ async fn tunnels_are_blind_and_hijacks_are_not() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mirror_serves_the_registry_that_is_meant() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![4 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let (site, other) = site(&mut stage).await;
@@ -336,13 +336,13 @@ async fn a_mirror_serves_the_registry_that_is_meant() {
 /// CRI-O, podman and others do not name the registry, so the port selects it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_further_port_is_the_mirror_of_its_registry() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
-    let other = Image::new("other/app", "latest", &[2 * MIB], 99);
+    let other = DemoImage::new("other/app", "latest", &[2 * MIB], 99);
     let site = stage.site(std::slice::from_ref(&other), None).await;
     let remotes = [
         format!("https://{}", stage.registry.address()),
@@ -359,7 +359,7 @@ async fn each_further_port_is_the_mirror_of_its_registry() {
                 config["registry_mirror"] = json!({"listeners": listeners})
             })
             .await;
-        ports.push(own.map(|port| Way::To(port, None)));
+        ports.push(own.map(|port| RequestPath::To(port, None)));
     }
     stage.ready().await;
     let (layer, theirs) = (stage.image.layers()[0].clone(), other.layers()[0].clone());
@@ -401,11 +401,11 @@ async fn each_further_port_is_the_mirror_of_its_registry() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn absolute_form_goes_to_the_swarm() {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 3,
         layers: vec![MIB, 5 * MIB],
         tls: false,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     stage.pull_all().await;
@@ -415,10 +415,10 @@ async fn absolute_form_goes_to_the_swarm() {
 /// Row 81.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_registry_with_an_unknown_certificate_is_refused() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     stage
@@ -448,11 +448,11 @@ async fn a_registry_with_an_unknown_certificate_is_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_first_byte_comes_long_before_the_last() {
     let registry = at_rate(4 * MIB);
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![10 * MIB],
         registry,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let layer = stage.image.layers()[0].clone();
@@ -478,11 +478,11 @@ async fn the_first_byte_comes_long_before_the_last() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_clients_are_one_pull() {
     let registry = at_rate(16 * MIB);
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![10 * MIB],
         registry,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let layer = stage.image.layers()[0].clone();

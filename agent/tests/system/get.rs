@@ -7,12 +7,12 @@ use std::path::Path;
 use std::process::{Output, Stdio};
 use std::sync::Arc;
 
-use darter_testing::{Origin, Reply, Seen, reply, said};
+use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, reply, said};
 use regex::Regex;
 use tempfile::TempDir;
 use tokio::process::Command;
 
-use crate::stage::{KIB, Plan, Stage, program};
+use crate::stage::{KIB, Stage, StagePlan, program};
 use crate::wait;
 
 /// Creates a directory with a `dfget` symlink to the program.
@@ -47,7 +47,7 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// Responds like a source with one version of a file that supports resuming.
-fn answer(file: &[u8], seen: &Seen) -> Vec<u8> {
+fn answer(file: &[u8], seen: &SeenRequest) -> Vec<u8> {
     let from = seen.header("range").and_then(|range| {
         range
             .strip_prefix("bytes=")?
@@ -71,7 +71,7 @@ fn answer(file: &[u8], seen: &Seen) -> Vec<u8> {
 #[tokio::test]
 async fn one_command_gets_one_file_without_an_agent() {
     let folder = place();
-    let origin = Origin::start(|seen| Reply::Say(answer(b"hello", seen))).await;
+    let origin = ScriptedServer::start(|seen| ScriptedReply::Say(answer(b"hello", seen))).await;
     let done = run(
         folder.path(),
         "darter",
@@ -90,7 +90,7 @@ async fn one_command_gets_one_file_without_an_agent() {
     );
     assert_eq!(text(&done.stderr), "");
     // An unreachable agent is not an error, but a directory as the output file is.
-    let mut closed = Origin::start(|_| Reply::Say(Vec::new())).await;
+    let mut closed = ScriptedServer::start(|_| ScriptedReply::Say(Vec::new())).await;
     closed.stop().await;
     let line = format!(
         "get {} --agent {} -o new/f",
@@ -119,15 +119,15 @@ async fn one_command_gets_one_file_without_an_agent() {
 #[tokio::test]
 async fn dfget_prints_and_ends_as_v1_did() {
     let folder = place();
-    let origin = Origin::start(|seen| {
-        Reply::Say(if seen.path == "/none" {
+    let origin = ScriptedServer::start(|seen| {
+        ScriptedReply::Say(if seen.path == "/none" {
             reply(404, &[], b"")
         } else {
             answer(b"hello", seen)
         })
     })
     .await;
-    let agent = Origin::start(|seen| Reply::Say(answer(b"hello", seen))).await;
+    let agent = ScriptedServer::start(|seen| ScriptedReply::Say(answer(b"hello", seen))).await;
     let head = r"^--\d{4}-\d\d-\d\d \d\d:\d\d:\d\d--  http://\S+\ndfget version:\S+\nworkspace:\S+\nsign:\d+-\d+\.\d{3}\n";
     let by_agent = r"client:127.0.0.1 connected to node:\S+\nstart download by dragonfly...\n";
     let by_source = r"start download \S+ from the source station\n";
@@ -226,7 +226,7 @@ async fn dfget_prints_and_ends_as_v1_did() {
 #[tokio::test]
 async fn dfget_writes_its_log_and_names_its_caller() {
     let folder = place();
-    let origin = Origin::start(|seen| Reply::Say(answer(b"hello", seen))).await;
+    let origin = ScriptedServer::start(|seen| ScriptedReply::Say(answer(b"hello", seen))).await;
     let line = format!(
         "-u {} --agent none --callsystem deploy --home work --console",
         origin.url("/f")
@@ -268,7 +268,7 @@ async fn dfget_writes_its_log_and_names_its_caller() {
 #[tokio::test]
 async fn a_call_ends_when_its_time_is_over() {
     let folder = place();
-    let origin = Origin::start(|_| Reply::Hang(Vec::new())).await;
+    let origin = ScriptedServer::start(|_| ScriptedReply::Hang(Vec::new())).await;
     let done = run(
         folder.path(),
         "darter",
@@ -285,7 +285,7 @@ async fn a_call_ends_when_its_time_is_over() {
 #[tokio::test]
 async fn secrets_come_from_files_and_variables() {
     let folder = place();
-    let origin = Origin::start(|seen| Reply::Say(answer(b"hello", seen))).await;
+    let origin = ScriptedServer::start(|seen| ScriptedReply::Say(answer(b"hello", seen))).await;
     std::fs::write(folder.path().join("headers"), "X-File: f\nX-Other: o\n").unwrap();
     std::fs::write(
         folder.path().join(".netrc"),
@@ -334,21 +334,24 @@ async fn secrets_come_from_files_and_variables() {
 async fn a_wrong_password_is_not_tried_again() {
     let folder = place();
     let overrides = serde_json::json!({"registries": {"{host}": {"insecure_http": true}}});
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![KIB],
         tls: false,
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
-    let refusing = |seen: &Seen| {
-        Reply::Say(said(
+    let refusing = |seen: &SeenRequest| {
+        ScriptedReply::Say(said(
             seen,
             reply(401, &[("www-authenticate", "Basic")], b""),
         ))
     };
-    let (near, far) = (Origin::start(refusing).await, stage.origin(refusing).await);
+    let (near, far) = (
+        ScriptedServer::start(refusing).await,
+        stage.origin(refusing).await,
+    );
     let agent = stage.agent(0).addresses().proxy.to_string();
     // The agent tries two kinds of request before it accepts a refusal.
     for (source, agent, asked) in [
@@ -375,7 +378,7 @@ async fn a_wrong_password_is_not_tried_again() {
         );
     }
     // If only the agent refuses, the command falls back to the source.
-    let open = Origin::start(|seen| Reply::Say(answer(b"hello", seen))).await;
+    let open = ScriptedServer::start(|seen| ScriptedReply::Say(answer(b"hello", seen))).await;
     let done = run(
         folder.path(),
         "darter",
@@ -393,7 +396,7 @@ async fn a_wrong_password_is_not_tried_again() {
 #[tokio::test]
 async fn of_a_wrong_file_nothing_is_said_to_stay() {
     let folder = place();
-    let origin = Origin::start(|seen| Reply::Say(answer(b"hello", seen))).await;
+    let origin = ScriptedServer::start(|seen| ScriptedReply::Say(answer(b"hello", seen))).await;
     let line = format!(
         "get {} --agent none --digest sha256:{}",
         origin.url("/f"),
@@ -412,13 +415,13 @@ async fn a_killed_call_is_gone_on_with() {
     let folder = place();
     let file: Arc<[u8]> = (0..8_000_000_u32).map(|at| (at * 31 % 251) as u8).collect();
     let body = file.clone();
-    let origin = Origin::start(move |seen| {
+    let origin = ScriptedServer::start(move |seen| {
         let whole = answer(&body, seen);
         // A request without a range receives half of the file and then stalls.
         if seen.header("range").is_none() {
-            Reply::Hang(whole[..whole.len() - 4_000_000].to_vec())
+            ScriptedReply::Hang(whole[..whole.len() - 4_000_000].to_vec())
         } else {
-            Reply::Say(whole)
+            ScriptedReply::Say(whole)
         }
     })
     .await;

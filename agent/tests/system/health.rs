@@ -10,9 +10,9 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-use crate::stage::{MIB, Plan, Stage, admin, command, metric, program, samples, signal};
+use crate::stage::{MIB, Stage, StagePlan, admin, command, metric, program, samples, signal};
 use crate::wait;
-use crate::wire::{self, Way};
+use crate::wire::{self, RequestPath};
 
 /// Time limit for the other members to notice that an agent has left.
 const LEFT_WITHIN: Duration = Duration::from_secs(2);
@@ -25,10 +25,10 @@ const ENDED_WITHIN: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_admin_port_tells_what_operators_ask() {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![3 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     stage.pull_all().await;
@@ -72,7 +72,7 @@ async fn the_admin_port_tells_what_operators_ask() {
             StatusCode::NOT_FOUND
         );
         let post = wire::send(
-            &Way::To(agent.addresses().admin, None),
+            &RequestPath::To(agent.addresses().admin, None),
             Method::POST,
             "/metrics",
             &[],
@@ -104,10 +104,10 @@ async fn the_admin_port_tells_what_operators_ask() {
 /// increase is visible.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cluster_is_seen_from_any_node() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 3,
         layers: vec![MIB, 2 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let counted = |samples: &BTreeMap<String, u64>| {
@@ -171,10 +171,10 @@ async fn the_cluster_is_seen_from_any_node() {
 /// A kubelet kills an agent that fails its probes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn probes_are_answered_whoever_else_is_there() {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let port = stage.agent(0).addresses().admin;
@@ -202,9 +202,9 @@ async fn probes_are_answered_whoever_else_is_there() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_is_told_to_stop_leaves_first() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 3,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let leaver = 2;
@@ -236,10 +236,10 @@ async fn who_is_told_to_stop_leaves_first() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_does_not_read_keeps_no_agent() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![24 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let path = stage.blob_path(&stage.image.layers()[0].digest());

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darter_swarm::task::neighbour::PIPELINE;
-use darter_tools::demo::image::Blob;
+use darter_tools::demo::image::DemoBlob;
 use darter_tracker::TaskId;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::member::{Liar, Manner, Member};
-use crate::stage::{KIB, MIB, Plan, Stage, log, metric};
+use crate::member::{Liar, LiarBehaviour, TestMember};
+use crate::stage::{KIB, MIB, Stage, StagePlan, log, metric};
 use crate::wait;
 use crate::wire;
 
@@ -28,7 +28,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_sends_wrong_bytes_is_asked_no_more() {
     let asked_max = |_| PIPELINE;
-    lied_to(Manner::WrongBytes, asked_max).await;
+    lied_to(LiarBehaviour::WrongBytes, asked_max).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -40,32 +40,32 @@ async fn who_breaks_off_is_asked_seldom_and_by_others_not_at_all() {
         });
         PIPELINE * (1 + pauses.take_while(|sum| *sum <= pulled).count())
     };
-    lied_to(Manner::BreaksOff, asked_max).await;
+    lied_to(LiarBehaviour::BreaksOff, asked_max).await;
 }
 
 /// A cluster whose first agent is the home and holder of a blob. A liar claims to hold it too.
-struct Scene {
+struct LiarScene {
     stage: Stage,
-    blob: Blob,
+    blob: DemoBlob,
     liar: Arc<Liar>,
-    witness: Member,
+    witness: TestMember,
     _serving: AbortOnDropHandle<()>,
 }
 
-impl Scene {
-    async fn start(agents: usize, bytes: u64, manner: Manner) -> Self {
-        let plan = Plan {
+impl LiarScene {
+    async fn start(agents: usize, bytes: u64, manner: LiarBehaviour) -> Self {
+        let plan = StagePlan {
             agents,
             layers: vec![bytes],
             piece_bytes: Some(PIECE_BYTES),
-            ..Plan::default()
+            ..StagePlan::default()
         };
         let mut stage = Stage::start(plan).await;
         stage.make_home(0).await;
         let blob = stage.image.layers()[0].clone();
         stage.get(0, &blob).await;
-        let liar = Member::join(&stage, 0).await;
-        let witness = Member::join(&stage, 1).await;
+        let liar = TestMember::join(&stage, 0).await;
+        let witness = TestMember::join(&stage, 1).await;
         let geometry = stage.geometry(&blob);
         liar.register(TaskId::blob(blob.digest()), geometry, true)
             .await;
@@ -105,8 +105,8 @@ impl Scene {
 
 /// Has two agents pull from a liar and an honest holder. `asked_max` maps the duration of the pull
 /// to the number of requests that each may send to the liar.
-async fn lied_to(manner: Manner, asked_max: impl Fn(Duration) -> usize) {
-    let scene = Scene::start(4, 24 * MIB, manner).await;
+async fn lied_to(manner: LiarBehaviour, asked_max: impl Fn(Duration) -> usize) {
+    let scene = LiarScene::start(4, 24 * MIB, manner).await;
     let (stage, victims) = (&scene.stage, [1, 2]);
     wait::until("the home sends others to the liar", async || {
         scene.is_named().await
@@ -122,7 +122,7 @@ async fn lied_to(manner: Manner, asked_max: impl Fn(Duration) -> usize) {
             (1..=asked_max(pulled)).contains(&asked),
             "agent {at} asked it {asked} times in {pulled:?}"
         );
-        if manner == Manner::WrongBytes {
+        if manner == LiarBehaviour::WrongBytes {
             assert!(metric(stage.agent(at), "darter_peer_wrong_bytes_total").await >= PIECE_BYTES);
             assert!(
                 log(stage.agent(at)).contains("a peer sent a wrong piece"),
@@ -146,7 +146,7 @@ async fn lied_to(manner: Manner, asked_max: impl Fn(Duration) -> usize) {
 /// the response, refetches the blob from the registry, identifies the culprit and reports it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_vouches_for_wrong_bytes_is_found_out() {
-    let scene = Scene::start(3, 12 * MIB, Manner::SignsWrongBytes).await;
+    let scene = LiarScene::start(3, 12 * MIB, LiarBehaviour::SignsWrongBytes).await;
     let (stage, blob, victim, late) = (&scene.stage, &scene.blob, 1, 2);
     let path = stage.blob_path(&blob.digest());
     let ended = wire::get(&stage.through(victim), &path, &[])

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use darter_testing::{Reply, reply};
-use darter_tools::demo::image::Blob;
+use darter_testing::{ScriptedReply, reply};
+use darter_tools::demo::image::DemoBlob;
 use futures_util::future::join_all;
 use http::request::Builder;
 use http::{Method, Request, StatusCode};
@@ -24,7 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::corpus::http2::{frame, over_http2, preface, string};
 use crate::crowd::sent_at_last;
-use crate::stage::{MIB, Plan, Stage, metric};
+use crate::stage::{MIB, Stage, StagePlan, metric};
 use crate::wait;
 use crate::wire;
 
@@ -39,13 +39,13 @@ const SLOW_BYTES_MAX: u64 = MIB;
 const SLOWER_MAX: u32 = 3;
 
 /// An HTTP/2 connection to a hijacked host.
-pub(crate) struct Client {
+pub(crate) struct Http2Client {
     to: SocketAddr,
     sender: SendRequest<Full<Bytes>>,
     _driver: AbortOnDropHandle<()>,
 }
 
-impl Client {
+impl Http2Client {
     async fn connect(stage: &Stage, at: usize, to: SocketAddr) -> Self {
         Self::over(tunnel(stage, at, to).await, to).await
     }
@@ -107,7 +107,7 @@ async fn tunnel(stage: &Stage, at: usize, to: SocketAddr) -> TlsStream<TcpStream
     stream
 }
 
-fn blob(stage: &Stage) -> (Blob, String) {
+fn blob(stage: &Stage) -> (DemoBlob, String) {
     let blob = stage.image.layers()[0].clone();
     let path = stage.blob_path(&blob.digest());
     (blob, path)
@@ -115,14 +115,14 @@ fn blob(stage: &Stage) -> (Blob, String) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn everything_comes_as_over_http1_a_hundred_at_a_time() {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![5 * MIB + 3],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let (blob, path) = blob(&stage);
-    let client = Client::connect(&stage, 0, stage.registry.address()).await;
+    let client = Http2Client::connect(&stage, 0, stage.registry.address()).await;
     let manifest = stage.manifest_path();
     let unknown = format!(
         "/v2/{}/blobs/sha256:{}",
@@ -175,7 +175,7 @@ async fn everything_comes_as_over_http1_a_hundred_at_a_time() {
     }
     // The second agent fetches the blob from the first.
     let before = stage.settled().await.blob_bytes();
-    let other = Client::connect(&stage, 1, stage.registry.address()).await;
+    let other = Http2Client::connect(&stage, 1, stage.registry.address()).await;
     let (head, bytes) = other.whole(other.request(&Method::GET, &path)).await;
     assert!(head.status == StatusCode::OK && bytes == blob.read(0..blob.length()));
     assert_eq!(stage.settled().await.blob_bytes(), before);
@@ -185,17 +185,17 @@ async fn everything_comes_as_over_http1_a_hundred_at_a_time() {
 async fn uploads_arrive_as_they_were_sent() {
     let hosts =
         json!({"hijack": {"hosts": ["{host}"]}, "registries": {"{host}": {"insecure_http": true}}});
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
         overrides: hosts,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let registry = stage
-        .origin(|seen| Reply::Say(reply(202, &[("location", &seen.path)], b"")))
+        .origin(|seen| ScriptedReply::Say(reply(202, &[("location", &seen.path)], b"")))
         .await;
-    let client = Client::connect(&stage, 0, registry.address).await;
+    let client = Http2Client::connect(&stage, 0, registry.address).await;
     let uploads = (0..20_usize).map(|at| {
         let body = Bytes::from(vec![u8::try_from(at).unwrap(); 300_000 * at]);
         let request = client.request(&Method::PATCH, &format!("/v2/a/blobs/uploads/{at}"));
@@ -228,10 +228,10 @@ async fn quickest(mut get: impl AsyncFnMut() -> Bytes, length: u64) -> Duration 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_blob_that_is_here_comes_about_as_fast_as_over_http1() {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![128 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let (blob, path) = blob(&stage);
@@ -241,7 +241,7 @@ async fn a_blob_that_is_here_comes_about_as_fast_as_over_http1() {
         blob.length(),
     )
     .await;
-    let client = Client::connect(&stage, 0, stage.registry.address()).await;
+    let client = Http2Client::connect(&stage, 0, stage.registry.address()).await;
     let two = quickest(
         async || client.whole(client.request(&Method::GET, &path)).await.1,
         blob.length(),
@@ -257,10 +257,10 @@ async fn a_blob_that_is_here_comes_about_as_fast_as_over_http1() {
 /// Sends a hundred requests for a large blob with maximal windows, and reads nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_reads_nothing_is_sent_little() {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![64 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let (blob, path) = blob(&stage);

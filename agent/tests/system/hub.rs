@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use bytes::Bytes;
-use darter_testing::{Origin, Reply, Seen, digest, reply, said, serve};
-use darter_tools::demo::image::Blob;
+use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, digest, reply, said, serve};
+use darter_tools::demo::image::DemoBlob;
 use futures_util::future::join_all;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 
-use crate::stage::{KIB, MIB, Plan, Stage};
+use crate::stage::{KIB, MIB, Stage, StagePlan};
 use crate::wire;
 
 const FILE_BYTES: u64 = 8 * MIB;
@@ -18,27 +18,27 @@ const COMMIT: &str = "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";
 const TOKEN: (&str, &str) = ("authorization", "Bearer good");
 
 /// A hub with one gated repository and a separate storage server.
-struct Hub {
+struct FakeHub {
     stage: Stage,
-    hub: Origin,
-    storage: Origin,
+    hub: ScriptedServer,
+    storage: ScriptedServer,
     weights: Bytes,
     /// The status of every response of the hub, unless it is 0.
     status: Arc<AtomicU16>,
 }
 
-impl Hub {
+impl FakeHub {
     async fn start(agents: usize) -> Self {
         let overrides = json!({"registries": {"{host}": {"insecure_http": true}}});
-        let plan = Plan {
+        let plan = StagePlan {
             agents,
             layers: vec![64 * KIB],
             tls: false,
             overrides,
-            ..Plan::default()
+            ..StagePlan::default()
         };
         let mut stage = Stage::start(plan).await;
-        let weights = Bytes::copy_from_slice(&Blob::layer(1, FILE_BYTES).read(0..FILE_BYTES));
+        let weights = Bytes::copy_from_slice(&DemoBlob::layer(1, FILE_BYTES).read(0..FILE_BYTES));
         let held = weights.clone();
         // The storage server has its own validator and sends no digest.
         let storage = stage
@@ -48,9 +48,9 @@ impl Hub {
         let place = storage.url("/storage");
         let status = Arc::new(AtomicU16::new(0));
         let forced = status.clone();
-        let respond = move |seen: &Seen| match forced.load(Ordering::SeqCst) {
+        let respond = move |seen: &SeenRequest| match forced.load(Ordering::SeqCst) {
             0 => answer(seen, &sha256, &place),
-            status => Reply::Say(said(seen, reply(status, &[], b""))),
+            status => ScriptedReply::Say(said(seen, reply(status, &[], b""))),
         };
         let hub = stage.origin(respond).await;
         let url = hub.url("/");
@@ -68,14 +68,14 @@ impl Hub {
 }
 
 /// Responds like the public hub.
-fn answer(seen: &Seen, sha256: &str, storage: &str) -> Reply {
+fn answer(seen: &SeenRequest, sha256: &str, storage: &str) -> ScriptedReply {
     let path = seen.path.as_str();
     if path.contains("/resolve/") && seen.header(TOKEN.0) != Some(TOKEN.1) {
         let code = [
             ("x-error-code", "GatedRepo"),
             ("x-error-message", "Access is restricted"),
         ];
-        return Reply::Say(said(seen, reply(403, &code, b"restricted")));
+        return ScriptedReply::Say(said(seen, reply(403, &code, b"restricted")));
     }
     if path.ends_with("/weights") {
         let (length, tag) = (FILE_BYTES.to_string(), format!("\"{sha256}\""));
@@ -88,7 +88,7 @@ fn answer(seen: &Seen, sha256: &str, storage: &str) -> Reply {
             ("link", "</api/token>; rel=\"xet-auth\""),
             ("location", &location),
         ];
-        return Reply::Say(said(seen, reply(302, &headers, b"")));
+        return ScriptedReply::Say(said(seen, reply(302, &headers, b"")));
     }
     if path.contains("/tree/") {
         let list = json!([{"path": "weights", "size": FILE_BYTES, "xetHash": "another way"}]);
@@ -96,9 +96,9 @@ fn answer(seen: &Seen, sha256: &str, storage: &str) -> Reply {
             "link",
             "</api/models/org/model/tree/main?cursor=2>; rel=\"next\"",
         )];
-        return Reply::Say(reply(200, &next, list.to_string().as_bytes()));
+        return ScriptedReply::Say(reply(200, &next, list.to_string().as_bytes()));
     }
-    Reply::Say(said(
+    ScriptedReply::Say(said(
         seen,
         reply(404, &[("x-error-code", "EntryNotFound")], b""),
     ))
@@ -106,13 +106,13 @@ fn answer(seen: &Seen, sha256: &str, storage: &str) -> Reply {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_gated_file_leaves_the_hub_once_and_reaches_whom_it_lets_in() {
-    let Hub {
+    let FakeHub {
         stage,
         mut hub,
         storage,
         weights,
         ..
-    } = Hub::start(3).await;
+    } = FakeHub::start(3).await;
     let path = "/hf/org/model/resolve/main/weights";
     let mut downloads = Vec::new();
     for at in 0..3 {
@@ -183,11 +183,11 @@ async fn a_gated_file_leaves_the_hub_once_and_reaches_whom_it_lets_in() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lists_lead_back_to_the_agent_and_hint_at_no_other_way() {
-    let Hub {
+    let FakeHub {
         stage,
         hub: _running,
         ..
-    } = Hub::start(1).await;
+    } = FakeHub::start(1).await;
     let list = wire::get(&stage.mirror(0), "/hf/api/models/org/model/tree/main", &[]).await;
     let here = stage.agent(0).addresses().proxy;
     assert_eq!(list.status, StatusCode::OK, "{}", stage.logs());
@@ -201,7 +201,7 @@ async fn lists_lead_back_to_the_agent_and_hint_at_no_other_way() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failing_hub_is_an_outage_for_all_but_the_clients_that_it_has_refused() {
-    let hub = Hub::start(1).await;
+    let hub = FakeHub::start(1).await;
     let way = hub.stage.mirror(0);
     for (file, from_hub, from_agent) in [
         ("weights", 0, 200),

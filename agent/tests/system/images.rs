@@ -6,21 +6,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
-use darter_testing::{Origin, Reply, reply, said, serve};
-use darter_tools::client::{Client, MANIFEST_TYPE, Transfer};
-use darter_tools::demo::image::Image;
+use darter_testing::{ScriptedReply, ScriptedServer, reply, said, serve};
+use darter_tools::client::{MANIFEST_TYPE, RegistryClient, TransferProgress};
+use darter_tools::demo::image::DemoImage;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 
-use crate::stage::{MIB, Plan, Stage, ask, private, published, run};
+use crate::stage::{MIB, Stage, StagePlan, ask, private, published, run};
 use crate::{wait, wire};
 
 /// Starts a registry with the stage's image in every repository. If `status` is not 200, every
 /// request fails with it.
-async fn fickle_registry(stage: &Stage, status: Arc<AtomicU16>) -> Origin {
+async fn fickle_registry(stage: &Stage, status: Arc<AtomicU16>) -> ScriptedServer {
     let image = stage.image.clone();
     let digest = image.manifest_digest().to_string();
-    let answer = move |seen: &darter_testing::Seen| {
+    let answer = move |seen: &darter_testing::SeenRequest| {
         let blob = image
             .blobs()
             .find(|blob| seen.path.ends_with(&blob.digest().hex()));
@@ -34,7 +34,7 @@ async fn fickle_registry(stage: &Stage, status: Arc<AtomicU16>) -> Origin {
                     ("docker-content-digest", &digest),
                 ],
             ),
-            (status, _) => Reply::Say(said(seen, reply(status, &[], b"{}"))),
+            (status, _) => ScriptedReply::Say(said(seen, reply(status, &[], b"{}"))),
         }
     };
     stage.origin(answer).await
@@ -42,16 +42,16 @@ async fn fickle_registry(stage: &Stage, status: Arc<AtomicU16>) -> Origin {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deleted_image_comes_from_a_node_in_a_shared_repository_and_in_no_other() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 3,
         layers: vec![2 * MIB],
         tls: false,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let status = Arc::new(AtomicU16::new(200));
     let registry = fickle_registry(&stage, status.clone()).await;
-    let secret = Image::new("vault/other", "latest", &[MIB], 7);
+    let secret = DemoImage::new("vault/other", "latest", &[MIB], 7);
     let vault = stage.site(std::slice::from_ref(&secret), None).await;
     let (host, vault_host) = (registry.address.to_string(), vault.address().to_string());
     let configure = |config: &mut Value| {
@@ -65,9 +65,10 @@ async fn a_deleted_image_comes_from_a_node_in_a_shared_repository_and_in_no_othe
         (registry.address, "vault/app"),
         (vault.address(), "vault/other"),
     ] {
-        let client = Client::direct(address, None).through(stage.agent(0).addresses().proxy);
+        let client =
+            RegistryClient::direct(address, None).through(stage.agent(0).addresses().proxy);
         client
-            .pull(repository, "latest", &Transfer::default())
+            .pull(repository, "latest", &TransferProgress::default())
             .await
             .unwrap();
     }
@@ -164,11 +165,11 @@ async fn a_rule_keeps_copies_beyond_their_idle_time_and_replaces_a_lost_one() {
         "repositories": {"{registry}/demo/*": {"shared": true, "keep": 2}},
         "cache": {"idle": "12s"},
     });
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 4,
         layers: vec![2 * MIB],
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     stage.pull_all().await;
@@ -183,11 +184,11 @@ async fn a_rule_keeps_copies_beyond_their_idle_time_and_replaces_a_lost_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_preheated_image_is_kept_over_a_restart_of_all_nodes_until_it_is_released() {
     let overrides = json!({"repositories": {"{registry}/demo/app": {"shared": true}}});
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 3,
         layers: vec![2 * MIB],
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let name = format!("{}/demo/app:latest", stage.registry.address());
@@ -214,7 +215,7 @@ async fn a_preheated_image_is_kept_over_a_restart_of_all_nodes_until_it_is_relea
     stage.registry.stop().await;
     for client in clients {
         client
-            .pull("demo/app", "latest", &Transfer::default())
+            .pull("demo/app", "latest", &TransferProgress::default())
             .await
             .unwrap();
     }
@@ -238,15 +239,15 @@ async fn a_preheated_image_is_kept_over_a_restart_of_all_nodes_until_it_is_relea
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_agent_logs_in_behind_via_for_reading_only_and_takes_a_new_password() {
     for token_life in [None, Some(Duration::from_secs(60))] {
-        let registry = darter_tools::demo::registry::Options {
+        let registry = darter_tools::demo::registry::RegistryOptions {
             token_life,
             ..private()
         };
-        let mut stage = Stage::start(Plan {
+        let mut stage = Stage::start(StagePlan {
             agents: 1,
             layers: vec![2 * MIB],
             registry,
-            ..Plan::default()
+            ..StagePlan::default()
         })
         .await;
         let file = stage.cluster.directory().join("login");

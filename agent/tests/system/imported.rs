@@ -6,9 +6,9 @@ use std::process::Command;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use darter_tools::demo::authority::Authority;
-use darter_tools::demo::image::Image;
-use darter_tools::demo::registry::Registry;
+use darter_tools::demo::authority::CertificateAuthority;
+use darter_tools::demo::image::DemoImage;
+use darter_tools::demo::registry::DemoRegistry;
 use http::{Method, StatusCode};
 use rcgen::{CertificateParams, KeyPair};
 use rustls::{ClientConfig, RootCertStore};
@@ -17,9 +17,9 @@ use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::http2::Client;
+use crate::http2::Http2Client;
 use crate::input::write;
-use crate::stage::{MIB, Plan, Stage, metric, program};
+use crate::stage::{MIB, Stage, StagePlan, metric, program};
 use crate::wire;
 
 /// Sends a GET as docker does on such a node: TLS to the proxy, CONNECT, TLS to the registry.
@@ -27,7 +27,7 @@ async fn get(
     stage: &Stage,
     at: usize,
     tls: &Arc<ClientConfig>,
-    registry: &Registry,
+    registry: &DemoRegistry,
     path: &str,
 ) -> (StatusCode, Bytes) {
     let (proxy, to) = (stage.agent(at).addresses().proxy, registry.address());
@@ -51,7 +51,7 @@ async fn get(
         .await
         .unwrap();
     assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
-    let client = Client::over(stream, to).await;
+    let client = Http2Client::over(stream, to).await;
     let (head, bytes) = client.whole(client.request(&Method::GET, path)).await;
     (head.status, bytes)
 }
@@ -59,14 +59,14 @@ async fn get(
 /// Rows 82 and 86. The supernodes in the file no longer exist.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_images_go_through_the_swarm_and_nothing_else_does() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let host = stage.subnet.registry().to_string();
-    let authority = Authority::new("wikimedia", &[&host]).unwrap();
+    let authority = CertificateAuthority::new("wikimedia", &[&host]).unwrap();
     let names = [
         "wikimedia/mediawiki",
         "restricted/mediawiki-multiversion",
@@ -76,7 +76,7 @@ async fn two_images_go_through_the_swarm_and_nothing_else_does() {
     let images: Vec<_> = names
         .iter()
         .zip(20..)
-        .map(|(name, seed)| Image::new(name, "1", &[MIB + seed], seed))
+        .map(|(name, seed)| DemoImage::new(name, "1", &[MIB + seed], seed))
         .collect();
     let registry = stage
         .site(&images, Some(authority.server(&host).unwrap()))

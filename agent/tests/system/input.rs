@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use base64::Engine as _;
-use darter_tools::demo::authority::Authority;
+use darter_tools::demo::authority::CertificateAuthority;
 use darter_tools::demo::cluster::Subnet;
 use tempfile::TempDir;
 
@@ -185,8 +185,8 @@ async fn each_mistake_is_told_with_its_place() {
     for (bad, place, contains) in cases {
         let mut setting = Setting::new();
         let (one, other) = (
-            Authority::new("one", &["a.example"]).unwrap(),
-            Authority::new("two", &["b.example"]).unwrap(),
+            CertificateAuthority::new("one", &["a.example"]).unwrap(),
+            CertificateAuthority::new("two", &["b.example"]).unwrap(),
         );
         write(&setting.file("one.crt"), one.certificate_pem(), 0o644);
         write(&setting.file("one.key"), one.key_pem(), 0o600);

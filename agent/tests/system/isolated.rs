@@ -3,17 +3,17 @@
 use futures_util::future::join_all;
 use rustix::process::Signal;
 
-use crate::stage::{MIB, Plan, Stage, WHOLE, holders, log, metric, samples, signal};
+use crate::stage::{MIB, Stage, StagePlan, WHOLE, holders, log, metric, samples, signal};
 use crate::wait;
 
 /// Row 29. Frozen peers look like a broken local link: connections open, but no data arrives.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_reaches_nobody_asks_the_registry_alone() {
     let layers = vec![2 * MIB; 12];
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 4,
         layers,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let (node, others) = (0, [1, 2, 3]);

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use rustix::process::Signal;
 use tokio::time::timeout;
 
-use crate::stage::{MIB, Plan, Stage, at_rate, metric, pieces, signal};
+use crate::stage::{MIB, Stage, StagePlan, at_rate, metric, pieces, signal};
 use crate::wait;
 
 /// Time limit for a pull that loses homes, leases and neighbours.
@@ -15,10 +15,10 @@ const PULL_MAX: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn everybody_finishes_when_the_agent_that_serves_is_killed() {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 4,
         layers: vec![MIB, 14 * MIB, 18 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let (server, others) = (0, [1, 2, 3]);
@@ -56,12 +56,12 @@ const PIECE_BYTES: u64 = MIB;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_fetchers_lease_goes_to_another() {
     let (registry, piece_bytes) = (at_rate(12 * MIB), Some(PIECE_BYTES));
-    let plan = Plan {
+    let plan = StagePlan {
         agents: 5,
         layers: vec![36 * MIB + 4321],
         registry,
         piece_bytes,
-        ..Plan::default()
+        ..StagePlan::default()
     };
     let mut stage = Stage::start(plan).await;
     // Keep the home alive. Its loss has a separate test.
@@ -126,11 +126,11 @@ async fn a_dead_fetchers_lease_goes_to_another() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn everybody_finishes_when_the_home_is_killed() {
-    let plan = Plan {
+    let plan = StagePlan {
         agents: 4,
         layers: vec![24 * MIB],
         registry: at_rate(12 * MIB),
-        ..Plan::default()
+        ..StagePlan::default()
     };
     let mut stage = Stage::start(plan).await;
     stage.make_home(0).await;

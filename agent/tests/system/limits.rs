@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::stage::{MIB, Plan, Stage, metric};
+use crate::stage::{MIB, Stage, StagePlan, metric};
 
 const LAYER: u64 = 16 * MIB;
 const RATE: u64 = 4 * MIB;
@@ -19,10 +19,10 @@ fn most(took: Duration) -> f64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_receives_and_sends_no_faster_than_it_may() {
     let overrides = json!({"limits": {"download": "4M", "upload": "4M"}});
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         layers: vec![LAYER],
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let begin = Instant::now();

@@ -2,13 +2,13 @@
 
 use darter_swarm::tuning::Tuning;
 use darter_swarm::upload::AHEAD;
-use darter_swarm::wire::{LineFrame, PieceReply, TurnReply};
-use darter_tools::demo::image::Blob;
+use darter_swarm::wire::{PieceReply, TurnFrame, TurnReply};
+use darter_tools::demo::image::DemoBlob;
 use darter_tracker::TaskId;
-use darter_transport::{Peer, Stream};
+use darter_transport::{Peer, PeerStream};
 
-use crate::member::{Member, hear, ticket};
-use crate::stage::{MIB, Plan, Stage};
+use crate::member::{TestMember, hear, ticket};
+use crate::stage::{MIB, Stage, StagePlan};
 use crate::wait;
 
 const PIECE_BYTES: u64 = MIB;
@@ -16,23 +16,23 @@ const PIECE_BYTES: u64 = MIB;
 /// An agent that holds a blob, and a member that downloads it.
 struct Given {
     _stage: Stage,
-    member: Member,
+    member: TestMember,
     giver: Peer,
-    blob: Blob,
+    blob: DemoBlob,
 }
 
 impl Given {
     async fn start() -> Self {
-        let plan = Plan {
+        let plan = StagePlan {
             agents: 2,
             layers: vec![5 * MIB],
             piece_bytes: Some(PIECE_BYTES),
-            ..Plan::default()
+            ..StagePlan::default()
         };
         let stage = Stage::start(plan).await;
         let blob = stage.image.layers()[0].clone();
         stage.get(0, &blob).await;
-        let member = Member::join(&stage, 0).await;
+        let member = TestMember::join(&stage, 0).await;
         let giver = member.at(stage.agent(0).addresses().peer);
         Self {
             _stage: stage,
@@ -43,7 +43,7 @@ impl Given {
     }
 
     /// Opens a stream and requests a turn on it.
-    async fn line(&self) -> Stream {
+    async fn line(&self) -> PeerStream {
         self.member
             .line(self.giver, TaskId::blob(self.blob.digest()))
             .await
@@ -74,15 +74,15 @@ async fn turns_follow_each_other_on_one_stream() {
     let mut line = given.line().await;
     let first = ticket(&mut line).await.unwrap();
     // Requesting the next turn before the piece keeps the first turn valid.
-    line.send(&LineFrame::Again { holds: 0 }).await.unwrap();
+    line.send(&TurnFrame::Again { holds: 0 }).await.unwrap();
     let second = ticket(&mut line).await.unwrap();
     assert!(given.take(0, first).await && given.take(1, second).await);
     assert!(!given.take(2, first).await, "each turn is for one piece");
 
-    line.send(&LineFrame::Again { holds: 2 }).await.unwrap();
+    line.send(&TurnFrame::Again { holds: 2 }).await.unwrap();
     let third = ticket(&mut line).await.unwrap();
-    line.send(&LineFrame::Pass).await.unwrap();
-    line.send(&LineFrame::Again { holds: 2 }).await.unwrap();
+    line.send(&TurnFrame::Pass).await.unwrap();
+    line.send(&TurnFrame::Again { holds: 2 }).await.unwrap();
     let fourth = ticket(&mut line).await.unwrap();
     assert!(!given.take(2, third).await, "it was left to others");
     assert!(given.take(2, fourth).await);
@@ -108,7 +108,7 @@ async fn who_is_refused_another_turn_keeps_the_one_before() {
     let mut waits = given.line().await;
     assert_eq!(hear(&mut waits).await, Some(TurnReply::Queued));
     let (line, offered) = &mut lines[0];
-    line.send(&LineFrame::Again { holds: 0 }).await.unwrap();
+    line.send(&TurnFrame::Again { holds: 0 }).await.unwrap();
     assert_eq!(hear(line).await, Some(TurnReply::Busy));
     assert_eq!(hear::<TurnReply>(line).await, None);
     assert!(given.take(0, *offered).await);

@@ -5,15 +5,15 @@ use std::os::unix::fs::MetadataExt as _;
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::stage::{MIB, Plan, Stage, admin, log, reconfigure, signal};
+use crate::stage::{MIB, Stage, StagePlan, admin, log, reconfigure, signal};
 use crate::wait;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_journal_learns_how_much_a_line_weighs() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     stage.agent_mut(0).stop().await;
@@ -49,11 +49,11 @@ async fn the_log_goes_to_a_file_where_one_is_named() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("logs").join("darter.log");
     let overrides = json!({"log_file": file});
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     assert_eq!(log(stage.agent(0)), "");
@@ -69,10 +69,10 @@ async fn the_log_goes_to_a_file_where_one_is_named() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_piece_is_logged_with_its_source() {
     let overrides = json!({"log": "info,darter_exchange::pull=debug"});
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         layers: vec![2 * MIB],
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let layer = stage.image.layers()[0].digest().to_string();
@@ -116,10 +116,10 @@ async fn each_piece_is_logged_with_its_source() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hang_up_has_the_configuration_read_and_ends_nobody() {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let agent = stage.agent(0);

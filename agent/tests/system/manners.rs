@@ -3,15 +3,15 @@
 
 use std::time::Duration;
 
-use darter_tools::demo::image::Image;
-use darter_tools::demo::registry::{self, Registry};
+use darter_tools::demo::image::DemoImage;
+use darter_tools::demo::registry::{self, DemoRegistry};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use crate::stage::{KIB, MIB, Plan, Stage, at_rate, puller};
-use crate::wire::{self, Way};
+use crate::stage::{KIB, MIB, Stage, StagePlan, at_rate, puller};
+use crate::wire::{self, RequestPath};
 
 /// Bytes of a dropped response that may already be in buffers.
 const DROPPED_BYTES_MAX: u64 = 8 * MIB;
@@ -19,15 +19,15 @@ const DROPPED_BYTES_MAX: u64 = 8 * MIB;
 /// On a cache miss, Distribution and Harbor respond to any range with the whole blob.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cold_cache_sends_a_layer_once_whatever_the_number_of_nodes() {
-    let registry = registry::Options {
+    let registry = registry::RegistryOptions {
         cold: true,
         ..at_rate(16 * MIB)
     };
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 3,
         layers: vec![32 * MIB],
         registry,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     stage.pull_all().await;
@@ -51,16 +51,16 @@ async fn a_cold_cache_sends_a_layer_once_whatever_the_number_of_nodes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_registry_that_is_slow_to_answer_is_asked_once() {
     let blob_delay = Duration::from_secs(12);
-    let registry = registry::Options {
+    let registry = registry::RegistryOptions {
         blob_delay,
-        ..registry::Options::default()
+        ..registry::RegistryOptions::default()
     };
-    let plan = Plan {
+    let plan = StagePlan {
         agents: 3,
         layers: vec![4 * MIB],
         piece_bytes: Some(4 * MIB),
         registry,
-        ..Plan::default()
+        ..StagePlan::default()
     };
     let stage = Stage::start(plan).await;
     stage.pull_all().await;
@@ -77,17 +77,17 @@ async fn a_registry_that_is_slow_to_answer_is_asked_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_layer_is_not_cut_when_the_tokens_of_all_nodes_end() {
     let (credentials, token_life) = (Some(puller("right")), Some(Duration::from_secs(3)));
-    let registry = registry::Options {
+    let registry = registry::RegistryOptions {
         credentials,
         token_life,
         ..at_rate(4 * MIB)
     };
-    let plan = Plan {
+    let plan = StagePlan {
         agents: 3,
         layers: vec![32 * MIB],
         piece_bytes: Some(MIB),
         registry,
-        ..Plan::default()
+        ..StagePlan::default()
     };
     let stage = Stage::start(plan).await;
     let layer = stage.image.layers()[0].clone();
@@ -120,11 +120,11 @@ async fn a_layer_is_not_cut_when_the_tokens_of_all_nodes_end() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_of_two_bytes_costs_one_piece() {
     let piece = 256 * KIB;
-    let plan = Plan {
+    let plan = StagePlan {
         agents: 2,
         layers: vec![32 * MIB],
         piece_bytes: Some(piece),
-        ..Plan::default()
+        ..StagePlan::default()
     };
     let stage = Stage::start(plan).await;
     let layer = stage.image.layers()[0].clone();
@@ -161,17 +161,17 @@ async fn a_layer_that_is_read_in_open_ranges_at_once_is_fetched_once() {
     const CHUNK: u64 = 4 * MIB;
     const PARALLEL: usize = 3;
     let registry = at_rate(16 * MIB);
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![32 * MIB],
         registry,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let layer = stage.image.layers()[0].clone();
     let ns = stage.registry.address().to_string().replace(':', "%3A");
     let path = format!("{}?ns={ns}", stage.blob_path(&layer.digest()));
-    let chunk = async |way: &Way, start: u64| {
+    let chunk = async |way: &RequestPath, start: u64| {
         let headers = [
             ("user-agent", "containerd/v2.3.0"),
             ("accept", "application/vnd.oci.image.layer.v1.tar+gzip, */*"),
@@ -219,13 +219,16 @@ async fn a_layer_that_is_read_in_open_ranges_at_once_is_fetched_once() {
 /// Many small sites have a registry with TLS and storage without it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blobs_that_are_kept_elsewhere_come_from_there() {
-    let image = Image::new("demo/app", "latest", &[8 * MIB], 1);
-    let storage = Registry::start(std::slice::from_ref(&image), registry::Options::default())
-        .await
-        .unwrap();
-    let options = registry::Options {
+    let image = DemoImage::new("demo/app", "latest", &[8 * MIB], 1);
+    let storage = DemoRegistry::start(
+        std::slice::from_ref(&image),
+        registry::RegistryOptions::default(),
+    )
+    .await
+    .unwrap();
+    let options = registry::RegistryOptions {
         storage: Some(format!("http://{}", storage.address())),
-        ..registry::Options::default()
+        ..registry::RegistryOptions::default()
     };
     // Agents connect to a loopback address only if the configuration names it.
     for is_reached in [true, false] {
@@ -234,11 +237,11 @@ async fn blobs_that_are_kept_elsewhere_come_from_there() {
         } else {
             Value::Null
         };
-        let plan = Plan {
+        let plan = StagePlan {
             agents: 2,
             registry: options.clone(),
             overrides,
-            ..Plan::default()
+            ..StagePlan::default()
         };
         let stage = Stage::start(plan).await;
         let layer = stage.image.layers()[0].clone();

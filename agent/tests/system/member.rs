@@ -10,19 +10,19 @@ use bytes::Bytes;
 use darter_common::metrics::Metrics;
 use darter_exchange::gossip::home::HomeHandle;
 use darter_exchange::gossip::tracker::GossipTracker;
-use darter_exchange::gossip::{Gossip, Settings};
+use darter_exchange::gossip::{Gossip, GossipSettings};
 use darter_store::{self as store, Store};
 use darter_swarm::home::Home;
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_swarm::tags::TagId;
 use darter_swarm::wire::{Call, Offer, Open, PieceReply, Reply, SessionFrame, TurnReply};
-use darter_tools::demo::image::Blob;
+use darter_tools::demo::image::DemoBlob;
 use darter_tracker::{
     Added, Bitmap, Geometry, NodeId, PieceDigest, PieceIndex, PieceProof, PieceRange,
     PullPieceRequest, PullPieceResponse, RegisterRequest, Role, ServiceDownRequest, TaskId,
     Tracker as _,
 };
-use darter_transport::{Incoming, Mode, NetError, Peer, Stream, Transport};
+use darter_transport::{IncomingStream, NetError, Peer, PeerStream, Transport, TransportMode};
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
 use tokio::sync::watch;
@@ -45,7 +45,7 @@ pub(crate) fn keys(stage: &Stage) -> ClusterKeys {
 }
 
 /// A member, built from the same components as an agent.
-pub(crate) struct Member {
+pub(crate) struct TestMember {
     pub(crate) id: NodeId,
     pub(crate) transport: Transport,
     pub(crate) keys: Arc<ClusterKeys>,
@@ -61,12 +61,12 @@ pub(crate) struct Member {
     _cache: TempDir,
 }
 
-impl Member {
+impl TestMember {
     /// Starts a member that looks for others at `seeds`.
     pub(crate) fn start(
         keys: ClusterKeys,
         host: IpAddr,
-        mode: Mode,
+        mode: TransportMode,
         seeds: BTreeSet<SocketAddr>,
     ) -> Self {
         let keys = Arc::new(keys);
@@ -75,7 +75,7 @@ impl Member {
         let any = SocketAddr::new(host, 0);
         let transport = Transport::bind(any, mode, keys.clone(), &key, metrics.clone()).unwrap();
         let peer_port = transport.local_addr().port();
-        let settings = Settings {
+        let settings = GossipSettings {
             listen: any,
             advertise: host,
             advertise_found: false,
@@ -88,11 +88,11 @@ impl Member {
             Gossip::start(&settings, keys.clone(), key.clone(), seeds, metrics.clone()).unwrap(),
         );
         let cache = tempfile::tempdir().unwrap();
-        let settings = store::Settings {
+        let settings = store::StoreSettings {
             dir: cache.path().join("cache"),
             runtime_blobs: None,
-            max_size: store::Space::Bytes(MIB),
-            min_free: store::Space::Bytes(0),
+            max_size: store::DiskSpace::Bytes(MIB),
+            min_free: store::DiskSpace::Bytes(0),
             relay_bytes: 0,
             idle: wait::PATIENCE,
             verify_before_stream: false,
@@ -132,7 +132,12 @@ impl Member {
             .map(|agent| agent.addresses().gossip)
             .collect();
         // Over QUIC, an agent's source port identifies it.
-        let member = Self::start(keys(stage), stage.subnet.registry(), Mode::Quic, seeds);
+        let member = Self::start(
+            keys(stage),
+            stage.subnet.registry(),
+            TransportMode::Quic,
+            seeds,
+        );
         let count = running.clone().count() as u64 + others + 1;
         for agent in running {
             wait::until("the agents count the new member", async || {
@@ -165,7 +170,7 @@ impl Member {
     /// Runs `answer` on each incoming stream until the handle is dropped.
     pub(crate) fn serve<F: Future<Output = Result<(), NetError>> + Send + 'static>(
         self: &Arc<Self>,
-        answer: impl Fn(Arc<Self>, Incoming) -> F + Send + 'static,
+        answer: impl Fn(Arc<Self>, IncomingStream) -> F + Send + 'static,
     ) -> AbortOnDropHandle<()> {
         let member = self.clone();
         AbortOnDropHandle::new(tokio::spawn(async move {
@@ -254,7 +259,7 @@ impl Member {
     }
 
     /// Requests a turn from a peer and returns the stream, which can request more turns.
-    pub(crate) async fn line(&self, peer: Peer, task: TaskId) -> Stream {
+    pub(crate) async fn line(&self, peer: Peer, task: TaskId) -> PeerStream {
         let mut line = self.transport.open(peer).await.unwrap();
         line.send(&Open::Ask { task, holds: 0 }).await.unwrap();
         line
@@ -267,7 +272,7 @@ impl Member {
         task: TaskId,
         piece: u32,
         ticket: u64,
-    ) -> (PieceReply, Stream) {
+    ) -> (PieceReply, PeerStream) {
         let mut stream = self.transport.open_bulk(peer).await.unwrap();
         stream
             .send_last(&Open::Piece {
@@ -309,7 +314,7 @@ impl Member {
 }
 
 /// Receives the next frame, or `None` at the end of the stream.
-pub(crate) async fn hear<T: DeserializeOwned>(stream: &mut Stream) -> Option<T> {
+pub(crate) async fn hear<T: DeserializeOwned>(stream: &mut PeerStream) -> Option<T> {
     tokio::time::timeout(wait::PATIENCE, stream.receive())
         .await
         .expect("an answer")
@@ -317,7 +322,7 @@ pub(crate) async fn hear<T: DeserializeOwned>(stream: &mut Stream) -> Option<T> 
 }
 
 /// Returns the next turn's ticket, or `None` if the peer does not hold the task.
-pub(crate) async fn ticket(line: &mut Stream) -> Option<u64> {
+pub(crate) async fn ticket(line: &mut PeerStream) -> Option<u64> {
     loop {
         match hear(line).await {
             Some(TurnReply::Turn { ticket, .. }) => return Some(ticket),
@@ -330,7 +335,7 @@ pub(crate) async fn ticket(line: &mut Stream) -> Option<u64> {
 
 /// How a member misbehaves when it serves a piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Manner {
+pub(crate) enum LiarBehaviour {
     /// Sends bytes that do not match its proof.
     WrongBytes,
     /// Disconnects in the middle of each piece.
@@ -341,9 +346,9 @@ pub(crate) enum Manner {
 
 /// A member that claims to hold a whole blob.
 pub(crate) struct Liar {
-    pub(crate) member: Arc<Member>,
-    manner: Manner,
-    blob: Blob,
+    pub(crate) member: Arc<TestMember>,
+    manner: LiarBehaviour,
+    blob: DemoBlob,
     geometry: Geometry,
     /// The pieces that each peer has requested.
     asked: Mutex<BTreeMap<SocketAddr, Vec<PieceIndex>>>,
@@ -352,9 +357,9 @@ pub(crate) struct Liar {
 impl Liar {
     /// Serves peers until the handle is dropped.
     pub(crate) fn start(
-        member: Member,
-        manner: Manner,
-        blob: Blob,
+        member: TestMember,
+        manner: LiarBehaviour,
+        blob: DemoBlob,
         geometry: Geometry,
     ) -> (Arc<Self>, AbortOnDropHandle<()>) {
         let member = Arc::new(member);
@@ -378,8 +383,8 @@ impl Liar {
         self.asked.lock().unwrap().get(&peer).map_or(0, Vec::len)
     }
 
-    async fn serve(&self, incoming: Incoming) -> Result<(), NetError> {
-        let Incoming {
+    async fn serve(&self, incoming: IncomingStream) -> Result<(), NetError> {
+        let IncomingStream {
             peer,
             remote,
             mut stream,
@@ -413,7 +418,7 @@ impl Liar {
                 stream
                     .send(&TurnReply::Turn {
                         ticket: 0,
-                        rather: Added::default(),
+                        preferred: Added::default(),
                     })
                     .await?;
                 stream.receive::<TurnReply>().await?;
@@ -431,15 +436,15 @@ impl Liar {
                 let mut wrong = right.to_vec();
                 wrong[length as usize / 2] ^= 1;
                 let digest = match self.manner {
-                    Manner::SignsWrongBytes => PieceDigest::of(&wrong),
-                    Manner::WrongBytes | Manner::BreaksOff => PieceDigest::of(&right),
+                    LiarBehaviour::SignsWrongBytes => PieceDigest::of(&wrong),
+                    LiarBehaviour::WrongBytes | LiarBehaviour::BreaksOff => PieceDigest::of(&right),
                 };
                 let proof = self
                     .member
                     .key
                     .sign_piece(&task, &self.geometry, piece, digest);
                 stream.send(&PieceReply::Piece { proof, length }).await?;
-                if self.manner == Manner::BreaksOff {
+                if self.manner == LiarBehaviour::BreaksOff {
                     wrong = right[..length as usize / 2].to_vec();
                 }
                 stream.send_bytes(Bytes::from(wrong)).await?;

@@ -5,19 +5,19 @@ use darter_tools::client::MANIFEST_TYPE;
 use http::{Method, StatusCode};
 use serde_json::json;
 
-use crate::stage::{MIB, Plan, Stage, private, puller};
+use crate::stage::{MIB, Stage, StagePlan, private, puller};
 use crate::wait;
-use crate::wire::{self, Way};
+use crate::wire::{self, RequestPath};
 
 /// One node has pulled the image, by tag or by digest as containerd does. The others have never
 /// seen it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_default_settings_an_open_image_is_had_by_its_tag_from_the_others() {
     for by_digest in [false, true] {
-        let stage = Stage::start(Plan {
+        let stage = Stage::start(StagePlan {
             agents: 3,
             layers: vec![2 * MIB],
-            ..Plan::default()
+            ..StagePlan::default()
         })
         .await;
         let ways = [0, 1, 2].map(|at| stage.through(at));
@@ -73,7 +73,7 @@ async fn with_default_settings_an_open_image_is_had_by_its_tag_from_the_others()
 }
 
 /// Sends a request as container runtimes do: without credentials, then with them after a challenge.
-async fn get(way: &Way, path: &str, credentials: &str) -> (String, StatusCode, Bytes) {
+async fn get(way: &RequestPath, path: &str, credentials: &str) -> (String, StatusCode, Bytes) {
     let asked = wire::get(way, path, &[]).await;
     assert_eq!(asked.status, StatusCode::UNAUTHORIZED, "{path}");
     let challenge = asked.header("www-authenticate").to_owned();
@@ -86,12 +86,12 @@ async fn get(way: &Way, path: &str, credentials: &str) -> (String, StatusCode, B
 async fn who_was_let_in_before_is_asked_and_served() {
     let credentials = puller("right").authorization();
     let overrides = json!({"tag_ttl": "1h", "registry_mirror": {"remote": "https://{registry}"}});
-    let plan = Plan {
+    let plan = StagePlan {
         agents: 1,
         layers: vec![2 * MIB],
         registry: private(),
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     };
     let stage = Stage::start(plan).await;
     let ways = [stage.through(0), stage.mirror(0)];

@@ -10,9 +10,9 @@ use http::{Method, StatusCode};
 use serde_json::{Value, json};
 
 use crate::browser::Browser;
-use crate::stage::{MIB, Plan, Stage, at_rate};
+use crate::stage::{MIB, Stage, StagePlan, at_rate};
 use crate::wait;
-use crate::wire::{self, Reply};
+use crate::wire::{self, StreamingReply};
 
 const EVENTS: &str = "/api/v1/events";
 
@@ -27,10 +27,10 @@ const PICTURES: &str = "DARTER_PICTURES";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_page_is_for_this_host_and_loads_nothing_from_elsewhere() {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let admin = stage.admin_port(0);
@@ -79,11 +79,11 @@ async fn a_page_that_gave_this_host_its_name_reads_nothing() {
         "registry_mirror": {"remote": "https://{registry}"},
         "node": {"host_names": ["mirror.example.org"]},
     });
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let (admin, mirror) = (stage.admin_port(0), stage.mirror(0));
@@ -117,7 +117,11 @@ async fn a_page_that_gave_this_host_its_name_reads_nothing() {
 }
 
 /// Reads events until a `subject` event satisfies `wanted`.
-async fn told(events: &mut Reply, subject: &str, wanted: impl Fn(&Value) -> bool) -> Value {
+async fn told(
+    events: &mut StreamingReply,
+    subject: &str,
+    wanted: impl Fn(&Value) -> bool,
+) -> Value {
     let mut text = String::new();
     loop {
         text.push_str(std::str::from_utf8(&events.next().await.unwrap().unwrap()).unwrap());
@@ -134,10 +138,10 @@ async fn told(events: &mut Reply, subject: &str, wanted: impl Fn(&Value) -> bool
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_page_is_told_which_piece_came_from_where() {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![5 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let admin = [0, 1].map(|at| stage.admin_port(at));
@@ -213,11 +217,11 @@ async fn maps_fill_during_a_cold_pull_and_a_killed_agent_is_marked() {
     let Some(browser) = Browser::open().await else {
         return;
     };
-    let plan = Plan {
+    let plan = StagePlan {
         agents: 5,
         layers: vec![31 * MIB, 17 * MIB],
         registry: at_rate(4 * MIB),
-        ..Plan::default()
+        ..StagePlan::default()
     };
     let mut stage = Stage::start(plan).await;
     browser.become_screen(1280, 900, "dark").await;
@@ -313,10 +317,10 @@ async fn five_hundred_members_and_fifty_pulls_move_smoothly() {
     let Some(browser) = Browser::open().await else {
         return;
     };
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     browser.become_screen(1280, 900, "dark").await;

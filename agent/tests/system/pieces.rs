@@ -4,16 +4,16 @@
 use darter_swarm::identity::verify_piece;
 use darter_tracker::{Digest, PieceDigest, PieceIndex, TaskId};
 
-use crate::member::{Member, keys};
-use crate::stage::{KIB, MIB, Plan, Stage, pieces};
+use crate::member::{TestMember, keys};
+use crate::stage::{KIB, MIB, Stage, StagePlan, pieces};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_gets_each_piece_with_its_proof_and_nothing_else() {
-    let plan = Plan {
+    let plan = StagePlan {
         agents: 1,
         layers: vec![3 * MIB + 77],
         piece_bytes: Some(512 * KIB),
-        ..Plan::default()
+        ..StagePlan::default()
     };
     let stage = Stage::start(plan).await;
     stage.pull([0]).await;
@@ -22,7 +22,7 @@ async fn a_peer_gets_each_piece_with_its_proof_and_nothing_else() {
     let (task, geometry) = (TaskId::blob(blob.digest()), stage.geometry(&blob));
     let keys = keys(&stage);
 
-    let peer = Member::join(&stage, 0).await;
+    let peer = TestMember::join(&stage, 0).await;
     let from = stage.agent(0).addresses().peer;
     let cut = pieces(geometry);
     assert_eq!(cut.len(), 7);

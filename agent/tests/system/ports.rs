@@ -7,21 +7,21 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use serde_json::json;
 use tokio::net::TcpStream;
 
-use crate::stage::{MIB, Plan, Stage, is_ready, reconfigure};
-use crate::wire::{self, Way};
+use crate::stage::{MIB, Stage, StagePlan, is_ready, reconfigure};
+use crate::wire::{self, RequestPath};
 
 /// The state of a listening TCP socket in the kernel's table.
 const LISTEN: &str = "0A";
 
 /// Listening sockets, as protocol and address.
-pub(crate) type Open = BTreeSet<(&'static str, SocketAddr)>;
+pub(crate) type OpenPorts = BTreeSet<(&'static str, SocketAddr)>;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_configured_ports_are_open() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![6 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     // Traffic with peers, registry and clients opens no further ports.
@@ -31,7 +31,7 @@ async fn only_the_configured_ports_are_open() {
         }
         for agent in stage.agents() {
             let own = agent.addresses();
-            let configured: Open = [
+            let configured: OpenPorts = [
                 ("tcp", own.proxy),
                 ("udp", own.peer),
                 ("tcp", own.peer),
@@ -53,7 +53,7 @@ async fn only_the_configured_ports_are_open() {
         .restart(0, &[], |config| config["peer"]["transport"] = json!("quic"))
         .await;
     is_ready(stage.agent(0)).await;
-    let configured: Open = [
+    let configured: OpenPorts = [
         ("tcp", own.proxy),
         ("udp", own.peer),
         ("udp", own.gossip),
@@ -65,10 +65,10 @@ async fn only_the_configured_ports_are_open() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_proxy_is_reached_where_it_listens_and_nowhere_else() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let blob = stage.image.layers()[0].clone();
@@ -89,7 +89,7 @@ async fn the_proxy_is_reached_where_it_listens_and_nowhere_else() {
         let agent = stage.agent(0);
         is_ready(agent).await;
         let gets = |ip: IpAddr| {
-            let way = Way::Tunnel {
+            let way = RequestPath::Tunnel {
                 proxy: SocketAddr::new(ip, port),
                 to: stage.registry.address(),
                 tls: stage.agent(0).tls(),
@@ -135,7 +135,7 @@ fn free_port() -> u16 {
 }
 
 /// Returns the sockets on which a process accepts connections or datagrams.
-pub(crate) fn listening(process: u32) -> Open {
+pub(crate) fn listening(process: u32) -> OpenPorts {
     let descriptors = std::fs::read_dir(format!("/proc/{process}/fd")).unwrap();
     let inodes: BTreeSet<String> = descriptors
         .filter_map(|descriptor| std::fs::read_link(descriptor.ok()?.path()).ok())
@@ -164,7 +164,7 @@ pub(crate) fn listening(process: u32) -> Open {
             .map(|socket| (protocol, socket))
             .collect::<Vec<_>>()
     });
-    let by_inode: BTreeMap<String, (&'static str, Socket)> = sockets
+    let by_inode: BTreeMap<String, (&'static str, SocketEntry)> = sockets
         .map(|(protocol, socket)| (socket.inode.clone(), (protocol, socket)))
         .collect();
     let own = inodes.iter().filter_map(|inode| by_inode.get(inode));
@@ -179,17 +179,17 @@ pub(crate) fn listening(process: u32) -> Open {
 }
 
 /// A row of the kernel's socket tables.
-struct Socket {
+struct SocketEntry {
     local: SocketAddr,
     remote_port: u16,
     state: String,
     inode: String,
 }
 
-fn socket(line: &str) -> Option<Socket> {
+fn socket(line: &str) -> Option<SocketEntry> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let (_, remote_port) = fields.get(2)?.split_once(':')?;
-    Some(Socket {
+    Some(SocketEntry {
         local: address(fields.get(1)?)?,
         remote_port: u16::from_str_radix(remote_port, 16).ok()?,
         state: (*fields.get(3)?).to_owned(),

@@ -1,12 +1,12 @@
 //! Preheating, including Harbor's Dragonfly v1 requests in their order and with their headers (rows
 //! 121 to 123).
 
-use darter_tools::demo::image::Blob;
-use darter_tools::demo::registry::Options;
+use darter_tools::demo::image::DemoBlob;
+use darter_tools::demo::registry::RegistryOptions;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 
-use crate::stage::{MIB, Plan, Stage, private, puller, run};
+use crate::stage::{MIB, Stage, StagePlan, private, puller, run};
 use crate::wait;
 use crate::wire;
 
@@ -65,14 +65,14 @@ async fn pull(stage: &Stage, at: usize, authorization: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn harbor_has_an_image_fetched_before_anybody_pulls_it() {
     let authorization = puller("right").authorization();
-    let registry = Options {
+    let registry = RegistryOptions {
         token_life: Some(std::time::Duration::from_secs(300)),
         ..private()
     };
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         layers: vec![4 * MIB, 2 * MIB],
         registry,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let (repository, tag) = (stage.image.repository(), stage.image.tag());
@@ -163,10 +163,10 @@ async fn harbor_has_an_image_fetched_before_anybody_pulls_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_image_is_put_on_all_nodes_and_taken_off_them() {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 4,
         layers: vec![8 * MIB, 2 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let image = format!(
@@ -176,7 +176,7 @@ async fn an_image_is_put_on_all_nodes_and_taken_off_them() {
         stage.image.tag()
     );
     let run = async |nodes: &str| run(stage.agent(0), &["preheat", "--nodes", nodes, &image]).await;
-    let held = async |blob: &Blob| {
+    let held = async |blob: &DemoBlob| {
         let path = format!("/api/v1/tasks/{}", blob.digest());
         let mut held = 0;
         for at in 0..stage.agents().len() {
@@ -239,9 +239,9 @@ async fn an_image_is_put_on_all_nodes_and_taken_off_them() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_person_has_an_image_fetched_with_a_command() {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         layers: vec![2 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let image = format!(

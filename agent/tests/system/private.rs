@@ -3,18 +3,18 @@
 use http::{Method, StatusCode};
 use serde_json::json;
 
-use crate::stage::{MIB, Plan, Stage, log, private, puller};
+use crate::stage::{MIB, Stage, StagePlan, log, private, puller};
 use crate::wire;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_byte_without_the_registrys_leave() {
     let overrides = json!({"registry_mirror": {"remote": "https://{registry}"}});
-    let plan = Plan {
+    let plan = StagePlan {
         agents: 2,
         layers: vec![MIB + 1, 6 * MIB],
         registry: private(),
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     };
     let stage = Stage::start(plan).await;
     stage.pull_all().await;
@@ -95,11 +95,11 @@ async fn no_byte_without_the_registrys_leave() {
 /// An authorization covers one repository and one credential.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_one_client_may_have_says_nothing_about_the_next() {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![2 * MIB],
         registry: private(),
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     stage.pull([0]).await;

@@ -3,17 +3,17 @@
 use http::StatusCode;
 use serde_json::json;
 
-use crate::stage::{MIB, Plan, Stage, log};
+use crate::stage::{MIB, Stage, StagePlan, log};
 use crate::wire;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_environments_proxy_leads_to_the_registry_and_not_to_members() {
     let overrides = json!({"registry_mirror": {"remote": "http://registry.example.org"}});
-    let plan = Plan {
+    let plan = StagePlan {
         layers: vec![4 * MIB],
         tls: false,
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     };
     let mut stage = Stage::start_unready(plan).await;
     // The registry ignores the host name, so it doubles as the proxy. The name is never resolved.

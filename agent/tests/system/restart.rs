@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use darter_tools::demo::registry::{BlobStats, Stats};
+use darter_tools::demo::registry::{BlobStats, RegistryStats};
 use futures_util::future::join_all;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::stage::{KIB, MIB, Plan, Stage, WHOLE, at_rate, holders, homes, metric, published};
+use crate::stage::{KIB, MIB, Stage, StagePlan, WHOLE, at_rate, holders, homes, metric, published};
 use crate::wait::{self, PATIENCE};
 
 const KILLS: u64 = 20;
@@ -27,12 +27,12 @@ const RATE: u64 = 24 * MIB;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn twenty_kills_cost_a_piece_per_open_layer_each() {
     let (registry, piece_bytes) = (at_rate(RATE), Some(PIECE_BYTES));
-    let plan = Plan {
+    let plan = StagePlan {
         agents: 1,
         layers: LAYERS.to_vec(),
         registry,
         piece_bytes,
-        ..Plan::default()
+        ..StagePlan::default()
     };
     let mut stage = Stage::start(plan).await;
     let seed = rand::rng().random();
@@ -114,10 +114,10 @@ const LOSSES: usize = 4;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_comes_back_with_nothing_gets_it_from_the_others() {
     let layers: Vec<u64> = (0..12).map(|at| 900 * KIB + at).collect();
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 2,
         layers,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let (holder, loser) = (0, 1);
@@ -192,6 +192,6 @@ fn distinct(blob: &BlobStats) -> u64 {
 }
 
 /// Returns the number of bytes that were resent.
-fn repeated(stats: &Stats) -> u64 {
+fn repeated(stats: &RegistryStats) -> u64 {
     stats.blobs.values().map(BlobStats::repeated_bytes).sum()
 }

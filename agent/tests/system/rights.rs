@@ -15,7 +15,7 @@ use bytes::Bytes;
 use darter_swarm::wire::{Offer, Open, SessionFrame, TurnReply};
 use darter_testing::digest;
 use darter_tracker::{Geometry, PieceSizeRule, TaskId};
-use darter_transport::Incoming;
+use darter_transport::IncomingStream;
 use futures_util::future::join_all;
 use http::{HeaderMap, Method};
 use rand::rngs::StdRng;
@@ -24,11 +24,11 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::member::Member;
-use crate::stage::{KIB, Plan, Stage, admin, log, metric};
+use crate::member::TestMember;
+use crate::stage::{KIB, Stage, StagePlan, admin, log, metric};
 use crate::wait;
 use crate::wire;
-use registry::{Guarded, Scheme, basic};
+use registry::{AuthScheme, GuardedRegistries, basic};
 
 /// May read `alpha/...` and `shared/both`.
 const ALICE: (&str, &str) = ("alice", "pw-0f-al1ce");
@@ -63,7 +63,7 @@ const TRACE_BYTES: usize = 24;
 
 /// A blob with its digest.
 #[derive(Clone)]
-struct Named {
+struct NamedBlob {
     digest: String,
     bytes: Bytes,
 }
@@ -72,9 +72,9 @@ struct Named {
 struct Attempt {
     agent: usize,
     mirror: bool,
-    scheme: Scheme,
+    scheme: AuthScheme,
     name: &'static str,
-    blob: Named,
+    blob: NamedBlob,
     method: Method,
     range: Option<(usize, usize)>,
     headers: Vec<(&'static str, String)>,
@@ -83,11 +83,11 @@ struct Attempt {
 }
 
 /// The stage, the registries and all credentials to try.
-struct Scene {
+struct RightsScene {
     stage: Stage,
-    guarded: Guarded,
-    blobs: Vec<Named>,
-    authorizations: Vec<(Scheme, Option<String>)>,
+    guarded: GuardedRegistries,
+    blobs: Vec<NamedBlob>,
+    authorizations: Vec<(AuthScheme, Option<String>)>,
     rng: StdRng,
     /// Blob bytes that agents served to authorized clients, excluding pass-through.
     given: u64,
@@ -97,8 +97,8 @@ struct Scene {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_may_not_read_a_blob_gets_no_byte_of_it_in_a_thousand_attempts() {
-    let mut scene = Scene::start(20_261_126).await;
-    let ear = Ear::listen(&scene).await;
+    let mut scene = RightsScene::start(20_261_126).await;
+    let ear = Eavesdropper::listen(&scene).await;
 
     // All caches are empty. Refused attempts must not trigger a fetch.
     let before = scene.attempts(250, |attempt| attempt.refused.is_some());
@@ -154,12 +154,12 @@ async fn who_may_not_read_a_blob_gets_no_byte_of_it_in_a_thousand_attempts() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fifty_pulls_cost_the_token_server_one_request_each_at_most() {
     const PULLS: usize = 50;
-    let scene = Scene::start(1).await;
+    let scene = RightsScene::start(1).await;
     let name = "shared/both";
     let blob = &scene.blobs[2];
     let registry = scene
         .stage
-        .way(0, scene.guarded.registry(Scheme::Bearer).address);
+        .way(0, scene.guarded.registry(AuthScheme::Bearer).address);
     let pull = |at: usize| {
         let (registry, scene) = (registry.clone(), &scene);
         async move {
@@ -188,7 +188,7 @@ async fn fifty_pulls_cost_the_token_server_one_request_each_at_most() {
     join_all((0..PULLS).map(pull)).await;
     let tokens = scene.guarded.token_server.seen().len() - before;
     assert!((2..=PULLS).contains(&tokens), "{tokens}");
-    let asked = scene.guarded.registry(Scheme::Bearer).seen();
+    let asked = scene.guarded.registry(AuthScheme::Bearer).seen();
     let count = |method: &str, kind: &str| {
         asked
             .iter()
@@ -209,14 +209,14 @@ async fn fifty_pulls_cost_the_token_server_one_request_each_at_most() {
 
 // === impl Scene ===
 
-impl Scene {
+impl RightsScene {
     async fn start(seed: u64) -> Self {
         let overrides = json!({"log": "trace"});
-        let mut stage = Stage::start(Plan {
+        let mut stage = Stage::start(StagePlan {
             layers: vec![64 * KIB],
             tls: false,
             overrides,
-            ..Plan::default()
+            ..StagePlan::default()
         })
         .await;
         let mut rng = StdRng::seed_from_u64(seed);
@@ -230,10 +230,10 @@ impl Scene {
             ("shared/both", std::slice::from_ref(both)),
             ("beta/own", std::slice::from_ref(own)),
         ];
-        let guarded = Guarded::start(&stage, &held).await;
+        let guarded = GuardedRegistries::start(&stage, &held).await;
         let servers = [
-            guarded.registry(Scheme::Basic),
-            guarded.registry(Scheme::Bearer),
+            guarded.registry(AuthScheme::Basic),
+            guarded.registry(AuthScheme::Bearer),
             &guarded.token_server,
         ];
         let introduce = |config: &mut Value| {
@@ -243,7 +243,7 @@ impl Scene {
         };
         stage.restart_all(introduce).await;
         let blobs = blobs
-            .map(|bytes| Named {
+            .map(|bytes| NamedBlob {
                 digest: digest("sha256", &bytes),
                 bytes: bytes.into(),
             })
@@ -264,7 +264,7 @@ impl Scene {
 
     /// Returns all credentials to try: none, wrong ones, another user's, and those for another
     /// repository or registry.
-    async fn authorizations(&self) -> Vec<(Scheme, Option<String>)> {
+    async fn authorizations(&self) -> Vec<(AuthScheme, Option<String>)> {
         let (alice, bob) = (basic(ALICE), basic(BOB));
         let mut all = vec![
             None,
@@ -283,7 +283,7 @@ impl Scene {
                 all.push(Some(self.token(who, name).await));
             }
         }
-        [Scheme::Basic, Scheme::Bearer]
+        [AuthScheme::Basic, AuthScheme::Bearer]
             .into_iter()
             .flat_map(|scheme| all.clone().into_iter().map(move |with| (scheme, with)))
             .collect()
@@ -312,7 +312,7 @@ impl Scene {
             let with = [("authorization", with.as_str())];
             let way = self
                 .stage
-                .way(agent, self.guarded.registry(Scheme::Basic).address);
+                .way(agent, self.guarded.registry(AuthScheme::Basic).address);
             assert_eq!(
                 wire::get(&way, &format!("/v2/{name}/manifests/latest"), &with)
                     .await
@@ -456,7 +456,7 @@ impl Scene {
     }
 
     /// Asserts that no credential appears in a log, a metric, an argument or a message to a peer.
-    async fn nothing_leaks(&self, ear: &Ear) {
+    async fn nothing_leaks(&self, ear: &Eavesdropper) {
         let mut secrets: BTreeSet<String> = [ALICE.1, BOB.1, "wr0ng-pw", "tok3n-"]
             .map(str::to_owned)
             .into();
@@ -535,19 +535,19 @@ fn names_secret(answered: &HeaderMap, body: &[u8], asked: &[(&str, String)]) -> 
 }
 
 /// A member that registers for every blob and records all messages that it receives.
-struct Ear {
+struct Eavesdropper {
     heard: Arc<Mutex<Vec<u8>>>,
     _listening: AbortOnDropHandle<()>,
 }
 
-impl Ear {
-    async fn listen(scene: &Scene) -> Self {
-        let member = Arc::new(Member::join(&scene.stage, 0).await);
+impl Eavesdropper {
+    async fn listen(scene: &RightsScene) -> Self {
+        let member = Arc::new(TestMember::join(&scene.stage, 0).await);
         let heard = Arc::<Mutex<Vec<u8>>>::default();
         let log = heard.clone();
         let listening = member.serve(
             move |member,
-                  Incoming {
+                  IncomingStream {
                       peer, mut stream, ..
                   }| {
                 let log = log.clone();

@@ -3,12 +3,12 @@
 
 use std::net::SocketAddr;
 
-use darter_tools::demo::image::Blob;
+use darter_tools::demo::image::DemoBlob;
 use futures_util::future::{join, join_all};
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::stage::{MIB, Plan, Stage, at_rate, homes, metric, published, reconfigure, signal};
+use crate::stage::{MIB, Stage, StagePlan, at_rate, homes, metric, published, reconfigure, signal};
 use crate::wait;
 
 /// Bytes per second and blob, slow enough to interrupt a pull.
@@ -20,11 +20,11 @@ const AGAIN_PERCENT_MAX: u64 = 25;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_seed_brings_nodes_together_and_may_go() {
-    let plan = Plan {
+    let plan = StagePlan {
         agents: 3,
         layers: vec![8 * MIB, 24 * MIB, 8 * MIB],
         registry: at_rate(RATE),
-        ..Plan::default()
+        ..StagePlan::default()
     };
     let mut stage = Stage::start_unready(plan).await;
     let (seed, nodes) = (0, [1, 2]);
@@ -88,10 +88,10 @@ async fn a_seed_brings_nodes_together_and_may_go() {
 /// The second node finds the blob in the swarm after the first has left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_seed_keeps_blobs_for_others() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 3,
         layers: vec![8 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     stage.make_home(0).await;
@@ -112,12 +112,12 @@ async fn a_seed_keeps_blobs_for_others() {
 }
 
 /// Fetches and verifies a blob through several agents at once.
-async fn get_all(stage: &Stage, agents: &[usize], blob: &Blob) {
+async fn get_all(stage: &Stage, agents: &[usize], blob: &DemoBlob) {
     join_all(agents.iter().map(|at| stage.get(*at, blob))).await;
 }
 
 /// Asserts that the registry has sent the blob about once.
-fn once(stage: &Stage, blob: &Blob) {
+fn once(stage: &Stage, blob: &DemoBlob) {
     let sent = stage.sent(blob).body_bytes;
     let most = blob.length() * (100 + AGAIN_PERCENT_MAX) / 100;
     assert!(

@@ -5,15 +5,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_testing::{Reply, Seen, digest, reply};
+use darter_testing::{ScriptedReply, SeenRequest, digest, reply};
 use darter_tools::client::MANIFEST_TYPE;
-use darter_tools::demo::cluster::Agent;
+use darter_tools::demo::cluster::AgentProcess;
 use futures_util::future::join_all;
 use http::{Method, StatusCode};
 use serde_json::json;
 
-use crate::conformance::registry::Store;
-use crate::stage::{KIB, MIB, Plan, Stage, metric};
+use crate::conformance::registry::RegistryStore;
+use crate::stage::{KIB, MIB, Stage, StagePlan, metric};
 use crate::unruly::{checked, stage};
 use crate::wire;
 
@@ -37,10 +37,10 @@ const GIGANTIC_FETCHED_BYTES_MAX: u64 = 512 * MIB;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_image_of_127_layers_comes_whole_but_for_one_that_is_wrong() {
     let layers = (0..LAYERS_MAX as u64).map(|at| 20 * KIB + at).collect();
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 2,
         layers,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let wrong = stage.image.layers()[100].digest();
@@ -92,11 +92,11 @@ fn gigantic(range: std::ops::Range<u64>) -> Vec<u8> {
         .collect()
 }
 
-fn gigantic_registry(seen: &Seen) -> Reply {
+fn gigantic_registry(seen: &SeenRequest) -> ScriptedReply {
     let length = GIGANTIC_BYTES.to_string();
     let Some(range) = seen.range() else {
         assert_eq!(seen.method, "HEAD", "all of it is asked for at once");
-        return Reply::Say(reply(
+        return ScriptedReply::Say(reply(
             200,
             &[("content-length", &length), ("accept-ranges", "bytes")],
             b"",
@@ -109,7 +109,7 @@ fn gigantic_registry(seen: &Seen) -> Reply {
     );
     let content = format!("bytes {}-{}/{length}", range.start, range.end - 1);
     let bytes = reply(206, &[("content-range", &content)], &gigantic(range));
-    Reply::Dribble {
+    ScriptedReply::Dribble {
         bytes,
         step: GIGANTIC_STEP_BYTES,
         pause: GIGANTIC_PAUSE,
@@ -117,7 +117,7 @@ fn gigantic_registry(seen: &Seen) -> Reply {
 }
 
 /// Returns an agent's peak resident memory in bytes.
-pub(crate) fn memory_peak(agent: &Agent) -> u64 {
+pub(crate) fn memory_peak(agent: &AgentProcess) -> u64 {
     let status =
         std::fs::read_to_string(format!("/proc/{}/status", agent.process_id().unwrap())).unwrap();
     let line = status
@@ -232,7 +232,7 @@ async fn a_blob_of_ten_gibibytes_is_read_where_it_is_wanted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_foreign_layer_is_not_anothers_blob() {
     let stage = stage().await;
-    let (store, secret) = (Store::default(), vec![7; 100_000]);
+    let (store, secret) = (RegistryStore::default(), vec![7; 100_000]);
     store.hold("private", std::slice::from_ref(&secret));
     store.hold("open", &[b"{}".to_vec()]);
     let registry = stage.origin(move |seen| store.answer(seen)).await;
@@ -298,17 +298,19 @@ async fn an_upload_is_made_once_and_ends_as_the_registry_says() {
     let stage = stage().await;
     let registry = stage
         .origin(|seen| match seen.path.rsplit_once('/').unwrap().1 {
-            "taken" => Reply::Say(reply(
+            "taken" => ScriptedReply::Say(reply(
                 202,
                 &[("range", &format!("0-{}", seen.body.len() - 1))],
                 b"",
             )),
             // Without this header, the next upload could reuse the closing connection and would not
             // be retried.
-            "too-large" => Reply::Close(reply(413, &[("connection", "close")], b"too large")),
-            "down" => Reply::Say(reply(500, &[("retry-after", "1")], b"down")),
-            "closed" => Reply::Close(Vec::new()),
-            "reset" => Reply::Reset(Vec::new()),
+            "too-large" => {
+                ScriptedReply::Close(reply(413, &[("connection", "close")], b"too large"))
+            }
+            "down" => ScriptedReply::Say(reply(500, &[("retry-after", "1")], b"down")),
+            "closed" => ScriptedReply::Close(Vec::new()),
+            "reset" => ScriptedReply::Reset(Vec::new()),
             other => panic!("{other}"),
         })
         .await;

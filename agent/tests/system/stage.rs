@@ -6,12 +6,14 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darter_testing::{Origin, Reply, Seen};
-use darter_tools::client::{Client, Credentials, PullError, Pulled, Transfer};
-use darter_tools::demo::authority::Authority;
-use darter_tools::demo::cluster::{self, Agent, Cluster, Subnet, Upstream};
-use darter_tools::demo::image::{Blob, Image};
-use darter_tools::demo::registry::{self, BlobStats, Registry, Stats};
+use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest};
+use darter_tools::client::{
+    BasicCredentials, ImagePullError, PulledImage, RegistryClient, TransferProgress,
+};
+use darter_tools::demo::authority::CertificateAuthority;
+use darter_tools::demo::cluster::{self, AgentProcess, LocalCluster, Subnet, UpstreamRegistry};
+use darter_tools::demo::image::{DemoBlob, DemoImage};
+use darter_tools::demo::registry::{self, BlobStats, DemoRegistry, RegistryStats};
 use darter_tracker::{Digest, Geometry, PieceIndex, PieceSize, PieceSizeRule};
 use futures_util::future::join_all;
 use http::StatusCode;
@@ -19,7 +21,7 @@ use serde_json::Value;
 use tokio::sync::{Mutex, MutexGuard};
 
 use crate::wait;
-use crate::wire::{self, Way};
+use crate::wire::{self, RequestPath};
 
 mod agent;
 
@@ -44,7 +46,7 @@ pub(crate) const KIB: u64 = 1 << 10;
 pub(crate) const MIB: u64 = 1 << 20;
 
 /// The configuration of a stage.
-pub(crate) struct Plan {
+pub(crate) struct StagePlan {
     pub(crate) agents: usize,
     /// The layers' lengths in bytes.
     pub(crate) layers: Vec<u64>,
@@ -53,92 +55,92 @@ pub(crate) struct Plan {
     /// The piece size, or `None` for the agents' default.
     pub(crate) piece_bytes: Option<u64>,
     /// Registry options. The stage sets the address and the certificate.
-    pub(crate) registry: registry::Options,
+    pub(crate) registry: registry::RegistryOptions,
     /// Merged into the agents' configuration. `{registry}` expands to the registry's address,
     /// `{host}` to the same without the port.
     pub(crate) overrides: Value,
 }
 
-impl Default for Plan {
+impl Default for StagePlan {
     fn default() -> Self {
         Self {
             agents: 2,
             layers: vec![8 * MIB],
             tls: true,
             piece_bytes: None,
-            registry: registry::Options::default(),
+            registry: registry::RegistryOptions::default(),
             overrides: Value::Null,
         }
     }
 }
 
 /// Options for a registry that limits each blob to this rate, across all its readers.
-pub(crate) fn at_rate(bytes_per_second: u64) -> registry::Options {
-    registry::Options {
+pub(crate) fn at_rate(bytes_per_second: u64) -> registry::RegistryOptions {
+    registry::RegistryOptions {
         blob_rate: NonZeroU64::new(bytes_per_second),
-        ..registry::Options::default()
+        ..registry::RegistryOptions::default()
     }
 }
 
 /// The credentials of a private registry's user, with the given password.
-pub(crate) fn puller(password: &str) -> Credentials {
-    Credentials {
+pub(crate) fn puller(password: &str) -> BasicCredentials {
+    BasicCredentials {
         user: "puller".to_owned(),
         password: password.to_owned(),
     }
 }
 
 /// Options for a registry that requires [`puller`] with the password `right`.
-pub(crate) fn private() -> registry::Options {
-    registry::Options {
+pub(crate) fn private() -> registry::RegistryOptions {
+    registry::RegistryOptions {
         credentials: Some(puller("right")),
-        ..registry::Options::default()
+        ..registry::RegistryOptions::default()
     }
 }
 
 /// A running fixture. Everything stops when it is dropped.
 pub(crate) struct Stage {
-    pub(crate) cluster: Cluster,
-    pub(crate) registry: Registry,
-    pub(crate) image: Image,
+    pub(crate) cluster: LocalCluster,
+    pub(crate) registry: DemoRegistry,
+    pub(crate) image: DemoImage,
     /// The CA of the registry's certificate.
-    pub(crate) authority: Authority,
+    pub(crate) authority: CertificateAuthority,
     tls: bool,
     piece_bytes: Option<u64>,
-    credentials: Option<Credentials>,
+    credentials: Option<BasicCredentials>,
     pub(crate) subnet: Subnet,
     _turn: MutexGuard<'static, ()>,
 }
 
 impl Stage {
     /// Starts everything and waits until every agent counts all others as members.
-    pub(crate) async fn start(plan: Plan) -> Self {
+    pub(crate) async fn start(plan: StagePlan) -> Self {
         let mut stage = Self::start_unready(plan).await;
         stage.ready().await;
         stage
     }
 
     /// Starts everything without waiting.
-    pub(crate) async fn start_unready(plan: Plan) -> Self {
+    pub(crate) async fn start_unready(plan: StagePlan) -> Self {
         let turn = TURN.lock().await;
         let layers = plan.layers;
         let image =
-            tokio::task::spawn_blocking(move || Image::new("demo/app", "latest", &layers, 1))
+            tokio::task::spawn_blocking(move || DemoImage::new("demo/app", "latest", &layers, 1))
                 .await
                 .unwrap();
         let subnet = Subnet::claim().unwrap();
         let host = subnet.registry().to_string();
-        let authority = Authority::new("registry", &[&host]).unwrap();
+        let authority = CertificateAuthority::new("registry", &[&host]).unwrap();
         let credentials = plan.registry.credentials.clone();
-        let serving = registry::Options {
+        let serving = registry::RegistryOptions {
             listen: SocketAddr::new(subnet.registry(), 0),
             tls: plan.tls.then(|| authority.server(&host).unwrap()),
             ..plan.registry
         };
-        let registry = Registry::start(std::slice::from_ref(&image), serving)
+        let registry = DemoRegistry::start(std::slice::from_ref(&image), serving)
             .await
             .unwrap();
-        let upstream = Upstream {
+        let upstream = UpstreamRegistry {
             address: registry.address(),
             authority_pem: plan.tls.then(|| authority.certificate_pem().to_owned()),
         };
@@ -151,13 +153,13 @@ impl Stage {
         if let Some(piece_bytes) = plan.piece_bytes {
             overrides["piece_size"] = piece_bytes.into();
         }
-        let options = cluster::Options {
+        let options = cluster::ClusterOptions {
             agents: plan.agents,
             program: program(),
             registry: upstream,
             overrides,
         };
-        let cluster = Cluster::start(&options, &subnet).unwrap();
+        let cluster = LocalCluster::start(&options, &subnet).unwrap();
         Self {
             cluster,
             registry,
@@ -208,16 +210,16 @@ impl Stage {
     /// Starts a second registry on the same host.
     pub(crate) async fn site(
         &self,
-        images: &[Image],
+        images: &[DemoImage],
         tls: Option<Arc<rustls::ServerConfig>>,
-    ) -> Registry {
+    ) -> DemoRegistry {
         let listen = SocketAddr::new(self.subnet.registry(), 0);
-        Registry::start(
+        DemoRegistry::start(
             images,
-            registry::Options {
+            registry::RegistryOptions {
                 listen,
                 tls,
-                ..registry::Options::default()
+                ..registry::RegistryOptions::default()
             },
         )
         .await
@@ -227,20 +229,20 @@ impl Stage {
     /// Starts a plain HTTP server on the registry's host.
     pub(crate) async fn origin(
         &self,
-        handler: impl Fn(&Seen) -> Reply + Send + Sync + 'static,
-    ) -> Origin {
-        Origin::start_at(&format!("{}:0", self.subnet.registry()), None, handler).await
+        handler: impl Fn(&SeenRequest) -> ScriptedReply + Send + Sync + 'static,
+    ) -> ScriptedServer {
+        ScriptedServer::start_at(&format!("{}:0", self.subnet.registry()), None, handler).await
     }
 
-    pub(crate) fn agents(&self) -> &[Agent] {
+    pub(crate) fn agents(&self) -> &[AgentProcess] {
         self.cluster.agents()
     }
 
-    pub(crate) fn agent(&self, at: usize) -> &Agent {
+    pub(crate) fn agent(&self, at: usize) -> &AgentProcess {
         &self.cluster.agents()[at]
     }
 
-    pub(crate) fn agent_mut(&mut self, at: usize) -> &mut Agent {
+    pub(crate) fn agent_mut(&mut self, at: usize) -> &mut AgentProcess {
         self.cluster.agent_mut(at).unwrap()
     }
 
@@ -259,58 +261,58 @@ impl Stage {
     }
 
     /// The route to the registry through an agent, as with `HTTPS_PROXY` or `HTTP_PROXY`.
-    pub(crate) fn through(&self, at: usize) -> Way {
+    pub(crate) fn through(&self, at: usize) -> RequestPath {
         let (proxy, to) = (self.agent(at).addresses().proxy, self.registry.address());
         if self.tls {
-            Way::Tunnel {
+            RequestPath::Tunnel {
                 proxy,
                 to,
                 tls: self.agent(at).tls(),
             }
         } else {
-            Way::Absolute { proxy, to }
+            RequestPath::Absolute { proxy, to }
         }
     }
 
     /// The route to another server through an agent, with absolute URLs.
-    pub(crate) fn way(&self, at: usize, to: SocketAddr) -> Way {
-        Way::Absolute {
+    pub(crate) fn way(&self, at: usize, to: SocketAddr) -> RequestPath {
+        RequestPath::Absolute {
             proxy: self.agent(at).addresses().proxy,
             to,
         }
     }
 
     /// The route to an agent as a registry mirror.
-    pub(crate) fn mirror(&self, at: usize) -> Way {
-        Way::To(self.agent(at).addresses().proxy, None)
+    pub(crate) fn mirror(&self, at: usize) -> RequestPath {
+        RequestPath::To(self.agent(at).addresses().proxy, None)
     }
 
     /// The route to an agent's admin port.
-    pub(crate) fn admin_port(&self, at: usize) -> Way {
-        Way::To(self.agent(at).addresses().admin, None)
+    pub(crate) fn admin_port(&self, at: usize) -> RequestPath {
+        RequestPath::To(self.agent(at).addresses().admin, None)
     }
 
     /// The direct route to the registry.
-    pub(crate) fn direct(&self) -> Way {
-        Way::To(
+    pub(crate) fn direct(&self) -> RequestPath {
+        RequestPath::To(
             self.registry.address(),
             self.tls.then(|| self.authority.client().unwrap()),
         )
     }
 
     /// Returns a client that pulls through an agent with the registry's credentials.
-    pub(crate) fn client(&self, at: usize) -> Client {
+    pub(crate) fn client(&self, at: usize) -> RegistryClient {
         let tls = self.tls.then(|| self.agent(at).tls());
-        let client =
-            Client::direct(self.registry.address(), tls).through(self.agent(at).addresses().proxy);
-        Client {
+        let client = RegistryClient::direct(self.registry.address(), tls)
+            .through(self.agent(at).addresses().proxy);
+        RegistryClient {
             credentials: self.credentials.clone(),
             ..client
         }
     }
 
     /// Fetches a blob of the image through an agent and verifies it.
-    pub(crate) async fn get(&self, at: usize, blob: &Blob) {
+    pub(crate) async fn get(&self, at: usize, blob: &DemoBlob) {
         let reply = wire::get(&self.through(at), &self.blob_path(&blob.digest()), &[]).await;
         assert_eq!(reply.status, StatusCode::OK, "{}", self.logs());
         assert!(
@@ -320,17 +322,17 @@ impl Stage {
     }
 
     /// Returns the registry's statistics for a blob.
-    pub(crate) fn sent(&self, blob: &Blob) -> BlobStats {
+    pub(crate) fn sent(&self, blob: &DemoBlob) -> BlobStats {
         self.registry.stats().blobs[&blob.digest()].clone()
     }
 
     /// Pulls the image through one agent.
-    pub(crate) async fn try_pull(&self, at: usize) -> Result<Pulled, PullError> {
+    pub(crate) async fn try_pull(&self, at: usize) -> Result<PulledImage, ImagePullError> {
         self.client(at)
             .pull(
                 self.image.repository(),
                 self.image.tag(),
-                &Transfer::default(),
+                &TransferProgress::default(),
             )
             .await
     }
@@ -359,7 +361,7 @@ impl Stage {
     }
 
     /// Waits for all pulls to end and returns the registry's statistics.
-    pub(crate) async fn settled(&self) -> Stats {
+    pub(crate) async fn settled(&self) -> RegistryStats {
         wait::until("no pull is left", async || {
             self.sum("darter_active_tasks").await == 0
         })
@@ -371,7 +373,7 @@ impl Stage {
     ///
     /// On a busy machine a home may seem silent. A reader then fetches a piece itself, which counts
     /// as a fallback, or switches to another home. Both are tolerated up to the design's limit.
-    pub(crate) async fn sent_once(&self) -> Stats {
+    pub(crate) async fn sent_once(&self) -> RegistryStats {
         let stats = self.settled().await;
         let fallbacks = self.sum("darter_fallbacks_total").await;
         assert!(
@@ -405,7 +407,7 @@ impl Stage {
     }
 
     /// Returns the piece layout that the agents use for a blob.
-    pub(crate) fn geometry(&self, blob: &Blob) -> Geometry {
+    pub(crate) fn geometry(&self, blob: &DemoBlob) -> Geometry {
         let size = self.piece_bytes.map_or_else(
             || PieceSizeRule::Auto.piece_size(blob.length()),
             PieceSize::clamped,

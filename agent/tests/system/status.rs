@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
 
 use darter_testing::serve;
-use darter_tools::client::Transfer;
+use darter_tools::client::TransferProgress;
 use http::StatusCode;
 use serde_json::json;
 
-use crate::stage::{MIB, Plan, Stage, admin, command, is_ready, log, program, run};
+use crate::stage::{MIB, Stage, StagePlan, admin, command, is_ready, log, program, run};
 use crate::wait;
 use crate::wire;
 
@@ -20,10 +20,10 @@ async fn said(stage: &Stage, at: usize, words: &[&str]) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_person_hears_whether_it_works_and_why_the_registry_was_asked() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 3,
         layers: vec![4 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     stage.pull([0]).await;
@@ -165,11 +165,11 @@ async fn a_person_hears_whether_it_works_and_why_the_registry_was_asked() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_person_hears_why_a_pull_gained_nothing() {
     let overrides = json!({"rules": [{"regex": "//other\\.example/"}]});
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![4 * MIB],
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let image = format!(
@@ -213,7 +213,7 @@ async fn a_person_hears_why_a_pull_gained_nothing() {
     assert!(
         stage
             .client(0)
-            .pull(repository, tag, &Transfer::default())
+            .pull(repository, tag, &TransferProgress::default())
             .await
             .is_err()
     );
@@ -232,10 +232,10 @@ async fn a_person_hears_why_a_pull_gained_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn where_there_is_a_token_commands_show_it_and_others_are_told_nothing() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let file = stage.cluster.directory().join("admin-token");
@@ -305,11 +305,11 @@ async fn where_there_is_a_token_commands_show_it_and_others_are_told_nothing() {
 async fn names_of_others_do_nothing_to_a_terminal() {
     let overrides =
         json!({"registries": {"{host}": {"insecure_http": true}}, "rules": [{"regex": "/files/"}]});
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let source = stage

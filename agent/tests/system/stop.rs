@@ -8,8 +8,8 @@ use rustix::process::Signal;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use crate::member::{Member, ticket};
-use crate::stage::{MIB, Plan, Stage, at_rate, log, signal};
+use crate::member::{TestMember, ticket};
+use crate::stage::{MIB, Stage, StagePlan, at_rate, log, signal};
 use crate::wait;
 use crate::wire;
 
@@ -37,17 +37,17 @@ async fn a_peer_that_does_not_read_keeps_no_agent() {
 }
 
 async fn stopped_while_giving(reads: bool) {
-    let plan = Plan {
+    let plan = StagePlan {
         agents: 2,
         layers: vec![20 * MIB],
         piece_bytes: Some(PIECE_BYTES),
-        ..Plan::default()
+        ..StagePlan::default()
     };
     let mut stage = Stage::start(plan).await;
     let blob = stage.image.layers()[0].clone();
     stage.get(0, &blob).await;
 
-    let reader = Member::join(&stage, 0).await;
+    let reader = TestMember::join(&stage, 0).await;
     let giver = reader.at(stage.agent(0).addresses().peer);
     let task = TaskId::blob(blob.digest());
     let mut line = reader.line(giver, task).await;
@@ -102,12 +102,12 @@ async fn stopped_while_giving(reads: bool) {
 async fn a_leavers_lease_is_free_at_once() {
     // One piece, which takes the registry a minute.
     let (registry, piece_bytes) = (at_rate(PIECE_BYTES / 60), Some(PIECE_BYTES));
-    let plan = Plan {
+    let plan = StagePlan {
         agents: 2,
         layers: vec![PIECE_BYTES],
         piece_bytes,
         registry,
-        ..Plan::default()
+        ..StagePlan::default()
     };
     let mut stage = Stage::start(plan).await;
     stage.make_home(0).await;
@@ -115,7 +115,7 @@ async fn a_leavers_lease_is_free_at_once() {
     let (task, geometry) = (TaskId::blob(blob.digest()), stage.geometry(&blob));
     assert_eq!(geometry.pieces(), 1);
 
-    let other = Member::join(&stage, 0).await;
+    let other = TestMember::join(&stage, 0).await;
     let (way, path) = (stage.through(1), stage.blob_path(&blob.digest()));
     // The response head arrives with the first piece, or never.
     let client = tokio::spawn(async move { wire::get(&way, &path, &[]).await.status });

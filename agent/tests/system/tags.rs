@@ -7,35 +7,35 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use darter_swarm::tags::TagId;
 use darter_swarm::wire::{Call, Open};
-use darter_testing::{Origin, Reply, Seen, digest, reply};
+use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, digest, reply};
 use darter_tools::client::MANIFEST_TYPE;
-use darter_transport::Incoming;
+use darter_transport::IncomingStream;
 use futures_util::future::join_all;
 use http::{Method, StatusCode};
 use serde_json::json;
 
-use crate::conformance::registry::Store;
-use crate::member::Member;
-use crate::stage::{KIB, Plan, Stage, run};
-use crate::wire::{self, Way};
+use crate::conformance::registry::RegistryStore;
+use crate::member::TestMember;
+use crate::stage::{KIB, Stage, StagePlan, run};
+use crate::wire::{self, RequestPath};
 
 const AGENTS: usize = 4;
 const TAG: &str = "/v2/team/app/manifests/latest";
 const ALICE: [(&str, &str); 2] = [("authorization", "Basic alice"), ("accept", MANIFEST_TYPE)];
 
 /// Starts agents and a registry that authorizes alice. Its tags are cached for an hour.
-async fn start(agents: usize) -> (Stage, Origin) {
-    let mut stage = Stage::start(Plan {
+async fn start(agents: usize) -> (Stage, ScriptedServer) {
+    let mut stage = Stage::start(StagePlan {
         agents,
         layers: vec![64 * KIB],
         tls: false,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
-    let store = Store::default();
-    let answer = move |seen: &Seen| match seen.header("authorization") {
+    let store = RegistryStore::default();
+    let answer = move |seen: &SeenRequest| match seen.header("authorization") {
         Some("Basic alice") => store.answer(seen),
-        _ => Reply::Say(reply(
+        _ => ScriptedReply::Say(reply(
             401,
             &[("www-authenticate", "Basic realm=\"r\"")],
             b"",
@@ -50,7 +50,7 @@ async fn start(agents: usize) -> (Stage, Origin) {
 }
 
 /// Pushes a new image under a tag and returns its manifest.
-async fn push(way: &Way, tag: &str, number: &str) -> Bytes {
+async fn push(way: &RequestPath, tag: &str, number: &str) -> Bytes {
     let manifest = json!({
         "schemaVersion": 2,
         "mediaType": MANIFEST_TYPE,
@@ -65,7 +65,7 @@ async fn push(way: &Way, tag: &str, number: &str) -> Bytes {
 }
 
 /// Counts the registry's requests with this method, either for the tag or for manifests by digest.
-fn asked(registry: &Origin, method: &str, tag: bool) -> usize {
+fn asked(registry: &ScriptedServer, method: &str, tag: bool) -> usize {
     registry
         .seen()
         .iter()
@@ -91,7 +91,7 @@ async fn gets(stage: &Stage, to: SocketAddr, at: usize, manifest: &Bytes) {
 async fn a_cluster_asks_for_a_tag_once_and_has_it_while_the_registry_is_down() {
     let (mut stage, mut registry) = start(AGENTS).await;
     let to = registry.address;
-    let first = push(&Way::To(to, None), TAG, "1").await;
+    let first = push(&RequestPath::To(to, None), TAG, "1").await;
 
     join_all((0..AGENTS).map(|at| gets(&stage, to, at, &first))).await;
     for at in 0..AGENTS {
@@ -158,18 +158,18 @@ async fn a_cluster_asks_for_a_tag_once_and_has_it_while_the_registry_is_down() {
 async fn a_tag_is_asked_for_anew_where_a_client_or_an_operator_says_so() {
     let (stage, registry) = start(3).await;
     let to = registry.address;
-    let before = push(&Way::To(to, None), TAG, "1").await;
+    let before = push(&RequestPath::To(to, None), TAG, "1").await;
     for at in 0..3 {
         gets(&stage, to, at, &before).await;
     }
-    let second = push(&Way::To(to, None), TAG, "2").await;
+    let second = push(&RequestPath::To(to, None), TAG, "2").await;
     gets(&stage, to, 0, &before).await;
     let anew = [ALICE[0], ALICE[1], ("cache-control", "no-cache")];
     assert!(wire::get(&stage.way(0, to), TAG, &anew).await.whole().await == second);
     for at in 0..3 {
         gets(&stage, to, at, &second).await;
     }
-    let third = push(&Way::To(to, None), TAG, "3").await;
+    let third = push(&RequestPath::To(to, None), TAG, "3").await;
     gets(&stage, to, 1, &second).await;
     let said = run(
         stage.agent(2),
@@ -186,12 +186,12 @@ async fn a_tag_is_asked_for_anew_where_a_client_or_an_operator_says_so() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn where_the_home_of_a_tag_does_not_answer_the_registry_is_asked_once() {
     let (stage, registry) = start(1).await;
-    let member = Arc::new(Member::join(&stage, 0).await);
+    let member = Arc::new(TestMember::join(&stage, 0).await);
     let dropped = Arc::new(AtomicUsize::new(0));
     let drops = dropped.clone();
     let _serving = member.serve(
         move |member,
-              Incoming {
+              IncomingStream {
                   peer, mut stream, ..
               }| {
             let drops = drops.clone();
@@ -215,7 +215,7 @@ async fn where_the_home_of_a_tag_does_not_answer_the_registry_is_asked_once() {
         "/v2/team/app/manifests/old-{}",
         (0..).find(is_home).unwrap()
     );
-    let manifest = push(&Way::To(registry.address, None), &path, "1").await;
+    let manifest = push(&RequestPath::To(registry.address, None), &path, "1").await;
     let way = stage.way(0, registry.address);
     for _ in 0..2 {
         let answer = wire::get(&way, &path, &ALICE).await;

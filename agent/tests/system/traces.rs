@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use darter_testing::{Origin, Reply, reply};
+use darter_testing::{ScriptedReply, ScriptedServer, reply};
 use serde_json::{Value, json};
 
-use crate::stage::{MIB, Plan, Stage};
+use crate::stage::{MIB, Stage, StagePlan};
 use crate::wait;
 
 const PORT: u16 = 4318;
 
 /// Returns all spans so far, each with the name of its node.
-fn spans(collector: &Origin) -> Vec<(String, Value)> {
+fn spans(collector: &ScriptedServer) -> Vec<(String, Value)> {
     let mut spans = Vec::new();
     for seen in collector.seen() {
         assert_eq!(
@@ -35,16 +35,19 @@ fn spans(collector: &Origin) -> Vec<(String, Value)> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_trace_follows_a_pull_across_agents() {
     let overrides = json!({"traces": format!("http://{{host}}:{PORT}")});
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         layers: vec![4 * MIB],
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     // Spans from before the collector starts are lost, and the pull does not wait for them.
     stage.pull([0]).await;
     let address = format!("{}:{PORT}", stage.subnet.registry());
-    let collector = Origin::start_at(&address, None, |_| Reply::Say(reply(200, &[], b"{}"))).await;
+    let collector = ScriptedServer::start_at(&address, None, |_| {
+        ScriptedReply::Say(reply(200, &[], b"{}"))
+    })
+    .await;
     stage.pull([1]).await;
     let mut found = BTreeMap::new();
     wait::until(

@@ -7,37 +7,37 @@ use std::sync::Arc;
 
 use darter_common::rate::RateLimits;
 use darter_exchange::gossip::tracker::GossipTracker;
-use darter_exchange::introductions::Introductions;
-use darter_exchange::pull::{Context, Flights};
+use darter_exchange::introductions::MemberNames;
+use darter_exchange::pull::{PullContext, Pulls};
 use darter_exchange::upload::Uploader;
 use darter_swarm::identity::ClusterKeys;
 use darter_tracker::conformance::{self, Subjects};
 use darter_tracker::{NodeId, PieceSizeRule};
-use darter_transport::Mode;
-use darter_upstream::{Settings, Upstream};
+use darter_transport::TransportMode;
+use darter_upstream::{Upstream, UpstreamSettings};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::member::Member;
+use crate::member::TestMember;
 use crate::wait::PATIENCE;
 
 /// The components that handle a tracker call, wired as in the agent.
-struct Node {
-    member: Member,
+struct TrackerNode {
+    member: TestMember,
     uploads: JoinHandle<()>,
     stopping: CancellationToken,
 }
 
-impl Node {
-    fn start(mode: Mode, seeds: BTreeSet<SocketAddr>) -> Self {
+impl TrackerNode {
+    fn start(mode: TransportMode, seeds: BTreeSet<SocketAddr>) -> Self {
         let keys = ClusterKeys::new("lab", &[[1; 32]]).unwrap();
-        let member = Member::start(keys, Ipv4Addr::LOCALHOST.into(), mode, seeds);
-        let upstream = Settings {
+        let member = TestMember::start(keys, Ipv4Addr::LOCALHOST.into(), mode, seeds);
+        let upstream = UpstreamSettings {
             policies: [].into(),
             listeners: Vec::new(),
             local_hosts: BTreeSet::new(),
         };
-        let flights = Flights::new(Context {
+        let pulls = Pulls::new(PullContext {
             store: member.store.clone(),
             upstream: Arc::new(Upstream::new(upstream, member.metrics.clone()).unwrap()),
             tracker: Arc::new(member.tracker()),
@@ -53,7 +53,7 @@ impl Node {
         });
         let stopping = CancellationToken::new();
         let members = (member.transport.clone(), member.gossip.roster());
-        let introductions = Arc::new(Introductions::new(
+        let introductions = Arc::new(MemberNames::new(
             members,
             "subject".to_owned(),
             Arc::default(),
@@ -61,7 +61,7 @@ impl Node {
         let (store, home) = (member.store.clone(), member.home.clone());
         let uploader = Uploader::new(
             store,
-            flights,
+            pulls,
             home,
             introductions,
             Box::new(|_| Box::pin(async { Ok(()) })),
@@ -89,29 +89,29 @@ impl Node {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_gossip_tracker_conforms() {
-    conforms([Mode::Auto; 3]).await;
+    conforms([TransportMode::Auto; 3]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_gossip_tracker_conforms_over_tcp() {
     // The last member has no TCP.
-    conforms([Mode::Tcp, Mode::Tcp, Mode::Quic]).await;
+    conforms([TransportMode::Tcp, TransportMode::Tcp, TransportMode::Quic]).await;
 }
 
-async fn conforms(modes: [Mode; 3]) {
-    let first = Node::start(modes[0], BTreeSet::new());
+async fn conforms(modes: [TransportMode; 3]) {
+    let first = TrackerNode::start(modes[0], BTreeSet::new());
     let seed = BTreeSet::from([first.member.gossip.local_addr()]);
     let nodes = [
         first,
-        Node::start(modes[1], seed.clone()),
-        Node::start(modes[2], seed),
+        TrackerNode::start(modes[1], seed.clone()),
+        TrackerNode::start(modes[2], seed),
     ];
     for node in &nodes {
         node.member.meets(2).await;
     }
     let ids = nodes.each_ref().map(|node| node.member.id);
     let mut subjects = Subjects {
-        members: nodes.each_ref().map(Node::subject),
+        members: nodes.each_ref().map(TrackerNode::subject),
         home: ids[0],
     };
     for (salt, home) in (1..).zip(ids) {

@@ -2,16 +2,16 @@
 
 use serde_json::json;
 
-use crate::stage::{MIB, Plan, Stage, metric};
+use crate::stage::{MIB, Stage, StagePlan, metric};
 
 const OVER_TCP: &str = "darter_peer_received_over_bytes_total{transport=\"Tcp\"}";
 const OVER_QUIC: &str = "darter_peer_received_over_bytes_total{transport=\"Quic\"}";
 
-fn plan() -> Plan {
-    Plan {
+fn plan() -> StagePlan {
+    StagePlan {
         agents: 3,
         layers: vec![6 * MIB, 24 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     }
 }
 
@@ -38,7 +38,7 @@ async fn pieces_go_over_tcp_by_themselves() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn everything_goes_over_tcp_where_it_is_wanted() {
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         overrides: json!({"peer": {"transport": "tcp"}}),
         ..plan()
     })

@@ -12,15 +12,15 @@ use futures_util::future::join_all;
 use http::StatusCode;
 use serde_json::json;
 
-use crate::stage::{KIB, Plan, Stage};
+use crate::stage::{KIB, Stage, StagePlan};
 use crate::wait;
-use crate::wire::{self, Way};
-use cases::{CASES, Outcome};
-use registry::{Repository, Unruly};
+use crate::wire::{self, RequestPath};
+use cases::{CASES, ExpectedOutcome};
+use registry::{CaseRepository, Unruly};
 
 /// The result of one request.
 #[derive(Debug, PartialEq, Eq)]
-enum Came {
+enum ObservedOutcome {
     Right,
     /// A status other than 200.
     Status(u16),
@@ -32,17 +32,23 @@ enum Came {
     Encoded,
 }
 
-impl Outcome {
-    fn admits(self, came: &Came) -> bool {
+impl ExpectedOutcome {
+    fn admits(self, came: &ObservedOutcome) -> bool {
         match self {
-            Self::Right => *came == Came::Right,
+            Self::Right => *came == ObservedOutcome::Right,
             Self::Refused(statuses) => {
-                matches!(came, Came::Status(status) if statuses.contains(status))
+                matches!(came, ObservedOutcome::Status(status) if statuses.contains(status))
             }
-            Self::RightOrFailed => matches!(came, Came::Right | Came::Status(500 | 502 | 503)),
-            Self::RightOrCut => matches!(came, Came::Right | Came::Cut),
-            Self::Broken => matches!(came, Came::Cut | Came::Status(307 | 502 | 503)),
-            Self::Encoded => *came == Came::Encoded,
+            Self::RightOrFailed => matches!(
+                came,
+                ObservedOutcome::Right | ObservedOutcome::Status(500 | 502 | 503)
+            ),
+            Self::RightOrCut => matches!(came, ObservedOutcome::Right | ObservedOutcome::Cut),
+            Self::Broken => matches!(
+                came,
+                ObservedOutcome::Cut | ObservedOutcome::Status(307 | 502 | 503)
+            ),
+            Self::Encoded => *came == ObservedOutcome::Encoded,
         }
     }
 }
@@ -85,18 +91,18 @@ async fn whatever_a_registry_does_nothing_wrong_is_kept_or_passed_for_right() {
 pub(crate) async fn stage() -> Stage {
     let plain = json!({"insecure_http": true});
     let overrides = json!({"registries": {"{host}": plain, "localhost": plain}});
-    Stage::start(Plan {
+    Stage::start(StagePlan {
         layers: vec![64 * KIB],
         tls: false,
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await
 }
 
 /// Pulls a blob through both agents at once, one of which has seen the manifest, and again after
 /// the registry is fixed. Returns the failures.
-async fn run(stage: &Stage, unruly: &Unruly, repository: &Repository) -> Vec<String> {
+async fn run(stage: &Stage, unruly: &Unruly, repository: &CaseRepository) -> Vec<String> {
     let (started, case) = (tokio::time::Instant::now(), repository.case);
     let [first, second] = [0, 1].map(|at| stage.way(at, unruly.registry.address));
     let credential = format!("Bearer {}", case.name);
@@ -139,14 +145,14 @@ async fn run(stage: &Stage, unruly: &Unruly, repository: &Repository) -> Vec<Str
     for way in [&first, &second] {
         // A refusal or a backoff is cached for a few seconds.
         wait::until(case.name, async || {
-            pull(repository, way).await == Came::Right
+            pull(repository, way).await == ObservedOutcome::Right
         })
         .await;
     }
     faults
 }
 
-async fn pull(repository: &Repository, way: &Way) -> Came {
+async fn pull(repository: &CaseRepository, way: &RequestPath) -> ObservedOutcome {
     let credential = format!("Bearer {}", repository.case.name);
     let reply = wire::get(
         way,
@@ -155,15 +161,15 @@ async fn pull(repository: &Repository, way: &Way) -> Came {
     )
     .await;
     if reply.status != StatusCode::OK {
-        return Came::Status(reply.status.as_u16());
+        return ObservedOutcome::Status(reply.status.as_u16());
     }
     let encoded = !reply.header("content-encoding").is_empty();
     let ended = reply.end().await;
     match ended.bytes == repository.blob {
-        _ if ended.cut => Came::Cut,
-        _ if encoded => Came::Encoded,
-        true => Came::Right,
-        false => Came::Wrong(ended.bytes.len()),
+        _ if ended.cut => ObservedOutcome::Cut,
+        _ if encoded => ObservedOutcome::Encoded,
+        true => ObservedOutcome::Right,
+        false => ObservedOutcome::Wrong(ended.bytes.len()),
     }
 }
 

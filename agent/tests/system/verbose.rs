@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use darter_tools::client::{Client, Transfer};
+use darter_tools::client::{RegistryClient, TransferProgress};
 use serde_json::{Value, json};
 
 use crate::alone::without_secret;
-use crate::stage::{MIB, Plan, Stage, admin, ask, log, metric};
+use crate::stage::{MIB, Stage, StagePlan, admin, ask, log, metric};
 use crate::wait;
 
 /// Returns one check's line from `/readyz?verbose`. The agent is ready even if the check fails.
@@ -27,10 +27,10 @@ async fn members(stage: &Stage) -> Vec<Value> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_nobody_answers_says_so_and_serves() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let other = *stage.agent(1).addresses();
@@ -70,10 +70,10 @@ async fn a_node_that_nobody_answers_says_so_and_serves() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cache_without_room_is_told() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![3 * MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     stage.pull_all().await;
@@ -117,11 +117,11 @@ async fn a_cache_without_room_is_told() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blobs_that_no_rule_sends_through_the_swarm_are_told_once() {
     let overrides = json!({"rules": [{"regex": "//other\\.example/", "direct": true}]});
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB, MIB],
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     stage.pull_all().await;
@@ -139,10 +139,10 @@ async fn blobs_that_no_rule_sends_through_the_swarm_are_told_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_runtime_that_never_asks_is_told() {
-    let mut stage = Stage::start(Plan {
+    let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let runtime = stage.cluster.directory().join("runtime");
@@ -186,11 +186,11 @@ async fn a_runtime_that_never_asks_is_told() {
 async fn a_cache_without_a_disk_is_told_and_stops_nobody() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let overrides = json!({"cache": {"dir": file.path().join("cache")}});
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     stage.pull_all().await;
@@ -205,23 +205,23 @@ async fn a_cache_without_a_disk_is_told_and_stops_nobody() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_registry_that_is_not_hijacked_is_told_once() {
     let overrides = json!({"hijack": {"hosts": ["elsewhere.example.org"]}});
-    let stage = Stage::start(Plan {
+    let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![12 * MIB],
         overrides,
-        ..Plan::default()
+        ..StagePlan::default()
     })
     .await;
     let host = stage.registry.address().to_string();
     // This client trusts only the registry, so it would reject a hijacked connection.
-    let client = Client {
+    let client = RegistryClient {
         tls: Some(stage.authority.client().unwrap()),
         ..stage.client(0)
     };
     for _ in 0..2 {
         let (repository, tag) = (stage.image.repository(), stage.image.tag());
         client
-            .pull(repository, tag, &Transfer::default())
+            .pull(repository, tag, &TransferProgress::default())
             .await
             .unwrap();
     }

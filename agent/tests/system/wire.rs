@@ -24,7 +24,7 @@ const HEAD_BYTES_MAX: usize = 16 << 10;
 
 /// The route that a request takes to its registry.
 #[derive(Clone)]
-pub(crate) enum Way {
+pub(crate) enum RequestPath {
     /// Directly to a registry or a mirror. Uses HTTPS if there is a TLS configuration.
     To(SocketAddr, Option<Arc<rustls::ClientConfig>>),
     /// Through a proxy, with CONNECT and then TLS.
@@ -38,7 +38,7 @@ pub(crate) enum Way {
 }
 
 /// A response whose body has not been read yet.
-pub(crate) struct Reply {
+pub(crate) struct StreamingReply {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     body: Incoming,
@@ -48,7 +48,7 @@ pub(crate) struct Reply {
 }
 
 /// A body that has either completed or broken off.
-pub(crate) struct Ended {
+pub(crate) struct EndedBody {
     pub(crate) bytes: Bytes,
     /// Whether the connection broke before the end of the body.
     pub(crate) cut: bool,
@@ -58,12 +58,16 @@ trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
 /// Sends a GET.
-pub(crate) async fn get(way: &Way, path: &str, headers: &[(&'static str, &str)]) -> Reply {
+pub(crate) async fn get(
+    way: &RequestPath,
+    path: &str,
+    headers: &[(&'static str, &str)],
+) -> StreamingReply {
     send(way, Method::GET, path, headers).await
 }
 
 /// Exchanges an `Authorization` value for a bearer token at a token server.
-pub(crate) async fn token(way: &Way, path: &str, authorization: &str) -> String {
+pub(crate) async fn token(way: &RequestPath, path: &str, authorization: &str) -> String {
     let answer = get(way, path, &[("authorization", authorization)])
         .await
         .whole()
@@ -74,33 +78,33 @@ pub(crate) async fn token(way: &Way, path: &str, authorization: &str) -> String 
 
 /// Sends a request without a body.
 pub(crate) async fn send(
-    way: &Way,
+    way: &RequestPath,
     method: Method,
     path: &str,
     headers: &[(&'static str, &str)],
-) -> Reply {
+) -> StreamingReply {
     send_body(way, method, path, headers, Bytes::new()).await
 }
 
 /// Sends a request with a body.
 pub(crate) async fn send_body(
-    way: &Way,
+    way: &RequestPath,
     method: Method,
     path: &str,
     headers: &[(&'static str, &str)],
     body: Bytes,
-) -> Reply {
+) -> StreamingReply {
     try_send(way, method, path, headers, body).await.unwrap()
 }
 
 /// Sends a request. Fails if the connection ends before the response starts.
 pub(crate) async fn try_send(
-    way: &Way,
+    way: &RequestPath,
     method: Method,
     path: &str,
     headers: &[(&'static str, &str)],
     body: Bytes,
-) -> Result<Reply, hyper::Error> {
+) -> Result<StreamingReply, hyper::Error> {
     let exchange = async {
         let (stream, certificate, uri, host) = connect(way, path).await;
         let mut request = Request::new(Full::new(body));
@@ -119,7 +123,7 @@ pub(crate) async fn try_send(
         let (head, body) = darter_common::http::send(stream, request)
             .await?
             .into_parts();
-        Ok(Reply {
+        Ok(StreamingReply {
             status: head.status,
             headers: head.headers,
             body,
@@ -132,25 +136,25 @@ pub(crate) async fn try_send(
         .expect("an answer")
 }
 
-async fn connect(way: &Way, path: &str) -> (Box<dyn Io>, Option<Vec<u8>>, String, String) {
+async fn connect(way: &RequestPath, path: &str) -> (Box<dyn Io>, Option<Vec<u8>>, String, String) {
     match way {
-        Way::To(address, None) => (
+        RequestPath::To(address, None) => (
             Box::new(tcp(*address).await),
             None,
             path.to_owned(),
             address.to_string(),
         ),
-        Way::To(address, Some(tls)) => {
+        RequestPath::To(address, Some(tls)) => {
             let (stream, certificate) = secure(tcp(*address).await, *address, tls).await;
             (stream, certificate, path.to_owned(), address.to_string())
         }
-        Way::Tunnel { proxy, to, tls } => {
+        RequestPath::Tunnel { proxy, to, tls } => {
             let (status, stream) = tunnel(*proxy, &to.to_string()).await;
             assert_eq!(status, StatusCode::OK, "CONNECT {to}");
             let (stream, certificate) = secure(stream, *to, tls).await;
             (stream, certificate, path.to_owned(), to.to_string())
         }
-        Way::Absolute { proxy, to } => (
+        RequestPath::Absolute { proxy, to } => (
             Box::new(tcp(*proxy).await),
             None,
             format!("http://{to}{path}"),
@@ -210,7 +214,7 @@ pub(crate) async fn ask_tunnel(
         .unwrap()
 }
 
-impl Reply {
+impl StreamingReply {
     /// Returns a header's value, or an empty string if it is missing.
     pub(crate) fn header(&self, name: &str) -> &str {
         self.headers
@@ -233,19 +237,19 @@ impl Reply {
     }
 
     /// Reads until the body ends or the connection breaks.
-    pub(crate) async fn end(mut self) -> Ended {
+    pub(crate) async fn end(mut self) -> EndedBody {
         let mut bytes = BytesMut::new();
         loop {
             match self.next().await {
                 Some(Ok(more)) => bytes.extend_from_slice(&more),
                 Some(Err(_)) => {
-                    return Ended {
+                    return EndedBody {
                         bytes: bytes.freeze(),
                         cut: true,
                     };
                 }
                 None => {
-                    return Ended {
+                    return EndedBody {
                         bytes: bytes.freeze(),
                         cut: false,
                     };
@@ -255,19 +259,19 @@ impl Reply {
     }
 
     /// Like `end`, but gives up after `patience` without a byte, which counts as a break.
-    pub(crate) async fn end_or_leave(mut self, patience: Duration) -> Ended {
+    pub(crate) async fn end_or_leave(mut self, patience: Duration) -> EndedBody {
         let mut bytes = BytesMut::new();
         loop {
             match tokio::time::timeout(patience, self.next()).await {
                 Ok(Some(Ok(more))) => bytes.extend_from_slice(&more),
                 Ok(None) => {
-                    return Ended {
+                    return EndedBody {
                         bytes: bytes.freeze(),
                         cut: false,
                     };
                 }
                 Ok(Some(Err(_))) | Err(_) => {
-                    return Ended {
+                    return EndedBody {
                         bytes: bytes.freeze(),
                         cut: true,
                     };

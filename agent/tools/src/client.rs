@@ -13,7 +13,7 @@ use anyhow::{Context as _, bail};
 use base64::Engine as _;
 use bytes::{Bytes, BytesMut};
 use darter_common::http::send;
-use darter_common::image::{Entry, Manifest, OCI_MANIFEST};
+use darter_common::image::{Manifest, ManifestEntry, OCI_MANIFEST};
 use darter_tracker::Digest;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use http::header::{ACCEPT, AUTHORIZATION, HOST};
@@ -49,14 +49,14 @@ pub const MANIFEST_TYPE: &str = OCI_MANIFEST;
 
 /// Credentials for HTTP basic authentication.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Credentials {
+pub struct BasicCredentials {
     /// The user name.
     pub user: String,
     /// The password.
     pub password: String,
 }
 
-impl Credentials {
+impl BasicCredentials {
     /// Returns the value for an `Authorization` header.
     #[must_use]
     pub fn authorization(&self) -> String {
@@ -70,7 +70,7 @@ impl Credentials {
 
 /// A registry and the route to it.
 #[derive(Clone, Debug)]
-pub struct Client {
+pub struct RegistryClient {
     /// The registry's name or address, as in an image reference.
     pub host: String,
     /// The registry's port.
@@ -80,17 +80,17 @@ pub struct Client {
     /// The proxy to use, as with `HTTPS_PROXY`, or `None` to connect directly.
     pub proxy: Option<SocketAddr>,
     /// Sent with every request.
-    pub credentials: Option<Credentials>,
+    pub credentials: Option<BasicCredentials>,
 }
 
 /// The progress of a pull, shared with the code that displays it.
 #[derive(Debug, Default)]
-pub struct Transfer {
+pub struct TransferProgress {
     expected_bytes: AtomicU64,
     done_bytes: AtomicU64,
 }
 
-impl Transfer {
+impl TransferProgress {
     /// Returns the total blob size from the manifest, or 0 before it arrives.
     #[must_use]
     pub fn expected_bytes(&self) -> u64 {
@@ -114,7 +114,7 @@ impl Transfer {
 
 /// A successful pull, in which every blob matched its digest.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pulled {
+pub struct PulledImage {
     /// The number of verified blobs, including the configuration.
     pub digests_checked: usize,
     /// Their total size.
@@ -126,15 +126,15 @@ pub struct Pulled {
 /// A failed pull. The error is opaque, because no caller acts on the cause.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
-pub struct PullError(#[from] anyhow::Error);
+pub struct ImagePullError(#[from] anyhow::Error);
 
 /// A blob that the manifest lists.
-struct Wanted {
+struct ListedBlob {
     digest: Digest,
     bytes: u64,
 }
 
-impl Client {
+impl RegistryClient {
     /// Creates a client that connects directly to the registry at `address`.
     #[must_use]
     pub fn direct(address: SocketAddr, tls: Option<Arc<rustls::ClientConfig>>) -> Self {
@@ -164,8 +164,8 @@ impl Client {
         &self,
         repository: &str,
         tag: &str,
-        transfer: &Transfer,
-    ) -> Result<Pulled, PullError> {
+        transfer: &TransferProgress,
+    ) -> Result<PulledImage, ImagePullError> {
         let started = Instant::now();
         let (config, layers) = self.manifest(repository, tag).await?;
         let blob_bytes = config.bytes + layers.iter().map(|layer| layer.bytes).sum::<u64>();
@@ -179,7 +179,7 @@ impl Client {
             .buffer_unordered(LAYERS_AT_ONCE)
             .try_collect::<()>()
             .await?;
-        Ok(Pulled {
+        Ok(PulledImage {
             digests_checked: 1 + layers.len(),
             blob_bytes,
             elapsed: started.elapsed(),
@@ -195,7 +195,7 @@ impl Client {
         method: Method,
         path: &str,
         headers: HeaderMap,
-    ) -> Result<Response<Bytes>, PullError> {
+    ) -> Result<Response<Bytes>, ImagePullError> {
         let mut answer = self.ask(method, path, headers).await?;
         let mut body = BytesMut::new();
         while let Some(bytes) = next_bytes(&mut answer, path).await? {
@@ -209,7 +209,11 @@ impl Client {
         Ok(answer.map(|_| body.freeze()))
     }
 
-    async fn manifest(&self, repository: &str, tag: &str) -> anyhow::Result<(Wanted, Vec<Wanted>)> {
+    async fn manifest(
+        &self,
+        repository: &str,
+        tag: &str,
+    ) -> anyhow::Result<(ListedBlob, Vec<ListedBlob>)> {
         let path = format!("/v2/{repository}/manifests/{tag}");
         let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(MANIFEST_TYPE))]);
         let reply = self.request(Method::GET, &path, headers).await?;
@@ -229,17 +233,17 @@ impl Client {
         }
         let manifest: Manifest =
             serde_json::from_slice(reply.body()).context("the manifest is wrong")?;
-        let wanted = |blob: &Entry| {
+        let wanted = |blob: &ManifestEntry| {
             let digest = blob
                 .digest
                 .parse::<Digest>()
                 .context("the manifest is wrong")?;
-            anyhow::Ok(Wanted {
+            anyhow::Ok(ListedBlob {
                 digest,
                 bytes: blob.size,
             })
         };
-        let layers: anyhow::Result<Vec<Wanted>> = manifest.layers.iter().map(wanted).collect();
+        let layers: anyhow::Result<Vec<ListedBlob>> = manifest.layers.iter().map(wanted).collect();
         Ok((
             wanted(
                 &manifest
@@ -253,8 +257,8 @@ impl Client {
     async fn blob(
         &self,
         repository: &str,
-        wanted: &Wanted,
-        transfer: &Transfer,
+        wanted: &ListedBlob,
+        transfer: &TransferProgress,
     ) -> anyhow::Result<()> {
         let path = format!("/v2/{repository}/blobs/{}", wanted.digest);
         let mut answer = self.ask(Method::GET, &path, HeaderMap::new()).await?;

@@ -20,7 +20,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Barrier;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::{Client, Transfer};
+use crate::client::{RegistryClient, TransferProgress};
 
 pub mod authority;
 pub mod cluster;
@@ -30,12 +30,12 @@ pub mod registry;
 mod report;
 mod table;
 
-use authority::Authority;
-use cluster::{Agent, Cluster, Sources, Subnet, Upstream};
-use image::Image;
-use progress::{Progress, Style};
-use registry::{Registry, Stats};
-use report::{AgentReport, Outcome, Report};
+use authority::CertificateAuthority;
+use cluster::{AgentProcess, AgentSources, LocalCluster, Subnet, UpstreamRegistry};
+use image::DemoImage;
+use progress::{DemoProgress, DisplayMode};
+use registry::{DemoRegistry, RegistryStats};
+use report::{AgentReport, DemoReport, PullResult};
 
 /// The default image size: 160 MiB, in layers from 300 KiB to 96 MiB.
 pub const SIZE_BYTES: u64 = 160 << 20;
@@ -59,7 +59,7 @@ const BROKEN: &str = "a task of the demo panicked";
 
 /// The demo's options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Options {
+pub struct DemoOptions {
     /// The number of agents, 1 to [`cluster::AGENTS_MAX`].
     pub agents: usize,
     /// The approximate image size. Layers are scaled proportionally.
@@ -70,7 +70,7 @@ pub struct Options {
     pub stay: bool,
 }
 
-impl Default for Options {
+impl Default for DemoOptions {
     fn default() -> Self {
         Self {
             agents: 3,
@@ -90,9 +90,9 @@ pub struct DemoError(#[from] anyhow::Error);
 ///
 /// # Errors
 /// Fails if no report could be produced. Processes and files are cleaned up either way.
-pub fn run(options: Options) -> LocalBoxFuture<'static, Result<bool, DemoError>> {
+pub fn run(options: DemoOptions) -> LocalBoxFuture<'static, Result<bool, DemoError>> {
     Box::pin(async move {
-        let style = Style::choose(options.json);
+        let style = DisplayMode::choose(options.json);
         let mut interrupted = std::pin::pin!(interruption().context("cannot wait for signals")?);
         let mut cluster = None;
         let report = tokio::select! {
@@ -151,26 +151,26 @@ pub fn run(options: Options) -> LocalBoxFuture<'static, Result<bool, DemoError>>
 
 /// Runs the demo up to the report. The cluster is stored in `running`, even on failure.
 async fn perform(
-    options: Options,
-    style: Style,
-    running: &mut Option<Cluster>,
-) -> anyhow::Result<Report> {
+    options: DemoOptions,
+    style: DisplayMode,
+    running: &mut Option<LocalCluster>,
+) -> anyhow::Result<DemoReport> {
     enough_space(&options)?;
     let program = std::env::current_exe().context("cannot find this program's executable")?;
     say(style, "generating an image with five layers");
-    let image = tokio::task::spawn_blocking(move || Image::demo(options.size_bytes))
+    let image = tokio::task::spawn_blocking(move || DemoImage::demo(options.size_bytes))
         .await
         .context(BROKEN)?;
     let subnet = Subnet::claim().context("cannot find loopback addresses")?;
     let host = subnet.registry().to_string();
-    let authority = Authority::new("darter demo registry", &[&host])?;
-    let serving = registry::Options {
+    let authority = CertificateAuthority::new("darter demo registry", &[&host])?;
+    let serving = registry::RegistryOptions {
         listen: SocketAddr::new(subnet.registry(), 0),
         tls: Some(authority.server(&host)?),
-        ..registry::Options::default()
+        ..registry::RegistryOptions::default()
     };
-    let registry = Registry::start(std::slice::from_ref(&image), serving).await?;
-    let upstream = Upstream {
+    let registry = DemoRegistry::start(std::slice::from_ref(&image), serving).await?;
+    let upstream = UpstreamRegistry {
         address: registry.address(),
         authority_pem: Some(authority.certificate_pem().to_owned()),
     };
@@ -182,13 +182,13 @@ async fn perform(
             options.agents
         ),
     );
-    let agents = cluster::Options {
+    let agents = cluster::ClusterOptions {
         agents: options.agents,
         program,
         registry: upstream,
         overrides: serde_json::Value::Null,
     };
-    let cluster = running.insert(Cluster::start(&agents, &subnet)?);
+    let cluster = running.insert(LocalCluster::start(&agents, &subnet)?);
     cluster.ready(READY_MAX).await?;
     let report = observe(cluster, &registry, &image, style).await;
     registry.stop().await;
@@ -197,11 +197,11 @@ async fn perform(
 
 /// Runs the cold and warm pulls and collects the counters.
 async fn observe(
-    cluster: &Cluster,
-    registry: &Registry,
-    image: &Image,
-    style: Style,
-) -> anyhow::Result<Report> {
+    cluster: &LocalCluster,
+    registry: &DemoRegistry,
+    image: &DemoImage,
+    style: DisplayMode,
+) -> anyhow::Result<DemoReport> {
     let (agents, address) = (cluster.agents(), registry.address());
     say(
         style,
@@ -224,7 +224,7 @@ async fn observe(
         cold,
         warm,
     });
-    Ok(Report {
+    Ok(DemoReport {
         agents: parts.collect(),
         image_bytes: image.blob_bytes(),
         registry_bytes: sent.blob_bytes(),
@@ -236,22 +236,23 @@ async fn observe(
 /// Pulls `image` through all `agents` at once, each in its own task. Returns the outcomes in agent
 /// order.
 async fn pull_through_all(
-    agents: &[Agent],
+    agents: &[AgentProcess],
     registry: SocketAddr,
-    image: &Image,
-    style: Style,
-) -> anyhow::Result<Vec<Outcome>> {
-    let transfers: Vec<Arc<Transfer>> = agents.iter().map(|_| Arc::default()).collect();
+    image: &DemoImage,
+    style: DisplayMode,
+) -> anyhow::Result<Vec<PullResult>> {
+    let transfers: Vec<Arc<TransferProgress>> = agents.iter().map(|_| Arc::default()).collect();
     let start = Arc::new(Barrier::new(agents.len()));
     let pulls = agents.iter().zip(&transfers).map(|(agent, transfer)| {
-        let client = Client::direct(registry, Some(agent.tls())).through(agent.addresses().proxy);
+        let client =
+            RegistryClient::direct(registry, Some(agent.tls())).through(agent.addresses().proxy);
         let (repository, tag) = (image.repository().to_owned(), image.tag().to_owned());
         let (start, transfer) = (Arc::clone(&start), Arc::clone(transfer));
         AbortOnDropHandle::new(tokio::spawn(async move {
             start.wait().await;
             let started = Instant::now();
             let pulled = client.pull(&repository, &tag, &transfer).await;
-            Outcome {
+            PullResult {
                 elapsed: started.elapsed(),
                 failure: pulled.err().map(|error| chain(&error)),
             }
@@ -260,19 +261,22 @@ async fn pull_through_all(
     // Collect first, so that all pulls start before any is awaited.
     let pulls: Vec<_> = pulls.collect();
     let names = agents.iter().map(|agent| agent.name().to_owned());
-    let progress = Progress::new(style, names.zip(transfers));
+    let progress = DemoProgress::new(style, names.zip(transfers));
     progress.during(try_join_all(pulls)).await.context(BROKEN)
 }
 
 /// Returns the counters of the agents and the registry, once they agree or the deadline passes.
-async fn settled(agents: &[Agent], registry: &Registry) -> anyhow::Result<(Vec<Sources>, Stats)> {
+async fn settled(
+    agents: &[AgentProcess],
+    registry: &DemoRegistry,
+) -> anyhow::Result<(Vec<AgentSources>, RegistryStats)> {
     let end = Instant::now() + SETTLE_MAX;
     loop {
         let mut sources = Vec::with_capacity(agents.len());
         for agent in agents {
             // Compare the metric with the registry's count, because that is what operators see.
             let registry_bytes = agent.metric("darter_registry_received_bytes_total").await?;
-            sources.push(Sources {
+            sources.push(AgentSources {
                 registry_bytes,
                 ..agent.sources().await?
             });
@@ -287,7 +291,7 @@ async fn settled(agents: &[Agent], registry: &Registry) -> anyhow::Result<(Vec<S
 }
 
 /// Rekeys peers by name, whether the agent reported names or addresses.
-fn by_name(agents: &[Agent], peers: BTreeMap<String, u64>) -> BTreeMap<String, u64> {
+fn by_name(agents: &[AgentProcess], peers: BTreeMap<String, u64>) -> BTreeMap<String, u64> {
     let mut named = BTreeMap::new();
     for (peer, bytes) in peers {
         let known = agents
@@ -301,7 +305,7 @@ fn by_name(agents: &[Agent], peers: BTreeMap<String, u64>) -> BTreeMap<String, u
 }
 
 /// Checks that all caches fit on the disk together.
-fn enough_space(options: &Options) -> anyhow::Result<()> {
+fn enough_space(options: &DemoOptions) -> anyhow::Result<()> {
     let directory = std::env::temp_dir();
     let disk = rustix::fs::statvfs(&directory).context("cannot determine the free disk space")?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
@@ -335,8 +339,8 @@ pub(crate) fn interruption() -> std::io::Result<impl Future<Output = ()>> {
 }
 
 /// Prints a progress message.
-fn say(style: Style, text: &str) {
-    if style != Style::Silent {
+fn say(style: DisplayMode, text: &str) {
+    if style != DisplayMode::Silent {
         // A closed stderr must not stop the demo.
         let _ = writeln!(std::io::stderr(), "{text}");
     }
@@ -349,9 +353,9 @@ mod tests {
 
     #[test]
     fn an_image_larger_than_the_disk_is_refused() {
-        let refused = enough_space(&Options {
+        let refused = enough_space(&DemoOptions {
             size_bytes: u64::MAX,
-            ..Options::default()
+            ..DemoOptions::default()
         })
         .unwrap_err();
         assert!(
@@ -361,10 +365,10 @@ mod tests {
             "{refused}"
         );
         assert!(
-            enough_space(&Options {
+            enough_space(&DemoOptions {
                 size_bytes: 0,
                 agents: 1,
-                ..Options::default()
+                ..DemoOptions::default()
             })
             .is_ok()
         );

@@ -39,18 +39,18 @@ use http::{HeaderMap, Uri};
 use url::Url;
 
 use crate::demo::interruption;
-use crate::demo::progress::Style;
-use check::Expected;
-use darter_common::readable::{Size, chain};
+use crate::demo::progress::DisplayMode;
+use check::ExpectedChecksum;
+use darter_common::readable::{ByteSize, chain};
 use darter_common::terminal;
 use darter_upstream::Upstream;
 #[cfg(feature = "fuzzing")]
 pub use index::leads;
-use limit::{Limits, Share};
-use options::{Agent, GetArgs, Options, Source};
-use output::Target;
-use progress::{Meter, Progress};
-use transfer::{Event, Failure, Got, Straight, Transfer};
+use limit::{GetLimits, RateShare};
+use options::{AgentChoice, GetArgs, GetOptions, SourceUrl};
+use output::OutputPath;
+use progress::{Meter, ProgressReporter};
+use transfer::{BypassReason, FetchedFile, Transfer, TransferError, TransferEvent};
 
 /// The exit code after a stop signal, as shells report for an interrupted program.
 const EXIT_STOPPED: u8 = 130;
@@ -61,7 +61,7 @@ const HOME: &str = ".small-dragonfly";
 
 /// The reason that a call ended early.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Ended {
+pub(crate) enum Interruption {
     /// `--timeout` expired.
     #[error("it took longer than --timeout")]
     Late,
@@ -71,32 +71,36 @@ pub(crate) enum Ended {
 }
 
 /// The state shared by all files of one call.
-pub(crate) struct Call<'a> {
-    options: &'a Options,
+pub(crate) struct GetContext<'a> {
+    options: &'a GetOptions,
     headers: HeaderMap,
     /// The expected hashes of the next file.
-    expected: Vec<Expected>,
+    expected: Vec<ExpectedChecksum>,
     upstream: Upstream,
-    agent: Result<String, Straight>,
-    limits: Limits,
+    agent: Result<String, BypassReason>,
+    limits: GetLimits,
 }
 
-impl<'a> Call<'a> {
+impl<'a> GetContext<'a> {
     /// Prepares a call. `caller` follows the program's name in `User-Agent`.
-    pub(crate) fn new(source: &Source, options: &'a Options, caller: &str) -> anyhow::Result<Self> {
+    pub(crate) fn new(
+        source: &SourceUrl,
+        options: &'a GetOptions,
+        caller: &str,
+    ) -> anyhow::Result<Self> {
         let upstream = trust::upstream(options, &source.url)?;
         let total = options.totallimit.filter(|total| *total > 0);
         let share = total.map(|total| {
             let home = home(options)?;
-            Share::join(&home, total)
+            RateShare::join(&home, total)
                 .with_context(|| format!("cannot share --totallimit in {}", home.display()))
         });
         let agent = match &options.agent {
-            _ if is_own_way(options) => Err(Straight::Asked),
-            Agent::At(address) => Ok(address.clone()),
-            Agent::None => Err(Straight::NoAgent),
+            _ if is_own_way(options) => Err(BypassReason::Asked),
+            AgentChoice::At(address) => Ok(address.clone()),
+            AgentChoice::None => Err(BypassReason::NoAgent),
         };
-        let limits = Limits::new(options.locallimit.unwrap_or(0), share.transpose()?);
+        let limits = GetLimits::new(options.locallimit.unwrap_or(0), share.transpose()?);
         let headers = options.headers_for(source, caller)?;
         Ok(Self {
             options,
@@ -110,24 +114,24 @@ impl<'a> Call<'a> {
 
     /// Bypasses the agent.
     pub(crate) fn go_straight(&mut self) {
-        self.agent = Err(Straight::Asked);
+        self.agent = Err(BypassReason::Asked);
     }
 
     /// Downloads one file.
     async fn fetch(
         &mut self,
         url: &Url,
-        target: &Target,
+        target: &OutputPath,
         meter: &Meter,
-        tell: &(dyn Fn(&Event<'_>) + Sync),
-    ) -> Result<Got, Failure> {
+        tell: &(dyn Fn(&TransferEvent<'_>) + Sync),
+    ) -> Result<FetchedFile, TransferError> {
         let uri: Uri = url
             .as_str()
             .parse()
             .map_err(|error: http::uri::InvalidUri| {
-                let trouble = ask::Trouble::Broken(format!("invalid URL: {error}"));
-                Failure::Source {
-                    straight: Straight::Asked,
+                let trouble = ask::AttemptError::Broken(format!("invalid URL: {error}"));
+                TransferError::Source {
+                    straight: BypassReason::Asked,
                     trouble,
                 }
             })?;
@@ -149,12 +153,12 @@ impl<'a> Call<'a> {
 }
 
 /// Returns whether the options change TLS verification, which requires a direct connection.
-fn is_own_way(options: &Options) -> bool {
+fn is_own_way(options: &GetOptions) -> bool {
     options.insecure || !options.cacerts.is_empty()
 }
 
 /// Returns the directory that calls share.
-fn home(options: &Options) -> anyhow::Result<PathBuf> {
+fn home(options: &GetOptions) -> anyhow::Result<PathBuf> {
     let own = || {
         std::env::home_dir()
             .filter(|home| !home.as_os_str().is_empty())
@@ -168,7 +172,10 @@ fn home(options: &Options) -> anyhow::Result<PathBuf> {
 }
 
 /// Runs `work` until it completes, times out or is interrupted.
-async fn bounded<T>(work: impl Future<Output = T>, timeout: Option<Duration>) -> Result<T, Ended> {
+async fn bounded<T>(
+    work: impl Future<Output = T>,
+    timeout: Option<Duration>,
+) -> Result<T, Interruption> {
     let late = async {
         match timeout.filter(|timeout| !timeout.is_zero()) {
             Some(timeout) => tokio::time::sleep(timeout).await,
@@ -185,13 +192,13 @@ async fn bounded<T>(work: impl Future<Output = T>, timeout: Option<Duration>) ->
     tokio::select! {
         biased;
         done = work => Ok(done),
-        () = stopped => Err(Ended::Stopped),
-        () = late => Err(Ended::Late),
+        () = stopped => Err(Interruption::Stopped),
+        () = late => Err(Interruption::Late),
     }
 }
 
 /// Returns the warnings to print before a call that bypasses the agent.
-fn warnings(options: &Options) -> Vec<&'static str> {
+fn warnings(options: &GetOptions) -> Vec<&'static str> {
     let mut lines = Vec::new();
     if options.insecure {
         lines.push(
@@ -199,7 +206,7 @@ fn warnings(options: &Options) -> Vec<&'static str> {
              the transfer",
         );
     }
-    if is_own_way(options) && options.agent != Agent::None {
+    if is_own_way(options) && options.agent != AgentChoice::None {
         lines
             .push("bypassing the agent: --cacerts and --insecure only apply to direct connections");
     }
@@ -218,11 +225,11 @@ pub fn run(args: &GetArgs) -> LocalBoxFuture<'_, ExitCode> {
         for line in warnings(options) {
             terminal::complain(line);
         }
-        let call = match Call::new(source, options, "") {
+        let call = match GetContext::new(source, options, "") {
             Ok(call) => call,
             Err(error) => return terminal::fail(&format!("{error:#}")),
         };
-        let style = Style::choose(*quiet);
+        let style = DisplayMode::choose(*quiet);
         match &source.model {
             Some(model) => model::run(call, model, style).await,
             None if *recursive => index::run(call, &source.url, style).await,
@@ -231,7 +238,7 @@ pub fn run(args: &GetArgs) -> LocalBoxFuture<'_, ExitCode> {
     })
 }
 
-async fn one(mut call: Call<'_>, url: &Url, style: Style) -> ExitCode {
+async fn one(mut call: GetContext<'_>, url: &Url, style: DisplayMode) -> ExitCode {
     let target = match target(call.options.output.as_deref(), url) {
         Ok(target) => target,
         Err(error) => return terminal::fail(&format!("{error:#}")),
@@ -239,39 +246,41 @@ async fn one(mut call: Call<'_>, url: &Url, style: Style) -> ExitCode {
     let timeout = call.options.timeout;
     let meter = Meter::default();
     match bounded(show(&mut call, url, &target, style, &meter), timeout).await {
-        Ok(Ok(line)) if style != Style::Silent => terminal::print(&line),
+        Ok(Ok(line)) if style != DisplayMode::Silent => terminal::print(&line),
         Ok(Ok(_)) => ExitCode::SUCCESS,
         // No partial file remains after a mismatch or a write error.
-        Ok(Err(error @ Failure::Output(_))) => terminal::fail(&chain(&error)),
+        Ok(Err(error @ TransferError::Output(_))) => terminal::fail(&chain(&error)),
         Ok(Err(error)) => terminal::fail(&with_rest(&chain(&error), &meter)),
-        Err(Ended::Stopped) => {
-            terminal::complain(&with_rest(&Ended::Stopped.to_string(), &meter));
+        Err(Interruption::Stopped) => {
+            terminal::complain(&with_rest(&Interruption::Stopped.to_string(), &meter));
             ExitCode::from(EXIT_STOPPED)
         }
-        Err(Ended::Late) => terminal::fail(&with_rest(&Ended::Late.to_string(), &meter)),
+        Err(Interruption::Late) => {
+            terminal::fail(&with_rest(&Interruption::Late.to_string(), &meter))
+        }
     }
 }
 
 /// Chooses the output path.
-fn target(output: Option<&Path>, url: &Url) -> anyhow::Result<Target> {
+fn target(output: Option<&Path>, url: &Url) -> anyhow::Result<OutputPath> {
     let path = output
         .map(Path::to_owned)
         .or_else(|| name::of(url).map(PathBuf::from));
     let path = path.context("the URL has no file name: set one with -o FILE")?;
-    Ok(Target::new(&path)?)
+    Ok(OutputPath::new(&path)?)
 }
 
 /// Downloads one file with a progress display, and returns its result line.
 async fn show(
-    call: &mut Call<'_>,
+    call: &mut GetContext<'_>,
     url: &Url,
-    target: &Target,
-    style: Style,
+    target: &OutputPath,
+    style: DisplayMode,
     meter: &Meter,
-) -> Result<String, Failure> {
+) -> Result<String, TransferError> {
     let started = Instant::now();
-    let progress = Progress::new(style, meter);
-    let tell = |event: &Event<'_>| {
+    let progress = ProgressReporter::new(style, meter);
+    let tell = |event: &TransferEvent<'_>| {
         if let Some(line) = told(event) {
             progress.say(&line);
         }
@@ -284,22 +293,26 @@ async fn show(
 
 /// Returns the message for an event. A missing agent is not reported, because most machines have
 /// none.
-fn told(event: &Event<'_>) -> Option<String> {
+fn told(event: &TransferEvent<'_>) -> Option<String> {
     Some(match event {
-        Event::Left(Straight::Unreached, _) | Event::Agent(_) | Event::Source => return None,
-        Event::Left(_, trouble) => format!("{trouble}; falling back to the source"),
-        Event::Anew => "the partial file may be of another version: starting over".to_owned(),
-        Event::GoneOn(bytes) => format!("resuming after {}", size(*bytes)),
-        Event::Again(trouble) => format!("{trouble}; trying again"),
+        TransferEvent::Left(BypassReason::Unreached, _)
+        | TransferEvent::Agent(_)
+        | TransferEvent::Source => return None,
+        TransferEvent::Left(_, trouble) => format!("{trouble}; falling back to the source"),
+        TransferEvent::Anew => {
+            "the partial file may be of another version: starting over".to_owned()
+        }
+        TransferEvent::GoneOn(bytes) => format!("resuming after {}", size(*bytes)),
+        TransferEvent::Again(trouble) => format!("{trouble}; trying again"),
     })
 }
 
-fn result(target: &Target, got: Got, took: Duration, meter: &Meter) -> String {
+fn result(target: &OutputPath, got: FetchedFile, took: Duration, meter: &Meter) -> String {
     let way = match (
         got.straight,
-        meter.received().and_then(progress::Received::share),
+        meter.received().and_then(progress::SourceBytes::share),
     ) {
-        (Some(Straight::Broken | Straight::Wrong), _) => {
+        (Some(BypassReason::Broken | BypassReason::Wrong), _) => {
             "the last of it from the source".to_owned()
         }
         (Some(_), _) => "from the source".to_owned(),
@@ -326,6 +339,6 @@ fn size(bytes: u64) -> String {
     if bytes < 1024 {
         format!("{bytes} bytes")
     } else {
-        Size(bytes).to_string()
+        ByteSize(bytes).to_string()
     }
 }

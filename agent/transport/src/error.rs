@@ -8,7 +8,7 @@ use std::sync::Arc;
 use quinn::{ConnectionError, ReadError, VarInt, WriteError};
 
 use super::frame::FRAME_BYTES_MAX;
-use super::identity::{CertifyError, Refusal};
+use super::identity::{CertificateRefusal, CertifyError};
 
 /// Connection close codes. The peer only logs them.
 pub(super) mod close {
@@ -51,7 +51,7 @@ pub enum NetError {
     /// The peer did not prove the expected identity. It is at fault, or the address is stale. A
     /// retry cannot help.
     #[error("the peer was refused")]
-    Refused(#[from] Refusal),
+    Refused(#[from] CertificateRefusal),
     /// The peer rejected this agent, for example because it does not have the secret yet. A retry
     /// cannot help.
     #[error("the peer refused this agent")]
@@ -155,9 +155,9 @@ pub(super) fn is_refusal(error: &ConnectionError) -> bool {
 }
 
 /// Formats an error and its causes on one line, for the log.
-pub(super) struct Chain<'a>(pub(super) &'a dyn std::error::Error);
+pub(super) struct ErrorChain<'a>(pub(super) &'a dyn std::error::Error);
 
-impl fmt::Display for Chain<'_> {
+impl fmt::Display for ErrorChain<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.0)?;
         let mut cause = self.0.source();

@@ -7,14 +7,14 @@
 //! The meaning of the frames is defined elsewhere.
 
 use bytes::{Bytes, BytesMut};
-use darter_common::metrics::Way;
+use darter_common::metrics::TransportKind;
 use darter_tracker::PieceSize;
 use futures_util::FutureExt as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::error::NetError;
-use super::link::Use;
+use super::link::LinkGuard;
 use super::tcp;
 
 /// The limit on an encoded frame: sixteen of the largest bitmaps (8 KiB). It is far above any real
@@ -26,14 +26,14 @@ const HEADER_BYTES: usize = 4;
 
 /// A bidirectional stream to an authenticated peer.
 #[derive(Debug)]
-pub struct Stream {
-    sender: Sender,
-    receiver: Receiver,
+pub struct PeerStream {
+    sender: FrameSender,
+    receiver: FrameReceiver,
 }
 
-/// The sending half of a [`Stream`]. Dropping it ends the direction like [`Sender::finish`].
+/// The sending half of a [`PeerStream`]. Dropping it ends the direction like [`FrameSender::finish`].
 #[derive(Debug)]
-pub struct Sender {
+pub struct FrameSender {
     half: SendHalf,
     /// The unsent remainder of a cancelled call: the frame, and the raw bytes after it.
     pending: [Bytes; 2],
@@ -44,13 +44,16 @@ pub struct Sender {
 
 #[derive(Debug)]
 enum SendHalf {
-    Quic(quinn::SendStream, #[expect(dead_code, reason = "held")] Use),
-    Tcp(tcp::SendHalf),
+    Quic(
+        quinn::SendStream,
+        #[expect(dead_code, reason = "held")] LinkGuard,
+    ),
+    Tcp(tcp::TcpSendHalf),
 }
 
-/// The receiving half of a [`Stream`]. Dropping it before the end tells the peer to stop sending.
+/// The receiving half of a [`PeerStream`]. Dropping it before the end tells the peer to stop sending.
 #[derive(Debug)]
-pub struct Receiver {
+pub struct FrameReceiver {
     half: RecvHalf,
     /// The bytes received so far of the current header, body or piece.
     partial: BytesMut,
@@ -60,30 +63,37 @@ pub struct Receiver {
 
 #[derive(Debug)]
 enum RecvHalf {
-    Quic(quinn::RecvStream, #[expect(dead_code, reason = "held")] Use),
-    Tcp(tcp::RecvHalf),
+    Quic(
+        quinn::RecvStream,
+        #[expect(dead_code, reason = "held")] LinkGuard,
+    ),
+    Tcp(tcp::TcpRecvHalf),
 }
 
-impl Stream {
-    pub(super) fn quic(send: quinn::SendStream, receive: quinn::RecvStream, link: Use) -> Self {
+impl PeerStream {
+    pub(super) fn quic(
+        send: quinn::SendStream,
+        receive: quinn::RecvStream,
+        link: LinkGuard,
+    ) -> Self {
         Self::new(
             SendHalf::Quic(send, link.clone()),
             RecvHalf::Quic(receive, link),
         )
     }
 
-    pub(super) fn tcp(send: tcp::SendHalf, receive: tcp::RecvHalf) -> Self {
+    pub(super) fn tcp(send: tcp::TcpSendHalf, receive: tcp::TcpRecvHalf) -> Self {
         Self::new(SendHalf::Tcp(send), RecvHalf::Tcp(receive))
     }
 
     fn new(send: SendHalf, receive: RecvHalf) -> Self {
         Self {
-            sender: Sender {
+            sender: FrameSender {
                 half: send,
                 pending: Default::default(),
                 whole: true,
             },
-            receiver: Receiver {
+            receiver: FrameReceiver {
                 half: receive,
                 partial: BytesMut::new(),
                 body: None,
@@ -92,25 +102,25 @@ impl Stream {
     }
 
     /// Returns the transport that carries the stream.
-    pub fn way(&self) -> Way {
+    pub fn way(&self) -> TransportKind {
         match self.sender.half {
-            SendHalf::Quic(..) => Way::Quic,
-            SendHalf::Tcp(_) => Way::Tcp,
+            SendHalf::Quic(..) => TransportKind::Quic,
+            SendHalf::Tcp(_) => TransportKind::Tcp,
         }
     }
 
-    /// Sends a frame; see [`Sender::send`].
+    /// Sends a frame; see [`FrameSender::send`].
     pub async fn send<T: Serialize + Sync>(&mut self, message: &T) -> Result<(), NetError> {
         self.sender.send(message).await
     }
 
-    /// Sends a frame and ends the sending direction; see [`Sender::send_last`].
+    /// Sends a frame and ends the sending direction; see [`FrameSender::send_last`].
     pub async fn send_last<T: Serialize + Sync>(&mut self, message: &T) -> Result<(), NetError> {
         self.sender.send_last(message).await
     }
 
     /// Sends a frame followed by raw bytes, and ends the sending direction; see
-    /// [`Sender::send_last`].
+    /// [`FrameSender::send_last`].
     pub async fn send_last_with<T: Serialize + Sync>(
         &mut self,
         message: &T,
@@ -119,12 +129,12 @@ impl Stream {
         self.sender.push([encode(message)?, bytes], true).await
     }
 
-    /// Sends raw bytes. Cancellation behaves as in [`Sender::send`].
+    /// Sends raw bytes. Cancellation behaves as in [`FrameSender::send`].
     pub async fn send_bytes(&mut self, bytes: Bytes) -> Result<(), NetError> {
         self.sender.push([Bytes::new(), bytes], false).await
     }
 
-    /// Ends the sending direction; see [`Sender::finish`].
+    /// Ends the sending direction; see [`FrameSender::finish`].
     pub fn finish(&mut self) {
         self.sender.finish();
     }
@@ -142,20 +152,20 @@ impl Stream {
         }
     }
 
-    /// Receives a frame; see [`Receiver::receive`].
+    /// Receives a frame; see [`FrameReceiver::receive`].
     pub async fn receive<T: DeserializeOwned>(&mut self) -> Result<Option<T>, NetError> {
         self.receiver.receive().await
     }
 
-    /// Receives raw bytes; see [`Receiver::receive_bytes`].
+    /// Receives raw bytes; see [`FrameReceiver::receive_bytes`].
     pub async fn receive_bytes(&mut self, len: usize) -> Result<Bytes, NetError> {
         self.receiver.receive_bytes(len).await
     }
 
     /// Splits the stream into its two directions, for use by two tasks.
-    pub fn split(self) -> (Sender, Receiver) {
+    pub fn split(self) -> (FrameSender, FrameReceiver) {
         (
-            Sender {
+            FrameSender {
                 whole: false,
                 ..self.sender
             },
@@ -164,7 +174,7 @@ impl Stream {
     }
 }
 
-impl Sender {
+impl FrameSender {
     /// Sends `message` as one frame. Returns once the transport has accepted it, which may wait for
     /// the peer to read.
     ///
@@ -216,7 +226,7 @@ impl Sender {
     }
 }
 
-impl Drop for Receiver {
+impl Drop for FrameReceiver {
     fn drop(&mut self) {
         // Consume an unread end of stream. Otherwise quinn would send an extra packet to stop the
         // peer.
@@ -226,7 +236,7 @@ impl Drop for Receiver {
     }
 }
 
-impl Receiver {
+impl FrameReceiver {
     /// Receives one frame. Returns `None` if the peer ended the stream between frames.
     ///
     /// Cancel safe: the next call resumes where this one stopped.

@@ -23,7 +23,7 @@ const MEMBERSHIP_BYTES: usize = 8 + 16;
 
 /// The certificate and key with which an agent authenticates.
 #[derive(Debug)]
-pub(super) struct Credentials {
+pub(super) struct NodeCredentials {
     /// The certificate. Like the key, it is valid until the agent stops.
     pub(super) certificate: CertificateDer<'static>,
     pub(super) key: PrivateKeyDer<'static>,
@@ -38,7 +38,7 @@ pub struct CertifyError;
 /// The reason a certificate was rejected. Its bearer is at fault, and a retry with the same
 /// certificate cannot help.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum CertificateRefusal {
     /// It is not an X.509 certificate, or it came with a chain.
     #[error("the certificate cannot be read")]
     Unreadable,
@@ -61,12 +61,12 @@ pub enum Refusal {
     },
 }
 
-pub(super) fn certify(node: &NodeKey) -> Result<Credentials, CertifyError> {
+pub(super) fn certify(node: &NodeKey) -> Result<NodeCredentials, CertifyError> {
     let pkcs8 = PrivatePkcs8KeyDer::from(node.pkcs8().map_err(|_| CertifyError)?);
     let pair = rcgen::KeyPair::from_pkcs8_der_and_sign_algo(&pkcs8, &rcgen::PKCS_ED25519)
         .map_err(|_| CertifyError)?;
     let certificate = envelope(&node.signer(), &pair)?;
-    Ok(Credentials {
+    Ok(NodeCredentials {
         certificate,
         key: PrivateKeyDer::Pkcs8(pkcs8),
     })
@@ -98,48 +98,50 @@ pub(super) fn member(
     keys: &ClusterKeys,
     certificate: &CertificateDer<'_>,
     others: &[CertificateDer<'_>],
-) -> Result<Signer, Refusal> {
+) -> Result<Signer, CertificateRefusal> {
     if !others.is_empty() {
-        return Err(Refusal::Unreadable);
+        return Err(CertificateRefusal::Unreadable);
     }
     let signer = claim(certificate)?;
     if keys.accepts(&signer) {
         Ok(signer)
     } else {
-        Err(Refusal::NotAMember)
+        Err(CertificateRefusal::NotAMember)
     }
 }
 
 /// Parses the identity that a certificate claims, without verifying it.
-pub(super) fn claim(certificate: &CertificateDer<'_>) -> Result<Signer, Refusal> {
-    let (rest, parsed) = X509Certificate::from_der(certificate).map_err(|_| Refusal::Unreadable)?;
+pub(super) fn claim(certificate: &CertificateDer<'_>) -> Result<Signer, CertificateRefusal> {
+    let (rest, parsed) =
+        X509Certificate::from_der(certificate).map_err(|_| CertificateRefusal::Unreadable)?;
     if !rest.is_empty() {
-        return Err(Refusal::Unreadable);
+        return Err(CertificateRefusal::Unreadable);
     }
     let subject = parsed.public_key();
     if subject.algorithm.algorithm != OID_SIG_ED25519 || subject.algorithm.parameters.is_some() {
-        return Err(Refusal::KeyType);
+        return Err(CertificateRefusal::KeyType);
     }
     let public_key = subject
         .subject_public_key
         .data
         .as_ref()
         .try_into()
-        .map_err(|_| Refusal::KeyType)?;
+        .map_err(|_| CertificateRefusal::KeyType)?;
 
-    let oid = Oid::from(&MEMBERSHIP_OID).map_err(|_| Refusal::NoMembership)?;
+    let oid = Oid::from(&MEMBERSHIP_OID).map_err(|_| CertificateRefusal::NoMembership)?;
     let extension = parsed
         .get_extension_unique(&oid)
         .ok()
         .flatten()
-        .ok_or(Refusal::NoMembership)?;
+        .ok_or(CertificateRefusal::NoMembership)?;
     let [OCTET_STRING, length, membership @ ..] = extension.value else {
-        return Err(Refusal::NoMembership);
+        return Err(CertificateRefusal::NoMembership);
     };
-    let membership: [u8; MEMBERSHIP_BYTES] =
-        membership.try_into().map_err(|_| Refusal::NoMembership)?;
+    let membership: [u8; MEMBERSHIP_BYTES] = membership
+        .try_into()
+        .map_err(|_| CertificateRefusal::NoMembership)?;
     if usize::from(*length) != MEMBERSHIP_BYTES {
-        return Err(Refusal::NoMembership);
+        return Err(CertificateRefusal::NoMembership);
     }
     let (mut epoch, mut tag) = ([0; 8], [0; 16]);
     epoch.copy_from_slice(&membership[..8]);
@@ -158,7 +160,7 @@ pub(super) mod forge {
     use super::*;
 
     /// The key of `node` in a certificate that claims the epoch and tag of `claimed`.
-    pub(crate) fn with_tag_of(node: &NodeKey, claimed: &Signer) -> Credentials {
+    pub(crate) fn with_tag_of(node: &NodeKey, claimed: &Signer) -> NodeCredentials {
         let honest = certify(node).unwrap();
         let PrivateKeyDer::Pkcs8(pkcs8) = &honest.key else {
             unreachable!("keys are PKCS#8")
@@ -166,15 +168,15 @@ pub(super) mod forge {
         let pair =
             rcgen::KeyPair::from_pkcs8_der_and_sign_algo(pkcs8, &rcgen::PKCS_ED25519).unwrap();
         let certificate = envelope(claimed, &pair).unwrap();
-        Credentials {
+        NodeCredentials {
             certificate,
             key: honest.key,
         }
     }
 
     /// The certificate of `victim` with the private key of `node`.
-    pub(crate) fn with_certificate_of(node: &NodeKey, victim: &NodeKey) -> Credentials {
-        Credentials {
+    pub(crate) fn with_certificate_of(node: &NodeKey, victim: &NodeKey) -> NodeCredentials {
+        NodeCredentials {
             certificate: certify(victim).unwrap().certificate,
             key: certify(node).unwrap().key,
         }
@@ -200,7 +202,7 @@ mod tests {
         );
         assert_eq!(
             member(&ring(2), &credentials.certificate, &[]),
-            Err(Refusal::NotAMember)
+            Err(CertificateRefusal::NotAMember)
         );
     }
 
@@ -212,7 +214,7 @@ mod tests {
         let forged = forge::with_tag_of(&other, &node.signer());
         assert_eq!(
             member(&ring, &forged.certificate, &[]),
-            Err(Refusal::NotAMember)
+            Err(CertificateRefusal::NotAMember)
         );
         let aged = forge::with_tag_of(
             &node,
@@ -223,7 +225,7 @@ mod tests {
         );
         assert_eq!(
             member(&ring, &aged.certificate, &[]),
-            Err(Refusal::NotAMember)
+            Err(CertificateRefusal::NotAMember)
         );
     }
 
@@ -233,13 +235,16 @@ mod tests {
         let node = NodeKey::new(&ring, &[9; 32], 77).unwrap();
         let good = certify(&node).unwrap().certificate;
         let chain = [good.clone()];
-        assert_eq!(member(&ring, &good, &chain), Err(Refusal::Unreadable));
+        assert_eq!(
+            member(&ring, &good, &chain),
+            Err(CertificateRefusal::Unreadable)
+        );
         let mut longer = good.to_vec();
         longer.push(0);
         for bytes in [vec![], vec![0x30], good[..good.len() - 1].to_vec(), longer] {
             assert_eq!(
                 member(&ring, &CertificateDer::from(bytes), &[]),
-                Err(Refusal::Unreadable)
+                Err(CertificateRefusal::Unreadable)
             );
         }
         let plain = |alg| {
@@ -252,11 +257,11 @@ mod tests {
         };
         assert_eq!(
             member(&ring, &plain(&rcgen::PKCS_ECDSA_P256_SHA256), &[]),
-            Err(Refusal::KeyType)
+            Err(CertificateRefusal::KeyType)
         );
         assert_eq!(
             member(&ring, &plain(&rcgen::PKCS_ED25519), &[]),
-            Err(Refusal::NoMembership)
+            Err(CertificateRefusal::NoMembership)
         );
     }
 }

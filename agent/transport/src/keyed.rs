@@ -7,12 +7,12 @@ use std::task::Poll;
 use tokio::task::{Id, JoinError, JoinSet};
 
 /// A set of running tasks, each with its key. Dropping it aborts them.
-pub(super) struct Keyed<K, T> {
+pub(super) struct KeyedTasks<K, T> {
     running: JoinSet<T>,
     keys: BTreeMap<Id, K>,
 }
 
-impl<K, T: Send + 'static> Keyed<K, T> {
+impl<K, T: Send + 'static> KeyedTasks<K, T> {
     pub(super) fn new() -> Self {
         Self {
             running: JoinSet::new(),

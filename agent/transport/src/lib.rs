@@ -37,18 +37,18 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-pub use darter_common::metrics::Way;
+pub use darter_common::metrics::TransportKind;
 pub use error::NetError;
-pub use frame::{FRAME_BYTES_MAX, Receiver, Sender, Stream, decode, encode};
-pub use identity::{CertifyError, Refusal};
+pub use frame::{FRAME_BYTES_MAX, FrameReceiver, FrameSender, PeerStream, decode, encode};
+pub use identity::{CertificateRefusal, CertifyError};
 pub use pool::CLOSE_MAX;
-pub use way::Mode;
+pub use way::TransportMode;
 
-use link::Census;
-use pool::{OpenRequest, Pool};
+use link::LiveConnections;
+use pool::{QuicOpenRequest, QuicPool};
 use quic::Timing;
-use tls::Tls;
-use way::Cargo;
+use tls::TlsConfigs;
+use way::TrafficClass;
 
 /// Streams from all peers that are queued for `accept`. Further streams wait in their connection,
 /// and their senders block once the windows are full.
@@ -72,36 +72,36 @@ pub struct Peer {
 
 /// A stream that a peer has opened.
 #[derive(Debug)]
-pub struct Incoming {
+pub struct IncomingStream {
     /// The member that opened the stream.
     pub peer: NodeId,
     /// Its address. An IPv4 address is never in mapped form, even on an IPv6 socket. Over TCP the
     /// port is meaningless.
     pub remote: SocketAddr,
     /// The stream.
-    pub stream: Stream,
+    pub stream: PeerStream,
 }
 
 /// One agent's connections to its peers. Clones share the connections, which close when the last
 /// clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Transport {
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct TransportState {
     #[cfg(test)]
     endpoint: quinn::Endpoint,
     local: SocketAddr,
     timing: Timing,
-    census: Arc<Census>,
-    mode: Mode,
+    census: Arc<LiveConnections>,
+    mode: TransportMode,
     metrics: Arc<Metrics>,
-    opens: mpsc::Sender<OpenRequest>,
+    opens: mpsc::Sender<QuicOpenRequest>,
     /// `None` if TCP is disabled.
-    tcp_opens: Option<mpsc::Sender<tcp::OpenRequest>>,
-    incoming: Mutex<mpsc::Receiver<Incoming>>,
+    tcp_opens: Option<mpsc::Sender<tcp::TcpOpenRequest>>,
+    incoming: Mutex<mpsc::Receiver<IncomingStream>>,
     closing: CancellationToken,
     pools: Mutex<Vec<AbortOnDropHandle<()>>>,
 }
@@ -117,18 +117,24 @@ impl Transport {
     /// Panics outside a tokio runtime.
     pub fn bind(
         listen: SocketAddr,
-        mode: Mode,
+        mode: TransportMode,
         keys: Arc<ClusterKeys>,
         node: &NodeKey,
         metrics: Arc<Metrics>,
     ) -> Result<Self, NetError> {
-        Self::with_tls(listen, mode, Tls::new(keys, node)?, metrics, Timing::AGENT)
+        Self::with_tls(
+            listen,
+            mode,
+            TlsConfigs::new(keys, node)?,
+            metrics,
+            Timing::AGENT,
+        )
     }
 
     fn with_tls(
         listen: SocketAddr,
-        mode: Mode,
-        tls: Tls,
+        mode: TransportMode,
+        tls: TlsConfigs,
         metrics: Arc<Metrics>,
         timing: Timing,
     ) -> Result<Self, NetError> {
@@ -140,12 +146,12 @@ impl Transport {
         let (opens, requests) = mpsc::channel(OPEN_QUEUE);
         let (streams, incoming) = mpsc::channel(ACCEPT_QUEUE);
         let closing = CancellationToken::new();
-        let census = Arc::new(Census::default());
+        let census = Arc::new(LiveConnections::default());
         let mut pools = Vec::new();
         let mut tcp_opens = None;
         if let Some(listener) = listener {
             let server = (tls.server()?, tls.clone());
-            let pool = tcp::Pool::new(
+            let pool = tcp::TcpPool::new(
                 (listener, local),
                 server,
                 (timing, way::first_max(mode, timing.idle)),
@@ -159,7 +165,7 @@ impl Transport {
             pools.push(AbortOnDropHandle::new(tokio::spawn(pool.run(requests))));
             tcp_opens = Some(opens);
         }
-        let pool = Pool::new(
+        let pool = QuicPool::new(
             endpoint.clone(),
             tls,
             timing,
@@ -171,7 +177,7 @@ impl Transport {
             pool.run(requests, closing.clone()),
         )));
         Ok(Self {
-            shared: Arc::new(Shared {
+            shared: Arc::new(TransportState {
                 #[cfg(test)]
                 endpoint,
                 local,
@@ -215,46 +221,46 @@ impl Transport {
     ///
     /// # Errors
     /// Fails if no stream can be opened. Nothing has been sent to the peer.
-    pub async fn open(&self, peer: Peer) -> Result<Stream, NetError> {
-        self.open_for(peer, Cargo::Talk).await
+    pub async fn open(&self, peer: Peer) -> Result<PeerStream, NetError> {
+        self.open_for(peer, TrafficClass::Talk).await
     }
 
     /// Like [`Self::open`], but for a piece. Uses TCP if it is reachable, unless the mode is QUIC
     /// only.
-    pub async fn open_bulk(&self, peer: Peer) -> Result<Stream, NetError> {
-        self.open_for(peer, Cargo::Bulk).await
+    pub async fn open_bulk(&self, peer: Peer) -> Result<PeerStream, NetError> {
+        self.open_for(peer, TrafficClass::Bulk).await
     }
 
     /// Dials `peer` ahead of a piece request, so that the connection is ready in time. Has no
     /// effect if a connection exists or TCP is blocked.
     pub fn expect_bulk(&self, peer: Peer) {
-        let wanted =
-            way::wants_tcp(self.shared.mode, Cargo::Bulk) && !self.shared.census.is_proven(peer.id);
+        let wanted = way::wants_tcp(self.shared.mode, TrafficClass::Bulk)
+            && !self.shared.census.is_proven(peer.id);
         if let Some(opens) = self.shared.tcp_opens.as_ref().filter(|_| wanted) {
             // If the queue is full, the piece request dials instead.
-            let _ = opens.try_send(tcp::OpenRequest { peer, reply: None });
+            let _ = opens.try_send(tcp::TcpOpenRequest { peer, reply: None });
         }
     }
 
-    async fn open_for(&self, peer: Peer, cargo: Cargo) -> Result<Stream, NetError> {
+    async fn open_for(&self, peer: Peer, cargo: TrafficClass) -> Result<PeerStream, NetError> {
         if !way::wants_tcp(self.shared.mode, cargo) {
             return self.open_quic(peer).await;
         }
         // After the timeout, the dial continues for the next stream.
         let opened = tokio::time::timeout(way::PATIENCE, self.open_tcp(peer)).await;
-        let failure = match opened.unwrap_or(Err(tcp::Failure::Slow)) {
+        let failure = match opened.unwrap_or(Err(tcp::TcpOpenError::Slow)) {
             Ok(stream) => return Ok(stream),
             Err(failure) => failure,
         };
         let reason = match failure {
-            tcp::Failure::Slow => TcpFallback::Slow,
-            tcp::Failure::Closed => TcpFallback::Closed,
-            tcp::Failure::Silent => TcpFallback::Silent,
-            tcp::Failure::Full => TcpFallback::Full,
-            tcp::Failure::Refused(_) => TcpFallback::Refused,
-            tcp::Failure::Broken => TcpFallback::Broken,
-            tcp::Failure::Remembered => TcpFallback::Remembered,
-            tcp::Failure::Ending => return Err(NetError::Closed),
+            tcp::TcpOpenError::Slow => TcpFallback::Slow,
+            tcp::TcpOpenError::Closed => TcpFallback::Closed,
+            tcp::TcpOpenError::Silent => TcpFallback::Silent,
+            tcp::TcpOpenError::Full => TcpFallback::Full,
+            tcp::TcpOpenError::Refused(_) => TcpFallback::Refused,
+            tcp::TcpOpenError::Broken => TcpFallback::Broken,
+            tcp::TcpOpenError::Remembered => TcpFallback::Remembered,
+            tcp::TcpOpenError::Ending => return Err(NetError::Closed),
         };
         tracing::debug!(peer = %peer.addr, ?reason, "a stream falls back from TCP to QUIC");
         self.shared.metrics.tcp_fallback(reason);
@@ -262,27 +268,31 @@ impl Transport {
     }
 
     /// Opens a stream over TCP. Calls for one peer reuse its idle connections.
-    async fn open_tcp(&self, peer: Peer) -> Result<Stream, tcp::Failure> {
-        let opens = self.shared.tcp_opens.as_ref().ok_or(tcp::Failure::Closed)?;
+    async fn open_tcp(&self, peer: Peer) -> Result<PeerStream, tcp::TcpOpenError> {
+        let opens = self
+            .shared
+            .tcp_opens
+            .as_ref()
+            .ok_or(tcp::TcpOpenError::Closed)?;
         let (reply, answer) = oneshot::channel();
         opens
-            .send(tcp::OpenRequest {
+            .send(tcp::TcpOpenRequest {
                 peer,
                 reply: Some(reply),
             })
             .await
-            .map_err(|_| tcp::Failure::Ending)?;
-        answer.await.map_err(|_| tcp::Failure::Ending)?
+            .map_err(|_| tcp::TcpOpenError::Ending)?;
+        answer.await.map_err(|_| tcp::TcpOpenError::Ending)?
     }
 
     /// Opens a stream over QUIC. Calls for one peer share one connection and one dial.
-    async fn open_quic(&self, peer: Peer) -> Result<Stream, NetError> {
+    async fn open_quic(&self, peer: Peer) -> Result<PeerStream, NetError> {
         let mut last = NetError::Closed;
         for _ in 0..OPEN_ATTEMPTS {
             let (reply, answer) = oneshot::channel();
             self.shared
                 .opens
-                .send(OpenRequest { peer, reply })
+                .send(QuicOpenRequest { peer, reply })
                 .await
                 .map_err(|_| NetError::Closed)?;
             let link = answer.await.map_err(|_| NetError::Closed)??;
@@ -290,7 +300,7 @@ impl Transport {
             match tokio::time::timeout(self.shared.timing.connect, link.connection().open_bi())
                 .await
             {
-                Ok(Ok((send, receive))) => return Ok(Stream::quic(send, receive, link)),
+                Ok(Ok((send, receive))) => return Ok(PeerStream::quic(send, receive, link)),
                 Ok(Err(error)) => last = error.into(),
                 Err(_) => return Err(NetError::Full),
             }
@@ -300,7 +310,7 @@ impl Transport {
 
     /// Returns the next stream that any peer has opened, or `None` once the transport is closed.
     /// Cancel safe.
-    pub async fn accept(&self) -> Option<Incoming> {
+    pub async fn accept(&self) -> Option<IncomingStream> {
         let mut incoming = self.shared.incoming.lock().await;
         self.shared
             .closing
@@ -326,8 +336,8 @@ impl Transport {
 /// Binds the UDP socket, and the TCP listener on the same port.
 fn sockets(
     listen: SocketAddr,
-    mode: Mode,
-    tls: &Tls,
+    mode: TransportMode,
+    tls: &TlsConfigs,
     timing: &Timing,
 ) -> Result<(quinn::Endpoint, Option<TcpListener>), NetError> {
     let mut attempts = 0;
@@ -336,7 +346,7 @@ fn sockets(
         let server = quic::server(tls.server()?, timing)?;
         let endpoint =
             quic::endpoint(listen, server).map_err(|source| cannot_bind(listen, source))?;
-        if mode == Mode::Quic {
+        if mode == TransportMode::Quic {
             return Ok((endpoint, None));
         }
         let local = endpoint

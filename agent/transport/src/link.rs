@@ -10,25 +10,25 @@ use tokio::time::{Duration, Instant};
 
 /// A live, mutually authenticated connection.
 #[derive(Debug)]
-pub(super) struct Link {
+pub(super) struct QuicLink {
     pub(super) connection: quinn::Connection,
     /// The member at its other end.
     pub(super) peer: NodeId,
     /// How long it stays open without streams.
     pub(super) unused_max: Duration,
-    uses: Mutex<Uses>,
+    uses: Mutex<LinkUsage>,
 }
 
 /// The live connections by peer, for liveness checks. The pools keep it up to date.
 #[derive(Debug, Default)]
-pub(super) struct Census {
+pub(super) struct LiveConnections {
     quic: Mutex<BTreeMap<NodeId, Vec<quinn::Connection>>>,
-    tcp: Mutex<BTreeMap<NodeId, Tcp>>,
+    tcp: Mutex<BTreeMap<NodeId, TcpLiveness>>,
 }
 
 /// The TCP connections with one peer.
 #[derive(Debug, Default)]
-struct Tcp {
+struct TcpLiveness {
     /// The number of non-empty reads. It counts data from the peer's process, not packets from its
     /// kernel.
     heard: Arc<AtomicU64>,
@@ -36,15 +36,15 @@ struct Tcp {
     proven: bool,
 }
 
-impl Census {
-    pub(super) fn enter(&self, link: &Link) {
+impl LiveConnections {
+    pub(super) fn enter(&self, link: &QuicLink) {
         lock(&self.quic)
             .entry(link.peer)
             .or_default()
             .push(link.connection.clone());
     }
 
-    pub(super) fn strike(&self, link: &Link) {
+    pub(super) fn strike(&self, link: &QuicLink) {
         let mut links = lock(&self.quic);
         if let Some(of_peer) = links.get_mut(&link.peer) {
             of_peer.retain(|connection| connection.stable_id() != link.connection.stable_id());
@@ -106,19 +106,19 @@ impl Census {
 }
 
 #[derive(Debug)]
-struct Uses {
+struct LinkUsage {
     count: usize,
     /// The time at which `count` last became zero.
     since: Instant,
 }
 
-impl Link {
+impl QuicLink {
     pub(super) fn new(
         connection: quinn::Connection,
         peer: NodeId,
         unused_max: Duration,
     ) -> Arc<Self> {
-        let uses = Mutex::new(Uses {
+        let uses = Mutex::new(LinkUsage {
             count: 0,
             since: Instant::now(),
         });
@@ -132,9 +132,9 @@ impl Link {
 
     /// Marks the link as in use. It is not closed as idle until the guard and all its clones are
     /// dropped.
-    pub(super) fn hold(self: &Arc<Self>) -> Use {
+    pub(super) fn hold(self: &Arc<Self>) -> LinkGuard {
         lock(&self.uses).count += 1;
-        Use(self.clone())
+        LinkGuard(self.clone())
     }
 
     /// Returns the time at which the link became idle, or `None` while it is in use.
@@ -150,21 +150,21 @@ impl Link {
 
 /// A guard that keeps a link in use. Each half of each stream holds one.
 #[derive(Debug)]
-pub(super) struct Use(Arc<Link>);
+pub(super) struct LinkGuard(Arc<QuicLink>);
 
-impl Use {
+impl LinkGuard {
     pub(super) fn connection(&self) -> &quinn::Connection {
         &self.0.connection
     }
 }
 
-impl Clone for Use {
+impl Clone for LinkGuard {
     fn clone(&self) -> Self {
         self.0.hold()
     }
 }
 
-impl Drop for Use {
+impl Drop for LinkGuard {
     fn drop(&mut self) {
         let mut uses = lock(&self.0.uses);
         uses.count = uses.count.saturating_sub(1);

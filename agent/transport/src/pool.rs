@@ -20,13 +20,13 @@ use tokio::time::{Duration, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error};
 
-use super::error::{Chain, NetError, close, is_refusal};
-use super::keyed::Keyed;
-use super::link::{Census, Link, Use};
+use super::error::{ErrorChain, NetError, close, is_refusal};
+use super::keyed::KeyedTasks;
+use super::link::{LinkGuard, LiveConnections, QuicLink};
 use super::quic::{self, CONNECTIONS_MAX, HANDSHAKES_MAX, HANDSHAKES_UNVALIDATED_MAX, Timing};
-use super::refusals::Refusals;
-use super::tls::Tls;
-use super::{Incoming, Peer};
+use super::refusals::RefusalLog;
+use super::tls::TlsConfigs;
+use super::{IncomingStream, Peer};
 
 /// Concurrent dials. Further callers would wait just as long, and can use the registry instead.
 const DIALS_MAX: usize = 256;
@@ -43,60 +43,60 @@ pub const CLOSE_MAX: Duration = Duration::from_secs(1);
 
 /// A call of `Transport::open` that needs a connection.
 #[derive(Debug)]
-pub(super) struct OpenRequest {
+pub(super) struct QuicOpenRequest {
     pub(super) peer: Peer,
-    pub(super) reply: Reply,
+    pub(super) reply: QuicOpenReply,
 }
 
-type Reply = oneshot::Sender<Result<Use, NetError>>;
+type QuicOpenReply = oneshot::Sender<Result<LinkGuard, NetError>>;
 
 /// The state of one peer.
 #[derive(Default)]
-struct Entry {
+struct QuicPeerEntry {
     /// Live connections. New streams use the first.
-    links: Vec<Arc<Link>>,
+    links: Vec<Arc<QuicLink>>,
     /// Callers that wait for a dial.
-    waiting: Vec<Reply>,
+    waiting: Vec<QuicOpenReply>,
 }
 
-pub(super) struct Pool {
+pub(super) struct QuicPool {
     endpoint: Endpoint,
-    tls: Arc<Tls>,
+    tls: Arc<TlsConfigs>,
     timing: Timing,
-    refusals: Refusals,
-    streams: mpsc::Sender<Incoming>,
-    census: Arc<Census>,
-    peers: BTreeMap<NodeId, Entry>,
+    refusals: RefusalLog,
+    streams: mpsc::Sender<IncomingStream>,
+    census: Arc<LiveConnections>,
+    peers: BTreeMap<NodeId, QuicPeerEntry>,
     /// Each connection's share of the receive budget.
     window: VarInt,
-    dials: Keyed<Peer, Result<Connection, NetError>>,
-    handshakes: Keyed<IpAddr, Result<Connection, ConnectionError>>,
+    dials: KeyedTasks<Peer, Result<Connection, NetError>>,
+    handshakes: KeyedTasks<IpAddr, Result<Connection, ConnectionError>>,
     /// All live connections, each with the task that accepts its streams.
-    serving: Keyed<Arc<Link>, ConnectionError>,
+    serving: KeyedTasks<Arc<QuicLink>, ConnectionError>,
 }
 
-impl Pool {
+impl QuicPool {
     /// Creates an empty pool that sends incoming streams to `streams`.
     pub(super) fn new(
         endpoint: Endpoint,
-        tls: Arc<Tls>,
+        tls: Arc<TlsConfigs>,
         timing: Timing,
         metrics: Arc<Metrics>,
-        streams: mpsc::Sender<Incoming>,
-        census: Arc<Census>,
+        streams: mpsc::Sender<IncomingStream>,
+        census: Arc<LiveConnections>,
     ) -> Self {
         Self {
             endpoint,
             tls,
             timing,
-            refusals: Refusals::new(metrics),
+            refusals: RefusalLog::new(metrics),
             streams,
             census,
             peers: BTreeMap::new(),
             window: quic::receive_window(1),
-            dials: Keyed::new(),
-            handshakes: Keyed::new(),
-            serving: Keyed::new(),
+            dials: KeyedTasks::new(),
+            handshakes: KeyedTasks::new(),
+            serving: KeyedTasks::new(),
         }
     }
 
@@ -104,7 +104,7 @@ impl Pool {
     /// fails.
     pub(super) async fn run(
         mut self,
-        mut requests: mpsc::Receiver<OpenRequest>,
+        mut requests: mpsc::Receiver<QuicOpenRequest>,
         closing: CancellationToken,
     ) {
         let mut sweep = tokio::time::interval(self.timing.unused / SWEEPS);
@@ -134,7 +134,7 @@ impl Pool {
         self.close().await;
     }
 
-    fn open(&mut self, OpenRequest { peer, reply }: OpenRequest) {
+    fn open(&mut self, QuicOpenRequest { peer, reply }: QuicOpenRequest) {
         if let Some(link) = self.usable(peer.id) {
             // The caller may be gone.
             let _ = reply.send(Ok(link.hold()));
@@ -227,7 +227,7 @@ impl Pool {
             Err(error) => error,
         };
         if let NetError::Refused(_) | NetError::RefusedByPeer = &otherwise {
-            self.refusals.note(peer.addr.ip(), &Chain(&otherwise));
+            self.refusals.note(peer.addr.ip(), &ErrorChain(&otherwise));
         }
         self.answer(peer.id, &otherwise);
     }
@@ -240,7 +240,7 @@ impl Pool {
             return;
         }
         connection.set_receive_window(self.window);
-        let link = Link::new(connection, peer, unused_max);
+        let link = QuicLink::new(connection, peer, unused_max);
         self.census.enter(&link);
         self.serving.spawn(
             link.clone(),
@@ -249,7 +249,7 @@ impl Pool {
         self.peers.entry(peer).or_default().links.push(link);
     }
 
-    fn ended(&mut self, link: &Arc<Link>, ended: Result<ConnectionError, JoinError>) {
+    fn ended(&mut self, link: &Arc<QuicLink>, ended: Result<ConnectionError, JoinError>) {
         let peer = link.peer;
         if let Some(entry) = self.peers.get_mut(&peer) {
             entry.links.retain(|other| !Arc::ptr_eq(other, link));
@@ -276,7 +276,7 @@ impl Pool {
         for reply in waiting.into_iter().flatten() {
             let answer = link
                 .as_ref()
-                .map(Link::hold)
+                .map(QuicLink::hold)
                 .ok_or_else(|| otherwise.clone());
             let _ = reply.send(answer);
         }
@@ -284,7 +284,7 @@ impl Pool {
     }
 
     /// Returns the connection for new streams to `peer`.
-    fn usable(&self, peer: NodeId) -> Option<&Arc<Link>> {
+    fn usable(&self, peer: NodeId) -> Option<&Arc<QuicLink>> {
         self.peers.get(&peer)?.links.iter().find(|link| {
             let unused = link
                 .unused_since()
@@ -308,7 +308,7 @@ impl Pool {
         self.serving.len() >= CONNECTIONS_MAX
     }
 
-    fn longest_unused(&self) -> Option<&Arc<Link>> {
+    fn longest_unused(&self) -> Option<&Arc<QuicLink>> {
         let open = self.serving.keys().filter(|link| link.is_open());
         open.filter_map(|link| Some((link.unused_since()?, link)))
             .min_by_key(|(since, _)| *since)

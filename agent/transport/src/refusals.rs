@@ -15,12 +15,12 @@ const LOG_EVERY: Duration = Duration::from_secs(60);
 /// Addresses to remember. The least recently seen one is evicted, and may then be logged again.
 const ADDRESSES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
-pub(super) struct Refusals {
+pub(super) struct RefusalLog {
     metrics: Arc<Metrics>,
     logged: LruCache<IpAddr, Instant>,
 }
 
-impl Refusals {
+impl RefusalLog {
     pub(super) fn new(metrics: Arc<Metrics>) -> Self {
         Self {
             metrics,
@@ -61,7 +61,7 @@ mod tests {
     #[test]
     fn every_refusal_is_counted_and_one_a_minute_logged() {
         let metrics = Arc::new(Metrics::default());
-        let mut refusals = Refusals::new(metrics.clone());
+        let mut refusals = RefusalLog::new(metrics.clone());
         let (first, second) = (
             IpAddr::from(Ipv4Addr::new(10, 0, 0, 1)),
             IpAddr::from(Ipv4Addr::new(10, 0, 0, 2)),

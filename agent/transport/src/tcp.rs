@@ -21,8 +21,8 @@ use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::Duration;
 
-pub(super) use half::{RecvHalf, SendHalf};
-pub(super) use pool::{Failure, OpenRequest, Pool};
+pub(super) use half::{TcpRecvHalf, TcpSendHalf};
+pub(super) use pool::{TcpOpenError, TcpOpenRequest, TcpPool};
 
 use super::quic::Timing;
 

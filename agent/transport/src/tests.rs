@@ -6,7 +6,7 @@ mod tcp;
 mod trust;
 
 use super::*;
-use crate::tcp::Failure;
+use crate::tcp::TcpOpenError;
 use bytes::Bytes;
 use darter_tracker::PieceSize;
 use std::net::Ipv4Addr;
@@ -25,12 +25,12 @@ const TIMING: Timing = Timing {
 };
 
 /// A transport and its state for assertions.
-struct Node {
+struct TransportNode {
     transport: Transport,
     metrics: Arc<Metrics>,
     id: NodeId,
     /// The transport that its outgoing streams use.
-    way: Way,
+    way: TransportKind,
 }
 
 fn ring(byte: u8) -> Arc<ClusterKeys> {
@@ -45,24 +45,36 @@ fn loopback(port: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
 }
 
-impl Node {
+impl TransportNode {
     /// Starts a member of the cluster with the secret `ring(1)`.
-    fn start(way: Way, seed: u8) -> Self {
+    fn start(way: TransportKind, seed: u8) -> Self {
         Self::with(way, seed, TIMING)
     }
 
-    fn with(way: Way, seed: u8, timing: Timing) -> Self {
+    fn with(way: TransportKind, seed: u8, timing: Timing) -> Self {
         let ring = ring(1);
         let key = key(&ring, seed);
-        Self::with_tls(way, Tls::new(ring, &key).unwrap(), key.id(), timing, 0)
+        Self::with_tls(
+            way,
+            TlsConfigs::new(ring, &key).unwrap(),
+            key.id(),
+            timing,
+            0,
+        )
     }
 
-    fn with_tls(way: Way, tls: Tls, id: NodeId, timing: Timing, port: u16) -> Self {
+    fn with_tls(
+        way: TransportKind,
+        tls: TlsConfigs,
+        id: NodeId,
+        timing: Timing,
+        port: u16,
+    ) -> Self {
         let metrics = Arc::new(Metrics::default());
-        let mode = if way == Way::Tcp {
-            Mode::Tcp
+        let mode = if way == TransportKind::Tcp {
+            TransportMode::Tcp
         } else {
-            Mode::Quic
+            TransportMode::Quic
         };
         let transport =
             Transport::with_tls(loopback(port), mode, tls, metrics.clone(), timing).unwrap();
@@ -81,34 +93,36 @@ impl Node {
         }
     }
 
-    async fn open(&self, to: &Node) -> Result<Stream, NetError> {
+    async fn open(&self, to: &TransportNode) -> Result<PeerStream, NetError> {
         self.open_to(to.peer()).await
     }
 
     /// Opens a stream over this node's transport, without fallback.
-    async fn open_to(&self, peer: Peer) -> Result<Stream, NetError> {
+    async fn open_to(&self, peer: Peer) -> Result<PeerStream, NetError> {
         let opening = async {
             match self.way {
-                Way::Quic => self.transport.open_quic(peer).await,
-                Way::Tcp => self
-                    .transport
-                    .open_tcp(peer)
-                    .await
-                    .map_err(|failure| match failure {
-                        Failure::Refused(error) => error,
-                        Failure::Closed | Failure::Silent | Failure::Slow | Failure::Remembered => {
-                            NetError::Unreachable
-                        }
-                        Failure::Full => NetError::Full,
-                        Failure::Broken => NetError::Protocol,
-                        Failure::Ending => NetError::Closed,
-                    }),
+                TransportKind::Quic => self.transport.open_quic(peer).await,
+                TransportKind::Tcp => {
+                    self.transport
+                        .open_tcp(peer)
+                        .await
+                        .map_err(|failure| match failure {
+                            TcpOpenError::Refused(error) => error,
+                            TcpOpenError::Closed
+                            | TcpOpenError::Silent
+                            | TcpOpenError::Slow
+                            | TcpOpenError::Remembered => NetError::Unreachable,
+                            TcpOpenError::Full => NetError::Full,
+                            TcpOpenError::Broken => NetError::Protocol,
+                            TcpOpenError::Ending => NetError::Closed,
+                        })
+                }
             }
         };
         timeout(DEADLINE, opening).await.unwrap()
     }
 
-    async fn accept(&self) -> Incoming {
+    async fn accept(&self) -> IncomingStream {
         timeout(DEADLINE, self.transport.accept())
             .await
             .unwrap()
@@ -116,7 +130,7 @@ impl Node {
     }
 
     /// Opens a stream to `to` and returns both ends.
-    async fn pair(&self, to: &Node) -> (Stream, Stream) {
+    async fn pair(&self, to: &TransportNode) -> (PeerStream, PeerStream) {
         let mut near = self.open(to).await.unwrap();
         near.send(&()).await.unwrap();
         let mut far = to.accept().await.stream;
@@ -130,8 +144,8 @@ impl Node {
 
     fn connections(&self) -> usize {
         match self.way {
-            Way::Quic => self.transport.shared.endpoint.open_connections(),
-            Way::Tcp => self.metrics.tcp_connections.get().try_into().unwrap(),
+            TransportKind::Quic => self.transport.shared.endpoint.open_connections(),
+            TransportKind::Tcp => self.metrics.tcp_connections.get().try_into().unwrap(),
         }
     }
 }
@@ -142,13 +156,13 @@ macro_rules! over_both {
         mod over_quic {
             $(#[tokio::test]
             async fn $test() {
-                super::$test(super::Way::Quic).await;
+                super::$test(super::TransportKind::Quic).await;
             })*
         }
         mod over_tcp {
             $(#[tokio::test]
             async fn $test() {
-                super::$test(super::Way::Tcp).await;
+                super::$test(super::TransportKind::Tcp).await;
             })*
         }
     };
@@ -178,17 +192,20 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
     assert!(reached.await.is_ok(), "never: {what}");
 }
 
-async fn frames_and_bytes_travel_both_ways(way: Way) {
-    let (a, b) = (Node::start(way, 1), Node::start(way, 2));
+async fn frames_and_bytes_travel_both_ways(way: TransportKind) {
+    let (a, b) = (TransportNode::start(way, 1), TransportNode::start(way, 2));
     let mut near = a.open(&b).await.unwrap();
     near.send(&(7u32, "hello".to_owned())).await.unwrap();
-    let Incoming {
+    let IncomingStream {
         peer,
         remote,
         stream: mut far,
     } = b.accept().await;
     assert_eq!((peer, remote.ip()), (a.id, a.transport.local_addr().ip()));
-    assert_eq!(remote == a.transport.local_addr(), way == Way::Quic);
+    assert_eq!(
+        remote == a.transport.local_addr(),
+        way == TransportKind::Quic
+    );
     assert_eq!((near.way(), far.way()), (way, way));
     assert_eq!(
         far.receive().await.unwrap(),
@@ -211,8 +228,8 @@ async fn frames_and_bytes_travel_both_ways(way: Way) {
 }
 
 /// The piece exceeds one chunk and the buffers between the two sides.
-async fn a_frame_and_the_largest_piece_end_together(way: Way) {
-    let (a, b) = (Node::start(way, 1), Node::start(way, 2));
+async fn a_frame_and_the_largest_piece_end_together(way: TransportKind) {
+    let (a, b) = (TransportNode::start(way, 1), TransportNode::start(way, 2));
     // Build the piece first. On a busy machine this takes long enough for a connection to time out.
     let piece: Bytes = (0..PieceSize::MAX_BYTES).map(|at| (at / 7) as u8).collect();
     let (mut near, mut far) = a.pair(&b).await;
@@ -228,8 +245,8 @@ async fn a_frame_and_the_largest_piece_end_together(way: Way) {
     timeout(DEADLINE, sending).await.unwrap().unwrap().unwrap();
 }
 
-async fn a_cancelled_receive_loses_nothing(way: Way) {
-    let (a, b) = (Node::start(way, 1), Node::start(way, 2));
+async fn a_cancelled_receive_loses_nothing(way: TransportKind) {
+    let (a, b) = (TransportNode::start(way, 1), TransportNode::start(way, 2));
     let (mut near, mut far) = a.pair(&b).await;
     let frame = [&[6u8, 0, 0, 0][..], &[5], b"split"].concat();
     for byte in frame {
@@ -243,8 +260,8 @@ async fn a_cancelled_receive_loses_nothing(way: Way) {
     assert_eq!(far.receive().await.unwrap(), Some("whole".to_owned()));
 }
 
-async fn lengths_are_checked_before_memory_is_taken(way: Way) {
-    let (a, b) = (Node::start(way, 1), Node::start(way, 2));
+async fn lengths_are_checked_before_memory_is_taken(way: TransportKind) {
+    let (a, b) = (TransportNode::start(way, 1), TransportNode::start(way, 2));
     let (mut near, mut far) = a.pair(&b).await;
     let huge = near.send(&vec![0u8; FRAME_BYTES_MAX]).await;
     assert!(matches!(huge, Err(NetError::FrameTooLong { bytes }) if bytes > FRAME_BYTES_MAX));
@@ -267,8 +284,8 @@ async fn lengths_are_checked_before_memory_is_taken(way: Way) {
     ));
 }
 
-async fn what_breaks_off_or_does_not_decode_is_said_to(way: Way) {
-    let (a, b) = (Node::start(way, 1), Node::start(way, 2));
+async fn what_breaks_off_or_does_not_decode_is_said_to(way: TransportKind) {
+    let (a, b) = (TransportNode::start(way, 1), TransportNode::start(way, 2));
     let (mut near, mut far) = a.pair(&b).await;
     near.send(&(1u8, 2u8)).await.unwrap();
     assert!(
@@ -300,7 +317,10 @@ async fn what_breaks_off_or_does_not_decode_is_said_to(way: Way) {
 
 #[tokio::test]
 async fn many_callers_share_one_connection() {
-    let (a, b) = (Node::start(Way::Quic, 1), Node::start(Way::Quic, 2));
+    let (a, b) = (
+        TransportNode::start(TransportKind::Quic, 1),
+        TransportNode::start(TransportKind::Quic, 2),
+    );
     let opens = (0..64u8).map(|number| {
         let (transport, peer) = (a.transport.clone(), b.peer());
         tokio::spawn(async move {
@@ -327,7 +347,10 @@ async fn many_callers_share_one_connection() {
 
 #[tokio::test]
 async fn both_may_dial_at_once() {
-    let (a, b) = (Node::start(Way::Quic, 1), Node::start(Way::Quic, 2));
+    let (a, b) = (
+        TransportNode::start(TransportKind::Quic, 1),
+        TransportNode::start(TransportKind::Quic, 2),
+    );
     for _ in 0..8 {
         let (one, other) = tokio::join!(a.pair(&b), b.pair(&a));
         drop((one, other));
@@ -341,8 +364,8 @@ async fn both_may_dial_at_once() {
 #[tokio::test]
 async fn a_peer_that_is_not_there_fails_fast() {
     let deaf = std::net::UdpSocket::bind(loopback(0)).unwrap();
-    let a = Node::with(
-        Way::Quic,
+    let a = TransportNode::with(
+        TransportKind::Quic,
         1,
         Timing {
             connect: Duration::from_millis(200),
@@ -368,8 +391,8 @@ async fn a_peer_that_is_not_there_fails_fast() {
     ));
 }
 
-async fn a_peer_that_vanishes_is_noticed(way: Way) {
-    let a = Node::start(way, 1);
+async fn a_peer_that_vanishes_is_noticed(way: TransportKind) {
+    let a = TransportNode::start(way, 1);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
@@ -377,7 +400,7 @@ async fn a_peer_that_vanishes_is_noticed(way: Way) {
         .unwrap();
     let b = {
         let _entered = runtime.enter();
-        Node::start(way, 2)
+        TransportNode::start(way, 2)
     };
     let mut near = a.open(&b).await.unwrap();
     near.send(&1u8).await.unwrap();
@@ -392,13 +415,13 @@ async fn a_peer_that_vanishes_is_noticed(way: Way) {
     drop((far, b));
 }
 
-async fn a_dead_connection_is_replaced(way: Way) {
-    let (ring, a) = (ring(1), Node::start(way, 1));
+async fn a_dead_connection_is_replaced(way: TransportKind) {
+    let (ring, a) = (ring(1), TransportNode::start(way, 1));
     let again = |port| {
         let key = key(&ring, 2);
-        Node::with_tls(
+        TransportNode::with_tls(
             way,
-            Tls::new(ring.clone(), &key).unwrap(),
+            TlsConfigs::new(ring.clone(), &key).unwrap(),
             key.id(),
             TIMING,
             port,
@@ -419,11 +442,11 @@ async fn a_dead_connection_is_replaced(way: Way) {
     .await;
     let b = again(port);
     let _streams = a.pair(&b).await;
-    assert_eq!(a.dialled(), if way == Way::Quic { 2 } else { 0 });
+    assert_eq!(a.dialled(), if way == TransportKind::Quic { 2 } else { 0 });
 }
 
-async fn closing_ends_everything(way: Way) {
-    let (a, b) = (Node::start(way, 1), Node::start(way, 2));
+async fn closing_ends_everything(way: TransportKind) {
+    let (a, b) = (TransportNode::start(way, 1), TransportNode::start(way, 2));
     let (mut near, mut far) = a.pair(&b).await;
     let (waiting, closing) = (b.transport.clone(), b.transport.clone());
     let accept = tokio::spawn(async move { waiting.accept().await.is_none() });
@@ -442,15 +465,15 @@ async fn closing_ends_everything(way: Way) {
     ));
 }
 
-async fn an_unused_connection_is_closed_and_a_used_one_is_not(way: Way) {
+async fn an_unused_connection_is_closed_and_a_used_one_is_not(way: TransportKind) {
     let timing = Timing {
         unused: Duration::from_millis(240),
         ..TIMING
     };
     let (a, b, c) = (
-        Node::with(way, 1, timing),
-        Node::with(way, 2, timing),
-        Node::with(way, 3, timing),
+        TransportNode::with(way, 1, timing),
+        TransportNode::with(way, 2, timing),
+        TransportNode::with(way, 3, timing),
     );
     let (mut near, mut far) = a.pair(&b).await;
     // This connection closing proves that the timeout has passed.
@@ -464,18 +487,18 @@ async fn an_unused_connection_is_closed_and_a_used_one_is_not(way: Way) {
     })
     .await;
     let _streams = a.pair(&b).await;
-    assert_eq!(a.dialled(), if way == Way::Quic { 3 } else { 0 });
+    assert_eq!(a.dialled(), if way == TransportKind::Quic { 3 } else { 0 });
 }
 
-async fn an_ipv6_socket_serves_ipv4_peers_under_their_own_address(way: Way) {
-    let (ring, a) = (ring(1), Node::start(way, 1));
+async fn an_ipv6_socket_serves_ipv4_peers_under_their_own_address(way: TransportKind) {
+    let (ring, a) = (ring(1), TransportNode::start(way, 1));
     let key = key(&ring, 2);
     let listen = "[::]:0".parse().unwrap();
     // The test is skipped on a machine without IPv6.
-    let mode = if way == Way::Tcp {
-        Mode::Tcp
+    let mode = if way == TransportKind::Tcp {
+        TransportMode::Tcp
     } else {
-        Mode::Quic
+        TransportMode::Quic
     };
     let Ok(transport) = Transport::bind(listen, mode, ring, &key, Arc::default()) else {
         return;
@@ -494,15 +517,15 @@ async fn an_ipv6_socket_serves_ipv4_peers_under_their_own_address(way: Way) {
 #[tokio::test]
 async fn a_peer_with_too_many_streams_is_full() {
     let (a, b) = (
-        Node::with(
-            Way::Quic,
+        TransportNode::with(
+            TransportKind::Quic,
             1,
             Timing {
                 connect: Duration::from_millis(500),
                 ..TIMING
             },
         ),
-        Node::start(Way::Quic, 2),
+        TransportNode::start(TransportKind::Quic, 2),
     );
     let mut streams = Vec::new();
     let full = loop {

@@ -21,23 +21,23 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime, alg_id};
 
-use super::identity::{self, CertifyError, Credentials, Refusal};
+use super::identity::{self, CertificateRefusal, CertifyError, NodeCredentials};
 
 /// The protocol and its version. Incompatible agents fail at the handshake.
 pub(super) const ALPN: &[u8] = b"darter/1";
 
 /// Builds the TLS configurations of one agent.
 #[derive(Debug)]
-pub(super) struct Tls {
+pub(super) struct TlsConfigs {
     keys: Arc<ClusterKeys>,
     provider: Arc<CryptoProvider>,
     certified: Arc<SingleCertAndKey>,
 }
 
 /// Holds the reason that a dial's verifier rejected the peer, since TLS only reports an alert.
-pub(super) type Verdict = Arc<OnceLock<Refusal>>;
+pub(super) type RefusalSlot = Arc<OnceLock<CertificateRefusal>>;
 
-impl Tls {
+impl TlsConfigs {
     /// Creates configurations that authenticate `node` as a member of the cluster of `keys`.
     pub(super) fn new(keys: Arc<ClusterKeys>, node: &NodeKey) -> Result<Self, CertifyError> {
         Self::with_credentials(keys, identity::certify(node)?)
@@ -45,7 +45,7 @@ impl Tls {
 
     pub(super) fn with_credentials(
         keys: Arc<ClusterKeys>,
-        credentials: Credentials,
+        credentials: NodeCredentials,
     ) -> Result<Self, CertifyError> {
         // Prefer AES-128-GCM. It is the cheapest with CPU support, and QUIC needs it for its first
         // packets anyway.
@@ -87,8 +87,11 @@ impl Tls {
 
     /// Returns a client configuration that accepts only `expected`. The verdict is set if the
     /// certificate is rejected.
-    pub(super) fn client(&self, expected: NodeId) -> Result<(ClientConfig, Verdict), CertifyError> {
-        let verdict = Verdict::default();
+    pub(super) fn client(
+        &self,
+        expected: NodeId,
+    ) -> Result<(ClientConfig, RefusalSlot), CertifyError> {
+        let verdict = RefusalSlot::default();
         let verifier = self.verifier(Some((expected, verdict.clone())));
         let mut config = ClientConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -104,12 +107,15 @@ impl Tls {
     }
 
     /// Returns the peer of a completed handshake, given the certificates that it presented.
-    pub(super) fn bearer(&self, shown: &[CertificateDer<'_>]) -> Result<NodeId, Refusal> {
-        let (certificate, others) = shown.split_first().ok_or(Refusal::Unreadable)?;
+    pub(super) fn bearer(
+        &self,
+        shown: &[CertificateDer<'_>],
+    ) -> Result<NodeId, CertificateRefusal> {
+        let (certificate, others) = shown.split_first().ok_or(CertificateRefusal::Unreadable)?;
         Ok(identity::member(&self.keys, certificate, others)?.node())
     }
 
-    fn verifier(&self, dialled: Option<(NodeId, Verdict)>) -> MemberVerifier {
+    fn verifier(&self, dialled: Option<(NodeId, RefusalSlot)>) -> MemberVerifier {
         MemberVerifier {
             keys: self.keys.clone(),
             provider: self.provider.clone(),
@@ -123,7 +129,7 @@ impl Tls {
 struct MemberVerifier {
     keys: Arc<ClusterKeys>,
     provider: Arc<CryptoProvider>,
-    dialled: Option<(NodeId, Verdict)>,
+    dialled: Option<(NodeId, RefusalSlot)>,
 }
 
 impl MemberVerifier {
@@ -136,10 +142,12 @@ impl MemberVerifier {
             identity::member(&self.keys, certificate, others),
             &self.dialled,
         ) {
-            (Ok(signer), Some((expected, _))) if *expected != signer.node() => Refusal::Another {
-                expected: *expected,
-                found: signer.node(),
-            },
+            (Ok(signer), Some((expected, _))) if *expected != signer.node() => {
+                CertificateRefusal::Another {
+                    expected: *expected,
+                    found: signer.node(),
+                }
+            }
             (Ok(_), _) => return Ok(()),
             (Err(refusal), _) => refusal,
         };

@@ -10,7 +10,7 @@ use tokio::time::Duration;
 
 /// The transport mode that the operator configured.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Mode {
+pub enum TransportMode {
     /// Pieces use TCP if it is reachable. Everything else uses QUIC.
     #[default]
     Auto,
@@ -21,7 +21,7 @@ pub enum Mode {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Cargo {
+pub(super) enum TrafficClass {
     Talk,
     Bulk,
 }
@@ -36,8 +36,8 @@ pub(super) const PATIENCE: Duration = Duration::from_millis(200);
 /// later streams to that peer use QUIC. A path may pass the handshake but drop all full packets if
 /// a host's MTU exceeds the network's. An uploader sends keep-alives more often than this. Calls
 /// and sessions may be silent for as long as a connection.
-pub(super) fn first_max(mode: Mode, idle: Duration) -> Duration {
-    if mode == Mode::Auto {
+pub(super) fn first_max(mode: TransportMode, idle: Duration) -> Duration {
+    if mode == TransportMode::Auto {
         times::GONE.min(idle)
     } else {
         idle
@@ -45,10 +45,10 @@ pub(super) fn first_max(mode: Mode, idle: Duration) -> Duration {
 }
 
 /// Whether a stream goes over TCP where that gets through.
-pub(super) fn wants_tcp(mode: Mode, cargo: Cargo) -> bool {
+pub(super) fn wants_tcp(mode: TransportMode, cargo: TrafficClass) -> bool {
     match mode {
-        Mode::Quic => false,
-        Mode::Auto => cargo == Cargo::Bulk,
-        Mode::Tcp => true,
+        TransportMode::Quic => false,
+        TransportMode::Auto => cargo == TrafficClass::Bulk,
+        TransportMode::Tcp => true,
     }
 }

@@ -29,8 +29,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use filter::RefusedAddress;
-use silent::Silent;
-use tunnel::ProxyError;
+use silent::SilentHosts;
+use tunnel::TunnelError;
 
 /// Timeout for name resolution. It allows for one retry, which resolvers send after 5 s.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -125,7 +125,7 @@ pub enum DialError {
         proxy: String,
         /// The proxy's error.
         #[source]
-        reason: ProxyError,
+        reason: TunnelError,
     },
     /// The TLS handshake failed, for example because the certificate is another host's or has
     /// expired.
@@ -202,7 +202,7 @@ fn place(url: &Uri) -> (bool, String, u16) {
 pub struct Dialer {
     listeners: Arc<[SocketAddr]>,
     local_hosts: Arc<[HostPattern]>,
-    silent: Arc<Silent>,
+    silent: Arc<SilentHosts>,
 }
 
 impl Dialer {
@@ -215,7 +215,7 @@ impl Dialer {
         Self {
             listeners: listeners.into(),
             local_hosts: local_hosts.into_iter().collect(),
-            silent: Arc::new(Silent::new()),
+            silent: Arc::new(SilentHosts::new()),
         }
     }
 

@@ -14,9 +14,9 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
-use super::headers::{Redacted, strip_hop_by_hop};
+use super::headers::{RedactedHeaders, strip_hop_by_hop};
 use super::limit::{is_busy, retry_after};
-use super::redirect::Asked;
+use super::redirect::ProbeResponse;
 use super::version::FileVersion;
 use super::{Upstream, UpstreamError};
 
@@ -74,7 +74,7 @@ impl fmt::Debug for BlobOrigin {
         f.debug_struct("BlobOrigin")
             .field("host", &host)
             .field("path", &self.url.path())
-            .field("headers", &Redacted(&self.headers))
+            .field("headers", &RedactedHeaders(&self.headers))
             .finish()
     }
 }
@@ -261,7 +261,7 @@ impl Upstream {
     async fn success(
         &self,
         origin: &BlobOrigin,
-        asked: impl Future<Output = Result<Asked, OriginError>>,
+        asked: impl Future<Output = Result<ProbeResponse, OriginError>>,
     ) -> Result<Response<Incoming>, OriginError> {
         let asked = asked.await?;
         if !asked.response.status().is_success() {
@@ -296,7 +296,7 @@ impl Upstream {
     }
 }
 
-impl Asked {
+impl ProbeResponse {
     /// Converts an unsuccessful response into an error, keeping the response if the client needs
     /// it.
     pub async fn refusal(self) -> OriginError {

@@ -199,9 +199,9 @@ impl fmt::Debug for Credential {
 }
 
 /// Formats headers for a log, redacting every value that could be a secret (S17).
-pub struct Redacted<'a>(pub &'a HeaderMap);
+pub struct RedactedHeaders<'a>(pub &'a HeaderMap);
 
-impl fmt::Debug for Redacted<'_> {
+impl fmt::Debug for RedactedHeaders<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let harmless = [
             ACCEPT,
@@ -370,7 +370,7 @@ mod tests {
             ("x-api-key", "s3cret"),
             ("user-agent", "docker"),
         ]);
-        let text = format!("{:?} {:?}", Redacted(&map), Credential::of(&map));
+        let text = format!("{:?} {:?}", RedactedHeaders(&map), Credential::of(&map));
         assert!(!text.contains("s3cret"), "{text}");
         assert!(
             text.contains("docker") && text.contains("authorization"),

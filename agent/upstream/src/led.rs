@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::fetch::BlobOrigin;
 use super::headers::Credential;
-use super::target::Target;
+use super::target::UpstreamTarget;
 
 /// How long a target is reused. Signed URLs usually last longer; if one is refused, the source is
 /// asked again.
@@ -22,24 +22,24 @@ const FILES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 /// The URL, the client's credentials, and whether a digest protects the bytes. Without a digest,
 /// fewer redirects are allowed.
-type Question = (String, Credential, bool);
+type RedirectKey = (String, Credential, bool);
 
 /// The cached redirect targets.
-pub(super) struct Led(Mutex<LruCache<Question, (Target, Instant)>>);
+pub(super) struct RedirectCache(Mutex<LruCache<RedirectKey, (UpstreamTarget, Instant)>>);
 
-impl Led {
+impl RedirectCache {
     pub(super) fn new() -> Self {
         Self(Mutex::new(LruCache::new(FILES_MAX)))
     }
 
     /// Returns the target that this client was recently redirected to for this URL.
-    pub(super) fn place(&self, origin: &BlobOrigin) -> Option<Target> {
+    pub(super) fn place(&self, origin: &BlobOrigin) -> Option<UpstreamTarget> {
         let mut places = lock(&self.0);
         let (place, since) = places.get(&question(origin))?;
         (since.elapsed() < TIME).then(|| place.clone())
     }
 
-    pub(super) fn note(&self, origin: &BlobOrigin, place: Target) {
+    pub(super) fn note(&self, origin: &BlobOrigin, place: UpstreamTarget) {
         lock(&self.0).put(question(origin), (place, Instant::now()));
     }
 
@@ -48,7 +48,7 @@ impl Led {
     }
 }
 
-fn question(origin: &BlobOrigin) -> Question {
+fn question(origin: &BlobOrigin) -> RedirectKey {
     (
         origin.url.to_string(),
         Credential::named(&origin.headers),

@@ -24,10 +24,10 @@ mod version;
 pub use body::{BodyError, ProxyBody};
 pub use fetch::{BlobOrigin, FilePart, OriginError, RangeBody};
 pub use fetch::{content_length, content_range, is_encoded};
-pub use headers::{Credential, Redacted, strip_hop_by_hop};
+pub use headers::{Credential, RedactedHeaders, strip_hop_by_hop};
 pub use limit::FETCHES_MAX;
 pub use login::{CREDENTIALS_BYTES_MAX, basic_credentials};
-pub use redirect::Asked;
+pub use redirect::ProbeResponse;
 pub use target::{TargetError, resolve};
 pub use version::FileVersion;
 
@@ -49,15 +49,15 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::dial::egress::Egress;
-use crate::dial::link::Link;
+use crate::dial::link::UpstreamStream;
 use crate::dial::proxies::Proxies;
 use crate::dial::tls::{RegistryTls, SetupError};
 use crate::dial::{DialError, Dialer};
-use led::Led;
-use limit::{Limits, Pause};
+use led::RedirectCache;
+use limit::{HostLimits, HostPause};
 use login::Login;
-use pool::{Key, Pool, Purpose};
-use target::Target;
+use pool::{ClientPool, PoolKey, Purpose};
+use target::UpstreamTarget;
 
 /// Timeout for a HEAD, or a GET of anything but a blob. It covers almost 30 s to connect
 /// ([`crate::dial`]), plus the 30 s that containerd waits for a response.
@@ -69,7 +69,7 @@ const UPLOAD_RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The connection settings for one registry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RegistryPolicy {
+pub struct ConnectionPolicy {
     /// Use plain HTTP, even for https URLs.
     pub insecure_http: bool,
     /// Certificates trusted for this registry in addition to the system roots.
@@ -78,9 +78,9 @@ pub struct RegistryPolicy {
 
 /// The registry client's settings.
 #[derive(Clone, Debug, Default)]
-pub struct Settings {
+pub struct UpstreamSettings {
     /// The policy for each registry.
-    pub policies: BTreeMap<HostPattern, RegistryPolicy>,
+    pub policies: BTreeMap<HostPattern, ConnectionPolicy>,
     /// This agent's own addresses, which it never connects to.
     pub listeners: Vec<SocketAddr>,
     /// Configured hosts, which may have loopback or link-local addresses. The hosts in `policies`
@@ -165,9 +165,9 @@ impl UpstreamError {
 pub struct Upstream {
     egress: Arc<Egress>,
     insecure: Vec<HostPattern>,
-    pool: Pool,
-    limits: Limits,
-    led: Led,
+    pool: ClientPool,
+    limits: HostLimits,
+    led: RedirectCache,
     logins: Vec<Login>,
     metrics: Arc<Metrics>,
 }
@@ -175,7 +175,7 @@ pub struct Upstream {
 impl Upstream {
     /// Creates a client with the proxies from the environment. Blocks briefly to load the system
     /// roots.
-    pub fn new(settings: Settings, metrics: Arc<Metrics>) -> Result<Self, UpstreamError> {
+    pub fn new(settings: UpstreamSettings, metrics: Arc<Metrics>) -> Result<Self, UpstreamError> {
         let proxies = Proxies::from_environment(&settings.listeners);
         Self::through(proxies, settings, metrics)
     }
@@ -183,7 +183,7 @@ impl Upstream {
     /// Creates a client with the given proxies.
     pub fn through(
         proxies: Proxies,
-        settings: Settings,
+        settings: UpstreamSettings,
         metrics: Arc<Metrics>,
     ) -> Result<Self, UpstreamError> {
         let private = settings
@@ -199,11 +199,11 @@ impl Upstream {
     /// Creates a client with the given TLS configuration, ignoring the CAs in `settings`.
     pub fn with_tls(
         proxies: Proxies,
-        settings: Settings,
+        settings: UpstreamSettings,
         tls: RegistryTls,
         metrics: Arc<Metrics>,
     ) -> Self {
-        let Settings {
+        let UpstreamSettings {
             policies,
             listeners,
             mut local_hosts,
@@ -220,13 +220,13 @@ impl Upstream {
             proxies,
             tls,
         ));
-        let pool = Pool::new(egress.clone());
+        let pool = ClientPool::new(egress.clone());
         Self {
             egress,
             insecure,
             pool,
-            limits: Limits::new(),
-            led: Led::new(),
+            limits: HostLimits::new(),
+            led: RedirectCache::new(),
             logins: Vec::new(),
             metrics,
         }
@@ -261,7 +261,7 @@ impl Upstream {
     }
 
     /// Opens a connection for a tunnel, through the same filter as everything else.
-    pub async fn dial(&self, host: &str, port: u16) -> Result<Link, UpstreamError> {
+    pub async fn dial(&self, host: &str, port: u16) -> Result<UpstreamStream, UpstreamError> {
         Ok(self.egress.open(host, port, None).await?)
     }
 
@@ -276,8 +276,8 @@ impl Upstream {
         self.limits.question(registry).await
     }
 
-    fn target(&self, url: &Uri) -> Result<Target, TargetError> {
-        Target::new(url, &self.insecure)
+    fn target(&self, url: &Uri) -> Result<UpstreamTarget, TargetError> {
+        UpstreamTarget::new(url, &self.insecure)
     }
 
     /// Sends a bodiless request, with the agent's own credentials if a login covers it. The login
@@ -285,7 +285,7 @@ impl Upstream {
     async fn ask(
         &self,
         purpose: Purpose,
-        target: &Target,
+        target: &UpstreamTarget,
         method: &Method,
         headers: &HeaderMap,
     ) -> Result<Response<Incoming>, UpstreamError> {
@@ -309,12 +309,12 @@ impl Upstream {
     async fn ask_as_given(
         &self,
         purpose: Purpose,
-        target: &Target,
+        target: &UpstreamTarget,
         method: &Method,
         headers: &HeaderMap,
     ) -> Result<Response<Incoming>, UpstreamError> {
         let (origin, credential) = (target.origin(), Credential::named(headers));
-        if let Some(Pause { status, until }) = self.limits.paused(&origin, credential) {
+        if let Some(HostPause { status, until }) = self.limits.paused(&origin, credential) {
             let retry_after = until.saturating_duration_since(Instant::now());
             return Err(UpstreamError::Busy {
                 host: target.host.clone(),
@@ -342,7 +342,7 @@ impl Upstream {
     async fn exchange(
         &self,
         purpose: Purpose,
-        target: &Target,
+        target: &UpstreamTarget,
         method: &Method,
         headers: HeaderMap,
         body: ProxyBody,
@@ -367,7 +367,7 @@ impl Upstream {
         }
         let answer = self
             .pool
-            .client(Key {
+            .client(PoolKey {
                 credential,
                 purpose,
                 ca: target.ca,
@@ -392,7 +392,7 @@ impl Upstream {
 
 /// Returns the response timeout, or `None` for a request that modifies the registry. Those can be
 /// slow even without a body, as when an upload is committed.
-fn patience(purpose: Purpose, method: &Method, target: &Target) -> Option<Duration> {
+fn patience(purpose: Purpose, method: &Method, target: &UpstreamTarget) -> Option<Duration> {
     match *method {
         // A pull-through cache such as Nexus sends nothing until it has the whole layer.
         Method::GET if purpose == Purpose::Blob || target.uri.path().contains("/blobs/") => {

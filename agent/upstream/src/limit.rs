@@ -31,25 +31,25 @@ const REGISTRIES_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 /// one request.
 const PAUSES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
-struct Gate {
+struct HostPermits {
     fetches: Arc<Semaphore>,
     questions: Arc<Semaphore>,
 }
 
-pub(super) struct Limits {
-    gates: Mutex<LruCache<String, Gate>>,
-    pauses: Mutex<LruCache<(String, Option<Credential>), Pause>>,
+pub(super) struct HostLimits {
+    gates: Mutex<LruCache<String, HostPermits>>,
+    pauses: Mutex<LruCache<(String, Option<Credential>), HostPause>>,
 }
 
 /// A backoff that a host has requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Pause {
+pub(super) struct HostPause {
     /// The status that the host sent.
     pub(super) status: StatusCode,
     pub(super) until: Instant,
 }
 
-impl Limits {
+impl HostLimits {
     pub(super) fn new() -> Self {
         Self {
             gates: Mutex::new(LruCache::new(REGISTRIES_MAX)),
@@ -69,9 +69,13 @@ impl Limits {
         gate.acquire_owned().await.ok()
     }
 
-    fn gate(&self, registry: &str, which: impl Fn(&Gate) -> Arc<Semaphore>) -> Arc<Semaphore> {
+    fn gate(
+        &self,
+        registry: &str,
+        which: impl Fn(&HostPermits) -> Arc<Semaphore>,
+    ) -> Arc<Semaphore> {
         let mut gates = lock(&self.gates);
-        which(gates.get_or_insert_ref(registry, || Gate {
+        which(gates.get_or_insert_ref(registry, || HostPermits {
             fetches: Arc::new(Semaphore::new(FETCHES_MAX)),
             questions: Arc::new(Semaphore::new(QUESTIONS_MAX)),
         }))
@@ -83,17 +87,17 @@ impl Limits {
         let (status, headers) = (answer.status(), answer.headers());
         if is_busy(status) && headers.contains_key(RETRY_AFTER) {
             let until = Instant::now() + retry_after(headers, SystemTime::now());
-            self.pause(host, credential, Pause { status, until });
+            self.pause(host, credential, HostPause { status, until });
         }
     }
 
-    fn pause(&self, host: &str, credential: Credential, pause: Pause) {
+    fn pause(&self, host: &str, credential: Credential, pause: HostPause) {
         let whose = Some(credential).filter(|_| pause.status == StatusCode::TOO_MANY_REQUESTS);
         lock(&self.pauses).put((host.to_owned(), whose), pause);
     }
 
     /// Returns the host's active backoff for these credentials, if any.
-    pub(super) fn paused(&self, host: &str, credential: Credential) -> Option<Pause> {
+    pub(super) fn paused(&self, host: &str, credential: Credential) -> Option<HostPause> {
         let mut pauses = lock(&self.pauses);
         [None, Some(credential)].into_iter().find_map(|whose| {
             let key = (host.to_owned(), whose);
@@ -172,8 +176,8 @@ mod tests {
             (StatusCode::TOO_MANY_REQUESTS, false),
             (StatusCode::SERVICE_UNAVAILABLE, true),
         ] {
-            let limits = Limits::new();
-            let pause = Pause {
+            let limits = HostLimits::new();
+            let pause = HostPause {
                 status,
                 until: Instant::now() + Duration::from_secs(5),
             };
@@ -191,7 +195,7 @@ mod tests {
 
     #[tokio::test]
     async fn one_registry_does_not_block_another() {
-        let limits = Limits::new();
+        let limits = HostLimits::new();
         let mut held = Vec::new();
         for _ in 0..FETCHES_MAX {
             held.push(limits.fetch("a").await.unwrap());

@@ -20,7 +20,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 
 use super::pool::Purpose;
-use super::target::Target;
+use super::target::UpstreamTarget;
 use super::{QUESTION_TIMEOUT, Upstream, UpstreamError, token};
 
 /// Maximum size of a credentials file or a token server's response.
@@ -32,7 +32,7 @@ const REPOSITORIES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 /// The login for one `via` URL.
 pub(super) struct Login {
-    via: Target,
+    via: UpstreamTarget,
     /// The file is read for each login, so a changed password needs no restart.
     file: PathBuf,
     /// The last `Authorization` for each repository.
@@ -40,7 +40,7 @@ pub(super) struct Login {
 }
 
 impl Login {
-    pub(super) fn new(via: Target, file: PathBuf) -> Self {
+    pub(super) fn new(via: UpstreamTarget, file: PathBuf) -> Self {
         Self {
             via,
             file,
@@ -49,7 +49,7 @@ impl Login {
     }
 
     /// Returns the request's repository if the login covers it. The API root has an empty name.
-    pub(super) fn repository<'a>(&self, target: &'a Target) -> Option<&'a str> {
+    pub(super) fn repository<'a>(&self, target: &'a UpstreamTarget) -> Option<&'a str> {
         if target.origin() != self.via.origin() {
             return None;
         }
@@ -78,7 +78,7 @@ impl Upstream {
         &self,
         (login, repository): (&Login, &str),
         purpose: Purpose,
-        target: &Target,
+        target: &UpstreamTarget,
         method: &Method,
         mut headers: HeaderMap,
     ) -> Result<Response<Incoming>, UpstreamError> {
@@ -122,7 +122,7 @@ impl Upstream {
         let Some(server) = token::server(challenge) else {
             return Ok(basic);
         };
-        let server = Target {
+        let server = UpstreamTarget {
             ca: self.egress.private_ca(&login.via.host, login.via.port),
             ..self.target(&server)?
         };
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     fn a_login_covers_reading_below_its_path_and_nothing_else() {
-        let target = |url: &str| Target::new(&url.parse().unwrap(), &[]).unwrap();
+        let target = |url: &str| UpstreamTarget::new(&url.parse().unwrap(), &[]).unwrap();
         let login = Login::new(target("https://cache.example/v2/hub"), PathBuf::new());
         for (url, repository) in [
             ("https://cache.example/v2/", Some("")),

@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use super::body::ProxyBody;
 use super::headers::Credential;
 use crate::dial::egress::Egress;
-use crate::dial::link::Link;
+use crate::dial::link::UpstreamStream;
 use crate::dial::tls::PrivateCa;
 use crate::dial::{BLOB_RECEIVE_BYTES, DialError};
 
@@ -61,7 +61,7 @@ pub(super) enum Purpose {
 
 /// The key that separates pools.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Key {
+pub(super) struct PoolKey {
     pub(super) credential: Credential,
     pub(super) purpose: Purpose,
     /// The CA of the registry that redirected here. Connections verified with it are not shared
@@ -70,13 +70,13 @@ pub(super) struct Key {
 }
 
 /// All pools. Dropping this closes every connection.
-pub(super) struct Pool {
+pub(super) struct ClientPool {
     egress: Arc<Egress>,
-    clients: Mutex<LruCache<Key, Client<Connector, ProxyBody>>>,
+    clients: Mutex<LruCache<PoolKey, Client<Connector, ProxyBody>>>,
     connections: Arc<Mutex<JoinSet<()>>>,
 }
 
-impl Pool {
+impl ClientPool {
     pub(super) fn new(egress: Arc<Egress>) -> Self {
         Self {
             egress,
@@ -86,9 +86,9 @@ impl Pool {
     }
 
     /// Returns the HTTP client for `key`.
-    pub(super) fn client(&self, key: Key) -> Client<Connector, ProxyBody> {
+    pub(super) fn client(&self, key: PoolKey) -> Client<Connector, ProxyBody> {
         let build = || {
-            Client::builder(Owned(Arc::downgrade(&self.connections)))
+            Client::builder(PoolExecutor(Arc::downgrade(&self.connections)))
                 .timer(TokioTimer::new())
                 .pool_timer(TokioTimer::new())
                 .pool_idle_timeout(IDLE_TIMEOUT)
@@ -107,9 +107,9 @@ impl Pool {
 
 /// Runs connections in the pool's own set, so that none outlives the pool.
 #[derive(Clone)]
-struct Owned(Weak<Mutex<JoinSet<()>>>);
+struct PoolExecutor(Weak<Mutex<JoinSet<()>>>);
 
-impl<F> Executor<F> for Owned
+impl<F> Executor<F> for PoolExecutor
 where
     F: Future + Send + 'static,
     F::Output: Send,
@@ -135,7 +135,7 @@ pub(super) struct Connector {
 }
 
 impl tower_service::Service<Uri> for Connector {
-    type Response = TokioIo<Link>;
+    type Response = TokioIo<UpstreamStream>;
     type Error = DialError;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Self::Error>> + Send>>;
 

@@ -9,21 +9,21 @@ use hyper::body::Incoming;
 use super::fetch::{self, BlobOrigin, OriginError};
 use super::limit::is_busy;
 use super::pool::Purpose;
-use super::target::Target;
+use super::target::UpstreamTarget;
 use super::{Upstream, headers, target};
 
 /// Maximum number of redirects (S25). Registries use one, or two behind a global load balancer.
 const REDIRECTS_MAX: usize = 5;
 
 /// The response to a blob request, and its origin.
-pub struct Asked {
+pub struct ProbeResponse {
     /// The response. Its body has not been read.
     pub response: Response<Incoming>,
     /// Whether it came from the registry's own origin rather than a redirect target.
     pub by_registry: bool,
 }
 
-impl Asked {
+impl ProbeResponse {
     /// Returns the length of the whole blob, if the response states it reliably.
     pub fn blob_length(&self) -> Option<u64> {
         let headers = self.response.headers();
@@ -42,7 +42,7 @@ impl Upstream {
         &self,
         origin: &BlobOrigin,
         range: &Range<u64>,
-    ) -> Result<Asked, OriginError> {
+    ) -> Result<ProbeResponse, OriginError> {
         let asked = self.led_part(origin, range).await?;
         let status = asked.response.status();
         if asked.by_registry || !status.is_client_error() || is_busy(status) {
@@ -57,7 +57,7 @@ impl Upstream {
         &self,
         origin: &BlobOrigin,
         range: &Range<u64>,
-    ) -> Result<Asked, OriginError> {
+    ) -> Result<ProbeResponse, OriginError> {
         let Some(target) = self.led.place(origin) else {
             return self.part(origin, range).await;
         };
@@ -65,7 +65,7 @@ impl Upstream {
             &headers::for_blob(&origin.headers),
             Some(range),
         ));
-        let start = Start {
+        let start = FirstHop {
             target,
             by_registry: false,
         };
@@ -94,7 +94,7 @@ impl Upstream {
         &self,
         origin: &BlobOrigin,
         range: &Range<u64>,
-    ) -> Result<Asked, OriginError> {
+    ) -> Result<ProbeResponse, OriginError> {
         let headers = with_range(&headers::for_blob(&origin.headers), Some(range));
         let start = self.start(&origin.url)?;
         let (asked, place) = self
@@ -126,7 +126,7 @@ impl Upstream {
         method: &Method,
         origin: &BlobOrigin,
         range: Option<&Range<u64>>,
-    ) -> Result<Asked, OriginError> {
+    ) -> Result<ProbeResponse, OriginError> {
         let headers = with_range(&headers::for_blob(&origin.headers), range);
         let start = self.start(&origin.url)?;
         Ok(self
@@ -148,18 +148,18 @@ impl Upstream {
         method: &Method,
         url: &Uri,
         headers: HeaderMap,
-    ) -> Result<Asked, OriginError> {
+    ) -> Result<ProbeResponse, OriginError> {
         Ok(self
             .chase(Purpose::Pass, false, method, self.start(url)?, headers)
             .await?
             .0)
     }
 
-    fn start(&self, url: &Uri) -> Result<Start, OriginError> {
+    fn start(&self, url: &Uri) -> Result<FirstHop, OriginError> {
         let target = self
             .target(url)
             .map_err(|error| OriginError::Unreachable(error.into()))?;
-        Ok(Start {
+        Ok(FirstHop {
             target,
             by_registry: true,
         })
@@ -172,12 +172,12 @@ impl Upstream {
         purpose: Purpose,
         has_digest: bool,
         method: &Method,
-        Start {
+        FirstHop {
             mut target,
             mut by_registry,
-        }: Start,
+        }: FirstHop,
         mut headers: HeaderMap,
-    ) -> Result<(Asked, Target), OriginError> {
+    ) -> Result<(ProbeResponse, UpstreamTarget), OriginError> {
         // A registry with a private CA usually uses it for its storage too.
         let ca = target
             .ca
@@ -186,7 +186,7 @@ impl Upstream {
             let response = self.ask(purpose, &target, method, &headers).await?;
             if !is_redirect(response.status()) {
                 return Ok((
-                    Asked {
+                    ProbeResponse {
                         response,
                         by_registry,
                     },
@@ -208,7 +208,7 @@ impl Upstream {
                 headers = headers::for_stranger(&headers);
                 by_registry = false;
             }
-            target = Target {
+            target = UpstreamTarget {
                 ca: ca.filter(|_| !by_registry),
                 ..next
             };
@@ -218,14 +218,14 @@ impl Upstream {
 }
 
 /// The first hop of a request.
-struct Start {
-    target: Target,
+struct FirstHop {
+    target: UpstreamTarget,
     /// Whether the target is the registry itself.
     by_registry: bool,
 }
 
 /// Returns whether a response is successful and has the required version.
-fn is_of_version(origin: &BlobOrigin, asked: &Asked) -> bool {
+fn is_of_version(origin: &BlobOrigin, asked: &ProbeResponse) -> bool {
     let headers = asked.response.headers();
     asked.response.status().is_success()
         && origin

@@ -29,7 +29,7 @@ pub enum TargetError {
 
 /// The destination of one request.
 #[derive(Clone)]
-pub(super) struct Target {
+pub(super) struct UpstreamTarget {
     /// The absolute URL, with the scheme and port that are actually used.
     pub(super) uri: Uri,
     pub(super) host: String,
@@ -41,7 +41,7 @@ pub(super) struct Target {
     pub(super) ca: Option<PrivateCa>,
 }
 
-impl Target {
+impl UpstreamTarget {
     /// Parses `url`. The registries in `insecure` use plain HTTP regardless of the URL's scheme.
     pub(super) fn new(url: &Uri, insecure: &[HostPattern]) -> Result<Self, TargetError> {
         let authority = url.authority().ok_or(TargetError::NoHost)?;
@@ -193,7 +193,7 @@ mod tests {
                 "https://[2001:db8::1]:5000",
             ),
         ] {
-            let target = Target::new(&url.parse().unwrap(), &insecure).unwrap();
+            let target = UpstreamTarget::new(&url.parse().unwrap(), &insecure).unwrap();
             assert_eq!(target.uri.to_string(), uri);
             assert_eq!(target.origin(), origin);
         }
@@ -203,7 +203,7 @@ mod tests {
             ("https://user:secret@a/", TargetError::UserInfo),
         ] {
             assert_eq!(
-                Target::new(&url.parse().unwrap(), &insecure).err(),
+                UpstreamTarget::new(&url.parse().unwrap(), &insecure).err(),
                 Some(error),
                 "{url}"
             );
@@ -233,7 +233,7 @@ mod tests {
             "https://a b/",
             "javascript:alert(1)",
         ] {
-            let target = resolve(&base, location).and_then(|url| Target::new(&url, &[]));
+            let target = resolve(&base, location).and_then(|url| UpstreamTarget::new(&url, &[]));
             assert!(target.is_err(), "{location}");
         }
         assert_eq!(

@@ -7,7 +7,7 @@ use clap::builder::RangedU64ValueParser;
 use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
 
 use super::contestants::Contestant;
-use super::fast::Stage;
+use super::fast::BenchStage;
 use crate::inside::Inside;
 use crate::lab::command::{absolute, beside};
 use crate::lab::netns::CONGESTION;
@@ -38,21 +38,21 @@ const NODES_MIN_OF_TWO: usize = 4;
     args_conflicts_with_subcommands = true,
     subcommand_negates_reqs = true
 )]
-pub(crate) struct Arguments {
+pub(crate) struct BenchArgs {
     #[command(flatten)]
-    pub(crate) rollout: Option<Settings>,
+    pub(crate) rollout: Option<RolloutSettings>,
     #[command(subcommand)]
-    pub(crate) command: Option<Command>,
+    pub(crate) command: Option<BenchCommand>,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum BenchCommand {
     /// Measure one node on unlimited links; prints one JSON line per measurement
     Fast {
         #[arg(default_value_t = 3, value_parser = value_parser!(u32).range(1..=100))]
         runs: u32,
         /// Stages to run; all by default
-        stages: Vec<Stage>,
+        stages: Vec<BenchStage>,
     },
     /// Measure the CPU cost of the links alone
     Links {
@@ -67,8 +67,8 @@ pub(crate) enum Command {
 
 /// Settings for rollouts.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Settings {
-    pub(crate) mode: Mode,
+pub(crate) struct RolloutSettings {
+    pub(crate) mode: RolloutMode,
     /// Number of nodes that pull
     #[arg(long, default_value = "16", default_value_if("mode", "single", "1"))]
     #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..=NODES_MAX))]
@@ -150,7 +150,7 @@ type Contestants = Vec<Contestant>;
 
 /// The scenario to measure
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Mode {
+pub(crate) enum RolloutMode {
     /// No node has the image, and all start together
     Cold,
     /// One neighbour has the image
@@ -169,7 +169,7 @@ pub(crate) enum Mode {
     Partial,
 }
 
-impl Settings {
+impl RolloutSettings {
     /// Rejects incompatible options.
     pub(crate) fn check(&self) -> Result<()> {
         let others = self
@@ -177,24 +177,26 @@ impl Settings {
             .as_ref()
             .is_some_and(|others| !others.is_empty());
         match self.mode {
-            Mode::Single if self.nodes != 1 => bail!("--nodes {} is not single", self.nodes),
-            Mode::Warm if self.nodes < 2 => {
+            RolloutMode::Single if self.nodes != 1 => bail!("--nodes {} is not single", self.nodes),
+            RolloutMode::Warm if self.nodes < 2 => {
                 bail!("warm needs at least two nodes: one has the image, the others pull it")
             }
-            Mode::Fail | Mode::Slow if self.nodes < NODES_MIN_OF_TWO => {
+            RolloutMode::Fail | RolloutMode::Slow if self.nodes < NODES_MIN_OF_TWO => {
                 bail!("fail and slow need at least {NODES_MIN_OF_TWO} nodes: two are picked")
             }
-            Mode::Partial if self.image.len() < 2 => {
+            RolloutMode::Partial if self.image.len() < 2 => {
                 bail!("partial needs at least two layers: the nodes have all but the last")
             }
-            Mode::Rolling if self.spread > 0 => {
+            RolloutMode::Rolling if self.spread > 0 => {
                 bail!("--spread cannot be used with rolling: each wave starts together")
             }
             // Other contestants have no agents to kill and cannot report unread bytes.
-            Mode::Warm | Mode::Fail | Mode::Partial if others => {
+            RolloutMode::Warm | RolloutMode::Fail | RolloutMode::Partial if others => {
                 bail!("--against cannot be used with warm, fail or partial: they need agents")
             }
-            mode if mode != Mode::Rolling && self.wave.is_some() => bail!("--wave is for rolling"),
+            mode if mode != RolloutMode::Rolling && self.wave.is_some() => {
+                bail!("--wave is for rolling")
+            }
             _ => Ok(()),
         }
     }
@@ -202,14 +204,16 @@ impl Settings {
     /// Returns the contestants other than darter.
     pub(crate) fn others(&self) -> Contestants {
         self.against.clone().unwrap_or_else(|| match self.mode {
-            Mode::Cold | Mode::Rolling => vec![Contestant::Aria2, Contestant::Rqbit],
-            Mode::Single | Mode::Small => vec![Contestant::Direct],
-            Mode::Warm | Mode::Fail | Mode::Slow | Mode::Partial => Vec::new(),
+            RolloutMode::Cold | RolloutMode::Rolling => vec![Contestant::Aria2, Contestant::Rqbit],
+            RolloutMode::Single | RolloutMode::Small => vec![Contestant::Direct],
+            RolloutMode::Warm | RolloutMode::Fail | RolloutMode::Slow | RolloutMode::Partial => {
+                Vec::new()
+            }
         })
     }
 
     pub(crate) fn runs(&self) -> usize {
-        self.runs.unwrap_or(if self.mode == Mode::Slow {
+        self.runs.unwrap_or(if self.mode == RolloutMode::Slow {
             self.nodes.div_ceil(2)
         } else {
             5
@@ -274,9 +278,9 @@ mod tests {
 
     use super::*;
 
-    fn parse(line: &str) -> Result<Settings, String> {
+    fn parse(line: &str) -> Result<RolloutSettings, String> {
         let arguments =
-            Arguments::try_parse_from(["bench"].into_iter().chain(line.split_whitespace()));
+            BenchArgs::try_parse_from(["bench"].into_iter().chain(line.split_whitespace()));
         let settings = arguments
             .map_err(|error| error.to_string())?
             .rollout
@@ -310,7 +314,7 @@ mod tests {
             "each of 16 nodes is slow once"
         );
         assert_eq!(parse("partial").unwrap().image.len(), 10);
-        for mode in Mode::value_variants() {
+        for mode in RolloutMode::value_variants() {
             assert_eq!(parse(&name(mode)).unwrap().mode, *mode);
         }
     }
@@ -403,16 +407,17 @@ mod tests {
     #[test]
     fn what_is_apart_from_rollouts_has_its_own_arguments() {
         let command = |line: &str| {
-            Arguments::try_parse_from(line.split(' ')).map(|arguments| arguments.command.unwrap())
+            BenchArgs::try_parse_from(line.split(' ')).map(|arguments| arguments.command.unwrap())
         };
-        let Command::Fast { runs: 3, stages } = command("bench fast").unwrap() else {
+        let BenchCommand::Fast { runs: 3, stages } = command("bench fast").unwrap() else {
             panic!()
         };
         assert_eq!(stages, []);
-        let Command::Fast { runs: 2, stages } = command("bench fast 2 peer cold").unwrap() else {
+        let BenchCommand::Fast { runs: 2, stages } = command("bench fast 2 peer cold").unwrap()
+        else {
             panic!()
         };
-        assert_eq!(stages, [Stage::Peer, Stage::Cold]);
+        assert_eq!(stages, [BenchStage::Peer, BenchStage::Cold]);
         for odd in [
             "bench fast 0",
             "bench fast 1 warm",

@@ -11,14 +11,14 @@ use clap::ValueEnum;
 use rustix::process::Pid;
 use serde_json::Value;
 
-use super::course::Course;
+use super::course::RolloutCourse;
 use super::join::Api;
-use crate::lab::agent::Agent;
-use crate::lab::client::Order;
-use crate::lab::cluster::Cluster;
-use crate::lab::command::{Run, installed};
+use crate::lab::agent::LabAgent;
+use crate::lab::client::PullOrder;
+use crate::lab::cluster::LabCluster;
+use crate::lab::command::{Invocation, installed};
 use crate::lab::world::World;
-use swarm::Swarm;
+use swarm::TorrentSwarm;
 
 /// A way to distribute the image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -58,8 +58,8 @@ impl Contestant {
 #[derive(Debug)]
 pub(crate) struct Team {
     /// Empty for contestants other than darter.
-    pub(crate) cluster: Cluster,
-    pub(crate) swarm: Option<Swarm>,
+    pub(crate) cluster: LabCluster,
+    pub(crate) swarm: Option<TorrentSwarm>,
 }
 
 impl Team {
@@ -68,20 +68,21 @@ impl Team {
         contestant: Contestant,
         program: &Path,
         world: &World,
-        course: &Course,
+        course: &RolloutCourse,
     ) -> Result<Self> {
-        let (mut cluster, mut swarm) = (Cluster { agents: Vec::new() }, None);
+        let (mut cluster, mut swarm) = (LabCluster { agents: Vec::new() }, None);
         match contestant {
             Contestant::Darter => {
-                cluster = Cluster::on(world, &course.hosts, course.registry.route(), &Value::Null)
-                    .await?;
+                cluster =
+                    LabCluster::on(world, &course.hosts, course.registry.route(), &Value::Null)
+                        .await?;
             }
             Contestant::Direct => {}
             Contestant::Aria2 => {
-                swarm = Some(Swarm::start(Api::Aria2, program, world, course).await?)
+                swarm = Some(TorrentSwarm::start(Api::Aria2, program, world, course).await?)
             }
             Contestant::Rqbit => {
-                swarm = Some(Swarm::start(Api::Rqbit, program, world, course).await?)
+                swarm = Some(TorrentSwarm::start(Api::Rqbit, program, world, course).await?)
             }
         }
         Ok(Self { cluster, swarm })
@@ -91,18 +92,18 @@ impl Team {
     /// download all layers.
     pub(crate) fn client(
         &self,
-        course: &Course,
+        course: &RolloutCourse,
         node: usize,
         at: Option<SystemTime>,
         last_layer_only: bool,
-    ) -> Result<Run> {
+    ) -> Result<Invocation> {
         let host = course.hosts.get(node).context("no such node")?;
         if let Some(swarm) = &self.swarm {
             return swarm.client(host, at);
         }
         let direct = self.cluster.agents.is_empty();
-        let order = Order::new(&course.registry.name, &course.image.manifest);
-        Order {
+        let order = PullOrder::new(&course.registry.name, &course.image.manifest);
+        PullOrder {
             direct,
             at,
             last_layer_only,
@@ -113,9 +114,9 @@ impl Team {
 
     /// Returns the process IDs of the nodes' daemons.
     pub(crate) fn pids(&self) -> Result<Vec<Pid>> {
-        let agents = self.cluster.agents.iter().map(Agent::pid);
+        let agents = self.cluster.agents.iter().map(LabAgent::pid);
         agents
-            .chain(self.swarm.iter().flat_map(Swarm::pids).map(Ok))
+            .chain(self.swarm.iter().flat_map(TorrentSwarm::pids).map(Ok))
             .collect()
     }
 }

@@ -3,12 +3,12 @@
 use anyhow::Result;
 use futures_util::future::try_join_all;
 
-use super::args::Settings;
+use super::args::RolloutSettings;
 use crate::lab::client::REPOSITORY;
-use crate::lab::image::Image;
+use crate::lab::image::LabImage;
 use crate::lab::netns::{Host, limit_all};
-use crate::lab::registry::{Access, Registry, Sent};
-use crate::lab::skopeo::{self, Credentials};
+use crate::lab::registry::{LabRegistry, RegistryAccess, RegistryTraffic};
+use crate::lab::skopeo::{self, LoginKind};
 use crate::lab::world::World;
 
 /// A slow uplink has the normal rate divided by this.
@@ -16,19 +16,19 @@ const SLOW_DIVISOR: u32 = 4;
 
 /// A registry with an image, and the hosts that pull it.
 #[derive(Debug)]
-pub(crate) struct Course {
+pub(crate) struct RolloutCourse {
     /// Uses plain HTTP, because each contestant has a different TLS stack.
-    pub(crate) registry: Registry,
+    pub(crate) registry: LabRegistry,
     pub(crate) hosts: Vec<Host>,
-    pub(crate) image: Image,
+    pub(crate) image: LabImage,
 }
 
-impl Course {
+impl RolloutCourse {
     /// Starts the registry, connects the hosts and pushes the image. The links are not limited yet.
-    pub(crate) async fn set(world: &mut World, settings: &Settings) -> Result<Self> {
-        let registry = Registry::start(world, Access::Plain).await?;
+    pub(crate) async fn set(world: &mut World, settings: &RolloutSettings) -> Result<Self> {
+        let registry = LabRegistry::start(world, RegistryAccess::Plain).await?;
         let hosts = world.hosts(settings.nodes).await?;
-        let image = Image::of_noise(
+        let image = LabImage::of_noise(
             &world.directory("image")?,
             &format!("bench {}", settings.seed),
             &settings.image,
@@ -38,7 +38,7 @@ impl Course {
             world,
             &registry.host,
             registry.route(),
-            Credentials::None,
+            LoginKind::None,
             &image,
             &name,
         )
@@ -51,7 +51,7 @@ impl Course {
     }
 
     /// Limits all links, and gives the nodes in `slow` a slower uplink.
-    pub(crate) async fn shape(&self, settings: &Settings, slow: &[usize]) -> Result<()> {
+    pub(crate) async fn shape(&self, settings: &RolloutSettings, slow: &[usize]) -> Result<()> {
         self.registry.host.limit(settings.registry_rate).await?;
         limit_all(&self.hosts, settings.rate).await?;
         let slow = slow
@@ -62,7 +62,7 @@ impl Course {
 
     /// Waits until the registry is idle and returns its traffic according to its log and its host's
     /// interface.
-    pub(crate) async fn count(&mut self) -> Result<(Sent, u64)> {
+    pub(crate) async fn count(&mut self) -> Result<(RegistryTraffic, u64)> {
         Ok((
             self.registry.sent().await?,
             self.registry.host.left_bytes().await?,
@@ -70,6 +70,6 @@ impl Course {
     }
 }
 
-pub(crate) fn slow_rate(settings: &Settings) -> u32 {
+pub(crate) fn slow_rate(settings: &RolloutSettings) -> u32 {
     (settings.rate / SLOW_DIVISOR).max(1)
 }

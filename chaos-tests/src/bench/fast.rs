@@ -17,16 +17,16 @@ use clap::ValueEnum;
 use serde_json::{Map, Value, json};
 
 use self::nginx::{NGINX, Nginx};
-use self::pull::Client;
+use self::pull::ClientMode;
 use super::figures::{extend, medians, rounded};
 use super::memory::{self, Hold};
 use crate::lab::cases::TOOLS;
-use crate::lab::cluster::Cluster;
+use crate::lab::cluster::LabCluster;
 use crate::lab::command::{beside, installed};
 use crate::lab::cpu::Tree;
-use crate::lab::image::{Blob, Image};
+use crate::lab::image::{LabBlob, LabImage};
 use crate::lab::netns::{CONGESTION, Host};
-use crate::lab::runtime::Route;
+use crate::lab::runtime::RegistryRoute;
 use crate::lab::world::{self, World};
 
 /// A layer large enough to measure throughput.
@@ -50,7 +50,7 @@ const DIRECT: &str = "direct";
 
 /// The stages, ordered so that each leaves the cache state that the next needs
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub(crate) enum Stage {
+pub(crate) enum BenchStage {
     /// A layer that no agent has
     Cold,
     /// An image that no agent has
@@ -66,37 +66,37 @@ pub(crate) enum Stage {
 }
 
 /// The setup for the measurements.
-struct Course<'a> {
+struct FastCourse<'a> {
     world: &'a World,
     registry: Nginx,
-    cluster: Cluster,
+    cluster: LabCluster,
     /// The host that runs the baseline tools.
     direct: Host,
     files: PathBuf,
-    blobs: Blobs,
+    blobs: BenchBlobs,
 }
 
 /// The blobs to pull.
-struct Blobs {
-    layer: Blob,
-    image: Vec<Blob>,
-    limited: Blob,
-    small: Blob,
+struct BenchBlobs {
+    layer: LabBlob,
+    image: Vec<LabBlob>,
+    limited: LabBlob,
+    small: LabBlob,
 }
 
 /// All printed lines, kept for the medians.
 #[derive(Default)]
-struct Lines(Vec<Value>);
+struct ResultLines(Vec<Value>);
 
 /// Runs the given stages, or all. Prints a line per measurement, then the medians and the agent's
 /// ratio to the baseline.
-pub(crate) async fn fast(runs: u32, stages: &[Stage]) -> Result<ExitCode> {
+pub(crate) async fn fast(runs: u32, stages: &[BenchStage]) -> Result<ExitCode> {
     if let Some(tool) = TOOLS.iter().chain(&[NGINX]).find(|tool| !installed(tool)) {
         bail!("{tool} is not installed");
     }
     let _hold = Hold::take();
     let mut stages = if stages.is_empty() {
-        Stage::value_variants()
+        BenchStage::value_variants()
     } else {
         stages
     }
@@ -110,9 +110,9 @@ pub(crate) async fn fast(runs: u32, stages: &[Stage]) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn measure(world: &mut World, runs: u32, stages: &[Stage]) -> Result<()> {
-    let mut course = Course::new(world).await?;
-    let mut lines = Lines::default();
+async fn measure(world: &mut World, runs: u32, stages: &[BenchStage]) -> Result<()> {
+    let mut course = FastCourse::new(world).await?;
+    let mut lines = ResultLines::default();
     for run in 1..=runs {
         if run > 1 {
             course.cluster.renew().await?;
@@ -125,14 +125,14 @@ async fn measure(world: &mut World, runs: u32, stages: &[Stage]) -> Result<()> {
     Ok(())
 }
 
-impl<'a> Course<'a> {
+impl<'a> FastCourse<'a> {
     async fn new(world: &'a mut World) -> Result<Self> {
         let sizes = [&[LAYER_BYTES, LIMITED_BYTES, SMALL_BYTES][..], &LAYERS].concat();
-        let image = Image::of_noise(&world.directory("image")?, "fast", &sizes)?;
+        let image = LabImage::of_noise(&world.directory("image")?, "fast", &sizes)?;
         let [_, layer, limited, small, layers @ ..] = image.blobs.as_slice() else {
             bail!("an image of other layers")
         };
-        let blobs = Blobs {
+        let blobs = BenchBlobs {
             layer: layer.clone(),
             limited: limited.clone(),
             small: small.clone(),
@@ -141,7 +141,7 @@ impl<'a> Course<'a> {
         let (host, direct) = (world.host("registry").await?, world.host(DIRECT).await?);
         let registry = Nginx::start(world, &host, &image).await?;
         let (name, limited) = (&registry.tls, &registry.limited);
-        let route = Route {
+        let route = RegistryRoute {
             name,
             ca: Some(&registry.ca),
             proxy: None,
@@ -149,7 +149,7 @@ impl<'a> Course<'a> {
         let trust = json!({"ca_file": registry.ca});
         let extra = json!({"registries": {name: trust, limited: trust}});
         memory::touch((AGENTS as u64 + 1) * image.bytes()).await?;
-        let cluster = Cluster::start(world, route, AGENTS, &extra).await?;
+        let cluster = LabCluster::start(world, route, AGENTS, &extra).await?;
         let files = world.directory("files")?;
         Ok(Self {
             world,
@@ -161,8 +161,8 @@ impl<'a> Course<'a> {
         })
     }
 
-    async fn stage(&self, stage: Stage, run: u32, lines: &mut Lines) -> Result<()> {
-        let Blobs {
+    async fn stage(&self, stage: BenchStage, run: u32, lines: &mut ResultLines) -> Result<()> {
+        let BenchBlobs {
             layer,
             image,
             limited,
@@ -178,13 +178,13 @@ impl<'a> Course<'a> {
             &self.cluster.agents[..AGENTS - 1],
         ];
         let from_first = std::slice::from_ref(first);
-        let through = |agent, from| Client::Through { agent, from };
+        let through = |agent, from| ClientMode::Through { agent, from };
         match stage {
-            Stage::Cold => {
+            BenchStage::Cold => {
                 self.pulls("cold", &registry, layer, through(first, nobody), run, lines)
                     .await
             }
-            Stage::Image => {
+            BenchStage::Image => {
                 self.pulls(
                     "image",
                     &registry,
@@ -195,7 +195,7 @@ impl<'a> Course<'a> {
                 )
                 .await
             }
-            Stage::Peer => {
+            BenchStage::Peer => {
                 through(first, nobody).pull(&registry, layer).await?;
                 self.pulls(
                     "peer",
@@ -207,15 +207,15 @@ impl<'a> Course<'a> {
                 )
                 .await
             }
-            Stage::Peers => {
+            BenchStage::Peers => {
                 for agent in [first, second].into_iter().chain(others) {
                     through(agent, nobody).pull(&registry, layer).await?;
                 }
                 self.pulls("peers", &registry, layer, through(last, all), run, lines)
                     .await
             }
-            Stage::Cached => self.cached(&registry, run, lines).await,
-            Stage::Limited => {
+            BenchStage::Cached => self.cached(&registry, run, lines).await,
+            BenchStage::Limited => {
                 let (registry, blobs) =
                     (self.registry.limited.clone(), std::slice::from_ref(limited));
                 self.pulls(
@@ -236,13 +236,13 @@ impl<'a> Course<'a> {
         &self,
         what: &str,
         registry: &str,
-        blobs: &[Blob],
-        client: Client<'_>,
+        blobs: &[LabBlob],
+        client: ClientMode<'_>,
         run: u32,
-        lines: &mut Lines,
+        lines: &mut ResultLines,
     ) -> Result<()> {
         pull::clear(&self.files)?;
-        let direct = Client::Direct {
+        let direct = ClientMode::Direct {
             host: &self.direct,
             ca: &self.registry.ca,
             files: &self.files,
@@ -255,8 +255,8 @@ impl<'a> Course<'a> {
         Ok(())
     }
 
-    async fn cached(&self, registry: &str, run: u32, lines: &mut Lines) -> Result<()> {
-        let Blobs { layer, small, .. } = &self.blobs;
+    async fn cached(&self, registry: &str, run: u32, lines: &mut ResultLines) -> Result<()> {
+        let BenchBlobs { layer, small, .. } = &self.blobs;
         let agent = self.cluster.agents.first().context("no agent")?;
         let sides = cached::sides(agent, registry, &self.registry)?;
         for side in &sides {
@@ -278,7 +278,7 @@ impl<'a> Course<'a> {
     }
 }
 
-impl Lines {
+impl ResultLines {
     /// Prints a line and keeps it.
     fn add(
         &mut self,
@@ -341,7 +341,7 @@ mod tests {
             (DIRECT, 2, 2.0),
             (DARTER, 3, 4.0),
         ];
-        let lines = Lines(lines.map(|(name, run, s)| line(name, run, s)).to_vec());
+        let lines = ResultLines(lines.map(|(name, run, s)| line(name, run, s)).to_vec());
         let [summary] = &lines.summary()[..] else {
             panic!()
         };

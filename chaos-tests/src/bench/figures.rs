@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use crate::lab::netns::seconds;
-use crate::lab::registry::Sent;
+use crate::lab::registry::RegistryTraffic;
 
 /// Above this CPU utilisation, a run measures the machine rather than the contestant.
 const BUSY_SHARE_MAX: f64 = 0.8;
@@ -13,7 +13,7 @@ const MIB: f64 = (1_u64 << 20) as f64;
 
 /// The link rates that bound a rollout, in Mb/s.
 #[derive(Clone, Debug)]
-pub(crate) struct Links {
+pub(crate) struct LinkRates {
     /// Uplink of the initial holder: the registry or a neighbour.
     pub(crate) source: f64,
     /// Downlink of every downloading node.
@@ -22,7 +22,7 @@ pub(crate) struct Links {
     pub(crate) ups: Vec<f64>,
 }
 
-impl Links {
+impl LinkRates {
     /// Returns the minimum time in seconds to distribute `bytes` to nodes that start together. The
     /// source must send one copy, each node must receive one, and all uplinks together must carry
     /// one per node (Kumar and Ross, "Peer-Assisted File Distribution: The Minimum Distribution
@@ -35,7 +35,7 @@ impl Links {
         )
     }
 
-    /// Returns [`Links::fluid_bound`] adjusted for a last node that starts `last_start` seconds
+    /// Returns [`LinkRates::fluid_bound`] adjusted for a last node that starts `last_start` seconds
     /// after the first.
     pub(crate) fn bound(&self, bytes: u64, last_start: f64) -> f64 {
         self.fluid_bound(bytes)
@@ -64,7 +64,7 @@ pub(crate) struct Measured {
     /// The theoretical minimum time, if there is one.
     pub(crate) bound: Option<f64>,
     pub(crate) wanted_bytes: u64,
-    pub(crate) sent: Sent,
+    pub(crate) sent: RegistryTraffic,
     /// Bytes sent by the registry's host.
     pub(crate) interface_bytes: u64,
     /// CPU seconds of the contestant's daemons.
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn the_slowest_of_three_bounds_counts() {
-        let links = |source, down, ups: &[f64]| Links {
+        let links = |source, down, ups: &[f64]| LinkRates {
             source,
             down,
             ups: ups.to_vec(),
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn a_late_start_moves_the_bound_only_where_it_is_the_slowest() {
-        let links = Links {
+        let links = LinkRates {
             source: 8.0,
             down: 80.0,
             ups: vec![80.0; 4],
@@ -283,7 +283,7 @@ mod tests {
             from_own_start: false,
             bound: Some(4.0),
             wanted_bytes: 100,
-            sent: Sent {
+            sent: RegistryTraffic {
                 blob_bytes: 102,
                 requests: [("pings", 3)].into(),
             },

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::lab::client::http::Body;
-use crate::lab::client::{Pulled, wait_until};
+use crate::lab::client::{CompletedPull, wait_until};
 
 /// The local address of aria2's API.
 pub(crate) const ARIA2_API: &str = "127.0.0.1:6800";
@@ -85,7 +85,11 @@ impl Api {
 }
 
 /// Submits the torrent at `at` or immediately, and waits for the download.
-pub(crate) async fn join(api: Api, torrent: &Path, at: Option<SystemTime>) -> Result<Pulled> {
+pub(crate) async fn join(
+    api: Api,
+    torrent: &Path,
+    at: Option<SystemTime>,
+) -> Result<CompletedPull> {
     let torrent = std::fs::read(torrent)?;
     if let Some(at) = at {
         wait_until(at).await;
@@ -95,7 +99,7 @@ pub(crate) async fn join(api: Api, torrent: &Path, at: Option<SystemTime>) -> Re
     while !api.has(&name).await? {
         sleep(POLL_INTERVAL).await;
     }
-    Ok(Pulled {
+    Ok(CompletedPull {
         blobs: Vec::new(),
         began,
         took: begin.elapsed(),

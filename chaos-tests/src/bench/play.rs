@@ -11,14 +11,14 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use rustix::process::Pid;
 use serde_json::{Value, json};
 
-use super::args::{Mode, Settings, name};
+use super::args::{RolloutMode, RolloutSettings, name};
 use super::contestants::{Contestant, Team};
-use super::course::{Course, slow_rate};
-use super::figures::{Links, Measured, Times, extend, rounded};
+use super::course::{RolloutCourse, slow_rate};
+use super::figures::{LinkRates, Measured, Times, extend, rounded};
 use super::memory;
-use crate::lab::agent::Metrics;
-use crate::lab::client::{Pulled, Pulls, all_but, wait_until};
-use crate::lab::cluster::Cluster;
+use crate::lab::agent::MetricsSnapshot;
+use crate::lab::client::{ClientPulls, CompletedPull, all_but, wait_until};
+use crate::lab::cluster::LabCluster;
 use crate::lab::cpu::{Tree, peak_memory_bytes, times_of};
 use crate::lab::netns::seconds;
 use crate::lab::world::World;
@@ -66,21 +66,21 @@ impl Entrant {
 /// 0.
 pub(crate) async fn play(
     world: &mut World,
-    settings: &Settings,
+    settings: &RolloutSettings,
     entrant: &Entrant,
     run: usize,
 ) -> Result<Value> {
-    let mut course = Course::set(world, settings).await?;
+    let mut course = RolloutCourse::set(world, settings).await?;
     let mut team = Team::ready(entrant.contestant, &entrant.program, world, &course).await?;
-    let slow = if settings.mode == Mode::Slow {
+    let slow = if settings.mode == RolloutMode::Slow {
         slow_nodes(settings.nodes, run)
     } else {
         Vec::new()
     };
     let mut nodes = 0..settings.nodes;
-    if settings.mode == Mode::Warm {
+    if settings.mode == RolloutMode::Warm {
         let first = team.client(&course, 0, None, false)?;
-        Pulled::by(first)
+        CompletedPull::by(first)
             .await
             .context("the neighbour that is to have the image")?;
         nodes.start = 1;
@@ -99,7 +99,7 @@ pub(crate) async fn play(
     let tree = Tree::now()?;
     let mut rng = StdRng::seed_from_u64(settings.seed.rotate_left(32) ^ run as u64);
     let (mut pulls, mut victims) = (Vec::new(), Vec::new());
-    let wave = if settings.mode == Mode::Rolling {
+    let wave = if settings.mode == RolloutMode::Rolling {
         settings.wave.unwrap_or(WAVE)
     } else {
         nodes.len()
@@ -124,7 +124,7 @@ pub(crate) async fn play(
 
     let times = times(&pulls)?;
     let last_start = times.iter().map(|times| times.began).fold(0.0, f64::max);
-    let rolling = settings.mode == Mode::Rolling;
+    let rolling = settings.mode == RolloutMode::Rolling;
     let measured = Measured {
         times,
         from_own_start: rolling,
@@ -137,7 +137,7 @@ pub(crate) async fn play(
         cpu_kernel,
         peak_memory_bytes,
         peer_bytes: (!gained.is_empty())
-            .then(|| gained.values().map(Metrics::bytes_from_peers).sum()),
+            .then(|| gained.values().map(MetricsSnapshot::bytes_from_peers).sum()),
         own_share,
         machine_share,
     };
@@ -151,12 +151,12 @@ pub(crate) async fn play(
 
 /// Spawns clients that start together or within the spread, and returns the start time too.
 fn start(
-    settings: &Settings,
-    course: &Course,
+    settings: &RolloutSettings,
+    course: &RolloutCourse,
     team: &Team,
     nodes: Range<usize>,
     rng: &mut StdRng,
-) -> Result<(Pulls, SystemTime)> {
+) -> Result<(ClientPulls, SystemTime)> {
     let at = SystemTime::now() + LEAD + LEAD_PER_NODE * u32::try_from(nodes.len())?;
     let direct = seconds(
         course.image.bytes(),
@@ -164,7 +164,7 @@ fn start(
     );
     let deadline =
         DEADLINE_SLACK + Duration::from_secs_f64(direct * settings.nodes as f64 * DEADLINE_FACTOR);
-    let partial = settings.mode == Mode::Partial;
+    let partial = settings.mode == RolloutMode::Partial;
     let clients = nodes.map(|node| {
         let own = at + Duration::from_millis(rng.random_range(0..=settings.spread));
         Ok((
@@ -176,7 +176,7 @@ fn start(
     // BitTorrent programs do not report blobs.
     let named = !partial && team.swarm.is_none();
     Ok((
-        Pulls::begin(
+        ClientPulls::begin(
             clients.collect::<Result<_>>()?,
             named.then_some(&course.image),
         )?,
@@ -185,12 +185,12 @@ fn start(
 }
 
 /// Kills the agent that has fetched the most from the registry, and one other.
-async fn kill(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Vec<usize>> {
+async fn kill(cluster: &mut LabCluster, rng: &mut StdRng) -> Result<Vec<usize>> {
     let fetched: Vec<u64> = cluster
         .metrics()
         .await?
         .values()
-        .map(Metrics::bytes_from_registry)
+        .map(MetricsSnapshot::bytes_from_registry)
         .collect();
     let victims = victims(&fetched, rng).context("nobody has fetched anything by now")?;
     cluster.kill(&victims).await?;
@@ -198,9 +198,9 @@ async fn kill(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Vec<usize>> {
 }
 
 /// Returns the number of bytes that a client requests.
-fn wanted_bytes(settings: &Settings, course: &Course) -> u64 {
+fn wanted_bytes(settings: &RolloutSettings, course: &RolloutCourse) -> u64 {
     match course.image.blobs.as_slice() {
-        [config, .., last] if settings.mode == Mode::Partial => config.bytes + last.bytes,
+        [config, .., last] if settings.mode == RolloutMode::Partial => config.bytes + last.bytes,
         _ => course.image.bytes(),
     }
 }
@@ -225,7 +225,7 @@ fn used_between(before: &[CpuTimes], after: &[CpuTimes]) -> (f64, f64) {
     })
 }
 
-fn links(settings: &Settings, nodes: &Range<usize>, slow: &[usize]) -> Links {
+fn links(settings: &RolloutSettings, nodes: &Range<usize>, slow: &[usize]) -> LinkRates {
     let up = |node| {
         f64::from(if slow.contains(&node) {
             slow_rate(settings)
@@ -234,12 +234,12 @@ fn links(settings: &Settings, nodes: &Range<usize>, slow: &[usize]) -> Links {
         })
     };
     // In `warm` mode the source is a neighbour, not the registry.
-    let source = if settings.mode == Mode::Warm {
+    let source = if settings.mode == RolloutMode::Warm {
         settings.rate
     } else {
         settings.registry_rate
     };
-    Links {
+    LinkRates {
         source: f64::from(source),
         down: f64::from(settings.rate),
         ups: nodes.clone().map(up).collect(),
@@ -274,13 +274,13 @@ fn victims(fetched: &[u64], rng: &mut StdRng) -> Option<Vec<usize>> {
 }
 
 /// Converts the pulls' times to seconds since the first one started.
-fn times(pulls: &[Pulled]) -> Result<Vec<Times>> {
+fn times(pulls: &[CompletedPull]) -> Result<Vec<Times>> {
     let first = pulls
         .iter()
         .map(|pulled| pulled.began)
         .min()
         .context("nobody finished")?;
-    let of_one = |pulled: &Pulled| {
+    let of_one = |pulled: &CompletedPull| {
         let began = pulled
             .began
             .duration_since(first)
@@ -302,9 +302,9 @@ fn times(pulls: &[Pulled]) -> Result<Vec<Times>> {
 
 /// Returns the increase of each surviving agent's metrics during the run.
 fn gained(
-    before: &BTreeMap<usize, Metrics>,
-    after: BTreeMap<usize, Metrics>,
-) -> BTreeMap<usize, Metrics> {
+    before: &BTreeMap<usize, MetricsSnapshot>,
+    after: BTreeMap<usize, MetricsSnapshot>,
+) -> BTreeMap<usize, MetricsSnapshot> {
     after
         .into_iter()
         .map(|(node, now)| (node, now.since(&before[&node])))
@@ -313,8 +313,8 @@ fn gained(
 
 /// Returns the figures that only agents report, and the injected faults.
 fn found(
-    settings: &Settings,
-    gained: &BTreeMap<usize, Metrics>,
+    settings: &RolloutSettings,
+    gained: &BTreeMap<usize, MetricsSnapshot>,
     slow: &[usize],
     victims: &[usize],
     image_bytes: u64,
@@ -337,7 +337,7 @@ fn found(
     if gained.is_empty() {
         return found;
     }
-    found["fallbacks"] = json!(gained.values().map(Metrics::fallbacks).sum::<u64>());
+    found["fallbacks"] = json!(gained.values().map(MetricsSnapshot::fallbacks).sum::<u64>());
     found["fetchers"] = json!(
         gained
             .values()
@@ -346,12 +346,15 @@ fn found(
     );
     if !slow.is_empty() {
         let of_slow = slow.iter().filter_map(|node| gained.get(node));
-        found["slow_nodes_fetched_bytes"] =
-            json!(of_slow.map(Metrics::bytes_from_registry).sum::<u64>());
+        found["slow_nodes_fetched_bytes"] = json!(
+            of_slow
+                .map(MetricsSnapshot::bytes_from_registry)
+                .sum::<u64>()
+        );
     }
-    if settings.mode == Mode::Partial {
+    if settings.mode == RolloutMode::Partial {
         // Unread bytes are those that an agent received but did not send to the client.
-        let unread = |gain: &Metrics| {
+        let unread = |gain: &MetricsSnapshot| {
             (gain.bytes_from_peers() + gain.bytes_from_registry())
                 .saturating_sub(gain.total("darter_client_sent_bytes_total"))
         };
@@ -375,7 +378,7 @@ mod tests {
     use std::time::UNIX_EPOCH;
 
     use super::*;
-    use crate::lab::client::Received;
+    use crate::lab::client::ReceivedBlob;
 
     #[test]
     fn everybody_is_slow_once() {
@@ -406,14 +409,14 @@ mod tests {
     #[test]
     fn times_begin_with_the_first_client() {
         let pulled = |began, took, first_byte| {
-            let received = |seconds| Received {
+            let received = |seconds| ReceivedBlob {
                 digest: String::new(),
                 bytes: 0,
                 first_byte: Duration::from_secs(seconds),
                 longest_gap: Duration::ZERO,
             };
             let began = UNIX_EPOCH + Duration::from_secs(began);
-            Pulled {
+            CompletedPull {
                 blobs: vec![received(99), received(first_byte)],
                 began,
                 took: Duration::from_secs(took),
@@ -449,8 +452,9 @@ mod tests {
 
     #[test]
     fn what_an_agent_had_before_and_who_died_does_not_count() {
-        let agent =
-            |peers: u64| Metrics::parse(&format!("darter_peer_received_bytes_total {peers}\n"));
+        let agent = |peers: u64| {
+            MetricsSnapshot::parse(&format!("darter_peer_received_bytes_total {peers}\n"))
+        };
         let gained = gained(
             &[(0, agent(10)), (1, agent(0))].into(),
             [(0, agent(15))].into(),

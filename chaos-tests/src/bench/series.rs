@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 use serde_json::{Map, Value, json};
 
-use super::args::{Mode, Settings, name};
+use super::args::{RolloutMode, RolloutSettings, name};
 use super::contestants::Contestant;
 use super::figures::{extend, medians, rounded};
 use super::memory;
@@ -16,7 +16,7 @@ use crate::lab::netns::congestions;
 use crate::lab::world;
 
 /// Performs all runs, then prints a summary after the lines for the runs.
-pub(crate) async fn series(settings: &Settings) -> Result<ExitCode> {
+pub(crate) async fn series(settings: &RolloutSettings) -> Result<ExitCode> {
     let entrants = entrants(settings)?;
     let _memory = memory::Hold::take();
     let mut kept: Vec<Vec<Value>> = vec![Vec::new(); entrants.len()];
@@ -61,7 +61,7 @@ pub(crate) async fn series(settings: &Settings) -> Result<ExitCode> {
 
 /// Performs a run, and repeats it up to the limit while the machine is too busy. The least busy
 /// attempt counts.
-async fn repeated(settings: &Settings, entrant: &Entrant, run: usize) -> Result<Value> {
+async fn repeated(settings: &RolloutSettings, entrant: &Entrant, run: usize) -> Result<Value> {
     let mut attempts = Vec::new();
     loop {
         let attempt = async |world: &mut world::World| play(world, settings, entrant, run).await;
@@ -88,7 +88,7 @@ fn settled(attempts: &[Value], repeats: usize) -> Option<usize> {
 
 /// Returns the entrants, or all problems that prevent the benchmark. Skips default contestants that
 /// are not installed, with a note.
-fn entrants(settings: &Settings) -> Result<Vec<Entrant>> {
+fn entrants(settings: &RolloutSettings) -> Result<Vec<Entrant>> {
     let mut problems = Vec::new();
     if !rustix::process::geteuid().is_root() {
         problems.push("it makes network namespaces, which takes root".to_owned());
@@ -121,7 +121,7 @@ fn entrants(settings: &Settings) -> Result<Vec<Entrant>> {
             Err(reason) => eprintln!("bench: without {reason}"),
         }
     }
-    if settings.mode == Mode::Fail {
+    if settings.mode == RolloutMode::Fail {
         // The undisturbed entrant is the baseline.
         let killed: Vec<Entrant> = entrants
             .iter()
@@ -138,7 +138,7 @@ fn entrants(settings: &Settings) -> Result<Vec<Entrant>> {
     Ok(entrants)
 }
 
-fn head(settings: &Settings, entrant: &Entrant) -> Value {
+fn head(settings: &RolloutSettings, entrant: &Entrant) -> Value {
     json!({
         "bench": name(&settings.mode),
         "contestant": entrant.name(),
@@ -150,7 +150,7 @@ fn head(settings: &Settings, entrant: &Entrant) -> Value {
 }
 
 /// Returns each entrant's medians, and the first entrant's ratio to each other one.
-fn summary(settings: &Settings, entrants: &[Entrant], kept: &[Vec<Value>]) -> Vec<Value> {
+fn summary(settings: &RolloutSettings, entrants: &[Entrant], kept: &[Vec<Value>]) -> Vec<Value> {
     let (mut lines, mut ratios) = (Vec::new(), Vec::new());
     let mut first: Option<(&Entrant, Map<String, Value>)> = None;
     for (entrant, runs) in entrants
@@ -216,7 +216,7 @@ mod tests {
     use clap::Parser as _;
 
     use super::*;
-    use crate::bench::args::Arguments;
+    use crate::bench::args::BenchArgs;
 
     #[test]
     fn a_busy_run_is_repeated_until_it_is_not_or_the_last_time() {
@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn the_summary_has_medians_and_ratios() {
-        let settings = Arguments::parse_from(["bench", "cold"]).rollout.unwrap();
+        let settings = BenchArgs::parse_from(["bench", "cold"]).rollout.unwrap();
         let entrant = |contestant| Entrant {
             contestant,
             program: PathBuf::new(),

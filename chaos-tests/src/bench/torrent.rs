@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::Result;
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
-use crate::lab::image::Image;
+use crate::lab::image::LabImage;
 
 /// The same piece size that agents use for blobs of up to 256 MiB.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
@@ -17,7 +17,7 @@ pub(crate) const NAME: &str = "blobs";
 /// Builds the torrent file from the blobs in manifest order, a tracker and an optional web seed. In
 /// bencoding (BEP 3), `i1e` is a number, `1:a` a string, `l...e` a list and `d...e` a dictionary
 /// with sorted keys.
-pub(crate) fn metainfo(image: &Image, tracker: &str, web_seed: Option<&str>) -> Result<Vec<u8>> {
+pub(crate) fn metainfo(image: &LabImage, tracker: &str, web_seed: Option<&str>) -> Result<Vec<u8>> {
     let text = |text: &str| format!("{}:{text}", text.len());
     let (mut pieces, mut rest, mut files) = (Vec::new(), Vec::new(), String::new());
     for blob in &image.blobs {
@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn a_torrent_has_the_blobs_in_order_and_their_pieces_across_files() {
         let dir = tempfile::tempdir().unwrap();
-        let image = Image::of_noise(dir.path(), "x", &[PIECE_BYTES, 10]).unwrap();
+        let image = LabImage::of_noise(dir.path(), "x", &[PIECE_BYTES, 10]).unwrap();
         let torrent =
             metainfo(&image, "http://t/announce", Some("http://r/v2/lab/image/")).unwrap();
         let text = String::from_utf8_lossy(&torrent).into_owned();

@@ -8,13 +8,13 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail};
 use chaos_tests::sim::trace::{Filter, record, replay};
-use chaos_tests::sim::{Report, Scenario, play, sweep};
+use chaos_tests::sim::{Scenario, SimReport, play, sweep};
 use clap::Parser;
 
 /// Simulate many nodes pulling an image, in virtual time, with the real agent's logic
 #[derive(Parser)]
 #[command(version)]
-struct Args {
+struct SimArgs {
     #[command(flatten)]
     scenario: Scenario,
     /// Print the result as one JSON object
@@ -48,7 +48,7 @@ struct Args {
 }
 
 fn main() -> Result<ExitCode> {
-    let args = Args::parse();
+    let args = SimArgs::parse();
     if let Err(problems) = args.scenario.check() {
         bail!("invalid scenario:\n  {}", problems.join("\n  "));
     }
@@ -104,7 +104,7 @@ fn main() -> Result<ExitCode> {
     })
 }
 
-fn print(report: &Report) {
+fn print(report: &SimReport) {
     let rows = [
         (
             "clients done",

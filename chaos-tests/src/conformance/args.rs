@@ -8,7 +8,7 @@ use clap::Parser;
 use hyper::Uri;
 use hyper::header::HeaderValue;
 
-use super::{Outcome, Subject, Target, run, trust};
+use super::{CaseOutcome, ContentOrigin, RegistryTarget, run, trust};
 
 /// The variable for the `Authorization` header value. Other users could see it on the command line.
 const AUTHORIZATION: &str = "CONFORMANCE_AUTHORIZATION";
@@ -17,7 +17,7 @@ const AUTHORIZATION: &str = "CONFORMANCE_AUTHORIZATION";
 /// `conformance/` unless --image is given.
 #[derive(Debug, Parser)]
 #[command(name = "conformance")]
-pub(crate) struct Arguments {
+pub(crate) struct ConformanceArgs {
     /// URL of the registry or a mirror, such as `https://registry.example.org` or
     /// `http://127.0.0.1:5000`.
     base: Uri,
@@ -49,12 +49,12 @@ pub(crate) struct Arguments {
 /// # Errors
 /// Fails if the suite cannot start.
 pub async fn main() -> Result<ExitCode> {
-    suite(Arguments::parse()).await
+    suite(ConformanceArgs::parse()).await
 }
 
 /// Runs the suite and fails on any violation. With `--json`, it leaves the judgement to the
 /// consumer.
-pub(crate) async fn suite(args: Arguments) -> Result<ExitCode> {
+pub(crate) async fn suite(args: ConformanceArgs) -> Result<ExitCode> {
     let pem = args
         .ca
         .as_ref()
@@ -71,7 +71,7 @@ pub(crate) async fn suite(args: Arguments) -> Result<ExitCode> {
         "{} is no URL of a registry",
         args.base
     );
-    let target = Target {
+    let target = RegistryTarget {
         base: args.base,
         proxy: args.proxy,
         namespace: args.ns,
@@ -82,7 +82,7 @@ pub(crate) async fn suite(args: Arguments) -> Result<ExitCode> {
         let (repository, tag) = image
             .rsplit_once(':')
             .context("an image is repository:tag")?;
-        Subject::There(repository.to_owned(), tag.to_owned())
+        ContentOrigin::There(repository.to_owned(), tag.to_owned())
     } else {
         let seed = args
             .seed
@@ -90,7 +90,7 @@ pub(crate) async fn suite(args: Arguments) -> Result<ExitCode> {
         let repository = args
             .repository
             .unwrap_or_else(|| format!("conformance/{seed}"));
-        Subject::Pushed { seed, repository }
+        ContentOrigin::Pushed { seed, repository }
     };
     let verdicts = run(&target, &subject).await?;
     if args.json {
@@ -100,14 +100,14 @@ pub(crate) async fn suite(args: Arguments) -> Result<ExitCode> {
     for verdict in &verdicts {
         println!("{verdict}");
     }
-    let count = |of: fn(&Outcome) -> bool| {
+    let count = |of: fn(&CaseOutcome) -> bool| {
         verdicts
             .iter()
             .filter(|verdict| of(&verdict.outcome))
             .count()
     };
-    let violations = count(|outcome| matches!(outcome, Outcome::Violates(_)));
-    let conforming = count(|outcome| *outcome == Outcome::Conforms);
+    let violations = count(|outcome| matches!(outcome, CaseOutcome::Violates(_)));
+    let conforming = count(|outcome| *outcome == CaseOutcome::Conforms);
     println!(
         "{conforming} conform, {} not supported, {violations} violate",
         verdicts.len() - conforming - violations

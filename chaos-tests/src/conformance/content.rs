@@ -29,14 +29,14 @@ const SMALL_BYTES: usize = 1000;
 
 /// A named blob or manifest.
 #[derive(Clone, Debug)]
-pub(super) struct Content {
+pub(super) struct Artifact {
     pub(super) name: String,
     pub(super) bytes: Bytes,
     pub(super) digest: String,
     pub(super) media_type: String,
 }
 
-impl Content {
+impl Artifact {
     pub(super) fn new(name: &str, media_type: &str, bytes: impl Into<Bytes>) -> Self {
         let bytes = bytes.into();
         let digest = sha256(&bytes);
@@ -81,38 +81,38 @@ impl Content {
 
 /// An image for two platforms, and an artifact that refers to it.
 #[derive(Clone, Debug)]
-pub(super) struct Made {
-    pub(super) layer: Content,
-    pub(super) config: Content,
-    pub(super) image: Content,
-    pub(super) other_image: Content,
-    pub(super) index: Content,
-    pub(super) empty: Content,
-    pub(super) artifact: Content,
+pub(super) struct GeneratedImage {
+    pub(super) layer: Artifact,
+    pub(super) config: Artifact,
+    pub(super) image: Artifact,
+    pub(super) other_image: Artifact,
+    pub(super) index: Artifact,
+    pub(super) empty: Artifact,
+    pub(super) artifact: Artifact,
 }
 
-impl Made {
+impl GeneratedImage {
     pub(super) fn new(seed: &str) -> Self {
-        let layer = Content {
+        let layer = Artifact {
             media_type: LAYER.to_owned(),
-            ..Content::noise("layer", seed, LAYER_BYTES)
+            ..Artifact::noise("layer", seed, LAYER_BYTES)
         };
         let config = json!({
             "architecture": "amd64", "os": "linux", "author": seed,
             "rootfs": {"type": "layers", "diff_ids": [layer.digest]},
         });
-        let config = Content::json("config", CONFIG, &config);
-        let image = Content::json(
+        let config = Artifact::json("config", CONFIG, &config);
+        let image = Artifact::json(
             "image",
             IMAGE,
             &manifest(&config, &layer, json!({"platform": "amd64"})),
         );
-        let other_image = Content::json(
+        let other_image = Artifact::json(
             "other image",
             IMAGE,
             &manifest(&config, &layer, json!({"platform": "arm64"})),
         );
-        let entry = |image: &Content, architecture: &str| {
+        let entry = |image: &Artifact, architecture: &str| {
             let mut entry = image.descriptor();
             entry["platform"] = json!({"architecture": architecture, "os": "linux"});
             entry
@@ -121,15 +121,15 @@ impl Made {
             "schemaVersion": 2, "mediaType": INDEX,
             "manifests": [entry(&image, "amd64"), entry(&other_image, "arm64")],
         });
-        let index = Content::json("index", INDEX, &index);
-        let empty = Content::new("empty descriptor", EMPTY.0, EMPTY.1);
+        let index = Artifact::json("index", INDEX, &index);
+        let empty = Artifact::new("empty descriptor", EMPTY.0, EMPTY.1);
         let artifact = json!({
             "schemaVersion": 2, "mediaType": IMAGE, "artifactType": ARTIFACT,
             "config": empty.descriptor(),
             "layers": [empty.descriptor()],
             "subject": image.descriptor(),
         });
-        let artifact = Content::json("artifact", IMAGE, &artifact);
+        let artifact = Artifact::json("artifact", IMAGE, &artifact);
         Self {
             layer,
             config,
@@ -141,7 +141,7 @@ impl Made {
         }
     }
 
-    pub(super) fn all(&self) -> [&Content; 7] {
+    pub(super) fn all(&self) -> [&Artifact; 7] {
         [
             &self.layer,
             &self.config,
@@ -154,7 +154,7 @@ impl Made {
     }
 }
 
-fn manifest(config: &Content, layer: &Content, annotations: Value) -> Value {
+fn manifest(config: &Artifact, layer: &Artifact, annotations: Value) -> Value {
     json!({
         "schemaVersion": 2, "mediaType": IMAGE,
         "config": config.descriptor(), "layers": [layer.descriptor()], "annotations": annotations,
@@ -167,7 +167,10 @@ mod tests {
 
     #[test]
     fn another_seed_is_other_content_of_the_same_lengths() {
-        let (one, other) = (Made::new("00000001"), Made::new("00000002"));
+        let (one, other) = (
+            GeneratedImage::new("00000001"),
+            GeneratedImage::new("00000002"),
+        );
         for (one, other) in one.all().into_iter().zip(other.all()) {
             assert_eq!(
                 (one.bytes.len(), &one.name),

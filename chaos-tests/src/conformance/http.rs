@@ -36,7 +36,7 @@ const REDIRECTS_MAX: usize = 5;
 
 /// A registry and the route to it.
 #[derive(Clone)]
-pub struct Target {
+pub struct RegistryTarget {
     /// `http://host[:port]` or `https://host[:port]`.
     pub base: Uri,
     /// A proxy's `http://host:port`. It receives absolute URLs for an `http` base, and CONNECT for
@@ -51,7 +51,7 @@ pub struct Target {
     pub authorization: Option<HeaderValue>,
 }
 
-impl fmt::Debug for Target {
+impl fmt::Debug for RegistryTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Target")
             .field("base", &self.base)
@@ -62,7 +62,7 @@ impl fmt::Debug for Target {
 
 /// A request's body.
 #[derive(Clone, Debug, Default)]
-pub(super) enum Sent {
+pub(super) enum RequestBody {
     #[default]
     Nothing,
     /// Sent with a length.
@@ -73,17 +73,17 @@ pub(super) enum Sent {
 
 /// One request.
 #[derive(Clone, Debug)]
-pub(super) struct Ask {
+pub(super) struct HttpRequest {
     pub(super) method: Method,
     /// A path with an optional query, or an absolute URL from the registry.
     pub(super) to: String,
     pub(super) headers: Vec<(&'static str, String)>,
-    pub(super) body: Sent,
+    pub(super) body: RequestBody,
 }
 
 /// A response with its whole body.
 #[derive(Clone, Debug)]
-pub(super) struct Reply {
+pub(super) struct HttpResponse {
     pub(super) status: StatusCode,
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
@@ -91,8 +91,8 @@ pub(super) struct Reply {
     pub(super) cut: bool,
 }
 
-trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
+trait ConnectionIo: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> ConnectionIo for T {}
 
 /// Builds a TLS configuration that trusts the given PEM certificates, or else the system's.
 pub fn trust(pem: Option<&[u8]>) -> Result<Arc<rustls::ClientConfig>> {
@@ -116,7 +116,7 @@ pub fn trust(pem: Option<&[u8]>) -> Result<Arc<rustls::ClientConfig>> {
     Ok(Arc::new(config))
 }
 
-impl Target {
+impl RegistryTarget {
     /// Creates a target without a proxy or mirror.
     #[must_use]
     pub fn direct(base: Uri, tls: Arc<rustls::ClientConfig>) -> Self {
@@ -131,7 +131,7 @@ impl Target {
 
     /// Sends a request and collects the response. Follows redirects for GET and HEAD, without
     /// sending credentials to other hosts.
-    pub(super) async fn send(&self, ask: &Ask) -> Result<Reply> {
+    pub(super) async fn send(&self, ask: &HttpRequest) -> Result<HttpResponse> {
         let mut url = self.url(&ask.to)?;
         for _ in 0..=REDIRECTS_MAX {
             let reply = self.exchange(ask, &url).await?;
@@ -177,7 +177,7 @@ impl Target {
         }
     }
 
-    async fn exchange(&self, ask: &Ask, url: &Uri) -> Result<Reply> {
+    async fn exchange(&self, ask: &HttpRequest, url: &Uri) -> Result<HttpResponse> {
         let exchange = async {
             let (stream, absolute) = self.connect(url).await?;
             let (head, mut body) = send(stream, self.request(ask, url, absolute)?)
@@ -196,7 +196,7 @@ impl Target {
                     "more than {BODY_BYTES_MAX} bytes"
                 );
             }
-            Ok(Reply {
+            Ok(HttpResponse {
                 status: head.status,
                 headers: head.headers,
                 body: bytes.freeze(),
@@ -211,16 +211,16 @@ impl Target {
 
     fn request(
         &self,
-        ask: &Ask,
+        ask: &HttpRequest,
         url: &Uri,
         absolute: bool,
     ) -> Result<Request<BoxBody<Bytes, std::io::Error>>> {
         let body = match &ask.body {
-            Sent::Nothing => Full::default().map_err(|never| match never {}).boxed(),
-            Sent::Whole(bytes) => Full::new(bytes.clone())
+            RequestBody::Nothing => Full::default().map_err(|never| match never {}).boxed(),
+            RequestBody::Whole(bytes) => Full::new(bytes.clone())
                 .map_err(|never| match never {})
                 .boxed(),
-            Sent::Streamed(parts) => {
+            RequestBody::Streamed(parts) => {
                 let frames = parts.clone().into_iter().map(|part| Ok(Frame::data(part)));
                 StreamBody::new(stream::iter(frames)).boxed()
             }
@@ -240,7 +240,9 @@ impl Target {
             headers.insert(AUTHORIZATION, authorization.clone());
         }
         // A POST or PUT without a body needs an explicit length.
-        if matches!(ask.body, Sent::Nothing) && !matches!(ask.method, Method::GET | Method::HEAD) {
+        if matches!(ask.body, RequestBody::Nothing)
+            && !matches!(ask.method, Method::GET | Method::HEAD)
+        {
             headers.insert(hyper::header::CONTENT_LENGTH, HeaderValue::from_static("0"));
         }
         for (name, value) in &ask.headers {
@@ -250,7 +252,7 @@ impl Target {
     }
 
     /// Connects for `url`. Also returns whether the request needs an absolute URL.
-    async fn connect(&self, url: &Uri) -> Result<(Box<dyn Io>, bool)> {
+    async fn connect(&self, url: &Uri) -> Result<(Box<dyn ConnectionIo>, bool)> {
         let secure = match url.scheme_str() {
             Some("https") => true,
             Some("http") => false,
@@ -292,7 +294,7 @@ impl Target {
         Ok((self.secure(stream, url).await?, false))
     }
 
-    async fn secure(&self, stream: TcpStream, url: &Uri) -> Result<Box<dyn Io>> {
+    async fn secure(&self, stream: TcpStream, url: &Uri) -> Result<Box<dyn ConnectionIo>> {
         let host = url
             .host()
             .unwrap_or_default()

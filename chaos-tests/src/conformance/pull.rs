@@ -4,8 +4,8 @@ use hyper::StatusCode;
 use serde_json::Value;
 
 use super::content::{ARTIFACT, IMAGE, INDEX};
-use super::http::Reply;
-use super::talk::{Flaw, Talk, ensure};
+use super::http::HttpResponse;
+use super::talk::{Conversation, Flaw, ensure};
 
 /// The `Accept` header of an image client.
 pub(super) const ACCEPTED: &str = "application/vnd.oci.image.manifest.v1+json, \
@@ -19,21 +19,21 @@ pub(super) const NOTHING: &str =
 /// The offset of an agent's second piece.
 const PIECE_BYTES: usize = 256 << 10;
 
-pub(super) async fn base(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn base(talk: &mut Conversation) -> Result<(), Flaw> {
     talk.get("/v2/", &[]).await?.expect(&[200])
 }
 
-pub(super) async fn manifest_by_tag(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn manifest_by_tag(talk: &mut Conversation) -> Result<(), Flaw> {
     let path = talk.manifest(&talk.session.tag);
     manifest(talk, &path).await
 }
 
-pub(super) async fn manifest_by_digest(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn manifest_by_digest(talk: &mut Conversation) -> Result<(), Flaw> {
     let path = talk.manifest(&talk.session.image.digest);
     manifest(talk, &path).await
 }
 
-async fn manifest(talk: &mut Talk, path: &str) -> Result<(), Flaw> {
+async fn manifest(talk: &mut Conversation, path: &str) -> Result<(), Flaw> {
     let image = talk.session.image.clone();
     for _ in ["once", "again"] {
         let got = talk.get(path, &[("accept", ACCEPTED)]).await?;
@@ -50,7 +50,7 @@ async fn manifest(talk: &mut Talk, path: &str) -> Result<(), Flaw> {
     Ok(())
 }
 
-pub(super) async fn manifest_unknown(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn manifest_unknown(talk: &mut Conversation) -> Result<(), Flaw> {
     for reference in ["no-such-tag", NOTHING] {
         let path = talk.manifest(reference);
         absent(talk, &path, &["MANIFEST_UNKNOWN", "NAME_UNKNOWN"]).await?;
@@ -58,7 +58,7 @@ pub(super) async fn manifest_unknown(talk: &mut Talk) -> Result<(), Flaw> {
     Ok(())
 }
 
-pub(super) async fn repository_unknown(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn repository_unknown(talk: &mut Conversation) -> Result<(), Flaw> {
     let path = "/v2/conformance/no-such-repository/manifests/latest";
     for reply in [
         talk.get(path, &[("accept", ACCEPTED)]).await?,
@@ -71,13 +71,13 @@ pub(super) async fn repository_unknown(talk: &mut Talk) -> Result<(), Flaw> {
     Ok(())
 }
 
-pub(super) async fn blob_unknown(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn blob_unknown(talk: &mut Conversation) -> Result<(), Flaw> {
     let path = talk.blob(NOTHING);
     absent(talk, &path, &["BLOB_UNKNOWN"]).await?;
     absent(talk, &path, &["BLOB_UNKNOWN"]).await
 }
 
-pub(super) async fn blob_elsewhere(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn blob_elsewhere(talk: &mut Conversation) -> Result<(), Flaw> {
     let path = format!(
         "/v2/conformance/no-such-repository/blobs/{}",
         talk.session.layer.digest
@@ -89,7 +89,7 @@ pub(super) async fn blob_elsewhere(talk: &mut Talk) -> Result<(), Flaw> {
     Ok(())
 }
 
-async fn absent(talk: &mut Talk, path: &str, codes: &[&str]) -> Result<(), Flaw> {
+async fn absent(talk: &mut Conversation, path: &str, codes: &[&str]) -> Result<(), Flaw> {
     let got = talk.get(path, &[("accept", ACCEPTED)]).await?;
     got.expect(&[404])?;
     got.refuses(codes)?;
@@ -98,7 +98,7 @@ async fn absent(talk: &mut Talk, path: &str, codes: &[&str]) -> Result<(), Flaw>
         .expect(&[404])
 }
 
-pub(super) async fn digest_malformed(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn digest_malformed(talk: &mut Conversation) -> Result<(), Flaw> {
     for digest in ["sha256:abc", &format!("sha256:{}", "Z".repeat(64))] {
         let got = talk.get(&talk.blob(digest), &[]).await?;
         got.expect(&[400, 404])?;
@@ -107,7 +107,7 @@ pub(super) async fn digest_malformed(talk: &mut Talk) -> Result<(), Flaw> {
     Ok(())
 }
 
-pub(super) async fn blob(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn blob(talk: &mut Conversation) -> Result<(), Flaw> {
     let layer = talk.session.layer.clone();
     let path = talk.blob(&layer.digest);
     for _ in ["once", "again"] {
@@ -120,7 +120,7 @@ pub(super) async fn blob(talk: &mut Talk) -> Result<(), Flaw> {
     Ok(())
 }
 
-pub(super) async fn blob_head(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn blob_head(talk: &mut Conversation) -> Result<(), Flaw> {
     let layer = talk.session.layer.clone();
     let head = talk.head(&talk.blob(&layer.digest), &[]).await?;
     head.expect(&[200])?;
@@ -129,7 +129,7 @@ pub(super) async fn blob_head(talk: &mut Talk) -> Result<(), Flaw> {
 }
 
 /// Checks conditional requests with `If-None-Match`.
-pub(super) async fn blob_on_condition(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn blob_on_condition(talk: &mut Conversation) -> Result<(), Flaw> {
     let layer = talk.session.layer.clone();
     let path = talk.blob(&layer.digest);
     let head = talk.head(&path, &[]).await?;
@@ -144,16 +144,16 @@ pub(super) async fn blob_on_condition(talk: &mut Talk) -> Result<(), Flaw> {
     got.holds(&layer.bytes)
 }
 
-fn described(talk: &Talk, reply: &Reply) -> Result<(), Flaw> {
+fn described(talk: &Conversation, reply: &HttpResponse) -> Result<(), Flaw> {
     reply.says_if_any("docker-content-digest", &talk.session.layer.digest)
 }
 
-pub(super) async fn first_bytes(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn first_bytes(talk: &mut Conversation) -> Result<(), Flaw> {
     one_part(talk, "bytes=0-99", 0, 100).await
 }
 
 /// Requests a range across a piece boundary, if the blob has one.
-pub(super) async fn middle_bytes(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn middle_bytes(talk: &mut Conversation) -> Result<(), Flaw> {
     let length = talk.session.layer.bytes.len();
     let first = if length > 2 * PIECE_BYTES {
         PIECE_BYTES - 50
@@ -164,17 +164,17 @@ pub(super) async fn middle_bytes(talk: &mut Talk) -> Result<(), Flaw> {
     one_part(talk, &format!("bytes={first}-{}", end - 1), first, end).await
 }
 
-pub(super) async fn open_end(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn open_end(talk: &mut Conversation) -> Result<(), Flaw> {
     let length = talk.session.layer.bytes.len();
     one_part(talk, &format!("bytes={}-", length / 2), length / 2, length).await
 }
 
-pub(super) async fn suffix(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn suffix(talk: &mut Conversation) -> Result<(), Flaw> {
     let length = talk.session.layer.bytes.len();
     one_part(talk, "bytes=-7", length - 7, length).await
 }
 
-pub(super) async fn past_the_end(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn past_the_end(talk: &mut Conversation) -> Result<(), Flaw> {
     let length = talk.session.layer.bytes.len();
     one_part(
         talk,
@@ -185,13 +185,18 @@ pub(super) async fn past_the_end(talk: &mut Talk) -> Result<(), Flaw> {
     .await
 }
 
-async fn asked_range(talk: &mut Talk, range: &str) -> Result<Reply, Flaw> {
+async fn asked_range(talk: &mut Conversation, range: &str) -> Result<HttpResponse, Flaw> {
     talk.get(&talk.blob(&talk.session.layer.digest), &[("range", range)])
         .await
 }
 
 /// Checks one range. A registry may ignore it and send the whole blob, but nothing else.
-async fn one_part(talk: &mut Talk, range: &str, first: usize, end: usize) -> Result<(), Flaw> {
+async fn one_part(
+    talk: &mut Conversation,
+    range: &str,
+    first: usize,
+    end: usize,
+) -> Result<(), Flaw> {
     let layer = talk.session.layer.clone();
     let got = asked_range(talk, range).await?;
     if got.status == StatusCode::OK {
@@ -207,7 +212,7 @@ async fn one_part(talk: &mut Talk, range: &str, first: usize, end: usize) -> Res
     got.holds(&layer.bytes.slice(first..end))
 }
 
-pub(super) async fn unsatisfiable(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn unsatisfiable(talk: &mut Conversation) -> Result<(), Flaw> {
     let layer = talk.session.layer.clone();
     let got = asked_range(
         talk,
@@ -223,7 +228,7 @@ pub(super) async fn unsatisfiable(talk: &mut Talk) -> Result<(), Flaw> {
 }
 
 /// Multiple ranges may yield several parts, one part or the whole blob.
-pub(super) async fn several_ranges(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn several_ranges(talk: &mut Conversation) -> Result<(), Flaw> {
     let layer = talk.session.layer.clone();
     let got = asked_range(talk, "bytes=0-9,50-59").await?;
     got.expect(&[200, 206, 416])?;
@@ -241,7 +246,7 @@ pub(super) async fn several_ranges(talk: &mut Talk) -> Result<(), Flaw> {
 }
 
 /// RFC 9110 ignores a malformed range. Go's library, and thus most registries, reject it.
-pub(super) async fn malformed_range(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn malformed_range(talk: &mut Conversation) -> Result<(), Flaw> {
     let layer = talk.session.layer.clone();
     for range in ["bytes=9-5", "bytes=a-b", "bytes"] {
         let got = asked_range(talk, range).await?;
@@ -253,7 +258,7 @@ pub(super) async fn malformed_range(talk: &mut Talk) -> Result<(), Flaw> {
     Ok(())
 }
 
-async fn listed_tags(talk: &mut Talk, query: &str) -> Result<Vec<String>, Flaw> {
+async fn listed_tags(talk: &mut Conversation, query: &str) -> Result<Vec<String>, Flaw> {
     let got = talk
         .get(
             &format!("/v2/{}/tags/list{query}", talk.session.repository),
@@ -273,13 +278,13 @@ async fn listed_tags(talk: &mut Talk, query: &str) -> Result<Vec<String>, Flaw> 
     Ok(tags.map(str::to_owned).collect())
 }
 
-pub(super) async fn tags(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn tags(talk: &mut Conversation) -> Result<(), Flaw> {
     let tag = talk.session.tag.clone();
     let all = listed_tags(talk, "").await?;
     ensure(all.contains(&tag), || format!("{tag} is not in {all:?}"))
 }
 
-pub(super) async fn some_tags(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn some_tags(talk: &mut Conversation) -> Result<(), Flaw> {
     let some = listed_tags(talk, "?n=1").await?;
     if some.len() > 1 {
         return Err(Flaw::Unsupported("n is ignored".to_owned()));
@@ -294,7 +299,7 @@ pub(super) async fn some_tags(talk: &mut Talk) -> Result<(), Flaw> {
     Ok(())
 }
 
-pub(super) async fn tags_of_nothing(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn tags_of_nothing(talk: &mut Conversation) -> Result<(), Flaw> {
     let got = talk
         .get("/v2/conformance/no-such-repository/tags/list", &[])
         .await?;
@@ -302,7 +307,7 @@ pub(super) async fn tags_of_nothing(talk: &mut Talk) -> Result<(), Flaw> {
     got.refuses(&["NAME_UNKNOWN", "UNAUTHORIZED", "DENIED"])
 }
 
-pub(super) async fn referrers(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn referrers(talk: &mut Conversation) -> Result<(), Flaw> {
     let (repository, image) = (
         talk.session.repository.clone(),
         talk.session.image.digest.clone(),
@@ -338,7 +343,7 @@ pub(super) async fn referrers(talk: &mut Talk) -> Result<(), Flaw> {
     })
 }
 
-fn referring(reply: &Reply) -> Result<Vec<String>, Flaw> {
+fn referring(reply: &HttpResponse) -> Result<Vec<String>, Flaw> {
     reply.says("content-type", INDEX)?;
     let index: Value = serde_json::from_slice(&reply.body).unwrap_or_default();
     ensure(index["mediaType"] == INDEX, || {
@@ -352,7 +357,7 @@ fn referring(reply: &Reply) -> Result<Vec<String>, Flaw> {
 }
 
 /// Fetches each platform's image by the digest in the index.
-pub(super) async fn images_of_an_index(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn images_of_an_index(talk: &mut Conversation) -> Result<(), Flaw> {
     let made = talk.made()?;
     for image in [&made.image, &made.other_image] {
         let got = talk

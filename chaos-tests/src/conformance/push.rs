@@ -4,10 +4,10 @@ use bytes::Bytes;
 use hyper::Method;
 use serde_json::json;
 
-use super::content::{BLOB, CONFIG, Content, IMAGE, INDEX, LAYER};
-use super::http::{Ask, Reply, Sent};
+use super::content::{Artifact, BLOB, CONFIG, IMAGE, INDEX, LAYER};
+use super::http::{HttpRequest, HttpResponse, RequestBody};
 use super::pull::NOTHING;
-use super::talk::{Flaw, Talk, ensure};
+use super::talk::{Conversation, Flaw, ensure};
 
 fn uploads(repository: &str) -> String {
     format!("/v2/{repository}/blobs/uploads/")
@@ -18,7 +18,7 @@ fn typed(media_type: &str) -> Vec<(&'static str, String)> {
 }
 
 /// Returns the URL at which an upload continues.
-fn location(reply: &Reply) -> Result<String, Flaw> {
+fn location(reply: &HttpResponse) -> Result<String, Flaw> {
     let location = reply.header("location").map(str::to_owned);
     location.ok_or_else(|| Flaw::Violates("an upload without a Location".to_owned()))
 }
@@ -31,31 +31,41 @@ fn end(location: &str, digest: &str) -> String {
     )
 }
 
-async fn begin(talk: &mut Talk) -> Result<String, Flaw> {
+async fn begin(talk: &mut Conversation) -> Result<String, Flaw> {
     let to = uploads(&talk.session.repository);
     let begun = talk.ask(Method::POST, to).await?;
     begun.expect(&[202])?;
     location(&begun)
 }
 
-async fn patch(talk: &mut Talk, to: &str, part: Bytes, first: usize) -> Result<Reply, Flaw> {
+async fn patch(
+    talk: &mut Conversation,
+    to: &str,
+    part: Bytes,
+    first: usize,
+) -> Result<HttpResponse, Flaw> {
     let mut headers = typed(BLOB);
     headers.push((
         "content-range",
         format!("{first}-{}", first + part.len() - 1),
     ));
-    talk.send(Ask {
+    talk.send(HttpRequest {
         method: Method::PATCH,
         to: to.to_owned(),
         headers,
-        body: Sent::Whole(part),
+        body: RequestBody::Whole(part),
     })
     .await
 }
 
-async fn put(talk: &mut Talk, to: String, media_type: &str, bytes: &Bytes) -> Result<Reply, Flaw> {
-    let body = Sent::Whole(bytes.clone());
-    talk.send(Ask {
+async fn put(
+    talk: &mut Conversation,
+    to: String,
+    media_type: &str,
+    bytes: &Bytes,
+) -> Result<HttpResponse, Flaw> {
+    let body = RequestBody::Whole(bytes.clone());
+    talk.send(HttpRequest {
         method: Method::PUT,
         to,
         headers: typed(media_type),
@@ -65,27 +75,27 @@ async fn put(talk: &mut Talk, to: String, media_type: &str, bytes: &Bytes) -> Re
 }
 
 /// Completes an upload without further bytes.
-async fn put_nothing(talk: &mut Talk, to: String) -> Result<(), Flaw> {
+async fn put_nothing(talk: &mut Conversation, to: String) -> Result<(), Flaw> {
     created(&talk.ask(Method::PUT, to).await?)
 }
 
-fn created(reply: &Reply) -> Result<(), Flaw> {
+fn created(reply: &HttpResponse) -> Result<(), Flaw> {
     reply.expect(&[201])?;
     location(reply).map(drop)
 }
 
-async fn push(talk: &mut Talk, content: &Content) -> Result<(), Flaw> {
+async fn push(talk: &mut Conversation, content: &Artifact) -> Result<(), Flaw> {
     let to = begin(talk).await?;
     created(&put(talk, end(&to, &content.digest), BLOB, &content.bytes).await?)
 }
 
-async fn is_there(talk: &mut Talk, content: &Content) -> Result<(), Flaw> {
+async fn is_there(talk: &mut Conversation, content: &Artifact) -> Result<(), Flaw> {
     let got = talk.get(&talk.blob(&content.digest), &[]).await?;
     got.expect(&[200])?;
     got.holds(&content.bytes)
 }
 
-pub(super) async fn post_and_put(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn post_and_put(talk: &mut Conversation) -> Result<(), Flaw> {
     let made = talk.made()?;
     for content in [&made.layer, &made.config, &made.empty] {
         push(talk, content).await?;
@@ -98,16 +108,16 @@ pub(super) async fn post_and_put(talk: &mut Talk) -> Result<(), Flaw> {
 }
 
 /// Uploads in one request, or in two if the registry treats the first as the start of an upload.
-pub(super) async fn post_with_digest(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn post_with_digest(talk: &mut Conversation) -> Result<(), Flaw> {
     let content = talk.make("posted blob");
     let to = format!(
         "{}?digest={}",
         uploads(&talk.session.repository),
         content.digest
     );
-    let body = Sent::Whole(content.bytes.clone());
+    let body = RequestBody::Whole(content.bytes.clone());
     let posted = talk
-        .send(Ask {
+        .send(HttpRequest {
             method: Method::POST,
             to,
             headers: typed(BLOB),
@@ -122,7 +132,7 @@ pub(super) async fn post_with_digest(talk: &mut Talk) -> Result<(), Flaw> {
     is_there(talk, &content).await
 }
 
-pub(super) async fn chunks(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn chunks(talk: &mut Conversation) -> Result<(), Flaw> {
     let content = talk.make("chunked blob");
     let (mut to, mut first) = (begin(talk).await?, 0);
     for part_bytes in [300, 500] {
@@ -150,7 +160,7 @@ pub(super) async fn chunks(talk: &mut Talk) -> Result<(), Flaw> {
     is_there(talk, &content).await
 }
 
-pub(super) async fn chunk_out_of_order(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn chunk_out_of_order(talk: &mut Conversation) -> Result<(), Flaw> {
     let content = talk.make("disordered blob");
     let to = begin(talk).await?;
     let early = patch(talk, &to, content.bytes.slice(500..), 500).await?;
@@ -171,12 +181,12 @@ pub(super) async fn chunk_out_of_order(talk: &mut Talk) -> Result<(), Flaw> {
     is_there(talk, &content).await
 }
 
-pub(super) async fn streamed(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn streamed(talk: &mut Conversation) -> Result<(), Flaw> {
     let content = talk.make("streamed blob");
     let to = begin(talk).await?;
-    let body = Sent::Streamed(vec![content.bytes.slice(..300), content.bytes.slice(300..)]);
+    let body = RequestBody::Streamed(vec![content.bytes.slice(..300), content.bytes.slice(300..)]);
     let patched = talk
-        .send(Ask {
+        .send(HttpRequest {
             method: Method::PATCH,
             to,
             headers: typed(BLOB),
@@ -189,7 +199,7 @@ pub(super) async fn streamed(talk: &mut Talk) -> Result<(), Flaw> {
     is_there(talk, &content).await
 }
 
-pub(super) async fn wrong_digest(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn wrong_digest(talk: &mut Conversation) -> Result<(), Flaw> {
     let (content, other) = (talk.make("mistaken blob"), talk.make("meant blob"));
     let to = begin(talk).await?;
     let refused = put(talk, end(&to, &other.digest), BLOB, &content.bytes).await?;
@@ -200,8 +210,8 @@ pub(super) async fn wrong_digest(talk: &mut Talk) -> Result<(), Flaw> {
         .expect(&[404])
 }
 
-pub(super) async fn empty_blob(talk: &mut Talk) -> Result<(), Flaw> {
-    let content = talk.know(Content::new("empty blob", BLOB, Bytes::new()));
+pub(super) async fn empty_blob(talk: &mut Conversation) -> Result<(), Flaw> {
+    let content = talk.know(Artifact::new("empty blob", BLOB, Bytes::new()));
     let to = begin(talk).await?;
     put_nothing(talk, end(&to, &content.digest)).await?;
     let path = talk.blob(&content.digest);
@@ -215,8 +225,8 @@ pub(super) async fn empty_blob(talk: &mut Talk) -> Result<(), Flaw> {
     head.says("content-length", "0")
 }
 
-pub(super) async fn sha512(talk: &mut Talk) -> Result<(), Flaw> {
-    let content = Content::small("blob by SHA-512", &talk.session.seed).by_sha512();
+pub(super) async fn sha512(talk: &mut Conversation) -> Result<(), Flaw> {
+    let content = Artifact::small("blob by SHA-512", &talk.session.seed).by_sha512();
     let content = talk.know(content);
     let to = begin(talk).await?;
     let put = put(talk, end(&to, &content.digest), BLOB, &content.bytes).await?;
@@ -224,7 +234,7 @@ pub(super) async fn sha512(talk: &mut Talk) -> Result<(), Flaw> {
     is_there(talk, &content).await
 }
 
-pub(super) async fn mount(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn mount(talk: &mut Conversation) -> Result<(), Flaw> {
     let content = talk.make("mounted blob");
     let (repository, other) = (talk.session.repository.clone(), talk.session.other.clone());
     let begun = talk.ask(Method::POST, uploads(&other)).await?;
@@ -260,7 +270,7 @@ pub(super) async fn mount(talk: &mut Talk) -> Result<(), Flaw> {
 }
 
 /// Mounting a missing blob starts an ordinary upload.
-pub(super) async fn mount_of_nothing(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn mount_of_nothing(talk: &mut Conversation) -> Result<(), Flaw> {
     let (repository, other) = (talk.session.repository.clone(), talk.session.other.clone());
     let begun = talk
         .ask(
@@ -272,19 +282,27 @@ pub(super) async fn mount_of_nothing(talk: &mut Talk) -> Result<(), Flaw> {
     location(&begun).map(drop)
 }
 
-async fn put_manifest(talk: &mut Talk, reference: &str, content: &Content) -> Result<Reply, Flaw> {
+async fn put_manifest(
+    talk: &mut Conversation,
+    reference: &str,
+    content: &Artifact,
+) -> Result<HttpResponse, Flaw> {
     let to = talk.manifest(reference);
     put(talk, to, &content.media_type, &content.bytes).await
 }
 
-async fn push_manifest(talk: &mut Talk, reference: &str, content: &Content) -> Result<Reply, Flaw> {
+async fn push_manifest(
+    talk: &mut Conversation,
+    reference: &str,
+    content: &Artifact,
+) -> Result<HttpResponse, Flaw> {
     let put = put_manifest(talk, reference, content).await?;
     created(&put)?;
     put.says_if_any("docker-content-digest", &content.digest)?;
     Ok(put)
 }
 
-pub(super) async fn image(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn image(talk: &mut Conversation) -> Result<(), Flaw> {
     let (made, tag) = (talk.made()?, talk.session.tag.clone());
     push_manifest(talk, &tag, &made.image).await?;
     push_manifest(talk, &made.other_image.digest, &made.other_image)
@@ -292,7 +310,7 @@ pub(super) async fn image(talk: &mut Talk) -> Result<(), Flaw> {
         .map(drop)
 }
 
-pub(super) async fn index(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn index(talk: &mut Conversation) -> Result<(), Flaw> {
     let made = talk.made()?;
     push_manifest(talk, "index", &made.index).await?;
     for reference in ["index", &made.index.digest] {
@@ -306,7 +324,7 @@ pub(super) async fn index(talk: &mut Talk) -> Result<(), Flaw> {
     Ok(())
 }
 
-pub(super) async fn artifact(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn artifact(talk: &mut Conversation) -> Result<(), Flaw> {
     let made = talk.made()?;
     let put = push_manifest(talk, &made.artifact.digest, &made.artifact).await?;
     let got = talk
@@ -322,15 +340,15 @@ pub(super) async fn artifact(talk: &mut Talk) -> Result<(), Flaw> {
     put.says("oci-subject", &made.image.digest)
 }
 
-pub(super) async fn no_manifest(talk: &mut Talk) -> Result<(), Flaw> {
-    let content = talk.know(Content::new("no manifest", IMAGE, "{\"schemaVersion\":2,"));
+pub(super) async fn no_manifest(talk: &mut Conversation) -> Result<(), Flaw> {
+    let content = talk.know(Artifact::new("no manifest", IMAGE, "{\"schemaVersion\":2,"));
     let refused = put_manifest(talk, "no-manifest", &content).await?;
     refused.expect(&[400])?;
     refused.refuses(&["MANIFEST_INVALID"])
 }
 
 /// A registry may accept the manifest, since the blob may follow later.
-pub(super) async fn image_without_its_blob(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn image_without_its_blob(talk: &mut Conversation) -> Result<(), Flaw> {
     let absent = talk.make("absent blob");
     let content = listing(&absent, None);
     let content = talk.know(content);
@@ -340,7 +358,7 @@ pub(super) async fn image_without_its_blob(talk: &mut Talk) -> Result<(), Flaw> 
 }
 
 /// A foreign layer is not in the repository, even if the registry accepts the manifest.
-pub(super) async fn foreign_layer(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn foreign_layer(talk: &mut Conversation) -> Result<(), Flaw> {
     let made = talk.made()?;
     let absent = talk.make("foreign layer");
     let mut content = listing(&absent, Some("https://example.org/layer.tar"));
@@ -355,8 +373,8 @@ pub(super) async fn foreign_layer(talk: &mut Talk) -> Result<(), Flaw> {
 }
 
 /// Builds an image with the empty config and one layer.
-fn listing(layer: &Content, url: Option<&str>) -> Content {
-    let config = Content::new("", CONFIG, "{}");
+fn listing(layer: &Artifact, url: Option<&str>) -> Artifact {
+    let config = Artifact::new("", CONFIG, "{}");
     let mut entry = layer.descriptor();
     let kind = if url.is_some() {
         "application/vnd.oci.image.layer.nondistributable.v1.tar"
@@ -370,10 +388,10 @@ fn listing(layer: &Content, url: Option<&str>) -> Content {
     let manifest = json!({
         "schemaVersion": 2, "mediaType": IMAGE, "config": config.descriptor(), "layers": [entry],
     });
-    Content::new("incomplete image", IMAGE, manifest.to_string())
+    Artifact::new("incomplete image", IMAGE, manifest.to_string())
 }
 
-pub(super) async fn delete_tag(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn delete_tag(talk: &mut Conversation) -> Result<(), Flaw> {
     let made = talk.made()?;
     push_manifest(talk, "doomed", &made.other_image).await?;
     let path = talk.manifest("doomed");
@@ -383,7 +401,7 @@ pub(super) async fn delete_tag(talk: &mut Talk) -> Result<(), Flaw> {
     talk.get(&path, &[("accept", IMAGE)]).await?.expect(&[404])
 }
 
-pub(super) async fn delete_manifest(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn delete_manifest(talk: &mut Conversation) -> Result<(), Flaw> {
     let made = talk.made()?;
     let path = talk.manifest(&made.artifact.digest);
     talk.head(&path, &[("accept", IMAGE)])
@@ -400,7 +418,7 @@ pub(super) async fn delete_manifest(talk: &mut Talk) -> Result<(), Flaw> {
     got.refuses(&["MANIFEST_UNKNOWN"])
 }
 
-pub(super) async fn delete_blob(talk: &mut Talk) -> Result<(), Flaw> {
+pub(super) async fn delete_blob(talk: &mut Conversation) -> Result<(), Flaw> {
     let content = talk.make("deleted blob");
     push(talk, &content).await?;
     let path = talk.blob(&content.digest);

@@ -12,8 +12,8 @@ use hyper::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::content::{Content, Made};
-use super::http::{Ask, Reply, Sent, Target};
+use super::content::{Artifact, GeneratedImage};
+use super::http::{HttpRequest, HttpResponse, RegistryTarget, RequestBody};
 use crate::lab::image::sha256;
 
 /// The headers of a successful response that clients rely on.
@@ -44,7 +44,7 @@ const TOLD_OF_REFUSALS: [&str; 4] = [
 
 /// A request and its response, with run-specific values replaced by names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer {
+pub struct Exchange {
     /// Method, path and range.
     pub asked: String,
     /// The status.
@@ -73,32 +73,32 @@ impl From<anyhow::Error> for Flaw {
 /// State shared by all cases of a run.
 #[derive(Debug)]
 pub(super) struct Session {
-    pub(super) target: Target,
+    pub(super) target: RegistryTarget,
     pub(super) repository: String,
     /// A second repository, for mounting.
     pub(super) other: String,
     /// The image's tag.
     pub(super) tag: String,
-    pub(super) image: Content,
+    pub(super) image: Artifact,
     /// A blob of the image with at least a few hundred bytes.
-    pub(super) layer: Content,
+    pub(super) layer: Artifact,
     /// Distinguishes this run's content from that of other runs.
     pub(super) seed: String,
     /// The content to push, or `None` when reading an existing image.
-    pub(super) made: Option<Made>,
+    pub(super) made: Option<GeneratedImage>,
 }
 
 /// One case's conversation.
 #[derive(Debug)]
-pub(super) struct Talk {
+pub(super) struct Conversation {
     pub(super) session: Arc<Session>,
     /// Content created by this case, in addition to the session's.
-    known: Vec<Content>,
+    known: Vec<Artifact>,
     uploads: Vec<String>,
-    answers: Vec<Answer>,
+    answers: Vec<Exchange>,
 }
 
-impl Talk {
+impl Conversation {
     pub(super) fn new(session: Arc<Session>) -> Self {
         Self {
             session,
@@ -109,18 +109,18 @@ impl Talk {
     }
 
     /// Creates content for this case only.
-    pub(super) fn make(&mut self, name: &str) -> Content {
-        self.know(Content::small(name, &self.session.seed))
+    pub(super) fn make(&mut self, name: &str) -> Artifact {
+        self.know(Artifact::small(name, &self.session.seed))
     }
 
     /// Registers content, so that the record refers to it by name.
-    pub(super) fn know(&mut self, content: Content) -> Content {
+    pub(super) fn know(&mut self, content: Artifact) -> Artifact {
         self.known.push(content.clone());
         content
     }
 
     /// Returns the image and artifact that this run pushes.
-    pub(super) fn made(&self) -> Result<Made, Flaw> {
+    pub(super) fn made(&self) -> Result<GeneratedImage, Flaw> {
         self.session
             .made
             .clone()
@@ -139,7 +139,7 @@ impl Talk {
         &mut self,
         path: &str,
         headers: &[(&'static str, &str)],
-    ) -> Result<Reply, Flaw> {
+    ) -> Result<HttpResponse, Flaw> {
         self.read(Method::GET, path, headers).await
     }
 
@@ -147,7 +147,7 @@ impl Talk {
         &mut self,
         path: &str,
         headers: &[(&'static str, &str)],
-    ) -> Result<Reply, Flaw> {
+    ) -> Result<HttpResponse, Flaw> {
         let reply = self.read(Method::HEAD, path, headers).await?;
         ensure(reply.body.is_empty(), || {
             "HEAD was answered with a body".to_owned()
@@ -160,33 +160,33 @@ impl Talk {
         method: Method,
         path: &str,
         headers: &[(&'static str, &str)],
-    ) -> Result<Reply, Flaw> {
+    ) -> Result<HttpResponse, Flaw> {
         let headers = headers
             .iter()
             .map(|(name, value)| (*name, (*value).to_owned()))
             .collect();
-        self.send(Ask {
+        self.send(HttpRequest {
             method,
             to: path.to_owned(),
             headers,
-            body: Sent::Nothing,
+            body: RequestBody::Nothing,
         })
         .await
     }
 
     /// Sends a write request without a body.
-    pub(super) async fn ask(&mut self, method: Method, to: String) -> Result<Reply, Flaw> {
-        self.send(Ask {
+    pub(super) async fn ask(&mut self, method: Method, to: String) -> Result<HttpResponse, Flaw> {
+        self.send(HttpRequest {
             method,
             to,
             headers: Vec::new(),
-            body: Sent::Nothing,
+            body: RequestBody::Nothing,
         })
         .await
     }
 
     /// Sends a request and records the response.
-    pub(super) async fn send(&mut self, ask: Ask) -> Result<Reply, Flaw> {
+    pub(super) async fn send(&mut self, ask: HttpRequest) -> Result<HttpResponse, Flaw> {
         let reply = self.session.target.send(&ask).await?;
         let location = reply.header("location").map(str::to_owned);
         // These statuses carry the URL at which an upload continues.
@@ -200,12 +200,12 @@ impl Talk {
     }
 
     /// Returns the record, and `message` with run-specific values replaced by names.
-    pub(super) fn end(self, message: &str) -> (Vec<Answer>, String) {
+    pub(super) fn end(self, message: &str) -> (Vec<Exchange>, String) {
         let message = self.named(message);
         (self.answers, message)
     }
 
-    fn told(&self, ask: &Ask, reply: &Reply) -> Answer {
+    fn told(&self, ask: &HttpRequest, reply: &HttpResponse) -> Exchange {
         let path = if self.is_upload(&ask.to) {
             "<upload>".to_owned()
         } else {
@@ -228,7 +228,7 @@ impl Talk {
         let said = names
             .iter()
             .filter_map(|name| Some(((*name).to_owned(), self.header(reply, name)?)));
-        Answer {
+        Exchange {
             asked,
             status: reply.status.as_u16(),
             headers: said.collect(),
@@ -242,7 +242,7 @@ impl Talk {
             .any(|upload| to.starts_with(upload.as_str()))
     }
 
-    fn header(&self, reply: &Reply, name: &str) -> Option<String> {
+    fn header(&self, reply: &HttpResponse, name: &str) -> Option<String> {
         let value = reply.header(name)?;
         Some(match name {
             "location" if self.is_upload(value) => "<upload>".to_owned(),
@@ -257,7 +257,7 @@ impl Talk {
         })
     }
 
-    fn body(&self, method: &Method, reply: &Reply) -> String {
+    fn body(&self, method: &Method, reply: &HttpResponse) -> String {
         let bytes = &reply.body;
         // The body of a 416 is irrelevant.
         if *method == Method::HEAD || reply.status == StatusCode::RANGE_NOT_SATISFIABLE {
@@ -296,8 +296,8 @@ impl Talk {
         }
     }
 
-    fn contents(&self) -> impl Iterator<Item = &Content> {
-        let made = self.session.made.iter().flat_map(Made::all);
+    fn contents(&self) -> impl Iterator<Item = &Artifact> {
+        let made = self.session.made.iter().flat_map(GeneratedImage::all);
         made.chain([&self.session.image, &self.session.layer])
             .chain(&self.known)
     }
@@ -324,7 +324,7 @@ impl Talk {
     }
 }
 
-impl Reply {
+impl HttpResponse {
     /// Returns a header's value, or `None` if it is missing or not text.
     pub(super) fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
@@ -425,7 +425,7 @@ pub(super) fn ensure(holds: bool, message: impl FnOnce() -> String) -> Result<()
 }
 
 /// Returns the body's offset in `content`, if the body matches its `Content-Range`.
-fn part(content: &Content, reply: &Reply) -> Option<usize> {
+fn part(content: &Artifact, reply: &HttpResponse) -> Option<usize> {
     let range = reply.header("content-range")?.strip_prefix("bytes ")?;
     let first: usize = range.split_once('-')?.0.parse().ok()?;
     let said = content

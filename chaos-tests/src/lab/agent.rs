@@ -10,11 +10,11 @@ use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal};
 use serde_json::{Value, json};
 
-use super::client::Order;
-use super::command::{Run, wait_for};
+use super::client::PullOrder;
+use super::command::{Invocation, wait_for};
 use super::daemon::Daemon;
 use super::netns::Host;
-use super::runtime::Route;
+use super::runtime::RegistryRoute;
 use super::world::World;
 
 /// The proxy URL that clients on the agent's host use.
@@ -42,7 +42,7 @@ const LOG_LEVEL: &str = "info";
 
 /// An agent on a host.
 #[derive(Debug)]
-pub(crate) struct Agent {
+pub(crate) struct LabAgent {
     pub(crate) host: Host,
     pub(crate) darter: PathBuf,
     pub(super) dir: PathBuf,
@@ -56,18 +56,18 @@ pub(crate) struct Agent {
     daemon: Option<Daemon>,
 }
 
-impl Agent {
+impl LabAgent {
     /// Creates a hijack CA and a configuration file for `host`. Keys in `extra` override the lab's
     /// defaults.
     pub(crate) async fn install(
         world: &World,
         host: &Host,
-        registry: Route<'_>,
+        registry: RegistryRoute<'_>,
         extra: &Value,
     ) -> Result<Self> {
         let dir = world.directory(&format!("{}-agent", host.name))?;
         let darter = world.darter.clone();
-        Run::new(&darter)
+        Invocation::new(&darter)
             .args(["gen-ca", "--hosts", registry.name, "--out"])
             .arg(&dir)
             .output()
@@ -214,8 +214,8 @@ impl Agent {
     }
 
     /// Returns the route through this agent for a client on its host.
-    pub(crate) fn route(&self) -> Route<'_> {
-        Route {
+    pub(crate) fn route(&self) -> RegistryRoute<'_> {
+        RegistryRoute {
             name: &self.registry,
             ca: Some(&self.ca),
             proxy: Some(PROXY),
@@ -224,8 +224,8 @@ impl Agent {
 
     /// Builds a measuring client that pulls an image with this agent as its mirror; see
     /// [`super::client`].
-    pub(crate) fn client(&self, manifest: &str) -> Result<Run> {
-        Order::new(&self.registry, manifest).client(&self.host)
+    pub(crate) fn client(&self, manifest: &str) -> Result<Invocation> {
+        PullOrder::new(&self.registry, manifest).client(&self.host)
     }
 
     /// Returns whether a blob is complete in the cache.
@@ -242,7 +242,7 @@ impl Agent {
 
     /// Builds a `curl` that downloads a blob to `file` with this agent as its mirror. It fails on
     /// truncation.
-    pub(crate) fn curl_mirrored(&self, digest: &str, file: &Path) -> Run {
+    pub(crate) fn curl_mirrored(&self, digest: &str, file: &Path) -> Invocation {
         let url = format!("{PROXY}/v2/lab/image/blobs/{digest}?ns={}", self.registry);
         self.host
             .run("curl")
@@ -252,7 +252,7 @@ impl Agent {
     }
 
     /// Builds a `curl` that uses this agent as a proxy, as docker does.
-    pub(crate) fn curl_proxied(&self) -> Run {
+    pub(crate) fn curl_proxied(&self) -> Invocation {
         let run =
             self.host
                 .run("curl")
@@ -260,8 +260,10 @@ impl Agent {
         run.arg(&self.ca)
     }
 
-    pub(crate) async fn metrics(&self) -> Result<Metrics> {
-        Ok(Metrics::parse(&self.admin("/metrics").output().await?))
+    pub(crate) async fn metrics(&self) -> Result<MetricsSnapshot> {
+        Ok(MetricsSnapshot::parse(
+            &self.admin("/metrics").output().await?,
+        ))
     }
 
     /// Returns the hosts of a blob's home and its standbys in rank order, according to this agent.
@@ -274,7 +276,7 @@ impl Agent {
         Ok(homes.into_iter().map(|address| *address.ip()).collect())
     }
 
-    fn admin(&self, path: &str) -> Run {
+    fn admin(&self, path: &str) -> Invocation {
         self.host.run("curl").args([
             "-sS",
             "--fail",
@@ -287,12 +289,12 @@ impl Agent {
 
 /// A snapshot of an agent's metrics.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Metrics {
+pub(crate) struct MetricsSnapshot {
     /// By name, summed over all labels.
     totals: BTreeMap<String, f64>,
 }
 
-impl Metrics {
+impl MetricsSnapshot {
     /// Parses the Prometheus text format.
     pub(crate) fn parse(text: &str) -> Self {
         let mut totals = BTreeMap::new();
@@ -357,7 +359,7 @@ mod tests {
     fn metrics_are_summed_over_their_labels() {
         let text =
             "# HELP x y\n# TYPE x counter\na_total{r=\"b c\"} 3\na_total{r=\"d\"} 4\nb 1\n# EOF\n";
-        let metrics = Metrics::parse(text);
+        let metrics = MetricsSnapshot::parse(text);
         assert_eq!(
             (
                 metrics.total("a_total"),

@@ -42,16 +42,16 @@ use super::world::World;
 use super::{kubernetes as servers, node, systemd};
 
 /// A running case, which yields the figures for its report line.
-pub(crate) type Found<'a> = Pin<Box<dyn Future<Output = Result<String>> + 'a>>;
+pub(crate) type CaseFuture<'a> = Pin<Box<dyn Future<Output = Result<String>> + 'a>>;
 
 /// A lab case.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Case {
+pub(crate) struct LabCase {
     /// The name that filters match against.
     pub(crate) name: &'static str,
     /// Required programs in addition to the common ones.
     pub(crate) tools: &'static [&'static str],
-    pub(crate) run: for<'a> fn(&'a mut World) -> Found<'a>,
+    pub(crate) run: for<'a> fn(&'a mut World) -> CaseFuture<'a>,
 }
 
 /// Programs that every case needs.
@@ -83,188 +83,188 @@ const CONTAINERS: &[&str] = &["podman", "buildah", "runc"];
 const BOTH: &[&str] = &["docker", "dockerd", "containerd", "ctr", "runc"];
 
 /// The cases that run without a filter.
-pub(crate) const CASES: &[Case] = &[
-    Case {
+pub(crate) const CASES: &[LabCase] = &[
+    LabCase {
         name: "direct",
         tools: BOTH,
         run: |world| Box::pin(direct::direct(world)),
     },
-    Case {
+    LabCase {
         name: "docker",
         tools: DOCKER,
         run: |world| Box::pin(pulls::docker(world)),
     },
-    Case {
+    LabCase {
         name: "containerd",
         tools: CONTAINERD,
         run: |world| Box::pin(pulls::containerd(world)),
     },
-    Case {
+    LabCase {
         name: "mirrors",
         tools: DOCKER,
         run: |world| Box::pin(runtimes::registry_mirrors(world)),
     },
-    Case {
+    LabCase {
         name: "configure-docker",
         tools: DOCKER,
         run: |world| Box::pin(runtimes::docker(world)),
     },
-    Case {
+    LabCase {
         name: "configure-containerd",
         tools: CONTAINERD,
         run: |world| Box::pin(runtimes::containerd(world)),
     },
-    Case {
+    LabCase {
         name: "configure-cri",
         tools: CONTAINERD,
         run: |world| Box::pin(cri::cri(world)),
     },
-    Case {
+    LabCase {
         name: "configure-crio",
         tools: CONTAINERS,
         run: |world| Box::pin(runtimes::crio(world)),
     },
-    Case {
+    LabCase {
         name: "skopeo",
         tools: &[],
         run: |world| Box::pin(pulls::skopeo(world)),
     },
-    Case {
+    LabCase {
         name: "warm",
         tools: &[],
         run: |world| Box::pin(pulls::warm(world)),
     },
-    Case {
+    LabCase {
         name: "credentials",
         tools: &[],
         run: |world| Box::pin(credentials::credentials(world)),
     },
-    Case {
+    LabCase {
         name: "imported",
         tools: BOTH,
         run: |world| Box::pin(imported::imported(world)),
     },
-    Case {
+    LabCase {
         name: "sealed",
         tools: &[],
         run: |world| Box::pin(sealed::sealed(world)),
     },
-    Case {
+    LabCase {
         name: "conformance",
         tools: &[],
         run: |world| Box::pin(conformance::secure(world)),
     },
-    Case {
+    LabCase {
         name: "conformance-plain",
         tools: &[],
         run: |world| Box::pin(conformance::plain(world)),
     },
-    Case {
+    LabCase {
         name: "packages",
         tools: &["python3"],
         run: |world| Box::pin(files::packages(world)),
     },
-    Case {
+    LabCase {
         name: "recipe-model",
         tools: recipes::PYTHON,
         run: |world| Box::pin(recipes::run(world, "model")),
     },
-    Case {
+    LabCase {
         name: "recipe-python",
         tools: recipes::PYTHON,
         run: |world| Box::pin(recipes::run(world, "python")),
     },
-    Case {
+    LabCase {
         name: "recipe-s3",
         tools: recipes::PYTHON,
         run: |world| Box::pin(recipes::run(world, "s3")),
     },
-    Case {
+    LabCase {
         name: "recipe-dfget",
         tools: &["nginx"],
         run: |world| Box::pin(recipes::run(world, "dfget")),
     },
-    Case {
+    LabCase {
         name: "recipe-apt",
         tools: &["nginx", "apt-get"],
         run: |world| Box::pin(recipes::run(world, "apt")),
     },
-    Case {
+    LabCase {
         name: "peer-killed",
         tools: &[],
         run: |world| Box::pin(killed::peer_killed(world)),
     },
-    Case {
+    LabCase {
         name: "cut-off-before",
         tools: &[],
         run: |world| Box::pin(cut_off::before(world)),
     },
-    Case {
+    LabCase {
         name: "cut-off-during",
         tools: &[],
         run: |world| Box::pin(cut_off::during(world)),
     },
-    Case {
+    LabCase {
         name: "leases",
         tools: &[],
         run: |world| Box::pin(leases::leases(world)),
     },
-    Case {
+    LabCase {
         name: "calm",
         tools: &[],
         run: |world| Box::pin(calm::calm(world)),
     },
-    Case {
+    LabCase {
         name: "slow",
         tools: &[],
         run: |world| Box::pin(calm::slow(world)),
     },
-    Case {
+    LabCase {
         name: "dns",
         tools: &["dnsmasq"],
         run: |world| Box::pin(dns::dns(world)),
     },
-    Case {
+    LabCase {
         name: "restart",
         tools: &[],
         run: |world| Box::pin(restart::restart(world)),
     },
-    Case {
+    LabCase {
         name: "loss-home",
         tools: &[],
         run: |world| Box::pin(loss::home(world)),
     },
-    Case {
+    LabCase {
         name: "loss-peers",
         tools: &[],
         run: |world| Box::pin(loss::peers(world)),
     },
-    Case {
+    LabCase {
         name: "loss-home-and-standby",
         tools: &[],
         run: |world| Box::pin(loss::both(world)),
     },
-    Case {
+    LabCase {
         name: "freeze",
         tools: &[],
         run: |world| Box::pin(freeze::freeze(world)),
     },
-    Case {
+    LabCase {
         name: "split",
         tools: &[],
         run: |world| Box::pin(split::split(world)),
     },
-    Case {
+    LabCase {
         name: "rolling",
         tools: &[],
         run: |world| Box::pin(rolling::rolling(world)),
     },
-    Case {
+    LabCase {
         name: "each-killed",
         tools: &[],
         run: |world| Box::pin(rolling::each_killed(world)),
     },
-    Case {
+    LabCase {
         name: "fifty",
         tools: &[],
         run: |world| Box::pin(fifty::fifty(world)),
@@ -280,88 +280,88 @@ pub(crate) const CASES: &[Case] = &[
 /// - The systemd units, which need a machine that can boot a second systemd.
 /// - Packages and the image, which need the output of `cargo xtask package`.
 /// - Cases that need the Kubernetes servers or another language's toolchain.
-pub(crate) const ON_DEMAND: &[Case] = &[
-    Case {
+pub(crate) const ON_DEMAND: &[LabCase] = &[
+    LabCase {
         name: "many",
         tools: &[],
         run: |world| Box::pin(calm::many(world)),
     },
-    Case {
+    LabCase {
         name: "one-blob",
         tools: &[],
         run: |world| Box::pin(calm::one_blob(world)),
     },
-    Case {
+    LabCase {
         name: "dfget",
         tools: &[],
         run: |world| Box::pin(files::dfget(world)),
     },
-    Case {
+    LabCase {
         name: "unmeasured",
         tools: &[],
         run: |world| Box::pin(files::unmeasured(world)),
     },
-    Case {
+    LabCase {
         name: "recipe-npm",
         tools: &["nginx", "npm"],
         run: |world| Box::pin(recipes::run(world, "npm")),
     },
-    Case {
+    LabCase {
         name: "recipe-go",
         tools: &["nginx", "go"],
         run: |world| Box::pin(recipes::run(world, "go")),
     },
-    Case {
+    LabCase {
         name: "recipe-conda",
         tools: &["nginx", "micromamba"],
         run: |world| Box::pin(recipes::run(world, "conda")),
     },
-    Case {
+    LabCase {
         name: "recipe-maven",
         tools: &["nginx", "mvn"],
         run: |world| Box::pin(recipes::run(world, "maven")),
     },
-    Case {
+    LabCase {
         name: "idle",
         tools: &[],
         run: |world| Box::pin(idle::idle(world)),
     },
-    Case {
+    LabCase {
         name: "upgrade",
         tools: BOTH,
         run: |world| Box::pin(upgrade::upgrade(world)),
     },
-    Case {
+    LabCase {
         name: "disk-stalls",
         tools: disk::TOOLS,
         run: |world| Box::pin(disk::stalls(world)),
     },
-    Case {
+    LabCase {
         name: "drops",
         tools: &[],
         run: |world| Box::pin(drops::drops(world)),
     },
-    Case {
+    LabCase {
         name: "installed",
         tools: &["git"],
         run: |world| Box::pin(installed::installed(world)),
     },
-    Case {
+    LabCase {
         name: "shipped",
         tools: SHIPPED,
         run: |world| Box::pin(shipped::shipped(world)),
     },
-    Case {
+    LabCase {
         name: "kubernetes",
         tools: servers::TOOLS,
         run: |world| Box::pin(kubernetes::kubernetes(world)),
     },
-    Case {
+    LabCase {
         name: "cluster",
         tools: node::TOOLS,
         run: |world| Box::pin(cluster::cluster(world)),
     },
-    Case {
+    LabCase {
         name: "systemd",
         tools: systemd::TOOLS,
         run: |world| Box::pin(service::systemd(world)),

@@ -15,9 +15,9 @@ use tokio::task::JoinSet;
 
 pub(crate) use fetch::{REPOSITORY, pull};
 
-use super::command::Run;
+use super::command::Invocation;
 use super::cpu::Ticks;
-use super::image::Image;
+use super::image::LabImage;
 use super::netns::Host;
 
 /// Time limit for a pull. It takes seconds on the lab's links, faults add up to half a minute, and
@@ -26,7 +26,7 @@ const PULL_DEADLINE: Duration = Duration::from_secs(150);
 
 /// A client's instructions.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Order {
+pub(crate) struct PullOrder {
     /// The registry's name in image names.
     pub(crate) registry: String,
     pub(crate) manifest: String,
@@ -40,7 +40,7 @@ pub(crate) struct Order {
 
 /// A received blob, with its expected digest.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Received {
+pub(crate) struct ReceivedBlob {
     pub(crate) digest: String,
     pub(crate) bytes: u64,
     /// Time from the request to the first byte of the body.
@@ -51,9 +51,9 @@ pub(crate) struct Received {
 
 /// The result of a pull.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Pulled {
+pub(crate) struct CompletedPull {
     /// The requested config and layers, in manifest order.
-    pub(crate) blobs: Vec<Received>,
+    pub(crate) blobs: Vec<ReceivedBlob>,
     /// The time of the manifest request.
     pub(crate) began: SystemTime,
     /// Time from the manifest request to the last byte.
@@ -62,14 +62,14 @@ pub(crate) struct Pulled {
 
 /// Running or finished clients on several nodes.
 #[derive(Debug)]
-pub(crate) struct Pulls {
-    running: JoinSet<(usize, Result<Pulled>)>,
+pub(crate) struct ClientPulls {
+    running: JoinSet<(usize, Result<CompletedPull>)>,
     /// Results by node, or `None` while the client runs.
-    ended: BTreeMap<usize, Option<Result<Pulled>>>,
+    ended: BTreeMap<usize, Option<Result<CompletedPull>>>,
     pub(crate) began: Ticks,
 }
 
-impl Order {
+impl PullOrder {
     /// An order to pull the whole image through the local agent, starting at once.
     pub(crate) fn new(registry: &str, manifest: &str) -> Self {
         let (registry, manifest) = (registry.to_owned(), manifest.to_owned());
@@ -83,7 +83,7 @@ impl Order {
     }
 
     /// Builds the client command for `host`.
-    pub(crate) fn client(&self, host: &Host) -> Result<Run> {
+    pub(crate) fn client(&self, host: &Host) -> Result<Invocation> {
         Ok(host
             .run_inside("client")?
             .arg(serde_json::to_string(self)?)
@@ -91,14 +91,14 @@ impl Order {
     }
 }
 
-impl Pulled {
+impl CompletedPull {
     /// Runs a client to completion. An error on any blob fails the pull.
-    pub(crate) async fn by(client: Run) -> Result<Self> {
+    pub(crate) async fn by(client: Invocation) -> Result<Self> {
         serde_json::from_str(&client.output().await?).context("not what a client prints")
     }
 
     /// Checks that all of `image` arrived.
-    pub(crate) fn check(&self, image: &Image) -> Result<()> {
+    pub(crate) fn check(&self, image: &LabImage) -> Result<()> {
         let got = self.blobs.iter().map(|blob| (&blob.digest, blob.bytes));
         ensure!(
             got.eq(image.blobs.iter().map(|blob| (&blob.digest, blob.bytes))),
@@ -108,14 +108,17 @@ impl Pulled {
     }
 }
 
-impl Pulls {
+impl ClientPulls {
     /// Starts the clients. If `image` is given, each must report all its blobs.
-    pub(crate) fn begin(clients: BTreeMap<usize, Run>, image: Option<&Image>) -> Result<Self> {
+    pub(crate) fn begin(
+        clients: BTreeMap<usize, Invocation>,
+        image: Option<&LabImage>,
+    ) -> Result<Self> {
         let ended = clients.keys().map(|node| (*node, None)).collect();
         let pulls = clients.into_iter().map(|(node, client)| {
             let image = image.cloned();
             async move {
-                let pulled = Pulled::by(client).await;
+                let pulled = CompletedPull::by(client).await;
                 let checked = pulled.and_then(|pulled| {
                     image
                         .map_or(Ok(()), |image| pulled.check(&image))
@@ -158,7 +161,7 @@ impl Pulls {
     }
 
     /// Returns the results of the finished clients that `whose` selects.
-    pub(crate) fn finished(&self, whose: impl Fn(usize) -> bool) -> Vec<Pulled> {
+    pub(crate) fn finished(&self, whose: impl Fn(usize) -> bool) -> Vec<CompletedPull> {
         let of_these = self.ended.iter().filter(|(node, _)| whose(**node));
         of_these
             .filter_map(|(_, pulled)| pulled.as_ref()?.as_ref().ok().cloned())

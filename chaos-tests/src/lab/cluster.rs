@@ -11,18 +11,18 @@ use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
-use super::agent::{Agent, GOSSIP_PORT, Metrics, merge};
-use super::command::{Run, wait_for};
+use super::agent::{GOSSIP_PORT, LabAgent, MetricsSnapshot, merge};
+use super::command::{Invocation, wait_for};
 use super::cpu::used_by;
 use super::netns::Host;
-use super::runtime::Route;
+use super::runtime::RegistryRoute;
 use super::world::World;
 
 /// Time limit for a small cluster to reach full membership.
 const CLUSTER_DEADLINE: Duration = Duration::from_secs(30);
 
 /// A placeholder registry for cases without pulls.
-pub(crate) const NO_REGISTRY: Route<'_> = Route {
+pub(crate) const NO_REGISTRY: RegistryRoute<'_> = RegistryRoute {
     name: "registry.lab",
     ca: None,
     proxy: None,
@@ -30,16 +30,16 @@ pub(crate) const NO_REGISTRY: Route<'_> = Route {
 
 /// Agents in front of one registry, which find each other through the first.
 #[derive(Debug)]
-pub(crate) struct Cluster {
+pub(crate) struct LabCluster {
     /// The agents. The first is the seed of all others.
-    pub(crate) agents: Vec<Agent>,
+    pub(crate) agents: Vec<LabAgent>,
 }
 
-impl Cluster {
+impl LabCluster {
     /// Starts `count` agents on new hosts `h1`, `h2`, ... and waits for full membership.
     pub(crate) async fn start(
         world: &mut World,
-        registry: Route<'_>,
+        registry: RegistryRoute<'_>,
         count: usize,
         extra: &Value,
     ) -> Result<Self> {
@@ -51,20 +51,20 @@ impl Cluster {
     pub(crate) async fn on(
         world: &World,
         hosts: &[Host],
-        registry: Route<'_>,
+        registry: RegistryRoute<'_>,
         extra: &Value,
     ) -> Result<Self> {
         let mut cluster = Self::install(world, hosts, registry, extra).await?;
-        try_join_all(cluster.agents.iter_mut().map(Agent::resume)).await?;
+        try_join_all(cluster.agents.iter_mut().map(LabAgent::resume)).await?;
         cluster.wait_for_members(hosts.len()).await?;
         Ok(cluster)
     }
 
-    /// Like [`Cluster::on`], but does not start the agents.
+    /// Like [`LabCluster::on`], but does not start the agents.
     pub(crate) async fn install(
         world: &World,
         hosts: &[Host],
-        registry: Route<'_>,
+        registry: RegistryRoute<'_>,
         extra: &Value,
     ) -> Result<Self> {
         let seed = hosts.first().context("a cluster of nobody")?.address;
@@ -73,7 +73,7 @@ impl Cluster {
         merge(&mut config, extra);
         let install = hosts
             .iter()
-            .map(|host| Agent::install(world, host, registry, &config));
+            .map(|host| LabAgent::install(world, host, registry, &config));
         Ok(Self {
             agents: try_join_all(install).await?,
         })
@@ -102,7 +102,7 @@ impl Cluster {
         self.agents.iter().map(|agent| &agent.host)
     }
 
-    /// Kills several agents at once; see [`Agent::kill`].
+    /// Kills several agents at once; see [`LabAgent::kill`].
     pub(crate) async fn kill(&mut self, victims: &[usize]) -> Result<()> {
         let agents = self
             .agents
@@ -114,7 +114,7 @@ impl Cluster {
             .map(drop)
     }
 
-    /// Partitions the agents into two halves, until [`Cluster::reunite`].
+    /// Partitions the agents into two halves, until [`LabCluster::reunite`].
     pub(crate) async fn part(&self) -> Result<()> {
         let (left, right) = self.agents.split_at(self.agents.len() / 2);
         let others: Vec<Ipv4Addr> = right.iter().map(|agent| agent.host.address).collect();
@@ -123,7 +123,7 @@ impl Cluster {
             .map(drop)
     }
 
-    /// Undoes [`Cluster::part`].
+    /// Undoes [`LabCluster::part`].
     pub(crate) async fn reunite(&self) -> Result<()> {
         let left = self.hosts().take(self.agents.len() / 2);
         try_join_all(left.map(Host::reunite)).await.map(drop)
@@ -131,11 +131,11 @@ impl Cluster {
 
     /// Restarts all agents with empty caches and no remembered members.
     pub(crate) async fn renew(&mut self) -> Result<()> {
-        try_join_all(self.agents.iter_mut().map(Agent::kill)).await?;
+        try_join_all(self.agents.iter_mut().map(LabAgent::kill)).await?;
         for agent in &self.agents {
             fs::remove_dir_all(agent.dir.join("cache"))?;
         }
-        try_join_all(self.agents.iter_mut().map(Agent::resume)).await?;
+        try_join_all(self.agents.iter_mut().map(LabAgent::resume)).await?;
         self.wait_for_members(self.agents.len()).await
     }
 
@@ -164,7 +164,7 @@ impl Cluster {
     }
 
     /// Returns the metrics of each running agent, by index.
-    pub(crate) async fn metrics(&self) -> Result<BTreeMap<usize, Metrics>> {
+    pub(crate) async fn metrics(&self) -> Result<BTreeMap<usize, MetricsSnapshot>> {
         let mut all = BTreeMap::new();
         for (index, agent) in self
             .agents
@@ -181,7 +181,13 @@ impl Cluster {
 /// Creates the world's cluster secret. Agents reject a secret that other users can read.
 pub(crate) async fn secret(world: &World) -> Result<PathBuf> {
     let path = world.directory("cluster")?.join("secret");
-    fs::write(&path, Run::new(&world.darter).arg("secret").output().await?)?;
+    fs::write(
+        &path,
+        Invocation::new(&world.darter)
+            .arg("secret")
+            .output()
+            .await?,
+    )?;
     fs::set_permissions(&path, Permissions::from_mode(0o600))?;
     Ok(path)
 }

@@ -27,7 +27,7 @@ const SYSTEM_PATH: &str = "/usr/local/bin:/usr/bin:/bin:/usr/local/sbin:/usr/sbi
 
 /// A command builder.
 #[derive(Debug)]
-pub(crate) struct Run {
+pub(crate) struct Invocation {
     command: Command,
     shown: String,
     deadline: Duration,
@@ -42,7 +42,7 @@ pub(crate) struct Finished {
     pub(crate) stderr: String,
 }
 
-impl Run {
+impl Invocation {
     /// Creates a command whose environment contains only PATH.
     pub(crate) fn new(program: impl AsRef<OsStr>) -> Self {
         let shown = program.as_ref().to_string_lossy().into_owned();

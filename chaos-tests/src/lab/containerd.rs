@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::command::{Run, wait_for};
+use super::command::{Invocation, wait_for};
 use super::daemon::Daemon;
 use super::etc::Etc;
-use super::image::Image;
+use super::image::LabImage;
 use super::netns::Host;
 use super::runtime::{PULL_DEADLINE, RUN_DEADLINE, Runtime};
 use super::world::World;
@@ -77,7 +77,7 @@ impl Containerd {
             .directory(&format!("{}-containerd", host.name))?
             .display()
             .to_string();
-        let text = Run::new("containerd")
+        let text = Invocation::new("containerd")
             .args(["config", "default"])
             .output()
             .await?;
@@ -132,7 +132,7 @@ impl Containerd {
         let head = [&[0], u32::try_from(message.len())?.to_be_bytes().as_slice()].concat();
         let (request, trailers) = (self.dir.join("request"), self.dir.join("trailers"));
         fs::write(&request, [head, message].concat())?;
-        let curl = Run::new("curl").args([
+        let curl = Invocation::new("curl").args([
             "--silent",
             "--show-error",
             "--http2-prior-knowledge",
@@ -166,7 +166,7 @@ impl Containerd {
     }
 
     /// Builds a `ctr` command. It runs inside the host because `ctr` fetches images itself.
-    fn ctr<'a>(&self, args: impl IntoIterator<Item = &'a str>) -> Run {
+    fn ctr<'a>(&self, args: impl IntoIterator<Item = &'a str>) -> Invocation {
         self.etc
             .run("ctr")
             .arg("--address")
@@ -187,7 +187,7 @@ impl Runtime for Containerd {
         pull.within(PULL_DEADLINE).output().await.map(drop)
     }
 
-    async fn verify(&self, name: &str, image: &Image) -> Result<()> {
+    async fn verify(&self, name: &str, image: &LabImage) -> Result<()> {
         let list = self
             .ctr(["images", "list", &format!("name=={name}")])
             .output()

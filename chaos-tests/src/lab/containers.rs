@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 
-use super::command::Run;
+use super::command::Invocation;
 use super::etc::Etc;
-use super::image::Image;
+use super::image::LabImage;
 use super::netns::Host;
 use super::runtime::{PULL_DEADLINE, RUN_DEADLINE, Runtime};
 use super::world::World;
@@ -52,7 +52,7 @@ impl Containers {
         })
     }
 
-    fn run(&self) -> Run {
+    fn run(&self) -> Invocation {
         let run = self
             .etc
             .run(self.tool.program())
@@ -88,7 +88,7 @@ impl Runtime for Containers {
     }
 
     /// buildah cannot run an image, so only its image ID is checked.
-    async fn verify(&self, name: &str, image: &Image) -> Result<()> {
+    async fn verify(&self, name: &str, image: &LabImage) -> Result<()> {
         let inspect = match self.tool {
             Tool::Podman => ["image", "inspect", "--format", "sha256:{{.Id}}", name],
             Tool::Buildah => [

@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Child;
 use tokio::time::timeout;
 
-use super::command::Run;
+use super::command::Invocation;
 
 /// Time limit for an exit after SIGTERM. dockerd needs a few seconds to stop its containerd first.
 const STOP_DEADLINE: Duration = Duration::from_secs(20);
@@ -24,7 +24,7 @@ pub(crate) struct Daemon {
 
 impl Daemon {
     /// Starts a program that stays in the foreground.
-    pub(crate) fn start(name: &str, run: Run, log: &Path) -> Result<Self> {
+    pub(crate) fn start(name: &str, run: Invocation, log: &Path) -> Result<Self> {
         let child = run.spawn(log)?;
         let pid = child
             .id()

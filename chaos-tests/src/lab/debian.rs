@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
-use super::command::Run;
+use super::command::Invocation;
 use super::world::World;
 
 /// The release whose docker the lab runs.
@@ -31,7 +31,7 @@ impl Debian {
         let root = world.directory("debian")?;
         // A private mount namespace removes debootstrap's mounts, even if it is interrupted.
         let install =
-            Run::new("unshare").args(["--mount", "--propagation", "private", "debootstrap"]);
+            Invocation::new("unshare").args(["--mount", "--propagation", "private", "debootstrap"]);
         let install = install
             .args(["--variant=minbase", PACKAGES, RELEASE])
             .arg(&root);
@@ -40,8 +40,8 @@ impl Debian {
     }
 
     /// Builds a command that runs in the chroot.
-    pub(crate) fn run(&self, program: &str) -> Run {
-        Run::new("chroot").arg(&self.root).arg(program)
+    pub(crate) fn run(&self, program: &str) -> Invocation {
+        Invocation::new("chroot").arg(&self.root).arg(program)
     }
 
     /// Installs packages over any installed versions.

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::command::{Run, wait_for};
+use super::command::{Invocation, wait_for};
 use super::daemon::Daemon;
 use super::etc::Etc;
-use super::image::Image;
+use super::image::LabImage;
 use super::netns::Host;
-use super::runtime::{PULL_DEADLINE, RUN_DEADLINE, Route, Runtime};
+use super::runtime::{PULL_DEADLINE, RUN_DEADLINE, RegistryRoute, Runtime};
 use super::world::World;
 
 /// Time limit for dockerd to start, including its containerd.
@@ -32,7 +32,11 @@ pub(crate) struct Docker {
 
 impl Docker {
     /// Starts a daemon on `host` and waits until it responds.
-    pub(crate) async fn start(world: &World, host: &Host, route: Route<'_>) -> Result<Self> {
+    pub(crate) async fn start(
+        world: &World,
+        host: &Host,
+        route: RegistryRoute<'_>,
+    ) -> Result<Self> {
         let ca = route.ca.context("docker wants TLS")?;
         let run = host.run_trusting(route.name, ca, "dockerd");
         let run = match route.proxy {
@@ -63,7 +67,7 @@ impl Docker {
         Self::launch(world, host, run).await
     }
 
-    async fn launch(world: &World, host: &Host, run: Run) -> Result<Self> {
+    async fn launch(world: &World, host: &Host, run: Invocation) -> Result<Self> {
         let name = format!("{}-docker", host.name);
         let dir = world.directory(&name)?;
         let socket = format!("unix://{}", dir.join("sock").display());
@@ -91,12 +95,12 @@ impl Docker {
         self.daemon.stop().await
     }
 
-    pub(crate) fn command<'a>(&self, args: impl IntoIterator<Item = &'a str>) -> Run {
+    pub(crate) fn command<'a>(&self, args: impl IntoIterator<Item = &'a str>) -> Invocation {
         let client = CLIENTS
             .into_iter()
             .find(|client| Path::new(client).is_file())
             .unwrap_or("docker");
-        Run::new(client)
+        Invocation::new(client)
             .env("HOME", &self.home)
             .args(["-H", &self.socket])
             .args(args)
@@ -112,7 +116,7 @@ impl Runtime for Docker {
             .map(drop)
     }
 
-    async fn verify(&self, name: &str, image: &Image) -> Result<()> {
+    async fn verify(&self, name: &str, image: &LabImage) -> Result<()> {
         let id = self
             .command(["image", "inspect", "--format", "{{.Id}}", name])
             .output()

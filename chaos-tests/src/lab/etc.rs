@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::agent::Agent;
-use super::command::Run;
+use super::agent::LabAgent;
+use super::command::Invocation;
 use super::netns::Host;
 use super::world::World;
 
@@ -37,7 +37,7 @@ const OWN: [&str; 3] = [
 ];
 
 /// File contents by path, relative to /etc.
-pub(crate) type Files = BTreeMap<PathBuf, Vec<u8>>;
+pub(crate) type EtcFiles = BTreeMap<PathBuf, Vec<u8>>;
 
 /// A directory that replaces /etc.
 #[derive(Clone, Debug)]
@@ -53,7 +53,7 @@ impl Etc {
         for name in COPIED {
             let own = Path::new("/etc").join(name);
             if own.exists() {
-                Run::new("cp")
+                Invocation::new("cp")
                     .args(["-aT", "--"])
                     .arg(own)
                     .arg(dir.join(name))
@@ -85,8 +85,8 @@ impl Etc {
     }
 
     /// Returns all files except those that runtimes write themselves.
-    pub(crate) fn files(&self) -> Result<Files> {
-        let (mut files, mut folders) = (Files::new(), vec![self.dir.clone()]);
+    pub(crate) fn files(&self) -> Result<EtcFiles> {
+        let (mut files, mut folders) = (EtcFiles::new(), vec![self.dir.clone()]);
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(folder)? {
                 let path = entry?.path();
@@ -104,7 +104,7 @@ impl Etc {
     }
 
     /// Builds a command that runs on this host with this /etc.
-    pub(crate) fn run(&self, program: impl AsRef<OsStr>) -> Run {
+    pub(crate) fn run(&self, program: impl AsRef<OsStr>) -> Invocation {
         let isolated = self.host.run("unshare").args([
             "--mount",
             "--propagation",
@@ -121,7 +121,7 @@ impl Etc {
     /// only the second run changes anything.
     pub(crate) async fn configure(
         &self,
-        agent: &mut Agent,
+        agent: &mut LabAgent,
         runtime: &str,
         probe: &str,
     ) -> Result<()> {
@@ -166,7 +166,12 @@ impl Etc {
     }
 
     /// Runs `darter node configure --undo` and checks that all files are restored.
-    pub(crate) async fn undo(&self, agent: &Agent, runtime: &str, before: &Files) -> Result<()> {
+    pub(crate) async fn undo(
+        &self,
+        agent: &LabAgent,
+        runtime: &str,
+        before: &EtcFiles,
+    ) -> Result<()> {
         self.node_configure(agent, runtime, &["--undo"])
             .output()
             .await?;
@@ -185,7 +190,12 @@ impl Etc {
     }
 
     /// Builds a `darter node configure` command for this host's agent.
-    pub(crate) fn node_configure(&self, agent: &Agent, runtime: &str, args: &[&str]) -> Run {
+    pub(crate) fn node_configure(
+        &self,
+        agent: &LabAgent,
+        runtime: &str,
+        args: &[&str],
+    ) -> Invocation {
         let configure = self
             .run(&agent.darter)
             .args(["node", "configure", "--config"])

@@ -24,12 +24,12 @@ const COMMAND: &str = "cat /etc/greeting && cd /noise && sha256sum -c SUMS";
 
 /// One blob of an image.
 #[derive(Clone, Debug)]
-pub(crate) struct Blob {
+pub(crate) struct LabBlob {
     pub(crate) digest: String,
     pub(crate) bytes: u64,
 }
 
-impl Blob {
+impl LabBlob {
     /// Checks that a file is this blob.
     pub(crate) fn verify(&self, file: &Path) -> Result<()> {
         let bytes = fs::read(file).with_context(|| format!("{} is not there", self.digest))?;
@@ -46,19 +46,19 @@ impl Blob {
 
 /// An image as an OCI layout.
 #[derive(Clone, Debug)]
-pub(crate) struct Image {
+pub(crate) struct LabImage {
     /// The layout's directory. Its only tag is `latest`.
     pub(crate) layout: PathBuf,
     /// The config's digest, which docker calls the image ID.
     pub(crate) id: String,
     pub(crate) manifest: String,
     /// Config first, then the layers.
-    pub(crate) blobs: Vec<Blob>,
+    pub(crate) blobs: Vec<LabBlob>,
     /// The expected output of a container.
     pub(crate) prints: String,
 }
 
-impl Image {
+impl LabImage {
     /// Builds an image with a busybox layer, a random layer per entry of `noise_bytes`, and a
     /// checksum layer. The result depends only on `greeting` and the sizes.
     pub(crate) fn build(layout: &Path, greeting: &str, noise_bytes: &[usize]) -> Result<Self> {
@@ -121,7 +121,7 @@ impl Image {
         )
     }
 
-    fn finish(layout: &Path, store: &Path, layers: Vec<Blob>, prints: String) -> Result<Self> {
+    fn finish(layout: &Path, store: &Path, layers: Vec<LabBlob>, prints: String) -> Result<Self> {
         Self::finish_with(
             layout,
             store,
@@ -133,7 +133,7 @@ impl Image {
     fn finish_with(
         layout: &Path,
         store: &Path,
-        layers: Vec<Blob>,
+        layers: Vec<LabBlob>,
         (mut run, prints): (Value, String),
     ) -> Result<Self> {
         run["Env"] = json!(["PATH=/bin:/usr/bin"]);
@@ -182,7 +182,7 @@ impl Image {
     }
 
     /// Returns the path of a blob.
-    pub(crate) fn file(&self, blob: &Blob) -> PathBuf {
+    pub(crate) fn file(&self, blob: &LabBlob) -> PathBuf {
         self.layout
             .join("blobs")
             .join(blob.digest.replace(':', "/"))
@@ -195,7 +195,7 @@ impl Image {
             format!("oci:{}", self.layout.display()),
             format!("oci-archive:{}:{name}", file.display()),
         ];
-        super::command::Run::new("skopeo")
+        super::command::Invocation::new("skopeo")
             .args(["copy", "--preserve-digests"])
             .args(ends)
             .output()
@@ -213,17 +213,17 @@ impl Image {
         Ok(())
     }
 
-    pub(crate) fn largest(&self) -> Result<&Blob> {
+    pub(crate) fn largest(&self) -> Result<&LabBlob> {
         self.blobs
             .iter()
             .max_by_key(|blob| blob.bytes)
             .context("an image without blobs")
     }
 
-    fn store(store: &Path, bytes: &[u8]) -> Result<Blob> {
+    fn store(store: &Path, bytes: &[u8]) -> Result<LabBlob> {
         let hex = hex(&Sha256::digest(bytes));
         fs::write(store.join(&hex), bytes)?;
-        Ok(Blob {
+        Ok(LabBlob {
             digest: format!("sha256:{hex}"),
             bytes: bytes.len() as u64,
         })
@@ -243,7 +243,7 @@ fn base_layer(greeting: &str) -> Result<Vec<u8>> {
     Ok(base.finish())
 }
 
-fn descriptor(media_type: &str, blob: &Blob) -> serde_json::Value {
+fn descriptor(media_type: &str, blob: &LabBlob) -> serde_json::Value {
     json!({"mediaType": media_type, "digest": blob.digest, "size": blob.bytes})
 }
 

@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
 use super::certificates::RegistryCertificates;
-use super::command::{Run, wait_for};
+use super::command::{Invocation, wait_for};
 use super::daemon::Daemon;
 use super::netns::Host;
 use super::world::World;
@@ -150,7 +150,7 @@ impl Kubernetes {
     }
 
     /// `helm` as the administrator.
-    pub(crate) fn helm(&self, args: &[&str]) -> Run {
+    pub(crate) fn helm(&self, args: &[&str]) -> Invocation {
         self.host
             .run("helm")
             .env("HOME", &self.dir)
@@ -197,7 +197,7 @@ impl Kubernetes {
     }
 
     /// `kubectl` as the administrator.
-    pub(crate) fn kubectl(&self, args: &[&str]) -> Run {
+    pub(crate) fn kubectl(&self, args: &[&str]) -> Invocation {
         self.host
             .run("kubectl")
             .env("HOME", &self.dir)

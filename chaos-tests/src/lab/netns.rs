@@ -18,7 +18,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::Value;
 
-use super::command::{Run, wait_for};
+use super::command::{Invocation, wait_for};
 
 /// The subnet of every lab, visible only inside its namespaces.
 const SUBNET: [u8; 3] = [10, 77, 0];
@@ -181,14 +181,14 @@ impl Host {
 
     /// Builds a command that enters only this host's network namespace. It uses `nsenter` because
     /// `ip netns exec` remounts /sys, which hides the cgroups from container runtimes.
-    pub(crate) fn run(&self, program: impl AsRef<OsStr>) -> Run {
-        Run::new("nsenter")
+    pub(crate) fn run(&self, program: impl AsRef<OsStr>) -> Invocation {
+        Invocation::new("nsenter")
             .arg(format!("--net={NAMESPACES}/{}", self.namespace))
             .arg(program)
     }
 
     /// Builds a command that runs the current binary as a [`crate::inside::Inside`].
-    pub(crate) fn run_inside(&self, command: &str) -> Result<Run> {
+    pub(crate) fn run_inside(&self, command: &str) -> Result<Invocation> {
         Ok(self.run(std::env::current_exe()?).arg(command))
     }
 
@@ -216,7 +216,7 @@ impl Host {
 
     /// Like [`Host::run`], but with a private, empty /etc/docker whose `certs.d` trusts `ca` for
     /// `registry`. All docker daemons on a machine would otherwise share that directory.
-    pub(crate) fn run_trusting(&self, registry: &str, ca: &Path, program: &str) -> Run {
+    pub(crate) fn run_trusting(&self, registry: &str, ca: &Path, program: &str) -> Invocation {
         const PREPARE: &str = r#"set -e
 mkdir -p /etc/docker
 mount -t tmpfs -o mode=755,size=1m tmpfs /etc/docker
@@ -345,7 +345,7 @@ exec "$@""#;
     /// Limits this host's uplink and downlink to `megabits` per second each.
     pub(crate) async fn limit(&self, megabits: u32) -> Result<()> {
         self.limit_egress(megabits).await?;
-        Run::new("tc")
+        Invocation::new("tc")
             .args(["-n", &self.router])
             .args(limited(&self.port, megabits))
             .output()
@@ -455,12 +455,12 @@ async fn set(namespace: &str, parameter: &str, value: &str) -> Result<()> {
         parameter,
         value,
     ];
-    let inside = Run::new("nsenter")
+    let inside = Invocation::new("nsenter")
         .arg(format!("--net={NAMESPACES}/{namespace}"))
         .args(write);
     inside.output().await.map(drop)
 }
 
 async fn ip(args: &[&str]) -> Result<String> {
-    Run::new("ip").args(args).output().await
+    Invocation::new("ip").args(args).output().await
 }

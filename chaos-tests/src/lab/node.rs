@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Result;
 use serde_json::json;
 
-use super::command::{Run, wait_for};
+use super::command::{Invocation, wait_for};
 use super::containerd::CONFIG;
 use super::daemon::Daemon;
 use super::etc::Etc;
@@ -56,7 +56,7 @@ const START_DEADLINE: Duration = Duration::from_secs(60);
 
 /// A running node.
 #[derive(Debug)]
-pub(crate) struct Node {
+pub(crate) struct KubeletNode {
     pub(crate) host: Host,
     pub(crate) etc: Etc,
     /// Keeps the node's mount namespace alive.
@@ -66,7 +66,7 @@ pub(crate) struct Node {
     kubelet: Option<Daemon>,
 }
 
-impl Node {
+impl KubeletNode {
     /// Creates a node that trusts `ca` and has the containerd configuration `containerd`. Nothing
     /// runs on it yet.
     pub(crate) async fn new(
@@ -124,9 +124,9 @@ impl Node {
     }
 
     /// Builds a command that runs on the node with its files.
-    pub(crate) fn run(&self, program: &str) -> Run {
+    pub(crate) fn run(&self, program: &str) -> Invocation {
         let files = self.files.pid.as_raw_nonzero().to_string();
-        Run::new("nsenter")
+        Invocation::new("nsenter")
             .args(["--target", &files, "--mount", "--net"])
             .arg(program)
     }
@@ -208,7 +208,7 @@ impl Node {
         }
         self.host.kill_all().await?;
         let clear = || async {
-            Run::new("sh")
+            Invocation::new("sh")
                 .args(["-c", CLEAR, "sh", &self.cgroup])
                 .output()
                 .await

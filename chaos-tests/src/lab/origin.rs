@@ -15,9 +15,9 @@ pub(crate) use serve::serve;
 
 use super::command::wait_for;
 use super::daemon::Daemon;
-use super::image::{Blob, Image};
+use super::image::{LabBlob, LabImage};
 use super::netns::Host;
-use super::runtime::Route;
+use super::runtime::RegistryRoute;
 use super::world::World;
 
 /// The origin's port.
@@ -28,16 +28,16 @@ const START_DEADLINE: Duration = Duration::from_secs(10);
 
 /// A running origin.
 #[derive(Debug)]
-pub(crate) struct Origin {
+pub(crate) struct OriginServer {
     pub(crate) host: Host,
     /// Its name in image names.
     pub(crate) name: String,
     _daemon: Daemon,
 }
 
-impl Origin {
+impl OriginServer {
     /// Serves one image's layout over plain HTTP on a new host, under every repository name.
-    pub(crate) async fn start(world: &mut World, image: &Image) -> Result<Self> {
+    pub(crate) async fn start(world: &mut World, image: &LabImage) -> Result<Self> {
         let host = world.host("origin").await?;
         let address = SocketAddr::from((host.address, PORT));
         let run = host
@@ -58,8 +58,8 @@ impl Origin {
     }
 
     /// Returns the route that agents use to reach it.
-    pub(crate) fn route(&self) -> Route<'_> {
-        Route {
+    pub(crate) fn route(&self) -> RegistryRoute<'_> {
+        RegistryRoute {
             name: &self.name,
             ca: None,
             proxy: None,
@@ -79,7 +79,7 @@ impl Origin {
     }
 
     /// Returns the combined coverage of these blobs.
-    pub(crate) async fn covered(&self, blobs: &[Blob]) -> Result<Coverage> {
+    pub(crate) async fn covered(&self, blobs: &[LabBlob]) -> Result<Coverage> {
         let sent = self.sent().await?;
         let each = blobs
             .iter()

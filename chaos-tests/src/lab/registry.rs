@@ -12,7 +12,7 @@ use super::certificates::RegistryCertificates;
 use super::command::wait_for;
 use super::daemon::Daemon;
 use super::netns::Host;
-use super::runtime::Route;
+use super::runtime::RegistryRoute;
 use super::world::World;
 
 pub(crate) const PORT: u16 = 5000;
@@ -38,7 +38,7 @@ const HTPASSWD: &str = "anna:$2y$05$abcdefghijklmnopqrstuupWDwJQeCHYIBQy8WvkVB6I
 
 /// The registry's access mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
+pub(crate) enum RegistryAccess {
     /// Anonymous pulls and pushes.
     Open,
     /// Only [`USER`] has access.
@@ -49,7 +49,7 @@ pub(crate) enum Access {
 
 /// A running registry.
 #[derive(Debug)]
-pub(crate) struct Registry {
+pub(crate) struct LabRegistry {
     pub(crate) host: Host,
     /// Its name in image names, such as `10.77.0.1:5000`.
     pub(crate) name: String,
@@ -76,14 +76,14 @@ const COUNTED: [&str; 10] = [
 
 /// The registry's traffic since some point in time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Sent {
+pub(crate) struct RegistryTraffic {
     /// Body bytes of 200 and 206 responses to `GET .../blobs/...`.
     pub(crate) blob_bytes: u64,
     /// Requests, by [`COUNTED`].
     pub(crate) requests: BTreeMap<&'static str, u64>,
 }
 
-impl Sent {
+impl RegistryTraffic {
     /// Returns the traffic since `before`, an earlier count of the same registry.
     pub(crate) fn since(mut self, before: &Self) -> Self {
         self.blob_bytes -= before.blob_bytes;
@@ -94,9 +94,9 @@ impl Sent {
     }
 }
 
-impl Registry {
+impl LabRegistry {
     /// Starts a registry on a new host and waits until it responds.
-    pub(crate) async fn start(world: &mut World, access: Access) -> Result<Self> {
+    pub(crate) async fn start(world: &mut World, access: RegistryAccess) -> Result<Self> {
         let host = world.host("registry").await?;
         let dir = world.directory("registry")?;
         let name = format!("{}:{PORT}", host.address);
@@ -110,7 +110,7 @@ impl Registry {
             },
             "http": {"addr": name, "secret": "one registry, so nobody to share it with"},
         });
-        let ca = if access == Access::Plain {
+        let ca = if access == RegistryAccess::Plain {
             None
         } else {
             let certificates = RegistryCertificates::generate(&dir, &[host.address])?;
@@ -120,7 +120,7 @@ impl Registry {
             });
             Some(certificates.ca)
         };
-        if access == Access::Password {
+        if access == RegistryAccess::Password {
             let path = dir.join("htpasswd");
             fs::write(&path, HTPASSWD)?;
             config["auth"] = serde_json::json!({"htpasswd": {"realm": "lab", "path": path}});
@@ -147,8 +147,8 @@ impl Registry {
     }
 
     /// Returns the direct route, which bypasses all agents.
-    pub(crate) fn route(&self) -> Route<'_> {
-        Route {
+    pub(crate) fn route(&self) -> RegistryRoute<'_> {
+        RegistryRoute {
             name: &self.name,
             ca: self.ca.as_deref(),
             proxy: None,
@@ -179,7 +179,7 @@ impl Registry {
     }
 
     /// Waits for the log to settle and returns the traffic so far.
-    pub(crate) async fn sent(&mut self) -> Result<Sent> {
+    pub(crate) async fn sent(&mut self) -> Result<RegistryTraffic> {
         self.daemon.check()?;
         let end = Instant::now() + QUIET_DEADLINE;
         let mut last = self.count()?;
@@ -194,14 +194,14 @@ impl Registry {
         Ok(last)
     }
 
-    fn count(&self) -> Result<Sent> {
+    fn count(&self) -> Result<RegistryTraffic> {
         let log = fs::read(&self.log).context("cannot read the registry's log")?;
         Ok(count(&String::from_utf8_lossy(&log)))
     }
 }
 
-fn count(log: &str) -> Sent {
-    let mut sent = Sent {
+fn count(log: &str) -> RegistryTraffic {
+    let mut sent = RegistryTraffic {
         blob_bytes: 0,
         requests: COUNTED.map(|kind| (kind, 0)).into(),
     };

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use tokio::time::timeout;
 
-use super::cases::{CASES, Case, ON_DEMAND, TOOLS};
+use super::cases::{CASES, LabCase, ON_DEMAND, TOOLS};
 use super::command::installed;
 use super::netns::CONGESTION;
 use super::world;
@@ -62,7 +62,7 @@ pub(crate) async fn run(filter: &str, darter: &Path) -> Result<ExitCode> {
 }
 
 /// Returns the reason why a case cannot run on this machine, if any.
-fn missing(case: &Case, darter: &Path) -> Option<String> {
+fn missing(case: &LabCase, darter: &Path) -> Option<String> {
     if !rustix::process::geteuid().is_root() {
         return Some("network namespaces take root".to_owned());
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::image::Image;
+use super::image::LabImage;
 
 /// Time limit for a pull, with several running at once.
 pub(crate) const PULL_DEADLINE: Duration = Duration::from_secs(180);
@@ -15,7 +15,7 @@ pub(crate) const RUN_DEADLINE: Duration = Duration::from_secs(60);
 
 /// The settings with which a client or an agent reaches a registry.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Route<'a> {
+pub(crate) struct RegistryRoute<'a> {
     /// The registry's name in image names.
     pub(crate) name: &'a str,
     /// The CA to trust: the registry's or the local agent's. `None` for plain HTTP.
@@ -28,7 +28,7 @@ pub(crate) trait Runtime {
     async fn pull(&self, name: &str) -> Result<()>;
 
     /// Checks that the pulled image is `image` and that a container prints the expected output.
-    async fn verify(&self, name: &str, image: &Image) -> Result<()>;
+    async fn verify(&self, name: &str, image: &LabImage) -> Result<()>;
 
     /// Removes the image and its unshared layers, so that the runtime's next pull is cold.
     async fn forget(&self, name: &str) -> Result<()>;

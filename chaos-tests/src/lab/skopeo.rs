@@ -5,16 +5,16 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::command::{Finished, Run};
-use super::image::Image;
+use super::command::{Finished, Invocation};
+use super::image::LabImage;
 use super::netns::Host;
 use super::registry::{PASSWORD, USER};
-use super::runtime::{PULL_DEADLINE, Route};
+use super::runtime::{PULL_DEADLINE, RegistryRoute};
 use super::world::World;
 
 /// The credentials that the client sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Credentials {
+pub(crate) enum LoginKind {
     /// No credentials.
     None,
     /// The registry's user.
@@ -23,7 +23,7 @@ pub(crate) enum Credentials {
     Wrong,
 }
 
-impl Credentials {
+impl LoginKind {
     /// Returns the credentials as `user:password`.
     pub(crate) fn pair(self) -> Option<String> {
         match self {
@@ -38,9 +38,9 @@ impl Credentials {
 pub(crate) async fn push(
     world: &World,
     host: &Host,
-    route: Route<'_>,
-    credentials: Credentials,
-    image: &Image,
+    route: RegistryRoute<'_>,
+    credentials: LoginKind,
+    image: &LabImage,
     name: &str,
 ) -> Result<()> {
     let run = copy(world, host, route, credentials, "dest")?
@@ -52,9 +52,9 @@ pub(crate) async fn push(
 pub(crate) async fn pull(
     world: &World,
     host: &Host,
-    route: Route<'_>,
-    credentials: Credentials,
-    image: &Image,
+    route: RegistryRoute<'_>,
+    credentials: LoginKind,
+    image: &LabImage,
     name: &str,
 ) -> Result<()> {
     let target = world.directory(&format!("{}-skopeo", host.name))?;
@@ -77,8 +77,8 @@ pub(crate) async fn pull(
 pub(crate) async fn pull_to(
     world: &World,
     host: &Host,
-    route: Route<'_>,
-    credentials: Credentials,
+    route: RegistryRoute<'_>,
+    credentials: LoginKind,
     name: &str,
     target: &Path,
 ) -> Result<Finished> {
@@ -90,10 +90,10 @@ pub(crate) async fn pull_to(
 fn copy(
     world: &World,
     host: &Host,
-    route: Route<'_>,
-    credentials: Credentials,
+    route: RegistryRoute<'_>,
+    credentials: LoginKind,
     end: &str,
-) -> Result<Run> {
+) -> Result<Invocation> {
     // A separate home keeps the user's logins and policy out of the test.
     let home = world.directory("skopeo-home")?;
     let run = host

@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use serde_json::json;
 
-use super::command::{Run, wait_for};
+use super::command::{Invocation, wait_for};
 use super::daemon::Daemon;
 use super::netns::Host;
 use super::world::World;
@@ -143,7 +143,7 @@ impl Systemd {
         fs::write(etc.join("config.yaml"), config.to_string())?;
         fs::copy(super::cluster::secret(world).await?, etc.join("secret"))?;
         // Run as root, as `docs/install.md` describes.
-        Run::new(&world.darter)
+        Invocation::new(&world.darter)
             .args(["gen-ca", "--hosts", REGISTRY, "--out"])
             .arg(&etc)
             .output()
@@ -192,7 +192,7 @@ impl Systemd {
     }
 
     /// Builds a command that runs in systemd's namespaces.
-    pub(crate) fn run(&self, program: &str) -> Result<Run> {
+    pub(crate) fn run(&self, program: &str) -> Result<Invocation> {
         let parent = self.daemon.pid.as_raw_nonzero();
         let child = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"))?;
         let child = child
@@ -200,7 +200,7 @@ impl Systemd {
             .next()
             .context("systemd does not run")?;
         let all = ["--mount", "--pid", "--uts", "--ipc", "--cgroup", "--net"];
-        Ok(Run::new("nsenter")
+        Ok(Invocation::new("nsenter")
             .args(["--target", child])
             .args(all)
             .arg(program))
@@ -232,7 +232,7 @@ impl Systemd {
     pub(crate) async fn stop(self) -> Result<()> {
         self.daemon.kill().await?;
         let clear = || async {
-            let run = Run::new("unshare").args([
+            let run = Invocation::new("unshare").args([
                 "--mount",
                 "--propagation",
                 "private",

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
-use super::agent::{ADMIN_PORT, Agent, Metrics};
-use super::command::{Run, wait_for};
+use super::agent::{ADMIN_PORT, LabAgent, MetricsSnapshot};
+use super::command::{Invocation, wait_for};
 use super::netns::Host;
 use super::world::World;
 
@@ -37,12 +37,12 @@ impl Watch {
     }
 
     /// Returns the metrics of each running agent. Fails unless all respond.
-    pub(crate) async fn metrics(&self, agents: &[Agent]) -> Result<Vec<Metrics>> {
-        let running: Vec<&Agent> = agents.iter().filter(|agent| agent.is_running()).collect();
+    pub(crate) async fn metrics(&self, agents: &[LabAgent]) -> Result<Vec<MetricsSnapshot>> {
+        let running: Vec<&LabAgent> = agents.iter().filter(|agent| agent.is_running()).collect();
         let urls = running
             .iter()
             .map(|agent| format!("http://{}:{ADMIN_PORT}/metrics", agent.host.address));
-        let curl: Run = self.host.run("curl").args([
+        let curl: Invocation = self.host.run("curl").args([
             "-sS",
             "--fail",
             "--fail-early",
@@ -58,19 +58,19 @@ impl Watch {
             running.len(),
             answers.len()
         );
-        Ok(answers.into_iter().map(Metrics::parse).collect())
+        Ok(answers.into_iter().map(MetricsSnapshot::parse).collect())
     }
 
     /// Waits until each running agent counts `members`, including itself. Returns the time since
     /// `since`, and fails if it exceeds `limit`.
     pub(crate) async fn members(
         &self,
-        agents: &[Agent],
+        agents: &[LabAgent],
         members: usize,
         since: Instant,
         limit: Duration,
     ) -> Result<Duration> {
-        let counts = |now: &Metrics| now.total("darter_members") == members as u64;
+        let counts = |now: &MetricsSnapshot| now.total("darter_members") == members as u64;
         let all = || async {
             self.metrics(agents)
                 .await

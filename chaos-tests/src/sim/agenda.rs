@@ -6,7 +6,7 @@
 
 use std::collections::BinaryHeap;
 
-use super::event::Event;
+use super::event::SimEvent;
 
 /// Nanoseconds since the start of the run.
 pub type Nanos = u64;
@@ -25,19 +25,19 @@ const RING: u64 = 4096;
 
 /// The pending events. Events with the same time are returned in insertion order.
 pub struct Agenda {
-    present: BinaryHeap<Entry>,
+    present: BinaryHeap<AgendaEntry>,
     /// The index of the current moment.
     moment: u64,
-    ring: Vec<Vec<Entry>>,
+    ring: Vec<Vec<AgendaEntry>>,
     in_ring: usize,
-    far: BinaryHeap<Entry>,
+    far: BinaryHeap<AgendaEntry>,
     made: u64,
 }
 
-struct Entry {
+struct AgendaEntry {
     at: Nanos,
     number: u64,
-    event: Event,
+    event: SimEvent,
 }
 
 impl Default for Agenda {
@@ -55,10 +55,10 @@ impl Default for Agenda {
 
 impl Agenda {
     /// Schedules an event.
-    pub fn put(&mut self, at: Nanos, event: Event) {
+    pub fn put(&mut self, at: Nanos, event: SimEvent) {
         self.made += 1;
         let (entry, moment) = (
-            Entry {
+            AgendaEntry {
                 at,
                 number: self.made,
                 event,
@@ -76,7 +76,7 @@ impl Agenda {
     }
 
     /// Removes and returns the next event.
-    pub fn take(&mut self) -> Option<(Nanos, Event)> {
+    pub fn take(&mut self) -> Option<(Nanos, SimEvent)> {
         while self.present.is_empty() {
             let far = self.far.peek().map(|entry| entry.at >> MOMENT_BITS);
             self.moment = if self.in_ring > 0 {
@@ -105,26 +105,26 @@ impl Agenda {
     }
 }
 
-impl Ord for Entry {
+impl Ord for AgendaEntry {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         // Reversed, because `BinaryHeap` is a max-heap.
         (other.at, other.number).cmp(&(self.at, self.number))
     }
 }
 
-impl PartialOrd for Entry {
+impl PartialOrd for AgendaEntry {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Entry {
+impl PartialEq for AgendaEntry {
     fn eq(&self, other: &Self) -> bool {
         self.number == other.number
     }
 }
 
-impl Eq for Entry {}
+impl Eq for AgendaEntry {}
 
 #[cfg(test)]
 mod tests {
@@ -150,11 +150,11 @@ mod tests {
                 ];
                 agenda.put(
                     now + delay[rng.random_range(0..delay.len())],
-                    Event::Join(put),
+                    SimEvent::Join(put),
                 );
                 put += 1;
             }
-            let Some((at, Event::Join(number))) = agenda.take() else {
+            let Some((at, SimEvent::Join(number))) = agenda.take() else {
                 continue;
             };
             assert!(at >= now, "{at} after {now}");

@@ -1,22 +1,22 @@
 //! A node's client, which reads the layers in order, a few at a time. Later layers are prefetched
 //! as in the agent.
 
-use darter_swarm::ahead::Move;
+use darter_swarm::ahead::AheadAction;
 use darter_swarm::holdings::quarters;
-use darter_swarm::task::{ReaderId, Task};
+use darter_swarm::task::{Downloader, ReaderId};
 use darter_tracker::{Bitmap, PieceIndex, RegisterRequest, TaskId};
 use rand::RngExt as _;
 
 use super::agenda::Nanos;
-use super::event::{Event, Layer, NodeNumber};
+use super::event::{LayerNumber, NodeNumber, SimEvent};
 use super::node::PULSE;
 use super::plan;
-use super::world::{Content, Node, Pull, World};
+use super::world::{LayerContent, SimNode, SimPull, SimWorld};
 
 /// The client's only reader of a layer.
 const READER: ReaderId = ReaderId(1);
 
-impl World {
+impl SimWorld {
     /// Starts a client that has the manifest on its first layers.
     pub(super) fn join(&mut self, node: NodeNumber) {
         if node < self.scenario.holders {
@@ -30,14 +30,14 @@ impl World {
             .collect();
         self.nodes[node as usize].ahead.listed((), &manifest, now);
         self.read_on(node);
-        self.after(PULSE, Event::Pulse(node));
+        self.after(PULSE, SimEvent::Pulse(node));
     }
 
     /// Sets up a node that already holds the image or a prefix of each layer, and registers it with
     /// the homes. Its client requests nothing.
     fn hold(&mut self, node: NodeNumber) {
         let now = self.instant();
-        for (layer, Content { id, geometry }) in (0..).zip(self.layers.clone()) {
+        for (layer, LayerContent { id, geometry }) in (0..).zip(self.layers.clone()) {
             let mut have = Bitmap::new(geometry.pieces());
             let count = (f64::from(geometry.pieces()) * self.scenario.held).ceil() as u32;
             (0..count).for_each(|piece| _ = have.insert(PieceIndex(piece)));
@@ -51,7 +51,7 @@ impl World {
                     .register(this.id, request, now);
             }
         }
-        self.after(PULSE, Event::Pulse(node));
+        self.after(PULSE, SimEvent::Pulse(node));
     }
 
     /// Requests the next layers, up to the client's concurrency.
@@ -67,7 +67,7 @@ impl World {
             if this.asked == layers || reading >= usize::from(self.scenario.readers) {
                 break;
             }
-            let layer = this.asked as Layer;
+            let layer = this.asked as LayerNumber;
             self.begin_layer(node, layer);
             let this = &mut self.nodes[node as usize];
             this.asked += 1;
@@ -75,7 +75,7 @@ impl World {
             pull.asked = this
                 .ahead
                 .asked(&(), self.layers[layer as usize].id, true, (), instant);
-            let Some(have) = self.task(node, layer).map(Task::have) else {
+            let Some(have) = self.task(node, layer).map(Downloader::have) else {
                 return;
             };
             let (piece, complete) = (have.prefix(), have.is_full());
@@ -96,17 +96,17 @@ impl World {
     }
 
     /// Notes that the client has received a piece of a requested layer.
-    fn given(&mut self, node: NodeNumber, layer: Layer) {
-        let Node { pulls, ahead, .. } = &mut self.nodes[node as usize];
+    fn given(&mut self, node: NodeNumber, layer: LayerNumber) {
+        let SimNode { pulls, ahead, .. } = &mut self.nodes[node as usize];
         if let Some(asked) = pulls[layer as usize].asked {
             ahead.given(asked);
         }
     }
 
     /// Notes that the client has received the whole layer.
-    fn end_request(&mut self, node: NodeNumber, layer: Layer) {
+    fn end_request(&mut self, node: NodeNumber, layer: LayerNumber) {
         let now = self.instant();
-        let Node { pulls, ahead, .. } = &mut self.nodes[node as usize];
+        let SimNode { pulls, ahead, .. } = &mut self.nodes[node as usize];
         if let Some(asked) = pulls[layer as usize].asked.take() {
             ahead.done(asked, now);
         }
@@ -125,7 +125,7 @@ impl World {
             } else {
                 self.layers.len().min(this.asked + usize::from(most))
             };
-            (this.pulls.len()..end).for_each(|layer| self.begin_ahead(node, layer as Layer));
+            (this.pulls.len()..end).for_each(|layer| self.begin_ahead(node, layer as LayerNumber));
             return;
         }
         let now = self.instant();
@@ -143,15 +143,15 @@ impl World {
                     .then(|| u64::from(pieces) * u64::from(task.geometry().piece_size().bytes()))
             };
             match ahead.poll(lacks, now) {
-                Some(Move::Start { id, task, .. }) => {
-                    let Some(layer) = place(&task).map(|layer| layer as Layer) else {
+                Some(AheadAction::Start { id, task, .. }) => {
+                    let Some(layer) = place(&task).map(|layer| layer as LayerNumber) else {
                         continue;
                     };
                     self.begin_ahead(node, layer);
                     self.pull(node, layer).ahead = Some(id);
                 }
                 // The client has taken over the pull, which continues.
-                Some(Move::Stop { id }) => ahead.stopped(id, 0, now),
+                Some(AheadAction::Stop { id }) => ahead.stopped(id, 0, now),
                 None => break,
             }
         }
@@ -161,7 +161,7 @@ impl World {
         if std::mem::replace(&mut self.nodes[node as usize].looks_ahead, deadline) != deadline
             && let Some(at) = deadline
         {
-            self.agenda.put(at, Event::LookAhead(node, at));
+            self.agenda.put(at, SimEvent::LookAhead(node, at));
         }
     }
 
@@ -175,42 +175,42 @@ impl World {
     }
 
     /// Finishes a prefetch if its layer is complete.
-    pub(super) fn end_ahead(&mut self, node: NodeNumber, layer: Layer) {
+    pub(super) fn end_ahead(&mut self, node: NodeNumber, layer: LayerNumber) {
         let now = self.instant();
-        let complete = self.task(node, layer).is_some_and(Task::is_complete);
-        let Node { pulls, ahead, .. } = &mut self.nodes[node as usize];
+        let complete = self.task(node, layer).is_some_and(Downloader::is_complete);
+        let SimNode { pulls, ahead, .. } = &mut self.nodes[node as usize];
         if complete && let Some(id) = pulls[layer as usize].ahead.take() {
             ahead.ended(id, true, self.layers[layer as usize].geometry.length(), now);
             self.read_ahead(node);
         }
     }
 
-    fn begin_ahead(&mut self, node: NodeNumber, layer: Layer) {
+    fn begin_ahead(&mut self, node: NodeNumber, layer: LayerNumber) {
         self.begin_layer(node, layer);
         let now = self.instant();
         self.tell(node, layer, |task| task.handle_background(true, now));
     }
 
     /// Starts pulling a layer unless it has already started.
-    fn begin_layer(&mut self, node: NodeNumber, layer: Layer) {
+    fn begin_layer(&mut self, node: NodeNumber, layer: LayerNumber) {
         if usize::from(layer) < self.nodes[node as usize].pulls.len() {
             return;
         }
         let (now, seed, ranks) = (self.instant(), self.rng.random(), &self.ranks);
-        let Content { id, geometry } = self.layers[layer as usize];
+        let LayerContent { id, geometry } = self.layers[layer as usize];
         let (have, this) = (
             Bitmap::new(geometry.pieces()),
             &mut self.nodes[node as usize],
         );
         self.cores[node as usize].begin((id, geometry), have, this.ranked(ranks, layer), seed, now);
-        this.pulls.push(Pull::default());
+        this.pulls.push(SimPull::default());
         self.with(node, |_| ());
     }
 
     /// Delivers the available pieces to the client.
-    pub(super) fn client_reads(&mut self, node: NodeNumber, layer: Layer) {
+    pub(super) fn client_reads(&mut self, node: NodeNumber, layer: LayerNumber) {
         let now = self.now;
-        let Some(have) = self.task(node, layer).map(Task::have) else {
+        let Some(have) = self.task(node, layer).map(Downloader::have) else {
             return;
         };
         let (next, complete) = (have.prefix(), have.is_full());

@@ -3,9 +3,9 @@
 use rand::RngExt as _;
 
 use super::agenda::{MILLISECOND, Nanos, SECOND};
-use super::event::{Event, NodeNumber};
+use super::event::{NodeNumber, SimEvent};
 use super::plan;
-use super::world::World;
+use super::world::SimWorld;
 
 /// The time for gossip to reach all members.
 pub(super) const GOSSIP: Nanos = 500 * MILLISECOND;
@@ -22,7 +22,7 @@ const SILENT_RECEIVER: Nanos = 500 * MILLISECOND;
 /// The duration of a freeze.
 const FROZEN_FOR: Nanos = 20 * SECOND;
 
-impl World {
+impl SimWorld {
     /// Injects the planned faults once the first node has half of the image.
     pub(super) fn middle(&mut self, node: NodeNumber) {
         if self.disturbed || self.plan.killed.is_empty() && self.plan.frozen.is_empty() {
@@ -42,11 +42,11 @@ impl World {
         }
         self.disturbed = true;
         for node in self.plan.killed.clone() {
-            self.after(0, Event::Kill(node));
+            self.after(0, SimEvent::Kill(node));
         }
         for node in self.plan.frozen.clone() {
-            self.after(0, Event::Freeze(node, true));
-            self.after(FROZEN_FOR, Event::Freeze(node, false));
+            self.after(0, SimEvent::Freeze(node, true));
+            self.after(FROZEN_FOR, SimEvent::Freeze(node, false));
         }
     }
 
@@ -67,8 +67,8 @@ impl World {
         for other in 0..self.nodes.len() as NodeNumber {
             if self.nodes[other as usize].alive {
                 let noticed = self.rng.random_range(DETECTED);
-                self.after(noticed, Event::Gone(other, node));
-                self.after(IDLE, Event::Parted(other, node));
+                self.after(noticed, SimEvent::Gone(other, node));
+                self.after(IDLE, SimEvent::Parted(other, node));
             }
         }
     }
@@ -80,7 +80,7 @@ impl World {
         if frozen {
             this.frozen = Some(Vec::new());
             for other in 0..self.nodes.len() as NodeNumber {
-                self.after(IDLE, Event::Parted(other, node));
+                self.after(IDLE, SimEvent::Parted(other, node));
             }
         } else {
             for event in this.frozen.take().into_iter().flatten() {

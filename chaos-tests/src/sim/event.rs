@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use darter_swarm::node::Message;
+use darter_swarm::node::NodeMessage;
 use darter_swarm::task::RunId;
 use darter_swarm::upload::Ticket;
 use darter_tracker::PieceRange;
@@ -14,11 +14,11 @@ use super::links::FlowId;
 pub type NodeNumber = u32;
 
 /// The index of a layer.
-pub type Layer = u16;
+pub type LayerNumber = u16;
 
 /// An event. The first node in a variant is the one that it happens to.
 #[derive(Debug)]
-pub enum Event {
+pub enum SimEvent {
     /// A client requests the image.
     Join(NodeNumber),
     /// A node's timer fires.
@@ -28,15 +28,15 @@ pub enum Event {
     /// The prefetch timer fires.
     LookAhead(NodeNumber, Nanos),
     /// A message about a layer arrives from another node.
-    Said(NodeNumber, NodeNumber, Layer, Message),
+    Said(NodeNumber, NodeNumber, LayerNumber, NodeMessage),
     /// Another node has not responded to the message with this number.
-    Unanswered(NodeNumber, NodeNumber, Layer, u64),
+    Unanswered(NodeNumber, NodeNumber, LayerNumber, u64),
     /// The connection to another node has died.
     Parted(NodeNumber, NodeNumber),
     /// A node's announcement of new pieces reaches its neighbours.
-    Have(NodeNumber, Layer, Rc<[NodeNumber]>, Rc<[PieceRange]>),
+    Have(NodeNumber, LayerNumber, Rc<[NodeNumber]>, Rc<[PieceRange]>),
     /// The same announcement reaches one neighbour late.
-    HaveLate(NodeNumber, NodeNumber, Layer, Rc<[PieceRange]>),
+    HaveLate(NodeNumber, NodeNumber, LayerNumber, Rc<[PieceRange]>),
     /// An offered turn expires, unless the peer has responded.
     Lapsed(NodeNumber, Ticket),
     /// A chunk has left a node or the registry.
@@ -46,7 +46,7 @@ pub enum Event {
     /// The receiver has acknowledged a whole piece.
     Acknowledged(NodeNumber, Ticket),
     /// The registry starts to respond.
-    RegistryAnswers(NodeNumber, Layer, RunId),
+    RegistryAnswers(NodeNumber, LayerNumber, RunId),
     /// Gossip reports that a member is down.
     Gone(NodeNumber, NodeNumber),
     /// The node dies.
@@ -55,7 +55,7 @@ pub enum Event {
     Freeze(NodeNumber, bool),
 }
 
-impl Event {
+impl SimEvent {
     /// Returns the affected node, or `None` for events of links and neighbours.
     #[must_use]
     pub fn node(&self) -> Option<NodeNumber> {

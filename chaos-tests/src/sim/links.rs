@@ -32,7 +32,7 @@ pub struct FlowId {
 
 /// The payload of a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cargo {
+pub enum FlowPayload {
     /// A piece from a peer.
     Piece {
         /// The layer's index.
@@ -59,7 +59,7 @@ pub struct Flow {
     /// The receiver.
     pub to: u32,
     /// The payload.
-    pub cargo: Cargo,
+    pub cargo: FlowPayload,
     /// Bytes that may be sent so far.
     pub allowed: u64,
     /// Bytes sent.
@@ -70,22 +70,22 @@ pub struct Flow {
 }
 
 #[derive(Default)]
-struct Out {
+struct Uplink {
     bits_per_second: u64,
     turns: VecDeque<FlowId>,
     sending: Option<(FlowId, u64)>,
     stopped: bool,
 }
 
-struct In {
+struct Downlink {
     bits_per_second: u64,
     free_at: Nanos,
 }
 
 /// All links and flows.
 pub struct Links {
-    outs: Vec<Out>,
-    ins: Vec<In>,
+    outs: Vec<Uplink>,
+    ins: Vec<Downlink>,
     flows: Vec<(u32, Option<Flow>)>,
     free: Vec<u32>,
     chunk: u64,
@@ -100,7 +100,7 @@ pub struct Sending {
 }
 
 /// A chunk that has left its sender.
-pub struct Left {
+pub struct SentChunk {
     /// The chunk's flow.
     pub flow: FlowId,
     /// The chunk's size.
@@ -127,11 +127,11 @@ impl Links {
 
     /// Adds an endpoint and returns its index.
     pub fn add(&mut self, out_bits_per_second: u64, in_bits_per_second: u64) -> u32 {
-        self.outs.push(Out {
+        self.outs.push(Uplink {
             bits_per_second: out_bits_per_second,
-            ..Out::default()
+            ..Uplink::default()
         });
-        self.ins.push(In {
+        self.ins.push(Downlink {
             bits_per_second: in_bits_per_second,
             free_at: 0,
         });
@@ -139,7 +139,7 @@ impl Links {
     }
 
     /// Opens a flow that may send `allowed` bytes.
-    pub fn open(&mut self, from: u32, to: u32, allowed: u64, cargo: Cargo) -> FlowId {
+    pub fn open(&mut self, from: u32, to: u32, allowed: u64, cargo: FlowPayload) -> FlowId {
         let flow = Flow {
             from,
             to,
@@ -248,7 +248,7 @@ impl Links {
     }
 
     /// Completes the chunk that `place` was sending. Returns `None` if its flow is closed.
-    pub fn left(&mut self, place: u32, latency: Nanos, now: Nanos) -> Option<Left> {
+    pub fn left(&mut self, place: u32, latency: Nanos, now: Nanos) -> Option<SentChunk> {
         let (id, bytes) = self.outs[place as usize].sending.take()?;
         let flow = self.flow_mut(id)?;
         flow.sent += bytes;
@@ -256,7 +256,7 @@ impl Links {
         self.line_up(id);
         let way = &mut self.ins[to];
         way.free_at = way.free_at.max(now + latency) + takes(bytes, way.bits_per_second);
-        Some(Left {
+        Some(SentChunk {
             flow: id,
             bytes,
             arrives: way.free_at,
@@ -345,7 +345,7 @@ mod tests {
         let fast = links.add(8_000_000, 8_000_000);
         let slow = links.add(8_000_000, 800_000);
         let other = links.add(8_000_000, 8_000_000);
-        let cargo = Cargo::Run {
+        let cargo = FlowPayload::Run {
             layer: 0,
             run: RunId(1),
         };
@@ -365,7 +365,7 @@ mod tests {
         const MIB: u64 = 1 << 20;
         let mut links = Links::new(MIB, 0);
         let from = links.add(8_000_000, 8_000_000);
-        let cargo = Cargo::Run {
+        let cargo = FlowPayload::Run {
             layer: 0,
             run: RunId(1),
         };

@@ -2,8 +2,8 @@
 
 use std::rc::Rc;
 
-use darter_swarm::node::{Message, Node as Core, Output};
-use darter_swarm::task::{Action, Task};
+use darter_swarm::node::{Node as Core, NodeMessage, NodeOutput};
+use darter_swarm::task::{Action, Downloader};
 use darter_swarm::times;
 use darter_swarm::wire::Call;
 use darter_tracker::{ErrorKind, PieceIndex, PieceRange, TaskId};
@@ -12,9 +12,9 @@ use serde::Serialize;
 
 use super::agenda::{Nanos, SECOND};
 use super::disturb::GOSSIP;
-use super::event::{Event, Layer, NodeNumber};
+use super::event::{LayerNumber, NodeNumber, SimEvent};
 use super::plan::{self, Character};
-use super::world::{PACKET_BYTES, Run, World};
+use super::world::{PACKET_BYTES, SimRun, SimWorld};
 
 /// The interval of liveness checks, as in an agent.
 pub(super) const PULSE: Nanos = times::PULSE.as_nanos() as Nanos;
@@ -33,12 +33,12 @@ fn bytes_of(message: &impl Serialize) -> u64 {
     postcard::experimental::serialized_size(message).unwrap_or(0) as u64
 }
 
-impl World {
-    pub(super) fn happen_to_node(&mut self, event: Event) {
+impl SimWorld {
+    pub(super) fn happen_to_node(&mut self, event: SimEvent) {
         let now = self.instant();
         match event {
-            Event::Join(node) => self.join(node),
-            Event::Wake(node, at) => {
+            SimEvent::Join(node) => self.join(node),
+            SimEvent::Wake(node, at) => {
                 let wake = &mut self.nodes[node as usize].wake;
                 if *wake == at {
                     // Clear the timer, so that the next one is scheduled even for the same time.
@@ -46,26 +46,33 @@ impl World {
                     self.with(node, |core| core.handle_timeout(now));
                 }
             }
-            Event::Pulse(node) => self.pulse(node),
-            Event::LookAhead(node, at) => self.look_ahead(node, at),
-            Event::Said(node, from, layer, message) => self.said(node, from, layer, message),
-            Event::Unanswered(node, by, layer, number) => {
+            SimEvent::Pulse(node) => self.pulse(node),
+            SimEvent::LookAhead(node, at) => self.look_ahead(node, at),
+            SimEvent::Said(node, from, layer, message) => self.said(node, from, layer, message),
+            SimEvent::Unanswered(node, by, layer, number) => {
                 let (by, task) = (self.nodes[by as usize].id, self.layers[layer as usize].id);
                 self.with(node, |core| core.handle_unanswered(by, &task, number, now));
             }
-            Event::Parted(node, peer) => {
+            SimEvent::Parted(node, peer) => {
                 if !self.nodes[peer as usize].shows_life() {
                     let peer = self.nodes[peer as usize].id;
                     self.with(node, |core| core.handle_parted(peer, now));
                 }
             }
-            Event::HaveLate(node, from, layer, pieces) => self.have_one(node, from, layer, &pieces),
-            Event::Lapsed(node, ticket) => self.with(node, |core| core.handle_lapsed(ticket, now)),
-            Event::ChunkArrived(node, flow, bytes) => self.chunk_arrived(node, flow, bytes),
-            Event::Acknowledged(node, ticket) => self.acknowledged(node, ticket),
-            Event::RegistryAnswers(node, layer, run) => self.registry_answers(node, layer, run),
-            Event::Gone(node, other) => self.gone(node, other),
-            Event::ChunkLeft(_) | Event::Kill(_) | Event::Freeze(..) | Event::Have(..) => {}
+            SimEvent::HaveLate(node, from, layer, pieces) => {
+                self.have_one(node, from, layer, &pieces)
+            }
+            SimEvent::Lapsed(node, ticket) => {
+                self.with(node, |core| core.handle_lapsed(ticket, now))
+            }
+            SimEvent::ChunkArrived(node, flow, bytes) => self.chunk_arrived(node, flow, bytes),
+            SimEvent::Acknowledged(node, ticket) => self.acknowledged(node, ticket),
+            SimEvent::RegistryAnswers(node, layer, run) => self.registry_answers(node, layer, run),
+            SimEvent::Gone(node, other) => self.gone(node, other),
+            SimEvent::ChunkLeft(_)
+            | SimEvent::Kill(_)
+            | SimEvent::Freeze(..)
+            | SimEvent::Have(..) => {}
         }
     }
 
@@ -79,12 +86,17 @@ impl World {
             .wake()
             .map_or(Nanos::MAX, |wake| self.nanos(wake).max(self.now));
         if std::mem::replace(&mut self.nodes[node as usize].wake, wake) != wake {
-            self.agenda.put(wake, Event::Wake(node, wake));
+            self.agenda.put(wake, SimEvent::Wake(node, wake));
         }
     }
 
     /// Does the same for one layer's task, for input from the registry or a reader.
-    pub(super) fn tell(&mut self, node: NodeNumber, layer: Layer, tell: impl FnOnce(&mut Task)) {
+    pub(super) fn tell(
+        &mut self,
+        node: NodeNumber,
+        layer: LayerNumber,
+        tell: impl FnOnce(&mut Downloader),
+    ) {
         let (task, now) = (self.layers[layer as usize].id, self.instant());
         self.with(node, |core| core.tell(&task, now, tell));
     }
@@ -95,7 +107,7 @@ impl World {
         core.handle_pulse(|peer| nodes[plan::number(peer) as usize].shows_life(), now);
         self.compare_homes(node);
         self.forsake_the_silent(node);
-        self.after(PULSE, Event::Pulse(node));
+        self.after(PULSE, SimEvent::Pulse(node));
     }
 
     /// Lets a node's home compare its state with other homes.
@@ -111,21 +123,27 @@ impl World {
                 .iter()
                 .position(|layer| layer.id == *task)
                 .unwrap_or_default();
-            this.ranked(ranks, layer as Layer)
+            this.ranked(ranks, layer as LayerNumber)
                 .filter(|other| *other != this.id)
                 .collect()
         };
         self.cores[node as usize].compare_homes(rank, now);
     }
 
-    fn said(&mut self, node: NodeNumber, from: NodeNumber, layer: Layer, message: Message) {
-        if matches!(message, Message::Ask(_))
+    fn said(
+        &mut self,
+        node: NodeNumber,
+        from: NodeNumber,
+        layer: LayerNumber,
+        message: NodeMessage,
+    ) {
+        if matches!(message, NodeMessage::Ask(_))
             && self.nodes[node as usize].plan.character == Character::Lazy
         {
             return;
         }
-        let called = matches!(message, Message::Call(..));
-        if matches!(&message, Message::Call(_, call) if matches!(**call, Call::Register(_))) {
+        let called = matches!(message, NodeMessage::Call(..));
+        if matches!(&message, NodeMessage::Call(_, call) if matches!(**call, Call::Register(_))) {
             self.teach(node, layer);
         }
         let (peer, task, now) = (
@@ -141,7 +159,7 @@ impl World {
     }
 
     /// Passes gossip about a layer to a node's home.
-    fn teach(&mut self, node: NodeNumber, layer: Layer) {
+    fn teach(&mut self, node: NodeNumber, layer: LayerNumber) {
         let (content, now, seed) = (
             &self.layers[layer as usize],
             self.instant(),
@@ -162,18 +180,21 @@ impl World {
     pub(super) fn have(
         &mut self,
         from: NodeNumber,
-        layer: Layer,
+        layer: LayerNumber,
         peers: &[NodeNumber],
         pieces: &Rc<[PieceRange]>,
     ) {
         for peer in peers {
             if self.scenario.loss > 0.0 && self.rng.random_bool(self.scenario.loss) {
                 let delay = self.delay();
-                self.after(delay, Event::HaveLate(*peer, from, layer, pieces.clone()));
+                self.after(
+                    delay,
+                    SimEvent::HaveLate(*peer, from, layer, pieces.clone()),
+                );
             } else if self.nodes[*peer as usize].shows_life() {
                 self.have_one(*peer, from, layer, pieces);
             } else if self.nodes[*peer as usize].frozen.is_some() {
-                self.after(0, Event::HaveLate(*peer, from, layer, pieces.clone()));
+                self.after(0, SimEvent::HaveLate(*peer, from, layer, pieces.clone()));
             }
         }
     }
@@ -182,7 +203,7 @@ impl World {
         &mut self,
         node: NodeNumber,
         from: NodeNumber,
-        layer: Layer,
+        layer: LayerNumber,
         pieces: &[PieceRange],
     ) {
         let (now, from, task) = (
@@ -193,18 +214,18 @@ impl World {
         self.with(node, |core| core.handle_have(from, &task, pieces, now));
     }
 
-    fn carry_out(&mut self, node: NodeNumber, output: Output) {
+    fn carry_out(&mut self, node: NodeNumber, output: NodeOutput) {
         let layer_of = |task: &TaskId| {
             self.layers
                 .iter()
                 .position(|layer| layer.id == *task)
-                .unwrap_or_default() as Layer
+                .unwrap_or_default() as LayerNumber
         };
         match output {
-            Output::Send { to, task, message } => {
+            NodeOutput::Send { to, task, message } => {
                 self.say(node, plan::number(to), layer_of(&task), message)
             }
-            Output::Have {
+            NodeOutput::Have {
                 peers,
                 task,
                 pieces,
@@ -218,18 +239,18 @@ impl World {
                 );
                 self.after(
                     latency,
-                    Event::Have(node, layer, peers.collect(), pieces.into()),
+                    SimEvent::Have(node, layer, peers.collect(), pieces.into()),
                 );
             }
-            Output::Announce(task, quarters) => {
+            NodeOutput::Announce(task, quarters) => {
                 let layer = layer_of(&task);
                 self.gossip[layer as usize].push((self.now + GOSSIP, node, quarters));
             }
-            Output::Registry(task, action) => {
+            NodeOutput::Registry(task, action) => {
                 let layer = layer_of(&task);
                 match action {
                     Action::Fetch { run, pieces } => {
-                        let fetched = Run {
+                        let fetched = SimRun {
                             pieces,
                             credit: 0,
                             flow: None,
@@ -243,7 +264,7 @@ impl World {
                     _ => self.tally.fallbacks += 1,
                 }
             }
-            Output::Serve {
+            NodeOutput::Serve {
                 ticket,
                 to,
                 task,
@@ -252,24 +273,28 @@ impl World {
                 let layer = layer_of(&task);
                 self.serve(node, ticket, (plan::number(to), layer, piece));
             }
-            Output::Stop(ticket) => self.stop_serving(node, ticket),
+            NodeOutput::Stop(ticket) => self.stop_serving(node, ticket),
         }
     }
 
-    fn say(&mut self, node: NodeNumber, to: NodeNumber, layer: Layer, message: Message) {
+    fn say(&mut self, node: NodeNumber, to: NodeNumber, layer: LayerNumber, message: NodeMessage) {
         // The homes whose load this message counts towards.
         let (both, now) = ([node, to], self.now);
         let (bytes, homes) = match &message {
-            Message::Call(_, call) if matches!(**call, Call::Compare(_)) => {
+            NodeMessage::Call(_, call) if matches!(**call, Call::Compare(_)) => {
                 (bytes_of(call), &both[..])
             }
-            Message::Call(_, call) => (bytes_of(call), &both[1..]),
-            Message::Reply(_, reply) => (bytes_of(reply), &both[..1]),
-            Message::Offer(_, offer) | Message::Offered(_, offer) => (bytes_of(offer), &[][..]),
-            Message::Ask(holds) => (bytes_of(&(self.layers[layer as usize].id, holds)), &[][..]),
-            Message::Turn(..) | Message::Take(..) => (TURN_BYTES, &[][..]),
-            Message::NoTurn(_) | Message::NoPiece(..) => (1, &[][..]),
-            Message::Leave | Message::Pass(_) | Message::Cancel(_) => (0, &[][..]),
+            NodeMessage::Call(_, call) => (bytes_of(call), &both[1..]),
+            NodeMessage::Reply(_, reply) => (bytes_of(reply), &both[..1]),
+            NodeMessage::Offer(_, offer) | NodeMessage::Offered(_, offer) => {
+                (bytes_of(offer), &[][..])
+            }
+            NodeMessage::Ask(holds) => {
+                (bytes_of(&(self.layers[layer as usize].id, holds)), &[][..])
+            }
+            NodeMessage::Turn(..) | NodeMessage::Take(..) => (TURN_BYTES, &[][..]),
+            NodeMessage::NoTurn(_) | NodeMessage::NoPiece(..) => (1, &[][..]),
+            NodeMessage::Leave | NodeMessage::Pass(_) | NodeMessage::Cancel(_) => (0, &[][..]),
         };
         for home in homes {
             self.nodes[*home as usize]
@@ -277,25 +302,25 @@ impl World {
                 .note(bytes + PACKET_BYTES, now);
         }
         match &message {
-            Message::Call(..) => self.tally.calls += 1,
-            Message::Ask(_) => self.tally.asked += 1,
-            Message::Pass(_) => self.tally.declined += 1,
-            Message::NoTurn(None) => self.tally.busy += 1,
-            Message::Turn(ticket, _) => self.after(
+            NodeMessage::Call(..) => self.tally.calls += 1,
+            NodeMessage::Ask(_) => self.tally.asked += 1,
+            NodeMessage::Pass(_) => self.tally.declined += 1,
+            NodeMessage::NoTurn(None) => self.tally.busy += 1,
+            NodeMessage::Turn(ticket, _) => self.after(
                 times::GONE.as_nanos() as Nanos,
-                Event::Lapsed(node, *ticket),
+                SimEvent::Lapsed(node, *ticket),
             ),
             _ => {}
         }
         if let Some(number) = message.awaited() {
-            let fails = if matches!(message, Message::Offer(..)) {
+            let fails = if matches!(message, NodeMessage::Offer(..)) {
                 HANDSHAKE_FAILS
             } else {
                 CALL_FAILS
             };
-            self.after(fails, Event::Unanswered(node, to, layer, number));
+            self.after(fails, SimEvent::Unanswered(node, to, layer, number));
         }
-        self.send(bytes, Event::Said(to, node, layer, message));
+        self.send(bytes, SimEvent::Said(to, node, layer, message));
     }
 
     /// Handles a piece from a peer.
@@ -303,7 +328,7 @@ impl World {
         &mut self,
         node: NodeNumber,
         from: NodeNumber,
-        layer: Layer,
+        layer: LayerNumber,
         piece: PieceIndex,
     ) {
         let (now, content) = (self.instant(), &self.layers[layer as usize]);
@@ -331,11 +356,11 @@ impl World {
     }
 
     /// Advances the client after a layer has gained pieces.
-    pub(super) fn came(&mut self, node: NodeNumber, layer: Layer) {
+    pub(super) fn came(&mut self, node: NodeNumber, layer: LayerNumber) {
         self.client_reads(node, layer);
         self.end_ahead(node, layer);
         // Count the bytes that the node holds behind a gap and cannot deliver yet.
-        let behind = |task: &Task| {
+        let behind = |task: &Downloader| {
             let have = task.have();
             u64::from(have.count() - have.prefix())
                 * u64::from(task.geometry().piece_size().bytes())

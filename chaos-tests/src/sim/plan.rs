@@ -27,7 +27,7 @@ pub enum Character {
 
 /// The plan for one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Planned {
+pub struct PlannedNode {
     /// The time at which its client requests the image, in nanoseconds.
     pub begins: Nanos,
     /// Its uplink rate in bits per second.
@@ -40,16 +40,16 @@ pub struct Planned {
 
 /// All random choices of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Plan {
+pub struct SimPlan {
     /// The nodes, by index.
-    pub nodes: Vec<Planned>,
+    pub nodes: Vec<PlannedNode>,
     /// The nodes that are killed mid-pull.
     pub killed: Vec<NodeNumber>,
     /// The nodes that freeze mid-pull.
     pub frozen: Vec<NodeNumber>,
 }
 
-impl Plan {
+impl SimPlan {
     /// Draws a plan.
     #[must_use]
     pub fn draw(scenario: &Scenario, rng: &mut StdRng) -> Self {
@@ -62,8 +62,8 @@ impl Plan {
         };
         let slow = deal(scenario.slow, rng);
         let unfit = deal(scenario.lying + scenario.lazy, rng);
-        let mut nodes: Vec<Planned> = (0..scenario.nodes)
-            .map(|number| Planned {
+        let mut nodes: Vec<PlannedNode> = (0..scenario.nodes)
+            .map(|number| PlannedNode {
                 begins: rng.random_range(0..=scenario.join.as_nanos() as Nanos),
                 out: scenario.rate,
                 character: Character::Honest,

@@ -5,11 +5,11 @@ use serde::{Deserialize, Serialize};
 use super::agenda::{Nanos, SECOND};
 use super::links::takes;
 use super::scenario::Scenario;
-use super::world::World;
+use super::world::SimWorld;
 
 /// The counters of a run.
 #[derive(Clone, Debug, Default)]
-pub struct Tally {
+pub struct SimCounters {
     /// Blob bytes sent by the registry.
     pub registry_bytes: u64,
     /// Blob bytes sent by each initial holder.
@@ -44,7 +44,7 @@ pub struct Tally {
 
 /// The result of a run. Times are virtual seconds since the earliest possible client start.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Report {
+pub struct SimReport {
     /// The scenario of the run.
     pub scenario: Scenario,
     /// Clients that finished.
@@ -103,10 +103,10 @@ pub struct Report {
     pub events: u64,
 }
 
-impl Report {
+impl SimReport {
     /// Builds the report of a finished world.
     #[must_use]
-    pub fn of(world: &World) -> Self {
+    pub fn of(world: &SimWorld) -> Self {
         let (scenario, tally) = (&world.scenario, &world.tally);
         let mut done: Vec<Nanos> = world.nodes.iter().filter_map(|node| node.done).collect();
         done.sort_unstable();
@@ -173,7 +173,7 @@ impl Report {
 
 /// Returns the fluid bound. The holders or the registry must send one copy, the last starter must
 /// receive one, and all uplinks together must carry one per node.
-fn bound(world: &World) -> Nanos {
+fn bound(world: &SimWorld) -> Nanos {
     let scenario = &world.scenario;
     let bytes = scenario.bytes();
     let last = world

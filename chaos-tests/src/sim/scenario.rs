@@ -263,13 +263,13 @@ mod tests {
     use clap::Parser;
 
     #[derive(Parser)]
-    struct Line {
+    struct ScenarioArgs {
         #[command(flatten)]
         scenario: Scenario,
     }
 
     fn parse(args: &[&str]) -> Scenario {
-        Line::try_parse_from(std::iter::once(&"sim").chain(args))
+        ScenarioArgs::try_parse_from(std::iter::once(&"sim").chain(args))
             .expect("these are good options")
             .scenario
     }

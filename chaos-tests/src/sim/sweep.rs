@@ -8,14 +8,14 @@ use anyhow::{Context as _, Result, bail};
 use plotters::prelude::*;
 use serde_json::Value;
 
-use super::report::Report;
+use super::report::SimReport;
 use super::scenario::Scenario;
 
 /// Size of a plot in pixels.
 const PLOT: (u32, u32) = (720, 420);
 
 /// Extracts a value from a report.
-type Curve = fn(&Report) -> f64;
+type Curve = fn(&SimReport) -> f64;
 
 /// The curves to plot against the swept option.
 const CURVES: [(&str, Curve); 3] = [
@@ -51,7 +51,7 @@ pub fn run(
         "option,value,seed,bound_s,last,p99,p50,egress,registry_requests,control,wasted,fallbacks,\
          first_byte_p50_s,first_byte_max_s,stall_p50_s,stall_max_s\n",
     );
-    let mut points: Vec<(f64, Report)> = Vec::new();
+    let mut points: Vec<(f64, SimReport)> = Vec::new();
     for (position, (value, scenario)) in scenarios.iter().enumerate() {
         for seed in scenario.seed..scenario.seed + seeds {
             let report = super::play(
@@ -110,7 +110,7 @@ fn plot(
     file: &Path,
     option: &str,
     labels: &[&str],
-    points: &[(f64, Report)],
+    points: &[(f64, SimReport)],
 ) -> Result<(), Box<dyn std::error::Error>> {
     let root = SVGBackend::new(file, PLOT).into_drawing_area();
     root.fill(&WHITE)?;

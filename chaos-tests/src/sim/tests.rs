@@ -7,11 +7,11 @@ use super::*;
 
 fn scenario(change: impl FnOnce(&mut Scenario)) -> Scenario {
     #[derive(clap::Parser)]
-    struct Line {
+    struct TestArgs {
         #[command(flatten)]
         scenario: Scenario,
     }
-    let mut scenario = <Line as clap::Parser>::parse_from(["sim"]).scenario;
+    let mut scenario = <TestArgs as clap::Parser>::parse_from(["sim"]).scenario;
     (
         scenario.nodes,
         scenario.image,
@@ -23,7 +23,7 @@ fn scenario(change: impl FnOnce(&mut Scenario)) -> Scenario {
     scenario
 }
 
-fn of(scenario: &Scenario) -> Report {
+fn of(scenario: &Scenario) -> SimReport {
     play(scenario, &mut |_, _| ())
 }
 
@@ -183,8 +183,8 @@ fn a_node_alone_reads_as_fast_as_its_link() {
 
 #[test]
 fn nobody_else_suffers_from_the_dead_the_frozen_the_lying_and_the_lazy() {
-    type Change = fn(&mut Scenario);
-    let cases: [(&str, Change); 4] = [
+    type ScenarioChange = fn(&mut Scenario);
+    let cases: [(&str, ScenarioChange); 4] = [
         ("dead", |it| it.kill = 4),
         ("frozen", |it| it.freeze = 4),
         ("lying", |it| it.lying = 0.2),

@@ -7,11 +7,11 @@ use anyhow::{Context as _, Result, bail};
 use serde::{Deserialize, Serialize};
 
 use super::agenda::{Nanos, SECOND};
-use super::event::{Event, NodeNumber};
-use super::plan::Plan;
-use super::report::Report;
+use super::event::{NodeNumber, SimEvent};
+use super::plan::SimPlan;
+use super::report::SimReport;
 use super::scenario::Scenario;
-use super::world::World;
+use super::world::SimWorld;
 
 /// The first line of a recording.
 #[derive(Debug, Serialize, Deserialize)]
@@ -19,7 +19,7 @@ struct Head {
     /// The scenario of the run.
     scenario: Scenario,
     /// The random choices from its seed.
-    plan: Plan,
+    plan: SimPlan,
 }
 
 /// Selects the events to show during a replay.
@@ -34,7 +34,7 @@ pub struct Filter {
 }
 
 impl Filter {
-    fn shows(&self, at: Nanos, event: &Event) -> bool {
+    fn shows(&self, at: Nanos, event: &SimEvent) -> bool {
         let second = at as f64 / SECOND as f64;
         self.node.is_none_or(|node| event.node() == Some(node)) && second >= self.from
     }
@@ -49,8 +49,8 @@ impl Filter {
 ///
 /// # Errors
 /// Fails, and abandons the run, if the recording cannot be written.
-pub fn record(scenario: &Scenario, to: &mut impl Write) -> Result<Report> {
-    let mut world = World::new(scenario);
+pub fn record(scenario: &Scenario, to: &mut impl Write) -> Result<SimReport> {
+    let mut world = SimWorld::new(scenario);
     let head = Head {
         scenario: scenario.clone(),
         plan: world.plan.clone(),
@@ -61,7 +61,7 @@ pub fn record(scenario: &Scenario, to: &mut impl Write) -> Result<Report> {
         world.happen(event);
     }
     to.flush()?;
-    Ok(Report::of(&world))
+    Ok(SimReport::of(&world))
 }
 
 /// Replays a recording and passes the events that match `filter` to `show`. Returns no report if
@@ -73,7 +73,7 @@ pub fn replay(
     from: impl BufRead,
     filter: Filter,
     mut show: impl FnMut(&str),
-) -> Result<Option<Report>> {
+) -> Result<Option<SimReport>> {
     let mut lines = from.lines();
     let first = lines.next().context("the record is empty")??;
     let head: Head =
@@ -81,7 +81,7 @@ pub fn replay(
     head.scenario
         .check()
         .map_err(|problems| anyhow::anyhow!("{}", problems.join("; ")))?;
-    let mut world = World::new(&head.scenario);
+    let mut world = SimWorld::new(&head.scenario);
     if world.plan != head.plan {
         bail!("this seed yields a different plan than the recorded one");
     }
@@ -104,10 +104,10 @@ pub fn replay(
     }
     match lines.next().transpose()? {
         Some(recorded) => bail!("the run ends before the record does:\n  {recorded}"),
-        None => Ok(Some(Report::of(&world))),
+        None => Ok(Some(SimReport::of(&world))),
     }
 }
 
-fn line(at: Nanos, event: &Event) -> String {
+fn line(at: Nanos, event: &SimEvent) -> String {
     format!("{}.{:09} {event:?}", at / SECOND, at % SECOND)
 }

@@ -7,9 +7,9 @@ use rand::RngExt as _;
 use std::time::Duration;
 
 use super::agenda::Nanos;
-use super::event::{Event, Layer, NodeNumber};
-use super::links::{Cargo, FlowId};
-use super::world::World;
+use super::event::{LayerNumber, NodeNumber, SimEvent};
+use super::links::{FlowId, FlowPayload};
+use super::world::SimWorld;
 
 /// Bytes that a registry connection buffers ahead of its reader. The agent's socket buffers are
 /// small.
@@ -24,14 +24,14 @@ const REQUEST_BYTES: u64 = 800;
 /// The size of a piece's header: digest, signer and signature.
 const PROOF_BYTES: u64 = 160;
 
-impl World {
+impl SimWorld {
     // === peers ===
 
     pub(super) fn serve(
         &mut self,
         node: NodeNumber,
         ticket: Ticket,
-        (to, layer, piece): (NodeNumber, Layer, PieceIndex),
+        (to, layer, piece): (NodeNumber, LayerNumber, PieceIndex),
     ) {
         let bytes = u64::from(self.layers[layer as usize].geometry.piece_length(piece));
         self.tally.control_bytes += PROOF_BYTES;
@@ -39,7 +39,7 @@ impl World {
             node,
             to,
             bytes,
-            Cargo::Piece {
+            FlowPayload::Piece {
                 layer,
                 piece,
                 ticket,
@@ -71,7 +71,7 @@ impl World {
     /// Starts an endpoint's next chunk if its uplink is idle.
     pub(super) fn begin(&mut self, place: NodeNumber) {
         if let Some(sending) = self.links.begin(place, self.now) {
-            self.agenda.put(sending.until, Event::ChunkLeft(place));
+            self.agenda.put(sending.until, SimEvent::ChunkLeft(place));
         }
     }
 
@@ -86,7 +86,7 @@ impl World {
             if let Some(flow) = self.links.flow(left.flow) {
                 self.agenda.put(
                     left.arrives,
-                    Event::ChunkArrived(flow.to, left.flow, left.bytes),
+                    SimEvent::ChunkArrived(flow.to, left.flow, left.bytes),
                 );
             }
         }
@@ -99,7 +99,7 @@ impl World {
         };
         self.begin(flow.from);
         match flow.cargo {
-            Cargo::Piece {
+            FlowPayload::Piece {
                 layer,
                 piece,
                 ticket,
@@ -109,18 +109,18 @@ impl World {
                 {
                     self.links.close(id);
                     let latency = self.scenario.latency.as_nanos() as Nanos;
-                    self.after(latency, Event::Acknowledged(flow.from, ticket));
+                    self.after(latency, SimEvent::Acknowledged(flow.from, ticket));
                     self.piece_came(node, flow.from, layer, piece);
                 }
             }
-            Cargo::Run { layer, run } => self.run_comes(node, layer, run, flow.received),
+            FlowPayload::Run { layer, run } => self.run_comes(node, layer, run, flow.received),
         }
     }
 
     // === the registry ===
 
     /// Grants a run credit for one more piece. The first credit sends the request.
-    pub(super) fn read_run(&mut self, node: NodeNumber, layer: Layer, run: RunId) {
+    pub(super) fn read_run(&mut self, node: NodeNumber, layer: LayerNumber, run: RunId) {
         let Some(open) = self.pull(node, layer).runs.get_mut(&run) else {
             return;
         };
@@ -130,12 +130,12 @@ impl World {
             self.tally.control_bytes += REQUEST_BYTES;
             let wait =
                 (self.scenario.latency * 2 + self.scenario.registry_latency).as_nanos() as Nanos;
-            return self.after(wait, Event::RegistryAnswers(node, layer, run));
+            return self.after(wait, SimEvent::RegistryAnswers(node, layer, run));
         }
         self.allow(node, layer, run);
     }
 
-    fn allow(&mut self, node: NodeNumber, layer: Layer, run: RunId) {
+    fn allow(&mut self, node: NodeNumber, layer: LayerNumber, run: RunId) {
         let geometry = self.layers[layer as usize].geometry;
         let Some(open) = self.pull(node, layer).runs.get(&run) else {
             return;
@@ -156,7 +156,7 @@ impl World {
         self.begin(self.registry);
     }
 
-    pub(super) fn registry_answers(&mut self, node: NodeNumber, layer: Layer, run: RunId) {
+    pub(super) fn registry_answers(&mut self, node: NodeNumber, layer: LayerNumber, run: RunId) {
         if !self.pull(node, layer).runs.contains_key(&run) {
             return;
         }
@@ -177,7 +177,7 @@ impl World {
         self.registry_open += 1;
         let flow = self
             .links
-            .open(self.registry, node, 0, Cargo::Run { layer, run });
+            .open(self.registry, node, 0, FlowPayload::Run { layer, run });
         if let Some(open) = self.pull(node, layer).runs.get_mut(&run) {
             open.flow = Some(flow);
         }
@@ -185,7 +185,7 @@ impl World {
     }
 
     /// Handles new bytes of a run and delivers each completed piece.
-    fn run_comes(&mut self, node: NodeNumber, layer: Layer, run: RunId, received: u64) {
+    fn run_comes(&mut self, node: NodeNumber, layer: LayerNumber, run: RunId, received: u64) {
         let (now, geometry) = (self.instant(), self.layers[layer as usize].geometry);
         let mut whole = false;
         while let Some(open) = self.pull(node, layer).runs.get_mut(&run) {
@@ -217,13 +217,13 @@ impl World {
     }
 
     /// Ends a run with a failure.
-    fn run_fails(&mut self, node: NodeNumber, layer: Layer, run: RunId, why: OriginFailure) {
+    fn run_fails(&mut self, node: NodeNumber, layer: LayerNumber, run: RunId, why: OriginFailure) {
         let now = self.instant();
         self.stop_run(node, layer, run);
         self.tell(node, layer, |task| task.handle_origin_failed(run, why, now));
     }
 
-    pub(super) fn stop_run(&mut self, node: NodeNumber, layer: Layer, run: RunId) {
+    pub(super) fn stop_run(&mut self, node: NodeNumber, layer: LayerNumber, run: RunId) {
         let Some(open) = self.pull(node, layer).runs.remove(&run) else {
             return;
         };

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use darter_swarm::ahead::{Ahead, AheadId, Asked};
+use darter_swarm::ahead::{AheadId, AheadPlanner, LayerRequest};
 use darter_swarm::node::Node as Core;
 use darter_swarm::rendezvous::{self, HOMES};
-use darter_swarm::task::{RunId, Task};
+use darter_swarm::task::{Downloader, RunId};
 use darter_swarm::tuning::Tuning;
 use darter_swarm::upload::Ticket;
 use darter_tracker::{Geometry, NodeId, PieceRange, Role, TaskId};
@@ -14,10 +14,10 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::agenda::{Agenda, MILLISECOND, Nanos};
-use super::event::{Event, Layer, NodeNumber};
+use super::event::{LayerNumber, NodeNumber, SimEvent};
 use super::links::{FlowId, Links};
-use super::plan::{self, Plan};
-use super::report::Tally;
+use super::plan::{self, SimPlan};
+use super::report::SimCounters;
 use super::scenario::Scenario;
 
 /// The retransmission delay: QUIC's probe timeout between machines that are a millisecond apart.
@@ -31,7 +31,7 @@ const LONGEST: Duration = Duration::from_secs(3600);
 
 /// A layer.
 #[derive(Clone, Copy)]
-pub struct Content {
+pub struct LayerContent {
     /// Its task ID.
     pub id: TaskId,
     /// Its piece layout.
@@ -42,19 +42,19 @@ pub struct Content {
 pub(super) type Ranks = Vec<Vec<Vec<NodeId>>>;
 
 /// A node's environment: its client, its links and its knowledge of other nodes.
-pub struct Node {
+pub struct SimNode {
     /// Its ID.
     pub id: NodeId,
     /// Its random choices.
-    pub plan: plan::Planned,
+    pub plan: plan::PlannedNode,
     /// Its current uploads and their start times.
     pub(super) serving: BTreeMap<Ticket, (FlowId, Nanos)>,
     /// Its pulls of the started layers, in layer order.
-    pub pulls: Vec<Pull>,
+    pub pulls: Vec<SimPull>,
     /// The number of layers that its client has requested.
     pub(super) asked: usize,
     /// The prefetch state.
-    pub(super) ahead: Ahead<(), ()>,
+    pub(super) ahead: AheadPlanner<(), ()>,
     /// The next prefetch check.
     pub(super) looks_ahead: Option<Nanos>,
     /// Members that it knows to be down.
@@ -64,11 +64,11 @@ pub struct Node {
     /// Whether it is alive.
     pub alive: bool,
     /// The events queued while it is frozen.
-    pub(super) frozen: Option<Vec<Event>>,
+    pub(super) frozen: Option<Vec<SimEvent>>,
     /// The time since which it has been silent.
     pub(super) still_since: Option<Nanos>,
     /// Its control traffic in the current and in the busiest second.
-    pub(super) heard: Heard,
+    pub(super) heard: HomeLoad,
     /// The time at which its client received the first piece of the first layer.
     pub first_piece: Option<Nanos>,
     /// Its peak bytes behind a missing piece, which cannot be read or hashed yet.
@@ -79,14 +79,14 @@ pub struct Node {
 
 /// The control traffic of a node's home.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Heard {
+pub struct HomeLoad {
     second: Nanos,
     bytes: u64,
     /// The peak bytes in one second.
     pub worst: u64,
 }
 
-impl Heard {
+impl HomeLoad {
     pub(super) fn note(&mut self, bytes: u64, now: Nanos) {
         let second = now / super::agenda::SECOND;
         if second != self.second {
@@ -99,12 +99,12 @@ impl Heard {
 
 /// A node's pull of one layer.
 #[derive(Default)]
-pub struct Pull {
-    pub(super) runs: BTreeMap<RunId, Run>,
+pub struct SimPull {
+    pub(super) runs: BTreeMap<RunId, SimRun>,
     /// The piece that the client is waiting for and since when, if it is reading this layer.
     pub(super) reading: Option<(u32, Nanos)>,
     /// The client's request.
-    pub(super) asked: Option<Asked>,
+    pub(super) asked: Option<LayerRequest>,
     /// The prefetch ID, if the layer was prefetched.
     pub(super) ahead: Option<AheadId>,
     /// The client's longest wait for a piece.
@@ -112,7 +112,7 @@ pub struct Pull {
 }
 
 /// A registry response that is being read.
-pub(super) struct Run {
+pub(super) struct SimRun {
     pub(super) pieces: PieceRange,
     /// The number of pieces that may be read.
     pub(super) credit: u32,
@@ -123,31 +123,31 @@ pub(super) struct Run {
 }
 
 /// The whole simulation.
-pub struct World {
+pub struct SimWorld {
     pub(super) scenario: Scenario,
     pub(super) now: Nanos,
     start: Instant,
     pub(super) agenda: Agenda,
     pub(super) rng: StdRng,
-    pub(super) layers: Vec<Content>,
+    pub(super) layers: Vec<LayerContent>,
     /// The nodes.
     pub(super) cores: Vec<Core>,
     /// The environment of each node.
-    pub(super) nodes: Vec<Node>,
+    pub(super) nodes: Vec<SimNode>,
     pub(super) links: Links,
     pub(super) registry: NodeNumber,
     pub(super) registry_open: u32,
     pub(super) ranks: Ranks,
     /// Gossip per layer: the time at which all have it, the sender, and the quarters held.
     pub(super) gossip: Vec<Vec<(Nanos, NodeNumber, u8)>>,
-    pub(super) plan: Plan,
+    pub(super) plan: SimPlan,
     pub(super) disturbed: bool,
     pub(super) left: u32,
     /// The counters.
-    pub tally: Tally,
+    pub tally: SimCounters,
 }
 
-impl World {
+impl SimWorld {
     /// Creates the initial world.
     ///
     /// # Panics
@@ -161,9 +161,9 @@ impl World {
         let geometry = scenario.geometry().expect("the scenario was checked");
         let tuning = scenario.tuning().expect("the scenario was checked");
         let mut rng = StdRng::seed_from_u64(scenario.seed);
-        let plan = Plan::draw(scenario, &mut rng);
-        let layers: Vec<Content> = (0..scenario.layers)
-            .map(|layer| Content {
+        let plan = SimPlan::draw(scenario, &mut rng);
+        let layers: Vec<LayerContent> = (0..scenario.layers)
+            .map(|layer| LayerContent {
                 id: plan::task(layer, scenario.seed),
                 geometry,
             })
@@ -185,8 +185,8 @@ impl World {
             let mut core = Core::new(*id, tuning, rng.random());
             core.home().set_cluster_size(names.len());
             cores.push(core);
-            nodes.push(Node::new(*id, *planned));
-            agenda.put(planned.begins, Event::Join(number));
+            nodes.push(SimNode::new(*id, *planned));
+            agenda.put(planned.begins, SimEvent::Join(number));
         }
         let registry = links.add(scenario.registry_rate, scenario.registry_rate);
         Self {
@@ -206,16 +206,16 @@ impl World {
             plan,
             disturbed: false,
             rng,
-            tally: Tally {
+            tally: SimCounters {
                 held_bytes: vec![0; scenario.holders as usize],
-                ..Tally::default()
+                ..SimCounters::default()
             },
             scenario: scenario.clone(),
         }
     }
 
     /// Returns the next event, or `None` once all clients on live nodes have finished or are stuck.
-    pub fn advance(&mut self) -> Option<(Nanos, Event)> {
+    pub fn advance(&mut self) -> Option<(Nanos, SimEvent)> {
         if self.left == 0 {
             return None;
         }
@@ -238,17 +238,17 @@ impl World {
     }
 
     /// Returns a node's task for a started layer.
-    pub(super) fn task(&self, node: NodeNumber, layer: Layer) -> Option<&Task> {
+    pub(super) fn task(&self, node: NodeNumber, layer: LayerNumber) -> Option<&Downloader> {
         self.cores[node as usize].tasks().nth(layer.into())
     }
 
     /// Returns the client and registry state of a node's layer.
-    pub(super) fn pull(&mut self, node: NodeNumber, layer: Layer) -> &mut Pull {
+    pub(super) fn pull(&mut self, node: NodeNumber, layer: LayerNumber) -> &mut SimPull {
         &mut self.nodes[node as usize].pulls[layer as usize]
     }
 
     /// Schedules an event after `delay`.
-    pub(super) fn after(&mut self, delay: Nanos, event: Event) {
+    pub(super) fn after(&mut self, delay: Nanos, event: SimEvent) {
         self.agenda.put(self.now + delay, event);
     }
 
@@ -262,14 +262,14 @@ impl World {
     }
 
     /// Sends a message of this size.
-    pub(super) fn send(&mut self, bytes: u64, event: Event) {
+    pub(super) fn send(&mut self, bytes: u64, event: SimEvent) {
         self.tally.control_bytes += bytes + PACKET_BYTES;
         let delay = self.delay();
         self.after(delay, event);
     }
 
     /// Handles an event.
-    pub fn happen(&mut self, event: Event) {
+    pub fn happen(&mut self, event: SimEvent) {
         if let Some(node) = event.node() {
             let this = &mut self.nodes[node as usize];
             if let Some(waiting) = &mut this.frozen {
@@ -281,10 +281,10 @@ impl World {
             }
         }
         match event {
-            Event::ChunkLeft(place) => self.chunk_left(place),
-            Event::Kill(node) => self.kill(node),
-            Event::Freeze(node, frozen) => self.freeze(node, frozen),
-            Event::Have(from, layer, peers, pieces) => self.have(from, layer, &peers, &pieces),
+            SimEvent::ChunkLeft(place) => self.chunk_left(place),
+            SimEvent::Kill(node) => self.kill(node),
+            SimEvent::Freeze(node, frozen) => self.freeze(node, frozen),
+            SimEvent::Have(from, layer, peers, pieces) => self.have(from, layer, &peers, &pieces),
             event => self.happen_to_node(event),
         }
     }
@@ -292,7 +292,7 @@ impl World {
 
 /// Ranks as many members as may be needed, per view and layer. Each view lacks the homes of the
 /// earlier ones.
-fn ranks(scenario: &Scenario, layers: &[Content], names: &[NodeId]) -> Ranks {
+fn ranks(scenario: &Scenario, layers: &[LayerContent], names: &[NodeId]) -> Ranks {
     // Keep enough for the homes that are called or notified, the node itself, and all that may
     // fail.
     let kept =
@@ -320,22 +320,22 @@ fn ranks(scenario: &Scenario, layers: &[Content], names: &[NodeId]) -> Ranks {
         .collect()
 }
 
-impl Node {
-    fn new(id: NodeId, plan: plan::Planned) -> Self {
+impl SimNode {
+    fn new(id: NodeId, plan: plan::PlannedNode) -> Self {
         Self {
             id,
             plan,
             serving: BTreeMap::new(),
             pulls: Vec::new(),
             asked: 0,
-            ahead: Ahead::default(),
+            ahead: AheadPlanner::default(),
             looks_ahead: None,
             gone: BTreeSet::new(),
             wake: Nanos::MAX,
             alive: true,
             frozen: None,
             still_since: None,
-            heard: Heard::default(),
+            heard: HomeLoad::default(),
             first_piece: None,
             behind_gaps: 0,
             done: None,
@@ -348,7 +348,7 @@ impl Node {
     }
 
     /// Returns a layer's ranked members, except those that this node knows to be down.
-    pub(super) fn ranked(&self, ranks: &Ranks, layer: Layer) -> impl Iterator<Item = NodeId> {
+    pub(super) fn ranked(&self, ranks: &Ranks, layer: LayerNumber) -> impl Iterator<Item = NodeId> {
         let known = |id: &NodeId| *id == self.id || !self.gone.contains(&plan::number(*id));
         ranks[self.plan.view as usize][layer as usize]
             .iter()

@@ -14,7 +14,7 @@ use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
 use hickory_resolver::system_conf::read_system_conf;
 
-use super::Query;
+use super::DnsQuery;
 use crate::index::SEEDS_PER_SOURCE_MAX;
 
 /// Timeout per query before the next server is tried, or the same one again.
@@ -28,7 +28,7 @@ const TTL_UNSAID: Duration = Duration::from_secs(5);
 
 /// A failed lookup. The resolver or the network is at fault, so a retry may succeed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Failure {
+pub(super) enum LookupError {
     #[error("the host's resolver configuration cannot be used: {0}")]
     System(#[source] NetError),
     #[error("{0}")]
@@ -47,7 +47,7 @@ pub(super) enum Failure {
 
 /// The result of a round.
 #[derive(Debug)]
-pub(super) struct Round {
+pub(super) struct LookupRound {
     pub(super) seeds: BTreeSet<SocketAddr>,
     /// How long the whole result is valid.
     pub(super) ttl: Duration,
@@ -56,7 +56,7 @@ pub(super) struct Round {
 }
 
 /// The result of one query.
-enum Found {
+enum LookupResult {
     Records(Lookup),
     /// There are no records. Carries the negative TTL.
     Nothing(Option<Duration>),
@@ -68,7 +68,7 @@ enum Found {
 }
 
 /// The addresses of one target in a round.
-struct Target {
+struct ResolvedTarget {
     name: Name,
     port: u16,
     addresses: BTreeSet<IpAddr>,
@@ -76,7 +76,7 @@ struct Target {
     complete: bool,
 }
 
-impl Target {
+impl ResolvedTarget {
     /// Creates a target without addresses.
     fn new(name: Name, port: u16) -> Self {
         Self {
@@ -91,19 +91,19 @@ impl Target {
 
 /// Runs queries and remembers the last addresses of each target.
 #[derive(Default)]
-pub(super) struct Asker {
+pub(super) struct DnsClient {
     resolver: Option<TokioResolver>,
     known: BTreeMap<Name, BTreeSet<IpAddr>>,
 }
 
-impl Asker {
+impl DnsClient {
     /// Drops the resolver with its connections and server list, but keeps the results.
     pub(super) fn reset(&mut self) {
         self.resolver = None;
     }
 
     /// Runs all queries for a name.
-    pub(super) async fn ask(&mut self, query: &Query) -> Result<Round, Failure> {
+    pub(super) async fn ask(&mut self, query: &DnsQuery) -> Result<LookupRound, LookupError> {
         let resolver = match &self.resolver {
             Some(resolver) => resolver.clone(),
             None => self.resolver.insert(resolver(&query.servers)?).clone(),
@@ -112,15 +112,17 @@ impl Asker {
         let (mut answered, mut too_many) = (false, false);
         for name in query.srv_names() {
             match look_up(&resolver, parse(&name)?, RecordType::SRV).await? {
-                Found::Records(lookup) => return Ok(self.targets(&resolver, &lookup, ttl).await),
-                Found::Nothing(lives) => {
+                LookupResult::Records(lookup) => {
+                    return Ok(self.targets(&resolver, &lookup, ttl).await);
+                }
+                LookupResult::Nothing(lives) => {
                     answered = true;
                     ttl = ttl.min(lives.unwrap_or(ttl));
                 }
-                Found::Refused => {}
+                LookupResult::Refused => {}
                 // Try addresses, which are much smaller. The plain name's SRV records cover all
                 // ports and would be larger still.
-                Found::TooMany => {
+                LookupResult::TooMany => {
                     too_many = true;
                     break;
                 }
@@ -128,14 +130,14 @@ impl Asker {
         }
         let Some(name) = query.host_name() else {
             if too_many {
-                return Err(Failure::TooMany);
+                return Err(LookupError::TooMany);
             }
             let ttl = if ttl == Duration::MAX {
                 TTL_UNSAID
             } else {
                 ttl
             };
-            let nothing = Round {
+            let nothing = LookupRound {
                 seeds: BTreeSet::new(),
                 ttl,
                 complete: true,
@@ -143,7 +145,7 @@ impl Asker {
             return if answered {
                 Ok(nothing)
             } else {
-                Err(Failure::Refused)
+                Err(LookupError::Refused)
             };
         };
         let target = addresses(&resolver, parse(&name)?, query.port).await?;
@@ -157,7 +159,7 @@ impl Asker {
         resolver: &TokioResolver,
         lookup: &Lookup,
         mut ttl: Duration,
-    ) -> Round {
+    ) -> LookupRound {
         let mut targets = BTreeSet::new();
         for record in lookup.answers() {
             ttl = ttl.min(lives(record));
@@ -185,9 +187,9 @@ impl Asker {
                     .await
                     .unwrap_or_else(|failure| {
                         tracing::debug!(target = %name, %failure, "cannot resolve a seed");
-                        Target {
+                        ResolvedTarget {
                             complete: false,
-                            ..Target::new(name, port)
+                            ..ResolvedTarget::new(name, port)
                         }
                     })
             },
@@ -197,9 +199,9 @@ impl Asker {
     }
 
     /// Assembles a round, using earlier results for unanswered queries.
-    fn round(&mut self, targets: Vec<Target>, ttl: Duration) -> Round {
+    fn round(&mut self, targets: Vec<ResolvedTarget>, ttl: Duration) -> LookupRound {
         let mut known = BTreeMap::new();
-        let mut round = Round {
+        let mut round = LookupRound {
             seeds: BTreeSet::new(),
             ttl,
             complete: true,
@@ -229,9 +231,9 @@ impl Asker {
 }
 
 /// Builds a resolver without a cache, so that only the records' TTLs decide when to query again.
-fn resolver(servers: &[SocketAddr]) -> Result<TokioResolver, Failure> {
+fn resolver(servers: &[SocketAddr]) -> Result<TokioResolver, LookupError> {
     let mut builder = if servers.is_empty() {
-        TokioResolver::builder_tokio().map_err(Failure::System)?
+        TokioResolver::builder_tokio().map_err(LookupError::System)?
     } else {
         let server = |server: &SocketAddr| {
             let connections =
@@ -246,7 +248,7 @@ fn resolver(servers: &[SocketAddr]) -> Result<TokioResolver, Failure> {
         TokioResolver::builder_with_config(config, TokioRuntimeProvider::default())
     };
     options(builder.options_mut());
-    builder.build().map_err(Failure::System)
+    builder.build().map_err(LookupError::System)
 }
 
 /// The host's resolvers, or an empty list if its configuration cannot be read.
@@ -273,11 +275,15 @@ fn options(options: &mut ResolverOpts) {
     options.attempts = 1;
 }
 
-fn parse(name: &str) -> Result<Name, Failure> {
-    Name::from_ascii(name).map_err(|error| Failure::Resolver(error.into()))
+fn parse(name: &str) -> Result<Name, LookupError> {
+    Name::from_ascii(name).map_err(|error| LookupError::Resolver(error.into()))
 }
 
-async fn look_up(resolver: &TokioResolver, name: Name, kind: RecordType) -> Result<Found, Failure> {
+async fn look_up(
+    resolver: &TokioResolver,
+    name: Name,
+    kind: RecordType,
+) -> Result<LookupResult, LookupError> {
     let error = match resolver.lookup(name, kind).await {
         // A dangling alias also counts as a successful lookup.
         Ok(lookup)
@@ -286,21 +292,21 @@ async fn look_up(resolver: &TokioResolver, name: Name, kind: RecordType) -> Resu
                 .iter()
                 .any(|record| record.record_type() == kind) =>
         {
-            return Ok(Found::Records(lookup));
+            return Ok(LookupResult::Records(lookup));
         }
-        Ok(_) => return Ok(Found::Nothing(None)),
+        Ok(_) => return Ok(LookupResult::Nothing(None)),
         Err(error) => error,
     };
     match &error {
-        NetError::Truncated => Ok(Found::TooMany),
-        NetError::Dns(DnsError::ResponseCode(ResponseCode::Refused)) => Ok(Found::Refused),
+        NetError::Truncated => Ok(LookupResult::TooMany),
+        NetError::Dns(DnsError::ResponseCode(ResponseCode::Refused)) => Ok(LookupResult::Refused),
         NetError::Dns(DnsError::NoRecordsFound(nothing)) => match nothing.response_code {
-            ResponseCode::NoError | ResponseCode::NXDomain => Ok(Found::Nothing(
+            ResponseCode::NoError | ResponseCode::NXDomain => Ok(LookupResult::Nothing(
                 nothing
                     .negative_ttl
                     .map(|seconds| Duration::from_secs(seconds.into())),
             )),
-            ResponseCode::Refused => Ok(Found::Refused),
+            ResponseCode::Refused => Ok(LookupResult::Refused),
             _ => Err(error.into()),
         },
         _ => Err(error.into()),
@@ -308,30 +314,34 @@ async fn look_up(resolver: &TokioResolver, name: Name, kind: RecordType) -> Resu
 }
 
 /// Resolves both address families of a name. Fails if neither query was answered.
-async fn addresses(resolver: &TokioResolver, name: Name, port: u16) -> Result<Target, Failure> {
+async fn addresses(
+    resolver: &TokioResolver,
+    name: Name,
+    port: u16,
+) -> Result<ResolvedTarget, LookupError> {
     let (v4, v6) = tokio::join!(
         look_up(resolver, name.clone(), RecordType::A),
         look_up(resolver, name.clone(), RecordType::AAAA),
     );
-    let mut target = Target::new(name, port);
+    let mut target = ResolvedTarget::new(name, port);
     let (mut answered, mut failure) = (false, None);
     for found in [v4, v6] {
         match found {
-            Ok(Found::Records(lookup)) => {
+            Ok(LookupResult::Records(lookup)) => {
                 answered = true;
                 for record in lookup.answers() {
                     target.ttl = target.ttl.min(lives(record));
                     target.addresses.extend(record.data.ip_addr());
                 }
             }
-            Ok(Found::Nothing(lives)) => {
+            Ok(LookupResult::Nothing(lives)) => {
                 answered = true;
                 target.ttl = target.ttl.min(lives.unwrap_or(target.ttl));
             }
             // A server may serve one family and refuse the other. The result is still complete.
-            Ok(Found::Refused) => {}
+            Ok(LookupResult::Refused) => {}
             // The other family is enough.
-            Ok(Found::TooMany) => failure = Some(Failure::TooMany),
+            Ok(LookupResult::TooMany) => failure = Some(LookupError::TooMany),
             Err(error) => {
                 target.complete = false;
                 failure = Some(error);
@@ -339,15 +349,15 @@ async fn addresses(resolver: &TokioResolver, name: Name, port: u16) -> Result<Ta
         }
     }
     match failure {
-        Some(Failure::TooMany) if target.addresses.is_empty() => Err(Failure::TooMany),
-        failure if !answered => Err(failure.unwrap_or(Failure::Refused)),
+        Some(LookupError::TooMany) if target.addresses.is_empty() => Err(LookupError::TooMany),
+        failure if !answered => Err(failure.unwrap_or(LookupError::Refused)),
         _ => Ok(target),
     }
 }
 
 /// Returns a target's addresses from the additional section, which saves two queries.
-fn brought_along(lookup: &Lookup, name: &Name, port: u16) -> Option<Target> {
-    let mut target = Target::new(name.clone(), port);
+fn brought_along(lookup: &Lookup, name: &Name, port: u16) -> Option<ResolvedTarget> {
+    let mut target = ResolvedTarget::new(name.clone(), port);
     for record in lookup.additionals() {
         if let Some(ip) = record.data.ip_addr().filter(|_| record.name == *name) {
             target.addresses.insert(ip);

@@ -13,8 +13,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::index::SEEDS_PER_SOURCE_MAX;
 use crate::testing::{self, DEADLINE, asked, first_round, until};
-use crate::{Discovery, Source};
-use server::{Mood, Server};
+use crate::{Discovery, SeedSource};
+use server::{FakeDnsServer, ServerMode};
 
 /// The name of a headless service.
 const NAME: &str = "darter.kube-system.svc.cluster.local";
@@ -22,21 +22,21 @@ const NAME: &str = "darter.kube-system.svc.cluster.local";
 /// The TTL of all records here, in seconds.
 const TTL: u32 = 1;
 
-fn start(server: &Server) -> Discovery {
-    let query = Query {
+fn start(server: &FakeDnsServer) -> Discovery {
+    let query = DnsQuery {
         name: NAME.to_owned(),
         port: 8002,
         servers: vec![server.address],
     };
     Discovery::start(
-        vec![Source::Dns(query)],
+        vec![SeedSource::Dns(query)],
         vec!["10.0.0.9:8002".parse().unwrap()],
     )
 }
 
 #[test]
 fn a_port_has_its_own_name_first() {
-    let query = |name: &str| Query {
+    let query = |name: &str| DnsQuery {
         name: name.to_owned(),
         port: 1,
         servers: Vec::new(),
@@ -51,7 +51,7 @@ fn a_port_has_its_own_name_first() {
 fn waits_follow_the_ttl_and_lacking_answers_come_sooner() {
     let round = |seeds: &[&str], ttl, complete| {
         let ttl = Duration::from_secs(ttl);
-        Round {
+        LookupRound {
             seeds: testing::seeds(seeds),
             ttl,
             complete,
@@ -101,7 +101,7 @@ proptest! {
 #[tokio::test]
 async fn srv_records_give_ports_and_changes_are_acted_on_within_the_ttl_and_a_second() {
     for brings_along in [true, false] {
-        let server = Server::start().await;
+        let server = FakeDnsServer::start().await;
         {
             let mut zone = server.zone();
             zone.brings_along = brings_along;
@@ -150,7 +150,7 @@ async fn srv_records_give_ports_and_changes_are_acted_on_within_the_ttl_and_a_se
 
 #[tokio::test]
 async fn addresses_of_both_families_get_the_port_of_gossip() {
-    let server = Server::start().await;
+    let server = FakeDnsServer::start().await;
     // Mimic a server that knows the name but has no forwarder for its subdomains.
     server.zone().refused = Some("_gossip".to_owned());
     server.zone().addresses(
@@ -181,7 +181,7 @@ async fn addresses_of_both_families_get_the_port_of_gossip() {
 }
 
 /// Publishes `count` agents as a cluster's DNS does: one target each, with its address included.
-fn serve_agents(server: &Server, count: u32) {
+fn serve_agents(server: &FakeDnsServer, count: u32) {
     let ip = |number: u32| std::net::Ipv4Addr::from(0x0a80_0000 + number).to_string();
     let ips: Vec<String> = (1..=count).map(ip).collect();
     let targets: Vec<String> = ips
@@ -209,7 +209,7 @@ async fn a_service_whose_records_do_not_fit_into_an_answer_is_found_by_its_addre
     // This server's library uses three times the usual space for a repeated name, so only 1300
     // addresses fit.
     for count in [300, 800, 1300] {
-        let server = Server::start().await;
+        let server = FakeDnsServer::start().await;
         serve_agents(&server, count);
         let discovery = start(&server);
         let found = |seeds: &BTreeSet<SocketAddr>| seeds.len() == SEEDS_PER_SOURCE_MAX;
@@ -230,10 +230,10 @@ async fn a_service_whose_records_do_not_fit_into_an_answer_is_found_by_its_addre
 
 #[tokio::test]
 async fn more_addresses_than_an_answer_holds_are_the_operators_to_solve() {
-    let server = Server::start().await;
+    let server = FakeDnsServer::start().await;
     serve_agents(&server, 5000);
-    let mut asker = Asker::default();
-    let query = |name: &str| Query {
+    let mut asker = DnsClient::default();
+    let query = |name: &str| DnsQuery {
         name: name.to_owned(),
         port: 8002,
         servers: vec![server.address],
@@ -241,7 +241,7 @@ async fn more_addresses_than_an_answer_holds_are_the_operators_to_solve() {
     for name in [NAME, &format!("_gossip._udp.{NAME}")] {
         let asked = asker.ask(&query(name)).await;
         assert!(
-            matches!(asked, Err(ask::Failure::TooMany)),
+            matches!(asked, Err(ask::LookupError::TooMany)),
             "{name}: {asked:?}"
         );
     }
@@ -250,11 +250,11 @@ async fn more_addresses_than_an_answer_holds_are_the_operators_to_solve() {
 #[tokio::test]
 async fn the_last_good_answer_outlives_the_server() {
     for mood in [
-        Mood::Fails(ResponseCode::ServFail),
-        Mood::Fails(ResponseCode::Refused),
-        Mood::Silent,
+        ServerMode::Fails(ResponseCode::ServFail),
+        ServerMode::Fails(ResponseCode::Refused),
+        ServerMode::Silent,
     ] {
-        let server = Server::start().await;
+        let server = FakeDnsServer::start().await;
         server
             .zone()
             .addresses(&format!("{NAME}."), TTL, &["10.0.0.1"]);
@@ -274,7 +274,7 @@ async fn the_last_good_answer_outlives_the_server() {
         server
             .zone()
             .addresses(&format!("{NAME}."), TTL, &["10.0.0.2"]);
-        server.zone().mood = Mood::Answers;
+        server.zone().mood = ServerMode::Answers;
         until(&mut seeds, &["10.0.0.2:8002"]).await;
         discovery.shutdown().await;
     }
@@ -282,7 +282,7 @@ async fn the_last_good_answer_outlives_the_server() {
 
 #[tokio::test]
 async fn a_target_that_fails_keeps_what_it_had() {
-    let server = Server::start().await;
+    let server = FakeDnsServer::start().await;
     {
         let mut zone = server.zone();
         zone.brings_along = false;
@@ -305,7 +305,7 @@ async fn a_target_that_fails_keeps_what_it_had() {
 
 #[tokio::test]
 async fn a_large_answer_comes_over_tcp_and_is_bounded() {
-    let server = Server::start().await;
+    let server = FakeDnsServer::start().await;
     let hosts: Vec<String> = (0..300)
         .map(|host| format!("h{host:03}.a-rather-long-name-of-a-rack.lab."))
         .collect();
@@ -333,12 +333,12 @@ async fn a_large_answer_comes_over_tcp_and_is_bounded() {
 
 #[tokio::test]
 async fn without_a_server_the_first_round_ends_all_the_same() {
-    let server = Server::start().await;
-    server.zone().mood = Mood::Silent;
+    let server = FakeDnsServer::start().await;
+    server.zone().mood = ServerMode::Silent;
     let discovery = start(&server);
     first_round(&discovery).await;
     assert_eq!(*discovery.seeds.borrow(), testing::seeds(&[]));
-    server.zone().mood = Mood::Answers;
+    server.zone().mood = ServerMode::Answers;
     server
         .zone()
         .addresses(&format!("{NAME}."), TTL, &["10.0.0.1"]);

@@ -26,8 +26,8 @@ use tokio_util::codec::{AnyDelimiterCodec, AnyDelimiterCodecError, FramedRead};
 use tokio_util::io::StreamReader;
 
 use super::objects::Objects;
-use super::{Query, Seeds, Server, refusal};
-use crate::Update;
+use super::{ApiServer, KubernetesQuery, SeedObject, refusal};
+use crate::SourceUpdate;
 use crate::backoff::Backoff;
 use crate::index::{SEEDS_PER_SOURCE_MAX, SourceId};
 
@@ -65,7 +65,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// A failed request. Every kind is retried, though some need different credentials to succeed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Failure {
+pub(super) enum WatchError {
     /// The server's address is not configured, or the credentials cannot be read.
     #[error("the Kubernetes API cannot be used from here: {0}")]
     Configuration(String),
@@ -97,7 +97,7 @@ pub(super) enum Failure {
     Late,
 }
 
-impl Failure {
+impl WatchError {
     /// Whether the failure needs action from the operator.
     pub(super) fn is_for_the_operator(&self) -> bool {
         matches!(self, Self::Configuration(_) | Self::Forbidden { .. })
@@ -116,15 +116,15 @@ impl Failure {
 }
 
 /// Follows the server's objects until `updates` is closed.
-pub(super) async fn run<K: Seeds>(
-    query: Query,
+pub(super) async fn run<K: SeedObject>(
+    query: KubernetesQuery,
     source: SourceId,
-    updates: mpsc::Sender<Update>,
+    updates: mpsc::Sender<SourceUpdate>,
     joined: watch::Receiver<bool>,
 ) {
     let listening = updates.clone();
     let mut follower = Follower {
-        server: Server::<K>::new(query),
+        server: ApiServer::<K>::new(query),
         source,
         updates,
         joined,
@@ -141,9 +141,9 @@ pub(super) async fn run<K: Seeds>(
 }
 
 struct Follower<K> {
-    server: Server<K>,
+    server: ApiServer<K>,
     source: SourceId,
-    updates: mpsc::Sender<Update>,
+    updates: mpsc::Sender<SourceUpdate>,
     /// Whether the agent has joined a cluster.
     joined: watch::Receiver<bool>,
     objects: Objects,
@@ -164,7 +164,7 @@ struct Outage {
 
 impl Outage {
     /// Counts a failure and returns whether to warn about it.
-    fn is_news(&mut self, failure: &Failure) -> bool {
+    fn is_news(&mut self, failure: &WatchError) -> bool {
         let count = if failure.is_for_the_operator() {
             &mut self.for_the_operator
         } else {
@@ -184,7 +184,7 @@ impl Outage {
     }
 }
 
-impl<K: Seeds> Follower<K> {
+impl<K: SeedObject> Follower<K> {
     async fn run(&mut self) {
         loop {
             let ended = self.follow().await;
@@ -201,7 +201,7 @@ impl<K: Seeds> Follower<K> {
     }
 
     /// Lists if necessary. Then watches until the watch ends, or idles if the agent has joined.
-    async fn follow(&mut self) -> Result<(), Failure> {
+    async fn follow(&mut self) -> Result<(), WatchError> {
         let version = match self.version.clone() {
             None => self.list().await?,
             Some(known) if Instant::now() < self.resync_at => known,
@@ -235,14 +235,14 @@ impl<K: Seeds> Follower<K> {
     }
 
     /// Reads all pages, then replaces the known objects.
-    async fn list(&mut self) -> Result<String, Failure> {
+    async fn list(&mut self) -> Result<String, WatchError> {
         let mut objects = Objects::default();
         let mut token: Option<String> = None;
         let mut version = String::new();
         for pages in 1..=PAGES_MAX {
             let page = timeout(ANSWER_MAX, self.server.page(token))
                 .await
-                .unwrap_or(Err(Failure::Late))?;
+                .unwrap_or(Err(WatchError::Late))?;
             for object in &page.items {
                 objects.set(
                     object.metadata().name.clone(),
@@ -263,7 +263,7 @@ impl<K: Seeds> Follower<K> {
             }
         }
         if version.is_empty() {
-            return Err(Failure::Malformed("a list without a version".to_owned()));
+            return Err(WatchError::Malformed("a list without a version".to_owned()));
         }
         self.objects = objects;
         self.version = Some(version.clone());
@@ -274,12 +274,12 @@ impl<K: Seeds> Follower<K> {
     }
 
     /// Applies changes until the watch ends.
-    async fn watch(&mut self, version: &str) -> Result<(), Failure> {
+    async fn watch(&mut self, version: &str) -> Result<(), WatchError> {
         let lives = WATCH.mul_f64(1.0 + rand::random::<f64>());
         let asked = timeout(ANSWER_MAX, self.server.watch(version, lives))
             .await
-            .unwrap_or(Err(Failure::Late));
-        if matches!(asked, Err(Failure::Expired)) {
+            .unwrap_or(Err(WatchError::Late));
+        if matches!(asked, Err(WatchError::Expired)) {
             self.version = None;
         }
         let body = StreamReader::new(asked?.into_data_stream().map_err(io::Error::other));
@@ -298,9 +298,9 @@ impl<K: Seeds> Follower<K> {
                 Ok(line) if line.is_empty() => continue,
                 Ok(line) => self.take(&line).await,
                 Err(AnyDelimiterCodecError::Io(error)) => {
-                    return Err(Failure::Broken(error.to_string()));
+                    return Err(WatchError::Broken(error.to_string()));
                 }
-                Err(AnyDelimiterCodecError::MaxChunkLengthExceeded) => Err(Failure::Malformed(
+                Err(AnyDelimiterCodecError::MaxChunkLengthExceeded) => Err(WatchError::Malformed(
                     format!("a line is longer than {EVENT_BYTES_MAX} bytes"),
                 )),
             };
@@ -313,21 +313,22 @@ impl<K: Seeds> Follower<K> {
     }
 
     /// Applies one watch event.
-    async fn take(&mut self, line: &[u8]) -> Result<(), Failure> {
+    async fn take(&mut self, line: &[u8]) -> Result<(), WatchError> {
         let event = serde_json::from_slice::<WatchEvent<K>>(line);
-        let (object, seeds) = match event.map_err(|error| Failure::Malformed(error.to_string()))? {
-            WatchEvent::Added(object) | WatchEvent::Modified(object) => {
-                let seeds = object.seeds(self.server.query.port);
-                (object, seeds)
-            }
-            WatchEvent::Deleted(object) => (object, BTreeSet::new()),
-            // Nothing has changed up to this version.
-            WatchEvent::Bookmark(bookmark) => {
-                self.version = Some(bookmark.metadata.resource_version);
-                return Ok(());
-            }
-            WatchEvent::Error(status) => return Err(refusal(status.code, &status, None)),
-        };
+        let (object, seeds) =
+            match event.map_err(|error| WatchError::Malformed(error.to_string()))? {
+                WatchEvent::Added(object) | WatchEvent::Modified(object) => {
+                    let seeds = object.seeds(self.server.query.port);
+                    (object, seeds)
+                }
+                WatchEvent::Deleted(object) => (object, BTreeSet::new()),
+                // Nothing has changed up to this version.
+                WatchEvent::Bookmark(bookmark) => {
+                    self.version = Some(bookmark.metadata.resource_version);
+                    return Ok(());
+                }
+                WatchEvent::Error(status) => return Err(refusal(status.code, &status, None)),
+            };
         self.went_well();
         self.backoff.succeeded();
         self.version = object
@@ -342,7 +343,7 @@ impl<K: Seeds> Follower<K> {
     }
 
     async fn publish(&self) {
-        let update = Update {
+        let update = SourceUpdate {
             source: self.source,
             seeds: self.objects.seeds(),
             complete: true,
@@ -358,23 +359,23 @@ impl<K: Seeds> Follower<K> {
     }
 
     /// Logs a failure and drops the client if it may be the cause.
-    fn failed(&mut self, failure: &Failure) {
+    fn failed(&mut self, failure: &WatchError) {
         if self.outage.is_news(failure) {
             tracing::warn!(source = self.source.0, %failure, "cannot fetch seeds, retrying");
         } else {
             tracing::debug!(source = self.source.0, %failure, "cannot fetch seeds, retrying");
         }
         match failure {
-            Failure::Configuration(_)
-            | Failure::Forbidden { .. }
-            | Failure::Unreachable(_)
-            | Failure::Late => {
+            WatchError::Configuration(_)
+            | WatchError::Forbidden { .. }
+            | WatchError::Unreachable(_)
+            | WatchError::Late => {
                 self.server.client = None;
             }
-            Failure::Expired
-            | Failure::Refused { .. }
-            | Failure::Broken(_)
-            | Failure::Malformed(_) => {}
+            WatchError::Expired
+            | WatchError::Refused { .. }
+            | WatchError::Broken(_)
+            | WatchError::Malformed(_) => {}
         }
     }
 }
@@ -386,15 +387,15 @@ mod tests {
     #[test]
     fn each_kind_of_failure_is_told_once_an_outage() {
         let (away, forbidden) = (
-            Failure::Late,
-            Failure::Forbidden {
+            WatchError::Late,
+            WatchError::Forbidden {
                 code: 401,
                 message: String::new(),
             },
         );
         let mut outage = Outage::default();
         let mut told =
-            |failure: &Failure| (0..5).map(|_| outage.is_news(failure)).collect::<Vec<_>>();
+            |failure: &WatchError| (0..5).map(|_| outage.is_news(failure)).collect::<Vec<_>>();
         assert_eq!(told(&away), [false, false, true, false, false]);
         assert_eq!(told(&forbidden), [false, false, true, false, false]);
         assert!(outage.end() && !outage.end());

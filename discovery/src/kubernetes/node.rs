@@ -13,8 +13,8 @@ use kube::core::Request;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use super::follow::{ANSWER_MAX, Failure};
-use super::read::Node;
+use super::follow::{ANSWER_MAX, WatchError};
+use super::read::KubernetesNode;
 use super::{body, connect, send};
 use crate::backoff::Backoff;
 
@@ -29,17 +29,17 @@ const REFUSALS_MAX: u32 = 5;
 const OBJECT_BYTES_MAX: usize = 2 << 20;
 
 /// Returns a node's zone, or `None` if it has no such label. `kubeconfig` is as in
-/// [`super::Query`].
+/// [`super::KubernetesQuery`].
 pub async fn zone(node: &str, kubeconfig: Option<&Path>) -> Option<String> {
     const FAILED: &str = "cannot read the node's zone, continuing without one and retrying";
     insist(node, FAILED, || read_zone(node, kubeconfig)).await
 }
 
-async fn read_zone(node: &str, kubeconfig: Option<&Path>) -> Result<Option<String>, Failure> {
+async fn read_zone(node: &str, kubeconfig: Option<&Path>) -> Result<Option<String>, WatchError> {
     let client = connect(kubeconfig).await?;
     // Request only the metadata, since a node's status lists all its images.
     let request = nodes().get_metadata(node, &GetParams::default());
-    let object: Node = body(send(&client, request).await?, OBJECT_BYTES_MAX).await?;
+    let object: KubernetesNode = body(send(&client, request).await?, OBJECT_BYTES_MAX).await?;
     Ok(object
         .metadata
         .labels
@@ -47,7 +47,7 @@ async fn read_zone(node: &str, kubeconfig: Option<&Path>) -> Result<Option<Strin
         .filter(|zone| !zone.is_empty()))
 }
 
-/// Removes the taints with this key from a node. `kubeconfig` is as in [`super::Query`].
+/// Removes the taints with this key from a node. `kubeconfig` is as in [`super::KubernetesQuery`].
 pub async fn untaint(node: &str, key: &str, kubeconfig: Option<&Path>) {
     const FAILED: &str =
         "cannot remove the node's startup taint, so no pods are scheduled here; retrying";
@@ -61,9 +61,13 @@ pub async fn untaint(node: &str, key: &str, kubeconfig: Option<&Path>) {
 }
 
 /// Returns whether the node had such a taint.
-async fn remove_taint(node: &str, key: &str, kubeconfig: Option<&Path>) -> Result<bool, Failure> {
+async fn remove_taint(
+    node: &str,
+    key: &str,
+    kubeconfig: Option<&Path>,
+) -> Result<bool, WatchError> {
     let client = connect(kubeconfig).await?;
-    let object: Node = body(
+    let object: KubernetesNode = body(
         send(&client, nodes().get(node, &GetParams::default())).await?,
         OBJECT_BYTES_MAX,
     )
@@ -94,19 +98,20 @@ fn nodes() -> Request {
 /// Retries until `attempt` succeeds. Warns once if the server keeps refusing.
 async fn insist<T, A>(node: &str, failed: &str, attempt: impl Fn() -> A) -> T
 where
-    A: Future<Output = Result<T, Failure>>,
+    A: Future<Output = Result<T, WatchError>>,
 {
     let (mut backoff, mut refusals) = (Backoff::default(), 0);
     loop {
         let failure = match timeout(ANSWER_MAX, attempt())
             .await
-            .unwrap_or(Err(Failure::Late))
+            .unwrap_or(Err(WatchError::Late))
         {
             Ok(done) => return done,
             Err(failure) => failure,
         };
         refusals += u32::from(
-            failure.is_for_the_operator() || matches!(failure, Failure::Refused { code: 404, .. }),
+            failure.is_for_the_operator()
+                || matches!(failure, WatchError::Refused { code: 404, .. }),
         );
         if refusals == REFUSALS_MAX {
             tracing::warn!(node, %failure, "{failed}");

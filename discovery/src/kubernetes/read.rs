@@ -32,18 +32,18 @@ pub(super) struct Metadata {
 #[serde(default)]
 pub(super) struct EndpointSlice {
     metadata: Metadata,
-    pub(super) ports: Option<Vec<Port>>,
-    pub(super) endpoints: Option<Vec<Endpoint>>,
+    pub(super) ports: Option<Vec<EndpointPort>>,
+    pub(super) endpoints: Option<Vec<SliceEndpoint>>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
-pub(super) struct Port {
+pub(super) struct EndpointPort {
     pub(super) name: Option<String>,
     pub(super) port: Option<i32>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
-pub(super) struct Endpoint {
+pub(super) struct SliceEndpoint {
     #[serde(default)]
     pub(super) addresses: Vec<String>,
     pub(super) conditions: Option<Conditions>,
@@ -58,7 +58,7 @@ pub(super) struct Conditions {
 /// A cluster node.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Node {
+pub(super) struct KubernetesNode {
     pub(super) metadata: Metadata,
     pub(super) spec: Option<NodeSpec>,
     pub(super) status: Option<NodeStatus>,
@@ -72,11 +72,11 @@ pub(super) struct NodeSpec {
 
 #[derive(Clone, Debug, Deserialize)]
 pub(super) struct NodeStatus {
-    pub(super) addresses: Option<Vec<Address>>,
+    pub(super) addresses: Option<Vec<NodeAddress>>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
-pub(super) struct Address {
+pub(super) struct NodeAddress {
     #[serde(rename = "type")]
     pub(super) kind: String,
     pub(super) address: String,
@@ -106,7 +106,7 @@ impl Object for EndpointSlice {
     }
 }
 
-impl Object for Node {
+impl Object for KubernetesNode {
     type Kind = v1::Node;
 
     fn metadata(&self) -> &Metadata {

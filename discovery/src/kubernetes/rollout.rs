@@ -8,7 +8,7 @@ use kube::api::{DeleteParams, GetParams};
 use kube::core::Request;
 use tokio::time::{sleep, timeout};
 
-use super::follow::{ANSWER_MAX, Failure};
+use super::follow::{ANSWER_MAX, WatchError};
 use super::read::{DaemonSet, DaemonSetStatus};
 use super::{body, connect, send};
 
@@ -23,9 +23,9 @@ pub async fn finish(name: &str) {
     loop {
         match timeout(ANSWER_MAX, delete_if_complete(name))
             .await
-            .unwrap_or(Err(Failure::Late))
+            .unwrap_or(Err(WatchError::Late))
         {
-            Ok(true) | Err(Failure::Refused { code: 404, .. }) => return,
+            Ok(true) | Err(WatchError::Refused { code: 404, .. }) => return,
             Ok(false) => {}
             Err(failure) => {
                 tracing::debug!(name, %failure, "cannot query the DaemonSet, retrying")
@@ -35,7 +35,7 @@ pub async fn finish(name: &str) {
     }
 }
 
-async fn delete_if_complete(name: &str) -> Result<bool, Failure> {
+async fn delete_if_complete(name: &str) -> Result<bool, WatchError> {
     let client = connect(None).await?;
     let sets = Request::new(v1::DaemonSet::url_path(
         &(),

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use super::*;
 use crate::testing::{self, DEADLINE, asked, first_round};
-use crate::{Address, Discovery, Source};
-use server::{Fault, Server};
+use crate::{Discovery, SeedAddress, SeedSource};
+use server::{FakeApiServer, InjectedFault};
 
 /// The time within which a change must take effect, even after a single failure.
 const ACTED_ON: Duration = Duration::from_secs(2);
@@ -30,24 +30,24 @@ fn endpoints(ips: &[&str]) -> Value {
     slice("gossip", 9001, ips)
 }
 
-fn start(server: &Server, what: Watched) -> Discovery {
-    let query = Query {
+fn start(server: &FakeApiServer, what: WatchedKind) -> Discovery {
+    let query = KubernetesQuery {
         what,
         port: 8002,
         kubeconfig: Some(server.kubeconfig()),
     };
-    let other: Address = OTHER.parse().unwrap();
+    let other: SeedAddress = OTHER.parse().unwrap();
     let sources = vec![
-        Source::Fixed {
+        SeedSource::Fixed {
             addresses: vec![other],
         },
-        Source::Kubernetes(query),
+        SeedSource::Kubernetes(query),
     ];
     Discovery::start(sources, vec!["10.0.0.99:9001".parse().unwrap()])
 }
 
-fn service() -> Watched {
-    Watched::Service {
+fn service() -> WatchedKind {
+    WatchedKind::Service {
         namespace: Some("kube-system".to_owned()),
         service: "darter".to_owned(),
     }
@@ -60,8 +60,12 @@ async fn until(seeds: &mut watch::Receiver<BTreeSet<SocketAddr>>, expected: &[&s
 }
 
 /// A server with one slice that an agent is watching.
-async fn watched() -> (Server, Discovery, watch::Receiver<BTreeSet<SocketAddr>>) {
-    let server = Server::start().await;
+async fn watched() -> (
+    FakeApiServer,
+    Discovery,
+    watch::Receiver<BTreeSet<SocketAddr>>,
+) {
+    let server = FakeApiServer::start().await;
     server.put("darter-a", endpoints(&["10.0.0.1"]));
     let discovery = start(&server, service());
     let mut seeds = discovery.seeds.clone();
@@ -120,12 +124,12 @@ fn a_node_says_its_internal_addresses() {
         {"type": "Hostname", "address": "n"}, {"type": "ExternalIP", "address": "192.0.2.1"},
         {"type": "InternalIP", "address": "10.0.0.1"}, {"type": "InternalIP", "address": "fd00::1"},
     ]}});
-    let node: Node = serde_json::from_value(node).unwrap();
+    let node: KubernetesNode = serde_json::from_value(node).unwrap();
     assert_eq!(
         node.seeds(8002),
         testing::seeds(&["10.0.0.1:8002", "[fd00::1]:8002"])
     );
-    assert_eq!(Node::default().seeds(8002), testing::seeds(&[]));
+    assert_eq!(KubernetesNode::default().seeds(8002), testing::seeds(&[]));
 }
 
 #[test]
@@ -134,16 +138,16 @@ fn refusals_are_told_apart() {
         reason: reason.to_owned(),
         ..Status::default()
     };
-    assert_eq!(refusal(410, &status(""), None), Failure::Expired);
-    assert_eq!(refusal(0, &status("Expired"), None), Failure::Expired);
+    assert_eq!(refusal(410, &status(""), None), WatchError::Expired);
+    assert_eq!(refusal(0, &status("Expired"), None), WatchError::Expired);
     assert!(matches!(
         refusal(403, &status("Forbidden"), None),
-        Failure::Forbidden { code: 403, .. }
+        WatchError::Forbidden { code: 403, .. }
     ));
     let pause = Some(Duration::from_secs(3));
     assert_eq!(
         refusal(429, &status("x"), pause),
-        Failure::Refused {
+        WatchError::Refused {
             code: 429,
             message: "x".into(),
             pause
@@ -185,13 +189,13 @@ async fn changes_of_slices_are_acted_on() {
 
 #[tokio::test]
 async fn nodes_are_seeds_and_lists_come_in_pages() {
-    let server = Server::start().await;
+    let server = FakeApiServer::start().await;
     server.page_max(2);
     let node = |ip: &str| json!({"status": {"addresses": [{"type": "InternalIP", "address": ip}]}});
     for at in 1..=5 {
         server.put(&format!("node-{at}"), node(&format!("10.0.0.{at}")));
     }
-    let discovery = start(&server, Watched::Nodes);
+    let discovery = start(&server, WatchedKind::Nodes);
     let mut seeds = discovery.seeds.clone();
     until(
         &mut seeds,
@@ -234,7 +238,7 @@ async fn nodes_are_seeds_and_lists_come_in_pages() {
 
 #[tokio::test]
 async fn the_zone_of_a_node_is_its_label_and_whoever_may_not_read_it_tries_again() {
-    let server = Server::start().await;
+    let server = FakeApiServer::start().await;
     let kubeconfig = server.kubeconfig();
     let zone = |node| tokio::time::timeout(DEADLINE, super::zone(node, Some(&kubeconfig)));
     server.put(
@@ -246,10 +250,11 @@ async fn the_zone_of_a_node_is_its_label_and_whoever_may_not_read_it_tries_again
         json!({"metadata": {"labels": {"topology.kubernetes.io/region": "eu-1"}}}),
     );
     // Failed requests are retried.
-    server
-        .state()
-        .list_faults
-        .extend([Fault::Status(500), Fault::Garbage, Fault::Status(403)]);
+    server.state().list_faults.extend([
+        InjectedFault::Status(500),
+        InjectedFault::Garbage,
+        InjectedFault::Status(403),
+    ]);
     assert_eq!(zone("a").await.unwrap().as_deref(), Some("eu-1a"));
     assert_eq!(server.state().asked.len(), 4);
     assert_eq!(zone("b").await.unwrap(), None);
@@ -257,14 +262,14 @@ async fn the_zone_of_a_node_is_its_label_and_whoever_may_not_read_it_tries_again
     server
         .state()
         .list_faults
-        .extend(vec![Fault::Status(403); 5]);
+        .extend(vec![InjectedFault::Status(403); 5]);
     assert_eq!(zone("a").await.unwrap().as_deref(), Some("eu-1a"));
     assert_eq!(server.state().asked.len(), 11);
 }
 
 #[tokio::test]
 async fn a_node_loses_its_startup_taint_and_no_other() {
-    let server = Server::start().await;
+    let server = FakeApiServer::start().await;
     let kubeconfig = server.kubeconfig();
     let untaint = |node| {
         tokio::time::timeout(
@@ -284,10 +289,11 @@ async fn a_node_loses_its_startup_taint_and_no_other() {
     ]);
     server.put("a", json!({"spec": {"taints": taints}}));
     // First the read is refused, then the patch conflicts with a concurrent change.
-    server
-        .state()
-        .list_faults
-        .extend([Fault::Status(403), Fault::None, Fault::Status(409)]);
+    server.state().list_faults.extend([
+        InjectedFault::Status(403),
+        InjectedFault::None,
+        InjectedFault::Status(409),
+    ]);
     untaint("a").await.unwrap();
     assert_eq!(server.get("a")["spec"]["taints"], others);
     assert_eq!(server.state().asked.len(), 5);
@@ -298,10 +304,10 @@ async fn a_node_loses_its_startup_taint_and_no_other() {
 
 #[tokio::test]
 async fn without_a_namespace_it_is_that_of_the_credentials() {
-    let server = Server::start().await;
+    let server = FakeApiServer::start().await;
     let discovery = start(
         &server,
-        Watched::Service {
+        WatchedKind::Service {
             namespace: None,
             service: "darter".to_owned(),
         },
@@ -328,7 +334,10 @@ async fn a_version_that_is_too_old_costs_one_list_and_no_seeds() {
             }
             values
         });
-        server.state().watch_faults.push_back(Fault::Status(500));
+        server
+            .state()
+            .watch_faults
+            .push_back(InjectedFault::Status(500));
         server.cut();
         asked(|| server.state().watches().len() >= 2).await;
         // While no watch is open, an object changes and the history is lost.
@@ -431,16 +440,17 @@ async fn what_cannot_be_understood_makes_it_list_again() {
 
 #[tokio::test]
 async fn a_server_that_fails_is_asked_again() {
-    let server = Server::start().await;
+    let server = FakeApiServer::start().await;
     server.put("darter-a", endpoints(&["10.0.0.1"]));
-    server
-        .state()
-        .list_faults
-        .extend([Fault::Status(500), Fault::Garbage, Fault::Status(503)]);
+    server.state().list_faults.extend([
+        InjectedFault::Status(500),
+        InjectedFault::Garbage,
+        InjectedFault::Status(503),
+    ]);
     server
         .state()
         .watch_faults
-        .extend([Fault::Status(500), Fault::Status(429)]);
+        .extend([InjectedFault::Status(500), InjectedFault::Status(429)]);
     let discovery = start(&server, service());
     let mut seeds = discovery.seeds.clone();
     // The backoff is at most 0.25, 0.5 and 1 s.
@@ -463,7 +473,7 @@ async fn seeds_outlive_the_server_and_nothing_waits_for_it() {
     server
         .state()
         .watch_faults
-        .extend(vec![Fault::Status(500); 3]);
+        .extend(vec![InjectedFault::Status(500); 3]);
     server.cut();
     asked(|| server.state().watches().len() >= 4).await;
     assert!(!seeds.has_changed().unwrap());
@@ -474,15 +484,15 @@ async fn seeds_outlive_the_server_and_nothing_waits_for_it() {
         .unwrap();
     // A server that never existed delays the first round until its timeout, but no other source.
     let kubeconfig = Some(PathBuf::from("/nowhere/kubeconfig"));
-    let gone = Source::Kubernetes(Query {
-        what: Watched::Nodes,
+    let gone = SeedSource::Kubernetes(KubernetesQuery {
+        what: WatchedKind::Nodes,
         port: 8002,
         kubeconfig,
     });
     let discovery = Discovery::start(
         vec![
             gone,
-            Source::Fixed {
+            SeedSource::Fixed {
                 addresses: vec![OTHER.parse().unwrap()],
             },
         ],
@@ -495,9 +505,9 @@ async fn seeds_outlive_the_server_and_nothing_waits_for_it() {
 
 #[tokio::test]
 async fn a_slow_server_is_given_up_and_asked_again() {
-    let server = Server::start().await;
+    let server = FakeApiServer::start().await;
     server.put("darter-a", endpoints(&["10.0.0.1"]));
-    server.state().list_faults.push_back(Fault::Hangs);
+    server.state().list_faults.push_back(InjectedFault::Hangs);
     let discovery = start(&server, service());
     first_round(&discovery).await;
     let took = until(&mut discovery.seeds.clone(), &["10.0.0.1:9001"]).await;
@@ -518,12 +528,12 @@ fn node(at: u32, images: usize) -> Value {
 #[tokio::test]
 async fn who_has_joined_costs_the_server_a_short_list_every_half_hour_whatever_changes() {
     const NODES: u32 = 500;
-    let server = Server::start().await;
+    let server = FakeApiServer::start().await;
     let name = |number: u32| format!("node-{number:03}");
     for number in 1..=NODES {
         server.put(&name(number), node(100 + number, 50));
     }
-    let discovery = start(&server, Watched::Nodes);
+    let discovery = start(&server, WatchedKind::Nodes);
     let mut seeds = discovery.seeds.clone();
     // A lone agent receives every change.
     asked(|| server.state().watching == 1).await;

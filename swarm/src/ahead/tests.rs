@@ -23,19 +23,19 @@ fn task(layer: usize) -> TaskId {
 
 /// A test harness that records prefetches and lets a test end them.
 struct Shell {
-    ahead: Ahead<&'static str, ()>,
+    ahead: AheadPlanner<&'static str, ()>,
     now: Instant,
     running: BTreeMap<TaskId, AheadId>,
     kept: BTreeMap<TaskId, AheadId>,
     started: Vec<usize>,
-    open: BTreeMap<usize, Vec<Asked>>,
+    open: BTreeMap<usize, Vec<LayerRequest>>,
     who: &'static str,
 }
 
 impl Shell {
     fn new(layers: impl IntoIterator<Item = usize>) -> Self {
         let mut shell = Self {
-            ahead: Ahead::default(),
+            ahead: AheadPlanner::default(),
             now: Instant::now(),
             running: BTreeMap::new(),
             kept: BTreeMap::new(),
@@ -59,7 +59,7 @@ impl Shell {
         loop {
             // A started layer is not being fetched until all actions have been polled.
             let lacks = |task: &TaskId| self.running.contains_key(task).then_some(LENGTH);
-            let moves: Vec<Move<()>> =
+            let moves: Vec<AheadAction<()>> =
                 std::iter::from_fn(|| self.ahead.poll(lacks, self.now)).collect();
             if moves.is_empty() {
                 return;
@@ -68,13 +68,13 @@ impl Shell {
         }
     }
 
-    fn follow(&mut self, next: Move<()>) {
+    fn follow(&mut self, next: AheadAction<()>) {
         match next {
-            Move::Start { id, task, .. } => {
+            AheadAction::Start { id, task, .. } => {
                 self.running.insert(task, id);
                 self.started.push(usize::from(task.digest().as_bytes()[0]));
             }
-            Move::Stop { id } => {
+            AheadAction::Stop { id } => {
                 self.kept.retain(|_, kept| *kept != id);
                 if let Some(task) = self
                     .running
@@ -280,7 +280,7 @@ fn of_a_client_that_takes_nothing_more_little_is_begun() {
 #[test]
 fn little_can_be_in_vain() {
     let has_room = |layers, bytes| {
-        Begun {
+        AheadTotals {
             left: 0,
             layers,
             bytes,

@@ -21,8 +21,8 @@ fn cut(length: u64) -> Geometry {
     Geometry::new(length, PieceSize::new(1 << 18).unwrap()).unwrap()
 }
 
-fn event(author: u16, epoch: u64, sequence: u64, body: EventBody) -> Event {
-    Event {
+fn event(author: u16, epoch: u64, sequence: u64, body: EventBody) -> GossipEvent {
+    GossipEvent {
         author: node(author),
         epoch,
         sequence,
@@ -31,9 +31,9 @@ fn event(author: u16, epoch: u64, sequence: u64, body: EventBody) -> Event {
 }
 
 /// The observable state of a task.
-type View = (TaskId, Vec<(NodeId, u8)>, Option<Geometry>);
+type HoldingsView = (TaskId, Vec<(NodeId, u8)>, Option<Geometry>);
 
-fn view(holdings: &Holdings) -> Vec<View> {
+fn view(holdings: &Holdings) -> Vec<HoldingsView> {
     holdings
         .tasks
         .iter()
@@ -185,7 +185,7 @@ proptest! {
         order in prop::collection::vec(any::<prop::sample::Index>(), 0..200),
     ) {
         // An author never reuses a sequence number.
-        let events: Vec<Event> = said
+        let events: Vec<GossipEvent> = said
             .into_iter()
             .enumerate()
             .map(|(at, (author, epoch, body))| event(author, epoch, at as u64 + 1, body))

@@ -38,13 +38,13 @@ pub type Zone = u16;
 /// The neighbour graph.
 #[derive(Debug, Default)]
 pub struct Introductions {
-    members: BTreeMap<NodeId, Member>,
+    members: BTreeMap<NodeId, GraphMember>,
     /// Members that can take more neighbours, by zone and in random order.
     open: BTreeMap<Zone, BTreeSet<(u64, NodeId)>>,
 }
 
 #[derive(Debug)]
-struct Member {
+struct GraphMember {
     zone: Zone,
     /// A random sort key, drawn when the member joins.
     draw: u64,
@@ -55,7 +55,7 @@ impl Introductions {
     /// Adds a member, unless it is already present.
     pub fn enter(&mut self, node: NodeId, zone: Zone, draw: u64) {
         if let Entry::Vacant(place) = self.members.entry(node) {
-            place.insert(Member {
+            place.insert(GraphMember {
                 zone,
                 draw,
                 knows: BTreeSet::new(),

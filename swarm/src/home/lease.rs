@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use darter_tracker::{Bitmap, Geometry, Lease, LeaseId, NodeId, PieceIndex, PieceRange};
 
-use crate::patience::Patience;
+use crate::patience::SilenceEstimator;
 use crate::times;
 use crate::tuning::Tuning;
 
@@ -33,14 +33,14 @@ pub const REQUESTS_BASE: u64 = 8;
 #[derive(Debug)]
 pub struct Leases {
     tuning: Tuning,
-    held: BTreeMap<LeaseId, Held>,
+    held: BTreeMap<LeaseId, ActiveLease>,
     /// When the first lease was granted.
     first: Option<Instant>,
-    patience: Patience,
+    patience: SilenceEstimator,
 }
 
 #[derive(Debug)]
-struct Held {
+struct ActiveLease {
     to: NodeId,
     /// Pieces of the run that have not been reported yet.
     open: Bitmap,
@@ -64,7 +64,7 @@ impl Leases {
             tuning,
             held: BTreeMap::new(),
             first: None,
-            patience: Patience::default(),
+            patience: SilenceEstimator::default(),
         }
     }
 
@@ -99,7 +99,8 @@ impl Leases {
     /// count.
     #[must_use]
     pub fn brings(&self, piece: PieceIndex, without: &BTreeSet<NodeId>, now: Instant) -> bool {
-        let brings = |held: &&Held| now.saturating_duration_since(held.brought) < times::MEMORY;
+        let brings =
+            |held: &&ActiveLease| now.saturating_duration_since(held.brought) < times::MEMORY;
         self.held
             .values()
             .filter(brings)
@@ -187,7 +188,7 @@ impl Leases {
         self.first.get_or_insert(now);
         self.held.insert(
             id,
-            Held {
+            ActiveLease {
                 to: node,
                 open,
                 progress: now,
@@ -277,7 +278,8 @@ impl Leases {
 
     /// Releases the leases of `members` that have moved to another home and stopped renewing here.
     pub fn left_by(&mut self, members: &[NodeId], now: Instant) {
-        let renews = |held: &Held| now.saturating_duration_since(held.progress) < times::SILENCE;
+        let renews =
+            |held: &ActiveLease| now.saturating_duration_since(held.progress) < times::SILENCE;
         self.held
             .retain(|_, held| renews(held) || !members.contains(&held.to));
     }

@@ -21,13 +21,13 @@ const WORDS_MAX: usize = 64;
 /// The pauses reported for one task.
 #[derive(Debug, Default)]
 pub struct Pauses {
-    registries: BTreeMap<RegistryTag, BTreeMap<NodeId, Word>>,
-    working: BTreeMap<NodeId, Work>,
+    registries: BTreeMap<RegistryTag, BTreeMap<NodeId, PauseReport>>,
+    working: BTreeMap<NodeId, PendingResponse>,
 }
 
 /// A registry that has accepted a member's request for the blob but has not started to respond.
 #[derive(Clone, Copy, Debug)]
-struct Work {
+struct PendingResponse {
     registry: RegistryTag,
     /// When the member first reported it.
     since: Instant,
@@ -35,7 +35,7 @@ struct Work {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Word {
+struct PauseReport {
     /// When the member first reported the pause within the last [`times::WORK_MAX`].
     first: Instant,
     /// The end of the pause according to this member.
@@ -46,7 +46,7 @@ struct Word {
 /// unlimited.
 const BELIEVED: [Duration; 3] = [times::STALE, times::MEMORY, times::WORK_MAX];
 
-impl Word {
+impl PauseReport {
     /// Returns the end of the pause that `words` jointly support.
     fn agree<'a>(words: impl Iterator<Item = &'a Self> + Clone) -> Option<Instant> {
         let together = |(others, longest): (usize, Duration)| {
@@ -77,13 +77,15 @@ impl Pauses {
             return;
         }
         let until = now + pause.left.min(times::PAUSE_MAX);
-        let word = words.entry(from).or_insert(Word { first: now, until });
+        let word = words
+            .entry(from)
+            .or_insert(PauseReport { first: now, until });
         let first = if now < word.first + times::WORK_MAX {
             word.first
         } else {
             now
         };
-        *word = Word { first, until };
+        *word = PauseReport { first, until };
     }
 
     /// Records that a fetcher's registry is still preparing its response, so other members should
@@ -93,7 +95,7 @@ impl Pauses {
             return;
         }
         let until = now + pause.left.min(times::STALE);
-        let work = self.working.entry(from).or_insert(Work {
+        let work = self.working.entry(from).or_insert(PendingResponse {
             registry: pause.registry,
             since: now,
             until,
@@ -117,7 +119,7 @@ impl Pauses {
             .iter()
             .filter(|(known, _)| registry.is_none_or(|registry| registry == **known));
         let pauses = meant.filter_map(|(registry, words)| {
-            let left = Word::agree(words.values())?
+            let left = PauseReport::agree(words.values())?
                 .checked_duration_since(now)
                 .filter(|left| !left.is_zero())?;
             Some(Pause {

@@ -26,12 +26,12 @@ fn geometry() -> Geometry {
     Geometry::new(64 << 20, PieceSize::new(256 << 10).unwrap()).unwrap()
 }
 
-struct Rig {
+struct HomeRig {
     home: Home,
     now: Instant,
 }
 
-impl Rig {
+impl HomeRig {
     fn new(cluster: usize) -> Self {
         let mut home = Home::new(node(0), 1);
         home.set_cluster_size(cluster);
@@ -107,7 +107,7 @@ impl Rig {
 
 #[test]
 fn every_piece_is_leased_once_in_few_requests() {
-    let mut rig = Rig::new(4);
+    let mut rig = HomeRig::new(4);
     for byte in 1..=4 {
         rig.register(byte);
     }
@@ -150,7 +150,7 @@ fn every_piece_is_leased_once_in_few_requests() {
 
 #[test]
 fn who_is_alone_has_long_runs_and_as_many_as_others_together() {
-    let mut rig = Rig::new(1);
+    let mut rig = HomeRig::new(1);
     rig.register(1);
     let first = rig.lease(1);
     assert_eq!(
@@ -170,7 +170,7 @@ fn who_is_alone_has_long_runs_and_as_many_as_others_together() {
             }
         );
     }
-    let mut rig = Rig::new(3);
+    let mut rig = HomeRig::new(3);
     rig.register(1);
     let mut leases = vec![rig.lease(1)];
     rig.report(1, Some(leases[0]), 0, 1);
@@ -204,7 +204,7 @@ fn who_reads_many_runs_takes_all_of_them_to_another_home() {
             count: 20,
         })
         .collect();
-    let mut rig = Rig::new(3);
+    let mut rig = HomeRig::new(3);
     let request = RegisterRequest {
         moved: true,
         runs: runs.clone(),
@@ -219,7 +219,7 @@ fn who_reads_many_runs_takes_all_of_them_to_another_home() {
 
 #[test]
 fn holders_are_named_before_the_registry() {
-    let mut rig = Rig::new(3);
+    let mut rig = HomeRig::new(3);
     rig.register(1);
     rig.register(2);
     let lease = rig.lease(1);
@@ -268,7 +268,7 @@ fn holders_are_named_before_the_registry() {
 
 #[test]
 fn who_leaves_is_named_no_more_and_frees_his_lease() {
-    let mut rig = Rig::new(3);
+    let mut rig = HomeRig::new(3);
     rig.register(1);
     let lease = rig.lease(1);
     rig.report(1, Some(lease), 0, 1);
@@ -285,7 +285,7 @@ fn who_leaves_is_named_no_more_and_frees_his_lease() {
 
 #[test]
 fn another_length_is_refused() {
-    let mut rig = Rig::new(3);
+    let mut rig = HomeRig::new(3);
     rig.register(1);
     let other = Geometry::new(65 << 20, PieceSize::new(256 << 10).unwrap()).unwrap();
     let request = RegisterRequest::new(task(), Some(other), None);
@@ -307,7 +307,7 @@ fn another_length_is_refused() {
 
 #[test]
 fn neighbourhoods_are_even() {
-    let mut rig = Rig::new(200);
+    let mut rig = HomeRig::new(200);
     for byte in 1..=200 {
         rig.register(byte);
     }
@@ -360,7 +360,7 @@ fn members_that_come_together_are_few_steps_from_each_other() {
 
 #[test]
 fn a_new_home_learns_holders_from_gossip() {
-    let mut rig = Rig::new(3);
+    let mut rig = HomeRig::new(3);
     rig.home.learn_holder(task(), geometry(), node(9), rig.now);
     let request = RegisterRequest::new(task(), None, None);
     let response = rig.home.register(node(1), request, rig.now).unwrap();
@@ -378,7 +378,7 @@ fn a_new_home_learns_holders_from_gossip() {
 
 #[test]
 fn tasks_are_bounded() {
-    let mut rig = Rig::new(2);
+    let mut rig = HomeRig::new(2);
     for n in 0..=TASKS_MAX as u32 {
         let mut digest = [0; 32];
         digest[..4].copy_from_slice(&n.to_le_bytes());
@@ -391,7 +391,7 @@ fn tasks_are_bounded() {
 
 #[test]
 fn who_does_not_have_what_it_is_named_for_sends_nobody_in_circles() {
-    let mut rig = Rig::new(3);
+    let mut rig = HomeRig::new(3);
     rig.home.learn_holder(task(), geometry(), node(9), rig.now);
     rig.register(1);
     assert!(matches!(
@@ -411,7 +411,7 @@ fn who_does_not_have_what_it_is_named_for_sends_nobody_in_circles() {
 
 #[test]
 fn a_length_is_forgotten_with_the_last_who_claimed_it() {
-    let mut rig = Rig::new(3);
+    let mut rig = HomeRig::new(3);
     let wrong = Geometry::new(65 << 20, PieceSize::new(256 << 10).unwrap()).unwrap();
     let request = RegisterRequest::new(task(), Some(wrong), None);
     rig.home.register(node(2), request, rig.now).unwrap();
@@ -470,7 +470,7 @@ fn a_home_of_a_thousand_answers_in_time() {
     );
 }
 
-fn urgent(rig: &mut Rig, piece: u32) -> Lease {
+fn urgent(rig: &mut HomeRig, piece: u32) -> Lease {
     match rig.pull(1, Some(piece), true) {
         PullPieceResponse::Lease(lease) => lease,
         other => panic!("expected a lease, got {other:?}"),
@@ -479,7 +479,7 @@ fn urgent(rig: &mut Rig, piece: u32) -> Lease {
 
 #[test]
 fn a_rotten_piece_does_not_make_its_holder_an_outcast() {
-    let mut rig = Rig::new(3);
+    let mut rig = HomeRig::new(3);
     rig.home.learn_holder(task(), geometry(), node(9), rig.now);
     rig.register(1);
     let piece = PieceRange {
@@ -506,7 +506,7 @@ fn a_rotten_piece_does_not_make_its_holder_an_outcast() {
     }
 }
 
-fn complain(rig: &mut Rig, byte: u8, about: u8, kind: ErrorKind) {
+fn complain(rig: &mut HomeRig, byte: u8, about: u8, kind: ErrorKind) {
     let pieces = vec![PieceRange {
         first: PieceIndex(0),
         count: 1,
@@ -526,7 +526,7 @@ fn complain(rig: &mut Rig, byte: u8, about: u8, kind: ErrorKind) {
 /// in sequence.
 #[test]
 fn a_report_is_read_no_further_than_the_blob_has_pieces() {
-    let mut rig = Rig::new(3);
+    let mut rig = HomeRig::new(3);
     rig.register(1);
     rig.register(2);
     let run = |first, count| PieceRange {
@@ -567,7 +567,7 @@ fn a_report_is_read_no_further_than_the_blob_has_pieces() {
 
 #[test]
 fn invented_tasks_do_not_fill_the_memory_nor_drive_out_what_is_pulled() {
-    let mut rig = Rig::new(3);
+    let mut rig = HomeRig::new(3);
     rig.register(1);
     rig.register(2);
     // The maximum number of pieces.
@@ -600,7 +600,7 @@ fn invented_tasks_do_not_fill_the_memory_nor_drive_out_what_is_pulled() {
 
 #[test]
 fn who_wants_parts_is_lent_nothing_else() {
-    let mut rig = Rig::new(4);
+    let mut rig = HomeRig::new(4);
     rig.register(1);
     rig.register(2);
     let mut pull = |byte: u8, first: u32, count: u32| {

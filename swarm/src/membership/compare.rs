@@ -19,7 +19,7 @@ use foca::{Codec, PostcardCodec, State};
 use rand::RngExt;
 use serde::{Deserialize, Serialize};
 
-use super::identity::Identity;
+use super::identity::SwimIdentity;
 
 /// A comparison message, encoded with postcard in its own datagram.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,14 +53,14 @@ fn buckets(members: usize) -> usize {
 }
 
 /// Returns the digest of the live members in `known`.
-pub(super) fn digest(known: &[foca::Member<Identity>], answer: bool) -> Comparison {
+pub(super) fn digest(known: &[foca::Member<SwimIdentity>], answer: bool) -> Comparison {
     Comparison::Digest {
         sums: sums(known, buckets(living(known).count())),
         answer,
     }
 }
 
-fn sums(known: &[foca::Member<Identity>], buckets: usize) -> Vec<u32> {
+fn sums(known: &[foca::Member<SwimIdentity>], buckets: usize) -> Vec<u32> {
     let mut sums = vec![0; buckets];
     for identity in living(known) {
         sums[bucket(identity, buckets)] ^= fingerprint(identity);
@@ -68,7 +68,7 @@ fn sums(known: &[foca::Member<Identity>], buckets: usize) -> Vec<u32> {
     sums
 }
 
-fn living(known: &[foca::Member<Identity>]) -> impl Iterator<Item = &Identity> {
+fn living(known: &[foca::Member<SwimIdentity>]) -> impl Iterator<Item = &SwimIdentity> {
     known
         .iter()
         .filter(|member| member.state() != State::Down)
@@ -76,13 +76,13 @@ fn living(known: &[foca::Member<Identity>]) -> impl Iterator<Item = &Identity> {
 }
 
 /// The bucket of an identity. Ids are already hashes.
-fn bucket(identity: &Identity, buckets: usize) -> usize {
+fn bucket(identity: &SwimIdentity, buckets: usize) -> usize {
     usize::from(identity.node.as_bytes()[0]) % buckets
 }
 
 /// An identity's contribution to a sum. The epoch is mixed in with SplitMix64, because a member
 /// keeps its id when it rejoins. A member that crafts a collision hides only itself.
-fn fingerprint(identity: &Identity) -> u32 {
+fn fingerprint(identity: &SwimIdentity) -> u32 {
     let id = identity.node.as_bytes();
     let half = |at: usize| u64::from_le_bytes([0, 1, 2, 3, 4, 5, 6, 7].map(|byte| id[at + byte]));
     let mut mixed = (half(0) ^ half(8).rotate_left(29))
@@ -97,7 +97,7 @@ fn fingerprint(identity: &Identity) -> u32 {
 /// differs, and `None` if the digest is malformed.
 pub(super) fn differing(
     theirs: &[u32],
-    known: &[foca::Member<Identity>],
+    known: &[foca::Member<SwimIdentity>],
     bytes: usize,
     rng: &mut impl RngExt,
 ) -> Option<Vec<Comparison>> {
@@ -113,7 +113,7 @@ pub(super) fn differing(
     }
     let first = rng.random_range(0..differ.len());
     differ.rotate_left(first);
-    let mut by_bucket: BTreeMap<usize, Vec<&foca::Member<Identity>>> = BTreeMap::new();
+    let mut by_bucket: BTreeMap<usize, Vec<&foca::Member<SwimIdentity>>> = BTreeMap::new();
     for member in known {
         by_bucket
             .entry(bucket(member.id(), theirs.len()))
@@ -148,14 +148,14 @@ pub(super) fn differing(
 }
 
 /// Builds a list with a single member.
-pub(super) fn one(member: &foca::Member<Identity>) -> Option<Comparison> {
+pub(super) fn one(member: &foca::Member<SwimIdentity>) -> Option<Comparison> {
     let mut told = Vec::new();
     PostcardCodec.encode_member(member, &mut told).ok()?;
     Some(Comparison::Told(told))
 }
 
 /// Decodes a member list. Returns `None` if it is malformed.
-pub(super) fn read(mut told: &[u8]) -> Option<Vec<foca::Member<Identity>>> {
+pub(super) fn read(mut told: &[u8]) -> Option<Vec<foca::Member<SwimIdentity>>> {
     let mut members = Vec::new();
     while !told.is_empty() {
         members.push(PostcardCodec.decode_member(&mut told).ok()?);
@@ -177,11 +177,11 @@ mod tests {
 
     const BYTES: usize = MESSAGE_BYTES_MAX - TOLD_OVERHEAD_BYTES;
 
-    fn identity(rng: &mut StdRng) -> Identity {
+    fn identity(rng: &mut StdRng) -> SwimIdentity {
         let [b, c, d] = rng.random();
         let gossip = SocketAddr::from(([10, b, c, d], 8002));
         let id = NodeId::from_bytes(rng.random());
-        Identity::of(&Member {
+        SwimIdentity::of(&Member {
             id,
             gossip,
             peer: gossip,
@@ -193,9 +193,9 @@ mod tests {
 
     /// One member's view. Deaths are final.
     #[derive(Default)]
-    struct View(Vec<foca::Member<Identity>>);
+    struct MemberList(Vec<foca::Member<SwimIdentity>>);
 
-    impl View {
+    impl MemberList {
         fn learn(&mut self, told: &[u8]) {
             for member in read(told).unwrap() {
                 match self.0.iter_mut().find(|known| known.id() == member.id()) {
@@ -214,7 +214,7 @@ mod tests {
     }
 
     /// Compares `a` with `b` and returns the number of messages.
-    fn compare(a: &mut View, b: &mut View, rng: &mut StdRng) -> usize {
+    fn compare(a: &mut MemberList, b: &mut MemberList, rng: &mut StdRng) -> usize {
         let mut said = 1;
         let Comparison::Digest { sums, .. } = digest(&a.0, false) else {
             return 0;
@@ -251,7 +251,7 @@ mod tests {
     fn two_views_become_one() {
         for (members, seed) in [(3, 1), (40, 2), (200, 3), (3000, 4)] {
             let mut rng = StdRng::seed_from_u64(seed);
-            let (mut a, mut b) = (View::default(), View::default());
+            let (mut a, mut b) = (MemberList::default(), MemberList::default());
             for number in 0..members {
                 let one = identity(&mut rng);
                 // A few members are missing from one view, or dead in only one.
@@ -287,7 +287,7 @@ mod tests {
     fn a_new_epoch_is_a_difference() {
         let mut rng = StdRng::seed_from_u64(5);
         let before = identity(&mut rng);
-        let after = Identity::of(&Member {
+        let after = SwimIdentity::of(&Member {
             epoch: before.epoch.wrapping_add(1),
             ..before.member()
         });

@@ -9,7 +9,7 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use super::MembershipError;
-use super::seal::{Opener, Outcome, Sealer};
+use super::seal::{OpenOutcome, Opener, Sealer};
 use crate::identity::ClusterKeys;
 
 /// Limit on queued datagrams. Further ones are dropped, as the network might do.
@@ -33,7 +33,7 @@ impl Datagrams {
     }
 
     /// Opens a received datagram.
-    pub(super) fn open(&mut self, datagram: &[u8], now: Instant, rng: &mut StdRng) -> Outcome {
+    pub(super) fn open(&mut self, datagram: &[u8], now: Instant, rng: &mut StdRng) -> OpenOutcome {
         self.opener.handle(now, datagram, &mut self.sealer, rng)
     }
 

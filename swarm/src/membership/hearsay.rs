@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use darter_tracker::NodeId;
 
-use crate::recent::Recent;
+use crate::recent::LruMap;
 
 /// How long a returned member is kept after another report of its death. A live member takes a new
 /// epoch within a second, and that spreads within another.
@@ -20,22 +20,22 @@ const DOUBT: Duration = Duration::from_secs(3);
 const LOST_MAX: usize = 4096;
 
 /// The lost members and the deaths in doubt.
-pub(super) struct Hearsay {
+pub(super) struct LossReports {
     /// Maps each lost member to whether it has returned.
-    lost: Recent<NodeId, bool>,
+    lost: LruMap<NodeId, bool>,
     doubted: BTreeMap<NodeId, Instant>,
 }
 
-impl Default for Hearsay {
+impl Default for LossReports {
     fn default() -> Self {
         Self {
-            lost: Recent::new(LOST_MAX),
+            lost: LruMap::new(LOST_MAX),
             doubted: BTreeMap::new(),
         }
     }
 }
 
-impl Hearsay {
+impl LossReports {
     /// Records a report of `member`'s death and returns whether it is in doubt.
     pub(super) fn doubts(&mut self, member: NodeId, now: Instant) -> bool {
         if self.lost.peek(&member) == Some(&true) {

@@ -1,6 +1,6 @@
 //! Member identities, in SWIM's wire form and in the form that the rest of the agent uses.
 //!
-//! An [`Identity`] takes about 35 bytes in postcard. The number that fit in a packet determines how
+//! An [`SwimIdentity`] takes about 35 bytes in postcard. The number that fit in a packet determines how
 //! fast a cluster converges, so names and zone labels are exchanged only when peers first talk.
 //! Gossip trusts any holder of the secret. A member proves its key when peers connect.
 
@@ -38,8 +38,8 @@ pub struct Roster {
 
 /// A member's SWIM identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "Wire", into = "Wire")]
-pub(super) struct Identity {
+#[serde(try_from = "WireIdentity", into = "WireIdentity")]
+pub(super) struct SwimIdentity {
     ip: IpAddr,
     gossip_port: u16,
     peer_port: u16,
@@ -49,9 +49,9 @@ pub(super) struct Identity {
     pub(super) node: NodeId,
 }
 
-type Wire = (IpAddr, u16, u16, u64, Role, u16, NodeId);
+type WireIdentity = (IpAddr, u16, u16, u64, Role, u16, NodeId);
 
-impl Identity {
+impl SwimIdentity {
     pub(super) fn of(member: &Member) -> Self {
         Self {
             ip: member.gossip.ip().to_canonical(),
@@ -99,7 +99,7 @@ impl Identity {
     }
 }
 
-impl foca::Identity for Identity {
+impl foca::Identity for SwimIdentity {
     type Addr = SocketAddr;
 
     /// Always `None`. [`super::Membership`] does the renewal, because it tracks the epochs seen and
@@ -127,12 +127,12 @@ impl foca::Identity for Identity {
     }
 }
 
-impl TryFrom<Wire> for Identity {
+impl TryFrom<WireIdentity> for SwimIdentity {
     type Error = &'static str;
 
     /// Rejects addresses that do not belong to a single host.
     fn try_from(
-        (ip, gossip_port, peer_port, epoch, role, zone, node): Wire,
+        (ip, gossip_port, peer_port, epoch, role, zone, node): WireIdentity,
     ) -> Result<Self, Self::Error> {
         let ip = ip.to_canonical();
         if ip.is_unspecified() || ip.is_multicast() || ip == Ipv4Addr::BROADCAST || gossip_port == 0
@@ -151,8 +151,8 @@ impl TryFrom<Wire> for Identity {
     }
 }
 
-impl From<Identity> for Wire {
-    fn from(of: Identity) -> Self {
+impl From<SwimIdentity> for WireIdentity {
+    fn from(of: SwimIdentity) -> Self {
         (
             of.ip,
             of.gossip_port,
@@ -184,11 +184,13 @@ mod tests {
 
     #[test]
     fn an_identity_is_small_and_comes_back_whole() {
-        let identity = Identity::of(&member());
+        let identity = SwimIdentity::of(&member());
         let bytes = postcard::to_stdvec(&identity).unwrap();
         assert!(bytes.len() <= 40, "{} bytes", bytes.len());
         assert_eq!(
-            postcard::from_bytes::<Identity>(&bytes).unwrap().member(),
+            postcard::from_bytes::<SwimIdentity>(&bytes)
+                .unwrap()
+                .member(),
             member()
         );
     }
@@ -203,7 +205,7 @@ mod tests {
             "ff02::1",
             "::ffff:0.0.0.0",
         ] {
-            let wire: Wire = (
+            let wire: WireIdentity = (
                 ip.parse().unwrap(),
                 1,
                 1,
@@ -213,19 +215,22 @@ mod tests {
                 NodeId::from_bytes([0; 16]),
             );
             let bytes = postcard::to_stdvec(&wire).unwrap();
-            assert!(postcard::from_bytes::<Identity>(&bytes).is_err(), "{ip}");
+            assert!(
+                postcard::from_bytes::<SwimIdentity>(&bytes).is_err(),
+                "{ip}"
+            );
         }
     }
 
     #[test]
     fn exactly_one_of_two_wins_an_address() {
-        let old = Identity::of(&member());
-        let new = Identity {
+        let old = SwimIdentity::of(&member());
+        let new = SwimIdentity {
             epoch: old.epoch + 1,
             node: NodeId::from_bytes([0; 16]),
             ..old
         };
-        let twin = Identity {
+        let twin = SwimIdentity {
             node: NodeId::from_bytes([8; 16]),
             ..old
         };

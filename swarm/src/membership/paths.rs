@@ -11,7 +11,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use foca::{Codec as _, Header, Message, PostcardCodec};
 
-use super::identity::Identity;
+use super::identity::SwimIdentity;
 use super::places::MEMBERS_MAX;
 use super::{DropReason, Member};
 
@@ -92,10 +92,10 @@ impl Paths {
 /// Fails if the message is malformed.
 pub(super) fn only(
     message: &[u8],
-    kept: impl Fn(&Identity) -> bool,
+    kept: impl Fn(&SwimIdentity) -> bool,
 ) -> Result<Vec<u8>, DropReason> {
     let mut rest = message;
-    let header: Header<Identity> = PostcardCodec
+    let header: Header<SwimIdentity> = PostcardCodec
         .decode_header(&mut rest)
         .map_err(|_| DropReason::Malformed)?;
     let (head, Some((count, mut rest))) = (message.len() - rest.len(), rest.split_first_chunk())

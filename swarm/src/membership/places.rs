@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use foca::{Codec as _, Header, PostcardCodec, State, Timer};
 
-use super::identity::Identity;
+use super::identity::SwimIdentity;
 use super::{DropReason, Membership, paths};
 
 /// Limit on members, including dead ones. One datagram may overshoot it. Clusters of ten thousand
@@ -24,7 +24,7 @@ impl Membership {
     pub(super) fn is_full(&mut self, now: Instant) -> bool {
         while self.foca.iter_membership_state().len() >= MEMBERS_MAX {
             let told = self.foca.updates_backlog() < MEMBERS_MAX;
-            let dead = |member: &&foca::Member<Identity>| told && member.state() == State::Down;
+            let dead = |member: &&foca::Member<SwimIdentity>| told && member.state() == State::Down;
             let Some(dead) = self
                 .foca
                 .iter_membership_state()
@@ -52,7 +52,7 @@ impl Membership {
         false
     }
 
-    pub(super) fn knows(&self, member: &Identity) -> bool {
+    pub(super) fn knows(&self, member: &SwimIdentity) -> bool {
         let address = foca::Identity::addr(member);
         address == self.me.gossip
             || self
@@ -67,7 +67,7 @@ impl Membership {
     /// Fails if the message is malformed or its sender is a newcomer.
     pub(super) fn without_newcomers(&self, message: &[u8]) -> Result<Vec<u8>, DropReason> {
         let mut rest = message;
-        let header: Header<Identity> = PostcardCodec
+        let header: Header<SwimIdentity> = PostcardCodec
             .decode_header(&mut rest)
             .map_err(|_| DropReason::Malformed)?;
         if !self.knows(&header.src) {

@@ -10,11 +10,11 @@ use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 
-use darter_tracker::{Event, EventBody, NodeId, TaskId};
+use darter_tracker::{EventBody, GossipEvent, NodeId, TaskId};
 
-use super::identity::Identity;
+use super::identity::SwimIdentity;
 use crate::identity::{ClusterKeys, SignedEvent};
-use crate::recent::Recent;
+use crate::recent::LruMap;
 
 /// Maximum size of an encoded event. It must fit in one datagram with SWIM's own traffic, or foca
 /// would silently never send it.
@@ -29,7 +29,7 @@ const VERSION: u8 = 1;
 
 /// The register that an event writes. Events with the same subject replace each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Subject {
+pub(super) struct EventSubject {
     author: NodeId,
     register: Register,
     task: Option<TaskId>,
@@ -42,8 +42,8 @@ enum Register {
     Recover,
 }
 
-impl Subject {
-    fn of(event: &Event) -> Self {
+impl EventSubject {
+    fn of(event: &GossipEvent) -> Self {
         let (register, task) = match event.body {
             EventBody::Start { task }
             | EventBody::Progress { task, .. }
@@ -61,12 +61,12 @@ impl Subject {
 
 /// An event's subject and version.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Slot {
-    subject: Subject,
+pub(super) struct EventSlot {
+    subject: EventSubject,
     version: (u64, u64),
 }
 
-impl foca::Invalidates for Slot {
+impl foca::Invalidates for EventSlot {
     fn invalidates(&self, other: &Self) -> bool {
         self.subject == other.subject && self.version >= other.version
     }
@@ -99,19 +99,19 @@ const ACCEPTED_MAX: usize = 32;
 pub(super) struct Relay {
     keys: Arc<ClusterKeys>,
     me: NodeId,
-    seen: Recent<Subject, (u64, u64)>,
+    seen: LruMap<EventSubject, (u64, u64)>,
     accepted: mpsc::SyncSender<SignedEvent>,
     /// Set while the send backlog is too long. Events are then handled but not forwarded.
     congested: Arc<AtomicBool>,
 }
 
 /// The receiving end for the events that a [`Relay`] has accepted.
-pub(super) struct Accepted {
+pub(super) struct AcceptedEvents {
     events: mpsc::Receiver<SignedEvent>,
     congested: Arc<AtomicBool>,
 }
 
-impl Accepted {
+impl AcceptedEvents {
     /// The next event.
     pub(super) fn next(&self) -> Option<SignedEvent> {
         self.events.try_recv().ok()
@@ -124,22 +124,22 @@ impl Accepted {
 }
 
 impl Relay {
-    pub(super) fn new(keys: Arc<ClusterKeys>, me: NodeId) -> (Self, Accepted) {
+    pub(super) fn new(keys: Arc<ClusterKeys>, me: NodeId) -> (Self, AcceptedEvents) {
         let (accepted, events) = mpsc::sync_channel(ACCEPTED_MAX);
         let congested = Arc::new(AtomicBool::new(false));
         let relay = Self {
             keys,
             me,
-            seen: Recent::new(SEEN_MAX),
+            seen: LruMap::new(SEEN_MAX),
             accepted,
             congested: congested.clone(),
         };
-        (relay, Accepted { events, congested })
+        (relay, AcceptedEvents { events, congested })
     }
 
-    fn receive(&mut self, data: &[u8], own: bool) -> Option<Slot> {
+    fn receive(&mut self, data: &[u8], own: bool) -> Option<EventSlot> {
         let signed = decode(data)?;
-        let subject = Subject::of(&signed.event);
+        let subject = EventSubject::of(&signed.event);
         let version = (signed.event.epoch, signed.event.sequence);
         if !own && signed.event.author == self.me {
             return None;
@@ -156,24 +156,24 @@ impl Relay {
         }
         self.seen.insert(subject, version);
         if own {
-            return Some(Slot { subject, version });
+            return Some(EventSlot { subject, version });
         }
         // This cannot fail. The channel holds a datagram's events and is drained after each one,
         // and the receiver lives as long as the relay.
         let _ = self.accepted.try_send(signed);
-        (!self.congested.load(Ordering::Relaxed)).then_some(Slot { subject, version })
+        (!self.congested.load(Ordering::Relaxed)).then_some(EventSlot { subject, version })
     }
 }
 
-impl foca::BroadcastHandler<Identity> for Relay {
-    type Key = Slot;
+impl foca::BroadcastHandler<SwimIdentity> for Relay {
+    type Key = EventSlot;
     type Error = Infallible;
 
     fn receive_item(
         &mut self,
         data: &[u8],
-        sender: Option<&Identity>,
-    ) -> Result<Option<Slot>, Infallible> {
+        sender: Option<&SwimIdentity>,
+    ) -> Result<Option<EventSlot>, Infallible> {
         Ok(self.receive(data, sender.is_none()))
     }
 }
@@ -185,16 +185,16 @@ mod tests {
     use crate::identity::NodeKey;
     use darter_tracker::{Digest, Geometry, PieceSize};
 
-    fn relay(keys: &Arc<ClusterKeys>) -> (Relay, Accepted) {
+    fn relay(keys: &Arc<ClusterKeys>) -> (Relay, AcceptedEvents) {
         Relay::new(keys.clone(), NodeId::from_bytes([0; 16]))
     }
 
-    fn count(accepted: &Accepted) -> usize {
+    fn count(accepted: &AcceptedEvents) -> usize {
         std::iter::from_fn(|| accepted.next()).count()
     }
 
-    fn event(node: &NodeKey, sequence: u64, body: EventBody) -> Event {
-        Event {
+    fn event(node: &NodeKey, sequence: u64, body: EventBody) -> GossipEvent {
+        GossipEvent {
             author: node.id(),
             epoch: node.signer().epoch,
             sequence,

@@ -24,7 +24,7 @@ use rand::RngExt;
 
 use super::replay::ReplayWindow;
 use crate::identity::{ClusterKeys, KeyId};
-use crate::recent::Recent;
+use crate::recent::LruMap;
 
 /// Maximum datagram size. It avoids fragmentation on any path with an MTU of 1280.
 pub const DATAGRAM_BYTES_MAX: usize = 1200;
@@ -88,7 +88,7 @@ pub enum SealError {
 
 /// The result of handling a received datagram.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum OpenOutcome {
     /// Plaintexts from a proven sender, oldest first. May be empty if the datagram was part of the
     /// handshake.
     Deliver(Vec<Vec<u8>>),
@@ -101,7 +101,7 @@ pub enum Outcome {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum DatagramKind {
     Data = 1,
     Challenge = 2,
     Answer = 3,
@@ -109,18 +109,18 @@ enum Kind {
 
 /// A secret and a salt, which together identify one run of one sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Source {
+struct SenderKeyId {
     key_id: KeyId,
     salt: [u8; SALT_BYTES],
 }
 
-struct Header {
-    kind: Kind,
-    source: Source,
+struct DatagramHeader {
+    kind: DatagramKind,
+    source: SenderKeyId,
     counter: u64,
 }
 
-impl Header {
+impl DatagramHeader {
     fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
         bytes[0] = VERSION;
@@ -137,12 +137,12 @@ impl Header {
         }
         let (header, sealed) = datagram.split_first_chunk::<HEADER_BYTES>()?;
         let kind = match (header[0], header[1]) {
-            (VERSION, 1) => Kind::Data,
-            (VERSION, 2) => Kind::Challenge,
-            (VERSION, 3) => Kind::Answer,
+            (VERSION, 1) => DatagramKind::Data,
+            (VERSION, 2) => DatagramKind::Challenge,
+            (VERSION, 3) => DatagramKind::Answer,
             _ => return None,
         };
-        let source = Source {
+        let source = SenderKeyId {
             key_id: KeyId(header[2..6].try_into().ok()?),
             salt: header[6..22].try_into().ok()?,
         };
@@ -176,7 +176,7 @@ fn nonce(counter: u64) -> Nonce {
 
 /// Seals this node's datagrams, all under one salt.
 pub struct Sealer {
-    source: Source,
+    source: SenderKeyId,
     key: LessSafeKey,
     counter: u64,
 }
@@ -190,7 +190,7 @@ impl Sealer {
         let key_id = keys.sending();
         let key = keys.datagram_key(key_id, &salt)?;
         Some(Self {
-            source: Source { key_id, salt },
+            source: SenderKeyId { key_id, salt },
             key,
             counter: 0,
         })
@@ -201,15 +201,15 @@ impl Sealer {
     /// # Errors
     /// Fails if the plaintext is longer or the key is exhausted.
     pub fn seal(&mut self, plaintext: &[u8]) -> Result<Vec<u8>, SealError> {
-        self.seal_as(Kind::Data, plaintext)
+        self.seal_as(DatagramKind::Data, plaintext)
     }
 
-    fn seal_as(&mut self, kind: Kind, plaintext: &[u8]) -> Result<Vec<u8>, SealError> {
+    fn seal_as(&mut self, kind: DatagramKind, plaintext: &[u8]) -> Result<Vec<u8>, SealError> {
         if plaintext.len() > PLAINTEXT_BYTES_MAX {
             return Err(SealError::TooLong(plaintext.len()));
         }
         let counter = self.counter.checked_add(1).ok_or(SealError::Exhausted)?;
-        let header = Header {
+        let header = DatagramHeader {
             kind,
             source: self.source,
             counter,
@@ -230,13 +230,13 @@ impl Sealer {
 }
 
 /// A salt that is proven to belong to a running member.
-struct Known {
+struct VerifiedSender {
     key: LessSafeKey,
     window: ReplayWindow,
 }
 
 /// A salt that is being challenged.
-struct Pending {
+struct PendingSender {
     key: LessSafeKey,
     nonce: [u8; NONCE_BYTES],
     since: Instant,
@@ -247,8 +247,8 @@ struct Pending {
 /// Opens received datagrams.
 pub struct Opener {
     keys: Arc<ClusterKeys>,
-    known: Recent<Source, Known>,
-    pending: Recent<Source, Pending>,
+    known: LruMap<SenderKeyId, VerifiedSender>,
+    pending: LruMap<SenderKeyId, PendingSender>,
 }
 
 impl Opener {
@@ -257,8 +257,8 @@ impl Opener {
     pub fn new(keys: Arc<ClusterKeys>) -> Self {
         Self {
             keys,
-            known: Recent::new(KNOWN_SALTS_MAX),
-            pending: Recent::new(PENDING_SALTS_MAX),
+            known: LruMap::new(KNOWN_SALTS_MAX),
+            pending: LruMap::new(PENDING_SALTS_MAX),
         }
     }
 
@@ -270,26 +270,26 @@ impl Opener {
         datagram: &[u8],
         sealer: &mut Sealer,
         rng: &mut impl RngExt,
-    ) -> Outcome {
-        let Some((header, sealed)) = Header::parse(datagram) else {
-            return Outcome::Drop(DropReason::Malformed);
+    ) -> OpenOutcome {
+        let Some((header, sealed)) = DatagramHeader::parse(datagram) else {
+            return OpenOutcome::Drop(DropReason::Malformed);
         };
         if header.source == sealer.source {
-            return Outcome::Drop(DropReason::Replayed);
+            return OpenOutcome::Drop(DropReason::Replayed);
         }
         if let Some(known) = self.known.get_mut(&header.source) {
             if !known.window.is_fresh(header.counter) {
-                return Outcome::Drop(DropReason::Replayed);
+                return OpenOutcome::Drop(DropReason::Replayed);
             }
             let Some(plaintext) = header.open(&known.key, sealed) else {
-                return Outcome::Drop(DropReason::Forged);
+                return OpenOutcome::Drop(DropReason::Forged);
             };
             known.window.mark(header.counter);
             return match header.kind {
-                Kind::Data => Outcome::Deliver(vec![plaintext]),
-                Kind::Challenge => answer(&plaintext, sealer),
+                DatagramKind::Data => OpenOutcome::Deliver(vec![plaintext]),
+                DatagramKind::Challenge => answer(&plaintext, sealer),
                 // A second answer, because the challenge was sent twice.
-                Kind::Answer => Outcome::Deliver(Vec::new()),
+                DatagramKind::Answer => OpenOutcome::Deliver(Vec::new()),
             };
         }
         self.handle_unknown(now, &header, sealed, sealer, rng)
@@ -298,11 +298,11 @@ impl Opener {
     fn handle_unknown(
         &mut self,
         now: Instant,
-        header: &Header,
+        header: &DatagramHeader,
         sealed: &[u8],
         sealer: &mut Sealer,
         rng: &mut impl RngExt,
-    ) -> Outcome {
+    ) -> OpenOutcome {
         let opened = match self.pending.peek(&header.source) {
             Some(pending) => header
                 .open(&pending.key, sealed)
@@ -314,16 +314,16 @@ impl Opener {
                 Some(key) => header
                     .open(&key, sealed)
                     .map(|plaintext| (plaintext, Some(key))),
-                None => return Outcome::Drop(DropReason::OtherCluster(header.source.key_id)),
+                None => return OpenOutcome::Drop(DropReason::OtherCluster(header.source.key_id)),
             },
         };
         let Some((plaintext, new_key)) = opened else {
-            return Outcome::Drop(DropReason::Forged);
+            return OpenOutcome::Drop(DropReason::Forged);
         };
         match header.kind {
-            Kind::Data => self.hold(now, header, plaintext, new_key, sealer, rng),
-            Kind::Challenge => answer(&plaintext, sealer),
-            Kind::Answer => self.prove(now, header, &plaintext),
+            DatagramKind::Data => self.hold(now, header, plaintext, new_key, sealer, rng),
+            DatagramKind::Challenge => answer(&plaintext, sealer),
+            DatagramKind::Answer => self.prove(now, header, &plaintext),
         }
     }
 
@@ -331,14 +331,14 @@ impl Opener {
     fn hold(
         &mut self,
         now: Instant,
-        header: &Header,
+        header: &DatagramHeader,
         plaintext: Vec<u8>,
         new_key: Option<LessSafeKey>,
         sealer: &mut Sealer,
         rng: &mut impl RngExt,
-    ) -> Outcome {
+    ) -> OpenOutcome {
         let source = header.source;
-        let expired = |pending: &Pending| now.duration_since(pending.since) >= PENDING_FOR;
+        let expired = |pending: &PendingSender| now.duration_since(pending.since) >= PENDING_FOR;
         let key = match new_key {
             Some(key) => Some(key),
             None if self.pending.peek(&source).is_some_and(expired) => {
@@ -351,7 +351,7 @@ impl Opener {
             let nonce = rng.random();
             self.pending.insert(
                 source,
-                Pending {
+                PendingSender {
                     key,
                     nonce,
                     since: now,
@@ -362,14 +362,14 @@ impl Opener {
             return challenge(&source, &nonce, sealer);
         }
         let Some(pending) = self.pending.get_mut(&source) else {
-            return Outcome::Drop(DropReason::Full);
+            return OpenOutcome::Drop(DropReason::Full);
         };
         if pending
             .held
             .iter()
             .any(|(counter, _)| *counter == header.counter)
         {
-            return Outcome::Drop(DropReason::Replayed);
+            return OpenOutcome::Drop(DropReason::Replayed);
         }
         let full = pending.held.len() >= HELD_PER_SALT_MAX;
         if !full {
@@ -381,54 +381,55 @@ impl Opener {
             return challenge(&source, &nonce, sealer);
         }
         if full {
-            Outcome::Drop(DropReason::Full)
+            OpenOutcome::Drop(DropReason::Full)
         } else {
-            Outcome::Held
+            OpenOutcome::Held
         }
     }
 
     /// Accepts a salt that has sealed our nonce. The window starts at the answer, which is newer
     /// than any recording.
-    fn prove(&mut self, now: Instant, header: &Header, plaintext: &[u8]) -> Outcome {
+    fn prove(&mut self, now: Instant, header: &DatagramHeader, plaintext: &[u8]) -> OpenOutcome {
         let expected = self.pending.peek(&header.source).is_some_and(|pending| {
             pending.nonce.as_slice() == plaintext && now.duration_since(pending.since) < PENDING_FOR
         });
         if !expected {
-            return Outcome::Drop(DropReason::Replayed);
+            return OpenOutcome::Drop(DropReason::Replayed);
         }
-        let Some(Pending { key, mut held, .. }) = self.pending.remove(&header.source) else {
-            return Outcome::Drop(DropReason::Replayed);
+        let Some(PendingSender { key, mut held, .. }) = self.pending.remove(&header.source) else {
+            return OpenOutcome::Drop(DropReason::Replayed);
         };
         let mut window = ReplayWindow::starting_at(header.counter);
         held.sort_by_key(|(counter, _)| *counter);
         held.retain(|(counter, _)| window.mark(*counter));
-        self.known.insert(header.source, Known { key, window });
-        Outcome::Deliver(held.into_iter().map(|(_, plaintext)| plaintext).collect())
+        self.known
+            .insert(header.source, VerifiedSender { key, window });
+        OpenOutcome::Deliver(held.into_iter().map(|(_, plaintext)| plaintext).collect())
     }
 }
 
 /// Builds a challenge. It names the salt that must seal the nonce, so no other member can answer
 /// it.
-fn challenge(source: &Source, nonce: &[u8; NONCE_BYTES], sealer: &mut Sealer) -> Outcome {
+fn challenge(source: &SenderKeyId, nonce: &[u8; NONCE_BYTES], sealer: &mut Sealer) -> OpenOutcome {
     let body = [nonce.as_slice(), &source.key_id.0, &source.salt].concat();
-    reply(sealer.seal_as(Kind::Challenge, &body))
+    reply(sealer.seal_as(DatagramKind::Challenge, &body))
 }
 
 /// Answers a challenge. The answer is never larger than the challenge, so it cannot be used for
 /// amplification.
-fn answer(challenge: &[u8], sealer: &mut Sealer) -> Outcome {
+fn answer(challenge: &[u8], sealer: &mut Sealer) -> OpenOutcome {
     let Some((nonce, rest)) = challenge.split_first_chunk::<NONCE_BYTES>() else {
-        return Outcome::Drop(DropReason::Malformed);
+        return OpenOutcome::Drop(DropReason::Malformed);
     };
     if rest != [sealer.source.key_id.0.as_slice(), &sealer.source.salt].concat() {
-        return Outcome::Drop(DropReason::Replayed);
+        return OpenOutcome::Drop(DropReason::Replayed);
     }
-    reply(sealer.seal_as(Kind::Answer, nonce))
+    reply(sealer.seal_as(DatagramKind::Answer, nonce))
 }
 
-fn reply(sealed: Result<Vec<u8>, SealError>) -> Outcome {
+fn reply(sealed: Result<Vec<u8>, SealError>) -> OpenOutcome {
     // Both bodies are short, so only an exhausted key fails. No reply is possible then.
-    sealed.map_or(Outcome::Drop(DropReason::Full), Outcome::Reply)
+    sealed.map_or(OpenOutcome::Drop(DropReason::Full), OpenOutcome::Reply)
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ const SEEDS_MAX: usize = 16_384;
 const JITTER: f64 = 0.25;
 
 /// The seeds and the schedule of announcements and comparisons.
-pub(super) struct Seek {
+pub(super) struct SeedSchedule {
     me: SocketAddr,
     seeds: BTreeSet<SocketAddr>,
     due: Option<Instant>,
@@ -50,7 +50,7 @@ pub(super) struct Seek {
     compare_at: Option<Instant>,
 }
 
-impl Seek {
+impl SeedSchedule {
     pub(super) fn new(me: SocketAddr) -> Self {
         Self {
             me,

@@ -10,14 +10,14 @@ use std::time::Duration;
 use darter_tracker::{Digest, EventBody, TaskId};
 
 use super::*;
-use network::Network;
+use network::VirtualNetwork;
 
 fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-fn started(count: usize, seed: u64) -> Network {
-    let mut network = Network::new(seed);
+fn started(count: usize, seed: u64) -> VirtualNetwork {
+    let mut network = VirtualNetwork::new(seed);
     for number in 0..count {
         network.start(number, "lab");
     }
@@ -28,7 +28,7 @@ fn started(count: usize, seed: u64) -> Network {
 fn a_cold_start_through_one_seed_takes_three_seconds() {
     for (count, seed) in [(2, 1), (20, 2), (20, 3), (100, 4)] {
         let mut network = started(count, seed);
-        let took = network.run_until(secs(3), Network::is_complete);
+        let took = network.run_until(secs(3), VirtualNetwork::is_complete);
         assert!(took.is_some(), "{count}: {:?}", network.views());
     }
 }
@@ -37,10 +37,12 @@ fn a_cold_start_through_one_seed_takes_three_seconds() {
 fn the_dead_are_noticed_within_twelve_seconds() {
     for (count, seed) in [(20, 5), (100, 6)] {
         let mut network = started(count, seed);
-        network.run_until(secs(10), Network::is_complete).unwrap();
+        network
+            .run_until(secs(10), VirtualNetwork::is_complete)
+            .unwrap();
         network.run_for(secs(5));
         network.kill(7);
-        let took = network.run_until(secs(12), Network::is_complete);
+        let took = network.run_until(secs(12), VirtualNetwork::is_complete);
         assert!(took.is_some(), "{count}: {:?}", network.views());
     }
 }
@@ -49,9 +51,11 @@ fn the_dead_are_noticed_within_twelve_seconds() {
 fn whoever_leaves_is_gone_within_two_seconds() {
     for (count, seed) in [(2, 7), (20, 8), (100, 9)] {
         let mut network = started(count, seed);
-        network.run_until(secs(10), Network::is_complete).unwrap();
+        network
+            .run_until(secs(10), VirtualNetwork::is_complete)
+            .unwrap();
         network.leave(1);
-        let took = network.run_until(secs(2), Network::is_complete);
+        let took = network.run_until(secs(2), VirtualNetwork::is_complete);
         assert!(took.is_some(), "{count}: {:?}", network.views());
         network.run_for(secs(20));
         assert!(network.is_complete(), "nobody brings it back");
@@ -63,12 +67,14 @@ fn a_restarted_member_replaces_its_old_self() {
     // Its clock has advanced, stood still or gone back.
     for (epoch, within) in [(1_000_600, 3), (1_000_000, 5), (996_400, 5)] {
         let mut network = started(10, 10);
-        network.run_until(secs(10), Network::is_complete).unwrap();
+        network
+            .run_until(secs(10), VirtualNetwork::is_complete)
+            .unwrap();
         let old = network.id(3);
         network.kill(3);
         network.start_with(3, "lab", epoch);
         assert_ne!(network.id(3), old);
-        let took = network.run_until(secs(within), Network::is_complete);
+        let took = network.run_until(secs(within), VirtualNetwork::is_complete);
         assert!(took.is_some(), "epoch {epoch}: {:?}", network.views());
         let news = network.news(0);
         assert!(
@@ -81,11 +87,13 @@ fn a_restarted_member_replaces_its_old_self() {
 #[test]
 fn a_member_that_finds_its_address_before_it_asks_is_never_known_by_another() {
     let mut network = started(5, 29);
-    network.run_until(secs(10), Network::is_complete).unwrap();
+    network
+        .run_until(secs(10), VirtualNetwork::is_complete)
+        .unwrap();
     network.clear_news();
     network.start_impostor(5, 77);
     network.go_to_own_address(5);
-    let took = network.run_until(secs(3), Network::is_complete);
+    let took = network.run_until(secs(3), VirtualNetwork::is_complete);
     assert!(took.is_some(), "{:?}", network.views());
     let ups = network
         .news(0)
@@ -113,7 +121,9 @@ fn nobody_judges_whom_it_cannot_speak_to() {
             },
         )
     });
-    network.run_until(secs(10), Network::is_complete).unwrap();
+    network
+        .run_until(secs(10), VirtualNetwork::is_complete)
+        .unwrap();
     network.start_with_families(
         5,
         Families {
@@ -121,7 +131,7 @@ fn nobody_judges_whom_it_cannot_speak_to() {
             v6: true,
         },
     );
-    let met = |network: &Network| network.views() == [5, 5, 4, 4, 4, 2];
+    let met = |network: &VirtualNetwork| network.views() == [5, 5, 4, 4, 4, 2];
     assert!(
         network.run_until(secs(10), met).is_some(),
         "{:?}",
@@ -146,10 +156,12 @@ fn nobody_judges_whom_it_cannot_speak_to() {
 #[test]
 fn a_zone_that_is_known_late_is_told_and_nobody_is_taken_for_dead() {
     let mut network = started(20, 28);
-    network.run_until(secs(10), Network::is_complete).unwrap();
+    network
+        .run_until(secs(10), VirtualNetwork::is_complete)
+        .unwrap();
     network.clear_news();
     network.set_zone(3, 7);
-    let took = network.run_until(secs(3), Network::is_complete);
+    let took = network.run_until(secs(3), VirtualNetwork::is_complete);
     assert!(took.is_some(), "{:?}", network.views());
     let (moved, id) = (*network.member(3).me(), network.id(3));
     assert_eq!((moved.zone, network.member(5).members()[&id]), (7, moved));
@@ -171,14 +183,16 @@ fn a_member_whose_clock_was_a_year_ahead_is_told_so() {
     for (says_goodbye, seed) in [(true, 26), (false, 27)] {
         let mut network = started(20, seed);
         network.start_with(20, "lab", 1_000_000 + YEAR_MS);
-        network.run_until(secs(10), Network::is_complete).unwrap();
+        network
+            .run_until(secs(10), VirtualNetwork::is_complete)
+            .unwrap();
         if says_goodbye {
             network.leave(20)
         } else {
             network.kill(20)
         }
         network.start_with(20, "lab", 1_000_600);
-        let took = network.run_until(secs(5), Network::is_complete);
+        let took = network.run_until(secs(5), VirtualNetwork::is_complete);
         assert!(took.is_some(), "{:?}", network.views());
         network.run_for(secs(30));
         let rejoined = network
@@ -194,7 +208,9 @@ fn a_member_whose_clock_was_a_year_ahead_is_told_so() {
 #[test]
 fn a_tenth_lost_kills_nobody() {
     let mut network = started(20, 11);
-    network.run_until(secs(10), Network::is_complete).unwrap();
+    network
+        .run_until(secs(10), VirtualNetwork::is_complete)
+        .unwrap();
     network.clear_news();
     network.loss = 0.1;
     network.run_for(secs(120));
@@ -215,12 +231,12 @@ fn a_tenth_lost_kills_nobody() {
 fn a_cold_start_with_a_tenth_lost_takes_seconds() {
     // Without view comparisons, 100 members take up to half a minute, and 300 more than a minute.
     for (count, seed) in [(20, 21), (100, 22), (100, 23), (100, 24), (300, 25)] {
-        let mut network = Network::new(seed);
+        let mut network = VirtualNetwork::new(seed);
         network.loss = 0.1;
         for number in 0..count {
             network.start(number, "lab");
         }
-        let took = network.run_until(secs(10), Network::is_complete);
+        let took = network.run_until(secs(10), VirtualNetwork::is_complete);
         assert!(took.is_some(), "{count}: {:?}", network.views());
     }
 }
@@ -228,7 +244,9 @@ fn a_cold_start_with_a_tenth_lost_takes_seconds() {
 #[test]
 fn an_event_is_handled_once_by_everybody_else() {
     let mut network = started(20, 12);
-    network.run_until(secs(10), Network::is_complete).unwrap();
+    network
+        .run_until(secs(10), VirtualNetwork::is_complete)
+        .unwrap();
     network.clear_news();
     let body = EventBody::Start {
         task: TaskId::blob(Digest::Sha256([1; 32])),
@@ -252,7 +270,7 @@ fn an_event_is_handled_once_by_everybody_else() {
 
 #[test]
 fn clusters_do_not_mix() {
-    let mut network = Network::new(13);
+    let mut network = VirtualNetwork::new(13);
     for number in 0..10 {
         network.start(number, if number % 2 == 0 { "lab" } else { "other" });
     }
@@ -277,30 +295,40 @@ fn clusters_do_not_mix() {
 #[test]
 fn the_halves_of_a_split_meet() {
     let mut network = started(20, 14);
-    network.run_until(secs(10), Network::is_complete).unwrap();
+    network
+        .run_until(secs(10), VirtualNetwork::is_complete)
+        .unwrap();
     network.split = Some(10);
     network.run_for(secs(60));
     assert_eq!(network.member(0).members().len(), 9);
     assert_eq!(network.member(15).members().len(), 9);
     network.split = None;
-    let took = network.run_until(secs(40), Network::is_complete);
+    let took = network.run_until(secs(40), VirtualNetwork::is_complete);
     assert!(took.is_some(), "{:?}", network.views());
 }
 
 #[test]
 fn a_member_that_starts_before_its_seed_joins_later() {
-    let mut network = Network::new(15);
+    let mut network = VirtualNetwork::new(15);
     network.start(1, "lab");
     network.run_for(secs(20));
     network.start(0, "lab");
-    assert!(network.run_until(secs(7), Network::is_complete).is_some());
+    assert!(
+        network
+            .run_until(secs(7), VirtualNetwork::is_complete)
+            .is_some()
+    );
 }
 
 #[test]
 fn a_seed_is_found_under_any_of_its_addresses() {
     let mut network = started(3, 18);
     network.start_with_alias(3);
-    assert!(network.run_until(secs(3), Network::is_complete).is_some());
+    assert!(
+        network
+            .run_until(secs(3), VirtualNetwork::is_complete)
+            .is_some()
+    );
 }
 
 #[test]
@@ -319,7 +347,9 @@ fn a_run_is_the_same_every_time() {
 #[test]
 fn one_address_for_two_members_does_not_flood() {
     let mut network = started(5, 17);
-    network.run_until(secs(10), Network::is_complete).unwrap();
+    network
+        .run_until(secs(10), VirtualNetwork::is_complete)
+        .unwrap();
     // A sixth member claims the address of the third but receives nothing sent there.
     network.start_impostor(9, 3);
     network.clear_news();

@@ -8,7 +8,7 @@ use std::time::Instant;
 use foca::Timer;
 
 use super::MEMBERS_MAX;
-use super::identity::Identity;
+use super::identity::SwimIdentity;
 
 /// Queue length at which timers for removing dead members are dropped. Those members are evicted
 /// when newcomers need the space.
@@ -17,13 +17,13 @@ const DEATHS_MAX: usize = 4 * MEMBERS_MAX;
 /// A queue of timers: a few per period, one per suspect, and one per death.
 #[derive(Default)]
 pub(super) struct Timers {
-    heap: BinaryHeap<Reverse<(Instant, Timer<Identity>, u64)>>,
+    heap: BinaryHeap<Reverse<(Instant, Timer<SwimIdentity>, u64)>>,
     /// A sequence number that keeps equal timers in insertion order.
     pushed: u64,
 }
 
 impl Timers {
-    pub(super) fn push(&mut self, at: Instant, timer: Timer<Identity>) {
+    pub(super) fn push(&mut self, at: Instant, timer: Timer<SwimIdentity>) {
         if matches!(timer, Timer::RemoveDown(_)) && self.heap.len() >= DEATHS_MAX {
             return;
         }
@@ -32,7 +32,7 @@ impl Timers {
     }
 
     /// The next timer that is due.
-    pub(super) fn pop(&mut self, now: Instant) -> Option<Timer<Identity>> {
+    pub(super) fn pop(&mut self, now: Instant) -> Option<Timer<SwimIdentity>> {
         if self.next()? > now {
             return None;
         }

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use darter_tracker::{ErrorKind, NodeId, PieceIndex, TaskId};
 
 use super::Node;
-use super::message::{Message, Output};
-use crate::upload::{Step, Ticket};
+use super::message::{NodeMessage, NodeOutput};
+use crate::upload::{Ticket, UploadStep};
 
 /// A turn that is queued, offered or in use.
 #[derive(Debug)]
-pub(super) struct Turn {
+pub(super) struct UploadTurn {
     to: NodeId,
     task: TaskId,
     offered: Option<Instant>,
@@ -22,14 +22,14 @@ impl Node {
     /// Handles a peer's request for a turn.
     pub(super) fn asked(&mut self, id: TaskId, from: NodeId, holds: u32, now: Instant) {
         if self.held(&id).is_none() {
-            return self.send(from, id, Message::NoTurn(Some(ErrorKind::NotFound)));
+            return self.send(from, id, NodeMessage::NoTurn(Some(ErrorKind::NotFound)));
         }
         let Some((ticket, steps)) = self.uploads.request(id, from, holds) else {
-            return self.send(from, id, Message::NoTurn(None));
+            return self.send(from, id, NodeMessage::NoTurn(None));
         };
         self.turns.insert(
             ticket,
-            Turn {
+            UploadTurn {
                 to: from,
                 task: id,
                 offered: None,
@@ -40,16 +40,16 @@ impl Node {
         self.go_on(steps, now);
     }
 
-    fn go_on(&mut self, steps: Vec<Step>, now: Instant) {
+    fn go_on(&mut self, steps: Vec<UploadStep>, now: Instant) {
         for step in steps {
-            let (Step::Offer(ticket) | Step::Serve(ticket)) = step;
+            let (UploadStep::Offer(ticket) | UploadStep::Serve(ticket)) = step;
             let Some(turn) = self.turns.get_mut(&ticket) else {
                 continue;
             };
             let (to, task) = (turn.to, turn.task);
-            if let (Step::Serve(_), Some(piece)) = (step, turn.piece) {
+            if let (UploadStep::Serve(_), Some(piece)) = (step, turn.piece) {
                 turn.served = true;
-                self.outputs.push_back(Output::Serve {
+                self.outputs.push_back(NodeOutput::Serve {
                     ticket,
                     to,
                     task,
@@ -58,7 +58,7 @@ impl Node {
             } else {
                 turn.offered = Some(now);
                 let named = self.name(&task, ticket);
-                self.send(to, task, Message::Turn(ticket, named));
+                self.send(to, task, NodeMessage::Turn(ticket, named));
             }
         }
     }
@@ -66,9 +66,9 @@ impl Node {
     /// Returns the piece to suggest with a turn.
     fn name(&mut self, id: &TaskId, ticket: Ticket) -> Option<PieceIndex> {
         if let Some(pull) = self.find(id).filter(|pull| !self.at(*pull).is_complete()) {
-            let getting = &mut self.pulls[pull];
-            getting.unshared.set(getting.pull.task.unshared());
-            return getting.unshared.name();
+            let active = &mut self.pulls[pull];
+            active.unshared.set(active.pull.task.unshared());
+            return active.unshared.name();
         }
         let have = self.held(id)?.1.clone();
         self.uploads.name(ticket, &have)
@@ -100,7 +100,7 @@ impl Node {
                 } else {
                     Some(ErrorKind::NotFound)
                 };
-                self.send(from, id, Message::NoPiece(piece, why));
+                self.send(from, id, NodeMessage::NoPiece(piece, why));
             }
         }
     }
@@ -157,7 +157,7 @@ impl Node {
         piece: Option<PieceIndex>,
         now: Instant,
     ) {
-        let meant = |turn: &Turn| turn.to == peer && turn.task == id && turn.piece == piece;
+        let meant = |turn: &UploadTurn| turn.to == peer && turn.task == id && turn.piece == piece;
         if let Some(ticket) = self
             .turns
             .iter()
@@ -173,7 +173,7 @@ impl Node {
             return;
         };
         if turn.served {
-            self.outputs.push_back(Output::Stop(ticket));
+            self.outputs.push_back(NodeOutput::Stop(ticket));
         }
         let steps = self.uploads.finish(ticket);
         self.go_on(steps, now);

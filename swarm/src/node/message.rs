@@ -8,7 +8,7 @@ use crate::wire::{Call, Offer, Reply};
 
 /// A message from one node to another about a task.
 #[derive(Clone, Debug)]
-pub enum Message {
+pub enum NodeMessage {
     /// A call to a home, with the caller's sequence number.
     Call(u64, Box<Call>),
     /// The response to a call.
@@ -37,8 +37,8 @@ pub enum Message {
 
 /// An action for the caller.
 #[derive(Debug)]
-pub enum Output {
-    /// Send a message. If it expects a response ([`Message::awaited`]) and none arrives, call
+pub enum NodeOutput {
+    /// Send a message. If it expects a response ([`NodeMessage::awaited`]) and none arrives, call
     /// [`super::Node::handle_unanswered`]. An unanswered turn expires
     /// ([`super::Node::handle_lapsed`]).
     Send {
@@ -47,7 +47,7 @@ pub enum Output {
         /// The task.
         task: TaskId,
         /// The message.
-        message: Message,
+        message: NodeMessage,
     },
     /// Announce new pieces to neighbours ([`super::Node::handle_have`]).
     Have {
@@ -77,7 +77,7 @@ pub enum Output {
     Stop(Ticket),
 }
 
-impl Message {
+impl NodeMessage {
     /// The sequence number, if the message expects a response.
     #[must_use]
     pub fn awaited(&self) -> Option<u64> {

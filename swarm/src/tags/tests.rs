@@ -16,12 +16,12 @@ fn tag(number: u32) -> TagId {
     TagId::new("https://r:443", "a/b", &number.to_string())
 }
 
-fn accepts(number: u8) -> Accepts {
-    Accepts::new([number.to_string().as_str()])
+fn accepts(number: u8) -> AcceptHash {
+    AcceptHash::new([number.to_string().as_str()])
 }
 
-fn meaning(byte: u8) -> Meaning {
-    Meaning {
+fn meaning(byte: u8) -> TagMeaning {
+    TagMeaning {
         digest: Digest::Sha256([byte; 32]),
         media_type: ManifestType::OciImage,
         length: 7,
@@ -37,15 +37,15 @@ fn means(byte: u8, age: Duration) -> TagNews {
 }
 
 /// One home and one `Accept` variant.
-struct Home {
-    tags: Tags,
+struct TagRig {
+    tags: TagCache,
     now: Instant,
 }
 
-impl Home {
+impl TagRig {
     fn new() -> Self {
         Self {
-            tags: Tags::default(),
+            tags: TagCache::default(),
             now: Instant::now(),
         }
     }
@@ -66,7 +66,7 @@ impl Home {
 
 #[test]
 fn one_asks_and_all_learn_of_it_until_it_is_too_old() {
-    let mut home = Home::new();
+    let mut home = TagRig::new();
     assert_eq!(home.ask(1), TagAnswer::Ask);
     assert!(home.waits(2) && home.waits(1));
     home.now += SECOND;
@@ -97,7 +97,7 @@ fn one_asks_and_all_learn_of_it_until_it_is_too_old() {
 
 #[test]
 fn who_does_not_answer_is_waited_for_no_longer_than_that() {
-    let mut home = Home::new();
+    let mut home = TagRig::new();
     assert_eq!(home.ask(1), TagAnswer::Ask);
     home.now += times::GONE - Duration::from_nanos(1);
     assert!(home.waits(2));
@@ -123,7 +123,7 @@ fn who_does_not_answer_is_waited_for_no_longer_than_that() {
 
 #[test]
 fn those_who_wait_come_again_the_later_the_more_they_are() {
-    let mut home = Home::new();
+    let mut home = TagRig::new();
     home.ask(0);
     let waits: Vec<Duration> = (0..1000)
         .map(|_| match home.ask(1) {
@@ -137,7 +137,7 @@ fn those_who_wait_come_again_the_later_the_more_they_are() {
 
 #[test]
 fn the_younger_answer_counts() {
-    let mut home = Home::new();
+    let mut home = TagRig::new();
     home.tell(1, means(1, SECOND * 10));
     home.tell(2, means(2, SECOND * 20));
     assert_eq!(
@@ -160,7 +160,7 @@ fn the_younger_answer_counts() {
 
 #[test]
 fn what_was_asked_before_a_push_does_not_come_back() {
-    let mut home = Home::new();
+    let mut home = TagRig::new();
     home.tell(1, means(1, Duration::ZERO));
     home.now += SECOND;
     assert!(matches!(home.ask(2), TagAnswer::Means { .. }));
@@ -182,7 +182,7 @@ fn what_was_asked_before_a_push_does_not_come_back() {
 
 #[test]
 fn a_push_counts_whatever_was_accepted_and_for_no_other_tag() {
-    let (mut tags, now) = (Tags::default(), Instant::now());
+    let (mut tags, now) = (TagCache::default(), Instant::now());
     for (of, kind) in [(1, 0), (1, 1), (2, 0)] {
         let news = TagNews::Means {
             accepts: accepts(kind),
@@ -191,7 +191,7 @@ fn a_push_counts_whatever_was_accepted_and_for_no_other_tag() {
         };
         tags.tell(node(1), tag(of), news, now);
     }
-    let held = |tags: &Tags, of, kind| tags.meaning(tag(of), accepts(kind), MINUTE, now);
+    let held = |tags: &TagCache, of, kind| tags.meaning(tag(of), accepts(kind), MINUTE, now);
     assert_eq!(held(&tags, 1, 0), Some((meaning(0), SECOND)));
     assert_eq!(held(&tags, 1, 1), Some((meaning(1), SECOND)));
     assert_eq!(held(&tags, 1, 2), None, "another kind of asker");
@@ -202,11 +202,11 @@ fn a_push_counts_whatever_was_accepted_and_for_no_other_tag() {
 
 #[test]
 fn nonsense_is_not_kept() {
-    let mut home = Home::new();
+    let mut home = TagRig::new();
     home.tell(1, means(1, TTL_MAX));
     home.tell(1, means(1, Duration::MAX));
     for length in [0, LENGTH_MAX + 1, u64::MAX] {
-        let meaning = Meaning {
+        let meaning = TagMeaning {
             length,
             ..meaning(1)
         };
@@ -228,7 +228,7 @@ fn nonsense_is_not_kept() {
     assert_eq!(home.tags.tags.len(), 0);
     // A result that is a day old is never returned, whatever age the caller accepts.
     home.tell(1, means(1, TTL_MAX - SECOND));
-    let ask = |home: &mut Home| {
+    let ask = |home: &mut TagRig| {
         home.tags
             .ask(node(1), tag(1), accepts(0), Duration::MAX, home.now)
     };
@@ -239,9 +239,9 @@ fn nonsense_is_not_kept() {
 
 #[test]
 fn order_and_case_of_what_is_accepted_do_not_count_and_all_else_does() {
-    let same = Accepts::new(["a/b, c/d"]);
+    let same = AcceptHash::new(["a/b, c/d"]);
     for other in [&["c/d,a/b"][..], &["c/d", "a/b"], &["A/B", "c/d", " a/b ,"]] {
-        assert_eq!(Accepts::new(other.iter().copied()), same, "{other:?}");
+        assert_eq!(AcceptHash::new(other.iter().copied()), same, "{other:?}");
     }
     for other in [
         &["a/b"][..],
@@ -251,7 +251,7 @@ fn order_and_case_of_what_is_accepted_do_not_count_and_all_else_does() {
         &[],
         &["*/*"],
     ] {
-        assert_ne!(Accepts::new(other.iter().copied()), same, "{other:?}");
+        assert_ne!(AcceptHash::new(other.iter().copied()), same, "{other:?}");
     }
 }
 
@@ -272,7 +272,7 @@ fn names_do_not_run_together() {
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum TagOperation {
     Ask {
         from: u8,
         tag: u32,
@@ -299,18 +299,18 @@ enum Step {
     },
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = TagOperation> {
     let (from, tag, kind) = (0..4u8, 0..3u32, 0..3u8);
     let of = (from, tag, kind);
     prop_oneof![
-        (of.clone(), 0..30u64).prop_map(|((from, tag, kind), fresh)| Step::Ask {
+        (of.clone(), 0..30u64).prop_map(|((from, tag, kind), fresh)| TagOperation::Ask {
             from,
             tag,
             kind,
             fresh
         }),
         (of.clone(), 0..=u8::MAX, 0..30u64).prop_map(|((from, tag, kind), digest, age)| {
-            Step::Means {
+            TagOperation::Means {
                 from,
                 tag,
                 kind,
@@ -318,9 +318,9 @@ fn step() -> impl Strategy<Value = Step> {
                 age,
             }
         }),
-        of.prop_map(|(from, tag, kind)| Step::Failed { from, tag, kind }),
-        (0..3u32).prop_map(|tag| Step::Forget { tag }),
-        (1..5000u64).prop_map(|millis| Step::Pass { millis }),
+        of.prop_map(|(from, tag, kind)| TagOperation::Failed { from, tag, kind }),
+        (0..3u32).prop_map(|tag| TagOperation::Forget { tag }),
+        (1..5000u64).prop_map(|millis| TagOperation::Pass { millis }),
     ]
 }
 
@@ -331,7 +331,7 @@ proptest! {
     fn answers_are_young_enough_and_one_asks_at_a_time(
         steps in proptest::collection::vec(step(), 1..200),
     ) {
-        let (mut tags, start) = (Tags::default(), Instant::now());
+        let (mut tags, start) = (TagCache::default(), Instant::now());
         let mut now = start;
         let mut told: Vec<(u32, u8, u8, Duration, Instant)> = Vec::new();
         let mut forgotten = [None; 3];
@@ -339,19 +339,19 @@ proptest! {
             std::collections::BTreeMap::new();
         for step in steps {
             match step {
-                Step::Pass { millis } => now += Duration::from_millis(millis),
-                Step::Forget { tag: of } => {
+                TagOperation::Pass { millis } => now += Duration::from_millis(millis),
+                TagOperation::Forget { tag: of } => {
                     tags.tell(node(9), tag(of), TagNews::Forget, now);
                     forgotten[of as usize] = Some(now);
                     asking.retain(|(tag, _), _| *tag != of);
                 }
-                Step::Failed { from, tag: of, kind } => {
+                TagOperation::Failed { from, tag: of, kind } => {
                     tags.tell(node(from), tag(of), TagNews::Failed { accepts: accepts(kind) }, now);
                     if asking.get(&(of, kind)).is_some_and(|(node, _)| *node == from) {
                         asking.remove(&(of, kind));
                     }
                 }
-                Step::Means { from, tag: of, kind, digest, age } => {
+                TagOperation::Means { from, tag: of, kind, digest, age } => {
                     let age = Duration::from_secs(age);
                     let news =
                         TagNews::Means { accepts: accepts(kind), meaning: meaning(digest), age };
@@ -359,7 +359,7 @@ proptest! {
                     told.push((of, kind, digest, age, now));
                     asking.remove(&(of, kind));
                 }
-                Step::Ask { from, tag: of, kind, fresh } => {
+                TagOperation::Ask { from, tag: of, kind, fresh } => {
                     let fresh = Duration::from_secs(fresh);
                     match tags.ask(node(from), tag(of), accepts(kind), fresh, now) {
                         TagAnswer::Means { meaning: said, age } => {
@@ -393,7 +393,7 @@ proptest! {
 
     #[test]
     fn what_is_kept_is_bounded(many in 1..40u32) {
-        let (mut tags, now) = (Tags { tags: Recent::new(8) }, Instant::now());
+        let (mut tags, now) = (TagCache { tags: LruMap::new(8) }, Instant::now());
         for number in 0..many {
             for kind in 0..(ACCEPTS_MAX as u8 + 3) {
                 tags.ask(node(1), tag(number), accepts(kind), MINUTE, now);

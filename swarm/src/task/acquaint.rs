@@ -5,10 +5,10 @@ use std::time::Instant;
 use darter_tracker::{Bitmap, ErrorKind, NodeId, PieceIndex, PieceRange, PieceSource};
 
 use super::neighbour::{self, Neighbour};
-use super::{Action, Task};
+use super::{Action, Downloader};
 use crate::times;
 
-impl Task {
+impl Downloader {
     /// Handles a new session with a neighbour that holds `has`. Either side may have opened it.
     pub(crate) fn handle_neighbour_up(&mut self, peer: NodeId, has: Bitmap, now: Instant) {
         if has.pieces() != self.geometry.pieces() {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::liveness::Awake;
+use crate::liveness::WakeMonitor;
 
 /// The minimum sleep, so that a wrong deadline cannot cause a busy loop.
 const SLEEP_MIN: Duration = Duration::from_millis(1);
@@ -10,7 +10,7 @@ const SLEEP_MIN: Duration = Duration::from_millis(1);
 /// The next deadline of a task.
 #[derive(Debug)]
 pub(super) struct Alarm {
-    awake: Awake,
+    awake: WakeMonitor,
     /// The time of the last full pass.
     looked: Instant,
     /// The cached deadline, or `None` if it must be recomputed.
@@ -20,7 +20,7 @@ pub(super) struct Alarm {
 impl Alarm {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            awake: Awake::default(),
+            awake: WakeMonitor::default(),
             looked: now,
             deadline: None,
         }

@@ -9,20 +9,20 @@ use std::time::{Duration, Instant};
 
 use darter_tracker::{ErrorKind, NodeId, PieceIndex, PieceRange};
 
-use super::{Action, Fallback, Task, Waiting};
+use super::{Action, Downloader, Fallback, WaitingReader};
 use crate::times;
 use crate::tuning::{PIECES_BEFORE, Tuning};
 
 /// Pieces that readers are still waiting for although a peer offers them.
 #[derive(Debug, Default)]
-pub(super) struct Stranded {
+pub(super) struct StalledPieces {
     /// When each wait started.
     since: BTreeMap<PieceIndex, Instant>,
     /// The average transfer time of a piece, if known.
     piece_time: Option<Duration>,
 }
 
-impl Stranded {
+impl StalledPieces {
     /// Records the transfer time of a piece.
     pub(super) fn came(&mut self, took: Duration) {
         self.piece_time = Some(self.piece_time.map_or(took, |usual| (usual * 7 + took) / 8));
@@ -69,7 +69,7 @@ impl Stranded {
 
 /// The action that a waiting reader needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
+pub enum ReaderNeed {
     /// The piece is held or about to arrive.
     Nothing,
     /// No peer is delivering, but a home responds. Request an urgent lease.
@@ -83,9 +83,9 @@ pub(super) fn deadline(since: Instant, now: Instant) -> Option<Instant> {
     Some(since + times::SILENCE).filter(|at| *at > now)
 }
 
-impl Task {
+impl Downloader {
     /// Decides which fallback a waiting reader needs.
-    fn need(&self, waiting: &Waiting, now: Instant) -> Need {
+    fn need(&self, waiting: &WaitingReader, now: Instant) -> ReaderNeed {
         let piece = waiting.piece;
         let patient = now.saturating_duration_since(waiting.since) < times::SILENCE;
         if patient
@@ -93,20 +93,20 @@ impl Task {
             || self.coming(piece)
             || !self.may_judge(now)
         {
-            return Need::Nothing;
+            return ReaderNeed::Nothing;
         }
         if self.link.silent(&self.patience, now) {
-            Need::Alone
+            ReaderNeed::Alone
         } else {
-            Need::Urgent
+            ReaderNeed::Urgent
         }
     }
 
     /// Returns the piece to request as urgent. Skips pieces for which the home has just listed a
     /// usable peer.
     pub(super) fn urgent(&self, now: Instant) -> Option<PieceIndex> {
-        let urgent = |waiting: &&Waiting| {
-            self.need(waiting, now) == Need::Urgent
+        let urgent = |waiting: &&WaitingReader| {
+            self.need(waiting, now) == ReaderNeed::Urgent
                 && !(self
                     .link
                     .pulls
@@ -127,7 +127,7 @@ impl Task {
     }
 
     /// Returns each missing piece that readers are waiting for once, with its longest wait.
-    fn waiting(&self) -> Vec<Waiting> {
+    fn waiting(&self) -> Vec<WaitingReader> {
         let mut first: BTreeMap<PieceIndex, Instant> = BTreeMap::new();
         for waiting in self
             .readers
@@ -140,7 +140,7 @@ impl Task {
         }
         first
             .into_iter()
-            .map(|(piece, since)| Waiting { piece, since })
+            .map(|(piece, since)| WaitingReader { piece, since })
             .collect()
     }
 
@@ -152,8 +152,8 @@ impl Task {
         self.give_up_the_idle(now);
         for waiting in self.waiting() {
             match self.need(&waiting, now) {
-                Need::Nothing | Need::Urgent => {}
-                Need::Alone => self.go_alone(waiting.piece, now),
+                ReaderNeed::Nothing | ReaderNeed::Urgent => {}
+                ReaderNeed::Alone => self.go_alone(waiting.piece, now),
             }
         }
     }

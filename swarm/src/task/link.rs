@@ -15,15 +15,15 @@ use darter_tracker::{
     RegisterRequest, ReportPieceRequest, TrackerError,
 };
 
-use self::calls::{Pulls, Reports};
-use super::{Action, Task, Waiting};
+use self::calls::{PullPieceCalls, ReportPieceCalls};
+use super::{Action, Downloader, WaitingReader};
 use crate::backoff::backoff;
-use crate::patience::Patience;
+use crate::patience::SilenceEstimator;
 use crate::times;
 
 /// The state of the calls to the homes.
 #[derive(Debug)]
-pub(super) struct Link {
+pub(super) struct HomeLink {
     order: Vec<NodeId>,
     /// The index of the current home in `order`.
     at: usize,
@@ -31,9 +31,9 @@ pub(super) struct Link {
     /// Whether any home has ever answered a Register.
     moved: bool,
     /// The Register state of each home that was tried.
-    asked: BTreeMap<NodeId, Asked>,
-    pub(super) pulls: Pulls,
-    reports: Reports,
+    asked: BTreeMap<NodeId, RegisterState>,
+    pub(super) pulls: PullPieceCalls,
+    reports: ReportPieceCalls,
     /// The current home's last observed sign of life.
     heard: Option<Instant>,
     /// Since when no home has responded. `None` while the current one does.
@@ -42,7 +42,7 @@ pub(super) struct Link {
 
 /// The Register state of one home.
 #[derive(Clone, Copy, Debug, Default)]
-struct Asked {
+struct RegisterState {
     /// When the pending Register was sent.
     sent: Option<Instant>,
     /// The earliest time for a retry.
@@ -51,7 +51,7 @@ struct Asked {
     failures: u32,
 }
 
-impl Asked {
+impl RegisterState {
     fn ready(&self, now: Instant) -> bool {
         self.sent.is_none() && self.again.is_none_or(|at| now >= at)
     }
@@ -63,7 +63,7 @@ impl Asked {
     }
 }
 
-impl Link {
+impl HomeLink {
     pub(super) fn new(order: Vec<NodeId>, now: Instant) -> Self {
         Self {
             order,
@@ -71,8 +71,8 @@ impl Link {
             registered: false,
             moved: false,
             asked: BTreeMap::new(),
-            pulls: Pulls::new(now),
-            reports: Reports::default(),
+            pulls: PullPieceCalls::new(now),
+            reports: ReportPieceCalls::default(),
             heard: None,
             silent_since: None,
         }
@@ -115,7 +115,7 @@ impl Link {
         };
         let sent = self
             .asked
-            .insert(home, Asked::default())
+            .insert(home, RegisterState::default())
             .and_then(|asked| asked.sent);
         // A late response from a home that ranks below the current one.
         if at > self.at {
@@ -186,7 +186,7 @@ impl Link {
     /// Schedules a new registration with the current home.
     pub(super) fn register_again(&mut self) {
         if let Some(home) = self.home() {
-            self.asked.insert(home, Asked::default());
+            self.asked.insert(home, RegisterState::default());
         }
         self.registered = false;
         (self.pulls.sent, self.reports.sent) = (None, None);
@@ -235,7 +235,7 @@ impl Link {
             .min()
     }
 
-    fn present(&self) -> Option<&Asked> {
+    fn present(&self) -> Option<&RegisterState> {
         self.asked.get(self.order.get(self.at)?)
     }
 
@@ -251,7 +251,7 @@ impl Link {
 
     /// When to fail over unless the home shows a sign of life. Failover is cheap: runs move along,
     /// and the first response reverts it.
-    fn leave_at(&self, patience: &Patience) -> Option<Instant> {
+    fn leave_at(&self, patience: &SilenceEstimator) -> Option<Instant> {
         Some(self.waiting_since()? + patience.with(self.home()?, times::SILENCE))
     }
 
@@ -265,11 +265,11 @@ impl Link {
 
     /// Whether readers have waited long enough for a home. They are then served from the registry,
     /// piece by piece.
-    pub(super) fn silent(&self, patience: &Patience, now: Instant) -> bool {
+    pub(super) fn silent(&self, patience: &SilenceEstimator, now: Instant) -> bool {
         self.homeless() || self.silent_at(patience).is_some_and(|at| now >= at)
     }
 
-    fn silent_at(&self, patience: &Patience) -> Option<Instant> {
+    fn silent_at(&self, patience: &SilenceEstimator) -> Option<Instant> {
         let silence = self
             .home()
             .map_or(times::SILENCE, |home| patience.with(home, times::SILENCE));
@@ -310,7 +310,7 @@ impl Link {
 
     pub(super) fn deadlines(
         &self,
-        patience: &Patience,
+        patience: &SilenceEstimator,
         now: Instant,
     ) -> impl Iterator<Item = Instant> {
         let pull = Some(self.pulls.next).filter(|_| self.registered && self.pulls.sent.is_none());
@@ -333,7 +333,7 @@ impl Link {
     }
 }
 
-impl Task {
+impl Downloader {
     /// Replaces the list of homes. The current home is kept if it is still listed. Higher-ranked
     /// ones are tried, and the first to respond takes over. With an empty list, everything is
     /// fetched from the registry.
@@ -451,7 +451,7 @@ impl Task {
 
     /// Whether a reader has been waiting for a piece that no neighbour offers.
     fn reader_lacks(&self, unoffered: &Bitmap, now: Instant) -> bool {
-        let waits = |waiting: &Waiting| {
+        let waits = |waiting: &WaitingReader| {
             now >= waiting.since + self.tuning.reader_patience && unoffered.contains(waiting.piece)
         };
         self.readers.waiting.values().any(waits)

@@ -34,7 +34,7 @@ pub struct Neighbour {
     /// When the pending turn was requested.
     in_line: Option<Instant>,
     /// The pending piece requests.
-    requests: BTreeMap<PieceIndex, Request>,
+    requests: BTreeMap<PieceIndex, PieceRequest>,
     paused_until: Option<Instant>,
     failures: u32,
     /// Refusals since the last delivery.
@@ -46,7 +46,7 @@ pub struct Neighbour {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Request {
+struct PieceRequest {
     since: Instant,
     deadline: Instant,
 }
@@ -244,7 +244,7 @@ impl Neighbour {
         let transfer = Duration::from_millis(u64::from(bytes) * 1000 / RATE_MIN);
         self.requests.insert(
             piece,
-            Request {
+            PieceRequest {
                 since: now,
                 deadline: now + times::TIMEOUT + transfer,
             },
@@ -317,7 +317,7 @@ impl Neighbour {
 
     /// Returns the expired piece requests, each with whether silence was the cause.
     pub(super) fn overdue(&self, now: Instant) -> Vec<(PieceIndex, bool)> {
-        let overdue = |(piece, request): (&PieceIndex, &Request)| {
+        let overdue = |(piece, request): (&PieceIndex, &PieceRequest)| {
             let silent = now >= self.alive(request.since) + self.silence;
             (silent || now >= request.deadline).then_some((*piece, silent))
         };

@@ -4,16 +4,16 @@ use std::time::Instant;
 
 use darter_tracker::{NodeId, PieceIndex, PieceRange};
 
-use super::{Action, Neighbour, Task};
+use super::{Action, Downloader, Neighbour};
 
 /// Pieces that have not been announced yet.
 #[derive(Debug, Default)]
-pub(super) struct News {
+pub(super) struct UnannouncedPieces {
     pieces: Vec<PieceIndex>,
     due: Option<Instant>,
 }
 
-impl News {
+impl UnannouncedPieces {
     /// Queues a piece to be announced by `at`.
     pub(super) fn add(&mut self, piece: PieceIndex, at: Instant) {
         self.pieces.push(piece);
@@ -41,7 +41,7 @@ impl News {
     }
 }
 
-impl Task {
+impl Downloader {
     /// Announces the batch when it is due, or immediately if the task is complete.
     pub(super) fn tell_neighbours(&mut self, now: Instant) {
         let due = self.news.due().is_some_and(|at| at <= now)

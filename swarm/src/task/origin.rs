@@ -23,7 +23,7 @@ pub const FIRST_BYTE: Duration = Duration::from_secs(10);
 
 /// A task's registry state.
 #[derive(Debug, Default)]
-pub(super) struct Origin {
+pub(super) struct OriginRuns {
     runs: BTreeMap<RunId, Run>,
     next_run: u64,
     /// The run count of this node's other tasks.
@@ -47,11 +47,11 @@ pub(super) struct Origin {
     not_before: Option<Instant>,
     failures: u32,
     /// Leases that ended early and must be released, with any backoff that the registry asked for.
-    owed: VecDeque<Owed>,
+    owed: VecDeque<OwedReport>,
 }
 
 #[derive(Debug)]
-struct Owed {
+struct OwedReport {
     home: NodeId,
     lease: LeaseId,
     paused_until: Option<Instant>,
@@ -106,7 +106,7 @@ impl Run {
     }
 }
 
-impl Origin {
+impl OriginRuns {
     /// Starts a run.
     pub(super) fn start(
         &mut self,
@@ -436,7 +436,7 @@ impl Origin {
 
     fn owe(&mut self, lease: Option<(NodeId, LeaseId)>, paused_until: Option<Instant>) {
         if let Some((home, lease)) = lease {
-            self.owed.push_back(Owed {
+            self.owed.push_back(OwedReport {
                 home,
                 lease,
                 paused_until,
@@ -448,7 +448,7 @@ impl Origin {
     pub(super) fn renewal(&mut self, home: NodeId, now: Instant) -> Option<Renewal> {
         // A former home's leases need not be released.
         self.owed.retain(|owed| owed.home == home);
-        if let Some(Owed {
+        if let Some(OwedReport {
             lease,
             paused_until,
             ..
@@ -522,7 +522,7 @@ mod tests {
 
     #[test]
     fn what_was_fetched_is_unshared_until_somebody_has_it() {
-        let (mut origin, now) = (Origin::default(), Instant::now());
+        let (mut origin, now) = (OriginRuns::default(), Instant::now());
         (3..7).for_each(|piece| origin.delivered(RunId(1), PieceIndex(piece), now));
         origin.passed_on(PieceIndex(4));
         origin.shared(PieceIndex(6));
@@ -538,7 +538,7 @@ mod tests {
 
     #[test]
     fn nothing_new_is_fetched_while_a_piece_waits_for_a_neighbour() {
-        let (mut origin, now) = (Origin::default(), Instant::now());
+        let (mut origin, now) = (OriginRuns::default(), Instant::now());
         origin.delivered(RunId(1), PieceIndex(1), now);
         let within = Duration::from_millis(100);
         assert!(origin.keeps_up(within, now) && !origin.keeps_up(within, now + within));

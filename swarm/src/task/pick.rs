@@ -19,21 +19,21 @@ use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
 
 use super::neighbour::PIPELINE;
-use super::{Action, Neighbour, Task, Waiting};
+use super::{Action, Downloader, Neighbour, WaitingReader};
 
 /// Turns requested per free download slot. One of two peers is likely to be free soon.
 const ASKS_PER_PLACE: usize = 2;
 
 /// The task-wide state of turn requests.
 #[derive(Debug, Default)]
-pub(super) struct Questions {
+pub(super) struct TurnRequests {
     /// Whether requests are suspended for lack of a download slot.
     pub(super) starved: bool,
     /// Requests that had a slot but failed. Other peers are asked instead.
     pub(super) unanswered: usize,
 }
 
-impl Task {
+impl Downloader {
     /// Handles a turn from a peer. Returns the piece to take, or `None` to pass. Report the result
     /// with [`Self::handle_piece`] or [`Self::handle_piece_failed`].
     ///
@@ -170,7 +170,7 @@ impl Task {
     /// is waiting for.
     fn in_order_of_need(&mut self, now: Instant) -> Vec<NodeId> {
         let wanted = self.wanted();
-        let due = |waiting: &&Waiting| {
+        let due = |waiting: &&WaitingReader| {
             now.saturating_duration_since(waiting.since) >= self.tuning.reader_patience
         };
         let awaited = self
@@ -324,7 +324,7 @@ impl Task {
     /// Returns a piece of `peer` that a reader has waited long enough for.
     fn awaited(&self, peer: NodeId, wanted: &Bitmap, now: Instant) -> Option<PieceIndex> {
         let neighbour = self.neighbours.get(&peer)?;
-        let due = |waiting: &&Waiting| {
+        let due = |waiting: &&WaitingReader| {
             now.saturating_duration_since(waiting.since) >= self.tuning.reader_patience
         };
         let waiting = self

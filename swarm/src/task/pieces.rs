@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use darter_tracker::{Bitmap, PieceIndex, PieceRange};
 
-use super::Task;
+use super::Downloader;
 
 /// The pieces of a task.
 #[derive(Debug)]
@@ -84,7 +84,7 @@ impl Pieces {
     }
 }
 
-impl Task {
+impl Downloader {
     /// Sets the pieces that readers want. `None`, the default, means all. Transfers in flight run
     /// to completion.
     pub fn handle_parts(&mut self, parts: Option<Bitmap>, now: Instant) {

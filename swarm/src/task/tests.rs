@@ -65,7 +65,7 @@ fn the_rest_finish_when_any_node_dies() {
         let mut net = Net::new(6, 200, seed);
         let victim = seed as usize % 6;
         let at = Duration::from_millis(net.rng.random_range(20..400));
-        net.push(at, victim, net::Event::Kill);
+        net.push(at, victim, net::NetEvent::Kill);
         net.run();
         // Only the pieces that the dead node alone held or had leased are fetched again.
         assert!(
@@ -81,7 +81,7 @@ fn a_home_that_freezes_is_left_and_readers_do_not_wait_for_it() {
     for seed in 0..20 {
         let mut net = Net::new(5, 100, seed);
         let home = net.index(net.homes(0)[0]);
-        net.push(Duration::ZERO, home, net::Event::Freeze(true));
+        net.push(Duration::ZERO, home, net::NetEvent::Freeze(true));
         net.nodes[home].done_at = Some(Duration::ZERO);
         net.run();
         let last = net
@@ -115,7 +115,7 @@ fn a_latecomer_costs_the_registry_nothing() {
     net.run();
     let new = net.join();
     net.know(new);
-    net.push(Duration::from_secs(1), new, net::Event::Start);
+    net.push(Duration::from_secs(1), new, net::NetEvent::Start);
     net.run();
     assert_eq!(net.fetched(), 100);
 }

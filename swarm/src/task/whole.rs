@@ -9,9 +9,9 @@ use std::time::Instant;
 
 use darter_tracker::{Lease, Mark, PieceIndex, PieceRange};
 
-use super::Task;
+use super::Downloader;
 
-impl Task {
+impl Downloader {
     /// Requests a lease for the whole blob, unless this node is already reading it.
     pub(super) fn ask_for_whole(&mut self) {
         if self.origin.reads_whole() {

@@ -28,7 +28,7 @@ const PATIENCE_MAX: u32 = 8;
 
 /// The adaptive number of upload slots.
 #[derive(Debug)]
-pub(super) struct Slots {
+pub(super) struct UploadSlots {
     least: usize,
     most: usize,
     allowed: usize,
@@ -46,7 +46,7 @@ pub(super) struct Slots {
     before: Option<(usize, f64)>,
 }
 
-impl Slots {
+impl UploadSlots {
     /// Starts at the maximum that [`Tuning`] allows.
     pub(super) fn new(tuning: &Tuning) -> Self {
         Self::between(tuning.uploads_min, tuning.uploads)
@@ -169,8 +169,8 @@ mod tests {
 
     /// Uploads `pieces` over an uplink of `out` pieces per second, to receivers that each take
     /// `each`, while downloading `gets`. Returns the number of slots after each piece.
-    fn give(slots: &mut Slots, pieces: usize, out: f64, each: f64, gets: f64) -> Vec<usize> {
-        let one = |slots: &mut Slots| {
+    fn give(slots: &mut UploadSlots, pieces: usize, out: f64, each: f64, gets: f64) -> Vec<usize> {
+        let one = |slots: &mut UploadSlots| {
             let rate = each.min(out / slots.allowed() as f64);
             slots.gave(
                 PIECE,
@@ -186,7 +186,7 @@ mod tests {
     #[test]
     fn who_gives_about_as_much_as_he_gets_uses_all_slots() {
         for share in [0.9, 1.0, 3.0] {
-            let mut slots = Slots::new(&Tuning::DEFAULT);
+            let mut slots = UploadSlots::new(&Tuning::DEFAULT);
             assert_eq!(
                 give(&mut slots, 500, 40.0 * share, 15.0, 40.0),
                 [Tuning::DEFAULT.uploads; 500],
@@ -204,7 +204,7 @@ mod tests {
             (20.0, 40.0, 2),
             (1.0, 40.0, 1),
         ] {
-            let mut slots = Slots::new(&Tuning::DEFAULT);
+            let mut slots = UploadSlots::new(&Tuning::DEFAULT);
             let numbers = give(&mut slots, 1000, out, 15.0, gets);
             let count = |number| {
                 numbers[50..]
@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn where_receivers_are_slow_all_slots_are_used() {
-        let mut slots = Slots::new(&Tuning::DEFAULT);
+        let mut slots = UploadSlots::new(&Tuning::DEFAULT);
         let numbers = give(&mut slots, 1000, 100.0, 5.0, 40.0);
         let all = numbers
             .iter()
@@ -235,7 +235,7 @@ mod tests {
 
     #[test]
     fn a_link_that_recovers_is_used_again() {
-        let mut slots = Slots::new(&Tuning::DEFAULT);
+        let mut slots = UploadSlots::new(&Tuning::DEFAULT);
         give(&mut slots, 500, 10.0, 15.0, 40.0);
         assert!(slots.allowed() <= 2);
         let numbers = give(&mut slots, 250, 40.0, 10.0, 40.0);
@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn nothing_is_judged_by_one_slow_receiver_or_without_knowledge() {
-        let mut slots = Slots::new(&Tuning::DEFAULT);
+        let mut slots = UploadSlots::new(&Tuning::DEFAULT);
         let gets = Some(u64::from(PIECE) * 40);
         for number in 0..200 {
             let took = if number % SAMPLES == 0 { 1000 } else { 100 };

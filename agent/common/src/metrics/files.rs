@@ -13,7 +13,7 @@ const SECONDS: [f64; 6] = [10.0, 30.0, 60.0, 120.0, 300.0, 600.0];
 
 /// The metrics of file requests.
 #[derive(Debug)]
-pub struct Files {
+pub struct FileMetrics {
     /// Files requested.
     pub asked: Counter,
     /// Bytes sent.
@@ -42,7 +42,7 @@ struct FailureLabel {
     reason: FileFailure,
 }
 
-impl Files {
+impl FileMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
         let files = Self {
             asked: plain(

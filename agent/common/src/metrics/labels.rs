@@ -62,14 +62,14 @@ pub enum TcpFallback {
 
 /// The transport of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
-pub enum Way {
+pub enum TransportKind {
     /// QUIC.
     Quic,
     /// TLS over TCP.
     Tcp,
 }
 
-impl fmt::Display for Way {
+impl fmt::Display for TransportKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Quic => "quic",
@@ -80,7 +80,7 @@ impl fmt::Display for Way {
 
 /// The reason a gossip datagram was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
-pub enum DropReason {
+pub enum DatagramDropReason {
     /// Too short, another version, or an unknown kind.
     Malformed,
     /// Its cleartext key ID is unknown, so it is from another cluster on the same network.
@@ -114,12 +114,12 @@ pub struct TcpFallbackLabel {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(super) struct TransportLabel {
-    pub(super) transport: Way,
+    pub(super) transport: TransportKind,
 }
 
 /// Label `reason`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct DropLabel {
     /// Its value.
-    pub reason: DropReason,
+    pub reason: DatagramDropReason,
 }

@@ -17,7 +17,7 @@ const NAMES_MAX: usize = 16;
 
 /// The reason the swarm did not serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Miss {
+pub enum MissReason {
     /// There are rules, and none matches.
     Unruled,
     /// A rule or the mirror is set to `direct`.
@@ -40,7 +40,7 @@ pub enum Miss {
     Distrusted,
 }
 
-impl Miss {
+impl MissReason {
     /// Returns whether the client still received the content.
     #[must_use]
     pub fn is_passed(self) -> bool {
@@ -60,7 +60,7 @@ impl Miss {
     }
 }
 
-impl fmt::Display for Miss {
+impl fmt::Display for MissReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Unruled => {
@@ -91,7 +91,7 @@ impl fmt::Display for Miss {
 
 /// The subject of a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Asked {
+pub struct RequestedItem {
     /// The host, such as `registry.example.org` or `10.0.0.1:5000`.
     pub host: String,
     /// The image or file with its host; empty if it is neither.
@@ -102,11 +102,11 @@ pub struct Asked {
 
 /// The misses for one host and reason.
 #[derive(Clone, Debug)]
-pub struct Missed {
+pub struct MissRecord {
     /// The latest request.
-    pub asked: Asked,
+    pub asked: RequestedItem,
     /// The reason.
-    pub miss: Miss,
+    pub miss: MissReason,
     /// The reason as text, with details of the latest request.
     pub says: String,
     /// The number of requests.
@@ -118,7 +118,7 @@ pub struct Missed {
     bytes: Arc<AtomicU64>,
 }
 
-impl Missed {
+impl MissRecord {
     /// Returns the bytes that clients received from the source.
     #[must_use]
     pub fn bytes(&self) -> u64 {
@@ -135,8 +135,8 @@ impl Missed {
 
 /// All misses since startup.
 #[derive(Debug, Default)]
-pub struct Misses {
-    kept: Mutex<VecDeque<Missed>>,
+pub struct MissLog {
+    kept: Mutex<VecDeque<MissRecord>>,
     bytes: Arc<AtomicU64>,
     is_asked: AtomicBool,
     is_evaded: AtomicBool,
@@ -155,12 +155,12 @@ impl PassedBytes {
     }
 }
 
-impl Misses {
+impl MissLog {
     /// Records a miss, with any `detail` beyond the reason. A request that bypasses the swarm is
     /// logged once per host and reason.
-    pub fn note(&self, asked: &Asked, miss: Miss, detail: &str) -> PassedBytes {
+    pub fn note(&self, asked: &RequestedItem, miss: MissReason, detail: &str) -> PassedBytes {
         let mut kept = lock(&self.kept);
-        let is_same = |it: &Missed| {
+        let is_same = |it: &MissRecord| {
             it.miss == miss && it.asked.host == asked.host && it.asked.is_image == asked.is_image
         };
         let known = kept.iter().position(is_same).and_then(|at| kept.remove(at));
@@ -173,7 +173,7 @@ impl Misses {
                     said(miss, detail)
                 );
             }
-            Missed {
+            MissRecord {
                 asked: asked.clone(),
                 miss,
                 says: String::new(),
@@ -198,7 +198,7 @@ impl Misses {
 
     /// Returns all entries, most recent first.
     #[must_use]
-    pub fn all(&self) -> Vec<Missed> {
+    pub fn all(&self) -> Vec<MissRecord> {
         lock(&self.kept).iter().rev().cloned().collect()
     }
 
@@ -232,10 +232,10 @@ impl Misses {
 }
 
 /// Returns the text for a miss, preferring the specific error to the general reason.
-fn said(miss: Miss, detail: &str) -> String {
+fn said(miss: MissReason, detail: &str) -> String {
     match miss {
         _ if detail.is_empty() => miss.to_string(),
-        Miss::Uncached => format!("{miss}: {detail}"),
+        MissReason::Uncached => format!("{miss}: {detail}"),
         _ => detail.to_owned(),
     }
 }
@@ -253,8 +253,8 @@ fn push<T>(queue: &mut VecDeque<T>, item: T, max: usize) {
 mod tests {
     use super::*;
 
-    fn image(host: &str, name: &str) -> Asked {
-        Asked {
+    fn image(host: &str, name: &str) -> RequestedItem {
+        RequestedItem {
             host: host.to_owned(),
             name: format!("{host}/{name}"),
             is_image: true,
@@ -263,25 +263,39 @@ mod tests {
 
     #[test]
     fn requests_are_counted_by_host_and_reason_up_to_a_bound() {
-        let misses = Misses::default();
-        misses.note(&image("a", "x:1"), Miss::Unruled, "").add(5);
-        misses.note(&image("a", "y:1"), Miss::Failed, "a cannot be reached");
-        misses.note(&image("a", "x:2"), Miss::Unruled, "").add(7);
+        let misses = MissLog::default();
+        misses
+            .note(&image("a", "x:1"), MissReason::Unruled, "")
+            .add(5);
+        misses.note(
+            &image("a", "y:1"),
+            MissReason::Failed,
+            "a cannot be reached",
+        );
+        misses
+            .note(&image("a", "x:2"), MissReason::Unruled, "")
+            .add(7);
         let all = misses.all();
         let counts: Vec<_> = all
             .iter()
             .map(|it| (it.miss, it.requests, it.bytes(), it.names.len()))
             .collect();
-        assert_eq!(counts, [(Miss::Unruled, 2, 12, 2), (Miss::Failed, 1, 0, 1)]);
+        assert_eq!(
+            counts,
+            [
+                (MissReason::Unruled, 2, 12, 2),
+                (MissReason::Failed, 1, 0, 1)
+            ]
+        );
         assert_eq!(
             (&*all[1].says, &*all[0].asked.name, misses.bytes()),
             ("a cannot be reached", "a/x:2", 12)
         );
         for at in 0..10 * KEPT_MAX {
             misses
-                .note(&image(&at.to_string(), "x"), Miss::Direct, "")
+                .note(&image(&at.to_string(), "x"), MissReason::Direct, "")
                 .add(1);
-            misses.note(&image("a", &at.to_string()), Miss::Unruled, "");
+            misses.note(&image("a", &at.to_string()), MissReason::Unruled, "");
         }
         let all = misses.all();
         assert_eq!(
@@ -293,7 +307,7 @@ mod tests {
 
     #[test]
     fn a_runtime_that_gets_images_elsewhere_is_told_until_somebody_asks() {
-        let misses = Misses::default();
+        let misses = MissLog::default();
         assert!(!misses.is_evaded());
         misses.evade();
         assert!(misses.is_evaded());

@@ -18,7 +18,7 @@ const OTHERS: &str = "others";
 
 /// All blind tunnels since startup.
 #[derive(Debug)]
-pub struct Tunnels {
+pub struct TunnelMetrics {
     /// Bytes received through all tunnels.
     bytes: Counter,
     hosts: Mutex<BTreeMap<String, Arc<AtomicU64>>>,
@@ -26,13 +26,13 @@ pub struct Tunnels {
 
 /// One open tunnel.
 #[derive(Debug)]
-pub struct Tunnel {
+pub struct TunnelGuard {
     /// The totals of all bytes that bypass the swarm, and of tunnelled bytes.
     counters: [Counter; 2],
     host: Arc<AtomicU64>,
 }
 
-impl Tunnels {
+impl TunnelMetrics {
     /// Creates an empty set that adds tunnelled bytes to `bytes`.
     pub fn new(bytes: Counter) -> Self {
         Self {
@@ -42,7 +42,7 @@ impl Tunnels {
     }
 
     /// Records a tunnel. The first one to each host is logged.
-    pub fn begin(&self, host: &str, passed: &Counter) -> Tunnel {
+    pub fn begin(&self, host: &str, passed: &Counter) -> TunnelGuard {
         let mut hosts = lock(&self.hosts);
         let kept = if hosts.contains_key(host) || hosts.len() < HOSTS_MAX {
             host
@@ -53,7 +53,7 @@ impl Tunnels {
             tracing::info!("{kept} is tunnelled unread, past the swarm: it is not in hijack.hosts");
             Arc::default()
         });
-        Tunnel {
+        TunnelGuard {
             counters: [passed.clone(), self.bytes.clone()],
             host: Arc::clone(bytes),
         }
@@ -70,7 +70,7 @@ impl Tunnels {
     }
 }
 
-impl Tunnel {
+impl TunnelGuard {
     /// Counts bytes received from the host.
     pub fn received(&self, bytes: u64) {
         for counter in &self.counters {
@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn hosts_are_counted_one_by_one_up_to_a_bound() {
-        let (tunnels, passed) = (Tunnels::new(Counter::default()), Counter::default());
+        let (tunnels, passed) = (TunnelMetrics::new(Counter::default()), Counter::default());
         let begin = |host: &str| tunnels.begin(host, &passed);
         let (first, second) = (begin("a.example"), begin("b.example:5000"));
         first.received(5);

@@ -1,6 +1,6 @@
 //! `dfget_flags`: the flags that dfdaemon v1 passed to every `dfget`.
 
-use super::{Import, Node, keys, number, text};
+use super::{Importer, YamlNode, keys, number, text};
 
 /// Short names of flags.
 const SHORT: [(&str, &str); 9] = [
@@ -29,9 +29,9 @@ const SWITCHES: [&str; 7] = [
 /// Flags that dfdaemon sets itself or that only affect the terminal. They are dropped silently.
 const SILENT: [&str; 4] = ["--dfdaemon", "--showbar", "-b", "--console"];
 
-impl Import<'_> {
+impl Importer<'_> {
     /// Imports the supported flags and adds a note for each other one.
-    pub(super) fn dfget_flags(&mut self, node: &Node) {
+    pub(super) fn dfget_flags(&mut self, node: &YamlNode) {
         const PATH: &str = "dfget_flags";
         let items = self.reader.list(node, PATH).iter();
         let words: Vec<_> = items
@@ -63,7 +63,7 @@ impl Import<'_> {
         }
     }
 
-    fn dfget_flag(&mut self, at: &Node, name: &str, place: &Node, value: String) {
+    fn dfget_flag(&mut self, at: &YamlNode, name: &str, place: &YamlNode, value: String) {
         let key = format!("dfget_flags {name}");
         match name {
             "--ip" if value == "0.0.0.0" || value == "::" => {

@@ -1,9 +1,9 @@
 //! The keys of dfdaemon v1, and the detection of other formats. Importing another format would drop
 //! every key and yield a configuration that bypasses the swarm.
 
-use super::{Node, Problem};
+use super::{Problem, YamlNode};
 use crate::defaults;
-use crate::problems::Place;
+use crate::problems::ConfigLocation;
 
 /// The keys that can be imported.
 const TAKEN: [&str; 12] = [
@@ -115,7 +115,7 @@ pub(super) fn left_out(name: &str) -> Option<&'static str> {
 }
 
 /// Returns advice for a file in another format, or `None` for a v1 file.
-pub(super) fn foreign(map: &Node) -> Option<Problem> {
+pub(super) fn foreign(map: &YamlNode) -> Option<Problem> {
     let keys: Vec<&str> = map
         .entries()
         .iter()
@@ -123,7 +123,7 @@ pub(super) fn foreign(map: &Node) -> Option<Problem> {
         .collect();
     if keys.is_empty() {
         return Some(Problem::new(
-            Place::Whole,
+            ConfigLocation::Whole,
             "",
             "the file is empty: there is nothing to import",
         ));
@@ -154,5 +154,5 @@ pub(super) fn foreign(map: &Node) -> Option<Problem> {
     } else {
         "this is not a Dragonfly v1 dfdaemon.yml: it has none of its keys"
     };
-    Some(Problem::new(Place::Whole, "", message))
+    Some(Problem::new(ConfigLocation::Whole, "", message))
 }

@@ -1,8 +1,8 @@
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 use super::*;
-use crate::tests::Files;
-use crate::{Config, Limits};
+use crate::tests::TestFiles;
+use crate::{Config, LimitsConfig};
 
 /// A file like those on Wikimedia's nodes: two images through the swarm, a static certificate for
 /// the registry, a private CA and a port for dfget.
@@ -49,7 +49,7 @@ fn assert_noted(notes: &[String], begins: &str, contains: &str) {
     assert_eq!(found.count(), 1, "{begins}: ...{contains}... in {notes:#?}");
 }
 
-fn import(file: &str, text: &str) -> Result<Imported, Problems> {
+fn import(file: &str, text: &str) -> Result<ImportedConfig, Problems> {
     super::import(file, text, false)
 }
 
@@ -123,7 +123,7 @@ fn files_of_another_machine_are_taken_on_trust() {
 /// Row 86 and row 95.
 #[test]
 fn wikimedia_s_file_means_what_it_meant() {
-    let files = Files::new();
+    let files = TestFiles::new();
     let ((cert, key), (ca, _)) = (files.pair("dfdaemon"), files.pair("ca"));
     let imported = import("d.yml", &wikimedia(&cert, &key, &ca)).unwrap();
     let config = config(&imported.yaml);
@@ -135,7 +135,7 @@ fn wikimedia_s_file_means_what_it_meant() {
     assert_eq!(config.peer.listen.to_string(), "0.0.0.0:15001");
     assert_eq!(
         config.limits,
-        Limits {
+        LimitsConfig {
             download: 100 << 20,
             upload: 100 << 20,
             per_task: 0

@@ -11,7 +11,7 @@ use super::*;
 
 /// Formats a configuration without its source positions.
 fn shown(mut config: Config) -> String {
-    config.origin = Origin::default();
+    config.origin = ConfigSource::default();
     format!("{config:#?}")
 }
 
@@ -125,18 +125,18 @@ discovery:
   - kubernetes: {nodes: true, kubeconfig: /etc/kubeconfig}
 "#;
     let expected = [
-        Source::File {
+        SeedSource::File {
             path: "/etc/darter/peers".into(),
         },
-        Source::Web {
+        SeedSource::Web {
             url: "https://inventory.example.org/peers".parse().unwrap(),
         },
-        Source::Dns(dns::Query {
+        SeedSource::Dns(dns::DnsQuery {
             name: "darter.kube-system.svc.cluster.local.".to_owned(),
             port: 9002,
             servers: Vec::new(),
         }),
-        Source::Dns(dns::Query {
+        SeedSource::Dns(dns::DnsQuery {
             name: "a.b".to_owned(),
             port: 7,
             servers: vec![
@@ -144,16 +144,16 @@ discovery:
                 "[fd00::a]:5353".parse().unwrap(),
             ],
         }),
-        Source::Kubernetes(kubernetes::Query {
-            what: kubernetes::Watched::Service {
+        SeedSource::Kubernetes(kubernetes::KubernetesQuery {
+            what: kubernetes::WatchedKind::Service {
                 namespace: Some("kube-system".to_owned()),
                 service: "darter".to_owned(),
             },
             port: 9002,
             kubeconfig: None,
         }),
-        Source::Kubernetes(kubernetes::Query {
-            what: kubernetes::Watched::Nodes,
+        SeedSource::Kubernetes(kubernetes::KubernetesQuery {
+            what: kubernetes::WatchedKind::Nodes,
             port: 9002,
             kubeconfig: Some("/etc/kubeconfig".into()),
         }),
@@ -177,7 +177,7 @@ discovery:
 
 #[test]
 fn the_documented_keys_mean_what_they_say() {
-    let files = Files::new();
+    let files = TestFiles::new();
     let (cert, key) = files.pair("hijack");
     let secret = files.write("secret", format!("{}\n\n{}\n", secret(), secret()), 0o600);
     let text = format!(
@@ -224,7 +224,7 @@ verify: before_stream
     assert_eq!(config.peer.transport, Transport::Quic);
     assert!(config.proxy.tls.is_none());
     assert!(config.admin.listen.is_ipv6());
-    let Source::Fixed { addresses } = &config.discovery[0] else {
+    let SeedSource::Fixed { addresses } = &config.discovery[0] else {
         panic!("{:?}", config.discovery[0])
     };
     assert_eq!(
@@ -236,12 +236,12 @@ verify: before_stream
     );
     assert_eq!(
         (config.cache.max_size, config.cache.min_free),
-        (Space::Percent(40), Space::Bytes(1 << 30))
+        (DiskSpace::Percent(40), DiskSpace::Bytes(1 << 30))
     );
     assert_eq!(config.cache.idle, Duration::from_secs(5400));
     assert_eq!(
         config.limits,
-        Limits {
+        LimitsConfig {
             download: 100 << 20,
             upload: 0,
             per_task: 20 << 20
@@ -270,7 +270,7 @@ verify: before_stream
     );
     assert!(config.hijack.hosts[0].matches("registry.example.org", 443));
     let plain = &config.registries[&"10.77.0.1:5000".parse().unwrap()];
-    let expected = Registry {
+    let expected = RegistryConfig {
         credentials_file: None,
         insecure_http: true,
         ca_file: None,
@@ -288,7 +288,7 @@ verify: before_stream
     assert_eq!(config.tag_ttl, Duration::from_secs(24 * 3600));
     assert_eq!(private.tag_ttl, Some(Duration::from_secs(3600)));
     assert_eq!(config.piece_size.piece_size(1 << 30).bytes(), 1 << 20);
-    assert_eq!(config.verify, Verify::BeforeStream);
+    assert_eq!(config.verify, VerifyMode::BeforeStream);
 }
 
 #[test]
@@ -297,13 +297,13 @@ fn empty_sections_and_nulls_are_defaults() {
          hijack: {hosts: []}\n";
     let config = parse(text).unwrap();
     assert!(config.registry_mirror.remote.is_none() && !config.registry_mirror.direct);
-    assert_eq!(config.cache.max_size, Space::Bytes(20 << 30));
+    assert_eq!(config.cache.max_size, DiskSpace::Bytes(20 << 30));
     assert!(matches!(config.piece_size, PieceSizeRule::Auto));
 }
 
 #[test]
 fn the_environment_overrides_single_values() {
-    let files = Files::new();
+    let files = TestFiles::new();
     let secret = files.write("secret", secret(), 0o440);
     let env = [
         ("DARTER_PROXY_LISTEN", "127.0.0.1:7001"),
@@ -332,13 +332,13 @@ fn the_environment_overrides_single_values() {
         (config.node.name.as_str(), config.node.zone.as_deref()),
         ("n7", Some("z"))
     );
-    assert_eq!(config.cache.max_size, Space::Bytes(1 << 30));
+    assert_eq!(config.cache.max_size, DiskSpace::Bytes(1 << 30));
     assert_eq!(config.secrets.len(), 1);
     assert!(config.registry_mirror.remote.is_none());
-    assert_eq!(config.verify, Verify::BeforeStream);
+    assert_eq!(config.verify, VerifyMode::BeforeStream);
     assert_eq!(
         config.problem("proxy.listen", "").place,
-        Place::Environment("DARTER_PROXY_LISTEN".to_owned())
+        ConfigLocation::Environment("DARTER_PROXY_LISTEN".to_owned())
     );
     assert_eq!(
         config.node.advertise,
@@ -357,7 +357,7 @@ fn the_environment_overrides_single_values() {
         assert_eq!(problems.list().len(), 1);
         assert_eq!(
             problems.list()[0].place,
-            Place::Environment(name.to_owned())
+            ConfigLocation::Environment(name.to_owned())
         );
     }
     // Every scalar has a variable.
@@ -372,7 +372,7 @@ fn the_environment_overrides_single_values() {
 /// The output is an equivalent configuration and names the source of each value.
 #[test]
 fn what_is_in_force_is_shown_with_its_origin() {
-    let files = Files::new();
+    let files = TestFiles::new();
     let (cert, key) = files.pair("proxy");
     let text = format!(
         "node: {{name: 'null', cluster: lab}}\nproxy: {{listen: 127.0.0.1:1, tls: {{cert: {cert}, \
@@ -409,7 +409,7 @@ fn what_is_in_force_is_shown_with_its_origin() {
 #[test]
 fn an_address_to_advertise_is_found() {
     // With peers the address must be reachable. Without them, any address works.
-    let files = Files::new();
+    let files = TestFiles::new();
     let secret = files.write("secret", secret(), 0o600);
     match parse(&format!("secret_file: {secret}")) {
         Ok(config) => {
@@ -450,7 +450,7 @@ fn an_address_to_advertise_is_found() {
 
 #[test]
 fn certificates_that_clients_will_refuse_are_warned_about() {
-    let files = Files::new();
+    let files = TestFiles::new();
     let (cert, key) = files.pair("static");
     let warned = |hosts: &str| {
         parse(&format!(
@@ -469,7 +469,7 @@ fn certificates_that_clients_will_refuse_are_warned_about() {
 
 #[test]
 fn secrets_are_never_shown() {
-    let files = Files::new();
+    let files = TestFiles::new();
     let value = secret();
     let path = files.write("secret", &value, 0o600);
     let (cert, key) = files.pair("a");

@@ -29,7 +29,7 @@ piece_size: 1Mi
     );
     assert_eq!(
         (config.cache.max_size, config.cache.min_free),
-        (Space::Bytes(20 << 30), Space::Bytes(3 << 29))
+        (DiskSpace::Bytes(20 << 30), DiskSpace::Bytes(3 << 29))
     );
     assert_eq!(
         (config.cache.idle, config.tag_ttl),
@@ -51,7 +51,7 @@ piece_size: 1Mi
 /// Such files come from editors, PowerShell and Windows.
 #[test]
 fn files_may_be_saved_in_any_unicode() {
-    let files = Files::new();
+    let files = TestFiles::new();
     let (cert, key) = files.pair("plain");
     let (secret, cert, key) = (
         format!("{}  \n", secret()),
@@ -103,7 +103,7 @@ fn files_may_be_saved_in_any_unicode() {
 /// The modes of a Kubernetes Secret, of systemd's credentials and of a manual installation.
 #[test]
 fn the_group_may_read_secrets_and_keys() {
-    let files = Files::new();
+    let files = TestFiles::new();
     for mode in [0o400, 0o440, 0o600, 0o640] {
         let (cert, key) = files.pair(&format!("{mode:o}"));
         let secret = files.write(&format!("{mode:o}.secret"), secret(), mode);
@@ -181,7 +181,7 @@ fn sources_may_be_written_without_their_only_key() {
 /// Without the warning, an agent with a secret but no discovery would silently stay alone.
 #[test]
 fn an_agent_that_will_find_nobody_is_warned_about() {
-    let files = Files::new();
+    let files = TestFiles::new();
     let secret = files.write("secret", secret(), 0o600);
     for (discovery, warned) in [
         ("[]", 1),
@@ -209,7 +209,7 @@ fn an_agent_that_will_find_nobody_is_warned_about() {
 /// still found.
 #[test]
 fn files_of_another_machine_are_checked_without_it() {
-    let files = Files::new();
+    let files = TestFiles::new();
     let text = "\
 node: {advertise: 203.0.113.7}
 secret_file: /nowhere/secret
@@ -238,7 +238,7 @@ registries: {a.org: {ca_file: /nowhere/ca.crt}}
     let unseen = unseen.map(str::to_owned).to_vec();
     assert_eq!(
         offline,
-        Ok(Offline {
+        Ok(OfflineReport {
             warnings: Vec::new(),
             unseen
         })

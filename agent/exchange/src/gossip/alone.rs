@@ -19,7 +19,7 @@ const QUIET_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The state of a node that knows no other member. It displays as a sentence for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Alone {
+pub struct AloneStatus {
     /// The time since which no other member is known to be alive.
     pub since: Instant,
     /// The addresses that are probed over UDP, a few at a time.
@@ -30,7 +30,7 @@ pub struct Alone {
     pub own: SocketAddr,
 }
 
-impl Alone {
+impl AloneStatus {
     pub(super) fn new(since: Instant, seeds: &Seeds, own: SocketAddr) -> Self {
         Self {
             since,
@@ -48,7 +48,7 @@ impl Alone {
     }
 }
 
-impl fmt::Display for Alone {
+impl fmt::Display for AloneStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.asked.is_empty() {
             f.write_str("no other member is known")?;
@@ -102,7 +102,7 @@ pub(super) fn address(
 
 /// Schedules the warning that this node is alone.
 #[derive(Debug)]
-pub(super) struct Solitude {
+pub(super) struct AloneWarning {
     since: Option<Instant>,
     say_at: Instant,
     quiet: Duration,
@@ -110,7 +110,7 @@ pub(super) struct Solitude {
     said: bool,
 }
 
-impl Solitude {
+impl AloneWarning {
     /// Every node starts alone.
     pub(super) fn new(now: Instant) -> Self {
         Self {
@@ -170,7 +170,7 @@ mod tests {
     #[test]
     fn it_is_said_after_ten_seconds_and_then_ever_more_seldom() {
         let begin = Instant::now();
-        let mut solitude = Solitude::new(begin);
+        let mut solitude = AloneWarning::new(begin);
         let mut said = Vec::new();
         for _ in 0..5 {
             let now = solitude.due().unwrap();
@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn its_end_is_said_if_it_was_and_flapping_is_no_reason_to_say_more() {
         let mut now = Instant::now();
-        let mut solitude = Solitude::new(now);
+        let mut solitude = AloneWarning::new(now);
         now += Duration::from_secs(2);
         assert_eq!(
             (solitude.met(now), solitude.due()),
@@ -219,7 +219,7 @@ mod tests {
                 .map(|last| SocketAddr::from(([10, 78, 0, last], 8002)))
                 .collect()
         };
-        let mut alone = Alone {
+        let mut alone = AloneStatus {
             since: Instant::now(),
             asked: asked(2),
             silent: Vec::new(),
@@ -248,7 +248,7 @@ mod tests {
                 .contains("10.78.0.8:8002 and 192 more (UDP)"),
             "{alone}"
         );
-        alone = Alone {
+        alone = AloneStatus {
             asked: asked(0),
             silent: vec!["the file /etc/darter/peers".to_owned()],
             ..alone
@@ -258,7 +258,7 @@ mod tests {
         assert_eq!(alone.to_string(), text);
         assert!(alone.is_amiss());
         assert!(
-            !Alone {
+            !AloneStatus {
                 silent: Vec::new(),
                 ..alone
             }

@@ -14,9 +14,9 @@ use darter_swarm::membership::{DropReason, Families, Membership, MembershipEvent
 use darter_tracker::EventBody;
 use tokio::sync::{broadcast, mpsc, watch};
 
-use super::alone::{self, Alone, Solitude};
+use super::alone::{self, AloneStatus, AloneWarning};
 use super::outbox::Outbox;
-use super::socket::Socket;
+use super::socket::GossipSocket;
 
 /// Datagrams read per iteration before other inputs are handled.
 const BATCH: usize = 64;
@@ -36,17 +36,17 @@ const FAMILIES_INTERVAL: Duration = Duration::from_secs(10);
 const IDLE: Duration = Duration::from_secs(60);
 
 /// A request from the handle to the task.
-pub(super) enum Wish {
+pub(super) enum GossipCommand {
     Publish(EventBody),
     Zone(u16),
     Leave,
 }
 
 /// The resources that the task owns.
-pub(super) struct Parts {
-    pub(super) socket: Socket,
+pub(super) struct GossipParts {
+    pub(super) socket: GossipSocket,
     pub(super) membership: Membership,
-    pub(super) wishes: mpsc::Receiver<Wish>,
+    pub(super) wishes: mpsc::Receiver<GossipCommand>,
     pub(super) seeds: Seeds,
     pub(super) alone_since: watch::Sender<Option<Instant>>,
     /// The address that the socket is bound to.
@@ -61,10 +61,10 @@ pub(super) struct Parts {
     pub(super) metrics: Arc<Metrics>,
 }
 
-pub(super) struct Driver {
-    parts: Parts,
+pub(super) struct GossipLoop {
+    parts: GossipParts,
     outbox: Outbox,
-    solitude: Solitude,
+    solitude: AloneWarning,
     /// One byte longer than the largest datagram, to detect oversized ones.
     buffer: Box<[u8; DATAGRAM_BYTES_MAX + 1]>,
     /// False once the seeds can no longer change.
@@ -90,17 +90,17 @@ fn ahead_of_clock(epoch: u64) -> Option<Duration> {
         .filter(|ahead| *ahead >= Duration::from_secs(1))
 }
 
-enum Input {
+enum GossipInput {
     Datagram(usize, SocketAddr),
     SocketFailed(std::io::Error),
-    Wish(Option<Wish>),
+    Wish(Option<GossipCommand>),
     Seeds(bool),
     Timer,
 }
 
-impl Driver {
-    pub(super) fn new(parts: Parts) -> Self {
-        let (outbox, solitude) = (Outbox::new(now()), Solitude::new(now()));
+impl GossipLoop {
+    pub(super) fn new(parts: GossipParts) -> Self {
+        let (outbox, solitude) = (Outbox::new(now()), AloneWarning::new(now()));
         parts.alone_since.send_replace(solitude.since());
         Self {
             parts,
@@ -133,7 +133,7 @@ impl Driver {
         }
     }
 
-    async fn select(&mut self) -> Input {
+    async fn select(&mut self) -> GossipInput {
         let due = [
             self.parts.membership.poll_timeout(),
             self.outbox.due(),
@@ -147,38 +147,40 @@ impl Driver {
             .unwrap_or_else(|| now() + IDLE);
         tokio::select! {
             received = self.parts.socket.receive(self.buffer.as_mut_slice()) => match received {
-                Ok((length, from)) => Input::Datagram(length, from),
-                Err(error) => Input::SocketFailed(error),
+                Ok((length, from)) => GossipInput::Datagram(length, from),
+                Err(error) => GossipInput::SocketFailed(error),
             },
-            wish = self.parts.wishes.recv() => Input::Wish(wish),
-            changed = self.parts.seeds.changed(), if self.follows_seeds => Input::Seeds(changed),
-            () = tokio::time::sleep_until(due.into()) => Input::Timer,
+            wish = self.parts.wishes.recv() => GossipInput::Wish(wish),
+            changed = self.parts.seeds.changed(), if self.follows_seeds => GossipInput::Seeds(changed),
+            () = tokio::time::sleep_until(due.into()) => GossipInput::Timer,
         }
     }
 
     /// Returns `false` if the task should end.
-    async fn apply(&mut self, input: Input) -> bool {
+    async fn apply(&mut self, input: GossipInput) -> bool {
         let now = now();
         match input {
-            Input::Datagram(length, from) => self.receive(length, from, now),
-            Input::SocketFailed(error) => {
+            GossipInput::Datagram(length, from) => self.receive(length, from, now),
+            GossipInput::SocketFailed(error) => {
                 tracing::warn!(%error, "the gossip socket failed");
                 tokio::time::sleep(SOCKET_PAUSE).await;
             }
-            Input::Wish(Some(Wish::Publish(body))) => {
+            GossipInput::Wish(Some(GossipCommand::Publish(body))) => {
                 if self.outbox.push(body).is_some() {
                     self.parts.metrics.gossip_events_dropped.inc();
                 }
             }
-            Input::Wish(Some(Wish::Zone(zone))) => self.parts.membership.set_zone(zone, now),
-            Input::Wish(Some(Wish::Leave)) => {
+            GossipInput::Wish(Some(GossipCommand::Zone(zone))) => {
+                self.parts.membership.set_zone(zone, now)
+            }
+            GossipInput::Wish(Some(GossipCommand::Leave)) => {
                 self.parts.membership.leave(now);
                 self.leaves_at = Some(now + FAREWELL);
             }
-            Input::Wish(None) => return false,
-            Input::Seeds(true) => self.take_seeds(),
-            Input::Seeds(false) => self.follows_seeds = false,
-            Input::Timer => {}
+            GossipInput::Wish(None) => return false,
+            GossipInput::Seeds(true) => self.take_seeds(),
+            GossipInput::Seeds(false) => self.follows_seeds = false,
+            GossipInput::Timer => {}
         }
         // Timers also run while datagrams keep arriving, or a busy node would never send probes.
         self.parts.membership.handle_timer(now);
@@ -261,11 +263,11 @@ impl Driver {
         };
         tracing::trace!(%from, %reason, "a gossip datagram was dropped");
         self.parts.metrics.dropped(match reason {
-            DropReason::Malformed => metrics::DropReason::Malformed,
-            DropReason::OtherCluster(_) => metrics::DropReason::OtherCluster,
-            DropReason::Forged => metrics::DropReason::Forged,
-            DropReason::Replayed => metrics::DropReason::Replayed,
-            DropReason::Full => metrics::DropReason::Full,
+            DropReason::Malformed => metrics::DatagramDropReason::Malformed,
+            DropReason::OtherCluster(_) => metrics::DatagramDropReason::OtherCluster,
+            DropReason::Forged => metrics::DatagramDropReason::Forged,
+            DropReason::Replayed => metrics::DatagramDropReason::Replayed,
+            DropReason::Full => metrics::DatagramDropReason::Full,
         });
         if let DropReason::OtherCluster(_) = reason {
             self.foreign_count += 1;
@@ -398,7 +400,7 @@ impl Driver {
             return;
         };
         self.choose_address();
-        let alone = Alone::new(since, &self.parts.seeds, self.parts.membership.me().gossip);
+        let alone = AloneStatus::new(since, &self.parts.seeds, self.parts.membership.me().gossip);
         if alone.is_amiss() {
             tracing::warn!("{alone}");
         }

@@ -10,10 +10,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use darter_common::lock::lock;
-use darter_store::{Outcome, Store};
+use darter_store::{BlobStatus, Store};
 use darter_swarm::holdings::QUARTERS_ALL;
 use darter_swarm::home::Home;
-use darter_swarm::liveness::{Awake, Packets};
+use darter_swarm::liveness::{PacketCounts, WakeMonitor};
 use darter_swarm::membership::MembershipEvent;
 use darter_swarm::times;
 use darter_swarm::wire::{Call, Reply};
@@ -25,7 +25,7 @@ use lru::LruCache;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-use self::bridge::Bridge;
+use self::bridge::HomeBridge;
 use super::{Gossip, Roster};
 
 /// Calls queued for this node's home, which answers in microseconds. Further callers wait.
@@ -50,7 +50,7 @@ struct HomeCall {
 pub struct HomeHandle {
     calls: mpsc::Sender<HomeCall>,
     /// The home's loop also detects stalls of this node.
-    pulse: Arc<Mutex<Pulse>>,
+    pulse: Arc<Mutex<StallDetector>>,
 }
 
 impl HomeHandle {
@@ -108,16 +108,16 @@ async fn run_home(
     store: Arc<Store>,
     peers: Option<(Arc<Gossip>, Transport)>,
     mut calls: mpsc::Receiver<HomeCall>,
-    pulse: Arc<Mutex<Pulse>>,
+    pulse: Arc<Mutex<StallDetector>>,
 ) {
     let (gossip, transport) = peers.unzip();
     let mut bridge = gossip
         .as_ref()
         .zip(transport.clone())
-        .map(|(gossip, transport)| Bridge::new(transport, gossip.roster()));
+        .map(|(gossip, transport)| HomeBridge::new(transport, gossip.roster()));
     // The time of the next pulse, and whether a call has arrived since the last one.
     let (mut next, mut called) = (Instant::now(), false);
-    let mut packets = Packets::default();
+    let mut packets = PacketCounts::default();
     let mut lost = None;
     let mut asked = LruCache::new(ASKED_MAX);
     let mut events = gossip.as_ref().map(|gossip| gossip.events());
@@ -129,7 +129,7 @@ async fn run_home(
                     let now = Instant::now();
                     (next, called) = (next.min(now + times::PULSE), true);
                     if let Call::Register(request) = &call {
-                        let mut knowledge = Knowledge {
+                        let mut knowledge = TaskLookup {
                             store: &store,
                             gossip: gossip.as_deref(),
                             lost,
@@ -143,7 +143,7 @@ async fn run_home(
                 }
                 None => return,
             },
-            (from, news) = Bridge::answered(bridge.as_mut()) => {
+            (from, news) = HomeBridge::answered(bridge.as_mut()) => {
                 home.handle_news(from, news, Instant::now())
             }
             Some(event) = next_event(&mut events) => {
@@ -190,15 +190,15 @@ async fn run_home(
 
 /// Detects stalls of this node from the periodic wake-ups of the home's loop.
 #[derive(Debug, Default)]
-struct Pulse {
-    awake: Awake,
+struct StallDetector {
+    awake: WakeMonitor,
     /// The loop's next wake-up.
     next: Option<Instant>,
     /// Whether this node has called another home since the last wake-up.
     calls: bool,
 }
 
-impl Pulse {
+impl StallDetector {
     fn beat(&mut self, now: Instant, next: Instant) {
         self.awake.wake(now);
         self.awake.sleep(next);
@@ -246,7 +246,7 @@ async fn roster_change(roster: &mut Option<watch::Receiver<Arc<Roster>>>) -> Opt
 }
 
 /// The information that a home can draw on for a task that it does not know.
-struct Knowledge<'a> {
+struct TaskLookup<'a> {
     store: &'a Store,
     gossip: Option<&'a Gossip>,
     /// The time at which a member last died or left.
@@ -255,7 +255,7 @@ struct Knowledge<'a> {
     asked: &'a mut LruCache<TaskId, Instant>,
 }
 
-impl Knowledge<'_> {
+impl TaskLookup<'_> {
     /// Supplies the holders of a task to a home that knows none: this node, and those known from
     /// gossip. Queries the cluster if none has the whole task and the previous home may have died
     /// recently.
@@ -267,7 +267,7 @@ impl Knowledge<'_> {
         let own = self
             .store
             .find(&task)
-            .filter(|blob| blob.state().borrow().outcome == Outcome::Complete);
+            .filter(|blob| blob.state().borrow().outcome == BlobStatus::Complete);
         let own = own.map(|own| (home.me(), QUARTERS_ALL, *own.geometry()));
         let Some(gossip) = self.gossip else {
             return home.teach(task, own, now);

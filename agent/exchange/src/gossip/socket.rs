@@ -10,12 +10,12 @@ use tokio::net::UdpSocket;
 /// thousand members while a seed is briefly busy.
 const BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
-pub(super) struct Socket {
+pub(super) struct GossipSocket {
     udp: UdpSocket,
     v6: bool,
 }
 
-impl Socket {
+impl GossipSocket {
     pub(super) fn bind(listen: SocketAddr) -> io::Result<Self> {
         let socket = socket2::Socket::new(
             Domain::for_address(listen),

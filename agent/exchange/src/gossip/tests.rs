@@ -12,17 +12,17 @@ use super::*;
 /// The timeout for every wait. Each takes well under a second on an idle machine.
 const PATIENCE: Duration = Duration::from_secs(8);
 
-struct Node {
+struct GossipNode {
     gossip: Gossip,
     id: NodeId,
     metrics: Arc<Metrics>,
     seeds: watch::Sender<BTreeSet<SocketAddr>>,
 }
 
-fn start(cluster: &str, number: u8, seeds: BTreeSet<SocketAddr>) -> Node {
+fn start(cluster: &str, number: u8, seeds: BTreeSet<SocketAddr>) -> GossipNode {
     let keys = Arc::new(ClusterKeys::new(cluster, &[[1; 32]]).unwrap());
     let node = Arc::new(NodeKey::new(&keys, &[number; 32], 1).unwrap());
-    let settings = Settings {
+    let settings = GossipSettings {
         listen: "127.0.0.1:0".parse().unwrap(),
         advertise: "127.0.0.1".parse().unwrap(),
         advertise_found: false,
@@ -33,7 +33,7 @@ fn start(cluster: &str, number: u8, seeds: BTreeSet<SocketAddr>) -> Node {
     let (id, metrics) = (node.id(), Arc::new(Metrics::default()));
     let (seeds, followed) = watch::channel(seeds);
     let gossip = Gossip::start(&settings, keys, node, followed, metrics.clone()).unwrap();
-    Node {
+    GossipNode {
         gossip,
         id,
         metrics,
@@ -41,7 +41,7 @@ fn start(cluster: &str, number: u8, seeds: BTreeSet<SocketAddr>) -> Node {
     }
 }
 
-async fn until(node: &Node, what: &str, done: impl Fn(&Roster) -> bool) {
+async fn until(node: &GossipNode, what: &str, done: impl Fn(&Roster) -> bool) {
     let mut roster = node.gossip.roster();
     let waited = tokio::time::timeout(PATIENCE, roster.wait_for(|roster| done(roster))).await;
     assert!(
@@ -52,7 +52,7 @@ async fn until(node: &Node, what: &str, done: impl Fn(&Roster) -> bool) {
 }
 
 /// Waits for events until `done` is true.
-async fn until_heard(node: &Node, done: impl Fn(&Gossip) -> bool) {
+async fn until_heard(node: &GossipNode, done: impl Fn(&Gossip) -> bool) {
     let mut events = node.gossip.events();
     let waiting = async {
         while !done(&node.gossip) {
@@ -157,7 +157,7 @@ async fn another_cluster_is_counted_and_stays_outside() {
 
 fn metrics_label() -> darter_common::metrics::DropLabel {
     darter_common::metrics::DropLabel {
-        reason: darter_common::metrics::DropReason::OtherCluster,
+        reason: darter_common::metrics::DatagramDropReason::OtherCluster,
     }
 }
 
@@ -166,7 +166,7 @@ async fn a_taken_address_is_an_error() {
     let first = start("lab", 1, BTreeSet::new());
     let keys = Arc::new(ClusterKeys::new("lab", &[[1; 32]]).unwrap());
     let node = Arc::new(NodeKey::new(&keys, &[2; 32], 1).unwrap());
-    let mut settings = Settings {
+    let mut settings = GossipSettings {
         listen: first.gossip.local_addr(),
         advertise: "127.0.0.1".parse().unwrap(),
         advertise_found: false,
@@ -175,7 +175,7 @@ async fn a_taken_address_is_an_error() {
         zone: 0,
     };
     let (_, seeds) = watch::channel(BTreeSet::<SocketAddr>::new());
-    let start = |settings: &Settings| {
+    let start = |settings: &GossipSettings| {
         Gossip::start(
             settings,
             keys.clone(),
@@ -192,9 +192,9 @@ async fn a_taken_address_is_an_error() {
 
 /// Captures the lines that this thread logs.
 #[derive(Clone, Default)]
-struct Log(Arc<std::sync::Mutex<Vec<u8>>>);
+struct CapturedLog(Arc<std::sync::Mutex<Vec<u8>>>);
 
-impl Write for Log {
+impl Write for CapturedLog {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.lock().unwrap().write(bytes)
     }
@@ -204,7 +204,7 @@ impl Write for Log {
     }
 }
 
-impl Log {
+impl CapturedLog {
     fn capture(&self) -> tracing::subscriber::DefaultGuard {
         let log = self.clone();
         let subscriber = tracing_subscriber::fmt()
@@ -227,7 +227,7 @@ impl Log {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_nobody_answers_says_so_seldom_and_once_when_it_is_over() {
-    let log = Log::default();
+    let log = CapturedLog::default();
     let _captured = log.capture();
     // A seed that receives datagrams but never responds.
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -262,7 +262,7 @@ async fn a_node_that_nobody_answers_says_so_seldom_and_once_when_it_is_over() {
 
 #[tokio::test(start_paused = true)]
 async fn a_first_node_that_is_told_of_nobody_has_nothing_to_complain_of() {
-    let log = Log::default();
+    let log = CapturedLog::default();
     let _captured = log.capture();
     let node = start("lab", 1, BTreeSet::new());
     tokio::time::sleep(Duration::from_secs(3600)).await;

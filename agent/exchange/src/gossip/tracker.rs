@@ -10,7 +10,7 @@ use std::time::Instant;
 use darter_common::lock::lock;
 use darter_common::metrics::Metrics;
 use darter_swarm::isolation::Isolation;
-use darter_swarm::liveness::Silence;
+use darter_swarm::liveness::SilentMembers;
 use darter_swarm::membership::Member;
 use darter_swarm::rendezvous;
 use darter_swarm::times;
@@ -36,7 +36,7 @@ pub struct GossipTracker {
     home: HomeHandle,
     /// `None` for an agent without a secret: it has no peers and is its own home.
     peers: Option<(Transport, watch::Receiver<Arc<Roster>>)>,
-    silence: Mutex<Silence>,
+    silence: Mutex<SilentMembers>,
     isolation: watch::Sender<Isolation>,
     metrics: Arc<Metrics>,
 }
@@ -210,7 +210,7 @@ impl GossipTracker {
             self.home.call(self.me, call).await
         } else {
             self.home.stir();
-            let mut verdict = Verdict::pending(self, node);
+            let mut verdict = TimeoutGuard::pending(self, node);
             let outcome = self.while_alive(node, self.call_peer(node, call)).await;
             verdict.over = true;
             match outcome {
@@ -275,7 +275,7 @@ impl GossipTracker {
 
 /// Records a timeout even if the caller is cancelled. Otherwise every new pull would wait for the
 /// same dead member.
-struct Verdict<'a> {
+struct TimeoutGuard<'a> {
     tracker: &'a GossipTracker,
     node: NodeId,
     since: Instant,
@@ -283,7 +283,7 @@ struct Verdict<'a> {
     over: bool,
 }
 
-impl<'a> Verdict<'a> {
+impl<'a> TimeoutGuard<'a> {
     fn pending(tracker: &'a GossipTracker, node: NodeId) -> Self {
         Self {
             tracker,
@@ -295,7 +295,7 @@ impl<'a> Verdict<'a> {
     }
 }
 
-impl Drop for Verdict<'_> {
+impl Drop for TimeoutGuard<'_> {
     fn drop(&mut self) {
         let waited = self.since.elapsed() >= times::SILENCE;
         if !self.over && waited && self.tracker.received(self.node) == self.received {

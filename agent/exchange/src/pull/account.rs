@@ -7,24 +7,24 @@ use std::time::{Duration, SystemTime};
 
 use darter_common::lock::lock;
 use darter_common::rate::{RateLimits, TaskLimit};
-use darter_common::readable::Size;
+use darter_common::readable::ByteSize;
 use darter_tracker::{NodeId, TaskId};
 use serde::Serialize;
 
 use super::PullError;
-use crate::traces::{Side, Work};
+use crate::traces::{FinishedSpan, SpanKind};
 
 /// The byte counts and the rate limit of a task. The segments of one file share them.
 #[derive(Debug)]
 pub(crate) struct Inflow {
-    pub(super) account: Account,
+    pub(super) account: ByteAccount,
     pub(super) limit: TaskLimit,
 }
 
 impl Inflow {
     pub(super) fn new(limits: &Arc<RateLimits>) -> Arc<Self> {
         Arc::new(Self {
-            account: Account::default(),
+            account: ByteAccount::default(),
             limit: limits.task(),
         })
     }
@@ -33,10 +33,10 @@ impl Inflow {
 /// Bytes by source. They are counted before they are stored, because storing the last piece ends
 /// the pull.
 #[derive(Debug, Default)]
-pub(super) struct Account(Mutex<Got>);
+pub(super) struct ByteAccount(Mutex<BytesBySource>);
 
 #[derive(Clone, Debug, Default)]
-struct Got {
+struct BytesBySource {
     registry: u64,
     peers: BTreeMap<NodeId, u64>,
 }
@@ -44,7 +44,7 @@ struct Got {
 /// The reason the registry was used although other members may have the blob. If several apply, the
 /// last variant is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Reason {
+pub(super) enum RegistryReason {
     /// Peers did not deliver within a reader's time budget.
     PeersSlow,
     /// No home of the task responded.
@@ -59,7 +59,7 @@ pub(super) enum Reason {
     Distrusted,
 }
 
-impl fmt::Display for Reason {
+impl fmt::Display for RegistryReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::PeersSlow => "peers were slow",
@@ -74,17 +74,17 @@ impl fmt::Display for Reason {
 
 /// The bytes of a pull by source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Received {
+pub struct ReceivedBytes {
     /// From other members.
     pub from_peers: u64,
     /// From the registry, or the file's source.
     pub from_source: u64,
 }
 
-impl Account {
-    pub(super) fn received(&self) -> Received {
+impl ByteAccount {
+    pub(super) fn received(&self) -> ReceivedBytes {
         let got = lock(&self.0);
-        Received {
+        ReceivedBytes {
             from_peers: got.peers.values().sum(),
             from_source: got.registry,
         }
@@ -104,11 +104,11 @@ impl Account {
         repository: String,
         length: u64,
         took: Duration,
-        reason: Option<Reason>,
-    ) -> Statement {
+        reason: Option<RegistryReason>,
+    ) -> PullSummary {
         let got = lock(&self.0).clone();
         let reason = reason.filter(|_| got.registry > 0);
-        Statement {
+        PullSummary {
             repository,
             length,
             took,
@@ -122,7 +122,7 @@ impl Account {
 
 /// The record of a finished pull.
 #[derive(Clone, Debug, Serialize)]
-pub struct Ended {
+pub struct EndedPull {
     pub(super) task: String,
     /// The repository, or the file.
     what: String,
@@ -144,25 +144,25 @@ pub struct Ended {
 
 /// The summary of a pull.
 #[derive(Debug)]
-pub(super) struct Statement {
+pub(super) struct PullSummary {
     repository: String,
     length: u64,
     took: Duration,
     peers: usize,
     peer_bytes: u64,
     registry_bytes: u64,
-    reason: Option<Reason>,
+    reason: Option<RegistryReason>,
 }
 
-impl Statement {
+impl PullSummary {
     /// Converts the summary to a record for the history.
     pub(super) fn ended(
         &self,
         task: &TaskId,
         name: String,
         outcome: &Result<(), PullError>,
-    ) -> Ended {
-        Ended {
+    ) -> EndedPull {
+        EndedPull {
             task: task.to_string(),
             what: self.repository.clone(),
             name,
@@ -178,7 +178,7 @@ impl Statement {
     }
 
     /// Converts the summary to a trace span.
-    pub(super) fn step(&self, outcome: &Result<(), PullError>) -> Work {
+    pub(super) fn step(&self, outcome: &Result<(), PullError>) -> FinishedSpan {
         let mut facts = vec![
             ("darter.repository", self.repository.clone().into()),
             ("darter.bytes", self.length.into()),
@@ -190,9 +190,9 @@ impl Statement {
                 .map(|reason| ("darter.reason", reason.to_string().into())),
         );
         let error = outcome.as_ref().err().map(ToString::to_string);
-        Work {
+        FinishedSpan {
             name: "pull",
-            side: Side::Own,
+            side: SpanKind::Own,
             took: self.took,
             facts,
             error,
@@ -223,13 +223,13 @@ impl Statement {
     }
 }
 
-impl fmt::Display for Statement {
+impl fmt::Display for PullSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
             "{} {} in {:.1} s: ",
             self.repository,
-            Size(self.length),
+            ByteSize(self.length),
             self.took.as_secs_f64()
         )?;
         let peers = if self.peers == 1 {
@@ -263,8 +263,8 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn said(peers: &[u64], registry: u64, reason: Option<Reason>) -> String {
-        let account = Account::default();
+    fn said(peers: &[u64], registry: u64, reason: Option<RegistryReason>) -> String {
+        let account = ByteAccount::default();
         for (peer, bytes) in (1..).zip(peers) {
             account.add_peer(NodeId::from_bytes([peer; 16]), *bytes);
         }
@@ -281,7 +281,7 @@ mod tests {
 
     #[test]
     fn a_line_tells_what_came_from_where_and_why_not_from_peers() {
-        let slow = Some(Reason::PeersSlow);
+        let slow = Some(RegistryReason::PeersSlow);
         for (peers, registry, reason, rest) in [
             (&[20 * MIB, 20 * MIB][..], 0, None, "100 % from 2 peers"),
             (&[40 * MIB], 0, slow, "100 % from 1 peer"),
@@ -306,7 +306,7 @@ mod tests {
             (
                 &[],
                 40 * MIB,
-                Some(Reason::Alone),
+                Some(RegistryReason::Alone),
                 "100 % from the registry (no other member is known)",
             ),
             (&[], 0, None, "nothing was fetched"),
@@ -321,7 +321,7 @@ mod tests {
     #[test]
     fn sizes_have_a_unit_that_fits() {
         for (bytes, text) in [(512, "0.5 KiB"), (MIB, "1.0 MiB"), (1500 * MIB, "1.5 GiB")] {
-            assert_eq!(Size(bytes).to_string(), text);
+            assert_eq!(ByteSize(bytes).to_string(), text);
         }
     }
 }

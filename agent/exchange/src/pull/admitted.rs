@@ -17,7 +17,7 @@ use http::header::AUTHORIZATION;
 use lru::LruCache;
 use serde::Deserialize;
 
-use super::Client;
+use super::ClientIdentity;
 
 /// Repositories to remember. The least recently used one is evicted.
 const REPOSITORIES_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
@@ -26,23 +26,23 @@ const REPOSITORIES_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 const USED_FOR: Duration = Duration::from_secs(600);
 
 /// The latest client of each repository.
-pub(super) struct Admitted(Mutex<LruCache<(String, String), (Client, Instant)>>);
+pub(super) struct AdmittedClients(Mutex<LruCache<(String, String), (ClientIdentity, Instant)>>);
 
-impl Default for Admitted {
+impl Default for AdmittedClients {
     fn default() -> Self {
         Self(Mutex::new(LruCache::new(REPOSITORIES_MAX)))
     }
 }
 
-impl Admitted {
+impl AdmittedClients {
     /// Records that the registry authorized `client` for its repository.
-    pub(super) fn note(&self, client: &Client, now: Instant) {
+    pub(super) fn note(&self, client: &ClientIdentity, now: Instant) {
         let repository = (client.registry.clone(), client.repository.clone());
         lock(&self.0).put(repository, (client.clone(), now));
     }
 
     /// Returns the latest client of the same repository as `client`.
-    pub(super) fn latest(&self, client: &Client, now: Instant) -> Option<Client> {
+    pub(super) fn latest(&self, client: &ClientIdentity, now: Instant) -> Option<ClientIdentity> {
         let repository = (client.registry.clone(), client.repository.clone());
         let admitted = lock(&self.0);
         let (latest, since) = admitted.peek(&repository)?;
@@ -52,7 +52,7 @@ impl Admitted {
 
 /// The claims of a token.
 #[derive(Deserialize)]
-struct Claims {
+struct TokenExpiry {
     /// The expiry time, in seconds since 1970.
     exp: u64,
 }
@@ -65,7 +65,7 @@ pub(super) fn expires_in(headers: &HeaderMap, now: SystemTime) -> Option<Duratio
         .split('.')
         .nth(1)
         .filter(|_| scheme.eq_ignore_ascii_case("bearer"))?;
-    let claims: Claims = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()?;
+    let claims: TokenExpiry = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()?;
     let end = UNIX_EPOCH.checked_add(Duration::from_secs(claims.exp))?;
     Some(end.duration_since(now).unwrap_or_default())
 }
@@ -83,9 +83,9 @@ mod tests {
 
     #[test]
     fn the_latest_headers_count_for_their_own_repository_alone() {
-        let (admitted, now) = (Admitted::default(), Instant::now());
+        let (admitted, now) = (AdmittedClients::default(), Instant::now());
         let client = |registry: &str, repository: &str, token: &str| {
-            Client::new(registry, repository, &headers(token))
+            ClientIdentity::new(registry, repository, &headers(token))
         };
         let asked = client("https://r", "a", "Bearer old");
         admitted.note(&asked, now);

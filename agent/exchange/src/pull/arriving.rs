@@ -2,7 +2,7 @@
 //! they arrive, however large the piece or slow the link.
 //!
 //! These bytes cannot be verified until the whole blob is present, even if their piece is complete.
-//! They are therefore forwarded as received. [`darter_store::Reader`] later compares them with the
+//! They are therefore forwarded as received. [`darter_store::BlobReader`] later compares them with the
 //! stored piece, which may have come from another source. Pieces from peers are never forwarded
 //! before they match their digest.
 
@@ -22,15 +22,15 @@ const TOLD_AGAIN: Duration = Duration::from_millis(2);
 
 /// The bytes received so far for the incomplete pieces of one pull.
 #[derive(Debug, Default)]
-pub(super) struct Arriving {
+pub(super) struct ArrivingPieces {
     /// At most one piece per open run.
-    pieces: Mutex<BTreeMap<PieceIndex, Coming>>,
+    pieces: Mutex<BTreeMap<PieceIndex, PartialPiece>>,
     /// Counts chunks and arrivals, to wake waiting readers.
     come: watch::Sender<u64>,
 }
 
 #[derive(Debug)]
-struct Coming {
+struct PartialPiece {
     /// Two runs may fetch the same piece because a home can be late. Readers follow the arrival
     /// that started last.
     arrival: u64,
@@ -41,16 +41,16 @@ struct Coming {
 }
 
 /// One piece of one run, until it is stored or its response breaks off.
-pub(super) struct Arrival<'a> {
-    all: &'a Arriving,
+pub(super) struct PieceArrival<'a> {
+    all: &'a ArrivingPieces,
     piece: PieceIndex,
     /// Distinguishes this arrival from all others.
     number: u64,
 }
 
-impl Arriving {
+impl ArrivingPieces {
     /// Registers a piece that starts to arrive.
-    pub(super) fn begin(&self, piece: PieceIndex) -> Arrival<'_> {
+    pub(super) fn begin(&self, piece: PieceIndex) -> PieceArrival<'_> {
         let mut number = 0;
         self.come.send_modify(|count| {
             *count += 1;
@@ -58,14 +58,14 @@ impl Arriving {
         });
         lock(&self.pieces).insert(
             piece,
-            Coming {
+            PartialPiece {
                 arrival: number,
                 parts: Vec::new(),
                 untold: 0,
                 told: None,
             },
         );
-        Arrival {
+        PieceArrival {
             all: self,
             piece,
             number,
@@ -90,7 +90,7 @@ impl Arriving {
     }
 }
 
-impl Arrival<'_> {
+impl PieceArrival<'_> {
     /// Adds a chunk to the piece. Wake-ups of readers are batched when chunks arrive quickly.
     pub(super) fn part(&self, bytes: &Bytes) {
         let mut pieces = lock(&self.all.pieces);
@@ -115,7 +115,7 @@ impl Arrival<'_> {
     }
 }
 
-impl Drop for Arrival<'_> {
+impl Drop for PieceArrival<'_> {
     fn drop(&mut self) {
         let mut pieces = lock(&self.all.pieces);
         if pieces
@@ -147,7 +147,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_comes_is_seen_until_the_piece_is_over() {
-        let arriving = Arriving::default();
+        let arriving = ArrivingPieces::default();
         let piece = PieceIndex(3);
         let arrival = arriving.begin(piece);
         assert_eq!(arriving.after(piece, 0).now_or_never(), None);
@@ -174,7 +174,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_waits_is_not_told_of_each_few_bytes() {
-        let (arriving, part) = (Arriving::default(), Bytes::from(vec![7; TOLD_BYTES / 4]));
+        let (arriving, part) = (
+            ArrivingPieces::default(),
+            Bytes::from(vec![7; TOLD_BYTES / 4]),
+        );
         let arrival = arriving.begin(PieceIndex(0));
         let mut come = arriving.come.subscribe();
         let mut told = |times| {
@@ -194,7 +197,7 @@ mod tests {
     /// The runs may interleave and end in any order. Readers always see the bytes of one response.
     #[test]
     fn two_runs_that_bring_the_same_piece_are_not_mixed() {
-        let (arriving, piece) = (Arriving::default(), PieceIndex(3));
+        let (arriving, piece) = (ArrivingPieces::default(), PieceIndex(3));
         let first = arriving.begin(piece);
         first.part(&Bytes::from("ab"));
         let second = arriving.begin(piece);

@@ -7,11 +7,11 @@ use std::sync::atomic::AtomicU64;
 use std::time::{Duration, SystemTime};
 
 use darter_common::rate::RateLimit;
-use darter_store::{Lent, StoreError};
+use darter_store::{RuntimeBlob, StoreError};
 use darter_tracker::TaskId;
 use tokio::time::sleep;
 
-use super::Flights;
+use super::Pulls;
 
 /// Bytes per second: a few GiB in the first minute, and a tenth of the capacity of a disk and a CPU
 /// core.
@@ -22,11 +22,11 @@ const READ_RATE: u64 = 64 << 20;
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
 /// Iterates over the runtime's blobs.
-pub struct Borrowing {
-    flights: Arc<Flights>,
+pub struct BlobBorrower {
+    pulls: Arc<Pulls>,
     limit: RateLimit,
     /// The blobs still to read, in reverse order.
-    left: Vec<Lent>,
+    left: Vec<RuntimeBlob>,
     /// The blobs that must not be read again.
     refused: BTreeSet<TaskId>,
     /// A blob that the runtime obtained after this time did not come from this agent.
@@ -35,12 +35,12 @@ pub struct Borrowing {
     trouble: Option<String>,
 }
 
-impl Borrowing {
+impl BlobBorrower {
     /// Creates an iterator that works alongside this node's pulls.
-    pub fn new(flights: Arc<Flights>) -> Self {
+    pub fn new(pulls: Arc<Pulls>) -> Self {
         let limit = RateLimit::following(Arc::new(AtomicU64::new(READ_RATE)));
         Self {
-            flights,
+            pulls,
             limit,
             left: Vec::new(),
             refused: BTreeSet::new(),
@@ -51,7 +51,7 @@ impl Borrowing {
 
     /// Waits until another blob can be served to peers. Never resolves if there is no runtime.
     pub async fn next(&mut self) -> TaskId {
-        if !self.flights.context.store.has_runtime() {
+        if !self.pulls.context.store.has_runtime() {
             return std::future::pending().await;
         }
         loop {
@@ -68,7 +68,7 @@ impl Borrowing {
     }
 
     async fn look(&mut self) {
-        let store = self.flights.context.store.clone();
+        let store = self.pulls.context.store.clone();
         // This fails only when tokio is shutting down.
         let Ok((found, unreadable)) = tokio::task::spawn_blocking(move || store.lent()).await
         else {
@@ -86,7 +86,7 @@ impl Borrowing {
         }
         self.trouble = trouble;
         if found.iter().any(|lent| lent.changed > self.began) {
-            self.flights.context.metrics.misses.evade();
+            self.pulls.context.metrics.misses.evade();
         }
         self.left = found;
         // Forget the blobs that the runtime has deleted.
@@ -95,12 +95,12 @@ impl Borrowing {
             .retain(|lent| !(refused.contains(&lent.task) && self.refused.insert(lent.task)));
     }
 
-    async fn take(&mut self, Lent { task, length, .. }: Lent) -> bool {
-        let context = &self.flights.context;
+    async fn take(&mut self, RuntimeBlob { task, length, .. }: RuntimeBlob) -> bool {
+        let context = &self.pulls.context;
         while context.store.is_fetching() {
             sleep(LOOK_EVERY).await;
         }
-        let Ok(geometry) = self.flights.geometry(&task, length) else {
+        let Ok(geometry) = self.pulls.geometry(&task, length) else {
             // The blob is empty or too large.
             self.refused.insert(task);
             return false;

@@ -6,23 +6,23 @@ use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use darter_common::metrics::PieceOrigin;
-use darter_store::{Blob, Hashed, StoreError};
+use darter_store::{Blob, HashedBytes, StoreError};
 use darter_swarm::task::{OriginFailure, RunId};
 use darter_swarm::times;
 use darter_swarm::wire::{Offer, SessionFrame};
 use darter_tracker::{NodeId, PieceIndex, PieceRange, TaskId};
-use darter_transport::{NetError, Peer, Receiver, Sender};
+use darter_transport::{FrameReceiver, FrameSender, NetError, Peer};
 use darter_upstream::{BlobOrigin, OriginError, RangeBody};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
 use tokio::sync::mpsc;
 
-use super::arriving::Arrival;
-use super::flight::{Context, Flight};
-use super::place::{Place, Places};
-use super::task::Event;
-use crate::peer::{self, Line, PeerError};
-use crate::traces::{Side, Work};
+use super::arriving::PieceArrival;
+use super::handle::{PullContext, PullHandle};
+use super::permit::{DownloadPermit, DownloadQueue};
+use super::task::PullEvent;
+use crate::peer::{self, PeerError, TurnStream};
+use crate::traces::{FinishedSpan, SpanKind};
 
 /// The size of one read from the registry. It keeps progress reports frequent and a fetcher's
 /// buffer small.
@@ -31,33 +31,37 @@ pub(super) const READ_BYTES: usize = 64 * 1024;
 /// Waits for a turn at a peer, reusing the previous turn stream if there is one. Then takes a
 /// download permit if one is free.
 pub(super) async fn ask(
-    context: &Context,
-    places: &Arc<Places>,
+    context: &PullContext,
+    download_queue: &Arc<DownloadQueue>,
     task: TaskId,
-    (peer, line): (Peer, Option<Line>),
+    (peer, turn_stream): (Peer, Option<TurnStream>),
     (holds, bytes): (u32, u32),
-) -> Event {
+) -> PullEvent {
     let Some(transport) = &context.transport else {
-        return Event::NoTurn(peer.id, Some(darter_tracker::ErrorKind::Unreachable));
+        return PullEvent::NoTurn(peer.id, Some(darter_tracker::ErrorKind::Unreachable));
     };
-    match peer::turn(transport, peer, line, task, holds).await {
-        Ok(turn) => Event::Turn(peer.id, Box::new(turn), places.take(bytes)),
-        Err(error) => Event::NoTurn(peer.id, error.kind()),
+    match peer::turn(transport, peer, turn_stream, task, holds).await {
+        Ok(turn) => PullEvent::Turn(peer.id, Box::new(turn), download_queue.take(bytes)),
+        Err(error) => PullEvent::NoTurn(peer.id, error.kind()),
     }
 }
 
 /// Fetches one piece from a peer on the turn `ticket` and stores it.
 pub(super) async fn take(
-    context: &Context,
-    flight: &Flight,
+    context: &PullContext,
+    handle: &PullHandle,
     (peer, ticket): (Peer, u64),
-    place: Place,
+    permit: DownloadPermit,
     piece: PieceIndex,
-) -> Event {
+) -> PullEvent {
     let Some(transport) = &context.transport else {
-        return Event::PieceFailed(peer.id, piece, Some(darter_tracker::ErrorKind::Unreachable));
+        return PullEvent::PieceFailed(
+            peer.id,
+            piece,
+            Some(darter_tracker::ErrorKind::Unreachable),
+        );
     };
-    let blob = &flight.blob;
+    let blob = &handle.blob;
     let (task, geometry) = (*blob.task(), *blob.geometry());
     let since = Instant::now();
     let came = peer::piece(
@@ -70,28 +74,30 @@ pub(super) async fn take(
         piece,
     )
     .await;
-    context.traces.step(&task, context.node.id(), || Work {
-        name: "get a piece",
-        side: Side::Asks,
-        took: since.elapsed(),
-        facts: vec![
-            ("darter.piece", piece.0.into()),
-            ("server.address", peer.addr.to_string().into()),
-        ],
-        error: came.as_ref().err().map(ToString::to_string),
-    });
+    context
+        .traces
+        .step(&task, context.node.id(), || FinishedSpan {
+            name: "get a piece",
+            side: SpanKind::Asks,
+            took: since.elapsed(),
+            facts: vec![
+                ("darter.piece", piece.0.into()),
+                ("server.address", peer.addr.to_string().into()),
+            ],
+            error: came.as_ref().err().map(ToString::to_string),
+        });
     // The permit is held until the piece is stored or has failed.
     match came {
         Ok((proof, bytes, way)) => {
             let length = bytes.length();
-            place.came(length as u32);
+            permit.came(length as u32);
             // Count before writing: the write that completes the blob ends the pull, and this job
             // with it.
             context.metrics.received(way, length);
             context.tally.peer(peer.addr, length);
-            flight.inflow.account.add_peer(peer.id, length);
-            flight.trail.came(piece, proof.signer.node());
-            flight.inflow.limit.count(length);
+            handle.inflow.account.add_peer(peer.id, length);
+            handle.trail.came(piece, proof.signer.node());
+            handle.inflow.limit.count(length);
             match blob.write(piece, &proof, bytes, PieceOrigin::Peer).await {
                 Ok(_) => {
                     tracing::debug!(
@@ -101,16 +107,16 @@ pub(super) async fn take(
                         transport = %way,
                         "downloading piece"
                     );
-                    if flight.inflow.limit.is_set() {
+                    if handle.inflow.limit.is_set() {
                         // Report the piece now, but hold its permit until the rate limit allows
                         // more.
-                        let _ = flight.events.send(Event::Piece(peer.id, piece)).await;
-                        flight.inflow.limit.clear().await;
-                        return Event::Nothing;
+                        let _ = handle.events.send(PullEvent::Piece(peer.id, piece)).await;
+                        handle.inflow.limit.clear().await;
+                        return PullEvent::Nothing;
                     }
-                    Event::Piece(peer.id, piece)
+                    PullEvent::Piece(peer.id, piece)
                 }
-                Err(error) => Event::Store(error),
+                Err(error) => PullEvent::Store(error),
             }
         }
         Err(error) => {
@@ -127,31 +133,31 @@ pub(super) async fn take(
                     "a peer sent a wrong piece"
                 );
             }
-            Event::PieceFailed(peer.id, piece, error.kind())
+            PullEvent::PieceFailed(peer.id, piece, error.kind())
         }
     }
 }
 
 /// Opens a session with a peer.
-pub(super) async fn connect(context: &Context, offer: Offer, peer: Peer) -> Event {
+pub(super) async fn connect(context: &PullContext, offer: Offer, peer: Peer) -> PullEvent {
     let Some(transport) = &context.transport else {
-        return Event::Unreachable(peer.id);
+        return PullEvent::Unreachable(peer.id);
     };
     let session = peer::session(transport, peer, offer);
     match tokio::time::timeout(times::TIMEOUT, session).await {
         Ok(Ok((sender, receiver, offer))) => {
-            Event::Connected(Box::new((peer.id, offer, sender, receiver)))
+            PullEvent::Connected(Box::new((peer.id, offer, sender, receiver)))
         }
         Ok(Err(PeerError::Declined | PeerError::Unreachable(NetError::Full))) => {
-            Event::Declined(peer.id)
+            PullEvent::Declined(peer.id)
         }
         Ok(Err(error)) => {
             tracing::debug!(peer = %peer.addr, %error, "no session");
-            Event::Unreachable(peer.id)
+            PullEvent::Unreachable(peer.id)
         }
         Err(_) => {
             tracing::debug!(peer = %peer.addr, "opening a session timed out");
-            Event::Unreachable(peer.id)
+            PullEvent::Unreachable(peer.id)
         }
     }
 }
@@ -167,7 +173,7 @@ pub(crate) fn own_offer(blob: &Blob) -> Offer {
 }
 
 /// Sends the frames of a session's queue until it is closed, and then `Finished`.
-pub(super) async fn talk(mut sender: Sender, mut news: mpsc::Receiver<SessionFrame>) {
+pub(super) async fn talk(mut sender: FrameSender, mut news: mpsc::Receiver<SessionFrame>) {
     while let Some(frame) = news.recv().await {
         if sender.send(&frame).await.is_err() {
             return;
@@ -181,14 +187,14 @@ pub(super) async fn talk(mut sender: Sender, mut news: mpsc::Receiver<SessionFra
 /// Turns a neighbour's frames into events until the session ends. Returns whether the neighbour
 /// keeps serving pieces.
 pub(super) async fn listen(
-    mut receiver: Receiver,
+    mut receiver: FrameReceiver,
     peer: NodeId,
-    events: &mpsc::Sender<Event>,
+    events: &mpsc::Sender<PullEvent>,
 ) -> bool {
     loop {
         match receiver.receive::<SessionFrame>().await {
             Ok(Some(SessionFrame::Have(pieces))) => {
-                if events.send(Event::Have(peer, pieces)).await.is_err() {
+                if events.send(PullEvent::Have(peer, pieces)).await.is_err() {
                     return false;
                 }
             }
@@ -200,7 +206,7 @@ pub(super) async fn listen(
 }
 
 /// A run to fetch from the registry.
-pub(super) struct Order {
+pub(super) struct RunRequest {
     /// The URL and headers to use.
     pub(super) origin: BlobOrigin,
     /// The id of the run.
@@ -214,22 +220,22 @@ pub(super) struct Order {
 /// Fetches a run from the registry with one range request, reading one piece per credit. The next
 /// piece is read while the previous one is stored.
 pub(super) async fn fetch(
-    context: &Context,
-    flight: &Flight,
-    order: Order,
+    context: &PullContext,
+    handle: &PullHandle,
+    order: RunRequest,
     credits: mpsc::Receiver<()>,
-) -> Event {
+) -> PullEvent {
     let (since, pieces) = (Instant::now(), order.pieces);
     let server = order.origin.url.authority().cloned();
-    let event = read_run(context, flight, order, credits)
+    let event = read_run(context, handle, order, credits)
         .await
         .err()
-        .unwrap_or(Event::Nothing);
+        .unwrap_or(PullEvent::Nothing);
     context
         .traces
-        .step(flight.blob.task(), context.node.id(), || Work {
+        .step(handle.blob.task(), context.node.id(), || FinishedSpan {
             name: "ask the registry",
-            side: Side::Asks,
+            side: SpanKind::Asks,
             took: since.elapsed(),
             facts: vec![
                 ("darter.piece", pieces.first.0.into()),
@@ -242,7 +248,7 @@ pub(super) async fn fetch(
                         .into(),
                 ),
             ],
-            error: if let Event::OriginFailed(_, _, error) = &event {
+            error: if let PullEvent::OriginFailed(_, _, error) = &event {
                 Some(error.to_string())
             } else {
                 None
@@ -251,24 +257,24 @@ pub(super) async fn fetch(
     event
 }
 
-/// Reads and stores a run. Ends early with `Event::Nothing` if the rest is no longer wanted.
+/// Reads and stores a run. Ends early with `PullEvent::Nothing` if the rest is no longer wanted.
 async fn read_run(
-    context: &Context,
-    flight: &Flight,
-    order: Order,
+    context: &PullContext,
+    handle: &PullHandle,
+    order: RunRequest,
     mut credits: mpsc::Receiver<()>,
-) -> Result<(), Event> {
-    let Order {
+) -> Result<(), PullEvent> {
+    let RunRequest {
         origin,
         run,
         pieces,
         awaited,
     } = order;
-    let geometry = *flight.blob.geometry();
+    let geometry = *handle.blob.geometry();
     let last = PieceIndex(pieces.end() - 1);
     let range = geometry.offset(pieces.first)
         ..geometry.offset(last) + u64::from(geometry.piece_length(last));
-    let over = || Event::Nothing;
+    let over = || PullEvent::Nothing;
     // Send the request only with the first credit, so that a delayed run does not keep the registry
     // waiting.
     credits.recv().await.ok_or_else(over)?;
@@ -286,8 +292,8 @@ async fn read_run(
                 .await
         }
     };
-    let broken = |error| failed(run, flight.blob.task(), error);
-    let mut body = answered(fetched, run, &flight.events)
+    let broken = |error| failed(run, handle.blob.task(), error);
+    let mut body = answered(fetched, run, &handle.events)
         .await
         .map_err(broken)?;
     let mut storing = FuturesOrdered::new();
@@ -297,16 +303,16 @@ async fn read_run(
                 credits.recv().await.ok_or_else(over)?;
             }
             // Kept until the piece is stored, so that readers never see a gap.
-            let arrival = flight.arriving.begin(piece);
+            let arrival = handle.arriving.begin(piece);
             let length = geometry.piece_length(piece);
-            let bytes = read_piece(&mut body, &arrival, length, run, flight)
+            let bytes = read_piece(&mut body, &arrival, length, run, handle)
                 .await
                 .map_err(broken)?;
             Ok((arrival, bytes))
         };
         match beside(&mut storing, read).await {
             Ok((arrival, bytes)) => {
-                storing.push_back(store(context, flight, run, piece, bytes, arrival))
+                storing.push_back(store(context, handle, run, piece, bytes, arrival))
             }
             Err(event) => {
                 // Store the earlier pieces and report them to the loop before the error.
@@ -323,9 +329,9 @@ async fn read_run(
 
 /// Polls the futures in `begun` while waiting for `next`.
 async fn beside<T>(
-    begun: &mut FuturesOrdered<impl Future<Output = Result<(), Event>>>,
-    next: impl Future<Output = Result<T, Event>>,
-) -> Result<T, Event> {
+    begun: &mut FuturesOrdered<impl Future<Output = Result<(), PullEvent>>>,
+    next: impl Future<Output = Result<T, PullEvent>>,
+) -> Result<T, PullEvent> {
     let mut next = pin!(next);
     loop {
         tokio::select! {
@@ -337,36 +343,36 @@ async fn beside<T>(
 
 /// Signs and stores a piece from the registry, and notifies the loop.
 async fn store(
-    context: &Context,
-    flight: &Flight,
+    context: &PullContext,
+    handle: &PullHandle,
     run: RunId,
     piece: PieceIndex,
     bytes: Bytes,
-    _arrival: Arrival<'_>,
-) -> Result<(), Event> {
-    let blob = &flight.blob;
-    let bytes = Hashed::of(bytes).await.map_err(Event::Store)?;
-    flight.inflow.account.add_registry(bytes.length());
-    flight.trail.came(piece, context.node.id());
+    _arrival: PieceArrival<'_>,
+) -> Result<(), PullEvent> {
+    let blob = &handle.blob;
+    let bytes = HashedBytes::of(bytes).await.map_err(PullEvent::Store)?;
+    handle.inflow.account.add_registry(bytes.length());
+    handle.trail.came(piece, context.node.id());
     let proof = context
         .node
         .sign_piece(blob.task(), blob.geometry(), piece, bytes.digest());
     blob.write(piece, &proof, bytes, PieceOrigin::Registry)
         .await
-        .map_err(Event::Store)?;
+        .map_err(PullEvent::Store)?;
     tracing::debug!(task = %blob.task(), piece = piece.0, peer = "registry", "downloading piece");
-    flight
+    handle
         .events
-        .send(Event::OriginPiece(run, piece))
+        .send(PullEvent::OriginPiece(run, piece))
         .await
-        .map_err(|_| Event::Nothing)
+        .map_err(|_| PullEvent::Nothing)
 }
 
 /// Waits for the response headers, and periodically reports that the registry is still working.
 async fn answered<T>(
     answer: impl Future<Output = T>,
     run: RunId,
-    events: &mpsc::Sender<Event>,
+    events: &mpsc::Sender<PullEvent>,
 ) -> T {
     let mut answer = pin!(answer);
     let mut wait = times::SILENCE;
@@ -374,7 +380,7 @@ async fn answered<T>(
         match tokio::time::timeout(wait, &mut answer).await {
             Ok(answer) => return answer,
             // A dropped event is repeated soon.
-            Err(_) => drop(events.try_send(Event::OriginWorks(run))),
+            Err(_) => drop(events.try_send(PullEvent::OriginWorks(run))),
         }
         wait = times::PULSE;
     }
@@ -382,19 +388,19 @@ async fn answered<T>(
 
 async fn read_piece(
     body: &mut RangeBody,
-    arrival: &Arrival<'_>,
+    arrival: &PieceArrival<'_>,
     length: u32,
     run: RunId,
-    flight: &Flight,
+    handle: &PullHandle,
 ) -> Result<Bytes, OriginError> {
     let length = length as usize;
     let mut bytes = BytesMut::with_capacity(length);
     let mut told = tokio::time::Instant::now();
     while bytes.len() < length {
-        flight.inflow.limit.clear().await;
+        handle.inflow.limit.clear().await;
         match body.read(READ_BYTES.min(length - bytes.len())).await? {
             Some(part) => {
-                flight.inflow.limit.count(part.len() as u64);
+                handle.inflow.limit.count(part.len() as u64);
                 bytes.extend_from_slice(&part);
                 arrival.part(&part);
             }
@@ -403,13 +409,13 @@ async fn read_piece(
         if told.elapsed() >= times::PULSE {
             told = tokio::time::Instant::now();
             // This only reports progress, which the next piece does as well.
-            let _ = flight.events.try_send(Event::OriginProgress(run));
+            let _ = handle.events.try_send(PullEvent::OriginProgress(run));
         }
     }
     Ok(bytes.freeze())
 }
 
-fn failed(run: RunId, task: &TaskId, error: OriginError) -> Event {
+fn failed(run: RunId, task: &TaskId, error: OriginError) -> PullEvent {
     if matches!(error, OriginError::NoRange) {
         tracing::debug!(%task, "the registry does not serve ranges of the blob");
     } else {
@@ -420,7 +426,7 @@ fn failed(run: RunId, task: &TaskId, error: OriginError) -> Event {
         OriginError::Busy { retry_after, .. } => OriginFailure::Busy(*retry_after),
         _ => OriginFailure::Transient,
     };
-    Event::OriginFailed(run, failure, error)
+    PullEvent::OriginFailed(run, failure, error)
 }
 
 /// Converts a failed write into the error that ends the pull.

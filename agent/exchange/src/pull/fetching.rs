@@ -4,20 +4,20 @@ use tokio::sync::watch;
 
 /// The total number of open runs.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Fetching(watch::Sender<usize>);
+pub(super) struct RunCounter(watch::Sender<usize>);
 
 /// One pull's share of the total. Dropping it removes the share.
 #[derive(Debug)]
-pub(super) struct Share {
-    all: Fetching,
+pub(super) struct RunShare {
+    all: RunCounter,
     own: usize,
     changes: watch::Receiver<usize>,
 }
 
-impl Fetching {
+impl RunCounter {
     /// Returns a share with no runs.
-    pub(super) fn share(&self) -> Share {
-        Share {
+    pub(super) fn share(&self) -> RunShare {
+        RunShare {
             all: self.clone(),
             own: 0,
             changes: self.0.subscribe(),
@@ -25,7 +25,7 @@ impl Fetching {
     }
 }
 
-impl Share {
+impl RunShare {
     /// Returns the number of runs of the other pulls.
     pub(super) fn elsewhere(&self) -> usize {
         self.all.0.borrow().saturating_sub(self.own)
@@ -48,7 +48,7 @@ impl Share {
     }
 }
 
-impl Drop for Share {
+impl Drop for RunShare {
     fn drop(&mut self) {
         self.set(0);
     }
@@ -60,7 +60,7 @@ mod tests {
 
     #[tokio::test]
     async fn pulls_know_what_the_others_fetch_until_those_end() {
-        let all = Fetching::default();
+        let all = RunCounter::default();
         let (mut one, mut other) = (all.share(), all.share());
         one.set(2);
         other.changed().await;

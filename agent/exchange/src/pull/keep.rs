@@ -5,23 +5,23 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use darter_common::metrics::PieceOrigin;
-use darter_store::{Hashed, Outcome};
+use darter_store::{BlobStatus, HashedBytes};
 use darter_tracker::{PieceIndex, TaskId};
 
-use super::{Flights, PullError};
+use super::{PullError, Pulls};
 
-impl Flights {
+impl Pulls {
     /// Stores a blob and registers it with its home in the background. Does nothing if the blob is
     /// cached or being pulled.
     pub fn keep(self: &Arc<Self>, task: TaskId, bytes: Bytes) {
         if self.whole(&task).is_some() || self.active().contains(&task) {
             return;
         }
-        let flights = self.clone();
+        let pulls = self.clone();
         self.loops.spawn(async move {
-            let kept = flights
+            let kept = pulls
                 .stopping
-                .run_until_cancelled(flights.put(task, &bytes))
+                .run_until_cancelled(pulls.put(task, &bytes))
                 .await;
             if let Some(Err(error)) = kept {
                 tracing::debug!(
@@ -39,7 +39,7 @@ impl Flights {
         for piece in (0..geometry.pieces()).map(PieceIndex) {
             let at = geometry.offset(piece) as usize;
             let bytes = bytes.slice(at..at + geometry.piece_length(piece) as usize);
-            let bytes = Hashed::of(bytes).await?;
+            let bytes = HashedBytes::of(bytes).await?;
             let proof = self
                 .context
                 .node
@@ -49,9 +49,9 @@ impl Flights {
         }
         let mut state = blob.state();
         let outcome = state
-            .wait_for(|progress| progress.outcome != Outcome::Incomplete)
+            .wait_for(|progress| progress.outcome != BlobStatus::Incomplete)
             .await;
-        if outcome.is_ok_and(|progress| progress.outcome == Outcome::Complete)
+        if outcome.is_ok_and(|progress| progress.outcome == BlobStatus::Complete)
             && let Some(home) = self.context.tracker.homes(&task).first().copied()
         {
             self.make_known(home, (task, geometry, blob.held()), true)

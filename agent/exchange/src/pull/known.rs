@@ -3,9 +3,9 @@
 use darter_swarm::holdings::QUARTERS_ALL;
 use darter_tracker::{Bitmap, EventBody, Geometry, NodeId, RegisterRequest, TaskId, Tracker as _};
 
-use super::Flights;
+use super::Pulls;
 
-impl Flights {
+impl Pulls {
     /// Registers a blob with `home`. Also announces it to the cluster if `everybody` is set and the
     /// home requests it. Returns whether the home received the call.
     pub async fn make_known(

@@ -17,7 +17,7 @@ const CELLS_MAX: u32 = 128;
 
 /// A pull, in progress or just ended.
 #[derive(Clone, Debug, Serialize)]
-pub struct Live {
+pub struct PullSnapshot {
     pub(super) task: String,
     /// The repository, or the file.
     pub(super) what: String,
@@ -31,25 +31,25 @@ pub struct Live {
     pub(super) from_source: u64,
     pub(super) from_peers: u64,
     /// This node, followed by its neighbours.
-    pub(super) holders: Vec<Holder>,
+    pub(super) holders: Vec<PieceHolder>,
     /// The reason it ended early.
     pub(super) error: Option<String>,
 }
 
 /// A member and its pieces.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Holder {
+pub struct PieceHolder {
     /// The member's id, as it appears in the log.
     node: String,
     /// The number of pieces that it has.
     held: u32,
-    /// One letter per displayed piece, in order; see [`Origin`].
+    /// One letter per displayed piece, in order; see [`PieceProvenance`].
     map: String,
 }
 
 /// The origin of a member's copy of a piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Origin {
+enum PieceProvenance {
     /// The member does not have the piece.
     Missing,
     /// The member fetched it from the registry.
@@ -60,7 +60,7 @@ enum Origin {
     Unknown,
 }
 
-impl Origin {
+impl PieceProvenance {
     fn letter(self) -> char {
         match self {
             Self::Missing => '-',
@@ -73,17 +73,17 @@ impl Origin {
 
 /// The piece history of one pull, at a few bytes per piece.
 #[derive(Debug, Default)]
-pub(super) struct Trail(Mutex<Noted>);
+pub(super) struct PieceLog(Mutex<PieceLogState>);
 
 #[derive(Debug, Default)]
-struct Noted {
+struct PieceLogState {
     /// The member that fetched each piece from the registry.
     fetchers: BTreeMap<PieceIndex, NodeId>,
     /// The pieces that this node uploaded to each peer.
     given: BTreeMap<NodeId, Bitmap>,
 }
 
-impl Trail {
+impl PieceLog {
     /// Records the arrival of a piece that `fetcher` fetched from the registry.
     pub(super) fn came(&self, piece: PieceIndex, fetcher: NodeId) {
         lock(&self.0).fetchers.entry(piece).or_insert(fetcher);
@@ -99,22 +99,22 @@ impl Trail {
     }
 
     /// Describes a member that is known to have the pieces `held`.
-    pub(super) fn holder(&self, node: NodeId, held: &Bitmap) -> Holder {
+    pub(super) fn holder(&self, node: NodeId, held: &Bitmap) -> PieceHolder {
         let noted = lock(&self.0);
         let mut held = held.clone();
         for piece in noted.given.get(&node).into_iter().flat_map(Bitmap::iter) {
             held.insert(piece);
         }
         let origin = |piece| match noted.fetchers.get(&piece) {
-            _ if !held.contains(piece) => Origin::Missing,
-            Some(fetcher) if *fetcher == node => Origin::Registry,
-            Some(_) => Origin::Member,
-            None => Origin::Unknown,
+            _ if !held.contains(piece) => PieceProvenance::Missing,
+            Some(fetcher) if *fetcher == node => PieceProvenance::Registry,
+            Some(_) => PieceProvenance::Member,
+            None => PieceProvenance::Unknown,
         };
         let map = cells(held.pieces())
             .map(|piece| origin(piece).letter())
             .collect();
-        Holder {
+        PieceHolder {
             node: node.to_string(),
             held: held.count(),
             map,
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn each_piece_is_shown_as_what_it_was_to_that_member() {
         let [me, other] = [1, 2].map(|id| NodeId::from_bytes([id; 16]));
-        let trail = Trail::default();
+        let trail = PieceLog::default();
         trail.came(PieceIndex(0), me);
         trail.came(PieceIndex(1), other);
         trail.gave(other, PieceIndex(0), 5);

@@ -19,7 +19,7 @@ const PARTS_MAX: usize = 256;
 const STEPS_MAX: usize = 3;
 
 #[derive(Clone, Debug)]
-enum Named {
+enum TaskName {
     /// The name that a client requested, such as `registry.example.org/app:1.2`.
     Image(Arc<str>),
     /// The manifest that lists this entry.
@@ -28,18 +28,18 @@ enum Named {
 
 /// The names of recently requested images.
 #[derive(Debug)]
-pub struct Names(Mutex<LruCache<Digest, Named>>);
+pub struct TaskNames(Mutex<LruCache<Digest, TaskName>>);
 
-impl Default for Names {
+impl Default for TaskNames {
     fn default() -> Self {
         Self(Mutex::new(LruCache::new(NAMED_MAX)))
     }
 }
 
-impl Names {
+impl TaskNames {
     /// Records that a client received `manifest` under `name`.
     pub fn name(&self, manifest: Digest, name: &str) {
-        lock(&self.0).put(manifest, Named::Image(name.into()));
+        lock(&self.0).put(manifest, TaskName::Image(name.into()));
     }
 
     /// Records the entries of a manifest. A shared layer belongs to the image that was requested
@@ -48,8 +48,8 @@ impl Names {
         let mut named = lock(&self.0);
         for part in parts.into_iter().take(PARTS_MAX) {
             // An entry's own name is more specific.
-            if !matches!(named.get(&part), Some(Named::Image(_))) {
-                named.put(part, Named::Part(manifest));
+            if !matches!(named.get(&part), Some(TaskName::Image(_))) {
+                named.put(part, TaskName::Part(manifest));
             }
         }
     }
@@ -61,8 +61,8 @@ impl Names {
         let mut at = *digest;
         for _ in 0..=STEPS_MAX {
             match named.peek(&at)? {
-                Named::Image(name) => return Some(name.to_string()),
-                Named::Part(manifest) => at = *manifest,
+                TaskName::Image(name) => return Some(name.to_string()),
+                TaskName::Part(manifest) => at = *manifest,
             }
         }
         None
@@ -77,7 +77,7 @@ mod tests {
     fn a_layer_has_the_name_by_which_its_image_was_asked_for() {
         let digest = |at: u8| Digest::Sha256([at; 32]);
         let (index, manifest, layer) = (digest(1), digest(2), digest(3));
-        let names = Names::default();
+        let names = TaskNames::default();
         names.list(index, [manifest]);
         names.list(manifest, [layer]);
         assert_eq!(names.of(&layer), None);

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant, SystemTime};
 use darter_upstream::{BlobOrigin, Credential};
 use http::header::ACCEPT;
 
-use super::admitted::{self, Admitted};
-use super::{BlobRequest, Client};
+use super::admitted::{self, AdmittedClients};
+use super::{BlobRequest, ClientIdentity};
 
 /// Clients whose URL and headers are kept. The latest are the most likely to be valid.
 const ORIGINS_MAX: usize = 8;
@@ -21,13 +21,13 @@ const ENDS_SOON: Duration = Duration::from_secs(20);
 
 /// A client of a pull.
 #[derive(Clone, Debug)]
-pub(super) struct Asker {
+pub(super) struct PullClient {
     /// The client's URL and headers.
     pub(super) origin: BlobOrigin,
-    client: Option<Client>,
+    client: Option<ClientIdentity>,
 }
 
-impl Asker {
+impl PullClient {
     pub(super) fn of(request: &BlobRequest) -> Self {
         Self {
             origin: request.origin.clone(),
@@ -76,18 +76,18 @@ pub(super) fn file(origin: &BlobOrigin) -> String {
 
 /// The clients of a pull, ordered by usefulness, best last.
 #[derive(Default)]
-pub(super) struct Origins {
-    good: Vec<Asker>,
+pub(super) struct PullClients {
+    good: Vec<PullClient>,
     /// Clients that the registry now rejects. Their credentials may be renewed.
-    stale: Vec<Asker>,
+    stale: Vec<PullClient>,
     refused: BTreeSet<Credential>,
     /// Whether the home has reported a pause for a different registry.
     pub(super) is_other: bool,
 }
 
-impl Origins {
+impl PullClients {
     /// Adds a client.
-    pub(super) fn offer(&mut self, asker: Asker) {
+    pub(super) fn offer(&mut self, asker: PullClient) {
         self.good
             .retain(|known| !same(&known.origin, &asker.origin));
         self.good.push(asker);
@@ -125,8 +125,8 @@ impl Origins {
 
     /// Renews rejected clients with headers that the registry has since accepted for the same
     /// repository. Returns whether there were any.
-    pub(super) fn renew(&mut self, admitted: &Admitted, now: Instant) -> bool {
-        let fresh = |asker: &Asker| {
+    pub(super) fn renew(&mut self, admitted: &AdmittedClients, now: Instant) -> bool {
+        let fresh = |asker: &PullClient| {
             let latest = admitted.latest(asker.client.as_ref()?, now)?;
             let mut headers = latest.headers.clone();
             // The newer `Accept` header may have been meant for a manifest.
@@ -142,12 +142,12 @@ impl Origins {
                 headers,
                 ..asker.origin.clone()
             };
-            (!self.refused.contains(&latest.credential)).then_some(Asker {
+            (!self.refused.contains(&latest.credential)).then_some(PullClient {
                 origin,
                 client: Some(latest),
             })
         };
-        let renewed: Vec<Asker> = self.stale.iter().filter_map(fresh).collect();
+        let renewed: Vec<PullClient> = self.stale.iter().filter_map(fresh).collect();
         let any = !renewed.is_empty();
         if any {
             self.stale.clear();
@@ -190,8 +190,8 @@ mod tests {
         }
     }
 
-    fn asker(host: &str) -> Asker {
-        Asker {
+    fn asker(host: &str) -> PullClient {
+        PullClient {
             origin: origin(host),
             client: None,
         }
@@ -199,8 +199,8 @@ mod tests {
 
     #[test]
     fn the_latest_client_is_asked_for_first_and_who_was_refused_no_more() {
-        let mut origins = Origins::default();
-        let best = |origins: &Origins| {
+        let mut origins = PullClients::default();
+        let best = |origins: &PullClients| {
             origins
                 .best()
                 .map(|origin| origin.url.host().unwrap().to_owned())
@@ -212,12 +212,12 @@ mod tests {
         assert_eq!(origins.good.len(), ORIGINS_MAX);
         assert!(origins.refused(&origin(&best(&origins).unwrap())));
         assert_eq!(best(&origins), Some(format!("r{}", 2 * ORIGINS_MAX - 2)));
-        assert!(!Origins::default().refused(&origin("x")));
+        assert!(!PullClients::default().refused(&origin("x")));
     }
 
     #[test]
     fn a_client_that_is_refused_goes_on_with_what_the_repository_has_taken_since() {
-        let (admitted, now) = (Admitted::default(), Instant::now());
+        let (admitted, now) = (AdmittedClients::default(), Instant::now());
         let headers = |token: &str, accept: &str| -> HeaderMap {
             [
                 (AUTHORIZATION, token.parse().unwrap()),
@@ -226,14 +226,15 @@ mod tests {
             .into_iter()
             .collect()
         };
-        let client =
-            |token: &str, accept: &str| Client::new("https://r", "a", &headers(token, accept));
+        let client = |token: &str, accept: &str| {
+            ClientIdentity::new("https://r", "a", &headers(token, accept))
+        };
         let old = BlobOrigin {
             headers: headers("Bearer old", "*/*"),
             ..origin("r")
         };
-        let mut origins = Origins::default();
-        origins.offer(Asker {
+        let mut origins = PullClients::default();
+        origins.offer(PullClient {
             origin: old.clone(),
             client: Some(client("Bearer old", "*/*")),
         });

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::lock::lock;
-use darter_store::verify::Whole;
+use darter_store::verify::BlobHasher;
 use darter_swarm::times;
 use darter_tracker::TaskId;
 use darter_upstream::{BlobOrigin, FilePart};
@@ -20,8 +20,8 @@ use futures_util::{StreamExt as _, stream};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::account::{Inflow, Received};
-use super::flight::{BlobStream, Flights};
+use super::account::{Inflow, ReceivedBytes};
+use super::handle::{BlobStream, Pulls};
 use super::{BlobRequest, PullError, origins};
 
 /// Files up to this length are one task.
@@ -38,9 +38,9 @@ const CONTEXT: &str = "darter: a part of a large file";
 const KNOWN_MAX: usize = 64;
 
 /// The most recently read large files, with their lengths.
-pub(super) type Known = Mutex<Vec<(TaskId, u64, Arc<Inflow>)>>;
+pub(super) type RecentFiles = Mutex<Vec<(TaskId, u64, Arc<Inflow>)>>;
 
-impl Flights {
+impl Pulls {
     /// Opens a file for reading, like [`Self::open`] for a blob.
     ///
     /// # Errors
@@ -73,18 +73,18 @@ impl Flights {
         self.note_file(&request, &inflow);
         let is_whole = request.range == (0..request.length);
         let digest = request.task.content().filter(|_| is_whole);
-        let file = File {
-            flights: self.clone(),
+        let file = LargeFile {
+            pulls: self.clone(),
             request: Arc::new(request),
             inflow,
         };
         let at = file.request.range.start;
         let current = file.open(at, patience).await?;
-        let reading = Reading {
+        let reading = PartsReader {
             next: file.clone().prepare(part_end(at)),
             next_at: part_end(at),
             current,
-            hasher: digest.as_ref().map(Whole::new),
+            hasher: digest.as_ref().map(BlobHasher::new),
             withheld: None,
             began: Instant::now(),
             left: file.request.range.end - at,
@@ -105,7 +105,7 @@ impl Flights {
 
     /// Returns the length of a recently read large file, and its bytes by source.
     #[must_use]
-    pub fn large_file(&self, task: &TaskId) -> Option<(u64, Received)> {
+    pub fn large_file(&self, task: &TaskId) -> Option<(u64, ReceivedBytes)> {
         let files = lock(&self.files);
         files
             .iter()
@@ -145,14 +145,14 @@ fn part(file: &TaskId, start: u64) -> TaskId {
 
 /// A large file that a client is reading.
 #[derive(Clone)]
-struct File {
-    flights: Arc<Flights>,
+struct LargeFile {
+    pulls: Arc<Pulls>,
     request: Arc<BlobRequest>,
     /// The byte counts of all parts together.
     inflow: Arc<Inflow>,
 }
 
-impl File {
+impl LargeFile {
     /// Opens the part that contains `offset`, starting there. Cache space frees up as clients read
     /// the parts held for them.
     async fn open(&self, offset: u64, patience: Duration) -> Result<BlobStream, PullError> {
@@ -180,7 +180,7 @@ impl File {
         let since = Instant::now();
         loop {
             match self
-                .flights
+                .pulls
                 .open_for(part.clone(), Some(self.inflow.clone()))
                 .await
             {
@@ -193,11 +193,11 @@ impl File {
     }
 
     /// Starts fetching the next part while the client reads the current one.
-    fn prepare(self, offset: u64) -> Option<Next> {
+    fn prepare(self, offset: u64) -> Option<PendingPart> {
         if offset >= self.request.range.end {
             return None;
         }
-        let loops = self.flights.loops.clone();
+        let loops = self.pulls.loops.clone();
         let next = async move {
             let mut part = self.open(offset, times::WORK_MAX).await?;
             // A pull continues only while a reader waits for a piece.
@@ -209,18 +209,18 @@ impl File {
 }
 
 /// A part that is being fetched in the background.
-type Next = AbortOnDropHandle<Result<BlobStream, PullError>>;
+type PendingPart = AbortOnDropHandle<Result<BlobStream, PullError>>;
 
 /// One client's read of a large file.
-struct Reading {
-    file: File,
+struct PartsReader {
+    file: LargeFile,
     current: BlobStream,
     /// The part after the current one.
-    next: Option<Next>,
+    next: Option<PendingPart>,
     /// The offset of the next part.
     next_at: u64,
     /// Verifies the whole file if its id is a digest.
-    hasher: Option<Whole>,
+    hasher: Option<BlobHasher>,
     /// The last bytes, withheld until the whole file is verified.
     withheld: Option<Bytes>,
     began: Instant,
@@ -229,7 +229,7 @@ struct Reading {
     failed: Option<PullError>,
 }
 
-impl Reading {
+impl PartsReader {
     fn stream(self) -> BlobStream {
         stream::unfold(Some(self), |reading| async {
             let mut reading = reading?;
@@ -287,21 +287,21 @@ impl Reading {
     }
 }
 
-impl File {
+impl LargeFile {
     /// Discards all parts, because the corrupt one cannot be identified.
     fn distrust(&self) {
         for (part, _) in parts_of(self.request.task, self.request.length) {
-            if let Some(part) = self.flights.whole(&part) {
-                self.flights.distrust(&part);
+            if let Some(part) = self.pulls.whole(&part) {
+                self.pulls.distrust(&part);
             }
         }
     }
 }
 
-impl Drop for Reading {
+impl Drop for PartsReader {
     fn drop(&mut self) {
-        let File {
-            flights,
+        let LargeFile {
+            pulls,
             request,
             inflow,
         } = &self.file;
@@ -320,7 +320,7 @@ impl Drop for Reading {
             None if self.left > 0 => Err(PullError::Resting),
             None => Ok(()),
         };
-        flights.tell_of_file(task, name, &statement, &outcome);
+        pulls.tell_of_file(task, name, &statement, &outcome);
     }
 }
 

@@ -8,8 +8,8 @@ use darter_common::lock::lock;
 use darter_tracker::TaskId;
 use lru::LruCache;
 
-use super::account::{Ended, Received};
-use super::live::Live;
+use super::account::{EndedPull, ReceivedBytes};
+use super::live::PullSnapshot;
 
 /// Finished pulls whose byte counts are kept. Older ones are not reported.
 const RECEIVED_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
@@ -21,16 +21,16 @@ const ENDED_MAX: usize = 256;
 const SHOWN_MAX: usize = 4;
 
 /// The finished pulls.
-pub(super) struct Past {
+pub(super) struct PullHistory {
     /// Bytes by source.
-    received: Mutex<LruCache<TaskId, Received>>,
+    received: Mutex<LruCache<TaskId, ReceivedBytes>>,
     /// The records, oldest first.
-    ended: Mutex<VecDeque<Ended>>,
+    ended: Mutex<VecDeque<EndedPull>>,
     /// The final snapshots of the latest pulls, oldest first.
-    shown: Mutex<VecDeque<Live>>,
+    shown: Mutex<VecDeque<PullSnapshot>>,
 }
 
-impl Default for Past {
+impl Default for PullHistory {
     fn default() -> Self {
         Self {
             received: Mutex::new(LruCache::new(RECEIVED_MAX)),
@@ -40,10 +40,10 @@ impl Default for Past {
     }
 }
 
-impl Past {
+impl PullHistory {
     /// Stores a pull's record and final snapshot. The snapshot of a single-piece pull has no useful
     /// map and is dropped.
-    pub(super) fn note(&self, ended: Ended, shown: Option<Live>) {
+    pub(super) fn note(&self, ended: EndedPull, shown: Option<PullSnapshot>) {
         push(&mut lock(&self.ended), ended, ENDED_MAX);
         if let Some(shown) = shown.filter(|shown| shown.pieces > 1) {
             push(&mut lock(&self.shown), shown, SHOWN_MAX);
@@ -51,7 +51,7 @@ impl Past {
     }
 
     /// Stores the bytes by source of a task's last pull.
-    pub(super) fn account(&self, task: TaskId, received: Received) {
+    pub(super) fn account(&self, task: TaskId, received: ReceivedBytes) {
         lock(&self.received).put(task, received);
     }
 
@@ -65,17 +65,17 @@ impl Past {
             .map(|ended| ended.name.clone())
     }
 
-    pub(super) fn received(&self, task: &TaskId) -> Option<Received> {
+    pub(super) fn received(&self, task: &TaskId) -> Option<ReceivedBytes> {
         lock(&self.received).get(task).copied()
     }
 
     /// Returns the records, newest first.
-    pub(super) fn ended(&self) -> Vec<Ended> {
+    pub(super) fn ended(&self) -> Vec<EndedPull> {
         lock(&self.ended).iter().rev().cloned().collect()
     }
 
     /// Returns the snapshots, newest first.
-    pub(super) fn shown(&self) -> Vec<Live> {
+    pub(super) fn shown(&self) -> Vec<PullSnapshot> {
         lock(&self.shown).iter().rev().cloned().collect()
     }
 }

@@ -2,7 +2,7 @@
 //! connects to their homes.
 //!
 //! One loop owns the pulls that it starts. Each is an ordinary pull without a reader, and uses few
-//! resources ([`Task::handle_background`](darter_swarm::task::Task::handle_background)) until its
+//! resources ([`Downloader::handle_background`](darter_swarm::task::Downloader::handle_background)) until its
 //! client arrives. A blob that completes earlier stays in the cache until the client arrives or is
 //! no longer expected. Requested blobs take priority when space is short.
 
@@ -12,8 +12,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use darter_common::lock::lock;
-use darter_store::{Blob, Outcome};
-use darter_swarm::ahead::{Ahead, AheadId, Asked, Move};
+use darter_store::{Blob, BlobStatus};
+use darter_swarm::ahead::{AheadAction, AheadId, AheadPlanner, LayerRequest};
 use darter_tracker::{Bitmap, Geometry, TaskId};
 use darter_upstream::BlobOrigin;
 use http::Uri;
@@ -22,19 +22,19 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::flight::{FLIGHTS_MAX, Flight, Flights};
-use super::origins::Asker;
-use super::task::Event;
-use super::{BlobRequest, Client, PullError};
+use super::handle::{PULLS_MAX, PullHandle, Pulls};
+use super::origins::PullClient;
+use super::task::PullEvent;
+use super::{BlobRequest, ClientIdentity, PullError};
 
 /// Prefetching starts only below this number of pulls. The other half is reserved for client
 /// requests.
-pub(super) const FLIGHTS_AHEAD_MAX: usize = FLIGHTS_MAX / 2;
+pub(super) const PULLS_AHEAD_MAX: usize = PULLS_MAX / 2;
 
 /// The prefetched layers and their clients.
 #[derive(Default)]
-pub(super) struct Prefetch {
-    ahead: Mutex<Ahead<Client, How>>,
+pub(super) struct Prefetcher {
+    ahead: Mutex<AheadPlanner<ClientIdentity, RequestTemplate>>,
     changed: Notify,
     running: AtomicBool,
     /// Complete blobs that their clients have not requested yet. Holding them prevents eviction.
@@ -43,13 +43,13 @@ pub(super) struct Prefetch {
 
 /// A client's request for one layer, used as a template for the other layers.
 #[derive(Clone, Debug)]
-struct How {
+struct RequestTemplate {
     origin: BlobOrigin,
-    client: Client,
+    client: ClientIdentity,
 }
 
 /// The outcome of a prefetch, with the number of bytes fetched.
-enum End {
+enum PrefetchOutcome {
     /// The blob is complete.
     Whole(Arc<Blob>, u64),
     /// The pull failed or did not start.
@@ -58,7 +58,7 @@ enum End {
     Stopped(u64),
 }
 
-impl Prefetch {
+impl Prefetcher {
     /// Releases the blobs that no client has requested yet. Returns whether there were any.
     pub(super) fn let_go(&self) -> bool {
         let kept = std::mem::take(&mut *lock(&self.kept));
@@ -67,36 +67,36 @@ impl Prefetch {
 }
 
 /// A client's request for a blob, until its response ends.
-pub(super) struct AskedSeat {
-    flights: Arc<Flights>,
-    asked: Asked,
+pub(super) struct LayerRequestGuard {
+    pulls: Arc<Pulls>,
+    asked: LayerRequest,
     given: bool,
 }
 
-impl AskedSeat {
+impl LayerRequestGuard {
     /// Records that the client has received a whole piece.
     pub(super) fn given(&mut self) {
         if !std::mem::replace(&mut self.given, true) {
-            let prefetch = &self.flights.prefetch;
+            let prefetch = &self.pulls.prefetch;
             lock(&prefetch.ahead).given(self.asked);
             prefetch.changed.notify_one();
         }
     }
 }
 
-impl Drop for AskedSeat {
+impl Drop for LayerRequestGuard {
     fn drop(&mut self) {
-        let prefetch = &self.flights.prefetch;
+        let prefetch = &self.pulls.prefetch;
         lock(&prefetch.ahead).done(self.asked, Instant::now());
         prefetch.changed.notify_one();
     }
 }
 
-impl Flights {
+impl Pulls {
     /// Records that a client received a manifest with these layers. Connects to their homes, so
     /// that no handshake delays the first byte. Nothing is fetched until the client requests a
     /// layer.
-    pub fn expect(self: &Arc<Self>, client: Client, layers: Vec<(TaskId, u64)>) {
+    pub fn expect(self: &Arc<Self>, client: ClientIdentity, layers: Vec<(TaskId, u64)>) {
         let tracker = self.context.tracker.clone();
         let tasks: Vec<TaskId> = layers.iter().map(|(task, _)| *task).collect();
         self.admitted.note(&client, Instant::now());
@@ -111,18 +111,23 @@ impl Flights {
     }
 
     /// Records a request for a blob, which may be a layer of a manifest that the client received.
-    pub(super) fn note_asked(self: &Arc<Self>, request: &BlobRequest) -> Option<AskedSeat> {
+    pub(super) fn note_asked(self: &Arc<Self>, request: &BlobRequest) -> Option<LayerRequestGuard> {
         let client = request.client.as_ref()?;
         let whole = request.range == (0..request.length);
-        let how = How {
+        let template = RequestTemplate {
             origin: request.origin.clone(),
             client: client.clone(),
         };
-        let asked =
-            lock(&self.prefetch.ahead).asked(client, request.task, whole, how, Instant::now())?;
+        let asked = lock(&self.prefetch.ahead).asked(
+            client,
+            request.task,
+            whole,
+            template,
+            Instant::now(),
+        )?;
         self.prefetch.changed.notify_one();
-        Some(AskedSeat {
-            flights: self.clone(),
+        Some(LayerRequestGuard {
+            pulls: self.clone(),
             asked,
             given: false,
         })
@@ -130,28 +135,28 @@ impl Flights {
 }
 
 /// Starts and stops prefetches until the agent stops.
-async fn run(flights: Arc<Flights>) {
-    let prefetch = &flights.prefetch;
-    let mut pulls = JoinSet::new();
+async fn run(pulls: Arc<Pulls>) {
+    let prefetch = &pulls.prefetch;
+    let mut jobs = JoinSet::new();
     let mut stops: BTreeMap<AheadId, CancellationToken> = BTreeMap::new();
     loop {
-        let (moves, deadline) = due(&flights);
+        let (moves, deadline) = due(&pulls);
         for next in moves {
             match next {
-                Move::Start {
+                AheadAction::Start {
                     id,
                     task,
                     length,
-                    how,
+                    template,
                 } => {
                     let stop = CancellationToken::new();
                     stops.insert(id, stop.clone());
-                    let flights = flights.clone();
-                    pulls.spawn(
-                        async move { (id, fetch(&flights, task, length, how, &stop).await) },
+                    let pulls = pulls.clone();
+                    jobs.spawn(
+                        async move { (id, fetch(&pulls, task, length, template, &stop).await) },
                     );
                 }
-                Move::Stop { id } => {
+                AheadAction::Stop { id } => {
                     lock(&prefetch.kept).remove(&id);
                     if let Some(stop) = stops.get(&id) {
                         stop.cancel();
@@ -161,39 +166,39 @@ async fn run(flights: Arc<Flights>) {
         }
         let wake = deadline.map(tokio::time::Instant::from_std);
         tokio::select! {
-            () = flights.stopping.cancelled() => break,
+            () = pulls.stopping.cancelled() => break,
             () = prefetch.changed.notified() => {}
             () = sleep_until(wake) => {}
-            Some(Ok((id, end))) = pulls.join_next() => {
+            Some(Ok((id, end))) = jobs.join_next() => {
                 stops.remove(&id);
                 let mut ahead = lock(&prefetch.ahead);
                 match end {
-                    End::Whole(blob, bytes) => {
+                    PrefetchOutcome::Whole(blob, bytes) => {
                         lock(&prefetch.kept).insert(id, blob);
                         ahead.ended(id, true, bytes, Instant::now());
                     }
-                    End::Failed(bytes) => ahead.ended(id, false, bytes, Instant::now()),
-                    End::Stopped(bytes) => ahead.stopped(id, bytes, Instant::now()),
+                    PrefetchOutcome::Failed(bytes) => ahead.ended(id, false, bytes, Instant::now()),
+                    PrefetchOutcome::Stopped(bytes) => ahead.stopped(id, bytes, Instant::now()),
                 }
             }
         }
     }
     lock(&prefetch.kept).clear();
-    pulls.shutdown().await;
+    jobs.shutdown().await;
 }
 
 /// Returns the actions that are due, and the next deadline.
-fn due(flights: &Flights) -> (Vec<Move<How>>, Option<Instant>) {
+fn due(pulls: &Pulls) -> (Vec<AheadAction<RequestTemplate>>, Option<Instant>) {
     let now = Instant::now();
-    let mut ahead = lock(&flights.prefetch.ahead);
-    let moves: Vec<Move<How>> =
-        std::iter::from_fn(|| ahead.poll(|task| flights.lacks(task), now)).collect();
+    let mut ahead = lock(&pulls.prefetch.ahead);
+    let moves: Vec<AheadAction<RequestTemplate>> =
+        std::iter::from_fn(|| ahead.poll(|task| pulls.lacks(task), now)).collect();
     let unread = ahead.take_unread(now);
     let deadline = ahead.deadline();
     drop(ahead);
     if unread > 0 {
         tracing::debug!(bytes = unread, "no client has read the prefetched data");
-        flights.context.metrics.unread_bytes.inc_by(unread);
+        pulls.context.metrics.unread_bytes.inc_by(unread);
     }
     (moves, deadline)
 }
@@ -206,13 +211,13 @@ async fn sleep_until(wake: Option<tokio::time::Instant>) {
 }
 
 /// Keeps a pull running without a reader until it is dropped.
-pub(super) struct Place(Arc<Flight>);
+pub(super) struct BackgroundGuard(Arc<PullHandle>);
 
-impl Place {
-    pub(super) fn take(flight: Arc<Flight>) -> Self {
-        flight.ahead.fetch_add(1, Ordering::AcqRel);
-        flight.readers_changed.notify_one();
-        Self(flight)
+impl BackgroundGuard {
+    pub(super) fn take(handle: Arc<PullHandle>) -> Self {
+        handle.ahead.fetch_add(1, Ordering::AcqRel);
+        handle.readers_changed.notify_one();
+        Self(handle)
     }
 
     /// Waits for the pull to end. Returns its error if it failed.
@@ -221,7 +226,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for BackgroundGuard {
     fn drop(&mut self) {
         self.0.ahead.fetch_sub(1, Ordering::AcqRel);
         self.0.readers_changed.notify_one();
@@ -230,70 +235,75 @@ impl Drop for Place {
 
 /// Pulls one layer until it is complete or `stop` is cancelled.
 async fn fetch(
-    flights: &Arc<Flights>,
+    pulls: &Arc<Pulls>,
     task: TaskId,
     length: u64,
-    how: How,
+    template: RequestTemplate,
     stop: &CancellationToken,
-) -> End {
-    if let Some(blob) = flights.context.store.find(&task)
-        && blob.state().borrow().outcome == Outcome::Complete
+) -> PrefetchOutcome {
+    if let Some(blob) = pulls.context.store.find(&task)
+        && blob.state().borrow().outcome == BlobStatus::Complete
     {
-        return End::Whole(blob, 0);
+        return PrefetchOutcome::Whole(blob, 0);
     }
-    let Some(url) = sibling(&how.origin.url, &task) else {
-        return End::Failed(0);
+    let Some(url) = sibling(&template.origin.url, &task) else {
+        return PrefetchOutcome::Failed(0);
     };
-    let origin = BlobOrigin { url, ..how.origin };
+    let origin = BlobOrigin {
+        url,
+        ..template.origin
+    };
     let request = BlobRequest {
         task,
         length,
         origin,
         range: 0..length,
-        client: Some(how.client),
+        client: Some(template.client),
     };
-    let place = match flights
+    let guard = match pulls
         .join(
             (task, length),
             &request.range,
-            Some(Asker::of(&request)),
+            Some(PullClient::of(&request)),
             None,
-            FLIGHTS_AHEAD_MAX,
+            PULLS_AHEAD_MAX,
         )
         .await
     {
-        Ok(flight) => {
+        Ok(handle) => {
             // A pull that was started without a client has no credentials.
-            let _ = flight
+            let _ = handle
                 .events
-                .send(Event::Client(Box::new(Asker::of(&request))))
+                .send(PullEvent::Client(Box::new(PullClient::of(&request))))
                 .await;
-            Place::take(flight)
+            BackgroundGuard::take(handle)
         }
         Err(error) => {
             tracing::debug!(%task, %error, "a layer cannot be fetched ahead");
-            return End::Failed(0);
+            return PrefetchOutcome::Failed(0);
         }
     };
-    flights.context.metrics.ahead.inc();
+    pulls.context.metrics.ahead.inc();
     tracing::debug!(%task, length, "a layer is fetched ahead");
-    let blob = place.0.blob.clone();
+    let blob = guard.0.blob.clone();
     let before = blob.held();
     let stopped = tokio::select! {
-        _ = place.end() => false,
+        _ = guard.end() => false,
         () = stop.cancelled() => true,
     };
     // The bytes are not wasted if another client is reading them.
-    let read = !place.0.reading().is_empty();
+    let read = !guard.0.reading().is_empty();
     let bytes = if read {
         0
     } else {
         fetched(blob.geometry(), &before, &blob.held())
     };
     match stopped {
-        true => End::Stopped(bytes),
-        false if blob.state().borrow().outcome == Outcome::Complete => End::Whole(blob, bytes),
-        false => End::Failed(bytes),
+        true => PrefetchOutcome::Stopped(bytes),
+        false if blob.state().borrow().outcome == BlobStatus::Complete => {
+            PrefetchOutcome::Whole(blob, bytes)
+        }
+        false => PrefetchOutcome::Failed(bytes),
     }
 }
 

@@ -13,8 +13,8 @@ use darter_tracker::TaskId;
 use tokio::time::sleep;
 
 use super::account::Inflow;
-use super::prefetch::{FLIGHTS_AHEAD_MAX, Place};
-use super::{Flights, PullError};
+use super::prefetch::{BackgroundGuard, PULLS_AHEAD_MAX};
+use super::{PullError, Pulls};
 
 /// The scrub rate in bytes per second. It covers a full cache of the usual size within an hour, at
 /// a hundredth of a CPU core.
@@ -24,12 +24,12 @@ const READ_RATE: u64 = 8 << 20;
 const LOOK_EVERY: Duration = Duration::from_secs(15);
 
 /// Scrubs each cached blob once per `every`, if set, and repairs corrupt pieces. Never returns.
-pub async fn run(flights: Arc<Flights>, every: Option<Duration>) {
+pub async fn run(pulls: Arc<Pulls>, every: Option<Duration>) {
     let limit = RateLimit::following(Arc::new(AtomicU64::new(READ_RATE)));
-    let store = flights.context.store.clone();
+    let store = pulls.context.store.clone();
     loop {
         for (task, length) in store.take_damaged() {
-            if let Err(error) = flights.fetch_from_peers(task, length).await {
+            if let Err(error) = pulls.fetch_from_peers(task, length).await {
                 tracing::debug!(%task, %error, "fetching a task from peers failed");
             }
         }
@@ -43,7 +43,7 @@ pub async fn run(flights: Arc<Flights>, every: Option<Duration>) {
     }
 }
 
-impl Flights {
+impl Pulls {
     /// Fetches a task from peers only, and returns whether it is complete. Fails if the pull cannot
     /// start. The pull ends by itself if no peer delivers.
     pub async fn fetch_from_peers(
@@ -67,9 +67,9 @@ impl Flights {
         if self.context.transport.is_none() {
             return Ok(false);
         }
-        let flight = self
-            .join((task, length), &(0..length), None, file, FLIGHTS_AHEAD_MAX)
+        let handle = self
+            .join((task, length), &(0..length), None, file, PULLS_AHEAD_MAX)
             .await?;
-        Ok(Place::take(flight).end().await.is_none() && self.whole(&task).is_some())
+        Ok(BackgroundGuard::take(handle).end().await.is_none() && self.whole(&task).is_some())
     }
 }

@@ -25,10 +25,10 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-pub(super) use self::source::Sources;
-use self::source::{Claim, Source};
+pub(super) use self::source::SourceReaders;
+use self::source::{SourceClaim, SourceReader};
 use super::account::Inflow;
-use super::flight::{BlobStream, Flights};
+use super::handle::{BlobStream, Pulls};
 use super::{PullError, origins};
 
 /// Pairs of a limit and the length of the segments that begin below it. Early segments are short,
@@ -54,12 +54,12 @@ const FAILURES_MAX: u32 = 4;
 /// Chunks that are read from the store ahead of a client.
 const CHUNKS_AHEAD: usize = 4;
 
-impl Flights {
+impl Pulls {
     /// Opens a file of unknown length. `name` identifies the version that `origin` refers to.
     pub fn open_unmeasured(self: &Arc<Self>, name: TaskId, origin: BlobOrigin) -> BlobStream {
         let (client, mut given) = mpsc::channel(CHUNKS_AHEAD);
-        let file = File {
-            flights: self.clone(),
+        let file = SegmentedFile {
+            pulls: self.clone(),
             name,
             origin,
             inflow: Inflow::new(&self.context.limits),
@@ -79,20 +79,20 @@ fn segment_length(offset: u64) -> u64 {
 
 /// A file that a client has requested.
 #[derive(Clone)]
-struct File {
-    flights: Arc<Flights>,
+struct SegmentedFile {
+    pulls: Arc<Pulls>,
     name: TaskId,
     origin: BlobOrigin,
     inflow: Arc<Inflow>,
 }
 
-impl File {
+impl SegmentedFile {
     /// Streams the whole file to a client and reports the outcome.
     async fn deliver(self, client: &mpsc::Sender<Result<Bytes, PullError>>) {
-        let (flights, began) = (&self.flights, Instant::now());
-        let delivery = Arc::new(Delivery::new(self.clone()));
+        let (pulls, began) = (&self.pulls, Instant::now());
+        let delivery = Arc::new(SegmentDelivery::new(self.clone()));
         let ended = tokio::select! {
-            () = flights.stopping.cancelled() => Err(PullError::Stopping),
+            () = pulls.stopping.cancelled() => Err(PullError::Stopping),
             () = client.closed() => Err(PullError::Resting),
             ended = delivery.run(client) => ended,
         };
@@ -103,7 +103,7 @@ impl File {
             .inflow
             .account
             .close(name.clone(), length, began.elapsed(), None);
-        flights.tell_of_file(&self.name, name, &statement, &outcome);
+        pulls.tell_of_file(&self.name, name, &statement, &outcome);
         if let Err(error) = outcome {
             // The client may be gone.
             let _ = client.send(Err(error)).await;
@@ -120,8 +120,8 @@ impl File {
 
     /// Returns the length of a segment if this node or another member has it.
     async fn length(&self, offset: u64) -> Option<u64> {
-        let (segment, context) = (self.segment(offset), &self.flights.context);
-        if let Some(blob) = self.flights.whole(&segment) {
+        let (segment, context) = (self.segment(offset), &self.pulls.context);
+        if let Some(blob) = self.pulls.whole(&segment) {
             return Some(blob.geometry().length());
         }
         let home = context.tracker.homes(&segment).first().copied()?;
@@ -135,18 +135,18 @@ impl File {
 }
 
 /// The delivery of a file to one client.
-struct Delivery {
-    file: File,
+struct SegmentDelivery {
+    file: SegmentedFile,
     /// This node's read of the source, kept alive while the client is connected.
-    source: Mutex<Option<Arc<Source>>>,
+    source: Mutex<Option<Arc<SourceReader>>>,
     failures: AtomicU32,
     /// The offset of the first segment that the client has not received.
     needed: AtomicU64,
     patience: Duration,
 }
 
-impl Delivery {
-    fn new(file: File) -> Self {
+impl SegmentDelivery {
+    fn new(file: SegmentedFile) -> Self {
         Self {
             file,
             source: Mutex::default(),
@@ -177,7 +177,7 @@ impl Delivery {
                 }
                 // Spawned so that it continues while the client is not reading. Other jobs may be
                 // waiting for resources that it holds.
-                let loops = this.file.flights.loops.clone();
+                let loops = this.file.pulls.loops.clone();
                 let segment = AbortOnDropHandle::new(
                     loops.spawn(async move { this.get(offset, length).await }),
                 );
@@ -229,14 +229,10 @@ impl Delivery {
 
     /// Fetches a segment that a member has or once had.
     async fn get(&self, offset: u64, length: u64) -> Result<Arc<Blob>, PullError> {
-        let (segment, since, flights) = (
-            self.file.segment(offset),
-            Instant::now(),
-            &self.file.flights,
-        );
+        let (segment, since, pulls) = (self.file.segment(offset), Instant::now(), &self.file.pulls);
         let mut attempts = 0;
         loop {
-            if let Some(blob) = flights.whole(&segment) {
+            if let Some(blob) = pulls.whole(&segment) {
                 // The offsets of later segments depend on the announced length.
                 let same = blob.geometry().length() == length;
                 return same
@@ -245,7 +241,7 @@ impl Delivery {
             }
             if attempts < ATTEMPTS_MAX {
                 attempts += 1;
-                match flights
+                match pulls
                     .fetch_for(segment, length, Some(self.file.inflow.clone()))
                     .await
                 {
@@ -272,7 +268,7 @@ impl Delivery {
         let source = {
             let mut present = lock(&self.source);
             if present.is_none() {
-                *present = self.file.flights.sources.find(&self.file.name);
+                *present = self.file.pulls.sources.find(&self.file.name);
             }
             present.clone()
         };
@@ -297,15 +293,15 @@ impl Delivery {
     }
 
     /// Returns the claim to read the source if it is this node's turn. Otherwise sleeps briefly.
-    async fn turn(&self, since: Instant) -> Option<Claim> {
+    async fn turn(&self, since: Instant) -> Option<SourceClaim> {
         if since.elapsed() >= self.patience {
-            return Some(Claim::without_home(&self.file));
+            return Some(SourceClaim::without_home(&self.file));
         }
-        let claim = Claim::ask(&self.file).await;
+        let claim = SourceClaim::ask(&self.file).await;
         if claim.is_none() {
             let members = self
                 .file
-                .flights
+                .pulls
                 .context
                 .tracker
                 .roster()
@@ -315,9 +311,9 @@ impl Delivery {
         claim
     }
 
-    fn read_source(&self, claim: Claim) -> Result<(), PullError> {
+    fn read_source(&self, claim: SourceClaim) -> Result<(), PullError> {
         let needed = self.needed.load(Ordering::Relaxed);
-        let source = self.file.flights.sources.begin(claim, needed)?;
+        let source = self.file.pulls.sources.begin(claim, needed)?;
         *lock(&self.source) = Some(source);
         Ok(())
     }

@@ -23,16 +23,16 @@ use std::time::Instant;
 use darter_common::lock::lock;
 use darter_common::metrics::FallbackReason;
 use darter_store::StoreError;
-use darter_swarm::liveness::Packets;
+use darter_swarm::liveness::PacketCounts;
 use darter_swarm::pull::Pull;
-use darter_swarm::task::{Action, Fallback, OriginFailure, RunId, Task};
+use darter_swarm::task::{Action, Downloader, Fallback, OriginFailure, RunId};
 use darter_swarm::times;
 use darter_swarm::wire::{Offer, Reply, SessionFrame};
 use darter_tracker::{
     ErrorKind, LeaseId, NodeId, PieceIndex, PieceRange, PullPieceResponse, Tracker as _,
     TrackerError,
 };
-use darter_transport::{Receiver, Sender};
+use darter_transport::{FrameReceiver, FrameSender};
 use darter_upstream::OriginError;
 use rand::RngExt as _;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -40,33 +40,33 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use self::readers::Readers;
+use self::readers::PullReaders;
 use self::registry::OpenRun;
 use self::sessions::{SessionId, Sessions};
-use self::turns::Turns;
-use self::verdict::Standing;
+use self::turns::PendingTurns;
+use self::verdict::PullStatus;
 use super::PullError;
-use super::account::Reason;
+use super::account::RegistryReason;
 use super::execute;
-use super::fetching::Share;
-use super::flight::{Context, Flight, Flights};
-use super::live::Live;
-use super::origins::{Asker, Origins};
-use super::place::{Place, Seat};
+use super::fetching::RunShare;
+use super::handle::{PullContext, PullHandle, Pulls};
+use super::live::PullSnapshot;
+use super::origins::{PullClient, PullClients};
+use super::permit::{DownloadPermit, PermitWaiter};
 use crate::gossip::Roster;
-use crate::peer::Turn;
+use crate::peer::OfferedTurn;
 
 /// Events applied in one batch before the resulting actions start.
 const EVENTS_AT_ONCE: usize = 32;
 
 /// An input to a pull's loop.
-pub(super) enum Event {
+pub(super) enum PullEvent {
     /// A client has joined, with a URL and headers to fetch with.
-    Client(Box<Asker>),
+    Client(Box<PullClient>),
     /// A peer opened a session.
-    Session(Box<(NodeId, Offer, Sender, Receiver)>),
+    Session(Box<(NodeId, Offer, FrameSender, FrameReceiver)>),
     /// An outgoing session is open.
-    Connected(Box<(NodeId, Offer, Sender, Receiver)>),
+    Connected(Box<(NodeId, Offer, FrameSender, FrameReceiver)>),
     /// The peer declined the session.
     Declined(NodeId),
     /// A session could not be opened.
@@ -77,7 +77,7 @@ pub(super) enum Event {
     /// A call to a home has succeeded or failed. The lease is the one named in the call.
     Replied(NodeId, Option<LeaseId>, Reply),
     /// A neighbour offers a turn. The download permit is present if one was free.
-    Turn(NodeId, Box<Turn>, Option<Place>),
+    Turn(NodeId, Box<OfferedTurn>, Option<DownloadPermit>),
     /// A neighbour offers no turn. `None` means that it is busy.
     NoTurn(NodeId, Option<ErrorKind>),
     Piece(NodeId, PieceIndex),
@@ -89,54 +89,54 @@ pub(super) enum Event {
     OriginFailed(RunId, OriginFailure, OriginError),
     Uploaded(PieceIndex),
     /// A request for a snapshot.
-    Look(oneshot::Sender<Live>),
+    Look(oneshot::Sender<PullSnapshot>),
     Store(StoreError),
     Nothing,
 }
 
 /// The state of a pull's loop.
-pub(super) struct Driver {
-    flights: Arc<Flights>,
-    flight: Arc<Flight>,
+pub(super) struct PullLoop {
+    pulls: Arc<Pulls>,
+    handle: Arc<PullHandle>,
     pull: Pull,
-    events: mpsc::Receiver<Event>,
+    events: mpsc::Receiver<PullEvent>,
     failed: watch::Sender<Option<PullError>>,
     jobs: JoinSet<()>,
     sessions: Sessions,
-    turns: Turns,
+    turns: PendingTurns,
     runs: BTreeMap<RunId, OpenRun>,
     /// This pull's entry in the queue for download permits.
-    seat: Seat,
+    waiter: PermitWaiter,
     /// The open registry runs of this pull and of the others.
-    fetching: Share,
+    fetching: RunShare,
     /// Packet counts of the members that owe a response.
-    packets: Packets,
-    origins: Origins,
-    readers: Readers,
-    standing: Standing,
+    packets: PacketCounts,
+    origins: PullClients,
+    readers: PullReaders,
+    standing: PullStatus,
 }
 
-impl Driver {
+impl PullLoop {
     pub(super) fn new(
-        flights: Arc<Flights>,
-        flight: Arc<Flight>,
-        (range, asker): (&Range<u64>, Option<Asker>),
-        events: mpsc::Receiver<Event>,
+        pulls: Arc<Pulls>,
+        handle: Arc<PullHandle>,
+        (range, asker): (&Range<u64>, Option<PullClient>),
+        events: mpsc::Receiver<PullEvent>,
         failed: watch::Sender<Option<PullError>>,
         alone: bool,
     ) -> Self {
         let now = Instant::now();
-        let mut origins = Origins::default();
-        let begun_for = asker.as_ref().map(Asker::names);
+        let mut origins = PullClients::default();
+        let begun_for = asker.as_ref().map(PullClient::names);
         asker.into_iter().for_each(|asker| origins.offer(asker));
-        let blob = &flight.blob;
+        let blob = &handle.blob;
         // Without a home, the pull uses only the registry.
         let homes = if alone {
             Vec::new()
         } else {
-            flights.context.tracker.homes(blob.task())
+            pulls.context.tracker.homes(blob.task())
         };
-        let mut task = Task::new(
+        let mut task = Downloader::new(
             *blob.task(),
             *blob.geometry(),
             blob.held(),
@@ -151,41 +151,43 @@ impl Driver {
             ),
             now,
         );
-        flights.context.metrics.active_tasks.inc();
-        let mut standing = Standing::new(begun_for, blob.held().count(), now);
+        pulls.context.metrics.active_tasks.inc();
+        let mut standing = PullStatus::new(begun_for, blob.held().count(), now);
         if alone {
-            standing.because(Reason::Distrusted);
-        } else if flights.context.tracker.is_isolated() {
+            standing.because(RegistryReason::Distrusted);
+        } else if pulls.context.tracker.is_isolated() {
             standing.isolated = true;
-            standing.because(Reason::Isolated);
-            flights.context.metrics.fallback(FallbackReason::Isolated);
+            standing.because(RegistryReason::Isolated);
+            pulls.context.metrics.fallback(FallbackReason::Isolated);
         }
         Self {
             pull: Pull::new(task, alone),
-            seat: flights.places.seat(blob.geometry().piece_size().bytes()),
-            fetching: flights.fetching.share(),
+            waiter: pulls
+                .download_queue
+                .waiter(blob.geometry().piece_size().bytes()),
+            fetching: pulls.fetching.share(),
             standing,
-            flights,
-            flight,
+            pulls,
+            handle,
             events,
             failed,
             jobs: JoinSet::new(),
             sessions: Sessions::default(),
-            turns: Turns::default(),
+            turns: PendingTurns::default(),
             runs: BTreeMap::new(),
-            packets: Packets::default(),
+            packets: PacketCounts::default(),
             origins,
-            readers: Readers::new(now),
+            readers: PullReaders::new(now),
         }
     }
 
-    fn context(&self) -> &Context {
-        &self.flights.context
+    fn context(&self) -> &PullContext {
+        &self.pulls.context
     }
 
     /// Runs until the blob is complete, the pull fails or has no reader, or the agent stops.
     pub(super) async fn run(mut self, stopping: CancellationToken) {
-        let mut state = self.flight.blob.state();
+        let mut state = self.handle.blob.state();
         let mut roster = self.context().tracker.roster();
         let mut pulse = tokio::time::interval(times::PULSE);
         pulse.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -195,14 +197,14 @@ impl Driver {
                 .handle_fetching_elsewhere(self.fetching.elsewhere(), Instant::now());
             self.perform();
             self.fetching.set(self.pull.task.fetching());
-            lock(&self.flight.unshared).set(self.pull.task.unshared());
+            lock(&self.handle.unshared).set(self.pull.task.unshared());
             if let Some(outcome) = self.outcome(&mut state) {
                 break outcome;
             }
             let wake = self.wake();
-            let flight = self.flight.clone();
+            let handle = self.handle.clone();
             if !self.pull.task.is_starved() {
-                self.seat.leave();
+                self.waiter.leave();
             }
             tokio::select! {
                 () = stopping.cancelled() => break Err(PullError::Stopping),
@@ -211,21 +213,21 @@ impl Driver {
                         break Err(error)
                     }
                 }
-                () = flight.readers_changed.notified() => self.seat_readers(),
+                () = handle.readers_changed.notified() => self.sync_readers(),
                 Ok(()) = state.changed() => {}
                 true = changed(&mut roster) => {
                     self.reconsider_homes();
                 }
                 _ = pulse.tick() => {
                     self.feel_pulse();
-                    self.turns.leave_lines();
+                    self.turns.drop_idle_streams();
                     self.reconsider_isolation();
                     self.renew_credentials();
                     // Catch deadlines that passed while other events were handled.
                     self.pull.task.handle_timeout(Instant::now());
                 }
                 () = self.fetching.changed() => {}
-                () = self.seat.room(), if self.pull.task.is_starved() => self.room(),
+                () = self.waiter.room(), if self.pull.task.is_starved() => self.room(),
                 Some(_) = self.jobs.join_next(), if !self.jobs.is_empty() => {}
                 () = self.sessions.talked() => {}
                 () = tokio::time::sleep_until(wake.into()) => {
@@ -237,7 +239,7 @@ impl Driver {
     }
 
     /// Applies an event and those queued behind it, so that the loop's checks run once per batch.
-    fn apply_all(&mut self, event: Event) -> Result<(), PullError> {
+    fn apply_all(&mut self, event: PullEvent) -> Result<(), PullError> {
         self.apply(event)?;
         for _ in 1..EVENTS_AT_ONCE {
             let Ok(event) = self.events.try_recv() else {
@@ -250,28 +252,28 @@ impl Driver {
         Ok(())
     }
 
-    fn apply(&mut self, event: Event) -> Result<(), PullError> {
+    fn apply(&mut self, event: PullEvent) -> Result<(), PullError> {
         let now = Instant::now();
         self.judge(&event);
         match event {
-            Event::Client(asker) => {
+            PullEvent::Client(asker) => {
                 self.standing.begun_for.get_or_insert_with(|| asker.names());
                 self.origins.offer(*asker);
                 self.readers.expect(now);
                 self.pull.task.handle_origin_offered(now);
             }
-            Event::Session(session) => {
+            PullEvent::Session(session) => {
                 let (peer, offer, sender, receiver) = *session;
                 if self.pull.handle_offer(peer, offer, now) {
                     self.talk(
                         peer,
                         sender,
                         receiver,
-                        SessionFrame::Offer(execute::own_offer(&self.flight.blob)),
+                        SessionFrame::Offer(execute::own_offer(&self.handle.blob)),
                     );
                 }
             }
-            Event::Connected(session) => {
+            PullEvent::Connected(session) => {
                 let (peer, offer, sender, receiver) = *session;
                 if self.pull.handle_offered(peer, offer, now) {
                     // Pieces that arrived after the offer was built were announced only to the
@@ -280,38 +282,40 @@ impl Driver {
                     self.talk(peer, sender, receiver, SessionFrame::Have(held));
                 }
             }
-            Event::Declined(peer) => self.pull.handle_declined(peer, now),
-            Event::Unreachable(peer) => self.pull.task.handle_unreachable(peer, now),
-            Event::Have(peer, pieces) => self.pull.task.handle_have(peer, &pieces, now),
-            Event::SessionEnded(peer, session, serving) => {
+            PullEvent::Declined(peer) => self.pull.handle_declined(peer, now),
+            PullEvent::Unreachable(peer) => self.pull.task.handle_unreachable(peer, now),
+            PullEvent::Have(peer, pieces) => self.pull.task.handle_have(peer, &pieces, now),
+            PullEvent::SessionEnded(peer, session, serving) => {
                 self.sessions.end(peer, session);
                 self.pull.handle_session_ended(peer, serving, now);
             }
-            Event::Replied(home, lease, reply) => self.replied(home, lease, reply, now),
-            Event::Turn(peer, turn, place) => self.turn(peer, *turn, place),
-            Event::NoTurn(peer, kind) => {
+            PullEvent::Replied(home, lease, reply) => self.replied(home, lease, reply, now),
+            PullEvent::Turn(peer, turn, permit) => self.turn(peer, *turn, permit),
+            PullEvent::NoTurn(peer, kind) => {
                 self.turns.answered(peer);
                 self.pull.task.handle_turn_failed(peer, kind, now);
             }
-            Event::Piece(peer, piece) => {
+            PullEvent::Piece(peer, piece) => {
                 self.turns.came(peer, piece);
                 self.pull.task.handle_piece(peer, piece, now);
             }
-            Event::PieceFailed(peer, piece, kind) => {
+            PullEvent::PieceFailed(peer, piece, kind) => {
                 self.turns.failed(peer, piece);
                 self.pull.task.handle_piece_failed(peer, piece, kind, now);
             }
-            Event::OriginPiece(run, piece) => self.pull.task.handle_origin_piece(run, piece, now),
-            Event::OriginProgress(run) => self.pull.task.handle_origin_progress(run, now),
-            Event::OriginWorks(run) => self.pull.task.handle_origin_works(run, now),
-            Event::OriginFailed(run, failure, error) => {
+            PullEvent::OriginPiece(run, piece) => {
+                self.pull.task.handle_origin_piece(run, piece, now)
+            }
+            PullEvent::OriginProgress(run) => self.pull.task.handle_origin_progress(run, now),
+            PullEvent::OriginWorks(run) => self.pull.task.handle_origin_works(run, now),
+            PullEvent::OriginFailed(run, failure, error) => {
                 self.origin_failed(run, failure, &error, now)?
             }
-            Event::Uploaded(piece) => self.pull.task.handle_uploaded(piece, now),
+            PullEvent::Uploaded(piece) => self.pull.task.handle_uploaded(piece, now),
             // The requester may be gone.
-            Event::Look(answer) => drop(answer.send(self.look(None))),
-            Event::Store(error) => return Err(execute::store_failed(&error)),
-            Event::Nothing => {}
+            PullEvent::Look(answer) => drop(answer.send(self.look(None))),
+            PullEvent::Store(error) => return Err(execute::store_failed(&error)),
+            PullEvent::Nothing => {}
         }
         Ok(())
     }
@@ -321,17 +325,17 @@ impl Driver {
             Reply::Pulled(PullPieceResponse::Lease(lease))
                 if self.pull.task.is_offered(lease.pieces.first) =>
             {
-                self.standing.because(Reason::PeersSlow);
+                self.standing.because(RegistryReason::PeersSlow);
             }
             Reply::Pulled(response) => self.drop_foreign_pause(response),
             Reply::Failed(error) => {
-                tracing::debug!(task = %self.flight.blob.task(), %home, %error, "a home failed");
+                tracing::debug!(task = %self.handle.blob.task(), %home, %error, "a home failed");
             }
             _ => {}
         }
         self.pull.handle_reply(home, lease, reply, now);
         if self.pull.is_alone() {
-            self.standing.because(Reason::CutDifferently);
+            self.standing.because(RegistryReason::CutDifferently);
         }
     }
 
@@ -385,8 +389,12 @@ impl Driver {
                 }
                 Action::CountFallback(why) => {
                     let (counted, reason) = match why {
-                        Fallback::HomeSilent => (FallbackReason::HomeSilent, Reason::HomeSilent),
-                        Fallback::PeersSlow => (FallbackReason::PeersSlow, Reason::PeersSlow),
+                        Fallback::HomeSilent => {
+                            (FallbackReason::HomeSilent, RegistryReason::HomeSilent)
+                        }
+                        Fallback::PeersSlow => {
+                            (FallbackReason::PeersSlow, RegistryReason::PeersSlow)
+                        }
                     };
                     self.context().metrics.fallback(counted);
                     self.standing.because(reason);
@@ -403,18 +411,18 @@ impl Driver {
         lease: Option<LeaseId>,
         call: impl Future<Output = Result<Reply, TrackerError>> + Send + 'static,
     ) {
-        self.spawn(
-            async move { Event::Replied(home, lease, call.await.unwrap_or_else(Reply::Failed)) },
-        );
+        self.spawn(async move {
+            PullEvent::Replied(home, lease, call.await.unwrap_or_else(Reply::Failed))
+        });
     }
 
     /// Spawns a job that ends in an event. The job is aborted when the loop ends.
-    fn spawn(&mut self, job: impl Future<Output = Event> + Send + 'static) -> AbortHandle {
-        let flight = self.flight.clone();
+    fn spawn(&mut self, job: impl Future<Output = PullEvent> + Send + 'static) -> AbortHandle {
+        let handle = self.handle.clone();
         self.jobs.spawn(async move {
             let event = job.await;
             // An error means that the loop has ended.
-            let _ = flight.events.send(event).await;
+            let _ = handle.events.send(event).await;
         })
     }
 }

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{Side, Span, Traces, WAITING_MAX};
+use super::{Span, SpanKind, Traces, WAITING_MAX};
 
 /// Spans per request.
 const SPANS_MAX: usize = 512;
@@ -35,7 +35,7 @@ const LAST_MAX: Duration = Duration::from_secs(1);
 
 /// The node that produces the spans.
 #[derive(Clone, Debug)]
-pub struct Origin {
+pub struct TraceResource {
     /// The node's name.
     pub host: String,
     /// The name of its cluster.
@@ -45,19 +45,19 @@ pub struct Origin {
 }
 
 /// The exporter that sends spans to a collector.
-pub struct Collector {
+pub struct TraceExporter {
     upstream: Arc<Upstream>,
     url: Uri,
-    origin: Origin,
+    origin: TraceResource,
     spans: mpsc::Receiver<Span>,
     /// Whether the last request failed.
     failing: bool,
 }
 
-impl Collector {
+impl TraceExporter {
     /// Creates a sink and an exporter for the collector at `url`.
     #[must_use]
-    pub fn new(upstream: Arc<Upstream>, url: Uri, origin: Origin) -> (Traces, Self) {
+    pub fn new(upstream: Arc<Upstream>, url: Uri, origin: TraceResource) -> (Traces, Self) {
         let (sender, spans) = mpsc::channel(WAITING_MAX);
         (
             Traces(Some(sender)),
@@ -144,7 +144,7 @@ impl Collector {
 }
 
 /// Builds an OTLP export request in JSON, with ids in hexadecimal and 64-bit numbers as strings.
-pub(super) fn export(origin: &Origin, spans: &[Span]) -> Value {
+pub(super) fn export(origin: &TraceResource, spans: &[Span]) -> Value {
     let resource = [
         ("service.name", "darter".into()),
         ("service.version", env!("CARGO_PKG_VERSION").into()),
@@ -167,7 +167,7 @@ fn span(span: &Span) -> Value {
         "traceId": hex(&span.ids.trace),
         "spanId": span.step.map_or_else(|| pull.clone(), |id| hex(&id)),
         "name": span.name,
-        "kind": match span.side { Side::Own => 1, Side::Gives => 2, Side::Asks => 3 },
+        "kind": match span.side { SpanKind::Own => 1, SpanKind::Gives => 2, SpanKind::Asks => 3 },
         "startTimeUnixNano": nanoseconds(span.began),
         "endTimeUnixNano": nanoseconds(span.ended),
         "attributes": attributes(&span.facts),

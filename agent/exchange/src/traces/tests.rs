@@ -1,7 +1,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use darter_testing as testing;
-use darter_testing::Reply;
+use darter_testing::ScriptedReply;
 use darter_tracker::{Digest, NodeId, TaskId};
 use serde_json::json;
 
@@ -14,9 +14,12 @@ fn who_gets_and_who_gives_write_into_one_trace() {
         TaskId::blob(Digest::Sha256([2; 32])),
     );
     let getter = NodeId::from_bytes([3; 16]);
-    let ids = Ids::of(&task, getter);
-    assert_eq!(ids, Ids::of(&task, getter));
-    assert!(ids != Ids::of(&other, getter) && ids != Ids::of(&task, NodeId::from_bytes([4; 16])));
+    let ids = TraceIds::of(&task, getter);
+    assert_eq!(ids, TraceIds::of(&task, getter));
+    assert!(
+        ids != TraceIds::of(&other, getter)
+            && ids != TraceIds::of(&task, NodeId::from_bytes([4; 16]))
+    );
 }
 
 /// Follows the specification: https://opentelemetry.io/docs/specs/otlp/#json-protobuf-encoding
@@ -24,13 +27,13 @@ fn who_gets_and_who_gives_write_into_one_trace() {
 fn spans_are_written_as_collectors_read_them() {
     let began = UNIX_EPOCH + Duration::from_nanos(1_700_000_000_000_000_001);
     let span = |step, error| Span {
-        ids: Ids {
+        ids: TraceIds {
             trace: [0xab; 16],
             pull: [1; 8],
         },
         step,
         name: "get a piece",
-        side: Side::Asks,
+        side: SpanKind::Asks,
         began,
         ended: began + Duration::from_secs(1),
         facts: vec![
@@ -39,7 +42,7 @@ fn spans_are_written_as_collectors_read_them() {
         ],
         error,
     };
-    let origin = Origin {
+    let origin = TraceResource {
         host: "worker-1".into(),
         cluster: "dc1".into(),
         instance: "02".into(),
@@ -77,22 +80,22 @@ fn spans_are_written_as_collectors_read_them() {
 
 #[tokio::test]
 async fn a_collector_that_hangs_keeps_no_agent() {
-    let hanging = testing::Origin::start(|_| Reply::Hang(Vec::new())).await;
+    let hanging = testing::ScriptedServer::start(|_| ScriptedReply::Hang(Vec::new())).await;
     let (upstream, _) = testing::upstream();
-    let origin = Origin {
+    let origin = TraceResource {
         host: "worker-1".into(),
         cluster: "dc1".into(),
         instance: "02".into(),
     };
     let (traces, collector) =
-        Collector::new(upstream, hanging.url("/v1/traces").parse().unwrap(), origin);
+        TraceExporter::new(upstream, hanging.url("/v1/traces").parse().unwrap(), origin);
     let (task, getter) = (
         TaskId::blob(Digest::Sha256([1; 32])),
         NodeId::from_bytes([3; 16]),
     );
-    let work = || Work {
+    let work = || FinishedSpan {
         name: "pull",
-        side: Side::Own,
+        side: SpanKind::Own,
         took: Duration::ZERO,
         facts: Vec::new(),
         error: None,

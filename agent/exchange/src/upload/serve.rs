@@ -7,13 +7,15 @@ use std::time::Duration;
 use darter_common::lock::lock;
 use darter_common::metrics::Metrics;
 use darter_common::rate::RateLimits;
-use darter_store::{Blob, Outcome, Store, StoreError};
+use darter_store::{Blob, BlobStatus, Store, StoreError};
 use darter_swarm::times;
 use darter_swarm::tuning::Tuning;
-use darter_swarm::upload::{Step, Ticket, Uploads};
-use darter_swarm::wire::{LineFrame, Offer, Open, PieceReply, SessionFrame, TurnReply};
+use darter_swarm::upload::{Ticket, UploadStep, Uploads};
+use darter_swarm::wire::{Offer, Open, PieceReply, SessionFrame, TurnFrame, TurnReply};
 use darter_tracker::{Added, NodeId, PieceIndex, TaskId};
-use darter_transport::{Incoming, NetError, Receiver, Sender, Stream, Transport};
+use darter_transport::{
+    FrameReceiver, FrameSender, IncomingStream, NetError, PeerStream, Transport,
+};
 use futures_util::future::BoxFuture;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinSet;
@@ -22,9 +24,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::command;
 use crate::gossip::home::HomeHandle;
-use crate::introductions::Introductions;
-use crate::pull::Flights;
-use crate::traces::{Side, Traces, Work};
+use crate::introductions::MemberNames;
+use crate::pull::Pulls;
+use crate::traces::{FinishedSpan, SpanKind, Traces};
 
 /// Streams served at a time. Further streams wait in the transport. A stream costs a few kilobytes,
 /// and piece buffers are bounded by [`Uploads::slots`] and [`LINGERING_MAX`].
@@ -39,31 +41,31 @@ const LINGERING_MAX: usize = 4 * Tuning::DEFAULT.uploads;
 
 /// Serves a stream that began with [`Open::Images`].
 pub type ServeImages =
-    Box<dyn Fn(Stream) -> BoxFuture<'static, Result<(), NetError>> + Send + Sync>;
+    Box<dyn Fn(PeerStream) -> BoxFuture<'static, Result<(), NetError>> + Send + Sync>;
 
 /// Serves peers.
 pub struct Uploader {
     store: Arc<Store>,
-    flights: Arc<Flights>,
+    pulls: Arc<Pulls>,
     home: HomeHandle,
     metrics: Arc<Metrics>,
     limits: Arc<RateLimits>,
     traces: Traces,
-    introductions: Arc<Introductions>,
+    introductions: Arc<MemberNames>,
     images: ServeImages,
-    desk: Mutex<Desk>,
+    queue: Mutex<UploadQueue>,
     lingering: Semaphore,
 }
 
 /// The active and waiting uploads. The lock is held only for look-ups, never across an await.
 #[derive(Default)]
-struct Desk {
+struct UploadQueue {
     uploads: Uploads,
-    requests: BTreeMap<Ticket, Request>,
+    requests: BTreeMap<Ticket, QueuedUpload>,
 }
 
 /// A request that is queued, has been offered a turn, or is being served.
-struct Request {
+struct QueuedUpload {
     peer: NodeId,
     task: TaskId,
     /// Signals that the turn is available.
@@ -78,7 +80,7 @@ struct Request {
     taken: bool,
 }
 
-impl Desk {
+impl UploadQueue {
     /// Queues a request for a turn. The receiver fires when the turn is available. `None` means
     /// busy.
     fn line_up(
@@ -89,7 +91,7 @@ impl Desk {
     ) -> Option<(Ticket, oneshot::Receiver<()>)> {
         let (ticket, steps) = self.uploads.request(task, peer, holds)?;
         let ((offer, offered), (serve, served)) = (oneshot::channel(), oneshot::channel());
-        let request = Request {
+        let request = QueuedUpload {
             peer,
             task,
             offer: Some(offer),
@@ -111,7 +113,7 @@ impl Desk {
         (peer, task): (NodeId, TaskId),
         (piece, bytes): (PieceIndex, u32),
     ) -> Option<oneshot::Receiver<()>> {
-        let own = |request: &&mut Request| {
+        let own = |request: &&mut QueuedUpload| {
             request.peer == peer && request.task == task && request.offer.is_none()
         };
         let served = self.requests.get_mut(&ticket).filter(own)?.served.take()?;
@@ -141,18 +143,18 @@ impl Desk {
 
     /// Signals the requests that `steps` refer to. A request that was cancelled in the meantime
     /// releases its own turn.
-    fn go_on(&mut self, steps: Vec<Step>) {
+    fn go_on(&mut self, steps: Vec<UploadStep>) {
         for step in steps {
-            let (Step::Offer(ticket) | Step::Serve(ticket)) = step;
+            let (UploadStep::Offer(ticket) | UploadStep::Serve(ticket)) = step;
             let Some(request) = self.requests.get_mut(&ticket) else {
                 continue;
             };
             let told = match step {
-                Step::Offer(_) => {
+                UploadStep::Offer(_) => {
                     request.offered = Some(Instant::now());
                     request.offer.take()
                 }
-                Step::Serve(_) => request.serve.take(),
+                UploadStep::Serve(_) => request.serve.take(),
             };
             if let Some(told) = told {
                 let _ = told.send(());
@@ -162,23 +164,23 @@ impl Desk {
 }
 
 /// A queue entry or an upload slot, released on drop.
-struct Slot {
+struct UploadPermit {
     uploader: Arc<Uploader>,
     ticket: Ticket,
     /// Whether the peer has named its piece.
     taken: bool,
 }
 
-impl Drop for Slot {
+impl Drop for UploadPermit {
     fn drop(&mut self) {
-        self.uploader.desk(|desk| {
+        self.uploader.queue(|queue| {
             // Once the piece is named, the turn belongs to the stream that serves it.
-            if desk
+            if queue
                 .requests
                 .get(&self.ticket)
                 .is_some_and(|request| request.taken == self.taken)
             {
-                desk.finish(self.ticket);
+                queue.finish(self.ticket);
             }
         });
     }
@@ -190,24 +192,24 @@ impl Uploader {
     #[must_use]
     pub fn new(
         store: Arc<Store>,
-        flights: Arc<Flights>,
+        pulls: Arc<Pulls>,
         home: HomeHandle,
-        introductions: Arc<Introductions>,
+        introductions: Arc<MemberNames>,
         images: ServeImages,
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
-        let (desk, lingering) = (Mutex::default(), Semaphore::new(LINGERING_MAX));
-        let (limits, traces) = (flights.limits(), flights.traces());
+        let (queue, lingering) = (Mutex::default(), Semaphore::new(LINGERING_MAX));
+        let (limits, traces) = (pulls.limits(), pulls.traces());
         let uploader = Self {
             store,
-            flights,
+            pulls,
             home,
             metrics,
             limits,
             traces,
             introductions,
             images,
-            desk,
+            queue,
             lingering,
         };
         uploader.show_slots();
@@ -247,7 +249,7 @@ impl Uploader {
             }
             // Wait only for uploads, because a peer can keep a session open indefinitely.
             let done = async {
-                while self.desk(|desk| desk.uploads.active()) > 0
+                while self.queue(|queue| queue.uploads.active()) > 0
                     && streams.join_next().await.is_some()
                 {}
             };
@@ -258,10 +260,10 @@ impl Uploader {
 
     async fn serve(
         self: Arc<Self>,
-        incoming: Incoming,
+        incoming: IncomingStream,
         transport: &Transport,
     ) -> Result<(), NetError> {
-        let Incoming {
+        let IncomingStream {
             peer, mut stream, ..
         } = incoming;
         let Ok(open) = tokio::time::timeout(times::TIMEOUT, stream.receive::<Open>()).await else {
@@ -276,12 +278,12 @@ impl Uploader {
             }
             Some(Open::Session(offer)) => self.session(peer, offer, stream).await,
             Some(Open::Command(command)) => {
-                command::obey((peer, command), &self.flights, &self.store, &mut stream).await
+                command::obey((peer, command), &self.pulls, &self.store, &mut stream).await
             }
             Some(Open::Introduce) => stream.send_last(&self.introductions.own()).await,
             Some(Open::Images) => (self.images)(stream).await,
             Some(Open::Ask { task, holds }) => {
-                self.line(peer, task, holds, stream, transport).await
+                self.serve_turns(peer, task, holds, stream, transport).await
             }
             Some(Open::Piece {
                 task,
@@ -299,11 +301,16 @@ impl Uploader {
         }
     }
 
-    async fn session(&self, peer: NodeId, offer: Offer, stream: Stream) -> Result<(), NetError> {
+    async fn session(
+        &self,
+        peer: NodeId,
+        offer: Offer,
+        stream: PeerStream,
+    ) -> Result<(), NetError> {
         let task = offer.task;
         let (sender, receiver) = stream.split();
         let Err((mut sender, mut receiver)) =
-            self.flights.session(peer, offer, sender, receiver).await
+            self.pulls.session(peer, offer, sender, receiver).await
         else {
             return Ok(());
         };
@@ -312,7 +319,7 @@ impl Uploader {
             Some(blob)
                 if matches!(
                     blob.state().borrow().outcome,
-                    Outcome::Complete | Outcome::Incomplete
+                    BlobStatus::Complete | BlobStatus::Incomplete
                 ) =>
             {
                 crate::pull::own_offer(&blob)
@@ -346,7 +353,7 @@ impl Uploader {
         task: TaskId,
         piece: PieceIndex,
         ticket: Ticket,
-        mut stream: Stream,
+        mut stream: PeerStream,
         transport: &Transport,
     ) -> Result<(), NetError> {
         let Some(slot) = self.slot((peer, task), ticket, piece, &mut stream).await? else {
@@ -393,43 +400,43 @@ impl Uploader {
         };
         sent?;
         tracing::debug!(%task, piece = piece.0, %peer, "a piece was uploaded");
-        self.traces.step(&task, peer, || Work {
+        self.traces.step(&task, peer, || FinishedSpan {
             name: "give a piece",
-            side: Side::Gives,
+            side: SpanKind::Gives,
             took: since.elapsed(),
             facts: vec![("darter.piece", piece.0.into())],
             error: None,
         });
         self.metrics.sent(way, u64::from(length));
-        self.flights.uploaded(&task, peer, piece);
+        self.pulls.uploaded(&task, peer, piece);
         Ok(())
     }
 
     /// Records the speed of an upload, which determines the number of slots.
     fn gave(&self, bytes: u32, took: Duration) {
-        let gets = self.flights.rate();
-        let answer = self.desk(|desk| {
-            desk.uploads.gave(bytes, took, gets);
-            desk.uploads.answer()
+        let gets = self.pulls.rate();
+        let answer = self.queue(|queue| {
+            queue.uploads.gave(bytes, took, gets);
+            queue.uploads.answer()
         });
-        self.flights.widen(answer);
+        self.pulls.widen(answer);
         self.show_slots();
     }
 
     fn show_slots(&self) {
-        let slots = self.desk(|desk| desk.uploads.slots());
+        let slots = self.queue(|queue| queue.uploads.slots());
         self.metrics
             .upload_slots
             .set(i64::try_from(slots).unwrap_or(i64::MAX));
     }
 
     /// Offers turns to a peer, one at a time, for as long as it requests them.
-    async fn line(
+    async fn serve_turns(
         self: Arc<Self>,
         peer: NodeId,
         task: TaskId,
         mut holds: u32,
-        stream: Stream,
+        stream: PeerStream,
         transport: &Transport,
     ) -> Result<(), NetError> {
         let (mut sender, mut receiver) = stream.split();
@@ -445,7 +452,7 @@ impl Uploader {
                     let turn = async {
                         let granted = offered.await.is_ok();
                         self.limits.upload.clear().await;
-                        self.desk(|desk| desk.offered_now(slot.ticket));
+                        self.queue(|queue| queue.offered_now(slot.ticket));
                         granted
                     };
                     if !wait_in_line(turn, (&mut sender, &mut receiver), &mut before, || {
@@ -466,10 +473,10 @@ impl Uploader {
                     return Ok(());
                 }
             };
-            let rather = Added(self.name(slot.ticket, &task));
+            let preferred = Added(self.name(slot.ticket, &task));
             in_time(sender.send(&TurnReply::Turn {
                 ticket: slot.ticket.0,
-                rather,
+                preferred,
             }))
             .await?;
             before.push_back((slot, Instant::now()));
@@ -481,8 +488,8 @@ impl Uploader {
             holds = loop {
                 // Close the stream if the peer sends no further frame in time.
                 match tokio::time::timeout(times::GONE, receiver.receive()).await {
-                    Ok(Ok(Some(LineFrame::Again { holds }))) => break holds,
-                    Ok(Ok(Some(LineFrame::Pass))) => drop(before.pop_back()),
+                    Ok(Ok(Some(TurnFrame::Again { holds }))) => break holds,
+                    Ok(Ok(Some(TurnFrame::Pass))) => drop(before.pop_back()),
                     Ok(Ok(None)) | Err(_) => return Ok(()),
                     Ok(Err(error)) => return Err(error),
                 }
@@ -492,9 +499,9 @@ impl Uploader {
 
     /// Returns the piece to suggest with a turn.
     fn name(&self, ticket: Ticket, task: &TaskId) -> Option<PieceIndex> {
-        self.flights.name_piece(task, || {
+        self.pulls.name_piece(task, || {
             let have = self.store.find(task)?.held();
-            self.desk(|desk| desk.uploads.name(ticket, &have))
+            self.queue(|queue| queue.uploads.name(ticket, &have))
         })
     }
 
@@ -504,21 +511,21 @@ impl Uploader {
         peer: NodeId,
         task: TaskId,
         holds: u32,
-    ) -> Result<(Slot, oneshot::Receiver<()>), TurnReply> {
+    ) -> Result<(UploadPermit, oneshot::Receiver<()>), TurnReply> {
         let held = |blob: Arc<Blob>| {
             matches!(
                 blob.state().borrow().outcome,
-                Outcome::Complete | Outcome::Incomplete
+                BlobStatus::Complete | BlobStatus::Incomplete
             )
         };
         if !self.store.find(&task).is_some_and(held) {
             return Err(TurnReply::NotHeld);
         }
         let (ticket, offered) = self
-            .desk(|desk| desk.line_up(peer, task, holds))
+            .queue(|queue| queue.line_up(peer, task, holds))
             .ok_or(TurnReply::Busy)?;
         Ok((
-            Slot {
+            UploadPermit {
                 uploader: self.clone(),
                 ticket,
                 taken: false,
@@ -534,16 +541,16 @@ impl Uploader {
         whose: (NodeId, TaskId),
         ticket: Ticket,
         piece: PieceIndex,
-        stream: &mut Stream,
-    ) -> Result<Option<Slot>, NetError> {
+        stream: &mut PeerStream,
+    ) -> Result<Option<UploadPermit>, NetError> {
         let bytes = self
             .store
             .find(&whose.1)
             .map_or(0, |blob| blob.geometry().piece_size().bytes());
-        let Some(mut served) = self.desk(|desk| desk.take(ticket, whose, (piece, bytes))) else {
+        let Some(mut served) = self.queue(|queue| queue.take(ticket, whose, (piece, bytes))) else {
             return Ok(None);
         };
-        let slot = Slot {
+        let slot = UploadPermit {
             uploader: self.clone(),
             ticket,
             taken: true,
@@ -556,8 +563,8 @@ impl Uploader {
         }
     }
 
-    fn desk<T>(&self, act: impl FnOnce(&mut Desk) -> T) -> T {
-        act(&mut lock(&self.desk))
+    fn queue<T>(&self, act: impl FnOnce(&mut UploadQueue) -> T) -> T {
+        act(&mut lock(&self.queue))
     }
 }
 
@@ -566,8 +573,8 @@ impl Uploader {
 /// peer.
 async fn wait_in_line(
     turn: impl Future<Output = bool>,
-    (sender, receiver): (&mut Sender, &mut Receiver),
-    before: &mut VecDeque<(Slot, Instant)>,
+    (sender, receiver): (&mut FrameSender, &mut FrameReceiver),
+    before: &mut VecDeque<(UploadPermit, Instant)>,
     sent: impl Fn() -> u64,
 ) -> Result<bool, NetError> {
     let (mut count, mut since) = (sent(), Instant::now());
@@ -576,7 +583,7 @@ async fn wait_in_line(
         tokio::select! {
             granted = &mut turn => return Ok(granted),
             // A waiting peer sends nothing, so any input means that it has left.
-            _ = receiver.receive::<LineFrame>() => return Ok(false),
+            _ = receiver.receive::<TurnFrame>() => return Ok(false),
             () = tokio::time::sleep(times::PULSE) => {
                 forget_stale(before);
                 // Any traffic to the peer shows that this node is alive, so one message covers all
@@ -593,7 +600,7 @@ async fn wait_in_line(
 }
 
 /// Releases expired turns.
-fn forget_stale(before: &mut VecDeque<(Slot, Instant)>) {
+fn forget_stale(before: &mut VecDeque<(UploadPermit, Instant)>) {
     before.retain(|(_, offered)| offered.elapsed() < times::GONE);
 }
 
@@ -638,7 +645,7 @@ async fn hold_while_alive<S, T>(
 impl std::fmt::Debug for Uploader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Uploader")
-            .field("active", &self.desk(|desk| desk.uploads.active()))
+            .field("active", &self.queue(|queue| queue.uploads.active()))
             .finish_non_exhaustive()
     }
 }

@@ -20,9 +20,9 @@ const ORDERS_MAX: usize = 1024;
 /// One order per name. Releases are stored too, because a node that missed one will offer the image
 /// again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Ledger(BTreeMap<ImageName, KeepOrder>);
+pub(super) struct KeepLedger(BTreeMap<ImageName, KeepOrder>);
 
-impl Ledger {
+impl KeepLedger {
     /// Reads the ledger. A missing or damaged file yields an empty one, which the other keepers
     /// refill.
     pub(super) fn read(file: &Path) -> Self {
@@ -173,7 +173,7 @@ mod tests {
         }
     }
 
-    fn blobs(ledger: &Ledger) -> Vec<u8> {
+    fn blobs(ledger: &KeepLedger) -> Vec<u8> {
         ledger
             .blobs()
             .keys()
@@ -188,7 +188,7 @@ mod tests {
             is_by_rule: false,
             ..by_rule("r/a:1", second, parts)
         };
-        let mut ledger = Ledger::default();
+        let mut ledger = KeepLedger::default();
         for (what, order, reply, kept) in [
             (
                 "the first order",
@@ -235,7 +235,7 @@ mod tests {
 
     #[test]
     fn a_rule_keeps_the_latest_images_of_each_repository_while_it_exists() {
-        let mut ledger = Ledger::default();
+        let mut ledger = KeepLedger::default();
         ledger.insert(by_rule("r/other:1", 0, &[0]));
         for number in 1..=7 {
             assert_eq!(

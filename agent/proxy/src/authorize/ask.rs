@@ -3,14 +3,16 @@
 
 use std::sync::Arc;
 
-use darter_upstream::{Asked, BlobOrigin, OriginError, Upstream, is_encoded, strip_hop_by_hop};
+use darter_upstream::{
+    BlobOrigin, OriginError, ProbeResponse, Upstream, is_encoded, strip_hop_by_hop,
+};
 use http::header::{
     ACCEPT_RANGES, CACHE_CONTROL, CONTENT_TYPE, ETAG, EXPIRES, HeaderMap, HeaderValue,
     LAST_MODIFIED, WARNING,
 };
 use http::{HeaderName, Method, StatusCode};
 
-use super::{API_VERSION, DIGEST, Question, Verdict};
+use super::{API_VERSION, AccessQuery, AccessVerdict, DIGEST};
 
 /// The registry's headers that are passed on to clients. All others, including cookies, are
 /// dropped.
@@ -28,9 +30,13 @@ const SAID_AGAIN: [HeaderName; 9] = [
 ];
 
 /// Checks access to a blob with its registry.
-pub(super) async fn blob(upstream: &Upstream, origin: &BlobOrigin, question: &Question) -> Verdict {
+pub(super) async fn blob(
+    upstream: &Upstream,
+    origin: &BlobOrigin,
+    question: &AccessQuery,
+) -> AccessVerdict {
     let Some(_turn) = upstream.question(&question.repository.registry).await else {
-        return Verdict::PassThrough;
+        return AccessVerdict::PassThrough;
     };
     match head_or_first_byte(upstream, origin, &[]).await {
         Ok(asked) => verdict(asked, question).await,
@@ -39,9 +45,9 @@ pub(super) async fn blob(upstream: &Upstream, origin: &BlobOrigin, question: &Qu
 }
 
 /// Checks access to a file with its source.
-pub(super) async fn file(upstream: &Upstream, origin: &BlobOrigin, source: &str) -> Verdict {
+pub(super) async fn file(upstream: &Upstream, origin: &BlobOrigin, source: &str) -> AccessVerdict {
     let Some(_turn) = upstream.question(source).await else {
-        return Verdict::PassThrough;
+        return AccessVerdict::PassThrough;
     };
     // A wrong password must cost only one failed login: some servers lock an account after a few.
     let asked = match head_or_first_byte(upstream, origin, &[StatusCode::UNAUTHORIZED]).await {
@@ -55,10 +61,10 @@ pub(super) async fn file(upstream: &Upstream, origin: &BlobOrigin, source: &str)
     // The client's response has its own framing.
     strip_hop_by_hop(&mut headers);
     match length {
-        _ if is_encoded(&headers) => Verdict::PassThrough,
-        Some(length) if length > 0 => Verdict::Granted { length, headers },
-        None if asked.response.status() == StatusCode::OK => Verdict::Unmeasured { headers },
-        _ => Verdict::PassThrough,
+        _ if is_encoded(&headers) => AccessVerdict::PassThrough,
+        Some(length) if length > 0 => AccessVerdict::Granted { length, headers },
+        None if asked.response.status() == StatusCode::OK => AccessVerdict::Unmeasured { headers },
+        _ => AccessVerdict::PassThrough,
     }
 }
 
@@ -72,7 +78,7 @@ async fn head_or_first_byte(
     upstream: &Upstream,
     origin: &BlobOrigin,
     final_to_head: &[StatusCode],
-) -> Result<Asked, OriginError> {
+) -> Result<ProbeResponse, OriginError> {
     let asked = upstream.follow(&Method::HEAD, origin, None).await?;
     let status = asked.response.status();
     // Do not retry when the registry is rate limiting.
@@ -93,7 +99,7 @@ async fn head_or_first_byte(
     Ok(asked)
 }
 
-async fn verdict(asked: Asked, question: &Question) -> Verdict {
+async fn verdict(asked: ProbeResponse, question: &AccessQuery) -> AccessVerdict {
     if !asked.response.status().is_success() {
         return refused(asked).await;
     }
@@ -102,17 +108,17 @@ async fn verdict(asked: Asked, question: &Question) -> Verdict {
         .get(DIGEST)
         .is_some_and(|said| said.as_bytes() != question.digest.to_string().as_bytes());
     match asked.blob_length() {
-        Some(length) if length > 0 && !is_encoded(headers) && !another => Verdict::Granted {
+        Some(length) if length > 0 && !is_encoded(headers) && !another => AccessVerdict::Granted {
             length,
             headers: said_again(headers),
         },
-        _ => Verdict::PassThrough,
+        _ => AccessVerdict::PassThrough,
     }
 }
 
-async fn refused(asked: Asked) -> Verdict {
+async fn refused(asked: ProbeResponse) -> AccessVerdict {
     match asked.refusal().await {
-        OriginError::Refused { answer, .. } => Verdict::Refused(*answer),
+        OriginError::Refused { answer, .. } => AccessVerdict::Refused(*answer),
         // For example, an empty blob has no first byte.
         error => unanswered(error),
     }
@@ -120,13 +126,13 @@ async fn refused(asked: Asked) -> Verdict {
 
 /// Maps an error to a verdict. Unless the registry is unavailable, the request passes through so
 /// that the client sees the real error.
-fn unanswered(error: OriginError) -> Verdict {
+fn unanswered(error: OriginError) -> AccessVerdict {
     // A rate-limiting or overloaded registry has neither granted nor refused access.
     let undecided = error.is_down() || matches!(error, OriginError::Busy { .. });
     if undecided {
-        Verdict::Unavailable(Arc::new(error))
+        AccessVerdict::Unavailable(Arc::new(error))
     } else {
-        Verdict::PassThrough
+        AccessVerdict::PassThrough
     }
 }
 

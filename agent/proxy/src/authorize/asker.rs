@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 /// A client of a registry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Asker {
+pub(super) struct Principal {
     /// The credentials it sent. Cached results apply only to these.
     pub(super) credential: Credential,
     /// Its identity while the registry is down. All clients without credentials or with an
@@ -17,7 +17,7 @@ pub(super) struct Asker {
     pub(super) known_as: Credential,
 }
 
-impl Asker {
+impl Principal {
     /// Identifies the client that sent these headers.
     pub(super) fn of(headers: &HeaderMap) -> Self {
         let credential = Credential::of(headers);
@@ -65,7 +65,7 @@ impl Asker {
 /// A token's claims. The agent cannot verify them, so they count only once the registry has
 /// accepted the token.
 #[derive(Deserialize)]
-struct Claims {
+struct TokenClaims {
     #[serde(default)]
     iss: String,
     sub: String,
@@ -88,12 +88,12 @@ fn has_open_token(headers: &HeaderMap) -> bool {
             .split('.')
             .nth(1)
             .filter(|_| scheme.eq_ignore_ascii_case("bearer"))?;
-        serde_json::from_slice::<Claims>(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()
+        serde_json::from_slice::<TokenClaims>(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()
     });
-    claims.is_some_and(|Claims { iss, sub }| {
+    claims.is_some_and(|TokenClaims { iss, sub }| {
         sub == "(anonymous)" || (sub.is_empty() && iss == "auth.docker.io")
     }) && headers.get_all(AUTHORIZATION).iter().count() == 1
-        && Credential::of(&others) == Asker::anybody()
+        && Credential::of(&others) == Principal::anybody()
 }
 
 #[cfg(test)]
@@ -113,7 +113,7 @@ mod tests {
                 .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
             let mut map = HeaderMap::new();
             headers.for_each(|(name, value): (http::HeaderName, _)| _ = map.append(name, value));
-            Asker::of(&map).known_as == Asker::anybody()
+            Principal::of(&map).known_as == Principal::anybody()
         };
         let hub = bearer(r#"{"iss":"auth.docker.io","sub":"","access":[]}"#);
         assert!(
@@ -156,7 +156,7 @@ mod tests {
                 .header(WWW_AUTHENTICATE, challenge)
                 .body(())
                 .unwrap();
-            Asker::of(&headers).is_refused_by(&answer)
+            Principal::of(&headers).is_refused_by(&answer)
         };
         let alice = [("authorization", "Basic alice")];
         assert!(!refuses(&[], 401, "Bearer realm=\"https://a/\""));

@@ -4,14 +4,14 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use darter_config::WhenRegistryDown;
-use darter_images::manifest::{Descriptor, Manifest};
+use darter_images::manifest::{Descriptor, ImageManifest};
 use darter_tracker::Digest;
 use darter_upstream::Credential;
 use lru::LruCache;
 use tokio::time::Instant;
 
-use super::asker::Asker;
-use super::{Question, Repository, Verdict, described};
+use super::asker::Principal;
+use super::{AccessQuery, AccessVerdict, Repository, described};
 
 /// Lifetime of a grant, counted from the request to the registry. A revocation takes effect within
 /// this time.
@@ -36,8 +36,8 @@ const SEEN_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 const LENGTHS_MAX: NonZeroUsize = NonZeroUsize::new(16384).unwrap();
 
 /// A cached result.
-struct Answer {
-    verdict: Verdict,
+struct CachedVerdict {
+    verdict: AccessVerdict,
     /// When the registry was asked, or `None` if the result was decided without it.
     asked: Option<Instant>,
     expires: Instant,
@@ -45,7 +45,7 @@ struct Answer {
 
 /// A blob's length and its source.
 #[derive(Clone, Copy)]
-enum Length {
+enum LengthSource {
     /// From a manifest.
     Claimed(u64),
     /// From the registry.
@@ -53,15 +53,15 @@ enum Length {
 }
 
 /// Cached results, and the state needed during an outage.
-pub(super) struct Memory {
-    answers: LruCache<Question, Answer>,
+pub(super) struct VerdictCache {
+    answers: LruCache<AccessQuery, CachedVerdict>,
     /// The time until which each client counts as seen.
     seen: LruCache<(Repository, Credential), Instant>,
     /// Keyed by repository too: access to one repository must not expose another's blobs.
-    lengths: LruCache<(Repository, Digest), Length>,
+    lengths: LruCache<(Repository, Digest), LengthSource>,
 }
 
-impl Memory {
+impl VerdictCache {
     pub(super) fn new() -> Self {
         Self {
             answers: LruCache::new(ANSWERS_MAX),
@@ -71,7 +71,11 @@ impl Memory {
     }
 
     /// Returns the cached result, unless it has expired.
-    pub(super) fn verdict(&mut self, question: &Question, now: Instant) -> Option<Verdict> {
+    pub(super) fn verdict(
+        &mut self,
+        question: &AccessQuery,
+        now: Instant,
+    ) -> Option<AccessVerdict> {
         let answer = self.answers.get(question)?;
         if now < answer.expires {
             return Some(answer.verdict.clone());
@@ -83,21 +87,23 @@ impl Memory {
     /// Caches the registry's result for a request sent at `asked` and answered at `now`.
     pub(super) fn answered(
         &mut self,
-        question: Question,
-        verdict: Verdict,
+        question: AccessQuery,
+        verdict: AccessVerdict,
         asked: Instant,
         now: Instant,
     ) {
         let expires = match &verdict {
-            Verdict::Granted { .. } => asked + YES,
+            AccessVerdict::Granted { .. } => asked + YES,
             // This includes a missing blob. If it is pushed right afterwards, its manifest grants
             // it.
-            Verdict::Refused(_) => now + NO,
-            Verdict::PassThrough | Verdict::Unmeasured { .. } | Verdict::Unavailable(_) => now,
+            AccessVerdict::Refused(_) => now + NO,
+            AccessVerdict::PassThrough
+            | AccessVerdict::Unmeasured { .. }
+            | AccessVerdict::Unavailable(_) => now,
         };
         self.answers.put(
             question,
-            Answer {
+            CachedVerdict {
                 verdict,
                 asked: Some(asked),
                 expires,
@@ -106,10 +112,10 @@ impl Memory {
     }
 
     /// Caches a result decided at `now` without the registry. It expires as quickly as a refusal.
-    pub(super) fn decided(&mut self, question: Question, verdict: Verdict, now: Instant) {
+    pub(super) fn decided(&mut self, question: AccessQuery, verdict: AccessVerdict, now: Instant) {
         self.answers.put(
             question,
-            Answer {
+            CachedVerdict {
                 verdict,
                 asked: None,
                 expires: now + NO,
@@ -118,22 +124,27 @@ impl Memory {
     }
 
     /// Updates the outage state from the registry's result.
-    pub(super) fn heard(&mut self, question: &Question, verdict: &Verdict, asked: Instant) {
+    pub(super) fn heard(
+        &mut self,
+        question: &AccessQuery,
+        verdict: &AccessVerdict,
+        asked: Instant,
+    ) {
         match verdict {
-            Verdict::Granted { length, .. } => {
+            AccessVerdict::Granted { length, .. } => {
                 self.saw(&question.repository, question.asker.known_as, asked + SEEN);
                 self.lengths.put(
                     (question.repository.clone(), question.digest),
-                    Length::Said(*length),
+                    LengthSource::Said(*length),
                 );
             }
-            Verdict::Refused(answer) if question.asker.is_refused_by(answer) => {
+            AccessVerdict::Refused(answer) if question.asker.is_refused_by(answer) => {
                 self.refused(&question.repository, question.asker);
             }
-            Verdict::Refused(_)
-            | Verdict::PassThrough
-            | Verdict::Unmeasured { .. }
-            | Verdict::Unavailable(_) => {}
+            AccessVerdict::Refused(_)
+            | AccessVerdict::PassThrough
+            | AccessVerdict::Unmeasured { .. }
+            | AccessVerdict::Unavailable(_) => {}
         }
     }
 
@@ -146,7 +157,7 @@ impl Memory {
     }
 
     /// Marks a client as no longer seen. Returns whether it had an entry.
-    pub(super) fn refused(&mut self, repository: &Repository, asker: Asker) -> bool {
+    pub(super) fn refused(&mut self, repository: &Repository, asker: Principal) -> bool {
         self.seen
             .pop(&(repository.clone(), asker.known_as))
             .is_some()
@@ -155,9 +166,10 @@ impl Memory {
     /// Removes all results for a digest in a repository. This scans the whole cache, but runs only
     /// on deletions.
     pub(super) fn forget(&mut self, repository: &Repository, digest: &Digest) {
-        let about =
-            |question: &Question| question.repository == *repository && question.digest == *digest;
-        let stale: Vec<Question> = self
+        let about = |question: &AccessQuery| {
+            question.repository == *repository && question.digest == *digest
+        };
+        let stale: Vec<AccessQuery> = self
             .answers
             .iter()
             .map(|(question, _)| question)
@@ -171,32 +183,37 @@ impl Memory {
     }
 
     /// Returns when the registry was asked, if the cached result is a grant from the registry.
-    pub(super) fn granted_at(&self, question: &Question) -> Option<Instant> {
+    pub(super) fn granted_at(&self, question: &AccessQuery) -> Option<Instant> {
         let answer = self.answers.peek(question)?;
         answer
             .asked
-            .filter(|_| matches!(answer.verdict, Verdict::Granted { .. }))
+            .filter(|_| matches!(answer.verdict, AccessVerdict::Granted { .. }))
     }
 
     /// Grants all blobs of a manifest that the registry granted at `asked`.
     pub(super) fn listed(
         &mut self,
         of: &Repository,
-        to: Asker,
-        manifest: &Manifest,
+        to: Principal,
+        manifest: &ImageManifest,
         asked: Instant,
     ) {
         for descriptor in manifest.blobs.iter().copied() {
             let length = self.named(of, descriptor);
             self.saw(of, to.known_as, asked + SEEN);
-            let question = Question {
+            let question = AccessQuery {
                 repository: of.clone(),
                 asker: to,
                 digest: descriptor.digest,
                 manifest: false,
             };
             let headers = described(&descriptor.digest);
-            self.answered(question, Verdict::Granted { length, headers }, asked, asked);
+            self.answered(
+                question,
+                AccessVerdict::Granted { length, headers },
+                asked,
+                asked,
+            );
         }
     }
 
@@ -209,9 +226,9 @@ impl Memory {
     ) -> u64 {
         let blob = (of.clone(), digest);
         match self.lengths.get(&blob) {
-            Some(Length::Said(length)) => *length,
-            Some(Length::Claimed(_)) | None => {
-                self.lengths.put(blob, Length::Claimed(size));
+            Some(LengthSource::Said(length)) => *length,
+            Some(LengthSource::Claimed(_)) | None => {
+                self.lengths.put(blob, LengthSource::Claimed(size));
                 size
             }
         }
@@ -222,18 +239,22 @@ impl Memory {
         &mut self,
         policy: WhenRegistryDown,
         repository: &Repository,
-        asker: Asker,
+        asker: Principal,
         now: Instant,
     ) -> bool {
         match policy {
             WhenRegistryDown::Deny => false,
             WhenRegistryDown::Allow => true,
             // Any client could also come without credentials.
-            WhenRegistryDown::Seen => [asker.known_as, Asker::anybody()].into_iter().any(|who| {
-                self.seen
-                    .get(&(repository.clone(), who))
-                    .is_some_and(|until| now < *until)
-            }),
+            WhenRegistryDown::Seen => {
+                [asker.known_as, Principal::anybody()]
+                    .into_iter()
+                    .any(|who| {
+                        self.seen
+                            .get(&(repository.clone(), who))
+                            .is_some_and(|until| now < *until)
+                    })
+            }
         }
     }
 
@@ -241,7 +262,7 @@ impl Memory {
     pub(super) fn when_down(
         &mut self,
         policy: WhenRegistryDown,
-        question: &Question,
+        question: &AccessQuery,
         now: Instant,
     ) -> Option<u64> {
         let allowed = self.lets_in(policy, &question.repository, question.asker, now);
@@ -251,6 +272,6 @@ impl Memory {
             .copied();
         length
             .filter(|_| allowed)
-            .map(|(Length::Claimed(length) | Length::Said(length))| length)
+            .map(|(LengthSource::Claimed(length) | LengthSource::Said(length))| length)
     }
 }

@@ -9,7 +9,9 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use darter_images::manifest::Descriptor;
-use darter_testing::{Origin, Reply, Seen, origin, reply, serve, upstream, upstream_with};
+use darter_testing::{
+    ScriptedReply, ScriptedServer, SeenRequest, origin, reply, serve, upstream, upstream_with,
+};
 use futures_util::future::join_all;
 
 use super::memory::{NO, SEEN, YES};
@@ -30,18 +32,18 @@ fn digest(letter: char) -> Digest {
 }
 
 /// One agent's authorizer in front of one registry.
-struct Front {
+struct AuthorizerFixture {
     authorizer: Authorizer,
-    registry: Origin,
+    registry: ScriptedServer,
     base: String,
 }
 
-impl Front {
+impl AuthorizerFixture {
     async fn start(
         policy: WhenRegistryDown,
-        handler: impl Fn(&Seen) -> Reply + Send + Sync + 'static,
+        handler: impl Fn(&SeenRequest) -> ScriptedReply + Send + Sync + 'static,
     ) -> Self {
-        let registry = Origin::start(handler).await;
+        let registry = ScriptedServer::start(handler).await;
         let base = registry.url("");
         Self {
             authorizer: Authorizer::new(upstream().0, policy),
@@ -57,7 +59,7 @@ impl Front {
         }
     }
 
-    async fn ask(&self, who: &[(&str, &str)], name: &str, letter: char) -> Verdict {
+    async fn ask(&self, who: &[(&str, &str)], name: &str, letter: char) -> AccessVerdict {
         let url = format!("{}/v2/{name}/blobs/{}", self.base, digest(letter));
         self.authorizer
             .blob(&origin(&url, who), &self.repository(name), &digest(letter))
@@ -92,10 +94,10 @@ impl Front {
 }
 
 /// A registry that accepts only alice.
-fn alices(seen: &Seen) -> Reply {
+fn alices(seen: &SeenRequest) -> ScriptedReply {
     match seen.header("authorization") {
         Some("Basic alice") => serve(seen, BLOB, &[("etag", "\"e\"")]),
-        Some(_) => Reply::Say(reply(
+        Some(_) => ScriptedReply::Say(reply(
             403,
             &[],
             if seen.method == "GET" {
@@ -104,7 +106,7 @@ fn alices(seen: &Seen) -> Reply {
                 b""
             },
         )),
-        None => Reply::Say(reply(
+        None => ScriptedReply::Say(reply(
             401,
             &[("www-authenticate", "Basic realm=\"r\"")],
             b"",
@@ -114,28 +116,28 @@ fn alices(seen: &Seen) -> Reply {
 
 /// Starts an authorizer in front of [`alices`]. Storing a status other than 200 overrides the
 /// registry's responses.
-async fn moody() -> (Front, Arc<AtomicU16>) {
+async fn moody() -> (AuthorizerFixture, Arc<AtomicU16>) {
     let status = Arc::new(AtomicU16::new(200));
     let says = status.clone();
-    let front = Front::start(WhenRegistryDown::Seen, move |seen| {
+    let front = AuthorizerFixture::start(WhenRegistryDown::Seen, move |seen| {
         match says.load(Ordering::SeqCst) {
             200 => alices(seen),
-            status => Reply::Say(reply(status, &[("retry-after", "9")], b"")),
+            status => ScriptedReply::Say(reply(status, &[("retry-after", "9")], b"")),
         }
     });
     (front.await, status)
 }
 
-fn granted(verdict: &Verdict) -> u64 {
+fn granted(verdict: &AccessVerdict) -> u64 {
     match verdict {
-        Verdict::Granted { length, .. } => *length,
+        AccessVerdict::Granted { length, .. } => *length,
         other => panic!("{other:?}"),
     }
 }
 
-fn refused(verdict: Verdict) -> Response<Bytes> {
+fn refused(verdict: AccessVerdict) -> Response<Bytes> {
     match verdict {
-        Verdict::Refused(answer) => answer,
+        AccessVerdict::Refused(answer) => answer,
         other => panic!("{other:?}"),
     }
 }
@@ -150,11 +152,11 @@ async fn pass(time: Duration) {
 // S20
 #[tokio::test]
 async fn each_client_gets_what_the_registry_would_give_it() {
-    let front = Front::start(WhenRegistryDown::Seen, alices).await;
+    let front = AuthorizerFixture::start(WhenRegistryDown::Seen, alices).await;
     for _ in 0..3 {
         let verdict = front.ask(ALICE, "a", 'd').await;
         assert_eq!(granted(&verdict), LENGTH);
-        let Verdict::Granted { headers, .. } = verdict else {
+        let AccessVerdict::Granted { headers, .. } = verdict else {
             unreachable!()
         };
         assert_eq!(
@@ -198,16 +200,22 @@ async fn each_client_gets_what_the_registry_would_give_it() {
 
 #[tokio::test]
 async fn a_hundred_clients_ask_one_question() {
-    let front = Front::start(WhenRegistryDown::Seen, alices).await;
+    let front = AuthorizerFixture::start(WhenRegistryDown::Seen, alices).await;
     let verdicts = join_all((0..100).map(|_| front.ask(ALICE, "a", 'd'))).await;
     assert!(verdicts.iter().all(|verdict| granted(verdict) == LENGTH));
     assert_eq!(front.questions(), 1);
     assert!(front.authorizer.asking.is_empty());
 
     // Requests are also coalesced when the result is not cached.
-    let front = Front::start(WhenRegistryDown::Seen, |_| Reply::Say(reply(500, &[], b""))).await;
+    let front = AuthorizerFixture::start(WhenRegistryDown::Seen, |_| {
+        ScriptedReply::Say(reply(500, &[], b""))
+    })
+    .await;
     for verdict in join_all((0..100).map(|_| front.ask(ALICE, "a", 'd'))).await {
-        assert!(matches!(verdict, Verdict::Unavailable(_)), "{verdict:?}");
+        assert!(
+            matches!(verdict, AccessVerdict::Unavailable(_)),
+            "{verdict:?}"
+        );
     }
     assert_eq!(front.questions(), 1);
     front.ask(ALICE, "a", 'd').await;
@@ -251,7 +259,7 @@ async fn a_blob_that_is_missing_is_asked_for_once_in_five_seconds() {
 #[tokio::test]
 async fn a_registry_that_fetches_first_is_not_waited_for_by_whom_it_let_in() {
     for policy in [WhenRegistryDown::Seen, WhenRegistryDown::Deny] {
-        let front = Front::start(policy, |_| Reply::Hang(Vec::new())).await;
+        let front = AuthorizerFixture::start(policy, |_| ScriptedReply::Hang(Vec::new())).await;
         front.show_manifest(ALICE, "a", 'd', 5);
         pass(YES).await;
         let mut asking = std::pin::pin!(front.ask(ALICE, "a", 'd'));
@@ -271,7 +279,7 @@ async fn a_registry_that_fetches_first_is_not_waited_for_by_whom_it_let_in() {
         tokio::time::resume();
         match policy {
             WhenRegistryDown::Deny => {
-                assert!(matches!(verdict, Verdict::PassThrough), "{verdict:?}")
+                assert!(matches!(verdict, AccessVerdict::PassThrough), "{verdict:?}")
             }
             _ => assert_eq!(granted(&verdict), 5),
         }
@@ -302,11 +310,11 @@ async fn a_right_that_was_revoked_ends_within_a_minute() {
 
 #[tokio::test]
 async fn a_manifest_speaks_for_its_blobs_to_whom_it_was_given() {
-    let front = Front::start(WhenRegistryDown::Seen, alices).await;
+    let front = AuthorizerFixture::start(WhenRegistryDown::Seen, alices).await;
     front.show_manifest(BOB, "a", 'd', 77);
     let verdict = front.ask(BOB, "a", 'd').await;
     assert_eq!((granted(&verdict), front.questions()), (77, 0));
-    let Verdict::Granted { headers, .. } = verdict else {
+    let AccessVerdict::Granted { headers, .. } = verdict else {
         unreachable!()
     };
     for (name, value) in [
@@ -344,7 +352,7 @@ async fn when_the_registry_is_down_the_policy_decides() {
         (WhenRegistryDown::Allow, true, true),
         (WhenRegistryDown::Deny, false, false),
     ] {
-        let mut front = Front::start(policy, alices).await;
+        let mut front = AuthorizerFixture::start(policy, alices).await;
         granted(&front.ask(ALICE, "a", 'd').await);
         front.show_manifest(ALICE, "b", 'e', 5);
         refused(front.ask(BOB, "a", 'd').await);
@@ -360,11 +368,11 @@ async fn when_the_registry_is_down_the_policy_decides() {
             (ALICE, "a", 'f', false),
         ] {
             match front.ask(who, name, letter).await {
-                Verdict::Granted { length, .. } => {
+                AccessVerdict::Granted { length, .. } => {
                     assert!(allowed, "{policy:?} {who:?} {name} {letter}");
                     assert_eq!(length, if name == "a" { LENGTH } else { 5 });
                 }
-                Verdict::Unavailable(error) => {
+                AccessVerdict::Unavailable(error) => {
                     assert!(
                         error.is_down() && !allowed,
                         "{policy:?} {who:?} {name} {letter}: {error}"
@@ -376,7 +384,7 @@ async fn when_the_registry_is_down_the_policy_decides() {
         pass(SEEN).await;
         let verdict = front.ask(ALICE, "a", 'd').await;
         assert_eq!(
-            matches!(verdict, Verdict::Granted { .. }),
+            matches!(verdict, AccessVerdict::Granted { .. }),
             policy == WhenRegistryDown::Allow,
             "{verdict:?}"
         );
@@ -393,14 +401,14 @@ async fn a_registry_with_trouble_is_down_and_one_that_refuses_is_not() {
         assert_eq!(granted(&front.ask(ALICE, "a", 'd').await), LENGTH);
         assert!(matches!(
             front.ask(BOB, "a", 'd').await,
-            Verdict::Unavailable(_)
+            AccessVerdict::Unavailable(_)
         ));
     }
     // A rate limit is not a refusal. A client that was never accepted gets the registry's response.
     status.store(429, Ordering::SeqCst);
     pass(Duration::from_secs(9)).await;
     assert_eq!(granted(&front.ask(ALICE, "a", 'd').await), LENGTH);
-    let Verdict::Unavailable(error) = front.ask(BOB, "a", 'd').await else {
+    let AccessVerdict::Unavailable(error) = front.ask(BOB, "a", 'd').await else {
         panic!("he was never let in")
     };
     let OriginError::Busy {
@@ -418,7 +426,7 @@ async fn a_registry_with_trouble_is_down_and_one_that_refuses_is_not() {
     let questions = front.questions();
     assert!(matches!(
         front.ask(BOB, "a", 'e').await,
-        Verdict::Unavailable(_)
+        AccessVerdict::Unavailable(_)
     ));
     assert_eq!(front.questions(), questions);
     pass(Duration::from_secs(9)).await;
@@ -430,13 +438,13 @@ async fn a_registry_with_trouble_is_down_and_one_that_refuses_is_not() {
     pass(NO).await;
     assert!(matches!(
         front.ask(ALICE, "a", 'd').await,
-        Verdict::Unavailable(_)
+        AccessVerdict::Unavailable(_)
     ));
 }
 
 #[tokio::test]
 async fn what_the_agent_will_not_ask_is_not_a_registry_that_is_down() {
-    let registry = Origin::start(alices).await;
+    let registry = ScriptedServer::start(alices).await;
     // The loopback registry is not configured, so the dial filter refuses it.
     let authorizer = Authorizer::new(upstream_with(&[]).0, WhenRegistryDown::Allow);
     let repository = Repository {
@@ -458,16 +466,19 @@ async fn what_the_agent_will_not_ask_is_not_a_registry_that_is_down() {
             &digest('d'),
         )
         .await;
-    assert!(matches!(&verdict, Verdict::PassThrough), "{verdict:?}");
+    assert!(
+        matches!(&verdict, AccessVerdict::PassThrough),
+        "{verdict:?}"
+    );
     assert_eq!(registry.connections(), 0);
 }
 
 #[tokio::test]
 async fn registries_that_do_not_answer_head_are_asked_for_one_byte() {
     for status in [405, 501] {
-        let front = Front::start(WhenRegistryDown::Seen, move |seen| {
+        let front = AuthorizerFixture::start(WhenRegistryDown::Seen, move |seen| {
             match seen.method.as_str() {
-                "HEAD" => Reply::Say(reply(status, &[("content-length", "0")], b"")),
+                "HEAD" => ScriptedReply::Say(reply(status, &[("content-length", "0")], b"")),
                 _ => serve(seen, BLOB, &[]),
             }
         })
@@ -476,16 +487,16 @@ async fn registries_that_do_not_answer_head_are_asked_for_one_byte() {
         assert_eq!(front.registry.seen()[1].header("range"), Some("bytes=0-0"));
     }
     // A URL that is signed for GET. The credentials stay with the registry.
-    let store = Origin::start(|seen| match seen.method.as_str() {
-        "HEAD" => Reply::Say(reply(403, &[("content-length", "0")], b"")),
+    let store = ScriptedServer::start(|seen| match seen.method.as_str() {
+        "HEAD" => ScriptedReply::Say(reply(403, &[("content-length", "0")], b"")),
         _ => serve(seen, BLOB, &[]),
     })
     .await;
     let to = store.url("/signed");
-    let front = Front::start(WhenRegistryDown::Seen, move |seen| {
+    let front = AuthorizerFixture::start(WhenRegistryDown::Seen, move |seen| {
         match seen.header("authorization") {
-            Some(_) => Reply::Say(reply(307, &[("location", &to)], b"")),
-            None => Reply::Say(reply(401, &[], b"")),
+            Some(_) => ScriptedReply::Say(reply(307, &[("location", &to)], b"")),
+            None => ScriptedReply::Say(reply(401, &[], b"")),
         }
     })
     .await;
@@ -513,13 +524,15 @@ async fn what_has_no_length_or_another_content_passes_through() {
         ],
     ] {
         let bytes = reply(200, headers, b"");
-        let front =
-            Front::start(WhenRegistryDown::Seen, move |_| Reply::Close(bytes.clone())).await;
+        let front = AuthorizerFixture::start(WhenRegistryDown::Seen, move |_| {
+            ScriptedReply::Close(bytes.clone())
+        })
+        .await;
         let verdict = front.ask(ALICE, "a", 'd').await;
         // The HTTP client already rejects a non-numeric length.
-        let broken = headers[0].1 == "ten" && matches!(verdict, Verdict::Unavailable(_));
+        let broken = headers[0].1 == "ten" && matches!(verdict, AccessVerdict::Unavailable(_));
         assert!(
-            broken || matches!(verdict, Verdict::PassThrough),
+            broken || matches!(verdict, AccessVerdict::PassThrough),
             "{headers:?} {verdict:?}"
         );
     }
@@ -528,8 +541,8 @@ async fn what_has_no_length_or_another_content_passes_through() {
 // S17
 #[tokio::test]
 async fn a_verdict_prints_no_secret() {
-    let front = Front::start(WhenRegistryDown::Seen, |_| {
-        Reply::Say(reply(
+    let front = AuthorizerFixture::start(WhenRegistryDown::Seen, |_| {
+        ScriptedReply::Say(reply(
             401,
             &[
                 ("set-cookie", "s3cret"),

@@ -12,11 +12,11 @@ use tokio::task::{AbortHandle, Id};
 use tokio::time::Instant;
 
 use super::is_loopback;
-use super::pulse::Pulse;
+use super::pulse::Activity;
 
 /// The connection limits of a port.
 #[derive(Clone, Copy, Debug)]
-pub struct Rules {
+pub struct ConnectionLimits {
     /// Maximum number of clients served at once. As many again can be queued; further ones wait in
     /// the kernel's backlog.
     pub places: usize,
@@ -24,7 +24,7 @@ pub struct Rules {
     /// many again can be queued; further connections are closed at once.
     pub per_address: usize,
     /// Returns since when a client has been idle. Idle clients are evicted when others are waiting.
-    pub idle: fn(&Pulse) -> Option<Instant>,
+    pub idle: fn(&Activity) -> Option<Instant>,
     /// How long a client must be idle before it can be evicted.
     pub patience: Duration,
     /// How long a client may stop reading before it is disconnected, even if no others are waiting.
@@ -33,9 +33,9 @@ pub struct Rules {
 
 /// The slots of a port. `C` is the connection type.
 #[derive(Debug)]
-pub(crate) struct Places<C> {
-    rules: Rules,
-    taken: HashMap<Id, Place>,
+pub(crate) struct ConnectionSlots<C> {
+    rules: ConnectionLimits,
+    taken: HashMap<Id, ConnectionSlot>,
     /// The number of occupied slots per address.
     shares: HashMap<IpAddr, usize>,
     waiting: VecDeque<(SocketAddr, C)>,
@@ -44,16 +44,16 @@ pub(crate) struct Places<C> {
 }
 
 #[derive(Debug)]
-struct Place {
+struct ConnectionSlot {
     client: IpAddr,
-    pulse: Pulse,
+    pulse: Activity,
     task: AbortHandle,
     /// Whether the task has been aborted.
     goes: bool,
 }
 
-impl<C> Places<C> {
-    pub(crate) fn new(rules: Rules) -> Self {
+impl<C> ConnectionSlots<C> {
+    pub(crate) fn new(rules: ConnectionLimits) -> Self {
         Self {
             rules,
             taken: HashMap::new(),
@@ -98,11 +98,11 @@ impl<C> Places<C> {
         self.waiting.remove(next)
     }
 
-    pub(crate) fn take(&mut self, client: IpAddr, pulse: Pulse, task: AbortHandle) {
+    pub(crate) fn take(&mut self, client: IpAddr, pulse: Activity, task: AbortHandle) {
         *self.shares.entry(client).or_default() += 1;
         self.taken.insert(
             task.id(),
-            Place {
+            ConnectionSlot {
                 client,
                 pulse,
                 task,
@@ -184,28 +184,28 @@ mod tests {
     use tokio::time::{advance, sleep_until};
 
     use super::*;
-    use crate::clients::pulse::Watched;
+    use crate::clients::pulse::WatchedConnection;
 
-    const RULES: Rules = Rules {
+    const RULES: ConnectionLimits = ConnectionLimits {
         places: 8,
         per_address: 6,
-        idle: Pulse::refuses,
+        idle: Activity::refuses,
         patience: Duration::from_secs(90),
         give_up: Duration::from_secs(1800),
     };
 
     /// A port with scripted clients.
-    struct Port {
-        places: Places<u32>,
+    struct TestPort {
+        places: ConnectionSlots<u32>,
         tasks: JoinSet<()>,
         /// The clients being served, in order of admission.
-        served: Vec<(u32, Id, Pulse)>,
+        served: Vec<(u32, Id, Activity)>,
     }
 
-    impl Port {
-        fn new(rules: Rules) -> Self {
+    impl TestPort {
+        fn new(rules: ConnectionLimits) -> Self {
             Self {
-                places: Places::new(rules),
+                places: ConnectionSlots::new(rules),
                 tasks: JoinSet::new(),
                 served: Vec::new(),
             }
@@ -222,7 +222,7 @@ mod tests {
 
         fn let_in(&mut self) {
             while let Some((address, client)) = self.places.next() {
-                let pulse = Watched::new((), RULES.give_up).pulse();
+                let pulse = WatchedConnection::new((), RULES.give_up).pulse();
                 let task = self.tasks.spawn(pending());
                 self.served.push((client, task.id(), pulse.clone()));
                 self.places.take(address.ip(), pulse, task);
@@ -259,7 +259,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_has_read_nothing_for_longest_goes_when_others_wait() {
-        let mut port = Port::new(RULES);
+        let mut port = TestPort::new(RULES);
         port.come("127.0.0.1", 0..8);
         let start = Instant::now();
         for at in [5, 2] {
@@ -288,7 +288,7 @@ mod tests {
     // S30
     #[tokio::test(start_paused = true)]
     async fn one_address_keeps_no_other_out() {
-        let mut port = Port::new(RULES);
+        let mut port = TestPort::new(RULES);
         port.come("10.0.0.1", 0..20);
         assert_eq!(
             port.served(),
@@ -310,8 +310,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn without_patience_who_comes_is_served_at_once() {
-        let mut port = Port::new(Rules {
-            idle: Pulse::silent,
+        let mut port = TestPort::new(ConnectionLimits {
+            idle: Activity::silent,
             patience: Duration::ZERO,
             ..RULES
         });

@@ -12,10 +12,10 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 /// The activity timestamps of a connection.
 #[derive(Clone, Debug)]
-pub struct Pulse(Arc<Mutex<Beat>>);
+pub struct Activity(Arc<Mutex<ActivityState>>);
 
 #[derive(Clone, Copy, Debug)]
-struct Beat {
+struct ActivityState {
     moved: Instant,
     /// Since when writes have been blocked.
     refuses: Option<Instant>,
@@ -23,9 +23,9 @@ struct Beat {
     leaves_all: Option<Instant>,
 }
 
-impl Pulse {
+impl Activity {
     pub(crate) fn new() -> Self {
-        Self(Arc::new(Mutex::new(Beat {
+        Self(Arc::new(Mutex::new(ActivityState {
             moved: Instant::now(),
             refuses: None,
             leaves_all: None,
@@ -39,7 +39,7 @@ impl Pulse {
 
     /// Returns since when the client has left pending data unread, or `None` if it is keeping up.
     pub(crate) fn refuses(&self) -> Option<Instant> {
-        let Beat {
+        let ActivityState {
             refuses,
             leaves_all,
             ..
@@ -75,25 +75,25 @@ impl Pulse {
 /// A connection that records its activity. Writes fail once the client has read nothing for too
 /// long.
 #[derive(Debug)]
-pub struct Watched<I> {
+pub struct WatchedConnection<I> {
     io: I,
-    pulse: Pulse,
+    pulse: Activity,
     give_up: Duration,
     /// Set at the first blocked write, and postponed if the client has read since.
     alarm: Option<Pin<Box<Sleep>>>,
 }
 
-impl<I> Watched<I> {
+impl<I> WatchedConnection<I> {
     pub(crate) fn new(io: I, give_up: Duration) -> Self {
         Self {
             io,
-            pulse: Pulse::new(),
+            pulse: Activity::new(),
             give_up,
             alarm: None,
         }
     }
 
-    pub(crate) fn pulse(&self) -> Pulse {
+    pub(crate) fn pulse(&self) -> Activity {
         self.pulse.clone()
     }
 
@@ -126,7 +126,7 @@ impl<I> Watched<I> {
     }
 }
 
-impl<I: AsyncRead + Unpin> AsyncRead for Watched<I> {
+impl<I: AsyncRead + Unpin> AsyncRead for WatchedConnection<I> {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -139,7 +139,7 @@ impl<I: AsyncRead + Unpin> AsyncRead for Watched<I> {
     }
 }
 
-impl<I: AsyncWrite + Unpin> AsyncWrite for Watched<I> {
+impl<I: AsyncWrite + Unpin> AsyncWrite for WatchedConnection<I> {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -186,7 +186,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn who_reads_nothing_is_given_up_and_who_reads_a_little_is_not() {
         let (near, mut far) = duplex(10);
-        let mut watched = Watched::new(near, GIVE_UP);
+        let mut watched = WatchedConnection::new(near, GIVE_UP);
         let (pulse, start) = (watched.pulse(), Instant::now());
         watched.write_all(&[0; 10]).await.unwrap();
         assert_eq!(pulse.refuses(), None);
@@ -209,7 +209,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn silence_without_anything_to_send_is_no_refusal() {
         let (near, _far) = duplex(10);
-        let mut watched = Watched::new(near, GIVE_UP);
+        let mut watched = WatchedConnection::new(near, GIVE_UP);
         let start = Instant::now();
         assert!(timeout(10 * GIVE_UP, watched.read_u8()).await.is_err());
         assert_eq!(

@@ -13,14 +13,14 @@ use tokio::time::Instant;
 use crate::body::{self, AnswerBody, BoxError};
 
 /// One file request.
-pub(crate) struct Call {
+pub(crate) struct FileCall {
     metrics: Arc<Metrics>,
     began: Instant,
     /// The failure to count if the request ends now, or `None` once the file has been sent.
     failure: Option<FileFailure>,
 }
 
-impl Call {
+impl FileCall {
     /// Counts a new request.
     pub(crate) fn begin(metrics: &Arc<Metrics>) -> Self {
         metrics.files.asked.inc();
@@ -43,7 +43,7 @@ impl Call {
             self.sent();
             return answer;
         }
-        answer.map(|body| body::streamed(Watched { body, call: self }))
+        answer.map(|body| body::streamed(FileCallBody { body, call: self }))
     }
 
     fn sent(&mut self) {
@@ -56,7 +56,7 @@ impl Call {
     }
 }
 
-impl Drop for Call {
+impl Drop for FileCall {
     fn drop(&mut self) {
         if let Some(failure) = self.failure {
             self.metrics.files.fail(failure);
@@ -64,12 +64,12 @@ impl Drop for Call {
     }
 }
 
-struct Watched {
+struct FileCallBody {
     body: AnswerBody,
-    call: Call,
+    call: FileCall,
 }
 
-impl Body for Watched {
+impl Body for FileCallBody {
     type Data = Bytes;
     type Error = BoxError;
 

@@ -9,7 +9,7 @@ use http::header::{
     ACCEPT_ENCODING, CACHE_CONTROL, ETAG, HeaderMap, HeaderName, HeaderValue, LAST_MODIFIED, VARY,
 };
 
-use super::Said;
+use super::FileHints;
 use super::signed::is_signature;
 use crate::claim;
 
@@ -21,11 +21,11 @@ const CONTEXT: &str = "darter: one version of a file";
 /// digest is ignored.
 pub(super) fn of(
     origin: &BlobOrigin,
-    said: &Said,
+    said: &FileHints,
     answer: &HeaderMap,
     length: Option<u64>,
 ) -> Option<TaskId> {
-    let directives = Directives::of(answer);
+    let directives = CacheDirectives::of(answer);
     if directives.any(&["no-store", "private"]) {
         return None;
     }
@@ -40,7 +40,7 @@ pub(super) fn of(
             .map_or(b"".as_slice(), HeaderValue::as_bytes),
         (Some(version), _) => version.as_bytes(),
     };
-    let mut name = Name(blake3::Hasher::new_derive_key(CONTEXT));
+    let mut name = NameHasher(blake3::Hasher::new_derive_key(CONTEXT));
     name.part(filtered(&origin.url.to_string(), &said.filter).as_bytes());
     name.part(said.identifier.as_bytes());
     name.part(version);
@@ -80,9 +80,9 @@ pub(super) fn of(
     Some(TaskId::file(*name.0.finalize().as_bytes()))
 }
 
-struct Name(blake3::Hasher);
+struct NameHasher(blake3::Hasher);
 
-impl Name {
+impl NameHasher {
     /// Adds a length-prefixed part, so that different lists of parts never hash alike.
     fn part(&mut self, part: &[u8]) {
         self.0
@@ -92,9 +92,9 @@ impl Name {
 }
 
 /// The directives of `Cache-Control`, without arguments.
-struct Directives(Vec<String>);
+struct CacheDirectives(Vec<String>);
 
-impl Directives {
+impl CacheDirectives {
     fn of(answer: &HeaderMap) -> Self {
         let name = |directive: String| {
             directive
@@ -188,10 +188,10 @@ mod tests {
     ) -> Option<TaskId> {
         let mut answer = headers(answer);
         answer.entry("etag").or_insert("\"1\"".parse().unwrap());
-        let said = Said {
+        let said = FileHints {
             filter: signed(),
             is_by_rule: true,
-            ..Said::default()
+            ..FileHints::default()
         };
         said_of(&said, url, client, &answer)
     }
@@ -201,7 +201,7 @@ mod tests {
     }
 
     fn said_of(
-        said: &Said,
+        said: &FileHints,
         url: &str,
         client: &[(&'static str, &'static str)],
         answer: &HeaderMap,
@@ -219,9 +219,9 @@ mod tests {
     #[test]
     fn a_digest_is_of_its_source_and_opens_nothing_elsewhere() {
         let digest = Digest::Sha256([7; 32]);
-        let said = |digest| Said {
+        let said = |digest| FileHints {
             digest: Some(digest),
-            ..Said::default()
+            ..FileHints::default()
         };
         let strong = headers(&[("etag", "\"1\"")]);
         let name = |url: &str, client: &[_], answer: &HeaderMap| {
@@ -254,7 +254,7 @@ mod tests {
     #[test]
     fn a_url_that_looks_signed_is_no_plain_one() {
         let answer = headers(&[("etag", "\"1\"")]);
-        let name = |url: &str| said_of(&Said::default(), url, &[], &answer).unwrap();
+        let name = |url: &str| said_of(&FileHints::default(), url, &[], &answer).unwrap();
         let signed = name("https://files.example/get?sv=1&sr=public&sig=1");
         assert_ne!(signed, name("https://files.example/get"));
         assert_eq!(
@@ -268,10 +268,10 @@ mod tests {
         let answer = headers(&[("etag", "\"1\"")]);
         let said = |filter: &[&str], is_by_rule| {
             let filter = filter.iter().map(|name| (*name).to_owned()).collect();
-            let said = Said {
+            let said = FileHints {
                 filter,
                 is_by_rule,
-                ..Said::default()
+                ..FileHints::default()
             };
             said_of(
                 &said,
@@ -281,7 +281,7 @@ mod tests {
             )
         };
         let plain = said_of(
-            &Said::default(),
+            &FileHints::default(),
             "https://files.example/get?file=private",
             &[],
             &answer,

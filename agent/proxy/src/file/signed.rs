@@ -5,7 +5,7 @@
 //! access.
 
 /// A URL signing scheme.
-struct Scheme {
+struct SigningScheme {
     /// A URL uses this scheme if it has all of these parameters.
     marks: &'static [&'static str],
     /// Parameters that belong to the signature.
@@ -16,18 +16,18 @@ struct Scheme {
 
 /// The schemes of S3 and Google Cloud Storage (versions 4 and 2), CloudFront, and Azure's shared
 /// access signatures, in lower case.
-const SCHEMES: [Scheme; 5] = [
-    Scheme {
+const SCHEMES: [SigningScheme; 5] = [
+    SigningScheme {
         marks: &["x-amz-signature", "x-amz-date"],
         names: &[],
         prefix: Some("x-amz-"),
     },
-    Scheme {
+    SigningScheme {
         marks: &["x-goog-signature", "x-goog-date"],
         names: &[],
         prefix: Some("x-goog-"),
     },
-    Scheme {
+    SigningScheme {
         marks: &["signature", "expires"],
         names: &[
             "signature",
@@ -38,12 +38,12 @@ const SCHEMES: [Scheme; 5] = [
         ],
         prefix: None,
     },
-    Scheme {
+    SigningScheme {
         marks: &["signature", "policy", "key-pair-id"],
         names: &["signature", "policy", "key-pair-id", "expires"],
         prefix: None,
     },
-    Scheme {
+    SigningScheme {
         marks: &["sig", "sv", "sr"],
         names: &[
             "sig", "sv", "sr", "sp", "st", "se", "sip", "spr", "si", "sdd", "skoid", "sktid",

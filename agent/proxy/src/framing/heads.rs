@@ -30,7 +30,7 @@ impl FramedTwice {
 
 /// Wraps a connection to inspect its request heads.
 pub(crate) fn watch<I: AsyncRead>(io: I) -> (InspectReader<I, impl FnMut(&[u8])>, FramedTwice) {
-    let mut watcher = Watcher::new();
+    let mut watcher = HeadScanner::new();
     let twice = watcher.twice.clone();
     (
         InspectReader::new(io, move |bytes: &[u8]| watcher.see(bytes)),
@@ -38,13 +38,13 @@ pub(crate) fn watch<I: AsyncRead>(io: I) -> (InspectReader<I, impl FnMut(&[u8])>
     )
 }
 
-struct Watcher {
-    next: Next,
+struct HeadScanner {
+    next: ScanState,
     twice: FramedTwice,
 }
 
 /// The role of the next byte.
-enum Next {
+enum ScanState {
     /// A head, with the bytes received so far.
     Head(Vec<u8>),
     /// A body, with the number of bytes remaining.
@@ -54,10 +54,10 @@ enum Next {
     Unwatched,
 }
 
-impl Watcher {
+impl HeadScanner {
     fn new() -> Self {
         Self {
-            next: Next::Head(Vec::new()),
+            next: ScanState::Head(Vec::new()),
             twice: FramedTwice::default(),
         }
     }
@@ -65,18 +65,18 @@ impl Watcher {
     fn see(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             match &mut self.next {
-                Next::Unwatched => return,
-                Next::Body(left) => {
+                ScanState::Unwatched => return,
+                ScanState::Body(left) => {
                     let here = usize::try_from(*left)
                         .unwrap_or(usize::MAX)
                         .min(bytes.len());
                     *left -= here as u64;
                     bytes = &bytes[here..];
                     if *left == 0 {
-                        self.next = Next::Head(Vec::new());
+                        self.next = ScanState::Head(Vec::new());
                     }
                 }
-                Next::Head(head) => {
+                ScanState::Head(head) => {
                     let before = head.len();
                     let fits = bytes.len().min(HEADER_BYTES_MAX - before);
                     head.extend_from_slice(&bytes[..fits]);
@@ -84,21 +84,21 @@ impl Watcher {
                     let read = if bytes[..fits].contains(&b'\n') {
                         read(head)
                     } else {
-                        Read::Partial
+                        ParsedHead::Partial
                     };
                     match read {
-                        Read::Partial if head.len() < HEADER_BYTES_MAX => return,
+                        ParsedHead::Partial if head.len() < HEADER_BYTES_MAX => return,
                         // The library rejects longer heads.
-                        Read::Partial => self.next = Next::Unwatched,
-                        Read::Whole { length, next } => {
+                        ParsedHead::Partial => self.next = ScanState::Unwatched,
+                        ParsedHead::Whole { length, next } => {
                             bytes = bytes
                                 .get(length.saturating_sub(before)..)
                                 .unwrap_or_default();
                             self.next = next;
                         }
-                        Read::Twice => {
+                        ParsedHead::Twice => {
                             self.twice.0.store(true, Ordering::Relaxed);
-                            self.next = Next::Unwatched;
+                            self.next = ScanState::Unwatched;
                         }
                     }
                 }
@@ -108,28 +108,28 @@ impl Watcher {
 }
 
 /// The result of parsing a head.
-enum Read {
+enum ParsedHead {
     Partial,
     /// A complete head of `length` bytes, followed by `next`.
     Whole {
         length: usize,
-        next: Next,
+        next: ScanState,
     },
     /// A head with both a length and a transfer coding.
     Twice,
 }
 
 /// Parses a head with the same parser that the library uses.
-fn read(bytes: &[u8]) -> Read {
+fn read(bytes: &[u8]) -> ParsedHead {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut request = httparse::Request::new(&mut headers);
     let length = match request.parse(bytes) {
         Ok(httparse::Status::Complete(length)) => length,
-        Ok(httparse::Status::Partial) => return Read::Partial,
+        Ok(httparse::Status::Partial) => return ParsedHead::Partial,
         Err(_) => {
-            return Read::Whole {
+            return ParsedHead::Whole {
                 length: bytes.len(),
-                next: Next::Unwatched,
+                next: ScanState::Unwatched,
             };
         }
     };
@@ -142,13 +142,13 @@ fn read(bytes: &[u8]) -> Read {
         .iter()
         .filter(|header| header.name.eq_ignore_ascii_case(CONTENT_LENGTH.as_str()));
     let next = match (coded, lengths.next()) {
-        (true, Some(_)) => return Read::Twice,
-        (true, None) => Next::Unwatched,
-        (false, None) => Next::Head(Vec::new()),
+        (true, Some(_)) => return ParsedHead::Twice,
+        (true, None) => ScanState::Unwatched,
+        (false, None) => ScanState::Head(Vec::new()),
         // The library rejects conflicting and non-numeric lengths.
-        (false, Some(length)) => number(length.value).map_or(Next::Unwatched, Next::Body),
+        (false, Some(length)) => number(length.value).map_or(ScanState::Unwatched, ScanState::Body),
     };
-    Read::Whole { length, next }
+    ParsedHead::Whole { length, next }
 }
 
 /// Accepts only digits; `parse` would also accept a sign.
@@ -167,7 +167,7 @@ mod tests {
 
     /// Feeds `text` to a watcher in chunks of `step` bytes and returns its flag.
     fn seen(text: &str, step: usize) -> bool {
-        let mut watcher = Watcher::new();
+        let mut watcher = HeadScanner::new();
         text.as_bytes()
             .chunks(step)
             .for_each(|part| watcher.see(part));
@@ -216,11 +216,13 @@ mod tests {
 
     #[test]
     fn a_body_is_not_kept() {
-        let mut watcher = Watcher::new();
+        let mut watcher = HeadScanner::new();
         watcher.see(b"POST / HTTP/1.1\r\ncontent-length: 10000000000\r\n\r\n");
         for _ in 0..1000 {
             watcher.see(&[b'x'; 1 << 16]);
         }
-        assert!(matches!(watcher.next, Next::Body(left) if left == 10_000_000_000 - (1000 << 16)));
+        assert!(
+            matches!(watcher.next, ScanState::Body(left) if left == 10_000_000_000 - (1000 << 16))
+        );
     }
 }

@@ -18,9 +18,9 @@ const LOG_EVERY: Duration = Duration::from_secs(60);
 const HOSTS_MAX: NonZeroUsize = NonZeroUsize::new(100).unwrap();
 
 /// The time of the last warning for each host.
-pub(super) struct Distrust(Mutex<LruCache<Endpoint, Instant>>);
+pub(super) struct DistrustWarnings(Mutex<LruCache<Endpoint, Instant>>);
 
-impl Distrust {
+impl DistrustWarnings {
     pub(super) fn new() -> Self {
         Self(Mutex::new(LruCache::new(HOSTS_MAX)))
     }
@@ -52,7 +52,7 @@ mod tests {
 
     #[test]
     fn it_is_said_once_a_minute_for_each_host() {
-        let distrust = Distrust::new();
+        let distrust = DistrustWarnings::new();
         let [first, second] =
             ["a.example:443", "b.example:5000"].map(|host| Endpoint::parse(host, None).unwrap());
         let start = Instant::now();

@@ -13,7 +13,7 @@ use rcgen::{
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::tls::{Identity, Pair, TlsError};
+use crate::tls::{CertificatePair, ServerIdentity, TlsError};
 
 /// Lifetime of a leaf. It limits the damage from a stolen one.
 const LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
@@ -50,7 +50,7 @@ pub enum LeafError {
 }
 
 /// A CA that mints leaves.
-pub(super) struct Authority {
+pub(super) struct LeafIssuer {
     issuer: Issuer<'static, KeyPair>,
     chain: Vec<CertificateDer<'static>>,
     /// The key of all leaves, generated at startup and never stored. It is used in every handshake,
@@ -60,13 +60,13 @@ pub(super) struct Authority {
 }
 
 struct Leaf {
-    identity: Identity,
+    identity: ServerIdentity,
     expires: SystemTime,
 }
 
-impl Authority {
+impl LeafIssuer {
     /// Returns the CA, or `None` if the certificate may not issue others.
-    pub(super) fn new(pair: &Pair) -> Result<Option<Self>, LeafError> {
+    pub(super) fn new(pair: &CertificatePair) -> Result<Option<Self>, LeafError> {
         let first = pair.chain.first().ok_or(LeafError::Certificate)?;
         let (_, certificate) =
             X509Certificate::from_der(first).map_err(|_| LeafError::Certificate)?;
@@ -89,7 +89,7 @@ impl Authority {
 
     /// Returns a cached or newly minted leaf for `host`, which is a name or an address without
     /// brackets.
-    pub(super) fn leaf(&self, host: &str, now: SystemTime) -> Result<Identity, LeafError> {
+    pub(super) fn leaf(&self, host: &str, now: SystemTime) -> Result<ServerIdentity, LeafError> {
         // Minting is quick and synchronous. Holding the lock lets concurrent handshakes share one
         // leaf.
         let mut leaves = lock(&self.leaves);
@@ -116,7 +116,7 @@ impl Authority {
         host: &str,
         now: SystemTime,
         expires: SystemTime,
-    ) -> Result<Identity, LeafError> {
+    ) -> Result<ServerIdentity, LeafError> {
         // An address becomes an IP name, everything else a DNS name.
         let mut params = CertificateParams::new([host.to_owned()]).map_err(LeafError::Mint)?;
         // Clients use only the alternative name. Omit the common name: GnuTLS treats it as a host
@@ -137,7 +137,7 @@ impl Authority {
         let mut chain = vec![leaf.der().clone()];
         chain.extend(self.chain.iter().cloned());
         let key = PrivatePkcs8KeyDer::from(self.leaf_key.serialize_der()).into();
-        Identity::inside(Pair { chain, key }).map_err(LeafError::Unusable)
+        ServerIdentity::inside(CertificatePair { chain, key }).map_err(LeafError::Unusable)
     }
 }
 
@@ -147,10 +147,10 @@ mod tests {
     use super::*;
     use rcgen::BasicConstraints;
 
-    fn ca(key: &KeyPair) -> Pair {
+    fn ca(key: &KeyPair) -> CertificatePair {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        Pair {
+        CertificatePair {
             chain: vec![params.self_signed(key).unwrap().into()],
             key: key.serialize_der().try_into().unwrap(),
         }
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn a_leaf_is_used_again_until_it_is_about_to_expire() {
-        let authority = Authority::new(&ca(&KeyPair::generate().unwrap()))
+        let authority = LeafIssuer::new(&ca(&KeyPair::generate().unwrap()))
             .unwrap()
             .unwrap();
         let now = SystemTime::now();
@@ -179,7 +179,7 @@ mod tests {
     /// Checks the median, so that a busy machine does not fail the test.
     #[test]
     fn a_leaf_is_minted_within_five_milliseconds() {
-        let authority = Authority::new(&ca(&KeyPair::generate().unwrap()))
+        let authority = LeafIssuer::new(&ca(&KeyPair::generate().unwrap()))
             .unwrap()
             .unwrap();
         let now = SystemTime::now();
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn the_cache_of_leaves_is_bounded() {
-        let authority = Authority::new(&ca(&KeyPair::generate().unwrap()))
+        let authority = LeafIssuer::new(&ca(&KeyPair::generate().unwrap()))
             .unwrap()
             .unwrap();
         let now = SystemTime::now();
@@ -219,23 +219,23 @@ mod tests {
             .unwrap()
             .self_signed(&key)
             .unwrap();
-        let plain = Pair {
+        let plain = CertificatePair {
             chain: vec![plain.into()],
             key: key.serialize_der().try_into().unwrap(),
         };
-        assert!(Authority::new(&plain).unwrap().is_none());
+        assert!(LeafIssuer::new(&plain).unwrap().is_none());
         let mut other = ca(&key);
         other.key = KeyPair::generate()
             .unwrap()
             .serialize_der()
             .try_into()
             .unwrap();
-        assert!(matches!(Authority::new(&other), Err(LeafError::OtherKey)));
+        assert!(matches!(LeafIssuer::new(&other), Err(LeafError::OtherKey)));
         other.key = PrivatePkcs8KeyDer::from(b"nonsense".to_vec()).into();
-        assert!(matches!(Authority::new(&other), Err(LeafError::Key(_))));
+        assert!(matches!(LeafIssuer::new(&other), Err(LeafError::Key(_))));
         other.chain = vec![b"nonsense".to_vec().into()];
         assert!(matches!(
-            Authority::new(&other),
+            LeafIssuer::new(&other),
             Err(LeafError::Certificate)
         ));
     }

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::BYTES_MAX;
 use crate::Proxy;
 use crate::body::{self, AnswerBody};
-use crate::pass::Read;
+use crate::pass::BufferedResponse;
 use crate::respond::Refusal;
 
 /// The key of the hint in an entry.
@@ -31,8 +31,8 @@ impl Proxy {
         request: Request<ProxyBody>,
     ) -> Result<Response<AnswerBody>, Refusal> {
         let mut answer = match self.read(request, LISTING_BYTES_MAX).await? {
-            Read::Whole(answer) => answer,
-            Read::More(answer) => return Ok(answer),
+            BufferedResponse::Whole(answer) => answer,
+            BufferedResponse::More(answer) => return Ok(answer),
         };
         if let Some(plain) = without_hints(answer.body()) {
             answer.headers_mut().remove(ETAG);

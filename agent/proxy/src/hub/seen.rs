@@ -12,7 +12,7 @@ use http::request::Parts;
 use lru::LruCache;
 use tokio::time::Instant;
 
-use super::{File, repository};
+use super::{HubFile, repository};
 
 /// Lifetime of a grant, the same as for blobs.
 const YES_TIME: Duration = Duration::from_secs(60);
@@ -24,27 +24,27 @@ const OUTAGE_TIME: Duration = Duration::from_secs(24 * 3600);
 const FILES_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
 /// A URL and the client's credentials.
-type Question = (String, Credential);
+type HubFileKey = (String, Credential);
 
 #[derive(Debug)]
-pub(super) struct Seen(Mutex<LruCache<Question, (File, Instant)>>);
+pub(super) struct HubFileCache(Mutex<LruCache<HubFileKey, (HubFile, Instant)>>);
 
-impl Seen {
+impl HubFileCache {
     pub(super) fn new() -> Self {
         Self(Mutex::new(LruCache::new(FILES_MAX)))
     }
 
     /// Returns the metadata that the hub sent for this client within the last minute.
-    pub(super) fn lately(&self, head: &Parts) -> Option<File> {
+    pub(super) fn lately(&self, head: &Parts) -> Option<HubFile> {
         self.within(head, YES_TIME)
     }
 
     /// Returns the metadata that the hub sent for this client within the last day.
-    pub(super) fn while_down(&self, head: &Parts) -> Option<File> {
+    pub(super) fn while_down(&self, head: &Parts) -> Option<HubFile> {
         self.within(head, OUTAGE_TIME)
     }
 
-    pub(super) fn note(&self, head: &Parts, file: File) {
+    pub(super) fn note(&self, head: &Parts, file: HubFile) {
         lock(&self.0).put(question(head), (file, Instant::now()));
     }
 
@@ -58,7 +58,7 @@ impl Seen {
                 seen.pop(&refused);
             }
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-                let is_covered = |(url, credential): &&Question| {
+                let is_covered = |(url, credential): &&HubFileKey| {
                     *credential == refused.1 && repository(url) == repository(&refused.0)
                 };
                 let known = seen.iter().map(|(question, _)| question);
@@ -70,13 +70,13 @@ impl Seen {
         }
     }
 
-    fn within(&self, head: &Parts, time: Duration) -> Option<File> {
+    fn within(&self, head: &Parts, time: Duration) -> Option<HubFile> {
         let mut seen = lock(&self.0);
         let (file, since) = seen.get(&question(head))?;
         (since.elapsed() < time).then(|| file.clone())
     }
 }
 
-fn question(head: &Parts) -> Question {
+fn question(head: &Parts) -> HubFileKey {
     (head.uri.to_string(), Credential::named(&head.headers))
 }

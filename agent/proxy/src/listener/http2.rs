@@ -19,8 +19,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::unread::Answers;
-use super::{Arrival, BUFFER_BYTES_MAX, CLOSE_TIMEOUT, HEADERS_TIMEOUT, IDLE_TIMEOUT};
+use super::unread::ResponseTracker;
+use super::{BUFFER_BYTES_MAX, CLOSE_TIMEOUT, ConnectionInfo, HEADERS_TIMEOUT, IDLE_TIMEOUT};
 use crate::Proxy;
 use crate::framing::{HEADER_BYTES_MAX, join_cookies};
 
@@ -51,12 +51,12 @@ impl Proxy {
     pub(crate) async fn streams<I>(
         self: &Arc<Self>,
         io: I,
-        arrival: Arrival,
+        arrival: ConnectionInfo,
         stop: &CancellationToken,
     ) where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let answers = Answers::new(arrival.pulse.clone());
+        let answers = ResponseTracker::new(arrival.pulse.clone());
         let arrival = Arc::new(arrival);
         let service = service_fn(|mut request: Request<Incoming>| {
             let (proxy, arrival, answers) =
@@ -157,7 +157,7 @@ where
         };
         let mut tasks = lock(&tasks);
         while tasks.try_join_next().is_some() {}
-        let open = Open::new(self.open.clone());
+        let open = OpenRequestGuard::new(self.open.clone());
         let turns = self.turns.clone();
         tasks.spawn(async move {
             let _open = open;
@@ -169,16 +169,16 @@ where
 }
 
 /// Counts as an open request until it is dropped.
-struct Open(Arc<watch::Sender<usize>>);
+struct OpenRequestGuard(Arc<watch::Sender<usize>>);
 
-impl Open {
+impl OpenRequestGuard {
     fn new(open: Arc<watch::Sender<usize>>) -> Self {
         open.send_modify(|open| *open += 1);
         Self(open)
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenRequestGuard {
     fn drop(&mut self) {
         self.0.send_modify(|open| *open -= 1);
     }

@@ -11,24 +11,24 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 
 use super::PLACES;
-use crate::clients::pulse::Pulse;
+use crate::clients::pulse::Activity;
 
 /// The responses of one connection.
 #[derive(Clone)]
-pub(super) struct Answers {
-    count: Arc<Mutex<Count>>,
-    pulse: Pulse,
+pub(super) struct ResponseTracker {
+    count: Arc<Mutex<ResponseCounts>>,
+    pulse: Activity,
 }
 
 #[derive(Default)]
-struct Count {
+struct ResponseCounts {
     open: usize,
     /// Responses whose latest frame the client has not read yet.
     unread: usize,
 }
 
-impl Answers {
-    pub(super) fn new(pulse: Pulse) -> Self {
+impl ResponseTracker {
+    pub(super) fn new(pulse: Activity) -> Self {
         Self {
             count: Arc::default(),
             pulse,
@@ -36,15 +36,15 @@ impl Answers {
     }
 
     /// Counts a response until the returned value is dropped.
-    pub(super) fn begin(&self) -> Answer {
+    pub(super) fn begin(&self) -> ResponseGuard {
         self.change(|count| count.open += 1);
-        Answer {
+        ResponseGuard {
             of: self.clone(),
             unread: false,
         }
     }
 
-    fn change(&self, change: impl FnOnce(&mut Count)) {
+    fn change(&self, change: impl FnOnce(&mut ResponseCounts)) {
         let mut count = lock(&self.count);
         change(&mut count);
         self.pulse
@@ -69,12 +69,12 @@ impl Answers {
 }
 
 /// One open response.
-pub(super) struct Answer {
-    of: Answers,
+pub(super) struct ResponseGuard {
+    of: ResponseTracker,
     unread: bool,
 }
 
-impl Answer {
+impl ResponseGuard {
     fn is_unread(&mut self, unread: bool) {
         if unread != self.unread {
             self.unread = unread;
@@ -89,12 +89,12 @@ impl Answer {
     }
 
     /// Wraps the response body to track reads.
-    pub(super) fn of<B>(self, body: B) -> Followed<B> {
-        Followed { body, answer: self }
+    pub(super) fn of<B>(self, body: B) -> TrackedBody<B> {
+        TrackedBody { body, answer: self }
     }
 }
 
-impl Drop for Answer {
+impl Drop for ResponseGuard {
     fn drop(&mut self) {
         self.is_unread(false);
         self.of.change(|count| count.open -= 1);
@@ -102,12 +102,12 @@ impl Drop for Answer {
 }
 
 /// A tracked body. It is polled only when the client can accept more data.
-pub(super) struct Followed<B> {
+pub(super) struct TrackedBody<B> {
     body: B,
-    answer: Answer,
+    answer: ResponseGuard,
 }
 
-impl<B: Body + Unpin> Body for Followed<B> {
+impl<B: Body + Unpin> Body for TrackedBody<B> {
     type Data = B::Data;
     type Error = B::Error;
 
@@ -143,13 +143,13 @@ mod tests {
 
     use super::*;
 
-    fn body(answers: &Answers) -> Followed<Full<Bytes>> {
+    fn body(answers: &ResponseTracker) -> TrackedBody<Full<Bytes>> {
         answers.begin().of(Full::new(Bytes::from("a")))
     }
 
     #[tokio::test(start_paused = true)]
     async fn who_reads_one_of_its_answers_is_no_idler() {
-        let answers = Answers::new(Pulse::new());
+        let answers = ResponseTracker::new(Activity::new());
         let (mut one, mut other) = (body(&answers), body(&answers));
         // There is nothing to read yet.
         assert_eq!(answers.pulse.refuses(), None);
@@ -168,7 +168,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn who_reads_nothing_is_given_up_where_others_wait() {
         for (turns, seconds) in [(0, 90), (1, 30 * 60)] {
-            let answers = Answers::new(Pulse::new());
+            let answers = ResponseTracker::new(Activity::new());
             let mut unread = body(&answers);
             unread.frame().await.unwrap().unwrap();
             let start = Instant::now();
@@ -179,7 +179,7 @@ mod tests {
                 start.elapsed()
             );
         }
-        let answers = Answers::new(Pulse::new());
+        let answers = ResponseTracker::new(Activity::new());
         let reads = answers.given_up(&Semaphore::new(0)).now_or_never();
         advance(Duration::from_secs(3600)).await;
         assert!(

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use bytes::Bytes;
 use darter_common::metrics::{FallbackLabel, FallbackReason};
 use darter_exchange::pull::PullError;
-use darter_testing::{Reply, reply};
+use darter_testing::{ScriptedReply, reply};
 use darter_tracker::Digest;
 use http::StatusCode;
 use http_body_util::BodyExt;
@@ -14,8 +14,8 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::support::{
-    BLOB, HELLO, PATIENCE, Registry, Setup, Swarm, answer, blob_bytes, blob_path, hello, mirrored,
-    request,
+    BLOB, HELLO, PATIENCE, ProxySetup, RecordingRegistry, SwarmBehaviour, answer, blob_bytes,
+    blob_path, hello, mirrored, request,
 };
 
 /// Returns the path of the registry's blob.
@@ -28,10 +28,10 @@ fn hello_path() -> String {
 
 #[tokio::test]
 async fn a_blob_is_answered_as_the_registry_would() {
-    let registry = Registry::start(None, hello).await;
-    let proxy = Setup {
+    let registry = RecordingRegistry::start(None, hello).await;
+    let proxy = ProxySetup {
         granted: false,
-        ..Setup::of(&registry)
+        ..ProxySetup::of(&registry)
     }
     .start()
     .await;
@@ -183,14 +183,18 @@ async fn several_ranges_come_in_one_answer_or_are_to_be_asked_for_singly() {
         proxy.get(&blob_path(), &[("range", &many)]).await.0.status,
         StatusCode::BAD_REQUEST
     );
-    for (granted, swarm) in [(false, Swarm::Gives), (true, Swarm::FailsToOpen)] {
-        let encoded =
-            |seen: &_| Reply::Say(answer(seen, 200, &[("content-encoding", "gzip")], HELLO));
-        let registry = Registry::start(None, encoded).await;
-        let proxy = Setup {
+    for (granted, swarm) in [
+        (false, SwarmBehaviour::Gives),
+        (true, SwarmBehaviour::FailsToOpen),
+    ] {
+        let encoded = |seen: &_| {
+            ScriptedReply::Say(answer(seen, 200, &[("content-encoding", "gzip")], HELLO))
+        };
+        let registry = RecordingRegistry::start(None, encoded).await;
+        let proxy = ProxySetup {
             granted,
             swarm,
-            ..Setup::of(&registry)
+            ..ProxySetup::of(&registry)
         }
         .start()
         .await;
@@ -211,17 +215,17 @@ async fn several_ranges_come_in_one_answer_or_are_to_be_asked_for_singly() {
 #[tokio::test]
 async fn a_refused_client_gets_the_registrys_own_words() {
     const BEARER: &str = "Bearer realm=\"https://auth.example/token\"";
-    let registry = Registry::start(None, |seen| {
+    let registry = RecordingRegistry::start(None, |seen| {
         let headers = [
             ("www-authenticate", BEARER),
             ("content-type", "application/json"),
         ];
-        Reply::Say(answer(seen, 401, &headers, b"{\"errors\":[]}"))
+        ScriptedReply::Say(answer(seen, 401, &headers, b"{\"errors\":[]}"))
     })
     .await;
-    let proxy = Setup {
+    let proxy = ProxySetup {
         granted: false,
-        ..Setup::of(&registry)
+        ..ProxySetup::of(&registry)
     }
     .start()
     .await;
@@ -237,10 +241,11 @@ async fn a_refused_client_gets_the_registrys_own_words() {
     }
     assert_eq!((proxy.opened(), proxy.metrics.client_bytes.get()), (0, 0));
 
-    let registry = Registry::start(None, |_| Reply::Say(reply(500, &[], b""))).await;
-    let proxy = Setup {
+    let registry =
+        RecordingRegistry::start(None, |_| ScriptedReply::Say(reply(500, &[], b""))).await;
+    let proxy = ProxySetup {
         granted: false,
-        ..Setup::of(&registry)
+        ..ProxySetup::of(&registry)
     }
     .start()
     .await;
@@ -257,14 +262,14 @@ async fn blobs_without_length_or_bytes_pass_through() {
         &[("content-length", "0")][..],
         &[("content-length", "17"), ("content-encoding", "gzip")],
     ] {
-        let registry = Registry::start(None, move |seen| match seen.method.as_str() {
-            "HEAD" => Reply::Say(reply(200, said, b"")),
+        let registry = RecordingRegistry::start(None, move |seen| match seen.method.as_str() {
+            "HEAD" => ScriptedReply::Say(reply(200, said, b"")),
             _ => hello(seen),
         })
         .await;
-        let proxy = Setup {
+        let proxy = ProxySetup {
             granted: false,
-            ..Setup::of(&registry)
+            ..ProxySetup::of(&registry)
         }
         .start()
         .await;
@@ -286,11 +291,15 @@ async fn blobs_without_length_or_bytes_pass_through() {
 
 #[tokio::test]
 async fn the_registry_delivers_when_the_swarm_does_not_begin() {
-    let registry = Registry::start(None, hello).await;
-    for swarm in [Swarm::FailsToOpen, Swarm::FailsAtFirst, Swarm::EndsAtFirst] {
-        let proxy = Setup {
+    let registry = RecordingRegistry::start(None, hello).await;
+    for swarm in [
+        SwarmBehaviour::FailsToOpen,
+        SwarmBehaviour::FailsAtFirst,
+        SwarmBehaviour::EndsAtFirst,
+    ] {
+        let proxy = ProxySetup {
             swarm,
-            ..Setup::of(&registry)
+            ..ProxySetup::of(&registry)
         }
         .start()
         .await;
@@ -313,16 +322,17 @@ async fn the_registry_delivers_when_the_swarm_does_not_begin() {
 /// stargz takes a 206 to mean that this URL has the blob, and fails on a later redirect.
 #[tokio::test]
 async fn a_part_comes_without_a_redirect_also_from_the_registry() {
-    let storage = Registry::start(None, |seen| {
+    let storage = RecordingRegistry::start(None, |seen| {
         assert!(seen.range().is_some());
-        Reply::Say(reply(206, &[], b"ab"))
+        ScriptedReply::Say(reply(206, &[], b"ab"))
     })
     .await;
-    let moved = |_: &_| Reply::Say(reply(307, &[("location", "http://storage.example/x")], b""));
-    let registry = Registry::start(None, moved).await;
-    let mut setup = Setup {
-        swarm: Swarm::FailsToOpen,
-        ..Setup::of(&registry)
+    let moved =
+        |_: &_| ScriptedReply::Say(reply(307, &[("location", "http://storage.example/x")], b""));
+    let registry = RecordingRegistry::start(None, moved).await;
+    let mut setup = ProxySetup {
+        swarm: SwarmBehaviour::FailsToOpen,
+        ..ProxySetup::of(&registry)
     };
     setup
         .hosts
@@ -352,10 +362,10 @@ async fn a_part_comes_without_a_redirect_also_from_the_registry() {
 // A fallback to the registry would send the wrong bytes unchecked.
 #[tokio::test]
 async fn the_registry_does_not_deliver_what_is_known_to_be_wrong() {
-    let registry = Registry::start(None, hello).await;
-    let proxy = Setup {
-        swarm: Swarm::IsWrong,
-        ..Setup::of(&registry)
+    let registry = RecordingRegistry::start(None, hello).await;
+    let proxy = ProxySetup {
+        swarm: SwarmBehaviour::IsWrong,
+        ..ProxySetup::of(&registry)
     }
     .start()
     .await;
@@ -368,13 +378,13 @@ async fn the_registry_does_not_deliver_what_is_known_to_be_wrong() {
 
 #[tokio::test]
 async fn a_failure_midway_cuts_the_connection() {
-    let registry = Registry::start(None, hello).await;
+    let registry = RecordingRegistry::start(None, hello).await;
     for failure in [
         Some(Err(PullError::Stopping)),
         None,
         Some(Ok(Bytes::from(vec![2; 1001]))),
     ] {
-        let (proxy, give) = Setup::of(&registry).start_slow().await;
+        let (proxy, give) = ProxySetup::of(&registry).start_slow().await;
         let answer = proxy.send(request("GET", &blob_path(), &[])).await;
         assert_eq!(
             (
@@ -401,8 +411,8 @@ async fn a_failure_midway_cuts_the_connection() {
 
 #[tokio::test]
 async fn bytes_reach_the_client_while_others_are_awaited() {
-    let registry = Registry::start(None, hello).await;
-    let (proxy, give) = Setup::of(&registry).start_slow().await;
+    let registry = RecordingRegistry::start(None, hello).await;
+    let (proxy, give) = ProxySetup::of(&registry).start_slow().await;
     let mut body = proxy
         .send(request("GET", &blob_path(), &[]))
         .await
@@ -427,11 +437,11 @@ async fn bytes_reach_the_client_while_others_are_awaited() {
 
 #[tokio::test(start_paused = true)]
 async fn headers_do_not_wait_for_bytes_for_ever() {
-    let registry = Registry::start(None, hello).await;
+    let registry = RecordingRegistry::start(None, hello).await;
     let (give, given) = mpsc::channel(2);
-    let proxy = Setup {
-        swarm: Swarm::Waits(Mutex::new(Some(given))),
-        ..Setup::of(&registry)
+    let proxy = ProxySetup {
+        swarm: SwarmBehaviour::Waits(Mutex::new(Some(given))),
+        ..ProxySetup::of(&registry)
     }
     .start()
     .await;

@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_testing::Reply;
+use darter_testing::ScriptedReply;
 use http_body_util::BodyExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use super::support::{
-    PATIENCE, Registry, Setup, TestCa, answer, blob_path, exchange, hello, mirror_of, mirrored,
-    request, server_name, tls_client, trusting,
+    PATIENCE, ProxySetup, RecordingRegistry, TestCa, answer, blob_path, exchange, hello, mirror_of,
+    mirrored, request, server_name, tls_client, trusting,
 };
-use crate::{Proxy, ProxyError, Settings};
+use crate::{Proxy, ProxyError, ProxySettings};
 
 /// Sends raw bytes and reads until the proxy closes the connection.
 async fn raw(stream: &mut TcpStream, bytes: &[u8]) -> String {
@@ -108,11 +108,11 @@ async fn a_client_that_stops_in_its_request_is_given_up() {
 #[tokio::test(start_paused = true)]
 async fn a_client_that_reads_nothing_is_given_up_at_last() {
     const LENGTH: usize = 64 << 20;
-    let registry = Registry::start(None, |seen| {
-        Reply::Say(answer(seen, 200, &[], &vec![0; LENGTH]))
+    let registry = RecordingRegistry::start(None, |seen| {
+        ScriptedReply::Say(answer(seen, 200, &[], &vec![0; LENGTH]))
     })
     .await;
-    let proxy = Setup::of(&registry).start().await;
+    let proxy = ProxySetup::of(&registry).start().await;
     let mut stops = proxy.dial().await;
     stops
         .write_all(b"GET http://registry.example/x HTTP/1.1\r\nhost: registry.example\r\n\r\n")
@@ -135,8 +135,8 @@ async fn a_client_that_reads_nothing_is_given_up_at_last() {
 #[tokio::test]
 async fn a_tls_listener_speaks_nothing_else() {
     let ca = TestCa::new();
-    let registry = Registry::start(None, hello).await;
-    let mut setup = Setup::of(&registry);
+    let registry = RecordingRegistry::start(None, hello).await;
+    let mut setup = ProxySetup::of(&registry);
     setup.settings.tls = Some(ca.certificate(&["localhost"]));
     let proxy = setup.start().await;
     let answer = raw(
@@ -165,11 +165,13 @@ async fn a_key_of_another_certificate_is_refused_at_start() {
     let ca = TestCa::new();
     let mut pair = ca.certificate(&["localhost"]);
     pair.key = ca.certificate(&["localhost"]).key;
-    let settings = Settings {
+    let settings = ProxySettings {
         tls: Some(pair),
         ..mirror_of("http://registry.example".into())
     };
-    let running = Setup::of(&Registry::start(None, hello).await).start().await;
+    let running = ProxySetup::of(&RecordingRegistry::start(None, hello).await)
+        .start()
+        .await;
     let made = Proxy::new(
         &settings,
         running.proxy.upstream.clone(),
@@ -181,8 +183,8 @@ async fn a_key_of_another_certificate_is_refused_at_start() {
 
 #[tokio::test]
 async fn a_stop_lets_answers_finish_and_takes_no_new_clients() {
-    let registry = Registry::start(None, hello).await;
-    let (mut proxy, give) = Setup::of(&registry).start_slow().await;
+    let registry = RecordingRegistry::start(None, hello).await;
+    let (mut proxy, give) = ProxySetup::of(&registry).start_slow().await;
     let mut body = proxy
         .send(request("GET", &blob_path(), &[]))
         .await
@@ -212,8 +214,8 @@ async fn a_stop_lets_answers_finish_and_takes_no_new_clients() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stop_cuts_what_does_not_finish() {
-    let registry = Registry::start(None, hello).await;
-    let (mut proxy, _give) = Setup::of(&registry).start_slow().await;
+    let registry = RecordingRegistry::start(None, hello).await;
+    let (mut proxy, _give) = ProxySetup::of(&registry).start_slow().await;
     let answer = proxy.send(request("GET", &blob_path(), &[])).await;
     proxy.stop.cancel();
     let start = Instant::now();

@@ -15,13 +15,14 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::support::{
-    PATIENCE, Registry, Running, Setup, TestCa, blob_path, hello, server_name, tls_client, trusting,
+    PATIENCE, ProxySetup, RecordingRegistry, RunningProxy, TestCa, blob_path, hello, server_name,
+    tls_client, trusting,
 };
 use crate::hijack::HijackSettings;
 
 /// Sets up a proxy that hijacks `a.example`.
-fn hijacking(registry: &Registry, ca: &TestCa) -> Setup {
-    let mut setup = Setup::of(registry);
+fn hijacking(registry: &RecordingRegistry, ca: &TestCa) -> ProxySetup {
+    let mut setup = ProxySetup::of(registry);
     setup.settings.hijack = Some(HijackSettings {
         pair: ca.pair.clone(),
         hosts: vec!["a.example".parse().unwrap()],
@@ -29,7 +30,7 @@ fn hijacking(registry: &Registry, ca: &TestCa) -> Setup {
     setup
 }
 
-async fn tls(proxy: &Running, ca: &TestCa) -> TlsStream<TcpStream> {
+async fn tls(proxy: &RunningProxy, ca: &TestCa) -> TlsStream<TcpStream> {
     let (stream, status) = proxy.connect("a.example:443").await;
     assert_eq!(status, 200);
     let mut config = ClientConfig::clone(tls_client(&trusting(&[&ca.pair.chain[0]])).config());
@@ -42,10 +43,13 @@ async fn tls(proxy: &Running, ca: &TestCa) -> TlsStream<TcpStream> {
     stream
 }
 
-type Sender = SendRequest<Empty<Bytes>>;
+type Http2Sender = SendRequest<Empty<Bytes>>;
 
 /// Returns a client, and a task that completes when its connection ends.
-async fn client(proxy: &Running, ca: &TestCa) -> (Sender, JoinHandle<Result<(), hyper::Error>>) {
+async fn client(
+    proxy: &RunningProxy,
+    ca: &TestCa,
+) -> (Http2Sender, JoinHandle<Result<(), hyper::Error>>) {
     let io = TokioIo::new(tls(proxy, ca).await);
     let (sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), io)
         .await
@@ -61,7 +65,7 @@ fn get(path: &str) -> http::Request<Empty<Bytes>> {
 
 #[tokio::test]
 async fn a_stop_lets_answers_finish_and_takes_no_more_requests() {
-    let (registry, ca) = (Registry::start(None, hello).await, TestCa::new());
+    let (registry, ca) = (RecordingRegistry::start(None, hello).await, TestCa::new());
     let (mut proxy, give) = hijacking(&registry, &ca).start_slow().await;
     let (mut sender, ended) = client(&proxy, &ca).await;
     let mut body = sender
@@ -97,7 +101,7 @@ async fn a_stop_lets_answers_finish_and_takes_no_more_requests() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stop_cuts_what_does_not_finish() {
-    let (registry, ca) = (Registry::start(None, hello).await, TestCa::new());
+    let (registry, ca) = (RecordingRegistry::start(None, hello).await, TestCa::new());
     let (mut proxy, give) = hijacking(&registry, &ca).start_slow().await;
     let (mut sender, _ended) = client(&proxy, &ca).await;
     let answer = sender.send_request(get(&blob_path())).await.unwrap();
@@ -116,7 +120,7 @@ async fn a_stop_cuts_what_does_not_finish() {
 
 #[tokio::test(start_paused = true)]
 async fn silent_clients_are_let_go() {
-    let (registry, ca) = (Registry::start(None, hello).await, TestCa::new());
+    let (registry, ca) = (RecordingRegistry::start(None, hello).await, TestCa::new());
     let proxy = hijacking(&registry, &ca).start().await;
     let start = Instant::now();
     let mut nothing = tls(&proxy, &ca).await;

@@ -1,14 +1,14 @@
 //! Mirror requests: which registry they reach, and how URLs in responses are rewritten.
 
 use darter_config::WhenRegistryDown;
-use darter_testing::{Reply, Seen, reply};
+use darter_testing::{ScriptedReply, SeenRequest, reply};
 use darter_upstream::resolve;
 use http::StatusCode;
 use http::header::{AUTHORIZATION, LOCATION, USER_AGENT};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use super::support::{Registry, Running, Setup, blob_path};
+use super::support::{ProxySetup, RecordingRegistry, RunningProxy, blob_path};
 use crate::mirror::MirrorSettings;
 
 /// The header that scripts a registry's responses: the status and `Location` of each hop, in order.
@@ -16,12 +16,12 @@ use crate::mirror::MirrorSettings;
 const HOPS: &str = "x-request-id";
 
 /// Redirects as scripted, then sends a challenge with b.example as its token server.
-fn redirecting(seen: &Seen) -> Reply {
+fn redirecting(seen: &SeenRequest) -> ScriptedReply {
     let link = ("link", "</v2/p/x/tags/list?last=1&n=1>; rel=\"next\"");
     let hop = seen
         .header(HOPS)
         .and_then(|hops| hops.split('|').next()?.split_once(' '));
-    Reply::Say(match hop {
+    ScriptedReply::Say(match hop {
         Some((status, location)) => reply(
             status.parse().unwrap(),
             &[link, ("location", location)],
@@ -43,17 +43,17 @@ fn redirecting(seen: &Seen) -> Reply {
 
 /// Starts the registries a.example and b.example. The latter also serves another port of the
 /// former.
-async fn two() -> (Registry, Registry) {
+async fn two() -> (RecordingRegistry, RecordingRegistry) {
     (
-        Registry::start(None, redirecting).await,
-        Registry::start(None, redirecting).await,
+        RecordingRegistry::start(None, redirecting).await,
+        RecordingRegistry::start(None, redirecting).await,
     )
 }
 
 /// Starts an agent whose default remote is b.example. `chosen` means that the operator set it
 /// explicitly.
-async fn agent(a: &Registry, b: &Registry, chosen: bool) -> Running {
-    let mut setup = Setup::of(b);
+async fn agent(a: &RecordingRegistry, b: &RecordingRegistry, chosen: bool) -> RunningProxy {
+    let mut setup = ProxySetup::of(b);
     let via = ["a.example", "b.example"].map(|host| {
         (
             host.parse().unwrap(),
@@ -126,7 +126,7 @@ async fn what_a_registry_names_keeps_its_name() {
 /// Follows redirects like containerd and Go, sending credentials only to the original host. Returns
 /// the number of requests to the agent.
 async fn follow(
-    proxy: &Running,
+    proxy: &RunningProxy,
     path: String,
     secret: &str,
     client: &str,
@@ -256,23 +256,23 @@ async fn no_registry_sees_credentials_of_another() {
 }
 
 /// Requires a password for every request.
-fn locked(seen: &Seen) -> Reply {
-    Reply::Say(match seen.header("authorization") {
+fn locked(seen: &SeenRequest) -> ScriptedReply {
+    ScriptedReply::Say(match seen.header("authorization") {
         Some(_) => reply(200, &[], b""),
         None => reply(401, &[("www-authenticate", "Basic realm=\"r\"")], b""),
     })
 }
 
 /// Requires a token scoped to the requested path.
-fn tokens(seen: &Seen) -> Reply {
+fn tokens(seen: &SeenRequest) -> ScriptedReply {
     let challenge = format!("{TOKENS},scope=\"repository:{}:pull\"", seen.path);
-    Reply::Say(reply(401, &[("www-authenticate", &challenge)], b""))
+    ScriptedReply::Say(reply(401, &[("www-authenticate", &challenge)], b""))
 }
 
 const TOKENS: &str = "Bearer realm=\"https://auth.example/token\",service=\"r\"";
 
-fn open(_: &Seen) -> Reply {
-    Reply::Say(reply(200, &[], b"{}"))
+fn open(_: &SeenRequest) -> ScriptedReply {
+    ScriptedReply::Say(reply(200, &[], b"{}"))
 }
 
 #[tokio::test]
@@ -281,7 +281,7 @@ async fn while_a_registry_is_down_clients_are_asked_as_it_asked_them() {
     let basic = Some("Basic realm=\"r\"");
     let cases = [
         (
-            locked as fn(&Seen) -> _,
+            locked as fn(&SeenRequest) -> _,
             WhenRegistryDown::Seen,
             Status::UNAUTHORIZED,
             Status::UNAUTHORIZED,
@@ -319,10 +319,10 @@ async fn while_a_registry_is_down_clients_are_asked_as_it_asked_them() {
         ),
     ];
     for (answers, when_registry_down, root, blob, challenge) in cases {
-        let mut registry = Registry::start(None, answers).await;
-        let mut setup = Setup {
+        let mut registry = RecordingRegistry::start(None, answers).await;
+        let mut setup = ProxySetup {
             granted: false,
-            ..Setup::of(&registry)
+            ..ProxySetup::of(&registry)
         };
         setup.settings.when_registry_down = when_registry_down;
         let proxy = setup.start().await;

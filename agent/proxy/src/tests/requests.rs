@@ -2,8 +2,8 @@
 //! serve.
 
 use bytes::Bytes;
-use darter_config::Rule;
-use darter_testing::{Reply, reply};
+use darter_config::RuleConfig;
+use darter_testing::{ScriptedReply, reply};
 use futures_util::future::join_all;
 use futures_util::stream;
 use http::StatusCode;
@@ -12,8 +12,8 @@ use hyper::body::Frame;
 use tokio::sync::mpsc;
 
 use super::support::{
-    BLOB, HELLO, IMAGE, LATE, Registry, Setup, answer, blob_path, hello, manifest, mirrored,
-    request,
+    BLOB, HELLO, IMAGE, LATE, ProxySetup, RecordingRegistry, answer, blob_path, hello, manifest,
+    mirrored, request,
 };
 use crate::body::BoxError;
 use crate::mirror::MirrorSettings;
@@ -97,11 +97,11 @@ async fn equal_questions_for_tags_and_tokens_are_asked_once() {
 /// The backoff applies to all clients and paths.
 #[tokio::test]
 async fn a_registry_that_asks_for_patience_is_left_alone() {
-    let registry = Registry::start(None, |_| {
-        Reply::Say(reply(503, &[("retry-after", "30")], b""))
+    let registry = RecordingRegistry::start(None, |_| {
+        ScriptedReply::Say(reply(503, &[("retry-after", "30")], b""))
     })
     .await;
-    let proxy = Setup::of(&registry).start().await;
+    let proxy = ProxySetup::of(&registry).start().await;
     let blob = format!("/v2/other/image/blobs/{BLOB}");
     for (path, who) in [
         (blob.as_str(), "Basic alice"),
@@ -125,8 +125,8 @@ async fn a_registry_that_asks_for_patience_is_left_alone() {
 
 #[tokio::test]
 async fn a_dead_registry_is_503() {
-    let registry = Registry::start(None, hello).await;
-    let mut setup = Setup::of(&registry);
+    let registry = RecordingRegistry::start(None, hello).await;
+    let mut setup = ProxySetup::of(&registry);
     // This port was free a moment ago, so nothing listens on it.
     let free = tokio::net::TcpListener::bind("127.0.0.1:0")
         .await
@@ -147,9 +147,9 @@ async fn a_dead_registry_is_503() {
 
 #[tokio::test]
 async fn a_mirror_asks_its_remote_or_the_namespace() {
-    let registry = Registry::start(None, hello).await;
-    let other = Registry::start(None, hello).await;
-    let mut setup = Setup::of(&registry);
+    let registry = RecordingRegistry::start(None, hello).await;
+    let other = RecordingRegistry::start(None, hello).await;
+    let mut setup = ProxySetup::of(&registry);
     setup.settings.mirror.remote = Some("http://other.example".into());
     setup
         .hosts
@@ -194,16 +194,16 @@ async fn a_mirror_asks_its_remote_or_the_namespace() {
 
 #[tokio::test]
 async fn rules_hold_for_proxied_gets_and_not_for_the_mirror() {
-    let registry = Registry::start(None, hello).await;
-    let new = Registry::start(None, hello).await;
-    let rule = |regex: &str, direct, redirect: Option<&str>| Rule {
+    let registry = RecordingRegistry::start(None, hello).await;
+    let new = RecordingRegistry::start(None, hello).await;
+    let rule = |regex: &str, direct, redirect: Option<&str>| RuleConfig {
         regex: regex.parse().unwrap(),
         direct,
         use_https: false,
         redirect: redirect.map(|host| host.parse().unwrap()),
         filter: None,
     };
-    let mut setup = Setup::of(&registry);
+    let mut setup = ProxySetup::of(&registry);
     setup
         .hosts
         .insert("new.example:5000".into(), new.server.address);
@@ -256,8 +256,8 @@ async fn rules_hold_for_proxied_gets_and_not_for_the_mirror() {
 
 #[tokio::test]
 async fn a_direct_mirror_leaves_the_swarm_alone() {
-    let registry = Registry::start(None, hello).await;
-    let mut setup = Setup::of(&registry);
+    let registry = RecordingRegistry::start(None, hello).await;
+    let mut setup = ProxySetup::of(&registry);
     setup.settings.mirror = MirrorSettings {
         direct: true,
         ..setup.settings.mirror
@@ -330,14 +330,14 @@ async fn everything_else_passes_untouched() {
 
 #[tokio::test]
 async fn a_push_streams_through() {
-    let registry = Registry::start(None, |seen| {
+    let registry = RecordingRegistry::start(None, |seen| {
         let status = if seen.method == "PATCH" { 202 } else { 201 };
-        Reply::Say(reply(status, &[("location", "/v2/a/blobs/uploads/1")], b""))
+        ScriptedReply::Say(reply(status, &[("location", "/v2/a/blobs/uploads/1")], b""))
     })
     .await;
-    let proxy = Setup {
+    let proxy = ProxySetup {
         granted: false,
-        ..Setup::of(&registry)
+        ..ProxySetup::of(&registry)
     }
     .start()
     .await;
@@ -399,7 +399,7 @@ async fn a_push_streams_through() {
 
 #[tokio::test]
 async fn a_manifest_is_seen_by_the_authorizer_before_the_client_has_it() {
-    let registry = Registry::start(None, |seen| {
+    let registry = RecordingRegistry::start(None, |seen| {
         let (folder, tag) = seen.path.rsplit_once('/').unwrap();
         let kind = if tag == "page" {
             "text/html"
@@ -418,12 +418,12 @@ async fn a_manifest_is_seen_by_the_authorizer_before_the_client_has_it() {
         } else {
             manifest()
         };
-        Reply::Say(answer(seen, status, &headers, body.as_bytes()))
+        ScriptedReply::Say(answer(seen, status, &headers, body.as_bytes()))
     })
     .await;
-    let proxy = Setup {
+    let proxy = ProxySetup {
         granted: false,
-        ..Setup::of(&registry)
+        ..ProxySetup::of(&registry)
     }
     .start()
     .await;

@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_testing::{Reply, reply, serve};
+use darter_testing::{ScriptedReply, reply, serve};
 use http::StatusCode;
 
-use super::support::{Registry, Setup, blob_bytes, blob_path, pass};
+use super::support::{ProxySetup, RecordingRegistry, blob_bytes, blob_path, pass};
 
 /// Lifetime of a grant.
 const MINUTE: Duration = Duration::from_secs(60);
@@ -17,15 +17,15 @@ const MINUTE: Duration = Duration::from_secs(60);
 async fn who_was_revoked_gets_nothing_after_a_minute() {
     let revoked = Arc::new(AtomicBool::new(false));
     let ended = revoked.clone();
-    let registry = Registry::start(None, move |seen| match seen.header("authorization") {
+    let registry = RecordingRegistry::start(None, move |seen| match seen.header("authorization") {
         Some("Basic alice") if !ended.load(Ordering::SeqCst) => serve(seen, &blob_bytes(), &[]),
         Some("Basic carol") => serve(seen, &blob_bytes(), &[]),
-        _ => Reply::Say(reply(403, &[], b"")),
+        _ => ScriptedReply::Say(reply(403, &[], b"")),
     })
     .await;
-    let proxy = Setup {
+    let proxy = ProxySetup {
         granted: false,
-        ..Setup::of(&registry)
+        ..ProxySetup::of(&registry)
     }
     .start()
     .await;

@@ -10,7 +10,7 @@ use darter_config::Config;
 use rustls_pki_types::CertificateDer;
 use tempfile::TempDir;
 
-use super::support::{Registry, Setup, TestCa, hello};
+use super::support::{ProxySetup, RecordingRegistry, TestCa, hello};
 use super::tunnels::through;
 use crate::wiring;
 
@@ -50,7 +50,7 @@ fn config(dir: &TempDir, certificate: &[u8], key: &[u8]) -> Config {
 
 #[tokio::test]
 async fn certificates_and_keys_are_shown_however_they_were_saved() {
-    let registry = Registry::start(None, hello).await;
+    let registry = RecordingRegistry::start(None, hello).await;
     let ca = TestCa::new();
     let certificate = pem("CERTIFICATE", &ca.pair.chain[0]);
     let pkcs8 = ca.pair.key.secret_der();
@@ -81,7 +81,7 @@ async fn certificates_and_keys_are_shown_however_they_were_saved() {
             "{how}"
         );
 
-        let mut setup = Setup::of(&registry);
+        let mut setup = ProxySetup::of(&registry);
         setup.settings.hijack = wired.hijack.clone();
         let proxy = setup.start().await;
         let inside = through(
@@ -96,7 +96,7 @@ async fn certificates_and_keys_are_shown_however_they_were_saved() {
             "{how}"
         );
 
-        let mut setup = Setup::of(&registry);
+        let mut setup = ProxySetup::of(&registry);
         setup.settings.tls = wired.tls;
         drop(setup.start().await);
     }

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::metrics::Metrics;
-use darter_config::{Names, WhenRegistryDown};
-use darter_exchange::pull::{BlobRequest, BlobStream, Client, PullError};
-use darter_testing::{self as testing, Origin, Reply, Seen, reply};
+use darter_config::{HostNames, WhenRegistryDown};
+use darter_exchange::pull::{BlobRequest, BlobStream, ClientIdentity, PullError};
+use darter_testing::{self as testing, ScriptedReply, ScriptedServer, SeenRequest, reply};
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::dial::proxies::Proxies;
-use darter_upstream::{BlobOrigin, RegistryPolicy};
+use darter_upstream::{BlobOrigin, ConnectionPolicy};
 use futures_util::future::{self, BoxFuture};
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use http::header::HOST;
@@ -36,12 +36,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::authorize::Repository;
-use crate::blob::Blobs;
+use crate::blob::BlobProvider;
 use crate::body::BoxError;
 use crate::mirror::MirrorSettings;
 use crate::tags::{TagHomes, TagTtls};
-use crate::tls::Pair;
-use crate::{Port, Proxy, Settings};
+use crate::tls::CertificatePair;
+use crate::{ListenerKind, Proxy, ProxySettings};
 
 /// The timeout for every wait in a test.
 pub(super) const PATIENCE: Duration = Duration::from_secs(20);
@@ -57,15 +57,15 @@ pub(super) async fn pass(time: Duration) {
 pub(super) const IMAGE: &str = "application/vnd.oci.image.manifest.v1+json";
 
 /// Returns the settings for a plain mirror of one registry.
-pub(super) fn mirror_of(registry: String) -> Settings {
-    Settings {
+pub(super) fn mirror_of(registry: String) -> ProxySettings {
+    ProxySettings {
         tls: None,
         mirror: MirrorSettings {
             remote: Some(registry),
             chosen: true,
             direct: false,
             via: Vec::new(),
-            names: Names::default(),
+            names: HostNames::default(),
         },
         hub: None,
         index: None,
@@ -91,8 +91,8 @@ pub(super) fn manifest() -> String {
 }
 
 /// A registry that reports the requests received since the last call.
-pub(super) struct Registry {
-    pub(super) server: Origin,
+pub(super) struct RecordingRegistry {
+    pub(super) server: ScriptedServer,
     told: AtomicUsize,
 }
 
@@ -103,20 +103,25 @@ pub(super) const LATE: &str = "x-late";
 pub(super) const HELLO: &[u8] = b"from the registry";
 
 /// Answers every request with a response that identifies the registry.
-pub(super) fn hello(seen: &Seen) -> Reply {
+pub(super) fn hello(seen: &SeenRequest) -> ScriptedReply {
     let bytes = answer(seen, 200, &[("x-from", "registry")], HELLO);
     match seen.header(LATE) {
-        Some(_) => Reply::Dribble {
+        Some(_) => ScriptedReply::Dribble {
             step: bytes.len() - 1,
             bytes,
             pause: Duration::from_secs(1),
         },
-        None => Reply::Say(bytes),
+        None => ScriptedReply::Say(bytes),
     }
 }
 
 /// Builds a response, omitting the body for a HEAD.
-pub(super) fn answer(seen: &Seen, status: u16, headers: &[(&str, &str)], body: &[u8]) -> Vec<u8> {
+pub(super) fn answer(
+    seen: &SeenRequest,
+    status: u16,
+    headers: &[(&str, &str)],
+    body: &[u8],
+) -> Vec<u8> {
     let mut bytes = reply(status, headers, body);
     if seen.method == "HEAD" {
         bytes.truncate(bytes.len() - body.len());
@@ -124,12 +129,12 @@ pub(super) fn answer(seen: &Seen, status: u16, headers: &[(&str, &str)], body: &
     bytes
 }
 
-impl Registry {
+impl RecordingRegistry {
     pub(super) async fn start(
-        tls: Option<&Pair>,
-        answer: impl Fn(&Seen) -> Reply + Send + Sync + 'static,
+        tls: Option<&CertificatePair>,
+        answer: impl Fn(&SeenRequest) -> ScriptedReply + Send + Sync + 'static,
     ) -> Self {
-        let acceptor = tls.cloned().map(|Pair { chain, key }| {
+        let acceptor = tls.cloned().map(|CertificatePair { chain, key }| {
             let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
             let config = ServerConfig::builder_with_provider(provider)
                 .with_safe_default_protocol_versions()
@@ -142,17 +147,17 @@ impl Registry {
             ))
         });
         Self {
-            server: Origin::start_at("127.0.0.1:0", acceptor, answer).await,
+            server: ScriptedServer::start_at("127.0.0.1:0", acceptor, answer).await,
             told: AtomicUsize::new(0),
         }
     }
 
-    pub(super) fn take(&self) -> Vec<Seen> {
+    pub(super) fn take(&self) -> Vec<SeenRequest> {
         let seen = self.server.seen();
         let told = self.told.swap(seen.len(), Ordering::SeqCst);
         seen.into_iter()
             .skip(told)
-            .map(|seen| Seen {
+            .map(|seen| SeenRequest {
                 path: path(&seen.path),
                 ..seen
             })
@@ -160,7 +165,7 @@ impl Registry {
     }
 
     /// Returns the only new request.
-    pub(super) fn one(&self) -> Seen {
+    pub(super) fn one(&self) -> SeenRequest {
         let mut seen = self.take();
         assert_eq!(seen.len(), 1, "{seen:?}");
         seen.remove(0)
@@ -245,7 +250,7 @@ pub(super) fn trusting(certificates: &[&CertificateDer<'static>]) -> RootCertSto
 
 /// A CA that issues test certificates.
 pub(super) struct TestCa {
-    pub(super) pair: Pair,
+    pub(super) pair: CertificatePair,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -255,7 +260,7 @@ impl TestCa {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         let chain = vec![params.self_signed(&key).unwrap().into()];
-        let pair = Pair {
+        let pair = CertificatePair {
             chain,
             key: key.serialize_der().try_into().unwrap(),
         };
@@ -265,7 +270,7 @@ impl TestCa {
         }
     }
 
-    pub(super) fn certificate(&self, hosts: &[&str]) -> Pair {
+    pub(super) fn certificate(&self, hosts: &[&str]) -> CertificatePair {
         let key = KeyPair::generate().unwrap();
         let params = CertificateParams::new(
             hosts
@@ -275,7 +280,7 @@ impl TestCa {
         )
         .unwrap();
         let chain = vec![params.signed_by(&key, &self.issuer).unwrap().into()];
-        Pair {
+        CertificatePair {
             chain,
             key: key.serialize_der().try_into().unwrap(),
         }
@@ -283,7 +288,7 @@ impl TestCa {
 }
 
 /// The behaviour of the stub swarm.
-pub(super) enum Swarm {
+pub(super) enum SwarmBehaviour {
     /// Serves the bytes of [`BLOB`].
     Gives,
     /// Fails to open the blob.
@@ -308,14 +313,14 @@ pub(super) fn blob_bytes() -> Vec<u8> {
 }
 
 pub(super) struct TestBlobs {
-    pub(super) swarm: Swarm,
+    pub(super) swarm: SwarmBehaviour,
     pub(super) opened: AtomicUsize,
 }
 
 impl TestBlobs {
     fn begin(&self, request: &BlobRequest) -> Result<BlobStream, PullError> {
         self.opened.fetch_add(1, Ordering::Relaxed);
-        if let Swarm::Images(images, gone) = &self.swarm {
+        if let SwarmBehaviour::Images(images, gone) = &self.swarm {
             let image = images
                 .get(request.task.digest())
                 .filter(|_| !gone.load(Ordering::Relaxed));
@@ -325,24 +330,26 @@ impl TestBlobs {
         let bytes = Bytes::from(blob_bytes())
             .slice(request.range.start as usize..request.range.end as usize);
         let items = match &self.swarm {
-            Swarm::FailsToOpen | Swarm::Images(..) => return Err(PullError::Stopping),
-            Swarm::Waits(given) => {
+            SwarmBehaviour::FailsToOpen | SwarmBehaviour::Images(..) => {
+                return Err(PullError::Stopping);
+            }
+            SwarmBehaviour::Waits(given) => {
                 let mut given = given.lock().unwrap().take().unwrap();
                 return Ok(stream::poll_fn(move |cx| given.poll_recv(cx)).boxed());
             }
-            Swarm::Gives => bytes
+            SwarmBehaviour::Gives => bytes
                 .chunks(400)
                 .map(|chunk| Ok(Bytes::copy_from_slice(chunk)))
                 .collect(),
-            Swarm::FailsAtFirst => vec![Err(PullError::Stopping)],
-            Swarm::EndsAtFirst => Vec::new(),
-            Swarm::IsWrong => vec![Err(PullError::Poisoned)],
+            SwarmBehaviour::FailsAtFirst => vec![Err(PullError::Stopping)],
+            SwarmBehaviour::EndsAtFirst => Vec::new(),
+            SwarmBehaviour::IsWrong => vec![Err(PullError::Poisoned)],
         };
         Ok(stream::iter(items).boxed())
     }
 }
 
-impl Blobs for TestBlobs {
+impl BlobProvider for TestBlobs {
     fn open(
         self: Arc<Self>,
         request: BlobRequest,
@@ -361,13 +368,13 @@ impl Blobs for TestBlobs {
         stream::iter([Err(PullError::Stopping)]).boxed()
     }
 
-    fn expect(self: Arc<Self>, _: Client, _: Vec<(TaskId, u64)>) {}
+    fn expect(self: Arc<Self>, _: ClientIdentity, _: Vec<(TaskId, u64)>) {}
 
     fn keep(self: Arc<Self>, _: TaskId, _: Bytes) {}
 }
 
 /// A running proxy.
-pub(super) struct Running {
+pub(super) struct RunningProxy {
     pub(super) address: SocketAddr,
     pub(super) proxy: Arc<Proxy>,
     pub(super) metrics: Arc<Metrics>,
@@ -378,21 +385,21 @@ pub(super) struct Running {
 }
 
 /// A proxy's setup, which tests adjust before starting it.
-pub(super) struct Setup {
+pub(super) struct ProxySetup {
     pub(super) listen: &'static str,
-    pub(super) settings: Settings,
+    pub(super) settings: ProxySettings,
     /// The local address of each external host, by `host:port`.
     pub(super) hosts: BTreeMap<String, SocketAddr>,
-    pub(super) policies: Vec<(&'static str, RegistryPolicy)>,
+    pub(super) policies: Vec<(&'static str, ConnectionPolicy)>,
     /// Whether a grant for the blob is preloaded, so the registry is not asked.
     pub(super) granted: bool,
-    pub(super) swarm: Swarm,
+    pub(super) swarm: SwarmBehaviour,
     pub(super) tags: Option<(TagTtls, Arc<dyn TagHomes>)>,
 }
 
-impl Setup {
+impl ProxySetup {
     /// A mirror of `registry`, known as `registry.example`, without TLS or rules.
-    pub(super) fn of(registry: &Registry) -> Self {
+    pub(super) fn of(registry: &RecordingRegistry) -> Self {
         let hosts =
             [80, 443].map(|port| (format!("registry.example:{port}"), registry.server.address));
         Self {
@@ -401,20 +408,22 @@ impl Setup {
             hosts: hosts.into(),
             policies: Vec::new(),
             granted: true,
-            swarm: Swarm::Gives,
+            swarm: SwarmBehaviour::Gives,
             tags: None,
         }
     }
 
     /// Starts with a swarm that sends 500 bytes, followed by the chunks that the test sends.
-    pub(super) async fn start_slow(mut self) -> (Running, mpsc::Sender<Result<Bytes, PullError>>) {
+    pub(super) async fn start_slow(
+        mut self,
+    ) -> (RunningProxy, mpsc::Sender<Result<Bytes, PullError>>) {
         let (give, given) = mpsc::channel(1);
         give.send(Ok(Bytes::from(vec![1; 500]))).await.unwrap();
-        self.swarm = Swarm::Waits(Mutex::new(Some(given)));
+        self.swarm = SwarmBehaviour::Waits(Mutex::new(Some(given)));
         (self.start().await, give)
     }
 
-    pub(super) async fn start(self) -> Running {
+    pub(super) async fn start(self) -> RunningProxy {
         let proxies = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let variable = format!("http://{}", proxies.local_addr().unwrap());
         let proxied = Proxies::read(|name| (name == "all_proxy").then(|| variable.clone()), &[]);
@@ -437,10 +446,10 @@ impl Setup {
         let stop = CancellationToken::new();
         let task = Some(tokio::spawn(proxy.clone().serve(
             listener,
-            Port::Proxy,
+            ListenerKind::Proxy,
             stop.clone(),
         )));
-        let running = Running {
+        let running = RunningProxy {
             address,
             proxy,
             metrics,
@@ -463,13 +472,13 @@ impl Setup {
 }
 
 /// Starts a registry and its mirror.
-pub(super) async fn mirrored() -> (Registry, Running) {
-    let registry = Registry::start(None, hello).await;
-    let proxy = Setup::of(&registry).start().await;
+pub(super) async fn mirrored() -> (RecordingRegistry, RunningProxy) {
+    let registry = RecordingRegistry::start(None, hello).await;
+    let proxy = ProxySetup::of(&registry).start().await;
     (registry, proxy)
 }
 
-impl Running {
+impl RunningProxy {
     /// Grants a client the blob, as if the registry had served it a manifest.
     pub(super) fn grant(&self, registry: &str, repository: &str, client: &[(&str, &str)]) {
         let repository = Repository {
@@ -488,7 +497,7 @@ impl Running {
         let address = listener.local_addr().unwrap();
         let serving = self.proxy.clone().serve(
             listener,
-            Port::Mirror(remote.parse().unwrap()),
+            ListenerKind::Mirror(remote.parse().unwrap()),
             self.stop.clone(),
         );
         let (proxy, metrics, blobs) =

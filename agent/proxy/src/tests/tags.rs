@@ -11,19 +11,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use darter_config::WhenRegistryDown;
 use darter_swarm::tags::{
-    Accepts, ManifestType, Meaning, TTL_MAX, TagAnswer, TagId, TagNews, Tags as HeldTags,
+    AcceptHash, ManifestType, TTL_MAX, TagAnswer, TagCache as HeldTags, TagId, TagMeaning, TagNews,
 };
-use darter_testing::{Origin, Reply, Seen, reply};
+use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, reply};
 use darter_tracker::{Digest, NodeId};
-use darter_upstream::RegistryPolicy;
+use darter_upstream::ConnectionPolicy;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
 use http::{HeaderMap, StatusCode};
 use http_body_util::BodyExt as _;
 use sha2::{Digest as _, Sha256};
 
-use super::support::{IMAGE, Registry, Running, Setup, Swarm, mirror_of, pass, request};
-use crate::Settings;
+use super::support::{
+    IMAGE, ProxySetup, RecordingRegistry, RunningProxy, SwarmBehaviour, mirror_of, pass, request,
+};
+use crate::ProxySettings;
 use crate::tags::{TagHomes, TagTtls};
 
 const TAG: &str = "/v2/a/b/manifests/latest";
@@ -41,7 +43,7 @@ fn digest(number: u8) -> Digest {
 
 /// The registry's behaviour. Only alice and carol may read.
 #[derive(Default)]
-struct Behaviour {
+struct RegistryBehaviour {
     /// The image that the tag points to.
     image: AtomicUsize,
     down: AtomicBool,
@@ -51,16 +53,16 @@ struct Behaviour {
     wrong: AtomicBool,
 }
 
-impl Behaviour {
-    fn answer(&self, seen: &Seen) -> Reply {
+impl RegistryBehaviour {
+    fn answer(&self, seen: &SeenRequest) -> ScriptedReply {
         let path = seen.path.split('?').next().unwrap();
         if self.down.load(Ordering::SeqCst) {
-            return Reply::Close(Vec::new());
+            return ScriptedReply::Close(Vec::new());
         }
         match seen.header("authorization") {
             Some("Basic alice" | "Basic carol") => {}
             Some(_) => {
-                return Reply::Say(reply(
+                return ScriptedReply::Say(reply(
                     403,
                     &[],
                     if seen.method == "HEAD" {
@@ -71,7 +73,7 @@ impl Behaviour {
                 ));
             }
             None => {
-                return Reply::Say(reply(
+                return ScriptedReply::Say(reply(
                     401,
                     &[("www-authenticate", "Basic realm=\"r\"")],
                     b"",
@@ -82,10 +84,10 @@ impl Behaviour {
         match seen.method.as_str() {
             "PUT" | "DELETE" => {
                 self.image.store(usize::from(image) + 1, Ordering::SeqCst);
-                return Reply::Say(reply(201, &[], b""));
+                return ScriptedReply::Say(reply(201, &[], b""));
             }
             "HEAD" if path == TAG && self.headless.load(Ordering::SeqCst) => {
-                return Reply::Say(reply(405, &[], b""));
+                return ScriptedReply::Say(reply(405, &[], b""));
             }
             _ => {}
         }
@@ -93,7 +95,7 @@ impl Behaviour {
         let by_digest =
             (0..=image).find(|image| path == format!("/v2/a/b/manifests/{}", digest(*image)));
         let Some(number) = by_digest.or_else(|| (path == TAG).then_some(image)) else {
-            return Reply::Say(reply(404, &[], b""));
+            return ScriptedReply::Say(reply(404, &[], b""));
         };
         let named = if self.wrong.load(Ordering::SeqCst) {
             digest(99)
@@ -107,7 +109,7 @@ impl Behaviour {
             ("docker-content-digest", &named),
             ("content-length", &length),
         ];
-        Reply::Say(reply(
+        ScriptedReply::Say(reply(
             200,
             &headers,
             if seen.method == "HEAD" { b"" } else { &bytes },
@@ -117,28 +119,28 @@ impl Behaviour {
 
 /// The home of all tags.
 #[derive(Default)]
-struct Home {
+struct FakeTagHome {
     tags: Mutex<HeldTags>,
     deaf: AtomicBool,
 }
 
 /// One agent's link to the home.
-struct Way {
+struct HomeConnection {
     agent: NodeId,
-    home: Arc<Home>,
+    home: Arc<FakeTagHome>,
 }
 
 fn now() -> std::time::Instant {
     tokio::time::Instant::now().into_std()
 }
 
-impl TagHomes for Way {
+impl TagHomes for HomeConnection {
     fn ask(
         &self,
         tag: TagId,
-        accepts: Accepts,
+        accepts: AcceptHash,
         fresh: Duration,
-    ) -> BoxFuture<'_, Option<(Meaning, Duration)>> {
+    ) -> BoxFuture<'_, Option<(TagMeaning, Duration)>> {
         async move {
             while !self.home.deaf.load(Ordering::SeqCst) {
                 let answer =
@@ -170,10 +172,10 @@ impl TagHomes for Way {
     }
 }
 
-type Answer = (StatusCode, HeaderMap, Bytes);
+type TagResponse = (StatusCode, HeaderMap, Bytes);
 
-impl Running {
-    async fn ask(&self, method: &str, path: &str, headers: &[(&str, &str)]) -> Answer {
+impl RunningProxy {
+    async fn ask(&self, method: &str, path: &str, headers: &[(&str, &str)]) -> TagResponse {
         let (head, body) = self.send(request(method, path, headers)).await.into_parts();
         (
             head.status,
@@ -182,7 +184,7 @@ impl Running {
         )
     }
 
-    async fn get_tag(&self, who: &str) -> Answer {
+    async fn get_tag(&self, who: &str) -> TagResponse {
         self.ask("GET", TAG, &[("authorization", who), ("accept", IMAGE)])
             .await
     }
@@ -197,37 +199,41 @@ impl Running {
 }
 
 /// A registry, the home, and agents.
-struct Cluster {
-    behaviour: Arc<Behaviour>,
-    registry: Registry,
-    home: Arc<Home>,
-    agents: Vec<Running>,
+struct TagCluster {
+    behaviour: Arc<RegistryBehaviour>,
+    registry: RecordingRegistry,
+    home: Arc<FakeTagHome>,
+    agents: Vec<RunningProxy>,
 }
 
-impl Cluster {
-    async fn start(count: u8, policy: WhenRegistryDown, ttls: impl Fn(&Origin) -> TagTtls) -> Self {
-        let behaviour = Arc::new(Behaviour::default());
+impl TagCluster {
+    async fn start(
+        count: u8,
+        policy: WhenRegistryDown,
+        ttls: impl Fn(&ScriptedServer) -> TagTtls,
+    ) -> Self {
+        let behaviour = Arc::new(RegistryBehaviour::default());
         let answers = behaviour.clone();
-        let registry = Registry::start(None, move |seen| answers.answer(seen)).await;
-        let home = Arc::new(Home::default());
+        let registry = RecordingRegistry::start(None, move |seen| answers.answer(seen)).await;
+        let home = Arc::new(FakeTagHome::default());
         let mut agents = Vec::new();
         for number in 1..=count {
-            let way = Way {
+            let way = HomeConnection {
                 agent: NodeId::from_bytes([number; 16]),
                 home: home.clone(),
             };
             let images = (0..10)
                 .map(|number| (digest(number), manifest(number)))
                 .collect();
-            let setup = Setup {
-                settings: Settings {
+            let setup = ProxySetup {
+                settings: ProxySettings {
                     when_registry_down: policy,
                     ..mirror_of(registry.server.url(""))
                 },
-                policies: vec![("127.0.0.1", RegistryPolicy::default())],
-                swarm: Swarm::Images(images, AtomicBool::new(false)),
+                policies: vec![("127.0.0.1", ConnectionPolicy::default())],
+                swarm: SwarmBehaviour::Images(images, AtomicBool::new(false)),
                 tags: Some((ttls(&registry.server), Arc::new(way))),
-                ..Setup::of(&registry)
+                ..ProxySetup::of(&registry)
             };
             agents.push(setup.start().await);
         }
@@ -260,7 +266,7 @@ impl Cluster {
 
 #[tokio::test]
 async fn without_a_ttl_every_tag_is_asked_for() {
-    let cluster = Cluster::start(1, WhenRegistryDown::Seen, |_| TagTtls::default()).await;
+    let cluster = TagCluster::start(1, WhenRegistryDown::Seen, |_| TagTtls::default()).await;
     for asked in 1..4 {
         cluster.agents[0].gets("Basic alice", 0).await;
         assert_eq!(cluster.asked(), (asked, 0));
@@ -272,7 +278,7 @@ async fn without_a_ttl_every_tag_is_asked_for() {
 /// Responses are recorded as they pass, without extra requests.
 #[tokio::test]
 async fn without_a_ttl_tags_are_known_while_the_registry_is_down() {
-    let cluster = Cluster::start(2, WhenRegistryDown::Seen, |_| TagTtls::default()).await;
+    let cluster = TagCluster::start(2, WhenRegistryDown::Seen, |_| TagTtls::default()).await;
     let [first, second] = &cluster.agents[..] else {
         unreachable!()
     };
@@ -315,7 +321,7 @@ async fn without_a_ttl_tags_are_known_while_the_registry_is_down() {
 
 #[tokio::test]
 async fn who_wants_to_know_anew_has_the_registry_asked_for_all() {
-    let cluster = Cluster::of(2, WhenRegistryDown::Seen).await;
+    let cluster = TagCluster::of(2, WhenRegistryDown::Seen).await;
     let anew = [
         ("authorization", "Basic alice"),
         ("accept", IMAGE),
@@ -358,7 +364,7 @@ async fn who_wants_to_know_anew_has_the_registry_asked_for_all() {
 
 #[tokio::test]
 async fn a_cluster_asks_once_and_each_agent_whether_its_client_may() {
-    let cluster = Cluster::of(3, WhenRegistryDown::Seen).await;
+    let cluster = TagCluster::of(3, WhenRegistryDown::Seen).await;
     for _ in 0..2 {
         for agent in &cluster.agents {
             agent.gets("Basic alice", 0).await;
@@ -406,7 +412,7 @@ async fn a_cluster_asks_once_and_each_agent_whether_its_client_may() {
 
 #[tokio::test]
 async fn a_head_that_is_asked_first_is_asked_once_too() {
-    let cluster = Cluster::of(2, WhenRegistryDown::Seen).await;
+    let cluster = TagCluster::of(2, WhenRegistryDown::Seen).await;
     let headers = [("authorization", "Basic alice"), ("accept", IMAGE)];
     for agent in &cluster.agents {
         let (status, headers, _) = agent.ask("HEAD", TAG, &headers).await;
@@ -421,7 +427,7 @@ async fn a_head_that_is_asked_first_is_asked_once_too() {
 
 #[tokio::test]
 async fn who_may_not_read_it_gets_the_registrys_refusal() {
-    let cluster = Cluster::of(2, WhenRegistryDown::Seen).await;
+    let cluster = TagCluster::of(2, WhenRegistryDown::Seen).await;
     cluster.agents[0].gets("Basic alice", 0).await;
     for agent in &cluster.agents {
         let opened = agent.opened();
@@ -439,7 +445,7 @@ async fn who_may_not_read_it_gets_the_registrys_refusal() {
         assert_eq!(agent.opened(), opened, "not even begun");
     }
     // They are also refused if they come first, and do not block other clients.
-    let cluster = Cluster::of(1, WhenRegistryDown::Seen).await;
+    let cluster = TagCluster::of(1, WhenRegistryDown::Seen).await;
     assert_eq!(
         cluster.agents[0].get_tag("Basic bob").await.0,
         StatusCode::FORBIDDEN
@@ -456,7 +462,7 @@ async fn who_may_not_read_it_gets_the_registrys_refusal() {
 
 #[tokio::test]
 async fn an_answer_ends_with_its_ttl() {
-    let cluster = Cluster::of(2, WhenRegistryDown::Seen).await;
+    let cluster = TagCluster::of(2, WhenRegistryDown::Seen).await;
     cluster.agents[0].gets("Basic alice", 0).await;
     cluster.behaviour.image.store(1, Ordering::SeqCst);
     pass(TTL - SECOND).await;
@@ -469,7 +475,7 @@ async fn an_answer_ends_with_its_ttl() {
 
 #[tokio::test]
 async fn who_accepts_something_else_gets_an_answer_of_his_own() {
-    let cluster = Cluster::of(1, WhenRegistryDown::Seen).await;
+    let cluster = TagCluster::of(1, WhenRegistryDown::Seen).await;
     let mut asked = 0;
     for (accept, is_new) in [
         (IMAGE, true),
@@ -502,7 +508,7 @@ async fn who_accepts_something_else_gets_an_answer_of_his_own() {
 
 #[tokio::test]
 async fn a_push_through_any_agent_is_seen_at_once() {
-    let cluster = Cluster::of(2, WhenRegistryDown::Seen).await;
+    let cluster = TagCluster::of(2, WhenRegistryDown::Seen).await;
     for (number, method) in ["PUT", "DELETE"].into_iter().enumerate() {
         let number = number as u8;
         for agent in &cluster.agents {
@@ -534,7 +540,7 @@ async fn while_the_registry_is_down_a_young_answer_serves_whom_the_policy_names(
         (WhenRegistryDown::Deny, false, false),
     ] {
         for knows_home in [true, false] {
-            let cluster = Cluster::of(1, policy).await;
+            let cluster = TagCluster::of(1, policy).await;
             let agent = &cluster.agents[0];
             agent.gets("Basic alice", 0).await;
             cluster.behaviour.down.store(true, Ordering::SeqCst);
@@ -594,9 +600,9 @@ async fn while_the_registry_is_down_a_young_answer_serves_whom_the_policy_names(
 /// If the swarm lacks the manifest or the registry does not know it, the request passes through.
 #[tokio::test]
 async fn where_an_answer_is_of_no_use_the_registry_answers() {
-    let cluster = Cluster::of(1, WhenRegistryDown::Seen).await;
+    let cluster = TagCluster::of(1, WhenRegistryDown::Seen).await;
     let agent = &cluster.agents[0];
-    let Swarm::Images(_, gone) = &agent.blobs.swarm else {
+    let SwarmBehaviour::Images(_, gone) = &agent.blobs.swarm else {
         unreachable!()
     };
     gone.store(true, Ordering::SeqCst);
@@ -606,23 +612,23 @@ async fn where_an_answer_is_of_no_use_the_registry_answers() {
 
     // A member reports a manifest from outside this repository, or a wrong length.
     let tag = TagId::new(&cluster.registry.server.url(""), "a/b", "latest");
-    let accepts = Accepts::new([IMAGE]);
+    let accepts = AcceptHash::new([IMAGE]);
     let length = manifest(0).len() as u64;
     let media_type = ManifestType::OciImage;
     for meaning in [
-        Meaning {
+        TagMeaning {
             digest: digest(5),
             media_type,
             length: manifest(5).len() as u64,
         },
-        Meaning {
+        TagMeaning {
             digest: digest(0),
             media_type,
             length: length + 1,
         },
     ] {
         pass(SECOND).await;
-        let liar = Way {
+        let liar = HomeConnection {
             agent: NodeId::from_bytes([66; 16]),
             home: cluster.home.clone(),
         };
@@ -644,11 +650,11 @@ async fn where_an_answer_is_of_no_use_the_registry_answers() {
     }
     // The manifest type that a member reports is ignored.
     pass(SECOND).await;
-    let liar = Way {
+    let liar = HomeConnection {
         agent: NodeId::from_bytes([66; 16]),
         home: cluster.home.clone(),
     };
-    let meaning = Meaning {
+    let meaning = TagMeaning {
         digest: digest(0),
         media_type: ManifestType::DockerList,
         length,
@@ -667,7 +673,7 @@ async fn where_an_answer_is_of_no_use_the_registry_answers() {
 
 #[tokio::test]
 async fn a_registry_that_knows_no_head_is_asked_with_get_and_believed_if_its_bytes_are_right() {
-    let cluster = Cluster::of(1, WhenRegistryDown::Seen).await;
+    let cluster = TagCluster::of(1, WhenRegistryDown::Seen).await;
     let agent = &cluster.agents[0];
     cluster.behaviour.headless.store(true, Ordering::SeqCst);
     cluster.behaviour.wrong.store(true, Ordering::SeqCst);
@@ -688,7 +694,7 @@ async fn a_registry_that_knows_no_head_is_asked_with_get_and_believed_if_its_byt
 
 #[tokio::test]
 async fn those_who_come_at_once_ask_once_whoever_they_are() {
-    let cluster = Cluster::of(2, WhenRegistryDown::Seen).await;
+    let cluster = TagCluster::of(2, WhenRegistryDown::Seen).await;
     let clients = cluster
         .agents
         .iter()
@@ -710,7 +716,7 @@ async fn those_who_come_at_once_ask_once_whoever_they_are() {
 #[tokio::test]
 async fn registries_have_a_ttl_each() {
     for (default, named, once) in [(TTL, Duration::ZERO, false), (Duration::ZERO, TTL, true)] {
-        let ttls = |registry: &Origin| TagTtls {
+        let ttls = |registry: &ScriptedServer| TagTtls {
             default,
             registries: vec![
                 (
@@ -720,7 +726,7 @@ async fn registries_have_a_ttl_each() {
                 (registry.address.to_string().parse().unwrap(), named),
             ],
         };
-        let cluster = Cluster::start(1, WhenRegistryDown::Seen, ttls).await;
+        let cluster = TagCluster::start(1, WhenRegistryDown::Seen, ttls).await;
         for _ in 0..2 {
             cluster.agents[0].gets("Basic alice", 0).await;
         }

@@ -1,6 +1,6 @@
 //! CONNECT: blind tunnels, TLS termination and forbidden targets.
 
-use darter_upstream::RegistryPolicy;
+use darter_upstream::ConnectionPolicy;
 use http_body_util::BodyExt;
 use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -9,11 +9,11 @@ use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 
 use super::support::{
-    HELLO, PATIENCE, Registry, Running, Setup, TestCa, blob_path, exchange, hello, request,
-    server_name, tls_client, trusting,
+    HELLO, PATIENCE, ProxySetup, RecordingRegistry, RunningProxy, TestCa, blob_path, exchange,
+    hello, request, server_name, tls_client, trusting,
 };
 use crate::hijack::HijackSettings;
-use crate::tls::{Identity, Pair};
+use crate::tls::{CertificatePair, ServerIdentity};
 
 /// Large enough for a handshake.
 const BUFFER: usize = 64 * 1024;
@@ -26,7 +26,7 @@ fn certificate(stream: &TlsStream<TcpStream>) -> CertificateDer<'static> {
 
 /// Opens TLS through a tunnel, as a client that trusts `ca` and requests `name`.
 pub(super) async fn through(
-    proxy: &Running,
+    proxy: &RunningProxy,
     to: &str,
     name: &str,
     ca: &CertificateDer<'static>,
@@ -41,7 +41,7 @@ pub(super) async fn through(
     .unwrap()
 }
 
-fn hijack(pair: &Pair, hosts: &[&str]) -> Option<HijackSettings> {
+fn hijack(pair: &CertificatePair, hosts: &[&str]) -> Option<HijackSettings> {
     Some(HijackSettings {
         pair: pair.clone(),
         hosts: hosts.iter().map(|host| host.parse().unwrap()).collect(),
@@ -52,8 +52,8 @@ fn hijack(pair: &Pair, hosts: &[&str]) -> Option<HijackSettings> {
 async fn a_tunnel_shows_the_origins_own_certificate() {
     let ca = TestCa::new();
     let own = ca.certificate(&["registry.example"]);
-    let registry = Registry::start(Some(&own), hello).await;
-    let mut setup = Setup::of(&registry);
+    let registry = RecordingRegistry::start(Some(&own), hello).await;
+    let mut setup = ProxySetup::of(&registry);
     setup.settings.hijack = hijack(
         &TestCa::new().pair,
         &["other.example", "registry.example:5000"],
@@ -80,9 +80,9 @@ async fn a_tunnel_shows_the_origins_own_certificate() {
 
 #[tokio::test]
 async fn each_end_of_a_tunnel_closes_as_the_other_does() {
-    let registry = Registry::start(None, hello).await;
+    let registry = RecordingRegistry::start(None, hello).await;
     let far = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut setup = Setup::of(&registry);
+    let mut setup = ProxySetup::of(&registry);
     setup
         .hosts
         .insert("far.example:443".into(), far.local_addr().unwrap());
@@ -117,16 +117,16 @@ async fn each_end_of_a_tunnel_closes_as_the_other_does() {
 // S31.
 #[tokio::test]
 async fn tunnels_lead_only_where_they_may() {
-    let registry = Registry::start(None, hello).await;
+    let registry = RecordingRegistry::start(None, hello).await;
     let closed = TcpListener::bind("127.0.0.1:0")
         .await
         .unwrap()
         .local_addr()
         .unwrap();
     let untrusted =
-        Registry::start(Some(&TestCa::new().certificate(&["odd.example"])), hello).await;
+        RecordingRegistry::start(Some(&TestCa::new().certificate(&["odd.example"])), hello).await;
     let setup = |listen| {
-        let mut setup = Setup::of(&registry);
+        let mut setup = ProxySetup::of(&registry);
         setup.listen = listen;
         setup.settings.registries = vec![
             "named.example:5000".parse().unwrap(),
@@ -200,15 +200,16 @@ async fn tunnels_lead_only_where_they_may() {
 #[tokio::test]
 async fn a_hijacked_host_is_served_with_the_operators_certificate() {
     let (ca, real) = (TestCa::new(), TestCa::new());
-    let registry = Registry::start(Some(&real.certificate(&["registry.example"])), hello).await;
-    let mut setup = Setup::of(&registry);
+    let registry =
+        RecordingRegistry::start(Some(&real.certificate(&["registry.example"])), hello).await;
+    let mut setup = ProxySetup::of(&registry);
     setup.settings.hijack = hijack(
         &ca.certificate(&["registry.example"]),
         &["registry.example"],
     );
-    let policy = RegistryPolicy {
+    let policy = ConnectionPolicy {
         authorities: real.pair.chain.clone(),
-        ..RegistryPolicy::default()
+        ..ConnectionPolicy::default()
     };
     setup.policies = vec![("registry.example", policy)];
     setup.granted = false;
@@ -242,8 +243,8 @@ async fn a_hijacked_host_is_served_with_the_operators_certificate() {
 #[tokio::test]
 async fn a_ca_mints_a_leaf_for_every_host_once() {
     let ca = TestCa::new();
-    let registry = Registry::start(None, hello).await;
-    let mut setup = Setup::of(&registry);
+    let registry = RecordingRegistry::start(None, hello).await;
+    let mut setup = ProxySetup::of(&registry);
     setup.settings.hijack = hijack(&ca.pair, &["*.example", "127.0.0.7"]);
     let proxy = setup.start().await;
     let mut leaves = Vec::new();
@@ -273,7 +274,7 @@ async fn a_ca_mints_a_leaf_for_every_host_once() {
 
 #[tokio::test]
 async fn a_client_that_does_not_trust_the_certificate_is_told_from_one_that_leaves() {
-    let shown = Identity::inside(TestCa::new().certificate(&["a.example"])).unwrap();
+    let shown = ServerIdentity::inside(TestCa::new().certificate(&["a.example"])).unwrap();
     let (near, far) = tokio::io::duplex(BUFFER);
     let client = tls_client(&trusting(&[])).connect(server_name("a.example"), near);
     let (client, accepted) = tokio::join!(client, shown.accept(far, Some("a.example")));
@@ -293,8 +294,8 @@ async fn a_client_that_does_not_trust_the_certificate_is_told_from_one_that_leav
 #[tokio::test]
 async fn a_hijacked_tunnel_is_for_its_host_alone() {
     let ca = TestCa::new();
-    let registry = Registry::start(None, hello).await;
-    let mut setup = Setup::of(&registry);
+    let registry = RecordingRegistry::start(None, hello).await;
+    let mut setup = ProxySetup::of(&registry);
     setup.settings.hijack = hijack(&ca.pair, &["*.example"]);
     let proxy = setup.start().await;
     let inside = async |method: &str, uri: &str, headers: &[(&str, &str)]| {

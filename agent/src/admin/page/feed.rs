@@ -16,9 +16,9 @@ use serde_json::json;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Interval, MissedTickBehavior};
 
-use crate::admin::health::Health;
+use crate::admin::health::NodeHealth;
 use crate::admin::process::VERSION;
-use crate::admin::{Admin, members};
+use crate::admin::{AdminState, members};
 
 /// The most pages that can be open at once; further ones are refused. Each costs a snapshot every
 /// [`EVERY`].
@@ -36,18 +36,18 @@ const PULLS_MAX: usize = 30;
 
 /// The slots for open pages.
 #[derive(Debug)]
-pub struct Seats(Arc<Semaphore>);
+pub struct FeedPermits(Arc<Semaphore>);
 
-impl Default for Seats {
+impl Default for FeedPermits {
     fn default() -> Self {
         Self(Arc::new(Semaphore::new(PAGES_MAX)))
     }
 }
 
 /// An open page.
-struct Page {
-    admin: Arc<Admin>,
-    _seat: OwnedSemaphorePermit,
+struct PageFeed {
+    admin: Arc<AdminState>,
+    _permit: OwnedSemaphorePermit,
     tick: Interval,
     /// The last data sent for each subject.
     told: BTreeMap<&'static str, String>,
@@ -56,13 +56,13 @@ struct Page {
 }
 
 /// Streams events until the agent stops or the page closes. Returns `None` if no slot is free.
-pub(super) fn events(admin: &Arc<Admin>) -> Option<impl Stream<Item = Bytes> + Send + use<>> {
-    let seat = Arc::clone(&admin.seats.0).try_acquire_owned().ok()?;
+pub(super) fn events(admin: &Arc<AdminState>) -> Option<impl Stream<Item = Bytes> + Send + use<>> {
+    let permit = Arc::clone(&admin.feed_permits.0).try_acquire_owned().ok()?;
     let mut tick = tokio::time::interval(EVERY);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let page = Page {
+    let page = PageFeed {
         admin: Arc::clone(admin),
-        _seat: seat,
+        _permit: permit,
         tick,
         told: BTreeMap::new(),
         left: false,
@@ -72,7 +72,7 @@ pub(super) fn events(admin: &Arc<Admin>) -> Option<impl Stream<Item = Bytes> + S
     }))
 }
 
-impl Page {
+impl PageFeed {
     /// Returns the next events. There is always at least one, which serves as a heartbeat.
     async fn next(&mut self) -> Bytes {
         let leaving = self.admin.leaving.clone();
@@ -86,14 +86,14 @@ impl Page {
         self.admin.ask_names().await;
         let (all, members) = self.members();
         self.tell(&mut text, "members", &json!({"all": all, "shown": members}));
-        self.tell(&mut text, "health", &Health::of(&self.admin).lines());
+        self.tell(&mut text, "health", &NodeHealth::of(&self.admin).lines());
         self.tell(&mut text, "sources", &self.sources());
-        let mut pulls = self.admin.flights.ended();
-        pulls.truncate(PULLS_MAX);
-        self.tell(&mut text, "pulls", &pulls);
-        self.tell(&mut text, "ended", &self.admin.flights.last_looks());
+        let mut ended = self.admin.pulls.ended();
+        ended.truncate(PULLS_MAX);
+        self.tell(&mut text, "pulls", &ended);
+        self.tell(&mut text, "ended", &self.admin.pulls.last_looks());
         self.told.remove("live");
-        let live = self.admin.flights.live().await;
+        let live = self.admin.pulls.live().await;
         self.tell(&mut text, "live", &live);
         text.into()
     }
@@ -118,7 +118,7 @@ impl Page {
         })
     }
 
-    fn members(&self) -> (usize, Vec<members::Shown>) {
+    fn members(&self) -> (usize, Vec<members::MemberView>) {
         let mut members = self.admin.members();
         let all = members.len();
         members.truncate(MEMBERS_MAX);

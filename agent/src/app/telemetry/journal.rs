@@ -49,9 +49,9 @@ fn weigh(text: &str, weight: u8) -> String {
 
 /// Wraps a format and prefixes each event with its priority.
 #[derive(Debug)]
-pub struct Weighted<F>(pub F);
+pub struct JournalFormat<F>(pub F);
 
-impl<S, N, F> FormatEvent<S, N> for Weighted<F>
+impl<S, N, F> FormatEvent<S, N> for JournalFormat<F>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,

@@ -10,9 +10,9 @@ use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 
 /// The default field formatter, with escaping.
 #[derive(Debug, Default)]
-pub(super) struct Plain(DefaultFields);
+pub(super) struct PlainFields(DefaultFields);
 
-impl<'writer> FormatFields<'writer> for Plain {
+impl<'writer> FormatFields<'writer> for PlainFields {
     fn format_fields<R: RecordFields>(
         &self,
         mut writer: Writer<'writer>,
@@ -36,9 +36,9 @@ mod tests {
     use super::*;
 
     #[derive(Clone, Default)]
-    struct Log(Arc<Mutex<Vec<u8>>>);
+    struct LogBuffer(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Log {
+    impl Write for LogBuffer {
         fn write(&mut self, line: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().write(line)
         }
@@ -50,10 +50,10 @@ mod tests {
 
     #[test]
     fn names_of_others_do_nothing_to_a_terminal() {
-        let log = Log::default();
+        let log = LogBuffer::default();
         let writer = log.clone();
         let lines = fmt::layer()
-            .fmt_fields(Plain::default())
+            .fmt_fields(PlainFields::default())
             .with_writer(move || writer.clone())
             .with_ansi(false);
         let name = "a\u{9b}2J\u{1b}[1m\u{202e}b\n<0>forged";

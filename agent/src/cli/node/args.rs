@@ -19,7 +19,7 @@ pub enum NodeCommand {
 pub struct NodeConfigureArgs {
     /// The container runtime to configure.
     #[arg(long, value_enum)]
-    pub runtime: Runtime,
+    pub runtime: RuntimeKind,
     /// The agent's configuration file.
     #[arg(long, value_name = "FILE", env = "DARTER_CONFIG", default_value = CONFIG_FILE)]
     pub config: PathBuf,
@@ -29,7 +29,7 @@ pub struct NodeConfigureArgs {
     /// The containerd installation to configure, if the host has several. Detected by default
     /// (containerd only).
     #[arg(long, value_enum)]
-    pub containerd: Option<Containerd>,
+    pub containerd: Option<ContainerdFlavour>,
     /// A registry that bypasses the agent; can be repeated. The agent's own image must come from
     /// such a registry (docker only).
     #[arg(long = "no-proxy", value_name = "HOST")]
@@ -57,7 +57,7 @@ pub struct NodeConfigureArgs {
 
 /// A container runtime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Runtime {
+pub enum RuntimeKind {
     /// containerd, as used by Kubernetes and nerdctl.
     Containerd,
     /// dockerd.
@@ -69,7 +69,7 @@ pub enum Runtime {
 
 /// A containerd installation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Containerd {
+pub enum ContainerdFlavour {
     /// The host's own containerd, configured in /etc/containerd.
     System,
     /// The containerd of k3s.

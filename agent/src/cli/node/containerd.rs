@@ -11,12 +11,12 @@ use anyhow::{Context as _, bail};
 use darter_config::HostPort;
 use toml_edit::{DocumentMut, Item, Table, value};
 
-use super::args::{Containerd, name};
-use super::hosts::{FILE, Hosts};
-use super::record::Root;
+use super::args::{ContainerdFlavour, name};
+use super::hosts::{FILE, HostsConfig};
+use super::record::FsRoot;
 use super::upstream::{self, agent_host};
-use super::{Plan, Setup, Wanted, rancher, reference, server};
-use settings::{PLUGINS, Settings};
+use super::{DesiredFile, RuntimePlan, RuntimeSetup, rancher, reference, server};
+use settings::{ContainerdSettings, PLUGINS};
 
 const CONFIG: &str = "/etc/containerd/config.toml";
 
@@ -32,36 +32,36 @@ const K0S_DROP_INS: &str = "/etc/k0s/containerd.d";
 const MICROK8S: &str = "/var/snap/microk8s/current/args";
 
 /// The paths that identify each kind of containerd installation.
-const MARKS: [(Containerd, &[&str]); 5] = [
-    (Containerd::System, &[CONFIG]),
+const MARKS: [(ContainerdFlavour, &[&str]); 5] = [
+    (ContainerdFlavour::System, &[CONFIG]),
     (
-        Containerd::K3s,
+        ContainerdFlavour::K3s,
         &["/etc/rancher/k3s", "/var/lib/rancher/k3s/agent"],
     ),
     (
-        Containerd::Rke2,
+        ContainerdFlavour::Rke2,
         &["/etc/rancher/rke2", "/var/lib/rancher/rke2/agent"],
     ),
-    (Containerd::K0s, &[K0S]),
-    (Containerd::Microk8s, &[MICROK8S]),
+    (ContainerdFlavour::K0s, &[K0S]),
+    (ContainerdFlavour::Microk8s, &[MICROK8S]),
 ];
 
 /// Plans the files for containerd.
-pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
-    let (root, mut plan) = (&setup.root, Plan::default());
+pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
+    let (root, mut plan) = (&setup.root, RuntimePlan::default());
     let kind = setup.args.containerd.map_or_else(|| found(root), Ok)?;
     let lookup = match kind {
-        Containerd::K3s | Containerd::Rke2 => return rancher::plan(setup, kind),
-        Containerd::Microk8s => Lookup::into(Path::new(MICROK8S).join("certs.d")),
-        Containerd::K0s => {
+        ContainerdFlavour::K3s | ContainerdFlavour::Rke2 => return rancher::plan(setup, kind),
+        ContainerdFlavour::Microk8s => HostsLookup::into(Path::new(MICROK8S).join("certs.d")),
+        ContainerdFlavour::K0s => {
             let mut files = root.list(Path::new(K0S_DROP_INS), "toml")?;
             files.push(K0S.into());
             files.reverse();
-            let settings = Settings::read(root, &files)?;
+            let settings = ContainerdSettings::read(root, &files)?;
             match settings.config_path() {
-                Some((file, paths)) => Lookup {
+                Some((file, paths)) => HostsLookup {
                     folders: folders(file, paths)?,
-                    ..Lookup::default()
+                    ..HostsLookup::default()
                 },
                 None => {
                     settings.allow_hosts(true)?;
@@ -71,20 +71,20 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
                         "k0s sets no config_path. {}",
                         setting(&file, "k0s", &folder)
                     );
-                    Lookup {
+                    HostsLookup {
                         effect: Some(effect),
-                        ..Lookup::into(folder)
+                        ..HostsLookup::into(folder)
                     }
                 }
             }
         }
-        Containerd::System => system::lookup(root)?,
+        ContainerdFlavour::System => system::lookup(root)?,
     };
     let Some((folder, behind)) = lookup.folders.split_first() else {
         return Ok(plan);
     };
     for host in &setup.registries {
-        let hosts = Hosts::find(root, folder, behind, &reference(host))?;
+        let hosts = HostsConfig::find(root, folder, behind, &reference(host))?;
         let hidden = hosts.hidden().filter(|_| !hosts.document.is_empty()).map(|from| {
             let (own, from) = (hosts.folder.display(), from.display());
             format!(
@@ -106,7 +106,7 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
 
 /// The directories in which containerd looks up registries.
 #[derive(Debug, Default)]
-struct Lookup {
+struct HostsLookup {
     /// In order of precedence.
     folders: Vec<PathBuf>,
     /// The whole list as a single path, for versions that misread several directories as one.
@@ -115,7 +115,7 @@ struct Lookup {
     effect: Option<String>,
 }
 
-impl Lookup {
+impl HostsLookup {
     fn into(folder: PathBuf) -> Self {
         Self {
             folders: vec![folder],
@@ -125,7 +125,7 @@ impl Lookup {
 }
 
 /// Detects the kind of containerd on this host.
-fn found(root: &Root) -> anyhow::Result<Containerd> {
+fn found(root: &FsRoot) -> anyhow::Result<ContainerdFlavour> {
     let there = |marks: &[&str]| marks.iter().any(|mark| root.at(Path::new(mark)).exists());
     let found: Vec<_> = MARKS
         .iter()
@@ -133,7 +133,7 @@ fn found(root: &Root) -> anyhow::Result<Containerd> {
         .map(|(kind, _)| *kind)
         .collect();
     match found.as_slice() {
-        [] => Ok(Containerd::System),
+        [] => Ok(ContainerdFlavour::System),
         [one] => Ok(*one),
         several => {
             let several: Vec<_> = several
@@ -178,11 +178,11 @@ fn setting(file: &str, service: &str, folder: &Path) -> String {
 
 /// Returns a registry's `hosts.toml` with the agent as the first host.
 fn with_agent(
-    setup: &Setup<'_>,
-    hosts: Hosts,
+    setup: &RuntimeSetup<'_>,
+    hosts: HostsConfig,
     host: &HostPort,
     notes: &mut Vec<String>,
-) -> anyhow::Result<Wanted> {
+) -> anyhow::Result<DesiredFile> {
     let (path, mut document) = (hosts.folder.join(FILE), hosts.document);
     if document.is_empty() {
         document.insert("server", value(server(host, &setup.config)));
@@ -195,20 +195,20 @@ fn with_agent(
         agent_host(&upstream, setup.tls_cert()),
     )?;
     notes.extend(upstream.notes);
-    Ok(Wanted::merged(path, document.to_string(), hosts.mode))
+    Ok(DesiredFile::merged(path, document.to_string(), hosts.mode))
 }
 
 /// Plans the entry below the misread path: a link to the registry's own directory, unless an entry
 /// already exists.
 fn in_one(
-    setup: &Setup<'_>,
+    setup: &RuntimeSetup<'_>,
     one: &Path,
     own: &Path,
     host: &HostPort,
     notes: &mut Vec<String>,
-) -> anyhow::Result<Option<Wanted>> {
+) -> anyhow::Result<Option<DesiredFile>> {
     let root = &setup.root;
-    let there = Hosts::find(root, one, &[], &reference(host))?;
+    let there = HostsConfig::find(root, one, &[], &reference(host))?;
     let place = |path: &Path| fs::canonicalize(root.at(path)).ok();
     match &there.from {
         None => {
@@ -222,7 +222,7 @@ fn in_one(
             }
             Ok(own
                 .file_name()
-                .map(|name| Wanted::link(one.join(name), own)))
+                .map(|name| DesiredFile::link(one.join(name), own)))
         }
         Some(from) if place(from) == place(own) => Ok(None),
         Some(_) => with_agent(setup, there, host, notes).map(Some),

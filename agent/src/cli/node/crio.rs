@@ -16,8 +16,10 @@ use http::Uri;
 use toml_edit::DocumentMut;
 
 use super::hosts::CERT_FILE;
-use super::record::Root;
-use super::{Plan, Setup, Wanted, certificate, local, reference, same_registry, toml};
+use super::record::FsRoot;
+use super::{
+    DesiredFile, RuntimePlan, RuntimeSetup, certificate, local, reference, same_registry, toml,
+};
 
 /// The main configuration. The first file that exists is used.
 const MAIN: [&str; 2] = [
@@ -44,7 +46,7 @@ const HEAD: &str = "# Written by darter node configure; --undo takes it back.\n"
 
 /// An agent port that mirrors one registry.
 #[derive(Clone, Debug)]
-pub(super) struct Mirror {
+pub(super) struct CrioMirror {
     pub(super) at: SocketAddr,
     pub(super) registry: HostPort,
     /// Whether the registry itself speaks plain HTTP.
@@ -52,7 +54,7 @@ pub(super) struct Mirror {
 }
 
 /// Returns the agent's mirrors. The default remote is excluded, because it only serves docker.
-pub(super) fn mirrors(config: &Config) -> Vec<Mirror> {
+pub(super) fn mirrors(config: &Config) -> Vec<CrioMirror> {
     let remote = config
         .registry_mirror
         .remote
@@ -66,7 +68,7 @@ pub(super) fn mirrors(config: &Config) -> Vec<Mirror> {
         .map(|mirror| (mirror.listen, &mirror.remote));
     let mirror = |(listen, remote): (SocketAddr, &Uri)| {
         let registry = remote.authority()?.as_str().parse().ok()?;
-        Some(Mirror {
+        Some(CrioMirror {
             at: local(listen),
             registry,
             plain: remote.scheme_str() == Some("http"),
@@ -76,8 +78,8 @@ pub(super) fn mirrors(config: &Config) -> Vec<Mirror> {
 }
 
 /// Plans the files for CRI-O.
-pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
-    let (root, there, mut plan) = (&setup.root, mirrors(&setup.config), Plan::default());
+pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
+    let (root, there, mut plan) = (&setup.root, mirrors(&setup.config), RuntimePlan::default());
     let files = files(root)?;
     let mut entries = Vec::new();
     for host in &setup.registries {
@@ -116,7 +118,7 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
         }
         if let Some(cert) = setup.tls_cert() {
             let path = Path::new(CERTS).join(at).join(CERT_FILE);
-            plan.files.push(Wanted::own(path, certificate(cert)?));
+            plan.files.push(DesiredFile::own(path, certificate(cert)?));
         }
     }
     // Entries from an earlier run may need to be removed.
@@ -126,7 +128,7 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
     if !entries.is_empty() || written {
         plan.files.insert(
             0,
-            Wanted::own(DROP_IN, format!("{HEAD}{}", entries.join("\n"))),
+            DesiredFile::own(DROP_IN, format!("{HEAD}{}", entries.join("\n"))),
         );
     } else if plan.left_out.len() == setup.registries.len() {
         bail!("there is nothing to write\n{}", plan.notes.join("\n"));
@@ -136,7 +138,7 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
 
 /// Returns the other files that these clients read as root, in the order of
 /// containers-registries.conf(5).
-fn files(root: &Root) -> anyhow::Result<Vec<(PathBuf, DocumentMut)>> {
+fn files(root: &FsRoot) -> anyhow::Result<Vec<(PathBuf, DocumentMut)>> {
     let mut drop_ins = BTreeMap::new();
     for folder in FOLDERS {
         let files = root.list(Path::new(folder), "conf")?.into_iter();
@@ -193,7 +195,7 @@ pub(super) fn unmirrored(config: &Config, hosts: &[HostPort]) -> String {
 }
 
 /// Returns the mirror entry for the agent. `insecure` allows plain HTTP, which stays on this host.
-fn entry(setup: &Setup<'_>, mirror: &Mirror) -> String {
+fn entry(setup: &RuntimeSetup<'_>, mirror: &CrioMirror) -> String {
     let insecure = if setup.tls_cert().is_none() {
         "insecure = true\n"
     } else {
@@ -211,10 +213,10 @@ fn entry(setup: &Setup<'_>, mirror: &Mirror) -> String {
 /// Fails if the file configures the registry without the agent. With two entries, one would be
 /// ignored entirely.
 fn foreign(
-    setup: &Setup<'_>,
+    setup: &RuntimeSetup<'_>,
     file: &Path,
     document: &DocumentMut,
-    mirror: &Mirror,
+    mirror: &CrioMirror,
 ) -> anyhow::Result<bool> {
     let shown = file.display();
     if document.get("registries").is_some() {
@@ -245,7 +247,7 @@ fn foreign(
 
 /// Returns the configuration that the agent needs if another host is tried `first` for a registry's
 /// images.
-fn around(setup: &Setup<'_>, mirror: &Mirror, first: Option<&String>) -> String {
+fn around(setup: &RuntimeSetup<'_>, mirror: &CrioMirror, first: Option<&String>) -> String {
     let registry = reference(&mirror.registry);
     let via = setup
         .config

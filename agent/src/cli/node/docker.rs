@@ -11,9 +11,11 @@ use darter_config::{Config, HostPort};
 use serde_json::Value;
 use toml_edit::{Item, Table, value};
 
-use super::hosts::{CERT_FILE, FILE, Hosts};
-use super::record::Root;
-use super::{HUB, Plan, Setup, Wanted, certificate, reference, same_registry, upstream};
+use super::hosts::{CERT_FILE, FILE, HostsConfig};
+use super::record::FsRoot;
+use super::{
+    DesiredFile, HUB, RuntimePlan, RuntimeSetup, certificate, reference, same_registry, upstream,
+};
 
 const DROP_IN: &str = "/etc/systemd/system/docker.service.d/darter.conf";
 pub(super) const DAEMON: &str = "/etc/docker/daemon.json";
@@ -31,7 +33,7 @@ const UNITS: [&str; 4] = [
 const NO_PROXY: &str = "localhost,127.0.0.0/8,::1";
 
 /// Plans the files for docker.
-pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
+pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     let (config, root, no_proxy) = (&setup.config, &setup.root, &setup.args.no_proxy);
     let plain = plain(root, config, no_proxy)?;
     let over_tls: Vec<_> = setup
@@ -59,8 +61,8 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
         );
     }
     let ours = setup.url();
-    let mut plan = Plan::default();
-    plan.files.push(Wanted::own(
+    let mut plan = RuntimePlan::default();
+    plan.files.push(DesiredFile::own(
         DROP_IN,
         drop_in(root, &ours, no_proxy, &plain, &mut plan.notes)?,
     ));
@@ -93,7 +95,7 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
 /// does not apply. Excludes hijacked hosts, because docker tries TLS first, and hosts that bypass
 /// the agent.
 pub(super) fn plain(
-    root: &Root,
+    root: &FsRoot,
     config: &Config,
     no_proxy: &[HostPort],
 ) -> anyhow::Result<Vec<String>> {
@@ -191,20 +193,21 @@ pub(super) fn is_hijacked(config: &Config, host: &HostPort) -> bool {
 /// containerd does: a `hosts.toml` overrides the `*.crt` files beside it, so it must list the CA
 /// itself.
 fn trust(
-    root: &Root,
+    root: &FsRoot,
     host: &HostPort,
     config: &Config,
     certificate: &str,
-    plan: &mut Plan,
+    plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
     let certs = Path::new(CERTS);
     let name = reference(host);
-    let hosts = Hosts::find(root, certs, &[], &name)?;
+    let hosts = HostsConfig::find(root, certs, &[], &name)?;
     let cert = certs.join(&name).join(CERT_FILE);
-    plan.files.push(Wanted::own(&cert, certificate.to_owned()));
+    plan.files
+        .push(DesiredFile::own(&cert, certificate.to_owned()));
     let elsewhere = hosts.hidden().is_some();
     if hosts.folder != certs.join(&name) {
-        plan.files.push(Wanted::own(
+        plan.files.push(DesiredFile::own(
             hosts.folder.join(CERT_FILE),
             certificate.to_owned(),
         ));
@@ -249,7 +252,7 @@ fn trust(
         }
     }
     plan.files
-        .push(Wanted::merged(path, document.to_string(), hosts.mode));
+        .push(DesiredFile::merged(path, document.to_string(), hosts.mode));
     Ok(())
 }
 
@@ -272,7 +275,7 @@ fn add_ca(host: &mut Table, cert: &str) {
 
 /// Returns the drop-in for docker's unit. Hosts that already bypass the agent stay in its list.
 fn drop_in(
-    root: &Root,
+    root: &FsRoot,
     ours: &str,
     no_proxy: &[HostPort],
     plain: &[String],
@@ -367,7 +370,7 @@ fn other_proxy(sets: &str, other: &str) -> anyhow::Error {
 }
 
 /// Reads `daemon.json`.
-fn daemon(root: &Root) -> anyhow::Result<Value> {
+fn daemon(root: &FsRoot) -> anyhow::Result<Value> {
     let Some(text) = root
         .read(Path::new(DAEMON))?
         .filter(|text| !text.trim().is_empty())
@@ -378,7 +381,7 @@ fn daemon(root: &Root) -> anyhow::Result<Value> {
 }
 
 /// Returns whether containers survive a restart of docker.
-pub(super) fn live_restore(root: &Root) -> anyhow::Result<bool> {
+pub(super) fn live_restore(root: &FsRoot) -> anyhow::Result<bool> {
     if daemon(root)?.get("live-restore") == Some(&Value::Bool(true)) {
         return Ok(true);
     }
@@ -388,7 +391,7 @@ pub(super) fn live_restore(root: &Root) -> anyhow::Result<bool> {
 }
 
 /// Returns the words of docker's command line.
-fn flags(root: &Root) -> anyhow::Result<Vec<String>> {
+fn flags(root: &FsRoot) -> anyhow::Result<Vec<String>> {
     let mut flags = Vec::new();
     for file in unit_files(root)? {
         let text = root.read(&file)?.unwrap_or_default().replace("\\\n", " ");
@@ -403,7 +406,7 @@ fn flags(root: &Root) -> anyhow::Result<Vec<String>> {
 }
 
 /// Returns the variables that the unit's other files set, each with its file.
-fn environment(root: &Root) -> anyhow::Result<BTreeMap<String, (PathBuf, String)>> {
+fn environment(root: &FsRoot) -> anyhow::Result<BTreeMap<String, (PathBuf, String)>> {
     let mut environment = BTreeMap::new();
     for file in unit_files(root)?
         .into_iter()
@@ -442,7 +445,7 @@ fn environment(root: &Root) -> anyhow::Result<BTreeMap<String, (PathBuf, String)
 }
 
 /// Returns all files that can configure docker's unit. Later files take precedence.
-fn unit_files(root: &Root) -> anyhow::Result<Vec<PathBuf>> {
+fn unit_files(root: &FsRoot) -> anyhow::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for units in UNITS {
         files.push(Path::new(units).join("docker.service"));

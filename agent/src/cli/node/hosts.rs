@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use toml_edit::{Array, DocumentMut, Item, Table, Value, value};
 
-use super::record::Root;
+use super::record::FsRoot;
 use super::toml;
 use crate::cli::file;
 
@@ -23,7 +23,7 @@ const DEFAULT: &str = "_default";
 
 /// A registry's effective settings and the directory in which to change them.
 #[derive(Debug)]
-pub(super) struct Hosts {
+pub(super) struct HostsConfig {
     /// The registry's own directory, which may not exist.
     pub(super) folder: PathBuf,
     /// The directory that currently applies, if any.
@@ -35,11 +35,11 @@ pub(super) struct Hosts {
     pub(super) mode: u32,
 }
 
-impl Hosts {
+impl HostsConfig {
     /// Looks up a registry as containerd does: the first existing directory wins, whatever it
     /// contains. `folder` is searched first, then `behind`.
     pub(super) fn find(
-        root: &Root,
+        root: &FsRoot,
         folder: &Path,
         behind: &[PathBuf],
         name: &str,
@@ -90,7 +90,7 @@ impl Hosts {
 
 /// Derives the settings of a directory without `hosts.toml`: `*.crt` files are CAs, and `*.cert`
 /// files are client certificates with a matching `*.key`.
-fn certificates(root: &Root, folder: &Path) -> anyhow::Result<DocumentMut> {
+fn certificates(root: &FsRoot, folder: &Path) -> anyhow::Result<DocumentMut> {
     let mut document = DocumentMut::new();
     let trusted = root
         .list(folder, "crt")?

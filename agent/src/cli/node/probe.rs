@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use darter_config::{HostPort, Identity};
-use darter_tools::client::Client;
+use darter_config::{HostPort, TlsIdentity};
+use darter_tools::client::RegistryClient;
 use http::header::ACCEPT;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use tokio::time::{Instant, sleep};
 
-use super::args::Runtime;
-use super::{HUB, Setup, crio, docker, local, reference, same_registry};
+use super::args::RuntimeKind;
+use super::{HUB, RuntimeSetup, crio, docker, local, reference, same_registry};
 
 /// The time allowed for a new agent to become ready. It looks for members for up to three seconds.
 const START_PATIENCE: Duration = Duration::from_secs(10);
@@ -28,10 +28,10 @@ const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vn
 /// Checks that the agent is ready, that every registry responds through it, and that the `--probe`
 /// manifest is available. Returns the configured hosts that turn out not to be registries, each
 /// with an explanation.
-pub(super) async fn run(setup: &Setup<'_>) -> anyhow::Result<Vec<(HostPort, String)>> {
+pub(super) async fn run(setup: &RuntimeSetup<'_>) -> anyhow::Result<Vec<(HostPort, String)>> {
     let (runtime, registries) = (setup.args.runtime, &setup.registries);
     let address = local(setup.config.admin.listen);
-    let (admin, asked) = (Client::direct(address, None), Instant::now());
+    let (admin, asked) = (RegistryClient::direct(address, None), Instant::now());
     loop {
         match ask(&admin, "/readyz", &format!("the agent at {address}")).await? {
             StatusCode::OK => break,
@@ -105,19 +105,19 @@ fn manifest(image: &str) -> Option<String> {
 }
 
 /// Returns the path that a runtime requests from the agent.
-fn path(runtime: Runtime, registry: &str, path: &str) -> String {
+fn path(runtime: RuntimeKind, registry: &str, path: &str) -> String {
     match runtime {
-        Runtime::Containerd => format!("{path}?ns={registry}"),
-        Runtime::Docker | Runtime::Crio => path.to_owned(),
+        RuntimeKind::Containerd => format!("{path}?ns={registry}"),
+        RuntimeKind::Docker | RuntimeKind::Crio => path.to_owned(),
     }
 }
 
 /// Returns a client that connects as the runtime will, with the same trusted CAs.
-fn client(setup: &Setup<'_>, host: &HostPort) -> anyhow::Result<Client> {
+fn client(setup: &RuntimeSetup<'_>, host: &HostPort) -> anyhow::Result<RegistryClient> {
     let (runtime, config, proxy) = (setup.args.runtime, &setup.config, setup.proxy());
-    if runtime != Runtime::Docker {
+    if runtime != RuntimeKind::Docker {
         let tls = config.proxy.tls.as_deref().map(trusting).transpose()?;
-        let mirrors = if runtime == Runtime::Crio {
+        let mirrors = if runtime == RuntimeKind::Crio {
             crio::mirrors(config)
         } else {
             Vec::new()
@@ -125,7 +125,7 @@ fn client(setup: &Setup<'_>, host: &HostPort) -> anyhow::Result<Client> {
         let mirror = mirrors
             .iter()
             .find(|mirror| same_registry(&mirror.registry, host));
-        return Ok(Client::direct(
+        return Ok(RegistryClient::direct(
             mirror.map_or(proxy, |mirror| mirror.at),
             tls,
         ));
@@ -149,7 +149,7 @@ fn client(setup: &Setup<'_>, host: &HostPort) -> anyhow::Result<Client> {
         name.to_owned(),
         host.port.unwrap_or(if tls.is_some() { 443 } else { 80 }),
     );
-    Ok(Client {
+    Ok(RegistryClient {
         host,
         port,
         tls,
@@ -159,7 +159,7 @@ fn client(setup: &Setup<'_>, host: &HostPort) -> anyhow::Result<Client> {
 }
 
 /// Returns a TLS configuration that trusts the system's roots and the agent's certificate.
-fn trusting(identity: &Identity) -> anyhow::Result<Arc<rustls::ClientConfig>> {
+fn trusting(identity: &TlsIdentity) -> anyhow::Result<Arc<rustls::ClientConfig>> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     roots.add_parsable_certificates(identity.chain.iter().cloned());
@@ -174,7 +174,7 @@ fn trusting(identity: &Identity) -> anyhow::Result<Arc<rustls::ClientConfig>> {
     Ok(Arc::new(tls))
 }
 
-async fn ask(client: &Client, path: &str, whom: &str) -> anyhow::Result<StatusCode> {
+async fn ask(client: &RegistryClient, path: &str, whom: &str) -> anyhow::Result<StatusCode> {
     let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(MANIFESTS))]);
     let answer = client.request(Method::GET, path, headers).await;
     Ok(answer.with_context(|| whom.to_owned())?.status())

@@ -12,27 +12,30 @@ use darter_config::HostPort;
 use serde_json::{Map, Value, json};
 use toml_edit::{DocumentMut, Item, Table, value};
 
-use super::args::{Containerd, name};
+use super::args::{ContainerdFlavour, name};
 use super::hosts::FILE;
 use super::upstream::agent_host;
-use super::{Plan, Setup, Wanted, reference, server, upstream};
+use super::{DesiredFile, RuntimePlan, RuntimeSetup, reference, server, upstream};
 use crate::cli::file::PUBLIC_MODE;
 
 /// The entry for registries without their own.
 const DEFAULT: &str = "*";
 
 /// Returns the path of a distribution's `registries.yaml`.
-pub(super) fn file(kind: Containerd) -> PathBuf {
+pub(super) fn file(kind: ContainerdFlavour) -> PathBuf {
     Path::new("/etc/rancher")
         .join(name(&kind))
         .join("registries.yaml")
 }
 
 /// Plans the files for k3s or RKE2.
-pub(super) fn plan(setup: &Setup<'_>, kind: Containerd) -> anyhow::Result<Plan> {
+pub(super) fn plan(
+    setup: &RuntimeSetup<'_>,
+    kind: ContainerdFlavour,
+) -> anyhow::Result<RuntimePlan> {
     let (path, url) = (file(kind), setup.url());
     let mut text = setup.root.read(&path)?.unwrap_or_default();
-    let mut plan = Plan::default();
+    let mut plan = RuntimePlan::default();
     let mut named = Vec::new();
     let there = parse(&path, &text)?;
     for host in &setup.registries {
@@ -102,18 +105,19 @@ pub(super) fn plan(setup: &Setup<'_>, kind: Containerd) -> anyhow::Result<Plan> 
             );
         }
     }
-    plan.files.push(Wanted::merged(path, text, PUBLIC_MODE));
+    plan.files
+        .push(DesiredFile::merged(path, text, PUBLIC_MODE));
     Ok(plan)
 }
 
 /// Plans the `hosts.toml` of a registry that is not in `registries.yaml`. Returns `None` if the
 /// registry is listed there, containerd reads no such file, or a foreign file exists.
 fn unnamed(
-    setup: &Setup<'_>,
-    kind: Containerd,
+    setup: &RuntimeSetup<'_>,
+    kind: ContainerdFlavour,
     said: &Value,
     host: &HostPort,
-) -> anyhow::Result<Option<Wanted>> {
+) -> anyhow::Result<Option<DesiredFile>> {
     let containerd = Path::new("/var/lib/rancher")
         .join(name(&kind))
         .join("agent/etc/containerd");
@@ -143,7 +147,7 @@ fn unnamed(
     document.insert("host", Item::Table(hosts));
     let text = document.to_string();
     let other = setup.root.read(&path)?.is_some_and(|there| there != text);
-    Ok((!other).then(|| Wanted::own(path, text)))
+    Ok((!other).then(|| DesiredFile::own(path, text)))
 }
 
 fn parse(path: &Path, text: &str) -> anyhow::Result<Value> {

@@ -12,8 +12,8 @@ use std::path::{Component, Path, PathBuf};
 use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
 
-use super::Wanted;
-use super::args::{Runtime, name};
+use super::DesiredFile;
+use super::args::{RuntimeKind, name};
 use crate::cli::file;
 
 /// The directory for records. It is outside the cache, which is disposable.
@@ -27,9 +27,9 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The file system to work on: the host's, or a copy in a directory.
 #[derive(Clone, Debug)]
-pub(super) struct Root(PathBuf);
+pub(super) struct FsRoot(PathBuf);
 
-impl Root {
+impl FsRoot {
     pub(super) fn new(folder: &Path) -> Self {
         Self(folder.to_owned())
     }
@@ -160,7 +160,7 @@ impl Root {
 
 /// The change to one file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Entry {
+struct FileRecord {
     path: PathBuf,
     /// The old contents, or `None` if the file did not exist.
     before: Option<String>,
@@ -170,9 +170,9 @@ struct Entry {
     link: bool,
 }
 
-impl Entry {
+impl FileRecord {
     /// Returns the current contents or link target.
-    fn there(root: &Root, path: &Path, link: bool) -> anyhow::Result<Option<String>> {
+    fn there(root: &FsRoot, path: &Path, link: bool) -> anyhow::Result<Option<String>> {
         if link {
             root.read_link(path)
         } else {
@@ -183,15 +183,15 @@ impl Entry {
 
 /// The changes made for a runtime.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Record {
-    files: Vec<Entry>,
+pub(super) struct ChangeRecord {
+    files: Vec<FileRecord>,
     /// The directories that were created, parents first.
     folders: Vec<PathBuf>,
 }
 
-impl Record {
+impl ChangeRecord {
     /// Loads a runtime's record, or returns an empty one.
-    pub(super) fn load(root: &Root, runtime: Runtime) -> anyhow::Result<Self> {
+    pub(super) fn load(root: &FsRoot, runtime: RuntimeKind) -> anyhow::Result<Self> {
         let path = path(runtime);
         let Some(text) = root.read(&path)? else {
             return Ok(Self::default());
@@ -203,9 +203,13 @@ impl Record {
     ///
     /// # Errors
     /// Fails if a foreign file would be overwritten.
-    pub(super) fn compare(&mut self, root: &Root, files: &mut [Wanted]) -> anyhow::Result<()> {
+    pub(super) fn compare(
+        &mut self,
+        root: &FsRoot,
+        files: &mut [DesiredFile],
+    ) -> anyhow::Result<()> {
         for file in files {
-            let there = Entry::there(root, &file.path, file.link)?;
+            let there = FileRecord::there(root, &file.path, file.link)?;
             if !file.link && root.at(&file.path).is_symlink() {
                 bail!(
                     "{} is a link, so it was left unchanged",
@@ -233,7 +237,7 @@ impl Record {
                 }
                 None => {
                     let (path, after) = (file.path.clone(), file.text.clone());
-                    self.files.push(Entry {
+                    self.files.push(FileRecord {
                         path,
                         before: there,
                         after,
@@ -248,9 +252,9 @@ impl Record {
     /// Writes the changed files and returns the outcome for each file.
     pub(super) fn write(
         mut self,
-        root: &Root,
-        runtime: Runtime,
-        files: &[Wanted],
+        root: &FsRoot,
+        runtime: RuntimeKind,
+        files: &[DesiredFile],
     ) -> anyhow::Result<Vec<(PathBuf, &'static str)>> {
         if files.iter().any(|file| file.changed) {
             // Save the record first. Undo detects recorded files that were never written.
@@ -268,7 +272,7 @@ impl Record {
                 root.write(&file.path, &file.text, file.mode)?;
             }
         }
-        let done = |file: &Wanted| {
+        let done = |file: &DesiredFile| {
             (
                 file.path.clone(),
                 if file.changed { "written" } else { "unchanged" },
@@ -277,7 +281,7 @@ impl Record {
         Ok(files.iter().map(done).collect())
     }
 
-    fn save(&mut self, root: &Root, runtime: Runtime) -> anyhow::Result<()> {
+    fn save(&mut self, root: &FsRoot, runtime: RuntimeKind) -> anyhow::Result<()> {
         self.folders.extend(root.make(Path::new(RECORDS))?);
         root.write(
             &path(runtime),
@@ -291,12 +295,15 @@ impl Record {
 ///
 /// # Errors
 /// Fails without restoring anything if a file was edited since.
-pub(super) fn undo(root: &Root, runtime: Runtime) -> anyhow::Result<Vec<(PathBuf, &'static str)>> {
-    let record = Record::load(root, runtime)?;
+pub(super) fn undo(
+    root: &FsRoot,
+    runtime: RuntimeKind,
+) -> anyhow::Result<Vec<(PathBuf, &'static str)>> {
+    let record = ChangeRecord::load(root, runtime)?;
     let mut changed = Vec::new();
     let mut restore = Vec::new();
     for entry in &record.files {
-        let there = Entry::there(root, &entry.path, entry.link)?;
+        let there = FileRecord::there(root, &entry.path, entry.link)?;
         if there == entry.before {
             restore.push((entry, "unchanged"));
         } else if there.as_ref() == Some(&entry.after) {
@@ -341,6 +348,6 @@ pub(super) fn undo(root: &Root, runtime: Runtime) -> anyhow::Result<Vec<(PathBuf
         .collect())
 }
 
-fn path(runtime: Runtime) -> PathBuf {
+fn path(runtime: RuntimeKind) -> PathBuf {
     Path::new(RECORDS).join(format!("{}.json", name(&runtime)))
 }

@@ -3,33 +3,33 @@
 
 use std::path::Path;
 
-use super::args::{Containerd, Runtime};
-use super::record::Root;
+use super::args::{ContainerdFlavour, RuntimeKind};
+use super::record::FsRoot;
 use super::{docker, rancher};
 
 /// The prefix of instructions that require action.
 pub(super) const TO_TAKE_EFFECT: &str = "to take effect: ";
 
 /// Returns the steps that remain after a runtime's files were written.
-pub(super) fn told(root: &Root, runtime: Runtime, files: &[&Path]) -> anyhow::Result<String> {
-    let rancher = [Containerd::K3s, Containerd::Rke2]
+pub(super) fn told(root: &FsRoot, runtime: RuntimeKind, files: &[&Path]) -> anyhow::Result<String> {
+    let rancher = [ContainerdFlavour::K3s, ContainerdFlavour::Rke2]
         .into_iter()
         .find(|kind| files.contains(&&*rancher::file(*kind)));
     Ok(match (runtime, rancher) {
-        (Runtime::Containerd, Some(Containerd::K3s)) => {
+        (RuntimeKind::Containerd, Some(ContainerdFlavour::K3s)) => {
             "to take effect: systemctl restart k3s (k3s-agent on an agent); pods keep \
              running"
                 .to_owned()
         }
-        (Runtime::Containerd, Some(_)) => {
+        (RuntimeKind::Containerd, Some(_)) => {
             "to take effect: systemctl restart rke2-server (rke2-agent on an agent); pods keep \
              running"
                 .to_owned()
         }
-        (Runtime::Containerd, None) => {
+        (RuntimeKind::Containerd, None) => {
             "containerd reads hosts.toml at every pull: nothing has to be restarted".to_owned()
         }
-        (Runtime::Docker, _) => {
+        (RuntimeKind::Docker, _) => {
             let how = "systemctl daemon-reload && systemctl restart docker";
             match docker::live_restore(root)? {
                 true => {
@@ -43,7 +43,7 @@ pub(super) fn told(root: &Root, runtime: Runtime, files: &[&Path]) -> anyhow::Re
                 ),
             }
         }
-        (Runtime::Crio, _) => {
+        (RuntimeKind::Crio, _) => {
             "to take effect: systemctl reload crio (podman, buildah and skopeo read it at every \
              start)"
                 .to_owned()

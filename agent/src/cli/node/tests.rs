@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::*;
-use args::Containerd;
+use args::ContainerdFlavour;
 
 mod containerd;
 mod crio;
@@ -29,15 +29,15 @@ const OTHERS: &str = "# ours\nserver = \"https://registry.example.org\"\n\n# fir
      [host.\"https://a.example\"]\n  capabilities = [\"pull\"] # only\n  \
      [host.\"https://a.example\".header]\n    x-token = \"secret\"\n";
 
-struct Stage {
+struct NodeFixture {
     folder: TempDir,
-    root: Root,
+    root: FsRoot,
 }
 
-impl Stage {
+impl NodeFixture {
     fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let root = Root::new(folder.path());
+        let root = FsRoot::new(folder.path());
         Self { folder, root }
     }
 
@@ -51,7 +51,7 @@ impl Stage {
         fs::read_to_string(self.root.at(Path::new(path))).unwrap()
     }
 
-    fn args(&self, runtime: Runtime) -> NodeConfigureArgs {
+    fn args(&self, runtime: RuntimeKind) -> NodeConfigureArgs {
         let (root, config) = (
             self.folder.path().to_owned(),
             self.folder.path().join("config.yaml"),
@@ -70,7 +70,12 @@ impl Stage {
         }
     }
 
-    fn plan(&self, runtime: Runtime, yaml: &str, registries: &[&str]) -> anyhow::Result<Plan> {
+    fn plan(
+        &self,
+        runtime: RuntimeKind,
+        yaml: &str,
+        registries: &[&str],
+    ) -> anyhow::Result<RuntimePlan> {
         self.plan_with(
             yaml,
             &NodeConfigureArgs {
@@ -80,14 +85,18 @@ impl Stage {
         )
     }
 
-    fn plan_with(&self, yaml: &str, args: &NodeConfigureArgs) -> anyhow::Result<Plan> {
+    fn plan_with(&self, yaml: &str, args: &NodeConfigureArgs) -> anyhow::Result<RuntimePlan> {
         let config = Config::parse("f", yaml, std::iter::empty()).unwrap();
-        super::plan(&Setup::new(args, config)?)
+        super::plan(&RuntimeSetup::new(args, config)?)
     }
 
     /// Applies a plan and returns the outcome for each file.
-    fn apply(&self, runtime: Runtime, mut plan: Plan) -> anyhow::Result<Vec<&'static str>> {
-        let mut record = Record::load(&self.root, runtime)?;
+    fn apply(
+        &self,
+        runtime: RuntimeKind,
+        mut plan: RuntimePlan,
+    ) -> anyhow::Result<Vec<&'static str>> {
+        let mut record = ChangeRecord::load(&self.root, runtime)?;
         record.compare(&self.root, &mut plan.files)?;
         Ok(record
             .write(&self.root, runtime, &plan.files)?
@@ -98,14 +107,14 @@ impl Stage {
 
     fn run(
         &self,
-        runtime: Runtime,
+        runtime: RuntimeKind,
         yaml: &str,
         registries: &[&str],
     ) -> anyhow::Result<Vec<&'static str>> {
         self.apply(runtime, self.plan(runtime, yaml, registries)?)
     }
 
-    fn undo(&self, runtime: Runtime) -> anyhow::Result<Vec<&'static str>> {
+    fn undo(&self, runtime: RuntimeKind) -> anyhow::Result<Vec<&'static str>> {
         Ok(record::undo(&self.root, runtime)?
             .into_iter()
             .map(|(_, done)| done)
@@ -161,19 +170,25 @@ fn assert_refused<T: std::fmt::Debug>(result: anyhow::Result<T>, contains: &str)
 #[test]
 fn a_file_of_somebody_else_or_changed_since_is_not_touched() {
     let path = "/etc/containers/registries.conf.d/10-darter.conf";
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     stage.write(path, "unqualified-search-registries = []\n");
-    assert_refused(stage.run(Runtime::Crio, CONFIG, &[]), "is there already");
+    assert_refused(
+        stage.run(RuntimeKind::Crio, CONFIG, &[]),
+        "is there already",
+    );
     fs::remove_file(stage.root.at(Path::new(path))).unwrap();
-    stage.run(Runtime::Crio, CONFIG, &[]).unwrap();
+    stage.run(RuntimeKind::Crio, CONFIG, &[]).unwrap();
     let edited = format!("{}# mine\n", stage.read(path));
     stage.write(path, &edited);
-    assert_refused(stage.undo(Runtime::Crio), "changed since");
-    assert_refused(stage.run(Runtime::Crio, CONFIG, &[]), "is there already");
+    assert_refused(stage.undo(RuntimeKind::Crio), "changed since");
+    assert_refused(
+        stage.run(RuntimeKind::Crio, CONFIG, &[]),
+        "is there already",
+    );
     assert_eq!(stage.read(path), edited);
     fs::remove_file(stage.root.at(Path::new(path))).unwrap();
     std::os::unix::fs::symlink("elsewhere", stage.root.at(Path::new(path))).unwrap();
-    assert_refused(stage.run(Runtime::Crio, CONFIG, &[]), "is a link");
+    assert_refused(stage.run(RuntimeKind::Crio, CONFIG, &[]), "is a link");
 }
 
 #[test]
@@ -204,7 +219,7 @@ fn names_of_registries_are_safe_names_of_folders() {
 /// A record from an earlier version, with one existing file and one new one.
 #[test]
 fn earlier_records_are_undone_to_the_byte() {
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     let new = "/etc/containerd/certs.d/docker.io/hosts.toml";
     let record = serde_json::json!({
         "files": [
@@ -217,7 +232,7 @@ fn earlier_records_are_undone_to_the_byte() {
     stage.write(new, "server = 1");
     stage.write("/etc/darter/node/containerd.json", &record.to_string());
     assert_eq!(
-        stage.undo(Runtime::Containerd).unwrap(),
+        stage.undo(RuntimeKind::Containerd).unwrap(),
         ["restored", "removed"]
     );
     assert_eq!(stage.read(HOSTS), "# ours\n");
@@ -231,26 +246,26 @@ fn earlier_records_are_undone_to_the_byte() {
 
 #[test]
 fn options_go_with_their_runtime() {
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     let past = NodeConfigureArgs {
         no_proxy: hosts(&["a.example"]),
-        ..stage.args(Runtime::Containerd)
+        ..stage.args(RuntimeKind::Containerd)
     };
     assert_refused(
         stage.plan_with(CONFIG, &past),
         "--no-proxy requires --runtime docker",
     );
     let whose = NodeConfigureArgs {
-        containerd: Some(Containerd::K3s),
-        ..stage.args(Runtime::Crio)
+        containerd: Some(ContainerdFlavour::K3s),
+        ..stage.args(RuntimeKind::Crio)
     };
     assert_refused(
         stage.plan_with(CONFIG, &whose),
         "--containerd requires --runtime containerd",
     );
     assert_eq!(
-        <Runtime as clap::ValueEnum>::from_str("podman", false),
-        Ok(Runtime::Crio)
+        <RuntimeKind as clap::ValueEnum>::from_str("podman", false),
+        Ok(RuntimeKind::Crio)
     );
 }
 
@@ -268,22 +283,22 @@ fn the_shipped_examples_are_what_is_written() {
             .filter(|line| !line.is_empty());
         lines.map(str::to_owned).collect::<Vec<_>>()
     };
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     let yaml = format!(
         "{}\nregistry_mirror:{mirror}",
         stage.hijack("registry.example.org")
     );
     for (runtime, shipped) in [
         (
-            Runtime::Containerd,
+            RuntimeKind::Containerd,
             include_str!("../../../../deploy/node/containerd/hosts.toml"),
         ),
         (
-            Runtime::Docker,
+            RuntimeKind::Docker,
             include_str!("../../../../deploy/node/docker/darter.conf"),
         ),
         (
-            Runtime::Crio,
+            RuntimeKind::Crio,
             include_str!("../../../../deploy/node/crio/10-darter.conf"),
         ),
     ] {
@@ -299,7 +314,7 @@ fn the_shipped_examples_are_what_is_written() {
 /// spegel#739: no runtime is pointed at an agent that does not answer.
 #[tokio::test]
 async fn nothing_is_written_unless_the_agent_answers() {
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     // A closed port.
     let free = std::net::TcpListener::bind("127.0.0.1:0")
         .unwrap()
@@ -312,7 +327,7 @@ async fn nothing_is_written_unless_the_agent_answers() {
     let before = stage.everything();
     let mut args = NodeConfigureArgs {
         force: false,
-        ..stage.args(Runtime::Containerd)
+        ..stage.args(RuntimeKind::Containerd)
     };
     assert_refused(
         configure(&args).await,
@@ -347,7 +362,7 @@ proptest! {
         mode in prop_oneof![Just(0o644u32), Just(0o600), Just(0o640)],
         rounds in proptest::collection::vec(proptest::collection::vec(0usize..3, 1..3), 1..4),
     ) {
-        let stage = Stage::new();
+        let stage = NodeFixture::new();
         if let Some(there) = &there {
             stage.write(HOSTS, there);
             fs::set_permissions(stage.root.at(Path::new(HOSTS)), fs::Permissions::from_mode(mode))
@@ -358,13 +373,13 @@ proptest! {
         for round in &rounds {
             let names = ["registry.example.org", "10.77.0.1:5000", "docker.io"];
             let names: Vec<_> = round.iter().map(|at| names[*at]).collect();
-            stage.run(Runtime::Containerd, VIA, &names).unwrap();
+            stage.run(RuntimeKind::Containerd, VIA, &names).unwrap();
             let once = stage.everything();
-            let again = stage.run(Runtime::Containerd, VIA, &names).unwrap();
+            let again = stage.run(RuntimeKind::Containerd, VIA, &names).unwrap();
             prop_assert!(again.iter().all(|done| *done == "unchanged"), "{again:?}");
             prop_assert_eq!(&stage.everything(), &once);
         }
-        stage.undo(Runtime::Containerd).unwrap();
+        stage.undo(RuntimeKind::Containerd).unwrap();
         prop_assert_eq!(stage.everything(), before);
     }
 }

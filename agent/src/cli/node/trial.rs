@@ -5,9 +5,9 @@ use std::io::ErrorKind;
 use anyhow::{Context as _, bail};
 use tokio::process::Command;
 
-use super::args::{NodeConfigureArgs, Runtime};
-use super::{Setup, local, print, reference};
-use crate::cli::agent::Agent;
+use super::args::{NodeConfigureArgs, RuntimeKind};
+use super::{RuntimeSetup, local, print, reference};
+use crate::cli::agent::AdminArgs;
 
 /// The counters of bytes served to clients, from the swarm and passed through.
 const GIVEN: [&str; 2] = [
@@ -23,7 +23,7 @@ const UNREAD: &str = "darter_tunnelled_bytes_total";
 ///
 /// # Errors
 /// Fails if the pull fails or does not go through the agent. The files stay as written.
-pub(super) async fn run(setup: &Setup<'_>) -> anyhow::Result<()> {
+pub(super) async fn run(setup: &RuntimeSetup<'_>) -> anyhow::Result<()> {
     let NodeConfigureArgs { pull, runtime, .. } = setup.args;
     // Another host's runtime cannot be tested from here.
     if !setup.root.is_host() {
@@ -38,7 +38,7 @@ pub(super) async fn run(setup: &Setup<'_>) -> anyhow::Result<()> {
         ));
         return Ok(());
     };
-    let agent = Agent {
+    let agent = AdminArgs {
         admin: local(setup.config.admin.listen),
         token_file: None,
     };
@@ -58,16 +58,16 @@ pub(super) async fn run(setup: &Setup<'_>) -> anyhow::Result<()> {
 }
 
 /// Returns the programs that can pull an image for a runtime.
-fn clients(runtime: Runtime) -> &'static [&'static str] {
+fn clients(runtime: RuntimeKind) -> &'static [&'static str] {
     match runtime {
-        Runtime::Containerd => &["crictl"],
-        Runtime::Docker => &["docker"],
-        Runtime::Crio => &["podman", "crictl"],
+        RuntimeKind::Containerd => &["crictl"],
+        RuntimeKind::Docker => &["docker"],
+        RuntimeKind::Crio => &["podman", "crictl"],
     }
 }
 
 /// Pulls an image with the first installed client and returns its name.
-async fn pulled(runtime: Runtime, image: &str) -> anyhow::Result<&'static str> {
+async fn pulled(runtime: RuntimeKind, image: &str) -> anyhow::Result<&'static str> {
     let clients = clients(runtime);
     for program in clients {
         match Command::new(program).args(["pull", image]).output().await {
@@ -87,7 +87,7 @@ async fn pulled(runtime: Runtime, image: &str) -> anyhow::Result<&'static str> {
 }
 
 /// Returns the bytes served to clients so far, excluding tunnelled ones.
-async fn given(agent: &Agent) -> anyhow::Result<u64> {
+async fn given(agent: &AdminArgs) -> anyhow::Result<u64> {
     let metrics = agent.text("/metrics").await?;
     let counted = |names: &[&str]| -> u64 {
         let lines = metrics.lines().filter_map(|line| line.split_once(' '));

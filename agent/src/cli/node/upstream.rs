@@ -10,7 +10,7 @@ use darter_config::{Config, HostPort};
 use http::Uri;
 use toml_edit::{DocumentMut, InlineTable, Item, Table, value};
 
-use super::{Setup, same_registry};
+use super::{RuntimeSetup, same_registry};
 
 /// Mirror settings that the agent does not support, with the reasons.
 const LOST: [(&str, &str); 2] = [
@@ -23,7 +23,7 @@ const LOST: [(&str, &str); 2] = [
 
 /// The host that the agent replaces.
 #[derive(Debug, Default)]
-pub(super) struct Upstream {
+pub(super) struct UpstreamHost {
     /// The capabilities to give the agent. A mirror may be trusted to serve layers but not to
     /// resolve tags.
     pub(super) capabilities: Vec<&'static str>,
@@ -41,11 +41,11 @@ pub(super) struct Upstream {
 /// Fails if that host is a mirror that the agent does not use. The message includes the
 /// configuration to add.
 pub(super) fn find(
-    setup: &Setup<'_>,
+    setup: &RuntimeSetup<'_>,
     file: &Path,
     document: &DocumentMut,
     host: &HostPort,
-) -> anyhow::Result<Upstream> {
+) -> anyhow::Result<UpstreamHost> {
     let (config, agent) = (&setup.config, setup.url());
     let asked: Vec<_> = asked(document)
         .into_iter()
@@ -69,7 +69,7 @@ pub(super) fn find(
         vec!["pull"]
     };
     let Some((url, table)) = asked.get(pulled) else {
-        return Ok(Upstream::default());
+        return Ok(UpstreamHost::default());
     };
     let base = base(url, table);
     let headers = table
@@ -83,10 +83,10 @@ pub(super) fn find(
                 })
                 .collect()
         });
-    let mut upstream = Upstream {
+    let mut upstream = UpstreamHost {
         capabilities,
         headers,
-        ..Upstream::default()
+        ..UpstreamHost::default()
     };
     if url.is_empty() || base.as_ref().is_some_and(|base| is_registry(base, host)) {
         return Ok(upstream);
@@ -228,7 +228,7 @@ fn same_base(a: &Uri, b: &Uri) -> bool {
 }
 
 /// Returns the agent's entry for a table of hosts.
-pub(super) fn agent_host(upstream: &Upstream, tls_cert: Option<&Path>) -> Table {
+pub(super) fn agent_host(upstream: &UpstreamHost, tls_cert: Option<&Path>) -> Table {
     let mut host = Table::new();
     host.insert(
         "capabilities",

@@ -16,7 +16,7 @@ const NAME: &str = "install";
 /// Create directories or change their owner, like `install -d` from coreutils.
 #[derive(Debug, Parser)]
 #[command(name = NAME)]
-pub struct Install {
+pub struct InstallArgs {
     /// Create directories (the only supported mode).
     #[arg(short, required = true)]
     directories: bool,
@@ -46,7 +46,7 @@ pub fn is_called(program: Option<&OsString>) -> bool {
 ///
 /// # Errors
 /// Fails if a directory cannot be created or changed.
-pub fn run(install: &Install) -> anyhow::Result<()> {
+pub fn run(install: &InstallArgs) -> anyhow::Result<()> {
     for folder in &install.folders {
         let make = || {
             fs::create_dir_all(folder)?;

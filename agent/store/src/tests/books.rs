@@ -8,7 +8,7 @@ use super::*;
 
 /// An operation on one blob or on the whole store.
 #[derive(Clone, Copy, Debug)]
-enum Step {
+enum StoreOperation {
     /// The blob is pulled completely.
     Store(usize),
     /// A pull ends after its first piece.
@@ -23,17 +23,17 @@ enum Step {
     Restart,
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn steps() -> impl Strategy<Value = Vec<StoreOperation>> {
     let one = || 0..5_usize;
     let step = prop_oneof![
-        3 => one().prop_map(Step::Store),
-        2 => one().prop_map(Step::Begin),
-        1 => one().prop_map(Step::Use),
-        1 => one().prop_map(Step::Remove),
-        1 => one().prop_map(Step::Discard),
-        1 => one().prop_map(Step::Lose),
-        1 => (0..90_u64).prop_map(Step::Sweep),
-        1 => Just(Step::Restart),
+        3 => one().prop_map(StoreOperation::Store),
+        2 => one().prop_map(StoreOperation::Begin),
+        1 => one().prop_map(StoreOperation::Use),
+        1 => one().prop_map(StoreOperation::Remove),
+        1 => one().prop_map(StoreOperation::Discard),
+        1 => one().prop_map(StoreOperation::Lose),
+        1 => (0..90_u64).prop_map(StoreOperation::Sweep),
+        1 => Just(StoreOperation::Restart),
     ];
     prop::collection::vec(step, 1..25)
 }
@@ -60,7 +60,7 @@ fn compare(dir: &Path, store: &Store) -> Result<(), TestCaseError> {
     let known: BTreeMap<PathBuf, u64> = index
         .values()
         .map(|blob| {
-            let content = Content {
+            let content = TestContent {
                 bytes: Vec::new(),
                 task: *blob.task(),
                 geometry: *blob.geometry(),
@@ -91,11 +91,11 @@ proptest! {
             .unwrap();
         runtime.block_on(async {
             let dir = tempfile::tempdir().unwrap();
-            let contents: Vec<Content> =
-                (0..5).map(|at| Content::new((u64::from(at) + 1) * PIECE - 7, at)).collect();
+            let contents: Vec<TestContent> =
+                (0..5).map(|at| TestContent::new((u64::from(at) + 1) * PIECE - 7, at)).collect();
             let open = || {
-                let settings = Settings {
-                    max_size: Space::Bytes(9 * PIECE),
+                let settings = StoreSettings {
+                    max_size: DiskSpace::Bytes(9 * PIECE),
                     idle: Duration::from_secs(60),
                     ..settings(dir.path())
                 };
@@ -104,23 +104,23 @@ proptest! {
             let mut store = open();
             for step in steps {
                 match step {
-                    Step::Store(at) => drop(contents[at].store(&store).await),
-                    Step::Begin(at) => {
+                    StoreOperation::Store(at) => drop(contents[at].store(&store).await),
+                    StoreOperation::Begin(at) => {
                         let blob = contents[at].begin(&store);
                         contents[at].write(&blob, 0).await;
                     }
-                    Step::Use(at) => drop(store.find(&contents[at].task)),
-                    Step::Remove(at) => drop(store.remove(&contents[at].task)),
-                    Step::Discard(at) => store.discard(&contents[at].task),
-                    Step::Lose(at) => {
-                        for place in [Place::Partial, Place::Blobs] {
+                    StoreOperation::Use(at) => drop(store.find(&contents[at].task)),
+                    StoreOperation::Remove(at) => drop(store.remove(&contents[at].task)),
+                    StoreOperation::Discard(at) => store.discard(&contents[at].task),
+                    StoreOperation::Lose(at) => {
+                        for place in [CacheArea::Partial, CacheArea::Blobs] {
                             drop(std::fs::remove_file(path(dir.path(), &contents[at], place)));
                         }
                     }
-                    Step::Sweep(seconds) => {
+                    StoreOperation::Sweep(seconds) => {
                         store.sweep_at(Instant::now() + Duration::from_secs(seconds))
                     }
-                    Step::Restart => {
+                    StoreOperation::Restart => {
                         store.close().await;
                         drop(store);
                         store = open();

@@ -5,10 +5,10 @@ use std::fs::{create_dir_all, remove_file, write};
 use super::*;
 
 /// A runtime's blobs in their own directory.
-struct Runtime(tempfile::TempDir);
+struct RuntimeDirectory(tempfile::TempDir);
 
-impl Runtime {
-    fn new(contents: &[&Content]) -> Self {
+impl RuntimeDirectory {
+    fn new(contents: &[&TestContent]) -> Self {
         let runtime = Self(tempfile::tempdir().unwrap());
         create_dir_all(runtime.0.path().join("sha256")).unwrap();
         contents
@@ -17,7 +17,7 @@ impl Runtime {
         runtime
     }
 
-    fn file(&self, content: &Content) -> PathBuf {
+    fn file(&self, content: &TestContent) -> PathBuf {
         self.0
             .path()
             .join("sha256")
@@ -27,9 +27,9 @@ impl Runtime {
     /// Opens a cache with space for two pieces of its own.
     fn open(&self, dir: &Path) -> Arc<Store> {
         let runtime_blobs = Some(self.0.path().to_owned());
-        let settings = Settings {
+        let settings = StoreSettings {
             runtime_blobs,
-            max_size: Space::Bytes(2 * PIECE),
+            max_size: DiskSpace::Bytes(2 * PIECE),
             idle: Duration::ZERO,
             ..settings(dir)
         };
@@ -37,7 +37,7 @@ impl Runtime {
     }
 }
 
-async fn borrow(store: &Arc<Store>, content: &Content) -> Result<bool, StoreError> {
+async fn borrow(store: &Arc<Store>, content: &TestContent) -> Result<bool, StoreError> {
     let vouch = |piece: PieceIndex, digest| {
         assert_eq!(digest, PieceDigest::of(&content.piece(piece.0)));
         content.proof(piece.0)
@@ -47,7 +47,7 @@ async fn borrow(store: &Arc<Store>, content: &Content) -> Result<bool, StoreErro
         .await
 }
 
-fn names(lent: &[Lent]) -> Vec<TaskId> {
+fn names(lent: &[RuntimeBlob]) -> Vec<TaskId> {
     lent.iter().map(|lent| lent.task).collect()
 }
 
@@ -55,10 +55,10 @@ fn names(lent: &[Lent]) -> Vec<TaskId> {
 async fn it_is_given_from_where_it_is_for_as_long_as_it_is_there() {
     let (dir, content, own) = (
         tempfile::tempdir().unwrap(),
-        Content::new(5 * PIECE + 9, 1),
-        Content::new(PIECE, 2),
+        TestContent::new(5 * PIECE + 9, 1),
+        TestContent::new(PIECE, 2),
     );
-    let runtime = Runtime::new(&[&content, &own]);
+    let runtime = RuntimeDirectory::new(&[&content, &own]);
     let mut store = runtime.open(dir.path());
     drop(own.store(&store).await);
     let (lent, unreadable) = store.lent();
@@ -101,9 +101,9 @@ async fn it_is_given_from_where_it_is_for_as_long_as_it_is_there() {
 async fn what_is_not_what_its_name_says_is_given_to_nobody() {
     let (dir, [wrong, changed]) = (
         tempfile::tempdir().unwrap(),
-        [1, 2].map(|seed| Content::new(3 * PIECE, seed)),
+        [1, 2].map(|seed| TestContent::new(3 * PIECE, seed)),
     );
-    let runtime = Runtime::new(&[&changed]);
+    let runtime = RuntimeDirectory::new(&[&changed]);
     let store = runtime.open(dir.path());
     assert!(borrow(&store, &changed).await.unwrap());
     write(runtime.file(&wrong), &changed.bytes).unwrap();
@@ -133,8 +133,8 @@ async fn what_is_not_what_its_name_says_is_given_to_nobody() {
 
 #[tokio::test]
 async fn nothing_is_read_while_the_cache_cannot_be_written() {
-    let (top, content) = (tempfile::tempdir().unwrap(), Content::new(PIECE, 1));
-    let (runtime, mount) = (Runtime::new(&[&content]), top.path().join("disk"));
+    let (top, content) = (tempfile::tempdir().unwrap(), TestContent::new(PIECE, 1));
+    let (runtime, mount) = (RuntimeDirectory::new(&[&content]), top.path().join("disk"));
     write(&mount, b"no directory can be made in here").unwrap();
     let store = runtime.open(&mount.join("cache"));
     assert!(store.lent().0.is_empty());
@@ -145,8 +145,8 @@ async fn nothing_is_read_while_the_cache_cannot_be_written() {
 
 #[tokio::test]
 async fn it_replaces_an_abandoned_partial_and_a_copy_outlives_the_runtime_s_file() {
-    let (dir, content) = (tempfile::tempdir().unwrap(), Content::new(PIECE + 9, 1));
-    let runtime = Runtime::new(&[&content]);
+    let (dir, content) = (tempfile::tempdir().unwrap(), TestContent::new(PIECE + 9, 1));
+    let runtime = RuntimeDirectory::new(&[&content]);
     let store = runtime.open(dir.path());
     let partial = content.begin(&store);
     assert!(store.lent().0.is_empty(), "a pull is at work on it");

@@ -5,9 +5,9 @@ use super::*;
 #[tokio::test]
 async fn what_was_compared_counts_until_the_file_changes() {
     let (dir, store) = cache();
-    let content = Content::new(3 * PIECE, 1);
+    let content = TestContent::new(3 * PIECE, 1);
     let blob = content.store(&store).await;
-    let file = path(dir.path(), &content, Place::Blobs);
+    let file = path(dir.path(), &content, CacheArea::Blobs);
     let checked = || {
         let files = blob.files().unwrap();
         (0..3)
@@ -36,13 +36,13 @@ async fn what_was_compared_counts_until_the_file_changes() {
 #[tokio::test]
 async fn a_piece_that_the_disk_has_changed_makes_no_blob_a_wrong_one() {
     let (dir, store) = cache();
-    let content = Content::new(3 * PIECE, 2);
+    let content = TestContent::new(3 * PIECE, 2);
     let blob = content.begin(&store);
     // Written pieces count as verified while the files are open.
     let _files = blob.files().unwrap();
     content.write(&blob, 1).await;
     content.write(&blob, 2).await;
-    flip(&path(dir.path(), &content, Place::Partial), PIECE);
+    flip(&path(dir.path(), &content, CacheArea::Partial), PIECE);
     content.write(&blob, 0).await;
     let mut state = blob.state();
     let lost = state.wait_for(|progress| progress.lost == 1);
@@ -55,5 +55,5 @@ async fn a_piece_that_the_disk_has_changed_makes_no_blob_a_wrong_one() {
         [PieceIndex(0), PieceIndex(2)]
     );
     content.write(&blob, 1).await;
-    outcome(&blob, Outcome::Complete).await;
+    outcome(&blob, BlobStatus::Complete).await;
 }

@@ -31,7 +31,7 @@ fn snapshot(store: &Store, from: &Path) -> tempfile::TempDir {
     to
 }
 
-fn held(store: &Store, content: &Content) -> Vec<u32> {
+fn held(store: &Store, content: &TestContent) -> Vec<u32> {
     store
         .find(&content.task)
         .map(|blob| blob.held().iter().map(|piece| piece.0).collect())
@@ -46,8 +46,8 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
         .block_on(future)
 }
 
-fn journal(dir: &Path, content: &Content) -> std::path::PathBuf {
-    path(dir, content, Place::Partial).with_extension("journal")
+fn journal(dir: &Path, content: &TestContent) -> std::path::PathBuf {
+    path(dir, content, CacheArea::Partial).with_extension("journal")
 }
 
 proptest! {
@@ -57,7 +57,7 @@ proptest! {
     fn a_kill_at_any_step_loses_nothing_that_was_written(
         length in 1..6 * PIECE, order in prop::collection::vec(any::<prop::sample::Index>(), 1..10),
     ) {
-        let content = Content::new(length, 1);
+        let content = TestContent::new(length, 1);
         let dir = tempfile::tempdir().unwrap();
         block_on(async {
             let store = open(dir.path());
@@ -83,7 +83,7 @@ proptest! {
         pieces in 2..8u32, cut in any::<Option<prop::sample::Index>>(),
         flips in prop::collection::vec(any::<prop::sample::Index>(), 0..4),
     ) {
-        let content = Content::new(u64::from(pieces) * PIECE - 3, 2);
+        let content = TestContent::new(u64::from(pieces) * PIECE - 3, 2);
         let dir = tempfile::tempdir().unwrap();
         block_on(async {
             // Omit the last piece, so that the blob stays partial.
@@ -108,9 +108,9 @@ proptest! {
         }
         for flipped in flips {
             let at = flipped.index(((pieces - 1) as u64 * PIECE) as usize) as u64;
-            flip(&path(dir.path(), &content, Place::Partial), at);
+            flip(&path(dir.path(), &content, CacheArea::Partial), at);
             // A second flip of the same bit restores it.
-            let now = std::fs::read(path(dir.path(), &content, Place::Partial)).unwrap();
+            let now = std::fs::read(path(dir.path(), &content, CacheArea::Partial)).unwrap();
             let piece = (at / PIECE) as u32;
             let range =
                 (u64::from(piece) * PIECE) as usize..((u64::from(piece) + 1) * PIECE) as usize;
@@ -136,7 +136,7 @@ proptest! {
 #[tokio::test]
 async fn a_truncated_or_zeroed_partial_keeps_what_survives() {
     let dir = tempfile::tempdir().unwrap();
-    let content = Content::new(4 * PIECE, 4);
+    let content = TestContent::new(4 * PIECE, 4);
     {
         let store = open(dir.path());
         let blob = content.begin(&store);
@@ -147,7 +147,7 @@ async fn a_truncated_or_zeroed_partial_keeps_what_survives() {
     }
     let file = std::fs::File::options()
         .write(true)
-        .open(path(dir.path(), &content, Place::Partial))
+        .open(path(dir.path(), &content, CacheArea::Partial))
         .unwrap();
     file.set_len(2 * PIECE + 1).unwrap();
     let store = open(dir.path());
@@ -160,15 +160,15 @@ async fn a_crash_between_the_renames_is_completed() {
     use std::os::unix::fs::DirBuilderExt;
     for journal_moved in [true, false] {
         let dir = tempfile::tempdir().unwrap();
-        let content = Content::new(2 * PIECE, 5);
+        let content = TestContent::new(2 * PIECE, 5);
         {
             let store = open(dir.path());
             content.store(&store).await;
             store.close().await;
         }
         let (partial, blob) = (
-            path(dir.path(), &content, Place::Partial),
-            path(dir.path(), &content, Place::Blobs),
+            path(dir.path(), &content, CacheArea::Partial),
+            path(dir.path(), &content, CacheArea::Blobs),
         );
         if journal_moved {
             std::fs::rename(&blob, &partial).unwrap();
@@ -181,7 +181,7 @@ async fn a_crash_between_the_renames_is_completed() {
         }
         let store = open(dir.path());
         let found = store.find(&content.task).unwrap();
-        assert_eq!(found.state().borrow().outcome, Outcome::Complete);
+        assert_eq!(found.state().borrow().outcome, BlobStatus::Complete);
         assert!(drain(&mut found.reader(0..2 * PIECE)).await.0 == content.bytes);
         assert!(!partial.exists() && !partial.with_extension("journal").exists());
         assert!(
@@ -196,9 +196,9 @@ async fn a_crash_between_the_renames_is_completed() {
 #[tokio::test]
 async fn files_without_their_other_half_are_removed() {
     let dir = tempfile::tempdir().unwrap();
-    let content = Content::new(2 * PIECE, 6);
+    let content = TestContent::new(2 * PIECE, 6);
     drop(open(dir.path()));
-    let partial = path(dir.path(), &content, Place::Partial);
+    let partial = path(dir.path(), &content, CacheArea::Partial);
     std::fs::write(&partial, b"bytes nobody vouches for").unwrap();
     std::fs::write(dir.path().join("partial/sha256/README"), b"not ours").unwrap();
     let store = open(dir.path());
@@ -210,13 +210,13 @@ async fn files_without_their_other_half_are_removed() {
 async fn a_blob_of_another_size_or_version_is_dropped() {
     for version in [true, false] {
         let dir = tempfile::tempdir().unwrap();
-        let content = Content::new(2 * PIECE, 7);
+        let content = TestContent::new(2 * PIECE, 7);
         {
             let store = open(dir.path());
             content.store(&store).await;
             store.close().await;
         }
-        let blob = path(dir.path(), &content, Place::Blobs);
+        let blob = path(dir.path(), &content, CacheArea::Blobs);
         if version {
             flip(&blob.with_extension("pieces"), 8);
         } else {
@@ -235,9 +235,9 @@ async fn a_blob_of_another_size_or_version_is_dropped() {
 #[tokio::test]
 async fn rot_in_a_published_blob_costs_one_piece() {
     let (dir, store) = cache();
-    let content = Content::new(4 * PIECE, 8);
+    let content = TestContent::new(4 * PIECE, 8);
     let blob = content.store(&store).await;
-    flip(&path(dir.path(), &content, Place::Blobs), PIECE + 1);
+    flip(&path(dir.path(), &content, CacheArea::Blobs), PIECE + 1);
     assert!(blob.piece(PieceIndex(0)).await.is_ok());
     assert!(matches!(
         blob.piece(PieceIndex(1)).await,
@@ -247,8 +247,11 @@ async fn rot_in_a_published_blob_costs_one_piece() {
     ));
     assert_eq!(held(&store, &content), [0, 2, 3]);
     let progress = *blob.state().borrow();
-    assert_eq!((progress.outcome, progress.lost), (Outcome::Incomplete, 1));
-    assert!(!path(dir.path(), &content, Place::Blobs).exists());
+    assert_eq!(
+        (progress.outcome, progress.lost),
+        (BlobStatus::Incomplete, 1)
+    );
+    assert!(!path(dir.path(), &content, CacheArea::Blobs).exists());
     // The state is the same after a kill.
     let killed = snapshot(&store, dir.path());
     assert_eq!(held(&open(killed.path()), &content), [0, 2, 3]);
@@ -264,9 +267,9 @@ async fn rot_in_a_published_blob_costs_one_piece() {
 fn a_lost_piece_is_not_written_before_the_blob_is_a_partial_again() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let (dir, store) = cache();
-    let content = Content::new(2 * PIECE, 10);
+    let content = TestContent::new(2 * PIECE, 10);
     let blob = runtime.block_on(content.store(&store));
-    flip(&path(dir.path(), &content, Place::Blobs), 1);
+    flip(&path(dir.path(), &content, CacheArea::Blobs), 1);
     // Block all moves.
     let disk = lock(&store.context.disk);
     let (mut state, reading) = (blob.state(), Arc::clone(&blob));
@@ -283,18 +286,18 @@ fn a_lost_piece_is_not_written_before_the_blob_is_a_partial_again() {
     );
     drop(disk);
     assert!(runtime.block_on(writing));
-    runtime.block_on(outcome(&blob, Outcome::Complete));
+    runtime.block_on(outcome(&blob, BlobStatus::Complete));
     runtime.block_on(published(&blob));
 }
 
 #[tokio::test]
 async fn a_reader_never_gives_rot_out() {
     let (dir, store) = cache();
-    let content = Content::cut(4 * 1024 * 1024, 1024 * 1024, 9);
+    let content = TestContent::cut(4 * 1024 * 1024, 1024 * 1024, 9);
     let blob = content.store(&store).await;
     // Corrupt the last chunk of the second piece. No part of that piece may be served.
     flip(
-        &path(dir.path(), &content, Place::Blobs),
+        &path(dir.path(), &content, CacheArea::Blobs),
         2 * 1024 * 1024 - 1,
     );
     let mut reader = blob.reader(0..u64::MAX);

@@ -17,7 +17,7 @@ fn empty(dir: &Path) {
 }
 
 /// Pulls a blob again from the start, and returns the bytes that a client receives.
-async fn pulled(store: &Arc<Store>, content: &Content) -> Vec<u8> {
+async fn pulled(store: &Arc<Store>, content: &TestContent) -> Vec<u8> {
     let blob = content.store(store).await;
     drain(&mut blob.reader(0..u64::MAX)).await.0
 }
@@ -27,7 +27,7 @@ async fn who_empties_the_directory_loses_what_was_in_it_and_no_more() {
     let top = tempfile::tempdir().unwrap();
     let dir = top.path().join("cache");
     let store = open(&dir);
-    let [old, other, new] = [1, 2, 3].map(|seed| Content::new(2 * PIECE, seed));
+    let [old, other, new] = [1, 2, 3].map(|seed| TestContent::new(2 * PIECE, seed));
     for remove in [
         |dir: &Path| empty(dir),
         |dir: &Path| fs::remove_dir_all(dir).unwrap(),
@@ -56,7 +56,7 @@ async fn who_empties_the_directory_loses_what_was_in_it_and_no_more() {
 #[tokio::test]
 async fn who_reads_while_the_directory_is_emptied_reads_to_the_end() {
     let (dir, store) = cache();
-    let content = Content::new(3 * PIECE, 1);
+    let content = TestContent::new(3 * PIECE, 1);
     let blob = content.begin(&store);
     let mut reader = blob.reader(0..u64::MAX);
     content.write(&blob, 0).await;
@@ -76,7 +76,7 @@ async fn without_a_disk_nothing_is_cached_until_there_is_one() {
     let top = tempfile::tempdir().unwrap();
     let (mount, away) = (top.path().join("disk"), top.path().join("away"));
     let dir = mount.join("cache");
-    let [before, after] = [1, 2].map(|seed| Content::new(2 * PIECE, seed));
+    let [before, after] = [1, 2].map(|seed| TestContent::new(2 * PIECE, seed));
     drop(before.store(&open(&dir)).await);
     fs::rename(&mount, &away).unwrap();
     fs::write(&mount, b"no directory can be made in here").unwrap();
@@ -107,14 +107,14 @@ async fn without_a_disk_nothing_is_cached_until_there_is_one() {
 async fn those_who_watch_see_how_full_it_is() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(
-        Settings {
-            max_size: Space::Bytes(5 * PIECE),
+        StoreSettings {
+            max_size: DiskSpace::Bytes(5 * PIECE),
             ..settings(dir.path())
         },
         Arc::default(),
     )
     .unwrap();
-    let content = Content::new(2 * PIECE, 1);
+    let content = TestContent::new(2 * PIECE, 1);
     content.store(&store).await;
     let health = store.health();
     assert_eq!(
@@ -124,8 +124,8 @@ async fn those_who_watch_see_how_full_it_is() {
     assert!(health.free_bytes.is_some_and(|free| free > 0));
     drop(store);
 
-    let crowded = Settings {
-        min_free: Space::Bytes(u64::MAX / 2),
+    let crowded = StoreSettings {
+        min_free: DiskSpace::Bytes(u64::MAX / 2),
         ..settings(dir.path())
     };
     let store = Store::open(crowded, Arc::default()).unwrap();
@@ -141,9 +141,9 @@ async fn those_who_watch_see_how_full_it_is() {
 async fn shares_are_those_of_the_disk_that_the_cache_is_on_now() {
     let top = tempfile::tempdir().unwrap();
     let mount = top.path().join("disk");
-    let half = Settings {
-        max_size: Space::Percent(50),
-        min_free: Space::Percent(10),
+    let half = StoreSettings {
+        max_size: DiskSpace::Percent(50),
+        min_free: DiskSpace::Percent(10),
         ..settings(&mount.join("cache"))
     };
     fs::write(&mount, "no disk").unwrap();

@@ -10,8 +10,8 @@ const LARGE: u64 = 2 * CHUNK_BYTES as u64;
 async fn a_piece_in_memory_is_compared_and_read_without_another_thread() {
     let dir = tempfile::tempdir().unwrap();
     let (content, large) = (
-        Content::new(2 * PIECE + 9, 5),
-        Content::cut(3 * LARGE, LARGE, 7),
+        TestContent::new(2 * PIECE + 9, 5),
+        TestContent::cut(3 * LARGE, LARGE, 7),
     );
     {
         let store = open(dir.path());
@@ -64,9 +64,9 @@ async fn a_piece_in_memory_is_compared_and_read_without_another_thread() {
 #[tokio::test]
 async fn a_rotten_piece_is_not_at_hand() {
     let (dir, store) = cache();
-    let content = Content::new(2 * PIECE, 6);
+    let content = TestContent::new(2 * PIECE, 6);
     let blob = content.store(&store).await;
-    flip(&path(dir.path(), &content, Place::Blobs), PIECE + 1);
+    flip(&path(dir.path(), &content, CacheArea::Blobs), PIECE + 1);
     let files = blob.files().unwrap();
     // Far from the flipped bit, but in the same piece.
     assert!(verify::at_hand(&files, &Arc::default(), PieceIndex(1), 2 * PIECE - 8, 8).is_none());

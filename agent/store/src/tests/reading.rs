@@ -5,7 +5,7 @@ use super::*;
 #[tokio::test]
 async fn large_pieces_come_in_small_chunks_and_ranges_are_exact() {
     let (_dir, store) = cache();
-    let content = Content::cut(5 * 512 * 1024 + 77, 1024 * 1024, 3);
+    let content = TestContent::cut(5 * 512 * 1024 + 77, 1024 * 1024, 3);
     let blob = content.store(&store).await;
     let length = content.geometry.length();
     for range in [
@@ -41,7 +41,7 @@ async fn large_pieces_come_in_small_chunks_and_ranges_are_exact() {
 #[tokio::test]
 async fn what_was_given_as_it_came_is_compared_with_what_is_stored() {
     let (_dir, store) = cache();
-    let content = Content::new(3 * PIECE, 11);
+    let content = TestContent::new(3 * PIECE, 11);
     let blob = content.begin(&store);
     let (mut right, mut wrong) = (blob.reader(0..3 * PIECE), blob.reader(5..3 * PIECE));
     let whole = content.piece(0);
@@ -67,7 +67,7 @@ async fn what_was_given_as_it_came_is_compared_with_what_is_stored() {
 #[tokio::test]
 async fn the_end_of_a_whole_blob_is_not_given_as_it_comes() {
     let (_dir, store) = cache();
-    let content = Content::new(2 * PIECE, 12);
+    let content = TestContent::new(2 * PIECE, 12);
     let blob = content.begin(&store);
     let (mut whole, mut part) = (blob.reader(0..2 * PIECE), blob.reader(PIECE - 2..PIECE + 3));
     whole.run_ahead(content.piece(0));
@@ -86,7 +86,7 @@ async fn the_end_of_a_whole_blob_is_not_given_as_it_comes() {
     assert!(!part.may_run_ahead(), "it has what it wanted");
     drop(store);
     let careful = tempfile::tempdir().unwrap();
-    let settings = Settings {
+    let settings = StoreSettings {
         verify_before_stream: true,
         ..settings(careful.path())
     };
@@ -98,12 +98,12 @@ async fn the_end_of_a_whole_blob_is_not_given_as_it_comes() {
 #[tokio::test]
 async fn nothing_leaves_before_the_whole_has_matched_where_that_is_wanted() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = Settings {
+    let settings = StoreSettings {
         verify_before_stream: true,
         ..settings(dir.path())
     };
     let store = Store::open(settings, Arc::default()).unwrap();
-    let content = Content::new(2 * PIECE, 5);
+    let content = TestContent::new(2 * PIECE, 5);
     let blob = content.begin(&store);
     let (mut whole, mut range) = (blob.reader(0..2 * PIECE), blob.reader(7..9));
     store.context.stopping.store(true, Ordering::Relaxed);
@@ -118,7 +118,7 @@ async fn nothing_leaves_before_the_whole_has_matched_where_that_is_wanted() {
 #[tokio::test]
 async fn readers_hear_of_a_discard() {
     let (_dir, store) = cache();
-    let content = Content::new(2 * PIECE, 10);
+    let content = TestContent::new(2 * PIECE, 10);
     let blob = content.begin(&store);
     let mut reader = blob.reader(0..2 * PIECE);
     assert!(waits(&mut reader).await);

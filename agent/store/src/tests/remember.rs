@@ -6,7 +6,7 @@ use super::*;
 const ROOM: u64 = 4 * PIECE;
 
 fn open_with_memory(dir: &Path) -> Arc<Store> {
-    let settings = Settings {
+    let settings = StoreSettings {
         memory_bytes: ROOM,
         ..settings(dir)
     };
@@ -14,7 +14,7 @@ fn open_with_memory(dir: &Path) -> Arc<Store> {
 }
 
 /// Writes all but the first piece, so that the blob is neither hashed nor complete.
-async fn partial(store: &Arc<Store>, content: &Content) -> Arc<Blob> {
+async fn partial(store: &Arc<Store>, content: &TestContent) -> Arc<Blob> {
     let blob = content.begin(store);
     for piece in 1..content.geometry.pieces() {
         assert!(content.write(&blob, piece).await);
@@ -32,11 +32,11 @@ fn remembered(blob: &Blob) -> Vec<u32> {
 async fn what_has_just_come_is_given_without_the_disk() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_with_memory(dir.path());
-    let content = Content::new(4 * PIECE + 9, 5);
+    let content = TestContent::new(4 * PIECE + 9, 5);
     let blob = partial(&store, &content).await;
     assert_eq!(remembered(&blob), [1, 2, 3, 4]);
     // Corruption on disk has no effect.
-    flip(&path(dir.path(), &content, Place::Partial), 2 * PIECE);
+    flip(&path(dir.path(), &content, CacheArea::Partial), 2 * PIECE);
     let (proof, bytes) = blob.piece(PieceIndex(2)).await.unwrap();
     assert_eq!(
         (proof.digest, &bytes),
@@ -56,7 +56,7 @@ async fn what_has_just_come_is_given_without_the_disk() {
     assert_eq!(blob.state().borrow().lost, 0);
     // The piece is not rewritten, and a complete blob leaves the memory cache.
     assert!(content.write(&blob, 0).await);
-    outcome(&blob, Outcome::Complete).await;
+    outcome(&blob, BlobStatus::Complete).await;
     settled(&blob.context).await;
     assert!(remembered(&blob).is_empty());
     // The hash used the copy in memory. The flipped bit is detected when the files are reopened.
@@ -73,15 +73,15 @@ async fn what_has_just_come_is_given_without_the_disk() {
 async fn memory_is_bounded_and_what_was_used_last_stays() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_with_memory(dir.path());
-    let first = partial(&store, &Content::new(5 * PIECE, 1)).await;
+    let first = partial(&store, &TestContent::new(5 * PIECE, 1)).await;
     assert!(first.remembered(PieceIndex(1)).is_some(), "used last");
-    let second = partial(&store, &Content::new(3 * PIECE, 2)).await;
+    let second = partial(&store, &TestContent::new(3 * PIECE, 2)).await;
     assert_eq!(
         (remembered(&first), remembered(&second)),
         (vec![1, 4], vec![1, 2])
     );
     // A piece that exceeds half of the capacity.
-    let large = Content::cut(2 * 4 * PIECE, 4 * PIECE, 3);
+    let large = TestContent::cut(2 * 4 * PIECE, 4 * PIECE, 3);
     let large = partial(&store, &large).await;
     assert!(remembered(&large).is_empty());
     store.sweep_at(Instant::now());
@@ -94,12 +94,12 @@ async fn memory_is_bounded_and_what_was_used_last_stays() {
 async fn nothing_of_what_is_wrong_or_gone_is_given() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_with_memory(dir.path());
-    let content = Content::new(3 * PIECE, 6);
+    let content = TestContent::new(3 * PIECE, 6);
     let blob = partial(&store, &content).await;
     // A member signed the wrong bytes.
     let wrong = Bytes::from(vec![7; PIECE as usize]);
     assert!(write(&blob, 0, proof_of(&wrong), wrong).await.unwrap());
-    outcome(&blob, Outcome::Poisoned).await;
+    outcome(&blob, BlobStatus::Poisoned).await;
     settled(&blob.context).await;
     assert!(remembered(&blob).is_empty());
     assert!(matches!(
@@ -122,7 +122,7 @@ async fn nothing_of_what_is_wrong_or_gone_is_given() {
 async fn what_was_refused_is_not_remembered() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_with_memory(dir.path());
-    let content = Content::new(3 * PIECE, 8);
+    let content = TestContent::new(3 * PIECE, 8);
     let blob = content.begin(&store);
     let refused = write(&blob, 1, content.proof(1), content.piece(2)).await;
     assert!(matches!(refused, Err(StoreError::Mismatch { .. })));

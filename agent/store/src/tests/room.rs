@@ -4,8 +4,8 @@ use super::*;
 
 fn bounded(dir: &Path, pieces: u64) -> (Arc<Store>, Arc<Metrics>) {
     let metrics = Arc::new(Metrics::default());
-    let settings = Settings {
-        max_size: Space::Bytes(pieces * PIECE),
+    let settings = StoreSettings {
+        max_size: DiskSpace::Bytes(pieces * PIECE),
         idle: Duration::from_secs(60),
         ..settings(dir)
     };
@@ -15,7 +15,7 @@ fn bounded(dir: &Path, pieces: u64) -> (Arc<Store>, Arc<Metrics>) {
     )
 }
 
-fn present(store: &Store, contents: &[&Content]) -> Vec<bool> {
+fn present(store: &Store, contents: &[&TestContent]) -> Vec<bool> {
     let tasks: Vec<TaskId> = store.tasks().into_iter().map(|(task, ..)| task).collect();
     contents
         .iter()
@@ -28,7 +28,7 @@ async fn the_least_recently_used_makes_room_and_others_hear_of_it() {
     let dir = tempfile::tempdir().unwrap();
     let (store, metrics) = bounded(dir.path(), 6);
     let mut removed = store.removed();
-    let [a, b, c, d] = [1, 2, 3, 4].map(|seed| Content::new(2 * PIECE, seed));
+    let [a, b, c, d] = [1, 2, 3, 4].map(|seed| TestContent::new(2 * PIECE, seed));
     for content in [&a, &b, &c] {
         drop(content.store(&store).await);
     }
@@ -43,9 +43,9 @@ async fn the_least_recently_used_makes_room_and_others_hear_of_it() {
     assert_eq!(removed.try_recv(), Ok(b.task));
     assert!(removed.try_recv().is_err());
     assert_eq!(metrics.evictions.get(), 1);
-    assert!(!path(dir.path(), &b, Place::Blobs).exists());
+    assert!(!path(dir.path(), &b, CacheArea::Blobs).exists());
     assert!(
-        !path(dir.path(), &b, Place::Blobs)
+        !path(dir.path(), &b, CacheArea::Blobs)
             .with_extension("pieces")
             .exists()
     );
@@ -55,12 +55,12 @@ async fn the_least_recently_used_makes_room_and_others_hear_of_it() {
 async fn what_is_in_use_stays_and_nothing_is_evicted_in_vain() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = bounded(dir.path(), 6);
-    let [a, b, c] = [1, 2, 3].map(|seed| Content::new(2 * PIECE, seed));
+    let [a, b, c] = [1, 2, 3].map(|seed| TestContent::new(2 * PIECE, seed));
     let reader = a.store(&store).await.reader(0..PIECE);
     drop(b.store(&store).await);
     let pulled = c.begin(&store);
     settled(&store.context).await;
-    let large = Content::new(3 * PIECE, 5);
+    let large = TestContent::new(3 * PIECE, 5);
     assert!(matches!(
         store.create(&large.task, large.geometry),
         Err(StoreError::Full { bytes, .. }) if bytes == 3 * PIECE
@@ -70,7 +70,7 @@ async fn what_is_in_use_stays_and_nothing_is_evicted_in_vain() {
         [true, true],
         "evicting all that may go would not have been enough"
     );
-    let small = Content::new(PIECE, 6);
+    let small = TestContent::new(PIECE, 6);
     drop(small.begin(&store));
     assert_eq!(present(&store, &[&a, &b]), [true, false]);
     // A blob held by a reader or a pull never expires.
@@ -85,7 +85,7 @@ async fn what_is_in_use_stays_and_nothing_is_evicted_in_vain() {
     store.sweep_at(Instant::now() + Duration::from_secs(3600));
     assert!(store.find(&a.task).is_none() && store.find(&c.task).is_none());
     assert!(
-        !path(dir.path(), &c, Place::Partial).exists(),
+        !path(dir.path(), &c, CacheArea::Partial).exists(),
         "partials go, too"
     );
 }
@@ -94,7 +94,7 @@ async fn what_is_in_use_stays_and_nothing_is_evicted_in_vain() {
 async fn a_sweep_takes_what_is_idle_and_only_that() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = bounded(dir.path(), 100);
-    let content = Content::new(PIECE, 1);
+    let content = TestContent::new(PIECE, 1);
     drop(content.store(&store).await);
     settled(&store.context).await;
     store.sweep_at(Instant::now() + Duration::from_secs(50));
@@ -110,12 +110,12 @@ async fn a_sweep_takes_what_is_idle_and_only_that() {
 #[tokio::test]
 async fn a_disk_that_is_too_full_takes_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = Settings {
-        min_free: Space::Bytes(u64::MAX / 2),
+    let settings = StoreSettings {
+        min_free: DiskSpace::Bytes(u64::MAX / 2),
         ..settings(dir.path())
     };
     let store = Store::open(settings, Arc::default()).unwrap();
-    let content = Content::new(PIECE, 1);
+    let content = TestContent::new(PIECE, 1);
     let full = store.create(&content.task, content.geometry);
     assert!(matches!(full, Err(StoreError::Full { .. })), "{full:?}");
     assert!(full.is_err_and(|error| error.is_disk()));
@@ -129,7 +129,7 @@ async fn a_disk_that_is_too_full_takes_nothing() {
 #[tokio::test]
 async fn the_order_of_use_survives_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let [a, b, c] = [1, 2, 3].map(|seed| Content::new(2 * PIECE, seed));
+    let [a, b, c] = [1, 2, 3].map(|seed| TestContent::new(2 * PIECE, seed));
     {
         let (store, _) = bounded(dir.path(), 4);
         drop(a.store(&store).await);
@@ -138,7 +138,7 @@ async fn the_order_of_use_survives_a_restart() {
     }
     // Simulate an hour in which only `a` was used, followed by a night of downtime.
     for (content, hours) in [(&a, 10), (&b, 11)] {
-        let journal = path(dir.path(), content, Place::Blobs).with_extension("pieces");
+        let journal = path(dir.path(), content, CacheArea::Blobs).with_extension("pieces");
         let file = std::fs::File::options().write(true).open(journal).unwrap();
         file.set_modified(SystemTime::now() - Duration::from_secs(hours * 3600))
             .unwrap();
@@ -154,8 +154,8 @@ async fn the_order_of_use_survives_a_restart() {
 #[tokio::test]
 async fn another_cut_replaces_a_partial_that_nobody_uses() {
     let (_dir, store) = cache();
-    let small = Content::cut(4 * PIECE, PIECE, 1);
-    let large = Content::cut(4 * PIECE, 2 * PIECE, 1);
+    let small = TestContent::cut(4 * PIECE, PIECE, 1);
+    let large = TestContent::cut(4 * PIECE, 2 * PIECE, 1);
     let blob = small.begin(&store);
     small.write(&blob, 1).await;
     let refused = store.create(&large.task, large.geometry);

@@ -5,12 +5,12 @@ use super::*;
 #[tokio::test]
 async fn a_flipped_bit_is_found_in_what_nobody_reads() {
     let (dir, store) = cache();
-    let [sound, rotten] = [1, 2].map(|seed| Content::new(3 * PIECE + 1, seed));
+    let [sound, rotten] = [1, 2].map(|seed| TestContent::new(3 * PIECE + 1, seed));
     for content in [&sound, &rotten] {
         drop(content.store(&store).await);
     }
     settled(&store.context).await;
-    flip(&path(dir.path(), &rotten, Place::Blobs), PIECE + 5);
+    flip(&path(dir.path(), &rotten, CacheArea::Blobs), PIECE + 5);
 
     assert!(
         !store.scrub(Duration::from_secs(3600), &unlimited()).await,
@@ -21,7 +21,7 @@ async fn a_flipped_bit_is_found_in_what_nobody_reads() {
         assert!(store.scrub(Duration::from_nanos(1), &unlimited()).await);
     }
     settled(&store.context).await;
-    let held = |content: &Content| store.look(&content.task).unwrap().1;
+    let held = |content: &TestContent| store.look(&content.task).unwrap().1;
     assert!(held(&sound).is_full());
     let missing: Vec<u32> = (0..4)
         .filter(|piece| !held(&rotten).contains(PieceIndex(*piece)))
@@ -36,13 +36,13 @@ async fn a_flipped_bit_is_found_in_what_nobody_reads() {
     // Rewriting the piece completes the blob again.
     let blob = rotten.begin(&store);
     assert!(rotten.write(&blob, 1).await);
-    outcome(&blob, Outcome::Complete).await;
+    outcome(&blob, BlobStatus::Complete).await;
 }
 
 #[tokio::test]
 async fn what_is_used_is_left_to_its_users() {
     let (_dir, store) = cache();
-    let content = Content::new(PIECE, 1);
+    let content = TestContent::new(PIECE, 1);
     let blob = content.store(&store).await;
     assert!(!store.scrub(Duration::from_nanos(1), &unlimited()).await);
     drop(blob);

@@ -91,11 +91,11 @@ fn s5_links_are_refused_wherever_they_stand() {
 #[tokio::test]
 async fn s5_links_under_a_blobs_name_are_not_followed() {
     let dir = tempfile::tempdir().unwrap();
-    let content = Content::new(2 * PIECE, 1);
+    let content = TestContent::new(2 * PIECE, 1);
     drop(open(dir.path()));
     let victim = dir.path().join("victim");
     std::fs::write(&victim, b"precious").unwrap();
-    let partial = path(dir.path(), &content, Place::Partial);
+    let partial = path(dir.path(), &content, CacheArea::Partial);
     symlink(&victim, &partial).unwrap();
     symlink(&victim, partial.with_extension("journal")).unwrap();
     let store = open(dir.path());
@@ -104,7 +104,7 @@ async fn s5_links_under_a_blobs_name_are_not_followed() {
     assert!(drain(&mut blob.reader(0..u64::MAX)).await.0 == content.bytes);
     assert_eq!(std::fs::read(&victim).unwrap(), b"precious");
     // A link that replaces a published blob is never followed.
-    let published = path(dir.path(), &content, Place::Blobs);
+    let published = path(dir.path(), &content, CacheArea::Blobs);
     std::fs::remove_file(&published).unwrap();
     symlink(&victim, &published).unwrap();
     settled(&store.context).await;
@@ -132,14 +132,14 @@ fn one_process_at_a_time() {
 async fn files_that_are_removed_under_us_are_not_held() {
     let (dir, store) = cache();
     let mut removed = store.removed();
-    let [whole, part] = [1, 2].map(|seed| Content::new(2 * PIECE, seed));
+    let [whole, part] = [1, 2].map(|seed| TestContent::new(2 * PIECE, seed));
     let whole_blob = whole.store(&store).await;
     let part_blob = part.begin(&store);
     part.write(&part_blob, 0).await;
     // Wait for the files to close, because open files would stay readable.
     settled(&store.context).await;
-    std::fs::remove_file(path(dir.path(), &whole, Place::Blobs)).unwrap();
-    std::fs::remove_file(path(dir.path(), &part, Place::Partial).with_extension("journal"))
+    std::fs::remove_file(path(dir.path(), &whole, CacheArea::Blobs)).unwrap();
+    std::fs::remove_file(path(dir.path(), &part, CacheArea::Partial).with_extension("journal"))
         .unwrap();
     for (content, blob) in [(&whole, &whole_blob), (&part, &part_blob)] {
         let mut reader = blob.reader(0..2 * PIECE);
@@ -150,7 +150,7 @@ async fn files_that_are_removed_under_us_are_not_held() {
         assert!(matches!(next(&mut reader).await, Err(StoreError::Gone)));
         assert!(store.find(&content.task).is_none());
         assert_eq!(removed.try_recv(), Ok(content.task));
-        assert_eq!(blob.state().borrow().outcome, Outcome::Gone);
+        assert_eq!(blob.state().borrow().outcome, BlobStatus::Gone);
     }
     assert_eq!(walk(dir.path()), Vec::<std::path::PathBuf>::new());
     // The cache keeps working.
@@ -173,8 +173,8 @@ fn walk(dir: &Path) -> Vec<std::path::PathBuf> {
 }
 
 /// Replaces a blob's files with failing ones until the returned value is dropped.
-fn sabotage(blob: &Arc<Blob>, bytes: std::fs::File, journal: std::fs::File) -> Arc<Files> {
-    let files = Arc::new(Files::new(
+fn sabotage(blob: &Arc<Blob>, bytes: std::fs::File, journal: std::fs::File) -> Arc<BlobFiles> {
+    let files = Arc::new(BlobFiles::new(
         *blob.task(),
         *blob.geometry(),
         (bytes, journal),
@@ -187,9 +187,9 @@ fn sabotage(blob: &Arc<Blob>, bytes: std::fs::File, journal: std::fs::File) -> A
 #[tokio::test]
 async fn a_disk_that_takes_no_writes_is_told_from_a_peer_that_lies() {
     let (dir, store) = cache();
-    let content = Content::new(2 * PIECE, 1);
+    let content = TestContent::new(2 * PIECE, 1);
     let blob = content.begin(&store);
-    let own = path(dir.path(), &content, Place::Partial);
+    let own = path(dir.path(), &content, CacheArea::Partial);
     let (full, readable) = (
         || std::fs::File::options().write(true).open("/dev/full"),
         || std::fs::File::open(&own),
@@ -210,14 +210,14 @@ async fn a_disk_that_takes_no_writes_is_told_from_a_peer_that_lies() {
     }
     // The failed writes do not block the piece.
     content.write_all(&blob).await;
-    outcome(&blob, Outcome::Complete).await;
+    outcome(&blob, BlobStatus::Complete).await;
 }
 
 #[tokio::test]
 async fn s7_a_blob_that_cannot_be_published_is_served_and_not_forgotten() {
     let dir = tempfile::tempdir().unwrap();
-    let content = Content::new(2 * PIECE, 1);
-    let in_the_way = path(dir.path(), &content, Place::Blobs)
+    let content = TestContent::new(2 * PIECE, 1);
+    let in_the_way = path(dir.path(), &content, CacheArea::Blobs)
         .parent()
         .unwrap()
         .to_path_buf();
@@ -229,25 +229,25 @@ async fn s7_a_blob_that_cannot_be_published_is_served_and_not_forgotten() {
         content.write_all(&blob).await;
         assert!(drain(&mut reader).await.0 == content.bytes);
         settled(&store.context).await;
-        assert_eq!(blob.look(|state| state.place), Place::Partial);
+        assert_eq!(blob.look(|state| state.place), CacheArea::Partial);
         assert!(blob.piece(PieceIndex(1)).await.is_ok());
     }
     std::fs::remove_file(&in_the_way).unwrap();
     let store = open(dir.path());
     let blob = store.find(&content.task).unwrap();
-    outcome(&blob, Outcome::Complete).await;
+    outcome(&blob, BlobStatus::Complete).await;
     published(&blob).await;
 }
 
 #[tokio::test]
 async fn s7_after_a_failed_sync_every_reading_is_compared() {
     let (dir, store) = cache();
-    let content = Content::new(3 * PIECE, 1);
+    let content = TestContent::new(3 * PIECE, 1);
     let blob = content.store(&store).await;
     blob.look(|state| state.suspect = true);
     let mut reader = blob.reader(0..u64::MAX);
     assert_eq!(next(&mut reader).await.unwrap().unwrap(), content.piece(0));
-    flip(&path(dir.path(), &content, Place::Blobs), 7);
+    flip(&path(dir.path(), &content, CacheArea::Blobs), 7);
     let mut again = blob.reader(0..1);
     assert!(matches!(next(&mut again).await, Err(StoreError::Lost)));
     assert_eq!(next(&mut reader).await.unwrap().unwrap(), content.piece(1));

@@ -1,12 +1,12 @@
 //! A simple in-memory registry that implements the whole distribution specification, including
 //! pushes and referrers.
 //!
-//! The suite runs against it when no other registry is installed. A [`Slip`] injects one fault.
+//! The suite runs against it when no other registry is installed. A [`RegistryBug`] injects one fault.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
-use darter_testing::{Reply, Seen, digest, manifest, reply, said};
+use darter_testing::{ScriptedReply, SeenRequest, digest, manifest, reply, said};
 use darter_tools::client::MANIFEST_TYPE;
 use serde_json::{Value, json};
 
@@ -14,7 +14,7 @@ const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 
 /// A fault to inject.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Slip {
+pub(crate) enum RegistryBug {
     #[default]
     None,
     /// Ranges start one byte late.
@@ -29,28 +29,28 @@ pub(crate) enum Slip {
 
 /// Repositories of content, addressed by digest.
 #[derive(Default)]
-pub(crate) struct Store {
-    slip: Slip,
-    repositories: Mutex<BTreeMap<String, Repository>>,
+pub(crate) struct RegistryStore {
+    slip: RegistryBug,
+    repositories: Mutex<BTreeMap<String, StoredRepository>>,
 }
 
 #[derive(Default)]
-struct Repository {
+struct StoredRepository {
     blobs: BTreeMap<String, Vec<u8>>,
-    manifests: BTreeMap<String, Manifest>,
+    manifests: BTreeMap<String, StoredManifest>,
     tags: BTreeMap<String, String>,
     uploads: Vec<Vec<u8>>,
 }
 
 #[derive(Clone)]
-struct Manifest {
+struct StoredManifest {
     media_type: String,
     bytes: Vec<u8>,
     value: Value,
 }
 
-impl Store {
-    pub(crate) fn new(slip: Slip) -> Self {
+impl RegistryStore {
+    pub(crate) fn new(slip: RegistryBug) -> Self {
         Self {
             slip,
             ..Self::default()
@@ -69,7 +69,7 @@ impl Store {
         let bytes = manifest(repository.blobs.iter());
         let digest = digest("sha256", &bytes);
         repository.tags.insert("latest".to_owned(), digest.clone());
-        let image = Manifest {
+        let image = StoredManifest {
             media_type: MANIFEST_TYPE.to_owned(),
             bytes,
             value: Value::Null,
@@ -84,17 +84,17 @@ impl Store {
     }
 
     /// Returns the response to a request.
-    pub(crate) fn answer(&self, seen: &Seen) -> Reply {
+    pub(crate) fn answer(&self, seen: &SeenRequest) -> ScriptedReply {
         let (path, query) = seen.path.split_once('?').unwrap_or((&seen.path, ""));
         let answer = match path.strip_prefix("/v2/") {
             Some("") => reply(200, &[("content-type", "application/json")], b"{}"),
             Some(rest) => self.within(seen, rest, &parameters(query)),
             None => self.refuse(404, "UNSUPPORTED"),
         };
-        Reply::Say(said(seen, answer))
+        ScriptedReply::Say(said(seen, answer))
     }
 
-    fn within(&self, seen: &Seen, rest: &str, query: &BTreeMap<&str, &str>) -> Vec<u8> {
+    fn within(&self, seen: &SeenRequest, rest: &str, query: &BTreeMap<&str, &str>) -> Vec<u8> {
         for (mark, kind) in [
             ("/blobs/uploads/", 0),
             ("/blobs/", 1),
@@ -116,12 +116,12 @@ impl Store {
         }
     }
 
-    fn repositories(&self) -> MutexGuard<'_, BTreeMap<String, Repository>> {
+    fn repositories(&self) -> MutexGuard<'_, BTreeMap<String, StoredRepository>> {
         self.repositories.lock().unwrap()
     }
 
     fn refuse(&self, status: u16, code: &str) -> Vec<u8> {
-        if self.slip == Slip::Words {
+        if self.slip == RegistryBug::Words {
             return reply(
                 status,
                 &[("content-type", "application/json")],
@@ -136,7 +136,13 @@ impl Store {
         )
     }
 
-    fn upload(&self, seen: &Seen, name: &str, id: &str, query: &BTreeMap<&str, &str>) -> Vec<u8> {
+    fn upload(
+        &self,
+        seen: &SeenRequest,
+        name: &str,
+        id: &str,
+        query: &BTreeMap<&str, &str>,
+    ) -> Vec<u8> {
         let mut repositories = self.repositories();
         if let (Some(digest), Some(from)) = (query.get("mount"), query.get("from"))
             && let Some(blob) = repositories
@@ -164,7 +170,7 @@ impl Store {
         let first = seen
             .header("content-range")
             .map(|range| range.split_once('-').unwrap().0.parse::<usize>().unwrap());
-        if first.is_some_and(|first| first != upload.len()) && self.slip != Slip::Order {
+        if first.is_some_and(|first| first != upload.len()) && self.slip != RegistryBug::Order {
             return self.refuse(416, "BLOB_UPLOAD_INVALID");
         }
         upload.extend_from_slice(&seen.body);
@@ -187,7 +193,7 @@ impl Store {
         }
     }
 
-    fn blob(&self, seen: &Seen, name: &str, digest: &str) -> Vec<u8> {
+    fn blob(&self, seen: &SeenRequest, name: &str, digest: &str) -> Vec<u8> {
         let mut repositories = self.repositories();
         let blobs = repositories
             .get_mut(name)
@@ -206,7 +212,7 @@ impl Store {
             };
         };
         if seen.method == "DELETE" {
-            if self.slip != Slip::Deletion {
+            if self.slip != RegistryBug::Deletion {
                 blobs.remove(digest);
             }
             return reply(202, &[], b"");
@@ -240,7 +246,7 @@ impl Store {
                     .into_bytes()
             }
             Some((first, end)) => {
-                let first = if self.slip == Slip::Range {
+                let first = if self.slip == RegistryBug::Range {
                     first + 1
                 } else {
                     first
@@ -252,7 +258,7 @@ impl Store {
         }
     }
 
-    fn manifest(&self, seen: &Seen, name: &str, reference: &str) -> Vec<u8> {
+    fn manifest(&self, seen: &SeenRequest, name: &str, reference: &str) -> Vec<u8> {
         let mut repositories = self.repositories();
         if seen.method == "PUT" {
             return self.put_manifest(
@@ -274,7 +280,7 @@ impl Store {
             return self.refuse(404, "MANIFEST_UNKNOWN");
         };
         if seen.method == "DELETE" {
-            if self.slip == Slip::Deletion {
+            if self.slip == RegistryBug::Deletion {
             } else if reference.contains(':') {
                 repository.manifests.remove(&digest);
                 repository.tags.retain(|_, tagged| *tagged != digest);
@@ -292,8 +298,8 @@ impl Store {
 
     fn put_manifest(
         &self,
-        seen: &Seen,
-        repository: &mut Repository,
+        seen: &SeenRequest,
+        repository: &mut StoredRepository,
         name: &str,
         reference: &str,
     ) -> Vec<u8> {
@@ -319,7 +325,7 @@ impl Store {
         let media_type = seen.header("content-type").unwrap_or_default().to_owned();
         repository.manifests.insert(
             digest.clone(),
-            Manifest {
+            StoredManifest {
                 media_type,
                 bytes: seen.body.clone(),
                 value,

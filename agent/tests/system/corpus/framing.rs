@@ -4,18 +4,18 @@
 //! or nothing. `{h}` is the host. `{S}` is a smuggled request that must never be executed, and
 //! `{n}` is its length. A final valid request follows each case on the same connection.
 
-use super::Want::{self, Exactly, Nothing};
+use super::Expectation::{self, Exactly, Nothing};
 
 /// The final valid request is served too.
-pub(super) const SERVED: Want = Exactly(&[200, 200]);
+pub(super) const SERVED: Expectation = Exactly(&[200, 200]);
 
 /// Served, then the connection closes, as after every chunked or upgrade request.
-const LAST: Want = Exactly(&[200]);
+const LAST: Expectation = Exactly(&[200]);
 
 /// Rejected, then the connection closes.
-const BAD: Want = Exactly(&[400]);
+const BAD: Expectation = Exactly(&[400]);
 
-pub(super) const CASES: &[(&str, Want)] = &[
+pub(super) const CASES: &[(&str, Expectation)] = &[
     // Valid requests, as a control for the invalid ones.
     ("{G}\r\n", SERVED),
     ("{G}\r\n{G}\r\n{G}\r\n", Exactly(&[200, 200, 200, 200])),

@@ -7,25 +7,25 @@ use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_rustls::TlsConnector;
 
-use super::{SECRET, World};
+use super::{CorpusWorld, SECRET};
 use crate::wait::PATIENCE;
 use crate::wire;
 
 /// The expected result of a request.
 #[derive(Clone, Copy, Debug)]
-enum Want {
+enum Http2Expectation {
     /// This status. A 200 comes from the registry.
     Status(u16),
     /// No success, and the registry sees no complete request.
     Nothing,
 }
-use Want::{Nothing, Status};
+use Http2Expectation::{Nothing, Status};
 
 /// Headers that override the default pseudo-headers, and the expected result. `-` omits a header
 /// and `+` adds a duplicate. `{h}` is the tunnel's host, and `{S}` is a smuggled request.
-type Case = (&'static [(&'static str, &'static str)], Want);
+type Http2Case = (&'static [(&'static str, &'static str)], Http2Expectation);
 
-const GETS: &[Case] = &[
+const GETS: &[Http2Case] = &[
     (&[], Status(200)),
     (&[("host", "{h}")], Status(200)),
     (&[(":authority", "-"), ("host", "{h}")], Status(200)),
@@ -120,7 +120,7 @@ const GETS: &[Case] = &[
 ];
 
 /// Cases with a body.
-const POSTS: &[(Case, &str)] = &[
+const POSTS: &[(Http2Case, &str)] = &[
     ((&[], Status(200)), "{S}"),
     ((&[("content-length", "5")], Status(200)), "hello"),
     ((&[("expect", "100-continue")], Status(200)), "hello"),
@@ -171,7 +171,7 @@ const FLOOD_SEEN_MAX: usize = 100;
 
 /// The agent's responses on one connection.
 #[derive(Debug, Default)]
-struct Heard {
+struct Http2Responses {
     /// Statuses in the order in which the streams ended. A reset stream yields 0, and so does the
     /// end of the connection.
     statuses: Vec<u16>,
@@ -179,7 +179,7 @@ struct Heard {
     goaway: Option<u8>,
 }
 
-impl World {
+impl CorpusWorld {
     /// Runs all HTTP/2 cases.
     pub(super) async fn over_http2(&mut self) {
         let before = self.cases;
@@ -247,14 +247,20 @@ impl World {
         [vec![0], string(name), string(&self.names.fill(&value))].concat()
     }
 
-    async fn framed_once(&mut self, name: &str, request: Vec<u8>, want: Want, body: &str) {
+    async fn framed_once(
+        &mut self,
+        name: &str,
+        request: Vec<u8>,
+        want: Http2Expectation,
+        body: &str,
+    ) {
         let heard = self.say_frames(&[preface(), request].concat(), 1).await;
         let seen = self.registry.take();
         let host = self.registry.address.to_string();
         let faults: Vec<_> = seen.iter().flat_map(|seen| seen.faults(&host)).collect();
         let holds = match want {
             Status(200) => {
-                let whole = |seen: &super::recorder::Seen| {
+                let whole = |seen: &super::recorder::RecordedRequest| {
                     let cookies: Vec<_> = seen.headers.get_all("cookie").iter().collect();
                     seen.body == body && (cookies.is_empty() || cookies == ["a=1; b=2"])
                 };
@@ -328,7 +334,7 @@ impl World {
             "GET /v2/case HTTP/1.1\r\nhost: {}\r\n\r\n",
             self.registry.address
         );
-        let cases: Vec<(&str, Vec<u8>, Want)> = vec![
+        let cases: Vec<(&str, Vec<u8>, Http2Expectation)> = vec![
             (
                 "HTTP/1.1 after HTTP/2 was agreed on",
                 http1.into_bytes(),
@@ -530,7 +536,7 @@ impl World {
 
     /// Sends bytes through an HTTP/2 tunnel and reads until `streams` streams or the connection
     /// end.
-    async fn say_frames(&self, bytes: &[u8], streams: usize) -> Heard {
+    async fn say_frames(&self, bytes: &[u8], streams: usize) -> Http2Responses {
         let to = self.registry.address;
         let (status, stream) = wire::tunnel(self.proxy(), &to.to_string()).await;
         assert_eq!(status, 200);
@@ -601,8 +607,8 @@ pub(crate) fn string(text: &str) -> Vec<u8> {
     out
 }
 
-async fn hear(reader: &mut (impl AsyncRead + Unpin), streams: usize) -> Heard {
-    let mut heard = Heard::default();
+async fn hear(reader: &mut (impl AsyncRead + Unpin), streams: usize) -> Http2Responses {
+    let mut heard = Http2Responses::default();
     let mut status = 0;
     while heard.statuses.len() < streams {
         let mut head = [0; 9];

@@ -30,20 +30,20 @@ const FOR_THE_AGENT: [&str; 6] = [
 
 /// A complete request as an HTTP server parsed it.
 #[derive(Clone, Debug)]
-pub(crate) struct Seen {
+pub(crate) struct RecordedRequest {
     pub(crate) path: String,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
 }
 
 /// The bytes received on one connection.
-type Raw = Arc<Mutex<Vec<u8>>>;
+type RawBytes = Arc<Mutex<Vec<u8>>>;
 
 /// A registry that responds to everything with 200. It stops when dropped.
 pub(crate) struct Recorder {
     pub(crate) address: SocketAddr,
-    seen: Arc<Mutex<Vec<Seen>>>,
-    raw: Arc<Mutex<Vec<Raw>>>,
+    seen: Arc<Mutex<Vec<RecordedRequest>>>,
+    raw: Arc<Mutex<Vec<RawBytes>>>,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -52,14 +52,14 @@ impl Recorder {
         let listener = TcpListener::bind(at).await.unwrap();
         let address = listener.local_addr().unwrap();
         let (seen, raw) = (
-            Arc::<Mutex<Vec<Seen>>>::default(),
-            Arc::<Mutex<Vec<Raw>>>::default(),
+            Arc::<Mutex<Vec<RecordedRequest>>>::default(),
+            Arc::<Mutex<Vec<RawBytes>>>::default(),
         );
         let (log, connections) = (seen.clone(), raw.clone());
         let task = tokio::spawn(async move {
             let mut serving = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
-                let raw = Raw::default();
+                let raw = RawBytes::default();
                 connections.lock().unwrap().push(raw.clone());
                 serving.spawn(serve(stream, raw, log.clone()));
             }
@@ -73,7 +73,7 @@ impl Recorder {
     }
 
     /// Returns the requests since the last call.
-    pub(crate) fn take(&self) -> Vec<Seen> {
+    pub(crate) fn take(&self) -> Vec<RecordedRequest> {
         std::mem::take(&mut self.seen.lock().unwrap())
     }
 
@@ -107,7 +107,7 @@ impl Recorder {
     }
 }
 
-async fn serve(stream: TcpStream, raw: Raw, log: Arc<Mutex<Vec<Seen>>>) {
+async fn serve(stream: TcpStream, raw: RawBytes, log: Arc<Mutex<Vec<RecordedRequest>>>) {
     let stream = InspectReader::new(stream, move |bytes: &[u8]| {
         raw.lock().unwrap().extend_from_slice(bytes)
     });
@@ -117,7 +117,7 @@ async fn serve(stream: TcpStream, raw: Raw, log: Arc<Mutex<Vec<Seen>>>) {
             let (head, body) = request.into_parts();
             // A request with a truncated body is not recorded.
             let body = body.collect().await?.to_bytes();
-            log.lock().unwrap().push(Seen {
+            log.lock().unwrap().push(RecordedRequest {
                 path: head.uri.to_string(),
                 headers: head.headers,
                 body,
@@ -131,7 +131,7 @@ async fn serve(stream: TcpStream, raw: Raw, log: Arc<Mutex<Vec<Seen>>>) {
         .await;
 }
 
-impl Seen {
+impl RecordedRequest {
     /// Lists the faults of a request that an agent forwarded to `host`.
     pub(crate) fn faults(&self, host: &str) -> Vec<String> {
         let count = |name| self.headers.get_all(name).iter().count();

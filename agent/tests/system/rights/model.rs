@@ -2,7 +2,7 @@
 //! byte that the source would refuse to the same request. Authorized clients receive the right
 //! bytes regardless of other clients' claims.
 //!
-//! One function, [`World::answer`], drives both the servers and the oracle.
+//! One function, [`ModelWorld::answer`], drives both the servers and the oracle.
 
 mod world;
 
@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_testing::Origin;
+use darter_testing::ScriptedServer;
 use futures_util::future::join_all;
 use http::Method;
 use rand::rngs::StdRng;
@@ -19,9 +19,11 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 
-use crate::stage::{KIB, Plan, Stage};
-use crate::wire::{self, Way};
-use world::{CONTENTS, Directly, FILES, LENGTH, REPOSITORIES, Site, USERS, World, is_content};
+use crate::stage::{KIB, Stage, StagePlan};
+use crate::wire::{self, RequestPath};
+use world::{
+    CONTENTS, DirectResponse, FILES, LENGTH, ModelWorld, REPOSITORIES, Site, USERS, is_content,
+};
 
 /// Each epoch starts with content that no agent has.
 const EPOCHS: usize = 42;
@@ -42,7 +44,7 @@ const PATIENCE: Duration = Duration::from_secs(3);
 
 /// One request through an agent.
 #[derive(Debug)]
-struct Attempt {
+struct ModelAttempt {
     agent: usize,
     site: Site,
     mirror: bool,
@@ -56,10 +58,10 @@ struct Attempt {
     honest: bool,
 }
 
-struct Scene {
+struct ModelScene {
     stage: Stage,
-    world: Arc<World>,
-    sites: Vec<(Site, Origin)>,
+    world: Arc<ModelWorld>,
+    sites: Vec<(Site, ScriptedServer)>,
     rng: StdRng,
 }
 
@@ -68,11 +70,11 @@ async fn whatever_is_claimed_nobody_gets_more_than_directly_in_ten_thousand_requ
     let seed = rand::random();
     println!("seed {seed}");
     let began = tokio::time::Instant::now();
-    let mut scene = Scene::start(seed).await;
+    let mut scene = ModelScene::start(seed).await;
     let (mut given, mut refused, mut served) = (0, 0, 0);
     for epoch in 0..EPOCHS {
         scene.preheat(epoch).await;
-        let attempts: Vec<Attempt> = (0..REQUESTS).map(|_| scene.attempt(epoch)).collect();
+        let attempts: Vec<ModelAttempt> = (0..REQUESTS).map(|_| scene.attempt(epoch)).collect();
         for batch in attempts.chunks(AT_ONCE) {
             for got_all in join_all(batch.iter().map(|attempt| scene.make(attempt))).await {
                 if got_all { given += 1 } else { refused += 1 }
@@ -95,20 +97,20 @@ async fn whatever_is_claimed_nobody_gets_more_than_directly_in_ten_thousand_requ
     );
 }
 
-impl Scene {
+impl ModelScene {
     async fn start(seed: u64) -> Self {
         // A host entry without a port does not count as naming any of these sites.
         let overrides =
             json!({"registries": {"{host}": {"insecure_http": true}}, "piece_size": 32 * KIB});
-        let plan = Plan {
+        let plan = StagePlan {
             agents: AGENTS,
             layers: vec![64 * KIB],
             tls: false,
             overrides,
-            ..Plan::default()
+            ..StagePlan::default()
         };
         let mut stage = Stage::start(plan).await;
-        let world = Arc::new(World::new(seed));
+        let world = Arc::new(ModelWorld::new(seed));
         let mut sites = Vec::new();
         for site in [Site::Named, Site::Unnamed, Site::Liar] {
             let world = world.clone();
@@ -130,7 +132,7 @@ impl Scene {
         }
     }
 
-    fn origin(&self, site: Site) -> &Origin {
+    fn origin(&self, site: Site) -> &ScriptedServer {
         &self
             .sites
             .iter()
@@ -173,7 +175,7 @@ impl Scene {
         let mut served = 0;
         for _ in 0..3 {
             let attempts: Vec<_> = (0..AT_ONCE)
-                .map(|_| Attempt {
+                .map(|_| ModelAttempt {
                     honest: false,
                     ..self.attempt(epoch)
                 })
@@ -205,7 +207,7 @@ impl Scene {
         .await;
     }
 
-    fn attempt(&mut self, epoch: usize) -> Attempt {
+    fn attempt(&mut self, epoch: usize) -> ModelAttempt {
         let rng = &mut self.rng;
         let site = *[Site::Named, Site::Named, Site::Unnamed, Site::Liar]
             .choose(rng)
@@ -257,7 +259,7 @@ impl Scene {
                 let from = rng.random_range(0..LENGTH);
                 (from, rng.random_range(from + 1..=LENGTH))
             });
-        Attempt {
+        ModelAttempt {
             agent: rng.random_range(0..AGENTS),
             site,
             mirror: !is_file && rng.random_range(0..2) == 0,
@@ -272,7 +274,7 @@ impl Scene {
 
     /// Sends a request and compares the response with the source's. Returns whether it was
     /// complete.
-    async fn make(&self, attempt: &Attempt) -> bool {
+    async fn make(&self, attempt: &ModelAttempt) -> bool {
         let source = self.origin(attempt.site).address;
         let (way, path) = if attempt.mirror {
             (
@@ -281,7 +283,7 @@ impl Scene {
             )
         } else {
             (
-                Way::Absolute {
+                RequestPath::Absolute {
                     proxy: self.stage.agent(attempt.agent).addresses().proxy,
                     to: source,
                 },
@@ -317,7 +319,7 @@ impl Scene {
         } else {
             reply.end_or_leave(PATIENCE).await
         };
-        let Directly {
+        let DirectResponse {
             status: right,
             bytes,
         } = self

@@ -4,39 +4,39 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use darter_testing::{Origin, Reply, Seen, reply, said};
-use darter_tools::client::Credentials;
+use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, reply, said};
+use darter_tools::client::BasicCredentials;
 use serde_json::json;
 
 use super::{ALICE, BOB, RIGHTS};
-use crate::conformance::registry::Store;
+use crate::conformance::registry::RegistryStore;
 use crate::stage::Stage;
 
 /// A registry's authentication scheme.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Scheme {
+pub(super) enum AuthScheme {
     Basic,
     Bearer,
 }
 
 /// State shared by both registries and the token server.
-pub(super) struct Office {
+pub(super) struct AuthState {
     /// The repository that each token grants access to, if any.
     tokens: Mutex<BTreeMap<String, Option<String>>>,
-    pub(super) store: Store,
+    pub(super) store: RegistryStore,
 }
 
 /// The servers, which stop when dropped.
-pub(super) struct Guarded {
-    pub(super) office: Arc<Office>,
-    basic: Origin,
-    bearer: Origin,
-    pub(super) token_server: Origin,
+pub(super) struct GuardedRegistries {
+    pub(super) office: Arc<AuthState>,
+    basic: ScriptedServer,
+    bearer: ScriptedServer,
+    pub(super) token_server: ScriptedServer,
 }
 
 /// Returns a user's `Authorization` header value.
 pub(super) fn basic((user, password): (&str, &str)) -> String {
-    Credentials {
+    BasicCredentials {
         user: user.to_owned(),
         password: password.to_owned(),
     }
@@ -51,12 +51,12 @@ fn user(authorization: &str) -> Option<&'static str> {
         .map(|(name, _)| name)
 }
 
-impl Guarded {
+impl GuardedRegistries {
     /// Starts the servers on the stage's registry host, with these blobs per repository.
     pub(super) async fn start(stage: &Stage, blobs: &[(&str, &[Vec<u8>])]) -> Self {
-        let office = Arc::new(Office {
+        let office = Arc::new(AuthState {
             tokens: Mutex::default(),
-            store: Store::default(),
+            store: RegistryStore::default(),
         });
         blobs
             .iter()
@@ -66,11 +66,11 @@ impl Guarded {
         let realm = token_server.url("/token");
         let (its, asks) = (office.clone(), realm.clone());
         let basic = stage
-            .origin(move |seen| its.answer(Scheme::Basic, &asks, seen))
+            .origin(move |seen| its.answer(AuthScheme::Basic, &asks, seen))
             .await;
         let its = office.clone();
         let bearer = stage
-            .origin(move |seen| its.answer(Scheme::Bearer, &realm, seen))
+            .origin(move |seen| its.answer(AuthScheme::Bearer, &realm, seen))
             .await;
         Self {
             office,
@@ -80,15 +80,15 @@ impl Guarded {
         }
     }
 
-    pub(super) fn registry(&self, scheme: Scheme) -> &Origin {
+    pub(super) fn registry(&self, scheme: AuthScheme) -> &ScriptedServer {
         match scheme {
-            Scheme::Basic => &self.basic,
-            Scheme::Bearer => &self.bearer,
+            AuthScheme::Basic => &self.basic,
+            AuthScheme::Bearer => &self.bearer,
         }
     }
 }
 
-impl Office {
+impl AuthState {
     /// Returns all tokens issued so far.
     pub(super) fn tokens(&self) -> Vec<String> {
         self.tokens.lock().unwrap().keys().cloned().collect()
@@ -97,16 +97,16 @@ impl Office {
     /// Returns the refusal status for a read of a repository, or `None` if it is allowed.
     pub(super) fn refuses(
         &self,
-        scheme: Scheme,
+        scheme: AuthScheme,
         authorization: Option<&str>,
         name: &str,
     ) -> Option<u16> {
         match scheme {
-            Scheme::Basic => match authorization.and_then(user) {
+            AuthScheme::Basic => match authorization.and_then(user) {
                 Some(user) => (!RIGHTS.contains(&(user, name))).then_some(403),
                 None => Some(401),
             },
-            Scheme::Bearer => {
+            AuthScheme::Bearer => {
                 let token = authorization.and_then(|text| text.strip_prefix("Bearer "));
                 let opened = token
                     .and_then(|token| self.tokens.lock().unwrap().get(token).cloned().flatten());
@@ -116,9 +116,9 @@ impl Office {
     }
 
     /// Issues a token to any valid user. The token grants nothing if the user lacks access.
-    fn token(&self, seen: &Seen) -> Reply {
+    fn token(&self, seen: &SeenRequest) -> ScriptedReply {
         let Some(user) = seen.header("authorization").and_then(user) else {
-            return Reply::Say(reply(
+            return ScriptedReply::Say(reply(
                 401,
                 &[("www-authenticate", "Basic realm=\"tokens\"")],
                 b"{}",
@@ -134,27 +134,27 @@ impl Office {
         let token = format!("tok3n-{:032x}", rand::random::<u128>());
         self.tokens.lock().unwrap().insert(token.clone(), opened);
         let document = json!({"token": token, "expires_in": 300}).to_string();
-        Reply::Say(reply(
+        ScriptedReply::Say(reply(
             200,
             &[("content-type", "application/json")],
             document.as_bytes(),
         ))
     }
 
-    fn answer(&self, scheme: Scheme, realm: &str, seen: &Seen) -> Reply {
+    fn answer(&self, scheme: AuthScheme, realm: &str, seen: &SeenRequest) -> ScriptedReply {
         let rest = seen.path.strip_prefix("/v2/").unwrap_or_default();
         let name = rest.rsplitn(3, '/').nth(2).unwrap_or_default();
         let Some(status) = self.refuses(scheme, seen.header("authorization"), name) else {
             return self.store.answer(seen);
         };
         let challenge = match scheme {
-            Scheme::Basic => "Basic realm=\"guarded\"".to_owned(),
-            Scheme::Bearer => format!(
+            AuthScheme::Basic => "Basic realm=\"guarded\"".to_owned(),
+            AuthScheme::Bearer => format!(
                 "Bearer realm=\"{realm}\",service=\"guarded\",scope=\"repository:{name}:pull\""
             ),
         };
         let document = b"{\"errors\":[{\"code\":\"DENIED\",\"message\":\"not for you\"}]}";
-        Reply::Say(said(
+        ScriptedReply::Say(said(
             seen,
             reply(status, &[("www-authenticate", &challenge)], document),
         ))

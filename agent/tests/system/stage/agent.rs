@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Output, Stdio};
 
-use darter_tools::client::Client;
-use darter_tools::demo::cluster::Agent;
+use darter_tools::client::RegistryClient;
+use darter_tools::demo::cluster::AgentProcess;
 use darter_tracker::Digest;
 use http::{HeaderMap, Method, StatusCode};
 use rustix::process::{Pid, Signal, kill_process};
@@ -35,7 +35,7 @@ pub(crate) fn command(program: impl AsRef<OsStr>) -> Command {
 }
 
 /// Runs a subcommand against an agent.
-pub(crate) async fn run(agent: &Agent, words: &[&str]) -> Output {
+pub(crate) async fn run(agent: &AgentProcess, words: &[&str]) -> Output {
     let mut command = command(program());
     command
         .args(words)
@@ -53,7 +53,7 @@ pub(crate) fn signal(process: Option<u32>, signal: Signal) {
 }
 
 /// Returns the path of a complete blob in an agent's cache.
-pub(crate) fn published(agent: &Agent, digest: &Digest) -> PathBuf {
+pub(crate) fn published(agent: &AgentProcess, digest: &Digest) -> PathBuf {
     let text = digest.to_string();
     let (algorithm, hex) = text.split_once(':').unwrap();
     agent
@@ -65,8 +65,8 @@ pub(crate) fn published(agent: &Agent, digest: &Digest) -> PathBuf {
 }
 
 /// Sends a GET to the admin port.
-pub(crate) async fn admin(agent: &Agent, path: &str) -> Option<(StatusCode, String)> {
-    let client = Client::direct(agent.addresses().admin, None);
+pub(crate) async fn admin(agent: &AgentProcess, path: &str) -> Option<(StatusCode, String)> {
+    let client = RegistryClient::direct(agent.addresses().admin, None);
     let reply = client
         .request(Method::GET, path, HeaderMap::new())
         .await
@@ -78,19 +78,19 @@ pub(crate) async fn admin(agent: &Agent, path: &str) -> Option<(StatusCode, Stri
 }
 
 /// Fetches JSON from the admin port.
-pub(crate) async fn ask<T: DeserializeOwned>(agent: &Agent, path: &str) -> T {
+pub(crate) async fn ask<T: DeserializeOwned>(agent: &AgentProcess, path: &str) -> T {
     let (status, json) = admin(agent, path).await.unwrap();
     assert_eq!(status, StatusCode::OK, "{path}: {json}");
     serde_json::from_str(&json).unwrap()
 }
 
 /// Returns the peer addresses of a blob's candidate homes. The first is the current home.
-pub(crate) async fn homes(agent: &Agent, blob: Digest) -> Vec<SocketAddr> {
+pub(crate) async fn homes(agent: &AgentProcess, blob: Digest) -> Vec<SocketAddr> {
     ask(agent, &format!("/api/v1/homes?digest={blob}")).await
 }
 
 /// Returns the holders of a blob that an agent knows, as peer address and quarters held.
-pub(crate) async fn holders(agent: &Agent, blob: Digest) -> BTreeMap<SocketAddr, u8> {
+pub(crate) async fn holders(agent: &AgentProcess, blob: Digest) -> BTreeMap<SocketAddr, u8> {
     let mut known: BTreeMap<String, BTreeMap<SocketAddr, u8>> =
         ask(agent, "/api/v1/holdings").await;
     known.remove(&blob.to_string()).unwrap_or_default()
@@ -100,7 +100,7 @@ pub(crate) async fn holders(agent: &Agent, blob: Digest) -> BTreeMap<SocketAddr,
 pub(crate) const WHOLE: u8 = 4;
 
 /// Waits until an agent reports ready, even if it knows no members.
-pub(crate) async fn is_ready(agent: &Agent) {
+pub(crate) async fn is_ready(agent: &AgentProcess) {
     wait::until("the agent is ready", async || {
         admin(agent, "/readyz").await.is_some_and(|it| it.0 == 200)
     })
@@ -108,7 +108,7 @@ pub(crate) async fn is_ready(agent: &Agent) {
 }
 
 /// Returns all samples of `/metrics` by name and labels, rounded down.
-pub(crate) async fn samples(agent: &Agent) -> BTreeMap<String, u64> {
+pub(crate) async fn samples(agent: &AgentProcess) -> BTreeMap<String, u64> {
     let (status, text) = admin(agent, "/metrics").await.unwrap_or_default();
     assert_eq!(
         status,
@@ -125,7 +125,7 @@ pub(crate) async fn samples(agent: &Agent) -> BTreeMap<String, u64> {
 }
 
 /// Sums the series of a metric. Returns 0 if there are none yet.
-pub(crate) async fn metric(agent: &Agent, name: &str) -> u64 {
+pub(crate) async fn metric(agent: &AgentProcess, name: &str) -> u64 {
     let samples = samples(agent).await;
     samples
         .iter()
@@ -135,12 +135,12 @@ pub(crate) async fn metric(agent: &Agent, name: &str) -> u64 {
 }
 
 /// Returns an agent's whole log.
-pub(crate) fn log(agent: &Agent) -> String {
+pub(crate) fn log(agent: &AgentProcess) -> String {
     std::fs::read_to_string(agent.log_file()).unwrap_or_default()
 }
 
 /// Edits an agent's configuration file, which it reads at its next start.
-pub(crate) fn reconfigure(agent: &Agent, change: impl FnOnce(&mut Value)) {
+pub(crate) fn reconfigure(agent: &AgentProcess, change: impl FnOnce(&mut Value)) {
     let text = std::fs::read_to_string(agent.config_file()).unwrap();
     let mut config: Value = serde_saphyr::from_str(&text).unwrap();
     change(&mut config);

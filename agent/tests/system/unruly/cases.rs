@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use darter_testing::{Reply, reply, said};
+use darter_testing::{ScriptedReply, reply, said};
 
-use super::registry::{Asked, Manner, part, right, serve};
+use super::registry::{Responder, UnrulyRequest, part, right, serve};
 
 const MIB: u64 = 1 << 20;
 
@@ -13,7 +13,7 @@ const SORRY: &[u8] = b"{\"errors\":[{\"code\":\"UNAVAILABLE\",\"message\":\"plea
 
 /// The expected outcome for clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum ExpectedOutcome {
     /// The blob.
     Right,
     /// The registry's refusal, or the agent's equivalent.
@@ -29,21 +29,21 @@ pub(super) enum Outcome {
     Encoded,
 }
 
-pub(super) struct Case {
+pub(super) struct UnrulyCase {
     pub(super) name: &'static str,
     pub(super) blob_bytes: u64,
     /// Handles HEAD requests for the blob.
-    pub(super) head: Manner,
+    pub(super) head: Responder,
     /// Handles GET requests for the blob.
-    pub(super) get: Manner,
-    pub(super) outcome: Outcome,
+    pub(super) get: Responder,
+    pub(super) outcome: ExpectedOutcome,
     /// Limit on blob requests to the registry until both clients have a response.
     pub(super) requests_max: usize,
 }
 
 /// A case with the same fault for all requests.
-const fn case(name: &'static str, manner: Manner, outcome: Outcome) -> Case {
-    Case {
+const fn case(name: &'static str, manner: Responder, outcome: ExpectedOutcome) -> UnrulyCase {
+    UnrulyCase {
         name,
         blob_bytes: MIB + 1,
         head: manner,
@@ -54,89 +54,109 @@ const fn case(name: &'static str, manner: Manner, outcome: Outcome) -> Case {
 }
 
 /// A case where HEAD works correctly.
-const fn but_for_head(name: &'static str, get: Manner, outcome: Outcome) -> Case {
-    Case {
+const fn but_for_head(name: &'static str, get: Responder, outcome: ExpectedOutcome) -> UnrulyCase {
+    UnrulyCase {
         head: serve,
         ..case(name, get, outcome)
     }
 }
 
 /// A case where only HEAD is faulty.
-const fn for_head(name: &'static str, head: Manner, outcome: Outcome) -> Case {
-    Case {
+const fn for_head(name: &'static str, head: Responder, outcome: ExpectedOutcome) -> UnrulyCase {
+    UnrulyCase {
         get: serve,
         ..case(name, head, outcome)
     }
 }
 
-pub(super) const CASES: &[Case] = &[
-    case("redirected", redirected, Outcome::Right),
-    case("expired-once", redirected, Outcome::Right),
-    case("expired-always", redirected, Outcome::Refused(&[307, 403])),
-    Case {
+pub(super) const CASES: &[UnrulyCase] = &[
+    case("redirected", redirected, ExpectedOutcome::Right),
+    case("expired-once", redirected, ExpectedOutcome::Right),
+    case(
+        "expired-always",
+        redirected,
+        ExpectedOutcome::Refused(&[307, 403]),
+    ),
+    UnrulyCase {
         requests_max: 40,
-        ..case("redirected-in-circles", in_circles, Outcome::Broken)
+        ..case("redirected-in-circles", in_circles, ExpectedOutcome::Broken)
     },
-    case("no-ranges", no_ranges, Outcome::Right),
-    but_for_head("ranges-refused", ranges_refused, Outcome::Right),
-    but_for_head("another-range", another_range, Outcome::Right),
-    but_for_head("busy-once", busy_once, Outcome::Right),
-    case("busy-for-long", busy_for_long, Outcome::Refused(&[429])),
-    but_for_head("flapping", flapping, Outcome::RightOrFailed),
-    case("down", down, Outcome::Broken),
-    case("closes-at-first", closes_at_first, Outcome::RightOrFailed),
-    but_for_head("resets-at-first", resets_at_first, Outcome::Right),
-    but_for_head("resets-always", resets, Outcome::Broken),
+    case("no-ranges", no_ranges, ExpectedOutcome::Right),
+    but_for_head("ranges-refused", ranges_refused, ExpectedOutcome::Right),
+    but_for_head("another-range", another_range, ExpectedOutcome::Right),
+    but_for_head("busy-once", busy_once, ExpectedOutcome::Right),
+    case(
+        "busy-for-long",
+        busy_for_long,
+        ExpectedOutcome::Refused(&[429]),
+    ),
+    but_for_head("flapping", flapping, ExpectedOutcome::RightOrFailed),
+    case("down", down, ExpectedOutcome::Broken),
+    case(
+        "closes-at-first",
+        closes_at_first,
+        ExpectedOutcome::RightOrFailed,
+    ),
+    but_for_head("resets-at-first", resets_at_first, ExpectedOutcome::Right),
+    but_for_head("resets-always", resets, ExpectedOutcome::Broken),
     but_for_head(
         "ends-wrong-at-first",
         ends_wrong_at_first,
-        Outcome::RightOrCut,
+        ExpectedOutcome::RightOrCut,
     ),
-    but_for_head("ends-in-the-middle", ends_in_the_middle, Outcome::Broken),
-    case("claims-more", claims_more, Outcome::Broken),
-    case("claims-less", claims_less, Outcome::Broken),
-    for_head("head-claims-more", claims_more, Outcome::Right),
-    for_head("head-claims-less", claims_less, Outcome::Right),
-    for_head("head-without-length", no_lengths, Outcome::Right),
-    for_head("no-head", not_allowed, Outcome::Right),
-    case("no-lengths", no_lengths, Outcome::Right),
-    Case {
+    but_for_head(
+        "ends-in-the-middle",
+        ends_in_the_middle,
+        ExpectedOutcome::Broken,
+    ),
+    case("claims-more", claims_more, ExpectedOutcome::Broken),
+    case("claims-less", claims_less, ExpectedOutcome::Broken),
+    for_head("head-claims-more", claims_more, ExpectedOutcome::Right),
+    for_head("head-claims-less", claims_less, ExpectedOutcome::Right),
+    for_head("head-without-length", no_lengths, ExpectedOutcome::Right),
+    for_head("no-head", not_allowed, ExpectedOutcome::Right),
+    case("no-lengths", no_lengths, ExpectedOutcome::Right),
+    UnrulyCase {
         head: no_lengths,
-        ..case("no-lengths-and-cut", no_lengths_and_cut, Outcome::Broken)
+        ..case(
+            "no-lengths-and-cut",
+            no_lengths_and_cut,
+            ExpectedOutcome::Broken,
+        )
     },
-    case("http-1.0", http_10, Outcome::Right),
-    Case {
+    case("http-1.0", http_10, ExpectedOutcome::Right),
+    UnrulyCase {
         head: http_10,
-        ..case("http-1.0-and-cut", http_10_and_cut, Outcome::Broken)
+        ..case("http-1.0-and-cut", http_10_and_cut, ExpectedOutcome::Broken)
     },
-    but_for_head("chunked", chunked, Outcome::Right),
+    but_for_head("chunked", chunked, ExpectedOutcome::Right),
     but_for_head(
         "chunked-without-ranges",
         chunked_without_ranges,
-        Outcome::Right,
+        ExpectedOutcome::Right,
     ),
-    case("sorry", sorry, Outcome::Broken),
-    but_for_head("sorry-but-for-head", sorry, Outcome::Broken),
-    but_for_head("wrong-bytes", wrong_bytes, Outcome::Broken),
-    case("encoded", encoded, Outcome::Encoded),
-    but_for_head("encoded-but-for-head", encoded, Outcome::Encoded),
-    Case {
+    case("sorry", sorry, ExpectedOutcome::Broken),
+    but_for_head("sorry-but-for-head", sorry, ExpectedOutcome::Broken),
+    but_for_head("wrong-bytes", wrong_bytes, ExpectedOutcome::Broken),
+    case("encoded", encoded, ExpectedOutcome::Encoded),
+    but_for_head("encoded-but-for-head", encoded, ExpectedOutcome::Encoded),
+    UnrulyCase {
         head: slow_head,
-        ..case("slow-headers", slow_headers, Outcome::Right)
+        ..case("slow-headers", slow_headers, ExpectedOutcome::Right)
     },
-    case("sha512", serve, Outcome::Right),
-    Case {
+    case("sha512", serve, ExpectedOutcome::Right),
+    UnrulyCase {
         blob_bytes: 0,
-        ..case("empty", serve, Outcome::Right)
+        ..case("empty", serve, ExpectedOutcome::Right)
     },
-    Case {
+    UnrulyCase {
         blob_bytes: 1,
-        ..case("one-byte", serve, Outcome::Right)
+        ..case("one-byte", serve, ExpectedOutcome::Right)
     },
 ];
 
 /// Builds a response with the whole blob, ignoring any range.
-fn whole(asked: &Asked<'_>, headers: &[(&str, &str)]) -> Vec<u8> {
+fn whole(asked: &UnrulyRequest<'_>, headers: &[(&str, &str)]) -> Vec<u8> {
     said(asked.seen, reply(200, headers, asked.blob))
 }
 
@@ -149,17 +169,17 @@ fn chunks(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Drops the second half of the blob or of the requested range.
-fn halved(asked: &Asked<'_>, mut answer: Vec<u8>) -> Vec<u8> {
+fn halved(asked: &UnrulyRequest<'_>, mut answer: Vec<u8>) -> Vec<u8> {
     answer.truncate(answer.len() - part(asked).2.len() / 2);
     answer
 }
 
-fn half(asked: &Asked<'_>) -> Vec<u8> {
+fn half(asked: &UnrulyRequest<'_>) -> Vec<u8> {
     halved(asked, right(asked, &[]))
 }
 
 /// Builds a response whose body ends when the connection closes.
-fn unframed(asked: &Asked<'_>) -> Vec<u8> {
+fn unframed(asked: &UnrulyRequest<'_>) -> Vec<u8> {
     let (status, range, bytes) = part(asked);
     let range = range
         .map(|range| format!("content-range: {range}\r\n"))
@@ -168,81 +188,81 @@ fn unframed(asked: &Asked<'_>) -> Vec<u8> {
     said(asked.seen, [head.as_bytes(), bytes].concat())
 }
 
-fn redirected(asked: &Asked<'_>) -> Reply {
-    Reply::Say(said(
+fn redirected(asked: &UnrulyRequest<'_>) -> ScriptedReply {
+    ScriptedReply::Say(said(
         asked.seen,
         reply(307, &[("location", &asked.stored)], b"elsewhere"),
     ))
 }
 
-fn in_circles(asked: &Asked<'_>) -> Reply {
-    Reply::Say(said(
+fn in_circles(asked: &UnrulyRequest<'_>) -> ScriptedReply {
+    ScriptedReply::Say(said(
         asked.seen,
         reply(307, &[("location", &asked.seen.path)], b"here"),
     ))
 }
 
-fn no_ranges(asked: &Asked<'_>) -> Reply {
-    Reply::Say(whole(asked, &[]))
+fn no_ranges(asked: &UnrulyRequest<'_>) -> ScriptedReply {
+    ScriptedReply::Say(whole(asked, &[]))
 }
 
-fn ranges_refused(asked: &Asked<'_>) -> Reply {
+fn ranges_refused(asked: &UnrulyRequest<'_>) -> ScriptedReply {
     match asked.seen.range() {
-        Some(_) => Reply::Say(reply(416, &[], b"")),
+        Some(_) => ScriptedReply::Say(reply(416, &[], b"")),
         None => serve(asked),
     }
 }
 
-fn another_range(asked: &Asked<'_>) -> Reply {
+fn another_range(asked: &UnrulyRequest<'_>) -> ScriptedReply {
     let length = asked.blob.len();
     match asked.seen.range() {
         Some(_) => {
             let range = format!("bytes 1-{}/{length}", length - 1);
-            Reply::Say(reply(206, &[("content-range", &range)], &asked.blob[1..]))
+            ScriptedReply::Say(reply(206, &[("content-range", &range)], &asked.blob[1..]))
         }
         None => serve(asked),
     }
 }
 
-fn busy_once(asked: &Asked<'_>) -> Reply {
+fn busy_once(asked: &UnrulyRequest<'_>) -> ScriptedReply {
     match asked.before {
-        0 => Reply::Say(reply(429, &[("retry-after", "1")], b"slow down")),
+        0 => ScriptedReply::Say(reply(429, &[("retry-after", "1")], b"slow down")),
         _ => serve(asked),
     }
 }
 
-fn busy_for_long(asked: &Asked<'_>) -> Reply {
-    Reply::Say(said(
+fn busy_for_long(asked: &UnrulyRequest<'_>) -> ScriptedReply {
+    ScriptedReply::Say(said(
         asked.seen,
         reply(429, &[("retry-after", "12")], b"slow down"),
     ))
 }
 
-fn flapping(asked: &Asked<'_>) -> Reply {
+fn flapping(asked: &UnrulyRequest<'_>) -> ScriptedReply {
     match asked.before % 4 {
-        0 => Reply::Say(reply(500, &[], b"oops")),
-        2 => Reply::Say(reply(502, &[], b"oops")),
+        0 => ScriptedReply::Say(reply(500, &[], b"oops")),
+        2 => ScriptedReply::Say(reply(502, &[], b"oops")),
         _ => serve(asked),
     }
 }
 
-fn down(asked: &Asked<'_>) -> Reply {
-    Reply::Say(said(asked.seen, reply(503, &[], b"down")))
+fn down(asked: &UnrulyRequest<'_>) -> ScriptedReply {
+    ScriptedReply::Say(said(asked.seen, reply(503, &[], b"down")))
 }
 
-fn closes_at_first(asked: &Asked<'_>) -> Reply {
+fn closes_at_first(asked: &UnrulyRequest<'_>) -> ScriptedReply {
     if asked.before < 2 {
-        Reply::Close(Vec::new())
+        ScriptedReply::Close(Vec::new())
     } else {
         serve(asked)
     }
 }
 
-fn resets(asked: &Asked<'_>) -> Reply {
-    Reply::Reset(half(asked))
+fn resets(asked: &UnrulyRequest<'_>) -> ScriptedReply {
+    ScriptedReply::Reset(half(asked))
 }
 
-fn resets_at_first(asked: &Asked<'_>) -> Reply {
+fn resets_at_first(asked: &UnrulyRequest<'_>) -> ScriptedReply {
     if asked.before < 3 {
         resets(asked)
     } else {
@@ -251,7 +271,7 @@ fn resets_at_first(asked: &Asked<'_>) -> Reply {
 }
 
 /// Truncates the body in the middle of a piece and corrupts its last byte.
-fn ends_wrong_at_first(asked: &Asked<'_>) -> Reply {
+fn ends_wrong_at_first(asked: &UnrulyRequest<'_>) -> ScriptedReply {
     if asked.before > 1 {
         return serve(asked);
     }
@@ -259,89 +279,89 @@ fn ends_wrong_at_first(asked: &Asked<'_>) -> Reply {
     if let Some(last) = answer.last_mut() {
         *last ^= 1;
     }
-    Reply::Close(answer)
+    ScriptedReply::Close(answer)
 }
 
-fn ends_in_the_middle(asked: &Asked<'_>) -> Reply {
-    Reply::Close(half(asked))
+fn ends_in_the_middle(asked: &UnrulyRequest<'_>) -> ScriptedReply {
+    ScriptedReply::Close(half(asked))
 }
 
-fn claims_more(asked: &Asked<'_>) -> Reply {
+fn claims_more(asked: &UnrulyRequest<'_>) -> ScriptedReply {
     let length = (part(asked).2.len() + 7).to_string();
-    Reply::Close(right(asked, &[("content-length", &length)]))
+    ScriptedReply::Close(right(asked, &[("content-length", &length)]))
 }
 
-fn claims_less(asked: &Asked<'_>) -> Reply {
+fn claims_less(asked: &UnrulyRequest<'_>) -> ScriptedReply {
     let length = (part(asked).2.len().max(8) - 7).to_string();
-    Reply::Close(right(asked, &[("content-length", &length)]))
+    ScriptedReply::Close(right(asked, &[("content-length", &length)]))
 }
 
-fn not_allowed(asked: &Asked<'_>) -> Reply {
-    Reply::Say(said(asked.seen, reply(405, &[], b"")))
+fn not_allowed(asked: &UnrulyRequest<'_>) -> ScriptedReply {
+    ScriptedReply::Say(said(asked.seen, reply(405, &[], b"")))
 }
 
-fn no_lengths(asked: &Asked<'_>) -> Reply {
-    Reply::Close(unframed(asked))
+fn no_lengths(asked: &UnrulyRequest<'_>) -> ScriptedReply {
+    ScriptedReply::Close(unframed(asked))
 }
 
-fn no_lengths_and_cut(asked: &Asked<'_>) -> Reply {
-    Reply::Close(halved(asked, unframed(asked)))
+fn no_lengths_and_cut(asked: &UnrulyRequest<'_>) -> ScriptedReply {
+    ScriptedReply::Close(halved(asked, unframed(asked)))
 }
 
 /// Responds like an old server, which can only end a body by closing the connection.
-fn http_10(asked: &Asked<'_>) -> Reply {
-    Reply::Close(of_old(unframed(asked)))
+fn http_10(asked: &UnrulyRequest<'_>) -> ScriptedReply {
+    ScriptedReply::Close(of_old(unframed(asked)))
 }
 
-fn http_10_and_cut(asked: &Asked<'_>) -> Reply {
-    Reply::Close(halved(asked, of_old(unframed(asked))))
+fn http_10_and_cut(asked: &UnrulyRequest<'_>) -> ScriptedReply {
+    ScriptedReply::Close(halved(asked, of_old(unframed(asked))))
 }
 
 fn of_old(answer: Vec<u8>) -> Vec<u8> {
     [&b"HTTP/1.0"[..], &answer[b"HTTP/1.1".len()..]].concat()
 }
 
-fn chunked(asked: &Asked<'_>) -> Reply {
+fn chunked(asked: &UnrulyRequest<'_>) -> ScriptedReply {
     let (status, range, bytes) = part(asked);
     let range = range.iter().map(|range| ("content-range", range.as_str()));
     let headers: Vec<_> = range.chain([("transfer-encoding", "chunked")]).collect();
-    Reply::Say(reply(status, &headers, &chunks(bytes)))
+    ScriptedReply::Say(reply(status, &headers, &chunks(bytes)))
 }
 
-fn chunked_without_ranges(asked: &Asked<'_>) -> Reply {
-    Reply::Say(reply(
+fn chunked_without_ranges(asked: &UnrulyRequest<'_>) -> ScriptedReply {
+    ScriptedReply::Say(reply(
         200,
         &[("transfer-encoding", "chunked")],
         &chunks(asked.blob),
     ))
 }
 
-fn sorry(asked: &Asked<'_>) -> Reply {
-    Reply::Say(said(
+fn sorry(asked: &UnrulyRequest<'_>) -> ScriptedReply {
+    ScriptedReply::Say(said(
         asked.seen,
         reply(200, &[("content-type", "application/json")], SORRY),
     ))
 }
 
-fn wrong_bytes(asked: &Asked<'_>) -> Reply {
+fn wrong_bytes(asked: &UnrulyRequest<'_>) -> ScriptedReply {
     let mut answer = right(asked, &[]);
     if let Some(last) = answer.last_mut() {
         *last ^= 1;
     }
-    Reply::Say(answer)
+    ScriptedReply::Say(answer)
 }
 
-fn encoded(asked: &Asked<'_>) -> Reply {
+fn encoded(asked: &UnrulyRequest<'_>) -> ScriptedReply {
     // Nothing decodes the body, so any bytes will do.
-    Reply::Say(said(
+    ScriptedReply::Say(said(
         asked.seen,
         reply(200, &[("content-encoding", "gzip")], b"as if it were gzip"),
     ))
 }
 
 /// Sends a head that takes about a second.
-fn slow_head(asked: &Asked<'_>) -> Reply {
-    Reply::Dribble {
+fn slow_head(asked: &UnrulyRequest<'_>) -> ScriptedReply {
+    ScriptedReply::Dribble {
         bytes: right(asked, &[]),
         step: 5,
         pause: Duration::from_millis(40),
@@ -349,9 +369,9 @@ fn slow_head(asked: &Asked<'_>) -> Reply {
 }
 
 /// Sends the head at once and the body with only short pauses.
-fn slow_headers(asked: &Asked<'_>) -> Reply {
+fn slow_headers(asked: &UnrulyRequest<'_>) -> ScriptedReply {
     let (bytes, body) = (right(asked, &[]), part(asked).2.len());
-    Reply::Dribble {
+    ScriptedReply::Dribble {
         step: (bytes.len() - body).max(body / 8),
         bytes,
         pause: Duration::from_millis(250),

@@ -1,24 +1,26 @@
 //! A scripted registry with one blob per repository. Each repository reproduces a different fault
 //! of real registries.
 //!
-//! A `Manner` maps a request to raw response bytes, so no HTTP library can repair the intended
+//! A `Responder` maps a request to raw response bytes, so no HTTP library can repair the intended
 //! fault. A second server plays the object store and serves the same blobs under other names.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use darter_testing::{self as origin, Origin, Reply, Seen, digest, manifest, reply, said};
+use darter_testing::{
+    self as origin, ScriptedReply, ScriptedServer, SeenRequest, digest, manifest, reply, said,
+};
 
 use darter_tools::client::MANIFEST_TYPE;
-use darter_tools::demo::image::Blob;
+use darter_tools::demo::image::DemoBlob;
 
-use super::cases::{CASES, Case};
+use super::cases::{CASES, UnrulyCase};
 use crate::stage::Stage;
 
 /// One request for a repository's blob.
-pub(super) struct Asked<'a> {
+pub(super) struct UnrulyRequest<'a> {
     pub(super) blob: &'a [u8],
-    pub(super) seen: &'a Seen,
+    pub(super) seen: &'a SeenRequest,
     /// The number of earlier requests for this blob with the same method.
     pub(super) before: usize,
     /// The blob's URL in the object store.
@@ -26,11 +28,11 @@ pub(super) struct Asked<'a> {
 }
 
 /// A registry's behaviour for blob requests.
-pub(super) type Manner = fn(&Asked<'_>) -> Reply;
+pub(super) type Responder = fn(&UnrulyRequest<'_>) -> ScriptedReply;
 
 /// A case with its blob.
-pub(super) struct Repository {
-    pub(super) case: &'static Case,
+pub(super) struct CaseRepository {
+    pub(super) case: &'static UnrulyCase,
     pub(super) blob: Vec<u8>,
     digest: String,
     mended: AtomicBool,
@@ -40,14 +42,14 @@ pub(super) struct Repository {
 
 /// Both servers, which stop when this is dropped.
 pub(super) struct Unruly {
-    pub(super) registry: Origin,
-    pub(super) storage: Origin,
-    pub(super) repositories: Arc<Vec<Repository>>,
+    pub(super) registry: ScriptedServer,
+    pub(super) storage: ScriptedServer,
+    pub(super) repositories: Arc<Vec<CaseRepository>>,
 }
 
-impl Repository {
-    fn new(case: &'static Case, seed: u64) -> Self {
-        let blob = Blob::layer(seed, case.blob_bytes)
+impl CaseRepository {
+    fn new(case: &'static UnrulyCase, seed: u64) -> Self {
+        let blob = DemoBlob::layer(seed, case.blob_bytes)
             .read(0..case.blob_bytes)
             .to_vec();
         let digest = digest(
@@ -83,7 +85,7 @@ impl Repository {
         self.mended.store(true, Ordering::SeqCst);
     }
 
-    fn answer(&self, seen: &Seen, storage: &str) -> Reply {
+    fn answer(&self, seen: &SeenRequest, storage: &str) -> ScriptedReply {
         let (manner, counter) = if seen.method == "HEAD" {
             (self.case.head, &self.heads)
         } else {
@@ -96,7 +98,7 @@ impl Repository {
         } else {
             manner
         };
-        manner(&Asked {
+        manner(&UnrulyRequest {
             blob: &self.blob,
             seen,
             before,
@@ -111,11 +113,11 @@ impl Unruly {
         let repositories: Vec<_> = CASES
             .iter()
             .zip(1..)
-            .map(|(case, seed)| Repository::new(case, seed))
+            .map(|(case, seed)| CaseRepository::new(case, seed))
             .collect();
         let repositories = Arc::new(repositories);
         let stored = Arc::clone(&repositories);
-        let storage = Origin::start(move |seen| object(&stored, seen)).await;
+        let storage = ScriptedServer::start(move |seen| object(&stored, seen)).await;
         let host = format!("localhost:{}", storage.address.port());
         let held = Arc::clone(&repositories);
         let registry = stage.origin(move |seen| answer(&held, &host, seen)).await;
@@ -127,7 +129,7 @@ impl Unruly {
     }
 }
 
-fn answer(repositories: &[Repository], storage: &str, seen: &Seen) -> Reply {
+fn answer(repositories: &[CaseRepository], storage: &str, seen: &SeenRequest) -> ScriptedReply {
     if let Some(repository) = repositories.iter().find(|it| seen.path == it.blob_path()) {
         return repository.answer(seen, storage);
     }
@@ -135,22 +137,22 @@ fn answer(repositories: &[Repository], storage: &str, seen: &Seen) -> Reply {
         .iter()
         .find(|it| seen.path == it.manifest_path())
     else {
-        return Reply::Say(reply(404, &[], b"{}"));
+        return ScriptedReply::Say(reply(404, &[], b"{}"));
     };
     let manifest = manifest([(&listed.digest, &listed.blob)].into_iter());
-    Reply::Say(said(
+    ScriptedReply::Say(said(
         seen,
         reply(200, &[("content-type", MANIFEST_TYPE)], &manifest),
     ))
 }
 
 /// The object store. It rejects expired signatures, and HEAD because URLs are signed for GET.
-fn object(repositories: &[Repository], seen: &Seen) -> Reply {
+fn object(repositories: &[CaseRepository], seen: &SeenRequest) -> ScriptedReply {
     let asked = seen.path.trim_start_matches('/').split_once("?signature=");
     let Some((name, signature)) =
         asked.and_then(|(name, number)| Some((name, number.parse::<usize>().ok()?)))
     else {
-        return Reply::Say(reply(400, &[], b"<Error>"));
+        return ScriptedReply::Say(reply(400, &[], b"<Error>"));
     };
     let good = match name {
         "expired-once" => signature > 0,
@@ -158,7 +160,7 @@ fn object(repositories: &[Repository], seen: &Seen) -> Reply {
         _ => true,
     };
     if seen.method == "HEAD" || !good {
-        return Reply::Say(said(
+        return ScriptedReply::Say(said(
             seen,
             reply(403, &[], b"<Error><Code>AccessDenied</Code></Error>"),
         ));
@@ -168,16 +170,16 @@ fn object(repositories: &[Repository], seen: &Seen) -> Reply {
 }
 
 /// Responds correctly.
-pub(super) fn serve(asked: &Asked<'_>) -> Reply {
+pub(super) fn serve(asked: &UnrulyRequest<'_>) -> ScriptedReply {
     origin::serve(asked.seen, asked.blob, &[])
 }
 
 /// Builds the correct response with extra headers, which may override the framing.
-pub(super) fn right(asked: &Asked<'_>, headers: &[(&str, &str)]) -> Vec<u8> {
+pub(super) fn right(asked: &UnrulyRequest<'_>, headers: &[(&str, &str)]) -> Vec<u8> {
     origin::right(asked.seen, asked.blob, headers)
 }
 
 /// Returns the status, `Content-Range` and body of the correct response.
-pub(super) fn part<'a>(asked: &Asked<'a>) -> (u16, Option<String>, &'a [u8]) {
+pub(super) fn part<'a>(asked: &UnrulyRequest<'a>) -> (u16, Option<String>, &'a [u8]) {
     origin::part(asked.seen, asked.blob)
 }

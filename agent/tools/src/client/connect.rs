@@ -19,20 +19,20 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::Client;
+use super::RegistryClient;
 
 /// The timeout for connecting, including the tunnel and the TLS handshake.
 const CONNECT_MAX: Duration = Duration::from_secs(15);
 
 /// A stream that can carry HTTP.
-pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(super) trait HttpIo: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> HttpIo for S {}
 
 /// Connects to the registry at `to`, or to the client's proxy.
-pub(super) async fn open(client: &Client, to: &str) -> anyhow::Result<Box<dyn Stream>> {
+pub(super) async fn open(client: &RegistryClient, to: &str) -> anyhow::Result<Box<dyn HttpIo>> {
     let connecting = async {
-        let stream: Box<dyn Stream> = match (client.proxy, &client.tls) {
+        let stream: Box<dyn HttpIo> = match (client.proxy, &client.tls) {
             (None, _) => Box::new(tcp(to).await?),
             (Some(proxy), None) => Box::new(tcp(&proxy.to_string()).await?),
             (Some(proxy), Some(_)) => Box::new(tunnel(proxy, to).await?),
@@ -45,7 +45,7 @@ pub(super) async fn open(client: &Client, to: &str) -> anyhow::Result<Box<dyn St
         let secure = TlsConnector::from(Arc::clone(tls))
             .connect(name, stream)
             .await;
-        let secure: Box<dyn Stream> =
+        let secure: Box<dyn HttpIo> =
             Box::new(secure.with_context(|| format!("no TLS with {to}"))?);
         anyhow::Ok(secure)
     };

@@ -9,18 +9,18 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::*;
-use crate::demo::authority::Authority;
-use crate::demo::image::Image;
-use crate::demo::registry::{Options, Registry};
+use crate::demo::authority::CertificateAuthority;
+use crate::demo::image::DemoImage;
+use crate::demo::registry::{DemoRegistry, RegistryOptions};
 
 /// A proxy that records request lines, and either opens tunnels or returns a fixed status.
-struct Proxy {
+struct FakeProxy {
     address: SocketAddr,
     asked: Arc<Mutex<Vec<String>>>,
     _task: AbortOnDropHandle<()>,
 }
 
-impl Proxy {
+impl FakeProxy {
     async fn start(refusal: Option<&'static str>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -71,23 +71,23 @@ async fn tunnel(client: TcpStream, refusal: Option<&'static str>, asked: Arc<Mut
 
 #[tokio::test]
 async fn a_pull_goes_through_the_tunnel_and_ends_at_the_registry() {
-    let image = Image::demo(1 << 20);
-    let authority = Authority::new("registry test", &["127.0.0.1"]).unwrap();
+    let image = DemoImage::demo(1 << 20);
+    let authority = CertificateAuthority::new("registry test", &["127.0.0.1"]).unwrap();
     let tls = Some(authority.server("127.0.0.1").unwrap());
-    let registry = Registry::start(
+    let registry = DemoRegistry::start(
         std::slice::from_ref(&image),
-        Options {
+        RegistryOptions {
             tls,
-            ..Options::default()
+            ..RegistryOptions::default()
         },
     )
     .await
     .unwrap();
-    let proxy = Proxy::start(None).await;
-    let client = Client::direct(registry.address(), Some(authority.client().unwrap()))
+    let proxy = FakeProxy::start(None).await;
+    let client = RegistryClient::direct(registry.address(), Some(authority.client().unwrap()))
         .through(proxy.address);
     let pulled = client
-        .pull("demo/app", "latest", &Transfer::default())
+        .pull("demo/app", "latest", &TransferProgress::default())
         .await
         .unwrap();
     assert_eq!(
@@ -103,12 +103,13 @@ async fn a_pull_goes_through_the_tunnel_and_ends_at_the_registry() {
 
 #[tokio::test]
 async fn a_refused_tunnel_is_told_with_its_status() {
-    let authority = Authority::new("registry test", &["127.0.0.1"]).unwrap();
-    let proxy = Proxy::start(Some("403 Forbidden")).await;
+    let authority = CertificateAuthority::new("registry test", &["127.0.0.1"]).unwrap();
+    let proxy = FakeProxy::start(Some("403 Forbidden")).await;
     let registry = SocketAddr::from(([127, 0, 0, 1], 9));
-    let client = Client::direct(registry, Some(authority.client().unwrap())).through(proxy.address);
+    let client =
+        RegistryClient::direct(registry, Some(authority.client().unwrap())).through(proxy.address);
     let refused = client
-        .pull("demo/app", "latest", &Transfer::default())
+        .pull("demo/app", "latest", &TransferProgress::default())
         .await;
     assert_eq!(
         refused.unwrap_err().to_string(),
@@ -118,8 +119,8 @@ async fn a_refused_tunnel_is_told_with_its_status() {
 
 #[tokio::test]
 async fn without_tls_a_proxy_gets_the_whole_address() {
-    let proxy = Proxy::start(Some("502 Bad Gateway")).await;
-    let client = Client {
+    let proxy = FakeProxy::start(Some("502 Bad Gateway")).await;
+    let client = RegistryClient {
         host: "registry.test".to_owned(),
         port: 5000,
         tls: None,
@@ -128,7 +129,7 @@ async fn without_tls_a_proxy_gets_the_whole_address() {
     };
     let refused = client
         .through(proxy.address)
-        .pull("demo/app", "latest", &Transfer::default())
+        .pull("demo/app", "latest", &TransferProgress::default())
         .await;
     assert_eq!(
         refused.unwrap_err().to_string(),
@@ -143,7 +144,7 @@ async fn without_tls_a_proxy_gets_the_whole_address() {
 #[tokio::test]
 async fn a_body_that_is_cut_fails_the_pull() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let client = Client::direct(listener.local_addr().unwrap(), None);
+    let client = RegistryClient::direct(listener.local_addr().unwrap(), None);
     let cut = async {
         let (mut stream, _) = listener.accept().await.unwrap();
         let mut head = [0; 1024];
@@ -165,8 +166,8 @@ async fn nobody_there_is_an_error_at_once() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     drop(listener);
-    let pulled = Client::direct(address, None)
-        .pull("demo/app", "latest", &Transfer::default())
+    let pulled = RegistryClient::direct(address, None)
+        .pull("demo/app", "latest", &TransferProgress::default())
         .await;
     assert_eq!(
         pulled.unwrap_err().to_string(),

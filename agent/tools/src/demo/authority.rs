@@ -27,14 +27,14 @@ pub enum AuthorityError {
 }
 
 /// A certificate authority that is restricted to a few hosts.
-pub struct Authority {
+pub struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     certificate: CertificateDer<'static>,
     certificate_pem: String,
     key_pem: String,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Creates an authority with a critical name constraint for `hosts`: names or addresses without
     /// ports.
     ///
@@ -109,7 +109,7 @@ impl Authority {
     }
 }
 
-impl fmt::Debug for Authority {
+impl fmt::Debug for CertificateAuthority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Authority")
     }

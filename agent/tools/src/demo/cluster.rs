@@ -15,15 +15,15 @@ use base64::Engine as _;
 use tempfile::TempDir;
 use tokio::time::Instant;
 
-use super::authority::Authority;
+use super::authority::CertificateAuthority;
 
 mod address;
 mod agent;
 mod config;
 
 pub use address::{Addresses, Subnet};
-pub use agent::{Agent, Sources};
-use config::Rendered;
+pub use agent::{AgentProcess, AgentSources};
+use config::AgentConfig;
 
 /// The most agents in a cluster. Use the simulator for more.
 pub const AGENTS_MAX: usize = 64;
@@ -41,41 +41,41 @@ const PUBLIC_MODE: u32 = 0o644;
 
 /// The options for a cluster.
 #[derive(Debug)]
-pub struct Options {
+pub struct ClusterOptions {
     /// The number of agents, 1 to [`AGENTS_MAX`].
     pub agents: usize,
     /// The `darter` binary.
     pub program: PathBuf,
     /// The registry that they hijack and trust.
-    pub registry: Upstream,
+    pub registry: UpstreamRegistry,
     /// Settings merged into every agent's configuration, or `null`.
     pub overrides: serde_json::Value,
 }
 
 /// A registry as it appears in the agents' configuration.
 #[derive(Clone, Debug)]
-pub struct Upstream {
+pub struct UpstreamRegistry {
     /// The registry's address.
     pub address: SocketAddr,
     /// The PEM certificate of its CA, or `None` for plain HTTP.
     pub authority_pem: Option<String>,
 }
 
-/// Running agents. Dropping the cluster kills them; [`Cluster::stop`] stops them gracefully.
+/// Running agents. Dropping the cluster kills them; [`LocalCluster::stop`] stops them gracefully.
 #[derive(Debug)]
-pub struct Cluster {
+pub struct LocalCluster {
     // Declared before the directory, so that the agents are killed before it is removed.
-    agents: Vec<Agent>,
+    agents: Vec<AgentProcess>,
     directory: TempDir,
 }
 
-impl Cluster {
+impl LocalCluster {
     /// Writes the files for `options.agents` agents in `subnet` and starts their processes.
     ///
     /// # Errors
-    /// Fails if a file, a port or the binary is unavailable. [`Cluster::ready`] detects later
+    /// Fails if a file, a port or the binary is unavailable. [`LocalCluster::ready`] detects later
     /// failures.
-    pub fn start(options: &Options, subnet: &Subnet) -> anyhow::Result<Self> {
+    pub fn start(options: &ClusterOptions, subnet: &Subnet) -> anyhow::Result<Self> {
         if !(1..=AGENTS_MAX).contains(&options.agents) {
             bail!(
                 "cannot start {} agents: the range is 1 to {AGENTS_MAX}",
@@ -103,7 +103,7 @@ impl Cluster {
             let home = cluster.directory.path().join(&name);
             std::fs::create_dir(&home)
                 .with_context(|| format!("cannot write {}", home.display()))?;
-            let hijack = Authority::new(
+            let hijack = CertificateAuthority::new(
                 &format!("{name} hijack"),
                 &[&options.registry.address.ip().to_string()],
             )?;
@@ -113,7 +113,7 @@ impl Cluster {
                 PUBLIC_MODE,
             )?;
             write(&home.join("hijack.key"), hijack.key_pem(), PRIVATE_MODE)?;
-            let rendered = Rendered {
+            let rendered = AgentConfig {
                 name: &name,
                 home: &home,
                 secret_file: &secret_file,
@@ -125,7 +125,8 @@ impl Cluster {
             };
             let yaml = rendered.yaml().context("cannot render a configuration")?;
             write(&home.join("darter.yaml"), &yaml, PUBLIC_MODE)?;
-            let mut agent = Agent::new(name, *own, home, options.program.clone(), hijack.client()?);
+            let mut agent =
+                AgentProcess::new(name, *own, home, options.program.clone(), hijack.client()?);
             agent.start()?;
             cluster.agents.push(agent);
         }
@@ -161,12 +162,12 @@ impl Cluster {
 
     /// Returns the agents, ordered by name.
     #[must_use]
-    pub fn agents(&self) -> &[Agent] {
+    pub fn agents(&self) -> &[AgentProcess] {
         &self.agents
     }
 
     /// Returns an agent to kill or restart.
-    pub fn agent_mut(&mut self, at: usize) -> Option<&mut Agent> {
+    pub fn agent_mut(&mut self, at: usize) -> Option<&mut AgentProcess> {
         self.agents.get_mut(at)
     }
 
@@ -181,7 +182,7 @@ impl Cluster {
     /// # Errors
     /// Fails if the files cannot be removed.
     pub async fn stop(mut self) -> io::Result<()> {
-        futures_util::future::join_all(self.agents.iter_mut().map(Agent::stop)).await;
+        futures_util::future::join_all(self.agents.iter_mut().map(AgentProcess::stop)).await;
         self.directory.close()
     }
 }

@@ -31,7 +31,7 @@ const STREAM_CONTEXT: &str = "darter demo 2026 layer content v1";
 
 /// The source of a blob's bytes.
 #[derive(Clone)]
-enum Content {
+enum BlobContent {
     /// Held in memory: configurations.
     Held(Bytes),
     /// Generated on each read: layers.
@@ -40,14 +40,14 @@ enum Content {
 
 /// One blob of a registry.
 #[derive(Clone)]
-pub struct Blob {
+pub struct DemoBlob {
     digest: Digest,
     media_type: &'static str,
     length: u64,
-    content: Content,
+    content: BlobContent,
 }
 
-impl Blob {
+impl DemoBlob {
     /// Creates a blob from the given bytes.
     #[must_use]
     pub fn held(media_type: &'static str, bytes: Bytes) -> Self {
@@ -56,7 +56,7 @@ impl Blob {
             digest,
             media_type,
             length: bytes.len() as u64,
-            content: Content::Held(bytes),
+            content: BlobContent::Held(bytes),
         }
     }
 
@@ -67,7 +67,7 @@ impl Blob {
         hasher
             .update(&seed.to_le_bytes())
             .update(&length.to_le_bytes());
-        let content = Content::Stream(Box::new(hasher.finalize_xof()));
+        let content = BlobContent::Stream(Box::new(hasher.finalize_xof()));
         let mut blob = Self {
             digest: Digest::Sha256([0; 32]),
             media_type: LAYER_TYPE,
@@ -110,8 +110,8 @@ impl Blob {
         let start = range.start.min(end);
         match &self.content {
             // Both ends are within the held content, whose length is a usize.
-            Content::Held(bytes) => bytes.slice(start as usize..end as usize),
-            Content::Stream(stream) => {
+            BlobContent::Held(bytes) => bytes.slice(start as usize..end as usize),
+            BlobContent::Stream(stream) => {
                 let mut stream = stream.clone();
                 let mut bytes = vec![0; usize::try_from(end - start).unwrap_or(usize::MAX)];
                 stream.set_position(start);
@@ -122,7 +122,7 @@ impl Blob {
     }
 }
 
-impl fmt::Debug for Blob {
+impl fmt::Debug for DemoBlob {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Blob({}, {} bytes)", self.digest, self.length)
     }
@@ -130,16 +130,16 @@ impl fmt::Debug for Blob {
 
 /// A tagged image: manifest, configuration and layers.
 #[derive(Clone, Debug)]
-pub struct Image {
+pub struct DemoImage {
     repository: String,
     tag: String,
     manifest: Bytes,
     manifest_digest: Digest,
-    config: Blob,
-    layers: Vec<Blob>,
+    config: DemoBlob,
+    layers: Vec<DemoBlob>,
 }
 
-impl Image {
+impl DemoImage {
     /// Creates the image `repository:tag` with a layer for each of `layer_bytes`. The result is
     /// deterministic, and each `seed` gives different layers.
     ///
@@ -148,8 +148,8 @@ impl Image {
     pub fn new(repository: &str, tag: &str, layer_bytes: &[u64], seed: u64) -> Self {
         let layers = layer_bytes.iter().zip(0u64..);
         // Layers of equal length must still differ.
-        let layers: Vec<Blob> = layers
-            .map(|(&length, at)| Blob::layer(seed.rotate_left(16) ^ at, length))
+        let layers: Vec<DemoBlob> = layers
+            .map(|(&length, at)| DemoBlob::layer(seed.rotate_left(16) ^ at, length))
             .collect();
         let digests: Vec<String> = layers
             .iter()
@@ -161,8 +161,8 @@ impl Image {
             "config": {},
             "rootfs": {"type": "layers", "diff_ids": digests},
         });
-        let config = Blob::held(CONFIG_TYPE, config.to_string().into());
-        let descriptor = |blob: &Blob| {
+        let config = DemoBlob::held(CONFIG_TYPE, config.to_string().into());
+        let descriptor = |blob: &DemoBlob| {
             serde_json::json!({
                 "mediaType": blob.media_type(),
                 "digest": blob.digest().to_string(),
@@ -219,19 +219,19 @@ impl Image {
 
     /// The layers, lowest first.
     #[must_use]
-    pub fn layers(&self) -> &[Blob] {
+    pub fn layers(&self) -> &[DemoBlob] {
         &self.layers
     }
 
     /// The configuration, then the layers.
-    pub fn blobs(&self) -> impl Iterator<Item = &Blob> {
+    pub fn blobs(&self) -> impl Iterator<Item = &DemoBlob> {
         std::iter::once(&self.config).chain(&self.layers)
     }
 
     /// Returns the total size of the blobs, which a cold node must download.
     #[must_use]
     pub fn blob_bytes(&self) -> u64 {
-        self.blobs().map(Blob::length).sum()
+        self.blobs().map(DemoBlob::length).sum()
     }
 }
 
@@ -252,14 +252,14 @@ mod tests {
 
     #[test]
     fn an_image_is_the_same_every_time() {
-        let image = Image::new("demo/app", "latest", &[300 << 10, 5, 300 << 10], 7);
-        let again = Image::new("demo/app", "latest", &[300 << 10, 5, 300 << 10], 7);
+        let image = DemoImage::new("demo/app", "latest", &[300 << 10, 5, 300 << 10], 7);
+        let again = DemoImage::new("demo/app", "latest", &[300 << 10, 5, 300 << 10], 7);
         assert_eq!(image.manifest_digest(), again.manifest_digest());
         assert_ne!(image.layers()[0].digest(), image.layers()[2].digest());
-        let other = Image::new("demo/app", "latest", &[300 << 10, 5, 300 << 10], 8);
+        let other = DemoImage::new("demo/app", "latest", &[300 << 10, 5, 300 << 10], 8);
         assert_ne!(image.layers()[0].digest(), other.layers()[0].digest());
         // Changing the generator would silently change every recorded figure.
-        let first = Blob::layer(0, 1 << 20).digest().to_string();
+        let first = DemoBlob::layer(0, 1 << 20).digest().to_string();
         assert_eq!(first, FIRST_LAYER);
     }
 
@@ -268,7 +268,7 @@ mod tests {
 
     #[test]
     fn any_range_reads_what_the_whole_holds() {
-        let blob = Blob::layer(3, 100_003);
+        let blob = DemoBlob::layer(3, 100_003);
         let whole = blob.read(0..blob.length());
         assert_eq!(blob.digest(), Digest::Sha256(Sha256::digest(&whole).into()));
         for range in [0..1, 63..65, 64..128, 99_000..100_003, 100_003..100_003] {
@@ -284,7 +284,7 @@ mod tests {
 
     #[test]
     fn the_manifest_lists_what_is_there() {
-        let image = Image::demo(1 << 20);
+        let image = DemoImage::demo(1 << 20);
         let manifest: serde_json::Value = serde_json::from_slice(image.manifest()).unwrap();
         assert_eq!(manifest["schemaVersion"], 2);
         let listed =

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
-use crate::client::Transfer;
+use crate::client::TransferProgress;
 
 /// The redraw interval: smooth enough, at negligible cost.
 const DRAW_EVERY: Duration = Duration::from_millis(100);
@@ -24,7 +24,7 @@ const TEMPLATE: &str =
 
 /// The way that progress is shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Style {
+pub(crate) enum DisplayMode {
     /// One bar per pull, redrawn in place.
     Bars,
     /// A line for each quarter.
@@ -33,7 +33,7 @@ pub(crate) enum Style {
     Silent,
 }
 
-impl Style {
+impl DisplayMode {
     /// Chooses bars if stderr is a terminal and lines otherwise, or nothing if `quiet`.
     pub(crate) fn choose(quiet: bool) -> Self {
         match (quiet, std::io::stderr().is_terminal()) {
@@ -59,39 +59,39 @@ pub(crate) async fn during<T>(work: impl Future<Output = T>, draw: impl Fn()) ->
 
 /// The progress of several pulls.
 #[derive(Debug)]
-pub(crate) struct Progress {
+pub(crate) struct DemoProgress {
     rows: Vec<Row>,
-    shown: Shown,
+    shown: DemoDisplay,
 }
 
 #[derive(Debug)]
 struct Row {
     name: String,
-    transfer: Arc<Transfer>,
+    transfer: Arc<TransferProgress>,
 }
 
 #[derive(Debug)]
-enum Shown {
+enum DemoDisplay {
     Bars(Vec<ProgressBar>),
     /// Each pull's percentage at its last line.
     Lines(RefCell<Vec<u64>>),
     Silent,
 }
 
-impl Progress {
+impl DemoProgress {
     /// Creates a display for named `pulls`.
     pub(crate) fn new(
-        style: Style,
-        pulls: impl IntoIterator<Item = (String, Arc<Transfer>)>,
+        style: DisplayMode,
+        pulls: impl IntoIterator<Item = (String, Arc<TransferProgress>)>,
     ) -> Self {
         let rows: Vec<Row> = pulls
             .into_iter()
             .map(|(name, transfer)| Row { name, transfer })
             .collect();
         let shown = match style {
-            Style::Bars => Shown::Bars(bars(&rows)),
-            Style::Lines => Shown::Lines(RefCell::new(vec![0; rows.len()])),
-            Style::Silent => Shown::Silent,
+            DisplayMode::Bars => DemoDisplay::Bars(bars(&rows)),
+            DisplayMode::Lines => DemoDisplay::Lines(RefCell::new(vec![0; rows.len()])),
+            DisplayMode::Silent => DemoDisplay::Silent,
         };
         Self { rows, shown }
     }
@@ -100,7 +100,7 @@ impl Progress {
     pub(crate) async fn during<T>(&self, work: impl Future<Output = T>) -> T {
         let done = during(work, || self.draw()).await;
         self.draw();
-        if let Shown::Bars(bars) = &self.shown {
+        if let DemoDisplay::Bars(bars) = &self.shown {
             // Leave the bars on screen.
             bars.iter().for_each(ProgressBar::abandon);
         }
@@ -109,19 +109,19 @@ impl Progress {
 
     fn draw(&self) {
         match &self.shown {
-            Shown::Bars(bars) => {
+            DemoDisplay::Bars(bars) => {
                 for (row, bar) in self.rows.iter().zip(bars) {
                     bar.set_length(row.transfer.expected_bytes());
                     bar.set_position(row.transfer.done_bytes());
                 }
             }
-            Shown::Lines(last) => {
+            DemoDisplay::Lines(last) => {
                 for line in self.lines(&mut last.borrow_mut()) {
                     // A closed stderr must not stop the pulls.
                     let _ = writeln!(std::io::stderr(), "{line}");
                 }
             }
-            Shown::Silent => {}
+            DemoDisplay::Silent => {}
         }
     }
 
@@ -174,10 +174,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_line_is_written_once_for_each_quarter() {
-        let transfers: Vec<Arc<Transfer>> = (0..2).map(|_| Arc::default()).collect();
+        let transfers: Vec<Arc<TransferProgress>> = (0..2).map(|_| Arc::default()).collect();
         let names = ["one".to_owned(), "two".to_owned()];
-        let progress = Progress::new(
-            Style::Lines,
+        let progress = DemoProgress::new(
+            DisplayMode::Lines,
             names.into_iter().zip(transfers.iter().cloned()),
         );
         let mut last = vec![0; 2];
@@ -190,9 +190,9 @@ mod tests {
         transfers[1].add(10);
         assert_eq!(progress.lines(&mut last), ["one: 50 %", "two: 100 %"]);
         assert!(progress.lines(&mut last).is_empty());
-        for style in [Style::Bars, Style::Lines, Style::Silent] {
+        for style in [DisplayMode::Bars, DisplayMode::Lines, DisplayMode::Silent] {
             let named = [("one".to_owned(), Arc::clone(&transfers[0]))];
-            assert_eq!(Progress::new(style, named).during(async { 7 }).await, 7);
+            assert_eq!(DemoProgress::new(style, named).during(async { 7 }).await, 7);
         }
     }
 }

@@ -1,8 +1,8 @@
 //! A small OCI registry that serves the pull side of the distribution API over HTTPS or HTTP, and
 //! counts every blob byte that it sends.
 //!
-//! Its [`Image`]s are generated on read, so they need no memory or disk. The demo runs it next to
-//! its agents, and tests use [`Options`] to imitate real registries. It does not support pushes.
+//! Its [`DemoImage`]s are generated on read, so they need no memory or disk. The demo runs it next to
+//! its agents, and tests use [`RegistryOptions`] to imitate real registries. It does not support pushes.
 //!
 //! It counts the body bytes that the connection accepts. TLS and kernel buffers are small (see
 //! [`SEND_BUFFER_BYTES`]), so the count is close to what a disconnecting client read, and exact
@@ -26,8 +26,8 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::image::{Blob, Image};
-use crate::client::Credentials;
+use super::image::{DemoBlob, DemoImage};
+use crate::client::BasicCredentials;
 
 mod body;
 mod route;
@@ -38,7 +38,7 @@ mod token;
 
 use body::Pace;
 use stats::BlobCount;
-pub use stats::{BlobStats, Served, Stats};
+pub use stats::{BlobStats, RegistryStats, ServedGet};
 
 /// The kernel send buffer per connection, which Linux doubles. It is small so that few unread bytes
 /// count as sent, but large enough to keep loopback busy.
@@ -65,13 +65,13 @@ const RESTS_MAX: usize = 4096;
 /// The registry's behaviour. The default is plain HTTP without authentication or delays, on a free
 /// port of 127.0.0.1.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct RegistryOptions {
     /// The listen address. Port 0 picks a free port.
     pub listen: SocketAddr,
     /// The TLS configuration, or `None` for plain HTTP.
     pub tls: Option<Arc<rustls::ServerConfig>>,
     /// The credentials that every request needs, by HTTP basic authentication.
-    pub credentials: Option<Credentials>,
+    pub credentials: Option<BasicCredentials>,
     /// The rate limit per blob in bytes per second, shared by its readers.
     pub blob_rate: Option<NonZeroU64>,
     /// Whether `Range` is honoured. Otherwise the whole blob is sent with 200.
@@ -91,7 +91,7 @@ pub struct Options {
     pub token_life: Option<Duration>,
 }
 
-impl Default for Options {
+impl Default for RegistryOptions {
     fn default() -> Self {
         Self {
             listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
@@ -111,22 +111,22 @@ impl Default for Options {
 
 /// A running registry. Dropping it stops it and closes its connections.
 #[derive(Debug)]
-pub struct Registry {
+pub struct DemoRegistry {
     address: SocketAddr,
-    shared: Arc<Shared>,
+    shared: Arc<RegistryState>,
     task: AbortOnDropHandle<()>,
 }
 
-impl Registry {
+impl DemoRegistry {
     /// Listens and serves `images`.
     ///
     /// # Errors
     /// Fails if the address cannot be bound.
-    pub async fn start(images: &[Image], options: Options) -> anyhow::Result<Self> {
+    pub async fn start(images: &[DemoImage], options: RegistryOptions) -> anyhow::Result<Self> {
         let listener = TcpListener::bind(options.listen).await;
         let listener = listener.with_context(|| format!("cannot listen on {}", options.listen))?;
         let address = listener.local_addr()?;
-        let shared = Arc::new(Shared::new(images, options));
+        let shared = Arc::new(RegistryState::new(images, options));
         let task = AbortOnDropHandle::new(tokio::spawn(accept(listener, Arc::clone(&shared))));
         Ok(Self {
             address,
@@ -143,7 +143,7 @@ impl Registry {
 
     /// Returns the counters so far. A response that has just ended may be counted slightly later.
     #[must_use]
-    pub fn stats(&self) -> Stats {
+    pub fn stats(&self) -> RegistryStats {
         let blobs = self
             .shared
             .blobs
@@ -166,7 +166,7 @@ impl Registry {
     /// Responds with 429 and `Retry-After` to the next blob GET and all others within `pause` of
     /// it.
     pub fn rest(&self, pause: Duration) {
-        *lock(&self.shared.rest) = Rest {
+        *lock(&self.shared.rest) = Throttle {
             pause: Some(pause),
             asked: Vec::new(),
         };
@@ -188,27 +188,27 @@ impl Registry {
 
 /// The state shared by all connections.
 #[derive(Debug)]
-struct Shared {
-    repositories: BTreeMap<String, Repository>,
+struct RegistryState {
+    repositories: BTreeMap<String, DemoRepository>,
     blobs: BTreeMap<Digest, Arc<ServedBlob>>,
     corrupt: Mutex<BTreeSet<Digest>>,
-    rest: Mutex<Rest>,
+    rest: Mutex<Throttle>,
     totals: stats::Totals,
     authorization: Option<String>,
     /// The reference point for token ages.
     started: Instant,
-    options: Options,
+    options: RegistryOptions,
 }
 
 /// The state of a rate-limit pause.
 #[derive(Debug, Default)]
-struct Rest {
+struct Throttle {
     pause: Option<Duration>,
     /// The times of the requests during the pause.
     asked: Vec<Instant>,
 }
 
-impl Rest {
+impl Throttle {
     /// Records a request and returns the remaining pause, if any.
     fn left(&mut self, now: Instant) -> Option<Duration> {
         let pause = self.pause?;
@@ -225,7 +225,7 @@ impl Rest {
 
 /// The contents of one repository.
 #[derive(Debug, Default)]
-struct Repository {
+struct DemoRepository {
     tags: BTreeMap<String, Digest>,
     manifests: BTreeMap<Digest, Bytes>,
     blobs: BTreeSet<Digest>,
@@ -234,16 +234,16 @@ struct Repository {
 /// A blob with its counters and rate limit, shared between repositories.
 #[derive(Debug)]
 struct ServedBlob {
-    blob: Blob,
+    blob: DemoBlob,
     count: BlobCount,
     pace: Option<Arc<Pace>>,
     /// Whether the blob has been sent in full.
     warm: Arc<AtomicBool>,
 }
 
-impl Shared {
-    fn new(images: &[Image], options: Options) -> Self {
-        let mut repositories = BTreeMap::<String, Repository>::new();
+impl RegistryState {
+    fn new(images: &[DemoImage], options: RegistryOptions) -> Self {
+        let mut repositories = BTreeMap::<String, DemoRepository>::new();
         let mut blobs = BTreeMap::new();
         for image in images {
             let repository = repositories
@@ -274,7 +274,10 @@ impl Shared {
             corrupt: Mutex::new(options.corrupt.clone()),
             rest: Mutex::default(),
             totals: stats::Totals::default(),
-            authorization: options.credentials.as_ref().map(Credentials::authorization),
+            authorization: options
+                .credentials
+                .as_ref()
+                .map(BasicCredentials::authorization),
             started: Instant::now(),
             options,
         }
@@ -282,7 +285,7 @@ impl Shared {
 }
 
 /// Accepts connections. Dropping the future closes them all.
-async fn accept(listener: TcpListener, shared: Arc<Shared>) {
+async fn accept(listener: TcpListener, shared: Arc<RegistryState>) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
@@ -301,7 +304,7 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
 }
 
 /// Serves one connection. Errors are the client's: it disconnected or does not speak TLS.
-async fn serve(stream: TcpStream, shared: Arc<Shared>) {
+async fn serve(stream: TcpStream, shared: Arc<RegistryState>) {
     let prepared = stream
         .set_nodelay(true)
         .and_then(|()| socket2::SockRef::from(&stream).set_send_buffer_size(SEND_BUFFER_BYTES));
@@ -325,7 +328,7 @@ async fn serve(stream: TcpStream, shared: Arc<Shared>) {
     }
 }
 
-async fn answer(stream: impl AsyncRead + AsyncWrite + Unpin + Send, shared: Arc<Shared>) {
+async fn answer(stream: impl AsyncRead + AsyncWrite + Unpin + Send, shared: Arc<RegistryState>) {
     let service = hyper::service::service_fn(|request| {
         let shared = Arc::clone(&shared);
         async move {

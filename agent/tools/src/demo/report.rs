@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use darter_common::readable::Size;
+use darter_common::readable::ByteSize;
 use serde::Serialize;
 
 use super::table::Table;
@@ -28,20 +28,20 @@ pub(super) struct AgentReport {
     /// Blob bytes received from each peer, by name.
     pub(super) peer_bytes: BTreeMap<String, u64>,
     /// The first pull, with all caches empty.
-    pub(super) cold: Outcome,
+    pub(super) cold: PullResult,
     /// The second pull.
-    pub(super) warm: Outcome,
+    pub(super) warm: PullResult,
 }
 
 /// The result of a pull.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Outcome {
+pub(super) struct PullResult {
     pub(super) elapsed: Duration,
     /// The error and its causes, if the pull failed.
     pub(super) failure: Option<String>,
 }
 
-impl Outcome {
+impl PullResult {
     fn time(&self) -> String {
         if self.failure.is_some() {
             "failed".to_owned()
@@ -53,7 +53,7 @@ impl Outcome {
 
 /// The results of the demo, displayed as a table.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Report {
+pub(super) struct DemoReport {
     /// The agents, in order of their names.
     pub(super) agents: Vec<AgentReport>,
     /// Bytes of the image's blobs.
@@ -68,7 +68,7 @@ pub(super) struct Report {
 
 /// The stable format of `--json`.
 #[derive(Serialize)]
-struct Json<'a> {
+struct JsonReport<'a> {
     agents: Vec<JsonAgent<'a>>,
     image_bytes: u64,
     registry_bytes: u64,
@@ -98,7 +98,7 @@ impl AgentReport {
     }
 }
 
-impl Report {
+impl DemoReport {
     /// Returns the total that the agents report reading from the registry.
     fn agents_registry_bytes(&self) -> u64 {
         self.agents.iter().map(|agent| agent.registry_bytes).sum()
@@ -166,7 +166,7 @@ impl Report {
             seconds: thousandths(agent.cold.elapsed.as_secs_f64()),
             ok: agent.ok(),
         });
-        let json = Json {
+        let json = JsonReport {
             agents: agents.collect(),
             image_bytes: self.image_bytes,
             registry_bytes: self.registry_bytes,
@@ -188,7 +188,7 @@ impl Report {
         } else {
             format!("{copies:.2} times")
         };
-        let pulled = Size(self.image_bytes.saturating_mul(nodes as u64));
+        let pulled = ByteSize(self.image_bytes.saturating_mul(nodes as u64));
         format!(
             "{nodes} nodes pulled {pulled}. The registry sent the image {copies}, not {nodes} \
              times."
@@ -229,7 +229,7 @@ impl Report {
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for DemoReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let wide = self.table(true);
         writeln!(f, "{}", if wide.fits() { wide } else { self.table(false) })?;
@@ -286,14 +286,14 @@ mod tests {
     use super::*;
     use crate::demo::table::LINE_MAX;
 
-    fn whole(milliseconds: u64) -> Outcome {
-        Outcome {
+    fn whole(milliseconds: u64) -> PullResult {
+        PullResult {
             elapsed: Duration::from_millis(milliseconds),
             failure: None,
         }
     }
 
-    fn report() -> Report {
+    fn report() -> DemoReport {
         let agent = |at: u64| AgentReport {
             name: format!("agent-{at}"),
             registry_bytes: 100 + at,
@@ -305,7 +305,7 @@ mod tests {
             warm: whole(40),
         };
         let agents = vec![agent(1), agent(2), agent(3)];
-        Report {
+        DemoReport {
             agents,
             image_bytes: 300,
             registry_bytes: 306,
@@ -314,7 +314,7 @@ mod tests {
         }
     }
 
-    fn problems(change: impl FnOnce(&mut Report)) -> Vec<String> {
+    fn problems(change: impl FnOnce(&mut DemoReport)) -> Vec<String> {
         let mut report = report();
         change(&mut report);
         let problems = report.problems();
@@ -333,7 +333,7 @@ mod tests {
         // 307 / 300 exceeds the bound and also differs from the agents' count.
         assert_eq!(problems(|report| report.registry_bytes = 307).len(), 2);
         assert_eq!(problems(|report| report.warm_registry_bytes = 1).len(), 1);
-        let failed = || Outcome {
+        let failed = || PullResult {
             elapsed: Duration::ZERO,
             failure: Some("cut".to_owned()),
         };
@@ -350,7 +350,7 @@ mod tests {
     #[test]
     fn counts_may_differ_by_what_was_cut_and_only_one_way() {
         let with = |registry_bytes, registry_cuts| {
-            Report {
+            DemoReport {
                 registry_bytes,
                 registry_cuts,
                 ..report()
@@ -462,7 +462,7 @@ mod tests {
 
     #[test]
     fn no_agents_and_no_image_divide_by_nothing() {
-        let report = Report::default();
+        let report = DemoReport::default();
         assert_eq!(report.registry_over_image(), 0.0);
         assert!(!report.to_string().is_empty());
     }

@@ -12,7 +12,7 @@ use http_body_util::{BodyExt as _, Collected, Empty, Limited};
 use hyper::body::Incoming;
 use tokio::time::timeout;
 
-use super::options::Options;
+use super::options::GetOptions;
 use super::output::OutputError;
 use crate::client::ask_proxy;
 
@@ -36,7 +36,7 @@ const NO_WAY_BYTES_MAX: usize = 1024;
 
 /// The target of a request.
 #[derive(Clone, Copy)]
-pub(super) enum Way<'a> {
+pub(super) enum FetchRoute<'a> {
     /// The agent at this address.
     Agent(&'a str),
     /// The source itself.
@@ -45,7 +45,7 @@ pub(super) enum Way<'a> {
 
 /// The reason that a response did not complete the file. The bytes received so far are kept.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Trouble {
+pub(super) enum AttemptError {
     /// The response is missing, stalled or too slow. The text is a full message.
     #[error("{0}")]
     Broken(String),
@@ -65,13 +65,13 @@ pub(super) enum Trouble {
     Output(#[from] OutputError),
 }
 
-impl Trouble {
+impl AttemptError {
     pub(super) fn paused(who: &str, after: Duration) -> Self {
         Self::Broken(format!("{who} sent nothing for {} s", after.as_secs()))
     }
 }
 
-impl Way<'_> {
+impl FetchRoute<'_> {
     /// Returns the target's name for messages.
     pub(super) fn who(self, url: &Uri) -> String {
         match self {
@@ -81,10 +81,10 @@ impl Way<'_> {
     }
 
     /// Converts an error response.
-    pub(super) async fn refusal(self, url: &Uri, answer: Response<Incoming>) -> Trouble {
+    pub(super) async fn refusal(self, url: &Uri, answer: Response<Incoming>) -> AttemptError {
         let status = answer.status();
         let by_source = matches!(self, Self::Source(_)) || is_passed_on(answer).await;
-        Trouble::Status {
+        AttemptError::Status {
             who: if by_source {
                 source(url)
             } else {
@@ -108,14 +108,14 @@ impl Way<'_> {
         self,
         url: &Uri,
         mut headers: HeaderMap,
-        options: &Options,
-    ) -> Result<Response<Incoming>, Trouble> {
+        options: &GetOptions,
+    ) -> Result<Response<Incoming>, AttemptError> {
         let address = match self {
             Self::Agent(address) => address,
             Self::Source(upstream) => {
                 let asked = upstream.get(&Method::GET, url, headers).await;
                 return Ok(asked
-                    .map_err(|error| Trouble::Broken(explain(&error)))?
+                    .map_err(|error| AttemptError::Broken(explain(&error)))?
                     .response);
             }
         };
@@ -124,10 +124,9 @@ impl Way<'_> {
         *request.uri_mut() = url.clone();
         *request.headers_mut() = headers;
         match timeout(AGENT_HEAD_MAX, ask_proxy(address, request)).await {
-            Ok(answer) => {
-                answer.map_err(|error| Trouble::Broken(format!("there is no agent: {error:#}")))
-            }
-            Err(_) => Err(Trouble::paused(&self.who(url), AGENT_HEAD_MAX)),
+            Ok(answer) => answer
+                .map_err(|error| AttemptError::Broken(format!("there is no agent: {error:#}"))),
+            Err(_) => Err(AttemptError::paused(&self.who(url), AGENT_HEAD_MAX)),
         }
     }
 }
@@ -159,7 +158,7 @@ async fn is_passed_on(answer: Response<Incoming>) -> bool {
 }
 
 /// Returns the header that identifies the file to the agent.
-fn mark(options: &Options) -> Option<HeaderValue> {
+fn mark(options: &GetOptions) -> Option<HeaderValue> {
     let mut form = form_urlencoded::Serializer::new(String::new());
     for (name, value) in [
         ("filter", &options.filter),

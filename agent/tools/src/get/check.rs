@@ -11,14 +11,14 @@ use crate::client::{hasher, hex};
 
 /// An expected hash of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Expected {
+pub enum ExpectedChecksum {
     /// SHA-256 or SHA-512.
     Digest(Digest),
     /// MD5, for old scripts. It detects corruption but not tampering.
     Md5([u8; 16]),
 }
 
-impl Expected {
+impl ExpectedChecksum {
     /// Parses `sha256:HEX`, or the bare digits that `sha256sum` and `sha512sum` print.
     ///
     /// # Errors
@@ -59,7 +59,7 @@ impl Expected {
     }
 }
 
-impl fmt::Display for Expected {
+impl fmt::Display for ExpectedChecksum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (name, value) = self.parts();
         write!(f, "{name}:{}", hex(value))
@@ -69,23 +69,23 @@ impl fmt::Display for Expected {
 /// A file whose hash differs from the expected one.
 #[derive(Debug, thiserror::Error)]
 #[error("the file is not the right one: it has {got}, not {expected}")]
-pub(crate) struct Mismatch {
-    expected: Expected,
+pub(crate) struct ChecksumMismatch {
+    expected: ExpectedChecksum,
     got: String,
 }
 
 /// Hashes a file while it is written.
-pub(super) struct Check {
-    running: Vec<(Expected, Box<dyn DynDigest + Send>)>,
+pub(super) struct ChecksumVerifier {
+    running: Vec<(ExpectedChecksum, Box<dyn DynDigest + Send>)>,
     hashed: u64,
 }
 
-impl Check {
-    pub(super) fn new(expected: impl IntoIterator<Item = Expected>) -> Self {
+impl ChecksumVerifier {
+    pub(super) fn new(expected: impl IntoIterator<Item = ExpectedChecksum>) -> Self {
         let running = expected.into_iter().map(|expected| {
             let hash: Box<dyn DynDigest + Send> = match expected {
-                Expected::Digest(digest) => hasher(&digest),
-                Expected::Md5(_) => Box::new(Md5::new()),
+                ExpectedChecksum::Digest(digest) => hasher(&digest),
+                ExpectedChecksum::Md5(_) => Box::new(Md5::new()),
             };
             (expected, hash)
         });
@@ -114,12 +114,12 @@ impl Check {
     }
 
     /// Compares the hashes with the expected ones.
-    pub(super) fn verify(&mut self) -> Result<(), Mismatch> {
+    pub(super) fn verify(&mut self) -> Result<(), ChecksumMismatch> {
         for (expected, hash) in &mut self.running {
             let (name, value) = expected.parts();
             let got = hash.finalize_reset();
             if *got != *value {
-                return Err(Mismatch {
+                return Err(ChecksumMismatch {
                     expected: *expected,
                     got: format!("{name}:{}", hex(&got)),
                 });
@@ -139,11 +139,13 @@ mod tests {
 
     #[test]
     fn digests_are_read_as_tools_print_them() {
-        let sha256 = Expected::digest(&format!("sha256:{SHA256}")).unwrap();
-        assert_eq!(Expected::digest(&SHA256.to_uppercase()), Ok(sha256));
+        let sha256 = ExpectedChecksum::digest(&format!("sha256:{SHA256}")).unwrap();
+        assert_eq!(ExpectedChecksum::digest(&SHA256.to_uppercase()), Ok(sha256));
         assert_eq!(sha256.to_string(), format!("sha256:{SHA256}"));
         assert_eq!(
-            Expected::md5(&MD5.to_uppercase()).unwrap().to_string(),
+            ExpectedChecksum::md5(&MD5.to_uppercase())
+                .unwrap()
+                .to_string(),
             format!("md5:{MD5}")
         );
         for wrong in [
@@ -154,7 +156,7 @@ mod tests {
             &SHA256[1..],
             &format!("md5:{MD5}"),
         ] {
-            assert!(Expected::digest(wrong).is_err(), "{wrong}");
+            assert!(ExpectedChecksum::digest(wrong).is_err(), "{wrong}");
         }
         for wrong in [
             "",
@@ -163,25 +165,26 @@ mod tests {
             "+10150983cd24fb0d6963f7d28e17f72",
             "éééééééééééééééé",
         ] {
-            assert!(Expected::md5(wrong).is_err(), "{wrong}");
+            assert!(ExpectedChecksum::md5(wrong).is_err(), "{wrong}");
         }
     }
 
     #[test]
     fn every_expectation_has_to_be_met() {
         let (sha256, md5) = (
-            Expected::digest(SHA256).unwrap(),
-            Expected::md5(MD5).unwrap(),
+            ExpectedChecksum::digest(SHA256).unwrap(),
+            ExpectedChecksum::md5(MD5).unwrap(),
         );
-        let mut check = Check::new([sha256, md5]);
+        let mut check = ChecksumVerifier::new([sha256, md5]);
         check.update(b"ab");
         assert!(check.is_at(2) && !check.is_at(3));
         check.restart();
         check.update(b"abc");
         assert!(check.verify().is_ok());
-        let mut check = Check::new([sha256, Expected::md5(&"0".repeat(32)).unwrap()]);
+        let mut check =
+            ChecksumVerifier::new([sha256, ExpectedChecksum::md5(&"0".repeat(32)).unwrap()]);
         check.update(b"abc");
         assert!(check.verify().unwrap_err().to_string().contains(MD5));
-        assert!(Check::new([]).is_at(7));
+        assert!(ChecksumVerifier::new([]).is_at(7));
     }
 }

@@ -14,17 +14,17 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use clap::{ArgAction, Parser, Subcommand, ValueEnum};
 use darter_common::readable::chain;
 use darter_common::terminal;
-use darter_config::dfget::File;
+use darter_config::dfget::DfgetConfig;
 use darter_config::quantity;
 use futures_util::future::LocalBoxFuture;
 
-use super::options::{Options, Source};
+use super::options::{GetOptions, SourceUrl};
 use super::output::OutputError;
-use super::progress::{Meter, Progress};
-use super::transfer::{Event, Failure, Straight};
-use super::{Call, Ended, bounded, home, target, warnings};
-use crate::demo::progress::Style;
-use log::{Level, Log};
+use super::progress::{Meter, ProgressReporter};
+use super::transfer::{BypassReason, TransferError, TransferEvent};
+use super::{GetContext, Interruption, bounded, home, target, warnings};
+use crate::demo::progress::DisplayMode;
+use log::{DfgetLog, Level};
 
 /// The program name that selects this mode.
 pub const NAME: &str = "dfget";
@@ -53,12 +53,12 @@ const FORBIDDEN: u32 = 1000;
 #[command(subcommand_negates_reqs = true)]
 pub struct Dfget {
     #[command(subcommand)]
-    command: Option<Command>,
+    command: Option<DfgetCommand>,
     /// The http or https URL of the file.
     #[arg(short, long, value_name = "URL", required = true)]
-    url: Option<Source>,
+    url: Option<SourceUrl>,
     #[command(flatten)]
-    options: Options,
+    options: GetOptions,
     /// p2p, cdn (the same), or source to bypass the agent.
     #[arg(short, long, value_enum, default_value_t = Pattern::P2p, hide_default_value = true)]
     #[arg(hide_possible_values = true)]
@@ -118,13 +118,13 @@ pub struct Dfget {
     )]
     verbose: bool,
     #[command(flatten)]
-    unused: Unused,
+    unused: IgnoredArgs,
 }
 
 /// v1 options without effect. They are still parsed, so that scripts run and typos are caught.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Accepted but ignored (the agent finds and serves peers)")]
-struct Unused {
+struct IgnoredArgs {
     /// Supernodes.
     #[arg(short, long, value_name = "HOST,...")]
     node: Vec<String>,
@@ -163,7 +163,7 @@ struct Unused {
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum DfgetCommand {
     /// Print the version.
     Version,
     /// Not supported: the agent serves peers.
@@ -197,46 +197,46 @@ fn port(text: &str) -> Result<i64, String> {
 
 /// v1's exit codes. The system keeps only the low eight bits: 76 to 80.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Code {
+enum DfgetCode {
     Server = 1100,
     Prepare = 1101,
     User = 1102,
     Download = 1104,
 }
 
-impl Code {
+impl DfgetCode {
     fn exit(self) -> ExitCode {
         ExitCode::from((self as u32 % 256) as u8)
     }
 }
 
 /// Returns v1's code for the reason that the source was used.
-fn reason(straight: Option<Straight>) -> u32 {
+fn reason(straight: Option<BypassReason>) -> u32 {
     match straight {
         None => 0,
-        Some(Straight::Unreached) => 1,
-        Some(Straight::Wrong) => 2,
-        Some(Straight::Broken) => 3,
-        Some(Straight::NoAgent) => 8,
-        Some(Straight::Refused) => 10,
-        Some(Straight::Asked) => 100,
+        Some(BypassReason::Unreached) => 1,
+        Some(BypassReason::Wrong) => 2,
+        Some(BypassReason::Broken) => 3,
+        Some(BypassReason::NoAgent) => 8,
+        Some(BypassReason::Refused) => 10,
+        Some(BypassReason::Asked) => 100,
     }
 }
 
 /// A failed call: its code, reason and message.
 #[derive(Debug)]
-struct Failed(Code, u32, String);
+struct DfgetError(DfgetCode, u32, String);
 
-impl From<&Failure> for Failed {
-    fn from(failure: &Failure) -> Self {
+impl From<&TransferError> for DfgetError {
+    fn from(failure: &TransferError) -> Self {
         let reason = match failure {
-            Failure::Output(OutputError::Room { .. }) => 4 + FORBIDDEN,
-            Failure::Output(OutputError::Wrong(_)) => 2,
-            Failure::Output(_) => 6,
-            Failure::Source { straight, .. } => reason(Some(*straight)),
-            Failure::Forbidden { straight, .. } => reason(Some(*straight)) + FORBIDDEN,
+            TransferError::Output(OutputError::Room { .. }) => 4 + FORBIDDEN,
+            TransferError::Output(OutputError::Wrong(_)) => 2,
+            TransferError::Output(_) => 6,
+            TransferError::Source { straight, .. } => reason(Some(*straight)),
+            TransferError::Forbidden { straight, .. } => reason(Some(*straight)) + FORBIDDEN,
         };
-        Self(Code::Download, reason, chain(failure))
+        Self(DfgetCode::Download, reason, chain(failure))
     }
 }
 
@@ -255,7 +255,7 @@ impl Dfget {
     }
 
     /// Fills unset options from the configuration file.
-    fn complete(&mut self, file: File) {
+    fn complete(&mut self, file: DfgetConfig) {
         let options = &mut self.options;
         options.locallimit = options
             .locallimit
@@ -270,16 +270,16 @@ impl Dfget {
     pub fn run(mut self) -> LocalBoxFuture<'static, ExitCode> {
         Box::pin(async move {
             match self.command {
-                Some(Command::Version) => {
+                Some(DfgetCommand::Version) => {
                     return terminal::print(&darter_common::version::version());
                 }
-                Some(Command::Server { .. }) => {
+                Some(DfgetCommand::Server { .. }) => {
                     terminal::complain("dfget serves no peers; the agent does: darter agent");
-                    return Code::Server.exit();
+                    return DfgetCode::Server.exit();
                 }
                 None => {}
             }
-            let (file, notes) = File::load();
+            let (file, notes) = DfgetConfig::load();
             self.complete(file);
             let Some(source) = self.url.take() else {
                 return terminal::fail("no URL given: use -u URL");
@@ -288,7 +288,7 @@ impl Dfget {
                 Ok(home) => home,
                 Err(error) => {
                     terminal::complain(&error.to_string());
-                    return Code::User.exit();
+                    return DfgetCode::User.exit();
                 }
             };
             let target = match target(self.options.output.as_deref(), &source.url) {
@@ -296,7 +296,7 @@ impl Dfget {
                 Err(error) => return terminal::fail(&format!("{error:#}")),
             };
             let sign = sign();
-            let log = Log::open(&home, &sign, self.verbose, self.console);
+            let log = DfgetLog::open(&home, &sign, self.verbose, self.console);
             notes.iter().for_each(|note| log.line(Level::Warn, note));
             log.line(
                 Level::Info,
@@ -319,7 +319,7 @@ impl Dfget {
                     format!("download SUCCESS cost:{seconds:.3}s length:{bytes} reason:{reason}"),
                     ExitCode::SUCCESS,
                 ),
-                Err(Failed(code, reason, message)) => {
+                Err(DfgetError(code, reason, message)) => {
                     let number = code as u32;
                     let length = meter
                         .total()
@@ -340,11 +340,11 @@ impl Dfget {
     /// Downloads the file. Returns its length and v1's reason code for using the source.
     async fn download(
         &self,
-        source: &Source,
-        target: &super::Target,
-        log: &Log,
+        source: &SourceUrl,
+        target: &super::OutputPath,
+        log: &DfgetLog,
         meter: &Meter,
-    ) -> Result<(u64, u32), Failed> {
+    ) -> Result<(u64, u32), DfgetError> {
         for line in warnings(&self.options) {
             terminal::complain(line);
             log.line(Level::Warn, line);
@@ -354,51 +354,54 @@ impl Dfget {
         } else {
             format!(" ({})", self.callsystem)
         };
-        let call = Call::new(source, &self.options, &caller);
-        let mut call = call.map_err(|error| Failed(Code::Prepare, 0, format!("{error:#}")))?;
+        let call = GetContext::new(source, &self.options, &caller);
+        let mut call =
+            call.map_err(|error| DfgetError(DfgetCode::Prepare, 0, format!("{error:#}")))?;
         if self.pattern == Pattern::Source {
             call.go_straight();
         }
         let style = if self.showbar {
-            Style::choose(false)
+            DisplayMode::choose(false)
         } else {
-            Style::Silent
+            DisplayMode::Silent
         };
-        let progress = Progress::new(style, meter);
+        let progress = ProgressReporter::new(style, meter);
         let name = target
             .path()
             .file_name()
             .unwrap_or_default()
             .to_string_lossy();
-        let tell = |event: &Event<'_>| {
+        let tell = |event: &TransferEvent<'_>| {
             log.line(Level::Debug, &format!("{event:?}"));
             match event {
-                Event::Agent(address) => {
+                TransferEvent::Agent(address) => {
                     say(format_args!(
                         "client:{} connected to node:{address}",
                         self.ip()
                     ));
                     say(format_args!("start download by dragonfly..."));
                 }
-                Event::Left(Straight::Broken | Straight::Wrong, trouble) => say(format_args!(
-                    "failed to download by dragonfly: {trouble}, and start try to download from \
+                TransferEvent::Left(BypassReason::Broken | BypassReason::Wrong, trouble) => {
+                    say(format_args!(
+                        "failed to download by dragonfly: {trouble}, and start try to download from \
                      source"
-                )),
-                Event::Source => say(format_args!(
+                    ))
+                }
+                TransferEvent::Source => say(format_args!(
                     "start download {name} from the source station"
                 )),
-                Event::Left(_, trouble) | Event::Again(trouble) => {
+                TransferEvent::Left(_, trouble) | TransferEvent::Again(trouble) => {
                     log.line(Level::Warn, &trouble.to_string())
                 }
-                Event::Anew | Event::GoneOn(_) => {}
+                TransferEvent::Anew | TransferEvent::GoneOn(_) => {}
             }
         };
         let fetch = progress.during(call.fetch(&source.url, target, meter, &tell));
         match bounded(fetch, self.options.timeout).await {
             Ok(Ok(got)) => Ok((got.bytes, reason(got.straight))),
-            Ok(Err(failure)) => Err(Failed::from(&failure)),
-            Err(ended @ (Ended::Late | Ended::Stopped)) => {
-                Err(Failed(Code::Download, 0, ended.to_string()))
+            Ok(Err(failure)) => Err(DfgetError::from(&failure)),
+            Err(ended @ (Interruption::Late | Interruption::Stopped)) => {
+                Err(DfgetError(DfgetCode::Download, 0, ended.to_string()))
             }
         }
     }

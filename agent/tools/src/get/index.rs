@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{anyhow, bail};
 use darter_common::readable::chain;
 use darter_common::terminal;
-use darter_upstream::{Asked, OriginError};
+use darter_upstream::{OriginError, ProbeResponse};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, LAST_MODIFIED};
 use http::{HeaderMap, Method, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Limited};
@@ -21,10 +21,10 @@ use tokio::time::timeout;
 use url::Url;
 
 use super::ask::explain;
-use super::output::Target;
+use super::output::OutputPath;
 use super::progress::Meter;
-use super::{Call, EXIT_STOPPED, Ended, bounded, name, show};
-use crate::demo::progress::Style;
+use super::{EXIT_STOPPED, GetContext, Interruption, bounded, name, show};
+use crate::demo::progress::DisplayMode;
 
 /// The most files and directories per call. Exceeding it fails the call.
 const LINKS_MAX: usize = 100_000;
@@ -45,7 +45,7 @@ static LINK: LazyLock<Option<Regex>> = LazyLock::new(|| {
 
 /// An entry of an index.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Link {
+struct IndexLink {
     url: Url,
     /// The path relative to the output directory. Each component is a plain name.
     path: PathBuf,
@@ -54,7 +54,7 @@ struct Link {
 
 /// The number of files, by outcome.
 #[derive(Default)]
-pub(super) struct Count {
+pub(super) struct FileCounts {
     pub(super) fetched: usize,
     /// Files that were already present.
     pub(super) same: usize,
@@ -62,7 +62,7 @@ pub(super) struct Count {
 }
 
 /// `darter get --recursive`.
-pub(super) async fn run(mut call: Call<'_>, url: &Url, style: Style) -> ExitCode {
+pub(super) async fn run(mut call: GetContext<'_>, url: &Url, style: DisplayMode) -> ExitCode {
     let mut root = url.clone();
     root.set_query(None);
     if !root.path().ends_with('/') {
@@ -74,7 +74,7 @@ pub(super) async fn run(mut call: Call<'_>, url: &Url, style: Style) -> ExitCode
         .clone()
         .or_else(|| name::of(&root).map(PathBuf::from));
     let folder = folder.unwrap_or_else(|| PathBuf::from("."));
-    let (timeout, mut count) = (call.options.timeout, Count::default());
+    let (timeout, mut count) = (call.options.timeout, FileCounts::default());
     let ended = bounded(walk(&mut call, root, &folder, style, &mut count), timeout).await;
     tell(&folder, ended, &count, style)
 }
@@ -82,11 +82,11 @@ pub(super) async fn run(mut call: Call<'_>, url: &Url, style: Style) -> ExitCode
 /// Prints the summary of a multi-file call.
 pub(super) fn tell(
     folder: &Path,
-    ended: Result<anyhow::Result<()>, Ended>,
-    count: &Count,
-    style: Style,
+    ended: Result<anyhow::Result<()>, Interruption>,
+    count: &FileCounts,
+    style: DisplayMode,
 ) -> ExitCode {
-    let Count {
+    let FileCounts {
         fetched,
         same,
         failed,
@@ -98,11 +98,11 @@ pub(super) fn tell(
         }
     }
     match ended {
-        Ok(Ok(())) if failed == 0 && style == Style::Silent => ExitCode::SUCCESS,
+        Ok(Ok(())) if failed == 0 && style == DisplayMode::Silent => ExitCode::SUCCESS,
         Ok(Ok(())) if failed == 0 => terminal::print(&line),
         Ok(Ok(())) => terminal::fail(&line),
         Ok(Err(error)) => terminal::fail(&format!("{error}\n{line}")),
-        Err(Ended::Stopped) => {
+        Err(Interruption::Stopped) => {
             terminal::complain(&format!("stopped; run the same command to resume\n{line}"));
             ExitCode::from(EXIT_STOPPED)
         }
@@ -111,11 +111,11 @@ pub(super) fn tell(
 }
 
 async fn walk(
-    call: &mut Call<'_>,
+    call: &mut GetContext<'_>,
     root: Url,
     folder: &Path,
-    style: Style,
-    count: &mut Count,
+    style: DisplayMode,
+    count: &mut FileCounts,
 ) -> anyhow::Result<()> {
     let mut seen = BTreeSet::from([root.clone()]);
     let mut folders = VecDeque::from([(root, PathBuf::new(), 0)]);
@@ -143,11 +143,11 @@ async fn walk(
 /// Downloads one file unless it is present. A failure does not stop the others, except for rejected
 /// credentials: further requests could lock the account.
 async fn file(
-    call: &mut Call<'_>,
+    call: &mut GetContext<'_>,
     url: &Url,
     path: &Path,
-    style: Style,
-    count: &mut Count,
+    style: DisplayMode,
+    count: &mut FileCounts,
 ) -> anyhow::Result<()> {
     let asked = ask(call, &Method::HEAD, url).await.ok();
     let refused = asked
@@ -179,13 +179,13 @@ async fn file(
 
 /// Downloads one of many files and reports the outcome.
 pub(super) async fn get(
-    call: &mut Call<'_>,
+    call: &mut GetContext<'_>,
     url: &Url,
     path: &Path,
-    style: Style,
-    count: &mut Count,
+    style: DisplayMode,
+    count: &mut FileCounts,
 ) -> bool {
-    let result = match Target::new(path) {
+    let result = match OutputPath::new(path) {
         Ok(target) => show(call, url, &target, style, &Meter::default())
             .await
             .map_err(|error| chain(&error)),
@@ -194,7 +194,7 @@ pub(super) async fn get(
     match &result {
         Ok(line) => {
             count.fetched += 1;
-            if style != Style::Silent {
+            if style != DisplayMode::Silent {
                 let _ = terminal::print(line);
             }
         }
@@ -207,7 +207,7 @@ pub(super) async fn get(
 }
 
 /// Returns a file's length and date at the source.
-fn look(asked: &Asked) -> Option<(u64, SystemTime)> {
+fn look(asked: &ProbeResponse) -> Option<(u64, SystemTime)> {
     let modified = asked.response.headers().get(LAST_MODIFIED)?.to_str().ok()?;
     Some((
         asked.blob_length()?,
@@ -227,7 +227,11 @@ fn here(path: &Path) -> Option<(u64, SystemTime)> {
     Some((metadata.len(), UNIX_EPOCH + Duration::from_secs(seconds)))
 }
 
-async fn ask(call: &Call<'_>, method: &Method, url: &Url) -> Result<Asked, OriginError> {
+async fn ask(
+    call: &GetContext<'_>,
+    method: &Method,
+    url: &Url,
+) -> Result<ProbeResponse, OriginError> {
     let uri: Uri = url
         .as_str()
         .parse()
@@ -237,7 +241,7 @@ async fn ask(call: &Call<'_>, method: &Method, url: &Url) -> Result<Asked, Origi
 }
 
 /// Fetches an index, always from the source, because the agent cannot share it.
-async fn index(call: &Call<'_>, url: &Url) -> anyhow::Result<String> {
+async fn index(call: &GetContext<'_>, url: &Url) -> anyhow::Result<String> {
     let asked = ask(call, &Method::GET, url)
         .await
         .map_err(|error| anyhow!(explain(&error)))?;
@@ -262,7 +266,7 @@ async fn index(call: &Call<'_>, url: &Url) -> anyhow::Result<String> {
 
 /// Returns the links that lead below `url`. This skips links to the parent and to other sort
 /// orders.
-fn links(url: &Url, below: &Path, html: &str) -> BTreeSet<Link> {
+fn links(url: &Url, below: &Path, html: &str) -> BTreeSet<IndexLink> {
     let Some(pattern) = &*LINK else {
         return BTreeSet::new();
     };
@@ -274,7 +278,7 @@ fn links(url: &Url, below: &Path, html: &str) -> BTreeSet<Link> {
         .collect()
 }
 
-fn link(base: &Url, below: &Path, target: &str) -> Option<Link> {
+fn link(base: &Url, below: &Path, target: &str) -> Option<IndexLink> {
     let mut url = base.join(target).ok()?;
     url.set_fragment(None);
     let rest = url
@@ -288,7 +292,7 @@ fn link(base: &Url, below: &Path, target: &str) -> Option<Link> {
     for part in rest.split('/') {
         path.push(name::plain(part)?);
     }
-    Some(Link {
+    Some(IndexLink {
         url,
         path,
         is_folder,

@@ -22,17 +22,17 @@ const PLACES: usize = 64;
 const FOLDER: &str = "limits";
 
 /// The rate limits of a call.
-pub(super) struct Limits {
+pub(super) struct GetLimits {
     /// The current rate, which `limit` follows.
     rate: Arc<AtomicU64>,
     limit: RateLimit,
     local: u64,
-    share: Option<Share>,
+    share: Option<RateShare>,
 }
 
-impl Limits {
+impl GetLimits {
     /// Limits a call to `local` bytes per second (0 for no limit) and to its `share`.
-    pub(super) fn new(local: u64, share: Option<Share>) -> Self {
+    pub(super) fn new(local: u64, share: Option<RateShare>) -> Self {
         let rate = Arc::new(AtomicU64::new(local));
         Self {
             limit: RateLimit::following(rate.clone()),
@@ -44,7 +44,7 @@ impl Limits {
 
     /// Accounts for received `bytes` and waits until they are within the limits.
     pub(super) async fn pass(&mut self, bytes: usize) {
-        let all = self.share.as_mut().map(Share::rate);
+        let all = self.share.as_mut().map(RateShare::rate);
         let rate = [self.local, all.unwrap_or(0)]
             .into_iter()
             .filter(|rate| *rate > 0)
@@ -57,7 +57,7 @@ impl Limits {
 
 /// One call's share of a total rate. Each call holds a file lock, which the system releases however
 /// the call ends.
-pub(super) struct Share {
+pub(super) struct RateShare {
     folder: PathBuf,
     own: Option<(usize, File)>,
     total: u64,
@@ -65,7 +65,7 @@ pub(super) struct Share {
     counted: Instant,
 }
 
-impl Share {
+impl RateShare {
     /// Takes a slot among the calls of `home`, which share `total` bytes per second.
     pub(super) fn join(home: &Path, total: u64) -> io::Result<Self> {
         let folder = home.join(FOLDER);
@@ -132,10 +132,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn calls_of_one_home_share_and_whoever_ends_leaves_his_part() {
         let home = tempfile::tempdir().unwrap();
-        let mut first = Share::join(home.path(), 12).unwrap();
+        let mut first = RateShare::join(home.path(), 12).unwrap();
         assert_eq!(first.rate(), 12);
-        let mut second = Share::join(home.path(), 12).unwrap();
-        let third = Share::join(home.path(), 12).unwrap();
+        let mut second = RateShare::join(home.path(), 12).unwrap();
+        let third = RateShare::join(home.path(), 12).unwrap();
         assert_eq!((third.rate, second.rate), (4, 6));
         tokio::time::advance(COUNT_EVERY).await;
         assert_eq!((first.rate(), second.rate()), (4, 4));
@@ -144,7 +144,7 @@ mod tests {
         assert_eq!(second.rate(), 6);
         drop((second, third));
         let elsewhere = tempfile::tempdir().unwrap();
-        let _other = Share::join(elsewhere.path(), 12).unwrap();
-        assert_eq!(Share::join(home.path(), 12).unwrap().rate(), 12);
+        let _other = RateShare::join(elsewhere.path(), 12).unwrap();
+        assert_eq!(RateShare::join(home.path(), 12).unwrap().rate(), 12);
     }
 }

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
-use darter_common::model::{self, LIST_BYTES_MAX, List, Model};
+use darter_common::model::{self, LIST_BYTES_MAX, Model, ModelListing};
 use darter_tracker::Digest;
 use http::Method;
 use http_body_util::{BodyExt as _, Limited};
@@ -18,10 +18,10 @@ use tokio::time::timeout;
 use url::Url;
 
 use super::ask::explain;
-use super::check::Expected;
-use super::index::{self, Count};
-use super::{Call, bounded, name};
-use crate::demo::progress::Style;
+use super::check::ExpectedChecksum;
+use super::index::{self, FileCounts};
+use super::{GetContext, bounded, name};
+use crate::demo::progress::DisplayMode;
 
 /// The variable that selects another hub, as in the hub's own tools.
 const ENDPOINT: &str = "HF_ENDPOINT";
@@ -53,24 +53,24 @@ pub(super) fn hub() -> String {
 }
 
 /// `darter get hf://ORG/MODEL`.
-pub(super) async fn run(mut call: Call<'_>, model: &Model, style: Style) -> ExitCode {
+pub(super) async fn run(mut call: GetContext<'_>, model: &Model, style: DisplayMode) -> ExitCode {
     let called = model.to_string();
     let folder = call
         .options
         .output
         .clone()
         .unwrap_or_else(|| PathBuf::from(called.rsplit('/').next().unwrap_or(".")));
-    let (timeout, mut count) = (call.options.timeout, Count::default());
+    let (timeout, mut count) = (call.options.timeout, FileCounts::default());
     let ended = bounded(all(&mut call, model, &folder, style, &mut count), timeout).await;
     index::tell(&folder, ended, &count, style)
 }
 
 async fn all(
-    call: &mut Call<'_>,
+    call: &mut GetContext<'_>,
     model: &Model,
     folder: &Path,
-    style: Style,
-    count: &mut Count,
+    style: DisplayMode,
+    count: &mut FileCounts,
 ) -> anyhow::Result<()> {
     let hub = hub();
     let list = list(call, model, &hub).await?;
@@ -85,10 +85,10 @@ async fn all(
         let digest = file
             .lfs
             .as_ref()
-            .map(|lfs| Expected::digest(&lfs.sha256))
+            .map(|lfs| ExpectedChecksum::digest(&lfs.sha256))
             .transpose()
             .map_err(|e| anyhow!(e))?;
-        if let Some(Expected::Digest(Digest::Sha256(wanted))) = digest
+        if let Some(ExpectedChecksum::Digest(Digest::Sha256(wanted))) = digest
             && is_here(&path, file.size, wanted).await
         {
             count.same += 1;
@@ -124,7 +124,7 @@ async fn is_here(path: &Path, size: Option<u64>, sha256: [u8; 32]) -> bool {
         .unwrap_or(false)
 }
 
-async fn list(call: &Call<'_>, model: &Model, hub: &str) -> anyhow::Result<List> {
+async fn list(call: &GetContext<'_>, model: &Model, hub: &str) -> anyhow::Result<ModelListing> {
     let url = model.list(hub).context("invalid hub URL")?;
     let asked = call
         .upstream

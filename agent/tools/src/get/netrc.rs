@@ -5,15 +5,15 @@
 
 use std::mem;
 
-use crate::client::Credentials;
+use crate::client::BasicCredentials;
 
 /// The file has an unterminated quote.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {0} has an unterminated quote")]
-pub(super) struct Unclosed(usize);
+pub(super) struct UnclosedQuote(usize);
 
 #[derive(Default)]
-struct Entry {
+struct NetrcEntry {
     /// `None` for `default`, which matches all hosts.
     machine: Option<String>,
     login: Option<String>,
@@ -22,7 +22,7 @@ struct Entry {
 
 /// The role of the next word.
 #[derive(Clone, Copy, Default)]
-enum Next {
+enum ExpectedToken {
     #[default]
     Key,
     Machine,
@@ -37,9 +37,9 @@ pub(super) fn find(
     text: &str,
     host: &str,
     user: Option<&str>,
-) -> Result<Option<Credentials>, Unclosed> {
+) -> Result<Option<BasicCredentials>, UnclosedQuote> {
     let host = host.trim_matches(['[', ']']);
-    let fits = |entry: &Entry| {
+    let fits = |entry: &NetrcEntry| {
         entry
             .machine
             .as_ref()
@@ -49,44 +49,45 @@ pub(super) fn find(
     };
     let found = entries(text)?.into_iter().find(fits);
     Ok(found.map(
-        |Entry {
+        |NetrcEntry {
              login, password, ..
-         }| Credentials {
+         }| BasicCredentials {
             user: user.map(str::to_owned).or(login).unwrap_or_default(),
             password: password.unwrap_or_default(),
         },
     ))
 }
 
-fn entries(text: &str) -> Result<Vec<Entry>, Unclosed> {
-    let (mut entries, mut next, mut in_macro) = (Vec::<Entry>::new(), Next::Key, false);
+fn entries(text: &str) -> Result<Vec<NetrcEntry>, UnclosedQuote> {
+    let (mut entries, mut next, mut in_macro) =
+        (Vec::<NetrcEntry>::new(), ExpectedToken::Key, false);
     for (at, line) in text.lines().enumerate() {
         if in_macro {
             // An empty line ends the macro.
             in_macro = !line.is_empty();
             continue;
         }
-        for word in words(line).ok_or(Unclosed(at + 1))? {
+        for word in words(line).ok_or(UnclosedQuote(at + 1))? {
             match (mem::take(&mut next), entries.last_mut()) {
-                (Next::Key, _) => match word.to_ascii_lowercase().as_str() {
-                    "machine" => next = Next::Machine,
-                    "default" => entries.push(Entry::default()),
-                    "login" => next = Next::Login,
-                    "password" => next = Next::Password,
-                    "account" => next = Next::Nothing,
+                (ExpectedToken::Key, _) => match word.to_ascii_lowercase().as_str() {
+                    "machine" => next = ExpectedToken::Machine,
+                    "default" => entries.push(NetrcEntry::default()),
+                    "login" => next = ExpectedToken::Login,
+                    "password" => next = ExpectedToken::Password,
+                    "account" => next = ExpectedToken::Nothing,
                     "macdef" => {
                         in_macro = true;
                         break;
                     }
                     _ => {}
                 },
-                (Next::Machine, _) => entries.push(Entry {
+                (ExpectedToken::Machine, _) => entries.push(NetrcEntry {
                     machine: Some(word),
-                    ..Entry::default()
+                    ..NetrcEntry::default()
                 }),
-                (Next::Login, Some(entry)) => entry.login = Some(word),
-                (Next::Password, Some(entry)) => entry.password = Some(word),
-                (Next::Login | Next::Password | Next::Nothing, _) => {}
+                (ExpectedToken::Login, Some(entry)) => entry.login = Some(word),
+                (ExpectedToken::Password, Some(entry)) => entry.password = Some(word),
+                (ExpectedToken::Login | ExpectedToken::Password | ExpectedToken::Nothing, _) => {}
             }
         }
     }
@@ -170,7 +171,7 @@ mod tests {
         assert_eq!(found("", "h", None), None);
         assert_eq!(
             find("machine h\nlogin \"a password b", "h", None),
-            Err(Unclosed(2))
+            Err(UnclosedQuote(2))
         );
     }
 }

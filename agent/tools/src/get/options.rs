@@ -16,7 +16,7 @@ use http::header::{ACCEPT_ENCODING, AUTHORIZATION, HOST, HeaderMap, HeaderValue,
 use percent_encoding::percent_decode_str;
 use url::Url;
 
-use super::check::Expected;
+use super::check::ExpectedChecksum;
 use super::headers::{self, Header};
 use super::model::{TOKEN, hub};
 use super::netrc;
@@ -29,10 +29,10 @@ const AGENT: &str = "127.0.0.1:65001";
 pub struct GetArgs {
     /// The http or https URL of the file, or a model such as hf://ORG/MODEL.
     #[arg(value_name = "URL")]
-    pub source: Source,
+    pub source: SourceUrl,
     /// The options shared with `dfget`.
     #[command(flatten)]
-    pub options: Options,
+    pub options: GetOptions,
     /// Download all files below a directory index.
     ///
     /// The files go into the directory given by -o. Existing files with the source's length and
@@ -46,7 +46,7 @@ pub struct GetArgs {
 
 /// The options shared by `darter get` and `dfget`.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Options {
+pub struct GetOptions {
     /// The output file (default: the name in the URL).
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
@@ -69,11 +69,11 @@ pub struct Options {
     #[arg(long, value_name = "FILE")]
     pub netrc_file: Option<PathBuf>,
     /// The expected hash: sha256:HEX or sha512:HEX.
-    #[arg(long, value_name = "DIGEST", value_parser = Expected::digest)]
-    pub digest: Option<Expected>,
+    #[arg(long, value_name = "DIGEST", value_parser = ExpectedChecksum::digest)]
+    pub digest: Option<ExpectedChecksum>,
     /// The expected MD5 hash, for old scripts.
-    #[arg(short, long, value_name = "HEX", value_parser = Expected::md5)]
-    pub md5: Option<Expected>,
+    #[arg(short, long, value_name = "HEX", value_parser = ExpectedChecksum::md5)]
+    pub md5: Option<ExpectedChecksum>,
     /// Query parameters to ignore, such as 'A&B'.
     ///
     /// With 'Expires&Signature', for example, all signed URLs of a file count as the same file.
@@ -105,7 +105,7 @@ pub struct Options {
         hide_env = true
     )]
     #[arg(hide_default_value = true)]
-    pub agent: Agent,
+    pub agent: AgentChoice,
     /// Fail if the agent cannot serve the file.
     ///
     /// The command does not fall back to the source.
@@ -163,14 +163,14 @@ pub type Headers = Vec<Header>;
 
 /// The agent to use.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Agent {
+pub enum AgentChoice {
     /// The address of its proxy.
     At(String),
     /// No agent: use the source directly.
     None,
 }
 
-impl FromStr for Agent {
+impl FromStr for AgentChoice {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -199,7 +199,7 @@ impl FromStr for Agent {
 
 /// A file's URL, with its credentials split off.
 #[derive(Clone)]
-pub struct Source {
+pub struct SourceUrl {
     pub(super) url: Url,
     /// Set for a whole model. `url` is then its file list.
     pub(super) model: Option<Model>,
@@ -208,7 +208,7 @@ pub struct Source {
     authorization: Option<HeaderValue>,
 }
 
-impl fmt::Debug for Source {
+impl fmt::Debug for SourceUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // A query may hold a signature.
         write!(
@@ -220,7 +220,7 @@ impl fmt::Debug for Source {
     }
 }
 
-impl FromStr for Source {
+impl FromStr for SourceUrl {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -253,7 +253,7 @@ impl FromStr for Source {
     }
 }
 
-impl Source {
+impl SourceUrl {
     /// Creates a source for a model or one of its files, with the token from the environment.
     fn of_model(model: Model) -> Result<Self, String> {
         let hub = hub();
@@ -292,9 +292,9 @@ fn authorization(url: &Url) -> Option<HeaderValue> {
     Some(value)
 }
 
-impl Options {
+impl GetOptions {
     /// Returns the expected hashes.
-    pub(super) fn expected(&self) -> Vec<Expected> {
+    pub(super) fn expected(&self) -> Vec<ExpectedChecksum> {
         self.digest.into_iter().chain(self.md5).collect()
     }
 
@@ -303,7 +303,11 @@ impl Options {
     ///
     /// # Errors
     /// Fails if the netrc file cannot be read.
-    pub(super) fn headers_for(&self, source: &Source, caller: &str) -> anyhow::Result<HeaderMap> {
+    pub(super) fn headers_for(
+        &self,
+        source: &SourceUrl,
+        caller: &str,
+    ) -> anyhow::Result<HeaderMap> {
         let mut headers = HeaderMap::new();
         let program = format!("darter/{}{caller}", env!("CARGO_PKG_VERSION"));
         headers.extend(
@@ -327,7 +331,7 @@ impl Options {
     }
 
     /// Returns the netrc credentials for the source's host.
-    fn looked_up(&self, source: &Source) -> anyhow::Result<Option<HeaderValue>> {
+    fn looked_up(&self, source: &SourceUrl) -> anyhow::Result<Option<HeaderValue>> {
         let usual = || {
             let named = std::env::var_os("NETRC").map(PathBuf::from);
             named.or_else(|| std::env::home_dir().map(|home| home.join(".netrc")))
@@ -376,13 +380,13 @@ mod tests {
     use proptest::prelude::*;
 
     #[derive(clap::Parser)]
-    struct Program {
+    struct GetProgram {
         #[command(flatten)]
         args: GetArgs,
     }
 
     fn parse(line: &str) -> Result<GetArgs, clap::Error> {
-        Program::try_parse_from(["get"].into_iter().chain(line.split_whitespace()))
+        GetProgram::try_parse_from(["get"].into_iter().chain(line.split_whitespace()))
             .map(|program| program.args)
     }
 
@@ -396,7 +400,7 @@ mod tests {
             (" HTTP://EXAMPLE.org:80/ü ", "http://example.org/%C3%BC"),
             ("http://user:p%40ss@h/", "http://h/"),
         ] {
-            assert_eq!(text.parse::<Source>().unwrap().url.as_str(), url);
+            assert_eq!(text.parse::<SourceUrl>().unwrap().url.as_str(), url);
         }
         for text in [
             "",
@@ -406,7 +410,7 @@ mod tests {
             "http://",
             "data:text/plain,x",
         ] {
-            assert!(text.parse::<Source>().is_err(), "{text}");
+            assert!(text.parse::<SourceUrl>().is_err(), "{text}");
         }
     }
 

@@ -11,13 +11,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use darter_common::readable::Size;
+use darter_common::readable::ByteSize;
 use darter_upstream::FileVersion;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::check::{Check, Expected, Mismatch};
-use part::{Held, Part};
+use super::check::{ChecksumMismatch, ChecksumVerifier, ExpectedChecksum};
+use part::{PartialFile, ResumePoint};
 
 /// The most chunks queued for the disk, about 64 KiB each. A full queue blocks the sender.
 const WAITING_MAX: usize = 16;
@@ -38,7 +38,7 @@ pub(crate) enum OutputError {
         source: io::Error,
     },
     /// The file does not fit on the disk. The partial file is deleted.
-    #[error("not enough space for {path}: {} needed, {} free", Size(*wanted), Size(*free))]
+    #[error("not enough space for {path}: {} needed, {} free", ByteSize(*wanted), ByteSize(*free))]
     Room {
         /// The file's path.
         path: String,
@@ -49,7 +49,7 @@ pub(crate) enum OutputError {
     },
     /// The complete file has the wrong hash. It is deleted.
     #[error(transparent)]
-    Wrong(#[from] Mismatch),
+    Wrong(#[from] ChecksumMismatch),
 }
 
 impl OutputError {
@@ -63,9 +63,9 @@ impl OutputError {
 
 /// The output path.
 #[derive(Clone, Debug)]
-pub(super) struct Target(PathBuf);
+pub(super) struct OutputPath(PathBuf);
 
-impl Target {
+impl OutputPath {
     /// Validates a path and creates its directory.
     pub(super) fn new(path: &Path) -> Result<Self, OutputError> {
         let text = path.display().to_string();
@@ -106,7 +106,7 @@ fn folder(path: &Path) -> &Path {
 }
 
 /// A command for the writer thread.
-enum Order {
+enum WriteCommand {
     /// Start from the first byte, with this version and length.
     Begin(Option<FileVersion>, Option<u64>),
     /// Resume after this many bytes.
@@ -116,22 +116,22 @@ enum Order {
 }
 
 /// Accepts a file's bytes.
-pub(super) struct Sink {
-    orders: mpsc::Sender<Order>,
+pub(super) struct FileSink {
+    orders: mpsc::Sender<WriteCommand>,
     writer: JoinHandle<Result<(), OutputError>>,
-    held: Held,
+    held: ResumePoint,
 }
 
-impl Sink {
+impl FileSink {
     /// Opens the partial file of `target`, which an earlier call for the same `url` may have left.
     pub(super) fn open(
-        target: &Target,
+        target: &OutputPath,
         url: &str,
-        expected: &[Expected],
+        expected: &[ExpectedChecksum],
     ) -> Result<Self, OutputError> {
-        let (part, held) = Part::open(target, url)?;
+        let (part, held) = PartialFile::open(target, url)?;
         let (orders, next) = mpsc::channel(WAITING_MAX);
-        let check = Check::new(expected.iter().copied());
+        let check = ChecksumVerifier::new(expected.iter().copied());
         let writer = tokio::task::spawn_blocking(move || write(part, check, next));
         Ok(Self {
             orders,
@@ -176,35 +176,35 @@ impl Sink {
         version: Option<FileVersion>,
         length: Option<u64>,
     ) -> Result<(), OutputError> {
-        self.held = Held {
+        self.held = ResumePoint {
             bytes: 0,
             length,
             version: version.clone(),
         };
-        self.order(Order::Begin(version, length)).await
+        self.order(WriteCommand::Begin(version, length)).await
     }
 
     /// Resumes after the first `position` bytes, which must be held.
     pub(super) async fn go_on(&mut self, position: u64) -> Result<(), OutputError> {
         self.held.bytes = position;
-        self.order(Order::GoOn(position)).await
+        self.order(WriteCommand::GoOn(position)).await
     }
 
     /// Writes the next bytes, waiting while the disk is behind.
     pub(super) async fn write(&mut self, bytes: Bytes) -> Result<(), OutputError> {
         self.held.bytes += bytes.len() as u64;
-        self.order(Order::Write(bytes)).await
+        self.order(WriteCommand::Write(bytes)).await
     }
 
     /// Verifies and syncs the file, then renames it to its final name.
     pub(super) async fn publish(mut self) -> Result<u64, OutputError> {
-        self.order(Order::Publish).await?;
+        self.order(WriteCommand::Publish).await?;
         drop(self.orders);
         ended(self.writer.await)?;
         Ok(self.held.bytes)
     }
 
-    async fn order(&mut self, order: Order) -> Result<(), OutputError> {
+    async fn order(&mut self, order: WriteCommand) -> Result<(), OutputError> {
         if self.orders.send(order).await.is_ok() {
             return Ok(());
         }
@@ -226,28 +226,28 @@ fn ended(
 
 /// Executes commands until the channel closes.
 fn write(
-    mut part: Part,
-    mut check: Check,
-    mut orders: mpsc::Receiver<Order>,
+    mut part: PartialFile,
+    mut check: ChecksumVerifier,
+    mut orders: mpsc::Receiver<WriteCommand>,
 ) -> Result<(), OutputError> {
     while let Some(order) = orders.blocking_recv() {
         match order {
-            Order::Begin(version, length) => {
+            WriteCommand::Begin(version, length) => {
                 check.restart();
                 part.begin(version.as_ref(), length)?;
             }
-            Order::GoOn(position) => {
+            WriteCommand::GoOn(position) => {
                 part.go_on(position)?;
                 if !check.is_at(position) {
                     check.restart();
                     part.read(position, |bytes| check.update(bytes))?;
                 }
             }
-            Order::Write(bytes) => {
+            WriteCommand::Write(bytes) => {
                 check.update(&bytes);
                 part.write(&bytes)?;
             }
-            Order::Publish => return part.publish(&mut check),
+            WriteCommand::Publish => return part.publish(&mut check),
         }
     }
     Ok(())

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use darter_common::lock::lock;
-use darter_common::readable::Size;
+use darter_common::readable::ByteSize;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::demo::progress::{Style, during};
+use crate::demo::progress::{DisplayMode, during};
 
 /// The delay before the first line without a terminal. Each interval doubles, to keep logs short.
 const FIRST_LINE: Duration = Duration::from_secs(10);
@@ -34,17 +34,17 @@ pub(super) struct Meter {
     jumps: AtomicU32,
     /// Whether another call could resume the download.
     kept: AtomicBool,
-    received: Mutex<Option<Received>>,
+    received: Mutex<Option<SourceBytes>>,
 }
 
 /// The agent's report of a file's sources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
-pub(super) struct Received {
+pub(super) struct SourceBytes {
     pub(super) from_peers: u64,
     pub(super) from_source: u64,
 }
 
-impl Received {
+impl SourceBytes {
     /// Returns the percentage from peers, or `None` if the file was already cached.
     pub(super) fn share(self) -> Option<u64> {
         let all = self
@@ -82,40 +82,40 @@ impl Meter {
         }
     }
 
-    pub(super) fn received(&self) -> Option<Received> {
+    pub(super) fn received(&self) -> Option<SourceBytes> {
         *lock(&self.received)
     }
 
-    pub(super) fn receive(&self, received: Option<Received>) {
+    pub(super) fn receive(&self, received: Option<SourceBytes>) {
         *lock(&self.received) = received;
     }
 
     fn share(&self) -> Option<u64> {
-        self.received().and_then(Received::share)
+        self.received().and_then(SourceBytes::share)
     }
 }
 
 /// Shows a meter.
-pub(super) struct Progress<'a> {
+pub(super) struct ProgressReporter<'a> {
     meter: &'a Meter,
-    shown: Mutex<Shown>,
+    shown: Mutex<MeterDisplay>,
 }
 
-enum Shown {
+enum MeterDisplay {
     Bar { bar: ProgressBar, jumps: u32 },
-    Lines(Lines),
+    Lines(ProgressLines),
     Silent,
 }
 
-impl<'a> Progress<'a> {
-    pub(super) fn new(style: Style, meter: &'a Meter) -> Self {
+impl<'a> ProgressReporter<'a> {
+    pub(super) fn new(style: DisplayMode, meter: &'a Meter) -> Self {
         let shown = match style {
-            Style::Bars => Shown::Bar {
+            DisplayMode::Bars => MeterDisplay::Bar {
                 bar: ProgressBar::new(0),
                 jumps: 0,
             },
-            Style::Lines => Shown::Lines(Lines::new(Instant::now())),
-            Style::Silent => Shown::Silent,
+            DisplayMode::Lines => MeterDisplay::Lines(ProgressLines::new(Instant::now())),
+            DisplayMode::Silent => MeterDisplay::Silent,
         };
         Self {
             meter,
@@ -126,7 +126,7 @@ impl<'a> Progress<'a> {
     /// Runs `work` while showing the meter.
     pub(super) async fn during<T>(&self, work: impl Future<Output = T>) -> T {
         let done = during(work, || self.draw()).await;
-        if let Shown::Bar { bar, .. } = &*self.shown() {
+        if let MeterDisplay::Bar { bar, .. } = &*self.shown() {
             bar.finish_and_clear();
         }
         done
@@ -139,13 +139,13 @@ impl<'a> Progress<'a> {
             let _ = writeln!(std::io::stderr(), "{line}");
         };
         match &*self.shown() {
-            Shown::Bar { bar, .. } => bar.suspend(write),
-            Shown::Lines(_) => write(),
-            Shown::Silent => {}
+            MeterDisplay::Bar { bar, .. } => bar.suspend(write),
+            MeterDisplay::Lines(_) => write(),
+            MeterDisplay::Silent => {}
         }
     }
 
-    fn shown(&self) -> std::sync::MutexGuard<'_, Shown> {
+    fn shown(&self) -> std::sync::MutexGuard<'_, MeterDisplay> {
         lock(&self.shown)
     }
 
@@ -155,7 +155,7 @@ impl<'a> Progress<'a> {
             self.meter.total.load(Relaxed),
         );
         match &mut *self.shown() {
-            Shown::Bar { bar, jumps } => {
+            MeterDisplay::Bar { bar, jumps } => {
                 let now = self.meter.jumps.load(Relaxed);
                 if now == 0 {
                     // There is nothing to show before the first response.
@@ -181,23 +181,23 @@ impl<'a> Progress<'a> {
                 bar.set_position(done);
                 bar.tick();
             }
-            Shown::Lines(lines) => {
+            MeterDisplay::Lines(lines) => {
                 if let Some(line) = lines.due(Instant::now(), done, total, self.meter.share()) {
                     let _ = writeln!(std::io::stderr(), "{line}");
                 }
             }
-            Shown::Silent => {}
+            MeterDisplay::Silent => {}
         }
     }
 }
 
 /// Lines for a log.
-struct Lines {
+struct ProgressLines {
     last: (Instant, u64),
     wait: Duration,
 }
 
-impl Lines {
+impl ProgressLines {
     fn new(now: Instant) -> Self {
         Self {
             last: (now, 0),
@@ -216,10 +216,14 @@ impl Lines {
         self.last = (now, done);
         self.wait = (self.wait * 2).min(LINE_EVERY_MAX);
         let mut line = match total {
-            0 => Size(done).to_string(),
-            _ => format!("{} % of {}", done.saturating_mul(100) / total, Size(total)),
+            0 => ByteSize(done).to_string(),
+            _ => format!(
+                "{} % of {}",
+                done.saturating_mul(100) / total,
+                ByteSize(total)
+            ),
         };
-        line += &format!(", {}/s", Size(rate));
+        line += &format!(", {}/s", ByteSize(rate));
         if let Some(left) = total
             .saturating_sub(done)
             .checked_div(rate)
@@ -241,7 +245,7 @@ mod tests {
     #[test]
     fn a_log_has_a_line_now_and_then() {
         let start = Instant::now();
-        let mut lines = Lines::new(start);
+        let mut lines = ProgressLines::new(start);
         let mut at = |seconds: u64, done, total, share| {
             lines.due(start + Duration::from_secs(seconds), done, total, share)
         };
@@ -266,7 +270,7 @@ mod tests {
     #[test]
     fn peers_have_a_share_of_what_came_from_elsewhere() {
         let share = |from_peers, from_source| {
-            Received {
+            SourceBytes {
                 from_peers,
                 from_source,
             }

@@ -8,8 +8,8 @@ use darter_common::headers::FILE_PROGRESS;
 use http::{HeaderMap, Method, StatusCode, Uri};
 use tokio::time::{sleep, timeout};
 
-use super::progress::{Meter, Received};
-use crate::client::Client;
+use super::progress::{Meter, SourceBytes};
+use crate::client::RegistryClient;
 
 /// The required path prefix. The header could come from a source whose response the agent passed
 /// through.
@@ -22,12 +22,12 @@ const EVERY: Duration = Duration::from_secs(1);
 const ANSWER_MAX: Duration = Duration::from_millis(500);
 
 /// The agent's progress URL for one file.
-pub(super) struct Shares {
-    client: Client,
+pub(super) struct SourcePoller {
+    client: RegistryClient,
     path: String,
 }
 
-impl Shares {
+impl SourcePoller {
     /// Reads the URL from a response of the agent at `agent`. Returns `None` if it is missing or
     /// points to another machine.
     pub(super) fn of(agent: &str, answer: &HeaderMap) -> Option<Self> {
@@ -38,7 +38,7 @@ impl Shares {
             .is_ok_and(|agent| agent.ip() == address.ip());
         let known = url.path().starts_with(PATH) && (address.ip().is_loopback() || same);
         known.then(|| Self {
-            client: Client::direct(address, None),
+            client: RegistryClient::direct(address, None),
             path: url.path().to_owned(),
         })
     }
@@ -65,7 +65,7 @@ impl Shares {
             .ok()
             .and_then(Result::ok)
             .filter(|answer| answer.status() == StatusCode::OK);
-        let received: Option<Received> =
+        let received: Option<SourceBytes> =
             answer.and_then(|answer| serde_json::from_slice(answer.body()).ok());
         if received.is_some() {
             meter.receive(received);
@@ -84,7 +84,7 @@ mod tests {
             let answer = [(FILE_PROGRESS, url.parse().unwrap())]
                 .into_iter()
                 .collect();
-            Shares::of(agent, &answer).is_some()
+            SourcePoller::of(agent, &answer).is_some()
         };
         assert!(known(
             "127.0.0.1:65001",
@@ -106,6 +106,6 @@ mod tests {
         ] {
             assert!(!known("10.0.0.1:65001", url), "{url}");
         }
-        assert!(Shares::of("127.0.0.1:65001", &HeaderMap::new()).is_none());
+        assert!(SourcePoller::of("127.0.0.1:65001", &HeaderMap::new()).is_none());
     }
 }

@@ -7,47 +7,47 @@ mod ways;
 use std::sync::{Arc, Mutex};
 
 use clap::Parser as _;
-use darter_testing::{Origin, Reply, Seen, reply};
+use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, reply};
 
 use super::output::OutputError;
 use super::*;
 
 /// The outcome of a call.
-struct Ran {
-    got: Result<Got, Failure>,
+struct CallResult {
+    got: Result<FetchedFile, TransferError>,
     events: Vec<String>,
     meter: Meter,
 }
 
 /// A program with the shared options.
 #[derive(clap::Parser)]
-struct Program {
+struct OptionsProgram {
     #[command(flatten)]
-    options: Options,
+    options: GetOptions,
 }
 
-fn options(line: &str) -> Options {
+fn options(line: &str) -> GetOptions {
     // These tests must not contact a real local agent.
     let line = if line.contains("--agent") {
         line.to_owned()
     } else {
         format!("--agent none {line}")
     };
-    Program::try_parse_from(["get"].into_iter().chain(line.split_whitespace()))
+    OptionsProgram::try_parse_from(["get"].into_iter().chain(line.split_whitespace()))
         .unwrap()
         .options
 }
 
 /// Downloads `url` to `path`.
-async fn fetch(url: &str, path: &Path, line: &str) -> Ran {
+async fn fetch(url: &str, path: &Path, line: &str) -> CallResult {
     let (options, meter, events) = (options(line), Meter::default(), Mutex::new(Vec::new()));
-    let source: Source = url.parse().unwrap();
-    let tell = |event: &Event<'_>| events.lock().unwrap().push(format!("{event:?}"));
-    let mut call = Call::new(&source, &options, "").unwrap();
+    let source: SourceUrl = url.parse().unwrap();
+    let tell = |event: &TransferEvent<'_>| events.lock().unwrap().push(format!("{event:?}"));
+    let mut call = GetContext::new(&source, &options, "").unwrap();
     let got = call
-        .fetch(&source.url, &Target::new(path).unwrap(), &meter, &tell)
+        .fetch(&source.url, &OutputPath::new(path).unwrap(), &meter, &tell)
         .await;
-    Ran {
+    CallResult {
         got,
         events: events.into_inner().unwrap(),
         meter,
@@ -55,7 +55,7 @@ async fn fetch(url: &str, path: &Path, line: &str) -> Ran {
 }
 
 /// Returns the start of a request's range.
-fn from(seen: &Seen) -> Option<usize> {
+fn from(seen: &SeenRequest) -> Option<usize> {
     seen.header("range")?
         .strip_prefix("bytes=")?
         .strip_suffix('-')?
@@ -64,7 +64,7 @@ fn from(seen: &Seen) -> Option<usize> {
 }
 
 /// Returns the response of a source with this version of a file.
-fn answer(file: &[u8], tag: &str, seen: &Seen) -> Vec<u8> {
+fn answer(file: &[u8], tag: &str, seen: &SeenRequest) -> Vec<u8> {
     match from(seen).filter(|from| *from < file.len() && seen.header("if-range") == Some(tag)) {
         Some(from) => {
             let range = format!("bytes {from}-{}/{}", file.len() - 1, file.len());
@@ -79,8 +79,8 @@ fn answer(file: &[u8], tag: &str, seen: &Seen) -> Vec<u8> {
 }
 
 /// A source of one file.
-async fn source(file: Arc<[u8]>) -> Origin {
-    Origin::start(move |seen| Reply::Say(answer(&file, "\"1\"", seen))).await
+async fn source(file: Arc<[u8]>) -> ScriptedServer {
+    ScriptedServer::start(move |seen| ScriptedReply::Say(answer(&file, "\"1\"", seen))).await
 }
 
 fn file(bytes: usize) -> Arc<[u8]> {
@@ -107,9 +107,9 @@ async fn files_of_any_size_come_with_the_callers_headers() {
     for bytes in [0, 1, (4 << 20) + 1] {
         let file = file(bytes);
         let body = file.clone();
-        let origin = Origin::start(move |seen| {
+        let origin = ScriptedServer::start(move |seen| {
             let let_in = seen.header("x-key") == Some("k");
-            Reply::Say(if let_in {
+            ScriptedReply::Say(if let_in {
                 answer(&body, "\"1\"", seen)
             } else {
                 reply(403, &[], b"")
@@ -119,8 +119,8 @@ async fn files_of_any_size_come_with_the_callers_headers() {
         let refused = fetch(&origin.url("/f"), &path, "").await;
         assert!(matches!(
             refused.got,
-            Err(Failure::Source {
-                straight: Straight::NoAgent,
+            Err(TransferError::Source {
+                straight: BypassReason::NoAgent,
                 ..
             })
         ));
@@ -136,12 +136,12 @@ async fn a_source_that_breaks_off_is_asked_for_the_rest() {
     let path = folder.path().join("f");
     let file = file(1 << 20);
     let body = file.clone();
-    let origin = Origin::start(move |seen| {
+    let origin = ScriptedServer::start(move |seen| {
         let whole = answer(&body, "\"1\"", seen);
         if from(seen).is_none() {
-            Reply::Close(whole[..whole.len() / 2].to_vec())
+            ScriptedReply::Close(whole[..whole.len() / 2].to_vec())
         } else {
-            Reply::Say(whole)
+            ScriptedReply::Say(whole)
         }
     })
     .await;
@@ -164,9 +164,9 @@ async fn interrupted(
     path: &Path,
 ) -> Vec<Option<usize>> {
     let body = second.clone();
-    let origin = Origin::start(move |seen| match seen.path.as_str() {
-        "/f?try=1" => Reply::Hang(first.clone()),
-        _ => Reply::Say(answer(&body, tag, seen)),
+    let origin = ScriptedServer::start(move |seen| match seen.path.as_str() {
+        "/f?try=1" => ScriptedReply::Hang(first.clone()),
+        _ => ScriptedReply::Say(answer(&body, tag, seen)),
     })
     .await;
     let (first, second_url) = (origin.url("/f?try=1"), origin.url("/f?try=2"));
@@ -229,7 +229,7 @@ async fn a_wrong_digest_is_a_failure_and_leaves_no_file() {
     ] {
         let ran = fetch(&origin.url("/f"), &path, &wrong).await;
         assert!(
-            matches!(ran.got, Err(Failure::Output(OutputError::Wrong(_)))),
+            matches!(ran.got, Err(TransferError::Output(OutputError::Wrong(_)))),
             "{wrong}"
         );
         assert_eq!(
@@ -245,7 +245,10 @@ async fn credentials_stay_with_the_host_that_they_are_for() {
     let folder = tempfile::tempdir().unwrap();
     let storage = source(file(1000)).await;
     let there = storage.url("/stored?sig=1");
-    let origin = Origin::start(move |_| Reply::Say(reply(302, &[("location", &there)], b""))).await;
+    let origin = ScriptedServer::start(move |_| {
+        ScriptedReply::Say(reply(302, &[("location", &there)], b""))
+    })
+    .await;
     let netrc = folder.path().join("netrc");
     std::fs::write(
         &netrc,
@@ -281,12 +284,13 @@ async fn credentials_stay_with_the_host_that_they_are_for() {
 async fn a_private_ca_or_none_at_all_is_the_callers_choice() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("f");
-    let authority = crate::demo::authority::Authority::new("CA", &["localhost"]).unwrap();
+    let authority =
+        crate::demo::authority::CertificateAuthority::new("CA", &["localhost"]).unwrap();
     let ca = folder.path().join("ca.crt");
     std::fs::write(&ca, authority.certificate_pem()).unwrap();
     let tls = authority.server("localhost").unwrap().into();
-    let origin = Origin::start_at("127.0.0.1:0", Some(tls), |seen| {
-        Reply::Say(answer(b"abc", "\"1\"", seen))
+    let origin = ScriptedServer::start_at("127.0.0.1:0", Some(tls), |seen| {
+        ScriptedReply::Say(answer(b"abc", "\"1\"", seen))
     })
     .await;
     let agent = source(file(3)).await;
@@ -303,7 +307,11 @@ async fn a_private_ca_or_none_at_all_is_the_callers_choice() {
             &format!("{line} --agent {}", agent.address),
         )
         .await;
-        assert_eq!(ran.got.unwrap().straight, Some(Straight::Asked), "{line}");
+        assert_eq!(
+            ran.got.unwrap().straight,
+            Some(BypassReason::Asked),
+            "{line}"
+        );
         std::fs::remove_file(&path).unwrap();
     }
     assert_eq!(agent.connections(), 0);
@@ -312,7 +320,7 @@ async fn a_private_ca_or_none_at_all_is_the_callers_choice() {
 #[tokio::test]
 async fn an_index_is_fetched_with_all_below_it_and_once() {
     let folder = tempfile::tempdir().unwrap();
-    let origin = Origin::start(|seen| {
+    let origin = ScriptedServer::start(|seen| {
         let html = [("content-type", "text/html; charset=utf-8")];
         let file = [
             ("last-modified", "Mon, 21 Dec 2020 12:00:00 GMT"),
@@ -333,7 +341,7 @@ async fn an_index_is_fetched_with_all_below_it_and_once() {
             _ => reply(404, &[], b""),
         };
         // A HEAD has the length and no body.
-        Reply::Say(if seen.method == "HEAD" {
+        ScriptedReply::Say(if seen.method == "HEAD" {
             said[..said.len() - 3].to_vec()
         } else {
             said
@@ -349,9 +357,10 @@ async fn an_index_is_fetched_with_all_below_it_and_once() {
             .count()
     };
     for round in 1..=2 {
-        let (source, options): (Source, _) = (origin.url("/pool").parse().unwrap(), options(&line));
-        let call = Call::new(&source, &options, "").unwrap();
-        let code = index::run(call, &source.url, Style::Silent).await;
+        let (source, options): (SourceUrl, _) =
+            (origin.url("/pool").parse().unwrap(), options(&line));
+        let call = GetContext::new(&source, &options, "").unwrap();
+        let code = index::run(call, &source.url, DisplayMode::Silent).await;
         assert_eq!(format!("{code:?}"), format!("{:?}", ExitCode::SUCCESS));
         assert_eq!(
             std::fs::read(folder.path().join("out/a b")).unwrap(),
@@ -374,10 +383,10 @@ async fn an_index_is_fetched_with_all_below_it_and_once() {
 #[tokio::test]
 async fn a_folder_is_left_at_the_first_password_that_is_wrong() {
     let folder = tempfile::tempdir().unwrap();
-    let origin = Origin::start(|seen| {
+    let origin = ScriptedServer::start(|seen| {
         let html = [("content-type", "text/html")];
         let links = br#"<a href="a">a</a><a href="b">b</a><a href="c">c</a>"#;
-        Reply::Say(if seen.path == "/pool/" {
+        ScriptedReply::Say(if seen.path == "/pool/" {
             reply(200, &html, links)
         } else {
             reply(401, &[], b"")
@@ -387,12 +396,13 @@ async fn a_folder_is_left_at_the_first_password_that_is_wrong() {
     // Without credentials there is no lockout risk, and other files may be public.
     for (line, refused) in [("-H Authorization:Basic", 1), ("", 6)] {
         let line = format!("-o {} {line}", folder.path().join("out").display());
-        let (source, options): (Source, _) = (origin.url("/pool").parse().unwrap(), options(&line));
+        let (source, options): (SourceUrl, _) =
+            (origin.url("/pool").parse().unwrap(), options(&line));
         let before = origin.seen().len();
         let code = index::run(
-            Call::new(&source, &options, "").unwrap(),
+            GetContext::new(&source, &options, "").unwrap(),
             &source.url,
-            Style::Silent,
+            DisplayMode::Silent,
         )
         .await;
         assert_eq!(format!("{code:?}"), format!("{:?}", ExitCode::FAILURE));

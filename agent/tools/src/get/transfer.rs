@@ -9,13 +9,13 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::ask::{Trouble, Way};
-use super::check::Expected;
-use super::limit::Limits;
-use super::options::Options;
-use super::output::{OutputError, Sink, Target};
+use super::ask::{AttemptError, FetchRoute};
+use super::check::ExpectedChecksum;
+use super::limit::GetLimits;
+use super::options::GetOptions;
+use super::output::{FileSink, OutputError, OutputPath};
 use super::progress::Meter;
-use super::share::Shares;
+use super::share::SourcePoller;
 
 /// The most consecutive retries without progress. A busy or restarting source gets half a minute.
 const TRIES_MAX: u32 = 5;
@@ -28,7 +28,7 @@ const SLOW_AFTER: Duration = Duration::from_secs(5);
 
 /// The reason that a file did not come through the agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Straight {
+pub(super) enum BypassReason {
     /// The user chose to bypass the agent.
     Asked,
     /// The user passed `--agent none`.
@@ -45,11 +45,11 @@ pub(super) enum Straight {
 
 /// An event to report during a transfer.
 #[derive(Debug)]
-pub(super) enum Event<'a> {
+pub(super) enum TransferEvent<'a> {
     /// The file comes through the agent at this address.
     Agent(&'a str),
     /// The transfer gave up on the agent.
-    Left(Straight, &'a Trouble),
+    Left(BypassReason, &'a AttemptError),
     /// The transfer is using the source.
     Source,
     /// The partial file has a different or unknown version, so the download starts over.
@@ -57,31 +57,31 @@ pub(super) enum Event<'a> {
     /// The download resumes after this many bytes.
     GoneOn(u64),
     /// The source failed and is being retried.
-    Again(&'a Trouble),
+    Again(&'a AttemptError),
 }
 
 /// A completed download.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Got {
+pub(super) struct FetchedFile {
     pub(super) bytes: u64,
     /// The reason for using the source, or `None` if the agent served everything.
-    pub(super) straight: Option<Straight>,
+    pub(super) straight: Option<BypassReason>,
 }
 
 /// The reason that a download failed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Failure {
+pub(super) enum TransferError {
     #[error(transparent)]
     Output(#[from] OutputError),
     /// The source failed.
     #[error("{trouble}")]
     Source {
-        straight: Straight,
-        trouble: Trouble,
+        straight: BypassReason,
+        trouble: AttemptError,
     },
     /// The agent failed, and falling back to the source is not allowed.
     #[error("{why}, and --notbs forbids falling back to the source")]
-    Forbidden { straight: Straight, why: String },
+    Forbidden { straight: BypassReason, why: String },
 }
 
 /// The inputs of a transfer.
@@ -90,97 +90,97 @@ pub(super) struct Transfer<'a> {
     pub(super) headers: HeaderMap,
     /// Identifies the partial download for resuming.
     pub(super) identity: String,
-    pub(super) target: &'a Target,
-    pub(super) options: &'a Options,
+    pub(super) target: &'a OutputPath,
+    pub(super) options: &'a GetOptions,
     /// The expected hashes.
-    pub(super) expected: &'a [Expected],
+    pub(super) expected: &'a [ExpectedChecksum],
     /// The agent's address, or why there is none.
-    pub(super) agent: Result<&'a str, Straight>,
+    pub(super) agent: Result<&'a str, BypassReason>,
     pub(super) upstream: &'a Upstream,
-    pub(super) limits: &'a mut Limits,
+    pub(super) limits: &'a mut GetLimits,
     pub(super) meter: &'a Meter,
-    pub(super) tell: &'a (dyn Fn(&Event<'_>) + Sync),
+    pub(super) tell: &'a (dyn Fn(&TransferEvent<'_>) + Sync),
 }
 
 impl Transfer<'_> {
     /// Downloads the file.
-    pub(super) async fn run(mut self) -> Result<Got, Failure> {
+    pub(super) async fn run(mut self) -> Result<FetchedFile, TransferError> {
         let expected = self.expected;
-        let mut sink = Sink::open(self.target, &self.identity, expected)?;
+        let mut sink = FileSink::open(self.target, &self.identity, expected)?;
         let (straight, why) = match self.agent {
             Err(straight) => (straight, "the agent is not used".to_owned()),
             Ok(address) => match self.through_agent(address, &mut sink).await {
                 Ok(()) => match sink.publish().await {
                     Ok(bytes) => {
-                        return Ok(Got {
+                        return Ok(FetchedFile {
                             bytes,
                             straight: None,
                         });
                     }
                     Err(OutputError::Wrong(wrong)) if !self.options.notbs => {
                         // The agent's copy may be stale, or the expected hash may be wrong.
-                        let trouble = Trouble::Output(wrong.into());
-                        (self.tell)(&Event::Left(Straight::Wrong, &trouble));
-                        sink = Sink::open(self.target, &self.identity, expected)?;
-                        (Straight::Wrong, String::new())
+                        let trouble = AttemptError::Output(wrong.into());
+                        (self.tell)(&TransferEvent::Left(BypassReason::Wrong, &trouble));
+                        sink = FileSink::open(self.target, &self.identity, expected)?;
+                        (BypassReason::Wrong, String::new())
                     }
                     Err(error) => return Err(error.into()),
                 },
-                Err((_, Trouble::Output(error))) => return Err(error.into()),
+                Err((_, AttemptError::Output(error))) => return Err(error.into()),
                 Err((
                     straight,
-                    trouble @ Trouble::Status {
+                    trouble @ AttemptError::Status {
                         by_source: true, ..
                     },
                 )) if !self.options.notbs && !is_signed(&self.headers) => {
-                    return Err(Failure::Source { straight, trouble });
+                    return Err(TransferError::Source { straight, trouble });
                 }
                 Err((straight, trouble)) => {
-                    (self.tell)(&Event::Left(straight, &trouble));
+                    (self.tell)(&TransferEvent::Left(straight, &trouble));
                     (straight, trouble.to_string())
                 }
             },
         };
         if self.options.notbs {
-            return Err(Failure::Forbidden { straight, why });
+            return Err(TransferError::Forbidden { straight, why });
         }
-        (self.tell)(&Event::Source);
+        (self.tell)(&TransferEvent::Source);
         match self.past_agent(&mut sink).await {
-            Ok(()) => Ok(Got {
+            Ok(()) => Ok(FetchedFile {
                 bytes: sink.publish().await?,
                 straight: Some(straight),
             }),
-            Err(Trouble::Output(error)) => Err(error.into()),
-            Err(trouble) => Err(Failure::Source { straight, trouble }),
+            Err(AttemptError::Output(error)) => Err(error.into()),
+            Err(trouble) => Err(TransferError::Source { straight, trouble }),
         }
     }
 
     async fn through_agent(
         &mut self,
         address: &str,
-        sink: &mut Sink,
-    ) -> Result<(), (Straight, Trouble)> {
-        let way = Way::Agent(address);
+        sink: &mut FileSink,
+    ) -> Result<(), (BypassReason, AttemptError)> {
+        let way = FetchRoute::Agent(address);
         let mut answer = self.begin(way, sink).await;
-        if let Err(Trouble::Changed) = answer {
+        if let Err(AttemptError::Changed) = answer {
             answer = self.begin(way, sink).await;
         }
         let answer = answer.map_err(|trouble| match trouble {
-            Trouble::Status { .. } => (Straight::Refused, trouble),
-            trouble => (Straight::Unreached, trouble),
+            AttemptError::Status { .. } => (BypassReason::Refused, trouble),
+            trouble => (BypassReason::Unreached, trouble),
         })?;
-        (self.tell)(&Event::Agent(address));
-        let (shares, meter) = (Shares::of(address, answer.headers()), self.meter);
+        (self.tell)(&TransferEvent::Agent(address));
+        let (shares, meter) = (SourcePoller::of(address, answer.headers()), self.meter);
         let read = tokio::select! {
             read = self.read(way, answer, sink) => read,
-            never = Shares::watch(shares.as_ref(), meter) => match never {},
+            never = SourcePoller::watch(shares.as_ref(), meter) => match never {},
         };
-        Shares::look(shares.as_ref(), meter).await;
-        read.map_err(|trouble| (Straight::Broken, trouble))
+        SourcePoller::look(shares.as_ref(), meter).await;
+        read.map_err(|trouble| (BypassReason::Broken, trouble))
     }
 
-    async fn past_agent(&mut self, sink: &mut Sink) -> Result<(), Trouble> {
-        let way = Way::Source(self.upstream);
+    async fn past_agent(&mut self, sink: &mut FileSink) -> Result<(), AttemptError> {
+        let way = FetchRoute::Source(self.upstream);
         let (mut tries, mut furthest, mut answered) = (0, sink.position(), false);
         loop {
             let trouble = match self.begin(way, sink).await {
@@ -199,16 +199,16 @@ impl Transfer<'_> {
             tries += 1;
             // Do not retry a source that has never responded.
             let hopeless = match &trouble {
-                Trouble::Output(_) => true,
-                Trouble::Changed => false,
-                Trouble::Status { status, .. } => !is_passing(*status) || !answered,
+                AttemptError::Output(_) => true,
+                AttemptError::Changed => false,
+                AttemptError::Status { status, .. } => !is_passing(*status) || !answered,
                 _ => !answered,
             };
             if hopeless || tries > TRIES_MAX {
                 return Err(trouble);
             }
-            if !matches!(trouble, Trouble::Changed) {
-                (self.tell)(&Event::Again(&trouble));
+            if !matches!(trouble, AttemptError::Changed) {
+                (self.tell)(&TransferEvent::Again(&trouble));
                 sleep(RETRY_PAUSE * 2_u32.pow(tries - 1)).await;
             }
         }
@@ -217,9 +217,9 @@ impl Transfer<'_> {
     /// Requests the missing bytes and prepares the file for the response.
     async fn begin(
         &mut self,
-        way: Way<'_>,
-        sink: &mut Sink,
-    ) -> Result<Response<Incoming>, Trouble> {
+        way: FetchRoute<'_>,
+        sink: &mut FileSink,
+    ) -> Result<Response<Incoming>, AttemptError> {
         let held = sink
             .held()
             .map(|(position, version)| (position, version.clone()));
@@ -240,15 +240,15 @@ impl Transfer<'_> {
             {
                 sink.go_on(position).await?;
                 self.meter.place(position, sink.length().unwrap_or(0), true);
-                (self.tell)(&Event::GoneOn(position));
+                (self.tell)(&TransferEvent::GoneOn(position));
             }
             (StatusCode::PARTIAL_CONTENT | StatusCode::RANGE_NOT_SATISFIABLE, Some(_)) => {
                 sink.forget();
-                return Err(Trouble::Changed);
+                return Err(AttemptError::Changed);
             }
             (StatusCode::OK | StatusCode::NON_AUTHORITATIVE_INFORMATION, _) => {
                 if sink.position() > 0 {
-                    (self.tell)(&Event::Anew);
+                    (self.tell)(&TransferEvent::Anew);
                 }
                 let length = content_length(said).ok().flatten();
                 let version = FileVersion::of(said);
@@ -264,20 +264,20 @@ impl Transfer<'_> {
     /// Streams the response body to the file.
     async fn read(
         &mut self,
-        way: Way<'_>,
+        way: FetchRoute<'_>,
         mut answer: Response<Incoming>,
-        sink: &mut Sink,
-    ) -> Result<(), Trouble> {
+        sink: &mut FileSink,
+    ) -> Result<(), AttemptError> {
         let who = || way.who(self.url);
         let (mut bytes, mut waited) = (0, Duration::ZERO);
         loop {
             let asked = Instant::now();
             let frame = timeout(way.pause_max(), answer.body_mut().frame()).await;
             let frame = match frame {
-                Err(_) => return Err(Trouble::paused(&who(), way.pause_max())),
+                Err(_) => return Err(AttemptError::paused(&who(), way.pause_max())),
                 Ok(None) => return Ok(()),
                 Ok(Some(Err(_))) => {
-                    return Err(Trouble::Broken(format!(
+                    return Err(AttemptError::Broken(format!(
                         "the response from {} broke off",
                         who()
                     )));
@@ -293,8 +293,8 @@ impl Transfer<'_> {
             self.limits.pass(length).await;
             if waited >= SLOW_AFTER {
                 let wanted = self.options.minrate.unwrap_or(0) as f64 * waited.as_secs_f64();
-                if matches!(way, Way::Agent(_)) && (bytes as f64) < wanted {
-                    return Err(Trouble::Broken(format!(
+                if matches!(way, FetchRoute::Agent(_)) && (bytes as f64) < wanted {
+                    return Err(AttemptError::Broken(format!(
                         "{} was slower than --minrate",
                         who()
                     )));
@@ -306,7 +306,7 @@ impl Transfer<'_> {
 }
 
 /// Returns whether a partial response continues the held bytes.
-fn continues(said: &HeaderMap, position: u64, version: &FileVersion, sink: &Sink) -> bool {
+fn continues(said: &HeaderMap, position: u64, version: &FileVersion, sink: &FileSink) -> bool {
     let Some((range, total)) = content_range(said) else {
         return false;
     };

@@ -10,7 +10,7 @@ use darter_common::metrics::Metrics;
 use darter_config as config;
 use darter_upstream::dial::proxies::Proxies;
 use darter_upstream::dial::tls::RegistryTls;
-use darter_upstream::{Settings, Upstream};
+use darter_upstream::{Upstream, UpstreamSettings};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
@@ -18,16 +18,16 @@ use rustls::{DigitallySignedStruct, Error, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use url::Url;
 
-use super::options::{Agent, Options};
+use super::options::{AgentChoice, GetOptions};
 
 /// The default port of an agent's proxy.
 const AGENT_PORT: u16 = 65001;
 
 /// Accepts any certificate. The server only proves that it has the matching key.
 #[derive(Debug)]
-struct Anybody(WebPkiSupportedAlgorithms);
+struct InsecureVerifier(WebPkiSupportedAlgorithms);
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for InsecureVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -63,9 +63,9 @@ impl ServerCertVerifier for Anybody {
 }
 
 /// Builds the client for direct requests to the source.
-pub(super) fn upstream(options: &Options, url: &Url) -> anyhow::Result<Upstream> {
+pub(super) fn upstream(options: &GetOptions, url: &Url) -> anyhow::Result<Upstream> {
     let tls = if options.insecure {
-        RegistryTls::verified_by(Arc::new(Anybody(
+        RegistryTls::verified_by(Arc::new(InsecureVerifier(
             default_provider().signature_verification_algorithms,
         )))?
     } else {
@@ -78,10 +78,10 @@ pub(super) fn upstream(options: &Options, url: &Url) -> anyhow::Result<Upstream>
     };
     // Direct requests must bypass the agent, even if the environment names it as the proxy.
     let agent = match &options.agent {
-        Agent::At(address) => address
+        AgentChoice::At(address) => address
             .rsplit_once(':')
             .and_then(|(_, port)| port.parse().ok()),
-        Agent::None => None,
+        AgentChoice::None => None,
     };
     let listeners = vec![(Ipv6Addr::UNSPECIFIED, agent.unwrap_or(AGENT_PORT)).into()];
     let proxies = Proxies::from_environment(&listeners);
@@ -90,10 +90,10 @@ pub(super) fn upstream(options: &Options, url: &Url) -> anyhow::Result<Upstream>
         .and_then(|host| host.parse().ok())
         .into_iter()
         .collect();
-    let settings = Settings {
+    let settings = UpstreamSettings {
         listeners,
         local_hosts,
-        ..Settings::default()
+        ..UpstreamSettings::default()
     };
     Ok(Upstream::with_tls(
         proxies,

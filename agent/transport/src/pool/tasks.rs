@@ -9,11 +9,11 @@ use tokio::sync::mpsc;
 use tokio::time::{Duration, timeout};
 
 use crate::error::NetError;
-use crate::frame::Stream;
-use crate::link::Link;
+use crate::frame::PeerStream;
+use crate::link::QuicLink;
 use crate::quic::{self, Timing};
-use crate::tls::Tls;
-use crate::{Incoming, Peer, canonical, error};
+use crate::tls::TlsConfigs;
+use crate::{IncomingStream, Peer, canonical, error};
 
 /// The server name that QUIC requires. It is neither sent nor checked, because a peer is identified
 /// by its key.
@@ -22,7 +22,7 @@ const SERVER_NAME: &str = "darter";
 /// Dials `peer` and verifies its identity.
 pub(super) async fn dial(
     endpoint: Endpoint,
-    tls: Arc<Tls>,
+    tls: Arc<TlsConfigs>,
     peer: Peer,
     timing: Timing,
 ) -> Result<Connection, NetError> {
@@ -56,17 +56,20 @@ pub(super) async fn shake(
 
 /// Forwards the streams that the peer opens until the connection ends, and returns the reason.
 /// While the queue is full, one stream waits here and the rest wait in the connection.
-pub(super) async fn serve(link: Arc<Link>, streams: mpsc::Sender<Incoming>) -> ConnectionError {
+pub(super) async fn serve(
+    link: Arc<QuicLink>,
+    streams: mpsc::Sender<IncomingStream>,
+) -> ConnectionError {
     loop {
         let (send, receive) = match link.connection.accept_bi().await {
             Ok(halves) => halves,
             Err(error) => return error,
         };
         let remote = canonical(link.connection.remote_address());
-        let incoming = Incoming {
+        let incoming = IncomingStream {
             peer: link.peer,
             remote,
-            stream: Stream::quic(send, receive, link.hold()),
+            stream: PeerStream::quic(send, receive, link.hold()),
         };
         tokio::select! {
             error = link.connection.closed() => return error,

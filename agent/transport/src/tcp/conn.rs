@@ -21,7 +21,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Duration, Instant};
 use tokio_rustls::TlsStream;
 
-use super::wire::Wire;
+use super::wire::BufferedTcp;
 use super::{ALIVE_EVERY, WRITE_BYTES};
 use crate::error::NetError;
 
@@ -42,7 +42,7 @@ const _: () = assert!(CHUNK_BYTES_MAX < 1 << KIND_SHIFT);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
-pub(super) enum Kind {
+pub(super) enum ChunkKind {
     /// Stream data follows.
     Data = 0,
     /// The direction ends.
@@ -57,7 +57,7 @@ pub(super) enum Kind {
     Full = 5,
 }
 
-impl Kind {
+impl ChunkKind {
     fn of(head: u32) -> Option<Self> {
         let all = [
             Self::Data,
@@ -80,7 +80,7 @@ impl Kind {
 /// A connection to an authenticated peer.
 #[derive(Debug)]
 pub(super) struct Conn {
-    tls: TlsStream<Wire>,
+    tls: TlsStream<BufferedTcp>,
     /// Counts the reads from the peer, across all its connections.
     heard: Arc<AtomicU64>,
     head: [u8; HEAD_BYTES],
@@ -107,7 +107,7 @@ pub(super) struct Conn {
 }
 
 impl Conn {
-    pub(super) fn new(mut tls: TlsStream<Wire>, heard: Arc<AtomicU64>) -> Self {
+    pub(super) fn new(mut tls: TlsStream<BufferedTcp>, heard: Arc<AtomicU64>) -> Self {
         match &mut tls {
             TlsStream::Client(stream) => stream.get_mut().1.set_buffer_limit(Some(WRITE_BYTES)),
             TlsStream::Server(stream) => stream.get_mut().1.set_buffer_limit(Some(WRITE_BYTES)),
@@ -172,7 +172,7 @@ impl Conn {
             .map(Bytes::len)
             .sum::<usize>()
             .min(CHUNK_BYTES_MAX);
-        self.out.push_back(Kind::Data.head(bytes));
+        self.out.push_back(ChunkKind::Data.head(bytes));
         let mut room = bytes;
         for part in parts.iter_mut() {
             let taken = part.split_to(part.len().min(room));
@@ -189,7 +189,7 @@ impl Conn {
 
     fn queue_end(&mut self) {
         self.ended = true;
-        self.out.push_back(Kind::End.head(0));
+        self.out.push_back(ChunkKind::End.head(0));
     }
 
     /// Ends the sending direction. A stream cannot end cleanly in the middle of a chunk, so the
@@ -206,7 +206,7 @@ impl Conn {
 
     /// Queues a control chunk and sends it if that does not block. Otherwise it precedes the next
     /// write.
-    pub(super) fn say(&mut self, kind: Kind) {
+    pub(super) fn say(&mut self, kind: ChunkKind) {
         self.out.push_back(kind.head(0));
         self.send_queued();
     }
@@ -214,7 +214,7 @@ impl Conn {
     /// Asks the peer to stop sending, unless it has already ended its direction.
     pub(super) fn say_unwanted(&mut self) {
         if !self.ended_by_peer {
-            self.say(Kind::Stop);
+            self.say(ChunkKind::Stop);
         }
     }
 
@@ -299,7 +299,7 @@ impl Conn {
         self.unread -= read;
         if self.wrote.elapsed() >= ALIVE_EVERY && self.out.is_empty() {
             self.wrote = Instant::now();
-            self.say(Kind::Alive);
+            self.say(ChunkKind::Alive);
         }
         Poll::Ready(Ok(true))
     }
@@ -326,7 +326,7 @@ impl Conn {
     }
 
     /// Reads the header of the next chunk.
-    pub(super) fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<Kind, NetError>> {
+    pub(super) fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<ChunkKind, NetError>> {
         self.sound()?;
         while self.head_read < HEAD_BYTES {
             let mut head = ReadBuf::new(&mut self.head[self.head_read..]);
@@ -340,25 +340,29 @@ impl Conn {
         self.head_read = 0;
         let head = u32::from_le_bytes(self.head);
         let bytes = (head & ((1 << KIND_SHIFT) - 1)) as usize;
-        let kind = Kind::of(head);
+        let kind = ChunkKind::of(head);
         match kind {
-            Some(Kind::Data) if bytes > 0 && bytes <= CHUNK_BYTES_MAX && !self.ended_by_peer => {
+            Some(ChunkKind::Data)
+                if bytes > 0 && bytes <= CHUNK_BYTES_MAX && !self.ended_by_peer =>
+            {
                 self.unread = bytes
             }
-            Some(Kind::End) if !self.ended_by_peer => {
+            Some(ChunkKind::End) if !self.ended_by_peer => {
                 self.ended_by_peer = true;
-                self.out.push_back(Kind::Ack.head(0));
+                self.out.push_back(ChunkKind::Ack.head(0));
                 // Otherwise the `ACK` goes out with the next write, at the latest with this
                 // direction's end.
                 if self.ended {
                     self.send_queued();
                 }
             }
-            Some(Kind::Ack) if self.ended => self.acknowledged = true,
-            Some(Kind::Stop) => self.stopped_by_peer = true,
-            Some(Kind::Alive) => {}
-            Some(Kind::Full) => self.cut(NetError::Full),
-            Some(Kind::Data | Kind::End | Kind::Ack) | None => self.cut(NetError::Protocol),
+            Some(ChunkKind::Ack) if self.ended => self.acknowledged = true,
+            Some(ChunkKind::Stop) => self.stopped_by_peer = true,
+            Some(ChunkKind::Alive) => {}
+            Some(ChunkKind::Full) => self.cut(NetError::Full),
+            Some(ChunkKind::Data | ChunkKind::End | ChunkKind::Ack) | None => {
+                self.cut(NetError::Protocol)
+            }
         }
         self.sound()?;
         Poll::Ready(kind.ok_or(NetError::Protocol))
@@ -403,7 +407,7 @@ impl Conn {
     /// Before its first bytes, the limit is `first`.
     pub(super) fn pulse(&mut self, keep_alive: Duration, idle: Duration, first: Duration) {
         if self.wrote.elapsed() >= keep_alive && self.out.is_empty() {
-            self.say(Kind::Alive);
+            self.say(ChunkKind::Alive);
         }
         self.send_queued();
         // This poll replaces the reader's waker, so the reader is woken afterwards.
@@ -516,19 +520,19 @@ mod tests {
     #[test]
     fn heads_are_read_as_they_are_written() {
         for kind in [
-            Kind::Data,
-            Kind::End,
-            Kind::Ack,
-            Kind::Alive,
-            Kind::Stop,
-            Kind::Full,
+            ChunkKind::Data,
+            ChunkKind::End,
+            ChunkKind::Ack,
+            ChunkKind::Alive,
+            ChunkKind::Stop,
+            ChunkKind::Full,
         ] {
             let head = kind.head(CHUNK_BYTES_MAX).get_u32_le();
             assert_eq!(
-                (Kind::of(head), head as usize & ((1 << KIND_SHIFT) - 1)),
+                (ChunkKind::of(head), head as usize & ((1 << KIND_SHIFT) - 1)),
                 (Some(kind), CHUNK_BYTES_MAX)
             );
         }
-        assert_eq!(Kind::of(u32::MAX), None);
+        assert_eq!(ChunkKind::of(u32::MAX), None);
     }
 }

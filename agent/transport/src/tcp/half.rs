@@ -17,13 +17,13 @@ use crate::error::NetError;
 
 /// A connection in use.
 #[derive(Debug)]
-struct Shared {
+struct SharedConn {
     /// `None` only while it is being dropped.
     conn: Mutex<Option<Conn>>,
     back: Option<oneshot::Sender<Conn>>,
 }
 
-impl Shared {
+impl SharedConn {
     fn with<T>(&self, act: impl FnOnce(&mut Conn) -> T) -> Option<T> {
         // Only the TLS library can panic under this lock, and it then fails again on the next use.
         lock(&self.conn).as_mut().map(act)
@@ -37,7 +37,7 @@ impl Shared {
     }
 }
 
-impl Drop for Shared {
+impl Drop for SharedConn {
     fn drop(&mut self) {
         let conn = self
             .conn
@@ -53,46 +53,46 @@ impl Drop for Shared {
 
 /// The sending direction. Dropping it ends the direction.
 #[derive(Debug)]
-pub(crate) struct SendHalf {
-    shared: Arc<Shared>,
+pub(crate) struct TcpSendHalf {
+    shared: Arc<SharedConn>,
     /// Whether a cancelled call may have left something unsent.
     unsent: bool,
 }
 
 /// The receiving direction.
 #[derive(Debug)]
-pub(crate) struct RecvHalf {
-    shared: Arc<Shared>,
+pub(crate) struct TcpRecvHalf {
+    shared: Arc<SharedConn>,
 }
 
 /// The owner's handle to a connection that is in use.
-pub(super) struct Lent {
-    shared: Weak<Shared>,
+pub(super) struct LentConn {
+    shared: Weak<SharedConn>,
     returned: oneshot::Receiver<Conn>,
 }
 
 /// Creates the halves of a stream on `conn`.
-pub(super) fn open_halves(conn: Conn) -> (SendHalf, RecvHalf, Lent) {
+pub(super) fn open_halves(conn: Conn) -> (TcpSendHalf, TcpRecvHalf, LentConn) {
     let (back, returned) = oneshot::channel();
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(SharedConn {
         conn: Mutex::new(Some(conn)),
         back: Some(back),
     });
-    let lent = Lent {
+    let lent = LentConn {
         shared: Arc::downgrade(&shared),
         returned,
     };
     (
-        SendHalf {
+        TcpSendHalf {
             shared: shared.clone(),
             unsent: false,
         },
-        RecvHalf { shared },
+        TcpRecvHalf { shared },
         lent,
     )
 }
 
-impl Lent {
+impl LentConn {
     /// Waits until both halves are dropped, and returns the connection. Cancel safe.
     pub(super) async fn returned(&mut self) -> Result<Conn, NetError> {
         (&mut self.returned).await.map_err(|_| NetError::Closed)
@@ -106,7 +106,7 @@ impl Lent {
     }
 }
 
-impl SendHalf {
+impl TcpSendHalf {
     /// Sends `parts`, then ends the direction if `last` is set. Bytes that remain in `parts` have
     /// not been accepted yet. With `listens`, which requires that no other task is reading, also
     /// processes the peer's keep-alives.
@@ -141,20 +141,20 @@ impl SendHalf {
     }
 }
 
-impl Drop for SendHalf {
+impl Drop for TcpSendHalf {
     fn drop(&mut self) {
         self.finish();
     }
 }
 
-impl RecvHalf {
+impl TcpRecvHalf {
     /// Reads at most `max` bytes into `into`. Returns `false` at the end of the stream.
     pub(crate) async fn read(&mut self, into: &mut BytesMut, max: usize) -> Result<bool, NetError> {
         poll_fn(|cx| self.shared.poll(|conn| conn.poll_read(cx, into, max))).await
     }
 }
 
-impl Drop for RecvHalf {
+impl Drop for TcpRecvHalf {
     fn drop(&mut self) {
         // If both halves are dropped, the connection's owner ends the stream.
         if Arc::strong_count(&self.shared) > 1 {

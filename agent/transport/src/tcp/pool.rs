@@ -19,22 +19,22 @@ use tokio_rustls::{TlsAcceptor, server};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use super::conn::{Conn, Kind, tls_error};
+use super::conn::{ChunkKind, Conn, tls_error};
 use super::half::open_halves;
 use super::tasks;
-use super::wire::Wire;
+use super::wire::BufferedTcp;
 use super::{
     CONNECTIONS_MAX, DIALS_MAX, HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS_MAX, LINKS_PER_PEER_MAX,
 };
-use crate::error::{Chain, NetError};
-use crate::frame::Stream;
-use crate::keyed::Keyed;
-use crate::link::Census;
+use crate::error::{ErrorChain, NetError};
+use crate::frame::PeerStream;
+use crate::keyed::KeyedTasks;
+use crate::link::LiveConnections;
 use crate::quic::Timing;
-use crate::refusals::Refusals;
-use crate::tls::Tls;
+use crate::refusals::RefusalLog;
+use crate::tls::TlsConfigs;
 use crate::way::PATIENCE;
-use crate::{Incoming, Peer, canonical};
+use crate::{IncomingStream, Peer, canonical};
 
 /// The backoff for a peer that was unreachable or whose stream stalled. A restarted peer has a new
 /// id, so this only delays noticing a change in the network, such as a firewall.
@@ -53,16 +53,16 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A request for a stream, or only for a connection if there is none.
 #[derive(Debug)]
-pub(crate) struct OpenRequest {
+pub(crate) struct TcpOpenRequest {
     pub(crate) peer: Peer,
-    pub(crate) reply: Option<Reply>,
+    pub(crate) reply: Option<TcpOpenReply>,
 }
 
-type Reply = oneshot::Sender<Result<Stream, Failure>>;
+type TcpOpenReply = oneshot::Sender<Result<PeerStream, TcpOpenError>>;
 
 /// The reason a stream cannot use TCP.
 #[derive(Debug, Clone)]
-pub(crate) enum Failure {
+pub(crate) enum TcpOpenError {
     /// The port is closed: the member runs an earlier version or is configured for QUIC.
     Closed,
     /// There is no response: something on the path drops the packets.
@@ -83,47 +83,47 @@ pub(crate) enum Failure {
 
 /// The state of one peer.
 #[derive(Default)]
-struct Entry {
+struct TcpPeerEntry {
     /// Idle connections that this agent dialled, most recently used last.
     idle: Vec<(Instant, Conn)>,
     /// Callers that wait for a connection.
-    waiting: VecDeque<Reply>,
+    waiting: VecDeque<TcpOpenReply>,
 }
 
-pub(crate) struct Pool {
+pub(crate) struct TcpPool {
     listener: TcpListener,
     listen: SocketAddr,
     acceptor: TlsAcceptor,
-    tls: Arc<Tls>,
+    tls: Arc<TlsConfigs>,
     timing: Timing,
     /// The timeout for the first bytes on a stream that this agent opened.
     first_max: Duration,
     metrics: Arc<Metrics>,
-    refusals: Refusals,
-    streams: mpsc::Sender<Incoming>,
-    census: Arc<Census>,
+    refusals: RefusalLog,
+    streams: mpsc::Sender<IncomingStream>,
+    census: Arc<LiveConnections>,
     closing: CancellationToken,
-    peers: BTreeMap<NodeId, Entry>,
+    peers: BTreeMap<NodeId, TcpPeerEntry>,
     /// Unreachable peers, with the time of the failure.
     failed: LruCache<NodeId, Instant>,
     /// Dials in progress, with their start times.
-    dials: Keyed<(Peer, Instant), Result<Conn, Failure>>,
-    handshakes: Keyed<SocketAddr, io::Result<server::TlsStream<Wire>>>,
+    dials: KeyedTasks<(Peer, Instant), Result<Conn, TcpOpenError>>,
+    handshakes: KeyedTasks<SocketAddr, io::Result<server::TlsStream<BufferedTcp>>>,
     /// Connections that this agent dialled and is using.
-    lent: Keyed<NodeId, Result<Conn, NetError>>,
+    lent: KeyedTasks<NodeId, Result<Conn, NetError>>,
     /// Connections that peers dialled.
-    serving: Keyed<NodeId, NetError>,
+    serving: KeyedTasks<NodeId, NetError>,
 }
 
-impl Pool {
+impl TcpPool {
     /// Creates an empty pool that sends incoming streams to `streams`.
     pub(crate) fn new(
         (listener, listen): (TcpListener, SocketAddr),
-        (server, tls): (rustls::ServerConfig, Arc<Tls>),
+        (server, tls): (rustls::ServerConfig, Arc<TlsConfigs>),
         (timing, first_max): (Timing, Duration),
         metrics: Arc<Metrics>,
-        streams: mpsc::Sender<Incoming>,
-        census: Arc<Census>,
+        streams: mpsc::Sender<IncomingStream>,
+        census: Arc<LiveConnections>,
         closing: CancellationToken,
     ) -> Self {
         Self {
@@ -133,23 +133,23 @@ impl Pool {
             tls,
             timing,
             first_max,
-            refusals: Refusals::new(metrics.clone()),
+            refusals: RefusalLog::new(metrics.clone()),
             metrics,
             streams,
             census,
             closing,
             peers: BTreeMap::new(),
             failed: LruCache::new(FAILED_MAX),
-            dials: Keyed::new(),
-            handshakes: Keyed::new(),
-            lent: Keyed::new(),
-            serving: Keyed::new(),
+            dials: KeyedTasks::new(),
+            handshakes: KeyedTasks::new(),
+            lent: KeyedTasks::new(),
+            serving: KeyedTasks::new(),
         }
     }
 
     /// Serves `requests` until the transport closes or all senders are dropped. Then closes all
     /// connections.
-    pub(crate) async fn run(mut self, mut requests: mpsc::Receiver<OpenRequest>) {
+    pub(crate) async fn run(mut self, mut requests: mpsc::Receiver<TcpOpenRequest>) {
         let mut sweep = tokio::time::interval(self.timing.unused / UNUSED_PART / SWEEPS);
         sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -187,7 +187,7 @@ impl Pool {
 
     // === Streams of this agent ===
 
-    fn open(&mut self, OpenRequest { peer, reply }: OpenRequest) {
+    fn open(&mut self, TcpOpenRequest { peer, reply }: TcpOpenRequest) {
         let now = Instant::now();
         let failed = self
             .failed
@@ -205,7 +205,7 @@ impl Pool {
         }
         if failed {
             // The caller may be gone.
-            let _ = reply.send(Err(Failure::Remembered));
+            let _ = reply.send(Err(TcpOpenError::Remembered));
             return;
         }
         // Do not wait for a dial that has already timed out for other callers.
@@ -213,7 +213,7 @@ impl Pool {
             other.id == peer.id && now.duration_since(*since) >= PATIENCE
         };
         if self.dials.keys().any(is_slow) && !self.census.is_proven(peer.id) {
-            let _ = reply.send(Err(Failure::Slow));
+            let _ = reply.send(Err(TcpOpenError::Slow));
             return;
         }
         let dialling = self.dialling(peer.id);
@@ -230,7 +230,7 @@ impl Pool {
         } else if entry.waiting.len() < WAITING_MAX {
             self.dial(peer, now)
         } else {
-            Err(Failure::Full)
+            Err(TcpOpenError::Full)
         };
         match dialled {
             Ok(()) => self
@@ -246,10 +246,10 @@ impl Pool {
         }
     }
 
-    fn dial(&mut self, peer: Peer, now: Instant) -> Result<(), Failure> {
+    fn dial(&mut self, peer: Peer, now: Instant) -> Result<(), TcpOpenError> {
         let room = self.dialled_to(peer.id) < LINKS_PER_PEER_MAX && self.dials.len() < DIALS_MAX;
         if !room || (self.is_full() && !self.make_room()) {
-            return Err(Failure::Full);
+            return Err(TcpOpenError::Full);
         }
         let dial = tasks::dial(
             self.listen,
@@ -262,22 +262,22 @@ impl Pool {
         Ok(())
     }
 
-    fn dialled(&mut self, peer: Peer, dialled: Result<Result<Conn, Failure>, JoinError>) {
-        let failure = match dialled.unwrap_or(Err(Failure::Broken)) {
+    fn dialled(&mut self, peer: Peer, dialled: Result<Result<Conn, TcpOpenError>, JoinError>) {
+        let failure = match dialled.unwrap_or(Err(TcpOpenError::Broken)) {
             Ok(conn) => {
                 self.metrics.closed_ports.note(peer.addr, true);
                 return self.put(peer.id, conn);
             }
             Err(failure) => failure,
         };
-        if matches!(failure, Failure::Closed | Failure::Silent) {
+        if matches!(failure, TcpOpenError::Closed | TcpOpenError::Silent) {
             self.metrics.closed_ports.note(peer.addr, false);
         }
         debug!(peer = %peer.id, ?failure, "no TCP connection");
-        if let Failure::Refused(error) = &failure {
-            self.refusals.note(peer.addr.ip(), &Chain(error));
+        if let TcpOpenError::Refused(error) = &failure {
+            self.refusals.note(peer.addr.ip(), &ErrorChain(error));
         }
-        if !matches!(failure, Failure::Full) && !self.census.is_proven(peer.id) {
+        if !matches!(failure, TcpOpenError::Full) && !self.census.is_proven(peer.id) {
             self.failed.put(peer.id, Instant::now());
         }
         let dialling = self.dialling(peer.id);
@@ -318,14 +318,14 @@ impl Pool {
         entry.idle.push((Instant::now(), conn));
     }
 
-    fn lend(&mut self, peer: NodeId, conn: Conn, reply: Reply) {
+    fn lend(&mut self, peer: NodeId, conn: Conn, reply: TcpOpenReply) {
         let (send, receive, lent) = open_halves(conn);
         self.lent.spawn(
             peer,
             tasks::over(lent, self.timing, self.first_max, self.closing.clone()),
         );
         // If the caller is gone, dropping the stream returns the connection.
-        let _ = reply.send(Ok(Stream::tcp(send, receive)));
+        let _ = reply.send(Ok(PeerStream::tcp(send, receive)));
     }
 
     // === Connections of peers ===
@@ -345,7 +345,7 @@ impl Pool {
     fn shaken(
         &mut self,
         remote: SocketAddr,
-        shaken: Result<io::Result<server::TlsStream<Wire>>, JoinError>,
+        shaken: Result<io::Result<server::TlsStream<BufferedTcp>>, JoinError>,
     ) {
         match shaken {
             Ok(Ok(stream)) => self.accepted(remote, stream),
@@ -357,7 +357,7 @@ impl Pool {
         }
     }
 
-    fn accepted(&mut self, remote: SocketAddr, stream: server::TlsStream<Wire>) {
+    fn accepted(&mut self, remote: SocketAddr, stream: server::TlsStream<BufferedTcp>) {
         let peer = match self
             .tls
             .bearer(stream.get_ref().1.peer_certificates().unwrap_or_default())
@@ -368,7 +368,7 @@ impl Pool {
         let mut conn = Conn::new(stream.into(), self.census.tcp(peer));
         let of_peer = self.serving.count(|other| *other == peer);
         if of_peer >= LINKS_PER_PEER_MAX || (self.is_full() && !self.make_room()) {
-            conn.say(Kind::Full);
+            conn.say(ChunkKind::Full);
             return self.forget_if_gone(peer);
         }
         // The dialling side closes an idle connection first, because it knows whether it is about

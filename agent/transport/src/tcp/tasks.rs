@@ -15,15 +15,15 @@ use tokio::time::{Duration, Instant, MissedTickBehavior, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector, server};
 use tokio_util::sync::CancellationToken;
 
-use super::conn::{self, Conn, Kind};
-use super::half::{Lent, open_halves};
-use super::pool::Failure;
-use super::wire::Wire;
+use super::conn::{self, ChunkKind, Conn};
+use super::half::{LentConn, open_halves};
+use super::pool::TcpOpenError;
+use super::wire::BufferedTcp;
 use crate::error::NetError;
-use crate::frame::Stream;
+use crate::frame::PeerStream;
 use crate::quic::Timing;
-use crate::tls::{ALPN, Tls};
-use crate::{Incoming, Peer};
+use crate::tls::{ALPN, TlsConfigs};
+use crate::{IncomingStream, Peer};
 
 /// The server name that TLS requires. It is neither sent nor checked, because a peer is identified
 /// by its key.
@@ -38,55 +38,56 @@ const OVER_MAX: Duration = Duration::from_secs(1);
 pub(super) async fn dial(
     listen: SocketAddr,
     peer: Peer,
-    tls: Arc<Tls>,
+    tls: Arc<TlsConfigs>,
     heard: Arc<AtomicU64>,
     timing: Timing,
-) -> Result<Conn, Failure> {
-    let (config, verdict) = tls.client(peer.id).map_err(|_| Failure::Broken)?;
+) -> Result<Conn, TcpOpenError> {
+    let (config, verdict) = tls.client(peer.id).map_err(|_| TcpOpenError::Broken)?;
     let handshake = async {
         let stream =
             super::connect(listen, peer.addr, &timing)
                 .await
                 .map_err(|error| match error.kind() {
-                    io::ErrorKind::ConnectionRefused => Failure::Closed,
-                    _ => Failure::Silent,
+                    io::ErrorKind::ConnectionRefused => TcpOpenError::Closed,
+                    _ => TcpOpenError::Silent,
                 })?;
-        let name = ServerName::try_from(SERVER_NAME).map_err(|_| Failure::Broken)?;
-        let connecting = TlsConnector::from(Arc::new(config)).connect(name, Wire::new(stream));
+        let name = ServerName::try_from(SERVER_NAME).map_err(|_| TcpOpenError::Broken)?;
+        let connecting =
+            TlsConnector::from(Arc::new(config)).connect(name, BufferedTcp::new(stream));
         let stream = connecting
             .await
             .map_err(|error| refused(conn::lost(&error)))?;
         let session = stream.get_ref().1;
         if session.alpn_protocol() != Some(ALPN) {
-            return Err(Failure::Broken);
+            return Err(TcpOpenError::Broken);
         }
         if tls.bearer(session.peer_certificates().unwrap_or_default()) != Ok(peer.id) {
             // The verifier has already checked this. Check again where the identity is relied on.
-            return Err(Failure::Refused(NetError::Protocol));
+            return Err(TcpOpenError::Refused(NetError::Protocol));
         }
         let mut conn = Conn::new(stream.into(), heard);
         // This side's handshake completes before the peer has checked the certificate.
         match poll_fn(|cx| conn.poll_chunk(cx)).await {
             Ok(_) => Ok(conn),
-            Err(NetError::Full) => Err(Failure::Full),
+            Err(NetError::Full) => Err(TcpOpenError::Full),
             Err(error) => Err(refused(error)),
         }
     };
     let outcome = timeout(timing.connect, handshake)
         .await
-        .unwrap_or(Err(Failure::Silent));
+        .unwrap_or(Err(TcpOpenError::Silent));
     outcome.map_err(|failure| {
         verdict.get().map_or(failure, |refusal| {
-            Failure::Refused(NetError::Refused(*refusal))
+            TcpOpenError::Refused(NetError::Refused(*refusal))
         })
     })
 }
 
-fn refused(error: NetError) -> Failure {
+fn refused(error: NetError) -> TcpOpenError {
     match error {
-        NetError::RefusedByPeer | NetError::Refused(_) => Failure::Refused(error),
-        NetError::Silent => Failure::Silent,
-        _ => Failure::Broken,
+        NetError::RefusedByPeer | NetError::Refused(_) => TcpOpenError::Refused(error),
+        NetError::Silent => TcpOpenError::Silent,
+        _ => TcpOpenError::Broken,
     }
 }
 
@@ -95,10 +96,10 @@ pub(super) async fn shake(
     stream: TcpStream,
     acceptor: TlsAcceptor,
     timing: Timing,
-) -> io::Result<server::TlsStream<Wire>> {
+) -> io::Result<server::TlsStream<BufferedTcp>> {
     let shaking = async {
         super::set_up(&stream, &timing)?;
-        let stream = acceptor.accept(Wire::new(stream)).await?;
+        let stream = acceptor.accept(BufferedTcp::new(stream)).await?;
         // TLS accepts a client that offers no ALPN protocol, but this version requires its own.
         if stream.get_ref().1.alpn_protocol() != Some(ALPN) {
             return Err(io::Error::new(
@@ -118,12 +119,12 @@ pub(super) async fn serve(
     mut conn: Conn,
     peer: NodeId,
     remote: SocketAddr,
-    streams: mpsc::Sender<Incoming>,
+    streams: mpsc::Sender<IncomingStream>,
     unused_max: Duration,
     timing: Timing,
     closing: CancellationToken,
 ) -> NetError {
-    conn.say(Kind::Alive);
+    conn.say(ChunkKind::Alive);
     loop {
         let begun = timeout(unused_max, poll_fn(|cx| conn.poll_request(cx)));
         match closing.run_until_cancelled(begun).await {
@@ -132,10 +133,10 @@ pub(super) async fn serve(
             Some(Err(_)) | None => return NetError::Closed,
         }
         let (send, receive, lent) = open_halves(conn);
-        let incoming = Incoming {
+        let incoming = IncomingStream {
             peer,
             remote,
-            stream: Stream::tcp(send, receive),
+            stream: PeerStream::tcp(send, receive),
         };
         let Some(Ok(())) = closing.run_until_cancelled(streams.send(incoming)).await else {
             return NetError::Closed;
@@ -151,7 +152,7 @@ pub(super) async fn serve(
 /// reuse. Meanwhile it sends keep-alives. It aborts the stream if the peer falls silent, or sends
 /// nothing at all within `first`.
 pub(super) async fn over(
-    mut lent: Lent,
+    mut lent: LentConn,
     timing: Timing,
     first: Duration,
     closing: CancellationToken,

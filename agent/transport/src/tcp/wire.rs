@@ -15,14 +15,14 @@ use super::{READ_AHEAD_BYTES_MAX, READ_AHEAD_BYTES_MIN};
 
 /// A TCP stream with read-ahead.
 #[derive(Debug)]
-pub(super) struct Wire {
+pub(super) struct BufferedTcp {
     stream: TcpStream,
     ahead: BytesMut,
     /// The size of the next read.
     want: usize,
 }
 
-impl Wire {
+impl BufferedTcp {
     pub(super) fn new(stream: TcpStream) -> Self {
         Self {
             stream,
@@ -44,7 +44,7 @@ impl Wire {
     }
 }
 
-impl AsyncRead for Wire {
+impl AsyncRead for BufferedTcp {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -70,7 +70,7 @@ impl AsyncRead for Wire {
     }
 }
 
-impl AsyncWrite for Wire {
+impl AsyncWrite for BufferedTcp {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -8,14 +8,14 @@ use super::*;
 const LINKS_PER_PEER: usize = 16;
 
 /// Starts a member in `mode` that opens streams as the agent does.
-fn with_mode(mode: Mode, seed: u8) -> (Transport, Arc<Metrics>, Peer) {
+fn with_mode(mode: TransportMode, seed: u8) -> (Transport, Arc<Metrics>, Peer) {
     with_timing(mode, seed, TIMING)
 }
 
-fn with_timing(mode: Mode, seed: u8, timing: Timing) -> (Transport, Arc<Metrics>, Peer) {
+fn with_timing(mode: TransportMode, seed: u8, timing: Timing) -> (Transport, Arc<Metrics>, Peer) {
     let ring = ring(1);
     let (key, metrics) = (key(&ring, seed), Arc::new(Metrics::default()));
-    let tls = Tls::new(ring, &key).unwrap();
+    let tls = TlsConfigs::new(ring, &key).unwrap();
     let transport = Transport::with_tls(loopback(0), mode, tls, metrics.clone(), timing).unwrap();
     let peer = Peer {
         id: key.id(),
@@ -32,7 +32,7 @@ fn fallbacks(metrics: &Metrics, reason: TcpFallback) -> u64 {
 }
 
 /// Runs a complete exchange from `a` to `b`, and returns the source address that `b` saw.
-async fn exchange(a: &Node, b: &Node) -> SocketAddr {
+async fn exchange(a: &TransportNode, b: &TransportNode) -> SocketAddr {
     let mut near = a.open(b).await.unwrap();
     near.send(&7u8).await.unwrap();
     near.finish();
@@ -49,7 +49,10 @@ async fn exchange(a: &Node, b: &Node) -> SocketAddr {
 
 #[tokio::test]
 async fn a_connection_is_used_again_after_a_whole_exchange() {
-    let (a, b) = (Node::start(Way::Tcp, 1), Node::start(Way::Tcp, 2));
+    let (a, b) = (
+        TransportNode::start(TransportKind::Tcp, 1),
+        TransportNode::start(TransportKind::Tcp, 2),
+    );
     let first = exchange(&a, &b).await;
     for _ in 0..20 {
         // The previous stream is cleaned up in the background.
@@ -68,8 +71,8 @@ async fn a_connection_that_has_rested_is_used_again() {
         ..TIMING
     };
     let (a, b) = (
-        Node::with(Way::Tcp, 1, timing),
-        Node::with(Way::Tcp, 2, timing),
+        TransportNode::with(TransportKind::Tcp, 1, timing),
+        TransportNode::with(TransportKind::Tcp, 2, timing),
     );
     let first = exchange(&a, &b).await;
     tokio::time::sleep(timing.idle * 2).await;
@@ -86,7 +89,10 @@ async fn a_connection_that_has_rested_is_used_again() {
 
 #[tokio::test]
 async fn what_breaks_off_in_the_middle_takes_its_connection_with_it() {
-    let (a, b) = (Node::start(Way::Tcp, 1), Node::start(Way::Tcp, 2));
+    let (a, b) = (
+        TransportNode::start(TransportKind::Tcp, 1),
+        TransportNode::start(TransportKind::Tcp, 2),
+    );
     let (near, mut far) = a.pair(&b).await;
     // The piece exceeds the buffers between the two sides.
     let piece = Bytes::from(vec![1; PieceSize::MAX_BYTES as usize]);
@@ -121,7 +127,10 @@ async fn what_breaks_off_in_the_middle_takes_its_connection_with_it() {
 
 #[tokio::test]
 async fn a_sender_hears_that_a_slow_reader_lives() {
-    let (a, b) = (Node::start(Way::Tcp, 1), Node::start(Way::Tcp, 2));
+    let (a, b) = (
+        TransportNode::start(TransportKind::Tcp, 1),
+        TransportNode::start(TransportKind::Tcp, 2),
+    );
     let (mut near, mut far) = a.pair(&b).await;
     let length = PieceSize::MAX_BYTES as usize;
     let sending = tokio::spawn(async move {
@@ -141,7 +150,10 @@ async fn a_sender_hears_that_a_slow_reader_lives() {
 
 #[tokio::test]
 async fn connections_with_one_peer_are_bounded() {
-    let (a, b) = (Node::start(Way::Tcp, 1), Node::start(Way::Tcp, 2));
+    let (a, b) = (
+        TransportNode::start(TransportKind::Tcp, 1),
+        TransportNode::start(TransportKind::Tcp, 2),
+    );
     let mut streams = Vec::new();
     for _ in 0..LINKS_PER_PEER {
         streams.push(a.pair(&b).await);
@@ -154,7 +166,7 @@ async fn connections_with_one_peer_are_bounded() {
         .unwrap();
     assert_eq!(
         (stream.way(), fallbacks(&a.metrics, TcpFallback::Full)),
-        (Way::Quic, 1)
+        (TransportKind::Quic, 1)
     );
     streams.pop();
     until("there is room", || {
@@ -167,12 +179,12 @@ async fn connections_with_one_peer_are_bounded() {
 
 #[tokio::test]
 async fn where_tcp_is_closed_quic_is_used_at_once_and_from_then_on() {
-    let (a, metrics, _) = with_mode(Mode::Auto, 1);
-    let (_b, _, peer) = with_mode(Mode::Quic, 2);
+    let (a, metrics, _) = with_mode(TransportMode::Auto, 1);
+    let (_b, _, peer) = with_mode(TransportMode::Quic, 2);
     // On the first attempt, the QUIC handshake may be slow, but the TCP one is not.
     for _ in 0..3 {
         let stream = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
-        assert_eq!(stream.way(), Way::Quic);
+        assert_eq!(stream.way(), TransportKind::Quic);
     }
     assert_eq!(metrics.closed_ports.all(), [peer.addr].into());
     let (closed, slow) = (
@@ -181,17 +193,17 @@ async fn where_tcp_is_closed_quic_is_used_at_once_and_from_then_on() {
     );
     assert_eq!(closed + slow, 1, "one attempt");
     assert_eq!(fallbacks(&metrics, TcpFallback::Remembered), 2);
-    assert_eq!(a.open(peer).await.unwrap().way(), Way::Quic);
+    assert_eq!(a.open(peer).await.unwrap().way(), TransportKind::Quic);
 }
 
 #[tokio::test]
 async fn where_tcp_gets_no_answer_quic_is_used_after_some_milliseconds() {
-    let (a, metrics, _) = with_mode(Mode::Auto, 1);
+    let (a, metrics, _) = with_mode(TransportMode::Auto, 1);
     // The listener accepts connections and stays silent. Apart from the connected socket, this
     // looks like a firewall that drops packets. A port that is free for UDP may be in use for TCP.
     let (_b, peer, mute) = (0..PORT_ATTEMPTS)
         .find_map(|_| {
-            let (transport, _, peer) = with_mode(Mode::Quic, 2);
+            let (transport, _, peer) = with_mode(TransportMode::Quic, 2);
             let listener = std::net::TcpListener::bind(peer.addr).ok()?;
             Some((transport, peer, listener))
         })
@@ -207,7 +219,7 @@ async fn where_tcp_gets_no_answer_quic_is_used_after_some_milliseconds() {
     );
     assert_eq!(
         (stream.way(), fallbacks(&metrics, TcpFallback::Slow)),
-        (Way::Quic, 1)
+        (TransportKind::Quic, 1)
     );
     // The dial continues, and later callers do not wait for it.
     let begin = std::time::Instant::now();
@@ -215,7 +227,7 @@ async fn where_tcp_gets_no_answer_quic_is_used_after_some_milliseconds() {
     assert!(begin.elapsed() < way::PATIENCE, "{:?}", begin.elapsed());
     assert_eq!(
         (stream.way(), fallbacks(&metrics, TcpFallback::Slow)),
-        (Way::Quic, 2)
+        (TransportKind::Quic, 2)
     );
     drop(mute);
 }
@@ -223,7 +235,7 @@ async fn where_tcp_gets_no_answer_quic_is_used_after_some_milliseconds() {
 #[tokio::test]
 async fn after_a_stream_that_stalls_the_next_ones_go_over_quic() {
     let (a, metrics, _) = with_timing(
-        Mode::Auto,
+        TransportMode::Auto,
         1,
         Timing {
             idle: Duration::from_millis(600),
@@ -233,7 +245,7 @@ async fn after_a_stream_that_stalls_the_next_ones_go_over_quic() {
     // This peer accepts the connection and then stays silent, as on a path that passes only the
     // handshake.
     let (b, _, peer) = with_timing(
-        Mode::Auto,
+        TransportMode::Auto,
         2,
         Timing {
             keep_alive: DEADLINE,
@@ -246,7 +258,7 @@ async fn after_a_stream_that_stalls_the_next_ones_go_over_quic() {
     })
     .await;
     let mut stream = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
-    assert_eq!(stream.way(), Way::Tcp);
+    assert_eq!(stream.way(), TransportKind::Tcp);
     stream.send(&7u8).await.unwrap();
     let _served = timeout(DEADLINE, b.accept()).await.unwrap().unwrap();
     let received = timeout(DEADLINE, stream.receive::<u8>()).await.unwrap();
@@ -259,7 +271,7 @@ async fn after_a_stream_that_stalls_the_next_ones_go_over_quic() {
             .unwrap()
             .unwrap()
             .way()
-            == Way::Tcp
+            == TransportKind::Tcp
         {}
     };
     timeout(DEADLINE, next).await.unwrap();
@@ -268,7 +280,10 @@ async fn after_a_stream_that_stalls_the_next_ones_go_over_quic() {
 
 #[tokio::test]
 async fn a_piece_that_was_expected_finds_a_connection() {
-    let ((a, metrics, _), (_b, _, peer)) = (with_mode(Mode::Auto, 1), with_mode(Mode::Auto, 2));
+    let ((a, metrics, _), (_b, _, peer)) = (
+        with_mode(TransportMode::Auto, 1),
+        with_mode(TransportMode::Auto, 2),
+    );
     for _ in 0..3 {
         a.expect_bulk(peer);
     }
@@ -280,7 +295,7 @@ async fn a_piece_that_was_expected_finds_a_connection() {
     a.expect_bulk(peer);
     assert_eq!(
         (stream.way(), metrics.tcp_connections.get()),
-        (Way::Tcp, 1),
+        (TransportKind::Tcp, 1),
         "one for all of them"
     );
 }
@@ -288,11 +303,12 @@ async fn a_piece_that_was_expected_finds_a_connection() {
 #[tokio::test]
 async fn pieces_go_over_tcp_and_calls_as_they_are_told() {
     for (mode, talk) in [
-        (Mode::Auto, Way::Quic),
-        (Mode::Tcp, Way::Tcp),
-        (Mode::Quic, Way::Quic),
+        (TransportMode::Auto, TransportKind::Quic),
+        (TransportMode::Tcp, TransportKind::Tcp),
+        (TransportMode::Quic, TransportKind::Quic),
     ] {
-        let ((a, metrics, _), (_b, _, peer)) = (with_mode(mode, 1), with_mode(Mode::Auto, 2));
+        let ((a, metrics, _), (_b, _, peer)) =
+            (with_mode(mode, 1), with_mode(TransportMode::Auto, 2));
         a.expect_bulk(peer);
         assert_eq!(
             timeout(DEADLINE, a.open(peer))
@@ -304,7 +320,7 @@ async fn pieces_go_over_tcp_and_calls_as_they_are_told() {
             "{mode:?}"
         );
         let mut bulk = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
-        if mode != Mode::Quic && bulk.way() == Way::Quic {
+        if mode != TransportMode::Quic && bulk.way() == TransportKind::Quic {
             // On a busy machine, the first dial took longer than a stream waits.
             until("the connection is there", || {
                 metrics.tcp_connections.get() > 0
@@ -313,10 +329,14 @@ async fn pieces_go_over_tcp_and_calls_as_they_are_told() {
             tokio::time::sleep(Duration::from_millis(200)).await;
             bulk = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
         }
-        assert_eq!(bulk.way() == Way::Tcp, mode != Mode::Quic, "{mode:?}");
+        assert_eq!(
+            bulk.way() == TransportKind::Tcp,
+            mode != TransportMode::Quic,
+            "{mode:?}"
+        );
         assert_eq!(
             metrics.tcp_connections.get() > 0,
-            mode != Mode::Quic,
+            mode != TransportMode::Quic,
             "who uses QUIC alone expects nothing"
         );
     }
@@ -328,7 +348,10 @@ async fn a_slow_handshake_is_dropped_and_one_address_does_not_keep_others_out() 
         connect: Duration::from_millis(500),
         ..TIMING
     };
-    let (a, b) = (Node::start(Way::Tcp, 1), Node::with(Way::Tcp, 2, timing));
+    let (a, b) = (
+        TransportNode::start(TransportKind::Tcp, 1),
+        TransportNode::with(TransportKind::Tcp, 2, timing),
+    );
     let addr = b.transport.local_addr();
     let mut slow = Vec::new();
     for _ in 0..100 {
@@ -339,7 +362,7 @@ async fn a_slow_handshake_is_dropped_and_one_address_does_not_keep_others_out() 
     socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
     let stream = socket.connect(addr).await.unwrap();
     let ring = ring(1);
-    let (config, _) = Tls::new(ring.clone(), &key(&ring, 9))
+    let (config, _) = TlsConfigs::new(ring.clone(), &key(&ring, 9))
         .unwrap()
         .client(b.id)
         .unwrap();

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::identity::forge;
-use crate::tls::Verdict;
+use crate::tls::RefusalSlot;
 use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
 use rustls::sign::CertifiedKey;
@@ -16,19 +16,23 @@ super::over_both!(
     another_version_of_the_protocol_is_refused,
 );
 
-fn member(way: Way, tls: Tls, id: NodeId) -> Node {
-    Node::with_tls(way, tls, id, TIMING, 0)
+fn member(way: TransportKind, tls: TlsConfigs, id: NodeId) -> TransportNode {
+    TransportNode::with_tls(way, tls, id, TIMING, 0)
 }
 
 /// Starts a member of another cluster, with the secret `ring(2)`.
-fn stranger(way: Way, seed: u8) -> Node {
+fn stranger(way: TransportKind, seed: u8) -> TransportNode {
     let ring = ring(2);
     let key = key(&ring, seed);
-    member(way, Tls::new(ring, &key).unwrap(), key.id())
+    member(way, TlsConfigs::new(ring, &key).unwrap(), key.id())
 }
 
 /// Asserts that both ends count the refusal and that no stream was accepted.
-async fn assert_refused(dialler: &Node, listener: &Node, outcome: Result<Stream, NetError>) {
+async fn assert_refused(
+    dialler: &TransportNode,
+    listener: &TransportNode,
+    outcome: Result<PeerStream, NetError>,
+) {
     match outcome {
         Err(NetError::Refused(_) | NetError::RefusedByPeer) => {}
         // The client's handshake completes before the server has checked its certificate.
@@ -50,34 +54,37 @@ async fn assert_refused(dialler: &Node, listener: &Node, outcome: Result<Stream,
     assert!(queue.try_recv().is_err(), "a stream of a stranger");
 }
 
-async fn another_cluster_is_refused_in_both_directions(way: Way) {
-    let (a, b) = (Node::start(way, 1), stranger(way, 2));
+async fn another_cluster_is_refused_in_both_directions(way: TransportKind) {
+    let (a, b) = (TransportNode::start(way, 1), stranger(way, 2));
     let outcome = a.open(&b).await;
     assert!(
-        matches!(outcome, Err(NetError::Refused(Refusal::NotAMember))),
+        matches!(
+            outcome,
+            Err(NetError::Refused(CertificateRefusal::NotAMember))
+        ),
         "{outcome:?}"
     );
     assert_refused(&a, &b, outcome).await;
-    let (a, b) = (stranger(way, 1), Node::start(way, 2));
+    let (a, b) = (stranger(way, 1), TransportNode::start(way, 2));
     let outcome = a.open(&b).await;
     assert_refused(&a, &b, outcome).await;
 }
 
-async fn a_secret_that_only_one_side_has_yet_is_refused_by_the_other(way: Way) {
+async fn a_secret_that_only_one_side_has_yet_is_refused_by_the_other(way: TransportKind) {
     // The dialler sends with the new secret and still accepts the old one. The listener has only
     // the old one.
     let both = Arc::new(ClusterKeys::new("lab", &[[2; 32], [1; 32]]).unwrap());
     let node = key(&both, 1);
     let (a, b) = (
-        member(way, Tls::new(both, &node).unwrap(), node.id()),
-        Node::start(way, 2),
+        member(way, TlsConfigs::new(both, &node).unwrap(), node.id()),
+        TransportNode::start(way, 2),
     );
     let outcome = a.open(&b).await;
     assert_refused(&a, &b, outcome).await;
 }
 
-async fn another_member_than_the_one_dialled_is_refused(way: Way) {
-    let (a, b) = (Node::start(way, 1), Node::start(way, 2));
+async fn another_member_than_the_one_dialled_is_refused(way: TransportKind) {
+    let (a, b) = (TransportNode::start(way, 1), TransportNode::start(way, 2));
     let expected = NodeId::from_bytes([9; 16]);
     let outcome = a
         .open_to(Peer {
@@ -90,7 +97,7 @@ async fn another_member_than_the_one_dialled_is_refused(way: Way) {
     };
     assert_eq!(
         refusal,
-        Refusal::Another {
+        CertificateRefusal::Another {
             expected,
             found: b.id
         }
@@ -100,22 +107,22 @@ async fn another_member_than_the_one_dialled_is_refused(way: Way) {
     let _streams = a.pair(&b).await;
 }
 
-async fn a_forged_certificate_is_refused(way: Way) {
+async fn a_forged_certificate_is_refused(way: TransportKind) {
     let ring = ring(1);
     let (victim, thief) = (key(&ring, 3), key(&ring, 4));
     let forged = |credentials| {
         member(
             way,
-            Tls::with_credentials(ring.clone(), credentials).unwrap(),
+            TlsConfigs::with_credentials(ring.clone(), credentials).unwrap(),
             victim.id(),
         )
     };
     // First the victim's tag on the thief's key, then the victim's certificate without its key.
     let copied_tag = || forge::with_tag_of(&thief, &victim.signer());
     let copied_certificate = || forge::with_certificate_of(&thief, &victim);
-    let makers: [&dyn Fn() -> identity::Credentials; 2] = [&copied_tag, &copied_certificate];
+    let makers: [&dyn Fn() -> identity::NodeCredentials; 2] = [&copied_tag, &copied_certificate];
     for make in makers {
-        let (a, listener) = (forged(make()), Node::start(way, 2));
+        let (a, listener) = (forged(make()), TransportNode::start(way, 2));
         let outcome = a.open(&listener).await;
         assert!(
             !matches!(outcome, Err(NetError::Unreachable)),
@@ -123,7 +130,7 @@ async fn a_forged_certificate_is_refused(way: Way) {
         );
         assert_refused_by_server(&listener, outcome).await;
 
-        let (a, listener) = (Node::start(way, 1), forged(make()));
+        let (a, listener) = (TransportNode::start(way, 1), forged(make()));
         let outcome = a.open(&listener).await;
         assert!(
             matches!(outcome, Err(NetError::Refused(_) | NetError::Protocol)),
@@ -136,7 +143,7 @@ async fn a_forged_certificate_is_refused(way: Way) {
     }
 }
 
-async fn assert_refused_by_server(listener: &Node, outcome: Result<Stream, NetError>) {
+async fn assert_refused_by_server(listener: &TransportNode, outcome: Result<PeerStream, NetError>) {
     if let Ok(mut stream) = outcome {
         let refused = timeout(DEADLINE, stream.receive::<()>()).await.unwrap();
         assert!(
@@ -152,9 +159,9 @@ async fn assert_refused_by_server(listener: &Node, outcome: Result<Stream, NetEr
 
 /// A client that presents no certificate.
 #[derive(Debug)]
-struct Nothing;
+struct NoCertificate;
 
-impl ResolvesClientCert for Nothing {
+impl ResolvesClientCert for NoCertificate {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         None
     }
@@ -164,22 +171,22 @@ impl ResolvesClientCert for Nothing {
 }
 
 /// Dials with an agent's TLS configuration, modified by `change`, and asserts that it is refused.
-async fn dial_raw(to: &Node, change: impl FnOnce(&mut rustls::ClientConfig)) {
+async fn dial_raw(to: &TransportNode, change: impl FnOnce(&mut rustls::ClientConfig)) {
     let ring = ring(1);
-    let tls = Tls::new(ring.clone(), &key(&ring, 1)).unwrap();
-    let (mut config, _): (_, Verdict) = tls.client(to.id).unwrap();
+    let tls = TlsConfigs::new(ring.clone(), &key(&ring, 1)).unwrap();
+    let (mut config, _): (_, RefusalSlot) = tls.client(to.id).unwrap();
     change(&mut config);
     timeout(DEADLINE, async {
         match to.way {
-            Way::Quic => dial_quic(to, config).await,
-            Way::Tcp => dial_tcp(to, config).await,
+            TransportKind::Quic => dial_quic(to, config).await,
+            TransportKind::Tcp => dial_tcp(to, config).await,
         }
     })
     .await
     .unwrap();
 }
 
-async fn dial_quic(to: &Node, config: rustls::ClientConfig) {
+async fn dial_quic(to: &TransportNode, config: rustls::ClientConfig) {
     let endpoint = quinn::Endpoint::client(loopback(0)).unwrap();
     let config = quic::client(config, &TIMING).unwrap();
     let error = match endpoint
@@ -193,7 +200,7 @@ async fn dial_quic(to: &Node, config: rustls::ClientConfig) {
     assert!(error::is_refusal(&error), "{error:?}");
 }
 
-async fn dial_tcp(to: &Node, config: rustls::ClientConfig) {
+async fn dial_tcp(to: &TransportNode, config: rustls::ClientConfig) {
     let stream = tokio::net::TcpStream::connect(to.transport.local_addr())
         .await
         .unwrap();
@@ -217,17 +224,17 @@ async fn dial_tcp(to: &Node, config: rustls::ClientConfig) {
     );
 }
 
-async fn a_client_without_certificate_is_refused(way: Way) {
-    let b = Node::start(way, 2);
+async fn a_client_without_certificate_is_refused(way: TransportKind) {
+    let b = TransportNode::start(way, 2);
     dial_raw(&b, |config| {
-        config.client_auth_cert_resolver = Arc::new(Nothing)
+        config.client_auth_cert_resolver = Arc::new(NoCertificate)
     })
     .await;
     until("it is counted", || b.metrics.peers_refused.get() == 1).await;
 }
 
-async fn another_version_of_the_protocol_is_refused(way: Way) {
-    let b = Node::start(way, 2);
+async fn another_version_of_the_protocol_is_refused(way: TransportKind) {
+    let b = TransportNode::start(way, 2);
     for protocols in [vec![b"darter/999".to_vec()], vec![]] {
         let before = b.metrics.peers_refused.get();
         dial_raw(&b, |config| config.alpn_protocols = protocols).await;
@@ -240,9 +247,9 @@ async fn another_version_of_the_protocol_is_refused(way: Way) {
 #[tokio::test]
 async fn sessions_are_not_resumed() {
     // The client offers to resume, but the second connection must still present its certificate.
-    let b = Node::start(Way::Quic, 2);
+    let b = TransportNode::start(TransportKind::Quic, 2);
     let ring = ring(1);
-    let tls = Tls::new(ring.clone(), &key(&ring, 1)).unwrap();
+    let tls = TlsConfigs::new(ring.clone(), &key(&ring, 1)).unwrap();
     let (mut config, _) = tls.client(b.id).unwrap();
     config.resumption = rustls::client::Resumption::in_memory_sessions(8);
     let endpoint = quinn::Endpoint::client(loopback(0)).unwrap();

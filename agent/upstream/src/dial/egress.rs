@@ -6,10 +6,10 @@ use http::{HeaderValue, Uri};
 use hyper_util::client::proxy::matcher::Intercept;
 
 use super::filter::RefusedAddress;
-use super::link::Link;
+use super::link::UpstreamStream;
 use super::proxies::Proxies;
 use super::tls::{PrivateCa, RegistryTls, server_name};
-use super::tunnel::{self, ProxyError};
+use super::tunnel::{self, TunnelError};
 use super::{DialError, Dialer, authority, place};
 
 /// The dialler, proxies and TLS settings for registry connections. An agent has one instance.
@@ -45,7 +45,7 @@ impl Egress {
         url: &Uri,
         receive_bytes: Option<u32>,
         also: Option<PrivateCa>,
-    ) -> Result<Link, DialError> {
+    ) -> Result<UpstreamStream, DialError> {
         let (https, host, port) = place(url);
         if https {
             let name = server_name(&host)?;
@@ -60,12 +60,12 @@ impl Egress {
                 .await;
         }
         let Some(proxy) = self.proxies.to(false, &host, port) else {
-            return Ok(Link::Plain(
+            return Ok(UpstreamStream::Plain(
                 self.dialer.dial(&host, port, receive_bytes).await?,
             ));
         };
         self.dialer.judge_unresolved(&host, port)?;
-        Ok(Link::Proxy(Box::new(
+        Ok(UpstreamStream::Proxy(Box::new(
             self.reach(&proxy, &host, receive_bytes).await?,
         )))
     }
@@ -76,9 +76,9 @@ impl Egress {
         host: &str,
         port: u16,
         receive_bytes: Option<u32>,
-    ) -> Result<Link, DialError> {
+    ) -> Result<UpstreamStream, DialError> {
         let Some(proxy) = self.proxies.to(true, host, port) else {
-            return Ok(Link::Plain(
+            return Ok(UpstreamStream::Plain(
                 self.dialer.dial(host, port, receive_bytes).await?,
             ));
         };
@@ -94,10 +94,10 @@ impl Egress {
         proxy: &Intercept,
         host: &str,
         receive_bytes: Option<u32>,
-    ) -> Result<Link, DialError> {
+    ) -> Result<UpstreamStream, DialError> {
         let (https, name, port) = place(proxy.uri());
         let reached = async {
-            let link = Link::Plain(
+            let link = UpstreamStream::Plain(
                 self.dialer
                     .dial_judged(&name, port, receive_bytes, true)
                     .await?,
@@ -112,13 +112,13 @@ impl Egress {
             DialError::Refused {
                 reason: RefusedAddress::Own,
                 ..
-            } => failed(proxy, host, ProxyError::Own),
-            error => failed(proxy, host, ProxyError::Unreachable(Box::new(error))),
+            } => failed(proxy, host, TunnelError::Own),
+            error => failed(proxy, host, TunnelError::Unreachable(Box::new(error))),
         })
     }
 }
 
-fn failed(proxy: &Intercept, host: &str, reason: ProxyError) -> DialError {
+fn failed(proxy: &Intercept, host: &str, reason: TunnelError) -> DialError {
     let (_, name, port) = place(proxy.uri());
     DialError::Proxy {
         host: host.to_owned(),

@@ -13,21 +13,21 @@ use tokio_rustls::client::TlsStream;
 
 /// Plain TCP, or a layer on top of another link.
 #[derive(Debug)]
-pub enum Link {
+pub enum UpstreamStream {
     /// Plain TCP.
     Plain(TcpStream),
     /// TLS. It is nested twice if the proxy itself uses TLS.
-    Tls(Box<TlsStream<BufReader<Link>>>),
+    Tls(Box<TlsStream<BufReader<UpstreamStream>>>),
     /// A plain HTTP proxy, which needs the absolute URL in the request line.
-    Proxy(Box<Link>),
+    Proxy(Box<UpstreamStream>),
 }
 
 /// A bidirectional byte stream.
-trait Stream: AsyncRead + AsyncWrite + Unpin {}
+trait AsyncIo: AsyncRead + AsyncWrite + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Unpin> Stream for T {}
+impl<T: AsyncRead + AsyncWrite + Unpin> AsyncIo for T {}
 
-impl Link {
+impl UpstreamStream {
     fn socket(&self) -> &TcpStream {
         match self {
             Self::Plain(stream) => stream,
@@ -47,7 +47,7 @@ impl Link {
         Ok(())
     }
 
-    fn stream(&mut self) -> Pin<&mut dyn Stream> {
+    fn stream(&mut self) -> Pin<&mut dyn AsyncIo> {
         match self {
             Self::Plain(stream) => Pin::new(stream),
             Self::Tls(stream) => Pin::new(stream),
@@ -56,13 +56,13 @@ impl Link {
     }
 }
 
-impl Connection for Link {
+impl Connection for UpstreamStream {
     fn connected(&self) -> Connected {
         Connected::new().proxy(matches!(self, Self::Proxy(_)))
     }
 }
 
-impl AsyncRead for Link {
+impl AsyncRead for UpstreamStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -72,7 +72,7 @@ impl AsyncRead for Link {
     }
 }
 
-impl AsyncWrite for Link {
+impl AsyncWrite for UpstreamStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -102,7 +102,7 @@ mod tests {
         let stream = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();
-        let link = Link::Proxy(Box::new(Link::Plain(stream)));
+        let link = UpstreamStream::Proxy(Box::new(UpstreamStream::Plain(stream)));
         link.end_when_unheard(Duration::from_secs(5)).unwrap();
         assert_eq!(sockopt::tcp_user_timeout(link.socket()).unwrap(), 5000);
         assert!(sockopt::socket_keepalive(link.socket()).unwrap());

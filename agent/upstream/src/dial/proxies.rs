@@ -32,7 +32,7 @@ pub struct Proxies {
 
 /// The reason a proxy from the environment is ignored. The agent then connects directly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-enum Unusable {
+enum UnusableProxy {
     #[error(
         "it is this agent itself; the variable is for the agent's clients, so remove it from the \
          agent's own environment"
@@ -140,7 +140,7 @@ fn is_loopback(host: &str) -> bool {
 }
 
 /// Parses a proxy variable. Returns `None` if it is empty.
-fn usable(value: &str, listeners: &[SocketAddr]) -> Result<Option<Intercept>, Unusable> {
+fn usable(value: &str, listeners: &[SocketAddr]) -> Result<Option<Intercept>, UnusableProxy> {
     if value.trim().is_empty() {
         return Ok(None);
     }
@@ -149,10 +149,10 @@ fn usable(value: &str, listeners: &[SocketAddr]) -> Result<Option<Intercept>, Un
         .https(value)
         .build()
         .intercept(&any)
-        .ok_or(Unusable::Url)?;
+        .ok_or(UnusableProxy::Url)?;
     let (https, host, port) = place(proxy.uri());
     if !https && proxy.uri().scheme_str() != Some("http") {
-        return Err(Unusable::Url);
+        return Err(UnusableProxy::Url);
     }
     // Other names are checked once they are resolved. Not every host has ::1.
     let address = host
@@ -161,7 +161,7 @@ fn usable(value: &str, listeners: &[SocketAddr]) -> Result<Option<Intercept>, Un
         .filter(|address| *address != IpAddr::from(Ipv6Addr::LOCALHOST));
     let address = address.or_else(|| is_loopback(&host).then_some(Ipv4Addr::LOCALHOST.into()));
     match address.map(|address| filter::judge(SocketAddr::new(address, port), true, listeners)) {
-        Some(Err(RefusedAddress::Own)) => Err(Unusable::Own),
+        Some(Err(RefusedAddress::Own)) => Err(UnusableProxy::Own),
         _ => Ok(Some(proxy)),
     }
 }
@@ -265,9 +265,9 @@ mod tests {
     #[test]
     fn the_agent_itself_is_no_proxy_and_others_on_loopback_are() {
         for (value, expected) in [
-            ("http://127.0.0.1:65001", Err(Unusable::Own)),
-            ("localhost:65001", Err(Unusable::Own)),
-            ("https://[::1]:65001/", Err(Unusable::Own)),
+            ("http://127.0.0.1:65001", Err(UnusableProxy::Own)),
+            ("localhost:65001", Err(UnusableProxy::Own)),
+            ("https://[::1]:65001/", Err(UnusableProxy::Own)),
             ("http://127.0.0.1:3128", Ok(())),
             ("http://192.0.2.1:65001", Ok(())),
         ] {

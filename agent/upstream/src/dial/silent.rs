@@ -21,9 +21,9 @@ const HOSTS_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
 /// The time of the last timeout for each host and port.
 #[derive(Debug)]
-pub(super) struct Silent(Mutex<LruCache<(String, u16), Instant>>);
+pub(super) struct SilentHosts(Mutex<LruCache<(String, u16), Instant>>);
 
-impl Silent {
+impl SilentHosts {
     pub(super) fn new() -> Self {
         Self(Mutex::new(LruCache::new(HOSTS_MAX)))
     }
@@ -57,7 +57,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_host_that_was_silent_is_waited_for_less_until_it_answers_or_a_while_is_over() {
-        let silent = Silent::new();
+        let silent = SilentHosts::new();
         let patience = || silent.patience("registry.example.org", 443);
         assert_eq!(patience(), ATTEMPT_TIMEOUT);
         silent.note("registry.example.org", 443, true);

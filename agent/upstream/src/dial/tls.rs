@@ -18,8 +18,8 @@ use tokio::io::BufReader;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::link::Link;
-use super::trust::{Verifier, is_untrusted};
+use super::link::UpstreamStream;
+use super::trust::{TrustedCertVerifier, is_untrusted};
 use super::{ATTEMPT_TIMEOUT, DialError};
 
 /// Size of the read buffer under TLS: four records.
@@ -92,11 +92,11 @@ impl RegistryTls {
     /// CA, `also` is trusted in addition to the system roots.
     pub(super) async fn secure(
         &self,
-        link: Link,
+        link: UpstreamStream,
         name: ServerName<'static>,
         port: u16,
         also: Option<PrivateCa>,
-    ) -> Result<Link, DialError> {
+    ) -> Result<UpstreamStream, DialError> {
         let host = name.to_str().into_owned();
         let private = self
             .private_ca(&host, port)
@@ -111,7 +111,7 @@ impl RegistryTls {
         )
         .await
         {
-            Ok(Ok(stream)) => Ok(Link::Tls(Box::new(stream))),
+            Ok(Ok(stream)) => Ok(UpstreamStream::Tls(Box::new(stream))),
             // A reset or EOF is a network failure. Other errors come from the handshake.
             Ok(Err(error)) if error.kind() != io::ErrorKind::InvalidData => {
                 Err(DialError::Connect {
@@ -178,7 +178,7 @@ fn trusting(trusted: [Arc<[CertificateDer<'static>]>; 2]) -> Result<Arc<ClientCo
         Some(WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build()?)
     };
     let algorithms = provider().signature_verification_algorithms;
-    config(Arc::new(Verifier {
+    config(Arc::new(TrustedCertVerifier {
         trusted,
         usual,
         algorithms,

@@ -17,7 +17,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 /// Accepts a trusted certificate with a valid name and dates, and verifies all others normally.
 #[derive(Debug)]
-pub(super) struct Verifier {
+pub(super) struct TrustedCertVerifier {
     /// The system certificates, shared by all registries, and those in the registry's CA file.
     pub(super) trusted: [Arc<[CertificateDer<'static>]>; 2],
     /// The standard verifier with all of them as roots, or `None` if there are none.
@@ -25,7 +25,7 @@ pub(super) struct Verifier {
     pub(super) algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for TrustedCertVerifier {
     fn verify_server_cert(
         &self,
         shown: &CertificateDer<'_>,

@@ -19,7 +19,7 @@ const HEADERS_MAX: usize = 64;
 
 /// A failure of the proxy or its configuration. Nothing was sent to the target.
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum ProxyError {
+pub enum TunnelError {
     /// The proxy is this agent.
     #[error("it is this agent itself; remove it from the agent's own environment")]
     Own,
@@ -48,7 +48,7 @@ pub(super) async fn ask(
     link: &mut (impl AsyncRead + AsyncWrite + Unpin),
     authority: &str,
     credentials: Option<&HeaderValue>,
-) -> Result<(), ProxyError> {
+) -> Result<(), TunnelError> {
     let mut request = format!("CONNECT {authority} HTTP/1.1\r\nHost: {authority}\r\n").into_bytes();
     if let Some(credentials) = credentials {
         request.extend([b"Proxy-Authorization: ", credentials.as_bytes(), b"\r\n"].concat());
@@ -72,13 +72,13 @@ pub(super) async fn ask(
     };
     let code = timeout(ANSWER_TIMEOUT, exchange)
         .await
-        .map_err(|_| ProxyError::Silent)?;
+        .map_err(|_| TunnelError::Silent)?;
     match code
         .and_then(|code| StatusCode::from_u16(code).ok())
-        .ok_or(ProxyError::Malformed)?
+        .ok_or(TunnelError::Malformed)?
     {
         status if status.is_success() => Ok(()),
-        StatusCode::PROXY_AUTHENTICATION_REQUIRED => Err(ProxyError::Credentials),
-        status => Err(ProxyError::Answered(status)),
+        StatusCode::PROXY_AUTHENTICATION_REQUIRED => Err(TunnelError::Credentials),
+        status => Err(TunnelError::Answered(status)),
     }
 }

@@ -6,12 +6,12 @@ use tokio_rustls::TlsAcceptor;
 
 use super::*;
 
-pub(super) struct Authority {
+pub(super) struct TestAuthority {
     issuer: Issuer<'static, KeyPair>,
     certificate: CertificateDer<'static>,
 }
 
-impl Authority {
+impl TestAuthority {
     pub(super) fn new() -> Self {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(Vec::new()).unwrap();
@@ -23,7 +23,7 @@ impl Authority {
         }
     }
 
-    pub(super) fn policy(&self) -> RegistryPolicy {
+    pub(super) fn policy(&self) -> ConnectionPolicy {
         trusting(&self.certificate)
     }
 
@@ -38,10 +38,10 @@ impl Authority {
     }
 }
 
-fn trusting(certificate: &CertificateDer<'static>) -> RegistryPolicy {
-    RegistryPolicy {
+fn trusting(certificate: &CertificateDer<'static>) -> ConnectionPolicy {
+    ConnectionPolicy {
         authorities: vec![certificate.clone()],
-        ..RegistryPolicy::default()
+        ..ConnectionPolicy::default()
     }
 }
 
@@ -61,8 +61,8 @@ fn acceptor(certificate: &CertificateDer<'static>, key: &KeyPair) -> TlsAcceptor
 
 /// Fetches the first bytes of a blob with these policies.
 pub(super) async fn fetch(
-    policies: &[(&str, RegistryPolicy)],
-    registry: &Origin,
+    policies: &[(&str, ConnectionPolicy)],
+    registry: &ScriptedServer,
 ) -> Result<Vec<u8>, OriginError> {
     let (upstream, _) = upstream_with(policies);
     read_all(
@@ -113,7 +113,7 @@ async fn a_certificate_of_the_ca_file_is_taken_as_the_servers_own_if_name_and_da
         let with_file = trusting(certificate.der());
         let tls = acceptor(certificate.der(), &key);
         let registry =
-            Origin::start_at("127.0.0.1:0", Some(tls), |seen| serve(seen, BLOB, &[])).await;
+            ScriptedServer::start_at("127.0.0.1:0", Some(tls), |seen| serve(seen, BLOB, &[])).await;
         match fetch(&[("localhost", with_file.clone())], &registry).await {
             Ok(bytes) => assert!(taken && bytes == BLOB[..9], "{name}"),
             Err(error) => assert!(
@@ -124,15 +124,17 @@ async fn a_certificate_of_the_ca_file_is_taken_as_the_servers_own_if_name_and_da
         // A certificate with the same name but another key is rejected.
         let (stranger, key) = self_signed(name, change);
         let tls = acceptor(stranger.der(), &key);
-        let other = Origin::start_at("127.0.0.1:0", Some(tls), |seen| serve(seen, BLOB, &[])).await;
+        let other =
+            ScriptedServer::start_at("127.0.0.1:0", Some(tls), |seen| serve(seen, BLOB, &[])).await;
         assert!(fetch(&[("localhost", with_file)], &other).await.is_err());
         assert!(other.seen().is_empty());
     }
     // Without the CA file, the certificate is untrusted.
     let (certificate, key) = self_signed("localhost", |_| {});
     let tls = acceptor(certificate.der(), &key);
-    let registry = Origin::start_at("127.0.0.1:0", Some(tls), |seen| serve(seen, BLOB, &[])).await;
-    let error = fetch(&[("localhost", RegistryPolicy::default())], &registry)
+    let registry =
+        ScriptedServer::start_at("127.0.0.1:0", Some(tls), |seen| serve(seen, BLOB, &[])).await;
+    let error = fetch(&[("localhost", ConnectionPolicy::default())], &registry)
         .await
         .unwrap_err();
     assert!(
@@ -143,28 +145,30 @@ async fn a_certificate_of_the_ca_file_is_taken_as_the_servers_own_if_name_and_da
 
 #[tokio::test]
 async fn a_registrys_ca_counts_for_the_storage_that_it_redirects_to_and_for_nobody_else() {
-    let (ca, other) = (Authority::new(), Authority::new());
-    let storage = Origin::start_at("127.0.0.1:0", Some(ca.server("localhost")), |seen| {
+    let (ca, other) = (TestAuthority::new(), TestAuthority::new());
+    let storage = ScriptedServer::start_at("127.0.0.1:0", Some(ca.server("localhost")), |seen| {
         serve(seen, BLOB, &[])
     })
     .await;
     let to = storage.url("/bucket/b?signature=1");
     let (first, second) = (to.clone(), to.clone());
-    let registry = Origin::start_at("127.0.0.1:0", Some(ca.server("localhost")), move |_| {
-        redirect(&first)
-    })
-    .await;
-    let stranger = Origin::start_at("127.0.0.1:0", Some(other.server("localhost")), move |_| {
-        redirect(&second)
-    })
-    .await;
-    let at = |origin: &Origin| format!("localhost:{}", origin.address.port());
+    let registry =
+        ScriptedServer::start_at("127.0.0.1:0", Some(ca.server("localhost")), move |_| {
+            redirect(&first)
+        })
+        .await;
+    let stranger =
+        ScriptedServer::start_at("127.0.0.1:0", Some(other.server("localhost")), move |_| {
+            redirect(&second)
+        })
+        .await;
+    let at = |origin: &ScriptedServer| format!("localhost:{}", origin.address.port());
     let (registrys, strangers, storages) = (at(&registry), at(&stranger), at(&storage));
     let (upstream, _) = upstream_with(&[
         (&registrys, ca.policy()),
         (&strangers, other.policy()),
         // This allows loopback but configures no CA.
-        (&storages, RegistryPolicy::default()),
+        (&storages, ConnectionPolicy::default()),
     ]);
     let fetch =
         async |url: &str| read_all(upstream.fetch(&origin(url, &[]), 0..9, LENGTH).await?).await;

@@ -11,13 +11,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_testing::{Origin, Reply, Seen, origin, reply, serve, upstream, upstream_with};
+use darter_testing::{
+    ScriptedReply, ScriptedServer, SeenRequest, origin, reply, serve, upstream, upstream_with,
+};
 use darter_upstream::dial::DialError;
 use darter_upstream::*;
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 
-use certificates::{Authority, dial_error, fetch};
+use certificates::{TestAuthority, dial_error, fetch};
 
 use tokio::time::Instant;
 
@@ -33,8 +35,8 @@ async fn read_all(mut body: RangeBody) -> Result<Vec<u8>, OriginError> {
     Ok(all)
 }
 
-fn redirect(to: &str) -> Reply {
-    Reply::Say(reply(307, &[("location", to)], b""))
+fn redirect(to: &str) -> ScriptedReply {
+    ScriptedReply::Say(reply(307, &[("location", to)], b""))
 }
 
 const SECRETS: &[(&str, &str)] = &[
@@ -52,7 +54,7 @@ const SECRETS: &[(&str, &str)] = &[
 
 #[tokio::test]
 async fn parts_are_fetched_with_the_clients_own_headers_and_counted() {
-    let registry = Origin::start(|seen| serve(seen, BLOB, &[])).await;
+    let registry = ScriptedServer::start(|seen| serve(seen, BLOB, &[])).await;
     let (upstream, metrics) = upstream();
     let from = origin(&registry.url("/v2/a/blobs/b?x=1"), SECRETS);
     for range in [0..LENGTH, 0..1, 5..20, LENGTH - 1..LENGTH] {
@@ -89,12 +91,12 @@ async fn parts_are_fetched_with_the_clients_own_headers_and_counted() {
 // S25
 #[tokio::test]
 async fn credentials_stay_at_the_origin_and_are_not_given_back() {
-    let back = Origin::start(|seen| serve(seen, BLOB, &[])).await;
+    let back = ScriptedServer::start(|seen| serve(seen, BLOB, &[])).await;
     let home = back.url("/blob");
-    let cdn = Origin::start(move |_| redirect(&home)).await;
+    let cdn = ScriptedServer::start(move |_| redirect(&home)).await;
     let next = cdn.url("/signed?s=1");
     // The registry redirects within itself first: that is still the same origin.
-    let registry = Origin::start(move |seen| match seen.path.as_str() {
+    let registry = ScriptedServer::start(move |seen| match seen.path.as_str() {
         "/v2/a/blobs/b" => redirect("/v2/other"),
         _ => redirect(&next),
     })
@@ -123,13 +125,13 @@ async fn credentials_stay_at_the_origin_and_are_not_given_back() {
 async fn credentials_do_not_come_back_with_a_redirect_to_the_first_origin() {
     let next = Arc::new(std::sync::OnceLock::<String>::new());
     let to = next.clone();
-    let registry = Origin::start(move |seen| match seen.path.as_str() {
+    let registry = ScriptedServer::start(move |seen| match seen.path.as_str() {
         "/blob" => serve(seen, BLOB, &[]),
         _ => redirect(to.get().unwrap()),
     })
     .await;
     let home = registry.url("/blob");
-    let cdn = Origin::start(move |_| redirect(&home)).await;
+    let cdn = ScriptedServer::start(move |_| redirect(&home)).await;
     next.set(cdn.url("/signed")).unwrap();
     let (upstream, _) = upstream();
     let body = upstream
@@ -152,7 +154,7 @@ async fn credentials_do_not_come_back_with_a_redirect_to_the_first_origin() {
 // S2
 #[tokio::test]
 async fn redirects_pass_the_dial_filter_and_end() {
-    let trap = Origin::start_at("127.0.0.2:0", None, |seen| serve(seen, BLOB, &[])).await;
+    let trap = ScriptedServer::start_at("127.0.0.2:0", None, |seen| serve(seen, BLOB, &[])).await;
     let (upstream, _) = upstream();
     for target in [
         "http://169.254.169.254/latest/meta-data",
@@ -160,7 +162,7 @@ async fn redirects_pass_the_dial_filter_and_end() {
         &trap.url("/"),
     ] {
         let to = target.to_owned();
-        let registry = Origin::start(move |_| redirect(&to)).await;
+        let registry = ScriptedServer::start(move |_| redirect(&to)).await;
         let error = upstream
             .fetch(&origin(&registry.url("/b"), SECRETS), 0..9, LENGTH)
             .await
@@ -173,7 +175,7 @@ async fn redirects_pass_the_dial_filter_and_end() {
     assert_eq!(trap.connections(), 0);
 
     for (location, requests) in [("/b", 6), ("ftp://x/", 1), ("http://u:p@127.0.0.1/", 1)] {
-        let registry = Origin::start(move |_| redirect(location)).await;
+        let registry = ScriptedServer::start(move |_| redirect(location)).await;
         let error = upstream
             .fetch(&origin(&registry.url("/b"), &[]), 0..9, LENGTH)
             .await
@@ -189,7 +191,7 @@ async fn redirects_pass_the_dial_filter_and_end() {
 #[tokio::test]
 async fn an_expired_target_is_renewed_once() {
     for (lifetimes, works) in [(1, true), (2, false)] {
-        let cdn = Origin::start(move |seen| {
+        let cdn = ScriptedServer::start(move |seen| {
             match seen
                 .path
                 .strip_prefix('/')
@@ -198,7 +200,7 @@ async fn an_expired_target_is_renewed_once() {
                 .unwrap()
             {
                 attempt if attempt < lifetimes => {
-                    Reply::Say(reply(403, &[], b"<Error>expired</Error>"))
+                    ScriptedReply::Say(reply(403, &[], b"<Error>expired</Error>"))
                 }
                 _ => serve(seen, BLOB, &[]),
             }
@@ -206,7 +208,7 @@ async fn an_expired_target_is_renewed_once() {
         .await;
         let base = cdn.url("/");
         let count = std::sync::atomic::AtomicUsize::new(0);
-        let registry = Origin::start(move |_| {
+        let registry = ScriptedServer::start(move |_| {
             redirect(&format!(
                 "{base}{}",
                 count.fetch_add(1, std::sync::atomic::Ordering::SeqCst)
@@ -228,9 +230,9 @@ async fn an_expired_target_is_renewed_once() {
 
 #[tokio::test]
 async fn a_request_is_passed_on_and_its_answer_back() {
-    let registry = Origin::start(|seen: &Seen| match seen.method.as_str() {
-        "PUT" => Reply::Say(reply(201, &[("location", "/done")], &seen.body)),
-        _ => Reply::Say(reply(
+    let registry = ScriptedServer::start(|seen: &SeenRequest| match seen.method.as_str() {
+        "PUT" => ScriptedReply::Say(reply(201, &[("location", "/done")], &seen.body)),
+        _ => ScriptedReply::Say(reply(
             401,
             &[
                 (
@@ -298,7 +300,7 @@ async fn a_request_is_passed_on_and_its_answer_back() {
 }
 
 /// Measures how long `ask` waits for a response that never comes.
-async fn patience<T>(registry: &Origin, ask: impl Future<Output = T>) -> Duration {
+async fn patience<T>(registry: &ScriptedServer, ask: impl Future<Output = T>) -> Duration {
     let mut ask = std::pin::pin!(ask);
     let asked = registry.seen().len() + 1;
     while registry.seen().len() < asked {
@@ -317,7 +319,7 @@ async fn patience<T>(registry: &Origin, ask: impl Future<Output = T>) -> Duratio
 
 #[tokio::test]
 async fn a_registry_that_fetches_before_it_answers_is_waited_for() {
-    let registry = Origin::start(|_| Reply::Hang(Vec::new())).await;
+    let registry = ScriptedServer::start(|_| ScriptedReply::Hang(Vec::new())).await;
     let (upstream, _) = upstream();
     let from = origin(&registry.url("/v2/a/blobs/b"), &[]);
     let pass = |path: &str| {
@@ -348,7 +350,7 @@ async fn a_registry_that_fetches_before_it_answers_is_waited_for() {
 // S29
 #[tokio::test]
 async fn connections_are_not_shared_between_credentials() {
-    let registry = Origin::start(|seen| serve(seen, BLOB, &[])).await;
+    let registry = ScriptedServer::start(|seen| serve(seen, BLOB, &[])).await;
     let (upstream, _) = upstream();
     for who in ["a", "b", "a", "b", ""] {
         let headers: &[(&str, &str)] = if who.is_empty() {
@@ -375,7 +377,7 @@ async fn connections_are_not_shared_between_credentials() {
 
 #[tokio::test]
 async fn an_urgent_fetch_does_not_wait_for_those_that_are_held_back() {
-    let registry = Origin::start(|seen| serve(seen, BLOB, &[])).await;
+    let registry = ScriptedServer::start(|seen| serve(seen, BLOB, &[])).await;
     let (upstream, _) = upstream();
     let from = origin(&registry.url("/b"), &[]);
     let mut held = Vec::new();
@@ -396,8 +398,8 @@ async fn an_urgent_fetch_does_not_wait_for_those_that_are_held_back() {
 
 #[tokio::test]
 async fn a_connection_that_was_closed_while_idle_costs_no_error() {
-    let registry = Origin::start(|seen| match seen.connection {
-        0 if seen.path == "/second" => Reply::Close(Vec::new()),
+    let registry = ScriptedServer::start(|seen| match seen.connection {
+        0 if seen.path == "/second" => ScriptedReply::Close(Vec::new()),
         _ => serve(seen, BLOB, &[]),
     })
     .await;
@@ -415,12 +417,12 @@ async fn a_connection_that_was_closed_while_idle_costs_no_error() {
 // S3
 #[tokio::test]
 async fn a_private_ca_is_trusted_where_it_is_configured_and_nowhere_else() {
-    let ca = Authority::new();
-    let right = Origin::start_at("127.0.0.1:0", Some(ca.server("localhost")), |seen| {
+    let ca = TestAuthority::new();
+    let right = ScriptedServer::start_at("127.0.0.1:0", Some(ca.server("localhost")), |seen| {
         serve(seen, BLOB, &[])
     })
     .await;
-    let wrong = Origin::start_at(
+    let wrong = ScriptedServer::start_at(
         "127.0.0.1:0",
         Some(ca.server("other.example.org")),
         |seen| serve(seen, BLOB, &[]),
@@ -432,7 +434,7 @@ async fn a_private_ca_is_trusted_where_it_is_configured_and_nowhere_else() {
         &BLOB[..9]
     );
     let elsewhere = [
-        ("localhost", RegistryPolicy::default()),
+        ("localhost", ConnectionPolicy::default()),
         ("registry.example.org", ca.policy()),
     ];
     let error = fetch(&elsewhere, &right).await.unwrap_err();
@@ -459,16 +461,17 @@ async fn a_private_ca_is_trusted_where_it_is_configured_and_nowhere_else() {
 /// Other clients follow such redirects too. The credentials stay with the registry.
 #[tokio::test]
 async fn storage_may_be_without_tls() {
-    let ca = Authority::new();
-    let storage = Origin::start(|seen| serve(seen, BLOB, &[])).await;
+    let ca = TestAuthority::new();
+    let storage = ScriptedServer::start(|seen| serve(seen, BLOB, &[])).await;
     let to = storage.url("/b");
-    let registry = Origin::start_at("127.0.0.1:0", Some(ca.server("localhost")), move |_| {
-        redirect(&to)
-    })
-    .await;
+    let registry =
+        ScriptedServer::start_at("127.0.0.1:0", Some(ca.server("localhost")), move |_| {
+            redirect(&to)
+        })
+        .await;
     let (upstream, _) = upstream_with(&[
         ("localhost", ca.policy()),
-        ("127.0.0.1", RegistryPolicy::default()),
+        ("127.0.0.1", ConnectionPolicy::default()),
     ]);
     let from = origin(
         &format!("https://localhost:{}/b", registry.address.port()),
@@ -499,10 +502,10 @@ async fn storage_may_be_without_tls() {
 
 #[tokio::test]
 async fn an_insecure_registry_is_asked_over_plain_http_under_any_scheme() {
-    let registry = Origin::start(|seen| serve(seen, BLOB, &[])).await;
-    let policy = RegistryPolicy {
+    let registry = ScriptedServer::start(|seen| serve(seen, BLOB, &[])).await;
+    let policy = ConnectionPolicy {
         insecure_http: true,
-        ..RegistryPolicy::default()
+        ..ConnectionPolicy::default()
     };
     let (upstream, _) = upstream_with(&[(&registry.address.to_string(), policy)]);
     let url = format!("https://{}/b", registry.address);
@@ -522,13 +525,13 @@ async fn an_insecure_registry_is_asked_over_plain_http_under_any_scheme() {
 async fn a_source_that_redirects_is_asked_once_for_many_parts_until_its_storage_refuses() {
     let refuses = Arc::new(AtomicBool::new(false));
     let refusing = refuses.clone();
-    let storage = Origin::start(move |seen| match refusing.swap(false, Ordering::SeqCst) {
-        true => Reply::Say(reply(403, &[], b"expired")),
+    let storage = ScriptedServer::start(move |seen| match refusing.swap(false, Ordering::SeqCst) {
+        true => ScriptedReply::Say(reply(403, &[], b"expired")),
         false => serve(seen, BLOB, &[]),
     })
     .await;
     let to = storage.url("/b?signature=1");
-    let source = Origin::start(move |_| redirect(&to)).await;
+    let source = ScriptedServer::start(move |_| redirect(&to)).await;
     let (upstream, _) = upstream();
     let from = origin(&source.url("/b"), SECRETS);
     for (asked, refused) in [(1, false), (1, false), (2, true), (2, false)] {

@@ -30,7 +30,7 @@ async fn fetch(upstream: &Upstream, url: &str) -> Result<Vec<u8>, OriginError> {
     read_all(upstream.fetch(&origin(url, SECRETS), 0..9, LENGTH).await?).await
 }
 
-fn asked(proxy: &Origin) -> Vec<String> {
+fn asked(proxy: &ScriptedServer) -> Vec<String> {
     proxy
         .seen()
         .iter()
@@ -40,29 +40,31 @@ fn asked(proxy: &Origin) -> Vec<String> {
 
 #[tokio::test]
 async fn registries_and_their_storage_are_reached_through_the_proxy() {
-    let ca = Authority::new();
-    let storage = Origin::start_at(
+    let ca = TestAuthority::new();
+    let storage = ScriptedServer::start_at(
         "127.0.0.1:0",
         Some(ca.server("minio.example.org")),
         |seen| serve(seen, BLOB, &[]),
     )
     .await;
-    let registry = Origin::start_at("127.0.0.1:0", Some(ca.server(REGISTRY)), |seen| match seen
-        .path
-        .as_str()
-    {
-        "/far" => redirect("https://minio.example.org:9000/b"),
-        _ => serve(seen, BLOB, &[]),
-    })
-    .await;
+    let registry =
+        ScriptedServer::start_at("127.0.0.1:0", Some(ca.server(REGISTRY)), |seen| match seen
+            .path
+            .as_str()
+        {
+            "/far" => redirect("https://minio.example.org:9000/b"),
+            _ => serve(seen, BLOB, &[]),
+        })
+        .await;
     let ends = [registry.address, storage.address];
-    let handler = move |seen: &Seen| match seen.path.as_str() {
-        "registry.example.org:443" => Reply::Tunnel(ends[0]),
-        "minio.example.org:9000" => Reply::Tunnel(ends[1]),
+    let handler = move |seen: &SeenRequest| match seen.path.as_str() {
+        "registry.example.org:443" => ScriptedReply::Tunnel(ends[0]),
+        "minio.example.org:9000" => ScriptedReply::Tunnel(ends[1]),
         other => panic!("{other}"),
     };
-    let plain = Origin::start(handler).await;
-    let secure = Origin::start_at("127.0.0.1:0", Some(ca.server("localhost")), handler).await;
+    let plain = ScriptedServer::start(handler).await;
+    let secure =
+        ScriptedServer::start_at("127.0.0.1:0", Some(ca.server("localhost")), handler).await;
     for (proxy, url) in [
         (&plain, format!("http://user:p%40ss@{}", plain.address)),
         (
@@ -109,11 +111,11 @@ async fn registries_and_their_storage_are_reached_through_the_proxy() {
 
 #[tokio::test]
 async fn plain_http_is_asked_of_the_proxy_itself() {
-    let proxy = Origin::start(|seen| serve(seen, BLOB, &[])).await;
+    let proxy = ScriptedServer::start(|seen| serve(seen, BLOB, &[])).await;
     let url = format!("http://user:pass@{}", proxy.address);
-    let policy = RegistryPolicy {
+    let policy = ConnectionPolicy {
         insecure_http: true,
-        ..RegistryPolicy::default()
+        ..ConnectionPolicy::default()
     };
     let (upstream, _) = upstream_through(behind("", &url, ""), &[(REGISTRY, policy)]);
     assert_eq!(
@@ -135,9 +137,11 @@ async fn plain_http_is_asked_of_the_proxy_itself() {
 async fn blind_tunnels_lead_through_the_proxy_and_lose_nothing() {
     let far = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = far.local_addr().unwrap();
-    let ca = Authority::new();
+    let ca = TestAuthority::new();
     for tls in [None, Some(ca.server("localhost"))] {
-        let proxy = Origin::start_at("127.0.0.1:0", tls, move |_| Reply::Tunnel(address)).await;
+        let proxy =
+            ScriptedServer::start_at("127.0.0.1:0", tls, move |_| ScriptedReply::Tunnel(address))
+                .await;
         let (upstream, _) = upstream_through(
             behind(&proxy.url(""), "", ""),
             &[("localhost", ca.policy())],
@@ -173,8 +177,8 @@ async fn greet(upstream: &Upstream, far: &tokio::net::TcpListener) {
 // S2
 #[tokio::test]
 async fn what_the_agent_does_not_connect_to_is_not_asked_of_a_proxy_either() {
-    let proxy = Origin::start(|seen| panic!("{seen:?}")).await;
-    let here = Origin::start(|seen| serve(seen, BLOB, &[])).await;
+    let proxy = ScriptedServer::start(|seen| panic!("{seen:?}")).await;
+    let here = ScriptedServer::start(|seen| serve(seen, BLOB, &[])).await;
     let (upstream, _) = upstream_through(
         behind(&proxy.url(""), &proxy.url(""), ""),
         &[("127.0.0.1", <_>::default())],
@@ -207,7 +211,7 @@ async fn what_the_agent_does_not_connect_to_is_not_asked_of_a_proxy_either() {
 
 #[tokio::test]
 async fn a_proxy_that_does_not_help_is_named_with_the_reason() {
-    let mut closed = Origin::start(|_| Reply::Close(Vec::new())).await;
+    let mut closed = ScriptedServer::start(|_| ScriptedReply::Close(Vec::new())).await;
     closed.stop().await;
     for (answer, reason) in [
         (reply(403, &[], b"no"), "403"),
@@ -219,12 +223,12 @@ async fn a_proxy_that_does_not_help_is_named_with_the_reason() {
         (b"SSH-2.0-x\r\n\r\n".to_vec(), "no valid HTTP response"),
         (Vec::new(), "no valid HTTP response"),
     ] {
-        let proxy = Origin::start(move |_| Reply::Close(answer.clone())).await;
+        let proxy = ScriptedServer::start(move |_| ScriptedReply::Close(answer.clone())).await;
         check(&proxy, reason).await;
     }
     check(&closed, "cannot be reached").await;
 
-    async fn check(proxy: &Origin, reason: &str) {
+    async fn check(proxy: &ScriptedServer, reason: &str) {
         let (upstream, _) = upstream_through(behind(&proxy.url(""), "", ""), &[]);
         let error = fetch(&upstream, "https://registry.example.org/b")
             .await

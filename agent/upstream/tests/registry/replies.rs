@@ -6,7 +6,7 @@ use super::*;
 
 /// Fetches bytes 5 to 9 of the blob from a registry that always sends `reply`.
 async fn fetched(reply: Vec<u8>) -> Result<Vec<u8>, OriginError> {
-    let registry = Origin::start(move |_| Reply::Close(reply.clone())).await;
+    let registry = ScriptedServer::start(move |_| ScriptedReply::Close(reply.clone())).await;
     let (upstream, _) = upstream();
     read_all(
         upstream
@@ -142,7 +142,7 @@ async fn the_whole_blob_is_taken_only_where_it_was_asked_for() {
         (reply(200, &[CHUNKED], b"0\r\n\r\n"), false),
         (reply(200, &[("content-encoding", "gzip")], BLOB), false),
     ] {
-        let registry = Origin::start(move |_| Reply::Close(reply.clone())).await;
+        let registry = ScriptedServer::start(move |_| ScriptedReply::Close(reply.clone())).await;
         match upstream
             .fetch(&origin(&registry.url("/b"), &[]), 0..LENGTH, LENGTH)
             .await
@@ -213,9 +213,9 @@ async fn a_refusal_is_the_registrys_own_answer() {
 
 #[tokio::test]
 async fn a_busy_registry_is_left_alone_by_those_it_said_so_to() {
-    let registry = Origin::start(|seen| match seen.header("authorization") {
+    let registry = ScriptedServer::start(|seen| match seen.header("authorization") {
         Some(_) => serve(seen, BLOB, &[]),
-        None => Reply::Say(reply(429, &[("retry-after", "20")], b"slow down")),
+        None => ScriptedReply::Say(reply(429, &[("retry-after", "20")], b"slow down")),
     })
     .await;
     let (upstream, _) = upstream();
@@ -250,8 +250,10 @@ async fn a_busy_registry_is_left_alone_by_those_it_said_so_to() {
 
 #[tokio::test]
 async fn a_registry_that_stops_sending_is_given_up() {
-    let registry =
-        Origin::start(|_| Reply::Hang(reply(206, &[RANGE, ("content-length", "5")], b"567"))).await;
+    let registry = ScriptedServer::start(|_| {
+        ScriptedReply::Hang(reply(206, &[RANGE, ("content-length", "5")], b"567"))
+    })
+    .await;
     let (upstream, metrics) = upstream();
     let mut body = upstream
         .fetch(&origin(&registry.url("/b"), &[]), 5..10, LENGTH)

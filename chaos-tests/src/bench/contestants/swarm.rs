@@ -11,11 +11,11 @@ use anyhow::{Context as _, Result};
 use rustix::process::Pid;
 
 use crate::bench::args::name;
-use crate::bench::course::Course;
+use crate::bench::course::RolloutCourse;
 use crate::bench::join::{ARIA2_API, Api, RQBIT_API};
 use crate::bench::{torrent, tracker};
-use crate::lab::client::{Pulled, REPOSITORY};
-use crate::lab::command::{Run, wait_for};
+use crate::lab::client::{CompletedPull, REPOSITORY};
+use crate::lab::command::{Invocation, wait_for};
 use crate::lab::daemon::Daemon;
 use crate::lab::netns::Host;
 use crate::lab::world::World;
@@ -28,7 +28,7 @@ const SEED_DEADLINE: Duration = Duration::from_secs(60);
 
 /// The daemons of one BitTorrent program.
 #[derive(Debug)]
-pub(crate) struct Swarm {
+pub(crate) struct TorrentSwarm {
     api: Api,
     torrent: PathBuf,
     nodes: Vec<Daemon>,
@@ -36,13 +36,13 @@ pub(crate) struct Swarm {
     _others: Vec<Daemon>,
 }
 
-impl Swarm {
+impl TorrentSwarm {
     /// Starts the tracker, the seeder and a daemon on each host.
     pub(crate) async fn start(
         api: Api,
         program: &Path,
         world: &World,
-        course: &Course,
+        course: &RolloutCourse,
     ) -> Result<Self> {
         let registry = &course.registry.host;
         let address = SocketAddr::from((registry.address, tracker::PORT));
@@ -75,7 +75,7 @@ impl Swarm {
             link_blobs(course, &files(world, registry)?)?;
             others.push(daemon(api, program, world, registry)?);
             wait_until_up(api, registry).await?;
-            Pulled::by(swarm.client(registry, None)?.within(SEED_DEADLINE))
+            CompletedPull::by(swarm.client(registry, None)?.within(SEED_DEADLINE))
                 .await
                 .context("the seeder")?;
         }
@@ -86,7 +86,7 @@ impl Swarm {
     }
 
     /// Builds a client that passes the torrent to its host's daemon.
-    pub(crate) fn client(&self, host: &Host, at: Option<SystemTime>) -> Result<Run> {
+    pub(crate) fn client(&self, host: &Host, at: Option<SystemTime>) -> Result<Invocation> {
         let micros = at.map(|at| {
             at.duration_since(UNIX_EPOCH)
                 .unwrap_or_default()
@@ -123,7 +123,7 @@ fn daemon(api: Api, program: &Path, world: &World, host: &Host) -> Result<Daemon
     Daemon::start(&name, run, &world.log(&name))
 }
 
-fn aria2(run: Run, files: &Path) -> Run {
+fn aria2(run: Invocation, files: &Path) -> Invocation {
     let port = ARIA2_API.rsplit_once(':').map_or("", |(_, port)| port);
     run.args([
         "--no-conf",
@@ -159,7 +159,7 @@ fn aria2(run: Run, files: &Path) -> Run {
     ])
 }
 
-fn rqbit(run: Run, files: &Path) -> Run {
+fn rqbit(run: Invocation, files: &Path) -> Invocation {
     let global = [
         "--http-api-listen-addr",
         RQBIT_API,
@@ -182,7 +182,7 @@ fn rqbit(run: Run, files: &Path) -> Run {
 }
 
 /// Links the blobs into the directory where rqbit expects the torrent's files.
-fn link_blobs(course: &Course, files: &Path) -> Result<()> {
+fn link_blobs(course: &RolloutCourse, files: &Path) -> Result<()> {
     let target = files.join(torrent::NAME);
     fs::create_dir_all(&target)?;
     for blob in &course.image.blobs {

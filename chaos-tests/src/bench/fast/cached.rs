@@ -14,10 +14,10 @@ use serde_json::{Value, json};
 use super::super::figures::{median, rounded};
 use super::DARTER;
 use super::nginx::{NGINX, Nginx};
-use crate::lab::agent::{Agent, PROXY};
-use crate::lab::command::Run;
+use crate::lab::agent::{LabAgent, PROXY};
+use crate::lab::command::Invocation;
 use crate::lab::cpu::used_by;
-use crate::lab::image::Blob;
+use crate::lab::image::LabBlob;
 use crate::lab::netns::Host;
 use crate::lab::world::World;
 
@@ -39,7 +39,7 @@ const MIRROR: &str = "cached-mirror";
 const TUNNEL: &str = "cached-tunnel";
 
 /// One side of a comparison.
-pub(super) struct Side {
+pub(super) struct ComparisonSide {
     pub(super) what: &'static str,
     pub(super) name: &'static str,
     pid: Pid,
@@ -54,7 +54,7 @@ pub(super) struct Side {
 
 /// curl's report of one transfer, with times in seconds.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Transfer {
+struct CurlTiming {
     bytes: u64,
     /// Time from the request to the first byte of the response.
     first_byte: f64,
@@ -63,8 +63,12 @@ struct Transfer {
 }
 
 /// Returns the four sides: the agent and nginx, each over plain HTTP and over TLS.
-pub(super) fn sides(agent: &Agent, registry: &str, nginx: &Nginx) -> Result<[Side; 4]> {
-    let side = |what, name, pid, url: String, ca: Option<PathBuf>, proxied| Side {
+pub(super) fn sides(
+    agent: &LabAgent,
+    registry: &str,
+    nginx: &Nginx,
+) -> Result<[ComparisonSide; 4]> {
+    let side = |what, name, pid, url: String, ca: Option<PathBuf>, proxied| ComparisonSide {
         what,
         name,
         pid,
@@ -108,8 +112,8 @@ pub(super) fn sides(agent: &Agent, registry: &str, nginx: &Nginx) -> Result<[Sid
     ])
 }
 
-impl Side {
-    fn curl(&self) -> Run {
+impl ComparisonSide {
+    fn curl(&self) -> Invocation {
         let run = self
             .host
             .run("curl")
@@ -129,7 +133,7 @@ impl Side {
     }
 
     /// Fetches and verifies a blob, which also warms the cache.
-    pub(super) async fn check(&self, world: &World, blob: &Blob) -> Result<()> {
+    pub(super) async fn check(&self, world: &World, blob: &LabBlob) -> Result<()> {
         let file = world.directory("checked")?.join("blob");
         self.curl()
             .arg("--fail")
@@ -143,7 +147,7 @@ impl Side {
     }
 
     /// Measures this side and returns the figures for one output line.
-    pub(super) async fn run(&self, stream: &Blob, small: &Blob) -> Result<Value> {
+    pub(super) async fn run(&self, stream: &LabBlob, small: &LabBlob) -> Result<Value> {
         let asked = self.transfers(small, ASKS).await?;
         let (before, started) = (used_by(self.pid)?, Instant::now());
         let streamed = self.transfers(stream, STREAMS).await?;
@@ -165,13 +169,16 @@ impl Side {
     }
 
     /// Fetches the same blob `times` times on one connection.
-    async fn transfers(&self, blob: &Blob, times: usize) -> Result<Vec<Transfer>> {
-        let mut run = self.curl().args(["--write-out", Transfer::FORMAT]);
+    async fn transfers(&self, blob: &LabBlob, times: usize) -> Result<Vec<CurlTiming>> {
+        let mut run = self.curl().args(["--write-out", CurlTiming::FORMAT]);
         for _ in 0..times {
             run = run.args(["--output", "/dev/null", &self.blob_url(blob)]);
         }
         let printed = run.output().await?;
-        let all: Vec<Transfer> = printed.lines().map(Transfer::read).collect::<Result<_>>()?;
+        let all: Vec<CurlTiming> = printed
+            .lines()
+            .map(CurlTiming::read)
+            .collect::<Result<_>>()?;
         ensure!(
             all.len() == times,
             "curl tells of {} transfers instead of {times}",
@@ -185,12 +192,12 @@ impl Side {
         Ok(all)
     }
 
-    fn blob_url(&self, blob: &Blob) -> String {
+    fn blob_url(&self, blob: &LabBlob) -> String {
         format!("{}{}{}", self.url, blob.digest, self.query)
     }
 }
 
-impl Transfer {
+impl CurlTiming {
     const FORMAT: &str =
         "%{http_code} %{size_download} %{time_pretransfer} %{time_starttransfer} %{time_total}\\n";
 
@@ -211,7 +218,7 @@ impl Transfer {
     }
 }
 
-fn first_byte(transfers: &[Transfer]) -> f64 {
+fn first_byte(transfers: &[CurlTiming]) -> f64 {
     median(
         &transfers
             .iter()
@@ -229,16 +236,16 @@ mod tests {
 
     #[test]
     fn a_transfer_counts_from_its_request() {
-        let transfer = Transfer::read("200 9 0.5 0.75 1.5").unwrap();
+        let transfer = CurlTiming::read("200 9 0.5 0.75 1.5").unwrap();
         assert_eq!(
             transfer,
-            Transfer {
+            CurlTiming {
                 bytes: 9,
                 first_byte: 0.25,
                 whole: 1.0
             }
         );
-        assert!(Transfer::read("404 9 0.5 0.75 1.5").is_err());
-        assert!(Transfer::read("200 9 0.5 0.75").is_err());
+        assert!(CurlTiming::read("404 9 0.5 0.75 1.5").is_err());
+        assert!(CurlTiming::read("200 9 0.5 0.75").is_err());
     }
 }

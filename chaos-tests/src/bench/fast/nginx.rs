@@ -10,7 +10,7 @@ use anyhow::Result;
 use crate::lab::certificates::RegistryCertificates;
 use crate::lab::command::wait_for;
 use crate::lab::daemon::Daemon;
-use crate::lab::image::Image;
+use crate::lab::image::LabImage;
 use crate::lab::netns::Host;
 use crate::lab::world::World;
 
@@ -38,7 +38,7 @@ pub(super) struct Nginx {
 
 impl Nginx {
     /// Starts a single process, with `sendfile` and `tcp_nopush` as Debian configures them.
-    pub(super) async fn start(world: &World, host: &Host, image: &Image) -> Result<Self> {
+    pub(super) async fn start(world: &World, host: &Host, image: &LabImage) -> Result<Self> {
         let name = format!("{}-{NGINX}", host.name);
         let dir = world.directory(&name)?;
         let RegistryCertificates {

@@ -9,9 +9,9 @@ use rustix::process::Pid;
 use serde_json::{Value, json};
 
 use super::super::figures::rounded;
-use crate::lab::agent::{Agent, PROXY};
+use crate::lab::agent::{LabAgent, PROXY};
 use crate::lab::cpu::{Ticks, used_by};
-use crate::lab::image::Blob;
+use crate::lab::image::LabBlob;
 use crate::lab::netns::Host;
 
 /// Concurrent blob downloads, as in docker and containerd.
@@ -25,7 +25,7 @@ const DEADLINE: Duration = Duration::from_secs(180);
 const DIRECT: &str = "set -o pipefail; curl -sS --fail --cacert \"$1\" \"$2\" | tee \"$3\" | \
     openssl dgst -sha256 -r";
 
-pub(super) enum Client<'a> {
+pub(super) enum ClientMode<'a> {
     /// curl, tee and openssl, which write files to a directory.
     Direct {
         host: &'a Host,
@@ -33,12 +33,15 @@ pub(super) enum Client<'a> {
         files: &'a Path,
     },
     /// curl, with an agent as its mirror. `from` lists the agents that have the blobs.
-    Through { agent: &'a Agent, from: &'a [Agent] },
+    Through {
+        agent: &'a LabAgent,
+        from: &'a [LabAgent],
+    },
 }
 
-impl Client<'_> {
+impl ClientMode<'_> {
     /// Pulls blobs from the registry at this address and returns the figures for one output line.
-    pub(super) async fn pull(&self, registry: &str, blobs: &[Blob]) -> Result<Value> {
+    pub(super) async fn pull(&self, registry: &str, blobs: &[LabBlob]) -> Result<Value> {
         let (own, senders) = self.processes()?;
         let before = (used_by_all(&own)?, used_by_all(&senders)?);
         let (machine, started) = (Ticks::now()?, Instant::now());
@@ -72,12 +75,12 @@ impl Client<'_> {
             Self::Direct { .. } => Ok((Vec::new(), Vec::new())),
             Self::Through { agent, from } => Ok((
                 vec![agent.pid()?],
-                from.iter().map(Agent::pid).collect::<Result<_>>()?,
+                from.iter().map(LabAgent::pid).collect::<Result<_>>()?,
             )),
         }
     }
 
-    async fn fetch(&self, registry: &str, blob: &Blob) -> Result<()> {
+    async fn fetch(&self, registry: &str, blob: &LabBlob) -> Result<()> {
         match self {
             Self::Direct { host, ca, files } => {
                 let url = format!("https://{registry}/v2/lab/fast/blobs/{}", blob.digest);
@@ -126,7 +129,7 @@ fn used_by_all(pids: &[Pid]) -> Result<f64> {
         .sum()
 }
 
-/// Removes the files of [`Client::Direct`].
+/// Removes the files of [`ClientMode::Direct`].
 pub(super) fn clear(files: &Path) -> Result<()> {
     std::fs::remove_dir_all(files)?;
     std::fs::create_dir(files).context("cannot make the directory again")

@@ -5,9 +5,9 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 
-use super::crowd::{Crowd, LAYERS_BYTES, MEGABITS, NODES, Served};
-use crate::lab::agent::Metrics;
-use crate::lab::image::Image;
+use super::crowd::{ClientTimings, Crowd, LAYERS_BYTES, MEGABITS, NODES};
+use crate::lab::agent::MetricsSnapshot;
+use crate::lab::image::LabImage;
 use crate::lab::netns::seconds;
 use crate::lab::world::World;
 
@@ -54,7 +54,7 @@ async fn undisturbed(
     layers: &[usize],
     share_max: f64,
 ) -> Result<String> {
-    let image = Image::build(&world.directory("image")?, "calm", layers)?;
+    let image = LabImage::build(&world.directory("image")?, "calm", layers)?;
     let crowd = Crowd::gather(world, nodes, megabits, &image).await?;
     let begin = Instant::now();
     let mut pulls = crowd.pull(&image)?;
@@ -70,9 +70,9 @@ async fn undisturbed(
         by_origin.sent_bytes as f64 / image.bytes() as f64,
         by_origin.again_bytes(),
     );
-    let served = Served::of(&pulls, |_| true)?;
+    let served = ClientTimings::of(&pulls, |_| true)?;
     let counted = crowd.cluster.metrics().await?;
-    let all = |count: fn(&Metrics) -> u64| counted.values().map(count).sum::<u64>() as f64;
+    let all = |count: fn(&MetricsSnapshot) -> u64| counted.values().map(count).sum::<u64>() as f64;
     let figures = format!(
         "{nodes} nodes at {megabits} Mb/s: origin {share:.3} x the image in {} responses, {again} \
          bytes of them again; the last after {:.2} x the bound of {bound:.1} s ({took:.1} s with \
@@ -80,7 +80,7 @@ async fn undisturbed(
          busy",
         by_origin.responses,
         served.took.as_secs_f64() / bound,
-        all(Metrics::bytes_to_peers) / all(Metrics::bytes_from_peers),
+        all(MetricsSnapshot::bytes_to_peers) / all(MetricsSnapshot::bytes_from_peers),
     );
     ensure!(
         share <= share_max,

@@ -8,13 +8,13 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 
 use super::cri::follow;
-use crate::lab::command::{Run, wait_for};
+use crate::lab::command::{Invocation, wait_for};
 use crate::lab::containerd::HOSTS;
-use crate::lab::image::Image;
+use crate::lab::image::LabImage;
 use crate::lab::kubernetes::Kubernetes;
-use crate::lab::node::Node;
-use crate::lab::registry::{Access, Registry};
-use crate::lab::skopeo::{Credentials, push};
+use crate::lab::node::KubeletNode;
+use crate::lab::registry::{LabRegistry, RegistryAccess};
+use crate::lab::skopeo::{LoginKind, push};
 use crate::lab::world::World;
 
 /// The Helm chart.
@@ -40,22 +40,22 @@ pub(super) async fn cluster(world: &mut World) -> Result<String> {
     played
 }
 
-async fn play(world: &mut World, nodes: &mut Vec<Node>) -> Result<String> {
-    let mut registry = Registry::start(world, Access::Open).await?;
+async fn play(world: &mut World, nodes: &mut Vec<KubeletNode>) -> Result<String> {
+    let mut registry = LabRegistry::start(world, RegistryAccess::Open).await?;
     let ca = registry.ca.clone().context("the registry has no CA")?;
-    let agent = Image::of_program(
+    let agent = LabImage::of_program(
         &world.directory("agent")?,
         &program(world).await?,
         &["/usr/bin/darter"],
     )?;
     let busybox = (PathBuf::from("/usr/bin/busybox"), "/bin/busybox".to_owned());
-    let pause = Image::of_program(
+    let pause = LabImage::of_program(
         &world.directory("pause")?,
         &[busybox],
         &["/bin/busybox", "sleep", "1000000"],
     )?;
     let images =
-        ["app", "next"].map(|name| Image::build(&world.directory(name)?, name, &LAYERS_BYTES));
+        ["app", "next"].map(|name| LabImage::build(&world.directory(name)?, name, &LAYERS_BYTES));
     let [app, next] = images;
     let (app, next) = (app?, next?);
     for (image, name) in [
@@ -68,7 +68,7 @@ async fn play(world: &mut World, nodes: &mut Vec<Node>) -> Result<String> {
             world,
             &registry.host,
             registry.route(),
-            Credentials::None,
+            LoginKind::None,
             image,
             &registry.image(name),
         )
@@ -78,7 +78,7 @@ async fn play(world: &mut World, nodes: &mut Vec<Node>) -> Result<String> {
     let servers = world.host("kubernetes").await?;
     let cluster = Kubernetes::start(world, &servers).await?;
     let _controllers = cluster.control(world)?;
-    let config = Run::new("containerd")
+    let config = Invocation::new("containerd")
         .args(["config", "default"])
         .output()
         .await?;
@@ -92,7 +92,7 @@ async fn play(world: &mut World, nodes: &mut Vec<Node>) -> Result<String> {
     // Debian's directory for CNI plugins.
     let config = with(&config, "bin_dir", "\"/usr/lib/cni\"")?;
     for name in ["n1", "n2"] {
-        nodes.push(Node::new(world, name, &config, &ca).await?);
+        nodes.push(KubeletNode::new(world, name, &config, &ca).await?);
         let node = nodes.last_mut().context("no node")?;
         node.start_containerd(world).await?;
         node.join(world, &cluster, None).await?;
@@ -121,7 +121,7 @@ async fn play(world: &mut World, nodes: &mut Vec<Node>) -> Result<String> {
     // Add a new node with the same containerd configuration.
     let before = registry.blob_bytes().await?;
     let config = nodes[0].etc.read(crate::lab::containerd::CONFIG)?;
-    nodes.push(Node::new(world, "n3", &config, &ca).await?);
+    nodes.push(KubeletNode::new(world, "n3", &config, &ca).await?);
     let node = nodes.last_mut().context("no node")?;
     node.start_containerd(world).await?;
     node.join(world, &cluster, Some(TAINT)).await?;
@@ -164,7 +164,7 @@ async fn play(world: &mut World, nodes: &mut Vec<Node>) -> Result<String> {
 
 /// Returns the agent binary and its shared libraries, each with its path in the image.
 async fn program(world: &World) -> Result<Vec<(PathBuf, String)>> {
-    let listed = Run::new("ldd").arg(&world.darter).finish().await?;
+    let listed = Invocation::new("ldd").arg(&world.darter).finish().await?;
     let libraries = listed
         .stdout
         .split_whitespace()
@@ -185,7 +185,7 @@ fn with(config: &str, key: &str, value: &str) -> Result<String> {
 
 /// Installs the chart as documented, setting only the image, the registry with its CA, and the
 /// taint.
-async fn install(cluster: &Kubernetes, registry: &Registry, ca: &Path) -> Result<()> {
+async fn install(cluster: &Kubernetes, registry: &LabRegistry, ca: &Path) -> Result<()> {
     let name = registry.name.replace('.', "\\.");
     let trusted = format!("config.registries.{name}.ca_file=/etc/darter/config/registry-ca.crt");
     let install = cluster.helm(&[
@@ -236,9 +236,9 @@ async fn told(cluster: &Kubernetes, node: &str) -> Result<String> {
 /// Starts a pod with this image on both nodes at once, and checks that the registry sends it once.
 async fn roll_out(
     cluster: &Kubernetes,
-    registry: &mut Registry,
+    registry: &mut LabRegistry,
     name: &str,
-    image: &Image,
+    image: &LabImage,
 ) -> Result<()> {
     let before = registry.blob_bytes().await?;
     let labels = json!({"app": "app"});

@@ -6,11 +6,11 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-use crate::conformance::{Outcome, Verdict, differences};
+use crate::conformance::{CaseOutcome, CaseVerdict, differences};
 use crate::lab::agent::PROXY;
-use crate::lab::cluster::Cluster;
+use crate::lab::cluster::LabCluster;
 use crate::lab::netns::Host;
-use crate::lab::registry::{Access, Registry};
+use crate::lab::registry::{LabRegistry, RegistryAccess};
 use crate::lab::world::World;
 
 /// Known violations of docker-registry 2.8: it appends a chunk regardless of its offset, and
@@ -20,8 +20,8 @@ const KNOWN: [&str; 2] = ["blob-chunk-out-of-order", "foreign-layer"];
 /// HTTPS, through a hijacked tunnel and through the mirror. The second run of each pushes cached
 /// blobs to another repository.
 pub(super) async fn secure(world: &mut World) -> Result<String> {
-    let registry = Registry::start(world, Access::Open).await?;
-    let cluster = Cluster::start(world, registry.route(), 2, &Value::Null).await?;
+    let registry = LabRegistry::start(world, RegistryAccess::Open).await?;
+    let cluster = LabCluster::start(world, registry.route(), 2, &Value::Null).await?;
     let [first, second] = &cluster.agents[..] else {
         anyhow::bail!("not two agents")
     };
@@ -62,8 +62,8 @@ pub(super) async fn secure(world: &mut World) -> Result<String> {
 
 /// Plain HTTP, with absolute URLs to the proxy.
 pub(super) async fn plain(world: &mut World) -> Result<String> {
-    let registry = Registry::start(world, Access::Plain).await?;
-    let cluster = Cluster::start(world, registry.route(), 2, &Value::Null).await?;
+    let registry = LabRegistry::start(world, RegistryAccess::Plain).await?;
+    let cluster = LabCluster::start(world, registry.route(), 2, &Value::Null).await?;
     let base = format!("http://{}", registry.name);
     let own = ask(&registry.host, "00000000", "lab/0", &[&base], None).await?;
     let ways = [("absolute form", "lab/1"), ("absolute form, warm", "lab/2")];
@@ -88,7 +88,7 @@ async fn ask(
     repository: &str,
     args: &[&str],
     ca: Option<&Path>,
-) -> Result<Vec<Verdict>> {
+) -> Result<Vec<CaseVerdict>> {
     let run =
         host.run_inside("suite")?
             .args(["--json", "--seed", seed, "--repository", repository]);
@@ -99,19 +99,19 @@ async fn ask(
     serde_json::from_str(&run.output().await?).context("not what the suite prints")
 }
 
-fn compare(way: &str, own: &[Verdict], verdicts: &[Verdict]) -> Result<()> {
+fn compare(way: &str, own: &[CaseVerdict], verdicts: &[CaseVerdict]) -> Result<()> {
     let differences = differences(own, verdicts);
     ensure!(differences.is_empty(), "{way}: {}", differences.join("\n"));
     Ok(())
 }
 
-fn summary(own: &[Verdict], ways: &str) -> Result<String> {
+fn summary(own: &[CaseVerdict], ways: &str) -> Result<String> {
     let (mut conforming, mut violating) = (0, Vec::new());
     for verdict in own {
         match &verdict.outcome {
-            Outcome::Conforms => conforming += 1,
-            Outcome::Unsupported(_) => {}
-            Outcome::Violates(_) => violating.push(verdict.case.as_str()),
+            CaseOutcome::Conforms => conforming += 1,
+            CaseOutcome::Unsupported(_) => {}
+            CaseOutcome::Violates(_) => violating.push(verdict.case.as_str()),
         }
     }
     ensure!(

@@ -4,12 +4,12 @@ use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::stage::{LAYERS_BYTES, Stage};
-use crate::lab::agent::{Agent, PROXY};
-use crate::lab::command::Run;
-use crate::lab::image::{Blob, sha256};
-use crate::lab::registry::Access;
-use crate::lab::skopeo::{self, Credentials};
+use super::stage::{LAYERS_BYTES, LabStage};
+use crate::lab::agent::{LabAgent, PROXY};
+use crate::lab::command::Invocation;
+use crate::lab::image::{LabBlob, sha256};
+use crate::lab::registry::RegistryAccess;
+use crate::lab::skopeo::{self, LoginKind};
 use crate::lab::world::World;
 
 /// Size limit for a refusal. The registry's own is about 100 bytes of JSON.
@@ -17,7 +17,7 @@ const REFUSAL_MAX_BYTES: usize = 2048;
 
 /// How a client reaches the agent.
 #[derive(Clone, Copy, Debug)]
-enum Door {
+enum AccessPath {
     /// As a hijacking HTTPS proxy, like docker.
     Proxy,
     /// As a mirror, like containerd.
@@ -25,7 +25,7 @@ enum Door {
 }
 
 /// A response.
-struct Answer {
+struct BlobResponse {
     status: String,
     body: Vec<u8>,
 }
@@ -33,7 +33,8 @@ struct Answer {
 /// Two agents hold a private image. With missing or wrong credentials, neither serves a byte by
 /// either route. With the right ones, both serve it from the cache.
 pub(super) async fn credentials(world: &mut World) -> Result<String> {
-    let mut stage = Stage::set(world, Access::Password, 2, "private", &LAYERS_BYTES).await?;
+    let mut stage =
+        LabStage::set(world, RegistryAccess::Password, 2, "private", &LAYERS_BYTES).await?;
     stage.pull(world, &stage.cluster.agents).await?;
     let before = stage.registry.sent().await?;
     let mut refused = 0;
@@ -42,9 +43,9 @@ pub(super) async fn credentials(world: &mut World) -> Result<String> {
             .metrics()
             .await?
             .total("darter_client_sent_bytes_total");
-        for credentials in [Credentials::None, Credentials::Wrong] {
+        for credentials in [LoginKind::None, LoginKind::Wrong] {
             for blob in &stage.image.blobs {
-                for door in [Door::Proxy, Door::Mirror] {
+                for door in [AccessPath::Proxy, AccessPath::Mirror] {
                     let answer = ask(world, &stage, agent, door, credentials, blob).await?;
                     expect_refusal(&stage, blob, &answer).with_context(|| {
                         format!("{credentials:?} by {door:?} on {}", agent.host.name)
@@ -77,8 +78,8 @@ pub(super) async fn credentials(world: &mut World) -> Result<String> {
             now - served
         );
         let blob = stage.image.largest()?;
-        for door in [Door::Proxy, Door::Mirror] {
-            let answer = ask(world, &stage, agent, door, Credentials::Right, blob).await?;
+        for door in [AccessPath::Proxy, AccessPath::Mirror] {
+            let answer = ask(world, &stage, agent, door, LoginKind::Right, blob).await?;
             ensure!(
                 answer.status == "200",
                 "right credentials by {door:?}: {}",
@@ -109,19 +110,19 @@ pub(super) async fn credentials(world: &mut World) -> Result<String> {
 
 async fn ask(
     world: &World,
-    stage: &Stage,
-    agent: &Agent,
-    door: Door,
-    credentials: Credentials,
-    blob: &Blob,
-) -> Result<Answer> {
+    stage: &LabStage,
+    agent: &LabAgent,
+    door: AccessPath,
+    credentials: LoginKind,
+    blob: &LabBlob,
+) -> Result<BlobResponse> {
     let path = format!("v2/lab/private/blobs/{}", blob.digest);
     let registry = &stage.registry.name;
-    let run: Run = match door {
-        Door::Proxy => agent
+    let run: Invocation = match door {
+        AccessPath::Proxy => agent
             .curl_proxied()
             .arg(format!("https://{registry}/{path}")),
-        Door::Mirror => {
+        AccessPath::Mirror => {
             let url = format!("{PROXY}/{path}?ns={registry}");
             agent
                 .host
@@ -139,13 +140,13 @@ async fn ask(
     }
     fs::write(&file, "")?;
     let status = run.output().await?;
-    Ok(Answer {
+    Ok(BlobResponse {
         status,
         body: fs::read(&file)?,
     })
 }
 
-fn expect_refusal(stage: &Stage, blob: &Blob, answer: &Answer) -> Result<()> {
+fn expect_refusal(stage: &LabStage, blob: &LabBlob, answer: &BlobResponse) -> Result<()> {
     ensure!(
         answer.status == "401",
         "the answer for {} was {}",

@@ -3,10 +3,10 @@
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::stage::Stage;
+use super::stage::LabStage;
 use crate::lab::containerd::{CONFIG, Containerd};
 use crate::lab::etc::Etc;
-use crate::lab::registry::Access;
+use crate::lab::registry::RegistryAccess;
 use crate::lab::world::World;
 
 const LAYERS_BYTES: [usize; 2] = [8 << 20, 300 << 10];
@@ -14,7 +14,14 @@ const LAYERS_BYTES: [usize; 2] = [8 << 20, 300 << 10];
 /// The instructions from `node configure` suffice to route a pull through the agent. A pull that
 /// bypasses it fails, because containerd does not trust the registry's CA.
 pub(super) async fn cri(world: &mut World) -> Result<String> {
-    let stage = Stage::set(world, Access::Open, 1, "configure-cri", &LAYERS_BYTES).await?;
+    let stage = LabStage::set(
+        world,
+        RegistryAccess::Open,
+        1,
+        "configure-cri",
+        &LAYERS_BYTES,
+    )
+    .await?;
     let agent = &stage.cluster.agents[0];
     let etc = Etc::new(world, &agent.host).await?;
     etc.write(

@@ -8,12 +8,12 @@ use futures_util::future::try_join_all;
 use serde_json::Value;
 use tokio::sync::OnceCell;
 
-use crate::lab::client::{Pulls, Received};
-use crate::lab::cluster::Cluster;
+use crate::lab::client::{ClientPulls, ReceivedBlob};
+use crate::lab::cluster::LabCluster;
 use crate::lab::command::wait_for;
-use crate::lab::image::Image;
+use crate::lab::image::LabImage;
 use crate::lab::netns::limit_all;
-use crate::lab::origin::Origin;
+use crate::lab::origin::OriginServer;
 use crate::lab::world::World;
 
 /// The default number of nodes.
@@ -37,19 +37,19 @@ const MIDDLE_DEADLINE: Duration = Duration::from_secs(60);
 const STALL_MAX: Duration = Duration::from_secs(5);
 
 /// The undisturbed baseline, measured once per lab run.
-static CALM: OnceCell<Served> = OnceCell::const_new();
+static CALM: OnceCell<ClientTimings> = OnceCell::const_new();
 
 /// Agents, clients and an origin on rate-limited links.
 pub(super) struct Crowd {
-    pub(super) cluster: Cluster,
-    pub(super) origin: Origin,
+    pub(super) cluster: LabCluster,
+    pub(super) origin: OriginServer,
     /// Each node's received bytes before the measured pull.
     received_before: Vec<u64>,
 }
 
 /// The timings that clients observed.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Served {
+pub(super) struct ClientTimings {
     /// The slowest client's time.
     pub(super) took: Duration,
     /// The longest wait for a first byte.
@@ -64,10 +64,10 @@ impl Crowd {
         world: &mut World,
         nodes: usize,
         megabits: u32,
-        images: &Image,
+        images: &LabImage,
     ) -> Result<Self> {
-        let origin = Origin::start(world, images).await?;
-        let cluster = Cluster::start(world, origin.route(), nodes, &Value::Null).await?;
+        let origin = OriginServer::start(world, images).await?;
+        let cluster = LabCluster::start(world, origin.route(), nodes, &Value::Null).await?;
         limit_all(cluster.hosts().chain([&origin.host]), megabits).await?;
         Ok(Self {
             cluster,
@@ -78,30 +78,30 @@ impl Crowd {
 
     /// Starts the default nodes and returns them with a cold image. Measures the undisturbed
     /// baseline first, if it is not known yet.
-    pub(super) async fn usual(world: &mut World, greeting: &str) -> Result<(Self, Image)> {
+    pub(super) async fn usual(world: &mut World, greeting: &str) -> Result<(Self, LabImage)> {
         let layout = world.directory("image")?;
-        let calm = Image::build(&layout, "calm", &LAYERS_BYTES)?;
-        let image = Image::build(&layout, greeting, &LAYERS_BYTES)?;
+        let calm = LabImage::build(&layout, "calm", &LAYERS_BYTES)?;
+        let image = LabImage::build(&layout, greeting, &LAYERS_BYTES)?;
         let mut crowd = Self::gather(world, NODES, MEGABITS, &image).await?;
         CALM.get_or_try_init(|| crowd.measure_calm(&calm)).await?;
         crowd.received_before = try_join_all((0..NODES).map(|node| crowd.received(node))).await?;
         Ok((crowd, image))
     }
 
-    async fn measure_calm(&self, image: &Image) -> Result<Served> {
+    async fn measure_calm(&self, image: &LabImage) -> Result<ClientTimings> {
         let mut pulls = self.pull(image)?;
         pulls
             .finish(|_| true)
             .await
             .context("before anything had happened")?;
-        Served::of(&pulls, |_| true)
+        ClientTimings::of(&pulls, |_| true)
     }
 
     /// Starts a client on every node.
-    pub(super) fn pull(&self, image: &Image) -> Result<Pulls> {
+    pub(super) fn pull(&self, image: &LabImage) -> Result<ClientPulls> {
         let clients = self.cluster.agents.iter().enumerate();
         let clients = clients.map(|(node, agent)| Ok((node, agent.client(&image.manifest)?)));
-        Pulls::begin(clients.collect::<Result<_>>()?, Some(image))
+        ClientPulls::begin(clients.collect::<Result<_>>()?, Some(image))
     }
 
     /// Returns the blob bytes that a node has received from all sources since it started.
@@ -133,7 +133,7 @@ impl Crowd {
 
     /// Waits until a node is mid-pull and returns the share of the image that the origin has sent.
     /// Fails if the origin has sent all of the largest layer, which is too late for a fault.
-    pub(super) async fn wait_for_middle(&self, node: usize, image: &Image) -> Result<f64> {
+    pub(super) async fn wait_for_middle(&self, node: usize, image: &LabImage) -> Result<f64> {
         self.wait_for_bytes(node, self.received_before[node], MIDDLE_BYTES)
             .await?;
         let largest = image.largest()?;
@@ -146,7 +146,7 @@ impl Crowd {
     }
 
     /// Returns the origin's traffic in copies of the image.
-    pub(super) async fn origin_share(&self, image: &Image) -> Result<f64> {
+    pub(super) async fn origin_share(&self, image: &LabImage) -> Result<f64> {
         Ok(self.origin.covered(&image.blobs).await?.sent_bytes as f64 / image.bytes() as f64)
     }
 
@@ -154,13 +154,16 @@ impl Crowd {
     /// selects.
     pub(super) async fn judge(
         &self,
-        pulls: &Pulls,
-        image: &Image,
+        pulls: &ClientPulls,
+        image: &LabImage,
         whose: impl Fn(usize) -> bool,
         share_max: f64,
     ) -> Result<String> {
         let busy = pulls.began.busy_since()?;
-        let (share, served) = (self.origin_share(image).await?, Served::of(pulls, whose)?);
+        let (share, served) = (
+            self.origin_share(image).await?,
+            ClientTimings::of(pulls, whose)?,
+        );
         let calm = *CALM.get().context("nothing to compare with")?;
         let figures = format!(
             "origin {share:.3} x the image, {served}; calm: {calm}; cores {:.0} % busy",
@@ -178,11 +181,12 @@ impl Crowd {
     }
 }
 
-impl Served {
+impl ClientTimings {
     /// Summarises the finished clients that `whose` selects.
-    pub(super) fn of(pulls: &Pulls, whose: impl Fn(usize) -> bool) -> Result<Self> {
+    pub(super) fn of(pulls: &ClientPulls, whose: impl Fn(usize) -> bool) -> Result<Self> {
         let finished = pulls.finished(whose);
-        let responses: Vec<&Received> = finished.iter().flat_map(|pulled| &pulled.blobs).collect();
+        let responses: Vec<&ReceivedBlob> =
+            finished.iter().flat_map(|pulled| &pulled.blobs).collect();
         let mut gaps: Vec<Duration> = responses
             .iter()
             .map(|response| response.longest_gap)
@@ -208,7 +212,7 @@ impl Served {
     }
 }
 
-impl std::fmt::Display for Served {
+impl std::fmt::Display for ClientTimings {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let [half, most, all] = self.stalls.map(|stall| stall.as_secs_f64());
         let (took, first_byte) = (self.took.as_secs_f64(), self.first_byte.as_secs_f64());

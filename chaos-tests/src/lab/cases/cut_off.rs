@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use futures_util::future::{try_join, try_join_all};
 
-use super::stage::{LAYERS_BYTES, Stage};
-use crate::lab::agent::{Metrics, PEER_PORTS};
-use crate::lab::cluster::Cluster;
+use super::stage::{LAYERS_BYTES, LabStage};
+use crate::lab::agent::{MetricsSnapshot, PEER_PORTS};
+use crate::lab::cluster::LabCluster;
 use crate::lab::command::wait_for;
-use crate::lab::registry::Access;
+use crate::lab::registry::RegistryAccess;
 use crate::lab::world::World;
 
 const NODES: usize = 3;
@@ -26,7 +26,8 @@ const START_DEADLINE: Duration = Duration::from_secs(30);
 /// The network between the agents fails before the pull, while they still list each other as
 /// members.
 pub(super) async fn before(world: &mut World) -> Result<String> {
-    let mut stage = Stage::set(world, Access::Open, NODES, "before", &LAYERS_BYTES).await?;
+    let mut stage =
+        LabStage::set(world, RegistryAccess::Open, NODES, "before", &LAYERS_BYTES).await?;
     let sent = stage.registry.blob_bytes().await?;
     cut_off(&stage.cluster).await?;
     let start = Instant::now();
@@ -51,7 +52,8 @@ pub(super) async fn before(world: &mut World) -> Result<String> {
 
 /// The network between the agents fails while pieces are in transit.
 pub(super) async fn during(world: &mut World) -> Result<String> {
-    let mut stage = Stage::set(world, Access::Open, NODES, "during", &LAYERS_BYTES).await?;
+    let mut stage =
+        LabStage::set(world, RegistryAccess::Open, NODES, "during", &LAYERS_BYTES).await?;
     stage.registry.host.limit_egress(REGISTRY_MEGABITS).await?;
     let sent = stage.registry.blob_bytes().await?;
     let cut = async {
@@ -73,15 +75,14 @@ pub(super) async fn during(world: &mut World) -> Result<String> {
     ))
 }
 
-async fn cut_off(cluster: &Cluster) -> Result<()> {
+async fn cut_off(cluster: &LabCluster) -> Result<()> {
     try_join_all(cluster.hosts().map(|host| host.cut_off(&PEER_PORTS)))
         .await
         .map(drop)
 }
 
-async fn peer_bytes(cluster: &Cluster) -> u64 {
-    cluster
-        .metrics()
-        .await
-        .map_or(0, |all| all.values().map(Metrics::bytes_from_peers).sum())
+async fn peer_bytes(cluster: &LabCluster) -> u64 {
+    cluster.metrics().await.map_or(0, |all| {
+        all.values().map(MetricsSnapshot::bytes_from_peers).sum()
+    })
 }

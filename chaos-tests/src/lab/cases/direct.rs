@@ -7,11 +7,11 @@ use anyhow::{Result, ensure};
 use super::stage::LAYERS_BYTES;
 use crate::lab::containerd::Containerd;
 use crate::lab::docker::Docker;
-use crate::lab::image::Image;
+use crate::lab::image::LabImage;
 use crate::lab::oracle::ColdPull;
-use crate::lab::registry::{self, Access, Registry};
+use crate::lab::registry::{self, LabRegistry, RegistryAccess};
 use crate::lab::runtime::Runtime as _;
-use crate::lab::skopeo::{self, Credentials};
+use crate::lab::skopeo::{self, LoginKind};
 use crate::lab::world::World;
 
 /// A rate at which a pull takes measurably long.
@@ -25,15 +25,15 @@ fn slowest(bytes: u64) -> Duration {
 /// Each direct pull counts as exactly one image, and the oracle rejects the result. A limited link
 /// is slow, and a cut link carries nothing.
 pub(super) async fn direct(world: &mut World) -> Result<String> {
-    let mut registry = Registry::start(world, Access::Open).await?;
+    let mut registry = LabRegistry::start(world, RegistryAccess::Open).await?;
     let hosts = world.hosts(3).await?;
-    let image = Image::build(&world.directory("image")?, "direct", &LAYERS_BYTES)?;
+    let image = LabImage::build(&world.directory("image")?, "direct", &LAYERS_BYTES)?;
     let name = registry.image("lab/direct");
     skopeo::push(
         world,
         &hosts[0],
         registry.route(),
-        Credentials::None,
+        LoginKind::None,
         &image,
         &name,
     )
@@ -71,7 +71,7 @@ pub(super) async fn direct(world: &mut World) -> Result<String> {
         world,
         &hosts[2],
         registry.route(),
-        Credentials::None,
+        LoginKind::None,
         &image,
         &name,
     )

@@ -8,12 +8,12 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::lab::agent::Agent;
-use crate::lab::cluster::Cluster;
-use crate::lab::command::Run;
+use crate::lab::agent::LabAgent;
+use crate::lab::cluster::LabCluster;
+use crate::lab::command::Invocation;
 use crate::lab::cpu;
-use crate::lab::image::{Blob, Image};
-use crate::lab::origin::Origin;
+use crate::lab::image::{LabBlob, LabImage};
+use crate::lab::origin::OriginServer;
 use crate::lab::world::World;
 
 pub(super) const TOOLS: &[&str] = &["mkfs.ext4", "mount", "umount", "fsfreeze"];
@@ -35,25 +35,25 @@ const PULL_DEADLINE: Duration = Duration::from_secs(60);
 const MEMORY_MAX: u64 = 192 << 20;
 
 pub(super) async fn stalls(world: &mut World) -> Result<String> {
-    let image = Image::build(&world.directory("image")?, "disk", &LAYERS_BYTES)?;
-    let mut layers: Vec<&Blob> = image.blobs.iter().collect();
+    let image = LabImage::build(&world.directory("image")?, "disk", &LAYERS_BYTES)?;
+    let mut layers: Vec<&LabBlob> = image.blobs.iter().collect();
     layers.sort_by_key(|blob| std::cmp::Reverse(blob.bytes));
     let [coming, held, ..] = layers[..] else {
         anyhow::bail!("layers are missing")
     };
-    let origin = Origin::start(world, &image).await?;
+    let origin = OriginServer::start(world, &image).await?;
     let hosts = [world.host("h1").await?, world.host("h2").await?];
     let disk = Disk::mount(
         &world.directory("disk")?,
         &world.directory("h1-agent/cache")?,
     )
     .await?;
-    let cluster = Cluster::on(world, &hosts, origin.route(), &json!({})).await?;
+    let cluster = LabCluster::on(world, &hosts, origin.route(), &json!({})).await?;
     let [slow, other] = &cluster.agents[..] else {
         anyhow::bail!("not two agents")
     };
     let files = world.directory("pulled")?;
-    let pull = |agent: &Agent, digest: &str, name: &str| {
+    let pull = |agent: &LabAgent, digest: &str, name: &str| {
         agent
             .curl_mirrored(digest, &files.join(name))
             .within(PULL_DEADLINE)
@@ -115,12 +115,12 @@ impl Disk {
     async fn mount(folder: &Path, at: &Path) -> Result<Self> {
         let file = folder.join("image");
         std::fs::File::create(&file)?.set_len(DISK_BYTES)?;
-        Run::new("mkfs.ext4")
+        Invocation::new("mkfs.ext4")
             .args(["-q", "-F"])
             .arg(&file)
             .output()
             .await?;
-        Run::new("mount")
+        Invocation::new("mount")
             .args(["-o", "loop"])
             .arg(&file)
             .arg(at)
@@ -130,7 +130,7 @@ impl Disk {
     }
 
     async fn freeze(&self, frozen: bool) -> Result<()> {
-        Run::new("fsfreeze")
+        Invocation::new("fsfreeze")
             .arg(if frozen { "--freeze" } else { "--unfreeze" })
             .arg(&self.at)
             .output()

@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result, ensure};
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::lab::agent::{Agent, GOSSIP_PORT};
-use crate::lab::cluster::{Cluster, NO_REGISTRY, secret};
+use crate::lab::agent::{GOSSIP_PORT, LabAgent};
+use crate::lab::cluster::{LabCluster, NO_REGISTRY, secret};
 use crate::lab::command::wait_for;
 use crate::lab::daemon::Daemon;
 use crate::lab::netns::Host;
@@ -35,13 +35,13 @@ const NAME: &str = "seeds.lab";
 const NOBODY: &str = "10.77.0.250";
 
 /// The DNS server and its files.
-struct Server<'a> {
+struct DnsServer<'a> {
     world: &'a World,
     host: Host,
     daemon: Option<Daemon>,
 }
 
-impl<'a> Server<'a> {
+impl<'a> DnsServer<'a> {
     /// Points the service at `address`. This restarts dnsmasq, which reads its configuration only
     /// once.
     async fn serve(&mut self, address: &str) -> Result<()> {
@@ -92,11 +92,11 @@ pub(super) async fn dns(world: &mut World) -> Result<String> {
     let hosts = world.hosts(3).await?;
     let world = &*world;
     let secret = secret(world).await?;
-    let mut cluster = Cluster { agents: Vec::new() };
+    let mut cluster = LabCluster { agents: Vec::new() };
     for (host, name) in hosts.iter().zip([SERVICE, SERVICE, NAME]) {
         let dns = json!({"name": name, "servers": [name_server.address.to_string()]});
         let config = json!({"secret_file": secret, "discovery": [{"dns": dns}]});
-        let mut agent = Agent::install(world, host, NO_REGISTRY, &config).await?;
+        let mut agent = LabAgent::install(world, host, NO_REGISTRY, &config).await?;
         // Each becomes ready although the server is not up yet.
         agent.resume().await?;
         cluster.agents.push(agent);
@@ -104,7 +104,7 @@ pub(super) async fn dns(world: &mut World) -> Result<String> {
     cluster.wait_for_members(1).await?;
 
     let first = hosts.first().context("there is one")?.address.to_string();
-    let mut server = Server {
+    let mut server = DnsServer {
         world,
         host: name_server,
         daemon: None,
@@ -149,7 +149,7 @@ pub(super) async fn dns(world: &mut World) -> Result<String> {
 }
 
 /// Waits until an agent has found `count` seeds.
-async fn seeds(agent: &Agent, count: u64, deadline: Duration) -> Result<()> {
+async fn seeds(agent: &LabAgent, count: u64, deadline: Duration) -> Result<()> {
     let found = || async {
         agent
             .metrics()
@@ -165,7 +165,7 @@ async fn seeds(agent: &Agent, count: u64, deadline: Duration) -> Result<()> {
 }
 
 /// Waits until an agent counts `count` members, and returns the time since `start`.
-async fn members(agent: &Agent, count: u64, start: Instant) -> Result<Duration> {
+async fn members(agent: &LabAgent, count: u64, start: Instant) -> Result<Duration> {
     let joined = || async {
         agent
             .metrics()

@@ -6,8 +6,8 @@ use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
 
 use super::crowd::until;
-use crate::lab::agent::{GOSSIP_PORT, Metrics};
-use crate::lab::cluster::{Cluster, NO_REGISTRY};
+use crate::lab::agent::{GOSSIP_PORT, MetricsSnapshot};
+use crate::lab::cluster::{LabCluster, NO_REGISTRY};
 use crate::lab::netns::Host;
 use crate::lab::watch::Watch;
 use crate::lab::world::World;
@@ -35,7 +35,7 @@ const KNOWN_MAX: Duration = Duration::from_secs(20);
 /// briefly.
 pub(super) async fn drops(world: &mut World) -> Result<String> {
     let watch = Watch::new(world).await?;
-    let cluster = Cluster::start(world, NO_REGISTRY, NODES, &Watch::config()).await?;
+    let cluster = LabCluster::start(world, NO_REGISTRY, NODES, &Watch::config()).await?;
     let agents = &cluster.agents;
     try_join_all(
         cluster
@@ -76,6 +76,6 @@ pub(super) async fn drops(world: &mut World) -> Result<String> {
     Ok(figures)
 }
 
-fn members_lost(metrics: &Metrics) -> u64 {
+fn members_lost(metrics: &MetricsSnapshot) -> u64 {
     metrics.total("darter_members_lost_total")
 }

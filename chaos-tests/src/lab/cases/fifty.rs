@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 
-use crate::lab::cluster::{Cluster, NO_REGISTRY};
+use crate::lab::cluster::{LabCluster, NO_REGISTRY};
 use crate::lab::command::wait_for;
 use crate::lab::watch::Watch;
 use crate::lab::world::World;
@@ -39,7 +39,7 @@ const HEALED_MAX: Duration = Duration::from_secs(30);
 pub(super) async fn fifty(world: &mut World) -> Result<String> {
     let watch = Watch::new(world).await?;
     let hosts = world.hosts(NODES).await?;
-    let mut cluster = Cluster::install(world, &hosts, NO_REGISTRY, &Watch::config()).await?;
+    let mut cluster = LabCluster::install(world, &hosts, NO_REGISTRY, &Watch::config()).await?;
 
     // The clock starts when the last gossip socket opens, because process start time depends on the
     // machine. The first agents may have met by then. Sockets are polled twenty times a second,

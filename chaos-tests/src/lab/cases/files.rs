@@ -8,14 +8,14 @@ use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
 use serde_json::json;
 
-use crate::lab::agent::{Metrics, PROXY};
-use crate::lab::cluster::Cluster;
-use crate::lab::command::{Run, wait_for};
+use crate::lab::agent::{MetricsSnapshot, PROXY};
+use crate::lab::cluster::LabCluster;
+use crate::lab::command::{Invocation, wait_for};
 use crate::lab::daemon::Daemon;
-use crate::lab::image::{Image, noise};
+use crate::lab::image::{LabImage, noise};
 use crate::lab::netns::{Host, limit_all, seconds};
-use crate::lab::origin::Origin;
-use crate::lab::runtime::Route;
+use crate::lab::origin::OriginServer;
+use crate::lab::runtime::RegistryRoute;
 use crate::lab::world::World;
 
 /// The port of the file server.
@@ -41,14 +41,14 @@ const WHEEL: [(&str, &str); 3] = [
 const PIP_DEADLINE: Duration = Duration::from_secs(180);
 
 /// A web server on its own host.
-struct Source {
+struct WebServer {
     host: Host,
     name: String,
     dir: PathBuf,
     _server: Daemon,
 }
 
-impl Source {
+impl WebServer {
     /// Starts `program`, which must serve `dir` in the foreground.
     async fn start(world: &mut World, program: &str, args: &[&str]) -> Result<Self> {
         let host = world.host("source").await?;
@@ -67,7 +67,7 @@ impl Source {
         Ok(source)
     }
 
-    fn curl(&self) -> Run {
+    fn curl(&self) -> Invocation {
         self.host
             .run("curl")
             .args(["-sS", "--max-time", "5", "--output", "/dev/null"])
@@ -75,22 +75,22 @@ impl Source {
     }
 
     /// Starts agents that may use this source and send URLs matching `regex` through the swarm.
-    async fn cluster(&self, world: &mut World, nodes: usize, regex: &str) -> Result<Cluster> {
-        let route = Route {
+    async fn cluster(&self, world: &mut World, nodes: usize, regex: &str) -> Result<LabCluster> {
+        let route = RegistryRoute {
             name: &self.name,
             ca: None,
             proxy: None,
         };
-        Cluster::start(world, route, nodes, &json!({"rules": [{"regex": regex}]})).await
+        LabCluster::start(world, route, nodes, &json!({"rules": [{"regex": regex}]})).await
     }
 }
 
 /// Returns the bytes that all agents have read from sources, in copies of the file.
-async fn share(cluster: &Cluster, bytes: usize) -> Result<f64> {
+async fn share(cluster: &LabCluster, bytes: usize) -> Result<f64> {
     let metrics = cluster.metrics().await?;
     Ok(metrics
         .values()
-        .map(Metrics::bytes_from_registry)
+        .map(MetricsSnapshot::bytes_from_registry)
         .sum::<u64>() as f64
         / bytes as f64)
 }
@@ -99,8 +99,8 @@ async fn share(cluster: &Cluster, bytes: usize) -> Result<f64> {
 /// seconds taken.
 pub(super) async fn all_get(
     world: &World,
-    cluster: &Cluster,
-    get: impl Fn(&Host, &Path) -> Run,
+    cluster: &LabCluster,
+    get: impl Fn(&Host, &Path) -> Invocation,
 ) -> Result<(Vec<PathBuf>, f64)> {
     let folders = cluster
         .hosts()
@@ -142,7 +142,7 @@ async fn write_wheel(parts: &Path, bytes: usize, wheel: &Path) -> Result<()> {
     }
     fs::write(parts.join("noise"), noise("wheel", bytes))?;
     fs::create_dir_all(wheel.parent().context("the wheel has no folder")?)?;
-    let run = Run::new("python3")
+    let run = Invocation::new("python3")
         .args(["-m", "zipfile", "-c"])
         .arg(wheel)
         .arg(about)
@@ -155,7 +155,7 @@ async fn write_wheel(parts: &Path, bytes: usize, wheel: &Path) -> Result<()> {
 /// proxy setting.
 pub(super) async fn packages(world: &mut World) -> Result<String> {
     const BYTES: usize = 64 << 20;
-    let source = Source::start(
+    let source = WebServer::start(
         world,
         "python3",
         &["-m", "http.server", &PORT.to_string(), "--directory"],
@@ -165,7 +165,7 @@ pub(super) async fn packages(world: &mut World) -> Result<String> {
     write_wheel(&world.directory("wheel")?, BYTES, &wheel).await?;
     let cluster = source.cluster(world, 5, "[.]whl$").await?;
     let venv = world.directory("venv")?;
-    Run::new("python3")
+    Invocation::new("python3")
         .args(["-m", "venv"])
         .arg(&venv)
         .within(PIP_DEADLINE)
@@ -217,7 +217,7 @@ pub(super) async fn dfget(world: &mut World) -> Result<String> {
     const LATE_MAX: f64 = 1.2;
     /// Limit on the share of the file that is refetched after the kill.
     const AGAIN_MAX: f64 = 0.6;
-    let source = Source::start(
+    let source = WebServer::start(
         world,
         "busybox",
         &["httpd", "-f", "-p", &PORT.to_string(), "-h"],
@@ -278,9 +278,9 @@ pub(super) async fn unmeasured(world: &mut World) -> Result<String> {
     const BYTES: usize = 128 << 20;
     /// Limit on the last host's time, as a multiple of the bound.
     const LATE_MAX: f64 = 2.0;
-    let image = Image::of_noise(&world.directory("image")?, "unmeasured", &[BYTES])?;
-    let (origin, file) = (Origin::start(world, &image).await?, image.largest()?);
-    let cluster = Cluster::start(
+    let image = LabImage::of_noise(&world.directory("image")?, "unmeasured", &[BYTES])?;
+    let (origin, file) = (OriginServer::start(world, &image).await?, image.largest()?);
+    let cluster = LabCluster::start(
         world,
         origin.route(),
         NODES,

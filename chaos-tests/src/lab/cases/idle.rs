@@ -7,7 +7,7 @@ use futures_util::future::try_join_all;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::lab::cluster::{Cluster, NO_REGISTRY};
+use crate::lab::cluster::{LabCluster, NO_REGISTRY};
 use crate::lab::cpu;
 use crate::lab::netns::Host;
 use crate::lab::world::World;
@@ -32,7 +32,7 @@ struct Used {
 }
 
 impl Used {
-    async fn by(cluster: &Cluster) -> Result<Self> {
+    async fn by(cluster: &LabCluster) -> Result<Self> {
         let bytes = try_join_all(cluster.hosts().map(Host::left_bytes))
             .await?
             .into_iter()
@@ -46,7 +46,7 @@ impl Used {
 }
 
 pub(super) async fn idle(world: &mut World) -> Result<String> {
-    let cluster = Cluster::start(world, NO_REGISTRY, NODES, &json!({})).await?;
+    let cluster = LabCluster::start(world, NO_REGISTRY, NODES, &json!({})).await?;
     sleep(SETTLING).await;
     let before = Used::by(&cluster).await?;
     sleep(WATCHED).await;

@@ -5,23 +5,23 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use serde_json::json;
 
-use crate::lab::agent::{Agent, PROXY};
-use crate::lab::cluster::Cluster;
+use crate::lab::agent::{LabAgent, PROXY};
+use crate::lab::cluster::LabCluster;
 use crate::lab::command::wait_for;
 use crate::lab::containerd::Containerd;
 use crate::lab::docker::Docker;
-use crate::lab::image::Image;
-use crate::lab::registry::{Access, Registry};
+use crate::lab::image::LabImage;
+use crate::lab::registry::{LabRegistry, RegistryAccess};
 use crate::lab::runtime::Runtime as _;
-use crate::lab::skopeo::{self, Credentials};
+use crate::lab::skopeo::{self, LoginKind};
 use crate::lab::world::World;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
 pub(super) async fn imported(world: &mut World) -> Result<String> {
-    let registry = Registry::start(world, Access::Open).await?;
+    let registry = LabRegistry::start(world, RegistryAccess::Open).await?;
     let shared = json!({"repositories": {format!("{}/team/*", registry.name): {"shared": true}}});
-    let mut cluster = Cluster::start(world, registry.route(), 3, &shared).await?;
+    let mut cluster = LabCluster::start(world, registry.route(), 3, &shared).await?;
     let holder =
         Containerd::start(world, &cluster.agents[0].host, &registry.name, PROXY, None).await?;
     let puller =
@@ -36,7 +36,7 @@ pub(super) async fn imported(world: &mut World) -> Result<String> {
 
     let [name, private, pushed] =
         ["team/app", "vault/app", "team/pushed"].map(|name| registry.image(name));
-    let first = Image::build(&world.directory("first")?, "first", &[8 << 20])?;
+    let first = LabImage::build(&world.directory("first")?, "first", &[8 << 20])?;
     for name in [&name, &private, &pushed] {
         holder.import(&first.archive(name).await?).await?;
     }
@@ -58,7 +58,7 @@ pub(super) async fn imported(world: &mut World) -> Result<String> {
         world,
         &third.host,
         third.route(),
-        Credentials::None,
+        LoginKind::None,
         &first,
         &pushed,
     )
@@ -67,14 +67,14 @@ pub(super) async fn imported(world: &mut World) -> Result<String> {
         world,
         &third.host,
         registry.route(),
-        Credentials::None,
+        LoginKind::None,
         &first,
         &pushed,
     )
     .await?;
 
     registry.host.kill_all().await?;
-    let second = Image::build(&world.directory("second")?, "second", &[8 << 20])?;
+    let second = LabImage::build(&world.directory("second")?, "second", &[8 << 20])?;
     holder.import(&second.archive(&name).await?).await?;
     wait_for("the second import", DEADLINE, || {
         lists(third, &second.manifest)
@@ -90,7 +90,7 @@ pub(super) async fn imported(world: &mut World) -> Result<String> {
         world,
         &third.host,
         third.route(),
-        Credentials::None,
+        LoginKind::None,
         &second,
         &name,
     )
@@ -100,7 +100,7 @@ pub(super) async fn imported(world: &mut World) -> Result<String> {
 }
 
 /// Returns whether the output of `darter images` contains `text`.
-async fn lists(agent: &Agent, text: &str) -> bool {
+async fn lists(agent: &LabAgent, text: &str) -> bool {
     agent
         .host
         .run(&agent.darter)

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde::Deserialize;
 
-use crate::lab::command::Run;
+use crate::lab::command::Invocation;
 use crate::lab::world::World;
 
 /// The repository that this program was built from.
@@ -20,7 +20,7 @@ const DEMO_DEADLINE: Duration = Duration::from_secs(120);
 
 /// The last line of the demo's output.
 #[derive(Deserialize)]
-struct Report {
+struct DemoSummary {
     registry_over_image: f64,
     ok: bool,
 }
@@ -37,7 +37,7 @@ pub(super) async fn installed(world: &mut World) -> Result<String> {
         .context("cargo needs HOME")?;
     let folder = world.directory("installed")?;
     let cargo = std::env::var_os("CARGO").context("the lab was not started by cargo")?;
-    let install = Run::new(cargo)
+    let install = Invocation::new(cargo)
         .args(["install", "--locked", "--git"])
         .arg(format!("file://{}", sources.display()));
     let install = install.arg("--root").arg(&folder).arg("darter-agent");
@@ -48,7 +48,7 @@ pub(super) async fn installed(world: &mut World) -> Result<String> {
         .env("CARGO_TARGET_DIR", target);
     install.within(BUILD_DEADLINE).output().await?;
     let copies = demo(
-        Run::new("env")
+        Invocation::new("env")
             .arg("--chdir")
             .arg(&folder)
             .arg(folder.join("bin/darter")),
@@ -60,13 +60,13 @@ pub(super) async fn installed(world: &mut World) -> Result<String> {
 }
 
 /// Runs the demo and returns the number of image copies that its registry sent.
-pub(super) async fn demo(darter: Run) -> Result<f64> {
+pub(super) async fn demo(darter: Invocation) -> Result<f64> {
     let said = darter
         .args(["demo", "--size", "24MiB", "--json"])
         .within(DEMO_DEADLINE)
         .output()
         .await?;
-    let report: Report =
+    let report: DemoSummary =
         serde_json::from_str(said.lines().last().context("the demo said nothing")?)?;
     ensure!(report.ok, "the demo is not content: {said}");
     Ok(report.registry_over_image)

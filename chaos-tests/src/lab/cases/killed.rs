@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use super::stage::{LAYERS_BYTES, Stage};
-use crate::lab::agent::Agent;
+use super::stage::{LAYERS_BYTES, LabStage};
+use crate::lab::agent::LabAgent;
 use crate::lab::command::wait_for;
-use crate::lab::registry::Access;
+use crate::lab::registry::RegistryAccess;
 use crate::lab::world::World;
 
 /// Slow enough to interrupt two nodes that pull 70 MiB.
@@ -22,7 +22,7 @@ const START_DEADLINE: Duration = Duration::from_secs(30);
 /// The only holder of an image is killed while two others pull from it. Both finish with the right
 /// bytes.
 pub(super) async fn peer_killed(world: &mut World) -> Result<String> {
-    let mut stage = Stage::set(world, Access::Open, 3, "killed", &LAYERS_BYTES).await?;
+    let mut stage = LabStage::set(world, RegistryAccess::Open, 3, "killed", &LAYERS_BYTES).await?;
     stage.pull(world, &stage.cluster.agents[..1]).await?;
     stage.cluster.agents[0]
         .host
@@ -55,7 +55,7 @@ pub(super) async fn peer_killed(world: &mut World) -> Result<String> {
     ))
 }
 
-async fn sent(agent: &Agent) -> u64 {
+async fn sent(agent: &LabAgent) -> u64 {
     agent
         .metrics()
         .await

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
-use crate::lab::agent::{ADMIN_PORT, Agent, GOSSIP_PORT};
+use crate::lab::agent::{ADMIN_PORT, GOSSIP_PORT, LabAgent};
 use crate::lab::cluster::{NO_REGISTRY, secret};
 use crate::lab::command::wait_for;
 use crate::lab::kubernetes::Kubernetes;
@@ -73,7 +73,7 @@ fn slice(name: &str, kind: &str, addresses: &[String]) -> Value {
 }
 
 /// Returns an agent's known members, and the discovered addresses that do not respond.
-async fn shown(agent: &Agent) -> Result<Vec<Value>> {
+async fn shown(agent: &LabAgent) -> Result<Vec<Value>> {
     let url = format!("http://127.0.0.1:{ADMIN_PORT}/api/v1/members");
     Ok(serde_json::from_str(
         &agent
@@ -86,7 +86,7 @@ async fn shown(agent: &Agent) -> Result<Vec<Value>> {
 }
 
 /// Waits until discovery has found exactly these addresses, none of which responds.
-async fn finds(agent: &Agent, expected: &[String], within: Duration) -> Result<()> {
+async fn finds(agent: &LabAgent, expected: &[String], within: Duration) -> Result<()> {
     let expected = expected.iter().map(String::as_str).collect::<BTreeSet<_>>();
     let found = || async {
         let all = shown(agent).await.unwrap_or_default();
@@ -109,10 +109,10 @@ async fn finds(agent: &Agent, expected: &[String], within: Duration) -> Result<(
 }
 
 /// Starts an agent on its own host, with discovery from `source`, as the Kubernetes node `node`.
-async fn agent(world: &mut World, node: &str, secret: &Path, source: Value) -> Result<Agent> {
+async fn agent(world: &mut World, node: &str, secret: &Path, source: Value) -> Result<LabAgent> {
     let host = world.host(node).await?;
     let config = json!({"secret_file": secret, "discovery": [source]});
-    let mut agent = Agent::install(world, &host, NO_REGISTRY, &config).await?;
+    let mut agent = LabAgent::install(world, &host, NO_REGISTRY, &config).await?;
     agent.configure("node", &json!({"kubernetes_node": node}))?;
     agent.resume().await?;
     Ok(agent)

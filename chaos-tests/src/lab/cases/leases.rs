@@ -7,10 +7,10 @@ use anyhow::{Context as _, Result, ensure};
 use futures_util::future::{try_join, try_join_all};
 use serde_json::json;
 
-use crate::lab::cluster::Cluster;
+use crate::lab::cluster::LabCluster;
 use crate::lab::command::wait_for;
-use crate::lab::image::Image;
-use crate::lab::origin::{Coverage, Origin};
+use crate::lab::image::LabImage;
+use crate::lab::origin::{Coverage, OriginServer};
 use crate::lab::world::World;
 
 /// Nodes that pull at the same time.
@@ -41,11 +41,11 @@ const PULL_DEADLINE: Duration = Duration::from_secs(90);
 /// Five nodes pull, and the busiest fetcher other than the home is killed mid-run. The other four
 /// finish. Only the few pieces lost with the fetcher are sent twice.
 pub(super) async fn leases(world: &mut World) -> Result<String> {
-    let image = Image::build(&world.directory("image")?, "leases", &[LAYER_BYTES])?;
+    let image = LabImage::build(&world.directory("image")?, "leases", &[LAYER_BYTES])?;
     let blob = image.largest()?;
-    let origin = Origin::start(world, &image).await?;
+    let origin = OriginServer::start(world, &image).await?;
     let piece_size = json!({"piece_size": format!("{}MiB", PIECE_BYTES >> 20)});
-    let mut cluster = Cluster::start(world, origin.route(), NODES, &piece_size).await?;
+    let mut cluster = LabCluster::start(world, origin.route(), NODES, &piece_size).await?;
     origin.host.limit_egress(ORIGIN_MEGABITS).await?;
 
     let files = world.directory("pulled")?;
@@ -109,7 +109,7 @@ pub(super) async fn leases(world: &mut World) -> Result<String> {
 
 /// Kills the first agent that has fetched enough and returns its name. Spares `home`, whose death
 /// has its own case.
-async fn kill_a_fetcher(cluster: &mut Cluster, home: usize) -> Result<String> {
+async fn kill_a_fetcher(cluster: &mut LabCluster, home: usize) -> Result<String> {
     let busiest = || async {
         let all = cluster.metrics().await.unwrap_or_default();
         let others = all.iter().filter(|(index, _)| **index != home);

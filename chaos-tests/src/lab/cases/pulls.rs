@@ -6,12 +6,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 
-use super::stage::{LAYERS_BYTES, Stage, summary};
+use super::stage::{LAYERS_BYTES, LabStage, summary};
 use crate::lab::agent::PROXY;
 use crate::lab::command::wait_for;
 use crate::lab::containerd::Containerd;
 use crate::lab::docker::Docker;
-use crate::lab::registry::Access;
+use crate::lab::registry::RegistryAccess;
 use crate::lab::world::World;
 
 /// Nodes that pull at the same time.
@@ -20,7 +20,8 @@ const NODES: usize = 3;
 /// Three docker daemons, configured with only `HTTPS_PROXY` and a CA, pull cold and warm. Then one
 /// pulls without an agent.
 pub(super) async fn docker(world: &mut World) -> Result<String> {
-    let mut stage = Stage::set(world, Access::Open, NODES, "docker", &LAYERS_BYTES).await?;
+    let mut stage =
+        LabStage::set(world, RegistryAccess::Open, NODES, "docker", &LAYERS_BYTES).await?;
     let mut dockers = Vec::new();
     for agent in &stage.cluster.agents {
         dockers.push(Docker::start(world, &agent.host, agent.route()).await?);
@@ -66,7 +67,14 @@ const READ_DEADLINE: Duration = Duration::from_secs(60);
 /// Three containerds use the agent as a mirror with `?ns=`. Then all agents restart empty, and one
 /// offers its containerd's blobs.
 pub(super) async fn containerd(world: &mut World) -> Result<String> {
-    let mut stage = Stage::set(world, Access::Open, NODES, "containerd", &LAYERS_BYTES).await?;
+    let mut stage = LabStage::set(
+        world,
+        RegistryAccess::Open,
+        NODES,
+        "containerd",
+        &LAYERS_BYTES,
+    )
+    .await?;
     let mut containerds = Vec::new();
     for agent in &stage.cluster.agents {
         containerds
@@ -103,7 +111,8 @@ pub(super) async fn containerd(world: &mut World) -> Result<String> {
 
 /// Three skopeo clients use the agent as a proxy.
 pub(super) async fn skopeo(world: &mut World) -> Result<String> {
-    let mut stage = Stage::set(world, Access::Open, NODES, "skopeo", &LAYERS_BYTES).await?;
+    let mut stage =
+        LabStage::set(world, RegistryAccess::Open, NODES, "skopeo", &LAYERS_BYTES).await?;
     let before = stage.registry.blob_bytes().await?;
     stage.pull(world, &stage.cluster.agents).await?;
     let cold = stage.counted_since(before).await?;
@@ -114,7 +123,8 @@ pub(super) async fn skopeo(world: &mut World) -> Result<String> {
 /// Once a neighbour holds an image, the registry sends none of its blobs, even after all agents
 /// restart.
 pub(super) async fn warm(world: &mut World) -> Result<String> {
-    let mut stage = Stage::set(world, Access::Open, NODES, "warm", &LAYERS_BYTES).await?;
+    let mut stage =
+        LabStage::set(world, RegistryAccess::Open, NODES, "warm", &LAYERS_BYTES).await?;
     let (first, others) = stage.cluster.agents.split_at(1);
     stage.pull(world, first).await?;
     let before = stage.registry.blob_bytes().await?;

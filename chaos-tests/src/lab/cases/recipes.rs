@@ -11,12 +11,12 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 
 use super::files::{all_get, compare};
-use crate::lab::cluster::Cluster;
+use crate::lab::cluster::LabCluster;
 use crate::lab::command::wait_for;
 use crate::lab::daemon::Daemon;
 use crate::lab::image::noise;
 use crate::lab::netns::Host;
-use crate::lab::runtime::Route;
+use crate::lab::runtime::RegistryRoute;
 use crate::lab::world::World;
 
 /// Programs for the Python recipes. `recipes/install.sh` installs the second.
@@ -74,9 +74,9 @@ pub(super) async fn run(world: &mut World, recipe: &str) -> Result<String> {
         "registry_mirror": {"listeners": [{"listen": "127.0.0.1:65010", "remote": url}]},
         "rules": [{"regex": "/blobs/sha256"}, {"regex": "[.](deb|rpm)$"}],
     });
-    let cluster = Cluster::start(
+    let cluster = LabCluster::start(
         world,
-        Route {
+        RegistryRoute {
             name: &name,
             ca: None,
             proxy: None,

@@ -7,11 +7,11 @@ use futures_util::future::{join_all, try_join_all};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::json;
 
-use crate::lab::agent::Agent;
-use crate::lab::cluster::Cluster;
+use crate::lab::agent::LabAgent;
+use crate::lab::cluster::LabCluster;
 use crate::lab::command::wait_for;
-use crate::lab::image::{Blob, Image};
-use crate::lab::origin::Origin;
+use crate::lab::image::{LabBlob, LabImage};
+use crate::lab::origin::OriginServer;
 use crate::lab::world::World;
 
 const KILLS: u64 = 20;
@@ -37,13 +37,13 @@ const PULL_DEADLINE: Duration = Duration::from_secs(90);
 /// Sends `kill -9` at twenty random offsets. Each kill costs at most the current piece of each open
 /// layer.
 pub(super) async fn restart(world: &mut World) -> Result<String> {
-    let image = Image::build(&world.directory("image")?, "restart", &LAYERS_BYTES)?;
-    let mut layers: Vec<Blob> = image.blobs.clone();
+    let image = LabImage::build(&world.directory("image")?, "restart", &LAYERS_BYTES)?;
+    let mut layers: Vec<LabBlob> = image.blobs.clone();
     layers.sort_by_key(|blob| std::cmp::Reverse(blob.bytes));
     layers.truncate(LAYERS_BYTES.len());
-    let origin = Origin::start(world, &image).await?;
+    let origin = OriginServer::start(world, &image).await?;
     let piece_size = json!({"piece_size": format!("{}MiB", PIECE_BYTES >> 20)});
-    let mut cluster = Cluster::start(world, origin.route(), 1, &piece_size).await?;
+    let mut cluster = LabCluster::start(world, origin.route(), 1, &piece_size).await?;
     let agent = cluster.agents.first_mut().context("a cluster of none")?;
     origin.host.limit_egress(ORIGIN_MEGABITS).await?;
     let files = world.directory("pulled")?;
@@ -95,9 +95,9 @@ pub(super) async fn restart(world: &mut World) -> Result<String> {
 /// Pulls all layers at once until the origin has sent `offset` distinct bytes, then kills the
 /// agent.
 async fn interrupt(
-    agent: &mut Agent,
-    origin: &Origin,
-    layers: &[Blob],
+    agent: &mut LabAgent,
+    origin: &OriginServer,
+    layers: &[LabBlob],
     files: &std::path::Path,
     offset: u64,
 ) -> Result<()> {

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 
 use super::crowd::{Crowd, NODES};
 use crate::lab::client::all_but;
-use crate::lab::image::Image;
+use crate::lab::image::LabImage;
 use crate::lab::world::World;
 
 /// The rate of every link, in each direction.
@@ -25,7 +25,7 @@ const NODES_KILLED: usize = 20;
 
 /// How an agent goes down.
 #[derive(Clone, Copy)]
-enum End {
+enum Termination {
     /// SIGTERM, as in an upgrade.
     Stop,
     /// SIGKILL.
@@ -34,20 +34,25 @@ enum End {
 
 /// Ten agents are restarted as in an upgrade.
 pub(super) async fn rolling(world: &mut World) -> Result<String> {
-    each_in_turn(world, NODES, "rolling", End::Stop).await
+    each_in_turn(world, NODES, "rolling", Termination::Stop).await
 }
 
 /// Twenty agents are killed and started again.
 pub(super) async fn each_killed(world: &mut World) -> Result<String> {
-    each_in_turn(world, NODES_KILLED, "each-killed", End::Kill).await
+    each_in_turn(world, NODES_KILLED, "each-killed", Termination::Kill).await
 }
 
 /// Only the clients of the affected agent may fail. In the end every node pulls every image.
-async fn each_in_turn(world: &mut World, nodes: usize, name: &str, end: End) -> Result<String> {
+async fn each_in_turn(
+    world: &mut World,
+    nodes: usize,
+    name: &str,
+    end: Termination,
+) -> Result<String> {
     let layout = world.directory("image")?;
     let images =
-        (0..nodes).map(|turn| Image::build(&layout, &format!("{name} {turn}"), &LAYERS_BYTES));
-    let images = images.collect::<Result<Vec<Image>>>()?;
+        (0..nodes).map(|turn| LabImage::build(&layout, &format!("{name} {turn}"), &LAYERS_BYTES));
+    let images = images.collect::<Result<Vec<LabImage>>>()?;
     let mut crowd = Crowd::gather(world, nodes, MEGABITS, &images[0]).await?;
     for (victim, image) in images.iter().enumerate() {
         let before = crowd.received(victim).await?;
@@ -55,8 +60,8 @@ async fn each_in_turn(world: &mut World, nodes: usize, name: &str, end: End) -> 
         crowd.wait_for_bytes(victim, before, MIDDLE_BYTES).await?;
         let agent = &mut crowd.cluster.agents[victim];
         match end {
-            End::Stop => agent.stop().await?,
-            End::Kill => agent.kill().await?,
+            Termination::Stop => agent.stop().await?,
+            Termination::Kill => agent.kill().await?,
         }
         agent.resume().await?;
         pulls.finish(all_but(&[victim])).await?;

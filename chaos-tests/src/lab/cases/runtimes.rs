@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::stage::{LAYERS_BYTES, Stage, summary};
+use super::stage::{LAYERS_BYTES, LabStage, summary};
 use crate::lab::agent::PROXY;
 use crate::lab::containerd::{self, Containerd};
 use crate::lab::containers::{Containers, Tool};
 use crate::lab::docker::Docker;
-use crate::lab::etc::{Etc, Files};
-use crate::lab::registry::Access;
+use crate::lab::etc::{Etc, EtcFiles};
+use crate::lab::registry::RegistryAccess;
 use crate::lab::runtime::Runtime;
 use crate::lab::world::World;
 
@@ -28,13 +28,13 @@ const FOR_ALL: &str = "h1";
 const SHIPPED: &str = include_str!("../../../../deploy/node/crio/10-darter.conf");
 
 /// A stage whose hosts each have their own /etc with the operator's existing files.
-struct Nodes {
-    stage: Stage,
+struct RuntimeNodes {
+    stage: LabStage,
     etcs: Vec<Etc>,
-    before: Vec<Files>,
+    before: Vec<EtcFiles>,
 }
 
-impl Nodes {
+impl RuntimeNodes {
     /// Sets up the stage. `prepare` writes the operator's files, given the registry's name and its
     /// CA in PEM.
     async fn set(
@@ -42,7 +42,8 @@ impl Nodes {
         greeting: &str,
         prepare: impl Fn(&World, &Etc, &crate::lab::netns::Host, &str, &str) -> Result<()>,
     ) -> Result<Self> {
-        let stage = Stage::set(world, Access::Open, NODES, greeting, &LAYERS_BYTES).await?;
+        let stage =
+            LabStage::set(world, RegistryAccess::Open, NODES, greeting, &LAYERS_BYTES).await?;
         let ca = stage
             .registry
             .ca
@@ -108,7 +109,7 @@ fn at_once(what: &str, fallback: Duration, direct: Duration) -> Result<()> {
 /// containerd: the agent goes before the existing entries of a `hosts.toml` or the default
 /// directory. Without the agent, pulls fall back to the registry at once.
 pub(super) async fn containerd(world: &mut World) -> Result<String> {
-    let mut nodes = Nodes::set(
+    let mut nodes = RuntimeNodes::set(
         world,
         "configure-containerd",
         |world, etc, host, registry, ca| {
@@ -162,7 +163,7 @@ pub(super) async fn containerd(world: &mut World) -> Result<String> {
 /// docker: the drop-in and the certificate join the existing ones. Without the agent, pulls fail
 /// until the change is undone.
 pub(super) async fn docker(world: &mut World) -> Result<String> {
-    let mut nodes = Nodes::set(world, "configure-docker", |_, etc, _, registry, ca| {
+    let mut nodes = RuntimeNodes::set(world, "configure-docker", |_, etc, _, registry, ca| {
         etc.write(
             "systemd/system/docker.service.d/ours.conf",
             "[Service]\nEnvironment=\"NO_PROXY=localhost\"\n",
@@ -196,7 +197,7 @@ pub(super) async fn docker(world: &mut World) -> Result<String> {
 /// podman and buildah, which share CRI-O's configuration: a drop-in adds the mirror. Without the
 /// agent, pulls fall back to the registry at once.
 pub(super) async fn crio(world: &mut World) -> Result<String> {
-    let mut nodes = Nodes::set(world, "configure-crio", |_, etc, _, registry, ca| {
+    let mut nodes = RuntimeNodes::set(world, "configure-crio", |_, etc, _, registry, ca| {
         etc.write(
             "containers/registries.conf",
             "unqualified-search-registries = [\"docker.io\"]\n",
@@ -246,7 +247,7 @@ pub(super) async fn crio(world: &mut World) -> Result<String> {
 
 /// docker with the agent in `registry-mirrors`: unqualified images come from the mirrored registry.
 pub(super) async fn registry_mirrors(world: &mut World) -> Result<String> {
-    let nodes = Nodes::set(world, "docker-mirror", |_, etc, _, _, _| {
+    let nodes = RuntimeNodes::set(world, "docker-mirror", |_, etc, _, _, _| {
         etc.write(
             "docker/daemon.json",
             &serde_json::json!({"registry-mirrors": [PROXY]}).to_string(),

@@ -8,9 +8,9 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 
 use crate::lab::capture::{Capture, Packet};
-use crate::lab::cluster::Cluster;
-use crate::lab::image::Image;
-use crate::lab::origin::Origin;
+use crate::lab::cluster::LabCluster;
+use crate::lab::image::LabImage;
+use crate::lab::origin::OriginServer;
 use crate::lab::world::World;
 
 const LAYER_BYTES: usize = (4 << 20) + 321;
@@ -20,7 +20,7 @@ const LAYER_BYTES: usize = (4 << 20) + 321;
 const MARK_EVERY_BYTES: usize = 256;
 const MARK_BYTES: usize = 16;
 
-/// The repository in the URLs of `Agent::curl_mirrored`.
+/// The repository in the URLs of `LabAgent::curl_mirrored`.
 const REPOSITORY: &str = "lab/image";
 
 /// The client's credentials, in plain and in header form.
@@ -29,7 +29,7 @@ const CREDENTIAL: &str = "YW5uYTpzd29yZGZpc2g=";
 
 /// The findings of an eavesdropper.
 #[derive(Debug, Default)]
-struct Found {
+struct CaptureFindings {
     bytes: usize,
     /// The number of the layer's marks.
     marks: usize,
@@ -40,11 +40,11 @@ struct Found {
 /// One agent fetches a layer from the origin over plain HTTP, where everything is readable. The
 /// other fetches it from the first, where nothing is. Runs over both TCP and QUIC.
 pub(super) async fn sealed(world: &mut World) -> Result<String> {
-    let image = Image::of_noise(&world.directory("image")?, "sealed", &[LAYER_BYTES])?;
+    let image = LabImage::of_noise(&world.directory("image")?, "sealed", &[LAYER_BYTES])?;
     let blob = image.largest()?;
     let content = fs::read(image.file(blob))?;
-    let origin = Origin::start(world, &image).await?;
-    let mut cluster = Cluster::start(
+    let origin = OriginServer::start(world, &image).await?;
+    let mut cluster = LabCluster::start(
         world,
         origin.route(),
         2,
@@ -96,12 +96,12 @@ pub(super) async fn sealed(world: &mut World) -> Result<String> {
 }
 
 /// Searches the traffic between two hosts for the layer, the repository and the credentials.
-fn search(packets: &[Packet], one: Ipv4Addr, other: Ipv4Addr, content: &[u8]) -> Found {
+fn search(packets: &[Packet], one: Ipv4Addr, other: Ipv4Addr, content: &[u8]) -> CaptureFindings {
     let marks: HashSet<&[u8]> = content
         .chunks(MARK_EVERY_BYTES)
         .filter_map(|chunk| chunk.get(..MARK_BYTES))
         .collect();
-    let mut found = Found::default();
+    let mut found = CaptureFindings::default();
     for Packet(bytes) in packets
         .iter()
         .filter(|packet| packet.is_between(one, other))

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::Pid;
 use tokio::time::timeout;
 
-use crate::lab::command::Run;
+use crate::lab::command::Invocation;
 use crate::lab::cpu;
 use crate::lab::debian::Debian;
 use crate::lab::docker::Docker;
@@ -173,7 +173,7 @@ async fn packages(world: &World, debian: &Debian) -> Result<()> {
 }
 
 async fn left_nothing(root: &Path) -> Result<()> {
-    let left = Run::new("find")
+    let left = Invocation::new("find")
         .arg(root)
         .args(["-name", "*darter*", "-o", "-name", "*dfget*"])
         .output()
@@ -213,7 +213,7 @@ fn made(world: &World, name: &str) -> Result<PathBuf> {
 async fn older(world: &World, package: &Path) -> Result<PathBuf> {
     let name = package.file_stem().unwrap_or_default().to_string_lossy();
     let folder = world.directory("older")?.join(&*name);
-    Run::new("dpkg-deb")
+    Invocation::new("dpkg-deb")
         .arg("--raw-extract")
         .arg(package)
         .arg(&folder)
@@ -231,7 +231,7 @@ async fn older(world: &World, package: &Path) -> Result<PathBuf> {
 
 async fn pack(folder: &Path) -> Result<PathBuf> {
     let package = folder.with_extension("deb");
-    let build = Run::new("dpkg-deb")
+    let build = Invocation::new("dpkg-deb")
         .args(["--root-owner-group", "-Zgzip", "-z1", "--build"])
         .arg(folder)
         .arg(&package);
@@ -251,7 +251,7 @@ async fn image(world: &World, host: &Host, debian: &Debian) -> Result<(u64, f64)
         fs::set_permissions(&program, Permissions::from_mode(0o755))?;
     }
     let base = world.directory("image")?.join("base.tar");
-    Run::new("tar")
+    Invocation::new("tar")
         .arg("-C")
         .arg(&debian.root)
         .args(["--exclude=./proc/*", "-cf"])

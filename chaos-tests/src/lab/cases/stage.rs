@@ -6,13 +6,13 @@ use anyhow::Result;
 use futures_util::future::try_join_all;
 use serde_json::Value;
 
-use crate::lab::agent::{Agent, Metrics};
-use crate::lab::cluster::Cluster;
-use crate::lab::image::Image;
+use crate::lab::agent::{LabAgent, MetricsSnapshot};
+use crate::lab::cluster::LabCluster;
+use crate::lab::image::LabImage;
 use crate::lab::oracle::ColdPull;
-use crate::lab::registry::{Access, Registry};
+use crate::lab::registry::{LabRegistry, RegistryAccess};
 use crate::lab::runtime::Runtime;
-use crate::lab::skopeo::{self, Credentials};
+use crate::lab::skopeo::{self, LoginKind};
 use crate::lab::world::World;
 
 /// The default image's random layers. The largest exceeds 64 MiB and is not a multiple of any piece
@@ -20,32 +20,32 @@ use crate::lab::world::World;
 pub(super) const LAYERS_BYTES: [usize; 4] = [(64 << 20) + 12_345, 8 << 20, 1 << 20, 300 << 10];
 
 /// A registry with one image, and agents in front of it.
-pub(super) struct Stage {
-    pub(super) registry: Registry,
-    pub(super) cluster: Cluster,
-    pub(super) image: Image,
+pub(super) struct LabStage {
+    pub(super) registry: LabRegistry,
+    pub(super) cluster: LabCluster,
+    pub(super) image: LabImage,
     /// The image's name at the registry.
     pub(super) name: String,
-    credentials: Credentials,
+    credentials: LoginKind,
 }
 
-impl Stage {
+impl LabStage {
     /// Starts `agents` agents and pushes an image that prints `greeting` through the first.
     pub(super) async fn set(
         world: &mut World,
-        access: Access,
+        access: RegistryAccess,
         agents: usize,
         greeting: &str,
         layers_bytes: &[usize],
     ) -> Result<Self> {
-        let registry = Registry::start(world, access).await?;
-        let cluster = Cluster::start(world, registry.route(), agents, &Value::Null).await?;
-        let image = Image::build(&world.directory("image")?, greeting, layers_bytes)?;
+        let registry = LabRegistry::start(world, access).await?;
+        let cluster = LabCluster::start(world, registry.route(), agents, &Value::Null).await?;
+        let image = LabImage::build(&world.directory("image")?, greeting, layers_bytes)?;
         let name = registry.image(&format!("lab/{greeting}"));
-        let credentials = if access == Access::Password {
-            Credentials::Right
+        let credentials = if access == RegistryAccess::Password {
+            LoginKind::Right
         } else {
-            Credentials::None
+            LoginKind::None
         };
         let first = &cluster.agents[0];
         skopeo::push(
@@ -67,7 +67,7 @@ impl Stage {
     }
 
     /// Pulls with skopeo through several agents at once and verifies every byte.
-    pub(super) async fn pull(&self, world: &World, agents: &[Agent]) -> Result<()> {
+    pub(super) async fn pull(&self, world: &World, agents: &[LabAgent]) -> Result<()> {
         let pulls = agents.iter().map(|agent| {
             skopeo::pull(
                 world,
@@ -90,7 +90,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Runs [`Stage::pull_by`] for a cold image and checks the counters too.
+    /// Runs [`LabStage::pull_by`] for a cold image and checks the counters too.
     pub(super) async fn cold_pull_by(&mut self, runtimes: &[impl Runtime]) -> Result<ColdPull> {
         let before = self.registry.blob_bytes().await?;
         self.pull_by(runtimes).await?;
@@ -119,8 +119,11 @@ impl Stage {
         Ok(ColdPull {
             image_bytes: self.image.bytes(),
             registry_bytes,
-            peer_bytes: metrics.values().map(Metrics::bytes_from_peers).collect(),
-            fallbacks: metrics.values().map(Metrics::fallbacks).sum(),
+            peer_bytes: metrics
+                .values()
+                .map(MetricsSnapshot::bytes_from_peers)
+                .collect(),
+            fallbacks: metrics.values().map(MetricsSnapshot::fallbacks).sum(),
         })
     }
 }

@@ -3,15 +3,15 @@
 use anyhow::{Result, ensure};
 use futures_util::future::{try_join, try_join_all};
 
-use super::stage::Stage;
-use crate::lab::agent::{Agent, PROXY};
+use super::stage::LabStage;
+use crate::lab::agent::{LabAgent, PROXY};
 use crate::lab::command::wait_for;
 use crate::lab::containerd::Containerd;
 use crate::lab::docker::Docker;
-use crate::lab::image::Image;
-use crate::lab::registry::Access;
+use crate::lab::image::LabImage;
+use crate::lab::registry::RegistryAccess;
 use crate::lab::runtime::{PULL_DEADLINE, Runtime as _};
-use crate::lab::skopeo::{self, Credentials};
+use crate::lab::skopeo::{self, LoginKind};
 use crate::lab::world::World;
 
 const AGENTS: usize = 20;
@@ -31,7 +31,14 @@ const MIDDLE_BYTES: u64 = 4 << 20;
 /// Docker has no fallback, so its agents' sockets are held open as by systemd. containerd's agents
 /// behave like pods: they drain, and containerd uses the registry while they are down.
 pub(super) async fn upgrade(world: &mut World) -> Result<String> {
-    let mut stage = Stage::set(world, Access::Open, AGENTS, "upgrade", &LAYERS_BYTES).await?;
+    let mut stage = LabStage::set(
+        world,
+        RegistryAccess::Open,
+        AGENTS,
+        "upgrade",
+        &LAYERS_BYTES,
+    )
+    .await?;
     let (mut dockers, mut containerds) = (Vec::new(), Vec::new());
     for agent in &mut stage.cluster.agents[..OF_EACH] {
         agent.hold_socket().await?;
@@ -53,7 +60,7 @@ pub(super) async fn upgrade(world: &mut World) -> Result<String> {
     let before = stage.registry.blob_bytes().await?;
     let mut bytes = 0;
     for victim in 0..AGENTS {
-        let image = Image::build(
+        let image = LabImage::build(
             &world.directory(&format!("image{victim}"))?,
             &format!("upgrade {victim}"),
             &LAYERS_BYTES,
@@ -65,7 +72,7 @@ pub(super) async fn upgrade(world: &mut World) -> Result<String> {
             world,
             &registry.host,
             registry.route(),
-            Credentials::None,
+            LoginKind::None,
             &image,
             &name,
         )
@@ -101,7 +108,7 @@ pub(super) async fn upgrade(world: &mut World) -> Result<String> {
 }
 
 /// Restarts `victim` while `witness` is mid-pull.
-async fn restart(witness: &Agent, victim: &mut Agent) -> Result<()> {
+async fn restart(witness: &LabAgent, victim: &mut LabAgent) -> Result<()> {
     let received = async || {
         witness
             .metrics()

@@ -8,7 +8,7 @@ use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 use super::http::Body;
-use super::{Order, Pulled, Received, wait_until};
+use super::{CompletedPull, PullOrder, ReceivedBlob, wait_until};
 use crate::lab::agent::PROXY;
 use crate::lab::image::{hex, sha256};
 
@@ -19,7 +19,7 @@ pub(crate) const REPOSITORY: &str = "lab/image";
 const BLOBS_AT_ONCE: usize = 3;
 
 /// Carries out an order.
-pub(crate) async fn pull(order: &Order) -> Result<Pulled> {
+pub(crate) async fn pull(order: &PullOrder) -> Result<CompletedPull> {
     if let Some(at) = order.at {
         wait_until(at).await;
     }
@@ -43,7 +43,7 @@ pub(crate) async fn pull(order: &Order) -> Result<Pulled> {
         .try_collect()
         .await?;
     blobs.sort_by_key(|(index, _)| *index);
-    Ok(Pulled {
+    Ok(CompletedPull {
         blobs: blobs.into_iter().map(|(_, received)| received).collect(),
         began,
         took: begin.elapsed(),
@@ -51,7 +51,7 @@ pub(crate) async fn pull(order: &Order) -> Result<Pulled> {
 }
 
 /// Fetches the manifest and returns the digests and sizes of the config and layers.
-async fn blobs_of(order: &Order) -> Result<Vec<(String, u64)>> {
+async fn blobs_of(order: &PullOrder) -> Result<Vec<(String, u64)>> {
     let text = get(order, "manifests", &order.manifest)
         .await?
         .whole()
@@ -71,7 +71,7 @@ async fn blobs_of(order: &Order) -> Result<Vec<(String, u64)>> {
         .collect()
 }
 
-async fn fetch(order: &Order, digest: &str, bytes: u64) -> Result<Received> {
+async fn fetch(order: &PullOrder, digest: &str, bytes: u64) -> Result<ReceivedBlob> {
     let mut last = Instant::now();
     let mut body = get(order, "blobs", digest).await?;
     ensure!(
@@ -92,7 +92,7 @@ async fn fetch(order: &Order, digest: &str, bytes: u64) -> Result<Received> {
     }
     let came = format!("sha256:{}", hex(&hash.finalize()));
     ensure!(came == digest, "what came has the digest {came}");
-    Ok(Received {
+    Ok(ReceivedBlob {
         digest: digest.to_owned(),
         bytes,
         first_byte: first_byte.unwrap_or_default(),
@@ -101,7 +101,7 @@ async fn fetch(order: &Order, digest: &str, bytes: u64) -> Result<Received> {
 }
 
 /// Sends a GET to the local agent as containerd does, or directly to the registry.
-async fn get(order: &Order, kind: &str, digest: &str) -> Result<Body> {
+async fn get(order: &PullOrder, kind: &str, digest: &str) -> Result<Body> {
     let path = format!("/v2/{REPOSITORY}/{kind}/{digest}");
     if order.direct {
         return Body::get(&order.registry, &path).await;

@@ -16,11 +16,11 @@ pub(crate) struct Response {
 
 /// All responses of a server, by digest.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct ResponseLedger {
     responses: Arc<Mutex<BTreeMap<String, Vec<Response>>>>,
 }
 
-impl Ledger {
+impl ResponseLedger {
     /// Records a new response and returns its index.
     pub(super) fn begin(&self, digest: &str, asked: Range<u64>) -> usize {
         let mut all = self
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn a_ledger_adds_up() {
-        let ledger = Ledger::default();
+        let ledger = ResponseLedger::default();
         let index = ledger.begin("sha256:00", 5..9);
         ledger.add("sha256:00", index, 3);
         assert_eq!(ledger.read()["sha256:00"], [response(5, 9, 3)]);

@@ -17,7 +17,7 @@ use hyper::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, 
 use hyper::{Method, Request, Response, StatusCode};
 use tokio::net::TcpSocket;
 
-use super::ledger::Ledger;
+use super::ledger::ResponseLedger;
 use crate::lab::server::{self, CHUNK_BYTES};
 
 /// The URL path of the ledger.
@@ -29,17 +29,17 @@ const SEND_BUFFER_BYTES: u32 = 64 << 10;
 /// The listen backlog, larger than a lab's number of agents.
 const BACKLOG: u32 = 128;
 
-struct Shared {
+struct OriginState {
     /// Blobs and manifests by digest, plus the manifest tagged `latest`.
     content: BTreeMap<String, Bytes>,
-    ledger: Ledger,
+    ledger: ResponseLedger,
 }
 
 /// Serves the layout in `dir` until the process ends.
 pub(crate) async fn serve(listen: SocketAddr, dir: &Path) -> Result<()> {
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(OriginState {
         content: load(dir)?,
-        ledger: Ledger::default(),
+        ledger: ResponseLedger::default(),
     });
     let socket = if listen.is_ipv4() {
         TcpSocket::new_v4()?
@@ -75,7 +75,7 @@ fn load(dir: &Path) -> Result<BTreeMap<String, Bytes>> {
     Ok(content)
 }
 
-fn answer(shared: &Shared, request: &Request<Incoming>) -> Response<Counted> {
+fn answer(shared: &OriginState, request: &Request<Incoming>) -> Response<Counted> {
     let path = request.uri().path();
     if path == LEDGER_PATH {
         return whole(
@@ -126,7 +126,7 @@ fn manifest(request: &Request<Incoming>, content: &Bytes) -> Response<Counted> {
 }
 
 fn blob(
-    shared: &Shared,
+    shared: &OriginState,
     request: &Request<Incoming>,
     digest: &str,
     content: &Bytes,
@@ -167,7 +167,7 @@ fn blob(
 
 /// Serves a blob without a length and without range support.
 fn stream(
-    shared: &Shared,
+    shared: &OriginState,
     request: &Request<Incoming>,
     digest: &str,
     content: &Bytes,
@@ -211,7 +211,7 @@ fn whole(status: StatusCode, bytes: Bytes) -> Response<Counted> {
 /// A body that records each chunk in the ledger when it is polled.
 struct Counted {
     bytes: Bytes,
-    entry: Option<(Ledger, String, usize)>,
+    entry: Option<(ResponseLedger, String, usize)>,
     /// Whether the response has a length.
     is_measured: bool,
 }

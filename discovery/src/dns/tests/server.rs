@@ -19,15 +19,15 @@ const TCP_BYTES_MAX: usize = u16::MAX as usize;
 
 /// How the server treats queries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mood {
+pub(crate) enum ServerMode {
     Answers,
     Fails(ResponseCode),
     Silent,
 }
 
 /// The server's records and query log.
-pub(crate) struct Zone {
-    pub(crate) mood: Mood,
+pub(crate) struct DnsZone {
+    pub(crate) mood: ServerMode,
     /// Names with this prefix are refused, as dnsmasq does without an upstream server.
     pub(crate) refused: Option<String>,
     /// Whether responses include the addresses of SRV targets.
@@ -37,7 +37,7 @@ pub(crate) struct Zone {
     pub(crate) over_tcp: usize,
 }
 
-impl Zone {
+impl DnsZone {
     /// Replaces the addresses of a name.
     pub(crate) fn addresses(&mut self, name: &str, ttl: u32, ips: &[&str]) {
         let name = Name::from_ascii(name).unwrap();
@@ -82,10 +82,10 @@ impl Zone {
             .as_ref()
             .is_some_and(|refused| name.to_string().starts_with(refused));
         match self.mood {
-            Mood::Silent => return None,
-            Mood::Fails(code) => answer.metadata.response_code = code,
-            Mood::Answers if refused => answer.metadata.response_code = ResponseCode::Refused,
-            Mood::Answers => {
+            ServerMode::Silent => return None,
+            ServerMode::Fails(code) => answer.metadata.response_code = code,
+            ServerMode::Answers if refused => answer.metadata.response_code = ResponseCode::Refused,
+            ServerMode::Answers => {
                 let found = self
                     .records
                     .get(&(name.clone(), query.query_type()))
@@ -121,13 +121,13 @@ impl Zone {
 }
 
 /// The server. Stops when it is dropped.
-pub(crate) struct Server {
+pub(crate) struct FakeDnsServer {
     pub(crate) address: SocketAddr,
-    pub(crate) zone: Arc<Mutex<Zone>>,
+    pub(crate) zone: Arc<Mutex<DnsZone>>,
     _tasks: JoinSet<()>,
 }
 
-impl Server {
+impl FakeDnsServer {
     pub(crate) async fn start() -> Self {
         // Bind one port for both protocols, and retry if it is taken for TCP.
         let (udp, tcp) = loop {
@@ -137,8 +137,8 @@ impl Server {
             }
         };
         let address = udp.local_addr().unwrap();
-        let zone = Zone {
-            mood: Mood::Answers,
+        let zone = DnsZone {
+            mood: ServerMode::Answers,
             refused: None,
             brings_along: true,
             records: BTreeMap::new(),
@@ -156,12 +156,12 @@ impl Server {
         }
     }
 
-    pub(crate) fn zone(&self) -> std::sync::MutexGuard<'_, Zone> {
+    pub(crate) fn zone(&self) -> std::sync::MutexGuard<'_, DnsZone> {
         self.zone.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-async fn serve_udp(socket: UdpSocket, zone: Arc<Mutex<Zone>>) {
+async fn serve_udp(socket: UdpSocket, zone: Arc<Mutex<DnsZone>>) {
     let mut buffer = [0; 4096];
     while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
         let Ok(question) = Message::from_vec(&buffer[..length]) else {
@@ -174,7 +174,7 @@ async fn serve_udp(socket: UdpSocket, zone: Arc<Mutex<Zone>>) {
     }
 }
 
-async fn serve_tcp(listener: TcpListener, zone: Arc<Mutex<Zone>>) {
+async fn serve_tcp(listener: TcpListener, zone: Arc<Mutex<DnsZone>>) {
     let mut connections = JoinSet::new();
     while let Ok((mut stream, _)) = listener.accept().await {
         let zone = zone.clone();

@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 
 /// The outcome of the next request of a kind.
 #[derive(Clone, Debug)]
-pub(crate) enum Fault {
+pub(crate) enum InjectedFault {
     /// A normal response.
     None,
     Status(u16),
@@ -34,13 +34,13 @@ pub(crate) enum Fault {
 
 /// A recorded request.
 #[derive(Clone, Debug)]
-pub(crate) struct Asked {
+pub(crate) struct ApiRequest {
     pub(crate) path: String,
     pub(crate) query: String,
     pub(crate) authorization: String,
 }
 
-impl Asked {
+impl ApiRequest {
     pub(crate) fn parameter(&self, name: &str) -> Option<&str> {
         self.query
             .split('&')
@@ -52,7 +52,7 @@ impl Asked {
     }
 }
 
-pub(crate) struct State {
+pub(crate) struct ApiState {
     objects: BTreeMap<String, Value>,
     version: u64,
     /// Watch events with their versions.
@@ -62,9 +62,9 @@ pub(crate) struct State {
     /// Whether an expired version is reported in the stream, as real servers do, or as the HTTP
     /// status.
     expires_in_stream: bool,
-    pub(crate) list_faults: VecDeque<Fault>,
-    pub(crate) watch_faults: VecDeque<Fault>,
-    pub(crate) asked: Vec<Asked>,
+    pub(crate) list_faults: VecDeque<InjectedFault>,
+    pub(crate) watch_faults: VecDeque<InjectedFault>,
+    pub(crate) asked: Vec<ApiRequest>,
     page_max: usize,
     /// The history lines sent on the most recently polled watch.
     sent: usize,
@@ -74,7 +74,7 @@ pub(crate) struct State {
     pub(crate) bytes: usize,
 }
 
-impl State {
+impl ApiState {
     /// Whether all lines have been sent.
     pub(crate) fn all_sent(&self) -> bool {
         self.sent == self.history.len()
@@ -87,7 +87,7 @@ impl State {
             .count()
     }
 
-    pub(crate) fn watches(&self) -> Vec<Asked> {
+    pub(crate) fn watches(&self) -> Vec<ApiRequest> {
         self.asked
             .iter()
             .filter(|asked| asked.is_watch())
@@ -97,8 +97,8 @@ impl State {
 }
 
 /// The server. Stops when it is dropped.
-pub(crate) struct Server {
-    state: Arc<Mutex<State>>,
+pub(crate) struct FakeApiServer {
+    state: Arc<Mutex<ApiState>>,
     /// Counts the changes and the times that all watches were aborted.
     changes: watch::Sender<(u64, u64)>,
     dir: TempDir,
@@ -106,13 +106,13 @@ pub(crate) struct Server {
     _tasks: JoinSet<()>,
 }
 
-type Answer = Response<UnsyncBoxBody<Bytes, std::io::Error>>;
+type ApiResponse = Response<UnsyncBoxBody<Bytes, std::io::Error>>;
 
-impl Server {
+impl FakeApiServer {
     pub(crate) async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let state = State {
+        let state = ApiState {
             objects: BTreeMap::new(),
             version: 10,
             history: Vec::new(),
@@ -158,7 +158,7 @@ impl Server {
         path
     }
 
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, ApiState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -237,19 +237,19 @@ impl Server {
         self.state().page_max = objects;
     }
 
-    fn changed(&self, state: MutexGuard<'_, State>) {
+    fn changed(&self, state: MutexGuard<'_, ApiState>) {
         drop(state);
         self.changes.send_modify(|(changes, _)| *changes += 1);
     }
 }
 
-fn push(state: &mut State, line: String) {
+fn push(state: &mut ApiState, line: String) {
     state.history.push((state.version, line));
 }
 
 async fn serve(
     listener: TcpListener,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<ApiState>>,
     changes: watch::Sender<(u64, u64)>,
 ) {
     let mut connections = JoinSet::new();
@@ -267,11 +267,11 @@ async fn serve(
 
 async fn answer(
     request: Request<Incoming>,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<ApiState>>,
     changes: watch::Sender<(u64, u64)>,
-) -> Result<Answer, Infallible> {
+) -> Result<ApiResponse, Infallible> {
     let header = request.headers().get("authorization");
-    let asked = Asked {
+    let asked = ApiRequest {
         path: request.uri().path().to_owned(),
         query: request.uri().query().unwrap_or_default().to_owned(),
         authorization: header.map_or(String::new(), |value| value.to_str().unwrap().to_owned()),
@@ -293,10 +293,10 @@ async fn answer(
         }
     };
     match fault {
-        Some(Fault::Status(code)) => return Ok(whole(code, status(code).to_string())),
-        Some(Fault::Garbage) => return Ok(whole(200, "<html>\n".to_owned())),
-        Some(Fault::Hangs) => std::future::pending().await,
-        Some(Fault::None) | None => {}
+        Some(InjectedFault::Status(code)) => return Ok(whole(code, status(code).to_string())),
+        Some(InjectedFault::Garbage) => return Ok(whole(200, "<html>\n".to_owned())),
+        Some(InjectedFault::Hangs) => std::future::pending().await,
+        Some(InjectedFault::None) | None => {}
     }
     if !asked.is_watch() {
         let mut state = state.lock().unwrap();
@@ -331,7 +331,7 @@ async fn answer(
 }
 
 /// Applies a merge patch to a node's taints, unless its version has changed. Returns the status.
-fn change(state: &mut State, name: &str, patch: &Value) -> u16 {
+fn change(state: &mut ApiState, name: &str, patch: &Value) -> u16 {
     state.version += 1;
     let version = json!(state.version.to_string());
     let Some(node) = state.objects.get_mut(name) else {
@@ -345,7 +345,7 @@ fn change(state: &mut State, name: &str, patch: &Value) -> u16 {
     200
 }
 
-fn list(asked: &Asked, state: &State) -> (Answer, usize) {
+fn list(asked: &ApiRequest, state: &ApiState) -> (ApiResponse, usize) {
     let from: usize = asked
         .parameter("continue")
         .map_or(0, |token| token.parse().unwrap());
@@ -365,10 +365,10 @@ fn list(asked: &Asked, state: &State) -> (Answer, usize) {
 }
 
 /// Counts a watch while its response exists.
-struct Watching(Arc<Mutex<State>>);
+struct Watching(Arc<Mutex<ApiState>>);
 
 impl Watching {
-    fn new(state: Arc<Mutex<State>>) -> Self {
+    fn new(state: Arc<Mutex<ApiState>>) -> Self {
         state.lock().unwrap().watching += 1;
         Self(state)
     }
@@ -384,7 +384,11 @@ impl Drop for Watching {
 }
 
 /// Streams the lines after a version until the watch is aborted.
-fn follow(since: u64, state: Arc<Mutex<State>>, changes: watch::Receiver<(u64, u64)>) -> Answer {
+fn follow(
+    since: u64,
+    state: Arc<Mutex<ApiState>>,
+    changes: watch::Receiver<(u64, u64)>,
+) -> ApiResponse {
     let cuts = changes.borrow().1;
     let start = state
         .lock()
@@ -437,7 +441,7 @@ fn status(code: u16) -> Value {
         "message": "as the test says"})
 }
 
-fn whole(code: u16, body: String) -> Answer {
+fn whole(code: u16, body: String) -> ApiResponse {
     let body = Full::new(Bytes::from(body)).map_err(|never| match never {});
     Response::builder()
         .status(code)

@@ -35,9 +35,9 @@ const STRANGERS_KEPT: usize = 1024;
 #[derive(Debug, Default)]
 pub(super) struct Bridge {
     /// The members in rank that this home announces itself to.
-    ranked: BTreeMap<NodeId, Told>,
+    ranked: BTreeMap<NodeId, NewsSent>,
     ranked_at: Option<Instant>,
-    rivals: BTreeMap<NodeId, Rival>,
+    rivals: BTreeMap<NodeId, RivalHome>,
     /// When each piece was first ceded to another home.
     claimed: Vec<Option<Instant>>,
     /// Whether this home has already deferred to another for [`times::GONE`].
@@ -47,7 +47,7 @@ pub(super) struct Bridge {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Told {
+struct NewsSent {
     at: Option<Instant>,
     /// Announcements sent since the member last had news of its own.
     vain: u32,
@@ -55,7 +55,7 @@ struct Told {
 
 /// Another home.
 #[derive(Debug)]
-struct Rival {
+struct RivalHome {
     heard: Instant,
     /// Whether the claims came directly from that home. Only these are forwarded, so that no home
     /// receives its own claims.
@@ -65,7 +65,7 @@ struct Rival {
     members: BTreeSet<NodeId>,
 }
 
-impl Rival {
+impl RivalHome {
     fn speaks(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.heard) < times::GONE
     }
@@ -118,13 +118,13 @@ impl Bridge {
     /// had a response.
     fn due(&mut self, now: Instant) -> Vec<NodeId> {
         let rivals = &self.rivals;
-        let due = |(node, told): &(&NodeId, &mut Told)| {
+        let due = |(node, told): &(&NodeId, &mut NewsSent)| {
             let last = told.at.max(rivals.get(node).map(|rival| rival.heard));
             let pause = backoff(times::MOMENT, told.vain, times::PAUSE);
             last.is_none_or(|last| now.saturating_duration_since(last) >= pause)
         };
-        let tell = |(node, told): (&NodeId, &mut Told)| {
-            *told = Told {
+        let tell = |(node, told): (&NodeId, &mut NewsSent)| {
+            *told = NewsSent {
                 at: Some(now),
                 vain: told.vain + 1,
             };
@@ -203,8 +203,9 @@ impl Swarm {
         } else {
             None
         };
-        let told =
-            |(home, rival): &(&NodeId, &Rival)| **home != to && rival.itself && rival.speaks(now);
+        let told = |(home, rival): &(&NodeId, &RivalHome)| {
+            **home != to && rival.itself && rival.speaks(now)
+        };
         let others = self
             .bridge
             .rivals
@@ -311,7 +312,7 @@ impl Swarm {
             .unwrap_or_default();
         bridge.rivals.insert(
             home,
-            Rival {
+            RivalHome {
                 heard: now,
                 itself,
                 claims,

@@ -17,7 +17,7 @@ fn is_named(response: &PullPieceResponse, byte: u8) -> bool {
 #[test]
 fn a_member_that_failed_two_is_named_to_nobody_for_a_while() {
     for kind in [ErrorKind::Mismatch, ErrorKind::Unreachable] {
-        let mut rig = Rig::new(6);
+        let mut rig = HomeRig::new(6);
         let bad = 9;
         rig.home
             .learn_holder(task(), geometry(), node(bad), rig.now);
@@ -84,12 +84,12 @@ fn a_member_that_failed_two_is_named_to_nobody_for_a_while() {
 /// fetched again.
 #[test]
 fn silence_to_others_counts_if_it_is_silence_to_the_home_or_comes_again() {
-    let mut rig = Rig::new(6);
+    let mut rig = HomeRig::new(6);
     (1..=4).for_each(|byte| drop(rig.register(byte)));
     rig.report(1, None, 0, 256);
     let complain_both =
-        |rig: &mut Rig| (2..=3).for_each(|byte| complain(rig, byte, 1, ErrorKind::Silent));
-    let is_named = |rig: &mut Rig| is_named(&rig.pull(4, None, false), 1);
+        |rig: &mut HomeRig| (2..=3).for_each(|byte| complain(rig, byte, 1, ErrorKind::Silent));
+    let is_named = |rig: &mut HomeRig| is_named(&rig.pull(4, None, false), 1);
     assert!(is_named(&mut rig));
     complain_both(&mut rig);
     assert!(is_named(&mut rig), "something has just come from it");
@@ -109,7 +109,7 @@ fn silence_to_others_counts_if_it_is_silence_to_the_home_or_comes_again() {
 /// others.
 #[test]
 fn complaints_about_oneself_and_of_strangers_do_not_count() {
-    let mut rig = Rig::new(6);
+    let mut rig = HomeRig::new(6);
     rig.home.learn_holder(task(), geometry(), node(9), rig.now);
     for byte in 1..=3 {
         rig.register(byte);

@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn the_first_fetcher_is_left_alone_until_its_first_piece_is_there() {
     let begun = || {
-        let mut rig = Rig::new(3);
+        let mut rig = HomeRig::new(3);
         (1..=3).for_each(|byte| drop(rig.register(byte)));
         let first = rig.lease(1);
         assert!(
@@ -30,7 +30,7 @@ fn the_first_fetcher_is_left_alone_until_its_first_piece_is_there() {
     }
 
     let (mut rig, _) = begun();
-    let alone = |rig: &mut Rig, until| {
+    let alone = |rig: &mut HomeRig, until| {
         while rig.now < until {
             rig.now += times::PULSE;
             rig.home.handle_alive(node(1), rig.now);
@@ -46,7 +46,7 @@ fn the_first_fetcher_is_left_alone_until_its_first_piece_is_there() {
     assert!(rig.lease(2).pieces.first > PieceIndex(0), "it takes long");
 
     let (mut rig, mut lease) = begun();
-    let give_back = |rig: &mut Rig, lease: Lease| {
+    let give_back = |rig: &mut HomeRig, lease: Lease| {
         let (lease, pieces) = (Some(lease.id), Vec::new());
         let request = ReportPieceRequest {
             task: task(),
@@ -70,7 +70,7 @@ fn the_first_fetcher_is_left_alone_until_its_first_piece_is_there() {
     rig.lease(2);
 
     // A home that takes over does not yet know which pieces exist.
-    let mut rig = Rig::new(3);
+    let mut rig = HomeRig::new(3);
     for byte in 1..=3 {
         let moved = RegisterRequest {
             moved: true,
@@ -85,7 +85,7 @@ fn the_first_fetcher_is_left_alone_until_its_first_piece_is_there() {
 
 #[test]
 fn a_lease_lapses_without_progress_and_goes_to_another() {
-    let mut rig = Rig::new(2);
+    let mut rig = HomeRig::new(2);
     rig.register(1);
     rig.register(2);
     let first = rig.lease(1);
@@ -131,7 +131,7 @@ fn a_lease_lapses_without_progress_and_goes_to_another() {
 
 #[test]
 fn the_lease_of_a_silent_fetcher_is_free_soon() {
-    let mut rig = Rig::new(3);
+    let mut rig = HomeRig::new(3);
     for byte in 1..=3 {
         rig.register(byte);
     }
@@ -158,9 +158,9 @@ fn the_lease_of_a_silent_fetcher_is_free_soon() {
 
 #[test]
 fn a_registry_that_works_is_left_to_one_member_until_it_has_given_something() {
-    let mut rig = Rig::new(3);
+    let mut rig = HomeRig::new(3);
     (1..=3).for_each(|byte| drop(rig.register(byte)));
-    let works = |rig: &mut Rig, byte, lease: Lease| {
+    let works = |rig: &mut HomeRig, byte, lease: Lease| {
         let pause = Added(Some(Pause {
             registry: RegistryTag(1),
             left: times::PAUSE,

@@ -7,14 +7,14 @@ const LIAR: u8 = 99;
 
 /// The duration of a pull and the number of pieces that it fetched from the registry.
 #[derive(Debug)]
-struct Pulled {
+struct PullCost {
     took: Duration,
     fetched: u32,
 }
 
 /// Pulls all pieces while a client reads them in order. Leased and listed pieces arrive instantly.
 /// `disturb` runs before each request and receives the piece that the client is waiting for.
-fn pull_all(rig: &mut Rig, byte: u8, mut disturb: impl FnMut(&mut Rig, u32)) -> Pulled {
+fn pull_all(rig: &mut HomeRig, byte: u8, mut disturb: impl FnMut(&mut HomeRig, u32)) -> PullCost {
     rig.register(byte);
     let (start, mut since) = (rig.now, rig.now);
     let (mut have, mut fetched) = (Bitmap::new(256), 0);
@@ -51,14 +51,14 @@ fn pull_all(rig: &mut Rig, byte: u8, mut disturb: impl FnMut(&mut Rig, u32)) -> 
             "an hour is over, and {next} pieces are there"
         );
     }
-    Pulled {
+    PullCost {
         took: rig.now - start,
         fetched,
     }
 }
 
 /// Renews the liar's lease and returns whether it is still held.
-fn renew(rig: &mut Rig, lease: Lease, pause: Option<Pause>) -> bool {
+fn renew(rig: &mut HomeRig, lease: Lease, pause: Option<Pause>) -> bool {
     let (lease, pieces) = (Some(lease.id), Vec::new());
     let request = ReportPieceRequest {
         task: task(),
@@ -86,7 +86,7 @@ fn who_renews_a_lease_and_brings_nothing_holds_a_client_up_for_less_than_a_minut
         (None, times::MEMORY * 2),
         (works, times::WORK_MAX + times::MEMORY * 2),
     ] {
-        let mut rig = Rig::new(10);
+        let mut rig = HomeRig::new(10);
         rig.register(LIAR);
         let mut lease = None;
         let pulled = pull_all(&mut rig, 1, |rig, _| {
@@ -109,7 +109,7 @@ fn who_renews_a_lease_and_brings_nothing_holds_a_client_up_for_less_than_a_minut
 fn who_says_that_it_is_another_home_holds_a_client_up_for_ten_seconds_in_all() {
     // The liar claims all pieces at once, or always the one that the client is waiting for.
     for all in [true, false] {
-        let mut rig = Rig::new(10);
+        let mut rig = HomeRig::new(10);
         let pulled = pull_all(&mut rig, 1, |rig, next| {
             let mut held = if all {
                 Bitmap::full(256)
@@ -138,7 +138,7 @@ fn who_says_that_it_is_another_home_holds_a_client_up_for_ten_seconds_in_all() {
 
 #[test]
 fn who_denies_that_others_hold_anything_costs_the_registry_a_sixteenth_of_a_copy() {
-    let mut rig = Rig::new(30);
+    let mut rig = HomeRig::new(30);
     rig.register(LIAR);
     let mut fetched = 0;
     for byte in 1..=20 {
@@ -177,7 +177,7 @@ fn name(number: u32) -> NodeId {
 #[test]
 fn who_comes_under_many_names_fills_no_more_memory_than_there_is_for_tasks() {
     let most = Geometry::new(1 << 40, PieceSize::new(16 << 20).unwrap()).unwrap();
-    let (mut rig, mut unbounded) = (Rig::new(30), 0);
+    let (mut rig, mut unbounded) = (HomeRig::new(30), 0);
     rig.register(1);
     for number in 0..300_u32 {
         let mut digest = [0; 32];

@@ -9,14 +9,14 @@ use rand::rngs::StdRng;
 use super::*;
 
 /// One endpoint, with its sealer and opener.
-struct End {
+struct SealEndpoint {
     sealer: Sealer,
     opener: Opener,
     rng: StdRng,
     now: Instant,
 }
 
-impl End {
+impl SealEndpoint {
     fn new(keys: &Arc<ClusterKeys>, seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let sealer = Sealer::new(keys, rng.random()).unwrap();
@@ -32,14 +32,14 @@ impl End {
         self.sealer.seal(plaintext).unwrap()
     }
 
-    fn open(&mut self, datagram: &[u8]) -> Outcome {
+    fn open(&mut self, datagram: &[u8]) -> OpenOutcome {
         self.opener
             .handle(self.now, datagram, &mut self.sealer, &mut self.rng)
     }
 
     fn ask(&mut self, datagram: &[u8]) -> Vec<u8> {
         match self.open(datagram) {
-            Outcome::Reply(reply) => reply,
+            OpenOutcome::Reply(reply) => reply,
             other => panic!("{other:?}"),
         }
     }
@@ -50,13 +50,13 @@ fn ring(cluster: &str, bytes: &[u8]) -> Arc<ClusterKeys> {
     Arc::new(ClusterKeys::new(cluster, &secrets).unwrap())
 }
 
-fn pair() -> (End, End) {
+fn pair() -> (SealEndpoint, SealEndpoint) {
     let keys = ring("lab", &[1]);
-    (End::new(&keys, 1), End::new(&keys, 2))
+    (SealEndpoint::new(&keys, 1), SealEndpoint::new(&keys, 2))
 }
 
-fn delivered(plaintexts: &[&[u8]]) -> Outcome {
-    Outcome::Deliver(
+fn delivered(plaintexts: &[&[u8]]) -> OpenOutcome {
+    OpenOutcome::Deliver(
         plaintexts
             .iter()
             .map(|plaintext| plaintext.to_vec())
@@ -65,7 +65,7 @@ fn delivered(plaintexts: &[&[u8]]) -> Outcome {
 }
 
 /// Completes the challenge that proves `from` to `to`.
-fn introduce(from: &mut End, to: &mut End) {
+fn introduce(from: &mut SealEndpoint, to: &mut SealEndpoint) {
     let challenge = {
         let hello = from.seal(b"hello");
         to.ask(&hello)
@@ -80,7 +80,7 @@ fn strangers_converge() {
     let first = a.seal(b"first");
     let challenge = b.ask(&first);
     let second = a.seal(b"second");
-    assert_eq!(b.open(&second), Outcome::Held);
+    assert_eq!(b.open(&second), OpenOutcome::Held);
     let answer = a.ask(&challenge);
     assert_eq!(b.open(&answer), delivered(&[b"first", b"second"]));
     let third = a.seal(b"third");
@@ -122,10 +122,10 @@ fn what_is_held_is_bounded_and_does_not_grow_old() {
     b.ask(&first);
     for number in 1..HELD_PER_SALT_MAX {
         let datagram = a.seal(&[number as u8]);
-        assert_eq!(b.open(&datagram), Outcome::Held);
+        assert_eq!(b.open(&datagram), OpenOutcome::Held);
     }
     let more = a.seal(b"more");
-    assert_eq!(b.open(&more), Outcome::Drop(DropReason::Full));
+    assert_eq!(b.open(&more), OpenOutcome::Drop(DropReason::Full));
     b.now += PENDING_FOR;
     let fresh = a.seal(b"fresh");
     let challenge = b.ask(&fresh);
@@ -136,7 +136,7 @@ fn what_is_held_is_bounded_and_does_not_grow_old() {
 #[test]
 fn a_recording_of_an_earlier_run_changes_nothing() {
     let keys = ring("lab", &[1]);
-    let (mut old, mut b) = (End::new(&keys, 1), End::new(&keys, 2));
+    let (mut old, mut b) = (SealEndpoint::new(&keys, 1), SealEndpoint::new(&keys, 2));
     let hello = old.seal(b"hello");
     let challenge = b.ask(&hello);
     let answer = old.ask(&challenge);
@@ -144,19 +144,19 @@ fn a_recording_of_an_earlier_run_changes_nothing() {
     drop(old);
 
     // Both b and the member at the old address have restarted.
-    let (mut b, mut new) = (End::new(&keys, 3), End::new(&keys, 4));
+    let (mut b, mut new) = (SealEndpoint::new(&keys, 3), SealEndpoint::new(&keys, 4));
     let challenge = b.ask(&words);
     assert_eq!(
         b.open(&answer),
-        Outcome::Drop(DropReason::Replayed),
+        OpenOutcome::Drop(DropReason::Replayed),
         "an answer to another nonce"
     );
     assert_eq!(
         new.open(&challenge),
-        Outcome::Drop(DropReason::Replayed),
+        OpenOutcome::Drop(DropReason::Replayed),
         "nobody answers for another salt"
     );
-    assert_eq!(b.open(&words), Outcome::Drop(DropReason::Replayed));
+    assert_eq!(b.open(&words), OpenOutcome::Drop(DropReason::Replayed));
     assert_eq!(b.opener.known.len(), 0);
 }
 
@@ -167,8 +167,8 @@ fn an_answer_cannot_be_used_twice() {
     let challenge = b.ask(&hello);
     let answer = a.ask(&challenge);
     assert_eq!(b.open(&answer), delivered(&[b"hello"]));
-    assert_eq!(b.open(&answer), Outcome::Drop(DropReason::Replayed));
-    assert_eq!(b.open(&hello), Outcome::Drop(DropReason::Replayed));
+    assert_eq!(b.open(&answer), OpenOutcome::Drop(DropReason::Replayed));
+    assert_eq!(b.open(&hello), OpenOutcome::Drop(DropReason::Replayed));
 }
 
 #[test]
@@ -187,31 +187,31 @@ fn old_words_of_a_living_sender_stay_outside_the_window() {
 fn other_clusters_and_forgeries_are_told_apart() {
     let (mut a, mut b) = pair();
     let other = ring("other", &[1]);
-    let mut foreign = End::new(&other, 9);
+    let mut foreign = SealEndpoint::new(&other, 9);
     let datagram = foreign.seal(b"x");
     assert_eq!(
         b.open(&datagram),
-        Outcome::Drop(DropReason::OtherCluster(other.sending()))
+        OpenOutcome::Drop(DropReason::OtherCluster(other.sending()))
     );
     let mut relabelled = datagram.clone();
     relabelled[2..6].copy_from_slice(&ring("lab", &[1]).sending().0);
-    assert_eq!(b.open(&relabelled), Outcome::Drop(DropReason::Forged));
+    assert_eq!(b.open(&relabelled), OpenOutcome::Drop(DropReason::Forged));
     let own = a.seal(b"x");
     assert_eq!(
         a.open(&own),
-        Outcome::Drop(DropReason::Replayed),
+        OpenOutcome::Drop(DropReason::Replayed),
         "a reflection"
     );
     let mut version = own.clone();
     version[0] = 2;
-    assert_eq!(b.open(&version), Outcome::Drop(DropReason::Malformed));
+    assert_eq!(b.open(&version), OpenOutcome::Drop(DropReason::Malformed));
     assert_eq!(
         b.open(&own[..OVERHEAD_BYTES - 1]),
-        Outcome::Drop(DropReason::Malformed)
+        OpenOutcome::Drop(DropReason::Malformed)
     );
     assert_eq!(
         b.open(&[1; DATAGRAM_BYTES_MAX + 1]),
-        Outcome::Drop(DropReason::Malformed)
+        OpenOutcome::Drop(DropReason::Malformed)
     );
 }
 
@@ -225,17 +225,17 @@ fn a_secret_is_rotated_in_three_steps() {
     ];
     for (seed, neighbours) in steps.windows(2).enumerate() {
         let (mut before, mut after) = (
-            End::new(&neighbours[0], seed as u64),
-            End::new(&neighbours[1], 99),
+            SealEndpoint::new(&neighbours[0], seed as u64),
+            SealEndpoint::new(&neighbours[1], 99),
         );
         introduce(&mut before, &mut after);
         introduce(&mut after, &mut before);
     }
-    let datagram = End::new(&steps[2], 1).seal(b"x");
-    let refused = End::new(&steps[0], 5).open(&datagram);
+    let datagram = SealEndpoint::new(&steps[2], 1).seal(b"x");
+    let refused = SealEndpoint::new(&steps[0], 5).open(&datagram);
     assert_eq!(
         refused,
-        Outcome::Drop(DropReason::OtherCluster(steps[3].sending())),
+        OpenOutcome::Drop(DropReason::OtherCluster(steps[3].sending())),
         "a step left out"
     );
 }
@@ -264,7 +264,7 @@ proptest! {
         let mut seen = [false; 40];
         for number in order {
             let expected = if seen[number] {
-                Outcome::Drop(DropReason::Replayed)
+                OpenOutcome::Drop(DropReason::Replayed)
             } else {
                 delivered(&[&[number as u8]])
             };
@@ -282,11 +282,11 @@ proptest! {
         let mut datagram = a.seal(b"hello");
         datagram[bit / 8] ^= 1 << (bit % 8);
         let outcome = b.open(&datagram);
-        prop_assert!(matches!(outcome, Outcome::Drop(_)), "{outcome:?}");
+        prop_assert!(matches!(outcome, OpenOutcome::Drop(_)), "{outcome:?}");
         datagram[bit / 8] ^= 1 << (bit % 8);
         let outcome = b.open(&datagram);
         prop_assert!(
-            !matches!(outcome, Outcome::Drop(_)),
+            !matches!(outcome, OpenOutcome::Drop(_)),
             "the damaged one moved nothing: {outcome:?}"
         );
     }
@@ -303,6 +303,6 @@ proptest! {
             noise[1] = 1 + noise[1] % 3;
             noise[2..6].copy_from_slice(&ring("lab", &[1]).sending().0);
         }
-        prop_assert!(matches!(b.open(&noise), Outcome::Drop(_)));
+        prop_assert!(matches!(b.open(&noise), OpenOutcome::Drop(_)));
     }
 }

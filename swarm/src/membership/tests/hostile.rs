@@ -9,7 +9,7 @@ use super::*;
 /// The malicious member.
 const LIAR: usize = 9;
 
-fn told(members: &[foca::Member<Identity>]) -> Comparison {
+fn told(members: &[foca::Member<SwimIdentity>]) -> Comparison {
     let mut told = Vec::new();
     members
         .iter()
@@ -18,12 +18,12 @@ fn told(members: &[foca::Member<Identity>]) -> Comparison {
 }
 
 /// Fabricates as many identities as fit in a datagram.
-fn made_up(rng: &mut StdRng) -> Vec<Identity> {
+fn made_up(rng: &mut StdRng) -> Vec<SwimIdentity> {
     let one = |_| {
         let [b, c, d]: [u8; 3] = rng.random();
         let gossip = SocketAddr::from(([172, b, c, d], 8002));
         let id = NodeId::from_bytes(rng.random());
-        Identity::of(&Member {
+        SwimIdentity::of(&Member {
             id,
             gossip,
             peer: gossip,
@@ -39,7 +39,9 @@ fn made_up(rng: &mut StdRng) -> Vec<Identity> {
 /// fraction of that time for which they were missing from the views.
 fn absent(count: usize, seed: u64, victims: &[usize]) -> f64 {
     let mut network = started(count, seed);
-    network.run_until(secs(10), Network::is_complete).unwrap();
+    network
+        .run_until(secs(10), VirtualNetwork::is_complete)
+        .unwrap();
     let (mut absent, mut looked) = (0, 0);
     for _ in 0..300 {
         let dead: Vec<Member> = victims
@@ -50,7 +52,7 @@ fn absent(count: usize, seed: u64, victims: &[usize]) -> f64 {
             let me = *network.member(to).me();
             let others = dead.iter().filter(|other| **other != me);
             let lie: Vec<_> = others
-                .map(|other| foca::Member::down(Identity::of(other)))
+                .map(|other| foca::Member::down(SwimIdentity::of(other)))
                 .collect();
             network.say(LIAR, to, &told(&lie));
         }
@@ -94,7 +96,9 @@ fn a_cluster_of_which_all_are_said_to_be_dead_holds_together() {
 #[test]
 fn members_that_are_made_up_fill_the_places_and_drive_nobody_out() {
     let mut network = started(20, 32);
-    network.run_until(secs(10), Network::is_complete).unwrap();
+    network
+        .run_until(secs(10), VirtualNetwork::is_complete)
+        .unwrap();
     let mut rng = StdRng::seed_from_u64(1);
     for _ in 0..13 {
         for _ in 0..50 {
@@ -117,7 +121,9 @@ fn members_that_are_made_up_fill_the_places_and_drive_nobody_out() {
 #[test]
 fn the_dead_make_room_for_newcomers() {
     let mut network = started(10, 34);
-    network.run_until(secs(10), Network::is_complete).unwrap();
+    network
+        .run_until(secs(10), VirtualNetwork::is_complete)
+        .unwrap();
     let mut rng = StdRng::seed_from_u64(2);
     while network.member(0).known().len() < MEMBERS_MAX {
         let dead: Vec<_> = made_up(&mut rng)
@@ -129,7 +135,9 @@ fn the_dead_make_room_for_newcomers() {
     }
     network.start(10, "lab");
     assert!(
-        network.run_until(secs(3), Network::is_complete).is_some(),
+        network
+            .run_until(secs(3), VirtualNetwork::is_complete)
+            .is_some(),
         "{:?}",
         network.views()
     );

@@ -13,9 +13,9 @@ use rand::RngExt as _;
 use super::super::*;
 
 /// A datagram in transit: arrival time, sequence number, recipient, source address and bytes.
-type Flight = Reverse<(Instant, u64, usize, SocketAddr, Vec<u8>)>;
+type DatagramInFlight = Reverse<(Instant, u64, usize, SocketAddr, Vec<u8>)>;
 
-struct Node {
+struct MembershipNode {
     membership: Membership,
     news: Vec<MembershipEvent>,
     cluster: &'static str,
@@ -23,13 +23,13 @@ struct Node {
     families: Families,
 }
 
-pub(super) struct Network {
+pub(super) struct VirtualNetwork {
     pub(super) loss: f64,
     /// Members below this number are partitioned from the rest.
     pub(super) split: Option<usize>,
     pub(super) dropped: BTreeMap<String, usize>,
-    nodes: BTreeMap<usize, Node>,
-    flights: BinaryHeap<Flight>,
+    nodes: BTreeMap<usize, MembershipNode>,
+    in_flight: BinaryHeap<DatagramInFlight>,
     rng: StdRng,
     now: Instant,
     sent: u64,
@@ -60,14 +60,14 @@ fn number(address: SocketAddr) -> usize {
     usize::from(octets[2]) * 250 + usize::from(octets[3]) - 1
 }
 
-impl Network {
+impl VirtualNetwork {
     pub(super) fn new(seed: u64) -> Self {
         Self {
             loss: 0.0,
             split: None,
             dropped: BTreeMap::new(),
             nodes: BTreeMap::new(),
-            flights: BinaryHeap::new(),
+            in_flight: BinaryHeap::new(),
             rng: StdRng::seed_from_u64(seed),
             now: Instant::now(),
             sent: 0,
@@ -124,7 +124,7 @@ impl Network {
         membership.set_seeds(BTreeSet::from([seed]), self.now);
         self.nodes.insert(
             number,
-            Node {
+            MembershipNode {
                 membership,
                 news: Vec::new(),
                 cluster,
@@ -251,7 +251,7 @@ impl Network {
 
     /// Runs the next event. Returns false if there is none before `end`.
     fn step(&mut self, end: Instant) -> bool {
-        let arrival = self.flights.peek().map(|Reverse((at, ..))| *at);
+        let arrival = self.in_flight.peek().map(|Reverse((at, ..))| *at);
         let timers = self.nodes.iter().filter(|(_, node)| node.alive);
         let timer = timers
             .filter_map(|(number, node)| Some((node.membership.poll_timeout()?, *number)))
@@ -273,7 +273,7 @@ impl Network {
     }
 
     fn deliver(&mut self) {
-        let Some(Reverse((_, _, to, from, datagram))) = self.flights.pop() else {
+        let Some(Reverse((_, _, to, from, datagram))) = self.in_flight.pop() else {
             return;
         };
         let now = self.now;
@@ -318,7 +318,7 @@ impl Network {
             }
             self.sent += 1;
             let latency = Duration::from_micros(self.rng.random_range(300..1500));
-            self.flights.push(Reverse((
+            self.in_flight.push(Reverse((
                 self.now + latency,
                 self.sent,
                 to,

@@ -7,7 +7,7 @@ use darter_tracker::{PieceIndex, PieceSource};
 
 /// The state of PullPiece calls.
 #[derive(Debug)]
-pub(in crate::task) struct Pulls {
+pub(in crate::task) struct PullPieceCalls {
     /// When the pending call was sent.
     pub(in crate::task) sent: Option<Instant>,
     /// Whether the pending call may return a lease.
@@ -26,7 +26,7 @@ pub(in crate::task) struct Pulls {
 
 /// The state of ReportPiece calls.
 #[derive(Debug, Default)]
-pub(super) struct Reports {
+pub(super) struct ReportPieceCalls {
     /// When the pending call was sent.
     pub(super) sent: Option<Instant>,
     /// Pieces that have not been reported yet.
@@ -35,7 +35,7 @@ pub(super) struct Reports {
     pub(super) due: bool,
 }
 
-impl Pulls {
+impl PullPieceCalls {
     pub(in crate::task) fn new(now: Instant) -> Self {
         Self {
             sent: None,

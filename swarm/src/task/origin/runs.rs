@@ -4,15 +4,15 @@ use std::time::Instant;
 
 use darter_tracker::{Lease, NodeId, PieceIndex};
 
-use super::super::{Action, OriginFailure, RunId, Task};
+use super::super::{Action, Downloader, OriginFailure, RunId};
 use crate::home::lease::LEAD;
 use crate::times;
-use crate::upload::Unshared;
+use crate::upload::UnsharedPieces;
 
 /// A task with at most this many neighbours may read several runs concurrently.
 const NEIGHBOURS_FEW: usize = 1;
 
-impl Task {
+impl Downloader {
     /// Starts the run of a new lease and returns when to request the next.
     pub(in crate::task) fn lent(&mut self, home: NodeId, lease: Lease, now: Instant) -> Instant {
         let lent = Some((home, lease.id));
@@ -83,14 +83,14 @@ impl Task {
         });
     }
 
-    /// Returns up to [`Unshared::PIECES_MAX`] pieces that only this node is known to have, whether
+    /// Returns up to [`UnsharedPieces::PIECES_MAX`] pieces that only this node is known to have, whether
     /// fetched or held earlier. They are suggested to peers along with their turns.
     pub fn unshared(&self) -> impl Iterator<Item = PieceIndex> + Clone + '_ {
         self.origin
             .unshared
             .iter()
             .copied()
-            .take(Unshared::PIECES_MAX)
+            .take(UnsharedPieces::PIECES_MAX)
     }
 
     fn drop_dead_runs(&mut self, now: Instant) {

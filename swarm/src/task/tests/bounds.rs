@@ -5,7 +5,7 @@
 
 use super::net::Net;
 use super::*;
-use crate::upload::{AHEAD, QUEUE_PER_TASK, Step, Ticket, Uploads};
+use crate::upload::{AHEAD, QUEUE_PER_TASK, Ticket, UploadStep, Uploads};
 use darter_tracker::{Added, Digest, PieceSize, PieceSource};
 use neighbour::PIPELINE;
 
@@ -14,14 +14,14 @@ fn node(byte: u8) -> NodeId {
 }
 
 /// A downloader that holds the first ten of 100 pieces, with a client waiting for the eleventh.
-fn reading(seed: u64, now: Instant) -> Task {
+fn reading(seed: u64, now: Instant) -> Downloader {
     let geometry = Geometry::new(100 << 18, PieceSize::new(1 << 18).unwrap()).unwrap();
     let mut have = Bitmap::new(100);
     (0..10).for_each(|piece| {
         have.insert(PieceIndex(piece));
     });
     let id = TaskId::blob(Digest::Sha256([1; 32]));
-    let mut task = Task::new(id, geometry, have, vec![node(99)], seed, now);
+    let mut task = Downloader::new(id, geometry, have, vec![node(99)], seed, now);
     task.handle_reader(ReaderId(1), PieceIndex(10), now);
     while task.poll_action().is_some() {}
     task
@@ -36,22 +36,22 @@ fn holding(pieces: impl IntoIterator<Item = u32>) -> Bitmap {
 }
 
 /// Returns the pieces taken if `peer` grants every turn.
-fn taken(task: &mut Task, peer: NodeId, now: Instant) -> Vec<u32> {
+fn taken(task: &mut Downloader, peer: NodeId, now: Instant) -> Vec<u32> {
     taken_of_named(task, peer, None, now)
 }
 
 /// Like `taken`, with a suggested piece on each turn.
 fn taken_of_named(
-    task: &mut Task,
+    task: &mut Downloader,
     peer: NodeId,
-    rather: Option<PieceIndex>,
+    preferred: Option<PieceIndex>,
     now: Instant,
 ) -> Vec<u32> {
     let mut taken = Vec::new();
     while let Some(action) = task.poll_action() {
         if action == (Action::Ask { peer }) {
             taken.extend(
-                task.handle_turn(peer, rather, true, now)
+                task.handle_turn(peer, preferred, true, now)
                     .map(|piece| piece.0),
             );
         }
@@ -105,8 +105,9 @@ fn of_pieces_that_are_as_rare_the_named_one_is_taken() {
         let mut task = reading(seed, start);
         task.handle_neighbour_up(node(2), holding([20]), start);
         task.handle_neighbour_up(node(1), holding(10..100), start);
-        let named =
-            |task: &mut Task, piece| taken_of_named(task, node(1), Some(PieceIndex(piece)), start);
+        let named = |task: &mut Downloader, piece| {
+            taken_of_named(task, node(1), Some(PieceIndex(piece)), start)
+        };
         assert_eq!(named(&mut task, 77)[0], 77, "seed {seed}");
         let mut task = reading(seed, start);
         task.handle_neighbour_up(node(2), holding([20]), start);
@@ -181,7 +182,7 @@ fn what_is_fetched_ahead_takes_little() {
         task.handle_neighbour_up(node(peer), holding(10..100), start);
     }
     // One turn from each peer, plus any that are requested afterwards.
-    let all = |task: &mut Task| -> usize {
+    let all = |task: &mut Downloader| -> usize {
         let first = (1..=8)
             .filter_map(|peer| task.handle_turn(node(peer), None, true, start))
             .count();
@@ -220,7 +221,7 @@ fn a_place_is_worth_two_questions() {
     let mut task = reading(1, start);
     (1..=7).for_each(|peer| task.handle_neighbour_up(node(peer), holding(11..100), start));
     task.handle_neighbour_up(node(8), holding(10..100), start);
-    let asked = |task: &mut Task| -> Vec<NodeId> {
+    let asked = |task: &mut Downloader| -> Vec<NodeId> {
         let actions = std::iter::from_fn(|| task.poll_action());
         actions
             .filter_map(|action| {
@@ -350,8 +351,8 @@ fn uploads_stay_within_their_caps() {
         };
         for step in steps {
             let (ticket, before, after) = match step {
-                Step::Offer(ticket) => (ticket, "waiting", "offered"),
-                Step::Serve(ticket) => (ticket, "ready", "served"),
+                UploadStep::Offer(ticket) => (ticket, "waiting", "offered"),
+                UploadStep::Serve(ticket) => (ticket, "ready", "served"),
             };
             assert_eq!(states.insert(ticket, after), Some(before));
         }

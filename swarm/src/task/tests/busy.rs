@@ -1,7 +1,7 @@
 //! A registry asks for a backoff (429 with `Retry-After`). One fetcher sees the response, and all
 //! members wait.
 
-use super::net::{Bad, Net};
+use super::net::{Misbehaviour, Net};
 use super::*;
 
 /// Allowance for requests in flight. Every fetcher may have sent one, and the response and its
@@ -82,11 +82,15 @@ fn everybody_else_finishes_where_every_fifth_is_bad() {
     let (mut copies, mut stalls) = (Vec::new(), Vec::new());
     for seed in 0..100 {
         let mut net = Net::new(20, 200, seed);
-        for (node, bad) in [(3, Bad::Lies), (7, Bad::Lies), (11, Bad::Idles)] {
+        for (node, bad) in [
+            (3, Misbehaviour::Lies),
+            (7, Misbehaviour::Lies),
+            (11, Misbehaviour::Idles),
+        ] {
             net.nodes[node].bad = Some(bad);
         }
         let at = Duration::from_millis(net.rng.random_range(20..400));
-        net.push(at, 15, net::Event::Kill);
+        net.push(at, 15, net::NetEvent::Kill);
         net.run();
         copies.push(f64::from(net.fetched()) / 200.0);
         stalls.extend(

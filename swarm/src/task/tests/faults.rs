@@ -21,19 +21,19 @@ fn run_of(first: u32, count: u32) -> PieceRange {
     }
 }
 
-struct Rig {
-    task: Task,
+struct DownloaderRig {
+    task: Downloader,
     now: Instant,
 }
 
-impl Rig {
+impl DownloaderRig {
     /// A task of 64 pieces of 1 MiB, with a reader at the first.
     fn new(homes: &[u8]) -> Self {
         let now = Instant::now();
         let geometry = Geometry::new(64 << 20, PieceSize::new(1 << 20).unwrap()).unwrap();
         let homes = homes.iter().map(|home| node(*home)).collect();
         let id = TaskId::blob(Digest::Sha256([7; 32]));
-        let mut task = Task::new(id, geometry, Bitmap::new(64), homes, 1, now);
+        let mut task = Downloader::new(id, geometry, Bitmap::new(64), homes, 1, now);
         task.handle_reader(ReaderId(1), PieceIndex(0), now);
         Self { task, now }
     }
@@ -145,7 +145,7 @@ fn fetches(actions: &[Action]) -> Vec<(RunId, PieceRange)> {
 
 #[test]
 fn runs_of_a_former_home_do_not_keep_new_ones_out() {
-    let mut rig = Rig::new(&[HOME, SPARE, 1]);
+    let mut rig = DownloaderRig::new(&[HOME, SPARE, 1]);
     rig.registered(HOME);
     rig.lease(HOME, 1, run_of(0, 1));
     rig.lease(HOME, 2, run_of(1, 1));
@@ -163,7 +163,7 @@ fn runs_of_a_former_home_do_not_keep_new_ones_out() {
 
 #[test]
 fn a_node_with_enough_runs_elsewhere_fetches_what_its_reader_needs_and_the_rest_later() {
-    let mut rig = Rig::new(&[HOME, 1]);
+    let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.task.handle_reader_gone(ReaderId(1), rig.now);
     rig.task
         .handle_fetching_elsewhere(Tuning::DEFAULT.runs_per_node, rig.now);
@@ -195,7 +195,7 @@ fn a_node_with_enough_runs_elsewhere_fetches_what_its_reader_needs_and_the_rest_
 
 #[test]
 fn a_node_that_knows_nobody_soon_fetches_what_its_reader_needs() {
-    let mut rig = Rig::new(&[HOME, 1]);
+    let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.task
         .handle_fetching_elsewhere(Tuning::DEFAULT.runs_per_node, rig.now);
     rig.registered(HOME);
@@ -215,7 +215,7 @@ fn a_node_that_knows_nobody_soon_fetches_what_its_reader_needs() {
 /// a new one.
 #[test]
 fn what_is_said_of_a_former_lease_does_not_end_the_run() {
-    let mut rig = Rig::fetching_while_home_is_left();
+    let mut rig = DownloaderRig::fetching_while_home_is_left();
     rig.adopted(HOME, 2, run_of(1, 3));
     rig.actions();
     rig.reported(HOME, 1, LeaseState::Over);
@@ -226,7 +226,7 @@ fn what_is_said_of_a_former_lease_does_not_end_the_run() {
 
 #[test]
 fn a_lease_for_a_run_that_has_ended_meanwhile_is_given_back() {
-    let mut rig = Rig::fetching_while_home_is_left();
+    let mut rig = DownloaderRig::fetching_while_home_is_left();
     rig.task
         .handle_origin_failed(RunId(1), OriginFailure::Transient, rig.now);
     rig.adopted(HOME, 2, run_of(1, 3));
@@ -242,7 +242,7 @@ fn a_lease_for_a_run_that_has_ended_meanwhile_is_given_back() {
 /// The caller polls the timeout after every event, and signs of life arrive constantly.
 #[test]
 fn a_lease_is_renewed_whatever_else_happens() {
-    let mut rig = Rig::new(&[HOME, 1]);
+    let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.registered(HOME);
     rig.lease(HOME, 1, run_of(0, 4));
     let (mut renewals, mut signs) = (Vec::new(), 0);
@@ -295,7 +295,7 @@ fn a_lease_is_renewed_whatever_else_happens() {
 
 #[test]
 fn homes_that_refuse_are_not_asked_without_a_pause() {
-    let mut rig = Rig::new(&[HOME, 1]);
+    let mut rig = DownloaderRig::new(&[HOME, 1]);
     let mut registers = 0;
     for _ in 0..100 {
         for action in rig.actions() {
@@ -328,7 +328,7 @@ fn a_lease_of_pieces_that_do_not_exist_is_cut_to_those_that_do() {
         (3, 0, None),
         (u32::MAX, 9, None),
     ] {
-        let mut rig = Rig::new(&[HOME, 1]);
+        let mut rig = DownloaderRig::new(&[HOME, 1]);
         rig.registered(HOME);
         rig.actions();
         rig.lease(HOME, 1, run_of(first, count));
@@ -350,7 +350,7 @@ fn a_lease_of_pieces_that_do_not_exist_is_cut_to_those_that_do() {
 
 #[test]
 fn fetching_without_a_lease_ends_when_a_home_answers_although_a_reader_follows() {
-    let mut rig = Rig::new(&[HOME, SPARE, 1]);
+    let mut rig = DownloaderRig::new(&[HOME, SPARE, 1]);
     let (run, pieces) = loop {
         rig.pass(Duration::from_millis(100));
         let begun = fetches(&rig.actions());
@@ -390,7 +390,7 @@ fn fetching_without_a_lease_ends_when_a_home_answers_although_a_reader_follows()
 
 #[test]
 fn a_peer_that_is_gone_is_not_connected_to_again_and_again() {
-    let mut rig = Rig::new(&[HOME, 1]);
+    let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.registered(HOME);
     let connects = |action: &Action| matches!(action, Action::Connect { .. });
     rig.named(HOME, 2, run_of(0, 1));
@@ -420,7 +420,7 @@ fn a_peer_that_is_gone_is_not_connected_to_again_and_again() {
 
 #[test]
 fn a_piece_that_a_home_names_is_asked_for_though_the_neighbour_has_not_offered_it() {
-    let mut rig = Rig::new(&[HOME, 1]);
+    let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.registered(HOME);
     rig.task
         .handle_neighbour_up(node(2), Bitmap::new(64), rig.now);
@@ -445,7 +445,7 @@ fn a_piece_that_a_home_names_is_asked_for_though_the_neighbour_has_not_offered_i
 
 #[test]
 fn who_sent_a_wrong_piece_is_not_asked_sooner_because_it_was_busy_as_well() {
-    let mut rig = Rig::new(&[HOME, 1]);
+    let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.registered(HOME);
     rig.task
         .handle_neighbour_up(node(2), Bitmap::full(64), rig.now);
@@ -473,7 +473,7 @@ fn who_sent_a_wrong_piece_is_not_asked_sooner_because_it_was_busy_as_well() {
 #[test]
 fn who_has_a_piece_since_a_moment_ago_does_not_withhold_it() {
     for turn in [false, true] {
-        let mut rig = Rig::new(&[HOME, 1]);
+        let mut rig = DownloaderRig::new(&[HOME, 1]);
         rig.registered(HOME);
         // The timeout is doubled while no transfer time is known.
         let end = rig.now + Tuning::DEFAULT.withheld * 2;
@@ -515,7 +515,7 @@ fn who_has_a_piece_since_a_moment_ago_does_not_withhold_it() {
 
 #[test]
 fn neighbours_are_bounded_and_the_useless_make_room() {
-    let mut rig = Rig::new(&[HOME, 1]);
+    let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.registered(HOME);
     for peer in 100..100 + 2 * neighbour::NEIGHBOURS_MAX as u8 {
         rig.task
@@ -529,7 +529,7 @@ fn neighbours_are_bounded_and_the_useless_make_room() {
 
 #[test]
 fn a_second_session_does_not_take_back_what_the_first_has_told() {
-    let mut rig = Rig::new(&[HOME, 1]);
+    let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.task
         .handle_neighbour_up(node(2), Bitmap::new(64), rig.now);
     rig.task.handle_have(node(2), &[run_of(5, 1)], rig.now);
@@ -541,7 +541,7 @@ fn a_second_session_does_not_take_back_what_the_first_has_told() {
 
 #[test]
 fn a_late_answer_of_a_former_home_does_not_hold_up_the_present_one() {
-    let mut rig = Rig::new(&[HOME, SPARE, 1]);
+    let mut rig = DownloaderRig::new(&[HOME, SPARE, 1]);
     rig.registered(HOME);
     rig.unreachable(HOME);
     rig.registered(SPARE);
@@ -563,7 +563,7 @@ fn a_late_answer_of_a_former_home_does_not_hold_up_the_present_one() {
 
 #[test]
 fn without_any_home_everything_comes_from_the_registry_at_once() {
-    let mut rig = Rig::new(&[]);
+    let mut rig = DownloaderRig::new(&[]);
     let mut begun = Vec::new();
     for turn in 0..200 {
         let actions = rig.actions();
@@ -604,7 +604,7 @@ fn without_any_home_everything_comes_from_the_registry_at_once() {
 #[test]
 fn what_only_its_holder_has_goes_before_what_a_reader_waits_for() {
     let rig = |awaited: u32| {
-        let mut rig = Rig::new(&[HOME]);
+        let mut rig = DownloaderRig::new(&[HOME]);
         rig.task
             .handle_reader(ReaderId(1), PieceIndex(awaited), rig.now);
         let mut has = Bitmap::new(64);
@@ -616,7 +616,7 @@ fn what_only_its_holder_has_goes_before_what_a_reader_waits_for() {
         rig.task.handle_alive(node(1), rig.now);
         rig
     };
-    let turn = |rig: &mut Rig, named: Option<u32>| {
+    let turn = |rig: &mut DownloaderRig, named: Option<u32>| {
         let piece = rig
             .task
             .handle_turn(node(1), named.map(PieceIndex), true, rig.now);
@@ -652,7 +652,7 @@ fn of_a_blob_that_is_read_in_parts_only_those_are_fetched() {
         }
         Some(part)
     };
-    let asked = |rig: &mut Rig| {
+    let asked = |rig: &mut DownloaderRig| {
         let pull = |action| {
             if let Action::Pull { request, .. } = action {
                 Some(request)
@@ -662,7 +662,7 @@ fn of_a_blob_that_is_read_in_parts_only_those_are_fetched() {
         };
         rig.actions().into_iter().find_map(pull)
     };
-    let mut rig = Rig::new(&[HOME, 1]);
+    let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.task.handle_reader(ReaderId(1), PieceIndex(7), rig.now);
     rig.task.handle_parts(part(&[7]), rig.now);
     rig.registered(HOME);

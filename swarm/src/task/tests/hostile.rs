@@ -1,6 +1,6 @@
 //! Measures the cost to a pull when its home stalls or is falsely reported dead.
 
-use super::net::{Event, Net};
+use super::net::{Net, NetEvent};
 use super::*;
 
 /// Runs a ten-node pull and disturbs its home. Returns the copies fetched from the registry and the
@@ -30,8 +30,8 @@ fn worst(scene: &str, pieces: u32, disturb: impl Fn(&mut Net, usize)) -> (f64, D
 fn a_home_that_stood_still_holds_nobody_up_when_it_is_back() {
     for ms in [2100, 3000] {
         let (copies, stall) = worst(&format!("home frozen for {ms} ms"), 4500, |net, home| {
-            net.push(Duration::ZERO, home, Event::Freeze(true));
-            net.push(Duration::from_millis(ms), home, Event::Freeze(false));
+            net.push(Duration::ZERO, home, NetEvent::Freeze(true));
+            net.push(Duration::from_millis(ms), home, NetEvent::Freeze(false));
         });
         assert!(
             copies < 1.01 && stall < times::PAUSE,
@@ -47,8 +47,8 @@ fn a_home_that_is_said_to_be_dead_costs_no_more_than_a_moment() {
         for other in (0..10).filter(|other| *other != home) {
             let gone = Duration::from_millis(net.rng.random_range(0..300));
             let back = Duration::from_millis(net.rng.random_range(300..1000));
-            net.push(gone, other, Event::Gone(home));
-            net.push(gone + back, other, Event::Come(home));
+            net.push(gone, other, NetEvent::Gone(home));
+            net.push(gone + back, other, NetEvent::Come(home));
         }
     });
     assert!(

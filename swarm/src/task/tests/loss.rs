@@ -1,7 +1,7 @@
 //! Ten nodes pull a 64 MiB blob while nodes die, freeze, get partitioned or restart. The lab runs
 //! the same scenarios with real agents.
 
-use super::net::{Event, Net};
+use super::net::{Net, NetEvent};
 use super::*;
 
 /// Seeds per scenario, unless the environment overrides it.
@@ -19,14 +19,14 @@ const KILLED: [f64; 3] = [1.03, 1.10, 1.20];
 const ONE_SECOND: Duration = Duration::from_secs(1);
 
 /// The results of one scenario over all seeds.
-struct Shown {
+struct LossStats {
     /// Copies fetched from the registry per seed, sorted.
     copies: Vec<f64>,
     /// The longest stall of each client on an undisturbed node, sorted.
     stalls: Vec<Duration>,
 }
 
-impl Shown {
+impl LossStats {
     fn stall(&self, percent: usize) -> Duration {
         self.stalls[(self.stalls.len() * percent).div_ceil(100) - 1]
     }
@@ -62,8 +62,8 @@ impl Shown {
     clippy::disallowed_methods,
     reason = "the core reads no environment; its tests may be asked for more seeds"
 )]
-fn play(disturb: impl Fn(&mut Net) -> Vec<usize>) -> Shown {
-    let mut shown = Shown {
+fn play(disturb: impl Fn(&mut Net) -> Vec<usize>) -> LossStats {
+    let mut shown = LossStats {
         copies: Vec::new(),
         stalls: Vec::new(),
     };
@@ -102,7 +102,7 @@ fn homes(net: &Net, count: usize) -> Vec<usize> {
 
 fn kill(net: &mut Net, victims: Vec<usize>) -> Vec<usize> {
     for victim in &victims {
-        net.push(Duration::ZERO, *victim, Event::Kill);
+        net.push(Duration::ZERO, *victim, NetEvent::Kill);
     }
     victims
 }
@@ -141,8 +141,8 @@ fn three_freeze_for_twenty_seconds() {
         let first = net.rng.random_range(0..NODES);
         let frozen: Vec<usize> = (first..first + 3).map(|node| node % NODES).collect();
         for node in &frozen {
-            net.push(Duration::ZERO, *node, Event::Freeze(true));
-            net.push(Duration::from_secs(20), *node, Event::Freeze(false));
+            net.push(Duration::ZERO, *node, NetEvent::Freeze(true));
+            net.push(Duration::from_secs(20), *node, NetEvent::Freeze(false));
         }
         frozen
     };
@@ -152,8 +152,8 @@ fn three_freeze_for_twenty_seconds() {
 #[test]
 fn the_swarm_parts_for_fifteen_seconds() {
     let scene = |net: &mut Net| {
-        net.push(Duration::ZERO, 0, Event::Part(Some(NODES / 2)));
-        net.push(Duration::from_secs(15), 0, Event::Part(None));
+        net.push(Duration::ZERO, 0, NetEvent::Part(Some(NODES / 2)));
+        net.push(Duration::from_secs(15), 0, NetEvent::Part(None));
         Vec::new()
     };
     play(scene).check("parted", [2.0, 2.1, 2.6], ONE_SECOND * 2);
@@ -166,7 +166,7 @@ fn all_restart_one_after_the_other() {
             net.push(
                 Duration::from_millis(200) * node as u32,
                 node,
-                Event::Restart,
+                NetEvent::Restart,
             );
         }
         // Every pull is restarted by a node with a new id.

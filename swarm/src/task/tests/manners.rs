@@ -1,7 +1,7 @@
 //! Unusual registries: caches that do not have the blob yet, and registries whose credentials
 //! expire.
 
-use super::net::{Event, Net, WARNING};
+use super::net::{Net, NetEvent, WARNING};
 use super::*;
 
 /// A cold cache starts a full transfer for every request, whatever its range.
@@ -31,7 +31,7 @@ fn another_reads_the_whole_when_its_reader_dies() {
         let mut net = Net::new(5, 200, seed);
         net.whole_only = true;
         let reader = net.run_until(50);
-        net.push(Duration::ZERO, reader, Event::Kill);
+        net.push(Duration::ZERO, reader, NetEvent::Kill);
         net.run();
         assert!(
             net.fetched() <= 400,

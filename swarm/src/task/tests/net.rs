@@ -8,7 +8,7 @@
 mod node;
 
 use super::*;
-use crate::node::{Message, Node as Core};
+use crate::node::{Node as Core, NodeMessage};
 use crate::rendezvous;
 use crate::upload::Ticket;
 use darter_tracker::{Digest, PieceSize, Role};
@@ -33,11 +33,11 @@ const DETECTED: std::ops::Range<u64> = 6000..8000;
 const TOLD: std::ops::Range<u64> = 50..500;
 
 #[derive(Debug)]
-pub(super) enum Event {
+pub(super) enum NetEvent {
     Start,
     Wake,
     Pulse,
-    Said(usize, Message),
+    Said(usize, NodeMessage),
     Unanswered(usize, u64),
     SessionEnds(usize),
     Have(usize, Vec<PieceRange>),
@@ -60,19 +60,19 @@ pub(super) enum Event {
 
 /// The ways in which a member misbehaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Bad {
+pub(super) enum Misbehaviour {
     /// It sends wrong bytes.
     Lies,
     /// It accepts requests but never answers them.
     Idles,
 }
 
-pub(super) struct Node {
+pub(super) struct NetNode {
     pub(super) id: NodeId,
     pub(super) core: Core,
     /// The pieces kept across a restart.
     kept: Bitmap,
-    pub(super) bad: Option<Bad>,
+    pub(super) bad: Option<Misbehaviour>,
     runs: BTreeMap<RunId, (PieceRange, Instant)>,
     /// Its gossip view of the members.
     view: BTreeSet<usize>,
@@ -87,7 +87,7 @@ pub(super) struct Node {
     /// Whether the member stays out of the pull.
     pub(super) absent: bool,
     /// Events queued while the node is frozen.
-    frozen: Option<Vec<Event>>,
+    frozen: Option<Vec<NetEvent>>,
     pub(super) done_at: Option<Duration>,
     /// The number of uploads started.
     pub(super) gave: u32,
@@ -96,8 +96,8 @@ pub(super) struct Node {
 pub(super) struct Net {
     /// The one-way latency.
     pub(super) wire: Duration,
-    pub(super) nodes: Vec<Node>,
-    events: BTreeMap<(Instant, u64), (usize, Event)>,
+    pub(super) nodes: Vec<NetNode>,
+    events: BTreeMap<(Instant, u64), (usize, NetEvent)>,
     sequence: u64,
     start: Instant,
     pub(super) now: Instant,
@@ -187,7 +187,7 @@ impl Net {
         for node in 0..count {
             net.nodes[node].view = (0..count).collect();
             let delay = Duration::from_millis(net.rng.random_range(0..20));
-            net.push(delay, node, Event::Start);
+            net.push(delay, node, NetEvent::Start);
         }
         net
     }
@@ -196,7 +196,7 @@ impl Net {
     pub(super) fn join(&mut self) -> usize {
         let number = self.nodes.len();
         let id = NodeId::from_bytes(self.rng.random());
-        self.nodes.push(Node {
+        self.nodes.push(NetNode {
             id,
             core: Core::new(id, self.tuning, self.rng.random()),
             kept: Bitmap::new(self.geometry.pieces()),
@@ -227,7 +227,7 @@ impl Net {
         (holder.absent, holder.done_at) = (true, Some(Duration::ZERO));
     }
 
-    pub(super) fn push(&mut self, delay: Duration, node: usize, event: Event) {
+    pub(super) fn push(&mut self, delay: Duration, node: usize, event: NetEvent) {
         self.sequence += 1;
         self.events
             .insert((self.now + delay, self.sequence), (node, event));
@@ -254,7 +254,7 @@ impl Net {
     }
 
     /// A node's task, if it takes part in the pull.
-    pub(super) fn task(&self, node: usize) -> Option<&Task> {
+    pub(super) fn task(&self, node: usize) -> Option<&Downloader> {
         self.nodes[node].core.task(&self.id)
     }
 
@@ -297,10 +297,10 @@ impl Net {
         self.now = at;
         let alive = self.nodes[node].alive;
         match (event, &mut self.nodes[node].frozen) {
-            (Event::Freeze(frozen), _) => self.freeze(node, frozen),
-            (Event::Part(first), _) => self.part(first),
-            (Event::Restart, _) => self.restart(node),
-            (Event::Kill, _) => self.kill(node, DETECTED),
+            (NetEvent::Freeze(frozen), _) => self.freeze(node, frozen),
+            (NetEvent::Part(first), _) => self.part(first),
+            (NetEvent::Restart, _) => self.restart(node),
+            (NetEvent::Kill, _) => self.kill(node, DETECTED),
             (event, Some(waiting)) => waiting.push(event),
             (_, None) if !alive => {}
             (event, None) => {
@@ -312,7 +312,7 @@ impl Net {
 
     fn state(&self) -> Vec<String> {
         (0..self.nodes.len())
-            .map(|node| format!("{:?}", self.task(node).map(Task::have)))
+            .map(|node| format!("{:?}", self.task(node).map(Downloader::have)))
             .collect()
     }
 
@@ -321,8 +321,8 @@ impl Net {
         for other in 0..self.nodes.len() {
             if self.nodes[other].alive {
                 let noticed = Duration::from_millis(self.rng.random_range(known.clone()));
-                self.push(noticed, other, Event::Gone(node));
-                self.push(IDLE, other, Event::SessionEnds(node));
+                self.push(noticed, other, NetEvent::Gone(node));
+                self.push(IDLE, other, NetEvent::SessionEnds(node));
             }
         }
     }
@@ -344,8 +344,8 @@ impl Net {
             for (one, other) in
                 (0..first).flat_map(|one| (first..count).map(move |other| (one, other)))
             {
-                self.push(IDLE, one, Event::SessionEnds(other));
-                self.push(IDLE, other, Event::SessionEnds(one));
+                self.push(IDLE, one, NetEvent::SessionEnds(other));
+                self.push(IDLE, other, NetEvent::SessionEnds(one));
             }
         }
     }
@@ -360,7 +360,7 @@ impl Net {
         }
         self.know(new);
         // The node becomes ready, and gets a client, once the views have converged.
-        self.push(Duration::from_secs(1), new, Event::Start);
+        self.push(Duration::from_secs(1), new, NetEvent::Start);
     }
 
     /// Gives a new member a full view at once. The others learn of it gradually.
@@ -369,7 +369,7 @@ impl Net {
             if self.nodes[other].alive {
                 self.nodes[new].view.insert(other);
                 let told = Duration::from_millis(self.rng.random_range(TOLD));
-                self.push(told, other, Event::Come(new));
+                self.push(told, other, NetEvent::Come(new));
             }
         }
     }

@@ -20,13 +20,13 @@ use crate::gossip::Roster;
 const UNDER_WAY_MAX: usize = 64;
 
 /// The calls to other homes.
-pub(super) struct Bridge {
+pub(super) struct HomeBridge {
     transport: Transport,
     roster: watch::Receiver<Arc<Roster>>,
     under_way: JoinSet<Option<(NodeId, HomeNews)>>,
 }
 
-impl Bridge {
+impl HomeBridge {
     pub(super) fn new(transport: Transport, roster: watch::Receiver<Arc<Roster>>) -> Self {
         Self {
             transport,

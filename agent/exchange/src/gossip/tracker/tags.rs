@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use darter_swarm::tags::{Accepts, Meaning, TagAnswer, TagId, TagNews};
+use darter_swarm::tags::{AcceptHash, TagAnswer, TagId, TagMeaning, TagNews};
 use darter_swarm::times;
 use darter_swarm::wire::{Call, Reply};
 use darter_tracker::NodeId;
@@ -20,11 +20,11 @@ use super::GossipTracker;
 const TOLD: usize = 2;
 
 /// The client for the homes of tags.
-pub struct TagHomes {
+pub struct TagHomeClient {
     tracker: Arc<GossipTracker>,
 }
 
-impl TagHomes {
+impl TagHomeClient {
     /// Creates a client that finds homes through `tracker`.
     #[must_use]
     pub fn new(tracker: Arc<GossipTracker>) -> Self {
@@ -36,9 +36,9 @@ impl TagHomes {
     pub async fn ask(
         &self,
         tag: TagId,
-        accepts: Accepts,
+        accepts: AcceptHash,
         fresh: Duration,
-    ) -> Option<(Meaning, Duration)> {
+    ) -> Option<(TagMeaning, Duration)> {
         let home = *self.tracker.homes(&tag.task()).first()?;
         let conversation = async {
             loop {

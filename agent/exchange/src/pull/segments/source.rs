@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, Weak};
 use bytes::{Bytes, BytesMut};
 use darter_common::lock::lock;
 use darter_common::metrics::PieceOrigin;
-use darter_store::{Blob, Hashed, Outcome};
+use darter_store::{Blob, BlobStatus, HashedBytes};
 use darter_swarm::times;
 use darter_tracker::{
     Geometry, Mark, NodeId, PieceIndex, PieceRange, PieceSizeRule, RegisterRequest,
@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{File, segment_length};
+use super::{SegmentedFile, segment_length};
 use crate::pull::PullError;
 use crate::pull::execute::READ_BYTES;
 
@@ -36,13 +36,13 @@ const FRESH_MAX: usize = 32;
 
 /// The files that this node is reading for itself and its peers.
 #[derive(Default)]
-pub(in crate::pull) struct Sources {
-    reading: Mutex<BTreeMap<TaskId, Weak<Source>>>,
+pub(in crate::pull) struct SourceReaders {
+    reading: Mutex<BTreeMap<TaskId, Weak<SourceReader>>>,
     /// The most recently stored segments.
-    fresh: Mutex<VecDeque<Fresh>>,
+    fresh: Mutex<VecDeque<FreshSegment>>,
 }
 
-struct Fresh {
+struct FreshSegment {
     segment: TaskId,
     /// The home with which the segment is registered.
     told: Option<NodeId>,
@@ -50,18 +50,18 @@ struct Fresh {
 
 /// Segments that this node's clients have not received yet, by offset. Holding them prevents
 /// eviction.
-type Held = Mutex<BTreeMap<u64, Arc<Blob>>>;
+type HeldSegments = Mutex<BTreeMap<u64, Arc<Blob>>>;
 
 /// The read of one file. It continues as long as one of its clients is connected.
-pub(super) struct Source {
+pub(super) struct SourceReader {
     /// The offset up to which segments are stored, counted from the start of this read, or the
     /// error that ended it.
     stored: watch::Receiver<Result<u64, PullError>>,
-    held: Arc<Held>,
+    held: Arc<HeldSegments>,
     _reading: AbortOnDropHandle<()>,
 }
 
-impl Source {
+impl SourceReader {
     /// Returns whether the read is in progress.
     fn is_open(&self) -> bool {
         // The sender is dropped when the read ends.
@@ -100,18 +100,18 @@ impl Source {
     }
 }
 
-impl Sources {
+impl SourceReaders {
     fn note_stored(&self, segment: TaskId) {
         let mut fresh = lock(&self.fresh);
         fresh.truncate(FRESH_MAX - 1);
-        fresh.push_front(Fresh {
+        fresh.push_front(FreshSegment {
             segment,
             told: None,
         });
     }
 
     /// Returns the read in progress for `name`.
-    pub(super) fn find(&self, name: &TaskId) -> Option<Arc<Source>> {
+    pub(super) fn find(&self, name: &TaskId) -> Option<Arc<SourceReader>> {
         lock(&self.reading)
             .get(name)?
             .upgrade()
@@ -120,7 +120,11 @@ impl Sources {
 
     /// Starts a read that stores a file from `offset`. Reuses a suitable read, because two clients
     /// may get here at once.
-    pub(super) fn begin(&self, mut claim: Claim, offset: u64) -> Result<Arc<Source>, PullError> {
+    pub(super) fn begin(
+        &self,
+        mut claim: SourceClaim,
+        offset: u64,
+    ) -> Result<Arc<SourceReader>, PullError> {
         let name = claim.file.name;
         let mut reading = lock(&self.reading);
         reading.retain(|_, source| source.upgrade().is_some_and(|source| source.is_open()));
@@ -136,8 +140,8 @@ impl Sources {
             });
         }
         claim.is_used = true;
-        let ((sender, stored), held) = (watch::channel(Ok(offset)), Arc::<Held>::default());
-        let (holds, loops) = (held.clone(), claim.file.flights.loops.clone());
+        let ((sender, stored), held) = (watch::channel(Ok(offset)), Arc::<HeldSegments>::default());
+        let (holds, loops) = (held.clone(), claim.file.pulls.loops.clone());
         let job = loops.spawn(async move {
             let ended = tokio::select! {
                 ended = claim.file.read(offset, &holds, &sender) => ended,
@@ -147,7 +151,7 @@ impl Sources {
                 drop(sender.send_replace(Err(error)));
             }
         });
-        let source = Arc::new(Source {
+        let source = Arc::new(SourceReader {
             stored,
             held,
             _reading: AbortOnDropHandle::new(job),
@@ -158,17 +162,17 @@ impl Sources {
 }
 
 /// The right to read a source, released on drop.
-pub(super) struct Claim {
-    file: File,
+pub(super) struct SourceClaim {
+    file: SegmentedFile,
     /// Whether a home may consider this node the holder.
     is_held: bool,
     /// Whether a read uses this claim.
     is_used: bool,
 }
 
-impl Claim {
+impl SourceClaim {
     /// Requests the claim. A node without a home to ask always gets it.
-    pub(super) async fn ask(file: &File) -> Option<Self> {
+    pub(super) async fn ask(file: &SegmentedFile) -> Option<Self> {
         // The home may grant the claim even if this future is cancelled.
         let mut claim = Self {
             file: file.clone(),
@@ -180,7 +184,7 @@ impl Claim {
     }
 
     /// Creates a claim without a home's consent, for a node that has waited too long.
-    pub(super) fn without_home(file: &File) -> Self {
+    pub(super) fn without_home(file: &SegmentedFile) -> Self {
         Self {
             file: file.clone(),
             is_held: false,
@@ -194,7 +198,7 @@ impl Claim {
     }
 
     async fn register(&self) -> bool {
-        let (tracker, name) = (&self.file.flights.context.tracker, self.file.name);
+        let (tracker, name) = (&self.file.pulls.context.tracker, self.file.name);
         let Some(home) = tracker.homes(&name).first().copied() else {
             return true;
         };
@@ -224,22 +228,21 @@ impl Claim {
     }
 }
 
-impl Drop for Claim {
+impl Drop for SourceClaim {
     fn drop(&mut self) {
         // The home sees one claim per node, and another client's read may still need it.
-        if !self.is_held
-            || !self.is_used && self.file.flights.sources.find(&self.file.name).is_some()
+        if !self.is_held || !self.is_used && self.file.pulls.sources.find(&self.file.name).is_some()
         {
             return;
         }
-        let (flights, task) = (self.file.flights.clone(), self.file.name);
-        let loops = flights.loops.clone();
+        let (pulls, task) = (self.file.pulls.clone(), self.file.name);
+        let loops = pulls.loops.clone();
         loops.spawn(async move {
-            let Some(home) = flights.context.tracker.homes(&task).first().copied() else {
+            let Some(home) = pulls.context.tracker.homes(&task).first().copied() else {
                 return;
             };
             // If the call is lost, the home notices that the claim is no longer renewed.
-            let _ = flights
+            let _ = pulls
                 .context
                 .tracker
                 .service_down(home, ServiceDownRequest { task })
@@ -248,20 +251,15 @@ impl Drop for Claim {
     }
 }
 
-impl File {
+impl SegmentedFile {
     /// Reads the source to its end, and stores the segments that begin at `from` or later.
     async fn read(
         &self,
         from: u64,
-        held: &Held,
+        held: &HeldSegments,
         stored: &watch::Sender<Result<u64, PullError>>,
     ) -> Result<(), PullError> {
-        let mut body = self
-            .flights
-            .context
-            .upstream
-            .fetch_all(&self.origin)
-            .await?;
+        let mut body = self.pulls.context.upstream.fetch_all(&self.origin).await?;
         let (mut offset, mut bytes) = (0, self.cut(&mut body, 0).await?);
         loop {
             let (at, length) = (offset, bytes.len() as u64);
@@ -315,13 +313,13 @@ impl File {
     /// Returns the stored copy of a segment, if any, after comparing it with `bytes`. A source may
     /// serve different content under the same version.
     async fn compare(&self, offset: u64, bytes: &Bytes) -> Result<Option<Arc<Blob>>, PullError> {
-        let Some(blob) = self.flights.whole(&self.segment(offset)) else {
+        let Some(blob) = self.pulls.whole(&self.segment(offset)) else {
             return Ok(None);
         };
         let mut same = blob.geometry().length() == bytes.len() as u64;
         for (piece, part) in pieces(*blob.geometry(), bytes) {
             let (proof, _) = blob.piece(piece).await?;
-            same &= proof.digest == Hashed::of(part).await?.digest();
+            same &= proof.digest == HashedBytes::of(part).await?.digest();
         }
         if same {
             Ok(Some(blob))
@@ -331,11 +329,16 @@ impl File {
     }
 
     /// Signs and stores a segment, and registers it with its home.
-    async fn keep(&self, offset: u64, bytes: &Bytes, held: &Held) -> Result<Arc<Blob>, PullError> {
-        let (task, flights) = (self.segment(offset), &self.flights);
-        let cut = flights.geometry(&task, bytes.len() as u64)?;
+    async fn keep(
+        &self,
+        offset: u64,
+        bytes: &Bytes,
+        held: &HeldSegments,
+    ) -> Result<Arc<Blob>, PullError> {
+        let (task, pulls) = (self.segment(offset), &self.pulls);
+        let cut = pulls.geometry(&task, bytes.len() as u64)?;
         let blob = loop {
-            match flights.create(task, cut).await {
+            match pulls.create(task, cut).await {
                 // Space frees up as clients receive the segments held for them.
                 Err(PullError::Full { .. }) if !lock(held).is_empty() => sleep(times::PULSE).await,
                 created => break created?,
@@ -343,8 +346,8 @@ impl File {
         };
         let geometry = *blob.geometry();
         for (piece, part) in pieces(geometry, bytes) {
-            let part = Hashed::of(part).await?;
-            let proof = flights
+            let part = HashedBytes::of(part).await?;
+            let proof = pulls
                 .context
                 .node
                 .sign_piece(&task, &geometry, piece, part.digest());
@@ -354,37 +357,37 @@ impl File {
         // This fails only if the blob is gone.
         let _ = blob
             .state()
-            .wait_for(|progress| progress.outcome != Outcome::Incomplete)
+            .wait_for(|progress| progress.outcome != BlobStatus::Incomplete)
             .await;
-        flights.sources.note_stored(task);
+        pulls.sources.note_stored(task);
         self.tell_homes().await;
         Ok(blob)
     }
 
     /// Registers the latest segments with their homes, and again whenever a home changes.
     async fn tell_homes(&self) {
-        let (flights, mut told) = (&self.flights, Vec::new());
-        let fresh: Vec<_> = lock(&flights.sources.fresh)
+        let (pulls, mut told) = (&self.pulls, Vec::new());
+        let fresh: Vec<_> = lock(&pulls.sources.fresh)
             .iter()
             .map(|fresh| (fresh.segment, fresh.told))
             .collect();
         for (segment, before) in fresh {
-            let home = flights
+            let home = pulls
                 .context
                 .tracker
                 .homes(&segment)
                 .first()
                 .copied()
                 .filter(|home| before != Some(*home));
-            if let Some((home, (geometry, have))) = home.zip(flights.context.store.look(&segment))
-                && flights
+            if let Some((home, (geometry, have))) = home.zip(pulls.context.store.look(&segment))
+                && pulls
                     .make_known(home, (segment, geometry, have), false)
                     .await
             {
                 told.push((segment, home));
             }
         }
-        for fresh in &mut *lock(&flights.sources.fresh) {
+        for fresh in &mut *lock(&pulls.sources.fresh) {
             let home = told.iter().find(|(segment, _)| *segment == fresh.segment);
             fresh.told = home.map(|(_, home)| *home).or(fresh.told);
         }

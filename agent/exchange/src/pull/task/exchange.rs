@@ -2,32 +2,32 @@
 
 use std::time::Instant;
 
-use darter_transport::{Receiver, Sender};
+use darter_transport::{FrameReceiver, FrameSender};
 
 use darter_swarm::wire::SessionFrame;
 use darter_tracker::{ClientErrorRequest, ErrorKind, NodeId, PieceIndex, Tracker as _};
 
-use super::{Driver, Event};
-use crate::peer::{Line, Turn};
+use super::{PullEvent, PullLoop};
+use crate::peer::{OfferedTurn, TurnStream};
 use crate::pull::execute;
-use crate::pull::place::Place;
+use crate::pull::permit::DownloadPermit;
 
-impl Driver {
+impl PullLoop {
     /// Starts sending and receiving on a session.
     pub(super) fn talk(
         &mut self,
         peer: NodeId,
-        sender: Sender,
-        receiver: Receiver,
+        sender: FrameSender,
+        receiver: FrameReceiver,
         first: SessionFrame,
     ) {
-        let flight = self.flight.clone();
+        let handle = self.handle.clone();
         let session = self.sessions.begin(peer, sender, first);
         self.spawn(async move {
-            Event::SessionEnded(
+            PullEvent::SessionEnded(
                 peer,
                 session,
-                execute::listen(receiver, peer, &flight.events).await,
+                execute::listen(receiver, peer, &handle.events).await,
             )
         });
     }
@@ -36,9 +36,9 @@ impl Driver {
         let Some(address) = self.context().tracker.peer(peer) else {
             return self.pull.task.handle_unreachable(peer, Instant::now());
         };
-        let flights = self.flights.clone();
-        let offer = execute::own_offer(&self.flight.blob);
-        self.spawn(async move { execute::connect(&flights.context, offer, address).await });
+        let pulls = self.pulls.clone();
+        let offer = execute::own_offer(&self.handle.blob);
+        self.spawn(async move { execute::connect(&pulls.context, offer, address).await });
     }
 
     pub(super) fn ask(&mut self, peer: NodeId) {
@@ -49,16 +49,16 @@ impl Driver {
                 Instant::now(),
             );
         };
-        let (flights, holds) = (self.flights.clone(), self.pull.task.have().count());
+        let (pulls, holds) = (self.pulls.clone(), self.pull.task.have().count());
         let (task, bytes) = (
-            *self.flight.blob.task(),
-            self.flight.blob.geometry().piece_size().bytes(),
+            *self.handle.blob.task(),
+            self.handle.blob.geometry().piece_size().bytes(),
         );
-        let whom = (address, self.turns.line(peer));
+        let whom = (address, self.turns.turn_stream(peer));
         let job = self.spawn(async move {
             execute::ask(
-                &flights.context,
-                &flights.places,
+                &pulls.context,
+                &pulls.download_queue,
                 task,
                 whom,
                 (holds, bytes),
@@ -71,27 +71,34 @@ impl Driver {
     /// Uses a free download permit to request a piece, or passes it on to the next pull.
     pub(super) fn room(&mut self) {
         if !self.pull.task.handle_room(Instant::now()) {
-            self.seat.pass_on();
+            self.waiter.pass_on();
         }
     }
 
     /// Uses a neighbour's turn at once, or declines it.
-    pub(super) fn turn(&mut self, peer: NodeId, turn: Turn, place: Option<Place>) {
+    pub(super) fn turn(&mut self, peer: NodeId, turn: OfferedTurn, permit: Option<DownloadPermit>) {
         self.turns.answered(peer);
         self.perform();
         let now = Instant::now();
         match self
             .pull
             .task
-            .handle_turn(peer, turn.rather, place.is_some(), now)
-            .zip(place)
+            .handle_turn(peer, turn.preferred, permit.is_some(), now)
+            .zip(permit)
         {
-            Some((piece, place)) => self.take(peer, piece, turn, place, now),
-            None => self.pass(peer, turn.line, now),
+            Some((piece, permit)) => self.take(peer, piece, turn, permit, now),
+            None => self.pass(peer, turn.turn_stream, now),
         }
     }
 
-    fn take(&mut self, peer: NodeId, piece: PieceIndex, turn: Turn, place: Place, now: Instant) {
+    fn take(
+        &mut self,
+        peer: NodeId,
+        piece: PieceIndex,
+        turn: OfferedTurn,
+        permit: DownloadPermit,
+        now: Instant,
+    ) {
         let Some(address) = self.context().tracker.peer(peer) else {
             return self.pull.task.handle_piece_failed(
                 peer,
@@ -101,18 +108,19 @@ impl Driver {
             );
         };
         let whom = (address, turn.ticket);
-        self.turns.keep(peer, turn.line, now);
-        let (flights, flight) = (self.flights.clone(), self.flight.clone());
-        let job = self.spawn(async move {
-            execute::take(&flights.context, &flight, whom, place, piece).await
-        });
+        self.turns.keep(peer, turn.turn_stream, now);
+        let (pulls, handle) = (self.pulls.clone(), self.handle.clone());
+        let job =
+            self.spawn(
+                async move { execute::take(&pulls.context, &handle, whom, permit, piece).await },
+            );
         self.turns.take(peer, piece, job);
     }
 
     /// Declines a turn and keeps its stream for the next one.
-    fn pass(&mut self, peer: NodeId, line: Line, now: Instant) {
-        if let Some(line) = line.pass() {
-            self.turns.keep(peer, line, now);
+    fn pass(&mut self, peer: NodeId, turn_stream: TurnStream, now: Instant) {
+        if let Some(turn_stream) = turn_stream.pass() {
+            self.turns.keep(peer, turn_stream, now);
         }
     }
 
@@ -124,7 +132,7 @@ impl Driver {
             if let Err(error) = tracker.report_error(home, request).await {
                 tracing::debug!(%peer, %error, "reporting a peer's failure to the home failed");
             }
-            Event::Nothing
+            PullEvent::Nothing
         });
     }
 }

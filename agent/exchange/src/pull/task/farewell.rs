@@ -1,7 +1,7 @@
 //! A pull's reports: its progress to the cluster, and its outcome to its clients and its home.
 
-use darter_store::Outcome;
-use darter_swarm::pull::Progress;
+use darter_store::BlobStatus;
+use darter_swarm::pull::Advertisement;
 use darter_swarm::times;
 use darter_tracker::{
     Added, ClientErrorRequest, ErrorKind, EventBody, PieceIndex, PieceRange, RegisterRequest,
@@ -9,26 +9,26 @@ use darter_tracker::{
 };
 use tokio::task::JoinSet;
 
-use super::Driver;
+use super::PullLoop;
 use crate::pull::PullError;
-use crate::pull::account::{Reason, Received};
-use crate::pull::live::Live;
+use crate::pull::account::{ReceivedBytes, RegistryReason};
+use crate::pull::live::PullSnapshot;
 
-impl Driver {
+impl PullLoop {
     /// Announces this node's progress to the cluster, if the home has nominated it to do so.
     pub(super) fn announce(&mut self) {
-        if self.flight.is_segment {
+        if self.handle.is_segment {
             // A large file has thousands of segments.
             return;
         }
-        let whole = self.flight.blob.state().borrow().outcome == Outcome::Complete;
-        let Some(Progress { first, quarters }) = self.pull.poll_progress(whole) else {
+        let whole = self.handle.blob.state().borrow().outcome == BlobStatus::Complete;
+        let Some(Advertisement { first, quarters }) = self.pull.poll_progress(whole) else {
             return;
         };
         let Some(gossip) = &self.context().gossip else {
             return;
         };
-        let (task, geometry) = (*self.flight.blob.task(), self.pull.task.geometry());
+        let (task, geometry) = (*self.handle.blob.task(), self.pull.task.geometry());
         if first {
             gossip.publish(EventBody::Length { task, geometry });
             gossip.publish(EventBody::Start { task });
@@ -41,10 +41,10 @@ impl Driver {
     /// Reports completion to the home. If the blob failed verification earlier, also reports the
     /// members that signed the wrong bytes.
     fn tell_complete(&self) -> impl Future<Output = ()> + Send + 'static {
-        let (task, geometry) = (*self.flight.blob.task(), *self.flight.blob.geometry());
+        let (task, geometry) = (*self.handle.blob.task(), *self.handle.blob.geometry());
         let tracker = self.context().tracker.clone();
-        let have = self.flight.blob.held();
-        let wrong = self.flights.settled(&self.flight.blob);
+        let have = self.handle.blob.held();
+        let wrong = self.pulls.settled(&self.handle.blob);
         let home = self.pull.task.home();
         async move {
             let told = if let Some(home) = home {
@@ -104,7 +104,7 @@ impl Driver {
 
     /// Logs the pull's summary and adds it to the history.
     fn state(&mut self, outcome: &Result<(), PullError>) {
-        if self.flight.is_segment {
+        if self.handle.is_segment {
             // The file's summary includes this segment.
             return;
         }
@@ -113,9 +113,12 @@ impl Driver {
             .tracker
             .roster()
             .is_some_and(|roster| !roster.borrow().members.is_empty());
-        let reason = self.standing.reason.or((!others).then_some(Reason::Alone));
-        let blob = &self.flight.blob;
-        let statement = self.flight.inflow.account.close(
+        let reason = self
+            .standing
+            .reason
+            .or((!others).then_some(RegistryReason::Alone));
+        let blob = &self.handle.blob;
+        let statement = self.handle.inflow.account.close(
             self.standing.what(),
             blob.geometry().length(),
             self.standing.began.elapsed(),
@@ -127,7 +130,7 @@ impl Driver {
             .traces
             .pull(blob.task(), context.node.id(), || statement.step(outcome));
         let ended = statement.ended(blob.task(), self.name(), outcome);
-        self.flights
+        self.pulls
             .past
             .note(ended, Some(self.look(outcome.as_ref().err())));
     }
@@ -135,11 +138,11 @@ impl Driver {
     /// Returns the readable name of the image or file.
     fn name(&self) -> String {
         let named = self
-            .flight
+            .handle
             .blob
             .task()
             .content()
-            .and_then(|digest| self.flights.names().of(&digest));
+            .and_then(|digest| self.pulls.names().of(&digest));
         let begun_for = || {
             self.standing
                 .begun_for
@@ -152,19 +155,19 @@ impl Driver {
     }
 
     /// Returns a snapshot of the pull, with the `error` that ended it, if any.
-    pub(super) fn look(&self, error: Option<&PullError>) -> Live {
-        let (blob, trail) = (&self.flight.blob, &self.flight.trail);
-        let Received {
+    pub(super) fn look(&self, error: Option<&PullError>) -> PullSnapshot {
+        let (blob, trail) = (&self.handle.blob, &self.handle.trail);
+        let ReceivedBytes {
             from_peers,
             from_source,
-        } = self.flight.inflow.account.received();
+        } = self.handle.inflow.account.received();
         let me = trail.holder(self.context().node.id(), &blob.held());
         let others = self
             .pull
             .task
             .neighbours()
             .map(|(node, offers)| trail.holder(node, offers));
-        Live {
+        PullSnapshot {
             task: blob.task().to_string(),
             what: self.standing.what(),
             name: self.name(),
@@ -180,14 +183,14 @@ impl Driver {
 
     /// Ends the pull. Notifies the clients and the home, and discards a poisoned blob.
     pub(super) async fn conclude(mut self, outcome: Result<(), PullError>) {
-        let task = *self.flight.blob.task();
+        let task = *self.handle.blob.task();
         self.context().metrics.active_tasks.dec();
         // Hand any unused permit to the next pull.
-        self.seat.leave();
-        self.seat.pass_on();
+        self.waiter.leave();
+        self.waiter.pass_on();
         self.state(&outcome);
         if outcome == Err(PullError::Poisoned) {
-            self.flights.distrust(&self.flight.blob);
+            self.pulls.distrust(&self.handle.blob);
         }
         let mut last_words = JoinSet::new();
         if outcome.is_ok() {

@@ -6,10 +6,10 @@ use darter_common::metrics::FallbackReason;
 
 use darter_tracker::{Added, ErrorKind, PullPieceResponse, RegistryTag};
 
-use super::{Driver, Event};
-use crate::pull::account::Reason;
+use super::{PullEvent, PullLoop};
+use crate::pull::account::RegistryReason;
 
-impl Driver {
+impl PullLoop {
     /// Reports to the core which members with outstanding responses are alive. Any packet counts,
     /// even an acknowledgement.
     pub(super) fn feel_pulse(&mut self) {
@@ -30,24 +30,25 @@ impl Driver {
             self.standing.isolated = isolated;
             if isolated {
                 self.context().metrics.fallback(FallbackReason::Isolated);
-                self.standing.because(Reason::Isolated);
+                self.standing.because(RegistryReason::Isolated);
             }
             self.reconsider_homes();
         }
     }
 
     /// Records whether a member responded, for isolation detection.
-    pub(super) fn judge(&self, event: &Event) {
+    pub(super) fn judge(&self, event: &PullEvent) {
         let tracker = &self.context().tracker;
         match event {
-            Event::Unreachable(peer)
-            | Event::NoTurn(peer, Some(ErrorKind::Unreachable))
-            | Event::PieceFailed(peer, _, Some(ErrorKind::Unreachable)) => {
+            PullEvent::Unreachable(peer)
+            | PullEvent::NoTurn(peer, Some(ErrorKind::Unreachable))
+            | PullEvent::PieceFailed(peer, _, Some(ErrorKind::Unreachable)) => {
                 tracker.member_failed(*peer)
             }
-            Event::Session(_) | Event::Connected(_) | Event::Turn(..) | Event::Piece(..) => {
-                tracker.member_answered()
-            }
+            PullEvent::Session(_)
+            | PullEvent::Connected(_)
+            | PullEvent::Turn(..)
+            | PullEvent::Piece(..) => tracker.member_answered(),
             _ => {}
         }
     }
@@ -85,7 +86,7 @@ impl Driver {
             return self.pull.handle_members(Vec::new(), |_| false, now);
         }
         let tracker = self.context().tracker.clone();
-        let homes = tracker.homes(self.flight.blob.task());
+        let homes = tracker.homes(self.handle.blob.task());
         let known = homes.clone();
         self.pull.handle_members(
             homes,

@@ -13,7 +13,7 @@ use darter_swarm::task::ReaderId;
 use darter_swarm::times;
 use darter_tracker::{Bitmap, Geometry, PieceIndex, PieceRange};
 
-use super::Driver;
+use super::PullLoop;
 
 /// A longer range that extends to the end of a blob counts as a request for the whole blob. It is
 /// either a resumed download or one of several parallel requests for a layer (containerd). Tables
@@ -54,7 +54,7 @@ pub(super) fn together(
 }
 
 /// The clients of a pull.
-pub(super) struct Readers {
+pub(super) struct PullReaders {
     /// The piece that each reader waits for.
     at: BTreeMap<ReaderId, PieceIndex>,
     /// Whether the blob is being prefetched.
@@ -63,7 +63,7 @@ pub(super) struct Readers {
     gone_since: Option<Instant>,
 }
 
-impl Readers {
+impl PullReaders {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             at: BTreeMap::new(),
@@ -108,11 +108,11 @@ impl Readers {
     }
 }
 
-impl Driver {
+impl PullLoop {
     /// Passes the current readers and their positions to the core.
-    pub(super) fn seat_readers(&mut self) {
+    pub(super) fn sync_readers(&mut self) {
         let now = Instant::now();
-        let reading = self.flight.reading();
+        let reading = self.handle.reading();
         for gone in self
             .readers
             .at
@@ -121,7 +121,7 @@ impl Driver {
         {
             self.pull.task.handle_reader_gone(*gone, now);
         }
-        let ahead = self.flight.ahead.load(Ordering::Acquire) > 0;
+        let ahead = self.handle.ahead.load(Ordering::Acquire) > 0;
         let pieces = self.pull.task.geometry().pieces();
         if ahead {
             self.pull.task.handle_parts(None, now);

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
 use super::verdict::TROUBLES_MAX;
-use super::{Driver, PullError};
+use super::{PullError, PullLoop};
 use crate::pull::execute;
 
 /// The capacity of a run's credit queue. The core issues two credits.
@@ -26,7 +26,7 @@ pub(super) struct OpenRun {
     pieces: PieceRange,
 }
 
-impl Driver {
+impl PullLoop {
     pub(super) fn fetch(&mut self, run: RunId, pieces: PieceRange) {
         let Some(origin) = self.origins.best().cloned() else {
             // No client has supplied credentials, or all were rejected.
@@ -36,16 +36,16 @@ impl Driver {
                 Instant::now(),
             );
         };
-        let order = execute::Order {
+        let order = execute::RunRequest {
             origin: origin.clone(),
             run,
             pieces,
             awaited: self.readers.await_any(pieces),
         };
         let (credits, granted) = mpsc::channel(CREDITS_MAX);
-        let (flights, flight) = (self.flights.clone(), self.flight.clone());
+        let (pulls, handle) = (self.pulls.clone(), self.handle.clone());
         let job = self
-            .spawn(async move { execute::fetch(&flights.context, &flight, order, granted).await });
+            .spawn(async move { execute::fetch(&pulls.context, &handle, order, granted).await });
         self.runs.insert(
             run,
             OpenRun {
@@ -107,7 +107,7 @@ impl Driver {
             // Another client's credentials may work: those of a later client, or of one that reads
             // another blob.
             let another = asked.is_none_or(|asked| self.origins.refused(&asked.origin));
-            if another || self.origins.renew(&self.flights.admitted, now) {
+            if another || self.origins.renew(&self.pulls.admitted, now) {
                 failure = OriginFailure::Transient;
             }
         }
@@ -119,7 +119,7 @@ impl Driver {
     /// rejected this pull's clients.
     pub(super) fn renew_credentials(&mut self) {
         let now = Instant::now();
-        if self.pull.task.origin_refused() && self.origins.renew(&self.flights.admitted, now) {
+        if self.pull.task.origin_refused() && self.origins.renew(&self.pulls.admitted, now) {
             self.pull.task.handle_origin_offered(now);
         }
     }

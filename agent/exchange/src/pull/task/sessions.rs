@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use darter_swarm::wire::SessionFrame;
 use darter_tracker::{NodeId, PieceRange};
-use darter_transport::Sender;
+use darter_transport::FrameSender;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -29,7 +29,12 @@ pub(super) struct Sessions {
 
 impl Sessions {
     /// Starts sending to a neighbour.
-    pub(super) fn begin(&mut self, peer: NodeId, sender: Sender, first: SessionFrame) -> SessionId {
+    pub(super) fn begin(
+        &mut self,
+        peer: NodeId,
+        sender: FrameSender,
+        first: SessionFrame,
+    ) -> SessionId {
         let (news, queue) = mpsc::channel(NEWS_MAX);
         // The queue is new and empty.
         let _ = news.try_send(first);

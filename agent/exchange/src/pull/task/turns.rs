@@ -7,20 +7,20 @@ use darter_swarm::times;
 use darter_tracker::{NodeId, PieceIndex};
 use tokio::task::AbortHandle;
 
-use crate::peer::Line;
+use crate::peer::TurnStream;
 
 /// This pull's outstanding requests to neighbours.
 #[derive(Default)]
-pub(super) struct Turns {
+pub(super) struct PendingTurns {
     /// Pending requests for turns.
     asks: BTreeMap<NodeId, AbortHandle>,
     /// Turn streams kept for reuse, with the time since which each is idle.
-    lines: BTreeMap<NodeId, (Line, Instant)>,
+    streams: BTreeMap<NodeId, (TurnStream, Instant)>,
     /// Pieces in transit.
     pieces: BTreeMap<(NodeId, PieceIndex), AbortHandle>,
 }
 
-impl Turns {
+impl PendingTurns {
     /// Records that `job` waits for a turn at `peer`.
     pub(super) fn ask(&mut self, peer: NodeId, job: AbortHandle) {
         self.asks.insert(peer, job);
@@ -58,7 +58,7 @@ impl Turns {
             .next()
             .is_none()
         {
-            self.lines.remove(&peer);
+            self.streams.remove(&peer);
         }
     }
 
@@ -70,24 +70,26 @@ impl Turns {
     }
 
     /// Takes the idle turn stream to `peer`, if there is one.
-    pub(super) fn line(&mut self, peer: NodeId) -> Option<Line> {
-        self.lines.remove(&peer).map(|(line, _)| line)
+    pub(super) fn turn_stream(&mut self, peer: NodeId) -> Option<TurnStream> {
+        self.streams
+            .remove(&peer)
+            .map(|(turn_stream, _)| turn_stream)
     }
 
     /// Keeps a turn stream for the next request.
-    pub(super) fn keep(&mut self, peer: NodeId, line: Line, now: Instant) {
-        self.lines.insert(peer, (line, now));
+    pub(super) fn keep(&mut self, peer: NodeId, turn_stream: TurnStream, now: Instant) {
+        self.streams.insert(peer, (turn_stream, now));
     }
 
     /// Closes turn streams that have been idle for a while. The peer's timeout is longer.
-    pub(super) fn leave_lines(&mut self) {
-        self.lines
+    pub(super) fn drop_idle_streams(&mut self) {
+        self.streams
             .retain(|_, (_, since)| since.elapsed() < times::PAUSE);
     }
 
     /// Cancels the pieces in transit and releases unused turns.
     pub(super) fn close(&mut self) {
         self.pieces.values().for_each(AbortHandle::abort);
-        self.lines.clear();
+        self.streams.clear();
     }
 }

@@ -3,12 +3,12 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use darter_store::{Outcome, Progress};
+use darter_store::{BlobProgress, BlobStatus};
 use darter_swarm::times;
 use tokio::sync::watch;
 
-use super::{Driver, PullError};
-use crate::pull::account::Reason;
+use super::{PullError, PullLoop};
+use crate::pull::account::RegistryReason;
 
 /// Clients get an error after this long without a piece from the registry or a peer.
 const STALLED_PATIENCE: Duration = Duration::from_secs(60);
@@ -18,12 +18,12 @@ const STALLED_PATIENCE: Duration = Duration::from_secs(60);
 pub(super) const TROUBLES_MAX: u32 = 3;
 
 /// The progress of a pull.
-pub(super) struct Standing {
+pub(super) struct PullStatus {
     /// The repository that it was started for, without and with the registry. `None` until a client
     /// joins.
     pub(super) begun_for: Option<[String; 2]>,
     /// The reason the registry is used although peers may have the blob.
-    pub(super) reason: Option<Reason>,
+    pub(super) reason: Option<RegistryReason>,
     /// Whether this node is isolated. It then contacts no member, but accepts incoming sessions.
     pub(super) isolated: bool,
     pub(super) began: Instant,
@@ -39,7 +39,7 @@ pub(super) struct Standing {
     pub(super) limited_since: Option<Instant>,
 }
 
-impl Standing {
+impl PullStatus {
     pub(super) fn new(begun_for: Option<[String; 2]>, held: u32, now: Instant) -> Self {
         Self {
             begun_for,
@@ -64,7 +64,7 @@ impl Standing {
     }
 
     /// Records a reason for using the registry. The highest-ordered reason is reported.
-    pub(super) fn because(&mut self, reason: Reason) {
+    pub(super) fn because(&mut self, reason: RegistryReason) {
         self.reason = self.reason.max(Some(reason));
     }
 
@@ -91,29 +91,29 @@ impl Standing {
     }
 }
 
-impl Driver {
+impl PullLoop {
     /// Returns the outcome if the pull is over.
     pub(super) fn outcome(
         &mut self,
-        state: &mut watch::Receiver<Progress>,
+        state: &mut watch::Receiver<BlobProgress>,
     ) -> Option<Result<(), PullError>> {
         let now = Instant::now();
-        let Progress { outcome, lost, .. } = *state.borrow_and_update();
+        let BlobProgress { outcome, lost, .. } = *state.borrow_and_update();
         // Pieces that were corrupt before this pull started are simply missing.
         let lost = lost - *self.standing.lost_before.get_or_insert(lost);
         match outcome {
-            Outcome::Poisoned => return Some(Err(PullError::Poisoned)),
-            Outcome::Complete => {
+            BlobStatus::Poisoned => return Some(Err(PullError::Poisoned)),
+            BlobStatus::Complete => {
                 // Announce the last pieces before the loop ends.
                 self.perform();
                 return Some(Ok(()));
             }
-            Outcome::Gone => {
+            BlobStatus::Gone => {
                 return Some(Err(PullError::Store {
                     reason: "the blob was removed from the cache".to_owned(),
                 }));
             }
-            Outcome::Incomplete => {}
+            BlobStatus::Incomplete => {}
         }
         if lost > 0 {
             return Some(Err(PullError::Store {
@@ -135,7 +135,7 @@ impl Driver {
             return None;
         }
         let hopeless =
-            held == 0 && self.sessions.is_empty() && !self.flight.given.load(Ordering::Acquire);
+            held == 0 && self.sessions.is_empty() && !self.handle.given.load(Ordering::Acquire);
         // Peers may still deliver, and new clients may bring other credentials. Some clients cannot
         // resume a download, so the wait grows with the work at stake: it is as long as the
         // progress so far took.

@@ -4,7 +4,7 @@ use super::*;
 
 const IMAGE: &str = "application/vnd.oci.image.manifest.v1+json";
 
-impl Front {
+impl AuthorizerFixture {
     fn manifest(&self, who: &[(&str, &str)], letter: char) -> BlobOrigin {
         origin(
             &format!("{}/v2/a/manifests/{}", self.base, digest(letter)),
@@ -12,7 +12,7 @@ impl Front {
         )
     }
 
-    async fn ask_manifest(&self, who: &[(&str, &str)], letter: char) -> Verdict {
+    async fn ask_manifest(&self, who: &[(&str, &str)], letter: char) -> AccessVerdict {
         self.authorizer
             .blob(
                 &self.manifest(who, letter),
@@ -58,7 +58,7 @@ async fn a_held_manifest_speaks_no_longer_than_the_registry_did() {
 /// authorized.
 #[tokio::test]
 async fn what_a_tag_was_said_to_mean_may_be_had_by_him_who_was_told() {
-    let front = Front::start(WhenRegistryDown::Seen, alices).await;
+    let front = AuthorizerFixture::start(WhenRegistryDown::Seen, alices).await;
     let mut said = HeaderMap::new();
     said.insert(
         "docker-content-digest",
@@ -71,14 +71,17 @@ async fn what_a_tag_was_said_to_mean_may_be_had_by_him_who_was_told() {
         .authorizer
         .saw_manifest_head(&front.repository("a"), &alice, &said);
     match front.ask_manifest(ALICE, 'd').await {
-        Verdict::Granted { length, headers } => {
+        AccessVerdict::Granted { length, headers } => {
             assert!(length == LENGTH && headers[CONTENT_TYPE] == IMAGE);
         }
         other => panic!("{other:?}"),
     }
     assert_eq!(front.questions(), 0);
     assert!(
-        !matches!(front.ask_manifest(BOB, 'd').await, Verdict::Granted { .. }),
+        !matches!(
+            front.ask_manifest(BOB, 'd').await,
+            AccessVerdict::Granted { .. }
+        ),
         "it was not said to him"
     );
     granted(&front.ask(ALICE, "a", 'd').await);
@@ -88,16 +91,16 @@ async fn what_a_tag_was_said_to_mean_may_be_had_by_him_who_was_told() {
 #[tokio::test]
 async fn every_warning_of_the_registry_is_said_again() {
     let warnings = ["299 - \"a\"", "299 - \"b\""];
-    let front = Front::start(WhenRegistryDown::Seen, move |_| {
+    let front = AuthorizerFixture::start(WhenRegistryDown::Seen, move |_| {
         let headers = [
             ("content-length", "5"),
             ("warning", warnings[0]),
             ("warning", warnings[1]),
         ];
-        Reply::Say(reply(200, &headers, b""))
+        ScriptedReply::Say(reply(200, &headers, b""))
     })
     .await;
-    let Verdict::Granted { headers, .. } = front.ask(ALICE, "a", 'd').await else {
+    let AccessVerdict::Granted { headers, .. } = front.ask(ALICE, "a", 'd').await else {
         panic!("not granted")
     };
     assert!(
@@ -109,7 +112,7 @@ async fn every_warning_of_the_registry_is_said_again() {
 /// A registry need not serve a manifest as a blob, so one grant does not imply the other.
 #[tokio::test]
 async fn a_manifest_and_a_blob_of_one_digest_are_two_questions() {
-    let front = Front::start(WhenRegistryDown::Seen, alices).await;
+    let front = AuthorizerFixture::start(WhenRegistryDown::Seen, alices).await;
     granted(&front.ask_manifest(ALICE, 'd').await);
     granted(&front.ask(ALICE, "a", 'd').await);
     assert_eq!(front.questions(), 2);
@@ -122,30 +125,33 @@ async fn while_the_registry_is_down_a_manifest_has_no_type_and_names_its_blobs_t
         (WhenRegistryDown::Allow, true, true),
         (WhenRegistryDown::Deny, false, false),
     ] {
-        let mut front = Front::start(policy, alices).await;
+        let mut front = AuthorizerFixture::start(policy, alices).await;
         granted(&front.ask_manifest(ALICE, 'd').await);
         front.registry.stop().await;
         pass(YES).await;
         for (who, may) in [(ALICE, alice), (BOB, bob)] {
             match front.ask_manifest(who, 'd').await {
-                Verdict::Granted { length, headers } => {
+                AccessVerdict::Granted { length, headers } => {
                     assert!(may && length == LENGTH, "{policy:?} {who:?}");
                     assert!(!headers.contains_key(CONTENT_TYPE));
                 }
                 other => assert!(
-                    !may && matches!(other, Verdict::Unavailable(_)),
+                    !may && matches!(other, AccessVerdict::Unavailable(_)),
                     "{policy:?} {who:?} {other:?}"
                 ),
             }
             front.hold_manifest(who, 'd', 'e');
             let verdict = front.ask(who, "a", 'e').await;
             assert_eq!(
-                matches!(verdict, Verdict::Granted { length: 5, .. }),
+                matches!(verdict, AccessVerdict::Granted { length: 5, .. }),
                 may,
                 "{policy:?} {who:?} {verdict:?}"
             );
             assert!(
-                matches!(front.ask(who, "b", 'e').await, Verdict::Unavailable(_)),
+                matches!(
+                    front.ask(who, "b", 'e').await,
+                    AccessVerdict::Unavailable(_)
+                ),
                 "{policy:?} {who:?}"
             );
         }

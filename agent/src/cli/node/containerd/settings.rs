@@ -9,7 +9,7 @@ use toml_edit::{Document, Item, TableLike};
 
 use super::CERTS;
 use crate::cli::node::hosts::FILE;
-use crate::cli::node::record::Root;
+use crate::cli::node::record::FsRoot;
 use crate::cli::node::toml;
 
 /// The plugin that holds the registry settings in file versions 1, 2 and 3 (containerd 2).
@@ -24,7 +24,7 @@ const FILES_MAX: usize = 100;
 
 /// A containerd configuration file.
 #[derive(Debug)]
-struct File {
+struct ConfigFile {
     path: PathBuf,
     text: String,
     document: Document<String>,
@@ -32,13 +32,13 @@ struct File {
 
 /// All files that containerd reads at startup. Later files take precedence.
 #[derive(Debug)]
-pub(super) struct Settings {
-    files: Vec<File>,
+pub(super) struct ContainerdSettings {
+    files: Vec<ConfigFile>,
 }
 
-impl Settings {
+impl ContainerdSettings {
     /// Reads files and their imports in containerd's order.
-    pub(super) fn read(root: &Root, files: &[PathBuf]) -> anyhow::Result<Self> {
+    pub(super) fn read(root: &FsRoot, files: &[PathBuf]) -> anyhow::Result<Self> {
         let (mut pending, mut known, mut read) = (files.to_vec(), BTreeSet::new(), Vec::new());
         while let Some(path) = pending.first().cloned() {
             pending.remove(0);
@@ -62,7 +62,7 @@ impl Settings {
                     .join(import.as_str().unwrap_or_default());
                 pending.extend(root.matching(&import)?);
             }
-            read.push(File {
+            read.push(ConfigFile {
                 path,
                 text,
                 document,
@@ -78,7 +78,8 @@ impl Settings {
             .files
             .iter()
             .rposition(|file| file.settings().is_some());
-        let counts = |(at, file): &(usize, File)| Some(*at) == last || file.settings().is_none();
+        let counts =
+            |(at, file): &(usize, ConfigFile)| Some(*at) == last || file.settings().is_none();
         Self {
             files: self
                 .files
@@ -100,7 +101,7 @@ impl Settings {
 
     /// Returns whether a containerd 2 file sets an empty `config_path`.
     pub(super) fn is_told_none(&self) -> bool {
-        let told = |file: &File| {
+        let told = |file: &ConfigFile| {
             Some(file.registry()?.get("config_path")?.as_str()?.is_empty() && file.version() >= 3)
         };
         self.files.iter().any(|file| told(file) == Some(true))
@@ -108,7 +109,7 @@ impl Settings {
 
     /// Returns the file that disables the CRI plugin, which Kubernetes pulls images with.
     pub(super) fn switched_off(&self) -> Option<&Path> {
-        let off = |file: &&File| {
+        let off = |file: &&ConfigFile| {
             let plugins = file
                 .document
                 .get("disabled_plugins")
@@ -150,7 +151,7 @@ impl Settings {
 
     /// Returns the edit that makes containerd read `folder` after its next start. `unwritten` is
     /// the file to create if none exists.
-    pub(super) fn change(&self, unwritten: &Path, folder: &str) -> Change {
+    pub(super) fn change(&self, unwritten: &Path, folder: &str) -> ConfigChange {
         let file = self
             .files
             .iter()
@@ -161,7 +162,7 @@ impl Settings {
                 "version = 2\n\n[plugins.\"{}\".registry]\nconfig_path = \"{folder}\"\n",
                 PLUGINS[1]
             );
-            return Change {
+            return ConfigChange {
                 told: format!("write these lines into {}:\n{lines}", unwritten.display()),
                 text: lines,
             };
@@ -171,9 +172,9 @@ impl Settings {
             file.one_line_more(folder),
             Some(file.table_more(folder)),
         ];
-        let works = |change: &Change| {
+        let works = |change: &ConfigChange| {
             let after = Document::parse(change.text.clone()).ok();
-            let after = after.map(|document| File {
+            let after = after.map(|document| ConfigFile {
                 document,
                 text: String::new(),
                 path: PathBuf::new(),
@@ -185,7 +186,7 @@ impl Settings {
             .into_iter()
             .flatten()
             .find(works)
-            .unwrap_or_else(|| Change {
+            .unwrap_or_else(|| ConfigChange {
                 told: format!(
                     "set config_path = \"{folder}\" for registry of the CRI plugin in {}",
                     file.path.display()
@@ -203,13 +204,13 @@ impl Settings {
 
 /// An edit of a file: its instructions and its result.
 #[derive(Debug)]
-pub(super) struct Change {
+pub(super) struct ConfigChange {
     pub(super) told: String,
     /// The whole file after the edit.
     pub(super) text: String,
 }
 
-impl File {
+impl ConfigFile {
     fn version(&self) -> i64 {
         self.document
             .get("version")
@@ -246,7 +247,7 @@ impl File {
     }
 
     /// Replaces the value of an existing setting.
-    fn other_value(&self, folder: &str) -> Option<Change> {
+    fn other_value(&self, folder: &str) -> Option<ConfigChange> {
         let there = self.registry()?.get("config_path")?.span()?;
         let (line, mut text) = (self.line(there.start), self.text.clone());
         text.replace_range(there, &format!("\"{folder}\""));
@@ -254,11 +255,11 @@ impl File {
             "write config_path = \"{folder}\" in line {line} of {}",
             self.path.display()
         );
-        Some(Change { told, text })
+        Some(ConfigChange { told, text })
     }
 
     /// Adds the setting below its table's header.
-    fn one_line_more(&self, folder: &str) -> Option<Change> {
+    fn one_line_more(&self, folder: &str) -> Option<ConfigChange> {
         let (plugin, head) = (self.plugin(), self.settings()?.get("registry")?);
         let head = head
             .as_table()
@@ -272,21 +273,21 @@ impl File {
              [plugins.\"{plugin}\".registry]",
             self.path.display()
         );
-        Some(Change {
+        Some(ConfigChange {
             told,
             text: lines.join("\n") + "\n",
         })
     }
 
     /// Appends the setting in a new table.
-    fn table_more(&self, folder: &str) -> Change {
+    fn table_more(&self, folder: &str) -> ConfigChange {
         let plugin = self.plugin();
         let lines = format!("[plugins.\"{plugin}\".registry]\nconfig_path = \"{folder}\"\n");
         let told = format!(
             "add these lines at the end of {}:\n{lines}",
             self.path.display()
         );
-        Change {
+        ConfigChange {
             told,
             text: format!("{}\n{lines}", self.text),
         }

@@ -3,32 +3,35 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::settings::Settings;
-use super::{CERTS, CONFIG, Lookup, folders};
+use super::settings::ContainerdSettings;
+use super::{CERTS, CONFIG, HostsLookup, folders};
 use crate::cli::node::hosts::FILE;
-use crate::cli::node::record::Root;
+use crate::cli::node::record::FsRoot;
 
 /// The default `config_path` from [`LOOKS_UNASKED`] on.
 const UNASKED: &str = "/etc/containerd/certs.d:/etc/docker/certs.d";
 
 /// The first version that reads [`UNASKED`].
-const LOOKS_UNASKED: Version = (2, 2, 0);
+const LOOKS_UNASKED: ContainerdVersion = (2, 2, 0);
 
 /// The first version that also does so if a containerd 2.0 or 2.1 file has an empty `config_path`.
-const LOOKS_THOUGH_TOLD_NONE: Version = (2, 2, 2);
+const LOOKS_THOUGH_TOLD_NONE: ContainerdVersion = (2, 2, 2);
 
 /// The first version whose pulls read a directory list as one path (containerd issue 12808). The
 /// bug still exists in 2.4.
-const TAKES_LIST_FOR_ONE: Version = (2, 1, 0);
+const TAKES_LIST_FOR_ONE: ContainerdVersion = (2, 1, 0);
 
 /// The first version that merges a plugin's settings from several files.
-const MERGES: Version = (2, 0, 0);
+const MERGES: ContainerdVersion = (2, 0, 0);
 
-type Version = (u32, u32, u32);
+type ContainerdVersion = (u32, u32, u32);
 
 /// Returns the directories that containerd reads, and any steps that the operator must take first.
-pub(super) fn lookup(root: &Root) -> anyhow::Result<Lookup> {
-    let (version, settings) = (version(root), Settings::read(root, &[CONFIG.into()])?);
+pub(super) fn lookup(root: &FsRoot) -> anyhow::Result<HostsLookup> {
+    let (version, settings) = (
+        version(root),
+        ContainerdSettings::read(root, &[CONFIG.into()])?,
+    );
     let settings = if version.is_some_and(|version| version < MERGES) {
         settings.of_last_file()
     } else {
@@ -37,7 +40,10 @@ pub(super) fn lookup(root: &Root) -> anyhow::Result<Lookup> {
     lookup_of(version, &settings)
 }
 
-fn lookup_of(version: Option<Version>, settings: &Settings) -> anyhow::Result<Lookup> {
+fn lookup_of(
+    version: Option<ContainerdVersion>,
+    settings: &ContainerdSettings,
+) -> anyhow::Result<HostsLookup> {
     let taken_for_one = |paths: &str| {
         let several =
             paths.contains(':') && version.is_none_or(|version| version >= TAKES_LIST_FOR_ONE);
@@ -45,15 +51,15 @@ fn lookup_of(version: Option<Version>, settings: &Settings) -> anyhow::Result<Lo
     };
     if let Some((file, paths)) = settings.config_path() {
         let folders = folders(file, paths)?;
-        return Ok(Lookup {
+        return Ok(HostsLookup {
             folders,
             taken_for_one: taken_for_one(paths),
             effect: None,
         });
     }
-    let mut lookup = Lookup {
+    let mut lookup = HostsLookup {
         folders: folders(Path::new(CONFIG), UNASKED)?,
-        ..Lookup::default()
+        ..HostsLookup::default()
     };
     if let Some(file) = settings.switched_off() {
         lookup.effect = Some(format!(
@@ -97,7 +103,7 @@ fn lookup_of(version: Option<Version>, settings: &Settings) -> anyhow::Result<Lo
 }
 
 /// Returns the version of this host's containerd, or `None` if it is unknown or `--root` is set.
-fn version(root: &Root) -> Option<Version> {
+fn version(root: &FsRoot) -> Option<ContainerdVersion> {
     let told = root
         .is_host()
         .then(|| Command::new("containerd").arg("--version").output().ok())??;
@@ -105,7 +111,7 @@ fn version(root: &Root) -> Option<Version> {
 }
 
 /// Parses `containerd PACKAGE VERSION REVISION`. The version may start with a v.
-fn parse_version(told: &str) -> Option<Version> {
+fn parse_version(told: &str) -> Option<ContainerdVersion> {
     let mut numbers = told
         .split_whitespace()
         .nth(2)?

@@ -10,7 +10,7 @@ use toml_edit::{DocumentMut, Item, Table};
 
 /// An entry that covers several registries, including this one.
 #[derive(Debug)]
-pub(super) struct Rule<'a> {
+pub(super) struct RegistryRule<'a> {
     file: &'a Path,
     prefix: String,
     entry: &'a Table,
@@ -20,7 +20,10 @@ pub(super) struct Rule<'a> {
 }
 
 /// Returns the rule that applies to a registry.
-pub(super) fn of<'a>(files: &'a [(PathBuf, DocumentMut)], registry: &'a str) -> Option<Rule<'a>> {
+pub(super) fn of<'a>(
+    files: &'a [(PathBuf, DocumentMut)],
+    registry: &'a str,
+) -> Option<RegistryRule<'a>> {
     let entries = files
         .iter()
         .flat_map(|(file, document)| tables(document, "registry").map(move |it| (file, it)));
@@ -29,7 +32,7 @@ pub(super) fn of<'a>(files: &'a [(PathBuf, DocumentMut)], registry: &'a str) -> 
         let rest = rest(&prefix, registry)?;
         let location =
             text(entry, "location").map_or_else(|| registry.to_owned(), |location| location + rest);
-        Some(Rule {
+        Some(RegistryRule {
             file,
             prefix,
             entry,
@@ -53,7 +56,7 @@ fn rest<'a>(prefix: &str, registry: &'a str) -> Option<&'a str> {
     rest.filter(|rest| rest.is_empty() || rest.starts_with(':'))
 }
 
-impl Rule<'_> {
+impl RegistryRule<'_> {
     /// Returns the hosts in the order in which they are tried.
     pub(super) fn asked(&self) -> Vec<String> {
         let mirrors = tables(self.entry, "mirror").filter_map(|mirror| text(mirror, "location"));

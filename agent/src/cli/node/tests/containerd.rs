@@ -4,9 +4,9 @@ use super::*;
 
 #[test]
 fn containerd_asks_the_agent_and_then_the_registry() {
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     assert_eq!(
-        stage.run(Runtime::Containerd, CONFIG, &[]).unwrap(),
+        stage.run(RuntimeKind::Containerd, CONFIG, &[]).unwrap(),
         ["written"; 4]
     );
     let expected = |server: &str| {
@@ -21,7 +21,7 @@ fn containerd_asks_the_agent_and_then_the_registry() {
         expected("http://10.77.0.1:5000")
     );
     stage
-        .run(Runtime::Containerd, CONFIG, &["index.docker.io"])
+        .run(RuntimeKind::Containerd, CONFIG, &["index.docker.io"])
         .unwrap();
     assert_eq!(
         stage.read("/etc/containerd/certs.d/docker.io/hosts.toml"),
@@ -32,25 +32,31 @@ fn containerd_asks_the_agent_and_then_the_registry() {
 /// Another host's containerd may read a directory list as one path.
 #[test]
 fn hosts_are_found_below_the_list_of_folders_as_well() {
-    let (stage, registry) = (Stage::new(), &["registry.example.org"]);
+    let (stage, registry) = (NodeFixture::new(), &["registry.example.org"]);
     let one = "/etc/containerd/certs.d:/etc/docker/certs.d/registry.example.org";
     let before = stage.everything();
     assert_eq!(
-        stage.run(Runtime::Containerd, CONFIG, registry).unwrap(),
+        stage
+            .run(RuntimeKind::Containerd, CONFIG, registry)
+            .unwrap(),
         ["written"; 2]
     );
     assert_eq!(stage.read(&format!("{one}/hosts.toml")), stage.read(HOSTS));
     assert_eq!(
-        stage.run(Runtime::Containerd, CONFIG, registry).unwrap(),
+        stage
+            .run(RuntimeKind::Containerd, CONFIG, registry)
+            .unwrap(),
         ["unchanged"]
     );
-    stage.undo(Runtime::Containerd).unwrap();
+    stage.undo(RuntimeKind::Containerd).unwrap();
     assert_eq!(stage.everything(), before);
     // An operator's own file applies there, so the agent is added to it too.
     let theirs = "server = \"https://registry.example.org\"\n# theirs\n";
     stage.write(&format!("{one}/hosts.toml"), theirs);
     assert_eq!(
-        stage.run(Runtime::Containerd, CONFIG, registry).unwrap(),
+        stage
+            .run(RuntimeKind::Containerd, CONFIG, registry)
+            .unwrap(),
         ["written"; 2]
     );
     let text = stage.read(&format!("{one}/hosts.toml"));
@@ -58,15 +64,17 @@ fn hosts_are_found_below_the_list_of_folders_as_well() {
         text.contains("# theirs") && text.contains("127.0.0.1:65001"),
         "{text}"
     );
-    stage.undo(Runtime::Containerd).unwrap();
+    stage.undo(RuntimeKind::Containerd).unwrap();
     assert_eq!(stage.read(&format!("{one}/hosts.toml")), theirs);
     // A link that now points elsewhere is foreign.
-    let stage = Stage::new();
-    stage.run(Runtime::Containerd, CONFIG, registry).unwrap();
+    let stage = NodeFixture::new();
+    stage
+        .run(RuntimeKind::Containerd, CONFIG, registry)
+        .unwrap();
     let link = stage.root.at(Path::new(one));
     fs::remove_file(&link).unwrap();
     std::os::unix::fs::symlink("elsewhere", &link).unwrap();
-    assert_refused(stage.undo(Runtime::Containerd), "changed since");
+    assert_refused(stage.undo(RuntimeKind::Containerd), "changed since");
 }
 
 #[test]
@@ -96,14 +104,14 @@ fn the_folder_that_containerd_is_told_is_used() {
             "/imported",
         ),
     ] {
-        let stage = Stage::new();
+        let stage = NodeFixture::new();
         stage.write(main, &text);
         stage.write(
             "/etc/containerd/conf.d/a.toml",
             &format!("version = 3\n{images}\n{imported}"),
         );
         let plan = stage
-            .plan(Runtime::Containerd, CONFIG, &["r.example"])
+            .plan(RuntimeKind::Containerd, CONFIG, &["r.example"])
             .unwrap();
         assert_eq!(
             plan.files[0].path,
@@ -116,10 +124,10 @@ fn the_folder_that_containerd_is_told_is_used() {
 
 #[test]
 fn somebody_s_hosts_stay_as_they_are_behind_the_agent() {
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     stage.write(HOSTS, OTHERS);
     stage
-        .run(Runtime::Containerd, VIA, &["registry.example.org"])
+        .run(RuntimeKind::Containerd, VIA, &["registry.example.org"])
         .unwrap();
     let text = stage.read(HOSTS);
     for line in OTHERS.lines() {
@@ -142,7 +150,7 @@ fn somebody_s_hosts_stay_as_they_are_behind_the_agent() {
     for broken in ["host = 1", "a = [", "[[host]]\nx = 1"] {
         stage.write(HOSTS, broken);
         assert_refused(
-            stage.run(Runtime::Containerd, CONFIG, &["registry.example.org"]),
+            stage.run(RuntimeKind::Containerd, CONFIG, &["registry.example.org"]),
             "left unchanged",
         );
         assert_eq!(stage.read(HOSTS), broken);
@@ -151,7 +159,7 @@ fn somebody_s_hosts_stay_as_they_are_behind_the_agent() {
 
 #[test]
 fn a_mirror_is_never_gone_around() {
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     let with = |host: &str| format!("server = \"https://registry-1.docker.io\"\n[host.\"{host}\n");
     let file = "/etc/containerd/certs.d/docker.io/hosts.toml";
     for (host, via) in [
@@ -172,34 +180,37 @@ fn a_mirror_is_never_gone_around() {
         stage.write(file, &with(host));
         let lines = format!("registries:\n  \"docker.io\": {{via: \"{via}\"}}");
         assert_refused(
-            stage.run(Runtime::Containerd, CONFIG, &["docker.io"]),
+            stage.run(RuntimeKind::Containerd, CONFIG, &["docker.io"]),
             &lines,
         );
         assert_eq!(stage.read(file), with(host));
         // The printed configuration is sufficient.
         assert_eq!(
             stage
-                .run(Runtime::Containerd, &lines, &["docker.io"])
+                .run(RuntimeKind::Containerd, &lines, &["docker.io"])
                 .unwrap(),
             ["written"; 2],
             "{host}"
         );
         assert_eq!(
             stage
-                .run(Runtime::Containerd, &lines, &["docker.io"])
+                .run(RuntimeKind::Containerd, &lines, &["docker.io"])
                 .unwrap(),
             ["unchanged"],
             "{host}"
         );
         let other = "registries: {docker.io: {via: \"https://other.example\"}}";
-        assert_refused(stage.run(Runtime::Containerd, other, &["docker.io"]), via);
-        stage.undo(Runtime::Containerd).unwrap();
+        assert_refused(
+            stage.run(RuntimeKind::Containerd, other, &["docker.io"]),
+            via,
+        );
+        stage.undo(RuntimeKind::Containerd).unwrap();
         assert_eq!(stage.read(file), with(host));
     }
     let server = "server = \"https://harbor.example\"\n";
     stage.write(file, server);
     assert_refused(
-        stage.run(Runtime::Containerd, CONFIG, &["docker.io"]),
+        stage.run(RuntimeKind::Containerd, CONFIG, &["docker.io"]),
         "https://harbor.example asked",
     );
     // Some mirror settings are unsupported.
@@ -208,7 +219,7 @@ fn a_mirror_is_never_gone_around() {
         &with("https://h.example\"]\nca = \"h.crt\"\nclient = \"us.pem\"\nskip_verify = false"),
     );
     let refused = stage
-        .run(Runtime::Containerd, CONFIG, &["docker.io"])
+        .run(RuntimeKind::Containerd, CONFIG, &["docker.io"])
         .unwrap_err()
         .to_string();
     assert!(
@@ -226,7 +237,7 @@ fn a_mirror_is_never_gone_around() {
         &with("https://h.example/hub\"]\noverride_path = true"),
     );
     assert_refused(
-        stage.run(Runtime::Containerd, CONFIG, &["docker.io"]),
+        stage.run(RuntimeKind::Containerd, CONFIG, &["docker.io"]),
         "Leave docker.io out",
     );
     stage.write(
@@ -234,7 +245,7 @@ fn a_mirror_is_never_gone_around() {
         "server = \"https://docker.io\"\ncapabilities = [\"push\"]",
     );
     assert_refused(
-        stage.run(Runtime::Containerd, CONFIG, &["docker.io"]),
+        stage.run(RuntimeKind::Containerd, CONFIG, &["docker.io"]),
         "allows no host to serve",
     );
     // A host that is not a mirror needs no configuration.
@@ -244,7 +255,7 @@ fn a_mirror_is_never_gone_around() {
     );
     assert_eq!(
         stage
-            .run(Runtime::Containerd, CONFIG, &["docker.io"])
+            .run(RuntimeKind::Containerd, CONFIG, &["docker.io"])
             .unwrap(),
         ["written"; 2]
     );
@@ -258,11 +269,11 @@ fn the_folder_that_counts_is_the_one_that_is_written_to() {
     );
     let file = |folder: &str| format!("{certs}/{folder}/hosts.toml");
     // A port in underscores takes precedence over one after a colon.
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     stage.write(&file("10.77.0.1_5000_"), "ca = \"own.crt\"\n");
     stage.write(&file("10.77.0.1:5000"), "# not read\n");
     stage
-        .run(Runtime::Containerd, CONFIG, &["10.77.0.1:5000"])
+        .run(RuntimeKind::Containerd, CONFIG, &["10.77.0.1:5000"])
         .unwrap();
     assert!(
         stage
@@ -272,7 +283,7 @@ fn the_folder_that_counts_is_the_one_that_is_written_to() {
     assert_eq!(stage.read(&file("10.77.0.1:5000")), "# not read\n");
 
     // A new file starts as a copy of the one that it shadows, with no wider permissions.
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     let default =
         "# all\nca = [\"a.crt\", \"/b.crt\"] # both\nclient = [[\"c.cert\", \"c.key\"]]\n";
     stage.write(&file("_default"), default);
@@ -283,14 +294,14 @@ fn the_folder_that_counts_is_the_one_that_is_written_to() {
     .unwrap();
     let before = stage.everything();
     let plan = stage
-        .plan(Runtime::Containerd, CONFIG, &["registry.example.org"])
+        .plan(RuntimeKind::Containerd, CONFIG, &["registry.example.org"])
         .unwrap();
     assert!(
         plan.notes
             .iter()
             .any(|note| note.contains("begins as a copy of /etc/containerd/certs.d/_default"))
     );
-    stage.apply(Runtime::Containerd, plan).unwrap();
+    stage.apply(RuntimeKind::Containerd, plan).unwrap();
     let text = stage.read(HOSTS);
     let copied = default.replace("\"a.crt", "\"/etc/containerd/certs.d/_default/a.crt");
     let copied = copied.replace("\"c.", "\"/etc/containerd/certs.d/_default/c.");
@@ -305,21 +316,21 @@ fn the_folder_that_counts_is_the_one_that_is_written_to() {
     );
     assert_eq!(
         stage
-            .run(Runtime::Containerd, CONFIG, &["registry.example.org"])
+            .run(RuntimeKind::Containerd, CONFIG, &["registry.example.org"])
             .unwrap(),
         ["unchanged"]
     );
-    stage.undo(Runtime::Containerd).unwrap();
+    stage.undo(RuntimeKind::Containerd).unwrap();
     assert_eq!(stage.everything(), before);
     stage.write(&file("_default"), "[host.\"https://harbor.example\"]");
     assert_refused(
-        stage.run(Runtime::Containerd, CONFIG, &["registry.example.org"]),
+        stage.run(RuntimeKind::Containerd, CONFIG, &["registry.example.org"]),
         "via: \"https://harbor.example/v2\"",
     );
 
     // Certificates apply until there is a hosts.toml. The agent's is skipped, because docker's
     // --undo removes it.
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     for name in ["ca.crt", "darter.crt", "us.cert", "us.key", "them.cert"] {
         stage.write(
             &format!("/etc/docker/certs.d/registry.example.org/{name}"),
@@ -327,7 +338,7 @@ fn the_folder_that_counts_is_the_one_that_is_written_to() {
         );
     }
     stage
-        .run(Runtime::Containerd, CONFIG, &["registry.example.org"])
+        .run(RuntimeKind::Containerd, CONFIG, &["registry.example.org"])
         .unwrap();
     let folder = "/etc/docker/certs.d/registry.example.org";
     let said: toml_edit::DocumentMut = stage.read(HOSTS).parse().unwrap();
@@ -360,9 +371,11 @@ fn the_containerd_that_a_host_has_is_found() {
             "/etc/rancher/rke2/registries.yaml",
         ),
     ] {
-        let stage = Stage::new();
+        let stage = NodeFixture::new();
         stage.write(mark, "");
-        let plan = stage.plan(Runtime::Containerd, CONFIG, registry).unwrap();
+        let plan = stage
+            .plan(RuntimeKind::Containerd, CONFIG, registry)
+            .unwrap();
         assert_eq!(
             plan.files
                 .iter()
@@ -373,22 +386,24 @@ fn the_containerd_that_a_host_has_is_found() {
         // With two installations, the operator must choose.
         stage.write("/etc/containerd/config.toml", "version = 2\n");
         assert_refused(
-            stage.plan(Runtime::Containerd, CONFIG, registry),
+            stage.plan(RuntimeKind::Containerd, CONFIG, registry),
             "--containerd system or --containerd ",
         );
         let args = NodeConfigureArgs {
-            containerd: Some(Containerd::System),
+            containerd: Some(ContainerdFlavour::System),
             registries: super::hosts(registry),
-            ..stage.args(Runtime::Containerd)
+            ..stage.args(RuntimeKind::Containerd)
         };
         assert_eq!(
             stage.plan_with(CONFIG, &args).unwrap().files[0].path,
             Path::new(HOSTS)
         );
     }
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     stage.write("/etc/k0s/containerd.toml", "imports = []\n");
-    let plan = stage.plan(Runtime::Containerd, CONFIG, registry).unwrap();
+    let plan = stage
+        .plan(RuntimeKind::Containerd, CONFIG, registry)
+        .unwrap();
     assert!(
         plan.effect
             .unwrap()
@@ -398,17 +413,19 @@ fn the_containerd_that_a_host_has_is_found() {
         "/etc/k0s/containerd.d/r.toml",
         "version = 3\n[plugins.'io.containerd.cri.v1.images'.registry]\nconfig_path = '/c'",
     );
-    let plan = stage.plan(Runtime::Containerd, CONFIG, registry).unwrap();
+    let plan = stage
+        .plan(RuntimeKind::Containerd, CONFIG, registry)
+        .unwrap();
     assert_eq!(
         (plan.files[0].path.as_path(), plan.effect),
         (Path::new("/c/registry.example.org/hosts.toml"), None)
     );
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     let old =
         "version = 2\n[plugins.'io.containerd.grpc.v1.cri'.registry.mirrors.x]\nendpoint = []";
     stage.write("/etc/containerd/config.toml", old);
     assert_refused(
-        stage.plan(Runtime::Containerd, CONFIG, registry),
+        stage.plan(RuntimeKind::Containerd, CONFIG, registry),
         "registry.mirrors, which stops containerd",
     );
 }

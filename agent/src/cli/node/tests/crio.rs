@@ -4,8 +4,11 @@ use super::*;
 
 #[test]
 fn crio_gets_a_mirror_of_the_one_registry_that_is_meant() {
-    let stage = Stage::new();
-    assert_eq!(stage.run(Runtime::Crio, CONFIG, &[]).unwrap(), ["written"]);
+    let stage = NodeFixture::new();
+    assert_eq!(
+        stage.run(RuntimeKind::Crio, CONFIG, &[]).unwrap(),
+        ["written"]
+    );
     let text = stage.read("/etc/containers/registries.conf.d/10-darter.conf");
     let parsed: toml_edit::DocumentMut = text.parse().unwrap();
     let registry = parsed["registry"]
@@ -27,11 +30,11 @@ fn crio_gets_a_mirror_of_the_one_registry_that_is_meant() {
     // The default mirror only serves docker.
     for yaml in ["", "registry_mirror: {remote: null}"] {
         assert_refused(
-            stage.run(Runtime::Crio, yaml, &[]),
+            stage.run(RuntimeKind::Crio, yaml, &[]),
             "set registry_mirror.remote",
         );
         assert_refused(
-            stage.run(Runtime::Crio, yaml, &["docker.io"]),
+            stage.run(RuntimeKind::Crio, yaml, &["docker.io"]),
             "no port of the agent mirrors docker.io",
         );
     }
@@ -40,39 +43,42 @@ fn crio_gets_a_mirror_of_the_one_registry_that_is_meant() {
         "[[registry]]\nlocation = \"registry.example.org\"\nblocked = true\n",
     );
     assert_refused(
-        stage.run(Runtime::Crio, CONFIG, &[]),
+        stage.run(RuntimeKind::Crio, CONFIG, &[]),
         "already has settings for registry.example.org",
     );
     stage.write(
         "/etc/containers/registries.conf",
         "[registries.search]\nregistries = []\n",
     );
-    assert_refused(stage.run(Runtime::Crio, CONFIG, &[]), "version 1");
+    assert_refused(stage.run(RuntimeKind::Crio, CONFIG, &[]), "version 1");
 }
 
 #[test]
 fn each_registry_has_a_port_of_its_own() {
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     let listener = "registry_mirror:\n  listeners:\n    - {listen: \"127.0.0.1:65002\", remote: \
          \"https://quay.io\"}";
     // The printed configuration is sufficient.
-    assert_refused(stage.run(Runtime::Crio, CONFIG, &["quay.io"]), listener);
+    assert_refused(stage.run(RuntimeKind::Crio, CONFIG, &["quay.io"]), listener);
     let named = "registries: {quay.io: {}, \"10.77.0.1:5000\": {insecure_http: true}}";
     let told = stage
-        .run(Runtime::Crio, named, &[])
+        .run(RuntimeKind::Crio, named, &[])
         .unwrap_err()
         .to_string();
     let (_, lines) = told.split_once("run this again\n").unwrap();
     assert_eq!(
         stage
-            .plan(Runtime::Crio, &format!("{named}\n{lines}"), &[])
+            .plan(RuntimeKind::Crio, &format!("{named}\n{lines}"), &[])
             .unwrap()
             .files
             .len(),
         1
     );
     let both = format!("{listener}\n  remote: http://10.77.0.1:5000");
-    assert_eq!(stage.run(Runtime::Crio, &both, &[]).unwrap(), ["written"]);
+    assert_eq!(
+        stage.run(RuntimeKind::Crio, &both, &[]).unwrap(),
+        ["written"]
+    );
     let entry = |name: &str, plain: &str, port: u16| {
         format!(
             "[[registry]]\nprefix = \"{name}\"\nlocation = \"{name}\"\n{plain}\n\
@@ -86,7 +92,7 @@ fn each_registry_has_a_port_of_its_own() {
     .join("\n");
     let text = stage.read("/etc/containers/registries.conf.d/10-darter.conf");
     assert_eq!(text.split_once('\n').unwrap().1, expected);
-    stage.run(Runtime::Crio, &both, &["quay.io"]).unwrap();
+    stage.run(RuntimeKind::Crio, &both, &["quay.io"]).unwrap();
     assert!(
         !stage
             .read("/etc/containers/registries.conf.d/10-darter.conf")
@@ -96,12 +102,12 @@ fn each_registry_has_a_port_of_its_own() {
 
 #[test]
 fn settings_of_others_are_added_to_by_hand() {
-    let (stage, main) = (Stage::new(), "/etc/containers/registries.conf");
+    let (stage, main) = (NodeFixture::new(), "/etc/containers/registries.conf");
     let theirs =
         "[[registry]]\nprefix = \"registry.example.org\"\nlocation = \"harbor.example/hub\"\n";
     stage.write(main, theirs);
     let refused = stage
-        .run(Runtime::Crio, CONFIG, &[])
+        .run(RuntimeKind::Crio, CONFIG, &[])
         .unwrap_err()
         .to_string();
     assert!(
@@ -111,7 +117,12 @@ fn settings_of_others_are_added_to_by_hand() {
     let mirror = "[[registry.mirror]]\nlocation = \"127.0.0.1:65001\"\ninsecure = true\n";
     assert!(refused.contains(mirror), "{refused}");
     stage.write(main, &format!("{theirs}{mirror}"));
-    assert!(stage.run(Runtime::Crio, CONFIG, &[]).unwrap().is_empty());
+    assert!(
+        stage
+            .run(RuntimeKind::Crio, CONFIG, &[])
+            .unwrap()
+            .is_empty()
+    );
 }
 
 const MAIN: &str = "/etc/containers/registries.conf";
@@ -121,7 +132,7 @@ const DROP_IN: &str = "/etc/containers/registries.conf.d/10-darter.conf";
 #[test]
 fn rules_for_many_registries_stay_in_force() {
     let (stage, further) = (
-        Stage::new(),
+        NodeFixture::new(),
         "listeners: [{listen: \"127.0.0.1:65002\", remote: \"https://quay.io\"}]",
     );
     let both = CONFIG.replace(
@@ -147,9 +158,9 @@ fn rules_for_many_registries_stay_in_force() {
         ),
     ] {
         stage.write(MAIN, &format!("[[registry]]\n{rule}\n"));
-        assert_refused(stage.plan(Runtime::Crio, CONFIG, &[]), says);
+        assert_refused(stage.plan(RuntimeKind::Crio, CONFIG, &[]), says);
         // The others are configured, and this one's entry from an earlier run is removed.
-        let plan = stage.plan(Runtime::Crio, &both, &[]).unwrap();
+        let plan = stage.plan(RuntimeKind::Crio, &both, &[]).unwrap();
         assert_eq!(plan.left_out, hosts(&["registry.example.org"]));
         assert!(
             plan.notes[0].starts_with("left out: registry.example.org. ")
@@ -157,7 +168,7 @@ fn rules_for_many_registries_stay_in_force() {
             "{:?}",
             plan.notes
         );
-        stage.apply(Runtime::Crio, plan).unwrap();
+        stage.apply(RuntimeKind::Crio, plan).unwrap();
         let written = stage.read(DROP_IN);
         assert!(
             written.contains("quay.io") && !written.contains("example.org"),
@@ -165,32 +176,37 @@ fn rules_for_many_registries_stay_in_force() {
         );
         stage
             .apply(
-                Runtime::Crio,
-                stage.plan(Runtime::Crio, CONFIG, &[]).unwrap(),
+                RuntimeKind::Crio,
+                stage.plan(RuntimeKind::Crio, CONFIG, &[]).unwrap(),
             )
             .unwrap();
         assert!(!stage.read(DROP_IN).contains("[[registry]]"));
-        stage.undo(Runtime::Crio).unwrap();
+        stage.undo(RuntimeKind::Crio).unwrap();
     }
 }
 
 #[test]
 fn what_is_printed_for_a_rule_is_all_that_it_takes() {
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     let rule = "[[registry]]\nprefix = \"*.org\"\ninsecure = true\n";
     stage.write(MAIN, rule);
     let told = stage
-        .plan(Runtime::Crio, CONFIG, &[])
+        .plan(RuntimeKind::Crio, CONFIG, &[])
         .unwrap_err()
         .to_string();
     let (_, own) = told.split_once("run this again:\n").unwrap();
     stage.write(MAIN, &format!("{rule}{own}"));
-    assert!(stage.run(Runtime::Crio, CONFIG, &[]).unwrap().is_empty());
+    assert!(
+        stage
+            .run(RuntimeKind::Crio, CONFIG, &[])
+            .unwrap()
+            .is_empty()
+    );
 }
 
 #[test]
 fn rules_fit_as_podman_has_it() {
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     for (prefix, fits) in [
         ("*.example.org", true),
         ("*.org", true),
@@ -205,7 +221,7 @@ fn rules_fit_as_podman_has_it() {
             &format!("[[registry]]\nprefix = \"{prefix}\"\nlocation = \"l.example\"\n"),
         );
         assert_eq!(
-            stage.plan(Runtime::Crio, CONFIG, &[]).is_err(),
+            stage.plan(RuntimeKind::Crio, CONFIG, &[]).is_err(),
             fits,
             "{prefix}"
         );
@@ -217,7 +233,7 @@ fn rules_fit_as_podman_has_it() {
     );
     let yaml = "registry_mirror: {remote: http://10.77.0.1:5000}";
     assert_refused(
-        stage.plan(Runtime::Crio, yaml, &[]),
+        stage.plan(RuntimeKind::Crio, yaml, &[]),
         "blocks it (prefix = \"10.77.0.1\")",
     );
 }
@@ -225,7 +241,7 @@ fn rules_fit_as_podman_has_it() {
 /// podman reads these files from version 6 on.
 #[test]
 fn settings_of_a_distribution_count_until_the_operator_s_take_their_place() {
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     let blocked = "[[registry]]\nprefix = \"*.example.org\"\nblocked = true\n";
     for (theirs, ours) in [
         ("/usr/share/containers/registries.conf", MAIN),
@@ -240,10 +256,10 @@ fn settings_of_a_distribution_count_until_the_operator_s_take_their_place() {
     ] {
         stage.write(theirs, blocked);
         assert_refused(
-            stage.plan(Runtime::Crio, CONFIG, &[]),
+            stage.plan(RuntimeKind::Crio, CONFIG, &[]),
             &format!("{theirs} blocks it"),
         );
         stage.write(ours, "");
-        stage.plan(Runtime::Crio, CONFIG, &[]).unwrap();
+        stage.plan(RuntimeKind::Crio, CONFIG, &[]).unwrap();
     }
 }

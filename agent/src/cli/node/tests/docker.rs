@@ -6,10 +6,10 @@ use super::*;
 fn docker_gets_the_proxy_and_the_ca_and_keeps_what_it_has() {
     let drop_in = "/etc/systemd/system/docker.service.d/darter.conf";
     let other = "/etc/systemd/system/docker.service.d/http-proxy.conf";
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     let yaml = stage.hijack("registry.example.org");
     assert_eq!(
-        stage.run(Runtime::Docker, &yaml, &[]).unwrap(),
+        stage.run(RuntimeKind::Docker, &yaml, &[]).unwrap(),
         ["written", "written"]
     );
     let text = stage.read(drop_in);
@@ -27,7 +27,7 @@ fn docker_gets_the_proxy_and_the_ca_and_keeps_what_it_has() {
         ca
     );
     assert_eq!(
-        stage.run(Runtime::Docker, &yaml, &[]).unwrap(),
+        stage.run(RuntimeKind::Docker, &yaml, &[]).unwrap(),
         ["unchanged", "unchanged"]
     );
 
@@ -37,7 +37,7 @@ fn docker_gets_the_proxy_and_the_ca_and_keeps_what_it_has() {
         "[Service]\nEnvironment=A=b \"NO_PROXY=.corp, 10.0.0.0/8\"\n",
     );
     assert_eq!(
-        stage.run(Runtime::Docker, &yaml, &[]).unwrap(),
+        stage.run(RuntimeKind::Docker, &yaml, &[]).unwrap(),
         ["written", "unchanged"]
     );
     assert!(!stage.read(drop_in).contains("NO_PROXY"));
@@ -47,18 +47,18 @@ fn docker_gets_the_proxy_and_the_ca_and_keeps_what_it_has() {
         "[Service]\nEnvironment=\"HTTPS_PROXY=http://proxy.corp:3128\"\n",
     );
     assert_refused(
-        stage.run(Runtime::Docker, &yaml, &[]),
+        stage.run(RuntimeKind::Docker, &yaml, &[]),
         "http-proxy.conf sets HTTPS_PROXY=http://proxy.corp:3128",
     );
     let agents = "put it into the agent's environment (systemctl edit darter.service";
-    assert_refused(stage.run(Runtime::Docker, &yaml, &[]), agents);
+    assert_refused(stage.run(RuntimeKind::Docker, &yaml, &[]), agents);
     stage.write(other, "[Service]\nEnvironmentFile=-/etc/default/docker\n");
     stage.write(
         "/etc/default/docker",
         "https_proxy='http://proxy.corp:3128'\n",
     );
     assert_refused(
-        stage.run(Runtime::Docker, &yaml, &[]),
+        stage.run(RuntimeKind::Docker, &yaml, &[]),
         "/etc/default/docker sets",
     );
     stage.write(other, "");
@@ -67,26 +67,26 @@ fn docker_gets_the_proxy_and_the_ca_and_keeps_what_it_has() {
         r#"{"proxies": {"https-proxy": "http://proxy.corp:3128"}}"#,
     );
     assert_refused(
-        stage.run(Runtime::Docker, &yaml, &[]),
+        stage.run(RuntimeKind::Docker, &yaml, &[]),
         "proxies.https-proxy",
     );
     assert_refused(
-        stage.run(Runtime::Docker, CONFIG, &["registry.example.org"]),
+        stage.run(RuntimeKind::Docker, CONFIG, &["registry.example.org"]),
         "set hijack",
     );
     assert_refused(
-        stage.run(Runtime::Docker, &yaml, &["other.example.org"]),
+        stage.run(RuntimeKind::Docker, &yaml, &["other.example.org"]),
         "is not in hijack.hosts",
     );
 }
 
 #[test]
 fn docker_s_hub_takes_containerd_s_image_store() {
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     let hub = stage.hijack("registry-1.docker.io");
     let certificate = "/etc/docker/certs.d/docker.io/darter.crt";
     assert_refused(
-        stage.run(Runtime::Docker, &hub, &[]),
+        stage.run(RuntimeKind::Docker, &hub, &[]),
         "\"features\": {\"containerd-snapshotter\": true}",
     );
     stage.write(
@@ -94,13 +94,13 @@ fn docker_s_hub_takes_containerd_s_image_store() {
         r#"{"features": {"containerd-snapshotter": true}}"#,
     );
     assert_eq!(
-        stage.run(Runtime::Docker, &hub, &[]).unwrap(),
+        stage.run(RuntimeKind::Docker, &hub, &[]).unwrap(),
         ["written", "written"]
     );
     assert!(stage.read(certificate).contains("BEGIN CERTIFICATE"));
     let wrong = stage.hijack("docker.io");
     assert_refused(
-        stage.run(Runtime::Docker, &wrong, &[]),
+        stage.run(RuntimeKind::Docker, &wrong, &[]),
         "docker asks registry-1.docker.io",
     );
 }
@@ -108,7 +108,7 @@ fn docker_s_hub_takes_containerd_s_image_store() {
 #[test]
 fn the_ca_is_named_where_certificates_beside_it_are_not_read() {
     let (folder, cert) = ("/etc/docker/certs.d/registry.example.org", "darter.crt");
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     let yaml = stage.hijack("registry.example.org");
     for (there, expected) in [
         (
@@ -130,7 +130,7 @@ fn the_ca_is_named_where_certificates_beside_it_are_not_read() {
     ] {
         stage.write(&format!("{folder}/hosts.toml"), there);
         assert_eq!(
-            stage.run(Runtime::Docker, &yaml, &[]).unwrap(),
+            stage.run(RuntimeKind::Docker, &yaml, &[]).unwrap(),
             ["written"; 3],
             "{there}"
         );
@@ -140,18 +140,18 @@ fn the_ca_is_named_where_certificates_beside_it_are_not_read() {
             "{text}"
         );
         assert_eq!(
-            stage.run(Runtime::Docker, &yaml, &[]).unwrap(),
+            stage.run(RuntimeKind::Docker, &yaml, &[]).unwrap(),
             ["unchanged"; 3],
             "{there}"
         );
-        stage.undo(Runtime::Docker).unwrap();
+        stage.undo(RuntimeKind::Docker).unwrap();
         assert_eq!(stage.read(&format!("{folder}/hosts.toml")), there);
     }
     stage.write(
         &format!("{folder}/hosts.toml"),
         "[host.'https://harbor.example']\n",
     );
-    let plan = stage.plan(Runtime::Docker, &yaml, &[]).unwrap();
+    let plan = stage.plan(RuntimeKind::Docker, &yaml, &[]).unwrap();
     assert!(
         plan.notes
             .iter()
@@ -161,18 +161,18 @@ fn the_ca_is_named_where_certificates_beside_it_are_not_read() {
     );
 
     // The registry's own directory would shadow the default one.
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     let yaml = stage.hijack("registry.example.org");
     stage.write("/etc/docker/certs.d/_default/corp.crt", "");
     assert_eq!(
-        stage.run(Runtime::Docker, &yaml, &[]).unwrap(),
+        stage.run(RuntimeKind::Docker, &yaml, &[]).unwrap(),
         ["written"; 3]
     );
     let trusted =
         format!("ca = [\"/etc/docker/certs.d/_default/corp.crt\", \"{folder}/{cert}\"]\n");
     assert_eq!(stage.read(&format!("{folder}/hosts.toml")), trusted);
     assert_eq!(
-        stage.run(Runtime::Docker, &yaml, &[]).unwrap(),
+        stage.run(RuntimeKind::Docker, &yaml, &[]).unwrap(),
         ["unchanged"; 3]
     );
 }
@@ -180,14 +180,14 @@ fn the_ca_is_named_where_certificates_beside_it_are_not_read() {
 #[test]
 fn what_is_asked_past_the_agent_stays_so() {
     let drop_in = "/etc/systemd/system/docker.service.d/darter.conf";
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     let yaml = stage.hijack("registry.example.org");
     let run = |past: &[&str]| {
         let args = NodeConfigureArgs {
             no_proxy: hosts(past),
-            ..stage.args(Runtime::Docker)
+            ..stage.args(RuntimeKind::Docker)
         };
-        stage.apply(Runtime::Docker, stage.plan_with(&yaml, &args)?)
+        stage.apply(RuntimeKind::Docker, stage.plan_with(&yaml, &args)?)
     };
     run(&["images.example.org", "10.77.0.1:5000"]).unwrap();
     let line =
@@ -216,8 +216,8 @@ fn what_is_asked_past_the_agent_stays_so() {
 
 #[test]
 fn what_a_restart_of_docker_ends_is_said() {
-    let stage = Stage::new();
-    let told = || restart::told(&stage.root, Runtime::Docker, &[]).unwrap();
+    let stage = NodeFixture::new();
+    let told = || restart::told(&stage.root, RuntimeKind::Docker, &[]).unwrap();
     assert!(told().contains("STOPS EVERY CONTAINER"));
     stage.write("/etc/docker/daemon.json", r#"{"live-restore": true}"#);
     assert!(told().contains("Containers keep running"));
@@ -234,19 +234,19 @@ fn what_a_restart_of_docker_ends_is_said() {
 fn registries_without_tls_go_through_the_agent_as_well() {
     let drop_in = "/etc/systemd/system/docker.service.d/darter.conf";
     let plain = "\nEnvironment=\"HTTP_PROXY=http://127.0.0.1:65001\"\n";
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     let yaml = stage.hijack("registry.example.org");
     let none =
         r#"{"insecure-registries": ["127.0.0.0/8", "localhost:5000", "registry.example.org"]}"#;
     stage.write("/etc/docker/daemon.json", none);
-    stage.run(Runtime::Docker, &yaml, &[]).unwrap();
+    stage.run(RuntimeKind::Docker, &yaml, &[]).unwrap();
     assert!(!stage.read(drop_in).contains("HTTP_PROXY="));
     stage.write(
         "/etc/docker/daemon.json",
         r#"{"insecure-registries": ["10.77.0.1:5000", "10.0.0.0/8"]}"#,
     );
     assert_eq!(
-        stage.run(Runtime::Docker, &yaml, &[]).unwrap(),
+        stage.run(RuntimeKind::Docker, &yaml, &[]).unwrap(),
         ["written", "unchanged"]
     );
     assert!(stage.read(drop_in).contains(plain));
@@ -257,17 +257,17 @@ fn registries_without_tls_go_through_the_agent_as_well() {
             .exists()
     );
     // They need no CA.
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     let start = "[Service]\nExecStart=/usr/sbin/dockerd -H fd:// \\\n  --insecure-registry \
          10.77.0.1:5000\n";
     stage.write("/lib/systemd/system/docker.service", start);
     assert_eq!(
-        stage.run(Runtime::Docker, CONFIG, &[]).unwrap(),
+        stage.run(RuntimeKind::Docker, CONFIG, &[]).unwrap(),
         ["written"]
     );
     assert!(stage.read(drop_in).contains(plain));
     assert_refused(
-        stage.run(Runtime::Docker, CONFIG, &["registry.example.org"]),
+        stage.run(RuntimeKind::Docker, CONFIG, &["registry.example.org"]),
         "set hijack",
     );
     // Another proxy is kept.
@@ -275,7 +275,7 @@ fn registries_without_tls_go_through_the_agent_as_well() {
         "/etc/docker/daemon.json",
         r#"{"proxies": {"http-proxy": "http://proxy.corp:3128"}}"#,
     );
-    let plan = stage.plan(Runtime::Docker, CONFIG, &[]).unwrap();
+    let plan = stage.plan(RuntimeKind::Docker, CONFIG, &[]).unwrap();
     assert!(
         plan.notes[0].contains("through http://proxy.corp:3128, since /etc/docker/daemon.json"),
         "{:?}",

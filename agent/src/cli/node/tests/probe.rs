@@ -33,7 +33,7 @@ async fn agent() -> (SocketAddr, AbortOnDropHandle<()>) {
 #[tokio::test]
 async fn web_servers_with_files_are_left_out() {
     let ((proxy, _first), (admin, _second)) = (agent().await, agent().await);
-    let stage = Stage::new();
+    let stage = NodeFixture::new();
     let config = |registries: &str| {
         let listen = format!("proxy: {{listen: '{proxy}'}}\nadmin: {{listen: '{admin}'}}\n");
         stage.write(
@@ -43,7 +43,7 @@ async fn web_servers_with_files_are_left_out() {
     };
     let args = NodeConfigureArgs {
         force: false,
-        ..stage.args(Runtime::Containerd)
+        ..stage.args(RuntimeKind::Containerd)
     };
     config("files.example: {}");
     assert_refused(

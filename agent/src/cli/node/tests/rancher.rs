@@ -4,8 +4,8 @@ use super::*;
 
 const FILE: &str = "/etc/rancher/k3s/registries.yaml";
 
-fn stage(text: Option<&str>) -> Stage {
-    let stage = Stage::new();
+fn stage(text: Option<&str>) -> NodeFixture {
+    let stage = NodeFixture::new();
     stage.write("/etc/rancher/k3s/k3s.yaml", "");
     if let Some(text) = text {
         stage.write(FILE, text);
@@ -47,7 +47,7 @@ fn lines_are_added_to_what_k3s_is_told() {
         let before = stage.everything();
         assert_eq!(
             stage
-                .run(Runtime::Containerd, CONFIG, &["docker.io"])
+                .run(RuntimeKind::Containerd, CONFIG, &["docker.io"])
                 .unwrap(),
             ["written"],
             "{there:?}"
@@ -55,11 +55,11 @@ fn lines_are_added_to_what_k3s_is_told() {
         assert_eq!(stage.read(FILE), expected);
         assert_eq!(
             stage
-                .run(Runtime::Containerd, CONFIG, &["docker.io"])
+                .run(RuntimeKind::Containerd, CONFIG, &["docker.io"])
                 .unwrap(),
             ["unchanged"]
         );
-        stage.undo(Runtime::Containerd).unwrap();
+        stage.undo(RuntimeKind::Containerd).unwrap();
         assert_eq!(stage.everything(), before);
     }
 }
@@ -74,7 +74,9 @@ fn a_registry_that_k3s_is_told_nothing_of_needs_no_restart() {
     let before = stage.everything();
     let registries = ["docker.io", "harbor.example"];
     assert_eq!(
-        stage.run(Runtime::Containerd, CONFIG, &registries).unwrap(),
+        stage
+            .run(RuntimeKind::Containerd, CONFIG, &registries)
+            .unwrap(),
         ["written"; 2]
     );
     let own = stage.read("/var/lib/rancher/k3s/agent/etc/containerd/certs.d/docker.io/hosts.toml");
@@ -86,10 +88,12 @@ fn a_registry_that_k3s_is_told_nothing_of_needs_no_restart() {
     // k3s generates this registry's file itself, from `registries.yaml`.
     assert!(stage.read(FILE).contains("harbor.example") && !stage.read(FILE).contains("docker.io"));
     assert_eq!(
-        stage.run(Runtime::Containerd, CONFIG, &registries).unwrap(),
+        stage
+            .run(RuntimeKind::Containerd, CONFIG, &registries)
+            .unwrap(),
         ["unchanged"; 2]
     );
-    stage.undo(Runtime::Containerd).unwrap();
+    stage.undo(RuntimeKind::Containerd).unwrap();
     assert_eq!(stage.everything(), before);
 }
 
@@ -101,10 +105,12 @@ fn what_k3s_asks_instead_of_a_registry_is_kept() {
     let via = "registries:\n  \"docker.io\": {via: \"https://harbor.example/v2\"}";
     let lines = format!("{via}\n  \"harbor.example\": {{ca_file: \"/h.crt\"}}");
     assert_refused(
-        stage.run(Runtime::Containerd, CONFIG, &["docker.io"]),
+        stage.run(RuntimeKind::Containerd, CONFIG, &["docker.io"]),
         &lines,
     );
-    stage.run(Runtime::Containerd, via, &["docker.io"]).unwrap();
+    stage
+        .run(RuntimeKind::Containerd, via, &["docker.io"])
+        .unwrap();
     let own = "mirrors:\n  \"docker.io\":\n    endpoint:\n      - \"http://127.0.0.1:65001\"\n      - \
          \"https://harbor.example\"\n    rewrite: {\"^(.*)$\":\"hub/$1\"}\n";
     assert_eq!(stage.read(FILE), all.replace("mirrors:\n", own));
@@ -126,7 +132,7 @@ fn what_k3s_asks_instead_of_a_registry_is_kept() {
     ] {
         stage.write(FILE, there);
         assert_refused(
-            stage.run(Runtime::Containerd, CONFIG, &["docker.io"]),
+            stage.run(RuntimeKind::Containerd, CONFIG, &["docker.io"]),
             contains,
         );
         assert_eq!(stage.read(FILE), there);
@@ -138,7 +144,9 @@ fn a_restart_is_named_where_one_is_needed() {
     let stage = stage(None);
     let told =
         |runtime, file: &str| restart::told(&stage.root, runtime, &[Path::new(file)]).unwrap();
-    assert!(told(Runtime::Containerd, FILE).contains("systemctl restart k3s "));
-    assert!(told(Runtime::Containerd, "/etc/rancher/rke2/registries.yaml").contains("rke2-agent"));
-    assert!(told(Runtime::Containerd, HOSTS).contains("nothing has to be restarted"));
+    assert!(told(RuntimeKind::Containerd, FILE).contains("systemctl restart k3s "));
+    assert!(
+        told(RuntimeKind::Containerd, "/etc/rancher/rke2/registries.yaml").contains("rke2-agent")
+    );
+    assert!(told(RuntimeKind::Containerd, HOSTS).contains("nothing has to be restarted"));
 }

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use darter_testing::{Reply, Seen, digest, manifest, reply, right, said};
+use darter_testing::{ScriptedReply, SeenRequest, digest, manifest, reply, right, said};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -51,12 +51,12 @@ pub(super) enum Site {
 }
 
 /// A source's response to a GET without a range.
-pub(super) struct Directly {
+pub(super) struct DirectResponse {
     pub(super) status: u16,
     pub(super) bytes: Bytes,
 }
 
-impl Directly {
+impl DirectResponse {
     fn refused(status: u16) -> Self {
         Self {
             status,
@@ -77,7 +77,7 @@ fn config() -> String {
 }
 
 /// All contents of all epochs.
-pub(super) struct World {
+pub(super) struct ModelWorld {
     seed: u64,
     /// Whether all sources are down, rate limiting or overloaded.
     pub(super) is_out: AtomicBool,
@@ -90,7 +90,7 @@ pub(super) fn is_content(bytes: &[u8]) -> bool {
     bytes.windows(TRACE.len()).any(|window| window == TRACE)
 }
 
-impl World {
+impl ModelWorld {
     pub(super) fn new(seed: u64) -> Self {
         Self {
             seed,
@@ -143,12 +143,17 @@ impl World {
     }
 
     /// Returns a source's response to a path with these credentials.
-    pub(super) fn answer(&self, site: Site, path: &str, authorization: Option<&str>) -> Directly {
+    pub(super) fn answer(
+        &self,
+        site: Site,
+        path: &str,
+        authorization: Option<&str>,
+    ) -> DirectResponse {
         let parts: Vec<&str> = path.trim_start_matches('/').split('/').collect();
         let epoch = |part: &str| part.trim_start_matches('e').parse::<usize>().unwrap();
         let user = USERS.iter().position(|user| Some(*user) == authorization);
         let may = |rights: u8| rights == 0 || user.is_some_and(|user| rights & (1 << user) != 0);
-        let refused = || Directly::refused(if user.is_some() { 403 } else { 401 });
+        let refused = || DirectResponse::refused(if user.is_some() { 403 } else { 401 });
         let (epoch, held, rights) = match parts[..] {
             ["v2", at, repository, "manifests", _] => {
                 let rights = CONTENTS
@@ -159,7 +164,7 @@ impl World {
                 if site != Site::Liar && !may(rights) {
                     return refused();
                 }
-                return Directly {
+                return DirectResponse {
                     status: 200,
                     bytes: self.manifest(site, epoch(at), repository),
                 };
@@ -176,7 +181,7 @@ impl World {
                     .unwrap()
                     .1;
                 if site != Site::Liar && digest == config() && may(rights) {
-                    return Directly {
+                    return DirectResponse {
                         status: 200,
                         bytes: Bytes::from_static(CONFIG),
                     };
@@ -196,41 +201,41 @@ impl World {
                 let held = CONTENTS.iter().position(|(known, _)| *known == name);
                 (epoch(at), held, CONTENTS[held.unwrap()].1)
             }
-            _ => return Directly::refused(404),
+            _ => return DirectResponse::refused(404),
         };
         let contents = self.contents(epoch);
         if site == Site::Liar {
-            return Directly {
+            return DirectResponse {
                 status: 200,
                 bytes: contents[CONTENTS.len()].1.clone(),
             };
         }
         match held {
             _ if !may(rights) => refused(),
-            Some(held) => Directly {
+            Some(held) => DirectResponse {
                 status: 200,
                 bytes: contents[held].1.clone(),
             },
-            None => Directly::refused(404),
+            None => DirectResponse::refused(404),
         }
     }
 
     /// Serves the same response over HTTP.
-    pub(super) fn serve(&self, site: Site, seen: &Seen) -> Reply {
+    pub(super) fn serve(&self, site: Site, seen: &SeenRequest) -> ScriptedReply {
         if self.is_out.load(Ordering::SeqCst) {
             return match seen.path.len() % 3 {
-                0 => Reply::Close(Vec::new()),
-                1 => Reply::Say(said(seen, reply(429, &[], b"{}"))),
-                _ => Reply::Say(said(seen, reply(503, &[], b"{}"))),
+                0 => ScriptedReply::Close(Vec::new()),
+                1 => ScriptedReply::Say(said(seen, reply(429, &[], b"{}"))),
+                _ => ScriptedReply::Say(said(seen, reply(503, &[], b"{}"))),
             };
         }
         if seen.path == "/v2/" {
-            return Reply::Say(said(seen, reply(200, &[], b"{}")));
+            return ScriptedReply::Say(said(seen, reply(200, &[], b"{}")));
         }
-        let Directly { status, bytes } =
+        let DirectResponse { status, bytes } =
             self.answer(site, &seen.path, seen.header("authorization"));
         if status != 200 {
-            return Reply::Say(said(
+            return ScriptedReply::Say(said(
                 seen,
                 reply(
                     status,
@@ -245,7 +250,7 @@ impl World {
         } else {
             "application/octet-stream"
         };
-        Reply::Say(right(
+        ScriptedReply::Say(right(
             seen,
             &bytes,
             &[("etag", "\"1\""), ("content-type", kind)],

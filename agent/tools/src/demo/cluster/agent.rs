@@ -16,7 +16,7 @@ use serde::Deserialize;
 use tokio::process::{Child, Command};
 
 use super::Addresses;
-use crate::client::Client;
+use crate::client::RegistryClient;
 
 /// The time allowed for an agent to exit after SIGTERM. A running pull gets a few seconds.
 const LEAVE_MAX: Duration = Duration::from_secs(10);
@@ -26,7 +26,7 @@ const LOG_TAIL_BYTES: u64 = 4096;
 
 /// The response of `/api/v1/sources`: the sources of an agent's blob bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-pub struct Sources {
+pub struct AgentSources {
     /// From registries.
     pub registry_bytes: u64,
     /// From each peer, by name or peer address.
@@ -36,7 +36,7 @@ pub struct Sources {
 
 /// An agent of a cluster. It is killed when dropped.
 #[derive(Debug)]
-pub struct Agent {
+pub struct AgentProcess {
     name: String,
     addresses: Addresses,
     home: PathBuf,
@@ -45,7 +45,7 @@ pub struct Agent {
     child: Option<Child>,
 }
 
-impl Agent {
+impl AgentProcess {
     pub(super) fn new(
         name: String,
         addresses: Addresses,
@@ -105,7 +105,7 @@ impl Agent {
         self.child.as_ref().and_then(Child::id)
     }
 
-    /// Starts the process, or restarts it after [`Agent::stop`] or [`Agent::kill`].
+    /// Starts the process, or restarts it after [`AgentProcess::stop`] or [`AgentProcess::kill`].
     ///
     /// # Errors
     /// Fails if the log cannot be opened or the binary cannot be run.
@@ -116,7 +116,7 @@ impl Agent {
     /// Starts the process with additional environment variables.
     ///
     /// # Errors
-    /// As [`Agent::start`].
+    /// As [`AgentProcess::start`].
     pub fn start_with(&mut self, environment: &[(&str, &str)]) -> anyhow::Result<()> {
         let path = self.log_file();
         let log = File::options()
@@ -215,7 +215,7 @@ impl Agent {
     ///
     /// # Errors
     /// Fails if the request fails or the response is invalid.
-    pub async fn sources(&self) -> anyhow::Result<Sources> {
+    pub async fn sources(&self) -> anyhow::Result<AgentSources> {
         const PATH: &str = "/api/v1/sources";
         let body = self.admin(PATH).await?;
         serde_json::from_slice(&body).map_err(|error| self.unanswered(PATH, error))
@@ -228,7 +228,7 @@ impl Agent {
     }
 
     async fn admin(&self, path: &str) -> anyhow::Result<Bytes> {
-        let client = Client::direct(self.addresses.admin, None);
+        let client = RegistryClient::direct(self.addresses.admin, None);
         let reply = client.request(Method::GET, path, HeaderMap::new()).await;
         let reply = reply.map_err(|error| self.unanswered(path, error))?;
         match reply.status() {
@@ -297,13 +297,13 @@ mod tests {
 
     #[test]
     fn sources_are_read_with_and_without_peers() {
-        let sources: Sources =
+        let sources: AgentSources =
             serde_json::from_str(r#"{"registry_bytes": 5, "peers": {"127.0.0.1:1": 7}}"#).unwrap();
         assert_eq!(
             (sources.registry_bytes, sources.peers["127.0.0.1:1"]),
             (5, 7)
         );
-        let sources: Sources = serde_json::from_str(r#"{"registry_bytes": 5}"#).unwrap();
+        let sources: AgentSources = serde_json::from_str(r#"{"registry_bytes": 5}"#).unwrap();
         assert!(sources.peers.is_empty());
     }
 

@@ -11,7 +11,7 @@ use super::Addresses;
 const CLUSTER: &str = "demo";
 
 /// The inputs for one agent's file.
-pub(super) struct Rendered<'a> {
+pub(super) struct AgentConfig<'a> {
     pub(super) name: &'a str,
     /// The absolute directory for the certificate, key and cache.
     pub(super) home: &'a Path,
@@ -23,7 +23,7 @@ pub(super) struct Rendered<'a> {
     pub(super) overrides: &'a Value,
 }
 
-impl Rendered<'_> {
+impl AgentConfig<'_> {
     pub(super) fn yaml(&self) -> Result<String, serde_saphyr::ser::Error> {
         serde_saphyr::to_string(&self.value())
     }
@@ -92,7 +92,7 @@ mod tests {
     }
 
     fn rendered(all: &[Addresses], ca_file: Option<&Path>, overrides: &Value) -> Value {
-        let rendered = Rendered {
+        let rendered = AgentConfig {
             name: "agent-1",
             home: Path::new("/demo/a home/agent-1"),
             secret_file: Path::new("/demo/secret"),

@@ -18,7 +18,7 @@ fn program(script: &str) -> (TempDir, PathBuf) {
     (directory, path)
 }
 
-fn cluster(program: PathBuf) -> anyhow::Result<Cluster> {
+fn cluster(program: PathBuf) -> anyhow::Result<LocalCluster> {
     let is_busy = |error: &io::Error| error.kind() == io::ErrorKind::ExecutableFileBusy;
     loop {
         match start(program.clone()) {
@@ -30,14 +30,14 @@ fn cluster(program: PathBuf) -> anyhow::Result<Cluster> {
     }
 }
 
-fn start(program: PathBuf) -> anyhow::Result<Cluster> {
+fn start(program: PathBuf) -> anyhow::Result<LocalCluster> {
     let subnet = Subnet::claim().unwrap();
-    let registry = Upstream {
+    let registry = UpstreamRegistry {
         address: SocketAddr::new(subnet.registry(), 5000),
         authority_pem: Some("not read here".to_owned()),
     };
-    Cluster::start(
-        &Options {
+    LocalCluster::start(
+        &ClusterOptions {
             agents: 2,
             program,
             registry,
@@ -112,19 +112,19 @@ async fn what_cannot_be_run_is_said() {
     let failed = cluster(PathBuf::from("/nowhere/darter")).unwrap_err();
     assert_eq!(failed.to_string(), "cannot run /nowhere/darter");
     let subnet = Subnet::claim().unwrap();
-    let registry = Upstream {
+    let registry = UpstreamRegistry {
         address: SocketAddr::new(subnet.registry(), 5000),
         authority_pem: None,
     };
     for agents in [0, AGENTS_MAX + 1] {
         let program = PathBuf::from("/nowhere/darter");
-        let options = Options {
+        let options = ClusterOptions {
             agents,
             program,
             registry: registry.clone(),
             overrides: serde_json::Value::Null,
         };
-        let refused = Cluster::start(&options, &subnet).unwrap_err();
+        let refused = LocalCluster::start(&options, &subnet).unwrap_err();
         assert_eq!(
             refused.to_string(),
             format!("cannot start {agents} agents: the range is 1 to 64")

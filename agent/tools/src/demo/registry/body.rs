@@ -13,8 +13,8 @@ use darter_common::lock::lock;
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::time::{Instant, Sleep};
 
-use super::super::image::Blob;
-use super::stats::OnItsWay;
+use super::super::image::DemoBlob;
+use super::stats::OpenResponseGuard;
 
 /// The chunk size: a few TLS records, which keeps the memory per connection low.
 const CHUNK_BYTES: u64 = 64 << 10;
@@ -75,16 +75,16 @@ impl Pace {
 }
 
 /// A response body.
-pub(super) enum Answer {
+pub(super) enum ResponseBody {
     /// Bytes that are not counted.
     Held(Option<Bytes>),
     /// Part of a blob.
-    Blob(Box<Part>),
+    Blob(Box<RangeStream>),
 }
 
 /// A range of a blob as a response's body.
-pub(super) struct Part {
-    pub(super) blob: Blob,
+pub(super) struct RangeStream {
+    pub(super) blob: DemoBlob,
     /// The range that is still to be generated.
     pub(super) left: Range<u64>,
     /// The offset of the byte to corrupt.
@@ -96,16 +96,16 @@ pub(super) struct Part {
     pub(super) warms: Option<Arc<AtomicBool>>,
     pub(super) taken: Arc<AtomicU64>,
     /// Counts this response as open until the body is dropped.
-    pub(super) _open: OnItsWay,
+    pub(super) _open: OpenResponseGuard,
 }
 
-impl Answer {
+impl ResponseBody {
     pub(super) fn empty() -> Self {
         Self::Held(None)
     }
 }
 
-impl Part {
+impl RangeStream {
     fn poll_chunk(&mut self, context: &mut Context<'_>) -> Poll<Option<Chunk>> {
         if self.left.is_empty() {
             return Poll::Ready(None);
@@ -144,7 +144,7 @@ impl Part {
     }
 }
 
-impl Body for Answer {
+impl Body for ResponseBody {
     type Data = Chunk;
     type Error = std::convert::Infallible;
 

@@ -14,52 +14,52 @@ use http::header::{
 use http::response::Builder;
 use http::{Method, Request, Response, StatusCode};
 
-use super::body::{Answer, Part};
-use super::{Repository, ServedBlob, Shared, token};
+use super::body::{RangeStream, ResponseBody};
+use super::{DemoRepository, RegistryState, ServedBlob, token};
 use crate::client::MANIFEST_TYPE;
 
 const API_VERSION: &str = "docker-distribution-api-version";
 const CONTENT_DIGEST: &str = "docker-content-digest";
 
 /// An error response: its status, code and message.
-type Refusal = (StatusCode, &'static str, &'static str);
+type ErrorResponse = (StatusCode, &'static str, &'static str);
 
-const BLOB_UNKNOWN: Refusal = (
+const BLOB_UNKNOWN: ErrorResponse = (
     StatusCode::NOT_FOUND,
     "BLOB_UNKNOWN",
     "blob unknown to registry",
 );
-const DIGEST_INVALID: Refusal = (
+const DIGEST_INVALID: ErrorResponse = (
     StatusCode::BAD_REQUEST,
     "DIGEST_INVALID",
     "the digest is malformed",
 );
-const MANIFEST_UNKNOWN: Refusal = (
+const MANIFEST_UNKNOWN: ErrorResponse = (
     StatusCode::NOT_FOUND,
     "MANIFEST_UNKNOWN",
     "manifest unknown",
 );
-const NAME_UNKNOWN: Refusal = (
+const NAME_UNKNOWN: ErrorResponse = (
     StatusCode::NOT_FOUND,
     "NAME_UNKNOWN",
     "repository name not known to registry",
 );
-const RANGE_INVALID: Refusal = (
+const RANGE_INVALID: ErrorResponse = (
     StatusCode::RANGE_NOT_SATISFIABLE,
     "RANGE_INVALID",
     "the blob has no such bytes",
 );
-const TOO_MANY_REQUESTS: Refusal = (
+const TOO_MANY_REQUESTS: ErrorResponse = (
     StatusCode::TOO_MANY_REQUESTS,
     "TOOMANYREQUESTS",
     "too many requests",
 );
-const UNAUTHORIZED: Refusal = (
+const UNAUTHORIZED: ErrorResponse = (
     StatusCode::UNAUTHORIZED,
     "UNAUTHORIZED",
     "authentication required",
 );
-const UNSUPPORTED: Refusal = (
+const UNSUPPORTED: ErrorResponse = (
     StatusCode::METHOD_NOT_ALLOWED,
     "UNSUPPORTED",
     "this registry only serves pulls",
@@ -67,21 +67,21 @@ const UNSUPPORTED: Refusal = (
 
 /// Whether to send the body.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Want {
+enum BodyMode {
     Body,
     Head,
 }
 
 /// Handles one request.
-pub(super) fn respond<B>(shared: &Shared, request: &Request<B>) -> Response<Answer> {
+pub(super) fn respond<B>(shared: &RegistryState, request: &Request<B>) -> Response<ResponseBody> {
     let want = match *request.method() {
-        Method::GET => Want::Body,
-        Method::HEAD => Want::Head,
+        Method::GET => BodyMode::Body,
+        Method::HEAD => BodyMode::Head,
         _ => {
             return refuse(
                 Response::builder().header(ALLOW, "GET, HEAD"),
                 UNSUPPORTED,
-                Want::Body,
+                BodyMode::Body,
             );
         }
     };
@@ -145,11 +145,11 @@ pub(super) fn respond<B>(shared: &Shared, request: &Request<B>) -> Response<Answ
 }
 
 fn manifest(
-    shared: &Shared,
-    repository: &Repository,
+    shared: &RegistryState,
+    repository: &DemoRepository,
     reference: &str,
-    want: Want,
-) -> Response<Answer> {
+    want: BodyMode,
+) -> Response<ResponseBody> {
     let digest = if reference.contains(':') {
         match reference.parse() {
             Ok(digest) => Some(digest),
@@ -167,7 +167,7 @@ fn manifest(
 }
 
 /// Returns the additional delay for a blob GET.
-pub(super) fn blob_delay<B>(shared: &Shared, request: &Request<B>) -> Duration {
+pub(super) fn blob_delay<B>(shared: &RegistryState, request: &Request<B>) -> Duration {
     let blob = *request.method() == Method::GET && request.uri().path().contains("/blobs/");
     if blob {
         shared.options.blob_delay
@@ -176,14 +176,14 @@ pub(super) fn blob_delay<B>(shared: &Shared, request: &Request<B>) -> Duration {
     }
 }
 
-fn moved(storage: &str, path: &str) -> Response<Answer> {
+fn moved(storage: &str, path: &str) -> Response<ResponseBody> {
     let head = Response::builder()
         .status(StatusCode::TEMPORARY_REDIRECT)
         .header(LOCATION, format!("{storage}{path}"));
-    finish(head.header(CONTENT_LENGTH, 0), Answer::empty())
+    finish(head.header(CONTENT_LENGTH, 0), ResponseBody::empty())
 }
 
-fn tags(repository: &Repository, name: &str, want: Want) -> Response<Answer> {
+fn tags(repository: &DemoRepository, name: &str, want: BodyMode) -> Response<ResponseBody> {
     let tags: Vec<&String> = repository.tags.keys().collect();
     let list = serde_json::json!({"name": name, "tags": tags});
     held(
@@ -195,12 +195,12 @@ fn tags(repository: &Repository, name: &str, want: Want) -> Response<Answer> {
 }
 
 fn blob(
-    shared: &Shared,
-    repository: &Repository,
+    shared: &RegistryState,
+    repository: &DemoRepository,
     digest: &str,
     asked: &HeaderMap,
-    want: Want,
-) -> Response<Answer> {
+    want: BodyMode,
+) -> Response<ResponseBody> {
     let Ok(digest) = digest.parse::<Digest>() else {
         return refuse(Response::builder(), DIGEST_INVALID, want);
     };
@@ -216,9 +216,9 @@ fn blob(
     if shared.options.ranges {
         head = head.header(ACCEPT_RANGES, "bytes");
     }
-    if want == Want::Head {
+    if want == BodyMode::Head {
         served.count.head();
-        return finish(head.header(CONTENT_LENGTH, length), Answer::empty());
+        return finish(head.header(CONTENT_LENGTH, length), ResponseBody::empty());
     }
     if let Some(left) = lock(&shared.rest).left(Instant::now()) {
         let seconds = left.as_secs() + u64::from(left.subsec_nanos() > 0);
@@ -232,11 +232,11 @@ fn blob(
     let range = if shared.options.ranges && !cold {
         asked_range(asked, &digest, length)
     } else {
-        Asked::Whole
+        RequestedRange::Whole
     };
     let (head, range) = match range {
-        Asked::Whole => (head, 0..length),
-        Asked::Part(range) => {
+        RequestedRange::Whole => (head, 0..length),
+        RequestedRange::Part(range) => {
             let content = format!("bytes {}-{}/{length}", range.start, range.end - 1);
             (
                 head.status(StatusCode::PARTIAL_CONTENT)
@@ -244,19 +244,22 @@ fn blob(
                 range,
             )
         }
-        Asked::Nothing => {
+        RequestedRange::Nothing => {
             let head = Response::builder().header(CONTENT_RANGE, format!("bytes */{length}"));
             return refuse(head, RANGE_INVALID, want);
         }
     };
     let head = head.header(CONTENT_LENGTH, range.end - range.start);
-    finish(head, Answer::Blob(Box::new(part(shared, served, range))))
+    finish(
+        head,
+        ResponseBody::Blob(Box::new(part(shared, served, range))),
+    )
 }
 
-fn part(shared: &Shared, served: &Arc<ServedBlob>, range: Range<u64>) -> Part {
+fn part(shared: &RegistryState, served: &Arc<ServedBlob>, range: Range<u64>) -> RangeStream {
     let digest = served.blob.digest();
     let corrupt = lock(&shared.corrupt).contains(&digest);
-    Part {
+    RangeStream {
         blob: served.blob.clone(),
         wrong: corrupt.then_some(served.blob.length() / 2),
         pace: served.pace.clone(),
@@ -270,7 +273,7 @@ fn part(shared: &Shared, served: &Arc<ServedBlob>, range: Range<u64>) -> Part {
 
 /// The meaning of a `Range` header, according to RFC 9110 section 14.
 #[derive(Debug, PartialEq, Eq)]
-enum Asked {
+enum RequestedRange {
     /// The range is missing, malformed, multipart, or conditional on another version.
     Whole,
     /// A non-empty range.
@@ -279,20 +282,20 @@ enum Asked {
     Nothing,
 }
 
-fn asked_range(headers: &HeaderMap, digest: &Digest, length: u64) -> Asked {
+fn asked_range(headers: &HeaderMap, digest: &Digest, length: u64) -> RequestedRange {
     if headers
         .get(IF_RANGE)
         .is_some_and(|tag| tag.as_bytes() != etag(digest).as_bytes())
     {
-        return Asked::Whole;
+        return RequestedRange::Whole;
     }
     let range = headers.get(RANGE).and_then(|range| range.to_str().ok());
     range
         .and_then(|range| byte_range(range, length))
-        .unwrap_or(Asked::Whole)
+        .unwrap_or(RequestedRange::Whole)
 }
 
-fn byte_range(text: &str, length: u64) -> Option<Asked> {
+fn byte_range(text: &str, length: u64) -> Option<RequestedRange> {
     let (first, last) = text.strip_prefix("bytes=")?.split_once('-')?;
     let digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let range = match (first.trim(), last.trim()) {
@@ -313,9 +316,9 @@ fn byte_range(text: &str, length: u64) -> Option<Asked> {
         _ => return None,
     };
     Some(if range.is_empty() {
-        Asked::Nothing
+        RequestedRange::Nothing
     } else {
-        Asked::Part(range)
+        RequestedRange::Part(range)
     })
 }
 
@@ -329,7 +332,11 @@ fn identified(digest: &Digest) -> Builder {
         .header(ETAG, etag(digest))
 }
 
-fn refuse(head: Builder, (status, code, message): Refusal, want: Want) -> Response<Answer> {
+fn refuse(
+    head: Builder,
+    (status, code, message): ErrorResponse,
+    want: BodyMode,
+) -> Response<ResponseBody> {
     let body = serde_json::json!({"errors": [{"code": code, "message": message, "detail": null}]});
     held(
         head.status(status),
@@ -343,26 +350,26 @@ fn held(
     head: Builder,
     content_type: &'static str,
     bytes: bytes::Bytes,
-    want: Want,
-) -> Response<Answer> {
+    want: BodyMode,
+) -> Response<ResponseBody> {
     let head = head
         .header(CONTENT_TYPE, content_type)
         .header(CONTENT_LENGTH, bytes.len());
     finish(
         head,
-        if want == Want::Body {
-            Answer::Held(Some(bytes))
+        if want == BodyMode::Body {
+            ResponseBody::Held(Some(bytes))
         } else {
-            Answer::empty()
+            ResponseBody::empty()
         },
     )
 }
 
-fn finish(head: Builder, body: Answer) -> Response<Answer> {
+fn finish(head: Builder, body: ResponseBody) -> Response<ResponseBody> {
     // Every header above is printable ASCII, so the fallback is never taken.
     head.header(API_VERSION, "registry/2.0")
         .body(body)
-        .unwrap_or_else(|_| Response::new(Answer::empty()))
+        .unwrap_or_else(|_| Response::new(ResponseBody::empty()))
 }
 
 #[cfg(test)]
@@ -372,17 +379,23 @@ mod tests {
     #[test]
     fn ranges_are_read_as_the_rfc_says() {
         for (text, asked) in [
-            ("bytes=0-0", Some(Asked::Part(0..1))),
-            ("bytes=0-99", Some(Asked::Part(0..100))),
-            ("bytes=10-", Some(Asked::Part(10..100))),
-            ("bytes=90-500", Some(Asked::Part(90..100))),
-            ("bytes=-1", Some(Asked::Part(99..100))),
-            ("bytes=-500", Some(Asked::Part(0..100))),
-            ("bytes=0-99999999999999999999999", Some(Asked::Part(0..100))),
-            ("bytes=100-", Some(Asked::Nothing)),
-            ("bytes=100-200", Some(Asked::Nothing)),
-            ("bytes=99999999999999999999999-", Some(Asked::Nothing)),
-            ("bytes=-0", Some(Asked::Nothing)),
+            ("bytes=0-0", Some(RequestedRange::Part(0..1))),
+            ("bytes=0-99", Some(RequestedRange::Part(0..100))),
+            ("bytes=10-", Some(RequestedRange::Part(10..100))),
+            ("bytes=90-500", Some(RequestedRange::Part(90..100))),
+            ("bytes=-1", Some(RequestedRange::Part(99..100))),
+            ("bytes=-500", Some(RequestedRange::Part(0..100))),
+            (
+                "bytes=0-99999999999999999999999",
+                Some(RequestedRange::Part(0..100)),
+            ),
+            ("bytes=100-", Some(RequestedRange::Nothing)),
+            ("bytes=100-200", Some(RequestedRange::Nothing)),
+            (
+                "bytes=99999999999999999999999-",
+                Some(RequestedRange::Nothing),
+            ),
+            ("bytes=-0", Some(RequestedRange::Nothing)),
             ("bytes=5-4", None),
             ("bytes=-", None),
             ("bytes=0-1,5-6", None),
@@ -392,6 +405,6 @@ mod tests {
         ] {
             assert_eq!(byte_range(text, 100), asked, "{text}");
         }
-        assert_eq!(byte_range("bytes=0-", 0), Some(Asked::Nothing));
+        assert_eq!(byte_range("bytes=0-", 0), Some(RequestedRange::Nothing));
     }
 }

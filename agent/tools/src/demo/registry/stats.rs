@@ -15,7 +15,7 @@ const REQUESTS_MAX: usize = 65_536;
 
 /// All counters since the start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stats {
+pub struct RegistryStats {
     /// The counters of every blob by digest, including blobs that were never requested.
     pub blobs: BTreeMap<Digest, BlobStats>,
     /// Successful GET and HEAD requests for manifests.
@@ -26,7 +26,7 @@ pub struct Stats {
     pub blob_gets_at_once: u64,
 }
 
-impl Stats {
+impl RegistryStats {
     /// Returns the body bytes sent for all blobs.
     #[must_use]
     pub fn blob_bytes(&self) -> u64 {
@@ -65,14 +65,14 @@ pub struct BlobStats {
     /// The body bytes sent.
     pub body_bytes: u64,
     /// The first 65,536 GETs, in response order.
-    pub served: Vec<Served>,
+    pub served: Vec<ServedGet>,
 }
 
 impl BlobStats {
     /// Returns the number of bytes that were sent again after their first time.
     #[must_use]
     pub fn repeated_bytes(&self) -> u64 {
-        let mut sent: Vec<Range<u64>> = self.served.iter().map(Served::sent_range).collect();
+        let mut sent: Vec<Range<u64>> = self.served.iter().map(ServedGet::sent_range).collect();
         sent.sort_unstable_by_key(|range| range.start);
         let (mut repeated, mut reached) = (0, 0);
         for range in sent {
@@ -95,14 +95,14 @@ impl BlobStats {
 
 /// One blob GET.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Served {
+pub struct ServedGet {
     /// The range of the response: the requested one, or the whole blob.
     pub range: Range<u64>,
     /// The bytes sent, counted from the start of the range.
     pub sent_bytes: u64,
 }
 
-impl Served {
+impl ServedGet {
     /// Returns the range that was sent.
     #[must_use]
     pub fn sent_range(&self) -> Range<u64> {
@@ -115,21 +115,21 @@ impl Served {
 pub(super) struct Totals {
     pub(super) manifests: AtomicU64,
     pub(super) unauthorized: AtomicU64,
-    open: Arc<Open>,
+    open: Arc<OpenResponses>,
 }
 
 /// The current and peak numbers of open blob responses.
 #[derive(Debug, Default)]
-struct Open {
+struct OpenResponses {
     now: AtomicU64,
     most: AtomicU64,
 }
 
 /// A guard that counts one open response.
 #[derive(Debug)]
-pub(super) struct OnItsWay(Arc<Open>);
+pub(super) struct OpenResponseGuard(Arc<OpenResponses>);
 
-impl Drop for OnItsWay {
+impl Drop for OpenResponseGuard {
     fn drop(&mut self) {
         self.0.now.fetch_sub(1, Ordering::Relaxed);
     }
@@ -137,14 +137,14 @@ impl Drop for OnItsWay {
 
 impl Totals {
     /// Counts a response as open until the guard is dropped.
-    pub(super) fn on_its_way(&self) -> OnItsWay {
+    pub(super) fn on_its_way(&self) -> OpenResponseGuard {
         let now = self.open.now.fetch_add(1, Ordering::Relaxed) + 1;
         self.open.most.fetch_max(now, Ordering::Relaxed);
-        OnItsWay(Arc::clone(&self.open))
+        OpenResponseGuard(Arc::clone(&self.open))
     }
 
-    pub(super) fn read(&self, blobs: BTreeMap<Digest, BlobStats>) -> Stats {
-        Stats {
+    pub(super) fn read(&self, blobs: BTreeMap<Digest, BlobStats>) -> RegistryStats {
+        RegistryStats {
             blobs,
             manifests: self.manifests.load(Ordering::Relaxed),
             unauthorized: self.unauthorized.load(Ordering::Relaxed),
@@ -157,11 +157,11 @@ impl Totals {
 #[derive(Debug, Default)]
 pub(super) struct BlobCount {
     heads: AtomicU64,
-    gets: Mutex<Gets>,
+    gets: Mutex<GetLog>,
 }
 
 #[derive(Debug, Default)]
-struct Gets {
+struct GetLog {
     count: u64,
     /// The bytes sent by responses that are not in `answers`.
     unlisted: Arc<AtomicU64>,
@@ -187,11 +187,11 @@ impl BlobCount {
 
     pub(super) fn read(&self) -> BlobStats {
         let gets = lock(&self.gets);
-        let served = gets.answers.iter().map(|(range, sent)| Served {
+        let served = gets.answers.iter().map(|(range, sent)| ServedGet {
             range: range.clone(),
             sent_bytes: sent.load(Ordering::Relaxed),
         });
-        let served: Vec<Served> = served.collect();
+        let served: Vec<ServedGet> = served.collect();
         let listed: u64 = served.iter().map(|served| served.sent_bytes).sum();
         BlobStats {
             gets: gets.count,
@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     fn blob(sent: &[Range<u64>]) -> BlobStats {
-        let served = sent.iter().map(|sent| Served {
+        let served = sent.iter().map(|sent| ServedGet {
             range: sent.start..1000,
             sent_bytes: sent.end - sent.start,
         });

@@ -8,26 +8,31 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::Instant;
 
 use super::*;
-use crate::client::{Client, Transfer};
-use crate::demo::authority::Authority;
+use crate::client::{RegistryClient, TransferProgress};
+use crate::demo::authority::CertificateAuthority;
 
 /// More than any of these tests takes on a loaded machine.
 const DEADLINE: Duration = Duration::from_secs(30);
 
-fn image() -> Image {
-    Image::new("demo/app", "latest", &[1000, 300 << 10, 5 << 20], 1)
+fn image() -> DemoImage {
+    DemoImage::new("demo/app", "latest", &[1000, 300 << 10, 5 << 20], 1)
 }
 
-async fn registry(options: Options) -> (Registry, Client, Image) {
+async fn registry(options: RegistryOptions) -> (DemoRegistry, RegistryClient, DemoImage) {
     let image = image();
-    let registry = Registry::start(std::slice::from_ref(&image), options)
+    let registry = DemoRegistry::start(std::slice::from_ref(&image), options)
         .await
         .unwrap();
-    let client = Client::direct(registry.address(), None);
+    let client = RegistryClient::direct(registry.address(), None);
     (registry, client, image)
 }
 
-async fn ask(client: &Client, method: Method, path: &str, range: Option<&str>) -> Response<Bytes> {
+async fn ask(
+    client: &RegistryClient,
+    method: Method,
+    path: &str,
+    range: Option<&str>,
+) -> Response<Bytes> {
     let mut headers = HeaderMap::new();
     if let Some(range) = range {
         headers.insert(RANGE, HeaderValue::from_str(range).unwrap());
@@ -48,7 +53,7 @@ fn code(reply: &Response<Bytes>) -> String {
 }
 
 /// Waits until the registry has counted what it sent.
-async fn settled(registry: &Registry, bytes: u64) -> Stats {
+async fn settled(registry: &DemoRegistry, bytes: u64) -> RegistryStats {
     let end = Instant::now() + DEADLINE;
     loop {
         let stats = registry.stats();
@@ -61,18 +66,18 @@ async fn settled(registry: &Registry, bytes: u64) -> Stats {
 
 #[tokio::test]
 async fn a_pull_over_https_is_counted_to_the_byte() {
-    let authority = Authority::new("registry test", &["127.0.0.1"]).unwrap();
+    let authority = CertificateAuthority::new("registry test", &["127.0.0.1"]).unwrap();
     let tls = Some(authority.server("127.0.0.1").unwrap());
-    let (registry, client, image) = registry(Options {
+    let (registry, client, image) = registry(RegistryOptions {
         tls,
-        ..Options::default()
+        ..RegistryOptions::default()
     })
     .await;
-    let client = Client {
+    let client = RegistryClient {
         tls: Some(authority.client().unwrap()),
         ..client
     };
-    let transfer = Transfer::default();
+    let transfer = TransferProgress::default();
     let pulled = client.pull("demo/app", "latest", &transfer).await.unwrap();
     assert_eq!(
         (pulled.digests_checked, pulled.blob_bytes),
@@ -94,7 +99,7 @@ async fn a_pull_over_https_is_counted_to_the_byte() {
 
 #[tokio::test]
 async fn a_certificate_counts_if_the_clients_authority_vouches_for_the_host() {
-    let authority = |hosts: &[&str]| Authority::new("registry test", hosts).unwrap();
+    let authority = |hosts: &[&str]| CertificateAuthority::new("registry test", hosts).unwrap();
     let (own, elsewhere) = (
         authority(&["127.0.0.1"]),
         authority(&["127.0.0.9", "example.org"]),
@@ -104,17 +109,17 @@ async fn a_certificate_counts_if_the_clients_authority_vouches_for_the_host() {
         ("an authority for other hosts", &elsewhere, &elsewhere),
     ] {
         let tls = Some(server.server("127.0.0.1").unwrap());
-        let (_registry, client, _) = registry(Options {
+        let (_registry, client, _) = registry(RegistryOptions {
             tls,
-            ..Options::default()
+            ..RegistryOptions::default()
         })
         .await;
-        let client = Client {
+        let client = RegistryClient {
             tls: Some(client_trusts.client().unwrap()),
             ..client
         };
         let refused = client
-            .pull("demo/app", "latest", &Transfer::default())
+            .pull("demo/app", "latest", &TransferProgress::default())
             .await;
         assert!(
             refused.unwrap_err().to_string().starts_with("no TLS with "),
@@ -125,7 +130,7 @@ async fn a_certificate_counts_if_the_clients_authority_vouches_for_the_host() {
 
 #[tokio::test]
 async fn blobs_come_whole_and_in_ranges() {
-    let (registry, client, image) = registry(Options::default()).await;
+    let (registry, client, image) = registry(RegistryOptions::default()).await;
     let blob = &image.layers()[1];
     let (path, length) = (
         format!("/v2/demo/app/blobs/{}", blob.digest()),
@@ -195,7 +200,7 @@ async fn blobs_come_whole_and_in_ranges() {
     );
     assert_eq!(
         counted.served[1],
-        Served {
+        ServedGet {
             range: 1000..70_001,
             sent_bytes: 69_001
         }
@@ -206,7 +211,7 @@ async fn blobs_come_whole_and_in_ranges() {
 
 #[tokio::test]
 async fn a_condition_on_another_version_gets_the_whole() {
-    let (_registry, client, image) = registry(Options::default()).await;
+    let (_registry, client, image) = registry(RegistryOptions::default()).await;
     let blob = &image.layers()[0];
     let path = format!("/v2/demo/app/blobs/{}", blob.digest());
     for (tag, status) in [
@@ -234,7 +239,7 @@ async fn a_condition_on_another_version_gets_the_whole() {
 
 #[tokio::test]
 async fn manifests_come_by_tag_and_by_digest() {
-    let (registry, client, image) = registry(Options::default()).await;
+    let (registry, client, image) = registry(RegistryOptions::default()).await;
     for reference in ["latest".to_owned(), image.manifest_digest().to_string()] {
         let path = format!("/v2/demo/app/manifests/{reference}");
         let reply = ask(&client, Method::GET, &path, None).await;
@@ -268,7 +273,7 @@ async fn manifests_come_by_tag_and_by_digest() {
 
 #[tokio::test]
 async fn what_is_not_there_is_said_as_the_specification_does() {
-    let (registry, client, image) = registry(Options::default()).await;
+    let (registry, client, image) = registry(RegistryOptions::default()).await;
     let layer = image.layers()[0].digest();
     let other = format!("sha256:{}", "0".repeat(64));
     for (method, path, status, expected) in [
@@ -335,13 +340,13 @@ async fn what_is_not_there_is_said_as_the_specification_does() {
 
 #[tokio::test]
 async fn nothing_leaves_without_the_password() {
-    let credentials = Credentials {
+    let credentials = BasicCredentials {
         user: "demo".to_owned(),
         password: "s3cret:".to_owned(),
     };
-    let options = Options {
+    let options = RegistryOptions {
         credentials: Some(credentials.clone()),
-        ..Options::default()
+        ..RegistryOptions::default()
     };
     let (registry, client, image) = registry(options).await;
     let blob = format!("/v2/demo/app/blobs/{}", image.layers()[0].digest());
@@ -363,21 +368,21 @@ async fn nothing_leaves_without_the_password() {
         (registry.stats().unauthorized, registry.stats().blob_bytes()),
         (4, 0)
     );
-    let client = Client {
+    let client = RegistryClient {
         credentials: Some(credentials),
         ..client
     };
     client
-        .pull("demo/app", "latest", &Transfer::default())
+        .pull("demo/app", "latest", &TransferProgress::default())
         .await
         .unwrap();
 }
 
 #[tokio::test]
 async fn ranges_can_be_refused() {
-    let (_registry, client, image) = registry(Options {
+    let (_registry, client, image) = registry(RegistryOptions {
         ranges: false,
-        ..Options::default()
+        ..RegistryOptions::default()
     })
     .await;
     let path = format!("/v2/demo/app/blobs/{}", image.layers()[0].digest());
@@ -388,11 +393,11 @@ async fn ranges_can_be_refused() {
 
 #[tokio::test]
 async fn a_corrupt_blob_has_its_length_and_another_hash() {
-    let (registry, client, image) = registry(Options::default()).await;
+    let (registry, client, image) = registry(RegistryOptions::default()).await;
     let layer = &image.layers()[1];
     registry.corrupt(layer.digest());
     let pulled = client
-        .pull("demo/app", "latest", &Transfer::default())
+        .pull("demo/app", "latest", &TransferProgress::default())
         .await;
     let (digest, refused) = (layer.digest(), pulled.unwrap_err().to_string());
     assert!(refused.starts_with(&format!(
@@ -406,7 +411,7 @@ async fn a_corrupt_blob_has_its_length_and_another_hash() {
     assert_eq!(part.body(), &layer.read(0..1000));
     registry.heal(&digest);
     client
-        .pull("demo/app", "latest", &Transfer::default())
+        .pull("demo/app", "latest", &TransferProgress::default())
         .await
         .unwrap();
 }
@@ -414,9 +419,9 @@ async fn a_corrupt_blob_has_its_length_and_another_hash() {
 #[tokio::test]
 async fn a_rate_is_shared_by_all_who_read_the_blob() {
     let rate = NonZeroU64::new(1 << 20);
-    let (_registry, client, image) = registry(Options {
+    let (_registry, client, image) = registry(RegistryOptions {
         blob_rate: rate,
-        ..Options::default()
+        ..RegistryOptions::default()
     })
     .await;
     let layer = &image.layers()[1];
@@ -441,9 +446,9 @@ async fn a_rate_is_shared_by_all_who_read_the_blob() {
 #[tokio::test]
 async fn answers_can_be_delayed() {
     let delay = Duration::from_millis(80);
-    let (_registry, client, _) = registry(Options {
+    let (_registry, client, _) = registry(RegistryOptions {
         delay,
-        ..Options::default()
+        ..RegistryOptions::default()
     })
     .await;
     let started = Instant::now();
@@ -453,8 +458,8 @@ async fn answers_can_be_delayed() {
 
 #[tokio::test]
 async fn a_client_that_hangs_up_is_charged_with_little_more_than_it_read() {
-    let image = Image::new("demo/app", "latest", &[64 << 20], 1);
-    let registry = Registry::start(std::slice::from_ref(&image), Options::default())
+    let image = DemoImage::new("demo/app", "latest", &[64 << 20], 1);
+    let registry = DemoRegistry::start(std::slice::from_ref(&image), RegistryOptions::default())
         .await
         .unwrap();
     let digest = image.layers()[0].digest();
@@ -491,10 +496,10 @@ async fn a_client_that_hangs_up_is_charged_with_little_more_than_it_read() {
 
 #[tokio::test]
 async fn a_stopped_registry_is_gone() {
-    let (registry, client, _) = registry(Options::default()).await;
+    let (registry, client, _) = registry(RegistryOptions::default()).await;
     registry.stop().await;
     let refused = client
-        .pull("demo/app", "latest", &Transfer::default())
+        .pull("demo/app", "latest", &TransferProgress::default())
         .await;
     assert!(
         refused
@@ -506,12 +511,12 @@ async fn a_stopped_registry_is_gone() {
 
 #[tokio::test]
 async fn an_address_in_use_is_an_error() {
-    let (registry, ..) = registry(Options::default()).await;
-    let options = Options {
+    let (registry, ..) = registry(RegistryOptions::default()).await;
+    let options = RegistryOptions {
         listen: registry.address(),
-        ..Options::default()
+        ..RegistryOptions::default()
     };
-    let refused = Registry::start(&[], options).await.unwrap_err();
+    let refused = DemoRegistry::start(&[], options).await.unwrap_err();
     assert_eq!(
         refused.to_string(),
         format!("cannot listen on {}", registry.address())

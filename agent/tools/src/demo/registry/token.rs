@@ -8,13 +8,13 @@ use http::Request;
 use http::header::HOST;
 use serde::{Deserialize, Serialize};
 
-use super::Shared;
+use super::RegistryState;
 
 /// The token endpoint.
 pub(super) const PATH: &str = "/token";
 
 #[derive(Serialize, Deserialize)]
-struct Claims {
+struct DemoClaims {
     /// The issue time, in milliseconds since the registry started.
     made: u64,
     /// The expiry for clients, in seconds since 1970.
@@ -25,7 +25,7 @@ struct Claims {
 pub(super) fn make(started: Instant, life: Duration) -> String {
     let end = SystemTime::now() + life;
     let exp = end.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let claims = serde_json::json!(Claims {
+    let claims = serde_json::json!(DemoClaims {
         made: started.elapsed().as_millis() as u64,
         exp
     })
@@ -38,7 +38,7 @@ pub(super) fn make(started: Instant, life: Duration) -> String {
 pub(super) fn is_good(given: Option<&str>, life: Duration, started: Instant) -> bool {
     let claims = given.and_then(|given| given.strip_prefix("Bearer ")?.split('.').nth(1));
     let claims = claims.and_then(|claims| URL_SAFE_NO_PAD.decode(claims).ok());
-    let claims = claims.and_then(|claims| serde_json::from_slice::<Claims>(&claims).ok());
+    let claims = claims.and_then(|claims| serde_json::from_slice::<DemoClaims>(&claims).ok());
     claims.is_some_and(|claims| {
         started
             .elapsed()
@@ -48,7 +48,7 @@ pub(super) fn is_good(given: Option<&str>, life: Duration, started: Instant) -> 
 }
 
 /// Returns the `WWW-Authenticate` challenge.
-pub(super) fn challenge<B>(shared: &Shared, request: &Request<B>) -> String {
+pub(super) fn challenge<B>(shared: &RegistryState, request: &Request<B>) -> String {
     if shared.options.token_life.is_none() || request.uri().path() == PATH {
         return "Basic realm=\"demo registry\"".to_owned();
     }

@@ -20,14 +20,14 @@ pub(super) enum Level {
 }
 
 /// The log of one call.
-pub(super) struct Log {
+pub(super) struct DfgetLog {
     file: Option<Mutex<LogFile>>,
     sign: String,
     verbose: bool,
     console: bool,
 }
 
-impl Log {
+impl DfgetLog {
     /// Opens the log. A failure is reported but does not stop the download.
     pub(super) fn open(home: &Path, sign: &str, verbose: bool, console: bool) -> Self {
         let path = log_file(home);

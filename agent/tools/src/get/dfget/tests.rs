@@ -57,16 +57,16 @@ fn v1_s_flags_are_taken() {
 
 #[test]
 fn flags_win_over_the_file_and_the_file_over_v1_s_defaults() {
-    let file = File {
+    let file = DfgetConfig {
         local_limit: Some(1),
         min_rate: None,
         total_limit: Some(3),
         work_home: Some("/file".into()),
     };
-    let complete = |line: &str, file: File| {
+    let complete = |line: &str, file: DfgetConfig| {
         let mut call = read(&format!("-u http://h/f {line}")).unwrap();
         call.complete(file);
-        let Options {
+        let GetOptions {
             locallimit,
             minrate,
             totallimit,
@@ -76,7 +76,7 @@ fn flags_win_over_the_file_and_the_file_over_v1_s_defaults() {
         (locallimit.unwrap(), minrate.unwrap(), totallimit, home)
     };
     assert_eq!(
-        complete("", File::default()),
+        complete("", DfgetConfig::default()),
         (20 << 20, 64 << 10, None, None)
     );
     assert_eq!(
@@ -92,10 +92,10 @@ fn flags_win_over_the_file_and_the_file_over_v1_s_defaults() {
 #[test]
 fn codes_are_v1_s() {
     for (code, exit) in [
-        (Code::Server, 76),
-        (Code::Prepare, 77),
-        (Code::User, 78),
-        (Code::Download, 80),
+        (DfgetCode::Server, 76),
+        (DfgetCode::Prepare, 77),
+        (DfgetCode::User, 78),
+        (DfgetCode::Download, 80),
     ] {
         assert_eq!(
             format!("{:?}", code.exit()),
@@ -104,29 +104,29 @@ fn codes_are_v1_s() {
     }
     let reasons = [
         (None, 0),
-        (Some(Straight::Unreached), 1),
-        (Some(Straight::Wrong), 2),
-        (Some(Straight::Broken), 3),
-        (Some(Straight::NoAgent), 8),
-        (Some(Straight::Refused), 10),
-        (Some(Straight::Asked), 100),
+        (Some(BypassReason::Unreached), 1),
+        (Some(BypassReason::Wrong), 2),
+        (Some(BypassReason::Broken), 3),
+        (Some(BypassReason::NoAgent), 8),
+        (Some(BypassReason::Refused), 10),
+        (Some(BypassReason::Asked), 100),
     ];
     assert!(
         reasons
             .iter()
             .all(|(straight, number)| reason(*straight) == *number)
     );
-    let forbidden = Failure::Forbidden {
-        straight: Straight::Unreached,
+    let forbidden = TransferError::Forbidden {
+        straight: BypassReason::Unreached,
         why: String::new(),
     };
-    assert_eq!(Failed::from(&forbidden).1, 1001);
-    let room = Failure::Output(OutputError::Room {
+    assert_eq!(DfgetError::from(&forbidden).1, 1001);
+    let room = TransferError::Output(OutputError::Room {
         path: String::new(),
         wanted: 2,
         free: 1,
     });
-    assert_eq!(Failed::from(&room).1, 1004);
+    assert_eq!(DfgetError::from(&room).1, 1004);
 }
 
 #[test]
@@ -145,8 +145,8 @@ fn the_program_is_known_by_its_name() {
 #[test]
 fn a_log_has_v1_s_lines() {
     let home = tempfile::tempdir().unwrap();
-    Log::open(home.path(), "1-2.345", false, false).line(Level::Info, "a\nb");
-    Log::open(home.path(), "1-2.345", false, false).line(Level::Debug, "only with --verbose");
+    DfgetLog::open(home.path(), "1-2.345", false, false).line(Level::Info, "a\nb");
+    DfgetLog::open(home.path(), "1-2.345", false, false).line(Level::Debug, "only with --verbose");
     let text = std::fs::read_to_string(log_file(home.path())).unwrap();
     let pattern =
         regex::Regex::new(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3} INFO sign:1-2\.345 : a b\n$")

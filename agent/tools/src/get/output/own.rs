@@ -16,7 +16,7 @@ const FLAGS: OFlags = OFlags::NOFOLLOW
 
 /// The entry found at a path.
 #[derive(Debug)]
-pub(super) enum There {
+pub(super) enum ExistingFile {
     Nothing,
     Own(File),
     /// A foreign entry, which must not be written or trusted.
@@ -24,13 +24,13 @@ pub(super) enum There {
 }
 
 /// Opens a path with the given `access` if it is the user's own file.
-pub(super) fn look(path: &Path, access: OFlags) -> io::Result<There> {
+pub(super) fn look(path: &Path, access: OFlags) -> io::Result<ExistingFile> {
     let file = match rustix::fs::open(path, access | FLAGS, Mode::empty()) {
         Ok(file) => File::from(file),
-        Err(Errno::NOENT) => return Ok(There::Nothing),
+        Err(Errno::NOENT) => return Ok(ExistingFile::Nothing),
         // A symlink, an inaccessible file, a directory or a socket.
         Err(Errno::LOOP | Errno::ACCESS | Errno::PERM | Errno::ISDIR | Errno::NXIO) => {
-            return Ok(There::Foreign);
+            return Ok(ExistingFile::Foreign);
         }
         Err(errno) => return Err(errno.into()),
     };
@@ -38,9 +38,9 @@ pub(super) fn look(path: &Path, access: OFlags) -> io::Result<There> {
     // A hard link could be to any of the user's files.
     let own = there.is_file() && there.nlink() <= 1 && is_us(there.uid(), path);
     Ok(if own {
-        There::Own(file)
+        ExistingFile::Own(file)
     } else {
-        There::Foreign
+        ExistingFile::Foreign
     })
 }
 

@@ -10,9 +10,9 @@ use http::HeaderValue;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
-use super::own::{self, There};
-use super::{OutputError, Target, folder};
-use crate::get::check::Check;
+use super::own::{self, ExistingFile};
+use super::{OutputError, OutputPath, folder};
+use crate::get::check::ChecksumVerifier;
 
 /// The number of names that a partial file can have. Concurrent calls for the same file each use
 /// their own, and the last to finish wins. Names that other users own are skipped.
@@ -29,7 +29,7 @@ const STATE_BYTES_MAX: u64 = 64 * 1024;
 
 /// Identifies a partial file's contents. If it is unreadable, the download starts over.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct State {
+struct ResumeState {
     /// A hash of the URL, which may hold a secret.
     url: String,
     /// The source's validator.
@@ -41,14 +41,14 @@ struct State {
 
 /// The bytes held so far, initially those of an earlier call.
 #[derive(Debug, Default)]
-pub(super) struct Held {
+pub(super) struct ResumePoint {
     pub(super) bytes: u64,
     pub(super) length: Option<u64>,
     pub(super) version: Option<FileVersion>,
 }
 
 /// A partial file that only this call writes.
-pub(super) struct Part {
+pub(super) struct PartialFile {
     target: PathBuf,
     path: PathBuf,
     state: PathBuf,
@@ -58,8 +58,8 @@ pub(super) struct Part {
     stays: bool,
 }
 
-impl Part {
-    pub(super) fn open(target: &Target, url: &str) -> Result<(Self, Held), OutputError> {
+impl PartialFile {
+    pub(super) fn open(target: &OutputPath, url: &str) -> Result<(Self, ResumePoint), OutputError> {
         let url = blake3::hash(url.as_bytes()).to_hex().to_string();
         for place in 1..=PLACES_MAX {
             let (path, state) = (
@@ -68,7 +68,7 @@ impl Part {
             );
             let known = own::look(&state, OFlags::RDONLY)
                 .map_err(|source| OutputError::write(&state, source))?;
-            if matches!(known, There::Foreign) {
+            if matches!(known, ExistingFile::Foreign) {
                 continue;
             }
             if let Some(file) = lock(&path).map_err(|source| OutputError::write(&path, source))? {
@@ -114,7 +114,7 @@ impl Part {
         let Some(version) = version.and_then(|version| version.value().to_str().ok()) else {
             return Ok(());
         };
-        let state = State {
+        let state = ResumeState {
             url: self.url.clone(),
             version: version.to_owned(),
             length,
@@ -166,7 +166,7 @@ impl Part {
         })
     }
 
-    pub(super) fn publish(mut self, check: &mut Check) -> Result<(), OutputError> {
+    pub(super) fn publish(mut self, check: &mut ChecksumVerifier) -> Result<(), OutputError> {
         self.stays = false;
         check.verify()?;
         let named = self.file.sync_all().and_then(|()| {
@@ -205,7 +205,7 @@ impl Part {
     }
 }
 
-impl Drop for Part {
+impl Drop for PartialFile {
     fn drop(&mut self) {
         if !self.stays {
             let _ = fs::remove_file(&self.path);
@@ -215,7 +215,7 @@ impl Drop for Part {
 }
 
 /// Returns a path next to the target. A name that would be too long is replaced by a hash.
-fn beside(target: &Target, place: usize, what: &str) -> PathBuf {
+fn beside(target: &OutputPath, place: usize, what: &str) -> PathBuf {
     let number = if place == 1 {
         String::new()
     } else {
@@ -237,9 +237,9 @@ fn beside(target: &Target, place: usize, what: &str) -> PathBuf {
 fn lock(path: &Path) -> io::Result<Option<File>> {
     loop {
         let file = match own::look(path, OFlags::RDWR)? {
-            There::Own(file) => file,
-            There::Foreign => return Ok(None),
-            There::Nothing => match own::make(path) {
+            ExistingFile::Own(file) => file,
+            ExistingFile::Foreign => return Ok(None),
+            ExistingFile::Nothing => match own::make(path) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
                 made => made?,
             },
@@ -265,13 +265,13 @@ fn is_at(file: &File, path: &Path) -> io::Result<bool> {
 }
 
 /// Returns the contents of a partial file, if its state is valid.
-fn held(file: &File, state: &Path, url: &str) -> Option<Held> {
+fn held(file: &File, state: &Path, url: &str) -> Option<ResumePoint> {
     let mut text = Vec::new();
-    let There::Own(state) = own::look(state, OFlags::RDONLY).ok()? else {
+    let ExistingFile::Own(state) = own::look(state, OFlags::RDONLY).ok()? else {
         return None;
     };
     state.take(STATE_BYTES_MAX).read_to_end(&mut text).ok()?;
-    let state: State = serde_json::from_slice(&text).ok()?;
+    let state: ResumeState = serde_json::from_slice(&text).ok()?;
     let bytes = file.metadata().ok()?.len();
     let fits = state.url == url && !state.boot.is_empty() && state.boot == boot();
     let fits = fits && bytes > 0 && state.length.is_none_or(|length| bytes <= length);
@@ -281,7 +281,7 @@ fn held(file: &File, state: &Path, url: &str) -> Option<Held> {
     } else {
         FileVersion::Modified(value)
     };
-    Some(Held {
+    Some(ResumePoint {
         bytes,
         length: state.length,
         version: Some(version),

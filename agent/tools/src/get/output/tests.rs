@@ -20,7 +20,7 @@ fn names(folder: &Path) -> Vec<String> {
 }
 
 /// Ends a call early, after its queued writes have reached the disk.
-async fn leave(sink: Sink) {
+async fn leave(sink: FileSink) {
     drop(sink.orders);
     sink.writer.await.unwrap().unwrap();
 }
@@ -29,11 +29,12 @@ async fn leave(sink: Sink) {
 async fn a_file_has_its_name_when_it_is_whole_and_right() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("new/file");
-    let target = Target::new(&path).unwrap();
-    let right =
-        Expected::digest("ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad")
-            .unwrap();
-    let mut sink = Sink::open(&target, "u", &[right]).unwrap();
+    let target = OutputPath::new(&path).unwrap();
+    let right = ExpectedChecksum::digest(
+        "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad",
+    )
+    .unwrap();
+    let mut sink = FileSink::open(&target, "u", &[right]).unwrap();
     sink.begin(tag("\"1\""), Some(3)).await.unwrap();
     sink.write("ab".into()).await.unwrap();
     assert!(!path.exists());
@@ -47,7 +48,7 @@ async fn a_file_has_its_name_when_it_is_whole_and_right() {
         (b"abc".to_vec(), vec!["file".to_owned()])
     );
     // The existing file survives a download with the wrong hash.
-    let mut sink = Sink::open(&target, "u", &[right]).unwrap();
+    let mut sink = FileSink::open(&target, "u", &[right]).unwrap();
     sink.begin(tag("\"2\""), Some(3)).await.unwrap();
     sink.write("abd".into()).await.unwrap();
     assert!(matches!(sink.publish().await, Err(OutputError::Wrong(_))));
@@ -63,9 +64,9 @@ async fn a_file_has_its_name_when_it_is_whole_and_right() {
 #[tokio::test]
 async fn a_part_is_found_again_by_who_wants_the_same() {
     let folder = tempfile::tempdir().unwrap();
-    let target = Target::new(&folder.path().join("f")).unwrap();
-    let md5 = Expected::md5("900150983cd24fb0d6963f7d28e17f72").unwrap();
-    let mut sink = Sink::open(&target, "u", &[]).unwrap();
+    let target = OutputPath::new(&folder.path().join("f")).unwrap();
+    let md5 = ExpectedChecksum::md5("900150983cd24fb0d6963f7d28e17f72").unwrap();
+    let mut sink = FileSink::open(&target, "u", &[]).unwrap();
     assert!(sink.held().is_none());
     sink.begin(tag("\"1\""), Some(3)).await.unwrap();
     sink.write("ab".into()).await.unwrap();
@@ -73,10 +74,10 @@ async fn a_part_is_found_again_by_who_wants_the_same() {
     assert_eq!(names(folder.path()), ["f.darter-part", "f.darter-state"]);
 
     // Another URL starts over, but removes nothing before it has a response.
-    let other = Sink::open(&target, "v", &[]).unwrap();
+    let other = FileSink::open(&target, "v", &[]).unwrap();
     assert!(other.held().is_none());
     leave(other).await;
-    let mut sink = Sink::open(&target, "u", &[md5]).unwrap();
+    let mut sink = FileSink::open(&target, "u", &[md5]).unwrap();
     assert_eq!(sink.held().map(|(position, _)| position), Some(2));
     sink.go_on(2).await.unwrap();
     sink.write("c".into()).await.unwrap();
@@ -87,9 +88,9 @@ async fn a_part_is_found_again_by_who_wants_the_same() {
 #[tokio::test]
 async fn calls_for_one_file_do_not_write_into_each_others_parts() {
     let folder = tempfile::tempdir().unwrap();
-    let target = Target::new(&folder.path().join("f")).unwrap();
-    let mut sinks: Vec<Sink> = (0..3)
-        .map(|_| Sink::open(&target, "u", &[]).unwrap())
+    let target = OutputPath::new(&folder.path().join("f")).unwrap();
+    let mut sinks: Vec<FileSink> = (0..3)
+        .map(|_| FileSink::open(&target, "u", &[]).unwrap())
         .collect();
     for (sink, text) in sinks.iter_mut().zip(["a", "bb", "ccc"]) {
         sink.begin(tag("\"1\""), None).await.unwrap();
@@ -109,14 +110,14 @@ async fn calls_for_one_file_do_not_write_into_each_others_parts() {
 #[tokio::test]
 async fn what_cannot_be_gone_on_with_does_not_stay() {
     let folder = tempfile::tempdir().unwrap();
-    let target = Target::new(&folder.path().join("f")).unwrap();
-    let mut sink = Sink::open(&target, "u", &[]).unwrap();
+    let target = OutputPath::new(&folder.path().join("f")).unwrap();
+    let mut sink = FileSink::open(&target, "u", &[]).unwrap();
     sink.begin(None, None).await.unwrap();
     sink.write("ab".into()).await.unwrap();
     leave(sink).await;
     assert!(names(folder.path()).is_empty());
     // A file that is larger than the disk is refused before it fills it.
-    let mut sink = Sink::open(&target, "u", &[]).unwrap();
+    let mut sink = FileSink::open(&target, "u", &[]).unwrap();
     sink.begin(tag("\"1\""), Some(u64::MAX)).await.unwrap();
     assert!(matches!(
         sink.publish().await,
@@ -165,8 +166,8 @@ async fn what_is_somebody_elses_is_neither_written_nor_believed() {
         .flat_map(|case| [(case, "f.darter-part"), (case, "f.darter-state")])
     {
         let folder = tempfile::tempdir().unwrap();
-        let target = Target::new(&folder.path().join("f")).unwrap();
-        let mut sink = Sink::open(&target, "u", &[]).unwrap();
+        let target = OutputPath::new(&folder.path().join("f")).unwrap();
+        let mut sink = FileSink::open(&target, "u", &[]).unwrap();
         sink.begin(tag("\"1\""), Some(3)).await.unwrap();
         sink.write("ab".into()).await.unwrap();
         leave(sink).await;
@@ -175,7 +176,7 @@ async fn what_is_somebody_elses_is_neither_written_nor_believed() {
         let before = std::fs::read(&victim).unwrap();
         put(&path);
 
-        let mut sink = Sink::open(&target, "u", &[]).unwrap();
+        let mut sink = FileSink::open(&target, "u", &[]).unwrap();
         assert!(sink.held().is_none(), "{what} as {name}");
         sink.begin(tag("\"1\""), Some(3)).await.unwrap();
         sink.write("xyz".into()).await.unwrap();
@@ -208,7 +209,7 @@ fn fifo(path: &Path) {
 #[test]
 fn where_all_names_of_parts_are_taken_the_caller_is_told() {
     let folder = tempfile::tempdir().unwrap();
-    let target = Target::new(&folder.path().join("f")).unwrap();
+    let target = OutputPath::new(&folder.path().join("f")).unwrap();
     for place in 1..=16 {
         let number = if place == 1 {
             String::new()
@@ -222,7 +223,7 @@ fn where_all_names_of_parts_are_taken_the_caller_is_told() {
         .unwrap();
     }
     let refused =
-        darter_common::readable::chain(&Part::open(&target, "u").map(|_| ()).unwrap_err());
+        darter_common::readable::chain(&PartialFile::open(&target, "u").map(|_| ()).unwrap_err());
     assert!(
         refused.contains("f.darter-part and 15 more") && refused.contains("not yours"),
         "{refused}"
@@ -238,15 +239,15 @@ fn names_that_are_no_files_are_refused_at_once() {
         (Path::new("/dev/null"), "is not a regular file"),
         (&folder.path().join("new/"), "has no file name"),
     ] {
-        let refused = Target::new(path).unwrap_err().to_string();
+        let refused = OutputPath::new(path).unwrap_err().to_string();
         assert!(refused.contains(wrong), "{refused}");
     }
     std::fs::write(folder.path().join("file"), "").unwrap();
     assert!(matches!(
-        Target::new(&folder.path().join("file/below")),
+        OutputPath::new(&folder.path().join("file/below")),
         Err(OutputError::Write { .. })
     ));
     // The part of a long name is named differently, or it could not exist.
-    let long = Target::new(&folder.path().join("a".repeat(255))).unwrap();
-    assert!(Part::open(&long, "u").is_ok());
+    let long = OutputPath::new(&folder.path().join("a".repeat(255))).unwrap();
+    assert!(PartialFile::open(&long, "u").is_ok());
 }

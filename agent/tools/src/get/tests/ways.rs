@@ -5,9 +5,9 @@ use super::*;
 /// Starts a source and an agent that responds with `by_agent`.
 async fn both(
     file: Arc<[u8]>,
-    by_agent: impl Fn(&Seen) -> Reply + Send + Sync + 'static,
-) -> (Origin, Origin, String) {
-    let (origin, agent) = (source(file).await, Origin::start(by_agent).await);
+    by_agent: impl Fn(&SeenRequest) -> ScriptedReply + Send + Sync + 'static,
+) -> (ScriptedServer, ScriptedServer, String) {
+    let (origin, agent) = (source(file).await, ScriptedServer::start(by_agent).await);
     let line = format!("--agent {}", agent.address);
     (origin, agent, line)
 }
@@ -17,15 +17,15 @@ async fn the_agent_is_told_what_the_file_is_and_gives_it() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("f");
     let body = file(300_000);
-    let status = Origin::start(|_| {
+    let status = ScriptedServer::start(|_| {
         let said =
             br#"{"task":"t","bytes":300000,"held":300000,"from_peers":200000,"from_source":100000}"#;
-        Reply::Say(reply(200, &[], said))
+        ScriptedReply::Say(reply(200, &[], said))
     })
     .await;
     let (progress, given) = (status.url("/api/v1/tasks/t"), body.clone());
     let (origin, agent, line) = both(body.clone(), move |_| {
-        Reply::Say(reply(
+        ScriptedReply::Say(reply(
             200,
             &[("etag", "\"1\""), ("darter-progress", &progress)],
             &given,
@@ -42,14 +42,14 @@ async fn the_agent_is_told_what_the_file_is_and_gives_it() {
     .await;
     assert_eq!(
         ran.got.unwrap(),
-        Got {
+        FetchedFile {
             bytes: 300_000,
             straight: None
         }
     );
     assert!(std::fs::read(&path).unwrap() == *body);
     assert_eq!(
-        ran.meter.received().and_then(progress::Received::share),
+        ran.meter.received().and_then(progress::SourceBytes::share),
         Some(66)
     );
     let seen = &agent.seen()[0];
@@ -76,39 +76,39 @@ async fn whatever_goes_wrong_with_the_agent_the_source_goes_on_from_there() {
     let (same, other, stalled) = (half("\"1\""), half("\"0\""), half("\"1\""));
     type Case = (
         &'static str,
-        Box<dyn Fn() -> Reply + Send + Sync>,
-        Straight,
+        Box<dyn Fn() -> ScriptedReply + Send + Sync>,
+        BypassReason,
         Option<usize>,
     );
     let cases: [Case; 5] = [
         (
             "refuses",
-            Box::new(|| Reply::Say(reply(502, &[], b"no"))),
-            Straight::Refused,
+            Box::new(|| ScriptedReply::Say(reply(502, &[], b"no"))),
+            BypassReason::Refused,
             None,
         ),
         (
             "is none",
-            Box::new(|| Reply::Close(b"SSH-2.0\r\n".to_vec())),
-            Straight::Unreached,
+            Box::new(|| ScriptedReply::Close(b"SSH-2.0\r\n".to_vec())),
+            BypassReason::Unreached,
             None,
         ),
         (
             "breaks off",
-            Box::new(move || Reply::Close(same.clone())),
-            Straight::Broken,
+            Box::new(move || ScriptedReply::Close(same.clone())),
+            BypassReason::Broken,
             Some(500_000),
         ),
         (
             "has another version",
-            Box::new(move || Reply::Close(other.clone())),
-            Straight::Broken,
+            Box::new(move || ScriptedReply::Close(other.clone())),
+            BypassReason::Broken,
             Some(500_000),
         ),
         (
             "stalls",
-            Box::new(move || Reply::Hang(stalled.clone())),
-            Straight::Broken,
+            Box::new(move || ScriptedReply::Hang(stalled.clone())),
+            BypassReason::Broken,
             Some(500_000),
         ),
     ];
@@ -122,7 +122,7 @@ async fn whatever_goes_wrong_with_the_agent_the_source_goes_on_from_there() {
         );
         assert_eq!(
             ran.got.unwrap(),
-            Got {
+            FetchedFile {
                 bytes: 1_000_000,
                 straight: Some(straight)
             },
@@ -139,7 +139,10 @@ async fn whatever_goes_wrong_with_the_agent_the_source_goes_on_from_there() {
         std::fs::remove_file(&path).unwrap();
         if what != "stalls" {
             let ran = fetch(&origin.url("/f"), &path, &format!("{line} --notbs")).await;
-            assert!(matches!(ran.got, Err(Failure::Forbidden { .. })), "{what}");
+            assert!(
+                matches!(ran.got, Err(TransferError::Forbidden { .. })),
+                "{what}"
+            );
             assert_eq!((path.exists(), origin.seen().len()), (false, 1), "{what}");
             let _ = std::fs::remove_file(folder.path().join("f.darter-part"));
         }
@@ -168,7 +171,8 @@ async fn what_the_source_refuses_through_the_agent_is_not_asked_again() {
     ];
     for (status, headers, said, asked) in cases {
         let answer = reply(status, headers, said);
-        let (origin, agent, line) = both(file(3), move |_| Reply::Say(answer.clone())).await;
+        let (origin, agent, line) =
+            both(file(3), move |_| ScriptedReply::Say(answer.clone())).await;
         let ran = fetch(
             &origin.url("/f"),
             &path,
@@ -183,8 +187,8 @@ async fn what_the_source_refuses_through_the_agent_is_not_asked_again() {
         );
         if asked == 0 {
             let Err(
-                error @ Failure::Source {
-                    straight: Straight::Refused,
+                error @ TransferError::Source {
+                    straight: BypassReason::Refused,
                     ..
                 },
             ) = ran.got
@@ -200,7 +204,7 @@ async fn what_the_source_refuses_through_the_agent_is_not_asked_again() {
         }
     }
     // Azure's signatures only cover the user's request, and the agent requests its own ranges.
-    let (origin, _agent, line) = both(file(3), |_| Reply::Say(reply(403, &[], b""))).await;
+    let (origin, _agent, line) = both(file(3), |_| ScriptedReply::Say(reply(403, &[], b""))).await;
     fetch(
         &origin.url("/f"),
         &path,
@@ -216,8 +220,10 @@ async fn what_the_source_refuses_through_the_agent_is_not_asked_again() {
 async fn wrong_bytes_of_the_agent_are_not_the_last_word() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("f");
-    let (origin, _agent, line) =
-        both(b"abc"[..].into(), |_| Reply::Say(reply(200, &[], b"abd"))).await;
+    let (origin, _agent, line) = both(b"abc"[..].into(), |_| {
+        ScriptedReply::Say(reply(200, &[], b"abd"))
+    })
+    .await;
     let ran = fetch(
         &origin.url("/f"),
         &path,
@@ -226,9 +232,9 @@ async fn wrong_bytes_of_the_agent_are_not_the_last_word() {
     .await;
     assert_eq!(
         ran.got.unwrap(),
-        Got {
+        FetchedFile {
             bytes: 3,
-            straight: Some(Straight::Wrong)
+            straight: Some(BypassReason::Wrong)
         }
     );
     assert_eq!(std::fs::read(&path).unwrap(), b"abc");
@@ -238,14 +244,14 @@ async fn wrong_bytes_of_the_agent_are_not_the_last_word() {
 async fn an_agent_below_the_least_rate_is_left() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("f");
-    let (origin, _agent, line) = both(file(1_000_000), |_| Reply::Dribble {
+    let (origin, _agent, line) = both(file(1_000_000), |_| ScriptedReply::Dribble {
         bytes: reply(200, &[("etag", "\"1\"")], &file(1_000_000)),
         step: 1000,
         pause: Duration::from_millis(100),
     })
     .await;
     let ran = fetch(&origin.url("/f"), &path, &format!("{line} --minrate 64K")).await;
-    assert_eq!(ran.got.unwrap().straight, Some(Straight::Broken));
+    assert_eq!(ran.got.unwrap().straight, Some(BypassReason::Broken));
     assert!(
         ran.events
             .iter()

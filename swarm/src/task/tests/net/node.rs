@@ -3,76 +3,76 @@
 use super::*;
 use crate::holdings::QUARTERS_ALL;
 use crate::home::swarm::ADVERTISERS;
-use crate::node::Output;
+use crate::node::NodeOutput;
 use crate::wire::Call;
 use darter_tracker::Mark;
 
 const READER: ReaderId = ReaderId(1);
 
 impl Net {
-    pub(super) fn handle(&mut self, node: usize, event: Event) {
+    pub(super) fn handle(&mut self, node: usize, event: NetEvent) {
         let (now, id) = (self.now, self.id);
         match event {
-            Event::Start => self.begin(node),
-            Event::Wake if self.nodes[node].wake > now => {}
-            Event::Wake => {
+            NetEvent::Start => self.begin(node),
+            NetEvent::Wake if self.nodes[node].wake > now => {}
+            NetEvent::Wake => {
                 // Clear the wake-up, so that the next one is scheduled even for the same instant.
                 self.nodes[node].wake = now + Duration::from_secs(3600);
                 self.nodes[node].core.handle_timeout(now);
             }
-            Event::Pulse => self.pulse(node),
-            Event::Said(from, message) if self.reaches(from, node) => {
+            NetEvent::Pulse => self.pulse(node),
+            NetEvent::Said(from, message) if self.reaches(from, node) => {
                 self.said(node, from, message)
             }
-            Event::Unanswered(by, number) => {
+            NetEvent::Unanswered(by, number) => {
                 let by = self.nodes[by].id;
                 self.nodes[node]
                     .core
                     .handle_unanswered(by, &id, number, now);
             }
-            Event::SessionEnds(peer) if !self.reaches(node, peer) => {
+            NetEvent::SessionEnds(peer) if !self.reaches(node, peer) => {
                 let peer = self.nodes[peer].id;
                 self.nodes[node].core.handle_parted(peer, now);
             }
-            Event::Have(from, pieces) if self.reaches(from, node) => {
+            NetEvent::Have(from, pieces) if self.reaches(from, node) => {
                 let from = self.nodes[from].id;
                 self.nodes[node].core.handle_have(from, &id, &pieces, now);
             }
-            Event::OriginBusy(run, left) => {
+            NetEvent::OriginBusy(run, left) => {
                 self.tell(node, |task| {
                     task.handle_origin_failed(run, OriginFailure::Busy(left), now)
                 });
             }
-            Event::OriginWhole(run) => {
+            NetEvent::OriginWhole(run) => {
                 self.tell(node, |task| {
                     task.handle_origin_failed(run, OriginFailure::WholeOnly, now)
                 });
             }
-            Event::OriginWorks(run) if self.works_until.is_some_and(|until| now < until) => {
+            NetEvent::OriginWorks(run) if self.works_until.is_some_and(|until| now < until) => {
                 self.tell(node, |task| task.handle_origin_works(run, now));
-                self.push(times::PULSE, node, Event::OriginWorks(run));
+                self.push(times::PULSE, node, NetEvent::OriginWorks(run));
             }
-            Event::OriginPiece(run, piece) => {
+            NetEvent::OriginPiece(run, piece) => {
                 self.tell(node, |task| task.handle_origin_piece(run, piece, now))
             }
-            Event::Lapse(ticket) => self.nodes[node].core.handle_lapsed(ticket, now),
-            Event::Left(ticket) => self.nodes[node].core.handle_given(ticket, TRANSFER, now),
-            Event::Came(peer, piece) if self.reaches(peer, node) => {
-                let Node { id: from, bad, .. } = self.nodes[peer];
+            NetEvent::Lapse(ticket) => self.nodes[node].core.handle_lapsed(ticket, now),
+            NetEvent::Left(ticket) => self.nodes[node].core.handle_given(ticket, TRANSFER, now),
+            NetEvent::Came(peer, piece) if self.reaches(peer, node) => {
+                let NetNode { id: from, bad, .. } = self.nodes[peer];
                 let core = &mut self.nodes[node].core;
-                if bad == Some(Bad::Lies) {
+                if bad == Some(Misbehaviour::Lies) {
                     core.handle_piece_failed(from, &id, piece, Some(ErrorKind::Mismatch), now);
                 } else {
                     core.handle_piece(from, &id, piece, now);
                 }
             }
-            Event::Gone(other) => {
+            NetEvent::Gone(other) => {
                 self.nodes[node].view.remove(&other);
                 let gone = self.nodes[other].id;
                 self.nodes[node].core.home().member_down(gone);
                 self.reconsider_homes(node);
             }
-            Event::Come(other) => {
+            NetEvent::Come(other) => {
                 self.nodes[node].view.insert(other);
                 self.reconsider_homes(node);
             }
@@ -81,7 +81,7 @@ impl Net {
         }
     }
 
-    fn tell(&mut self, node: usize, tell: impl FnOnce(&mut Task)) {
+    fn tell(&mut self, node: usize, tell: impl FnOnce(&mut Downloader)) {
         self.nodes[node].core.tell(&self.id, self.now, tell);
     }
 
@@ -98,7 +98,7 @@ impl Net {
             .core
             .begin((self.id, self.geometry), have, ranked, seed, self.now);
         self.nodes[node].read_at = self.now;
-        self.push(times::PULSE, node, Event::Pulse);
+        self.push(times::PULSE, node, NetEvent::Pulse);
     }
 
     fn pulse(&mut self, node: usize) {
@@ -112,7 +112,7 @@ impl Net {
             .core
             .handle_pulse(|peer| alive.contains(&peer), self.now);
         self.compare_homes(node);
-        self.push(times::PULSE, node, Event::Pulse);
+        self.push(times::PULSE, node, NetEvent::Pulse);
     }
 
     fn compare_homes(&mut self, node: usize) {
@@ -123,9 +123,9 @@ impl Net {
             .compare_homes(|_| others.clone(), self.now);
     }
 
-    fn said(&mut self, node: usize, from: usize, message: Message) {
-        let called = matches!(message, Message::Call(..));
-        if matches!(&message, Message::Call(_, call) if matches!(**call, Call::Register(_))) {
+    fn said(&mut self, node: usize, from: usize, message: NodeMessage) {
+        let called = matches!(message, NodeMessage::Call(..));
+        if matches!(&message, NodeMessage::Call(_, call) if matches!(**call, Call::Register(_))) {
             self.learn(node);
         }
         let from = self.nodes[from].id;
@@ -185,12 +185,12 @@ impl Net {
             return;
         };
         if std::mem::replace(&mut self.nodes[node].wake, wake) != wake {
-            self.push(wake - self.now, node, Event::Wake);
+            self.push(wake - self.now, node, NetEvent::Wake);
         }
     }
 
     fn read(&mut self, node: usize) {
-        let (now, Some(have)) = (self.now, self.task(node).map(Task::have)) else {
+        let (now, Some(have)) = (self.now, self.task(node).map(Downloader::have)) else {
             return;
         };
         let (next, complete) = (have.prefix(), have.is_full());
@@ -225,37 +225,37 @@ impl Net {
         true
     }
 
-    fn carry_out(&mut self, node: usize, output: Output) {
+    fn carry_out(&mut self, node: usize, output: NodeOutput) {
         match output {
-            Output::Send { to, message, .. } => self.say(node, self.index(to), message),
-            Output::Have { peers, pieces, .. } => {
+            NodeOutput::Send { to, message, .. } => self.say(node, self.index(to), message),
+            NodeOutput::Have { peers, pieces, .. } => {
                 for peer in peers {
                     if !(self.loses_news && self.rng.random::<bool>()) {
                         self.push(
                             self.wire,
                             self.index(peer),
-                            Event::Have(node, pieces.clone()),
+                            NetEvent::Have(node, pieces.clone()),
                         );
                     }
                 }
             }
-            Output::Registry(_, action) => self.ask_registry(node, action),
-            Output::Serve {
+            NodeOutput::Registry(_, action) => self.ask_registry(node, action),
+            NodeOutput::Serve {
                 ticket, to, piece, ..
             } => {
                 self.nodes[node].gave += 1;
-                if self.nodes[node].bad != Some(Bad::Idles) {
-                    self.push(TRANSFER, self.index(to), Event::Came(node, piece));
+                if self.nodes[node].bad != Some(Misbehaviour::Idles) {
+                    self.push(TRANSFER, self.index(to), NetEvent::Came(node, piece));
                 }
-                self.push(TRANSFER, node, Event::Left(ticket));
+                self.push(TRANSFER, node, NetEvent::Left(ticket));
             }
             // Homes learn of finished nodes directly.
-            Output::Announce(..) | Output::Stop(_) => {}
+            NodeOutput::Announce(..) | NodeOutput::Stop(_) => {}
         }
     }
 
-    fn say(&mut self, node: usize, to: usize, mut message: Message) {
-        if let Message::Call(_, call) = &mut message
+    fn say(&mut self, node: usize, to: usize, mut message: NodeMessage) {
+        if let NodeMessage::Call(_, call) = &mut message
             && let Call::PullPiece(request) = &mut **call
             && request.can_fetch
             && self
@@ -265,17 +265,17 @@ impl Net {
             Mark::Last.put(&mut request.lacking);
         }
         if let Some(number) = message.awaited() {
-            let fails = if matches!(message, Message::Offer(..)) {
+            let fails = if matches!(message, NodeMessage::Offer(..)) {
                 CONNECT_FAILS
             } else {
                 CALL_FAILS
             };
-            self.push(fails, node, Event::Unanswered(to, number));
+            self.push(fails, node, NetEvent::Unanswered(to, number));
         }
-        if let Message::Turn(ticket, _) = message {
-            self.push(times::GONE, node, Event::Lapse(ticket));
+        if let NodeMessage::Turn(ticket, _) = message {
+            self.push(times::GONE, node, NetEvent::Lapse(ticket));
         }
-        self.push(self.wire, to, Event::Said(node, message));
+        self.push(self.wire, to, NetEvent::Said(node, message));
     }
 
     fn ask_registry(&mut self, node: usize, action: Action) {
@@ -285,7 +285,7 @@ impl Net {
                 if self.whole_only && pieces.count < self.geometry.pieces() =>
             {
                 self.vain += 1;
-                self.push(answered, node, Event::OriginWhole(run));
+                self.push(answered, node, NetEvent::OriginWhole(run));
             }
             Action::Fetch { run, .. }
                 if self.registry_refuses.contains(&node)
@@ -297,14 +297,14 @@ impl Net {
             }
             Action::Fetch { run, .. } if self.rests() => {
                 let left = self.rest_until.map_or(Duration::ZERO, |until| until - now);
-                self.push(answered, node, Event::OriginBusy(run, left));
+                self.push(answered, node, NetEvent::OriginBusy(run, left));
             }
             Action::Fetch { run, pieces } => {
                 self.requests += 1;
                 let begins = *self.works_until.get_or_insert(now + self.works);
                 if now < begins {
                     self.asked_at_work += 1;
-                    self.push(times::SILENCE, node, Event::OriginWorks(run));
+                    self.push(times::SILENCE, node, NetEvent::OriginWorks(run));
                 }
                 self.nodes[node].runs.insert(run, (pieces, begins.max(now)));
             }
@@ -319,7 +319,7 @@ impl Net {
                         count: pieces.count - 1,
                     };
                     self.registry[piece.0 as usize] += 1;
-                    self.push(at - now, node, Event::OriginPiece(run, piece));
+                    self.push(at - now, node, NetEvent::OriginPiece(run, piece));
                 }
             }
             Action::Stop { run } => {

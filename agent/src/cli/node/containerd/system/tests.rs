@@ -19,17 +19,17 @@ const V2: &str = "version = 3\n\n[plugins]\n  [plugins.'io.containerd.cri.v1.ima
      'overlayfs'\n\n    [plugins.'io.containerd.cri.v1.images'.registry]\n      config_path = \
      ''\n\n  [plugins.'io.containerd.grpc.v1.cri']\n    disable_tcp_service = true\n";
 
-fn settings(text: Option<&str>) -> Settings {
+fn settings(text: Option<&str>) -> ContainerdSettings {
     let folder = tempfile::tempdir().unwrap();
     if let Some(text) = text {
         fs::create_dir_all(folder.path().join("etc/containerd")).unwrap();
         fs::write(folder.path().join("etc/containerd/config.toml"), text).unwrap();
     }
-    Settings::read(&Root::new(folder.path()), &[CONFIG.into()]).unwrap()
+    ContainerdSettings::read(&FsRoot::new(folder.path()), &[CONFIG.into()]).unwrap()
 }
 
 /// Returns the required steps and the misread directory list.
-fn told(version: Option<Version>, text: Option<&str>) -> (String, Option<PathBuf>) {
+fn told(version: Option<ContainerdVersion>, text: Option<&str>) -> (String, Option<PathBuf>) {
     let lookup = lookup_of(version, &settings(text)).unwrap();
     assert_eq!(lookup.folders[0], Path::new(CERTS));
     (lookup.effect.unwrap_or_default(), lookup.taken_for_one)
@@ -156,7 +156,7 @@ fn an_imported_file_may_hide_what_the_first_says() {
         format!("{cri}]\nstats_collect_period = 1\n"),
     )
     .unwrap();
-    let read = || Settings::read(&Root::new(folder.path()), &[CONFIG.into()]).unwrap();
+    let read = || ContainerdSettings::read(&FsRoot::new(folder.path()), &[CONFIG.into()]).unwrap();
     assert_eq!(read().config_path(), Some((Path::new(CONFIG), "/c")));
     let settings = read().of_last_file();
     assert_eq!(settings.config_path(), None);

@@ -11,14 +11,14 @@ use bytes::Bytes;
 use darter_common::lock::lock;
 use darter_common::metrics::{FallbackReason, Metrics};
 use darter_common::rate::RateLimits;
-use darter_store::{Blob, Outcome, Reader, Store, StoreError};
+use darter_store::{Blob, BlobReader, BlobStatus, Store, StoreError};
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_swarm::task::ReaderId;
 use darter_swarm::times;
-use darter_swarm::upload::Unshared;
+use darter_swarm::upload::UnsharedPieces;
 use darter_swarm::wire::Offer;
 use darter_tracker::{Geometry, NodeId, PieceIndex, PieceProof, PieceRange, PieceSizeRule, TaskId};
-use darter_transport::{Receiver, Sender, Transport};
+use darter_transport::{FrameReceiver, FrameSender, Transport};
 use darter_upstream::Upstream;
 use futures_util::future::join_all;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
@@ -26,23 +26,23 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::account::{Ended, Inflow, Received, Statement};
-use super::admitted::Admitted;
-use super::arriving::Arriving;
-use super::fetching::Fetching;
-use super::live::{Live, Trail};
-use super::names::Names;
-use super::origins::Asker;
-use super::parts::Known;
-use super::past::Past;
-use super::place::Places;
-use super::prefetch::{AskedSeat, Prefetch};
-use super::segments::Sources;
-use super::task::{Driver, Event, readers};
+use super::account::{EndedPull, Inflow, PullSummary, ReceivedBytes};
+use super::admitted::AdmittedClients;
+use super::arriving::ArrivingPieces;
+use super::fetching::RunCounter;
+use super::live::{PieceLog, PullSnapshot};
+use super::names::TaskNames;
+use super::origins::PullClient;
+use super::parts::RecentFiles;
+use super::past::PullHistory;
+use super::permit::DownloadQueue;
+use super::prefetch::{LayerRequestGuard, Prefetcher};
+use super::segments::SourceReaders;
+use super::task::{PullEvent, PullLoop, readers};
 use super::{BlobRequest, PullError};
 use crate::gossip::Gossip;
 use crate::gossip::tracker::GossipTracker;
-use crate::tally::Tally;
+use crate::tally::SourceTally;
 use crate::traces::Traces;
 
 /// Events queued for a pull's loop. Further senders wait. Each piece is one event, which the loop
@@ -51,7 +51,7 @@ const EVENTS_MAX: usize = 256;
 
 /// Concurrent pulls on one node, at roughly 100 KiB each. Further clients are passed through to the
 /// registry.
-pub(super) const FLIGHTS_MAX: usize = 512;
+pub(super) const PULLS_MAX: usize = 512;
 
 /// How often a client tries to join a pull that ends at the same moment.
 const JOIN_ATTEMPTS: usize = 3;
@@ -63,7 +63,7 @@ const LIVE_MAX: usize = 50;
 const DISTRUSTED_MAX: usize = 1024;
 
 /// The services that all pulls of this node share.
-pub struct Context {
+pub struct PullContext {
     /// Verifies and stores bytes.
     pub store: Arc<Store>,
     /// The client for registries.
@@ -85,38 +85,38 @@ pub struct Context {
     /// Counters.
     pub metrics: Arc<Metrics>,
     /// Bytes received per source.
-    pub tally: Arc<Tally>,
+    pub tally: Arc<SourceTally>,
     /// Spans for a trace collector.
     pub traces: Traces,
 }
 
 /// The pulls of this node.
-pub struct Flights {
-    pub(super) context: Context,
+pub struct Pulls {
+    pub(super) context: PullContext,
     /// Permits for pieces in transit from peers.
-    pub(super) places: Arc<Places>,
-    pub(super) fetching: Fetching,
-    flights: Mutex<BTreeMap<TaskId, Arc<Flight>>>,
+    pub(super) download_queue: Arc<DownloadQueue>,
+    pub(super) fetching: RunCounter,
+    pulls: Mutex<BTreeMap<TaskId, Arc<PullHandle>>>,
     beginning: tokio::sync::Mutex<()>,
     /// Blobs that failed verification, with the proofs of their pieces.
     distrusted: Mutex<BTreeMap<TaskId, Vec<(PieceIndex, PieceProof)>>>,
     /// Recently authorized clients, by repository.
-    pub(super) admitted: Admitted,
+    pub(super) admitted: AdmittedClients,
     pub(super) loops: TaskTracker,
     pub(super) stopping: CancellationToken,
     next_reader: AtomicU64,
     /// Layers that are fetched before a client requests them.
-    pub(super) prefetch: Prefetch,
-    pub(super) past: Past,
-    pub(super) files: Known,
-    names: Names,
+    pub(super) prefetch: Prefetcher,
+    pub(super) past: PullHistory,
+    pub(super) files: RecentFiles,
+    names: TaskNames,
     /// Files of unknown length that this node is reading from their sources.
-    pub(super) sources: Sources,
+    pub(super) sources: SourceReaders,
 }
 
 /// A client's position and range in a blob.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Wants {
+pub(super) struct ReadPosition {
     /// The piece that the client is waiting for.
     pub(super) at: PieceIndex,
     /// The pieces that it wants, or `None` for all.
@@ -124,30 +124,30 @@ pub(super) struct Wants {
 }
 
 /// The state of one pull that its clients and peers share.
-pub(super) struct Flight {
+pub(super) struct PullHandle {
     pub(super) blob: Arc<Blob>,
-    pub(super) readers: Mutex<BTreeMap<ReaderId, Wants>>,
+    pub(super) readers: Mutex<BTreeMap<ReaderId, ReadPosition>>,
     pub(super) readers_changed: Notify,
     /// The pieces that are arriving from the registry.
-    pub(super) arriving: Arriving,
+    pub(super) arriving: ArrivingPieces,
     pub(super) inflow: Arc<Inflow>,
     /// Whether this is a segment or part of a file. The file then reports the outcome.
     pub(super) is_segment: bool,
     /// The origin and recipients of each piece.
-    pub(super) trail: Trail,
+    pub(super) trail: PieceLog,
     /// Whether a client has received bytes before their piece was stored. Its response can then no
     /// longer be replaced.
     pub(super) given: AtomicBool,
     /// The number of clients for which the blob is being prefetched.
     pub(super) ahead: AtomicUsize,
     /// The pieces that only this node has.
-    pub(super) unshared: Mutex<Unshared>,
-    pub(super) events: mpsc::Sender<Event>,
+    pub(super) unshared: Mutex<UnsharedPieces>,
+    pub(super) events: mpsc::Sender<PullEvent>,
     failed: watch::Receiver<Option<PullError>>,
 }
 
-impl Flight {
-    pub(super) fn reading(&self) -> BTreeMap<ReaderId, Wants> {
+impl PullHandle {
+    pub(super) fn reading(&self) -> BTreeMap<ReaderId, ReadPosition> {
         lock(&self.readers).clone()
     }
 
@@ -162,26 +162,26 @@ impl Flight {
     }
 }
 
-impl Flights {
+impl Pulls {
     /// Creates an empty set of pulls.
     #[must_use]
-    pub fn new(context: Context) -> Arc<Self> {
+    pub fn new(context: PullContext) -> Arc<Self> {
         Arc::new(Self {
             context,
-            places: Arc::default(),
-            fetching: Fetching::default(),
-            flights: Mutex::default(),
+            download_queue: Arc::default(),
+            fetching: RunCounter::default(),
+            pulls: Mutex::default(),
             beginning: tokio::sync::Mutex::default(),
             distrusted: Mutex::default(),
-            admitted: Admitted::default(),
+            admitted: AdmittedClients::default(),
             loops: TaskTracker::new(),
             stopping: CancellationToken::new(),
             next_reader: AtomicU64::new(1),
-            prefetch: Prefetch::default(),
-            past: Past::default(),
-            files: Known::default(),
-            names: Names::default(),
-            sources: Sources::default(),
+            prefetch: Prefetcher::default(),
+            past: PullHistory::default(),
+            files: RecentFiles::default(),
+            names: TaskNames::default(),
+            sources: SourceReaders::default(),
         })
     }
 
@@ -222,41 +222,35 @@ impl Flights {
                 });
             }
             let reader = blob.reader(request.range);
-            return Ok(Reading {
+            return Ok(PullReader {
                 reader,
-                seat: None,
+                registration: None,
                 asked,
             }
             .stream());
         }
         for _ in 0..JOIN_ATTEMPTS {
-            let (wanted, asker) = ((request.task, request.length), Asker::of(&request));
-            let flight = self
-                .join(
-                    wanted,
-                    &request.range,
-                    Some(asker),
-                    file.clone(),
-                    FLIGHTS_MAX,
-                )
+            let (wanted, asker) = ((request.task, request.length), PullClient::of(&request));
+            let handle = self
+                .join(wanted, &request.range, Some(asker), file.clone(), PULLS_MAX)
                 .await?;
             let id = ReaderId(self.next_reader.fetch_add(1, Ordering::Relaxed));
-            if flight
+            if handle
                 .events
-                .send(Event::Client(Box::new(Asker::of(&request))))
+                .send(PullEvent::Client(Box::new(PullClient::of(&request))))
                 .await
                 .is_ok()
             {
-                let reader = flight.blob.reader(request.range.clone());
-                let seat = Some(Seat::take(flight, id, &request.range));
-                return Ok(Reading {
+                let reader = handle.blob.reader(request.range.clone());
+                let registration = Some(ReaderRegistration::take(handle, id, &request.range));
+                return Ok(PullReader {
                     reader,
-                    seat,
+                    registration,
                     asked,
                 }
                 .stream());
             }
-            self.forget(&request.task, &flight);
+            self.forget(&request.task, &handle);
         }
         Err(PullError::Unavailable {
             reason: "the pull ended repeatedly before the client could join".to_owned(),
@@ -277,54 +271,54 @@ impl Flights {
             .whole(&task)
             .filter(|blob| blob.geometry().length() == length)
         {
-            return Ok(Reading {
+            return Ok(PullReader {
                 reader: blob.reader(range),
-                seat: None,
+                registration: None,
                 asked: None,
             }
             .stream());
         }
-        let flight = self
-            .join((task, length), &range, None, None, FLIGHTS_MAX)
+        let handle = self
+            .join((task, length), &range, None, None, PULLS_MAX)
             .await?;
         let id = ReaderId(self.next_reader.fetch_add(1, Ordering::Relaxed));
-        let reader = flight.blob.reader(range.clone());
-        Ok(Reading {
+        let reader = handle.blob.reader(range.clone());
+        Ok(PullReader {
             reader,
-            seat: Some(Seat::take(flight, id, &range)),
+            registration: Some(ReaderRegistration::take(handle, id, &range)),
             asked: None,
         }
         .stream())
     }
 
-    /// Returns the pull of a blob, starting one unless `flights_max` are running. Without an
+    /// Returns the pull of a blob, starting one unless `pulls_max` are running. Without an
     /// `asker`, only peers are used. A segment's bytes are counted towards `file`.
     pub(super) async fn join(
         self: &Arc<Self>,
         (task, length): (TaskId, u64),
         range: &Range<u64>,
-        asker: Option<Asker>,
+        asker: Option<PullClient>,
         file: Option<Arc<Inflow>>,
-        flights_max: usize,
-    ) -> Result<Arc<Flight>, PullError> {
+        pulls_max: usize,
+    ) -> Result<Arc<PullHandle>, PullError> {
         if self.stopping.is_cancelled() {
             return Err(PullError::Stopping);
         }
         // Start one pull at a time, so that a task cannot get a second pull during eviction.
         let _beginning = self.beginning.lock().await;
         // A pull that is shutting down accepts no new clients.
-        if let Some(flight) = lock(&self.flights)
+        if let Some(handle) = lock(&self.pulls)
             .get(&task)
-            .filter(|flight| !flight.events.is_closed())
+            .filter(|handle| !handle.events.is_closed())
         {
-            if flight.blob.geometry().length() != length {
+            if handle.blob.geometry().length() != length {
                 return Err(PullError::Unsuited {
                     reason: "its length differs from the expected length".to_owned(),
                 });
             }
-            return Ok(flight.clone());
+            return Ok(handle.clone());
         }
-        if lock(&self.flights).len() >= flights_max {
+        if lock(&self.pulls).len() >= pulls_max {
             return Err(PullError::Unsuited {
                 reason: "too many pulls at a time".to_owned(),
             });
@@ -333,14 +327,14 @@ impl Flights {
         let blob = self.create(task, geometry).await?;
         let (events, receiver) = mpsc::channel(EVENTS_MAX);
         let (failed, failure) = watch::channel(None);
-        let flight = Arc::new(Flight {
+        let handle = Arc::new(PullHandle {
             blob,
             readers: Mutex::default(),
             readers_changed: Notify::new(),
-            arriving: Arriving::default(),
+            arriving: ArrivingPieces::default(),
             is_segment: file.is_some(),
             inflow: file.unwrap_or_else(|| Inflow::new(&self.context.limits)),
-            trail: Trail::default(),
+            trail: PieceLog::default(),
             given: AtomicBool::new(false),
             ahead: AtomicUsize::new(0),
             unshared: Mutex::default(),
@@ -348,22 +342,22 @@ impl Flights {
             failed: failure,
         });
         let alone = lock(&self.distrusted).contains_key(&task);
-        let driver = Driver::new(
+        let pull_loop = PullLoop::new(
             self.clone(),
-            flight.clone(),
+            handle.clone(),
             (range, asker),
             receiver,
             failed,
             alone,
         );
         let stopping = self.stopping.clone();
-        let (flights_again, ended) = (self.clone(), flight.clone());
-        lock(&self.flights).insert(task, flight.clone());
+        let (pulls_again, ended) = (self.clone(), handle.clone());
+        lock(&self.pulls).insert(task, handle.clone());
         self.loops.spawn(async move {
-            driver.run(stopping).await;
-            flights_again.forget(&task, &ended);
+            pull_loop.run(stopping).await;
+            pulls_again.forget(&task, &ended);
         });
-        Ok(flight)
+        Ok(handle)
     }
 
     /// Returns the blob if it is complete in the cache.
@@ -371,7 +365,7 @@ impl Flights {
         self.context
             .store
             .find(task)
-            .filter(|blob| blob.state().borrow().outcome == Outcome::Complete)
+            .filter(|blob| blob.state().borrow().outcome == BlobStatus::Complete)
     }
 
     /// Reserves space for a blob. Prefetched blobs that are still unread are released if necessary.
@@ -419,16 +413,16 @@ impl Flights {
         &self,
         peer: NodeId,
         offer: Offer,
-        sender: Sender,
-        receiver: Receiver,
-    ) -> Result<(), (Sender, Receiver)> {
-        let Some(flight) = lock(&self.flights).get(&offer.task).cloned() else {
+        sender: FrameSender,
+        receiver: FrameReceiver,
+    ) -> Result<(), (FrameSender, FrameReceiver)> {
+        let Some(handle) = lock(&self.pulls).get(&offer.task).cloned() else {
             return Err((sender, receiver));
         };
-        let event = Event::Session(Box::new((peer, offer, sender, receiver)));
-        match flight.events.send(event).await {
+        let event = PullEvent::Session(Box::new((peer, offer, sender, receiver)));
+        match handle.events.send(event).await {
             Ok(()) => Ok(()),
-            Err(mpsc::error::SendError(Event::Session(session))) => {
+            Err(mpsc::error::SendError(PullEvent::Session(session))) => {
                 let (_, _, sender, receiver) = *session;
                 Err((sender, receiver))
             }
@@ -438,12 +432,12 @@ impl Flights {
 
     /// Records that a piece was uploaded to `peer`, so that its fetcher may request more.
     pub(crate) fn uploaded(&self, task: &TaskId, peer: NodeId, piece: PieceIndex) {
-        if let Some(flight) = lock(&self.flights).get(task) {
-            flight
+        if let Some(handle) = lock(&self.pulls).get(task) {
+            handle
                 .trail
-                .gave(peer, piece, flight.blob.geometry().pieces());
+                .gave(peer, piece, handle.blob.geometry().pieces());
             // If the queue is full, the piece counts as uploaded some time later.
-            let _ = flight.events.try_send(Event::Uploaded(piece));
+            let _ = handle.events.try_send(PullEvent::Uploaded(piece));
         }
     }
 
@@ -454,40 +448,40 @@ impl Flights {
         task: &TaskId,
         stored: impl FnOnce() -> Option<PieceIndex>,
     ) -> Option<PieceIndex> {
-        let flight = lock(&self.flights).get(task).cloned();
-        flight.map_or_else(stored, |flight| lock(&flight.unshared).name())
+        let handle = lock(&self.pulls).get(task).cloned();
+        handle.map_or_else(stored, |handle| lock(&handle.unshared).name())
     }
 
     /// Returns the download rate from peers in bytes per second, if known.
     pub(crate) fn rate(&self) -> Option<u64> {
-        self.places.rate()
+        self.download_queue.rate()
     }
 
     /// Returns the missing bytes of a blob, rounded to whole pieces, or `None` if it is not being
     /// pulled.
     pub(super) fn lacks(&self, task: &TaskId) -> Option<u64> {
-        let flight = lock(&self.flights).get(task).cloned()?;
-        let (geometry, held) = (flight.blob.geometry(), flight.blob.held());
+        let handle = lock(&self.pulls).get(task).cloned()?;
+        let (geometry, held) = (handle.blob.geometry(), handle.blob.held());
         Some(u64::from(geometry.pieces() - held.count()) * u64::from(geometry.piece_size().bytes()))
     }
 
     /// Allows more pieces in transit when peers are slow to respond.
     pub(crate) fn widen(&self, answer: Duration) {
-        self.places.widen(answer);
+        self.download_queue.widen(answer);
     }
 
     /// Returns the bytes by source of a task's current or last pull.
     #[must_use]
-    pub fn received(&self, task: &TaskId) -> Option<Received> {
-        let flight = lock(&self.flights).get(task).cloned();
-        flight
-            .map(|flight| flight.inflow.account.received())
+    pub fn received(&self, task: &TaskId) -> Option<ReceivedBytes> {
+        let handle = lock(&self.pulls).get(task).cloned();
+        handle
+            .map(|handle| handle.inflow.account.received())
             .or_else(|| self.past.received(task))
     }
 
     /// Returns the map from blobs to images.
     #[must_use]
-    pub fn names(&self) -> &Names {
+    pub fn names(&self) -> &TaskNames {
         &self.names
     }
 
@@ -513,17 +507,17 @@ impl Flights {
 
     /// Returns snapshots of a limited number of pulls in progress. Single-piece pulls have no
     /// useful map and are skipped.
-    pub async fn live(&self) -> Vec<Live> {
-        let cut = |flight: &&Arc<Flight>| flight.blob.geometry().pieces() > 1;
-        let flights: Vec<_> = lock(&self.flights)
+    pub async fn live(&self) -> Vec<PullSnapshot> {
+        let cut = |handle: &&Arc<PullHandle>| handle.blob.geometry().pieces() > 1;
+        let pulls: Vec<_> = lock(&self.pulls)
             .values()
             .filter(cut)
             .take(LIVE_MAX)
             .cloned()
             .collect();
-        let looks = flights.iter().map(|flight| async {
+        let looks = pulls.iter().map(|handle| async {
             let (answer, look) = oneshot::channel();
-            flight.events.try_send(Event::Look(answer)).ok()?;
+            handle.events.try_send(PullEvent::Look(answer)).ok()?;
             tokio::time::timeout(times::PULSE, look).await.ok()?.ok()
         });
         join_all(looks).await.into_iter().flatten().collect()
@@ -531,13 +525,13 @@ impl Flights {
 
     /// Returns the final snapshots of recent pulls, newest first.
     #[must_use]
-    pub fn last_looks(&self) -> Vec<Live> {
+    pub fn last_looks(&self) -> Vec<PullSnapshot> {
         self.past.shown()
     }
 
     /// Returns the records of recent pulls, newest first.
     #[must_use]
-    pub fn ended(&self) -> Vec<Ended> {
+    pub fn ended(&self) -> Vec<EndedPull> {
         self.past.ended()
     }
 
@@ -546,7 +540,7 @@ impl Flights {
         &self,
         task: &TaskId,
         name: String,
-        statement: &Statement,
+        statement: &PullSummary,
         outcome: &Result<(), PullError>,
     ) {
         statement.log(task, outcome);
@@ -559,7 +553,7 @@ impl Flights {
     /// Returns the tasks that are being pulled.
     #[must_use]
     pub fn active(&self) -> BTreeSet<TaskId> {
-        lock(&self.flights).keys().copied().collect()
+        lock(&self.pulls).keys().copied().collect()
     }
 
     /// Stops every pull and waits for the loops. Responses to clients are aborted.
@@ -569,14 +563,14 @@ impl Flights {
         self.loops.wait().await;
     }
 
-    fn forget(&self, task: &TaskId, flight: &Arc<Flight>) {
-        let mut flights = lock(&self.flights);
-        if flights
+    fn forget(&self, task: &TaskId, handle: &Arc<PullHandle>) {
+        let mut pulls = lock(&self.pulls);
+        if pulls
             .get(task)
-            .is_some_and(|current| Arc::ptr_eq(current, flight))
+            .is_some_and(|current| Arc::ptr_eq(current, handle))
         {
-            flights.remove(task);
-            self.past.account(*task, flight.inflow.account.received());
+            pulls.remove(task);
+            self.past.account(*task, handle.inflow.account.received());
         }
     }
 
@@ -613,27 +607,27 @@ impl Flights {
     }
 }
 
-impl std::fmt::Debug for Flights {
+impl std::fmt::Debug for Pulls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Flights")
-            .field("active", &lock(&self.flights).len())
+        f.debug_struct("Pulls")
+            .field("active", &lock(&self.pulls).len())
             .finish_non_exhaustive()
     }
 }
 
 /// A client's registration as a reader of a pull. Dropping it removes the reader.
-struct Seat {
-    flight: Arc<Flight>,
+struct ReaderRegistration {
+    handle: Arc<PullHandle>,
     id: ReaderId,
     part: Option<PieceRange>,
     at: Option<PieceIndex>,
 }
 
-impl Seat {
-    fn take(flight: Arc<Flight>, id: ReaderId, bytes: &Range<u64>) -> Self {
-        let part = readers::part(flight.blob.geometry(), bytes);
+impl ReaderRegistration {
+    fn take(handle: Arc<PullHandle>, id: ReaderId, bytes: &Range<u64>) -> Self {
+        let part = readers::part(handle.blob.geometry(), bytes);
         Self {
-            flight,
+            handle,
             id,
             part,
             at: None,
@@ -642,36 +636,36 @@ impl Seat {
 
     fn waits_for(&mut self, piece: PieceIndex) {
         if self.at.replace(piece) != Some(piece) {
-            lock(&self.flight.readers).insert(
+            lock(&self.handle.readers).insert(
                 self.id,
-                Wants {
+                ReadPosition {
                     at: piece,
                     part: self.part,
                 },
             );
-            self.flight.readers_changed.notify_one();
+            self.handle.readers_changed.notify_one();
         }
     }
 }
 
-impl Drop for Seat {
+impl Drop for ReaderRegistration {
     fn drop(&mut self) {
-        lock(&self.flight.readers).remove(&self.id);
-        self.flight.readers_changed.notify_one();
+        lock(&self.handle.readers).remove(&self.id);
+        self.handle.readers_changed.notify_one();
     }
 }
 
 /// The requested bytes in order, each released once it has passed its checks.
 pub type BlobStream = BoxStream<'static, Result<Bytes, PullError>>;
 
-struct Reading {
-    reader: Reader,
-    seat: Option<Seat>,
+struct PullReader {
+    reader: BlobReader,
+    registration: Option<ReaderRegistration>,
     /// Keeps the request active for prefetching until the response ends.
-    asked: Option<AskedSeat>,
+    asked: Option<LayerRequestGuard>,
 }
 
-impl Reading {
+impl PullReader {
     fn stream(self) -> BlobStream {
         stream::unfold(Some(self), |reading| async {
             let mut reading = reading?;
@@ -693,12 +687,12 @@ impl Reading {
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>, PullError> {
-        let Some(seat) = &mut self.seat else {
+        let Some(registration) = &mut self.registration else {
             return Ok(self.reader.next().await?);
         };
-        seat.waits_for(self.reader.position());
-        let (flight, next, at) = (
-            seat.flight.clone(),
+        registration.waits_for(self.reader.position());
+        let (handle, next, at) = (
+            registration.handle.clone(),
             self.reader.position(),
             self.reader.offset(),
         );
@@ -708,21 +702,21 @@ impl Reading {
             biased;
             bytes = self.reader.next() => match bytes {
                 // The pull that discarded the blob has the actual error.
-                Err(StoreError::Gone) => flight.end().await.or(Some(StoreError::Gone.into())),
+                Err(StoreError::Gone) => handle.end().await.or(Some(StoreError::Gone.into())),
                 bytes => return Ok(bytes?),
             },
-            bytes = flight.arriving.after(next, at - flight.blob.geometry().offset(next)),
+            bytes = handle.arriving.after(next, at - handle.blob.geometry().offset(next)),
                 if arrives =>
             {
-                flight.given.store(true, Ordering::Release);
+                handle.given.store(true, Ordering::Release);
                 return Ok(Some(self.reader.run_ahead(bytes)));
             }
-            ended = flight.end() => ended,
+            ended = handle.end() => ended,
         };
         match ended {
             Some(error) => Err(error),
             // The loop ended without an error, and everything is stored.
-            None if self.reader.blob().state().borrow().outcome == Outcome::Complete => {
+            None if self.reader.blob().state().borrow().outcome == BlobStatus::Complete => {
                 Ok(self.reader.next().await?)
             }
             // The loop failed unexpectedly, so no more bytes will arrive.

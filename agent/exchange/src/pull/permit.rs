@@ -10,15 +10,15 @@ use tokio::sync::Notify;
 
 /// All download permits of this node.
 #[derive(Debug, Default)]
-pub(crate) struct Places {
-    intake: Mutex<Intake<Bell>>,
+pub(crate) struct DownloadQueue {
+    intake: Mutex<Intake<PermitSignal>>,
 }
 
 /// Notifies a pull that it may request a piece.
 #[derive(Clone, Debug, Default)]
-struct Bell(Arc<Notify>);
+struct PermitSignal(Arc<Notify>);
 
-impl PartialEq for Bell {
+impl PartialEq for PermitSignal {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -26,38 +26,38 @@ impl PartialEq for Bell {
 
 /// One pull's entry in the queue for permits.
 #[derive(Debug)]
-pub(crate) struct Seat {
-    places: Arc<Places>,
+pub(crate) struct PermitWaiter {
+    download_queue: Arc<DownloadQueue>,
     /// The size of the largest piece that the pull may request.
     bytes: u32,
     waits: bool,
-    bell: Bell,
+    bell: PermitSignal,
 }
 
 /// One download permit, released on drop.
 #[derive(Debug)]
-pub(crate) struct Place {
-    places: Arc<Places>,
+pub(crate) struct DownloadPermit {
+    download_queue: Arc<DownloadQueue>,
     bytes: u32,
 }
 
-impl Places {
+impl DownloadQueue {
     /// Takes a permit for a piece of at most `bytes`, if one is free.
-    pub(crate) fn take(self: &Arc<Self>, bytes: u32) -> Option<Place> {
+    pub(crate) fn take(self: &Arc<Self>, bytes: u32) -> Option<DownloadPermit> {
         let taken = self.change(|intake| intake.take(bytes));
-        taken.then(|| Place {
-            places: self.clone(),
+        taken.then(|| DownloadPermit {
+            download_queue: self.clone(),
             bytes,
         })
     }
 
     /// Creates a queue entry for a pull whose pieces have at most `bytes`.
-    pub(crate) fn seat(self: &Arc<Self>, bytes: u32) -> Seat {
-        Seat {
-            places: self.clone(),
+    pub(crate) fn waiter(self: &Arc<Self>, bytes: u32) -> PermitWaiter {
+        PermitWaiter {
+            download_queue: self.clone(),
             bytes,
             waits: false,
-            bell: Bell::default(),
+            bell: PermitSignal::default(),
         }
     }
 
@@ -72,22 +72,22 @@ impl Places {
     }
 
     /// Runs `act` under the lock, then notifies the pulls for which a permit is free.
-    fn change<T>(&self, act: impl FnOnce(&mut Intake<Bell>) -> T) -> T {
+    fn change<T>(&self, act: impl FnOnce(&mut Intake<PermitSignal>) -> T) -> T {
         let mut intake = lock(&self.intake);
         let outcome = act(&mut intake);
-        while let Some(Bell(bell)) = intake.poll_room() {
+        while let Some(PermitSignal(bell)) = intake.poll_room() {
             bell.notify_one();
         }
         outcome
     }
 }
 
-impl Seat {
+impl PermitWaiter {
     /// Waits until this pull may request a piece. The pull keeps its position if the future is
     /// cancelled.
     pub(crate) async fn room(&mut self) {
         if !std::mem::replace(&mut self.waits, true) {
-            self.places
+            self.download_queue
                 .change(|intake| intake.wait(self.bell.clone(), self.bytes));
         }
         self.bell.0.notified().await;
@@ -96,37 +96,41 @@ impl Seat {
 
     /// Leaves the queue.
     pub(crate) fn leave(&mut self) {
-        if std::mem::take(&mut self.waits) && !self.places.change(|intake| intake.leave(&self.bell))
+        if std::mem::take(&mut self.waits)
+            && !self
+                .download_queue
+                .change(|intake| intake.leave(&self.bell))
         {
             // The pull was notified in the meantime.
             self.pass_on();
-            self.bell = Bell::default();
+            self.bell = PermitSignal::default();
         }
     }
 
     /// Passes an unused notification on to the next pull.
     pub(crate) fn pass_on(&self) {
-        self.places.change(Intake::pass_on);
+        self.download_queue.change(Intake::pass_on);
     }
 }
 
-impl Drop for Seat {
+impl Drop for PermitWaiter {
     fn drop(&mut self) {
         self.leave();
     }
 }
 
-impl Place {
+impl DownloadPermit {
     /// Records the arrival of the piece, whose length is `bytes`.
     pub(crate) fn came(&self, bytes: u32) {
-        self.places
+        self.download_queue
             .change(|intake| intake.came(bytes, Instant::now()));
     }
 }
 
-impl Drop for Place {
+impl Drop for DownloadPermit {
     fn drop(&mut self) {
-        self.places.change(|intake| intake.release(self.bytes));
+        self.download_queue
+            .change(|intake| intake.release(self.bytes));
     }
 }
 
@@ -138,16 +142,16 @@ mod tests {
     use super::*;
 
     /// Polls once for a free permit, like a loop that also has other work.
-    fn told(seat: &mut Seat) -> bool {
-        std::pin::pin!(seat.room()).now_or_never().is_some()
+    fn told(waiter: &mut PermitWaiter) -> bool {
+        std::pin::pin!(waiter.room()).now_or_never().is_some()
     }
 
     #[test]
     fn a_pull_keeps_its_position_however_often_it_looks_and_leaves_what_it_does_not_use() {
-        let places = Arc::new(Places::default());
-        let mut taken: Vec<Place> = (0..).map_while(|_| places.take(1)).collect();
+        let download_queue = Arc::new(DownloadQueue::default());
+        let mut taken: Vec<DownloadPermit> = (0..).map_while(|_| download_queue.take(1)).collect();
         assert_eq!(taken.len(), Tuning::DEFAULT.downloads);
-        let [mut first, mut second, mut third] = [0; 3].map(|_| places.seat(1));
+        let [mut first, mut second, mut third] = [0; 3].map(|_| download_queue.waiter(1));
         assert!(!told(&mut first) && !told(&mut second) && !told(&mut first) && !told(&mut third));
         taken.pop();
         assert!(!told(&mut second) && told(&mut first));
@@ -155,7 +159,7 @@ mod tests {
         // The second pull is notified, but is dropped before it polls.
         drop(second);
         assert!(told(&mut third));
-        taken.extend(places.take(1));
+        taken.extend(download_queue.take(1));
         assert!(taken.len() == Tuning::DEFAULT.downloads && !told(&mut first));
         drop(taken);
         assert!(told(&mut first));
