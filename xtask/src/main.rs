@@ -16,7 +16,6 @@ mod mentions;
 mod names;
 mod package;
 mod prose;
-mod ratchet;
 mod release;
 mod step;
 mod tidy;

@@ -1,15 +1,15 @@
 //! Counts long lines, and sentences of comments whose subject is a clause.
 
-use crate::ratchet::Ratchet;
+use std::fmt;
 
 /// The width of rustfmt, which leaves comments and string literals as they are.
 const LINE_CHARS_MAX: usize = 100;
 
 /// Lines wider than that, per 1000. Lower it when the count falls.
-const LONG_PER_MILLE_MAX: usize = 6;
+const LONG_PER_MILLE_MAX: usize = 1;
 
 /// Sentences that begin with a clause, per 1000. Lower it when the count falls.
-const CLAUSES_PER_MILLE_MAX: usize = 5;
+const CLAUSES_PER_MILLE_MAX: usize = 1;
 
 const CLAUSE_WORDS: [&str; 8] = [
     "Who", "Whom", "Whose", "Whoever", "What", "Whatever", "Where", "Wherever",
@@ -63,6 +63,37 @@ impl Prose {
                 per_mille_max: LONG_PER_MILLE_MAX,
             },
         ]
+    }
+}
+
+/// A share that may fall but not rise: `count` of `total` things have a flaw.
+pub(crate) struct Ratchet {
+    /// Completes "3 of 100 ...".
+    subject: &'static str,
+    count: usize,
+    total: usize,
+    per_mille_max: usize,
+}
+
+impl Ratchet {
+    pub(crate) fn is_exceeded(&self) -> bool {
+        self.count * 1000 > self.total * self.per_mille_max
+    }
+}
+
+impl fmt::Display for Ratchet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            subject,
+            count,
+            total,
+            per_mille_max,
+        } = self;
+        let per_mille = 1000.0 * *count as f64 / (*total).max(1) as f64;
+        write!(
+            f,
+            "{count} of {total} {subject}: {per_mille:.1} in 1000, limit {per_mille_max}"
+        )
     }
 }
 

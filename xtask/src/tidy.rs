@@ -120,8 +120,8 @@ pub(crate) fn check() -> Result<()> {
     }
     problems.extend(uses.circles());
     problems.extend(mentions.dead());
-    problems.extend(names.public_duplicates());
-    for ratchet in prose.ratchets().into_iter().chain([names.shared()]) {
+    problems.extend(names.duplicates());
+    for ratchet in prose.ratchets() {
         println!("{ratchet}");
         if ratchet.is_exceeded() {
             problems.push(ratchet.to_string());
