@@ -107,9 +107,19 @@ pub(super) struct SingleFlight<K, T> {
     patience: Duration,
 }
 
-/// A pending request. The lock holder sends it and stores the result, or `Some(None)` if that is
-/// private.
-type SharedRequest<T> = tokio::sync::Mutex<Option<Option<T>>>;
+/// A pending request. The lock holder sends it and stores the result.
+type SharedRequest<T> = tokio::sync::Mutex<SharedState<T>>;
+
+#[derive(Default)]
+enum SharedState<T> {
+    /// No client has completed the request.
+    #[default]
+    Pending,
+    /// All waiters get this response.
+    Shared(T),
+    /// The response was for its sender only.
+    Private,
+}
 
 impl<K: Clone + Eq + Hash, T: Clone> SingleFlight<K, T> {
     /// Creates an empty set. A waiter sends its own request after `patience`.
@@ -133,24 +143,24 @@ impl<K: Clone + Eq + Hash, T: Clone> SingleFlight<K, T> {
         ask: impl Future<Output = JoinOutcome<T, R>>,
     ) -> JoinOutcome<T, R> {
         let guard = self.guard(key);
-        let Ok(mut left) = timeout(self.patience, guard.shared.lock()).await else {
+        let Ok(mut state) = timeout(self.patience, guard.shared.lock()).await else {
             return ask.await;
         };
-        match &*left {
-            Some(Some(answer)) => return JoinOutcome::All(answer.clone()),
-            Some(None) => {
-                drop(left);
+        match &*state {
+            SharedState::Shared(answer) => return JoinOutcome::All(answer.clone()),
+            SharedState::Private => {
+                drop(state);
                 return ask.await;
             }
-            None => {}
+            SharedState::Pending => {}
         }
         let outcome = ask.await;
         // Later arrivals send a new request.
         guard.end();
-        *left = Some(match &outcome {
-            JoinOutcome::All(answer) => Some(answer.clone()),
-            JoinOutcome::One(_) => None,
-        });
+        *state = match &outcome {
+            JoinOutcome::All(answer) => SharedState::Shared(answer.clone()),
+            JoinOutcome::One(_) => SharedState::Private,
+        };
         outcome
     }
 

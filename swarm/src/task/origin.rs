@@ -72,23 +72,47 @@ struct Run {
     began: Instant,
     /// When the run last received bytes, started or was paused.
     alive: Instant,
-    begun: bool,
-    /// Whether the response extends beyond the pieces to be read.
-    cut: bool,
-    /// Whether this is the single response of a registry that ignores ranges.
-    whole: bool,
-    /// Whether the registry is taking unusually long to start its response.
-    works: bool,
+    response: ResponseState,
+    extent: ResponseExtent,
+}
+
+/// The progress of the registry's response to a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ResponseState {
+    /// No bytes have arrived.
+    Awaited,
+    /// The registry is taking unusually long to start.
+    Preparing,
+    /// Bytes have arrived.
+    Streaming,
+}
+
+/// The bytes of a response, compared with the pieces of its run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ResponseExtent {
+    /// The response ends with the run.
+    Exact,
+    /// The run was truncated, so the response must be stopped.
+    Longer,
+    /// The registry ignores ranges and sends the whole blob.
+    WholeBlob,
 }
 
 impl Run {
     /// The timeout for silence from the registry.
     fn patience(&self) -> Duration {
-        if self.begun {
-            times::TIMEOUT
-        } else {
-            FIRST_BYTE
+        match self.response {
+            ResponseState::Streaming => times::TIMEOUT,
+            ResponseState::Awaited | ResponseState::Preparing => FIRST_BYTE,
         }
+    }
+
+    fn is_whole(&self) -> bool {
+        self.extent == ResponseExtent::WholeBlob
+    }
+
+    fn is_preparing(&self) -> bool {
+        self.response == ResponseState::Preparing
     }
 
     /// Whether any remaining piece is wanted. A whole-blob run continues while any piece of the
@@ -98,7 +122,7 @@ impl Run {
             return true;
         };
         let mut left = (self.next + self.credit..self.pieces.end()).map(PieceIndex);
-        if self.whole {
+        if self.is_whole() {
             !unwanted.is_full()
         } else {
             left.any(|piece| !unwanted.contains(piece))
@@ -127,10 +151,8 @@ impl OriginRuns {
                 reported: now,
                 began: now,
                 alive: now,
-                begun: false,
-                cut: false,
-                whole: false,
-                works: false,
+                response: ResponseState::Awaited,
+                extent: ResponseExtent::Exact,
             },
         );
         vec![Action::Fetch { run, pieces }]
@@ -148,7 +170,7 @@ impl OriginRuns {
             now,
         );
         if let Some(run) = self.runs.get_mut(&RunId(self.next_run)) {
-            run.whole = true;
+            run.extent = ResponseExtent::WholeBlob;
         }
         actions
     }
@@ -159,14 +181,15 @@ impl OriginRuns {
 
     /// Whether this node is reading a whole-blob response.
     pub(super) fn reads_whole(&self) -> bool {
-        self.runs.values().any(|run| run.whole)
+        self.runs.values().any(Run::is_whole)
     }
 
     /// Records that the registry has not started to respond to a run. If it has already served part
     /// of the blob, it has the blob, and the normal timeout applies.
     pub(super) fn works(&mut self, run: RunId, now: Instant) {
         if let Some(state) = self.runs.get_mut(&run).filter(|_| !self.answered) {
-            (state.works, state.alive) = (true, now);
+            state.response = ResponseState::Preparing;
+            state.alive = now;
         }
     }
 
@@ -175,7 +198,7 @@ impl OriginRuns {
         let elsewhere = self
             .works_elsewhere
             .is_some_and(|at| now.saturating_duration_since(at) < times::TIMEOUT);
-        elsewhere || self.runs.values().any(|run| run.works)
+        elsewhere || self.runs.values().any(Run::is_preparing)
     }
 
     /// Releases an unneeded lease.
@@ -216,14 +239,17 @@ impl OriginRuns {
         if let Some(state) = self.runs.get_mut(&run) {
             state.next = state.next.max(piece.0 + 1);
             state.credit = state.credit.saturating_sub(1);
-            (state.fresh, state.begun, state.works, state.alive) = (true, true, false, now);
+            state.fresh = true;
+            state.response = ResponseState::Streaming;
+            state.alive = now;
         }
     }
 
     pub(super) fn progress(&mut self, run: RunId, now: Instant) {
         self.answered = true;
         if let Some(state) = self.runs.get_mut(&run) {
-            (state.begun, state.works, state.alive) = (true, false, now);
+            state.response = ResponseState::Streaming;
+            state.alive = now;
         }
     }
 
@@ -310,8 +336,10 @@ impl OriginRuns {
                 return false;
             };
             run.lease = Some((home, lease.id));
-            if !run.whole {
-                run.cut |= lease.pieces.end() < run.pieces.end();
+            if !run.is_whole() {
+                if lease.pieces.end() < run.pieces.end() {
+                    run.extent = ResponseExtent::Longer;
+                }
                 run.pieces.count = lease.pieces.end() - run.pieces.first.0;
             }
             run.fresh = true;
@@ -428,7 +456,7 @@ impl OriginRuns {
     pub(super) fn stop_all(&mut self, actions: &mut VecDeque<Action>) {
         for (run, state) in std::mem::take(&mut self.runs) {
             self.owe(state.lease.filter(|_| state.fresh), None);
-            if state.next < state.pieces.end() || state.cut {
+            if state.next < state.pieces.end() || state.extent == ResponseExtent::Longer {
                 actions.push_back(Action::Stop { run });
             }
         }
@@ -473,7 +501,7 @@ impl OriginRuns {
                 continue;
             };
             let alive = now.saturating_duration_since(state.alive) < times::SIGN_OF_LIFE * 2
-                || !state.begun;
+                || state.response != ResponseState::Streaming;
             let due = now.saturating_duration_since(state.reported) >= times::SIGN_OF_LIFE;
             if to == home && (state.fresh || due) {
                 // A stalled registry eventually costs the lease. The report still shows that the
@@ -482,7 +510,7 @@ impl OriginRuns {
                 (state.fresh, state.reported) = (false, now);
                 // Other members leave the registry alone for this long, unless the report is
                 // repeated.
-                let pause = state.works.then(|| Pause {
+                let pause = state.is_preparing().then(|| Pause {
                     registry: RegistryTag::default(),
                     left: times::PAUSE,
                 });

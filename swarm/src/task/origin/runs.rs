@@ -5,6 +5,7 @@ use std::time::Instant;
 use darter_tracker::{Lease, NodeId, PieceIndex};
 
 use super::super::{Action, Downloader, OriginFailure, RunId};
+use super::ResponseExtent;
 use crate::home::lease::LEAD;
 use crate::times;
 use crate::upload::UnsharedPieces;
@@ -75,8 +76,8 @@ impl Downloader {
             let finished = run.next >= run.pieces.end();
             // A former home gets no reports.
             let reported = !run.fresh || run.lease.is_none_or(|(to, _)| Some(to) != home);
-            if finished && run.cut {
-                run.cut = false;
+            if finished && run.extent == ResponseExtent::Longer {
+                run.extent = ResponseExtent::Exact;
                 actions.push_back(Action::Stop { run: *id });
             }
             !(finished && reported)
