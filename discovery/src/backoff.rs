@@ -60,7 +60,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn waits_double_up_to_the_bound_and_start_again() {
+    fn delays_double_up_to_the_limit_and_reset() {
         let mut backoff = Backoff::default();
         let waits: Vec<_> = (0..9).map(|_| backoff.failed(1.0).as_millis()).collect();
         assert_eq!(
@@ -74,7 +74,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn waits_are_bounded(failures in 0..u32::MAX, max in 0..100_000u64, jitter: f64) {
+        fn delays_are_bounded(failures in 0..u32::MAX, max in 0..100_000u64, jitter: f64) {
             let mut backoff = Backoff { failures, ..Backoff::up_to(Duration::from_millis(max)) };
             let wait = backoff.failed(jitter);
             prop_assert!(

@@ -18,7 +18,7 @@ use crate::index::SourceId;
 use ask::{DnsClient, LookupRound};
 
 /// Timeout for all queries of a round: two attempts at each of two servers, plus some margin.
-const ROUND_MAX: Duration = Duration::from_secs(10);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum retry delay. It is shorter than for other sources, because a query is a single
 /// packet and agents that start together with the cluster's DNS depend on it.
@@ -26,19 +26,19 @@ const DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// The minimum refresh interval, for records with a TTL of zero. A thousand agents then send two
 /// thousand queries a second, which a cluster's DNS can handle.
-const WAIT_MIN: Duration = Duration::from_millis(500);
+const REFRESH_MIN: Duration = Duration::from_millis(500);
 
 /// The maximum refresh interval, since operators forget to lower the TTL before moving a service.
-const WAIT_MAX: Duration = Duration::from_secs(300);
+const REFRESH_MAX: Duration = Duration::from_secs(300);
 
 /// Maximum jitter, so that agents that share a resolver do not all query when its record expires.
 /// It is small enough that a change takes effect within the TTL plus one second, including the
 /// response time.
-const SPREAD: Duration = Duration::from_millis(250);
+const JITTER_MAX: Duration = Duration::from_millis(250);
 
 /// How long an empty result is cached. Negative TTLs can be hours, but a new service's name appears
 /// within seconds.
-const NOTHING_MAX: Duration = Duration::from_secs(5);
+const NEGATIVE_TTL_MAX: Duration = Duration::from_secs(5);
 
 /// A name to resolve and the resolvers to use.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,12 +65,12 @@ impl DnsQuery {
 
     /// Describes the name and the resolver, since only a cluster's own resolver knows its names.
     pub(crate) fn describe(&self) -> String {
-        let (servers, whose) = match self.servers.as_slice() {
+        let (servers, owner) = match self.servers.as_slice() {
             [] => (ask::system_servers(), "this host's resolver"),
             servers => (servers.to_vec(), "the resolver"),
         };
         let servers: Vec<_> = servers.iter().map(ToString::to_string).collect();
-        let asked = format!("{whose} {}", servers.join(", "));
+        let asked = format!("{owner} {}", servers.join(", "));
         format!("the name {} (resolved by {})", self.name, asked.trim_end())
     }
 
@@ -83,17 +83,17 @@ impl DnsQuery {
 
 /// Resolves the name repeatedly until `updates` is closed.
 pub(crate) async fn run(source: SourceId, query: DnsQuery, updates: mpsc::Sender<SourceUpdate>) {
-    let mut asker = DnsClient::default();
+    let mut client = DnsClient::default();
     let mut backoff = Backoff::up_to(DELAY_MAX);
     let mut failing = false;
     loop {
         let answer = tokio::select! {
-            answer = tokio::time::timeout(ROUND_MAX, asker.ask(&query)) => answer,
+            answer = tokio::time::timeout(ROUND_TIMEOUT, client.resolve(&query)) => answer,
             () = updates.closed() => return,
         };
         let wait = match answer.unwrap_or(Err(ask::LookupError::Late)) {
             Ok(round) => {
-                let wait = next(&round, &mut backoff, rand::random());
+                let wait = round_delay(&round, &mut backoff, rand::random());
                 if std::mem::replace(&mut failing, !round.complete) && round.complete {
                     tracing::info!(name = query.name, "the seed name resolves again");
                 }
@@ -120,7 +120,7 @@ pub(crate) async fn run(source: SourceId, query: DnsQuery, updates: mpsc::Sender
                     );
                 }
                 // The host's resolvers may have changed, or a socket may be broken.
-                asker.reset();
+                client.reset();
                 backoff.failed(rand::random())
             }
         };
@@ -132,13 +132,13 @@ pub(crate) async fn run(source: SourceId, query: DnsQuery, updates: mpsc::Sender
 }
 
 /// Returns the delay after a round. An incomplete round is retried with backoff if that is sooner.
-fn next(round: &LookupRound, backoff: &mut Backoff, jitter: f64) -> Duration {
-    let lives = if round.seeds.is_empty() {
-        round.ttl.min(NOTHING_MAX)
+fn round_delay(round: &LookupRound, backoff: &mut Backoff, jitter: f64) -> Duration {
+    let ttl = if round.seeds.is_empty() {
+        round.ttl.min(NEGATIVE_TTL_MAX)
     } else {
         round.ttl
     };
-    let wait = after(lives, jitter);
+    let wait = refresh_delay(ttl, jitter);
     if round.complete {
         backoff.succeeded();
         return wait;
@@ -147,13 +147,13 @@ fn next(round: &LookupRound, backoff: &mut Backoff, jitter: f64) -> Duration {
 }
 
 /// Returns the refresh delay for a result with this `ttl`. `jitter` is clamped to `0.0..1.0`.
-fn after(ttl: Duration, jitter: f64) -> Duration {
+fn refresh_delay(ttl: Duration, jitter: f64) -> Duration {
     let jitter = if jitter.is_nan() {
         0.0
     } else {
         jitter.clamp(0.0, 1.0)
     };
-    ttl.clamp(WAIT_MIN, WAIT_MAX) + SPREAD.mul_f64(jitter)
+    ttl.clamp(REFRESH_MIN, REFRESH_MAX) + JITTER_MAX.mul_f64(jitter)
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use crate::index::SEEDS_PER_SOURCE_MAX;
 use crate::list::SeedList;
 
 /// The polling interval. Reading a few lines from the page cache takes microseconds.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum file size: enough for a source's limit of seeds with maximum-length names, and as much
 /// again for comments. A larger file is rejected.
@@ -30,10 +30,10 @@ const QUOTED_CHARS_MAX: usize = 60;
 struct SeedFile {
     addresses: Vec<SeedAddress>,
     /// The number of invalid lines.
-    wrong: usize,
+    invalid: usize,
     /// The first invalid line: its 1-based number and the start of its text, with control
     /// characters escaped.
-    first_wrong: Option<(usize, String)>,
+    first_invalid: Option<(usize, String)>,
     /// The number of addresses dropped beyond [`SEEDS_PER_SOURCE_MAX`].
     surplus: usize,
 }
@@ -54,14 +54,14 @@ fn parse(text: &str) -> SeedFile {
             Ok(_) if parsed.addresses.len() == SEEDS_PER_SOURCE_MAX => parsed.surplus += 1,
             Ok(address) => parsed.addresses.push(address),
             Err(_) => {
-                parsed.wrong += 1;
+                parsed.invalid += 1;
                 let quoted = || {
                     line.chars()
                         .take(QUOTED_CHARS_MAX)
                         .flat_map(char::escape_debug)
                         .collect()
                 };
-                parsed.first_wrong.get_or_insert_with(|| (at + 1, quoted()));
+                parsed.first_invalid.get_or_insert_with(|| (at + 1, quoted()));
             }
         }
     }
@@ -71,14 +71,14 @@ fn parse(text: &str) -> SeedFile {
 /// Polls the file until the receiver is dropped.
 pub(crate) async fn run(path: PathBuf, mut list: SeedList) {
     // The previous result, so that only changes are logged and applied.
-    let mut before = None;
+    let mut previous = None;
     loop {
-        let now = read(&path)
+        let current = read(&path)
             .await
             .map_err(|error| (error.kind(), error.to_string()));
-        if before.as_ref() != Some(&now) {
-            match &now {
-                Ok(text) => list.replace(take(&path.display(), text)).await,
+        if previous.as_ref() != Some(&current) {
+            match &current {
+                Ok(text) => list.replace(parse_and_log(&path.display(), text)).await,
                 Err((kind, error)) => {
                     tracing::warn!(
                         path = %path.display(),
@@ -91,26 +91,26 @@ pub(crate) async fn run(path: PathBuf, mut list: SeedList) {
                     }
                 }
             }
-            before = Some(now);
+            previous = Some(current);
         }
-        if !list.rest(LOOK_EVERY).await {
+        if !list.sleep(POLL_INTERVAL).await {
             return;
         }
     }
 }
 
 /// Parses a changed list and logs its errors.
-pub(crate) fn take(from: &dyn fmt::Display, text: &str) -> Vec<SeedAddress> {
+pub(crate) fn parse_and_log(from: &dyn fmt::Display, text: &str) -> Vec<SeedAddress> {
     let SeedFile {
         addresses,
-        wrong,
-        first_wrong,
+        invalid,
+        first_invalid,
         surplus,
     } = parse(text);
-    if let Some((first, text)) = first_wrong {
+    if let Some((first, text)) = first_invalid {
         tracing::warn!(
             %from,
-            lines = wrong,
+            lines = invalid,
             first,
             "invalid line in the seed list, expected an address such as host:8002: \"{text}\""
         );
@@ -187,8 +187,8 @@ mod tests {
             texts,
             ["10.0.0.1:8002", "seed.example.org:8002", "[fd00::1]:8002"]
         );
-        assert_eq!((parsed.wrong, parsed.surplus), (1, 0));
-        assert_eq!(parsed.first_wrong, Some((5, "10.0.0.2".to_owned())));
+        assert_eq!((parsed.invalid, parsed.surplus), (1, 0));
+        assert_eq!(parsed.first_invalid, Some((5, "10.0.0.2".to_owned())));
         assert_eq!(parse(""), SeedFile::default());
     }
 
@@ -214,20 +214,20 @@ mod tests {
             old,
         ] {
             let parsed = parse(&decode(&saved).unwrap());
-            assert_eq!((parsed.addresses, parsed.wrong), (expected.clone(), 0));
+            assert_eq!((parsed.addresses, parsed.invalid), (expected.clone(), 0));
         }
         assert_eq!(decode(b"\xff\xfe1"), None, "half a character");
         assert_eq!(decode(b"\xff\xfe\x00\xd8"), None, "half a pair");
     }
 
     #[test]
-    fn a_wrong_line_is_quoted_in_short_and_harmlessly() {
+    fn an_invalid_line_is_quoted_truncated_and_escaped() {
         let parsed = parse(&format!(
             "10.0.0.1:8002\n\u{1b}[2J{}\nx\n",
             "y".repeat(1000)
         ));
-        let (line, text) = parsed.first_wrong.unwrap();
-        assert_eq!((line, parsed.wrong), (2, 2));
+        let (line, text) = parsed.first_invalid.unwrap();
+        assert_eq!((line, parsed.invalid), (2, 2));
         assert!(
             text.starts_with("\\u{1b}[2Jyyy") && text.len() < 80,
             "{text}"
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_not_a_short_text_is_refused() {
+    async fn only_small_text_files_are_read() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("peers");
         std::fs::write(&path, vec![b'#'; FILE_BYTES_MAX as usize]).unwrap();

@@ -45,7 +45,7 @@ impl SeedIndex {
         let usable: BTreeSet<_> = seeds
             .into_iter()
             .map(canonical)
-            .filter(|seed| reachable(seed) && self.foreign(seed))
+            .filter(|seed| is_reachable(seed) && self.is_foreign(seed))
             .collect();
         if usable.len() > SEEDS_PER_SOURCE_MAX {
             tracing::debug!(
@@ -67,18 +67,18 @@ impl SeedIndex {
         Some(self.union.clone())
     }
 
-    /// Counts the distinct addresses of the sources that match `by`.
-    pub(crate) fn found(&self, by: impl Fn(&SourceId) -> bool) -> usize {
-        let said = self
+    /// Counts the distinct addresses of the sources that match `include`.
+    pub(crate) fn found(&self, include: impl Fn(&SourceId) -> bool) -> usize {
+        let addresses = self
             .sources
             .iter()
-            .filter(|(source, _)| by(source))
+            .filter(|(source, _)| include(source))
             .flat_map(|(_, seeds)| seeds);
-        said.collect::<BTreeSet<_>>().len()
+        addresses.collect::<BTreeSet<_>>().len()
     }
 
     /// Whether the address appears to belong to another agent.
-    fn foreign(&self, seed: &SocketAddr) -> bool {
+    fn is_foreign(&self, seed: &SocketAddr) -> bool {
         !self.own.contains(seed) && (self.loopback || !seed.ip().is_loopback())
     }
 }
@@ -90,7 +90,7 @@ fn canonical(mut address: SocketAddr) -> SocketAddr {
 }
 
 /// Whether the address can belong to a peer. Dialling 0.0.0.0 would reach this host.
-fn reachable(address: &SocketAddr) -> bool {
+fn is_reachable(address: &SocketAddr) -> bool {
     let broadcast = matches!(address.ip(), IpAddr::V4(ip) if ip.is_broadcast());
     address.port() != 0
         && !address.ip().is_unspecified()
@@ -106,7 +106,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn the_union_changes_only_when_it_changes() {
+    fn only_a_changed_union_is_reported() {
         let (a, b) = (SourceId(0), SourceId(1));
         let mut index = SeedIndex::new([]);
         assert_eq!(index.apply(a, []), None);
@@ -130,7 +130,7 @@ mod tests {
             "[fd00::1]:8002".parse().unwrap(),
         ];
         let mut index = SeedIndex::new(own);
-        let said = seeds(&[
+        let listed = seeds(&[
             "10.0.0.1:8002",
             "[::ffff:10.0.0.1]:8002",
             "[fd00::1]:8002",
@@ -140,7 +140,7 @@ mod tests {
             "255.255.255.255:8002",
             "10.0.0.2:0",
         ]);
-        assert_eq!(index.apply(SourceId(0), said), None);
+        assert_eq!(index.apply(SourceId(0), listed), None);
         // Another port on the same host is another agent.
         assert_eq!(
             index.apply(SourceId(0), seeds(&["10.0.0.1:8003"])),
@@ -150,17 +150,17 @@ mod tests {
 
     #[test]
     fn loopback_counts_for_agents_on_loopback_only() {
-        let said = [
+        let listed = [
             "127.0.0.1:8002",
             "[::1]:8002",
             "[::ffff:127.0.0.1]:8003",
             "127.0.0.9:8002",
         ];
         let mut index = SeedIndex::new(["10.0.0.1:8002".parse().unwrap()]);
-        assert_eq!(index.apply(SourceId(0), seeds(&said)), None);
+        assert_eq!(index.apply(SourceId(0), seeds(&listed)), None);
         let mut index = SeedIndex::new(["127.0.0.1:8002".parse().unwrap()]);
         let others = seeds(&["[::1]:8002", "127.0.0.1:8003", "127.0.0.9:8002"]);
-        assert_eq!(index.apply(SourceId(0), seeds(&said)), Some(others));
+        assert_eq!(index.apply(SourceId(0), seeds(&listed)), Some(others));
     }
 
     #[test]
@@ -177,7 +177,7 @@ mod tests {
         /// The union always consists of each source's latest update, minus the agent's own
         /// addresses. A change is reported exactly when there is one.
         #[test]
-        fn the_union_is_of_last_words(
+        fn the_union_reflects_each_latest_update(
             updates in prop::collection::vec(
                 (0..4usize, prop::collection::btree_set(1..12u16, 0..6)),
                 0..40,

@@ -47,8 +47,8 @@ const PAGE_BYTES_MAX: usize = 16 << 20;
 /// Maximum size of an error body that is parsed.
 const STATUS_BYTES_MAX: usize = 64 << 10;
 
-/// The connect timeout, which counts towards [`follow::ANSWER_MAX`].
-const CONNECT_MAX: Duration = Duration::from_secs(5);
+/// The connect timeout, which counts towards [`follow::RESPONSE_TIMEOUT`].
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The objects to watch and the way to reach the API server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -187,9 +187,9 @@ impl<K: SeedObject> ApiServer<K> {
     }
 
     /// Starts a watch from `version`.
-    async fn watch(&mut self, version: &str, lives: Duration) -> Result<Body, WatchError> {
+    async fn watch(&mut self, version: &str, duration: Duration) -> Result<Body, WatchError> {
         let (client, request, label_selector) = self.request().await?;
-        let seconds = u32::try_from(lives.as_secs()).unwrap_or(u32::MAX);
+        let seconds = u32::try_from(duration.as_secs()).unwrap_or(u32::MAX);
         let watch = WatchParams {
             label_selector,
             ..Default::default()
@@ -234,7 +234,7 @@ async fn connect(kubeconfig: Option<&Path>) -> Result<Client, WatchError> {
         }
         None => Config::infer().await.map_err(|error| unusable(&error))?,
     };
-    config.connect_timeout = Some(CONNECT_MAX);
+    config.connect_timeout = Some(CONNECT_TIMEOUT);
     // Retries are handled in one place, outside the client.
     config.default_retry = false;
     // Connect directly, ignoring any proxy that is configured for registries.

@@ -37,7 +37,7 @@ pub use seeds::Seeds;
 
 /// How long a source without a result can delay the first round. A node whose DNS is down is still
 /// a working proxy, so it must become ready within a kubelet's first probes.
-pub const FIRST_ROUND_PATIENCE: Duration = Duration::from_secs(3);
+pub const FIRST_ROUND_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Capacity of the update queue. Each source sends at most a few updates a minute, and waits if the
 /// queue is full.
@@ -73,12 +73,12 @@ pub enum SeedSource {
 }
 
 /// Addresses shown when describing a list that yields no seeds.
-const NAMED_MAX: usize = 4;
+const SHOWN_MAX: usize = 4;
 
 impl SeedSource {
     /// Whether the source is expected to find members. Remembered members and a deliberately empty
     /// list are not.
-    fn is_to_find(&self) -> bool {
+    fn expects_members(&self) -> bool {
         !matches!(self, Self::Remembered { .. })
             && *self
                 != Self::Fixed {
@@ -92,10 +92,10 @@ impl SeedSource {
             Self::Fixed { addresses } | Self::Remembered { addresses } => {
                 let named: Vec<_> = addresses
                     .iter()
-                    .take(NAMED_MAX)
+                    .take(SHOWN_MAX)
                     .map(ToString::to_string)
                     .collect();
-                let more = if addresses.len() > NAMED_MAX {
+                let more = if addresses.len() > SHOWN_MAX {
                     ", ..."
                 } else {
                     ""
@@ -127,7 +127,7 @@ pub struct Discovery {
     /// The union of all sources, without the agent's own addresses. It also signals a change if the
     /// set stays the same but the configured sources' share in it changes.
     pub seeds: watch::Receiver<BTreeSet<SocketAddr>>,
-    /// Becomes true once every source has answered or [`FIRST_ROUND_PATIENCE`] has passed.
+    /// Becomes true once every source has answered or [`FIRST_ROUND_TIMEOUT`] has passed.
     pub first_round: watch::Receiver<bool>,
     link: Seeds,
     tasks: JoinSet<()>,
@@ -148,10 +148,10 @@ impl Discovery {
         let (updates_tx, updates) = mpsc::channel(UPDATES_QUEUED_MAX);
         let mut tasks = JoinSet::new();
         let waiting: BTreeSet<SourceId> = (0..sources.len()).map(SourceId).collect();
-        let (silent, aside) = waiting
+        let (silent, optional_sources) = waiting
             .iter()
             .copied()
-            .partition(|id| sources[id.0].is_to_find());
+            .partition(|id| sources[id.0].expects_members());
         let (findings_tx, findings) = watch::channel(Findings {
             silent,
             ..Findings::default()
@@ -167,7 +167,7 @@ impl Discovery {
             let id = SourceId(at);
             match source {
                 SeedSource::Fixed { addresses } | SeedSource::Remembered { addresses } => {
-                    tasks.spawn(SeedList::new(id, updates).keep(addresses))
+                    tasks.spawn(SeedList::new(id, updates).run_fixed(addresses))
                 }
                 SeedSource::File { path } => {
                     tasks.spawn(file::run(path, SeedList::new(id, updates)))
@@ -179,16 +179,16 @@ impl Discovery {
                 }
             };
         }
-        let everywhere = own
+        let wildcard_ports = own
             .iter()
             .filter(|own| own.ip().is_unspecified())
             .map(SocketAddr::port)
             .collect();
         let collector = SeedCollector {
             index: SeedIndex::new(own),
-            everywhere,
+            wildcard_ports,
             waiting,
-            aside,
+            optional_sources,
             seeds: seeds_tx,
             findings: findings_tx,
             first_round: first_round_tx,
@@ -213,11 +213,11 @@ impl Discovery {
 struct SeedCollector {
     index: SeedIndex,
     /// The ports on which this agent listens on all of the host's addresses.
-    everywhere: BTreeSet<u16>,
+    wildcard_ports: BTreeSet<u16>,
     /// Sources whose first round is not over.
     waiting: BTreeSet<SourceId>,
     /// Sources that are not expected to find members.
-    aside: BTreeSet<SourceId>,
+    optional_sources: BTreeSet<SourceId>,
     seeds: watch::Sender<BTreeSet<SocketAddr>>,
     findings: watch::Sender<Findings>,
     first_round: watch::Sender<bool>,
@@ -225,16 +225,16 @@ struct SeedCollector {
 
 impl SeedCollector {
     async fn run(mut self, mut updates: mpsc::Receiver<SourceUpdate>) {
-        let patience = Instant::now() + FIRST_ROUND_PATIENCE;
+        let deadline = Instant::now() + FIRST_ROUND_TIMEOUT;
         loop {
             tokio::select! {
                 // The channel closes only if there are no sources, since their tasks never end on
                 // their own.
                 update = updates.recv() => match update {
-                    Some(update) => self.take(update),
+                    Some(update) => self.apply(update),
                     None => return,
                 },
-                () = tokio::time::sleep_until(patience), if !self.waiting.is_empty() => {
+                () = tokio::time::sleep_until(deadline), if !self.waiting.is_empty() => {
                     tracing::warn!(
                         sources = self.waiting.len(),
                         "discovery has found nothing yet, continuing"
@@ -250,16 +250,16 @@ impl SeedCollector {
         }
     }
 
-    fn take(&mut self, update: SourceUpdate) {
+    fn apply(&mut self, update: SourceUpdate) {
         if update.complete {
             self.waiting.remove(&update.source);
         }
         let mut seeds = update.seeds;
-        let silent = seeds.is_empty() && !self.aside.contains(&update.source);
-        let own = drop_own(&mut seeds, &self.everywhere);
+        let silent = seeds.is_empty() && !self.optional_sources.contains(&update.source);
+        let own = drop_own(&mut seeds, &self.wildcard_ports);
         let union = self.index.apply(update.source, seeds);
-        let found = self.index.found(|source| !self.aside.contains(source));
-        let news = self.findings.send_if_modified(|findings| {
+        let found = self.index.found(|source| !self.optional_sources.contains(source));
+        let changed = self.findings.send_if_modified(|findings| {
             let moved = if silent {
                 findings.silent.insert(update.source)
             } else {
@@ -277,7 +277,7 @@ impl SeedCollector {
                 self.seeds.send_replace(union);
             }
             // The addresses are the same, but their sources have changed.
-            None if news => self.seeds.send_modify(|_| {}),
+            None if changed => self.seeds.send_modify(|_| {}),
             None => {}
         }
     }
@@ -285,7 +285,7 @@ impl SeedCollector {
 
 /// Limit on seeds checked for being local: the index's limit, plus an allowance for the host's own
 /// addresses.
-const LOOKED_AT_MAX: usize = index::SEEDS_PER_SOURCE_MAX + 64;
+const LOCAL_CHECKS_MAX: usize = index::SEEDS_PER_SOURCE_MAX + 64;
 
 /// Removes and returns the seeds that point at this agent, which listens on `ports` on all of the
 /// host's addresses.
@@ -293,9 +293,9 @@ fn drop_own(seeds: &mut BTreeSet<SocketAddr>, ports: &BTreeSet<u16>) -> Vec<Sock
     if ports.is_empty() {
         return Vec::new();
     }
-    let looked_at = seeds.iter().take(LOOKED_AT_MAX);
-    let own: Vec<_> = looked_at
-        .filter(|seed| ports.contains(&seed.port()) && is_here(**seed))
+    let candidates = seeds.iter().take(LOCAL_CHECKS_MAX);
+    let own: Vec<_> = candidates
+        .filter(|seed| ports.contains(&seed.port()) && is_local(**seed))
         .copied()
         .collect();
     seeds.retain(|seed| !own.contains(seed));
@@ -304,7 +304,7 @@ fn drop_own(seeds: &mut BTreeSet<SocketAddr>, ports: &BTreeSet<u16>) -> Vec<Sock
 
 /// Whether an address is local, meaning that packets to it would also come from it. A test by
 /// binding would accept every address if `ip_nonlocal_bind` is set.
-fn is_here(seed: SocketAddr) -> bool {
+fn is_local(seed: SocketAddr) -> bool {
     route::source(seed.ip()) == Some(seed.ip())
 }
 

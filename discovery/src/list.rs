@@ -18,7 +18,7 @@ use crate::{SeedAddress, SourceUpdate};
 pub(crate) const REFRESH: Duration = Duration::from_secs(30);
 
 /// Timeout per lookup. Resolvers try their second server after 5 s.
-const LOOKUP_MAX: Duration = Duration::from_secs(6);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// A source's addresses, and the last results for its names.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub(crate) struct SeedList {
     literals: BTreeSet<SocketAddr>,
     names: BTreeSet<(String, u16)>,
     resolved: BTreeMap<(String, u16), Vec<SocketAddr>>,
-    look_up_at: Instant,
+    next_lookup_at: Instant,
     backoff: Backoff,
 }
 
@@ -40,15 +40,15 @@ impl SeedList {
             literals: BTreeSet::new(),
             names: BTreeSet::new(),
             resolved: BTreeMap::new(),
-            look_up_at: Instant::now(),
+            next_lookup_at: Instant::now(),
             backoff: Backoff::default(),
         }
     }
 
     /// Maintains a fixed list until the receiver is dropped.
-    pub(crate) async fn keep(mut self, addresses: Vec<SeedAddress>) {
+    pub(crate) async fn run_fixed(mut self, addresses: Vec<SeedAddress>) {
         self.replace(addresses).await;
-        while self.rest(REFRESH).await {}
+        while self.sleep(REFRESH).await {}
     }
 
     /// Replaces the list and reports it immediately, so literal addresses do not wait for lookups.
@@ -63,17 +63,17 @@ impl SeedList {
             };
         }
         self.resolved.retain(|name, _| self.names.contains(name));
-        self.look_up_at = Instant::now();
+        self.next_lookup_at = Instant::now();
         self.backoff.succeeded();
         self.report(self.names.is_empty()).await;
     }
 
-    /// Waits for `time`, resolving names as they come due. Returns false once the receiver is
+    /// Waits for `duration`, resolving names as they come due. Returns false once the receiver is
     /// dropped.
-    pub(crate) async fn rest(&mut self, time: Duration) -> bool {
-        let end = Instant::now() + time;
+    pub(crate) async fn sleep(&mut self, duration: Duration) -> bool {
+        let end = Instant::now() + duration;
         loop {
-            if !self.names.is_empty() && self.look_up_at <= Instant::now() {
+            if !self.names.is_empty() && self.next_lookup_at <= Instant::now() {
                 let complete = self.look_up().await;
                 let wait = if complete {
                     REFRESH
@@ -83,13 +83,13 @@ impl SeedList {
                 if complete {
                     self.backoff.succeeded();
                 }
-                self.look_up_at = Instant::now() + wait;
+                self.next_lookup_at = Instant::now() + wait;
                 self.report(complete).await;
             }
             let next = if self.names.is_empty() {
                 end
             } else {
-                end.min(self.look_up_at)
+                end.min(self.next_lookup_at)
             };
             tokio::select! {
                 () = sleep_until(next) => {}
@@ -107,7 +107,7 @@ impl SeedList {
             seeds: self.seeds(),
             complete,
         };
-        // `rest` detects a dropped receiver.
+        // `sleep` detects a dropped receiver.
         let _ = self.updates.send(update).await;
     }
 
@@ -126,7 +126,7 @@ impl SeedList {
         for name in self.names.iter().cloned() {
             lookups.spawn(async move {
                 let found = tokio::time::timeout(
-                    LOOKUP_MAX,
+                    LOOKUP_TIMEOUT,
                     tokio::net::lookup_host((name.0.as_str(), name.1)),
                 )
                 .await;
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_name_that_fails_keeps_what_it_had() {
+    async fn a_failing_name_keeps_its_addresses() {
         let before: SocketAddr = "10.0.0.9:8002".parse().unwrap();
         let gone = ("gone.invalid".to_owned(), 8002);
         let found = ("127.0.0.3".to_owned(), 8002);

@@ -29,7 +29,7 @@ async fn without_sources_the_first_round_is_over_at_once() {
 }
 
 #[tokio::test]
-async fn literals_of_all_sources_are_seeds_and_own_ones_are_not() {
+async fn literals_are_seeds_except_own_addresses() {
     let sources = vec![
         fixed(&["10.0.0.1:8002", "10.0.0.2:8002"]),
         fixed(&["[fd00::3]:8002"]),
@@ -80,7 +80,7 @@ async fn names_are_looked_up() {
 }
 
 #[tokio::test]
-async fn a_name_that_does_not_resolve_holds_up_neither_the_others_nor_the_first_round_for_long() {
+async fn an_unresolvable_name_does_not_block_discovery() {
     let started = Instant::now();
     let discovery = Discovery::start(
         vec![fixed(&["10.0.0.2:8002", "nowhere.invalid:8002"])],
@@ -93,12 +93,12 @@ async fn a_name_that_does_not_resolve_holds_up_neither_the_others_nor_the_first_
         .unwrap();
     assert!(!*discovery.first_round.borrow());
     first_round(&discovery).await;
-    assert!(started.elapsed() >= FIRST_ROUND_PATIENCE);
+    assert!(started.elapsed() >= FIRST_ROUND_TIMEOUT);
     discovery.shutdown().await;
 }
 
 #[tokio::test]
-async fn what_is_remembered_is_a_seed_and_nothing_that_was_found() {
+async fn remembered_members_are_seeds_but_do_not_count_as_found() {
     let remembered = SeedSource::Remembered {
         addresses: vec!["10.0.0.2:8002".parse().unwrap()],
     };
@@ -134,7 +134,7 @@ async fn what_is_remembered_is_a_seed_and_nothing_that_was_found() {
 }
 
 #[test]
-fn a_source_says_what_it_asks_and_whom() {
+fn a_source_describes_its_query() {
     let dns = |servers: &[&str]| {
         let servers = servers
             .iter()
@@ -200,7 +200,7 @@ async fn a_file_is_read_again_when_it_changes_and_may_be_missing() {
     // A missing file is a result, so the first round does not wait.
     let started = Instant::now();
     first_round(&discovery).await;
-    assert!(started.elapsed() < FIRST_ROUND_PATIENCE);
+    assert!(started.elapsed() < FIRST_ROUND_TIMEOUT);
     let limit = Duration::from_secs(2);
     std::fs::write(&path, "10.0.0.1:8002\n# 10.0.0.2:8002\nnonsense\n").unwrap();
     assert!(until(&mut seeds, &["10.0.0.1:8002", "10.0.0.9:8002"]).await < limit);
@@ -266,7 +266,7 @@ async fn an_agent_is_useful_while_every_source_is_down() {
     first_round(&discovery).await;
     // The timeout, plus a margin for a busy machine.
     assert!(
-        started.elapsed() < FIRST_ROUND_PATIENCE + Duration::from_secs(2),
+        started.elapsed() < FIRST_ROUND_TIMEOUT + Duration::from_secs(2),
         "{:?}",
         started.elapsed()
     );

@@ -12,11 +12,11 @@ use hyper_util::rt::TokioExecutor;
 
 use crate::backoff::Backoff;
 use crate::chain;
-use crate::file::{FILE_BYTES_MAX, decode, take};
+use crate::file::{FILE_BYTES_MAX, decode, parse_and_log};
 use crate::list::{REFRESH, SeedList};
 
 /// Timeout for the whole response. The request is retried later.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type WebClient = Client<HttpsConnector<HttpConnector>, Empty<&'static [u8]>>;
 
@@ -24,34 +24,34 @@ type WebClient = Client<HttpsConnector<HttpConnector>, Empty<&'static [u8]>>;
 pub(crate) async fn run(url: Uri, mut list: SeedList) {
     let mut backoff = Backoff::default();
     // The previous result, so that only changes are logged and applied.
-    let mut before = None;
+    let mut previous = None;
     loop {
-        let now = ask(&url).await;
-        let wait = if now.is_ok() {
+        let current = fetch(&url).await;
+        let wait = if current.is_ok() {
             REFRESH
         } else {
             backoff.failed(rand::random())
         };
-        if before.as_ref() != Some(&now) {
-            match &now {
+        if previous.as_ref() != Some(&current) {
+            match &current {
                 Ok(text) => {
                     backoff.succeeded();
-                    list.replace(take(&url, text)).await;
+                    list.replace(parse_and_log(&url, text)).await;
                 }
                 // Keep the previous seeds while the server is down.
                 Err(error) => {
                     tracing::warn!(%url, error, "cannot fetch the seed list, retrying")
                 }
             }
-            before = Some(now);
+            previous = Some(current);
         }
-        if !list.rest(wait).await {
+        if !list.sleep(wait).await {
             return;
         }
     }
 }
 
-async fn ask(url: &Uri) -> Result<String, String> {
+async fn fetch(url: &Uri) -> Result<String, String> {
     let answer = async {
         let request = Request::get(url)
             .body(Empty::new())
@@ -76,7 +76,7 @@ async fn ask(url: &Uri) -> Result<String, String> {
         Ok(serde_json::from_str::<Vec<String>>(&text)
             .map_or(text, |addresses| addresses.join("\n")))
     };
-    tokio::time::timeout(ANSWER_TIMEOUT, answer)
+    tokio::time::timeout(RESPONSE_TIMEOUT, answer)
         .await
         .unwrap_or_else(|_| Err("the request timed out".to_owned()))
 }
@@ -85,12 +85,12 @@ async fn ask(url: &Uri) -> Result<String, String> {
 /// change.
 fn client() -> Result<WebClient, String> {
     let provider = rustls::crypto::aws_lc_rs::default_provider();
-    let trusting = HttpsConnectorBuilder::new().with_provider_and_native_roots(provider);
-    let trusting = trusting
+    let connector = HttpsConnectorBuilder::new().with_provider_and_native_roots(provider);
+    let connector = connector
         .map_err(|error| format!("the system's certificate authorities cannot be read: {error}"))?;
     Ok(
         Client::builder(TokioExecutor::new())
-            .build(trusting.https_or_http().enable_http1().build()),
+            .build(connector.https_or_http().enable_http1().build()),
     )
 }
 
@@ -111,14 +111,14 @@ mod tests {
     use crate::index::SourceId;
 
     /// Starts a server that returns the given status and body.
-    async fn serve(says: Arc<Mutex<(u16, String)>>) -> SocketAddr {
+    async fn serve(reply: Arc<Mutex<(u16, String)>>) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let service = service_fn(|request: Request<hyper::body::Incoming>| {
                     assert_eq!(request.uri(), "/peers?region=eu&availabilityZone=a");
-                    let (status, text) = says.lock().unwrap().clone();
+                    let (status, text) = reply.lock().unwrap().clone();
                     async move { Response::builder().status(status).body(text) }
                 });
                 let _ = hyper::server::conn::http1::Builder::new()
@@ -131,35 +131,35 @@ mod tests {
 
     #[tokio::test]
     async fn the_list_is_followed_and_stays_while_the_server_is_down() {
-        let says = Arc::new(Mutex::new((503, "10.0.0.9:8002".to_owned())));
+        let reply = Arc::new(Mutex::new((503, "10.0.0.9:8002".to_owned())));
         let url: Uri = format!(
             "http://{}/peers?region=eu&availabilityZone=a",
-            serve(says.clone()).await
+            serve(reply.clone()).await
         )
         .parse()
         .unwrap();
-        let (updates, mut heard) = mpsc::channel(1);
+        let (updates, mut receiver) = mpsc::channel(1);
         let follower = tokio::spawn(run(url.clone(), SeedList::new(SourceId(3), updates)));
         assert_eq!(
-            ask(&url).await,
+            fetch(&url).await,
             Err("the server returned 503 Service Unavailable".to_owned())
         );
-        *says.lock().unwrap() = (200, "[\"10.0.0.1:8002\", \"[fd00::1]:8002\"]".to_owned());
-        let update = heard.recv().await.unwrap();
+        *reply.lock().unwrap() = (200, "[\"10.0.0.1:8002\", \"[fd00::1]:8002\"]".to_owned());
+        let update = receiver.recv().await.unwrap();
         let expected = ["10.0.0.1:8002", "[fd00::1]:8002"].map(|seed| seed.parse().unwrap());
         assert_eq!(
             (update.source, update.seeds, update.complete),
             (SourceId(3), BTreeSet::from(expected), true)
         );
-        *says.lock().unwrap() = (200, "# two lines\n10.0.0.2:8002\n".to_owned());
-        assert_eq!(ask(&url).await.unwrap(), "# two lines\n10.0.0.2:8002\n");
-        *says.lock().unwrap() = (200, "#".repeat(FILE_BYTES_MAX as usize + 1));
+        *reply.lock().unwrap() = (200, "# two lines\n10.0.0.2:8002\n".to_owned());
+        assert_eq!(fetch(&url).await.unwrap(), "# two lines\n10.0.0.2:8002\n");
+        *reply.lock().unwrap() = (200, "#".repeat(FILE_BYTES_MAX as usize + 1));
         assert!(
-            ask(&url)
+            fetch(&url)
                 .await
                 .is_err_and(|error| error.contains("larger than"))
         );
-        drop(heard);
+        drop(receiver);
         follower.await.unwrap();
     }
 }

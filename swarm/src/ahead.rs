@@ -12,9 +12,9 @@
 //!
 //! - A layer that precedes a requested one is never prefetched. The client has it or will request
 //!   it anyway.
-//! - A client that has requested [`EVIDENCE`] consecutive layers lacks a stretch of the image. The
-//!   layers after its last request start one by one, each when less than [`LEFT_BYTES`] remain of
-//!   the layers in progress. A single missing layer triggers no prefetch.
+//! - A client that has requested [`CONSECUTIVE_MIN`] layers in a row lacks a stretch of the image.
+//!   The layers after its last request start one by one, each when less than [`LOW_WATER_BYTES`]
+//!   remain of the layers in progress. A single missing layer triggers no prefetch.
 //! - Prefetching waits until every layer being read has its first piece. It must not compete for
 //!   the registry's link with data that a client is waiting for.
 //! - A prefetch is cancelled when the client skips the layer, or leaves a request slot unused for
@@ -33,11 +33,11 @@ use crate::times;
 /// The next layer starts when fewer bytes than this remain of the layers in progress. A 1 Gb/s link
 /// carries this much while a new layer ramps up to keep all links busy. With 16 nodes and 8 layers
 /// at 100 Mb/s, values from 4 to 32 MiB perform the same.
-pub const LEFT_BYTES: u64 = 16 * 1024 * 1024;
+pub const LOW_WATER_BYTES: u64 = 16 * 1024 * 1024;
 
 /// No layer starts once the unrequested layers total this many bytes. At most this much, plus the
 /// last layer, can be wasted.
-pub const AHEAD_BYTES: u64 = 32 * 1024 * 1024;
+pub const AHEAD_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
 /// Limit on prefetched layers, both per client and in total. With a limit of three, an image of 40
 /// layers of 1 MiB takes a quarter longer.
@@ -45,7 +45,7 @@ pub const LAYERS_MAX: usize = 10;
 
 /// Consecutive layers that a client must request before prefetching starts. docker and containerd
 /// request this many at once. A client that lacks only one or two layers wastes nothing.
-pub const EVIDENCE: usize = 3;
+pub const CONSECUTIVE_MIN: usize = 3;
 
 /// Manifests tracked across all clients. At the limit, the least recently used one is evicted. A
 /// manifest of a hundred layers takes about 10 KiB.
@@ -95,10 +95,10 @@ pub struct AheadPlanner<C, T> {
     images: VecDeque<ListedManifest<C, T>>,
     /// Prefetches of evicted images.
     orphans: Vec<AheadId>,
-    unread: u64,
-    next: u64,
+    unread_bytes: u64,
+    next_id: u64,
     /// When to check the remaining bytes again.
-    look_at: Option<Instant>,
+    recheck_at: Option<Instant>,
 }
 
 /// A manifest served to one client.
@@ -108,7 +108,7 @@ struct ListedManifest<C, T> {
     client: C,
     layers: Vec<ListedLayer>,
     template: Option<T>,
-    used: Instant,
+    last_used: Instant,
     /// The client's peak number of concurrent requests. `free_since` is when it dropped below that.
     peak: usize,
     free_since: Option<Instant>,
@@ -118,27 +118,27 @@ struct ListedManifest<C, T> {
 struct ListedLayer {
     task: TaskId,
     length: u64,
-    asked: bool,
+    requested: bool,
     /// Requests in progress.
-    open: usize,
+    open_requests: usize,
     /// Whether the client has received a piece of the layer.
-    flows: bool,
+    streaming: bool,
     /// When a later layer was first requested.
-    passed: Option<Instant>,
+    skipped_at: Option<Instant>,
     started: Option<StartedLayer>,
     /// Whether a `Stop` was issued and the prefetch has not ended yet.
     stopping: bool,
     /// Prevents a restart until the client requests a new layer.
     tried: bool,
     /// Wasted prefetched bytes, and the time of the cancellation.
-    given_up: Option<(u64, Instant)>,
+    wasted: Option<(u64, Instant)>,
 }
 
 /// The work in progress for one client's image.
 #[derive(Clone, Copy, Debug)]
 struct AheadTotals {
     /// Bytes remaining of the layers being read or prefetched.
-    left: u64,
+    remaining_bytes: u64,
     /// Prefetched layers, running or complete, that the client has not requested yet.
     layers: usize,
     /// The total size of those layers.
@@ -147,8 +147,8 @@ struct AheadTotals {
 
 impl AheadTotals {
     /// Whether the limits allow another prefetch.
-    fn has_room(&self) -> bool {
-        self.layers < LAYERS_MAX && self.bytes < AHEAD_BYTES
+    fn within_limits(&self) -> bool {
+        self.layers < LAYERS_MAX && self.bytes < AHEAD_BYTES_MAX
     }
 }
 
@@ -164,9 +164,9 @@ impl<C, T> Default for AheadPlanner<C, T> {
         Self {
             images: VecDeque::new(),
             orphans: Vec::new(),
-            unread: 0,
-            next: 0,
-            look_at: None,
+            unread_bytes: 0,
+            next_id: 0,
+            recheck_at: None,
         }
     }
 }
@@ -188,21 +188,21 @@ impl<C: PartialEq, T: Clone> AheadPlanner<C, T> {
             .position(same)
             .and_then(|at| self.images.remove(at))
         {
-            Some(image) => ListedManifest { used: now, ..image },
+            Some(image) => ListedManifest { last_used: now, ..image },
             // Too few layers to prefetch any.
-            None if layers.len() <= EVIDENCE => return,
+            None if layers.len() <= CONSECUTIVE_MIN => return,
             None => {
-                self.next += 1;
+                self.next_id += 1;
                 let layers = layers
                     .iter()
                     .map(|(task, length)| ListedLayer::new(*task, *length))
                     .collect();
                 ListedManifest {
-                    id: self.next,
+                    id: self.next_id,
                     client,
                     layers,
                     template: None,
-                    used: now,
+                    last_used: now,
                     peak: 0,
                     free_since: None,
                 }
@@ -210,9 +210,9 @@ impl<C: PartialEq, T: Clone> AheadPlanner<C, T> {
         };
         self.images.push_back(image);
         if self.images.len() > IMAGES_MAX
-            && let Some(forgotten) = self.images.pop_front()
+            && let Some(evicted) = self.images.pop_front()
         {
-            self.forget(forgotten);
+            self.evict(evicted);
         }
     }
 
@@ -231,31 +231,31 @@ impl<C: PartialEq, T: Clone> AheadPlanner<C, T> {
         };
         let at = self.images.iter().rposition(lists)?;
         let mut image = self.images.remove(at)?;
-        let asked = image.ask(task, whole, template, now);
+        let request = image.record_request(task, whole, template, now);
         self.images.push_back(image);
-        asked
+        request
     }
 
     /// Records that the client has received a whole piece of the requested layer.
-    pub fn given(&mut self, asked: LayerRequest) {
+    pub fn given(&mut self, request: LayerRequest) {
         if let Some(layer) = self
-            .image(asked.image)
-            .and_then(|image| image.layers.get_mut(asked.layer))
+            .image(request.image)
+            .and_then(|image| image.layers.get_mut(request.layer))
         {
-            layer.flows = true;
+            layer.streaming = true;
         }
     }
 
     /// Records that a request has finished or its client has disconnected.
-    pub fn done(&mut self, asked: LayerRequest, now: Instant) {
-        let Some(image) = self.image(asked.image) else {
+    pub fn done(&mut self, request: LayerRequest, now: Instant) {
+        let Some(image) = self.image(request.image) else {
             return;
         };
-        if let Some(layer) = image.layers.get_mut(asked.layer) {
-            layer.open = layer.open.saturating_sub(1);
+        if let Some(layer) = image.layers.get_mut(request.layer) {
+            layer.open_requests = layer.open_requests.saturating_sub(1);
         }
-        image.used = now;
-        if image.open() < image.peak {
+        image.last_used = now;
+        if image.open_requests() < image.peak {
             image.free_since.get_or_insert(now);
         }
     }
@@ -270,7 +270,7 @@ impl<C: PartialEq, T: Clone> AheadPlanner<C, T> {
             // A `Stop` may have raced with the end. It is then issued again to release the layer.
             layer.stopping = false;
             if !whole {
-                layer.give_up(now);
+                layer.cancel(now);
             }
         }
     }
@@ -278,26 +278,26 @@ impl<C: PartialEq, T: Clone> AheadPlanner<C, T> {
     /// Records that a running prefetch ended after a `Stop`, with `bytes` fetched but unread.
     pub fn stopped(&mut self, id: AheadId, bytes: u64, now: Instant) {
         match self.layer(id) {
-            Some(layer) if !layer.asked => {
+            Some(layer) if !layer.requested => {
                 if let Some(started) = &mut layer.started {
                     started.bytes = bytes;
                 }
-                layer.give_up(now);
+                layer.cancel(now);
             }
             Some(layer) => (layer.started, layer.stopping) = (None, false),
-            None => self.unread += bytes,
+            None => self.unread_bytes += bytes,
         }
     }
 
-    /// Returns the next action, if any. `lacks` returns the remaining bytes of a layer that is
+    /// Returns the next action, if any. `remaining` returns the missing bytes of a layer that is
     /// being fetched, and `None` for other layers.
     pub fn poll(
         &mut self,
-        lacks: impl Fn(&TaskId) -> Option<u64>,
+        remaining: impl Fn(&TaskId) -> Option<u64>,
         now: Instant,
     ) -> Option<AheadAction<T>> {
-        self.look_at = None;
-        self.forget_idle(now);
+        self.recheck_at = None;
+        self.evict_idle(now);
         if let Some(id) = self.orphans.pop() {
             return Some(AheadAction::Stop { id });
         }
@@ -316,14 +316,14 @@ impl<C: PartialEq, T: Clone> AheadPlanner<C, T> {
             let Some(template) = image.template.clone() else {
                 continue;
             };
-            let begun = image.begun(&lacks);
-            if let Some(layer) = image.next_to_start().filter(|_| begun.has_room()) {
-                if begun.left >= LEFT_BYTES {
-                    self.look_at = Some(now + times::PULSE);
+            let totals = image.totals(&remaining);
+            if let Some(layer) = image.next_to_start().filter(|_| totals.within_limits()) {
+                if totals.remaining_bytes >= LOW_WATER_BYTES {
+                    self.recheck_at = Some(now + times::PULSE);
                     continue;
                 }
-                self.next += 1;
-                let id = AheadId(self.next);
+                self.next_id += 1;
+                let id = AheadId(self.next_id);
                 (layer.started, layer.tried) = (
                     Some(StartedLayer {
                         id,
@@ -348,41 +348,41 @@ impl<C: PartialEq, T: Clone> AheadPlanner<C, T> {
         let layers = self.images.iter_mut().flat_map(|image| &mut image.layers);
         let due = layers.filter_map(|layer| {
             layer
-                .given_up
+                .wasted
                 .take_if(|(_, since)| now >= *since + times::STALE)
         });
-        self.unread += due.map(|(bytes, _)| bytes).sum::<u64>();
-        std::mem::take(&mut self.unread)
+        self.unread_bytes += due.map(|(bytes, _)| bytes).sum::<u64>();
+        std::mem::take(&mut self.unread_bytes)
     }
 
     /// The time of the next poll if no event occurs earlier.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
-        let of = |image: &ListedManifest<C, T>| {
+        let image_deadline = |image: &ListedManifest<C, T>| {
             let ahead = image.layers.iter().any(ListedLayer::is_ahead);
             let free = image
                 .free_since
                 .filter(|_| ahead)
                 .map(|since| since + times::GONE);
-            let passed = image
+            let skipped = image
                 .layers
                 .iter()
                 .filter(|layer| layer.is_ahead())
-                .filter_map(|layer| layer.passed);
+                .filter_map(|layer| layer.skipped_at);
             let counted = image
                 .layers
                 .iter()
-                .filter_map(|layer| layer.given_up)
+                .filter_map(|layer| layer.wasted)
                 .map(|(_, since)| since + times::STALE);
-            let idle = Some(image.used + IMAGE_IDLE).filter(|_| image.open() == 0);
-            passed
+            let idle = Some(image.last_used + IMAGE_IDLE).filter(|_| image.open_requests() == 0);
+            skipped
                 .map(|since| since + times::SILENCE)
                 .chain(counted)
                 .chain(free)
                 .chain(idle)
                 .min()
         };
-        self.images.iter().filter_map(of).chain(self.look_at).min()
+        self.images.iter().filter_map(image_deadline).chain(self.recheck_at).min()
     }
 
     fn running(&self) -> usize {
@@ -403,24 +403,24 @@ impl<C: PartialEq, T: Clone> AheadPlanner<C, T> {
             .find(|layer| layer.started.is_some_and(|started| started.id == id))
     }
 
-    fn forget_idle(&mut self, now: Instant) {
+    fn evict_idle(&mut self, now: Instant) {
         while let Some(at) = self
             .images
             .iter()
-            .position(|image| image.open() == 0 && now >= image.used + IMAGE_IDLE)
+            .position(|image| image.open_requests() == 0 && now >= image.last_used + IMAGE_IDLE)
             && let Some(image) = self.images.remove(at)
         {
-            self.forget(image);
+            self.evict(image);
         }
     }
 
-    fn forget(&mut self, image: ListedManifest<C, T>) {
+    fn evict(&mut self, image: ListedManifest<C, T>) {
         for layer in image.layers {
-            self.unread += layer.given_up.map_or(0, |(bytes, _)| bytes);
+            self.unread_bytes += layer.wasted.map_or(0, |(bytes, _)| bytes);
             // A running prefetch reports its bytes once it has stopped.
             if let Some(started) = layer.started {
                 self.orphans.push(started.id);
-                self.unread += if started.running || layer.asked {
+                self.unread_bytes += if started.running || layer.requested {
                     0
                 } else {
                     started.bytes
@@ -431,11 +431,11 @@ impl<C: PartialEq, T: Clone> AheadPlanner<C, T> {
 }
 
 impl<C, T> ListedManifest<C, T> {
-    fn open(&self) -> usize {
-        self.layers.iter().map(|layer| layer.open).sum()
+    fn open_requests(&self) -> usize {
+        self.layers.iter().map(|layer| layer.open_requests).sum()
     }
 
-    fn ask(
+    fn record_request(
         &mut self,
         task: TaskId,
         whole: bool,
@@ -444,24 +444,24 @@ impl<C, T> ListedManifest<C, T> {
     ) -> Option<LayerRequest> {
         let at = self.layers.iter().position(|layer| layer.task == task)?;
         // A client resumes an interrupted download with a partial request.
-        if !whole && !self.layers[at].asked {
+        if !whole && !self.layers[at].requested {
             return None;
         }
-        let new = !std::mem::replace(&mut self.layers[at].asked, true);
-        self.layers[at].open += 1;
-        self.layers[at].given_up = None;
-        (self.template, self.used) = (Some(template), now);
+        let new = !std::mem::replace(&mut self.layers[at].requested, true);
+        self.layers[at].open_requests += 1;
+        self.layers[at].wasted = None;
+        (self.template, self.last_used) = (Some(template), now);
         if new {
             for before in &mut self.layers[..at] {
-                before.passed.get_or_insert(now);
+                before.skipped_at.get_or_insert(now);
             }
             self.layers[at..]
                 .iter_mut()
                 .for_each(|after| after.tried = false);
         }
-        let open = self.open();
-        self.peak = self.peak.max(open);
-        if open >= self.peak {
+        let open_requests = self.open_requests();
+        self.peak = self.peak.max(open_requests);
+        if open_requests >= self.peak {
             self.free_since = None;
         }
         Some(LayerRequest {
@@ -476,20 +476,20 @@ impl<C, T> ListedManifest<C, T> {
             .free_since
             .is_some_and(|since| now >= since + times::GONE);
         for layer in self.layers.iter_mut().filter(|layer| layer.is_ahead()) {
-            let passed = layer
-                .passed
+            let skipped = layer
+                .skipped_at
                 .is_some_and(|since| now >= since + times::SILENCE);
-            if !(layer.asked || passed || free) {
+            if !(layer.requested || skipped || free) {
                 continue;
             }
             let started = layer.started.as_mut()?;
             let id = started.id;
             if started.running {
                 layer.stopping = true;
-            } else if layer.asked {
+            } else if layer.requested {
                 layer.started = None;
             } else {
-                layer.give_up(now);
+                layer.cancel(now);
             }
             return Some(id);
         }
@@ -498,32 +498,32 @@ impl<C, T> ListedManifest<C, T> {
 
     /// Returns a layer that the client will request soon.
     fn next_to_start(&mut self) -> Option<&mut ListedLayer> {
-        let lacks = self
+        let consecutive = self
             .layers
-            .windows(EVIDENCE)
-            .any(|row| row.iter().all(|layer| layer.asked));
-        let waits = self
+            .windows(CONSECUTIVE_MIN)
+            .any(|row| row.iter().all(|layer| layer.requested));
+        let blocked = self
             .layers
             .iter()
-            .any(|layer| layer.open > 0 && !layer.flows);
-        if !lacks || waits || self.free_since.is_some() {
+            .any(|layer| layer.open_requests > 0 && !layer.streaming);
+        if !consecutive || blocked || self.free_since.is_some() {
             return None;
         }
-        let last = self.layers.iter().rposition(|layer| layer.asked)?;
+        let last = self.layers.iter().rposition(|layer| layer.requested)?;
         // After one layer fails, the next would probably fail too: the registry refuses or the disk
         // is full.
-        let mut coming = self
+        let mut upcoming = self
             .layers
             .iter_mut()
             .skip(last + 1)
             .take_while(|layer| layer.started.is_some() || !layer.tried);
-        coming.find(|layer| layer.started.is_none())
+        upcoming.find(|layer| layer.started.is_none())
     }
 
     /// Sums up the requested and prefetched layers.
-    fn begun(&self, lacks: impl Fn(&TaskId) -> Option<u64>) -> AheadTotals {
+    fn totals(&self, remaining: impl Fn(&TaskId) -> Option<u64>) -> AheadTotals {
         // A layer that has only just started is not being fetched yet.
-        let coming = |layer: &ListedLayer| {
+        let starting_bytes = |layer: &ListedLayer| {
             layer
                 .started
                 .filter(|started| started.running)
@@ -532,15 +532,15 @@ impl<C, T> ListedManifest<C, T> {
         let fetched = self
             .layers
             .iter()
-            .filter(|layer| layer.open > 0 || layer.is_ahead());
+            .filter(|layer| layer.open_requests > 0 || layer.is_ahead());
         let ahead = || {
             self.layers
                 .iter()
-                .filter(|layer| !layer.asked && layer.started.is_some())
+                .filter(|layer| !layer.requested && layer.started.is_some())
         };
         AheadTotals {
-            left: fetched
-                .map(|layer| lacks(&layer.task).unwrap_or_else(|| coming(layer)))
+            remaining_bytes: fetched
+                .map(|layer| remaining(&layer.task).unwrap_or_else(|| starting_bytes(layer)))
                 .fold(0, u64::saturating_add),
             layers: ahead().count(),
             bytes: ahead()
@@ -555,14 +555,14 @@ impl ListedLayer {
         Self {
             task,
             length,
-            asked: false,
-            open: 0,
-            flows: false,
-            passed: None,
+            requested: false,
+            open_requests: 0,
+            streaming: false,
+            skipped_at: None,
             started: None,
             stopping: false,
             tried: false,
-            given_up: None,
+            wasted: None,
         }
     }
 
@@ -571,11 +571,11 @@ impl ListedLayer {
         self.started.is_some() && !self.stopping
     }
 
-    fn give_up(&mut self, now: Instant) {
+    fn cancel(&mut self, now: Instant) {
         self.stopping = false;
         if let Some(started) = self.started.take() {
-            let before = self.given_up.map_or(0, |(bytes, _)| bytes);
-            self.given_up = Some((before + started.bytes, now)).filter(|(bytes, _)| *bytes > 0);
+            let before = self.wasted.map_or(0, |(bytes, _)| bytes);
+            self.wasted = Some((before + started.bytes, now)).filter(|(bytes, _)| *bytes > 0);
         }
     }
 }

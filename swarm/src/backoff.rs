@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-/// Returns `first`, doubled for each of the `before` earlier failures and capped at `longest`.
-pub(crate) fn backoff(first: Duration, before: u32, longest: Duration) -> Duration {
-    first
-        .saturating_mul(2u32.saturating_pow(before))
-        .min(longest)
+/// Returns `initial`, doubled `failures` times and capped at `max`.
+pub(crate) fn backoff(initial: Duration, failures: u32, max: Duration) -> Duration {
+    initial
+        .saturating_mul(2u32.saturating_pow(failures))
+        .min(max)
 }

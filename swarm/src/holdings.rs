@@ -72,7 +72,7 @@ impl Holdings {
     /// Recover is a request and changes nothing. A Progress outside 1 to 4 quarters is ignored.
     pub fn apply(&mut self, event: &GossipEvent) -> bool {
         let version = (event.epoch, event.sequence);
-        let (task, said) = match event.body {
+        let (task, update) = match event.body {
             EventBody::Start { task } => (task, RecordUpdate::Holding(Some(0))),
             EventBody::Progress { task, quarters } if (1..=QUARTERS_ALL).contains(&quarters) => {
                 (task, RecordUpdate::Holding(Some(quarters)))
@@ -83,13 +83,13 @@ impl Holdings {
         };
         let authors = self.authors(task);
         let mut record = authors.peek(&event.author).copied().unwrap_or_default();
-        let newer = match said {
+        let newer = match update {
             RecordUpdate::Holding(quarters) => replace(&mut record.holding, version, quarters),
             RecordUpdate::Length(geometry) => replace(&mut record.length, version, geometry),
         };
         if newer {
             if authors.peek(&event.author).is_none() && authors.len() >= AUTHORS_PER_TASK_MAX {
-                make_room(authors);
+                evict_author(authors);
             }
             authors.insert(event.author, record);
         }
@@ -113,14 +113,14 @@ impl Holdings {
         let mut votes: BTreeMap<(u64, u32), (usize, Geometry)> = BTreeMap::new();
         for (_, record) in self.tasks.peek(task)?.iter() {
             if let Some((_, geometry)) = record.length {
-                let cut = (geometry.length(), geometry.piece_size().bytes());
-                votes.entry(cut).or_insert((0, geometry)).0 += 1;
+                let layout = (geometry.length(), geometry.piece_size().bytes());
+                votes.entry(layout).or_insert((0, geometry)).0 += 1;
             }
         }
-        let most = votes.values().map(|(count, _)| *count).max()?;
+        let votes_max = votes.values().map(|(count, _)| *count).max()?;
         votes
             .into_values()
-            .find(|(count, _)| *count == most)
+            .find(|(count, _)| *count == votes_max)
             .map(|(_, geometry)| geometry)
     }
 
@@ -135,8 +135,8 @@ impl Holdings {
 
     /// Hides a member's holdings until it returns.
     pub fn member_down(&mut self, node: NodeId) {
-        if let Some((forgotten, ())) = self.down.insert(node, ()) {
-            self.forget(forgotten);
+        if let Some((evicted, ())) = self.down.insert(node, ()) {
+            self.forget(evicted);
         }
     }
 
@@ -184,7 +184,7 @@ fn replace<T>(register: &mut Option<(EventVersion, T)>, version: EventVersion, v
 }
 
 /// Evicts the least recently updated author, preferring one that holds nothing.
-fn make_room(authors: &mut LruMap<NodeId, AuthorRecord>) {
+fn evict_author(authors: &mut LruMap<NodeId, AuthorRecord>) {
     let first = authors.oldest_first().next().map(|(node, _)| *node);
     let idle = authors
         .oldest_first()

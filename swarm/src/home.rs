@@ -59,9 +59,9 @@ pub struct Home {
     tags: TagCache,
     next_lease: u64,
     /// When the next pulse is due.
-    pulse: Option<Instant>,
+    next_pulse_at: Option<Instant>,
     /// When to look for news for other homes next. `None` means immediately.
-    news_at: Option<Instant>,
+    next_news_at: Option<Instant>,
     tuning: Tuning,
     rng: StdRng,
 }
@@ -79,8 +79,8 @@ impl Home {
             tasks: BTreeMap::new(),
             tags: TagCache::default(),
             next_lease: seed & (u64::MAX >> 1),
-            pulse: None,
-            news_at: None,
+            next_pulse_at: None,
+            next_news_at: None,
             tuning: Tuning::DEFAULT,
             rng: StdRng::seed_from_u64(seed),
         }
@@ -110,7 +110,7 @@ impl Home {
 
     /// Answers a call.
     pub fn answer(&mut self, from: NodeId, call: Call, now: Instant) -> Reply {
-        let answer = match call {
+        let result = match call {
             Call::Register(request) => self.register(from, request, now).map(Reply::Registered),
             Call::PullPiece(request) => self.pull_piece(from, &request, now).map(Reply::Pulled),
             Call::ReportPiece(request) => {
@@ -134,7 +134,7 @@ impl Home {
                 Ok(Reply::Done)
             }
         };
-        answer.unwrap_or_else(Reply::Failed)
+        result.unwrap_or_else(Reply::Failed)
     }
 
     /// Answers a Register.
@@ -149,9 +149,9 @@ impl Home {
         request: RegisterRequest,
         now: Instant,
     ) -> Result<RegisterResponse, TrackerError> {
-        self.wake(now);
+        self.detect_stall(now);
         if !self.tasks.contains_key(&request.task) {
-            self.make_room(now);
+            self.enforce_task_limit(now);
         }
         let task = request.task;
         let swarm = self
@@ -159,7 +159,7 @@ impl Home {
             .entry(task)
             .or_insert_with(|| Swarm::new(task, self.tuning, now));
         let (new, bytes) = (swarm.pieces() == 0, swarm.bytes());
-        let answer = swarm.register(
+        let response = swarm.register(
             from,
             request,
             now,
@@ -170,12 +170,12 @@ impl Home {
         // A request for the length alone creates no pieces.
         if new && swarm.pieces() > 0 {
             // Notify other possible homes immediately, before much is leased.
-            self.news_at = None;
+            self.next_news_at = None;
         }
         if swarm.bytes() > bytes {
-            self.keep_within_bytes(&task);
+            self.enforce_memory_limit(&task);
         }
-        answer
+        response
     }
 
     /// Answers a PullPiece.
@@ -188,7 +188,7 @@ impl Home {
         request: &PullPieceRequest,
         now: Instant,
     ) -> Result<PullPieceResponse, TrackerError> {
-        self.wake(now);
+        self.detect_stall(now);
         let swarm = self
             .tasks
             .get_mut(&request.task)
@@ -213,7 +213,7 @@ impl Home {
         request: &ReportPieceRequest,
         now: Instant,
     ) -> Result<ReportPieceResponse, TrackerError> {
-        self.wake(now);
+        self.detect_stall(now);
         let swarm = self
             .tasks
             .get_mut(&request.task)
@@ -256,13 +256,13 @@ impl Home {
         now: Instant,
         rank: impl Fn(&TaskId) -> Vec<NodeId>,
     ) -> Vec<(NodeId, HomeNews)> {
-        if self.news_at.is_some_and(|at| now < at) {
+        if self.next_news_at.is_some_and(|at| now < at) {
             return Vec::new();
         }
-        self.news_at = Some(now + times::MOMENT / 2);
+        self.next_news_at = Some(now + times::MOMENT / 2);
         self.tasks
             .iter_mut()
-            .flat_map(|(task, swarm)| swarm.news(now, || rank(task)))
+            .flat_map(|(task, swarm)| swarm.poll_news(now, || rank(task)))
             .collect()
     }
 
@@ -277,7 +277,7 @@ impl Home {
     /// Handles the state that another home returned in response to this home's news.
     pub fn handle_news(&mut self, from: NodeId, news: HomeNews, now: Instant) {
         if let Some(swarm) = self.tasks.get_mut(&news.task) {
-            swarm.hear(from, self.me, news, now);
+            swarm.apply_news(from, self.me, news, now);
         }
     }
 
@@ -294,8 +294,8 @@ impl Home {
     /// Call this every [`times::PULSE`]. `alive` lists the [watched](Self::watched) members that
     /// have shown signs of life.
     pub fn handle_pulse(&mut self, alive: impl IntoIterator<Item = NodeId>, now: Instant) {
-        self.wake(now);
-        self.pulse = Some(now + times::PULSE);
+        self.detect_stall(now);
+        self.next_pulse_at = Some(now + times::PULSE);
         self.handle_alive(self.me, now);
         alive
             .into_iter()
@@ -304,20 +304,20 @@ impl Home {
 
     /// Postpones the next pulse while no member is watched.
     pub fn rest_until(&mut self, next: Instant) {
-        self.pulse = Some(next);
+        self.next_pulse_at = Some(next);
     }
 
     /// Detects a local stall on the first event after it, so that no member is judged silent
     /// because of it.
-    fn wake(&mut self, now: Instant) {
+    fn detect_stall(&mut self, now: Instant) {
         let late = self
-            .pulse
+            .next_pulse_at
             .map_or(Duration::ZERO, |due| now.saturating_duration_since(due));
         if late >= times::GONE {
             self.handle_stall(now);
         }
         if late >= times::PULSE {
-            self.pulse = Some(now + times::PULSE);
+            self.next_pulse_at = Some(now + times::PULSE);
             self.watched(now)
                 .into_iter()
                 .for_each(|member| self.handle_alive(member, now));
@@ -326,7 +326,7 @@ impl Home {
 
     fn handle_alive(&mut self, node: NodeId, now: Instant) {
         for swarm in self.tasks.values_mut() {
-            swarm.heard(node, now);
+            swarm.mark_alive(node, now);
         }
     }
 
@@ -334,7 +334,7 @@ impl Home {
     /// that this home does not know.
     fn handle_stall(&mut self, now: Instant) {
         for swarm in self.tasks.values_mut() {
-            swarm.stalled(now);
+            swarm.handle_stall(now);
         }
     }
 
@@ -351,14 +351,14 @@ impl Home {
     pub fn teach(
         &mut self,
         task: TaskId,
-        who: impl IntoIterator<Item = (NodeId, u8, Geometry)>,
+        holders: impl IntoIterator<Item = (NodeId, u8, Geometry)>,
         now: Instant,
     ) {
         if self.knows_holders(&task) {
             return;
         }
         let unknown = !self.knows(&task);
-        for (node, quarters, geometry) in who {
+        for (node, quarters, geometry) in holders {
             if quarters == QUARTERS_ALL {
                 self.learn_holder(task, geometry, node, now);
             } else if unknown {
@@ -369,15 +369,15 @@ impl Home {
 
     fn learn_holder(&mut self, task: TaskId, geometry: Geometry, node: NodeId, now: Instant) {
         if !self.tasks.contains_key(&task) {
-            self.make_room(now);
+            self.enforce_task_limit(now);
         }
-        let (advertised, place) = (node != self.me, self.place(node));
+        let (advertised, placement) = (node != self.me, self.placement(node));
         let swarm = self
             .tasks
             .entry(task)
             .or_insert_with(|| Swarm::new(task, self.tuning, now));
-        swarm.learn_holder(geometry, node, place, advertised, now);
-        self.keep_within_bytes(&task);
+        swarm.learn_holder(geometry, node, placement, advertised, now);
+        self.enforce_memory_limit(&task);
     }
 
     /// Records that `node` is pulling `task`, so that newcomers are introduced to it.
@@ -386,14 +386,14 @@ impl Home {
             return;
         }
         if !self.tasks.contains_key(&task) {
-            self.make_room(now);
+            self.enforce_task_limit(now);
         }
-        let place = self.place(node);
+        let placement = self.placement(node);
         self.tasks
             .entry(task)
             .or_insert_with(|| Swarm::new(task, self.tuning, now))
-            .learn_downloader(geometry, node, place, now);
-        self.keep_within_bytes(&task);
+            .learn_downloader(geometry, node, placement, now);
+        self.enforce_memory_limit(&task);
     }
 
     /// Whether any member is known to hold a piece of `task`.
@@ -415,7 +415,7 @@ impl Home {
     }
 
     /// Returns a member's zone and a random key for its order in introductions.
-    fn place(&mut self, node: NodeId) -> (Zone, u64) {
+    fn placement(&mut self, node: NodeId) -> (Zone, u64) {
         (
             self.zones.get(&node).copied().unwrap_or_default(),
             self.rng.random(),
@@ -423,23 +423,23 @@ impl Home {
     }
 
     /// Evicts the least recently used tasks, except `new`, until the total fits the memory limit.
-    fn keep_within_bytes(&mut self, new: &TaskId) {
+    fn enforce_memory_limit(&mut self, new: &TaskId) {
         let mut bytes: usize = self.tasks.values().map(Swarm::bytes).sum();
         while bytes > BYTES_MAX {
             let others = self.tasks.iter().filter(|(task, _)| *task != new);
-            let Some((oldest, of)) = others
+            let Some((oldest, freed_bytes)) = others
                 .min_by_key(|(_, swarm)| swarm.last_used())
                 .map(|(task, swarm)| (*task, swarm.bytes()))
             else {
                 return;
             };
-            tracing::debug!(task = %oldest, bytes = of, "evicted a task at the memory limit");
+            tracing::debug!(task = %oldest, bytes = freed_bytes, "evicted a task at the memory limit");
             self.tasks.remove(&oldest);
-            bytes -= of;
+            bytes -= freed_bytes;
         }
     }
 
-    fn make_room(&mut self, now: Instant) {
+    fn enforce_task_limit(&mut self, now: Instant) {
         self.tasks
             .retain(|_, swarm| now.saturating_duration_since(swarm.last_used()) < TASK_IDLE);
         while self.tasks.len() >= TASKS_MAX {

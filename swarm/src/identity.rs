@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proof_holds_for_its_own_piece_only() {
+    fn a_proof_is_valid_only_for_its_piece() {
         let ring = keys("lab", 1);
         let node = NodeKey::new(&ring, &[9; 32], 5).unwrap();
         let (task, geometry) = piece();
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn another_cluster_or_secret_is_no_member() {
+    fn another_cluster_or_secret_is_rejected() {
         let ring = keys("lab", 1);
         for other in [keys("lab", 2), keys("other", 1)] {
             let stranger = NodeKey::new(&other, &[9; 32], 5).unwrap();

@@ -23,15 +23,15 @@ pub struct Intake<W> {
     pieces: usize,
     bytes: u64,
     /// Slots beyond the base number.
-    more: usize,
+    extra_slots: usize,
     /// Arrival times and sizes of the latest pieces.
-    came: VecDeque<(Instant, u32)>,
+    arrivals: VecDeque<(Instant, u32)>,
     /// The waiting pulls in FIFO order, each with the size of its largest piece.
     waiting: VecDeque<(W, u32)>,
     /// Free slots that have not been announced to a pull.
-    spare: usize,
+    unoffered_slots: usize,
     /// Bytes of the slots announced since the last change.
-    promised: u64,
+    promised_bytes: u64,
 }
 
 impl<W> Default for Intake<W> {
@@ -48,11 +48,11 @@ impl<W> Intake<W> {
             tuning,
             pieces: 0,
             bytes: 0,
-            more: 0,
-            came: VecDeque::new(),
+            extra_slots: 0,
+            arrivals: VecDeque::new(),
             waiting: VecDeque::new(),
-            spare: 0,
-            promised: 0,
+            unoffered_slots: 0,
+            promised_bytes: 0,
         }
     }
 }
@@ -62,27 +62,27 @@ impl<W: PartialEq> Intake<W> {
     /// false if none is free, in which case the caller passes up its turn.
     #[must_use]
     pub fn take(&mut self, bytes: u32) -> bool {
-        let room = self.left() > 0 && self.fits(bytes);
-        if room {
+        let available = self.free_slots() > 0 && self.fits(bytes);
+        if available {
             self.pieces += 1;
             self.bytes += u64::from(bytes);
-            self.spare = self.spare.min(self.left());
+            self.unoffered_slots = self.unoffered_slots.min(self.free_slots());
         }
-        room
+        available
     }
 
-    /// Queues the pull `who`, whose pieces have at most `bytes`, until [`Self::poll_room`] returns
+    /// Queues `pull`, whose pieces have at most `bytes`, until [`Self::poll_room`] returns
     /// it. A pull that is already queued keeps its position.
-    pub fn wait(&mut self, who: W, bytes: u32) {
-        if !self.waiting.iter().any(|(other, _)| *other == who) {
-            self.waiting.push_back((who, bytes));
+    pub fn wait(&mut self, pull: W, bytes: u32) {
+        if !self.waiting.iter().any(|(other, _)| *other == pull) {
+            self.waiting.push_back((pull, bytes));
         }
     }
 
-    /// Removes the pull `who` from the queue and returns whether it was waiting.
-    pub fn leave(&mut self, who: &W) -> bool {
+    /// Removes `pull` from the queue and returns whether it was waiting.
+    pub fn leave(&mut self, pull: &W) -> bool {
         let before = self.waiting.len();
-        self.waiting.retain(|(other, _)| other != who);
+        self.waiting.retain(|(other, _)| other != pull);
         self.waiting.len() < before
     }
 
@@ -92,25 +92,25 @@ impl<W: PartialEq> Intake<W> {
     /// If the first pull needs more bytes than are free, the others wait too. Otherwise it would
     /// starve.
     pub fn poll_room(&mut self) -> Option<W> {
-        let promised = self.promised;
+        let promised_bytes = self.promised_bytes;
         let fits = |bytes: u32| {
-            promised == 0 && self.fits(bytes)
-                || self.bytes + promised + u64::from(bytes) <= BYTES_MAX
+            promised_bytes == 0 && self.fits(bytes)
+                || self.bytes + promised_bytes + u64::from(bytes) <= BYTES_MAX
         };
-        if self.spare > 0 && self.waiting.front().is_some_and(|(_, bytes)| fits(*bytes)) {
-            let (who, bytes) = self.waiting.pop_front()?;
-            self.spare -= 1;
-            self.promised += u64::from(bytes);
-            return Some(who);
+        if self.unoffered_slots > 0 && self.waiting.front().is_some_and(|(_, bytes)| fits(*bytes)) {
+            let (pull, bytes) = self.waiting.pop_front()?;
+            self.unoffered_slots -= 1;
+            self.promised_bytes += u64::from(bytes);
+            return Some(pull);
         }
-        (self.promised, self.spare) = (0, self.spare.min(self.left()));
+        (self.promised_bytes, self.unoffered_slots) = (0, self.unoffered_slots.min(self.free_slots()));
         None
     }
 
     /// Offers a slot to the next pull, because the one that [`Self::poll_room`] returned does not
     /// need it.
     pub fn pass_on(&mut self) {
-        self.spare += 1;
+        self.unoffered_slots += 1;
     }
 
     /// Whether `bytes` more fit within the byte limit. A single piece always fits.
@@ -122,15 +122,15 @@ impl<W: PartialEq> Intake<W> {
     pub fn release(&mut self, bytes: u32) {
         self.pieces = self.pieces.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(u64::from(bytes));
-        self.spare += 1;
+        self.unoffered_slots += 1;
     }
 
     /// Records the arrival of a piece of `bytes` from a peer.
     pub fn came(&mut self, bytes: u32, now: Instant) {
-        if self.came.len() >= SAMPLES {
-            self.came.pop_front();
+        if self.arrivals.len() >= SAMPLES {
+            self.arrivals.pop_front();
         }
-        self.came.push_back((now, bytes));
+        self.arrivals.push_back((now, bytes));
     }
 
     /// The download rate from peers in bytes per second, or `None` if there are too few recent
@@ -138,36 +138,36 @@ impl<W: PartialEq> Intake<W> {
     #[must_use]
     pub fn rate(&self, now: Instant) -> Option<u64> {
         let bytes: u64 = self
-            .came
+            .arrivals
             .iter()
             .skip(1)
             .map(|(_, bytes)| u64::from(*bytes))
             .sum();
-        let took = u64::try_from(self.took(now)?.as_micros()).unwrap_or(u64::MAX);
-        Some(bytes * 1_000_000 / took.max(1))
+        let span = u64::try_from(self.sample_span(now)?.as_micros()).unwrap_or(u64::MAX);
+        Some(bytes * 1_000_000 / span.max(1))
     }
 
     /// Adjusts the number of extra slots to the peers' response time
     /// ([`crate::upload::Uploads::answer`]).
-    pub fn widen(&mut self, answer: Duration, now: Instant) {
-        let before = self.left();
-        self.more = self.took(now).map_or(0, |took| {
-            lag::more(answer, took / (SAMPLES as u32 - 1)).min(self.tuning.more_in_flight)
+    pub fn widen(&mut self, response_time: Duration, now: Instant) {
+        let before = self.free_slots();
+        self.extra_slots = self.sample_span(now).map_or(0, |span| {
+            lag::extra_pieces(response_time, span / (SAMPLES as u32 - 1)).min(self.tuning.more_in_flight)
         });
-        self.spare += self.left().saturating_sub(before);
+        self.unoffered_slots += self.free_slots().saturating_sub(before);
     }
 
     /// The time spanned by the latest pieces.
-    fn took(&self, now: Instant) -> Option<Duration> {
-        let (first, last) = (self.came.front()?.0, self.came.back()?.0);
-        (self.came.len() >= SAMPLES && now < last + times::STALE)
+    fn sample_span(&self, now: Instant) -> Option<Duration> {
+        let (first, last) = (self.arrivals.front()?.0, self.arrivals.back()?.0);
+        (self.arrivals.len() >= SAMPLES && now < last + times::STALE)
             .then(|| last.saturating_duration_since(first))
     }
 
     /// The number of free slots.
     #[must_use]
-    pub fn left(&self) -> usize {
-        (self.tuning.downloads + self.more).saturating_sub(self.pieces)
+    pub fn free_slots(&self) -> usize {
+        (self.tuning.downloads + self.extra_slots).saturating_sub(self.pieces)
     }
 }
 
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_comes_is_known_from_some_pieces_and_not_for_long() {
+    fn the_rate_needs_enough_recent_samples() {
         let (mut intake, begin) = (Intake::<u8>::default(), Instant::now());
         let at = |tenths: u32| begin + Duration::from_millis(100) * tenths;
         for number in 0..40 {
@@ -194,19 +194,19 @@ mod tests {
     }
 
     #[test]
-    fn there_is_room_for_more_where_answers_take_long_beside_what_comes() {
+    fn high_latency_adds_download_slots() {
         let (mut intake, begin) = (Intake::<u8>::default(), Instant::now());
-        let (mut now, answer) = (begin, Duration::from_millis(1));
-        for (between, more) in [(210, 10), (21_000, 0), (1_000, 2)] {
+        let (mut now, response_time) = (begin, Duration::from_millis(1));
+        for (interval, extra_slots) in [(210, 10), (21_000, 0), (1_000, 2)] {
             for _ in 0..SAMPLES {
-                now += Duration::from_micros(between);
+                now += Duration::from_micros(interval);
                 intake.came(1, now);
             }
-            intake.widen(answer, now);
-            assert_eq!(intake.left(), Tuning::DEFAULT.downloads + more, "{between}");
+            intake.widen(response_time, now);
+            assert_eq!(intake.free_slots(), Tuning::DEFAULT.downloads + extra_slots, "{interval}");
         }
-        intake.widen(answer, now + times::STALE);
-        assert_eq!(intake.left(), Tuning::DEFAULT.downloads);
+        intake.widen(response_time, now + times::STALE);
+        assert_eq!(intake.free_slots(), Tuning::DEFAULT.downloads);
     }
 
     fn taken(intake: &mut Intake<u8>, bytes: u32) -> usize {
@@ -214,21 +214,21 @@ mod tests {
     }
 
     #[test]
-    fn places_are_bounded_by_number_and_by_bytes() {
-        for (bytes, most) in [
+    fn slots_are_bounded_by_count_and_bytes() {
+        for (bytes, max) in [
             (1024, Tuning::DEFAULT.downloads),
             (8 << 20, 2),
             (32 << 20, 1),
         ] {
             let mut intake = Intake::default();
-            assert_eq!(taken(&mut intake, bytes), most, "{bytes} bytes");
+            assert_eq!(taken(&mut intake, bytes), max, "{bytes} bytes");
             intake.release(bytes);
             assert_eq!(taken(&mut intake, bytes), 1, "what was given back");
         }
     }
 
     /// Returns the pulls that may request a piece now.
-    fn told(intake: &mut Intake<u8>) -> Vec<u8> {
+    fn woken(intake: &mut Intake<u8>) -> Vec<u8> {
         std::iter::from_fn(|| intake.poll_room()).collect()
     }
 
@@ -236,63 +236,63 @@ mod tests {
     fn crowded(bytes: u32, waiting: impl IntoIterator<Item = u8>) -> Intake<u8> {
         let mut intake = Intake::default();
         assert!(taken(&mut intake, bytes) > 0);
-        waiting.into_iter().for_each(|who| intake.wait(who, bytes));
-        assert_eq!(told(&mut intake), []);
+        waiting.into_iter().for_each(|pull| intake.wait(pull, bytes));
+        assert_eq!(woken(&mut intake), []);
         intake
     }
 
     #[test]
-    fn of_those_who_wait_one_is_told_of_each_place_in_their_order() {
+    fn each_free_slot_wakes_one_waiter_in_order() {
         let mut intake = crowded(1, [2, 1, 0, 2]);
         intake.release(1);
-        assert_eq!(told(&mut intake), [2]);
+        assert_eq!(woken(&mut intake), [2]);
         assert!(intake.take(1), "it asks, and gets it");
         intake.wait(2, 1);
         intake.release(1);
-        assert_eq!(told(&mut intake), [1]);
+        assert_eq!(woken(&mut intake), [1]);
         (0..2).for_each(|_| intake.release(1));
-        assert_eq!(told(&mut intake), [0, 2], "two at once are told to two");
+        assert_eq!(woken(&mut intake), [0, 2], "two at once are told to two");
     }
 
     #[test]
-    fn a_place_is_told_to_another_where_the_first_has_no_use_for_it() {
+    fn an_unused_slot_goes_to_the_next_waiter() {
         let mut intake = crowded(1, [1, 2, 3]);
         intake.release(1);
-        assert_eq!(told(&mut intake), [1]);
+        assert_eq!(woken(&mut intake), [1]);
         intake.pass_on();
-        assert_eq!(told(&mut intake), [2]);
+        assert_eq!(woken(&mut intake), [2]);
         assert!(!intake.leave(&2), "told, it goes away before it looks");
         intake.pass_on();
-        assert!(intake.leave(&3) && told(&mut intake).is_empty());
+        assert!(intake.leave(&3) && woken(&mut intake).is_empty());
     }
 
     #[test]
-    fn what_nobody_waits_for_is_remembered_until_it_is_taken() {
+    fn a_free_slot_is_offered_to_a_later_waiter() {
         let mut intake = crowded(1, []);
         let waits = |intake: &mut Intake<u8>| {
             intake.leave(&1);
             intake.wait(1, 1);
-            told(intake) == [1]
+            woken(intake) == [1]
         };
         (0..2).for_each(|_| intake.release(1));
-        assert_eq!(told(&mut intake), []);
+        assert_eq!(woken(&mut intake), []);
         assert!(waits(&mut intake) && intake.take(1));
         assert!(waits(&mut intake), "of the other");
         assert!(intake.take(1) && !waits(&mut intake));
         intake.leave(&1);
         // A slot that is taken before any pull waits is not announced.
         intake.release(1);
-        assert!(told(&mut intake).is_empty() && intake.take(1) && !waits(&mut intake));
+        assert!(woken(&mut intake).is_empty() && intake.take(1) && !waits(&mut intake));
     }
 
     #[test]
-    fn who_waits_is_told_of_each_place_that_there_is_more_since_answers_take_long() {
+    fn extra_slots_wake_waiters() {
         let (mut intake, begin) = (crowded(1, [1, 2, 3]), Instant::now());
         let at = |number| begin + Duration::from_millis(number);
         (1..=100).for_each(|number| intake.came(1, at(number)));
         intake.widen(Duration::from_millis(1), at(100));
         assert_eq!(
-            told(&mut intake),
+            woken(&mut intake),
             [1, 2],
             "two for each piece that could have come meanwhile"
         );
@@ -301,28 +301,28 @@ mod tests {
     }
 
     #[test]
-    fn whoever_needs_many_bytes_has_its_turn() {
+    fn a_pull_with_large_pieces_does_not_starve() {
         let (quarter, all) = (BYTES_MAX as u32 / 4, BYTES_MAX as u32);
         let mut intake = crowded(quarter, []);
         intake.wait(1, all);
         intake.wait(2, 1);
         for _ in 0..3 {
             intake.release(quarter);
-            assert_eq!(told(&mut intake), [], "one after the other");
+            assert_eq!(woken(&mut intake), [], "one after the other");
         }
         intake.release(quarter);
         assert_eq!(
-            told(&mut intake),
+            woken(&mut intake),
             [1],
             "nobody takes it from under its eyes"
         );
         assert!(intake.take(all));
         intake.release(all);
-        assert_eq!(told(&mut intake), [2]);
+        assert_eq!(woken(&mut intake), [2]);
     }
 
     #[test]
-    fn what_is_given_back_is_what_was_taken_whatever_the_sizes() {
+    fn releases_balance_takes_for_any_size() {
         for bytes in [[1, BYTES_MAX as u32], [BYTES_MAX as u32, 1]] {
             let mut intake = Intake::<u8>::default();
             let taken: Vec<u32> = bytes

@@ -18,10 +18,10 @@ use crate::times;
 
 /// Members that must fail in a row to trigger isolation. In a smaller cluster, all of them must
 /// fail.
-pub const FAILED_MEMBERS: usize = 5;
+pub const THRESHOLD_MAX: usize = 5;
 
 /// A single failing member proves nothing about this node, even if it is the only other one.
-const FAILED_MEMBERS_MIN: usize = 2;
+const THRESHOLD_MIN: usize = 2;
 
 /// A node's isolation state.
 #[derive(Clone, Debug, Default)]
@@ -30,7 +30,7 @@ pub struct Isolation {
     failed: BTreeSet<NodeId>,
     until: Option<Instant>,
     /// Isolation periods since the last response.
-    terms: u32,
+    periods: u32,
 }
 
 impl Isolation {
@@ -42,23 +42,23 @@ impl Isolation {
         }
         self.failed.insert(member);
         // After an isolation period, one more failure shows that nothing has changed.
-        let enough = if self.terms > 0 {
+        let threshold = if self.periods > 0 {
             1
         } else {
-            others.clamp(FAILED_MEMBERS_MIN, FAILED_MEMBERS)
+            others.clamp(THRESHOLD_MIN, THRESHOLD_MAX)
         };
-        if self.failed.len() < enough {
+        if self.failed.len() < threshold {
             return false;
         }
-        self.until = Some(now + backoff(times::STALE, self.terms, times::PAUSE_MAX));
-        self.terms = self.terms.saturating_add(1);
+        self.until = Some(now + backoff(times::STALE, self.periods, times::PAUSE_MAX));
+        self.periods = self.periods.saturating_add(1);
         self.failed.clear();
         true
     }
 
     /// Records a response and returns whether it is the first since an isolation.
     pub fn answered(&mut self) -> bool {
-        std::mem::take(self).terms > 0
+        std::mem::take(self).periods > 0
     }
 
     /// The end of the current or latest isolation period, unless a member has responded since.
@@ -90,9 +90,9 @@ mod tests {
     #[test]
     fn a_node_that_reaches_nobody_isolates_itself() {
         let now = Instant::now();
-        for (others, enough) in [(1, 2), (2, 2), (4, 4), (5, 5), (100, 5)] {
+        for (others, threshold) in [(1, 2), (2, 2), (4, 4), (5, 5), (100, 5)] {
             let mut isolation = Isolation::default();
-            for member in 1..enough {
+            for member in 1..threshold {
                 assert!(!isolation.failed(node(member), others, now));
                 assert!(
                     !isolation.failed(node(member), others, now),
@@ -100,13 +100,13 @@ mod tests {
                 );
             }
             assert!(!isolation.is_isolated(now));
-            assert!(isolation.failed(node(enough), others, now));
+            assert!(isolation.failed(node(threshold), others, now));
             assert!(isolation.is_isolated(now));
         }
     }
 
     #[test]
-    fn one_answer_shows_that_it_is_the_others() {
+    fn one_response_resets_the_failure_count() {
         let now = Instant::now();
         let mut isolation = Isolation::default();
         for turn in 0..10 {
@@ -118,17 +118,17 @@ mod tests {
     }
 
     #[test]
-    fn each_term_is_longer_until_somebody_answers() {
+    fn isolation_periods_grow_until_a_member_responds() {
         let mut now = Instant::now();
         let mut isolation = Isolation::default();
         isolation.failed(node(1), 2, now);
         assert!(isolation.failed(node(2), 2, now));
-        for term in [10, 20, 40, 80, 160, 300, 300, 300] {
-            now += Duration::from_secs(term) - Duration::from_millis(1);
-            assert!(isolation.is_isolated(now), "{term}");
+        for period in [10, 20, 40, 80, 160, 300, 300, 300] {
+            now += Duration::from_secs(period) - Duration::from_millis(1);
+            assert!(isolation.is_isolated(now), "{period}");
             assert!(!isolation.failed(node(1), 2, now), "it is isolated already");
             now += Duration::from_millis(1);
-            assert!(!isolation.is_isolated(now), "{term}");
+            assert!(!isolation.is_isolated(now), "{period}");
             assert!(isolation.failed(node(1), 2, now), "one more suffices");
         }
         assert!(isolation.answered());

@@ -19,84 +19,84 @@ const PEERS_MAX: usize = 256;
 #[derive(Debug)]
 pub(crate) struct LagEstimator {
     /// Limit on extra pieces in flight.
-    most: usize,
+    extra_max: usize,
     /// Each peer's fastest response. Slower ones include waiting for the CPU and queueing at a busy
     /// link, which grows with the number of pieces in flight.
-    quickest: BTreeMap<NodeId, Duration>,
-    answers: usize,
+    min_response: BTreeMap<NodeId, Duration>,
+    samples: usize,
     /// Average interval between two completed uploads.
-    between: Duration,
+    interval: Duration,
 }
 
 impl LagEstimator {
-    /// Creates an estimator that allows at most `most` extra pieces.
-    pub(crate) fn new(most: usize) -> Self {
+    /// Creates an estimator that allows at most `extra_max` extra pieces.
+    pub(crate) fn new(extra_max: usize) -> Self {
         Self {
-            most,
-            quickest: BTreeMap::new(),
-            answers: 0,
-            between: Duration::ZERO,
+            extra_max,
+            min_response: BTreeMap::new(),
+            samples: 0,
+            interval: Duration::ZERO,
         }
     }
 
     /// Records the delay between offering a turn and the peer taking it.
-    pub(crate) fn answered(&mut self, peer: NodeId, after: Duration) {
-        if self.quickest.len() >= PEERS_MAX && !self.quickest.contains_key(&peer) {
-            self.quickest.clear();
-            self.answers = 0;
+    pub(crate) fn record_response(&mut self, peer: NodeId, delay: Duration) {
+        if self.min_response.len() >= PEERS_MAX && !self.min_response.contains_key(&peer) {
+            self.min_response.clear();
+            self.samples = 0;
         }
-        let quickest = self.quickest.entry(peer).or_insert(after);
-        *quickest = after.min(*quickest);
-        self.answers = self.answers.saturating_add(1);
+        let min_response = self.min_response.entry(peer).or_insert(delay);
+        *min_response = delay.min(*min_response);
+        self.samples = self.samples.saturating_add(1);
     }
 
-    /// Records the duration of an upload that was one `of` several concurrent ones.
-    pub(crate) fn gave(&mut self, took: Duration, of: usize) {
-        let between = took / u32::try_from(of.max(1)).unwrap_or(u32::MAX);
-        self.between = if self.between.is_zero() {
-            between
+    /// Records the duration of one of `concurrent` simultaneous uploads.
+    pub(crate) fn record_upload(&mut self, duration: Duration, concurrent: usize) {
+        let interval = duration / u32::try_from(concurrent.max(1)).unwrap_or(u32::MAX);
+        self.interval = if self.interval.is_zero() {
+            interval
         } else {
-            (self.between * 7 + between) / 8
+            (self.interval * 7 + interval) / 8
         };
     }
 
     /// The number of extra upload slots.
-    pub(crate) fn more(&self) -> usize {
-        more(self.answer(), self.between).min(self.most)
+    pub(crate) fn extra_pieces(&self) -> usize {
+        extra_pieces(self.response_time(), self.interval).min(self.extra_max)
     }
 
     /// The number of extra turns to offer.
-    pub(crate) fn turns(&self) -> usize {
+    pub(crate) fn extra_turns(&self) -> usize {
         // Add one as soon as a response takes a quarter of the piece interval, since it may be
         // late.
-        ((meanwhile(self.answer(), self.between) + 0.25).round() as usize).min(self.more())
+        ((pieces_per_response(self.response_time(), self.interval) + 0.25).round() as usize).min(self.extra_pieces())
     }
 
     /// The response time of the median peer, or zero if unknown. The median keeps one very near or
     /// very distant peer from dominating.
-    pub(crate) fn answer(&self) -> Duration {
-        if self.answers < SAMPLES {
+    pub(crate) fn response_time(&self) -> Duration {
+        if self.samples < SAMPLES {
             return Duration::ZERO;
         }
-        let mut quickest: Vec<Duration> = self.quickest.values().copied().collect();
-        let middle = (quickest.len() - 1) / 2;
-        *quickest.select_nth_unstable(middle).1
+        let mut min_response: Vec<Duration> = self.min_response.values().copied().collect();
+        let middle = (min_response.len() - 1) / 2;
+        *min_response.select_nth_unstable(middle).1
     }
 }
 
 /// Returns the extra pieces allowed in flight for a response time and a piece interval. The result
 /// is two for each piece that fits in the response time, because a slot also waits for the
 /// acknowledgement.
-pub(crate) fn more(answer: Duration, between: Duration) -> usize {
-    (meanwhile(answer, between) * 2.0).round() as usize
+pub(crate) fn extra_pieces(response_time: Duration, interval: Duration) -> usize {
+    (pieces_per_response(response_time, interval) * 2.0).round() as usize
 }
 
 /// The number of pieces that fit in one response time.
-fn meanwhile(answer: Duration, between: Duration) -> f64 {
-    if between.is_zero() {
+fn pieces_per_response(response_time: Duration, interval: Duration) -> f64 {
+    if interval.is_zero() {
         0.0
     } else {
-        answer.as_secs_f64() / between.as_secs_f64()
+        response_time.as_secs_f64() / interval.as_secs_f64()
     }
 }
 
@@ -104,51 +104,51 @@ fn meanwhile(answer: Duration, between: Duration) -> f64 {
 mod tests {
     use super::*;
 
-    const MORE_MAX: usize = 12;
+    const EXTRA_MAX: usize = 12;
 
     fn peer(byte: u8) -> NodeId {
         NodeId::from_bytes([byte; 16])
     }
 
-    fn lag(answers_us: &[u64], between_us: u64) -> LagEstimator {
-        let mut lag = LagEstimator::new(MORE_MAX);
-        for number in 0..SAMPLES.next_multiple_of(answers_us.len()) {
+    fn lag(responses_us: &[u64], interval_us: u64) -> LagEstimator {
+        let mut lag = LagEstimator::new(EXTRA_MAX);
+        for number in 0..SAMPLES.next_multiple_of(responses_us.len()) {
             assert!(
-                number >= SAMPLES || (lag.more(), lag.turns()) == (0, 0),
+                number >= SAMPLES || (lag.extra_pieces(), lag.extra_turns()) == (0, 0),
                 "nothing is known yet"
             );
-            let of = number % answers_us.len();
-            lag.answered(peer(of as u8), Duration::from_micros(answers_us[of]));
-            lag.gave(Duration::from_micros(between_us * 4), 4);
+            let index = number % responses_us.len();
+            lag.record_response(peer(index as u8), Duration::from_micros(responses_us[index]));
+            lag.record_upload(Duration::from_micros(interval_us * 4), 4);
         }
         lag
     }
 
     #[test]
-    fn more_are_under_way_where_answers_take_long_beside_pieces() {
-        let more = |answer, between| {
-            let lag = lag(&[answer], between);
-            (lag.more(), lag.turns())
+    fn high_latency_allows_extra_pieces() {
+        let extra_pieces = |response_time, interval| {
+            let lag = lag(&[response_time], interval);
+            (lag.extra_pieces(), lag.extra_turns())
         };
-        assert_eq!(more(1_000, 21_000), (0, 0), "a millisecond at 100 Mb/s");
-        assert_eq!(more(10_000, 21_000), (1, 1));
-        assert_eq!(more(20_000, 21_000), (2, 1));
-        assert_eq!(more(1_000, 210), (10, 5), "a millisecond at 10 Gb/s");
-        assert_eq!(more(1_000_000, 210), (MORE_MAX, MORE_MAX));
+        assert_eq!(extra_pieces(1_000, 21_000), (0, 0), "a millisecond at 100 Mb/s");
+        assert_eq!(extra_pieces(10_000, 21_000), (1, 1));
+        assert_eq!(extra_pieces(20_000, 21_000), (2, 1));
+        assert_eq!(extra_pieces(1_000, 210), (10, 5), "a millisecond at 10 Gb/s");
+        assert_eq!(extra_pieces(1_000_000, 210), (EXTRA_MAX, EXTRA_MAX));
     }
 
     #[test]
-    fn what_waits_in_a_queue_of_this_node_brings_no_more() {
+    fn local_queueing_adds_no_extra_pieces() {
         let mut lag = lag(&[1_000; 4], 84_000);
         for number in 0..100 {
-            lag.answered(peer(number % 4), Duration::from_millis(400));
+            lag.record_response(peer(number % 4), Duration::from_millis(400));
         }
-        assert_eq!((lag.more(), lag.turns()), (0, 0));
+        assert_eq!((lag.extra_pieces(), lag.extra_turns()), (0, 0));
     }
 
     #[test]
-    fn neither_the_nearest_nor_the_farthest_speaks_for_all() {
-        assert_eq!(lag(&[10, 1_000, 1_000, 2_000_000], 210).more(), 10);
-        assert_eq!(lag(&[10, 10, 10, 2_000_000], 210).more(), 0);
+    fn outliers_do_not_skew_the_estimate() {
+        assert_eq!(lag(&[10, 1_000, 1_000, 2_000_000], 210).extra_pieces(), 10);
+        assert_eq!(lag(&[10, 10, 10, 2_000_000], 210).extra_pieces(), 0);
     }
 }

@@ -72,12 +72,12 @@ impl PacketCounts {
             .map(|member| (member, received(member)))
             .collect();
         let before = std::mem::replace(&mut self.received, now);
-        let more = |(member, packets): &(&NodeId, &u64)| {
+        let increased = |(member, packets): &(&NodeId, &u64)| {
             before.get(*member).is_some_and(|before| *packets > before)
         };
         self.received
             .iter()
-            .filter(more)
+            .filter(increased)
             .map(|(member, _)| *member)
             .collect()
     }
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_did_not_answer_is_left_out_until_it_gives_a_sign_of_life_or_for_a_while() {
+    fn a_silent_member_is_skipped_until_a_packet_or_expiry() {
         let (member, now) = (NodeId::from_bytes([1; 16]), Instant::now());
         let mut silence = SilentMembers::default();
         let has = |silence: &SilentMembers, received, now| silence.has(member, |_| received, now);
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn who_sends_packets_is_alive() {
+    fn packets_count_as_signs_of_life() {
         let [one, other] = [1, 2].map(|byte| NodeId::from_bytes([byte; 16]));
         let mut packets = PacketCounts::default();
         let received = |count: u64| move |node| if node == one { count } else { 5 };
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_stood_still_judges_nobody_for_a_while() {
+    fn a_stall_starts_a_grace_period() {
         let mut now = Instant::now();
         let mut awake = WakeMonitor::default();
         let mut step = |awake: &mut WakeMonitor, late| {

@@ -81,7 +81,7 @@ const COMPARISON: u8 = 1;
 /// The largest message that fits in a sealed datagram after that byte.
 const MESSAGE_BYTES_MAX: usize = seal::PLAINTEXT_BYTES_MAX - 1;
 /// Overhead of a member list: the message tag and the length.
-const TOLD_OVERHEAD_BYTES: usize = 4;
+const LIST_OVERHEAD_BYTES: usize = 4;
 
 /// A membership change or gossip event for the caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -139,9 +139,9 @@ pub struct Membership {
     foca: Foca<SwimIdentity, PostcardCodec, StdRng, Relay>,
     runtime: AccumulatingRuntime<SwimIdentity>,
     timers: Timers,
-    seek: SeedSchedule,
+    schedule: SeedSchedule,
     members: BTreeMap<NodeId, Member>,
-    hearsay: LossReports,
+    loss_reports: LossReports,
     accepted: AcceptedEvents,
     events: VecDeque<MembershipEvent>,
     sequence: u64,
@@ -150,7 +150,7 @@ pub struct Membership {
     rejoin: Rejoin,
     farewell: Farewell,
     /// When the member limit was last logged.
-    warned: Option<Instant>,
+    warned_at: Option<Instant>,
 }
 
 impl Membership {
@@ -181,7 +181,7 @@ impl Membership {
                 PostcardCodec,
                 relay,
             ),
-            seek: SeedSchedule::new(me.gossip),
+            schedule: SeedSchedule::new(me.gossip),
             me,
             node,
             rng,
@@ -190,14 +190,14 @@ impl Membership {
             runtime: AccumulatingRuntime::new(),
             timers: Timers::default(),
             members: BTreeMap::new(),
-            hearsay: LossReports::default(),
+            loss_reports: LossReports::default(),
             accepted,
             events: VecDeque::new(),
             sequence: 0,
             joined: false,
             rejoin: Rejoin::default(),
             farewell: Farewell::default(),
-            warned: None,
+            warned_at: None,
         })
     }
 
@@ -219,7 +219,7 @@ impl Membership {
         let members = self
             .members
             .iter()
-            .map(|(id, member)| (*id, self.paths.reached(member)))
+            .map(|(id, member)| (*id, self.paths.resolve(member)))
             .collect();
         Roster {
             me: self.me,
@@ -237,7 +237,7 @@ impl Membership {
 
     /// Replaces the seed addresses. A member that is alone contacts them immediately.
     pub fn set_seeds(&mut self, seeds: BTreeSet<SocketAddr>, now: Instant) {
-        self.seek.set_seeds(seeds, self.joined, now, &mut self.rng);
+        self.schedule.set_seeds(seeds, self.joined, now, &mut self.rng);
     }
 
     /// Announces this member to the gossip `address` in order to join its cluster.
@@ -245,7 +245,7 @@ impl Membership {
         let result = self
             .foca
             .announce(SwimIdentity::at(address), &mut self.runtime);
-        self.settle(now, result);
+        self.drain_output(now, result);
     }
 
     /// Broadcasts an event and returns it in signed form.
@@ -253,7 +253,7 @@ impl Membership {
     /// # Errors
     /// Fails if the event is too long, the backlog is full, or this member is leaving.
     pub fn publish(&mut self, body: EventBody) -> Result<SignedEvent, PublishError> {
-        if self.farewell.has_begun() {
+        if self.farewell.is_leaving() {
             return Err(PublishError::Leaving);
         }
         if self.foca.custom_broadcast_backlog() >= PUBLISH_BACKLOG_MAX {
@@ -277,7 +277,7 @@ impl Membership {
 
     /// Announces a new zone. Other members see the same member under a new epoch.
     pub fn set_zone(&mut self, zone: u16, now: Instant) {
-        if zone != self.me.zone && !self.farewell.has_begun() {
+        if zone != self.me.zone && !self.farewell.is_leaving() {
             self.me.zone = zone;
             self.renew(now);
             self.events.push_back(MembershipEvent::Moved);
@@ -287,10 +287,10 @@ impl Membership {
     /// Changes the advertised address. Other members would see a different member, so use this only
     /// while alone.
     pub fn set_address(&mut self, ip: IpAddr, now: Instant) {
-        if ip != self.me.gossip.ip() && !self.farewell.has_begun() {
+        if ip != self.me.gossip.ip() && !self.farewell.is_leaving() {
             self.me.gossip.set_ip(ip);
             self.me.peer.set_ip(ip);
-            self.seek.set_own(self.me.gossip);
+            self.schedule.set_own_address(self.me.gossip);
             self.renew(now);
             self.events.push_back(MembershipEvent::Moved);
         }
@@ -299,13 +299,13 @@ impl Membership {
     /// Announces this member's departure. Keep polling for half a second so that the message gets
     /// out.
     pub fn leave(&mut self, now: Instant) {
-        if self.farewell.has_begun() {
+        if self.farewell.is_leaving() {
             return;
         }
         self.farewell.begin(now);
         self.rejoin.cancel();
         let result = self.foca.leave_cluster(&mut self.runtime);
-        self.settle(now, result);
+        self.drain_output(now, result);
     }
 
     /// Handles a received datagram. `from` is used only as a return address, never as an identity.
@@ -358,20 +358,20 @@ impl Membership {
         self.accepted.set_congested(congested);
         let mut rest = plaintext;
         let header: Header<SwimIdentity> = PostcardCodec.decode_header(&mut rest).ok()?;
-        self.paths.hear(foca::Identity::addr(&header.src), from);
-        let reached = |member: &SwimIdentity| self.paths.lead_to(foca::Identity::addr(member));
-        if !reached(&header.src) {
+        self.paths.record_source(foca::Identity::addr(&header.src), from);
+        let reachable = |member: &SwimIdentity| self.paths.can_reach(foca::Identity::addr(member));
+        if !reachable(&header.src) {
             return Some(());
         }
-        let spoken_to = if self.paths.families == Families::BOTH {
+        let filtered = if self.paths.families == Families::BOTH {
             None
         } else {
-            Some(paths::only(plaintext, reached).ok()?)
+            Some(paths::retain_members(plaintext, reachable).ok()?)
         };
-        let plaintext = spoken_to.as_deref().unwrap_or(plaintext);
+        let plaintext = filtered.as_deref().unwrap_or(plaintext);
         // Do this before foca reports the sender as dead, or the sender would have to guess an
         // epoch.
-        self.tell_epoch(from, &header.src);
+        self.send_epoch(from, &header.src);
         let redirected = if rest.is_empty() {
             self.redirect(header)
         } else {
@@ -382,7 +382,7 @@ impl Membership {
             &mut self.runtime,
         );
         let read = result.is_ok();
-        self.settle(now, result);
+        self.drain_output(now, result);
         self.defend_address(now);
         read.then_some(())
     }
@@ -393,42 +393,42 @@ impl Membership {
             return None;
         };
         match comparison {
-            Comparison::Digest { .. } if self.farewell.has_begun() => {}
+            Comparison::Digest { .. } if self.farewell.is_leaving() => {}
             Comparison::Digest { sums, answer } => {
-                let known = self.known();
-                let bytes = MESSAGE_BYTES_MAX - TOLD_OVERHEAD_BYTES;
+                let known = self.all_members();
+                let bytes = MESSAGE_BYTES_MAX - LIST_OVERHEAD_BYTES;
                 let differing = compare::differing(&sums, &known, bytes, &mut self.rng)?;
                 let ours =
                     (!answer && !differing.is_empty()).then(|| compare::digest(&known, true));
-                for said in differing.into_iter().chain(ours) {
-                    self.compare(from, &said);
+                for response in differing.into_iter().chain(ours) {
+                    self.send_comparison(from, &response);
                 }
             }
-            Comparison::Told(told) => {
-                let mut members = compare::read(&told)?;
-                members.retain(|member| self.paths.lead_to(foca::Identity::addr(member.id())));
+            Comparison::Told(list) => {
+                let mut members = compare::decode(&list)?;
+                members.retain(|member| self.paths.can_reach(foca::Identity::addr(member.id())));
                 if self.is_full(now) {
                     members.retain(|member| self.knows(member.id()));
                 }
                 let result = self
                     .foca
                     .apply_many(members.into_iter(), false, &mut self.runtime);
-                self.settle(now, result);
+                self.drain_output(now, result);
                 self.defend_address(now);
             }
         }
         Some(())
     }
 
-    fn compare(&mut self, to: SocketAddr, said: &Comparison) {
-        match postcard::to_extend(said, vec![COMPARISON]) {
+    fn send_comparison(&mut self, to: SocketAddr, comparison: &Comparison) {
+        match postcard::to_extend(comparison, vec![COMPARISON]) {
             Ok(plaintext) => self.datagrams.send(to, &plaintext),
             Err(error) => tracing::warn!(%error, "cannot encode a comparison"),
         }
     }
 
     /// All known members, including dead ones and this one.
-    fn known(&self) -> Vec<foca::Member<SwimIdentity>> {
+    fn all_members(&self) -> Vec<foca::Member<SwimIdentity>> {
         let me = foca::Member::alive(SwimIdentity::of(&self.me));
         self.foca
             .iter_membership_state()
@@ -452,17 +452,17 @@ impl Membership {
     /// Sends a member the epoch that it must exceed. foca treats a member as a former process, and
     /// ignores it, if its address is known with a higher epoch. That is wrong if the member's clock
     /// was set back.
-    fn tell_epoch(&mut self, to: SocketAddr, speaker: &SwimIdentity) {
+    fn send_epoch(&mut self, to: SocketAddr, sender: &SwimIdentity) {
         let at_address = |known: &&foca::Member<SwimIdentity>| {
-            foca::Identity::addr(known.id()) == foca::Identity::addr(speaker)
+            foca::Identity::addr(known.id()) == foca::Identity::addr(sender)
         };
         let known = self.foca.iter_membership_state().find(at_address);
         let ignored = |known: &&foca::Member<SwimIdentity>| {
-            known.id().node != speaker.node
-                && foca::Identity::win_addr_conflict(known.id(), speaker)
+            known.id().node != sender.node
+                && foca::Identity::win_addr_conflict(known.id(), sender)
         };
-        if let Some(told) = known.filter(ignored).and_then(compare::one) {
-            self.compare(to, &told);
+        if let Some(list) = known.filter(ignored).and_then(compare::singleton) {
+            self.send_comparison(to, &list);
         }
     }
 
@@ -470,13 +470,13 @@ impl Membership {
     /// harmless.
     pub fn handle_timer(&mut self, now: Instant) {
         while let Some(timer) = self.timers.pop(now) {
-            if self.is_moot(&timer) {
+            if self.is_refuted(&timer) {
                 continue;
             }
             let result = self.foca.handle_timer(timer, &mut self.runtime);
-            self.settle(now, result);
+            self.drain_output(now, result);
         }
-        while let Some(dead) = self.hearsay.pop(now) {
+        while let Some(dead) = self.loss_reports.pop(now) {
             self.remove(dead);
         }
         if self.rejoin.is_due(now) {
@@ -484,10 +484,10 @@ impl Membership {
         }
         if self.farewell.poll(now) {
             let result = self.foca.gossip(&mut self.runtime);
-            self.settle(now, result);
+            self.drain_output(now, result);
         }
-        if !self.farewell.has_begun() && self.seek.due().is_some_and(|due| due <= now) {
-            self.seek_others(now);
+        if !self.farewell.is_leaving() && self.schedule.due().is_some_and(|due| due <= now) {
+            self.contact_peers(now);
         }
     }
 
@@ -495,16 +495,16 @@ impl Membership {
     pub fn poll_transmit(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
         self.datagrams
             .poll()
-            .map(|(to, datagram)| (self.paths.to(to), datagram))
+            .map(|(to, datagram)| (self.paths.destination(to), datagram))
     }
 
     /// The next deadline for [`Self::handle_timer`].
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let seek = self.seek.due().filter(|_| !self.farewell.has_begun());
+        let seek = self.schedule.due().filter(|_| !self.farewell.is_leaving());
         [
             self.timers.next(),
-            self.hearsay.due(),
+            self.loss_reports.due(),
             self.rejoin.due(),
             self.farewell.due(),
             seek,
@@ -521,7 +521,7 @@ impl Membership {
 
     /// Whether `timer` belongs to a refuted suspicion. foca would fail to mark the member down but
     /// still notify it of its death, causing a needless rejoin.
-    fn is_moot(&self, timer: &Timer<SwimIdentity>) -> bool {
+    fn is_refuted(&self, timer: &Timer<SwimIdentity>) -> bool {
         let Timer::ChangeSuspectToDown {
             member_id,
             incarnation,
@@ -538,7 +538,7 @@ impl Membership {
     }
 
     /// Drains the output of one foca call.
-    fn settle(&mut self, now: Instant, result: Result<(), foca::Error>) {
+    fn drain_output(&mut self, now: Instant, result: Result<(), foca::Error>) {
         if let Err(error) = result {
             tracing::trace!(%error, "foca");
         }
@@ -552,26 +552,26 @@ impl Membership {
             self.timers.push(now + after, timer);
         }
         while let Some(notification) = self.runtime.to_notify() {
-            self.notice(notification, now);
+            self.handle_notification(notification, now);
         }
         while let Some(event) = self.accepted.next() {
             self.events.push_back(MembershipEvent::Event(event));
         }
     }
 
-    fn notice(&mut self, notification: OwnedNotification<SwimIdentity>, now: Instant) {
+    fn handle_notification(&mut self, notification: OwnedNotification<SwimIdentity>, now: Instant) {
         match notification {
-            OwnedNotification::MemberUp(identity) => self.up(identity.member()),
-            OwnedNotification::MemberDown(identity) => self.down(&identity.member(), now),
+            OwnedNotification::MemberUp(identity) => self.member_up(identity.member()),
+            OwnedNotification::MemberDown(identity) => self.member_down(&identity.member(), now),
             OwnedNotification::Rename(old, new) => self.rename(&old.member(), new.member(), now),
             OwnedNotification::Active => {
                 self.joined = true;
-                self.seek.settle(now, &mut self.rng);
+                self.schedule.set_joined(now, &mut self.rng);
                 self.events.push_back(MembershipEvent::Joined);
             }
             OwnedNotification::Idle => {
                 self.joined = false;
-                self.seek.hurry(now, &mut self.rng);
+                self.schedule.set_alone(now, &mut self.rng);
                 self.events.push_back(MembershipEvent::Alone);
             }
             OwnedNotification::Defunct => {
@@ -583,25 +583,25 @@ impl Membership {
         }
     }
 
-    fn up(&mut self, member: Member) {
+    fn member_up(&mut self, member: Member) {
         // One id at two addresses, or our id at another address, is a lie. Keep the first.
         let taken = self
             .members
             .get(&member.id)
             .is_some_and(|known| known.gossip != member.gossip);
         if !taken && member.id != self.me.id {
-            self.hearsay.lives(member.id);
+            self.loss_reports.mark_alive(member.id);
             self.members.insert(member.id, member);
             self.events.push_back(MembershipEvent::Up(member));
         }
     }
 
-    fn down(&mut self, member: &Member, now: Instant) {
+    fn member_down(&mut self, member: &Member, now: Instant) {
         let known = self
             .members
             .get(&member.id)
             .is_some_and(|known| known.gossip == member.gossip);
-        if known && !self.hearsay.doubts(member.id, now) {
+        if known && !self.loss_reports.record_death(member.id, now) {
             self.remove(member.id);
         }
     }
@@ -619,19 +619,19 @@ impl Membership {
             .members
             .get(&old.id)
             .is_some_and(|known| known.gossip == old.gossip);
-        if !(known || old.id == new.id && self.hearsay.has_lost(old.id)) {
+        if !(known || old.id == new.id && self.loss_reports.was_lost(old.id)) {
             return;
         }
         if old.id != new.id {
-            self.down(old, now);
+            self.member_down(old, now);
         }
-        self.up(new);
+        self.member_up(new);
         // The new epoch may be reported dead before the member could announce it.
         let dead = |member: &foca::Member<SwimIdentity>| {
             member.state() == State::Down && member.id().node == new.id
         };
         if self.foca.iter_membership_state().any(dead) {
-            self.hearsay.doubts(new.id, now);
+            self.loss_reports.record_death(new.id, now);
         }
     }
 
@@ -640,15 +640,15 @@ impl Membership {
     fn defend_address(&mut self, now: Instant) {
         if self.rejoin.due().is_none()
             && self
-                .heard_epoch()
-                .is_some_and(|heard| heard >= self.me.epoch)
+                .conflicting_epoch()
+                .is_some_and(|epoch| epoch >= self.me.epoch)
         {
             self.plan_rejoin(now);
         }
     }
 
     /// The highest epoch of any other identity that claims this address.
-    fn heard_epoch(&self) -> Option<u64> {
+    fn conflicting_epoch(&self) -> Option<u64> {
         let claims = self.foca.iter_membership_state().map(foca::Member::id);
         claims
             .filter(|claim| foca::Identity::addr(*claim) == self.me.gossip)
@@ -657,7 +657,7 @@ impl Membership {
     }
 
     fn plan_rejoin(&mut self, now: Instant) {
-        if !self.farewell.has_begun() {
+        if !self.farewell.is_leaving() {
             self.rejoin.plan(now);
         }
     }
@@ -673,26 +673,26 @@ impl Membership {
     fn renew(&mut self, now: Instant) {
         self.me.epoch = self
             .rejoin
-            .next_epoch(now, self.me.epoch, self.heard_epoch());
+            .next_epoch(now, self.me.epoch, self.conflicting_epoch());
         self.joined = false;
         let result = self
             .foca
             .change_identity(SwimIdentity::of(&self.me), &mut self.runtime);
-        self.settle(now, result);
-        self.seek.hurry(now, &mut self.rng);
+        self.drain_output(now, result);
+        self.schedule.set_alone(now, &mut self.rng);
     }
 
-    fn seek_others(&mut self, now: Instant) {
+    fn contact_peers(&mut self, now: Instant) {
         let live: BTreeSet<SocketAddr> = self
             .members
             .values()
-            .map(|member| self.paths.to(member.gossip))
+            .map(|member| self.paths.destination(member.gossip))
             .collect();
-        if let Some(partner) = self.seek.partner(&live, now, &mut self.rng) {
-            let digest = compare::digest(&self.known(), false);
-            self.compare(partner, &digest);
+        if let Some(partner) = self.schedule.partner(&live, now, &mut self.rng) {
+            let digest = compare::digest(&self.all_members(), false);
+            self.send_comparison(partner, &digest);
         }
-        let Some(mut targets) = self.seek.targets(self.joined, &live, now, &mut self.rng) else {
+        let Some(mut targets) = self.schedule.targets(self.joined, &live, now, &mut self.rng) else {
             return;
         };
         if !self.joined {

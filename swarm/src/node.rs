@@ -47,10 +47,10 @@ pub struct Node {
     /// In start order.
     pulls: Vec<ActivePull>,
     /// Pieces held of tasks that are not being pulled.
-    kept: BTreeMap<TaskId, (Geometry, Bitmap)>,
-    silence: SilentMembers,
+    stored: BTreeMap<TaskId, (Geometry, Bitmap)>,
+    silent_members: SilentMembers,
     /// The sequence number of the last call or offer.
-    asked: u64,
+    sequence: u64,
     outputs: VecDeque<NodeOutput>,
 }
 
@@ -61,7 +61,7 @@ struct ActivePull {
     /// Unanswered calls and offers.
     open: BTreeMap<u64, PendingRequest>,
     /// Pieces in flight, with their senders.
-    places: BTreeSet<(NodeId, PieceIndex)>,
+    in_flight: BTreeSet<(NodeId, PieceIndex)>,
     unshared: UnsharedPieces,
     /// The run count last reported to the other pulls.
     fetching: usize,
@@ -89,9 +89,9 @@ impl Node {
             turns: BTreeMap::new(),
             intake: Intake::new(tuning),
             pulls: Vec::new(),
-            kept: BTreeMap::new(),
-            silence: SilentMembers::default(),
-            asked: 0,
+            stored: BTreeMap::new(),
+            silent_members: SilentMembers::default(),
+            sequence: 0,
             outputs: VecDeque::new(),
         }
     }
@@ -116,7 +116,7 @@ impl Node {
     /// Returns the task of a running or finished pull.
     #[must_use]
     pub fn task(&self, id: &TaskId) -> Option<&Downloader> {
-        Some(self.at(self.find(id)?))
+        Some(self.downloader(self.find(id)?))
     }
 
     /// All tasks, in start order.
@@ -152,26 +152,26 @@ impl Node {
         self.pulls.push(ActivePull {
             pull: Pull::new(task, false),
             open: BTreeMap::new(),
-            places: BTreeSet::new(),
+            in_flight: BTreeSet::new(),
             unshared: UnsharedPieces::default(),
             fetching: 0,
             wake: now,
         });
         let elsewhere = self.pulls.iter().map(|pull| pull.fetching).sum();
-        self.with(self.pulls.len() - 1, now, |pull| {
+        self.with_pull(self.pulls.len() - 1, now, |pull| {
             pull.task.handle_fetching_elsewhere(elsewhere, now)
         });
     }
 
     /// Makes pieces available to peers without pulling their task.
     pub fn keep(&mut self, (id, geometry): (TaskId, Geometry), have: Bitmap) {
-        self.kept.insert(id, (geometry, have));
+        self.stored.insert(id, (geometry, have));
     }
 
     /// Delivers an event that concerns only one task, such as one from its registry or readers.
-    pub fn tell(&mut self, id: &TaskId, now: Instant, tell: impl FnOnce(&mut Downloader)) {
+    pub fn tell(&mut self, id: &TaskId, now: Instant, f: impl FnOnce(&mut Downloader)) {
         if let Some(pull) = self.find(id) {
-            self.with(pull, now, |pull| tell(&mut pull.task));
+            self.with_pull(pull, now, |pull| f(&mut pull.task));
         }
     }
 
@@ -186,14 +186,14 @@ impl Node {
         let (Some(pull), homes) = (self.find(id), self.homes(ranked, now)) else {
             return;
         };
-        self.with(pull, now, |pull| pull.handle_members(homes, is_member, now));
+        self.with_pull(pull, now, |pull| pull.handle_members(homes, is_member, now));
     }
 
     /// Runs the timers that are due.
     pub fn handle_timeout(&mut self, now: Instant) {
         for pull in 0..self.pulls.len() {
             if self.pulls[pull].wake <= now {
-                self.with(pull, now, |pull| pull.task.handle_timeout(now));
+                self.with_pull(pull, now, |pull| pull.task.handle_timeout(now));
             }
         }
     }
@@ -203,11 +203,11 @@ impl Node {
     pub fn handle_pulse(&mut self, alive: impl Fn(NodeId) -> bool, now: Instant) {
         for pull in 0..self.pulls.len() {
             self.pulls[pull].pull.handle_pulse(
-                |debtors| debtors.into_iter().filter(|debtor| alive(*debtor)),
+                |members| members.into_iter().filter(|member| alive(*member)),
                 now,
             );
-            if !self.at(pull).is_complete() {
-                self.with(pull, now, |pull| pull.task.handle_timeout(now));
+            if !self.downloader(pull).is_complete() {
+                self.with_pull(pull, now, |pull| pull.task.handle_timeout(now));
             }
         }
         let watched = self
@@ -222,7 +222,7 @@ impl Node {
     /// returns a task's members in rank order, excluding this one.
     pub fn compare_homes(&mut self, rank: impl Fn(&TaskId) -> Vec<NodeId>, now: Instant) {
         for (to, news) in self.home.poll_news(now, rank) {
-            let (task, number) = (news.task, self.number());
+            let (task, number) = (news.task, self.next_sequence());
             self.send(
                 to,
                 task,
@@ -238,17 +238,17 @@ impl Node {
         let pull = self.find(&id);
         match (message, pull) {
             (NodeMessage::Call(number, call), _) => {
-                let heeded = !matches!(*call, Call::ReportError(_));
+                let expects_reply = !matches!(*call, Call::ReportError(_));
                 let reply = self.home.answer(from, *call, now);
-                if heeded && reply != Reply::Compared(None) {
+                if expects_reply && reply != Reply::Compared(None) {
                     self.send(from, id, NodeMessage::Reply(number, Box::new(reply)));
                 }
             }
-            (NodeMessage::Reply(number, reply), _) => self.replied(from, pull, number, *reply, now),
+            (NodeMessage::Reply(number, reply), _) => self.handle_reply(from, pull, number, *reply, now),
             (NodeMessage::Offer(number, theirs), _) => {
                 let ours = self.offer(id);
                 if let Some(pull) = pull {
-                    self.with(pull, now, |pull| _ = pull.handle_offer(from, *theirs, now));
+                    self.with_pull(pull, now, |pull| _ = pull.handle_offer(from, *theirs, now));
                 }
                 self.send(from, id, NodeMessage::Offered(number, ours));
             }
@@ -257,27 +257,27 @@ impl Node {
             {
                 // A peer with all pieces sends no further updates.
                 let whole = theirs.have.as_ref().is_some_and(Bitmap::is_full);
-                self.with(pull, now, |pull| {
+                self.with_pull(pull, now, |pull| {
                     if pull.handle_offered(from, *theirs, now) && whole {
                         pull.handle_session_ended(from, true, now);
                     }
                 });
             }
-            (NodeMessage::Ask(holds), _) => self.asked(id, from, holds, now),
-            (NodeMessage::Turn(ticket, named), Some(pull)) => {
-                self.offered(pull, from, ticket, named, now)
+            (NodeMessage::Ask(holds), _) => self.handle_ask(id, from, holds, now),
+            (NodeMessage::Turn(ticket, suggested), Some(pull)) => {
+                self.handle_turn(pull, from, ticket, suggested, now)
             }
-            (NodeMessage::NoTurn(why), Some(pull)) => {
-                self.with(pull, now, |pull| {
-                    pull.task.handle_turn_failed(from, why, now)
+            (NodeMessage::NoTurn(kind), Some(pull)) => {
+                self.with_pull(pull, now, |pull| {
+                    pull.task.handle_turn_failed(from, kind, now)
                 });
             }
             (NodeMessage::Leave, _) => self.end_turn_of(id, from, None, now),
             (NodeMessage::Pass(ticket), _) => self.handle_lapsed(ticket, now),
-            (NodeMessage::Take(ticket, piece), _) => self.taken(id, from, ticket, piece, now),
+            (NodeMessage::Take(ticket, piece), _) => self.handle_take(id, from, ticket, piece, now),
             (NodeMessage::Cancel(piece), _) => self.end_turn_of(id, from, Some(piece), now),
-            (NodeMessage::NoPiece(piece, why), _) => {
-                self.handle_piece_failed(from, &id, piece, why, now)
+            (NodeMessage::NoPiece(piece, kind), _) => {
+                self.handle_piece_failed(from, &id, piece, kind, now)
             }
             // A stale response, or a message for a task that is not being pulled.
             _ => {}
@@ -294,16 +294,16 @@ impl Node {
         let Some(pull) = self.find(id) else { return };
         match self.pulls[pull].open.remove(&number) {
             Some(PendingRequest::Call(_)) => {
-                self.silence.begin(by, None, now);
+                self.silent_members.begin(by, None, now);
                 let error = TrackerError::Unreachable {
                     reason: String::new(),
                 };
-                self.with(pull, now, |pull| {
+                self.with_pull(pull, now, |pull| {
                     pull.handle_reply(by, None, Reply::Failed(error), now)
                 });
             }
             Some(PendingRequest::Offer) => {
-                self.with(pull, now, |pull| pull.task.handle_unreachable(by, now))
+                self.with_pull(pull, now, |pull| pull.task.handle_unreachable(by, now))
             }
             None => {}
         }
@@ -312,11 +312,11 @@ impl Node {
     /// Handles the loss of the connection to `peer`.
     pub fn handle_parted(&mut self, peer: NodeId, now: Instant) {
         for pull in 0..self.pulls.len() {
-            self.with(pull, now, |pull| pull.handle_parted(peer, now));
+            self.with_pull(pull, now, |pull| pull.handle_parted(peer, now));
         }
     }
 
-    fn replied(
+    fn handle_reply(
         &mut self,
         home: NodeId,
         pull: Option<usize>,
@@ -331,8 +331,8 @@ impl Node {
         let Some(PendingRequest::Call(lease)) = self.pulls[pull].open.remove(&number) else {
             return;
         };
-        self.silence.end(home);
-        self.with(pull, now, |pull| pull.handle_reply(home, lease, reply, now));
+        self.silent_members.end(home);
+        self.with_pull(pull, now, |pull| pull.handle_reply(home, lease, reply, now));
     }
 
     /// Builds this node's first message of a session.
@@ -352,35 +352,35 @@ impl Node {
     // === incoming pieces ===
 
     /// Takes a turn if a download slot is free, and passes otherwise.
-    fn offered(
+    fn handle_turn(
         &mut self,
         pull: usize,
         from: NodeId,
         ticket: Ticket,
-        named: Option<PieceIndex>,
+        suggested: Option<PieceIndex>,
         now: Instant,
     ) {
         let ActivePull {
             pull: active,
-            places,
+            in_flight,
             ..
         } = &mut self.pulls[pull];
         let (id, bytes) = (
             active.task.id(),
             active.task.geometry().piece_size().bytes(),
         );
-        let room = self.intake.take(bytes);
-        let piece = active.task.handle_turn(from, named, room, now);
+        let has_slot = self.intake.take(bytes);
+        let piece = active.task.handle_turn(from, suggested, has_slot, now);
         match piece {
             Some(piece) => {
-                places.insert((from, piece));
+                in_flight.insert((from, piece));
                 self.send(from, id, NodeMessage::Take(ticket, piece));
             }
             None => self.send(from, id, NodeMessage::Pass(ticket)),
         }
-        self.settle(pull, now);
-        if piece.is_none() && room {
-            self.free_place(pull, now);
+        self.drain_actions(pull, now);
+        if piece.is_none() && has_slot {
+            self.release_slot(pull, now);
         }
     }
 
@@ -394,12 +394,12 @@ impl Node {
     ) -> bool {
         let pull = self
             .find(id)
-            .filter(|pull| self.pulls[*pull].places.contains(&(from, piece)));
+            .filter(|pull| self.pulls[*pull].in_flight.contains(&(from, piece)));
         let Some(pull) = pull else { return false };
         self.intake
-            .came(self.at(pull).geometry().piece_length(piece), now);
-        self.with(pull, now, |pull| pull.task.handle_piece(from, piece, now));
-        self.leave_place(pull, from, piece, now);
+            .came(self.downloader(pull).geometry().piece_length(piece), now);
+        self.with_pull(pull, now, |pull| pull.task.handle_piece(from, piece, now));
+        self.finish_piece(pull, from, piece, now);
         true
     }
 
@@ -410,34 +410,34 @@ impl Node {
         from: NodeId,
         id: &TaskId,
         piece: PieceIndex,
-        why: Option<ErrorKind>,
+        kind: Option<ErrorKind>,
         now: Instant,
     ) {
         let Some(pull) = self.find(id) else { return };
-        self.with(pull, now, |pull| {
-            pull.task.handle_piece_failed(from, piece, why, now)
+        self.with_pull(pull, now, |pull| {
+            pull.task.handle_piece_failed(from, piece, kind, now)
         });
-        self.leave_place(pull, from, piece, now);
+        self.finish_piece(pull, from, piece, now);
     }
 
     /// Releases the download slot of a piece that has arrived or failed.
-    fn leave_place(&mut self, pull: usize, peer: NodeId, piece: PieceIndex, now: Instant) {
-        if self.pulls[pull].places.remove(&(peer, piece)) {
-            self.free_place(pull, now);
+    fn finish_piece(&mut self, pull: usize, peer: NodeId, piece: PieceIndex, now: Instant) {
+        if self.pulls[pull].in_flight.remove(&(peer, piece)) {
+            self.release_slot(pull, now);
         }
     }
 
-    fn free_place(&mut self, pull: usize, now: Instant) {
+    fn release_slot(&mut self, pull: usize, now: Instant) {
         self.intake
-            .release(self.at(pull).geometry().piece_size().bytes());
-        self.tell_of_room(now);
+            .release(self.downloader(pull).geometry().piece_size().bytes());
+        self.offer_free_slots(now);
     }
 
     /// Offers free download slots to waiting pulls.
-    fn tell_of_room(&mut self, now: Instant) {
+    fn offer_free_slots(&mut self, now: Instant) {
         while let Some(pull) = self.intake.poll_room() {
             let mut used = false;
-            self.with(pull, now, |pull| used = pull.task.handle_room(now));
+            self.with_pull(pull, now, |pull| used = pull.task.handle_room(now));
             if !used {
                 self.intake.pass_on();
             }
@@ -446,23 +446,23 @@ impl Node {
 
     // === output ===
 
-    fn with(&mut self, pull: usize, now: Instant, tell: impl FnOnce(&mut Pull)) {
-        tell(&mut self.pulls[pull].pull);
-        self.settle(pull, now);
+    fn with_pull(&mut self, pull: usize, now: Instant, f: impl FnOnce(&mut Pull)) {
+        f(&mut self.pulls[pull].pull);
+        self.drain_actions(pull, now);
     }
 
     /// Executes a task's actions, shares its run count with the other pulls, and queues it while it
     /// needs a download slot.
-    fn settle(&mut self, at: usize, now: Instant) {
+    fn drain_actions(&mut self, at: usize, now: Instant) {
         while let Some(action) = self.pulls[at].pull.task.poll_action() {
-            self.carry_out(at, action, now);
+            self.execute(at, action, now);
         }
         let pull = &mut self.pulls[at].pull;
         if let Some(Advertisement { quarters, .. }) = pull.poll_progress(pull.task.is_complete()) {
             self.outputs
                 .push_back(NodeOutput::Announce(pull.task.id(), quarters));
         }
-        self.share_the_fetching(at, now);
+        self.share_run_count(at, now);
         let ActivePull {
             pull: Pull { task, .. },
             wake,
@@ -474,11 +474,11 @@ impl Node {
         } else {
             self.intake.leave(&at);
         }
-        self.tell_of_room(now);
+        self.offer_free_slots(now);
     }
 
-    fn carry_out(&mut self, at: usize, action: Action, now: Instant) {
-        let task = self.at(at);
+    fn execute(&mut self, at: usize, action: Action, now: Instant) {
+        let task = self.downloader(at);
         let id = task.id();
         match action {
             Action::Register { home, request } => {
@@ -492,14 +492,14 @@ impl Node {
                 self.call(at, home, None, Call::ReportError(request))
             }
             Action::Connect { peer } => {
-                let (offer, number) = (self.offer(id), self.number());
+                let (offer, number) = (self.offer(id), self.next_sequence());
                 self.pulls[at].open.insert(number, PendingRequest::Offer);
                 self.send(peer, id, NodeMessage::Offer(number, offer));
             }
             Action::Ask { peer } => self.send(peer, id, NodeMessage::Ask(task.have().count())),
             Action::Decline { peer } => self.send(peer, id, NodeMessage::Leave),
             Action::Cancel { peer, piece } => {
-                self.leave_place(at, peer, piece, now);
+                self.finish_piece(at, peer, piece, now);
                 self.send(peer, id, NodeMessage::Cancel(piece));
             }
             Action::Have { peers, pieces } => self.outputs.push_back(NodeOutput::Have {
@@ -518,8 +518,8 @@ impl Node {
 
     fn call(&mut self, at: usize, home: NodeId, lease: Option<LeaseId>, call: Call) {
         let (id, message) = (
-            self.at(at).id(),
-            NodeMessage::Call(self.number(), Box::new(call)),
+            self.downloader(at).id(),
+            NodeMessage::Call(self.next_sequence(), Box::new(call)),
         );
         if let Some(number) = message.awaited() {
             self.pulls[at]
@@ -530,7 +530,7 @@ impl Node {
     }
 
     /// Notifies the other tasks when one's run count changes.
-    fn share_the_fetching(&mut self, at: usize, now: Instant) {
+    fn share_run_count(&mut self, at: usize, now: Instant) {
         let active = &mut self.pulls[at];
         let fetching = active.pull.task.fetching();
         if std::mem::replace(&mut active.fetching, fetching) == fetching {
@@ -543,7 +543,7 @@ impl Node {
                 .enumerate()
                 .filter(|(pull, _)| *pull != other);
             let elsewhere = others.map(|(_, pull)| pull.fetching).sum();
-            self.with(other, now, |pull| {
+            self.with_pull(other, now, |pull| {
                 pull.task.handle_fetching_elsewhere(elsewhere, now)
             });
         }
@@ -554,21 +554,21 @@ impl Node {
             .push_back(NodeOutput::Send { to, task, message });
     }
 
-    fn number(&mut self) -> u64 {
-        self.asked += 1;
-        self.asked
+    fn next_sequence(&mut self) -> u64 {
+        self.sequence += 1;
+        self.sequence
     }
 
-    fn at(&self, pull: usize) -> &Downloader {
+    fn downloader(&self, pull: usize) -> &Downloader {
         &self.pulls[pull].pull.task
     }
 
     /// Returns a task's piece layout and the pieces held.
     fn held(&self, id: &TaskId) -> Option<(Geometry, &Bitmap)> {
-        let kept = || self.kept.get(id).map(|(geometry, have)| (*geometry, have));
+        let stored = || self.stored.get(id).map(|(geometry, have)| (*geometry, have));
         self.task(id)
             .map(|task| (task.geometry(), task.have()))
-            .or_else(kept)
+            .or_else(stored)
     }
 
     fn find(&self, id: &TaskId) -> Option<usize> {
@@ -579,7 +579,7 @@ impl Node {
 
     /// Returns the homes to use for a task, skipping unresponsive members.
     fn homes(&self, ranked: impl IntoIterator<Item = NodeId>, now: Instant) -> Vec<NodeId> {
-        let asked = |id: &NodeId| *id == self.id || !self.silence.has(*id, |_| 0, now);
-        rendezvous::homes(self.id, ranked.into_iter().filter(asked))
+        let responsive = |id: &NodeId| *id == self.id || !self.silent_members.has(*id, |_| 0, now);
+        rendezvous::homes(self.id, ranked.into_iter().filter(responsive))
     }
 }

@@ -22,65 +22,65 @@ const PEERS_MAX: usize = 256;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SilenceEstimator {
     recent: BTreeMap<NodeId, Duration>,
-    before: BTreeMap<NodeId, Duration>,
+    previous: BTreeMap<NodeId, Duration>,
     /// When `recent` was started.
-    begun: Option<Instant>,
+    window_start: Option<Instant>,
     /// The second longest gap among all peers.
     shared: Duration,
     /// Peers that timed out as silent, with their last sign of life. Another one would show that
     /// they were alive.
-    given_up: BTreeMap<NodeId, Instant>,
+    timed_out: BTreeMap<NodeId, Instant>,
 }
 
 impl SilenceEstimator {
     /// Records a sign of life from `peer` after it was overdue for `gap`. Returns whether the state
     /// changed.
-    pub(crate) fn note(&mut self, peer: NodeId, gap: Duration, now: Instant) -> bool {
-        let over = self.begun.is_some_and(|begun| now >= begun + times::MEMORY);
-        if over {
-            self.before = std::mem::take(&mut self.recent);
-            self.begun = (!self.before.is_empty()).then_some(now);
-            self.share();
+    pub(crate) fn record_gap(&mut self, peer: NodeId, gap: Duration, now: Instant) -> bool {
+        let rotated = self.window_start.is_some_and(|window_start| now >= window_start + times::MEMORY);
+        if rotated {
+            self.previous = std::mem::take(&mut self.recent);
+            self.window_start = (!self.previous.is_empty()).then_some(now);
+            self.update_shared();
         }
         let known = self.recent.get(&peer).copied().unwrap_or_default();
         // Short gaps are normal. A very long one means a stalled peer rather than congestion, and
         // its requests have moved elsewhere.
         if gap < times::PULSE || gap > times::GONE || gap <= known || self.recent.len() >= PEERS_MAX
         {
-            return over;
+            return rotated;
         }
-        self.begun.get_or_insert(now);
+        self.window_start.get_or_insert(now);
         self.recent.insert(peer, gap);
-        self.share();
+        self.update_shared();
         true
     }
 
-    /// Records that `peer`, silent since `last`, has timed out.
-    pub(crate) fn give_up(&mut self, peer: NodeId, last: Instant, now: Instant) {
-        self.forget_the_gone(now);
-        self.given_up.entry(peer).or_insert(last);
+    /// Records that `peer`, silent since `last_seen`, has timed out.
+    pub(crate) fn record_timeout(&mut self, peer: NodeId, last_seen: Instant, now: Instant) {
+        self.prune(now);
+        self.timed_out.entry(peer).or_insert(last_seen);
     }
 
     /// The peers that have timed out.
-    pub(crate) fn given_up(&self) -> impl Iterator<Item = NodeId> {
-        self.given_up.keys().copied()
+    pub(crate) fn timed_out(&self) -> impl Iterator<Item = NodeId> {
+        self.timed_out.keys().copied()
     }
 
     /// Handles a sign of life from `peer`. Returns the time of its previous one if it had timed
     /// out.
-    pub(crate) fn take_back(&mut self, peer: NodeId) -> Option<Instant> {
-        self.given_up.remove(&peer)
+    pub(crate) fn revive(&mut self, peer: NodeId) -> Option<Instant> {
+        self.timed_out.remove(&peer)
     }
 
     /// Removes peers that have been silent for too long for their return to count.
-    pub(crate) fn forget_the_gone(&mut self, now: Instant) {
-        self.given_up
-            .retain(|_, last| now.saturating_duration_since(*last) <= times::GONE);
+    pub(crate) fn prune(&mut self, now: Instant) {
+        self.timed_out
+            .retain(|_, last_seen| now.saturating_duration_since(*last_seen) <= times::GONE);
     }
 
-    fn share(&mut self) {
+    fn update_shared(&mut self) {
         let mut gaps = self.recent.clone();
-        for (peer, gap) in &self.before {
+        for (peer, gap) in &self.previous {
             let longest = gaps.entry(*peer).or_default();
             *longest = (*longest).max(*gap);
         }
@@ -89,16 +89,16 @@ impl SilenceEstimator {
         self.shared = gaps.iter().rev().nth(1).copied().unwrap_or_default();
     }
 
-    /// Returns the silence timeout for `peer`. `least` is the timeout on an idle network.
-    pub(crate) fn with(&self, peer: NodeId, least: Duration) -> Duration {
-        let own = [&self.recent, &self.before]
+    /// Returns the silence timeout for `peer`. `min` is the timeout on an idle network.
+    pub(crate) fn timeout(&self, peer: NodeId, min: Duration) -> Duration {
+        let own = [&self.recent, &self.previous]
             .into_iter()
             .filter_map(|gaps| gaps.get(&peer))
             .max()
             .copied();
         let longest = own.unwrap_or_default().max(self.shared);
         // Add half, since the next gap may be longer than any so far.
-        (longest + longest / 2).min(times::GONE).max(least)
+        (longest + longest / 2).min(times::GONE).max(min)
     }
 }
 
@@ -109,45 +109,45 @@ mod tests {
 
     use super::*;
 
-    const LEAST: Duration = Duration::from_millis(250);
+    const MIN: Duration = Duration::from_millis(250);
 
     fn peer(byte: u8) -> NodeId {
         NodeId::from_bytes([byte; 16])
     }
 
     #[test]
-    fn one_slow_peer_is_waited_for_and_two_make_everybody_waited_for() {
-        let (mut patience, now) = (SilenceEstimator::default(), Instant::now());
-        patience.note(peer(1), Duration::from_millis(100), now);
-        assert_eq!(patience.with(peer(1), LEAST), LEAST, "that is everyday");
-        patience.note(peer(1), Duration::from_secs(1), now);
-        assert_eq!(patience.with(peer(1), LEAST), Duration::from_millis(1500));
+    fn one_slow_peer_extends_its_timeout_and_two_extend_all() {
+        let (mut estimator, now) = (SilenceEstimator::default(), Instant::now());
+        estimator.record_gap(peer(1), Duration::from_millis(100), now);
+        assert_eq!(estimator.timeout(peer(1), MIN), MIN, "that is everyday");
+        estimator.record_gap(peer(1), Duration::from_secs(1), now);
+        assert_eq!(estimator.timeout(peer(1), MIN), Duration::from_millis(1500));
         assert_eq!(
-            patience.with(peer(2), LEAST),
-            LEAST,
+            estimator.timeout(peer(2), MIN),
+            MIN,
             "it says nothing of others"
         );
-        patience.note(peer(2), Duration::from_millis(400), now);
-        assert_eq!(patience.with(peer(3), LEAST), Duration::from_millis(600));
-        assert_eq!(patience.with(peer(1), LEAST), Duration::from_millis(1500));
+        estimator.record_gap(peer(2), Duration::from_millis(400), now);
+        assert_eq!(estimator.timeout(peer(3), MIN), Duration::from_millis(600));
+        assert_eq!(estimator.timeout(peer(1), MIN), Duration::from_millis(1500));
     }
 
     #[test]
-    fn patience_is_bounded_and_ends() {
-        let (mut patience, mut now) = (SilenceEstimator::default(), Instant::now());
-        patience.note(peer(1), times::GONE * 2, now);
-        assert_eq!(patience.with(peer(1), LEAST), LEAST, "it stood still");
-        patience.note(peer(1), times::GONE, now);
-        assert_eq!(patience.with(peer(1), LEAST), times::GONE);
+    fn extended_timeouts_are_bounded_and_expire() {
+        let (mut estimator, mut now) = (SilenceEstimator::default(), Instant::now());
+        estimator.record_gap(peer(1), times::GONE * 2, now);
+        assert_eq!(estimator.timeout(peer(1), MIN), MIN, "it stood still");
+        estimator.record_gap(peer(1), times::GONE, now);
+        assert_eq!(estimator.timeout(peer(1), MIN), times::GONE);
         assert_eq!(
-            patience.with(peer(1), times::GONE * 2),
+            estimator.timeout(peer(1), times::GONE * 2),
             times::GONE * 2,
             "never less than was asked for"
         );
         for _ in 0..3 {
             now += times::MEMORY;
-            patience.note(peer(9), times::PULSE, now);
+            estimator.record_gap(peer(9), times::PULSE, now);
         }
-        assert_eq!(patience.with(peer(1), LEAST), LEAST);
+        assert_eq!(estimator.timeout(peer(1), MIN), MIN);
     }
 }

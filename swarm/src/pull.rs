@@ -1,4 +1,4 @@
-//! One pull: the downloader [`Downloader`], its sessions with neighbours, and the progress that it
+//! One pull: the [`Downloader`], its sessions with neighbours, and the progress that it
 //! gossips.
 //!
 //! [`crate::node::Node`] has one per task, as does an agent. Events that concern only the registry,
@@ -111,8 +111,8 @@ impl Pull {
         now: Instant,
     ) {
         if !self.alone {
-            let present_is_member = self.task.registered_home().is_some_and(is_member);
-            self.task.handle_members(homes, present_is_member, now);
+            let current_is_member = self.task.registered_home().is_some_and(is_member);
+            self.task.handle_members(homes, current_is_member, now);
         }
     }
 
@@ -122,7 +122,7 @@ impl Pull {
     where
         I: IntoIterator<Item = NodeId>,
     {
-        for peer in alive(self.task.debtors()) {
+        for peer in alive(self.task.awaited_members()) {
             self.task.handle_alive(peer, now);
         }
     }
@@ -169,7 +169,7 @@ impl Pull {
     /// Handles a peer's response to our offer and returns whether the session is established.
     pub fn handle_offered(&mut self, peer: NodeId, offer: Offer, now: Instant) -> bool {
         if offer.geometry.is_none() {
-            self.task.handle_without_task(peer, now);
+            self.task.handle_unknown_task(peer, now);
             return false;
         }
         self.handle_offer(peer, offer, now)
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn two_sessions_with_a_peer_are_used_and_the_last_that_ends_counts() {
+    fn a_peer_stays_until_its_last_session_ends() {
         let now = Instant::now();
         let mut pull = pull(now);
         let offer = offer(&pull);
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_told_by_who_is_nominated_and_the_last_quarter_once_the_whole_matches() {
+    fn a_nominated_node_advertises_completion_only_once_verified() {
         let now = Instant::now();
         let mut pull = pull(now);
         assert_eq!(pull.poll_progress(false), None);

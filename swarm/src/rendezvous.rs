@@ -34,7 +34,7 @@ pub fn homes(me: NodeId, ranked: impl IntoIterator<Item = NodeId>) -> Vec<NodeId
 
 /// Whether `one` outranks `other` for `task`, assuming that they have the same role.
 #[must_use]
-pub fn before(task: &TaskId, one: NodeId, other: NodeId) -> bool {
+pub fn outranks(task: &TaskId, one: NodeId, other: NodeId) -> bool {
     (weight(task, one), one) > (weight(task, other), other)
 }
 
@@ -57,7 +57,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_death_moves_nobody_else(
+        fn a_death_keeps_the_order_of_the_rest(
             task in any::<[u8; 32]>(),
             count in 2..40u8,
             dead in any::<prop::sample::Index>(),

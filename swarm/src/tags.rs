@@ -3,8 +3,8 @@
 //!
 //! The home of a tag keeps this cache for the cluster, so that only one member asks the registry.
 //! Each agent also keeps one for its own results. Entries are keyed by hashes of the tag
-//! ([`TagId`]) and of the accepted media types ([`AcceptHash`]). A registry may choose its response by
-//! those types, so different kinds of client never share an entry.
+//! ([`TagId`]) and of the accepted media types ([`AcceptHash`]). A registry may choose its response
+//! by those types, so different kinds of client never share an entry.
 //!
 //! An entry grants no access: the registry must still authorize the client for the manifest. Each
 //! caller specifies the maximum age that it accepts, and supplies the time.
@@ -168,20 +168,20 @@ pub struct TagCache {
 struct TagEntry {
     accepts: LruMap<AcceptHash, TagVariant>,
     /// When the tag was last pushed or deleted. Results of earlier registry requests may be stale.
-    forgotten: Option<Instant>,
+    invalidated_at: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
 struct TagVariant {
-    held: Option<CachedMeaning>,
-    asker: Option<TagFetcher>,
+    cached: Option<CachedMeaning>,
+    fetcher: Option<TagFetcher>,
 }
 
 #[derive(Debug)]
 struct CachedMeaning {
     meaning: TagMeaning,
-    told: Instant,
-    /// The age of the result at `told`.
+    reported_at: Instant,
+    /// The age of the result at `reported_at`.
     age: Duration,
 }
 
@@ -213,24 +213,24 @@ impl TagCache {
         fresh: Duration,
         now: Instant,
     ) -> TagAnswer {
-        let known = self
+        let variant = self
             .tags
             .get_or_insert_with(tag, TagEntry::new)
             .accepts
             .get_or_insert_with(accepts, TagVariant::default);
-        if let Some((meaning, age)) = known.held.as_ref().and_then(|held| held.within(fresh, now)) {
+        if let Some((meaning, age)) = variant.cached.as_ref().and_then(|cached| cached.if_fresh(fresh, now)) {
             return TagAnswer::Means { meaning, age };
         }
-        match &mut known.asker {
-            Some(asker) if now.saturating_duration_since(asker.since) < times::GONE => {
+        match &mut variant.fetcher {
+            Some(fetcher) if now.saturating_duration_since(fetcher.since) < times::GONE => {
                 let retry_after = times::PER_MEMBER
-                    .saturating_mul(asker.waiting)
+                    .saturating_mul(fetcher.waiting)
                     .clamp(times::MOMENT, times::SILENCE);
-                asker.waiting = asker.waiting.saturating_add(1);
+                fetcher.waiting = fetcher.waiting.saturating_add(1);
                 TagAnswer::Wait { retry_after }
             }
-            asker => {
-                *asker = Some(TagFetcher {
+            fetcher => {
+                *fetcher = Some(TagFetcher {
                     node: from,
                     since: now,
                     waiting: 0,
@@ -253,9 +253,9 @@ impl TagCache {
             .peek(&tag)?
             .accepts
             .peek(&accepts)?
-            .held
+            .cached
             .as_ref()?
-            .within(fresh, now)
+            .if_fresh(fresh, now)
     }
 
     /// Applies a report from `from`. The newer of two results wins. Results older than the last
@@ -272,36 +272,36 @@ impl TagCache {
                 }
                 let tag = self.tags.get_or_insert_with(tag, TagEntry::new);
                 let outdated = tag
-                    .forgotten
+                    .invalidated_at
                     .is_some_and(|at| now.saturating_duration_since(at) <= age);
-                let known = tag.accepts.get_or_insert_with(accepts, TagVariant::default);
-                let younger = known.held.as_ref().is_none_or(|held| age < held.age(now));
+                let variant = tag.accepts.get_or_insert_with(accepts, TagVariant::default);
+                let younger = variant.cached.as_ref().is_none_or(|cached| age < cached.age(now));
                 if younger && !outdated {
-                    known.held = Some(CachedMeaning {
+                    variant.cached = Some(CachedMeaning {
                         meaning,
-                        told: now,
+                        reported_at: now,
                         age,
                     });
-                    known.asker = None;
+                    variant.fetcher = None;
                 } else {
-                    known.no_longer_asks(from);
+                    variant.clear_fetcher(from);
                 }
             }
             TagNews::Failed { accepts } => {
-                let known = self
+                let variant = self
                     .tags
                     .get_mut(&tag)
                     .and_then(|tag| tag.accepts.get_mut(&accepts));
-                known
+                variant
                     .into_iter()
-                    .for_each(|known| known.no_longer_asks(from));
+                    .for_each(|variant| variant.clear_fetcher(from));
             }
             // Record this even for an unknown tag, since a stale result may be on its way.
             TagNews::Forget => {
                 self.tags.insert(
                     tag,
                     TagEntry {
-                        forgotten: Some(now),
+                        invalidated_at: Some(now),
                         ..TagEntry::new()
                     },
                 );
@@ -314,24 +314,24 @@ impl TagEntry {
     fn new() -> Self {
         Self {
             accepts: LruMap::new(ACCEPTS_MAX),
-            forgotten: None,
+            invalidated_at: None,
         }
     }
 }
 
 impl TagVariant {
-    fn no_longer_asks(&mut self, node: NodeId) {
-        self.asker = self.asker.take().filter(|asker| asker.node != node);
+    fn clear_fetcher(&mut self, node: NodeId) {
+        self.fetcher = self.fetcher.take().filter(|fetcher| fetcher.node != node);
     }
 }
 
 impl CachedMeaning {
     fn age(&self, now: Instant) -> Duration {
         self.age
-            .saturating_add(now.saturating_duration_since(self.told))
+            .saturating_add(now.saturating_duration_since(self.reported_at))
     }
 
-    fn within(&self, fresh: Duration, now: Instant) -> Option<(TagMeaning, Duration)> {
+    fn if_fresh(&self, fresh: Duration, now: Instant) -> Option<(TagMeaning, Duration)> {
         let age = self.age(now);
         (age < fresh.min(TTL_MAX)).then_some((self.meaning, age))
     }

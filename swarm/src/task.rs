@@ -69,10 +69,10 @@ pub struct Downloader {
     neighbours: BTreeMap<NodeId, Neighbour>,
     link: HomeLink,
     origin: OriginRuns,
-    questions: TurnRequests,
+    turn_requests: TurnRequests,
     readers: Readers,
-    stranded: StalledPieces,
-    patience: SilenceEstimator,
+    stalled: StalledPieces,
+    timeouts: SilenceEstimator,
     news: UnannouncedPieces,
     alarm: Alarm,
     actions: VecDeque<Action>,
@@ -117,10 +117,10 @@ impl Downloader {
             pieces: Pieces::new(have),
             neighbours: BTreeMap::new(),
             link: HomeLink::new(homes, now),
-            questions: TurnRequests::default(),
+            turn_requests: TurnRequests::default(),
             readers: Readers::default(),
-            stranded: StalledPieces::default(),
-            patience: SilenceEstimator::default(),
+            stalled: StalledPieces::default(),
+            timeouts: SilenceEstimator::default(),
             news: UnannouncedPieces::default(),
             alarm: Alarm::new(now),
             actions: VecDeque::new(),
@@ -209,7 +209,7 @@ impl Downloader {
             self.begin_whole(&response.leases, now);
             let stopped = self.origin.rebind(home, &response.leases);
             self.actions.extend(stopped);
-            self.meet(&response.neighbours, now);
+            self.connect_to(&response.neighbours, now);
         }
         self.advance(now);
     }
@@ -227,14 +227,14 @@ impl Downloader {
             // again.
             _ if !current => {}
             PullPieceResponse::Lease(lease) => {
-                let again = self.lent(home, lease, now);
+                let again = self.start_lease(home, lease, now);
                 self.link.pull_at(again);
             }
             PullPieceResponse::Pieces(sources) => {
-                self.meet_sources(&sources, now);
+                self.add_sources(&sources, now);
                 self.link
                     .pulls
-                    .names_peers(&sources, self.tuning.named_pause, now);
+                    .record_sources(&sources, self.tuning.named_pause, now);
                 self.link.pull_at(now + times::PULSE);
             }
             PullPieceResponse::Wait {
@@ -243,11 +243,11 @@ impl Downloader {
                 paused,
             } => {
                 self.origin.pause(paused.0, now);
-                self.meet(&neighbours, now);
+                self.connect_to(&neighbours, now);
                 let pause = retry_after.clamp(times::MOMENT, times::GONE);
                 // If the last request could not ask for a lease and one is allowed now, ask
                 // immediately.
-                let at_once = self.link.pulls.held_back && self.may_fetch_more();
+                let at_once = self.link.pulls.throttled && self.may_fetch_more();
                 self.link.pull_at(if at_once { now } else { now + pause });
             }
             PullPieceResponse::Finish { .. } => self.link.pull_at(now + times::GONE),
@@ -290,7 +290,7 @@ impl Downloader {
             .get_mut(&peer)
             .and_then(|neighbour| neighbour.delivered(piece))
         {
-            self.stranded.came(now.saturating_duration_since(since));
+            self.stalled.record_piece_time(now.saturating_duration_since(since));
         }
         self.arrived(piece, now);
         self.advance(now);
@@ -299,15 +299,15 @@ impl Downloader {
     /// The members whose liveness matters: the home if a response is pending, neighbours with a
     /// pending turn or piece, and members that timed out as silent.
     #[must_use]
-    pub(crate) fn debtors(&self) -> Vec<NodeId> {
+    pub(crate) fn awaited_members(&self) -> Vec<NodeId> {
         let asked = self
             .neighbours
             .iter()
-            .filter(|(_, neighbour)| !neighbour.owes_nothing())
+            .filter(|(_, neighbour)| !neighbour.is_idle())
             .map(|(peer, _)| *peer);
         asked
-            .chain(self.link.debtor())
-            .chain(self.patience.given_up())
+            .chain(self.link.awaited_home())
+            .chain(self.timeouts.timed_out())
             .collect()
     }
 
@@ -316,22 +316,22 @@ impl Downloader {
         let waited = self
             .neighbours
             .get_mut(&peer)
-            .and_then(|neighbour| neighbour.heard(now));
+            .and_then(|neighbour| neighbour.mark_alive(now));
         let last = [
             waited,
-            self.link.heard(peer, now),
-            self.patience.take_back(peer),
+            self.link.mark_alive(peer, now),
+            self.timeouts.revive(peer),
         ]
         .into_iter()
         .flatten()
         .min();
         if let Some(last) = last
             && self
-                .patience
-                .note(peer, now.saturating_duration_since(last), now)
+                .timeouts
+                .record_gap(peer, now.saturating_duration_since(last), now)
         {
             for (peer, neighbour) in &mut self.neighbours {
-                neighbour.set_silence(self.patience.with(*peer, times::SILENCE));
+                neighbour.set_silence(self.timeouts.timeout(*peer, times::SILENCE));
             }
         }
         self.alarm.reset();
@@ -355,7 +355,7 @@ impl Downloader {
         if kind == Some(ErrorKind::NotFound) && neighbour.withdraw(piece) {
             self.pieces.withdrawn(piece);
         }
-        self.want_again(piece);
+        self.requeue(piece);
         if kind == Some(ErrorKind::Mismatch) {
             self.forget_offers(peer);
         }
@@ -375,9 +375,9 @@ impl Downloader {
     /// Handles a piece from the registry, after it has been stored.
     pub fn handle_origin_piece(&mut self, run: RunId, piece: PieceIndex, now: Instant) {
         self.origin.delivered(run, piece, now);
-        self.widen(piece, now);
+        self.adapt_concurrency(piece, now);
         self.arrived(piece, now);
-        self.news.tell_by(now);
+        self.news.announce_by(now);
         self.advance(now);
     }
 
@@ -388,9 +388,9 @@ impl Downloader {
     }
 
     /// Records that the registry has not started to respond to a run's request. Call this again
-    /// within [`origin::FIRST_BYTE`].
+    /// within [`origin::FIRST_BYTE_TIMEOUT`].
     pub fn handle_origin_works(&mut self, run: RunId, now: Instant) {
-        self.origin.works(run, now);
+        self.origin.record_preparing(run, now);
         self.advance(now);
     }
 
@@ -404,14 +404,14 @@ impl Downloader {
     pub fn handle_origin_failed(&mut self, run: RunId, failure: OriginFailure, now: Instant) {
         self.origin.failed(run, failure, now);
         if failure == OriginFailure::WholeOnly {
-            self.ask_for_whole();
+            self.request_whole();
         }
         self.advance(now);
     }
 
     /// Allows registry requests again, because a client with different credentials has arrived.
     pub fn handle_origin_offered(&mut self, now: Instant) {
-        self.origin.offered();
+        self.origin.clear_refusal();
         self.advance(now);
     }
 
@@ -423,7 +423,7 @@ impl Downloader {
 
     /// Handles a completed upload to a neighbour.
     pub fn handle_uploaded(&mut self, piece: PieceIndex, now: Instant) {
-        self.origin.passed_on(piece);
+        self.origin.record_upload(piece);
         self.advance(now);
     }
 
@@ -473,24 +473,24 @@ impl Downloader {
         }
         if self.pieces.arrived(piece) {
             self.news.add(piece, now + self.tuning.news_batch);
-            self.link.unreported(piece);
+            self.link.queue_report(piece);
         }
     }
 
     /// Restores the invariants after an event: due calls are sent, slots are filled, runs continue
     /// and expired waits end.
     fn advance(&mut self, now: Instant) {
-        self.alarm.look(now);
+        self.alarm.record_pass(now);
         if self.is_complete() {
             self.origin.stop_all(&mut self.actions);
             for (peer, neighbour) in &mut self.neighbours {
-                if neighbour.leave_line() {
+                if neighbour.clear_turn_request() {
                     self.actions.push_back(Action::Decline { peer: *peer });
                 }
             }
         }
         self.expire_requests(now);
-        self.tell_neighbours(now);
+        self.announce_pieces(now);
         self.drive_fallback(now);
         self.drive_requests(now);
         self.drive_origin(now);
@@ -498,7 +498,7 @@ impl Downloader {
     }
 
     /// Clamps a run from the wire to this blob's pieces.
-    fn existing(&self, run: PieceRange) -> Option<PieceRange> {
+    fn clamp_range(&self, run: PieceRange) -> Option<PieceRange> {
         let count = run
             .end()
             .min(self.geometry.pieces())
@@ -513,10 +513,10 @@ impl Downloader {
         // An unreachable home cannot receive a complaint about itself. A home that lacks a piece it
         // offered must receive one, though. Only the home can correct its list of holders, and
         // until then it would not lease the piece.
-        let hears = |home: &NodeId| {
+        let reachable = |home: &NodeId| {
             *home != peer || !matches!(kind, ErrorKind::Unreachable | ErrorKind::Silent)
         };
-        if let Some(home) = self.link.registered_home().filter(hears) {
+        if let Some(home) = self.link.registered_home().filter(reachable) {
             let request = ClientErrorRequest {
                 task: self.id,
                 peer,
@@ -528,7 +528,7 @@ impl Downloader {
     }
 
     /// A node that has just stalled must not judge its peers.
-    fn may_judge(&self, now: Instant) -> bool {
+    fn may_judge_peers(&self, now: Instant) -> bool {
         self.alarm.grace(now).is_none()
     }
 
@@ -551,8 +551,8 @@ impl Downloader {
             .flatten()
             .chain(requests)
             .chain(fallbacks)
-            .chain(self.stranded.deadline(&self.tuning).filter(|at| *at > now))
-            .chain(self.link.deadlines(&self.patience, now))
+            .chain(self.stalled.deadline(&self.tuning).filter(|at| *at > now))
+            .chain(self.link.deadlines(&self.timeouts, now))
             .chain(self.origin.deadlines(now))
             .min()
             .unwrap_or(far)

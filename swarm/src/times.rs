@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_is_at_least_half_as_long_again_as_the_one_before() {
+    fn each_duration_exceeds_the_previous_by_half() {
         let times = [
             PER_MEMBER,
             MOMENT,

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_rule_can_be_switched_off_and_no_other() {
+    fn only_known_rules_can_be_disabled() {
         for (rule, _) in RULES {
             let mut tuning = Tuning::DEFAULT;
             tuning.without(rule).unwrap();

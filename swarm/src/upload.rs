@@ -26,13 +26,13 @@ use slots::UploadSlots;
 
 /// Turns that may be offered or accepted in addition to the active uploads. The next piece is
 /// requested while one is being sent, so the link never idles for a round trip.
-pub const AHEAD: usize = 1;
+pub const TURNS_AHEAD: usize = 1;
 
 /// Limit on queued peers per task: all neighbours, plus some that the home has referred.
 pub const QUEUE_PER_TASK: usize = 64;
 
 /// Limit on upload counters, one per task and peer. Exceeding it clears all of them.
-const SHARES_MAX: usize = 8192;
+const COUNTERS_MAX: usize = 8192;
 
 /// Identifies a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -51,16 +51,16 @@ pub enum UploadStep {
 /// The uploads of this node.
 #[derive(Debug)]
 pub struct Uploads {
-    next: u64,
+    next_ticket: u64,
     requests: BTreeMap<Ticket, UploadRequest>,
     /// Per task: when it last got a turn. A new task starts at the back of the queue.
-    offered: BTreeMap<TaskId, u64>,
+    last_turn: BTreeMap<TaskId, u64>,
     /// The number of turns offered so far.
-    offers: u64,
+    turns_offered: u64,
     /// The number of pieces served, per task and peer.
-    shares: BTreeMap<(TaskId, NodeId), u32>,
+    served_pieces: BTreeMap<(TaskId, NodeId), u32>,
     /// Suggestion state for requested tasks that this node is not pulling.
-    stocks: BTreeMap<TaskId, UnnamedPieces>,
+    suggestions: BTreeMap<TaskId, UnnamedPieces>,
     slots: UploadSlots,
     lag: LagEstimator,
 }
@@ -98,12 +98,12 @@ impl Uploads {
     #[must_use]
     pub fn new(tuning: &Tuning) -> Self {
         Self {
-            next: 0,
+            next_ticket: 0,
             requests: BTreeMap::new(),
-            offered: BTreeMap::new(),
-            offers: 0,
-            shares: BTreeMap::new(),
-            stocks: BTreeMap::new(),
+            last_turn: BTreeMap::new(),
+            turns_offered: 0,
+            served_pieces: BTreeMap::new(),
+            suggestions: BTreeMap::new(),
             slots: UploadSlots::new(tuning),
             lag: LagEstimator::new(tuning.more_in_flight),
         }
@@ -118,16 +118,16 @@ impl Uploads {
         holds: u32,
     ) -> Option<(Ticket, Vec<UploadStep>)> {
         let waiting = || {
-            self.of(&task)
+            self.requests_for(&task)
                 .filter(|request| request.state == UploadState::Waiting)
         };
         if waiting().count() >= QUEUE_PER_TASK || waiting().any(|request| request.peer == peer) {
             return None;
         }
         // A peer holds at least the pieces that this node has served it, whatever it claims.
-        let holds = holds.max(self.shares.get(&(task, peer)).copied().unwrap_or_default());
-        self.next += 1;
-        let ticket = Ticket(self.next);
+        let holds = holds.max(self.served_pieces.get(&(task, peer)).copied().unwrap_or_default());
+        self.next_ticket += 1;
+        let ticket = Ticket(self.next_ticket);
         self.requests.insert(
             ticket,
             UploadRequest {
@@ -139,59 +139,59 @@ impl Uploads {
                 state: UploadState::Waiting,
             },
         );
-        self.offered.entry(task).or_insert(self.offers);
-        Some((ticket, self.proceed()))
+        self.last_turn.entry(task).or_insert(self.turns_offered);
+        Some((ticket, self.schedule()))
     }
 
-    /// Records the peer's choice of a piece of at most `bytes`, made `after` the turn was offered.
-    /// Returns no steps if the peer had no turn or must wait for a slot.
+    /// Records the peer's choice of a piece of at most `bytes`. `delay` is the time since the turn
+    /// was offered. Returns no steps if the peer had no turn or must wait for a slot.
     pub fn take(
         &mut self,
         ticket: Ticket,
         piece: PieceIndex,
         bytes: u32,
-        after: Duration,
+        delay: Duration,
     ) -> Vec<UploadStep> {
         match self.requests.get_mut(&ticket) {
             Some(request) if request.state == UploadState::Offered => {
                 (request.state, request.bytes) = (UploadState::Ready, bytes);
-                let named = request.piece.replace(piece);
-                if let Some(stock) = self.stocks.get_mut(&request.task) {
-                    stock.left.remove(piece);
+                let suggested = request.piece.replace(piece);
+                if let Some(suggestion) = self.suggestions.get_mut(&request.task) {
+                    suggestion.remaining.remove(piece);
                     // A peer that skips the suggested piece already has it, unless it chose the
                     // first piece instead.
-                    if let Some(named) = named.filter(|_| piece.0 > 0) {
-                        stock.left.remove(named);
+                    if let Some(suggested) = suggested.filter(|_| piece.0 > 0) {
+                        suggestion.remaining.remove(suggested);
                     }
-                    stock.spreads |= stock.left.is_empty();
+                    suggestion.all_served |= suggestion.remaining.is_empty();
                 }
-                self.lag.answered(request.peer, after);
-                let whose = (request.task, request.peer);
-                if self.shares.len() >= SHARES_MAX && !self.shares.contains_key(&whose) {
-                    self.shares.clear();
+                self.lag.record_response(request.peer, delay);
+                let key = (request.task, request.peer);
+                if self.served_pieces.len() >= COUNTERS_MAX && !self.served_pieces.contains_key(&key) {
+                    self.served_pieces.clear();
                 }
-                let share = self.shares.entry(whose).or_default();
+                let share = self.served_pieces.entry(key).or_default();
                 *share = share.saturating_add(1);
             }
             _ => return Vec::new(),
         }
-        self.proceed()
+        self.schedule()
     }
 
     /// Returns the piece to suggest with a turn, for a task that this node is not pulling. Each
     /// piece in `have` is suggested once before any is repeated.
     pub fn name(&mut self, ticket: Ticket, have: &Bitmap) -> Option<PieceIndex> {
         let task = self.requests.get(&ticket)?.task;
-        let under_way: BTreeSet<PieceIndex> =
-            self.of(&task).filter_map(|request| request.piece).collect();
-        let stock = self.stocks.entry(task).or_insert_with(|| UnnamedPieces {
-            left: have.clone(),
-            spreads: false,
+        let in_flight: BTreeSet<PieceIndex> =
+            self.requests_for(&task).filter_map(|request| request.piece).collect();
+        let suggestion = self.suggestions.entry(task).or_insert_with(|| UnnamedPieces {
+            remaining: have.clone(),
+            all_served: false,
         });
-        if stock.left.is_empty() {
-            stock.left = have.clone();
+        if suggestion.remaining.is_empty() {
+            suggestion.remaining = have.clone();
         }
-        let piece = stock.left.iter().find(|piece| !under_way.contains(piece));
+        let piece = suggestion.remaining.iter().find(|piece| !in_flight.contains(piece));
         self.requests.get_mut(&ticket)?.piece = piece;
         piece
     }
@@ -199,47 +199,47 @@ impl Uploads {
     /// Ends an active or queued request and returns the steps for other requests.
     pub fn finish(&mut self, ticket: Ticket) -> Vec<UploadStep> {
         if let Some(request) = self.requests.remove(&ticket)
-            && self.of(&request.task).next().is_none()
+            && self.requests_for(&request.task).next().is_none()
         {
-            self.offered.remove(&request.task);
-            self.stocks.remove(&request.task);
+            self.last_turn.remove(&request.task);
+            self.suggestions.remove(&request.task);
         }
-        self.proceed()
+        self.schedule()
     }
 
-    /// Records that an upload of `bytes` completed in `took`. Call this before [`Self::finish`].
-    /// `gets` is this node's download rate in bytes per second, from [`crate::intake`].
-    pub fn gave(&mut self, bytes: u32, took: Duration, gets: Option<u64>) {
+    /// Records that an upload of `bytes` completed in `duration`. Call this before
+    /// [`Self::finish`]. `download_rate` is in bytes per second and comes from [`crate::intake`].
+    pub fn gave(&mut self, bytes: u32, duration: Duration, download_rate: Option<u64>) {
         let active = self.active();
-        self.lag.gave(took, active);
+        self.lag.record_upload(duration, active);
         // For one response time, nothing was being sent and the acknowledgement was in transit.
         self.slots
-            .gave(bytes, took.saturating_sub(self.lag.answer()), active, gets);
+            .record_upload(bytes, duration.saturating_sub(self.lag.response_time()), active, download_rate);
     }
 
     /// The current number of upload slots.
     #[must_use]
     pub fn slots(&self) -> usize {
-        self.slots.allowed() + self.more()
+        self.slots.allowed() + self.extra_slots()
     }
 
     /// The extra slots for high latency. They are capped by the byte limit, since pieces are held
     /// in memory.
-    fn more(&self) -> usize {
-        let named = self
+    fn extra_slots(&self) -> usize {
+        let bytes_max = self
             .requests
             .values()
             .map(|request| request.bytes)
             .max()
             .unwrap_or_default();
-        let fit = usize::try_from(BYTES_MAX / u64::from(named.max(1))).unwrap_or(usize::MAX);
-        self.lag.more().min(fit.saturating_sub(self.slots.most()))
+        let fit = usize::try_from(BYTES_MAX / u64::from(bytes_max.max(1))).unwrap_or(usize::MAX);
+        self.lag.extra_pieces().min(fit.saturating_sub(self.slots.max()))
     }
 
     /// The peers' response time, or zero if unknown. Pass it to [`crate::intake::Intake::widen`].
     #[must_use]
     pub fn answer(&self) -> Duration {
-        self.lag.answer()
+        self.lag.response_time()
     }
 
     /// The number of active uploads.
@@ -251,30 +251,30 @@ impl Uploads {
             .count()
     }
 
-    fn of<'a>(&'a self, task: &'a TaskId) -> impl Iterator<Item = &'a UploadRequest> {
+    fn requests_for<'a>(&'a self, task: &'a TaskId) -> impl Iterator<Item = &'a UploadRequest> {
         self.requests
             .values()
             .filter(move |request| request.task == *task)
     }
 
     /// Fills free slots with peers that have chosen a piece, then offers turns.
-    fn proceed(&mut self) -> Vec<UploadStep> {
+    fn schedule(&mut self) -> Vec<UploadStep> {
         let mut steps = Vec::new();
         // The loops below change neither value.
-        let (slots, turns) = (self.slots(), AHEAD + self.lag.turns().min(self.more()));
+        let (slots, turns) = (self.slots(), TURNS_AHEAD + self.lag.extra_turns().min(self.extra_slots()));
         while self.active() < slots
-            && let Some(ticket) = self.foremost(UploadState::Ready)
+            && let Some(ticket) = self.next_in_state(UploadState::Ready)
         {
-            self.set(ticket, UploadState::Active);
+            self.set_state(ticket, UploadState::Active);
             steps.push(UploadStep::Serve(ticket));
         }
-        while self.placed() < slots + turns
-            && let Some(ticket) = self.foremost(UploadState::Waiting)
+        while self.dequeued() < slots + turns
+            && let Some(ticket) = self.next_in_state(UploadState::Waiting)
         {
-            self.set(ticket, UploadState::Offered);
-            self.offers += 1;
+            self.set_state(ticket, UploadState::Offered);
+            self.turns_offered += 1;
             if let Some(request) = self.requests.get(&ticket) {
-                self.offered.insert(request.task, self.offers);
+                self.last_turn.insert(request.task, self.turns_offered);
             }
             steps.push(UploadStep::Offer(ticket));
         }
@@ -282,14 +282,14 @@ impl Uploads {
     }
 
     /// The number of requests that have left the queue.
-    fn placed(&self) -> usize {
+    fn dequeued(&self) -> usize {
         self.requests
             .values()
             .filter(|request| request.state != UploadState::Waiting)
             .count()
     }
 
-    fn set(&mut self, ticket: Ticket, state: UploadState) {
+    fn set_state(&mut self, ticket: Ticket, state: UploadState) {
         if let Some(request) = self.requests.get_mut(&ticket) {
             request.state = state;
         }
@@ -298,18 +298,18 @@ impl Uploads {
     /// Returns the neediest peer of the task that has waited longest for a turn. A task whose
     /// pieces have all been served once is delayed by a few turns, since its receivers can spread
     /// it.
-    fn foremost(&self, state: UploadState) -> Option<Ticket> {
+    fn next_in_state(&self, state: UploadState) -> Option<Ticket> {
         let candidates = self
             .requests
             .iter()
             .filter(|(_, request)| request.state == state);
         let last = |request: &UploadRequest| {
-            let spreads = self
-                .stocks
+            let all_served = self
+                .suggestions
                 .get(&request.task)
-                .is_some_and(|stock| stock.spreads);
-            let later = if spreads { u64::from(PIECES_BEFORE) } else { 0 };
-            self.offered.get(&request.task).copied().unwrap_or_default() + later
+                .is_some_and(|suggestion| suggestion.all_served);
+            let penalty = if all_served { u64::from(PIECES_BEFORE) } else { 0 };
+            self.last_turn.get(&request.task).copied().unwrap_or_default() + penalty
         };
         candidates
             .min_by_key(|(ticket, request)| (last(request), request.holds, **ticket))
@@ -325,7 +325,7 @@ impl Uploads {
 #[derive(Debug, Default)]
 pub struct UnsharedPieces {
     /// How often each piece was suggested.
-    named: BTreeMap<PieceIndex, u32>,
+    suggested: BTreeMap<PieceIndex, u32>,
 }
 
 impl UnsharedPieces {
@@ -336,17 +336,17 @@ impl UnsharedPieces {
     /// Replaces the candidates. `pieces` must be sorted.
     pub fn set(&mut self, pieces: impl Iterator<Item = PieceIndex> + Clone) {
         // This runs after every event, and the set rarely changes.
-        if self.named.keys().copied().eq(pieces.clone()) {
+        if self.suggested.keys().copied().eq(pieces.clone()) {
             return;
         }
-        let named = |piece| (piece, self.named.get(&piece).copied().unwrap_or_default());
-        self.named = pieces.map(named).collect();
+        let suggested = |piece| (piece, self.suggested.get(&piece).copied().unwrap_or_default());
+        self.suggested = pieces.map(suggested).collect();
     }
 
     /// Returns the piece that was suggested least often.
     pub fn name(&mut self) -> Option<PieceIndex> {
-        let (piece, named) = self.named.iter_mut().min_by_key(|(_, named)| **named)?;
-        *named += 1;
+        let (piece, suggested) = self.suggested.iter_mut().min_by_key(|(_, suggested)| **suggested)?;
+        *suggested += 1;
         Some(*piece)
     }
 }
@@ -355,9 +355,9 @@ impl UnsharedPieces {
 #[derive(Debug)]
 struct UnnamedPieces {
     /// Pieces that no peer has taken in the current round.
-    left: Bitmap,
+    remaining: Bitmap,
     /// Whether every piece has been taken at least once.
-    spreads: bool,
+    all_served: bool,
 }
 
 #[cfg(test)]
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_stored_is_named_once_before_any_of_it_is_named_again() {
+    fn stored_pieces_are_suggested_once_per_round() {
         let (mut uploads, have) = (Uploads::default(), Bitmap::full(4));
         let (waits, _) = uploads.request(task(1), peer(2), 0).unwrap();
         let mut names = Vec::new();
@@ -399,11 +399,11 @@ mod tests {
             "a peer that skips a suggested piece already has it"
         );
         uploads.finish(waits);
-        assert!(uploads.stocks.is_empty(), "unrequested tasks are dropped");
+        assert!(uploads.suggestions.is_empty(), "unrequested tasks are dropped");
     }
 
     #[test]
-    fn turns_go_to_the_neediest_and_few_pieces_leave_at_a_time() {
+    fn turns_go_to_the_neediest_and_uploads_are_limited() {
         let mut uploads = Uploads::default();
         let ask = |uploads: &mut Uploads, number: u8, holds| {
             uploads.request(task(1), peer(number), holds).unwrap()
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn who_claims_to_hold_little_is_believed_as_far_as_it_has_got_little() {
+    fn a_peer_cannot_claim_fewer_pieces_than_it_was_served() {
         let mut uploads = Uploads::default();
         for _ in 0..10 {
             let (ticket, _) = uploads.request(task(1), peer(1), 0).unwrap();
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_nothing_of_one_task_does_not_keep_others_from_the_end_of_another() {
+    fn a_new_task_does_not_starve_a_nearly_finished_one() {
         let mut uploads = Uploads::default();
         let mut ask =
             |number: u8, of, holds| uploads.request(task(of), peer(number), holds).unwrap();
@@ -484,15 +484,15 @@ mod tests {
             }
         }
         assert_eq!(served.into_values().collect::<Vec<_>>(), [5, 5]);
-        assert_eq!(uploads.offered.len(), 2);
-        let left: Vec<Ticket> = uploads.requests.keys().copied().collect();
-        left.into_iter()
+        assert_eq!(uploads.last_turn.len(), 2);
+        let remaining: Vec<Ticket> = uploads.requests.keys().copied().collect();
+        remaining.into_iter()
             .for_each(|ticket| drop(uploads.finish(ticket)));
-        assert!(uploads.offered.is_empty(), "unrequested tasks are dropped");
+        assert!(uploads.last_turn.is_empty(), "unrequested tasks are dropped");
     }
 
     #[test]
-    fn tasks_that_come_again_as_soon_as_they_are_served_leave_turns_to_others() {
+    fn tasks_that_requeue_at_once_do_not_starve_others() {
         let mut uploads = Uploads::default();
         let mut steps = Vec::new();
         // One peer for each of the first tasks, and many peers with more pieces for the last.
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_alone_has_is_named_to_one_after_the_other() {
+    fn unshared_pieces_are_suggested_in_rotation() {
         let mut unshared = UnsharedPieces::default();
         let mut name = |pieces: &[u32]| {
             unshared.set(pieces.iter().copied().map(PieceIndex));
@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_share_the_link_and_the_line_is_bounded() {
+    fn tasks_share_the_link_and_the_queue_is_bounded() {
         let mut uploads = Uploads::default();
         let mut offered = 0;
         for number in 0..QUEUE_PER_TASK as u8 {
@@ -546,7 +546,7 @@ mod tests {
                 offered += steps.len();
             }
         }
-        assert_eq!(offered, Tuning::DEFAULT.uploads + AHEAD);
+        assert_eq!(offered, Tuning::DEFAULT.uploads + TURNS_AHEAD);
         let more = (0..=QUEUE_PER_TASK as u8)
             .take_while(|number| uploads.request(task(1), peer(100 + number), 0).is_some());
         assert_eq!(
@@ -556,18 +556,18 @@ mod tests {
         );
     }
 
-    /// Serves `pieces` of `bytes` each to peers that always want more and respond in `answer`. The
-    /// uplink sends one piece in `piece`, and the download rate is `gets`. Returns the peak number
-    /// of concurrent uploads.
-    fn give(
+    /// Serves `pieces` of `bytes` each to peers that always want more and respond in
+    /// `response_time`. The uplink sends one piece in `piece`. Returns the peak number of
+    /// concurrent uploads.
+    fn simulate(
         uploads: &mut Uploads,
         pieces: usize,
         bytes: u32,
-        answer: Duration,
+        response_time: Duration,
         piece: Duration,
-        gets: u64,
+        download_rate: u64,
     ) -> usize {
-        let (mut active, mut most) = (VecDeque::new(), 0);
+        let (mut active, mut peak) = (VecDeque::new(), 0);
         let mut steps = Vec::new();
         for number in 0..30 {
             steps.extend(uploads.request(task(1), peer(number), 0).unwrap().1);
@@ -576,66 +576,66 @@ mod tests {
             while let Some(step) = steps.pop() {
                 match step {
                     UploadStep::Offer(ticket) => {
-                        steps.extend(uploads.take(ticket, PieceIndex(0), bytes, answer))
+                        steps.extend(uploads.take(ticket, PieceIndex(0), bytes, response_time))
                     }
                     UploadStep::Serve(ticket) => active.push_back(ticket),
                 }
             }
-            most = most.max(active.len());
-            let (ticket, took) = (
+            peak = peak.max(active.len());
+            let (ticket, duration) = (
                 active.pop_front().unwrap(),
-                piece * (active.len() as u32 + 1) + answer,
+                piece * (active.len() as u32 + 1) + response_time,
             );
             let peer = uploads.requests[&ticket].peer;
-            uploads.gave(bytes, took, Some(gets));
+            uploads.gave(bytes, duration, Some(download_rate));
             steps.extend(uploads.finish(ticket));
             steps.extend(uploads.request(task(1), peer, 0).unwrap().1);
         }
-        let left: Vec<Ticket> = uploads.requests.keys().copied().collect();
-        left.into_iter()
+        let remaining: Vec<Ticket> = uploads.requests.keys().copied().collect();
+        remaining.into_iter()
             .for_each(|ticket| drop(uploads.finish(ticket)));
-        most
+        peak
     }
 
     #[test]
-    fn more_leave_at_a_time_where_answers_take_long_but_not_on_a_slow_way_out() {
+    fn high_latency_adds_slots_unless_the_uplink_is_slow() {
         const PIECE: u32 = 256 * 1024;
         let (far, fast) = (Duration::from_millis(1), Duration::from_micros(210));
         let rate = u64::from(PIECE) * 1_000_000 / 210;
         let mut uploads = Uploads::default();
         // Five pieces fit in one response time.
-        assert!(give(&mut uploads, 100, PIECE, far, fast, rate) >= Tuning::DEFAULT.uploads + 5);
+        assert!(simulate(&mut uploads, 100, PIECE, far, fast, rate) >= Tuning::DEFAULT.uploads + 5);
         assert!(
             uploads.slots() >= Tuning::DEFAULT.uploads + 5,
             "{}",
             uploads.slots()
         );
         // The same peers, with a fifth of the upload rate.
-        give(&mut uploads, 100, PIECE, far, fast * 5, rate);
+        simulate(&mut uploads, 100, PIECE, far, fast * 5, rate);
         assert!(
             uploads.slots.allowed() < Tuning::DEFAULT.uploads
                 && uploads.slots() <= Tuning::DEFAULT.uploads,
             "{}",
             uploads.slots()
         );
-        assert!(give(&mut uploads, 100, PIECE, far, fast * 5, rate) <= Tuning::DEFAULT.uploads);
+        assert!(simulate(&mut uploads, 100, PIECE, far, fast * 5, rate) <= Tuning::DEFAULT.uploads);
     }
 
     #[test]
-    fn what_leaves_at_a_time_has_room_in_memory() {
+    fn extra_slots_respect_the_byte_limit() {
         let mut uploads = Uploads::default();
         let (far, fast) = (Duration::from_millis(100), Duration::from_micros(210));
         assert_eq!(
-            give(&mut uploads, 100, 1, far, fast, 0),
+            simulate(&mut uploads, 100, 1, far, fast, 0),
             Tuning::DEFAULT.uploads + 12
         );
-        for (bytes, most) in [
+        for (bytes, peak) in [
             (BYTES_MAX as u32 / 8, 8),
             (BYTES_MAX as u32, Tuning::DEFAULT.uploads),
         ] {
             assert_eq!(
-                give(&mut uploads, 100, bytes, far, fast, 0),
-                most,
+                simulate(&mut uploads, 100, bytes, far, fast, 0),
+                peak,
                 "large ones come after small ones"
             );
         }

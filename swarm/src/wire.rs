@@ -250,7 +250,7 @@ mod tests {
 
     /// docs/wire.md lists these bytes. An older member sees an unknown variant.
     #[test]
-    fn what_was_added_stands_at_the_end() {
+    fn new_variants_and_fields_are_appended() {
         let (tag, accepts) = (
             TagId::new("https://r:443", "a", "b"),
             AcceptHash::new(["c/d"]),

@@ -52,23 +52,23 @@ mod tests {
     }
 
     #[test]
-    fn a_field_that_says_nothing_is_not_there() {
-        let silent = New {
+    fn an_unset_field_takes_no_bytes() {
+        let unset = New {
             one: 7,
             two: Added::default(),
         };
-        let bytes = postcard::to_stdvec(&silent).unwrap();
+        let bytes = postcard::to_stdvec(&unset).unwrap();
         assert_eq!(bytes, postcard::to_stdvec(&Old { one: 7 }).unwrap());
-        assert_eq!(postcard::from_bytes::<New>(&bytes).unwrap(), silent);
-        let said = New {
+        assert_eq!(postcard::from_bytes::<New>(&bytes).unwrap(), unset);
+        let set = New {
             one: 7,
             two: Added(Some(Pause {
                 registry: RegistryTag(9),
                 left: Duration::from_secs(3),
             })),
         };
-        let bytes = postcard::to_stdvec(&said).unwrap();
-        assert_eq!(postcard::from_bytes::<New>(&bytes).unwrap(), said);
+        let bytes = postcard::to_stdvec(&set).unwrap();
+        assert_eq!(postcard::from_bytes::<New>(&bytes).unwrap(), set);
         // A truncated field decodes as `None`.
         assert_eq!(
             postcard::from_bytes::<New>(&bytes[..3]).unwrap().two,

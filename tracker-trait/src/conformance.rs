@@ -29,7 +29,7 @@ pub async fn check<T: Tracker>(subjects: &Subjects<T>, salt: u8) -> Result<(), S
     suite.leases_are_exclusive_and_reports_end_them().await?;
     suite.service_down_frees_and_hides().await?;
     suite.report_error_changes_the_source().await?;
-    suite.runs_under_way_stay_with_their_fetcher().await?;
+    suite.open_runs_stay_with_their_fetcher().await?;
     suite.all_pieces_mean_finish().await
 }
 
@@ -54,11 +54,11 @@ fn geometry() -> Result<Geometry, String> {
         .map_err(|error| error.to_string())
 }
 
-fn ensure(holds: bool, promise: &str) -> Result<(), String> {
-    if holds {
+fn ensure(condition: bool, guarantee: &str) -> Result<(), String> {
+    if condition {
         Ok(())
     } else {
-        Err(promise.to_owned())
+        Err(guarantee.to_owned())
     }
 }
 
@@ -190,9 +190,9 @@ impl<T: Tracker> Suite<'_, T> {
             self.register(0, task, None).await?.is_empty(),
             "the first member has no neighbours",
         )?;
-        let met = self.register(1, task, None).await?;
+        let neighbours = self.register(1, task, None).await?;
         ensure(
-            met == [self.id(0)],
+            neighbours == [self.id(0)],
             "the second member is introduced to the first, and not to itself",
         )?;
         let request = RegisterRequest::new(task, None, None);
@@ -277,9 +277,9 @@ impl<T: Tracker> Suite<'_, T> {
             .service_down(self.subjects.home, ServiceDownRequest { task })
             .await;
         gone.map_err(|error| error.to_string())?;
-        let met = self.register(1, task, None).await?;
+        let neighbours = self.register(1, task, None).await?;
         ensure(
-            !met.contains(&self.id(0)),
+            !neighbours.contains(&self.id(0)),
             "a member that has left is not introduced",
         )?;
         let again = self.lease(1, task).await?;
@@ -311,11 +311,11 @@ impl<T: Tracker> Suite<'_, T> {
             pieces: all(),
             kind: ErrorKind::NotFound,
         };
-        let told = self
+        let outcome = self
             .tracker(1)
             .report_error(self.subjects.home, request)
             .await;
-        told.map_err(|error| error.to_string())?;
+        outcome.map_err(|error| error.to_string())?;
         let free = self.lease(1, task).await?;
         ensure(
             free.pieces.count > 0,
@@ -331,7 +331,7 @@ impl<T: Tracker> Suite<'_, T> {
         }
     }
 
-    async fn runs_under_way_stay_with_their_fetcher(&self) -> Result<(), String> {
+    async fn open_runs_stay_with_their_fetcher(&self) -> Result<(), String> {
         let task = self.task(7);
         let run = PieceRange {
             first: PieceIndex(1),

@@ -158,7 +158,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn refuses_what_is_not_a_digest() {
+    fn malformed_digests_are_rejected() {
         let hex = "a".repeat(64);
         for (text, error) in [
             ("", DigestError::NoSeparator),

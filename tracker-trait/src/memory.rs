@@ -1,8 +1,8 @@
 //! An in-memory tracker: the simplest one that meets every guarantee of the interface.
 //!
-//! One [`MemoryCluster`] holds all state. [`MemoryCluster::node`] returns a member's view of it, which
-//! implements [`Tracker`]. This tracker leases one piece at a time, introduces all members to each
-//! other and never expires state. It illustrates the interface and is not meant to be fast.
+//! One [`MemoryCluster`] holds all state. [`MemoryCluster::node`] returns a member's view of it,
+//! which implements [`Tracker`]. This tracker leases one piece at a time, introduces all members to
+//! each other and never expires state. It illustrates the interface and is not meant to be fast.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,7 +19,7 @@ use crate::{
 const RETRY: Duration = Duration::from_millis(10);
 
 /// Leases never expire here. A dead member is removed with ServiceDown.
-const LAPSE: Duration = Duration::MAX;
+const LEASE_TIMEOUT: Duration = Duration::MAX;
 
 /// The state that all members share.
 #[derive(Clone, Debug, Default)]
@@ -91,13 +91,13 @@ impl MemoryTask {
                 first: piece,
                 count: 1,
             },
-            lapse: LAPSE,
+            lapse: LEASE_TIMEOUT,
         }
     }
 
-    fn source(&self, asker: NodeId, piece: PieceIndex) -> Option<NodeId> {
+    fn source(&self, requester: NodeId, piece: PieceIndex) -> Option<NodeId> {
         let holds = |(node, held): &(&NodeId, &BTreeSet<PieceIndex>)| {
-            **node != asker && held.contains(&piece) && !self.blamed.contains(&(asker, **node))
+            **node != requester && held.contains(&piece) && !self.blamed.contains(&(requester, **node))
         };
         self.members.iter().find(holds).map(|(node, _)| *node)
     }

@@ -255,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_is_seen_by_who_knows_it_and_is_nothing_to_others() {
+    fn marks_are_readable_and_add_no_pieces() {
         let run = PieceRange {
             first: PieceIndex(2),
             count: 3,

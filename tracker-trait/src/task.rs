@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claimed_blob_is_another_task_for_each_source_and_has_the_same_digest() {
+    fn a_claimed_blob_has_one_task_per_source() {
         let digest = Digest::Sha256([7; 32]);
         let [one, other] = [1, 2].map(|source| TaskId::claimed([7; 32], [source; 16]));
         assert!(one != other && one != TaskId::blob(digest));

@@ -18,13 +18,13 @@ use super::DnsQuery;
 use crate::index::SEEDS_PER_SOURCE_MAX;
 
 /// Timeout per query before the next server is tried, or the same one again.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Concurrent lookups of SRV targets whose addresses were not included in the response.
-const LOOKUPS_AT_ONCE: usize = 8;
+const CONCURRENT_LOOKUPS: usize = 8;
 
 /// The TTL of a result that specifies none.
-const TTL_UNSAID: Duration = Duration::from_secs(5);
+const TTL_DEFAULT: Duration = Duration::from_secs(5);
 
 /// A failed lookup. The resolver or the network is at fault, so a retry may succeed.
 #[derive(Debug, thiserror::Error)]
@@ -103,7 +103,7 @@ impl DnsClient {
     }
 
     /// Runs all queries for a name.
-    pub(super) async fn ask(&mut self, query: &DnsQuery) -> Result<LookupRound, LookupError> {
+    pub(super) async fn resolve(&mut self, query: &DnsQuery) -> Result<LookupRound, LookupError> {
         let resolver = match &self.resolver {
             Some(resolver) => resolver.clone(),
             None => self.resolver.insert(resolver(&query.servers)?).clone(),
@@ -113,11 +113,11 @@ impl DnsClient {
         for name in query.srv_names() {
             match look_up(&resolver, parse(&name)?, RecordType::SRV).await? {
                 LookupResult::Records(lookup) => {
-                    return Ok(self.targets(&resolver, &lookup, ttl).await);
+                    return Ok(self.resolve_targets(&resolver, &lookup, ttl).await);
                 }
-                LookupResult::Nothing(lives) => {
+                LookupResult::Nothing(negative_ttl) => {
                     answered = true;
-                    ttl = ttl.min(lives.unwrap_or(ttl));
+                    ttl = ttl.min(negative_ttl.unwrap_or(ttl));
                 }
                 LookupResult::Refused => {}
                 // Try addresses, which are much smaller. The plain name's SRV records cover all
@@ -133,7 +133,7 @@ impl DnsClient {
                 return Err(LookupError::TooMany);
             }
             let ttl = if ttl == Duration::MAX {
-                TTL_UNSAID
+                TTL_DEFAULT
             } else {
                 ttl
             };
@@ -149,12 +149,12 @@ impl DnsClient {
             };
         };
         let target = addresses(&resolver, parse(&name)?, query.port).await?;
-        Ok(self.round(vec![target], ttl))
+        Ok(self.assemble_round(vec![target], ttl))
     }
 
     /// Resolves the targets of SRV records. All targets are seeds, regardless of weight and
     /// priority.
-    async fn targets(
+    async fn resolve_targets(
         &mut self,
         resolver: &TokioResolver,
         lookup: &Lookup,
@@ -162,7 +162,7 @@ impl DnsClient {
     ) -> LookupRound {
         let mut targets = BTreeSet::new();
         for record in lookup.answers() {
-            ttl = ttl.min(lives(record));
+            ttl = ttl.min(record_ttl(record));
             if let RData::SRV(srv) = &record.data {
                 // A lone dot means that the service is not available (RFC 2782).
                 if !srv.target.is_root() {
@@ -180,7 +180,7 @@ impl DnsClient {
         }
         let found = stream::iter(targets.into_iter().take(SEEDS_PER_SOURCE_MAX)).map(
             |(name, port)| async move {
-                if let Some(target) = brought_along(lookup, &name, port) {
+                if let Some(target) = from_additionals(lookup, &name, port) {
                     return target;
                 }
                 addresses(resolver, name.clone(), port)
@@ -194,12 +194,12 @@ impl DnsClient {
                     })
             },
         );
-        let found: Vec<_> = found.buffer_unordered(LOOKUPS_AT_ONCE).collect().await;
-        self.round(found, ttl)
+        let found: Vec<_> = found.buffer_unordered(CONCURRENT_LOOKUPS).collect().await;
+        self.assemble_round(found, ttl)
     }
 
     /// Assembles a round, using earlier results for unanswered queries.
-    fn round(&mut self, targets: Vec<ResolvedTarget>, ttl: Duration) -> LookupRound {
+    fn assemble_round(&mut self, targets: Vec<ResolvedTarget>, ttl: Duration) -> LookupRound {
         let mut known = BTreeMap::new();
         let mut round = LookupRound {
             seeds: BTreeSet::new(),
@@ -223,7 +223,7 @@ impl DnsClient {
             known.insert(target.name, target.addresses);
         }
         if round.ttl == Duration::MAX {
-            round.ttl = TTL_UNSAID;
+            round.ttl = TTL_DEFAULT;
         }
         self.known = known;
         round
@@ -271,7 +271,7 @@ pub(super) fn system_servers() -> Vec<SocketAddr> {
 
 fn options(options: &mut ResolverOpts) {
     options.cache_size = 0;
-    options.timeout = ANSWER_MAX;
+    options.timeout = RESPONSE_TIMEOUT;
     options.attempts = 1;
 }
 
@@ -330,13 +330,13 @@ async fn addresses(
             Ok(LookupResult::Records(lookup)) => {
                 answered = true;
                 for record in lookup.answers() {
-                    target.ttl = target.ttl.min(lives(record));
+                    target.ttl = target.ttl.min(record_ttl(record));
                     target.addresses.extend(record.data.ip_addr());
                 }
             }
-            Ok(LookupResult::Nothing(lives)) => {
+            Ok(LookupResult::Nothing(negative_ttl)) => {
                 answered = true;
-                target.ttl = target.ttl.min(lives.unwrap_or(target.ttl));
+                target.ttl = target.ttl.min(negative_ttl.unwrap_or(target.ttl));
             }
             // A server may serve one family and refuse the other. The result is still complete.
             Ok(LookupResult::Refused) => {}
@@ -356,17 +356,17 @@ async fn addresses(
 }
 
 /// Returns a target's addresses from the additional section, which saves two queries.
-fn brought_along(lookup: &Lookup, name: &Name, port: u16) -> Option<ResolvedTarget> {
+fn from_additionals(lookup: &Lookup, name: &Name, port: u16) -> Option<ResolvedTarget> {
     let mut target = ResolvedTarget::new(name.clone(), port);
     for record in lookup.additionals() {
         if let Some(ip) = record.data.ip_addr().filter(|_| record.name == *name) {
             target.addresses.insert(ip);
-            target.ttl = target.ttl.min(lives(record));
+            target.ttl = target.ttl.min(record_ttl(record));
         }
     }
     (!target.addresses.is_empty()).then_some(target)
 }
 
-fn lives(record: &Record) -> Duration {
+fn record_ttl(record: &Record) -> Duration {
     Duration::from_secs(record.ttl.into())
 }

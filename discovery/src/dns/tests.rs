@@ -35,7 +35,7 @@ fn start(server: &FakeDnsServer) -> Discovery {
 }
 
 #[test]
-fn a_port_has_its_own_name_first() {
+fn the_port_specific_name_is_queried_first() {
     let query = |name: &str| DnsQuery {
         name: name.to_owned(),
         port: 1,
@@ -48,7 +48,7 @@ fn a_port_has_its_own_name_first() {
 }
 
 #[test]
-fn waits_follow_the_ttl_and_lacking_answers_come_sooner() {
+fn delays_follow_the_ttl_and_incomplete_rounds_retry_sooner() {
     let round = |seeds: &[&str], ttl, complete| {
         let ttl = Duration::from_secs(ttl);
         LookupRound {
@@ -59,52 +59,52 @@ fn waits_follow_the_ttl_and_lacking_answers_come_sooner() {
     };
     let mut backoff = Backoff::up_to(DELAY_MAX);
     assert_eq!(
-        next(&round(&["10.0.0.1:1"], 30, true), &mut backoff, 0.0),
+        round_delay(&round(&["10.0.0.1:1"], 30, true), &mut backoff, 0.0),
         Duration::from_secs(30)
     );
     assert_eq!(
-        next(&round(&[], 3600, true), &mut backoff, 0.0),
-        NOTHING_MAX
+        round_delay(&round(&[], 3600, true), &mut backoff, 0.0),
+        NEGATIVE_TTL_MAX
     );
     assert_eq!(
-        next(&round(&["10.0.0.1:1"], 30, false), &mut backoff, 1.0),
+        round_delay(&round(&["10.0.0.1:1"], 30, false), &mut backoff, 1.0),
         Duration::from_millis(250)
     );
     assert_eq!(
-        next(&round(&["10.0.0.1:1"], 30, false), &mut backoff, 1.0),
+        round_delay(&round(&["10.0.0.1:1"], 30, false), &mut backoff, 1.0),
         Duration::from_millis(500)
     );
 }
 
 #[test]
-fn answers_are_asked_for_again_when_they_run_out() {
-    assert_eq!(after(Duration::from_secs(5), 0.0), Duration::from_secs(5));
+fn records_are_refreshed_when_they_expire() {
+    assert_eq!(refresh_delay(Duration::from_secs(5), 0.0), Duration::from_secs(5));
     assert_eq!(
-        after(Duration::from_secs(5), 1.0),
+        refresh_delay(Duration::from_secs(5), 1.0),
         Duration::from_millis(5250)
     );
-    assert_eq!(after(Duration::ZERO, 0.0), WAIT_MIN);
-    assert_eq!(after(Duration::MAX, 1.0), WAIT_MAX + SPREAD);
+    assert_eq!(refresh_delay(Duration::ZERO, 0.0), REFRESH_MIN);
+    assert_eq!(refresh_delay(Duration::MAX, 1.0), REFRESH_MAX + JITTER_MAX);
 }
 
 proptest! {
     /// A refresh never comes before the TTL has expired, when the resolver would only repeat
     /// itself, and at most a second after.
     #[test]
-    fn within_a_second_of_the_ttl(millis in 0..300_000u64, jitter: f64) {
+    fn a_refresh_comes_within_a_second_of_the_ttl(millis in 0..300_000u64, jitter: f64) {
         let ttl = Duration::from_millis(millis);
-        let wait = after(ttl, jitter);
-        prop_assert!(wait >= ttl && wait >= WAIT_MIN && wait <= ttl + WAIT_MIN + SPREAD);
+        let wait = refresh_delay(ttl, jitter);
+        prop_assert!(wait >= ttl && wait >= REFRESH_MIN && wait <= ttl + REFRESH_MIN + JITTER_MAX);
     }
 }
 
 #[tokio::test]
-async fn srv_records_give_ports_and_changes_are_acted_on_within_the_ttl_and_a_second() {
-    for brings_along in [true, false] {
+async fn srv_records_give_ports_and_changes_apply_promptly() {
+    for includes_additionals in [true, false] {
         let server = FakeDnsServer::start().await;
         {
             let mut zone = server.zone();
-            zone.brings_along = brings_along;
+            zone.includes_additionals = includes_additionals;
             zone.services(
                 &format!("_gossip._udp.{NAME}."),
                 TTL,
@@ -127,7 +127,7 @@ async fn srv_records_give_ports_and_changes_are_acted_on_within_the_ttl_and_a_se
                 .asked
                 .iter()
                 .any(|(_, kind)| *kind == RecordType::A),
-            !brings_along
+            !includes_additionals
         );
         // Change an address first, then the service.
         let limit = Duration::from_secs(u64::from(TTL) + 1);
@@ -149,7 +149,7 @@ async fn srv_records_give_ports_and_changes_are_acted_on_within_the_ttl_and_a_se
 }
 
 #[tokio::test]
-async fn addresses_of_both_families_get_the_port_of_gossip() {
+async fn addresses_of_both_families_get_the_gossip_port() {
     let server = FakeDnsServer::start().await;
     // Mimic a server that knows the name but has no forwarder for its subdomains.
     server.zone().refused = Some("_gossip".to_owned());
@@ -205,7 +205,7 @@ fn serve_agents(server: &FakeDnsServer, count: u32) {
 }
 
 #[tokio::test]
-async fn a_service_whose_records_do_not_fit_into_an_answer_is_found_by_its_addresses() {
+async fn oversized_srv_responses_fall_back_to_addresses() {
     // This server's library uses three times the usual space for a repeated name, so only 1300
     // addresses fit.
     for count in [300, 800, 1300] {
@@ -229,17 +229,17 @@ async fn a_service_whose_records_do_not_fit_into_an_answer_is_found_by_its_addre
 }
 
 #[tokio::test]
-async fn more_addresses_than_an_answer_holds_are_the_operators_to_solve() {
+async fn too_many_addresses_are_an_error() {
     let server = FakeDnsServer::start().await;
     serve_agents(&server, 5000);
-    let mut asker = DnsClient::default();
+    let mut client = DnsClient::default();
     let query = |name: &str| DnsQuery {
         name: name.to_owned(),
         port: 8002,
         servers: vec![server.address],
     };
     for name in [NAME, &format!("_gossip._udp.{NAME}")] {
-        let asked = asker.ask(&query(name)).await;
+        let asked = client.resolve(&query(name)).await;
         assert!(
             matches!(asked, Err(ask::LookupError::TooMany)),
             "{name}: {asked:?}"
@@ -249,7 +249,7 @@ async fn more_addresses_than_an_answer_holds_are_the_operators_to_solve() {
 
 #[tokio::test]
 async fn the_last_good_answer_outlives_the_server() {
-    for mood in [
+    for mode in [
         ServerMode::Fails(ResponseCode::ServFail),
         ServerMode::Fails(ResponseCode::Refused),
         ServerMode::Silent,
@@ -262,30 +262,30 @@ async fn the_last_good_answer_outlives_the_server() {
         let mut seeds = discovery.seeds.clone();
         until(&mut seeds, &["10.0.0.1:8002"]).await;
         seeds.mark_unchanged();
-        server.zone().mood = mood;
+        server.zone().mode = mode;
         let before = server.zone().asked.len();
         // Wait for several failed queries.
         asked(|| server.zone().asked.len() >= before + 4).await;
         assert!(
             !seeds.has_changed().unwrap(),
-            "{mood:?}: {:?}",
+            "{mode:?}: {:?}",
             *seeds.borrow()
         );
         server
             .zone()
             .addresses(&format!("{NAME}."), TTL, &["10.0.0.2"]);
-        server.zone().mood = ServerMode::Answers;
+        server.zone().mode = ServerMode::Answers;
         until(&mut seeds, &["10.0.0.2:8002"]).await;
         discovery.shutdown().await;
     }
 }
 
 #[tokio::test]
-async fn a_target_that_fails_keeps_what_it_had() {
+async fn a_failing_target_keeps_its_addresses() {
     let server = FakeDnsServer::start().await;
     {
         let mut zone = server.zone();
-        zone.brings_along = false;
+        zone.includes_additionals = false;
         zone.services(
             &format!("{NAME}."),
             TTL,
@@ -332,13 +332,13 @@ async fn a_large_answer_comes_over_tcp_and_is_bounded() {
 }
 
 #[tokio::test]
-async fn without_a_server_the_first_round_ends_all_the_same() {
+async fn the_first_round_ends_without_a_server() {
     let server = FakeDnsServer::start().await;
-    server.zone().mood = ServerMode::Silent;
+    server.zone().mode = ServerMode::Silent;
     let discovery = start(&server);
     first_round(&discovery).await;
     assert_eq!(*discovery.seeds.borrow(), testing::seeds(&[]));
-    server.zone().mood = ServerMode::Answers;
+    server.zone().mode = ServerMode::Answers;
     server
         .zone()
         .addresses(&format!("{NAME}."), TTL, &["10.0.0.1"]);

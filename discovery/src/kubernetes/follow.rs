@@ -33,17 +33,17 @@ use crate::index::{SEEDS_PER_SOURCE_MAX, SourceId};
 
 /// Timeout for one page or for the start of a watch. A slower server is overloaded, and retrying
 /// later puts less load on it.
-pub(super) const ANSWER_MAX: Duration = Duration::from_secs(10);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The minimum watch duration. Jitter adds up to as much again. A watch may be idle, so this is
 /// also how long a dead connection can go unnoticed.
-const WATCH: Duration = Duration::from_secs(120);
+const WATCH_DURATION_MIN: Duration = Duration::from_secs(120);
 
 /// Extra time after which the client ends a watch that the server should have ended.
 const WATCH_GRACE: Duration = Duration::from_secs(5);
 
 /// A watch that lasts this long resets the backoff.
-const STEADY: Duration = Duration::from_secs(10);
+const STABLE_AFTER: Duration = Duration::from_secs(10);
 
 /// Interval between full lists, even if no change should have been missed. Jitter adds up to a
 /// fifth.
@@ -58,7 +58,7 @@ const EVENT_BYTES_MAX: usize = 2 << 20;
 
 /// The number of consecutive failures that triggers a warning. Connections break occasionally, and
 /// a freshly started API server refuses all requests for a second until it knows its roles.
-const TOLD_AT: u32 = 3;
+const WARN_THRESHOLD: u32 = 3;
 
 /// The longest backoff that a server can request.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -93,13 +93,13 @@ pub(super) enum WatchError {
     #[error("malformed response: {0}")]
     Malformed(String),
     /// The server or the network is too slow.
-    #[error("no answer within {} s", ANSWER_MAX.as_secs())]
+    #[error("no answer within {} s", RESPONSE_TIMEOUT.as_secs())]
     Late,
 }
 
 impl WatchError {
     /// Whether the failure needs action from the operator.
-    pub(super) fn is_for_the_operator(&self) -> bool {
+    pub(super) fn needs_operator(&self) -> bool {
         matches!(self, Self::Configuration(_) | Self::Forbidden { .. })
     }
 
@@ -158,29 +158,29 @@ struct Follower<K> {
 /// Failures since the last success, so that each kind is logged once.
 #[derive(Debug, Default)]
 struct Outage {
-    for_the_operator: u32,
-    others: u32,
+    operator_failures: u32,
+    other_failures: u32,
 }
 
 impl Outage {
     /// Counts a failure and returns whether to warn about it.
-    fn is_news(&mut self, failure: &WatchError) -> bool {
-        let count = if failure.is_for_the_operator() {
-            &mut self.for_the_operator
+    fn record_failure(&mut self, failure: &WatchError) -> bool {
+        let count = if failure.needs_operator() {
+            &mut self.operator_failures
         } else {
-            &mut self.others
+            &mut self.other_failures
         };
         *count = count.saturating_add(1);
-        *count == TOLD_AT
+        *count == WARN_THRESHOLD
     }
 
     /// Ends the outage and returns whether it was logged.
     fn end(&mut self) -> bool {
         let Self {
-            for_the_operator,
-            others,
+            operator_failures,
+            other_failures,
         } = std::mem::take(self);
-        for_the_operator.max(others) >= TOLD_AT
+        operator_failures.max(other_failures) >= WARN_THRESHOLD
     }
 }
 
@@ -222,12 +222,12 @@ impl<K: SeedObject> Follower<K> {
             Ok(_) = joined.wait_for(|joined| *joined) => {}
             ended = self.watch(&version) => return ended,
         }
-        self.rest().await;
+        self.idle().await;
         Ok(())
     }
 
     /// Idles until the next full list is due or the agent is alone again.
-    async fn rest(&mut self) {
+    async fn idle(&mut self) {
         // Changes in the meantime are missed.
         self.version = None;
         self.backoff.succeeded();
@@ -240,7 +240,7 @@ impl<K: SeedObject> Follower<K> {
         let mut token: Option<String> = None;
         let mut version = String::new();
         for pages in 1..=PAGES_MAX {
-            let page = timeout(ANSWER_MAX, self.server.page(token))
+            let page = timeout(RESPONSE_TIMEOUT, self.server.page(token))
                 .await
                 .unwrap_or(Err(WatchError::Late))?;
             for object in &page.items {
@@ -268,35 +268,35 @@ impl<K: SeedObject> Follower<K> {
         self.objects = objects;
         self.version = Some(version.clone());
         self.resync_at = Instant::now() + RESYNC.mul_f64(1.0 + rand::random::<f64>() / 5.0);
-        self.went_well();
+        self.end_outage();
         self.publish().await;
         Ok(version)
     }
 
     /// Applies changes until the watch ends.
     async fn watch(&mut self, version: &str) -> Result<(), WatchError> {
-        let lives = WATCH.mul_f64(1.0 + rand::random::<f64>());
-        let asked = timeout(ANSWER_MAX, self.server.watch(version, lives))
+        let duration = WATCH_DURATION_MIN.mul_f64(1.0 + rand::random::<f64>());
+        let response = timeout(RESPONSE_TIMEOUT, self.server.watch(version, duration))
             .await
             .unwrap_or(Err(WatchError::Late));
-        if matches!(asked, Err(WatchError::Expired)) {
+        if matches!(response, Err(WatchError::Expired)) {
             self.version = None;
         }
-        let body = StreamReader::new(asked?.into_data_stream().map_err(io::Error::other));
+        let body = StreamReader::new(response?.into_data_stream().map_err(io::Error::other));
         let lines =
             AnyDelimiterCodec::new_with_max_length(b"\n".to_vec(), Vec::new(), EVENT_BYTES_MAX);
         let mut lines = FramedRead::new(body, lines);
         let started = Instant::now();
         loop {
-            let line = timeout_at(started + lives + WATCH_GRACE, lines.next()).await;
-            if started.elapsed() >= STEADY {
+            let line = timeout_at(started + duration + WATCH_GRACE, lines.next()).await;
+            if started.elapsed() >= STABLE_AFTER {
                 self.backoff.succeeded();
             }
             // The watch has ended or is overdue.
             let Ok(Some(line)) = line else { return Ok(()) };
-            let taken = match line {
+            let applied = match line {
                 Ok(line) if line.is_empty() => continue,
-                Ok(line) => self.take(&line).await,
+                Ok(line) => self.apply_event(&line).await,
                 Err(AnyDelimiterCodecError::Io(error)) => {
                     return Err(WatchError::Broken(error.to_string()));
                 }
@@ -304,16 +304,16 @@ impl<K: SeedObject> Follower<K> {
                     format!("a line is longer than {EVENT_BYTES_MAX} bytes"),
                 )),
             };
-            if taken.is_err() {
+            if applied.is_err() {
                 // After any bad line, a change may have been lost.
                 self.version = None;
-                return taken;
+                return applied;
             }
         }
     }
 
     /// Applies one watch event.
-    async fn take(&mut self, line: &[u8]) -> Result<(), WatchError> {
+    async fn apply_event(&mut self, line: &[u8]) -> Result<(), WatchError> {
         let event = serde_json::from_slice::<WatchEvent<K>>(line);
         let (object, seeds) =
             match event.map_err(|error| WatchError::Malformed(error.to_string()))? {
@@ -329,7 +329,7 @@ impl<K: SeedObject> Follower<K> {
                 }
                 WatchEvent::Error(status) => return Err(refusal(status.code, &status, None)),
             };
-        self.went_well();
+        self.end_outage();
         self.backoff.succeeded();
         self.version = object
             .metadata()
@@ -352,7 +352,7 @@ impl<K: SeedObject> Follower<K> {
         let _ = self.updates.send(update).await;
     }
 
-    fn went_well(&mut self) {
+    fn end_outage(&mut self) {
         if self.outage.end() {
             tracing::info!(source = self.source.0, "the Kubernetes API answers again");
         }
@@ -360,7 +360,7 @@ impl<K: SeedObject> Follower<K> {
 
     /// Logs a failure and drops the client if it may be the cause.
     fn failed(&mut self, failure: &WatchError) {
-        if self.outage.is_news(failure) {
+        if self.outage.record_failure(failure) {
             tracing::warn!(source = self.source.0, %failure, "cannot fetch seeds, retrying");
         } else {
             tracing::debug!(source = self.source.0, %failure, "cannot fetch seeds, retrying");
@@ -385,7 +385,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_failure_is_told_once_an_outage() {
+    fn each_kind_of_failure_warns_once_per_outage() {
         let (away, forbidden) = (
             WatchError::Late,
             WatchError::Forbidden {
@@ -394,11 +394,11 @@ mod tests {
             },
         );
         let mut outage = Outage::default();
-        let mut told =
-            |failure: &WatchError| (0..5).map(|_| outage.is_news(failure)).collect::<Vec<_>>();
-        assert_eq!(told(&away), [false, false, true, false, false]);
-        assert_eq!(told(&forbidden), [false, false, true, false, false]);
+        let mut warns =
+            |failure: &WatchError| (0..5).map(|_| outage.record_failure(failure)).collect::<Vec<_>>();
+        assert_eq!(warns(&away), [false, false, true, false, false]);
+        assert_eq!(warns(&forbidden), [false, false, true, false, false]);
         assert!(outage.end() && !outage.end());
-        assert!(!outage.is_news(&away) && !outage.end(), "a hiccup");
+        assert!(!outage.record_failure(&away) && !outage.end(), "a hiccup");
     }
 }

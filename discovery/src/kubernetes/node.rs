@@ -13,7 +13,7 @@ use kube::core::Request;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use super::follow::{ANSWER_MAX, WatchError};
+use super::follow::{RESPONSE_TIMEOUT, WatchError};
 use super::read::KubernetesNode;
 use super::{body, connect, send};
 use crate::backoff::Backoff;
@@ -23,7 +23,7 @@ const ZONE: &str = "topology.kubernetes.io/zone";
 
 /// The number of refusals that triggers a warning. A freshly started API server refuses all
 /// requests for a second.
-const REFUSALS_MAX: u32 = 5;
+const WARN_THRESHOLD: u32 = 5;
 
 /// Maximum response size. etcd stores no larger object.
 const OBJECT_BYTES_MAX: usize = 2 << 20;
@@ -32,7 +32,7 @@ const OBJECT_BYTES_MAX: usize = 2 << 20;
 /// [`super::KubernetesQuery`].
 pub async fn zone(node: &str, kubeconfig: Option<&Path>) -> Option<String> {
     const FAILED: &str = "cannot read the node's zone, continuing without one and retrying";
-    insist(node, FAILED, || read_zone(node, kubeconfig)).await
+    retry(node, FAILED, || read_zone(node, kubeconfig)).await
 }
 
 async fn read_zone(node: &str, kubeconfig: Option<&Path>) -> Result<Option<String>, WatchError> {
@@ -51,7 +51,7 @@ async fn read_zone(node: &str, kubeconfig: Option<&Path>) -> Result<Option<Strin
 pub async fn untaint(node: &str, key: &str, kubeconfig: Option<&Path>) {
     const FAILED: &str =
         "cannot remove the node's startup taint, so no pods are scheduled here; retrying";
-    if insist(node, FAILED, || remove_taint(node, key, kubeconfig)).await {
+    if retry(node, FAILED, || remove_taint(node, key, kubeconfig)).await {
         tracing::info!(
             node,
             key,
@@ -96,13 +96,13 @@ fn nodes() -> Request {
 }
 
 /// Retries until `attempt` succeeds. Warns once if the server keeps refusing.
-async fn insist<T, A>(node: &str, failed: &str, attempt: impl Fn() -> A) -> T
+async fn retry<T, A>(node: &str, failed: &str, attempt: impl Fn() -> A) -> T
 where
     A: Future<Output = Result<T, WatchError>>,
 {
     let (mut backoff, mut refusals) = (Backoff::default(), 0);
     loop {
-        let failure = match timeout(ANSWER_MAX, attempt())
+        let failure = match timeout(RESPONSE_TIMEOUT, attempt())
             .await
             .unwrap_or(Err(WatchError::Late))
         {
@@ -110,10 +110,10 @@ where
             Err(failure) => failure,
         };
         refusals += u32::from(
-            failure.is_for_the_operator()
+            failure.needs_operator()
                 || matches!(failure, WatchError::Refused { code: 404, .. }),
         );
-        if refusals == REFUSALS_MAX {
+        if refusals == WARN_THRESHOLD {
             tracing::warn!(node, %failure, "{failed}");
         } else {
             tracing::debug!(node, %failure, "{failed}");

@@ -17,11 +17,11 @@ impl Objects {
     /// object that would exceed the limit is treated as absent.
     pub(super) fn set(&mut self, name: String, seeds: BTreeSet<SocketAddr>) -> bool {
         let before = self.0.remove(&name).unwrap_or_default();
-        let news = before != seeds;
+        let changed = before != seeds;
         if !seeds.is_empty() && self.addresses() + seeds.len() <= ADDRESSES_MAX {
             self.0.insert(name, seeds);
         }
-        news
+        changed
     }
 
     /// The total number of addresses, counting duplicates.
@@ -45,7 +45,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_bounded_and_room_comes_back() {
+    fn addresses_are_bounded_and_capacity_is_reclaimed() {
         let mut objects = Objects::default();
         let many: BTreeSet<_> = (0..ADDRESSES_MAX as u32).map(address).collect();
         let other: BTreeSet<_> = (1..=ADDRESSES_MAX as u32).map(address).collect();
@@ -66,7 +66,7 @@ mod tests {
     proptest! {
         /// The seeds are the union of each object's latest state.
         #[test]
-        fn seeds_are_of_last_words(
+        fn seeds_reflect_each_latest_state(
             events in prop::collection::vec(
                 (0..4u8, prop::collection::btree_set(0..9u32, 0..5)),
                 0..40,
@@ -74,12 +74,12 @@ mod tests {
         ) {
             let mut objects = Objects::default();
             let mut last = BTreeMap::new();
-            for (name, said) in events {
+            for (name, numbers) in events {
                 let before = objects.seeds();
-                let news =
-                    objects.set(name.to_string(), said.iter().copied().map(address).collect());
-                last.insert(name, said);
-                prop_assert!(news || before == objects.seeds());
+                let changed =
+                    objects.set(name.to_string(), numbers.iter().copied().map(address).collect());
+                last.insert(name, numbers);
+                prop_assert!(changed || before == objects.seeds());
                 let expected: BTreeSet<_> = last.values().flatten().copied().map(address).collect();
                 prop_assert_eq!(objects.seeds(), expected);
                 prop_assert_eq!(

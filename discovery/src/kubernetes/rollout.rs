@@ -8,7 +8,7 @@ use kube::api::{DeleteParams, GetParams};
 use kube::core::Request;
 use tokio::time::{sleep, timeout};
 
-use super::follow::{ANSWER_MAX, WatchError};
+use super::follow::{RESPONSE_TIMEOUT, WatchError};
 use super::read::{DaemonSet, DaemonSetStatus};
 use super::{body, connect, send};
 
@@ -16,12 +16,12 @@ use super::{body, connect, send};
 const OBJECT_BYTES_MAX: usize = 2 << 20;
 
 /// The polling interval.
-const PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Waits until a DaemonSet in the pod's namespace is ready on all its nodes, then deletes it.
 pub async fn finish(name: &str) {
     loop {
-        match timeout(ANSWER_MAX, delete_if_complete(name))
+        match timeout(RESPONSE_TIMEOUT, delete_if_complete(name))
             .await
             .unwrap_or(Err(WatchError::Late))
         {
@@ -31,7 +31,7 @@ pub async fn finish(name: &str) {
                 tracing::debug!(name, %failure, "cannot query the DaemonSet, retrying")
             }
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -14,7 +14,7 @@ use crate::{Discovery, SeedAddress, SeedSource};
 use server::{FakeApiServer, InjectedFault};
 
 /// The time within which a change must take effect, even after a single failure.
-const ACTED_ON: Duration = Duration::from_secs(2);
+const REACTION_MAX: Duration = Duration::from_secs(2);
 
 /// A seed from another source, which these tests must never affect.
 const OTHER: &str = "10.9.9.9:8002";
@@ -75,7 +75,7 @@ async fn watched() -> (
 }
 
 #[test]
-fn a_slice_says_where_gossip_is() {
+fn a_slice_yields_gossip_addresses() {
     let seeds = |slice: Value| {
         serde_json::from_value::<EndpointSlice>(slice)
             .unwrap()
@@ -119,7 +119,7 @@ fn a_slice_says_where_gossip_is() {
 }
 
 #[test]
-fn a_node_says_its_internal_addresses() {
+fn a_node_yields_its_internal_addresses() {
     let node = json!({"metadata": {"name": "n"}, "status": {"addresses": [
         {"type": "Hostname", "address": "n"}, {"type": "ExternalIP", "address": "192.0.2.1"},
         {"type": "InternalIP", "address": "10.0.0.1"}, {"type": "InternalIP", "address": "fd00::1"},
@@ -156,7 +156,7 @@ fn refusals_are_told_apart() {
 }
 
 #[tokio::test]
-async fn changes_of_slices_are_acted_on() {
+async fn slice_changes_are_applied() {
     let (server, discovery, mut seeds) = watched().await;
     let first = server.state().asked[0].clone();
     assert_eq!(
@@ -181,7 +181,7 @@ async fn changes_of_slices_are_acted_on() {
     took.push(until(&mut seeds, &["10.0.0.3:9001"]).await);
     server.delete("darter-a");
     took.push(until(&mut seeds, &[]).await);
-    assert!(took.iter().all(|took| *took < ACTED_ON), "{took:?}");
+    assert!(took.iter().all(|took| *took < REACTION_MAX), "{took:?}");
     assert_eq!(server.state().lists(), 1);
     assert_eq!(server.state().watches().len(), 1);
     discovery.shutdown().await;
@@ -237,7 +237,7 @@ async fn nodes_are_seeds_and_lists_come_in_pages() {
 }
 
 #[tokio::test]
-async fn the_zone_of_a_node_is_its_label_and_whoever_may_not_read_it_tries_again() {
+async fn the_zone_comes_from_the_node_label_with_retries() {
     let server = FakeApiServer::start().await;
     let kubeconfig = server.kubeconfig();
     let zone = |node| tokio::time::timeout(DEADLINE, super::zone(node, Some(&kubeconfig)));
@@ -303,7 +303,7 @@ async fn a_node_loses_its_startup_taint_and_no_other() {
 }
 
 #[tokio::test]
-async fn without_a_namespace_it_is_that_of_the_credentials() {
+async fn the_default_namespace_comes_from_the_credentials() {
     let server = FakeApiServer::start().await;
     let discovery = start(
         &server,
@@ -321,8 +321,8 @@ async fn without_a_namespace_it_is_that_of_the_credentials() {
 }
 
 #[tokio::test]
-async fn a_version_that_is_too_old_costs_one_list_and_no_seeds() {
-    for told_in_stream in [true, false] {
+async fn an_expired_version_relists_once_and_keeps_the_seeds() {
+    for in_stream in [true, false] {
         let (server, discovery, mut seeds) = watched().await;
         // Record every value of the seeds from here on.
         let mut all = discovery.seeds.clone();
@@ -342,9 +342,9 @@ async fn a_version_that_is_too_old_costs_one_list_and_no_seeds() {
         asked(|| server.state().watches().len() >= 2).await;
         // While no watch is open, an object changes and the history is lost.
         server.put("darter-b", endpoints(&["10.0.0.2"]));
-        server.forget(told_in_stream);
+        server.forget(in_stream);
         let took = until(&mut seeds, &["10.0.0.1:9001", "10.0.0.2:9001"]).await;
-        assert!(took < ACTED_ON, "{took:?}");
+        assert!(took < REACTION_MAX, "{took:?}");
         assert_eq!(server.state().lists(), 2);
         // The watch resumes.
         server.put("darter-c", endpoints(&["10.0.0.3"]));
@@ -354,7 +354,7 @@ async fn a_version_that_is_too_old_costs_one_list_and_no_seeds() {
                 &["10.0.0.1:9001", "10.0.0.2:9001", "10.0.0.3:9001"]
             )
             .await
-                < ACTED_ON
+                < REACTION_MAX
         );
         discovery.shutdown().await;
         drop(seeds);
@@ -371,7 +371,7 @@ async fn a_version_that_is_too_old_costs_one_list_and_no_seeds() {
 }
 
 #[tokio::test]
-async fn a_watch_that_breaks_off_goes_on_where_it_was() {
+async fn an_interrupted_watch_resumes() {
     let (server, discovery, mut seeds) = watched().await;
     server.put("darter-b", endpoints(&["10.0.0.2"]));
     until(&mut seeds, &["10.0.0.1:9001", "10.0.0.2:9001"]).await;
@@ -379,7 +379,7 @@ async fn a_watch_that_breaks_off_goes_on_where_it_was() {
     server.cut();
     server.delete("darter-b");
     until(&mut seeds, &["10.0.0.1:9001"]).await;
-    assert!(started.elapsed() < ACTED_ON, "{:?}", started.elapsed());
+    assert!(started.elapsed() < REACTION_MAX, "{:?}", started.elapsed());
     let watches = server.state().watches();
     let versions: Vec<_> = watches
         .iter()
@@ -391,7 +391,7 @@ async fn a_watch_that_breaks_off_goes_on_where_it_was() {
 }
 
 #[tokio::test]
-async fn bookmarks_are_where_a_watch_goes_on() {
+async fn a_watch_resumes_from_its_bookmark() {
     let (server, discovery, mut seeds) = watched().await;
     server.bookmark(100);
     // A later change shows that the bookmark was read.
@@ -409,7 +409,7 @@ async fn bookmarks_are_where_a_watch_goes_on() {
         &["10.0.0.1:9001", "10.0.0.2:9001", "10.0.0.3:9001"],
     )
     .await;
-    assert!(took < ACTED_ON, "{took:?}");
+    assert!(took < REACTION_MAX, "{took:?}");
     assert_eq!(server.state().lists(), 1);
     assert_eq!(
         server.state().watches()[1].parameter("resourceVersion"),
@@ -419,7 +419,7 @@ async fn bookmarks_are_where_a_watch_goes_on() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_understood_makes_it_list_again() {
+async fn a_malformed_event_triggers_a_relist() {
     let unknown = json!({"type": "SURPRISE", "object": {}}).to_string();
     let unfit =
         json!({"type": "ADDED", "object": {"metadata": {"name": "x"}, "endpoints": 5}}).to_string();
@@ -432,14 +432,14 @@ async fn what_cannot_be_understood_makes_it_list_again() {
         server.line(line);
         server.put("darter-b", endpoints(&["10.0.0.2"]));
         let took = until(&mut seeds, &["10.0.0.1:9001", "10.0.0.2:9001"]).await;
-        assert!(took < ACTED_ON, "{line:.80} {took:?}");
+        assert!(took < REACTION_MAX, "{line:.80} {took:?}");
         assert_eq!(server.state().lists(), 2, "{line:.80}");
         discovery.shutdown().await;
     }
 }
 
 #[tokio::test]
-async fn a_server_that_fails_is_asked_again() {
+async fn a_failing_server_is_retried() {
     let server = FakeApiServer::start().await;
     server.put("darter-a", endpoints(&["10.0.0.1"]));
     server.state().list_faults.extend([
@@ -455,7 +455,7 @@ async fn a_server_that_fails_is_asked_again() {
     let mut seeds = discovery.seeds.clone();
     // The backoff is at most 0.25, 0.5 and 1 s.
     let took = until(&mut seeds, &["10.0.0.1:9001"]).await;
-    assert!(took < ACTED_ON, "{took:?}");
+    assert!(took < REACTION_MAX, "{took:?}");
     server.put("darter-b", endpoints(&["10.0.0.2"]));
     until(&mut seeds, &["10.0.0.1:9001", "10.0.0.2:9001"]).await;
     assert_eq!(
@@ -504,14 +504,14 @@ async fn seeds_outlive_the_server_and_nothing_waits_for_it() {
 }
 
 #[tokio::test]
-async fn a_slow_server_is_given_up_and_asked_again() {
+async fn a_slow_server_times_out_and_is_retried() {
     let server = FakeApiServer::start().await;
     server.put("darter-a", endpoints(&["10.0.0.1"]));
     server.state().list_faults.push_back(InjectedFault::Hangs);
     let discovery = start(&server, service());
     first_round(&discovery).await;
     let took = until(&mut discovery.seeds.clone(), &["10.0.0.1:9001"]).await;
-    assert!(took < follow::ANSWER_MAX + ACTED_ON, "{took:?}");
+    assert!(took < follow::RESPONSE_TIMEOUT + REACTION_MAX, "{took:?}");
     discovery.shutdown().await;
 }
 
@@ -526,7 +526,7 @@ fn node(at: u32, images: usize) -> Value {
 }
 
 #[tokio::test]
-async fn who_has_joined_costs_the_server_a_short_list_every_half_hour_whatever_changes() {
+async fn a_joined_agent_only_lists_every_half_hour() {
     const NODES: u32 = 500;
     let server = FakeApiServer::start().await;
     let name = |number: u32| format!("node-{number:03}");
@@ -571,7 +571,7 @@ async fn who_has_joined_costs_the_server_a_short_list_every_half_hour_whatever_c
     server.put(&name(1), node(7, 1));
     link.set_joined(false);
     let moved = |seeds: &BTreeSet<SocketAddr>| seeds.contains(&"10.0.0.7:8002".parse().unwrap());
-    tokio::time::timeout(ACTED_ON, seeds.wait_for(moved))
+    tokio::time::timeout(REACTION_MAX, seeds.wait_for(moved))
         .await
         .unwrap()
         .unwrap();

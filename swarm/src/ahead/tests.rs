@@ -13,7 +13,7 @@ use darter_tracker::Digest;
 use super::*;
 
 /// At this length, three layers start at a time once the requested ones are complete.
-const LENGTH: u64 = LEFT_BYTES.div_ceil(3);
+const LENGTH: u64 = LOW_WATER_BYTES.div_ceil(3);
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -168,7 +168,7 @@ fn a_cold_client_finds_its_next_layers_started() {
 }
 
 #[test]
-fn what_a_client_waits_for_comes_before_what_it_will_ask_for() {
+fn awaited_layers_come_before_prefetches() {
     let mut shell = Shell::new(0..10);
     (0..3).for_each(|layer| shell.ask_part(layer, true));
     [2, 0].into_iter().for_each(|layer| shell.given(layer));
@@ -197,7 +197,7 @@ fn what_a_client_waits_for_comes_before_what_it_will_ask_for() {
 }
 
 #[test]
-fn whoever_lacks_one_layer_or_two_costs_nothing() {
+fn one_or_two_missing_layers_trigger_no_prefetch() {
     for lacks in [
         vec![0],
         vec![4],
@@ -218,22 +218,22 @@ fn whoever_lacks_one_layer_or_two_costs_nothing() {
 }
 
 #[test]
-fn docker_lacks_all_from_a_layer_on_and_reads_all_that_is_started() {
+fn docker_reads_every_prefetched_layer() {
     for first in 0..10 {
         let mut shell = Shell::new(0..10);
         shell.pull(&(first..10).collect::<Vec<_>>(), 3);
         assert_eq!(shell.unread(), 0, "{first}");
         assert!(
-            shell.started.iter().all(|layer| *layer >= first + EVIDENCE),
+            shell.started.iter().all(|layer| *layer >= first + CONSECUTIVE_MIN),
             "{first}: {:?}",
             shell.started
         );
-        assert_eq!(shell.started.is_empty(), first + EVIDENCE >= 10, "{first}");
+        assert_eq!(shell.started.is_empty(), first + CONSECUTIVE_MIN >= 10, "{first}");
     }
 }
 
 #[test]
-fn held_layers_in_the_middle_are_given_up_when_they_are_passed_over() {
+fn prefetches_of_skipped_layers_are_cancelled() {
     let mut shell = Shell::new(0..10);
     (0..3).for_each(|layer| shell.ask(layer));
     assert_eq!(
@@ -256,7 +256,7 @@ fn held_layers_in_the_middle_are_given_up_when_they_are_passed_over() {
 }
 
 #[test]
-fn of_a_client_that_takes_nothing_more_little_is_begun() {
+fn a_stalled_client_triggers_little_prefetching() {
     let mut shell = Shell::new(0..10);
     (0..3).for_each(|layer| shell.ask(layer));
     for layer in 3.. {
@@ -267,7 +267,7 @@ fn of_a_client_that_takes_nothing_more_little_is_begun() {
     }
     let bytes = LENGTH * shell.started.len() as u64;
     assert!(
-        (AHEAD_BYTES..AHEAD_BYTES + LENGTH).contains(&bytes),
+        (AHEAD_BYTES_MAX..AHEAD_BYTES_MAX + LENGTH).contains(&bytes),
         "{bytes}"
     );
     assert_eq!(
@@ -278,21 +278,21 @@ fn of_a_client_that_takes_nothing_more_little_is_begun() {
 }
 
 #[test]
-fn little_can_be_in_vain() {
-    let has_room = |layers, bytes| {
+fn wasted_bytes_are_bounded() {
+    let within_limits = |layers, bytes| {
         AheadTotals {
-            left: 0,
+            remaining_bytes: 0,
             layers,
             bytes,
         }
-        .has_room()
+        .within_limits()
     };
-    assert!(has_room(0, 0) && has_room(LAYERS_MAX - 1, AHEAD_BYTES - 1));
-    assert!(!has_room(LAYERS_MAX, 0) && !has_room(1, AHEAD_BYTES));
+    assert!(within_limits(0, 0) && within_limits(LAYERS_MAX - 1, AHEAD_BYTES_MAX - 1));
+    assert!(!within_limits(LAYERS_MAX, 0) && !within_limits(1, AHEAD_BYTES_MAX));
 }
 
 #[test]
-fn requests_made_at_once_come_in_any_order() {
+fn concurrent_requests_may_arrive_in_any_order() {
     let mut shell = Shell::new(0..8);
     [2, 0, 1].into_iter().for_each(|layer| shell.ask(layer));
     assert_eq!(shell.started, [3, 4, 5]);
@@ -310,7 +310,7 @@ fn requests_made_at_once_come_in_any_order() {
 }
 
 #[test]
-fn a_client_that_wants_no_more_is_noticed_and_may_come_back() {
+fn an_idle_client_is_detected_and_may_resume() {
     let mut shell = Shell::new(0..10);
     (0..3).for_each(|layer| shell.ask(layer));
     shell.done(0);
@@ -352,7 +352,7 @@ fn scanners_and_lazy_readers_start_nothing() {
 }
 
 #[test]
-fn clients_do_not_speak_for_each_other() {
+fn clients_are_tracked_separately() {
     let mut shell = Shell::new(0..10);
     shell.who = "b";
     (0..3).for_each(|layer| shell.ask(layer));
@@ -373,7 +373,7 @@ fn clients_do_not_speak_for_each_other() {
 }
 
 #[test]
-fn of_two_images_that_share_layers_the_later_is_meant() {
+fn a_shared_layer_belongs_to_the_latest_image() {
     let mut shell = Shell::new([0, 1, 2, 3, 4, 5]);
     shell.list([0, 1, 2, 13, 14, 15]);
     (0..3).for_each(|layer| shell.ask(layer));
@@ -387,7 +387,7 @@ fn of_two_images_that_share_layers_the_later_is_meant() {
 }
 
 #[test]
-fn no_more_than_the_bounds() {
+fn prefetches_and_images_are_bounded() {
     let mut shell = Shell::new(0..10);
     for base in [20, 40, 60, 80] {
         shell.list(base..base + 10);
@@ -408,7 +408,7 @@ fn no_more_than_the_bounds() {
 }
 
 #[test]
-fn what_cannot_be_started_is_not_tried_again_at_once() {
+fn a_failed_prefetch_is_not_retried_at_once() {
     let mut shell = Shell::new(0..10);
     (0..3).for_each(|layer| shell.ask(layer));
     for (_, id) in std::mem::take(&mut shell.running) {
@@ -420,7 +420,7 @@ fn what_cannot_be_started_is_not_tried_again_at_once() {
 }
 
 #[test]
-fn it_is_looked_at_when_something_is_due() {
+fn the_deadline_tracks_pending_work() {
     let mut shell = Shell::new(0..10);
     assert_eq!(shell.ahead.deadline(), Some(shell.now + IMAGE_IDLE));
     (0..3).for_each(|layer| shell.ask(layer));

@@ -63,7 +63,7 @@ fn a_task_is_started_held_and_removed() {
 }
 
 #[test]
-fn nonsense_changes_nothing() {
+fn invalid_events_change_nothing() {
     let mut holdings = Holdings::default();
     for quarters in [0, 5, 255] {
         assert!(!holdings.apply(&event(
@@ -81,7 +81,7 @@ fn nonsense_changes_nothing() {
 }
 
 #[test]
-fn a_lone_liar_does_not_cut_the_task() {
+fn a_lone_liar_cannot_change_the_piece_layout() {
     let (mut holdings, task) = (Holdings::default(), task(1));
     for (author, length) in [(1, 1 << 20), (2, 1 << 20), (3, 7)] {
         holdings.apply(&event(
@@ -103,7 +103,7 @@ fn a_lone_liar_does_not_cut_the_task() {
 }
 
 #[test]
-fn the_dead_are_hidden_and_come_back() {
+fn down_members_are_hidden_until_they_return() {
     let (mut holdings, task) = (Holdings::default(), task(1));
     holdings.apply(&event(1, 1, 1, EventBody::Progress { task, quarters: 4 }));
     holdings.apply(&event(

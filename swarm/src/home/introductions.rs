@@ -26,11 +26,11 @@ pub const DEGREE_MAX: usize = DEGREE + DEGREE / 2;
 
 /// Neighbours in other zones for a member that has enough in its own. With only one, a zone would
 /// stall whenever that neighbour is slow.
-pub const FOREIGN: usize = 4;
+pub const CROSS_ZONE: usize = 4;
 
 /// Limit on neighbours in other zones. It applies to a member with few in its own zone, and to the
 /// members that it is introduced to.
-pub const FOREIGN_MAX: usize = DEGREE / 2;
+pub const CROSS_ZONE_MAX: usize = DEGREE / 2;
 
 /// A zone number. 0 means no zone.
 pub type Zone = u16;
@@ -47,97 +47,97 @@ pub struct Introductions {
 struct GraphMember {
     zone: Zone,
     /// A random sort key, drawn when the member joins.
-    draw: u64,
-    knows: BTreeSet<NodeId>,
+    sort_key: u64,
+    neighbours: BTreeSet<NodeId>,
 }
 
 impl Introductions {
     /// Adds a member, unless it is already present.
-    pub fn enter(&mut self, node: NodeId, zone: Zone, draw: u64) {
-        if let Entry::Vacant(place) = self.members.entry(node) {
-            place.insert(GraphMember {
+    pub fn insert(&mut self, node: NodeId, zone: Zone, sort_key: u64) {
+        if let Entry::Vacant(entry) = self.members.entry(node) {
+            entry.insert(GraphMember {
                 zone,
-                draw,
-                knows: BTreeSet::new(),
+                sort_key,
+                neighbours: BTreeSet::new(),
             });
-            self.open.entry(zone).or_default().insert((draw, node));
+            self.open.entry(zone).or_default().insert((sort_key, node));
         }
     }
 
     /// Removes a member.
-    pub fn leave(&mut self, node: NodeId) {
+    pub fn remove(&mut self, node: NodeId) {
         let Some(member) = self.members.get(&node) else {
             return;
         };
-        for other in member.knows.clone() {
+        for other in member.neighbours.clone() {
             if let Some(member) = self.members.get_mut(&other) {
-                member.knows.remove(&node);
+                member.neighbours.remove(&node);
                 self.open
                     .entry(member.zone)
                     .or_default()
-                    .insert((member.draw, other));
+                    .insert((member.sort_key, other));
             }
         }
         if let Some(member) = self.members.remove(&node) {
-            self.close(member.zone, (member.draw, node));
+            self.close(member.zone, (member.sort_key, node));
         }
     }
 
-    /// Returns the neighbours of `node`, except those in `without`.
+    /// Returns the neighbours of `node`, except those in `excluded`.
     #[must_use]
-    pub fn known(&self, node: NodeId, without: &BTreeSet<NodeId>) -> Vec<NodeId> {
+    pub fn neighbours_of(&self, node: NodeId, excluded: &BTreeSet<NodeId>) -> Vec<NodeId> {
         let known = self
             .members
             .get(&node)
             .into_iter()
-            .flat_map(|member| &member.knows);
+            .flat_map(|member| &member.neighbours);
         known
-            .filter(|other| !without.contains(*other))
+            .filter(|other| !excluded.contains(*other))
             .copied()
             .collect()
     }
 
     /// Introduces `node` to random members until it has `degree` neighbours, at most [`DEGREE`],
-    /// and returns the new ones. Skips members in `without`.
+    /// and returns the new ones. Skips members in `excluded`.
     pub fn introduce(
         &mut self,
         node: NodeId,
         degree: usize,
-        without: &BTreeSet<NodeId>,
+        excluded: &BTreeSet<NodeId>,
         rng: &mut impl Rng,
     ) -> Vec<NodeId> {
         let Some(member) = self.members.get(&node) else {
             return Vec::new();
         };
-        let (zone, known) = (member.zone, member.knows.clone());
-        let foreign = self.foreign(node);
-        let own = known.len() - foreign;
+        let (zone, known) = (member.zone, member.neighbours.clone());
+        let cross_zone = self.cross_zone(node);
+        let own = known.len() - cross_zone;
         let elsewhere = || self.open.iter().filter(|(other, _)| **other != zone);
         // Reserve slots for other zones only if there are any.
-        let kept = if elsewhere().next().is_some() {
-            FOREIGN.saturating_sub(foreign)
+        let reserved = if elsewhere().next().is_some() {
+            CROSS_ZONE.saturating_sub(cross_zone)
         } else {
             0
         };
-        let unfit =
-            |other: &NodeId| *other == node || known.contains(other) || without.contains(other);
-        let wanted = degree.saturating_sub(known.len() + kept);
+        let ineligible =
+            |other: &NodeId| *other == node || known.contains(other) || excluded.contains(other);
+        let wanted = degree.saturating_sub(known.len() + reserved);
         let mut chosen = BTreeSet::new();
         if let Some(open) = self.open.get(&zone) {
-            draw(open, wanted, |other| !unfit(other), &mut chosen, rng);
+            sample(open, wanted, |other| !ineligible(other), &mut chosen, rng);
         }
-        let few = if own + chosen.len() < FOREIGN_MAX {
-            FOREIGN_MAX
+        let cross_zone_target = if own + chosen.len() < CROSS_ZONE_MAX {
+            CROSS_ZONE_MAX
         } else {
-            FOREIGN
+            CROSS_ZONE
         };
-        let wanted = few
-            .saturating_sub(foreign)
+        let wanted = cross_zone_target
+            .saturating_sub(cross_zone)
             .min(DEGREE.saturating_sub(known.len() + chosen.len()));
-        let fit = |other: &NodeId| !unfit(other) && self.foreign(*other) < FOREIGN_MAX;
+        let eligible = |other: &NodeId| !ineligible(other) && self.cross_zone(*other) < CROSS_ZONE_MAX;
         let mut others = BTreeSet::new();
         for (_, open) in elsewhere() {
-            draw(open, others.len() + wanted, fit, &mut others, rng);
+            sample(open, others.len() + wanted, eligible, &mut others, rng);
         }
         // Ids are random, so no zone is favoured.
         let first = NodeId::from_bytes(rng.random());
@@ -148,14 +148,14 @@ impl Introductions {
                 .take(wanted),
         );
         for other in &chosen {
-            self.acquaint(node, *other);
-            self.acquaint(*other, node);
+            self.add_edge(node, *other);
+            self.add_edge(*other, node);
         }
         chosen.into_iter().collect()
     }
 
     /// Counts a member's neighbours in other zones.
-    fn foreign(&self, node: NodeId) -> usize {
+    fn cross_zone(&self, node: NodeId) -> usize {
         let Some(member) = self.members.get(&node) else {
             return 0;
         };
@@ -164,25 +164,25 @@ impl Introductions {
                 .get(other)
                 .is_some_and(|other| other.zone != member.zone)
         };
-        member.knows.iter().filter(elsewhere).count()
+        member.neighbours.iter().filter(elsewhere).count()
     }
 
     /// Adds `other` to the neighbours of `node`.
-    fn acquaint(&mut self, node: NodeId, other: NodeId) {
+    fn add_edge(&mut self, node: NodeId, other: NodeId) {
         let Some(member) = self.members.get_mut(&node) else {
             return;
         };
-        member.knows.insert(other);
-        if member.knows.len() >= DEGREE_MAX {
-            let (zone, place) = (member.zone, (member.draw, node));
-            self.close(zone, place);
+        member.neighbours.insert(other);
+        if member.neighbours.len() >= DEGREE_MAX {
+            let (zone, entry) = (member.zone, (member.sort_key, node));
+            self.close(zone, entry);
         }
     }
 
     /// Excludes a member from further introductions.
-    fn close(&mut self, zone: Zone, place: (u64, NodeId)) {
+    fn close(&mut self, zone: Zone, entry: (u64, NodeId)) {
         if let Some(open) = self.open.get_mut(&zone) {
-            open.remove(&place);
+            open.remove(&entry);
             if open.is_empty() {
                 self.open.remove(&zone);
             }
@@ -191,10 +191,10 @@ impl Introductions {
 }
 
 /// Adds random members of `open` to `chosen` until it has `wanted` entries.
-fn draw(
+fn sample(
     open: &BTreeSet<(u64, NodeId)>,
     wanted: usize,
-    fit: impl Fn(&NodeId) -> bool,
+    eligible: impl Fn(&NodeId) -> bool,
     chosen: &mut BTreeSet<NodeId>,
     rng: &mut impl Rng,
 ) {
@@ -204,7 +204,7 @@ fn draw(
             .range(first..)
             .chain(open.range(..first))
             .map(|(_, node)| node);
-        let Some(next) = ring.find(|node| fit(node) && !chosen.contains(*node)) else {
+        let Some(next) = ring.find(|node| eligible(node) && !chosen.contains(*node)) else {
             return;
         };
         chosen.insert(*next);
@@ -223,7 +223,7 @@ mod tests {
             .map(|_| NodeId::from_bytes(rng.random()))
             .collect();
         for (number, node) in (0..).zip(&nodes) {
-            graph.enter(*node, zone_of(number), rng.random());
+            graph.insert(*node, zone_of(number), rng.random());
             graph.introduce(*node, DEGREE, &BTreeSet::new(), &mut rng);
         }
         (graph, nodes)
@@ -231,47 +231,47 @@ mod tests {
 
     fn count(graph: &Introductions, node: NodeId, is: impl Fn(Zone) -> bool) -> usize {
         graph.members[&node]
-            .knows
+            .neighbours
             .iter()
             .filter(|other| is(graph.members[*other].zone))
             .count()
     }
 
     #[test]
-    fn degrees_are_even_and_knowing_is_mutual() {
+    fn degrees_are_balanced_and_edges_are_mutual() {
         let (mut graph, nodes) = nodes(500, |_| 0);
         let mut rng = StdRng::seed_from_u64(6);
         for node in &nodes {
             graph.introduce(*node, DEGREE, &BTreeSet::new(), &mut rng);
-            let known = graph.known(*node, &BTreeSet::new());
+            let known = graph.neighbours_of(*node, &BTreeSet::new());
             // A member has fewer neighbours only if it already knows every open member.
             let alone = graph.open[&0]
                 .iter()
                 .all(|(_, other)| other == node || known.contains(other));
-            let least = if alone { DEGREE * 4 / 5 } else { DEGREE };
+            let min = if alone { DEGREE * 4 / 5 } else { DEGREE };
             assert!(
-                (least..=DEGREE_MAX).contains(&known.len()),
+                (min..=DEGREE_MAX).contains(&known.len()),
                 "{}",
                 known.len()
             );
             assert!(
                 known
                     .iter()
-                    .all(|other| graph.members[other].knows.contains(node))
+                    .all(|other| graph.members[other].neighbours.contains(node))
             );
         }
         let gone = nodes[7];
-        graph.leave(gone);
+        graph.remove(gone);
         assert!(
             graph
                 .members
                 .values()
-                .all(|member| !member.knows.contains(&gone))
+                .all(|member| !member.neighbours.contains(&gone))
         );
         let open = graph
             .members
             .values()
-            .filter(|member| member.knows.len() < DEGREE_MAX)
+            .filter(|member| member.neighbours.len() < DEGREE_MAX)
             .count();
         assert_eq!(
             (graph.open[&0].len(), graph.members.len()),
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn zones_know_few_of_each_other_and_never_nobody() {
+    fn every_member_has_a_few_cross_zone_neighbours() {
         let (mut graph, nodes) = nodes(300, |number| 1 + number % 3);
         let (mut between, mut rng) = (0, StdRng::seed_from_u64(6));
         for node in &nodes {
@@ -289,48 +289,48 @@ mod tests {
         }
         for node in &nodes {
             let zone = graph.members[node].zone;
-            let (own, foreign) = (
+            let (own, cross_zone) = (
                 count(&graph, *node, |of| of == zone),
                 count(&graph, *node, |of| of != zone),
             );
             assert!(
-                own >= DEGREE - FOREIGN_MAX && (1..=FOREIGN_MAX).contains(&foreign),
-                "{own} {foreign}"
+                own >= DEGREE - CROSS_ZONE_MAX && (1..=CROSS_ZONE_MAX).contains(&cross_zone),
+                "{own} {cross_zone}"
             );
-            between += foreign;
+            between += cross_zone;
         }
         assert!(
-            between <= nodes.len() * FOREIGN_MAX,
+            between <= nodes.len() * CROSS_ZONE_MAX,
             "{between} links between zones"
         );
     }
 
     #[test]
-    fn one_alone_in_its_zone_knows_others() {
+    fn a_member_alone_in_its_zone_gets_neighbours() {
         let (graph, nodes) = nodes(50, |number| if number == 30 { 9 } else { 1 });
-        assert!(count(&graph, nodes[30], |of| of == 1) >= FOREIGN_MAX);
+        assert!(count(&graph, nodes[30], |of| of == 1) >= CROSS_ZONE_MAX);
     }
 
     #[test]
-    fn the_unwanted_are_not_introduced() {
+    fn excluded_members_are_not_introduced() {
         let (mut graph, nodes) = nodes(3, |_| 0);
         let (newcomer, mut rng) = (NodeId::from_bytes([1; 16]), StdRng::seed_from_u64(6));
-        graph.enter(newcomer, 0, 1);
+        graph.insert(newcomer, 0, 1);
         let unwanted = BTreeSet::from([nodes[0], nodes[1]]);
         assert_eq!(
             graph.introduce(newcomer, DEGREE, &unwanted, &mut rng),
             [nodes[2]]
         );
-        let without = BTreeSet::from([newcomer]);
+        let excluded = BTreeSet::from([newcomer]);
         assert!(
             graph
-                .introduce(nodes[2], DEGREE, &without, &mut rng)
+                .introduce(nodes[2], DEGREE, &excluded, &mut rng)
                 .is_empty(),
             "it knows the other two"
         );
         assert!(
             graph
-                .known(nodes[2], &BTreeSet::from([newcomer]))
+                .neighbours_of(nodes[2], &BTreeSet::from([newcomer]))
                 .iter()
                 .all(|other| *other != newcomer)
         );

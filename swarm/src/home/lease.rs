@@ -12,15 +12,15 @@ use crate::tuning::Tuning;
 
 /// Pieces that a fetcher reads ahead of its store in one run, so that the download does not wait
 /// for the disk.
-pub const LEAD: u32 = 2;
+pub const READ_AHEAD_PIECES: u32 = 2;
 
 /// Concurrent runs allowed for a task's only member. It opens another only if that raises
 /// throughput.
-pub const RUNS_ALONE: usize = 8;
+pub const RUNS_ALONE_MAX: usize = 8;
 
 /// The number of runs for a large blob in a single-member cluster: few requests, but enough to read
 /// several concurrently.
-const PARTS_ALONE: u32 = 4;
+const RUNS_PER_BLOB_ALONE: u32 = 4;
 
 /// Maximum run size. 16 MiB leaves work for a late joiner and keeps fetching close to the readers'
 /// position.
@@ -33,22 +33,22 @@ pub const REQUESTS_BASE: u64 = 8;
 #[derive(Debug)]
 pub struct Leases {
     tuning: Tuning,
-    held: BTreeMap<LeaseId, ActiveLease>,
+    active: BTreeMap<LeaseId, ActiveLease>,
     /// When the first lease was granted.
-    first: Option<Instant>,
-    patience: SilenceEstimator,
+    first_granted_at: Option<Instant>,
+    silence: SilenceEstimator,
 }
 
 #[derive(Debug)]
 struct ActiveLease {
-    to: NodeId,
+    holder: NodeId,
     /// Pieces of the run that have not been reported yet.
     open: Bitmap,
-    progress: Instant,
+    renewed_at: Instant,
     /// When the fetcher last completed a piece of the run, or started it.
-    brought: Instant,
+    last_piece_at: Instant,
     /// The fetcher's last sign of life.
-    alive: Instant,
+    last_seen: Instant,
     /// Whether the run started under another home's lease.
     adopted: bool,
     /// Whether the fetcher reads the whole blob in one response, because its registry serves no
@@ -62,113 +62,113 @@ impl Leases {
     pub fn new(tuning: Tuning) -> Self {
         Self {
             tuning,
-            held: BTreeMap::new(),
-            first: None,
-            patience: SilenceEstimator::default(),
+            active: BTreeMap::new(),
+            first_granted_at: None,
+            silence: SilenceEstimator::default(),
         }
     }
 
     /// Expires leases whose fetcher is silent or has made no progress for [`times::TIMEOUT`].
     /// Fetchers renew while bytes arrive, so a slow registry does not cost them the lease.
     pub fn expire(&mut self, now: Instant) {
-        self.patience.forget_the_gone(now);
-        self.held.retain(|_, held| {
+        self.silence.prune(now);
+        self.active.retain(|_, held| {
             let since = |at: Instant| now.saturating_duration_since(at);
-            let silent = since(held.alive) >= self.patience.with(held.to, times::SILENCE);
-            let alive = since(held.progress) < times::TIMEOUT && !silent;
+            let silent = since(held.last_seen) >= self.silence.timeout(held.holder, times::SILENCE);
+            let alive = since(held.renewed_at) < times::TIMEOUT && !silent;
             if silent {
-                self.patience.give_up(held.to, held.alive, now);
+                self.silence.record_timeout(held.holder, held.last_seen, now);
             }
             if !alive {
-                tracing::debug!(to = %held.to, open = held.open.count(), "lease expired");
+                tracing::debug!(to = %held.holder, open = held.open.count(), "lease expired");
             }
             alive
         });
     }
 
-    /// Whether a member outside `without` is fetching `piece`.
+    /// Whether a member outside `excluded` is fetching `piece`.
     #[must_use]
-    pub fn covers(&self, piece: PieceIndex, without: &BTreeSet<NodeId>) -> bool {
-        self.held
+    pub fn covers(&self, piece: PieceIndex, excluded: &BTreeSet<NodeId>) -> bool {
+        self.active
             .values()
-            .any(|held| held.open.contains(piece) && !without.contains(&held.to))
+            .any(|held| held.open.contains(piece) && !excluded.contains(&held.holder))
     }
 
-    /// Whether a member outside `without` is about to deliver `piece`, which a reader is waiting
+    /// Whether a member outside `excluded` is about to deliver `piece`, which a reader is waiting
     /// for. A lease that has been renewed for [`times::MEMORY`] without a completed piece does not
     /// count.
     #[must_use]
-    pub fn brings(&self, piece: PieceIndex, without: &BTreeSet<NodeId>, now: Instant) -> bool {
-        let brings =
-            |held: &&ActiveLease| now.saturating_duration_since(held.brought) < times::MEMORY;
-        self.held
+    pub fn will_deliver(&self, piece: PieceIndex, excluded: &BTreeSet<NodeId>, now: Instant) -> bool {
+        let productive =
+            |held: &&ActiveLease| now.saturating_duration_since(held.last_piece_at) < times::MEMORY;
+        self.active
             .values()
-            .filter(brings)
-            .any(|held| held.open.contains(piece) && !without.contains(&held.to))
+            .filter(productive)
+            .any(|held| held.open.contains(piece) && !excluded.contains(&held.holder))
     }
 
-    /// Whether `node`, last seen at `heard`, counts as silent.
+    /// Whether `node` counts as silent, given its last sign of life.
     #[must_use]
-    pub fn is_silence(&self, node: NodeId, heard: Instant, now: Instant) -> bool {
-        now.saturating_duration_since(heard) >= self.patience.with(node, times::SILENCE)
+    pub fn is_silent(&self, node: NodeId, last_seen: Instant, now: Instant) -> bool {
+        now.saturating_duration_since(last_seen) >= self.silence.timeout(node, times::SILENCE)
     }
 
     /// Records a sign of life from `node`.
-    pub fn heard(&mut self, node: NodeId, now: Instant) {
-        let mut last = self.patience.take_back(node);
-        for held in self.held.values_mut().filter(|held| held.to == node) {
-            last = last.max(Some(std::mem::replace(&mut held.alive, now)));
+    pub fn mark_alive(&mut self, node: NodeId, now: Instant) {
+        let mut last = self.silence.revive(node);
+        for held in self.active.values_mut().filter(|held| held.holder == node) {
+            last = last.max(Some(std::mem::replace(&mut held.last_seen, now)));
         }
         if let Some(last) = last {
-            self.patience
-                .note(node, now.saturating_duration_since(last), now);
+            self.silence
+                .record_gap(node, now.saturating_duration_since(last), now);
         }
     }
 
     /// The lease holders.
     pub fn holders(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.held.values().map(|held| held.to)
+        self.active.values().map(|held| held.holder)
     }
 
     /// The members whose liveness matters: fetchers, and former fetchers that timed out as silent.
     pub fn watched(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.holders().chain(self.patience.given_up())
+        self.holders().chain(self.silence.timed_out())
     }
 
     /// The outstanding pieces of each lease.
     pub fn open(&self) -> impl Iterator<Item = &Bitmap> {
-        self.held.values().map(|held| &held.open)
+        self.active.values().map(|held| &held.open)
     }
 
     /// The number of runs being fetched.
     #[must_use]
-    pub fn fetchers(&self) -> usize {
-        self.held.len()
+    pub fn run_count(&self) -> usize {
+        self.active.len()
     }
 
     /// Whether the first fetcher should still fetch alone, provided no member holds a piece. The
     /// period starts with the task's first lease, so a member cannot block others by repeatedly
     /// taking and releasing one.
     #[must_use]
-    pub fn first_alone(&self, now: Instant) -> bool {
+    pub fn is_first_alone(&self, now: Instant) -> bool {
         let early = self
-            .first
+            .first_granted_at
             .is_some_and(|first| now.saturating_duration_since(first) < self.tuning.first_alone);
-        early && !self.held.is_empty()
+        early && !self.active.is_empty()
     }
 
     /// Whether `node` has a lease.
     #[must_use]
     pub fn has(&self, node: NodeId) -> bool {
-        self.held.values().any(|held| held.to == node)
+        self.active.values().any(|held| held.holder == node)
     }
 
     /// Counts the runs that `node` is reading, except those whose last pieces are in flight.
     #[must_use]
-    pub fn read_by(&self, node: NodeId) -> usize {
-        self.held
+    pub fn active_runs(&self, node: NodeId) -> usize {
+        self.active
             .values()
-            .filter(|held| held.to == node && held.open.count() > LEAD)
+            .filter(|held| held.holder == node && held.open.count() > READ_AHEAD_PIECES)
             .count()
     }
 
@@ -185,15 +185,15 @@ impl Leases {
         for piece in pieces.iter() {
             open.insert(piece);
         }
-        self.first.get_or_insert(now);
-        self.held.insert(
+        self.first_granted_at.get_or_insert(now);
+        self.active.insert(
             id,
             ActiveLease {
-                to: node,
+                holder: node,
                 open,
-                progress: now,
-                brought: now,
-                alive: now,
+                renewed_at: now,
+                last_piece_at: now,
+                last_seen: now,
                 adopted: false,
                 whole: false,
             },
@@ -215,90 +215,90 @@ impl Leases {
         now: Instant,
     ) -> Lease {
         let lease = self.grant(id, node, pieces, total, now);
-        if let Some(held) = self.held.get_mut(&id) {
+        if let Some(held) = self.active.get_mut(&id) {
             held.adopted = true;
         }
         lease
     }
 
-    /// Leases the pieces in `lacks` to `node`, to be read in one response. Returns `None` while
+    /// Leases the pieces in `missing` to `node`, to be read in one response. Returns `None` while
     /// another such lease exists.
     pub fn grant_whole(
         &mut self,
         id: LeaseId,
         node: NodeId,
-        lacks: Bitmap,
+        missing: Bitmap,
         now: Instant,
     ) -> Option<Lease> {
-        if self.held.values().any(|held| held.whole) {
+        if self.active.values().any(|held| held.whole) {
             return None;
         }
         let all = PieceRange {
             first: PieceIndex(0),
-            count: lacks.pieces(),
+            count: missing.pieces(),
         };
-        let lease = self.grant(id, node, all, lacks.pieces(), now);
-        if let Some(held) = self.held.get_mut(&id) {
-            (held.open, held.whole) = (lacks, true);
+        let lease = self.grant(id, node, all, missing.pieces(), now);
+        if let Some(held) = self.active.get_mut(&id) {
+            (held.open, held.whole) = (missing, true);
         }
         Some(lease)
     }
 
     /// Records progress on `node`'s lease. Returns `None` if the lease has ended.
     pub fn renew(&mut self, id: LeaseId, node: NodeId, now: Instant) -> Option<()> {
-        self.heard(node, now);
-        self.held
+        self.mark_alive(node, now);
+        self.active
             .get_mut(&id)
-            .filter(|held| held.to == node)?
-            .progress = now;
+            .filter(|held| held.holder == node)?
+            .renewed_at = now;
         Some(())
     }
 
     /// Records that `node` has received a piece. A lease ends once each of its pieces has reached
     /// some member.
-    pub fn landed(&mut self, piece: PieceIndex, node: NodeId, now: Instant) {
-        for held in self.held.values_mut() {
-            if held.open.remove(piece) && held.to == node {
-                held.brought = now;
+    pub fn record_piece(&mut self, piece: PieceIndex, node: NodeId, now: Instant) {
+        for held in self.active.values_mut() {
+            if held.open.remove(piece) && held.holder == node {
+                held.last_piece_at = now;
             }
         }
-        self.end_empty();
+        self.remove_finished();
     }
 
     /// Cedes the pieces that another home newly `claims`. An adopted lease continues until that
     /// home's members `have` its pieces, because the run probably started under that home, which
     /// relies on it.
-    pub fn leave(&mut self, claims: &Bitmap, have: &Bitmap) {
-        for held in self.held.values_mut() {
+    pub fn cede(&mut self, claims: &Bitmap, have: &Bitmap) {
+        for held in self.active.values_mut() {
             held.open
                 .remove_all(if held.adopted { have } else { claims });
         }
-        self.end_empty();
+        self.remove_finished();
     }
 
     /// Releases the leases of `members` that have moved to another home and stopped renewing here.
-    pub fn left_by(&mut self, members: &[NodeId], now: Instant) {
+    pub fn release_moved(&mut self, members: &[NodeId], now: Instant) {
         let renews =
-            |held: &ActiveLease| now.saturating_duration_since(held.progress) < times::SILENCE;
-        self.held
-            .retain(|_, held| renews(held) || !members.contains(&held.to));
+            |held: &ActiveLease| now.saturating_duration_since(held.renewed_at) < times::SILENCE;
+        self.active
+            .retain(|_, held| renews(held) || !members.contains(&held.holder));
     }
 
-    fn end_empty(&mut self) {
-        self.held.retain(|_, held| !held.open.is_empty());
+    fn remove_finished(&mut self) {
+        self.active.retain(|_, held| !held.open.is_empty());
     }
 
     /// Releases a lease of `node`.
     pub fn release(&mut self, id: LeaseId, node: NodeId) {
-        if self.held.get(&id).is_some_and(|held| held.to == node) {
-            let open = self.held.remove(&id).map(|held| held.open.count());
+        if self.active.get(&id).is_some_and(|held| held.holder == node) {
+            let open = self.active.remove(&id).map(|held| held.open.count());
             tracing::debug!(%node, open, "lease released");
         }
     }
 
     /// Releases all leases of `node`.
     pub fn release_all(&mut self, node: NodeId) {
-        self.held.retain(|_, held| held.to != node);
+        self.active.retain(|_, held| held.holder != node);
         tracing::debug!(%node, "all leases revoked");
     }
 }
@@ -311,13 +311,13 @@ impl Leases {
 /// concurrently.
 #[must_use]
 pub fn run_length(tuning: &Tuning, geometry: &Geometry, free: u32, cluster_size: usize) -> u32 {
-    let longest = (RUN_BYTES_MAX / u64::from(geometry.piece_size().bytes())).max(1);
+    let length_max = (RUN_BYTES_MAX / u64::from(geometry.piece_size().bytes())).max(1);
     if cluster_size <= 1 {
-        return geometry.pieces().div_ceil(PARTS_ALONE).max(longest as u32);
+        return geometry.pieces().div_ceil(RUNS_PER_BLOB_ALONE).max(length_max as u32);
     }
     let requests = REQUESTS_BASE + geometry.length() / RUN_BYTES_MAX;
-    let shortest = u64::from(geometry.pieces()).div_ceil(requests);
+    let length_min = u64::from(geometry.pieces()).div_ceil(requests);
     let shares = 2 * tuning.fetchers as u64;
     // Bounded by the piece count, which is a u32.
-    u64::from(free).div_ceil(shares).min(longest).max(shortest) as u32
+    u64::from(free).div_ceil(shares).min(length_max).max(length_min) as u32
 }

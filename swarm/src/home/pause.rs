@@ -16,13 +16,13 @@ use crate::times;
 /// Limits on registries per task and on reports per registry. At a limit, new reports are ignored
 /// until old ones expire.
 const REGISTRIES_MAX: usize = 8;
-const WORDS_MAX: usize = 64;
+const REPORTS_MAX: usize = 64;
 
 /// The pauses reported for one task.
 #[derive(Debug, Default)]
 pub struct Pauses {
     registries: BTreeMap<RegistryTag, BTreeMap<NodeId, PauseReport>>,
-    working: BTreeMap<NodeId, PendingResponse>,
+    preparing: BTreeMap<NodeId, PendingResponse>,
 }
 
 /// A registry that has accepted a member's request for the blob but has not started to respond.
@@ -37,89 +37,89 @@ struct PendingResponse {
 #[derive(Clone, Copy, Debug)]
 struct PauseReport {
     /// When the member first reported the pause within the last [`times::WORK_MAX`].
-    first: Instant,
+    first_at: Instant,
     /// The end of the pause according to this member.
     until: Instant,
 }
 
 /// How long reports from one, two and three members are trusted. The last value is in effect
 /// unlimited.
-const BELIEVED: [Duration; 3] = [times::STALE, times::MEMORY, times::WORK_MAX];
+const TRUST_PERIODS: [Duration; 3] = [times::STALE, times::MEMORY, times::WORK_MAX];
 
 impl PauseReport {
-    /// Returns the end of the pause that `words` jointly support.
-    fn agree<'a>(words: impl Iterator<Item = &'a Self> + Clone) -> Option<Instant> {
-        let together = |(others, longest): (usize, Duration)| {
-            let mut until: Vec<Instant> = words
+    /// Returns the end of the pause that `reports` jointly support.
+    fn agreed_end<'a>(reports: impl Iterator<Item = &'a Self> + Clone) -> Option<Instant> {
+        let together = |(others, trust_period): (usize, Duration)| {
+            let mut until: Vec<Instant> = reports
                 .clone()
-                .map(|word| word.until.min(word.first + longest))
+                .map(|report| report.until.min(report.first_at + trust_period))
                 .collect();
             until.sort_unstable();
             until.into_iter().rev().nth(others)
         };
-        BELIEVED.into_iter().enumerate().filter_map(together).max()
+        TRUST_PERIODS.into_iter().enumerate().filter_map(together).max()
     }
 }
 
 impl Pauses {
     /// Records a fetcher's report that its registry has asked for a backoff.
-    pub fn told(&mut self, from: NodeId, pause: Pause, now: Instant) {
-        for words in self.registries.values_mut() {
-            words.retain(|_, word| now < word.until || now < word.first + times::WORK_MAX);
+    pub fn record_pause(&mut self, from: NodeId, pause: Pause, now: Instant) {
+        for reports in self.registries.values_mut() {
+            reports.retain(|_, report| now < report.until || now < report.first_at + times::WORK_MAX);
         }
-        self.registries.retain(|_, words| !words.is_empty());
+        self.registries.retain(|_, reports| !reports.is_empty());
         if !self.registries.contains_key(&pause.registry) && self.registries.len() >= REGISTRIES_MAX
         {
             return;
         }
-        let words = self.registries.entry(pause.registry).or_default();
-        if !words.contains_key(&from) && words.len() >= WORDS_MAX {
+        let reports = self.registries.entry(pause.registry).or_default();
+        if !reports.contains_key(&from) && reports.len() >= REPORTS_MAX {
             return;
         }
         let until = now + pause.left.min(times::PAUSE_MAX);
-        let word = words
+        let report = reports
             .entry(from)
-            .or_insert(PauseReport { first: now, until });
-        let first = if now < word.first + times::WORK_MAX {
-            word.first
+            .or_insert(PauseReport { first_at: now, until });
+        let first_at = if now < report.first_at + times::WORK_MAX {
+            report.first_at
         } else {
             now
         };
-        *word = PauseReport { first, until };
+        *report = PauseReport { first_at, until };
     }
 
     /// Records that a fetcher's registry is still preparing its response, so other members should
     /// not trigger the same work. A member can hold them off for at most [`times::WORK_MAX`].
-    pub fn works(&mut self, from: NodeId, pause: Pause, now: Instant) {
-        if !self.working.contains_key(&from) && self.working.len() >= WORDS_MAX {
+    pub fn record_preparing(&mut self, from: NodeId, pause: Pause, now: Instant) {
+        if !self.preparing.contains_key(&from) && self.preparing.len() >= REPORTS_MAX {
             return;
         }
         let until = now + pause.left.min(times::STALE);
-        let work = self.working.entry(from).or_insert(PendingResponse {
+        let pending = self.preparing.entry(from).or_insert(PendingResponse {
             registry: pause.registry,
             since: now,
             until,
         });
-        (work.registry, work.until) = (pause.registry, until.min(work.since + times::WORK_MAX));
+        (pending.registry, pending.until) = (pause.registry, until.min(pending.since + times::WORK_MAX));
     }
 
     /// Records that a member's registry has started to respond, or that the member has stopped
     /// fetching.
-    pub fn answers(&mut self, from: NodeId) {
-        if let Some(work) = self.working.get_mut(&from) {
-            work.until = work.since;
+    pub fn clear_preparing(&mut self, from: NodeId) {
+        if let Some(pending) = self.preparing.get_mut(&from) {
+            pending.until = pending.since;
         }
     }
 
     /// Returns the remaining pause of `registry`, or of any registry if it is `None`.
     #[must_use]
-    pub fn left(&self, registry: Option<RegistryTag>, now: Instant) -> Option<Pause> {
-        let meant = self
+    pub fn remaining(&self, registry: Option<RegistryTag>, now: Instant) -> Option<Pause> {
+        let matching = self
             .registries
             .iter()
             .filter(|(known, _)| registry.is_none_or(|registry| registry == **known));
-        let pauses = meant.filter_map(|(registry, words)| {
-            let left = PauseReport::agree(words.values())?
+        let pauses = matching.filter_map(|(registry, reports)| {
+            let left = PauseReport::agreed_end(reports.values())?
                 .checked_duration_since(now)
                 .filter(|left| !left.is_zero())?;
             Some(Pause {
@@ -127,16 +127,16 @@ impl Pauses {
                 left,
             })
         });
-        let working = self
-            .working
+        let preparing = self
+            .preparing
             .values()
-            .filter(|work| registry.is_none_or(|registry| registry == work.registry));
-        let working = working.filter(|work| work.until > now);
-        let working = working.map(|work| Pause {
-            registry: work.registry,
-            left: work.until - now,
+            .filter(|pending| registry.is_none_or(|registry| registry == pending.registry));
+        let preparing = preparing.filter(|pending| pending.until > now);
+        let preparing = preparing.map(|pending| Pause {
+            registry: pending.registry,
+            left: pending.until - now,
         });
-        pauses.chain(working).max_by_key(|pause| pause.left)
+        pauses.chain(preparing).max_by_key(|pause| pause.left)
     }
 }
 
@@ -161,22 +161,22 @@ mod tests {
 
     fn left(pauses: &Pauses, now: Instant) -> Duration {
         pauses
-            .left(Some(RegistryTag(1)), now)
+            .remaining(Some(RegistryTag(1)), now)
             .map_or(Duration::ZERO, |pause| pause.left)
     }
 
     #[test]
-    fn a_short_pause_is_believed_of_one_and_ends() {
+    fn one_report_suffices_for_a_short_pause() {
         let (mut pauses, now) = (Pauses::default(), Instant::now());
-        pauses.told(node(1), pause(3), now);
+        pauses.record_pause(node(1), pause(3), now);
         assert_eq!(left(&pauses, now), SECOND * 3);
         assert_eq!(
-            pauses.left(None, now),
+            pauses.remaining(None, now),
             Some(pause(3)),
             "the pause also applies to an unknown registry"
         );
         assert_eq!(
-            pauses.left(Some(RegistryTag(2)), now),
+            pauses.remaining(Some(RegistryTag(2)), now),
             None,
             "another registry is unaffected"
         );
@@ -185,37 +185,37 @@ mod tests {
 
     /// The liars report a pause continuously.
     #[test]
-    fn one_member_stops_a_task_for_ten_seconds_in_ten_minutes_and_two_for_thirty() {
-        for (liars, most) in [(1, 10), (2, 30)] {
+    fn one_or_two_liars_pause_a_task_only_briefly() {
+        for (liars, seconds_max) in [(1, 10), (2, 30)] {
             let (mut pauses, start) = (Pauses::default(), Instant::now());
             let mut stopped = 0;
             for second in 0..1200 {
                 let now = start + SECOND * second;
-                (0..liars).for_each(|liar| pauses.told(node(liar), pause(u32::MAX), now));
+                (0..liars).for_each(|liar| pauses.record_pause(node(liar), pause(u32::MAX), now));
                 stopped += u32::from(!left(&pauses, now).is_zero());
             }
-            assert_eq!(stopped, 2 * most, "{liars}");
+            assert_eq!(stopped, 2 * seconds_max, "{liars}");
         }
     }
 
     #[test]
-    fn what_three_say_holds_as_long_as_all_say_and_no_longer_than_the_bound() {
+    fn three_reports_count_in_full_up_to_the_limit() {
         let (mut pauses, now) = (Pauses::default(), Instant::now());
-        pauses.told(node(1), pause(60), now);
-        pauses.told(node(2), pause(100), now);
+        pauses.record_pause(node(1), pause(60), now);
+        pauses.record_pause(node(2), pause(100), now);
         assert_eq!(left(&pauses, now), times::MEMORY);
-        pauses.told(node(3), pause(80), now);
+        pauses.record_pause(node(3), pause(80), now);
         assert_eq!(left(&pauses, now), SECOND * 60);
-        (1..=3).for_each(|byte| pauses.told(node(byte), pause(100_000), now));
+        (1..=3).for_each(|byte| pauses.record_pause(node(byte), pause(100_000), now));
         assert_eq!(left(&pauses, now), times::PAUSE_MAX);
     }
 
     #[test]
-    fn what_is_remembered_is_bounded() {
+    fn stored_reports_are_bounded() {
         let (mut pauses, now) = (Pauses::default(), Instant::now());
         for n in 0..=u8::MAX {
-            pauses.told(node(n), pause(60), now);
-            pauses.told(
+            pauses.record_pause(node(n), pause(60), now);
+            pauses.record_pause(
                 node(n),
                 Pause {
                     registry: RegistryTag(n.into()),
@@ -229,9 +229,9 @@ mod tests {
             pauses
                 .registries
                 .values()
-                .all(|words| words.len() <= WORDS_MAX)
+                .all(|reports| reports.len() <= REPORTS_MAX)
         );
-        pauses.told(
+        pauses.record_pause(
             node(1),
             Pause {
                 registry: RegistryTag(999),

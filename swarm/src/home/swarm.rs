@@ -53,9 +53,9 @@ pub struct Swarm {
     /// When each piece was last fetched from the registry under a lease.
     fetched_at: Vec<Option<Instant>>,
     /// Average time from that fetch until a second member has the piece.
-    passed_on_after: Duration,
+    spread_time: Duration,
     /// The number of pieces removed from holders' bitmaps because a peer could not get them.
-    denied: u32,
+    withdrawn: u32,
     leases: Leases,
     introductions: Introductions,
     /// Members with complaints against them. Only these few need to be checked for blame.
@@ -65,7 +65,7 @@ pub struct Swarm {
     advertisers: BTreeSet<NodeId>,
     /// Set if another home also grants leases, or did so earlier. Until this time, only pieces that
     /// readers are waiting for are leased.
-    defers: Option<Instant>,
+    deferred_until: Option<Instant>,
     last_used: Instant,
 }
 
@@ -74,13 +74,13 @@ struct MemberState {
     /// The member's pieces. `None` if it has none or the piece layout is unknown.
     have: Option<Bitmap>,
     /// When the member first registered.
-    came: Option<Instant>,
+    registered_at: Option<Instant>,
     /// When the member was last sent its full neighbour list.
-    named: Option<Instant>,
+    neighbours_sent_at: Option<Instant>,
     /// Whether the member has registered. Otherwise it is known only from gossip.
     registered: bool,
     /// The member's last observed sign of life.
-    heard: Option<Instant>,
+    last_seen: Option<Instant>,
     /// Complaints against this member, by complainant.
     blamed_by: BTreeMap<NodeId, Complaint>,
 }
@@ -102,24 +102,24 @@ impl Swarm {
             members: BTreeMap::new(),
             holders: Vec::new(),
             fetched_at: Vec::new(),
-            passed_on_after: Duration::ZERO,
-            denied: 0,
+            spread_time: Duration::ZERO,
+            withdrawn: 0,
             leases: Leases::new(tuning),
             introductions: Introductions::default(),
             suspects: BTreeSet::new(),
             pauses: Pauses::default(),
             bridge: Bridge::default(),
             advertisers: BTreeSet::new(),
-            defers: None,
+            deferred_until: None,
             last_used: now,
         }
     }
 
     /// Handles a local stall. Any member may have moved to another home, and may return with runs
     /// in progress.
-    pub(super) fn stalled(&mut self, now: Instant) {
+    pub(super) fn handle_stall(&mut self, now: Instant) {
         self.leases = Leases::new(self.tuning);
-        self.defers = Some(now + times::GONE);
+        self.deferred_until = Some(now + times::GONE);
         self.members
             .values_mut()
             .for_each(|member| member.registered = false);
@@ -142,10 +142,10 @@ impl Swarm {
     }
 
     /// Records a sign of life from `node`.
-    pub(super) fn heard(&mut self, node: NodeId, now: Instant) {
-        self.leases.heard(node, now);
+    pub(super) fn mark_alive(&mut self, node: NodeId, now: Instant) {
+        self.leases.mark_alive(node, now);
         if let Some(member) = self.members.get_mut(&node) {
-            member.heard = Some(now);
+            member.last_seen = Some(now);
         }
     }
 
@@ -182,25 +182,25 @@ impl Swarm {
         next_lease: &mut u64,
         rng: &mut impl Rng,
     ) -> Result<RegisterResponse, TrackerError> {
-        self.agree(request.geometry)?;
+        self.adopt_geometry(request.geometry)?;
         self.last_used = now;
         if !self.members.contains_key(&from) && self.members.len() >= MEMBERS_MAX {
             return Err(TrackerError::Overloaded);
         }
         if request.moved && !self.members.values().any(|member| member.registered) {
-            self.defers.get_or_insert(now);
+            self.deferred_until.get_or_insert(now);
         }
         // A member that registers again starts afresh. Its earlier pieces, leases and silence no
         // longer count.
         self.forget_pieces(from);
         self.leases.release_all(from);
-        let draw = rng.random();
+        let sort_key = rng.random();
         let zone = zones.get(&from).copied().unwrap_or_default();
-        self.introductions.enter(from, zone, draw);
+        self.introductions.insert(from, zone, sort_key);
         self.suspects.remove(&from);
         let member = self.members.entry(from).or_default();
-        (member.registered, member.named, member.heard) = (true, None, Some(now));
-        member.came.get_or_insert(now);
+        (member.registered, member.neighbours_sent_at, member.last_seen) = (true, None, Some(now));
+        member.registered_at.get_or_insert(now);
         member.blamed_by.clear();
         self.merge(from, request.have.as_ref(), now);
         Ok(RegisterResponse {
@@ -224,7 +224,7 @@ impl Swarm {
         let total = self.holders.len() as u32;
         if Mark::Whole.is_on(runs) {
             return self
-                .lend_whole(node, runs, next_lease, now)
+                .lease_whole(node, runs, next_lease, now)
                 .into_iter()
                 .collect();
         }
@@ -265,12 +265,12 @@ impl Swarm {
         };
         self.last_used = now;
         self.leases.expire(now);
-        self.heard(from, now);
+        self.mark_alive(from, now);
         self.merge(from, request.have.as_ref(), now);
         if self.members[&from].is_complete() {
             return Ok(PullPieceResponse::Finish { geometry });
         }
-        self.find_keeper(from, request, now);
+        self.detect_withholding(from, request, now);
         let distrusted = self.distrusted(from, now);
         let sources = self.sources(from, request, &distrusted, now, rng);
         let urgent_served = request
@@ -279,7 +279,7 @@ impl Swarm {
         if !sources.is_empty() && urgent_served {
             return Ok(PullPieceResponse::Pieces(sources));
         }
-        let paused = self.pauses.left(request.registry.0, now);
+        let paused = self.pauses.remaining(request.registry.0, now);
         if request.can_fetch
             && paused.is_none()
             && let Some(pieces) = self.next_run(from, request, &distrusted, now, cluster_size)
@@ -326,7 +326,7 @@ impl Swarm {
         };
         self.last_used = now;
         self.leases.expire(now);
-        self.heard(from, now);
+        self.mark_alive(from, now);
         let held = request
             .lease
             .map(|lease| self.leases.renew(lease, from, now).is_some());
@@ -338,13 +338,13 @@ impl Swarm {
                     ?pause,
                     "the registry asked for a backoff"
                 );
-                self.pauses.told(from, pause, now);
+                self.pauses.record_pause(from, pause, now);
             }
             // A registry that has delivered any piece has the blob and is merely slow.
             Some(pause) if self.fetched_at.iter().all(Option::is_none) => {
-                self.pauses.works(from, pause, now)
+                self.pauses.record_preparing(from, pause, now)
             }
-            _ => self.pauses.answers(from),
+            _ => self.pauses.clear_preparing(from),
         }
         // Cap the list at the piece count. Otherwise a repetitive list could monopolize this home.
         let pieces = request
@@ -353,7 +353,7 @@ impl Swarm {
             .flat_map(|run| run.iter())
             .take_while(|piece| geometry.contains(*piece));
         for piece in pieces.take(geometry.pieces() as usize) {
-            self.hold(from, piece, now);
+            self.record_piece(from, piece, now);
         }
         let lease = match (request.lease, held) {
             (Some(lease), Some(true)) if request.release => {
@@ -376,13 +376,13 @@ impl Swarm {
         &mut self,
         geometry: Geometry,
         node: NodeId,
-        (zone, draw): (Zone, u64),
+        (zone, sort_key): (Zone, u64),
         now: Instant,
     ) {
-        if self.agree(Some(geometry)).is_ok() && self.members.len() < MEMBERS_MAX {
+        if self.adopt_geometry(Some(geometry)).is_ok() && self.members.len() < MEMBERS_MAX {
             self.last_used = now;
             self.members.entry(node).or_default();
-            self.introductions.enter(node, zone, draw);
+            self.introductions.insert(node, zone, sort_key);
             self.advertisers.insert(node);
         }
     }
@@ -393,16 +393,16 @@ impl Swarm {
         &mut self,
         geometry: Geometry,
         node: NodeId,
-        (zone, draw): (Zone, u64),
+        (zone, sort_key): (Zone, u64),
         advertised: bool,
         now: Instant,
     ) {
-        if self.agree(Some(geometry)).is_err() || self.members.len() >= MEMBERS_MAX {
+        if self.adopt_geometry(Some(geometry)).is_err() || self.members.len() >= MEMBERS_MAX {
             return;
         }
         self.last_used = now;
         self.members.entry(node).or_default();
-        self.introductions.enter(node, zone, draw);
+        self.introductions.insert(node, zone, sort_key);
         if advertised {
             self.advertisers.insert(node);
         }
@@ -419,7 +419,7 @@ impl Swarm {
         self.leases.release_all(node);
         self.advertisers.remove(&node);
         self.members.remove(&node);
-        self.introductions.leave(node);
+        self.introductions.remove(node);
         self.suspects.remove(&node);
         for suspect in self.suspects.clone() {
             if let Some(member) = self.members.get_mut(&suspect) {
@@ -439,7 +439,7 @@ impl Swarm {
 
     /// Adopts the caller's piece layout if none is known. If only the piece sizes differ, the
     /// home's wins.
-    fn agree(&mut self, offered: Option<Geometry>) -> Result<(), TrackerError> {
+    fn adopt_geometry(&mut self, offered: Option<Geometry>) -> Result<(), TrackerError> {
         match (self.geometry, offered) {
             (Some(known), Some(offered)) if known.length() != offered.length() => {
                 Err(TrackerError::Refused {
@@ -466,20 +466,20 @@ impl Swarm {
         let Some(have) = have.filter(|have| have.pieces() as usize == self.holders.len()) else {
             return;
         };
-        let mut news = have.clone();
+        let mut added = have.clone();
         if let Some(known) = self
             .members
             .get(&node)
             .and_then(|member| member.have.as_ref())
         {
-            news.remove_all(known);
+            added.remove_all(known);
         }
-        for piece in news.iter() {
-            self.hold(node, piece, now);
+        for piece in added.iter() {
+            self.record_piece(node, piece, now);
         }
     }
 
-    fn hold(&mut self, node: NodeId, piece: PieceIndex, now: Instant) {
+    fn record_piece(&mut self, node: NodeId, piece: PieceIndex, now: Instant) {
         let Some(member) = self.members.get_mut(&node) else {
             return;
         };
@@ -487,19 +487,19 @@ impl Swarm {
             .have
             .get_or_insert_with(|| Bitmap::new(self.holders.len() as u32));
         if have.insert(piece) {
-            let lent = self.leases.covers(piece, &BTreeSet::new());
-            if lent || self.holders[piece.0 as usize] == 0 {
-                self.fetched_at[piece.0 as usize] = lent.then_some(now);
+            let leased = self.leases.covers(piece, &BTreeSet::new());
+            if leased || self.holders[piece.0 as usize] == 0 {
+                self.fetched_at[piece.0 as usize] = leased.then_some(now);
             }
             self.holders[piece.0 as usize] += 1;
             if let Some(at) = self
                 .fetched_at(piece)
                 .filter(|_| self.holders[piece.0 as usize] == 2)
             {
-                self.passed_on_after =
-                    (self.passed_on_after * 7 + now.saturating_duration_since(at)) / 8;
+                self.spread_time =
+                    (self.spread_time * 7 + now.saturating_duration_since(at)) / 8;
             }
-            self.leases.landed(piece, node, now);
+            self.leases.record_piece(piece, node, now);
         }
     }
 
@@ -542,10 +542,10 @@ impl Swarm {
         // While a fresh piece spreads, members are not sent to its fetcher unless a reader is
         // waiting for it. This saves nothing in a swarm so small that every member may be the
         // fetcher's neighbour.
-        let many = self.members.len() > DEGREE_MAX;
+        let large = self.members.len() > DEGREE_MAX;
         let spreading = |piece: PieceIndex| {
             let since = self.fetched_at(piece);
-            many && self.leases.fetchers() > 0
+            large && self.leases.run_count() > 0
                 && since.is_some_and(|since| {
                     now.saturating_duration_since(since) < self.tuning.spreading
                 })
@@ -618,10 +618,10 @@ impl Swarm {
     /// The time after which a piece counts as withheld, if a reader is waiting for it and only its
     /// fetcher holds it. Such a piece spreads sooner than others, because the fetcher names it in
     /// every turn that it offers.
-    pub(super) fn withheld_after(&self) -> Duration {
+    pub(super) fn withhold_timeout(&self) -> Duration {
         self.tuning
             .withheld
-            .max(self.passed_on_after * (PIECES_BEFORE / 2))
+            .max(self.spread_time * (PIECES_BEFORE / 2))
     }
 
     pub(super) fn members_with(&self, piece: PieceIndex) -> impl Iterator<Item = NodeId> + '_ {

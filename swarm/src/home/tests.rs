@@ -7,7 +7,7 @@ mod fetchers;
 mod hostile;
 
 use super::*;
-use crate::home::lease::RUNS_ALONE;
+use crate::home::lease::RUNS_ALONE_MAX;
 use darter_tracker::{
     Added, Bitmap, Digest, ErrorKind, Lease, LeaseState, Mark, Pause, PieceIndex, PieceRange,
     PieceSize, RegistryTag,
@@ -149,7 +149,7 @@ fn every_piece_is_leased_once_in_few_requests() {
 }
 
 #[test]
-fn who_is_alone_has_long_runs_and_as_many_as_others_together() {
+fn a_lone_member_gets_long_concurrent_runs() {
     let mut rig = HomeRig::new(1);
     rig.register(1);
     let first = rig.lease(1);
@@ -174,7 +174,7 @@ fn who_is_alone_has_long_runs_and_as_many_as_others_together() {
     rig.register(1);
     let mut leases = vec![rig.lease(1)];
     rig.report(1, Some(leases[0]), 0, 1);
-    leases.extend((1..RUNS_ALONE).map(|_| rig.lease(1)));
+    leases.extend((1..RUNS_ALONE_MAX).map(|_| rig.lease(1)));
     assert!(matches!(
         rig.pull(1, None, true),
         PullPieceResponse::Wait { .. }
@@ -186,7 +186,7 @@ fn who_is_alone_has_long_runs_and_as_many_as_others_together() {
         rig.pull(1, None, true),
         PullPieceResponse::Wait { .. }
     ));
-    for lease in &leases[..RUNS_ALONE - 1] {
+    for lease in &leases[..RUNS_ALONE_MAX - 1] {
         rig.report(1, Some(*lease), lease.pieces.first.0, lease.pieces.count);
     }
     rig.lease(1);
@@ -197,8 +197,8 @@ fn who_is_alone_has_long_runs_and_as_many_as_others_together() {
 }
 
 #[test]
-fn who_reads_many_runs_takes_all_of_them_to_another_home() {
-    let runs: Vec<PieceRange> = (0..RUNS_ALONE as u32)
+fn all_open_runs_move_to_a_new_home() {
+    let runs: Vec<PieceRange> = (0..RUNS_ALONE_MAX as u32)
         .map(|run| PieceRange {
             first: PieceIndex(run * 20),
             count: 20,
@@ -218,7 +218,7 @@ fn who_reads_many_runs_takes_all_of_them_to_another_home() {
 }
 
 #[test]
-fn holders_are_named_before_the_registry() {
+fn holders_are_preferred_to_the_registry() {
     let mut rig = HomeRig::new(3);
     rig.register(1);
     rig.register(2);
@@ -267,7 +267,7 @@ fn holders_are_named_before_the_registry() {
 }
 
 #[test]
-fn who_leaves_is_named_no_more_and_frees_his_lease() {
+fn a_departed_member_is_delisted_and_its_lease_freed() {
     let mut rig = HomeRig::new(3);
     rig.register(1);
     let lease = rig.lease(1);
@@ -306,7 +306,7 @@ fn another_length_is_refused() {
 }
 
 #[test]
-fn neighbourhoods_are_even() {
+fn neighbourhoods_are_balanced() {
     let mut rig = HomeRig::new(200);
     for byte in 1..=200 {
         rig.register(byte);
@@ -330,7 +330,7 @@ fn neighbourhoods_are_even() {
 /// Introducing each member only to its predecessors would form a chain. With a thousand members, a
 /// piece would need many hops to cross it, and all would wait.
 #[test]
-fn members_that_come_together_are_few_steps_from_each_other() {
+fn members_that_join_together_are_few_hops_apart() {
     let (mut home, now) = (Home::new(node(0), 1), Instant::now());
     let name =
         |number: u16| NodeId::from_bytes([number.to_be_bytes(); 8].concat().try_into().unwrap());
@@ -390,7 +390,7 @@ fn tasks_are_bounded() {
 }
 
 #[test]
-fn who_does_not_have_what_it_is_named_for_sends_nobody_in_circles() {
+fn a_false_holder_causes_no_referral_loop() {
     let mut rig = HomeRig::new(3);
     rig.home.learn_holder(task(), geometry(), node(9), rig.now);
     rig.register(1);
@@ -410,7 +410,7 @@ fn who_does_not_have_what_it_is_named_for_sends_nobody_in_circles() {
 }
 
 #[test]
-fn a_length_is_forgotten_with_the_last_who_claimed_it() {
+fn the_length_is_forgotten_when_the_last_member_leaves() {
     let mut rig = HomeRig::new(3);
     let wrong = Geometry::new(65 << 20, PieceSize::new(256 << 10).unwrap()).unwrap();
     let request = RegisterRequest::new(task(), Some(wrong), None);
@@ -478,7 +478,7 @@ fn urgent(rig: &mut HomeRig, piece: u32) -> Lease {
 }
 
 #[test]
-fn a_rotten_piece_does_not_make_its_holder_an_outcast() {
+fn one_corrupt_piece_does_not_ban_its_holder() {
     let mut rig = HomeRig::new(3);
     rig.home.learn_holder(task(), geometry(), node(9), rig.now);
     rig.register(1);
@@ -525,7 +525,7 @@ fn complain(rig: &mut HomeRig, byte: u8, about: u8, kind: ErrorKind) {
 /// A short list from the wire can repeat the whole blob many times, and a home serves all its tasks
 /// in sequence.
 #[test]
-fn a_report_is_read_no_further_than_the_blob_has_pieces() {
+fn a_report_is_capped_at_the_piece_count() {
     let mut rig = HomeRig::new(3);
     rig.register(1);
     rig.register(2);
@@ -566,7 +566,7 @@ fn a_report_is_read_no_further_than_the_blob_has_pieces() {
 }
 
 #[test]
-fn invented_tasks_do_not_fill_the_memory_nor_drive_out_what_is_pulled() {
+fn fabricated_tasks_are_bounded_and_evict_no_active_one() {
     let mut rig = HomeRig::new(3);
     rig.register(1);
     rig.register(2);
@@ -599,7 +599,7 @@ fn invented_tasks_do_not_fill_the_memory_nor_drive_out_what_is_pulled() {
 }
 
 #[test]
-fn who_wants_parts_is_lent_nothing_else() {
+fn a_partial_read_leases_only_its_parts() {
     let mut rig = HomeRig::new(4);
     rig.register(1);
     rig.register(2);

@@ -43,7 +43,7 @@ const MEMBERS_PER_BUCKET: usize = 16;
 
 /// Limit on member datagrams per digest, at about 28 members each. It bounds the cost of a small
 /// request. The next comparison sends the rest.
-pub(super) const TOLD_MAX: usize = 3;
+pub(super) const LISTS_MAX: usize = 3;
 
 /// The number of buckets for a cluster of this size.
 fn buckets(members: usize) -> usize {
@@ -55,20 +55,20 @@ fn buckets(members: usize) -> usize {
 /// Returns the digest of the live members in `known`.
 pub(super) fn digest(known: &[foca::Member<SwimIdentity>], answer: bool) -> Comparison {
     Comparison::Digest {
-        sums: sums(known, buckets(living(known).count())),
+        sums: sums(known, buckets(live(known).count())),
         answer,
     }
 }
 
 fn sums(known: &[foca::Member<SwimIdentity>], buckets: usize) -> Vec<u32> {
     let mut sums = vec![0; buckets];
-    for identity in living(known) {
+    for identity in live(known) {
         sums[bucket(identity, buckets)] ^= fingerprint(identity);
     }
     sums
 }
 
-fn living(known: &[foca::Member<SwimIdentity>]) -> impl Iterator<Item = &SwimIdentity> {
+fn live(known: &[foca::Member<SwimIdentity>]) -> impl Iterator<Item = &SwimIdentity> {
     known
         .iter()
         .filter(|member| member.state() != State::Down)
@@ -120,45 +120,45 @@ pub(super) fn differing(
             .or_default()
             .push(member);
     }
-    let mut told = vec![Vec::new()];
+    let mut lists = vec![Vec::new()];
     for member in differ
         .iter()
         .filter_map(|bucket| by_bucket.get(bucket))
         .flatten()
     {
-        let mut one = Vec::new();
-        PostcardCodec.encode_member(member, &mut one).ok()?;
-        if told
+        let mut encoded = Vec::new();
+        PostcardCodec.encode_member(member, &mut encoded).ok()?;
+        if lists
             .last()
-            .is_some_and(|last: &Vec<u8>| last.len() + one.len() > bytes)
+            .is_some_and(|last: &Vec<u8>| last.len() + encoded.len() > bytes)
         {
-            if told.len() >= TOLD_MAX {
+            if lists.len() >= LISTS_MAX {
                 break;
             }
-            told.push(Vec::new());
+            lists.push(Vec::new());
         }
-        told.last_mut()?.extend(one);
+        lists.last_mut()?.extend(encoded);
     }
     Some(
-        told.into_iter()
-            .filter(|told| !told.is_empty())
+        lists.into_iter()
+            .filter(|list| !list.is_empty())
             .map(Comparison::Told)
             .collect(),
     )
 }
 
 /// Builds a list with a single member.
-pub(super) fn one(member: &foca::Member<SwimIdentity>) -> Option<Comparison> {
-    let mut told = Vec::new();
-    PostcardCodec.encode_member(member, &mut told).ok()?;
-    Some(Comparison::Told(told))
+pub(super) fn singleton(member: &foca::Member<SwimIdentity>) -> Option<Comparison> {
+    let mut list = Vec::new();
+    PostcardCodec.encode_member(member, &mut list).ok()?;
+    Some(Comparison::Told(list))
 }
 
 /// Decodes a member list. Returns `None` if it is malformed.
-pub(super) fn read(mut told: &[u8]) -> Option<Vec<foca::Member<SwimIdentity>>> {
+pub(super) fn decode(mut list: &[u8]) -> Option<Vec<foca::Member<SwimIdentity>>> {
     let mut members = Vec::new();
-    while !told.is_empty() {
-        members.push(PostcardCodec.decode_member(&mut told).ok()?);
+    while !list.is_empty() {
+        members.push(PostcardCodec.decode_member(&mut list).ok()?);
     }
     Some(members)
 }
@@ -172,10 +172,10 @@ mod tests {
     use rand::SeedableRng;
     use rand::rngs::StdRng;
 
-    use super::super::{MESSAGE_BYTES_MAX, Member, TOLD_OVERHEAD_BYTES};
+    use super::super::{MESSAGE_BYTES_MAX, Member, LIST_OVERHEAD_BYTES};
     use super::*;
 
-    const BYTES: usize = MESSAGE_BYTES_MAX - TOLD_OVERHEAD_BYTES;
+    const BYTES: usize = MESSAGE_BYTES_MAX - LIST_OVERHEAD_BYTES;
 
     fn identity(rng: &mut StdRng) -> SwimIdentity {
         let [b, c, d] = rng.random();
@@ -196,8 +196,8 @@ mod tests {
     struct MemberList(Vec<foca::Member<SwimIdentity>>);
 
     impl MemberList {
-        fn learn(&mut self, told: &[u8]) {
-            for member in read(told).unwrap() {
+        fn learn(&mut self, encoded: &[u8]) {
+            for member in decode(encoded).unwrap() {
                 match self.0.iter_mut().find(|known| known.id() == member.id()) {
                     Some(known) if known.state() != State::Down => *known = member,
                     Some(_) => {}
@@ -206,49 +206,49 @@ mod tests {
             }
         }
 
-        fn living(&self) -> Vec<NodeId> {
-            let mut living: Vec<NodeId> = living(&self.0).map(|identity| identity.node).collect();
-            living.sort_unstable();
-            living
+        fn live(&self) -> Vec<NodeId> {
+            let mut live: Vec<NodeId> = live(&self.0).map(|identity| identity.node).collect();
+            live.sort_unstable();
+            live
         }
     }
 
     /// Compares `a` with `b` and returns the number of messages.
     fn compare(a: &mut MemberList, b: &mut MemberList, rng: &mut StdRng) -> usize {
-        let mut said = 1;
+        let mut messages = 1;
         let Comparison::Digest { sums, .. } = digest(&a.0, false) else {
             return 0;
         };
         let differing = differing(&sums, &b.0, BYTES, rng).unwrap();
         if differing.is_empty() {
-            return said;
+            return messages;
         }
         let Comparison::Digest { sums, .. } = digest(&b.0, true) else {
             return 0;
         };
-        for (to, told) in [
+        for (to, encoded) in [
             (0, differing),
             (1, super::differing(&sums, &a.0, BYTES, rng).unwrap()),
         ] {
-            assert!(told.len() <= TOLD_MAX);
-            for comparison in told {
-                said += 1;
+            assert!(encoded.len() <= LISTS_MAX);
+            for comparison in encoded {
+                messages += 1;
                 assert!(postcard::to_allocvec(&comparison).unwrap().len() <= MESSAGE_BYTES_MAX);
-                let Comparison::Told(told) = comparison else {
+                let Comparison::Told(encoded) = comparison else {
                     continue;
                 };
                 if to == 0 {
-                    a.learn(&told)
+                    a.learn(&encoded)
                 } else {
-                    b.learn(&told)
+                    b.learn(&encoded)
                 }
             }
         }
-        said + 1
+        messages + 1
     }
 
     #[test]
-    fn two_views_become_one() {
+    fn two_views_converge() {
         for (members, seed) in [(3, 1), (40, 2), (200, 3), (3000, 4)] {
             let mut rng = StdRng::seed_from_u64(seed);
             let (mut a, mut b) = (MemberList::default(), MemberList::default());
@@ -273,7 +273,7 @@ mod tests {
             let rounds = (0..)
                 .take_while(|_| compare(&mut a, &mut b, &mut rng) > 1)
                 .count();
-            assert_eq!(a.living(), b.living());
+            assert_eq!(a.live(), b.live());
             assert!(rounds <= members / 100 + 2, "{rounds} rounds for {members}");
             assert_eq!(
                 compare(&mut b, &mut a, &mut rng),
@@ -321,7 +321,7 @@ mod tests {
             let noise: Vec<u8> = (0..rng.random_range(1..100))
                 .map(|_| rng.random())
                 .collect();
-            let _ = read(&noise);
+            let _ = decode(&noise);
             let _ = postcard::from_bytes::<Comparison>(&noise);
         }
     }

@@ -22,10 +22,10 @@ const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(5).unwrap();
 /// loss.
 const TRANSMISSIONS_MAX: NonZeroU8 = NonZeroU8::new(14).unwrap();
 /// Time to refute a suspicion: 25 gossip rounds.
-const SUSPICION: Duration = Duration::from_secs(5);
+const SUSPICION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a dead member is remembered and receives announcements. Longer partitions heal through
 /// discovery.
-const REMEMBER_DOWN: Duration = Duration::from_secs(15 * 60);
+const DOWN_RETENTION: Duration = Duration::from_secs(15 * 60);
 /// Interval and fan-out of announcements to dead members, which heal partitions.
 const ANNOUNCE_TO_DOWN: PeriodicParams = PeriodicParams {
     frequency: Duration::from_secs(5),
@@ -40,7 +40,7 @@ const GOSSIP: PeriodicParams = PeriodicParams {
 const PACKET_BYTES_MAX: NonZeroUsize = NonZeroUsize::new(MESSAGE_BYTES_MAX).unwrap();
 
 const _: () = assert!(PROBE_RTT.as_millis() * 2 <= PROBE_PERIOD.as_millis());
-const _: () = assert!(SUSPICION.as_millis() >= 20 * GOSSIP.frequency.as_millis());
+const _: () = assert!(SUSPICION_TIMEOUT.as_millis() >= 20 * GOSSIP.frequency.as_millis());
 
 /// The settings that every member uses.
 pub(super) fn config() -> Config {
@@ -49,11 +49,11 @@ pub(super) fn config() -> Config {
         probe_rtt: PROBE_RTT,
         num_indirect_probes: INDIRECT_PROBES,
         max_transmissions: TRANSMISSIONS_MAX,
-        suspect_to_down_after: SUSPICION,
-        remove_down_after: Some(REMEMBER_DOWN),
+        suspect_to_down_after: SUSPICION_TIMEOUT,
+        remove_down_after: Some(DOWN_RETENTION),
         max_packet_size: PACKET_BYTES_MAX,
         // Partitions never heal without this, because neither side would learn that the other
-        // considers it dead. `is_moot` prevents the needless rejoins that it causes.
+        // considers it dead. `is_refuted` prevents the needless rejoins that it causes.
         notify_down_members: true,
         // `compare` replaces this. It finds the actual differences, whereas an announcement returns
         // 28 random members.

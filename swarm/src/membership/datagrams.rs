@@ -13,13 +13,13 @@ use super::seal::{OpenOutcome, Opener, Sealer};
 use crate::identity::ClusterKeys;
 
 /// Limit on queued datagrams. Further ones are dropped, as the network might do.
-const WAITING_MAX: usize = 4096;
+const QUEUED_MAX: usize = 4096;
 
 /// The sealing state and the send queue.
 pub(super) struct Datagrams {
     sealer: Sealer,
     opener: Opener,
-    waiting: VecDeque<(SocketAddr, Vec<u8>)>,
+    queue: VecDeque<(SocketAddr, Vec<u8>)>,
 }
 
 impl Datagrams {
@@ -28,7 +28,7 @@ impl Datagrams {
         Ok(Self {
             sealer,
             opener: Opener::new(keys),
-            waiting: VecDeque::new(),
+            queue: VecDeque::new(),
         })
     }
 
@@ -47,13 +47,13 @@ impl Datagrams {
 
     /// Queues a sealed datagram.
     pub(super) fn transmit(&mut self, to: SocketAddr, datagram: Vec<u8>) {
-        if self.waiting.len() < WAITING_MAX {
-            self.waiting.push_back((to, datagram));
+        if self.queue.len() < QUEUED_MAX {
+            self.queue.push_back((to, datagram));
         }
     }
 
     /// Returns the next datagram to send.
     pub(super) fn poll(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
-        self.waiting.pop_front()
+        self.queue.pop_front()
     }
 }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// The number of announcements. Each goes to five members.
-const TIMES: u32 = 3;
+const ANNOUNCEMENTS: u32 = 3;
 /// The interval between announcements.
 const INTERVAL: Duration = Duration::from_millis(100);
 
@@ -12,18 +12,18 @@ const INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct Farewell {
     due: Option<Instant>,
     /// `None` until the member starts leaving.
-    left: Option<u32>,
+    remaining: Option<u32>,
 }
 
 impl Farewell {
     /// Records the first announcement.
     pub(super) fn begin(&mut self, now: Instant) {
-        (self.due, self.left) = (Some(now + INTERVAL), Some(TIMES - 1));
+        (self.due, self.remaining) = (Some(now + INTERVAL), Some(ANNOUNCEMENTS - 1));
     }
 
     /// Whether this member is leaving, or has left.
-    pub(super) fn has_begun(&self) -> bool {
-        self.left.is_some()
+    pub(super) fn is_leaving(&self) -> bool {
+        self.remaining.is_some()
     }
 
     pub(super) fn due(&self) -> Option<Instant> {
@@ -35,9 +35,9 @@ impl Farewell {
         if self.due.is_none_or(|due| now < due) {
             return false;
         }
-        let left = self.left.unwrap_or(0).checked_sub(1);
-        self.due = left.map(|_| now + INTERVAL);
-        self.left = Some(left.unwrap_or(0));
-        left.is_some()
+        let remaining = self.remaining.unwrap_or(0).checked_sub(1);
+        self.due = remaining.map(|_| now + INTERVAL);
+        self.remaining = Some(remaining.unwrap_or(0));
+        remaining.is_some()
     }
 }

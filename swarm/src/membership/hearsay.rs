@@ -14,7 +14,7 @@ use crate::recent::LruMap;
 
 /// How long a returned member is kept after another report of its death. A live member takes a new
 /// epoch within a second, and that spreads within another.
-const DOUBT: Duration = Duration::from_secs(3);
+const DEATH_GRACE: Duration = Duration::from_secs(3);
 
 /// Limit on remembered lost members. The death of an evicted one is accepted immediately.
 const LOST_MAX: usize = 4096;
@@ -37,9 +37,9 @@ impl Default for LossReports {
 
 impl LossReports {
     /// Records a report of `member`'s death and returns whether it is in doubt.
-    pub(super) fn doubts(&mut self, member: NodeId, now: Instant) -> bool {
+    pub(super) fn record_death(&mut self, member: NodeId, now: Instant) -> bool {
         if self.lost.peek(&member) == Some(&true) {
-            self.doubted.entry(member).or_insert(now + DOUBT);
+            self.doubted.entry(member).or_insert(now + DEATH_GRACE);
             return true;
         }
         self.lost.insert(member, false);
@@ -47,12 +47,12 @@ impl LossReports {
     }
 
     /// Whether `member` was ever lost, even if it has returned.
-    pub(super) fn has_lost(&self, member: NodeId) -> bool {
+    pub(super) fn was_lost(&self, member: NodeId) -> bool {
         self.lost.peek(&member).is_some()
     }
 
     /// Records that `member` is alive.
-    pub(super) fn lives(&mut self, member: NodeId) {
+    pub(super) fn mark_alive(&mut self, member: NodeId) {
         self.doubted.remove(&member);
         if let Some(back) = self.lost.get_mut(&member) {
             *back = true;

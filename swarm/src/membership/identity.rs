@@ -1,7 +1,7 @@
 //! Member identities, in SWIM's wire form and in the form that the rest of the agent uses.
 //!
-//! An [`SwimIdentity`] takes about 35 bytes in postcard. The number that fit in a packet determines how
-//! fast a cluster converges, so names and zone labels are exchanged only when peers first talk.
+//! A [`SwimIdentity`] takes about 35 bytes in postcard. The number that fit in a packet determines
+//! how fast a cluster converges, so names and zone labels are exchanged only when peers first talk.
 //! Gossip trusts any holder of the secret. A member proves its key when peers connect.
 
 use std::collections::BTreeMap;
@@ -152,15 +152,15 @@ impl TryFrom<WireIdentity> for SwimIdentity {
 }
 
 impl From<SwimIdentity> for WireIdentity {
-    fn from(of: SwimIdentity) -> Self {
+    fn from(identity: SwimIdentity) -> Self {
         (
-            of.ip,
-            of.gossip_port,
-            of.peer_port,
-            of.epoch,
-            of.role,
-            of.zone,
-            of.node,
+            identity.ip,
+            identity.gossip_port,
+            identity.peer_port,
+            identity.epoch,
+            identity.role,
+            identity.zone,
+            identity.node,
         )
     }
 }
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_is_small_and_comes_back_whole() {
+    fn an_identity_is_small_and_round_trips() {
         let identity = SwimIdentity::of(&member());
         let bytes = postcard::to_stdvec(&identity).unwrap();
         assert!(bytes.len() <= 40, "{} bytes", bytes.len());
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_nobody_are_refused() {
+    fn non_unicast_addresses_are_rejected() {
         for ip in [
             "0.0.0.0",
             "255.255.255.255",

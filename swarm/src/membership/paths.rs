@@ -39,45 +39,45 @@ impl Families {
 pub(super) struct Paths {
     pub(super) families: Families,
     /// Source addresses of members that advertise a family this host lacks.
-    heard_from: BTreeMap<SocketAddr, SocketAddr>,
+    source_addresses: BTreeMap<SocketAddr, SocketAddr>,
 }
 
 impl Paths {
     pub(super) fn new() -> Self {
         Self {
             families: Families::BOTH,
-            heard_from: BTreeMap::new(),
+            source_addresses: BTreeMap::new(),
         }
     }
 
     /// Records that the member advertising `address` sent a datagram from `from`.
-    pub(super) fn hear(&mut self, address: SocketAddr, from: SocketAddr) {
+    pub(super) fn record_source(&mut self, address: SocketAddr, from: SocketAddr) {
         if !self.families.include(address.ip()) {
-            if self.heard_from.len() >= MEMBERS_MAX {
+            if self.source_addresses.len() >= MEMBERS_MAX {
                 // Live members are soon seen again.
-                self.heard_from.clear();
+                self.source_addresses.clear();
             }
-            self.heard_from.insert(address, from);
+            self.source_addresses.insert(address, from);
         }
     }
 
     /// Whether the member advertising `address` can be contacted.
-    pub(super) fn lead_to(&self, address: SocketAddr) -> bool {
-        self.families.include(address.ip()) || self.heard_from.contains_key(&address)
+    pub(super) fn can_reach(&self, address: SocketAddr) -> bool {
+        self.families.include(address.ip()) || self.source_addresses.contains_key(&address)
     }
 
     /// The destination for datagrams to the member advertising `address`.
-    pub(super) fn to(&self, address: SocketAddr) -> SocketAddr {
-        let around = self
-            .heard_from
+    pub(super) fn destination(&self, address: SocketAddr) -> SocketAddr {
+        let source = self
+            .source_addresses
             .get(&address)
             .filter(|_| !self.families.include(address.ip()));
-        around.copied().unwrap_or(address)
+        source.copied().unwrap_or(address)
     }
 
     /// Returns `member` with the addresses at which this host reaches it.
-    pub(super) fn reached(&self, member: &Member) -> Member {
-        let gossip = self.to(member.gossip);
+    pub(super) fn resolve(&self, member: &Member) -> Member {
+        let gossip = self.destination(member.gossip);
         Member {
             gossip,
             peer: SocketAddr::new(gossip.ip(), member.peer.port()),
@@ -86,13 +86,13 @@ impl Paths {
     }
 }
 
-/// Filters a SWIM message so that it lists only the members that `kept` accepts.
+/// Filters a SWIM message so that it lists only the members that `keep` accepts.
 ///
 /// # Errors
 /// Fails if the message is malformed.
-pub(super) fn only(
+pub(super) fn retain_members(
     message: &[u8],
-    kept: impl Fn(&SwimIdentity) -> bool,
+    keep: impl Fn(&SwimIdentity) -> bool,
 ) -> Result<Vec<u8>, DropReason> {
     let mut rest = message;
     let header: Header<SwimIdentity> = PostcardCodec
@@ -105,16 +105,16 @@ pub(super) fn only(
     if header.message == Message::Broadcast {
         return Ok(message.to_vec());
     }
-    let (mut members, mut told) = (0_u16, Vec::new());
+    let (mut members, mut encoded) = (0_u16, Vec::new());
     for _ in 0..u16::from_be_bytes(*count) {
         let before = rest;
         let member = PostcardCodec
             .decode_member(&mut rest)
             .map_err(|_| DropReason::Malformed)?;
-        if kept(member.id()) {
+        if keep(member.id()) {
             members += 1;
-            told.extend_from_slice(&before[..before.len() - rest.len()]);
+            encoded.extend_from_slice(&before[..before.len() - rest.len()]);
         }
     }
-    Ok([&message[..head], &members.to_be_bytes(), &told, rest].concat())
+    Ok([&message[..head], &members.to_be_bytes(), &encoded, rest].concat())
 }

@@ -23,8 +23,8 @@ impl Membership {
     /// updates is too long to gossip.
     pub(super) fn is_full(&mut self, now: Instant) -> bool {
         while self.foca.iter_membership_state().len() >= MEMBERS_MAX {
-            let told = self.foca.updates_backlog() < MEMBERS_MAX;
-            let dead = |member: &&foca::Member<SwimIdentity>| told && member.state() == State::Down;
+            let can_evict = self.foca.updates_backlog() < MEMBERS_MAX;
+            let dead = |member: &&foca::Member<SwimIdentity>| can_evict && member.state() == State::Down;
             let Some(dead) = self
                 .foca
                 .iter_membership_state()
@@ -32,10 +32,10 @@ impl Membership {
                 .map(|member| *member.id())
             else {
                 if self
-                    .warned
+                    .warned_at
                     .is_none_or(|at| now.saturating_duration_since(at) >= WARNING_INTERVAL)
                 {
-                    self.warned = Some(now);
+                    self.warned_at = Some(now);
                     tracing::warn!(
                         known = MEMBERS_MAX,
                         "the member limit is reached, so newcomers are ignored: the cluster is \
@@ -47,7 +47,7 @@ impl Membership {
             let result = self
                 .foca
                 .handle_timer(Timer::RemoveDown(dead), &mut self.runtime);
-            self.settle(now, result);
+            self.drain_output(now, result);
         }
         false
     }
@@ -73,6 +73,6 @@ impl Membership {
         if !self.knows(&header.src) {
             return Err(DropReason::Full);
         }
-        paths::only(message, |member| self.knows(member))
+        paths::retain_members(message, |member| self.knows(member))
     }
 }

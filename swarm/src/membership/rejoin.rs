@@ -10,9 +10,9 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive changes after which the step size doubles. By then, some member must remember this
 /// address with a much higher epoch, as after a clock was set back. Its message with that epoch was
 /// lost, or its version sends none.
-const BEFORE_DOUBLING: u32 = 3;
+const DOUBLING_THRESHOLD: u32 = 3;
 /// A series of changes ends after this long without one.
-const ROW_ENDS_AFTER: Duration = Duration::from_secs(60);
+const STREAK_TIMEOUT: Duration = Duration::from_secs(60);
 /// The step is at most 2 to this power, a little over a century in seconds.
 const STEP_BITS_MAX: u32 = 32;
 
@@ -21,7 +21,7 @@ const STEP_BITS_MAX: u32 = 32;
 pub(super) struct Rejoin {
     due: Option<Instant>,
     last: Option<Instant>,
-    in_a_row: u32,
+    streak: u32,
 }
 
 impl Rejoin {
@@ -44,24 +44,24 @@ impl Rejoin {
         self.due = None;
     }
 
-    /// Records a change and returns an epoch above both `current` and the one `heard` for this
-    /// address.
-    pub(super) fn next_epoch(&mut self, now: Instant, current: u64, heard: Option<u64>) -> u64 {
-        let goes_on = self
+    /// Records a change and returns an epoch above both `current` and any `conflicting` one for
+    /// this address.
+    pub(super) fn next_epoch(&mut self, now: Instant, current: u64, conflicting: Option<u64>) -> u64 {
+        let continues = self
             .last
-            .is_some_and(|last| now.saturating_duration_since(last) < ROW_ENDS_AFTER);
-        self.in_a_row = if goes_on {
-            self.in_a_row.saturating_add(1)
+            .is_some_and(|last| now.saturating_duration_since(last) < STREAK_TIMEOUT);
+        self.streak = if continues {
+            self.streak.saturating_add(1)
         } else {
             1
         };
         self.last = Some(now);
         self.due = None;
         let bits = self
-            .in_a_row
-            .saturating_sub(BEFORE_DOUBLING)
+            .streak
+            .saturating_sub(DOUBLING_THRESHOLD)
             .min(STEP_BITS_MAX);
-        current.max(heard.unwrap_or(0)).saturating_add(1 << bits)
+        current.max(conflicting.unwrap_or(0)).saturating_add(1 << bits)
     }
 }
 
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_are_rare_and_an_epoch_far_ahead_is_caught_up_with() {
+    fn rejoins_are_rate_limited_and_overtake_a_high_epoch() {
         let mut now = Instant::now();
         let (begin, mut rejoin, mut epoch) = (now, Rejoin::default(), 1_000_000);
         while epoch < 1_000_000 + 3600 {
@@ -83,7 +83,7 @@ mod tests {
         }
         let took = now - begin;
         assert!(took > 5 * INTERVAL && took < 20 * INTERVAL, "{took:?}");
-        now += ROW_ENDS_AFTER;
+        now += STREAK_TIMEOUT;
         assert_eq!(
             rejoin.next_epoch(now, 5, Some(9)),
             10,

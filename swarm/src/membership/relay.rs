@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_congested_relay_handles_but_does_not_pass_on() {
+    fn a_congested_relay_delivers_but_does_not_forward() {
         let keys = Arc::new(ClusterKeys::new("lab", &[[1; 32]]).unwrap());
         let node = NodeKey::new(&keys, &[2; 32], 5).unwrap();
         let (mut relay, accepted) = relay(&keys);

@@ -43,9 +43,9 @@ const PENDING_SALTS_MAX: usize = 1024;
 /// ones are dropped, since SWIM retransmits. With the limit above, the total is 4.6 MiB.
 const HELD_PER_SALT_MAX: usize = 4;
 /// Minimum interval before an unanswered challenge is resent.
-const CHALLENGE_AGAIN: Duration = Duration::from_millis(100);
+const CHALLENGE_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a challenge stays valid and datagrams are held. A probe is stale after that.
-const PENDING_FOR: Duration = Duration::from_secs(3);
+const PENDING_TIMEOUT: Duration = Duration::from_secs(3);
 
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 1 + 1 + 4 + SALT_BYTES + 8;
@@ -240,7 +240,7 @@ struct PendingSender {
     key: LessSafeKey,
     nonce: [u8; NONCE_BYTES],
     since: Instant,
-    asked: Instant,
+    challenged_at: Instant,
     held: Vec<(u64, Vec<u8>)>,
 }
 
@@ -338,7 +338,7 @@ impl Opener {
         rng: &mut impl RngExt,
     ) -> OpenOutcome {
         let source = header.source;
-        let expired = |pending: &PendingSender| now.duration_since(pending.since) >= PENDING_FOR;
+        let expired = |pending: &PendingSender| now.duration_since(pending.since) >= PENDING_TIMEOUT;
         let key = match new_key {
             Some(key) => Some(key),
             None if self.pending.peek(&source).is_some_and(expired) => {
@@ -355,7 +355,7 @@ impl Opener {
                     key,
                     nonce,
                     since: now,
-                    asked: now,
+                    challenged_at: now,
                     held,
                 },
             );
@@ -375,8 +375,8 @@ impl Opener {
         if !full {
             pending.held.push((header.counter, plaintext));
         }
-        if now.duration_since(pending.asked) >= CHALLENGE_AGAIN {
-            pending.asked = now;
+        if now.duration_since(pending.challenged_at) >= CHALLENGE_INTERVAL {
+            pending.challenged_at = now;
             let nonce = pending.nonce;
             return challenge(&source, &nonce, sealer);
         }
@@ -391,7 +391,7 @@ impl Opener {
     /// than any recording.
     fn prove(&mut self, now: Instant, header: &DatagramHeader, plaintext: &[u8]) -> OpenOutcome {
         let expected = self.pending.peek(&header.source).is_some_and(|pending| {
-            pending.nonce.as_slice() == plaintext && now.duration_since(pending.since) < PENDING_FOR
+            pending.nonce.as_slice() == plaintext && now.duration_since(pending.since) < PENDING_TIMEOUT
         });
         if !expected {
             return OpenOutcome::Drop(DropReason::Replayed);

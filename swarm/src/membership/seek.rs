@@ -15,24 +15,24 @@ use rand::seq::IteratorRandom;
 /// Initial retry delay while alone, and its growth factor. This gives five attempts in the first
 /// four seconds. A join takes four datagrams, and at 10 % loss all of them arrive in two out of
 /// three attempts.
-const ALONE_FIRST: Duration = Duration::from_millis(500);
+const ALONE_DELAY_MIN: Duration = Duration::from_millis(500);
 const ALONE_GROWTH: f64 = 1.25;
 /// Maximum retry delay while alone. It bounds the extra startup time of a node that starts before
 /// its network.
-const ALONE_LAST: Duration = Duration::from_secs(5);
+const ALONE_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Interval between announcements after joining. A partition that SWIM has forgotten heals in about
 /// this time, since every member on both sides announces.
-const JOINED: Duration = Duration::from_secs(30);
+const JOINED_INTERVAL: Duration = Duration::from_secs(30);
 /// How long views are compared frequently after joining. SWIM's updates spread slowly when a whole
 /// cluster starts at once, and at 10 % loss the last one can be missed for up to 20 s.
-const WARM: Duration = Duration::from_secs(10);
+const WARM_PERIOD: Duration = Duration::from_secs(10);
 /// Interval between comparisons during that period.
 const WARM_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between later comparisons. A few of them repair anything that SWIM has missed. Each
 /// costs 150 bytes with a hundred members, and 700 with thousands.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 /// Seeds contacted per attempt while alone. A few are enough even if a thousand are listed.
-const SEEDS_AT_ONCE: usize = 5;
+const SEEDS_PER_ATTEMPT: usize = 5;
 /// Limit on seeds, enough for a headless service of the largest supported cluster. Further ones are
 /// ignored.
 const SEEDS_MAX: usize = 16_384;
@@ -44,7 +44,7 @@ pub(super) struct SeedSchedule {
     me: SocketAddr,
     seeds: BTreeSet<SocketAddr>,
     due: Option<Instant>,
-    wait: Duration,
+    delay: Duration,
     warm_until: Option<Instant>,
     /// The next comparison, or `None` while alone.
     compare_at: Option<Instant>,
@@ -56,14 +56,14 @@ impl SeedSchedule {
             me,
             seeds: BTreeSet::new(),
             due: None,
-            wait: ALONE_FIRST,
+            delay: ALONE_DELAY_MIN,
             warm_until: None,
             compare_at: None,
         }
     }
 
     /// Updates this node's own address.
-    pub(super) fn set_own(&mut self, me: SocketAddr) {
+    pub(super) fn set_own_address(&mut self, me: SocketAddr) {
         self.me = me;
         self.seeds.remove(&me);
     }
@@ -90,9 +90,9 @@ impl SeedSchedule {
         let changed = seeds != self.seeds;
         self.seeds = seeds;
         if self.due.is_none() || (changed && !joined) {
-            self.wait = ALONE_FIRST;
+            self.delay = ALONE_DELAY_MIN;
             self.due = Some(if joined {
-                now + spread(JOINED, rng)
+                now + jitter(JOINED_INTERVAL, rng)
             } else {
                 now
             });
@@ -100,17 +100,17 @@ impl SeedSchedule {
     }
 
     /// Switches to the schedule of a joined member.
-    pub(super) fn settle(&mut self, now: Instant, rng: &mut impl RngExt) {
-        self.warm_until = Some(now + WARM);
-        self.compare_at = Some(now + spread(WARM_INTERVAL, rng));
-        self.due = Some(now + spread(JOINED, rng));
+    pub(super) fn set_joined(&mut self, now: Instant, rng: &mut impl RngExt) {
+        self.warm_until = Some(now + WARM_PERIOD);
+        self.compare_at = Some(now + jitter(WARM_INTERVAL, rng));
+        self.due = Some(now + jitter(JOINED_INTERVAL, rng));
     }
 
     /// Switches to the schedule of a lone member.
-    pub(super) fn hurry(&mut self, now: Instant, rng: &mut impl RngExt) {
-        self.wait = ALONE_FIRST;
+    pub(super) fn set_alone(&mut self, now: Instant, rng: &mut impl RngExt) {
+        self.delay = ALONE_DELAY_MIN;
         self.compare_at = None;
-        self.due = Some(now + spread(ALONE_FIRST, rng));
+        self.due = Some(now + jitter(ALONE_DELAY_MIN, rng));
     }
 
     /// Returns the addresses to announce to, if an announcement is due. A lone member picks several
@@ -123,14 +123,14 @@ impl SeedSchedule {
         rng: &mut impl RngExt,
     ) -> Option<Vec<SocketAddr>> {
         self.due.filter(|due| *due <= now)?;
-        let (wait, targets) = if joined {
-            (JOINED, pick(self.seeds.difference(live).copied(), 1, rng))
+        let (delay, targets) = if joined {
+            (JOINED_INTERVAL, pick(self.seeds.difference(live).copied(), 1, rng))
         } else {
-            let wait = self.wait;
-            self.wait = wait.mul_f64(ALONE_GROWTH).min(ALONE_LAST);
-            (wait, pick(self.seeds.iter().copied(), SEEDS_AT_ONCE, rng))
+            let delay = self.delay;
+            self.delay = delay.mul_f64(ALONE_GROWTH).min(ALONE_DELAY_MAX);
+            (delay, pick(self.seeds.iter().copied(), SEEDS_PER_ATTEMPT, rng))
         };
-        self.due = Some(now + spread(wait, rng));
+        self.due = Some(now + jitter(delay, rng));
         Some(targets)
     }
 
@@ -144,7 +144,7 @@ impl SeedSchedule {
         self.compare_at.filter(|at| *at <= now)?;
         let warm = self.warm_until.is_some_and(|until| now < until);
         self.compare_at = Some(
-            now + spread(
+            now + jitter(
                 if warm {
                     WARM_INTERVAL
                 } else {
@@ -166,6 +166,6 @@ pub(super) fn pick(
     from.into_iter().sample(rng, count)
 }
 
-fn spread(wait: Duration, rng: &mut impl RngExt) -> Duration {
-    wait.mul_f64(rng.random_range(1.0 - JITTER..=1.0 + JITTER))
+fn jitter(delay: Duration, rng: &mut impl RngExt) -> Duration {
+    delay.mul_f64(rng.random_range(1.0 - JITTER..=1.0 + JITTER))
 }

@@ -34,7 +34,7 @@ fn a_cold_start_through_one_seed_takes_three_seconds() {
 }
 
 #[test]
-fn the_dead_are_noticed_within_twelve_seconds() {
+fn a_death_is_detected_within_twelve_seconds() {
     for (count, seed) in [(20, 5), (100, 6)] {
         let mut network = started(count, seed);
         network
@@ -48,7 +48,7 @@ fn the_dead_are_noticed_within_twelve_seconds() {
 }
 
 #[test]
-fn whoever_leaves_is_gone_within_two_seconds() {
+fn a_departure_spreads_within_two_seconds() {
     for (count, seed) in [(2, 7), (20, 8), (100, 9)] {
         let mut network = started(count, seed);
         network
@@ -85,14 +85,14 @@ fn a_restarted_member_replaces_its_old_self() {
 }
 
 #[test]
-fn a_member_that_finds_its_address_before_it_asks_is_never_known_by_another() {
+fn an_address_replaced_before_joining_never_spreads() {
     let mut network = started(5, 29);
     network
         .run_until(secs(10), VirtualNetwork::is_complete)
         .unwrap();
     network.clear_news();
     network.start_impostor(5, 77);
-    network.go_to_own_address(5);
+    network.move_to_own_address(5);
     let took = network.run_until(secs(3), VirtualNetwork::is_complete);
     assert!(took.is_some(), "{:?}", network.views());
     let ups = network
@@ -109,7 +109,7 @@ fn a_member_that_finds_its_address_before_it_asks_is_never_known_by_another() {
 }
 
 #[test]
-fn nobody_judges_whom_it_cannot_speak_to() {
+fn members_of_an_unreachable_family_are_not_judged() {
     // Two hosts with both families, three with IPv4 alone, and one with IPv6 alone.
     let mut network = started(2, 30);
     (2..5).for_each(|number| {
@@ -154,7 +154,7 @@ fn nobody_judges_whom_it_cannot_speak_to() {
 }
 
 #[test]
-fn a_zone_that_is_known_late_is_told_and_nobody_is_taken_for_dead() {
+fn a_late_zone_spreads_without_a_false_death() {
     let mut network = started(20, 28);
     network
         .run_until(secs(10), VirtualNetwork::is_complete)
@@ -178,7 +178,7 @@ fn a_zone_that_is_known_late_is_told_and_nobody_is_taken_for_dead() {
 }
 
 #[test]
-fn a_member_whose_clock_was_a_year_ahead_is_told_so() {
+fn a_member_whose_clock_was_a_year_ahead_learns_its_epoch() {
     const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
     for (says_goodbye, seed) in [(true, 26), (false, 27)] {
         let mut network = started(20, seed);
@@ -206,7 +206,7 @@ fn a_member_whose_clock_was_a_year_ahead_is_told_so() {
 }
 
 #[test]
-fn a_tenth_lost_kills_nobody() {
+fn ten_percent_loss_causes_no_false_deaths() {
     let mut network = started(20, 11);
     network
         .run_until(secs(10), VirtualNetwork::is_complete)
@@ -228,7 +228,7 @@ fn a_tenth_lost_kills_nobody() {
 }
 
 #[test]
-fn a_cold_start_with_a_tenth_lost_takes_seconds() {
+fn a_cold_start_at_ten_percent_loss_takes_seconds() {
     // Without view comparisons, 100 members take up to half a minute, and 300 more than a minute.
     for (count, seed) in [(20, 21), (100, 22), (100, 23), (100, 24), (300, 25)] {
         let mut network = VirtualNetwork::new(seed);
@@ -293,7 +293,7 @@ fn clusters_do_not_mix() {
 }
 
 #[test]
-fn the_halves_of_a_split_meet() {
+fn a_network_partition_heals() {
     let mut network = started(20, 14);
     network
         .run_until(secs(10), VirtualNetwork::is_complete)
@@ -332,7 +332,7 @@ fn a_seed_is_found_under_any_of_its_addresses() {
 }
 
 #[test]
-fn a_run_is_the_same_every_time() {
+fn a_run_is_deterministic() {
     let run = || {
         let mut network = started(20, 16);
         network.loss = 0.05;

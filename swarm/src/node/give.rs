@@ -20,7 +20,7 @@ pub(super) struct UploadTurn {
 
 impl Node {
     /// Handles a peer's request for a turn.
-    pub(super) fn asked(&mut self, id: TaskId, from: NodeId, holds: u32, now: Instant) {
+    pub(super) fn handle_ask(&mut self, id: TaskId, from: NodeId, holds: u32, now: Instant) {
         if self.held(&id).is_none() {
             return self.send(from, id, NodeMessage::NoTurn(Some(ErrorKind::NotFound)));
         }
@@ -37,10 +37,10 @@ impl Node {
                 served: false,
             },
         );
-        self.go_on(steps, now);
+        self.run_steps(steps, now);
     }
 
-    fn go_on(&mut self, steps: Vec<UploadStep>, now: Instant) {
+    fn run_steps(&mut self, steps: Vec<UploadStep>, now: Instant) {
         for step in steps {
             let (UploadStep::Offer(ticket) | UploadStep::Serve(ticket)) = step;
             let Some(turn) = self.turns.get_mut(&ticket) else {
@@ -57,15 +57,15 @@ impl Node {
                 });
             } else {
                 turn.offered = Some(now);
-                let named = self.name(&task, ticket);
-                self.send(to, task, NodeMessage::Turn(ticket, named));
+                let suggested = self.suggest_piece(&task, ticket);
+                self.send(to, task, NodeMessage::Turn(ticket, suggested));
             }
         }
     }
 
     /// Returns the piece to suggest with a turn.
-    fn name(&mut self, id: &TaskId, ticket: Ticket) -> Option<PieceIndex> {
-        if let Some(pull) = self.find(id).filter(|pull| !self.at(*pull).is_complete()) {
+    fn suggest_piece(&mut self, id: &TaskId, ticket: Ticket) -> Option<PieceIndex> {
+        if let Some(pull) = self.find(id).filter(|pull| !self.downloader(*pull).is_complete()) {
             let active = &mut self.pulls[pull];
             active.unshared.set(active.pull.task.unshared());
             return active.unshared.name();
@@ -74,7 +74,7 @@ impl Node {
         self.uploads.name(ticket, &have)
     }
 
-    pub(super) fn taken(
+    pub(super) fn handle_take(
         &mut self,
         id: TaskId,
         from: NodeId,
@@ -91,22 +91,22 @@ impl Node {
                 turn.piece = Some(piece);
                 let after = turn.offered.map_or(Duration::ZERO, |offered| now - offered);
                 let steps = self.uploads.take(ticket, piece, bytes, after);
-                self.go_on(steps, now);
+                self.run_steps(steps, now);
             }
             _ => {
                 self.end_turn(ticket, now);
-                let why = if held {
+                let kind = if held {
                     None
                 } else {
                     Some(ErrorKind::NotFound)
                 };
-                self.send(from, id, NodeMessage::NoPiece(piece, why));
+                self.send(from, id, NodeMessage::NoPiece(piece, kind));
             }
         }
     }
 
-    /// Handles an upload that completed in `took`.
-    pub fn handle_given(&mut self, ticket: Ticket, took: Duration, now: Instant) {
+    /// Handles an upload that completed in `duration`.
+    pub fn handle_given(&mut self, ticket: Ticket, duration: Duration, now: Instant) {
         let Some(turn) = self.turns.get_mut(&ticket) else {
             return;
         };
@@ -118,9 +118,9 @@ impl Node {
             return;
         };
         self.uploads
-            .gave(geometry.piece_length(piece), took, self.intake.rate(now));
+            .gave(geometry.piece_length(piece), duration, self.intake.rate(now));
         self.intake.widen(self.uploads.answer(), now);
-        self.tell_of_room(now);
+        self.offer_free_slots(now);
         self.end_turn(ticket, now);
         self.tell(&id, now, |task| task.handle_uploaded(piece, now));
     }
@@ -139,13 +139,13 @@ impl Node {
 
     /// Ends the turns of silent peers.
     pub fn forsake(&mut self, silent: impl Fn(NodeId) -> bool, now: Instant) {
-        let forsaken: Vec<Ticket> = self
+        let tickets: Vec<Ticket> = self
             .turns
             .iter()
             .filter(|(_, turn)| silent(turn.to))
             .map(|(ticket, _)| *ticket)
             .collect();
-        for ticket in forsaken {
+        for ticket in tickets {
             self.end_turn(ticket, now);
         }
     }
@@ -157,11 +157,11 @@ impl Node {
         piece: Option<PieceIndex>,
         now: Instant,
     ) {
-        let meant = |turn: &UploadTurn| turn.to == peer && turn.task == id && turn.piece == piece;
+        let is_match = |turn: &UploadTurn| turn.to == peer && turn.task == id && turn.piece == piece;
         if let Some(ticket) = self
             .turns
             .iter()
-            .find(|(_, turn)| meant(turn))
+            .find(|(_, turn)| is_match(turn))
             .map(|(ticket, _)| *ticket)
         {
             self.end_turn(ticket, now);
@@ -176,6 +176,6 @@ impl Node {
             self.outputs.push_back(NodeOutput::Stop(ticket));
         }
         let steps = self.uploads.finish(ticket);
-        self.go_on(steps, now);
+        self.run_steps(steps, now);
     }
 }

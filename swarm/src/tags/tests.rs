@@ -65,7 +65,7 @@ impl TagRig {
 }
 
 #[test]
-fn one_asks_and_all_learn_of_it_until_it_is_too_old() {
+fn one_lookup_serves_all_until_it_expires() {
     let mut home = TagRig::new();
     assert_eq!(home.ask(1), TagAnswer::Ask);
     assert!(home.waits(2) && home.waits(1));
@@ -96,7 +96,7 @@ fn one_asks_and_all_learn_of_it_until_it_is_too_old() {
 }
 
 #[test]
-fn who_does_not_answer_is_waited_for_no_longer_than_that() {
+fn a_silent_fetcher_is_replaced() {
     let mut home = TagRig::new();
     assert_eq!(home.ask(1), TagAnswer::Ask);
     home.now += times::GONE - Duration::from_nanos(1);
@@ -122,7 +122,7 @@ fn who_does_not_answer_is_waited_for_no_longer_than_that() {
 }
 
 #[test]
-fn those_who_wait_come_again_the_later_the_more_they_are() {
+fn the_retry_delay_grows_with_the_waiters() {
     let mut home = TagRig::new();
     home.ask(0);
     let waits: Vec<Duration> = (0..1000)
@@ -136,7 +136,7 @@ fn those_who_wait_come_again_the_later_the_more_they_are() {
 }
 
 #[test]
-fn the_younger_answer_counts() {
+fn the_newer_result_wins() {
     let mut home = TagRig::new();
     home.tell(1, means(1, SECOND * 10));
     home.tell(2, means(2, SECOND * 20));
@@ -159,7 +159,7 @@ fn the_younger_answer_counts() {
 }
 
 #[test]
-fn what_was_asked_before_a_push_does_not_come_back() {
+fn a_result_from_before_a_push_is_ignored() {
     let mut home = TagRig::new();
     home.tell(1, means(1, Duration::ZERO));
     home.now += SECOND;
@@ -181,7 +181,7 @@ fn what_was_asked_before_a_push_does_not_come_back() {
 }
 
 #[test]
-fn a_push_counts_whatever_was_accepted_and_for_no_other_tag() {
+fn a_push_invalidates_all_variants_of_its_tag_only() {
     let (mut tags, now) = (TagCache::default(), Instant::now());
     for (of, kind) in [(1, 0), (1, 1), (2, 0)] {
         let news = TagNews::Means {
@@ -201,7 +201,7 @@ fn a_push_counts_whatever_was_accepted_and_for_no_other_tag() {
 }
 
 #[test]
-fn nonsense_is_not_kept() {
+fn invalid_results_are_not_cached() {
     let mut home = TagRig::new();
     home.tell(1, means(1, TTL_MAX));
     home.tell(1, means(1, Duration::MAX));
@@ -238,7 +238,7 @@ fn nonsense_is_not_kept() {
 }
 
 #[test]
-fn order_and_case_of_what_is_accepted_do_not_count_and_all_else_does() {
+fn the_accept_hash_ignores_only_order_and_case() {
     let same = AcceptHash::new(["a/b, c/d"]);
     for other in [&["c/d,a/b"][..], &["c/d", "a/b"], &["A/B", "c/d", " a/b ,"]] {
         assert_eq!(AcceptHash::new(other.iter().copied()), same, "{other:?}");
@@ -256,7 +256,7 @@ fn order_and_case_of_what_is_accepted_do_not_count_and_all_else_does() {
 }
 
 #[test]
-fn names_do_not_run_together() {
+fn tag_ids_keep_their_parts_separate() {
     let ids = [
         ["r", "a/b", "c"],
         ["r", "a", "b/c"],
@@ -328,7 +328,7 @@ proptest! {
     /// For any sequence of steps, a result was reported for this tag and variant, is fresh enough,
     /// and does not predate the last push. Only one member at a time is sent to the registry.
     #[test]
-    fn answers_are_young_enough_and_one_asks_at_a_time(
+    fn results_are_fresh_and_one_member_fetches_at_a_time(
         steps in proptest::collection::vec(step(), 1..200),
     ) {
         let (mut tags, start) = (TagCache::default(), Instant::now());
@@ -392,7 +392,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_kept_is_bounded(many in 1..40u32) {
+    fn the_tag_cache_is_bounded(many in 1..40u32) {
         let (mut tags, now) = (TagCache { tags: LruMap::new(8) }, Instant::now());
         for number in 0..many {
             for kind in 0..(ACCEPTS_MAX as u8 + 3) {

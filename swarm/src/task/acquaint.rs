@@ -23,10 +23,10 @@ impl Downloader {
         {
             self.forget_offers(peer);
         }
-        if self.know(peer, now) {
-            self.note_offers(peer, has.iter());
+        if self.add_neighbour(peer, now) {
+            self.record_offers(peer, has.iter());
             if let Some(neighbour) = self.neighbours.get_mut(&peer) {
-                neighbour.up();
+                neighbour.mark_open();
             }
         }
         self.advance(now);
@@ -36,16 +36,16 @@ impl Downloader {
     pub fn handle_have(&mut self, peer: NodeId, pieces: &[PieceRange], now: Instant) {
         let existing: Vec<PieceRange> = pieces
             .iter()
-            .filter_map(|run| self.existing(*run))
+            .filter_map(|run| self.clamp_range(*run))
             .collect();
         let total = self.geometry.pieces() as usize;
-        self.note_offers(
+        self.record_offers(
             peer,
             existing.into_iter().flat_map(PieceRange::iter).take(total),
         );
         // This is by far the most common event, so avoid a full pass. It can only trigger a request
         // to this neighbour or mark a fetched piece as passed on.
-        if self.origin.waits_to_pass_on() {
+        if self.origin.has_awaiting_upload() {
             self.advance(now);
         } else {
             self.drive_request(peer, now);
@@ -59,7 +59,7 @@ impl Downloader {
             self.forget_offers(peer);
         }
         if let Some(neighbour) = self.neighbours.get_mut(&peer) {
-            neighbour.gone(now);
+            neighbour.mark_closed(now);
         }
         self.advance(now);
     }
@@ -68,7 +68,7 @@ impl Downloader {
     pub fn handle_unreachable(&mut self, peer: NodeId, now: Instant) {
         self.forget_offers(peer);
         if let Some(neighbour) = self.neighbours.get_mut(&peer) {
-            neighbour.lost(now);
+            neighbour.mark_failed(now);
         }
         self.blame(peer, Vec::new(), ErrorKind::Unreachable);
         self.advance(now);
@@ -76,18 +76,18 @@ impl Downloader {
 
     /// Handles a source or neighbour that does not know the task. It is reported to the home, which
     /// then picks another source or grants a lease.
-    pub(crate) fn handle_without_task(&mut self, peer: NodeId, now: Instant) {
+    pub(crate) fn handle_unknown_task(&mut self, peer: NodeId, now: Instant) {
         self.forget_offers(peer);
         if let Some(neighbour) = self.neighbours.get_mut(&peer) {
-            neighbour.lost(now);
+            neighbour.mark_failed(now);
         }
         self.blame(peer, Vec::new(), ErrorKind::NotFound);
         self.advance(now);
     }
 
-    pub(super) fn meet(&mut self, nodes: &[NodeId], now: Instant) {
+    pub(super) fn connect_to(&mut self, nodes: &[NodeId], now: Instant) {
         for node in nodes {
-            if self.know(*node, now)
+            if self.add_neighbour(*node, now)
                 && let Some(neighbour) = self.neighbours.get_mut(node)
                 && neighbour.begin_connect(now)
             {
@@ -98,12 +98,12 @@ impl Downloader {
 
     /// Treats the home's sources as offers. A piece is thus requested even if its announcement was
     /// lost. If the peer lacks it, the home is notified and stops listing that peer.
-    pub(super) fn meet_sources(&mut self, sources: &[PieceSource], now: Instant) {
+    pub(super) fn add_sources(&mut self, sources: &[PieceSource], now: Instant) {
         for source in sources {
-            self.meet(&[source.node], now);
-            self.note_offers(
+            self.connect_to(&[source.node], now);
+            self.record_offers(
                 source.node,
-                self.existing(source.pieces)
+                self.clamp_range(source.pieces)
                     .into_iter()
                     .flat_map(PieceRange::iter),
             );
@@ -112,7 +112,7 @@ impl Downloader {
 
     /// Adds `peer` to the neighbours, evicting an expendable one at the limit. Returns false if
     /// none can be evicted.
-    fn know(&mut self, peer: NodeId, now: Instant) -> bool {
+    fn add_neighbour(&mut self, peer: NodeId, now: Instant) -> bool {
         if !self.neighbours.contains_key(&peer) {
             if self.neighbours.len() >= neighbour::NEIGHBOURS_MAX {
                 let expendable = self
@@ -125,21 +125,21 @@ impl Downloader {
                 self.forget_offers(expendable);
                 self.neighbours.remove(&expendable);
             }
-            let silence = self.patience.with(peer, times::SILENCE);
+            let silence = self.timeouts.timeout(peer, times::SILENCE);
             self.neighbours
                 .insert(peer, Neighbour::new(self.geometry.pieces(), silence));
         }
         true
     }
 
-    fn note_offers(&mut self, peer: NodeId, pieces: impl Iterator<Item = PieceIndex>) {
+    fn record_offers(&mut self, peer: NodeId, pieces: impl Iterator<Item = PieceIndex>) {
         let Some(neighbour) = self.neighbours.get_mut(&peer) else {
             return;
         };
         for piece in pieces {
             if neighbour.offer(piece) {
                 self.pieces.offered(piece);
-                self.origin.shared(piece);
+                self.origin.mark_shared(piece);
             }
         }
     }

@@ -10,9 +10,9 @@ const SLEEP_MIN: Duration = Duration::from_millis(1);
 /// The next deadline of a task.
 #[derive(Debug)]
 pub(super) struct Alarm {
-    awake: WakeMonitor,
+    monitor: WakeMonitor,
     /// The time of the last full pass.
-    looked: Instant,
+    last_pass: Instant,
     /// The cached deadline, or `None` if it must be recomputed.
     deadline: Option<Instant>,
 }
@@ -20,16 +20,16 @@ pub(super) struct Alarm {
 impl Alarm {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            awake: WakeMonitor::default(),
-            looked: now,
+            monitor: WakeMonitor::default(),
+            last_pass: now,
             deadline: None,
         }
     }
 
     /// Records a full pass over the task's state.
-    pub(super) fn look(&mut self, now: Instant) {
-        self.awake.wake(now);
-        (self.looked, self.deadline) = (now, None);
+    pub(super) fn record_pass(&mut self, now: Instant) {
+        self.monitor.wake(now);
+        (self.last_pass, self.deadline) = (now, None);
     }
 
     /// Invalidates the cached deadline.
@@ -38,7 +38,7 @@ impl Alarm {
     }
 
     /// Lowers the deadline to `at` if that is earlier.
-    pub(super) fn sooner(&mut self, at: Instant) {
+    pub(super) fn wake_by(&mut self, at: Instant) {
         self.deadline = self.deadline.map(|deadline| deadline.min(at));
     }
 
@@ -51,13 +51,13 @@ impl Alarm {
         self.deadline = Some(deadline);
         // Measure from the last pass, not from now. Otherwise repeated polls would postpone an
         // expired deadline forever.
-        let wake = deadline.max(self.looked + SLEEP_MIN);
-        self.awake.sleep(wake);
+        let wake = deadline.max(self.last_pass + SLEEP_MIN);
+        self.monitor.sleep(wake);
         wake
     }
 
     /// The end of the grace period after a late wake-up, during which silence is not judged.
     pub(super) fn grace(&self, now: Instant) -> Option<Instant> {
-        self.awake.grace(now)
+        self.monitor.grace(now)
     }
 }

@@ -10,36 +10,36 @@ use std::time::Instant;
 
 use darter_tracker::RegisterRequest;
 
-use crate::home::lease::RUNS_ALONE;
+use crate::home::lease::RUNS_ALONE_MAX;
 use crate::times;
 use crate::tuning::SAMPLES;
 
 const _: () = assert!(
-    RUNS_ALONE < RegisterRequest::RUNS_MAX,
+    RUNS_ALONE_MAX < RegisterRequest::RUNS_MAX,
     "a Register must be able to list all runs"
 );
 
 /// The throughput gain that justifies doubling the runs.
-const PAYS: f64 = 1.25;
+const GAIN_MIN: f64 = 1.25;
 
 /// The current limit and its measurements.
 #[derive(Debug)]
 pub(super) struct Concurrency {
     runs: usize,
     /// The throughput with half as many runs, in bytes per second.
-    half: f64,
+    baseline_rate: f64,
     /// The start of the current measurement, and the bytes and pieces since then.
     window: Option<(Instant, u64, usize)>,
-    again: Option<Instant>,
+    retry_at: Option<Instant>,
 }
 
 impl Default for Concurrency {
     fn default() -> Self {
         Self {
             runs: 1,
-            half: 0.0,
+            baseline_rate: 0.0,
             window: None,
-            again: None,
+            retry_at: None,
         }
     }
 }
@@ -52,32 +52,32 @@ impl Concurrency {
 
     /// Records a piece of `bytes` that arrived while `open` runs were unfinished. Returns whether
     /// the limit was raised.
-    pub(super) fn came(&mut self, bytes: u32, open: usize, now: Instant) -> bool {
-        if self.again.is_some_and(|at| now < at) {
+    pub(super) fn record_piece(&mut self, bytes: u32, open: usize, now: Instant) -> bool {
+        if self.retry_at.is_some_and(|at| now < at) {
             return false;
         }
-        self.again = None;
+        self.retry_at = None;
         let Some((since, sum, pieces)) = &mut self.window else {
             // The first pieces of a run include the connection setup time.
             self.window = (open >= self.runs).then_some((now, 0, 0));
             return false;
         };
         (*sum, *pieces) = (*sum + u64::from(bytes), *pieces + 1);
-        let took = now.saturating_duration_since(*since);
-        if took < times::PULSE || *pieces < SAMPLES {
+        let elapsed = now.saturating_duration_since(*since);
+        if elapsed < times::PULSE || *pieces < SAMPLES {
             return false;
         }
-        let rate = *sum as f64 / took.as_secs_f64();
+        let rate = *sum as f64 / elapsed.as_secs_f64();
         self.window = None;
-        if rate < self.half * PAYS {
-            (self.runs, self.half, self.again) = (self.runs / 2, 0.0, Some(now + times::STALE));
+        if rate < self.baseline_rate * GAIN_MIN {
+            (self.runs, self.baseline_rate, self.retry_at) = (self.runs / 2, 0.0, Some(now + times::STALE));
             return false;
         }
-        if self.runs >= RUNS_ALONE {
-            self.again = Some(now + times::STALE);
+        if self.runs >= RUNS_ALONE_MAX {
+            self.retry_at = Some(now + times::STALE);
             return false;
         }
-        (self.runs, self.half) = (self.runs * 2, rate);
+        (self.runs, self.baseline_rate) = (self.runs * 2, rate);
         true
     }
 }
@@ -90,9 +90,9 @@ mod tests {
 
     use super::*;
 
-    /// Returns the limit after each second, given `each` bytes per second per connection and `all`
-    /// in total.
-    fn after_seconds(each: u64, all: u64) -> Vec<usize> {
+    /// Returns the limit after each second, given the rates of one connection and of the link in
+    /// bytes per second.
+    fn after_seconds(connection_rate: u64, link_rate: u64) -> Vec<usize> {
         const PIECE: u32 = 1 << 20;
         let (mut concurrency, begin) = (Concurrency::default(), Instant::now());
         let mut at = Duration::ZERO;
@@ -100,9 +100,9 @@ mod tests {
             while at < Duration::from_secs(number) {
                 let runs = concurrency.runs();
                 at += Duration::from_secs_f64(
-                    f64::from(PIECE) / (each * runs as u64).min(all) as f64,
+                    f64::from(PIECE) / (connection_rate * runs as u64).min(link_rate) as f64,
                 );
-                concurrency.came(PIECE, runs, begin + at);
+                concurrency.record_piece(PIECE, runs, begin + at);
             }
             concurrency.runs()
         };
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_as_many_as_raise_the_rate() {
+    fn runs_are_added_while_throughput_rises() {
         assert_eq!(
             after_seconds(50 << 20, 1 << 40),
             [8; 7],
@@ -129,12 +129,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_open_yet_is_not_judged() {
+    fn the_limit_is_evaluated_only_with_all_runs_open() {
         let (mut concurrency, begin) = (Concurrency::default(), Instant::now());
         let at = |number: u32| begin + Duration::from_millis(50) * number;
-        assert!((0..20).any(|number| concurrency.came(1000, 1, at(number))));
+        assert!((0..20).any(|number| concurrency.record_piece(1000, 1, at(number))));
         assert!(
-            !(20..90).any(|number| concurrency.came(1000, 1, at(number))),
+            !(20..90).any(|number| concurrency.record_piece(1000, 1, at(number))),
             "the home lends no other"
         );
         assert_eq!(concurrency.runs(), 2);

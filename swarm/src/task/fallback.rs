@@ -24,38 +24,38 @@ pub(super) struct StalledPieces {
 
 impl StalledPieces {
     /// Records the transfer time of a piece.
-    pub(super) fn came(&mut self, took: Duration) {
-        self.piece_time = Some(self.piece_time.map_or(took, |usual| (usual * 7 + took) / 8));
+    pub(super) fn record_piece_time(&mut self, duration: Duration) {
+        self.piece_time = Some(self.piece_time.map_or(duration, |average| (average * 7 + duration) / 8));
     }
 
     /// The longest that a reader waits for such a piece.
-    fn longest(&self, tuning: &Tuning) -> Duration {
+    fn timeout(&self, tuning: &Tuning) -> Duration {
         let queue = self
             .piece_time
-            .map_or(tuning.withheld * 2, |usual| usual * PIECES_BEFORE);
+            .map_or(tuning.withheld * 2, |average| average * PIECES_BEFORE);
         queue.max(tuning.withheld)
     }
 
     /// Updates the awaited pieces. Returns the overdue ones and restarts their timers.
-    fn look(
+    fn take_overdue(
         &mut self,
         awaited: impl Iterator<Item = PieceIndex>,
         tuning: &Tuning,
         now: Instant,
     ) -> Vec<PieceIndex> {
-        let (before, longest) = (std::mem::take(&mut self.since), self.longest(tuning));
+        let (before, timeout) = (std::mem::take(&mut self.since), self.timeout(tuning));
         self.since = awaited
             .map(|piece| (piece, before.get(&piece).copied().unwrap_or(now)))
             .collect();
         let overdue = self
             .since
             .iter_mut()
-            .filter(|(_, since)| now.saturating_duration_since(**since) >= longest);
-        let begin_again = |(piece, since): (&PieceIndex, &mut Instant)| {
+            .filter(|(_, since)| now.saturating_duration_since(**since) >= timeout);
+        let restart = |(piece, since): (&PieceIndex, &mut Instant)| {
             *since = now;
             *piece
         };
-        overdue.map(begin_again).collect()
+        overdue.map(restart).collect()
     }
 
     /// When the first piece becomes overdue.
@@ -63,7 +63,7 @@ impl StalledPieces {
         self.since
             .values()
             .min()
-            .map(|since| *since + self.longest(tuning))
+            .map(|since| *since + self.timeout(tuning))
     }
 }
 
@@ -87,15 +87,15 @@ impl Downloader {
     /// Decides which fallback a waiting reader needs.
     fn need(&self, waiting: &WaitingReader, now: Instant) -> ReaderNeed {
         let piece = waiting.piece;
-        let patient = now.saturating_duration_since(waiting.since) < times::SILENCE;
-        if patient
+        let within_budget = now.saturating_duration_since(waiting.since) < times::SILENCE;
+        if within_budget
             || self.pieces.held().contains(piece)
-            || self.coming(piece)
-            || !self.may_judge(now)
+            || self.is_in_flight(piece)
+            || !self.may_judge_peers(now)
         {
             return ReaderNeed::Nothing;
         }
-        if self.link.silent(&self.patience, now) {
+        if self.link.is_silent(&self.timeouts, now) {
             ReaderNeed::Alone
         } else {
             ReaderNeed::Urgent
@@ -110,24 +110,24 @@ impl Downloader {
                 && !(self
                     .link
                     .pulls
-                    .told_of(waiting.piece, self.tuning.named_pause, now)
-                    && self.offered(waiting.piece, now))
+                    .has_recent_sources(waiting.piece, self.tuning.named_pause, now)
+                    && self.has_usable_offer(waiting.piece, now))
         };
-        self.waiting()
+        self.awaited_pieces()
             .iter()
             .find(urgent)
             .map(|waiting| waiting.piece)
     }
 
     /// Whether a peer that is not backed off offers `piece`.
-    fn offered(&self, piece: PieceIndex, now: Instant) -> bool {
+    fn has_usable_offer(&self, piece: PieceIndex, now: Instant) -> bool {
         self.neighbours
             .values()
-            .any(|neighbour| neighbour.has(piece) && !neighbour.paused(now))
+            .any(|neighbour| neighbour.has(piece) && !neighbour.is_paused(now))
     }
 
     /// Returns each missing piece that readers are waiting for once, with its longest wait.
-    fn waiting(&self) -> Vec<WaitingReader> {
+    fn awaited_pieces(&self) -> Vec<WaitingReader> {
         let mut first: BTreeMap<PieceIndex, Instant> = BTreeMap::new();
         for waiting in self
             .readers
@@ -146,44 +146,44 @@ impl Downloader {
 
     /// Starts the fallbacks that readers need.
     pub(super) fn drive_fallback(&mut self, now: Instant) {
-        if self.link.homeless() {
+        if self.link.is_homeless() {
             return self.fetch_all(now);
         }
-        self.give_up_the_idle(now);
-        for waiting in self.waiting() {
+        self.report_stalled(now);
+        for waiting in self.awaited_pieces() {
             match self.need(&waiting, now) {
                 ReaderNeed::Nothing | ReaderNeed::Urgent => {}
-                ReaderNeed::Alone => self.go_alone(waiting.piece, now),
+                ReaderNeed::Alone => self.fetch_unleased(waiting.piece, now),
             }
         }
     }
 
     /// Complains about offered pieces that a reader has waited too long for. The next source gets
     /// the same time again.
-    fn give_up_the_idle(&mut self, now: Instant) {
-        if !self.may_judge(now) {
+    fn report_stalled(&mut self, now: Instant) {
+        if !self.may_judge_peers(now) {
             return;
         }
         let mut awaited: Vec<PieceIndex> = self
-            .waiting()
+            .awaited_pieces()
             .into_iter()
             .map(|waiting| waiting.piece)
             .collect();
         awaited.retain(|piece| self.pieces.offers(*piece) > 0);
-        for piece in self.stranded.look(awaited.into_iter(), &self.tuning, now) {
-            self.complain(piece, now);
+        for piece in self.stalled.take_overdue(awaited.into_iter(), &self.tuning, now) {
+            self.drop_stalled_peers(piece, now);
         }
     }
 
     /// Drops the peers that keep a reader waiting for `piece`. Their offers count again once the
     /// home lists them.
-    fn complain(&mut self, piece: PieceIndex, now: Instant) {
-        for peer in self.idle(piece, now) {
+    fn drop_stalled_peers(&mut self, piece: PieceIndex, now: Instant) {
+        for peer in self.stalled_peers(piece, now) {
             let Some(neighbour) = self.neighbours.get_mut(&peer) else {
                 continue;
             };
             if neighbour.fail_turn(Some(ErrorKind::Unreachable), now, &mut self.rng) {
-                self.questions.unanswered += 1;
+                self.turn_requests.unanswered += 1;
                 self.actions.push_back(Action::Decline { peer });
             }
             let asked: Vec<PieceIndex> = neighbour.requested().collect();
@@ -195,7 +195,7 @@ impl Downloader {
                 });
             }
             for asked in asked {
-                self.want_again(asked);
+                self.requeue(asked);
             }
             let offered = self.forget_offers(peer);
             if self.link.registered_home() == Some(peer) {
@@ -222,12 +222,12 @@ impl Downloader {
     /// Returns the peers to blame for `piece`: those that have owed it for at least half the
     /// reader's timeout, or a turn if the piece was never requested. This spares peers that have
     /// only just received it. If none qualifies, returns all peers that offer it.
-    fn idle(&self, piece: PieceIndex, now: Instant) -> Vec<NodeId> {
-        let before = now.checked_sub(self.stranded.longest(&self.tuning) / 2);
+    fn stalled_peers(&self, piece: PieceIndex, now: Instant) -> Vec<NodeId> {
+        let before = now.checked_sub(self.stalled.timeout(&self.tuning) / 2);
         let asked = self
             .neighbours
             .values()
-            .any(|neighbour| neighbour.asked(piece));
+            .any(|neighbour| neighbour.is_requested(piece));
         let (mut idle, mut offering) = (Vec::new(), Vec::new());
         for (peer, neighbour) in self
             .neighbours
@@ -235,12 +235,12 @@ impl Downloader {
             .filter(|(_, neighbour)| neighbour.has(piece))
         {
             offering.push(*peer);
-            let owes = if asked {
-                neighbour.asked_since(piece)
+            let pending_since = if asked {
+                neighbour.requested_at(piece)
             } else {
-                neighbour.in_line_since()
+                neighbour.turn_requested_at()
             };
-            if owes.is_some_and(|since| Some(since) <= before) {
+            if pending_since.is_some_and(|since| Some(since) <= before) {
                 idle.push(*peer);
             }
         }
@@ -250,16 +250,16 @@ impl Downloader {
     /// Fetches `piece` without a lease while no home responds. Each further piece requires another
     /// wait, so that a frozen home does not make every member fetch everything. This state is
     /// brief, since a node that reaches no other home becomes its own.
-    fn go_alone(&mut self, piece: PieceIndex, now: Instant) {
-        if !self.origin.may_ask(now) || self.origin.whole_only() {
+    fn fetch_unleased(&mut self, piece: PieceIndex, now: Instant) {
+        if !self.origin.may_request(now) || self.origin.whole_only() {
             return;
         }
-        let why = if self.is_offered(piece) {
+        let reason = if self.is_offered(piece) {
             Fallback::PeersSlow
         } else {
             Fallback::HomeSilent
         };
-        self.actions.push_back(Action::CountFallback(why));
+        self.actions.push_back(Action::CountFallback(reason));
         let actions = self.origin.start(
             None,
             PieceRange {
@@ -274,13 +274,13 @@ impl Downloader {
     /// Fetches the missing pieces run by run when there is no home, starting at a reader's piece or
     /// the first gap.
     fn fetch_all(&mut self, now: Instant) {
-        if !self.origin.idle() || !self.origin.may_ask(now) {
+        if !self.origin.is_idle() || !self.origin.may_request(now) {
             return;
         }
         if self.origin.whole_only() {
             return self.fetch_whole(now);
         }
-        let awaited = self.waiting().first().map(|waiting| waiting.piece);
+        let awaited = self.awaited_pieces().first().map(|waiting| waiting.piece);
         let Some(first) = awaited.or_else(|| {
             self.pieces
                 .held()
@@ -289,10 +289,10 @@ impl Downloader {
         }) else {
             return;
         };
-        let lacks = |piece: &u32| {
+        let is_missing = |piece: &u32| {
             !self.pieces.held().contains(PieceIndex(*piece)) && self.wants(PieceIndex(*piece))
         };
-        let gap = (first.0..self.geometry.pieces()).take_while(lacks);
+        let gap = (first.0..self.geometry.pieces()).take_while(is_missing);
         let pieces = PieceRange {
             first,
             count: gap.count() as u32,

@@ -26,16 +26,16 @@ use crate::times;
 pub(super) struct HomeLink {
     order: Vec<NodeId>,
     /// The index of the current home in `order`.
-    at: usize,
+    current: usize,
     registered: bool,
     /// Whether any home has ever answered a Register.
     moved: bool,
     /// The Register state of each home that was tried.
-    asked: BTreeMap<NodeId, RegisterState>,
+    register_states: BTreeMap<NodeId, RegisterState>,
     pub(super) pulls: PullPieceCalls,
     reports: ReportPieceCalls,
     /// The current home's last observed sign of life.
-    heard: Option<Instant>,
+    last_seen: Option<Instant>,
     /// Since when no home has responded. `None` while the current one does.
     silent_since: Option<Instant>,
 }
@@ -46,20 +46,20 @@ struct RegisterState {
     /// When the pending Register was sent.
     sent: Option<Instant>,
     /// The earliest time for a retry.
-    again: Option<Instant>,
+    retry_at: Option<Instant>,
     /// Consecutive failures and failovers.
     failures: u32,
 }
 
 impl RegisterState {
-    fn ready(&self, now: Instant) -> bool {
-        self.sent.is_none() && self.again.is_none_or(|at| now >= at)
+    fn is_ready(&self, now: Instant) -> bool {
+        self.sent.is_none() && self.retry_at.is_none_or(|at| now >= at)
     }
 
-    fn put_off(&mut self, now: Instant) {
+    fn back_off(&mut self, now: Instant) {
         let pause = backoff(times::PAUSE, self.failures, times::STALE);
         self.failures += 1;
-        self.again = Some(now + pause);
+        self.retry_at = Some(now + pause);
     }
 }
 
@@ -67,23 +67,23 @@ impl HomeLink {
     pub(super) fn new(order: Vec<NodeId>, now: Instant) -> Self {
         Self {
             order,
-            at: 0,
+            current: 0,
             registered: false,
             moved: false,
-            asked: BTreeMap::new(),
+            register_states: BTreeMap::new(),
             pulls: PullPieceCalls::new(now),
             reports: ReportPieceCalls::default(),
-            heard: None,
+            last_seen: None,
             silent_since: None,
         }
     }
 
     pub(super) fn home(&self) -> Option<NodeId> {
-        self.order.get(self.at).copied()
+        self.order.get(self.current).copied()
     }
 
     /// Whether there is no home to call.
-    pub(super) fn homeless(&self) -> bool {
+    pub(super) fn is_homeless(&self) -> bool {
         self.order.is_empty()
     }
 
@@ -94,10 +94,10 @@ impl HomeLink {
     pub(super) fn set_order(&mut self, order: Vec<NodeId>, now: Instant) {
         let current = self.home();
         self.order = order;
-        self.asked.retain(|node, _| self.order.contains(node));
+        self.register_states.retain(|node, _| self.order.contains(node));
         match self.order.iter().position(|node| Some(*node) == current) {
-            Some(at) => self.at = at,
-            None => self.turn_to(0, now),
+            Some(at) => self.current = at,
+            None => self.fail_over(0, now),
         }
     }
 
@@ -114,20 +114,20 @@ impl HomeLink {
             return false;
         };
         let sent = self
-            .asked
+            .register_states
             .insert(home, RegisterState::default())
-            .and_then(|asked| asked.sent);
+            .and_then(|state| state.sent);
         // A late response from a home that ranks below the current one.
-        if at > self.at {
+        if at > self.current {
             return false;
         }
         // The home stalled and does not know the newer runs, so switching would stop them. Register
         // again.
-        if at < self.at && sent.is_some_and(began_since) {
+        if at < self.current && sent.is_some_and(began_since) {
             return false;
         }
-        if at < self.at {
-            (self.at, self.heard, self.pulls.sent, self.reports.sent) = (at, None, None, None);
+        if at < self.current {
+            (self.current, self.last_seen, self.pulls.sent, self.reports.sent) = (at, None, None, None);
             // The request is old, so the home's copy of the bitmap is stale.
             self.reports.pieces = have.iter().collect();
             self.reports.due = true;
@@ -156,28 +156,28 @@ impl HomeLink {
             return true;
         }
         // A former home is alive after all.
-        if let Some(asked) = self.asked.get_mut(&home) {
-            asked.again = Some(now);
+        if let Some(state) = self.register_states.get_mut(&home) {
+            state.retry_at = Some(now);
         }
         false
     }
 
     pub(super) fn failed(&mut self, home: NodeId, error: &TrackerError, now: Instant) {
-        let asked = self.asked.entry(home).or_default();
-        asked.sent = None;
-        let present = self.order.get(self.at) == Some(&home);
+        let state = self.register_states.entry(home).or_default();
+        state.sent = None;
+        let is_current = self.order.get(self.current) == Some(&home);
         match error {
             // The home has restarted. Register again.
-            TrackerError::NotRegistered { .. } if present => {
+            TrackerError::NotRegistered { .. } if is_current => {
                 self.register_again();
             }
             TrackerError::NotRegistered { .. } => {}
             TrackerError::Unreachable { .. }
             | TrackerError::Refused { .. }
             | TrackerError::Overloaded => {
-                asked.put_off(now);
-                if present {
-                    self.turn_to(self.at + 1, now);
+                state.back_off(now);
+                if is_current {
+                    self.fail_over(self.current + 1, now);
                 }
             }
         }
@@ -186,7 +186,7 @@ impl HomeLink {
     /// Schedules a new registration with the current home.
     pub(super) fn register_again(&mut self) {
         if let Some(home) = self.home() {
-            self.asked.insert(home, RegisterState::default());
+            self.register_states.insert(home, RegisterState::default());
         }
         self.registered = false;
         (self.pulls.sent, self.reports.sent) = (None, None);
@@ -196,38 +196,38 @@ impl HomeLink {
         self.pulls.next = at;
     }
 
-    pub(super) fn unreported(&mut self, piece: PieceIndex) {
+    pub(super) fn queue_report(&mut self, piece: PieceIndex) {
         self.reports.pieces.push(piece);
     }
 
     /// The current home, if a response is pending.
-    pub(super) fn debtor(&self) -> Option<NodeId> {
-        self.home().filter(|_| self.owed_since().is_some())
+    pub(super) fn awaited_home(&self) -> Option<NodeId> {
+        self.home().filter(|_| self.pending_since().is_some())
     }
 
     /// Records a sign of life from `node`. If it is the home and a response is pending, returns the
     /// start of its silence.
-    pub(super) fn heard(&mut self, node: NodeId, now: Instant) -> Option<Instant> {
+    pub(super) fn mark_alive(&mut self, node: NodeId, now: Instant) -> Option<Instant> {
         if self.home() != Some(node) {
             return None;
         }
         let silent_since = self.silent_since();
-        self.heard = Some(now);
+        self.last_seen = Some(now);
         silent_since
     }
 
     /// The start of the current home's silence, if a response is pending.
     fn silent_since(&self) -> Option<Instant> {
-        self.owed_since()
-            .map(|owed| self.heard.map_or(owed, |heard| heard.max(owed)))
+        self.pending_since()
+            .map(|pending| self.last_seen.map_or(pending, |last_seen| last_seen.max(pending)))
     }
 
     /// When the oldest unanswered call to the current home was sent.
-    fn owed_since(&self) -> Option<Instant> {
+    fn pending_since(&self) -> Option<Instant> {
         // Once registered, ignore a Register that is still pending.
         let register = self
-            .present()
-            .and_then(|asked| asked.sent)
+            .current_state()
+            .and_then(|state| state.sent)
             .filter(|_| !self.registered);
         [register, self.pulls.sent, self.reports.sent]
             .into_iter()
@@ -235,28 +235,28 @@ impl HomeLink {
             .min()
     }
 
-    fn present(&self) -> Option<&RegisterState> {
-        self.asked.get(self.order.get(self.at)?)
+    fn current_state(&self) -> Option<&RegisterState> {
+        self.register_states.get(self.order.get(self.current)?)
     }
 
     /// The start of the wait for a pending response. Signs of life restart it for at most
     /// [`times::TIMEOUT`].
     fn waiting_since(&self) -> Option<Instant> {
-        let owed = self.owed_since()?;
+        let pending = self.pending_since()?;
         Some(
-            self.heard
-                .map_or(owed, |heard| heard.clamp(owed, owed + times::TIMEOUT)),
+            self.last_seen
+                .map_or(pending, |last_seen| last_seen.clamp(pending, pending + times::TIMEOUT)),
         )
     }
 
     /// When to fail over unless the home shows a sign of life. Failover is cheap: runs move along,
     /// and the first response reverts it.
-    fn leave_at(&self, patience: &SilenceEstimator) -> Option<Instant> {
-        Some(self.waiting_since()? + patience.with(self.home()?, times::SILENCE))
+    fn failover_at(&self, timeouts: &SilenceEstimator) -> Option<Instant> {
+        Some(self.waiting_since()? + timeouts.timeout(self.home()?, times::SILENCE))
     }
 
     /// Since when no home has responded.
-    fn without_since(&self) -> Option<Instant> {
+    fn unanswered_since(&self) -> Option<Instant> {
         [self.silent_since, self.waiting_since()]
             .into_iter()
             .flatten()
@@ -265,70 +265,70 @@ impl HomeLink {
 
     /// Whether readers have waited long enough for a home. They are then served from the registry,
     /// piece by piece.
-    pub(super) fn silent(&self, patience: &SilenceEstimator, now: Instant) -> bool {
-        self.homeless() || self.silent_at(patience).is_some_and(|at| now >= at)
+    pub(super) fn is_silent(&self, timeouts: &SilenceEstimator, now: Instant) -> bool {
+        self.is_homeless() || self.silent_at(timeouts).is_some_and(|at| now >= at)
     }
 
-    fn silent_at(&self, patience: &SilenceEstimator) -> Option<Instant> {
+    fn silent_at(&self, timeouts: &SilenceEstimator) -> Option<Instant> {
         let silence = self
             .home()
-            .map_or(times::SILENCE, |home| patience.with(home, times::SILENCE));
-        Some(self.without_since()? + silence)
+            .map_or(times::SILENCE, |home| timeouts.timeout(home, times::SILENCE));
+        Some(self.unanswered_since()? + silence)
     }
 
     /// Fails over to the home at index `at`, or to the first if that is past the end.
-    fn turn_to(&mut self, at: usize, now: Instant) {
-        self.silent_since = self.without_since().or(Some(now));
-        if let Some(left) = self.order.get(self.at) {
-            let asked = self.asked.entry(*left).or_default();
-            if asked.again.is_none_or(|again| again <= now) {
-                asked.put_off(now);
+    fn fail_over(&mut self, at: usize, now: Instant) {
+        self.silent_since = self.unanswered_since().or(Some(now));
+        if let Some(left) = self.order.get(self.current) {
+            let state = self.register_states.entry(*left).or_default();
+            if state.retry_at.is_none_or(|retry_at| retry_at <= now) {
+                state.back_off(now);
             }
         }
-        self.at = if at < self.order.len() { at } else { 0 };
+        self.current = if at < self.order.len() { at } else { 0 };
         self.registered = false;
-        (self.heard, self.reports.sent) = (None, None);
-        self.pulls.forget_answers();
+        (self.last_seen, self.reports.sent) = (None, None);
+        self.pulls.reset();
     }
 
     /// Returns the homes to register with now: the current one and any higher-ranked ones that are
     /// due a retry.
-    fn homes_to_ask(&mut self, now: Instant) -> Vec<NodeId> {
+    fn homes_to_register(&mut self, now: Instant) -> Vec<NodeId> {
         let registered = self.registered;
-        let present = self.at;
-        let candidates = self.order.iter().take(present + 1).enumerate();
+        let current = self.current;
+        let candidates = self.order.iter().take(current + 1).enumerate();
         let due = candidates.filter(|(at, node)| {
-            (*at < present || !registered)
-                && self.asked.get(node).is_none_or(|asked| asked.ready(now))
+            (*at < current || !registered)
+                && self.register_states.get(node).is_none_or(|state| state.is_ready(now))
         });
         let due: Vec<NodeId> = due.map(|(_, node)| *node).collect();
         for node in &due {
-            self.asked.entry(*node).or_default().sent = Some(now);
+            self.register_states.entry(*node).or_default().sent = Some(now);
         }
         due
     }
 
     pub(super) fn deadlines(
         &self,
-        patience: &SilenceEstimator,
+        timeouts: &SilenceEstimator,
         now: Instant,
     ) -> impl Iterator<Item = Instant> {
         let pull = Some(self.pulls.next).filter(|_| self.registered && self.pulls.sent.is_none());
-        let again: Vec<Instant> = self
+        let retry_at: Vec<Instant> = self
             .order
             .iter()
-            .take(self.at + 1)
+            .take(self.current + 1)
             .filter_map(|node| {
-                self.asked
+                self.register_states
                     .get(node)
-                    .filter(|asked| asked.sent.is_none())?
-                    .again
+                    .filter(|state| state.sent.is_none())?
+                    .retry_at
             })
             .collect();
-        [self.leave_at(patience), self.silent_at(patience), pull]
+        [self.failover_at(timeouts), self.silent_at(timeouts), pull]
             .into_iter()
             .flatten()
-            .chain(again)
+            .chain(retry_at)
             .filter(move |at| *at > now)
     }
 }
@@ -348,26 +348,26 @@ impl Downloader {
     pub(crate) fn handle_members(
         &mut self,
         mut homes: Vec<NodeId>,
-        present_is_member: bool,
+        current_is_member: bool,
         now: Instant,
     ) {
-        let present = self
+        let current_home = self
             .link
             .registered_home()
-            .filter(|home| present_is_member && homes.last() != Some(home));
-        if let Some(present) = present {
-            homes.retain(|home| *home != present);
-            homes.insert(0, present);
+            .filter(|home| current_is_member && homes.last() != Some(home));
+        if let Some(current_home) = current_home {
+            homes.retain(|home| *home != current_home);
+            homes.insert(0, current_home);
         }
         self.handle_homes(homes, now);
     }
 
     /// Sends the calls that are due.
     pub(super) fn drive_link(&mut self, now: Instant) {
-        if self.may_judge(now)
+        if self.may_judge_peers(now)
             && self
                 .link
-                .leave_at(&self.patience)
+                .failover_at(&self.timeouts)
                 .is_some_and(|at| now >= at)
         {
             if let Some((home, last)) = self.link.home().zip(self.link.silent_since()) {
@@ -377,17 +377,17 @@ impl Downloader {
                     silent = ?now.saturating_duration_since(last),
                     "leaving a silent home"
                 );
-                self.patience.give_up(home, last, now);
+                self.timeouts.record_timeout(home, last, now);
             }
-            self.link.turn_to(self.link.at + 1, now);
+            self.link.fail_over(self.link.current + 1, now);
         }
-        for home in self.link.homes_to_ask(now) {
+        for home in self.link.homes_to_register(now) {
             let request = RegisterRequest {
                 task: self.id,
                 geometry: Some(self.geometry),
                 have: Some(self.pieces.held().clone()).filter(|have| !have.is_empty()),
                 moved: self.link.moved || self.link.order.first() != Some(&home),
-                runs: self.runs_to_tell(),
+                runs: self.runs_to_register(),
             };
             if self.link.home() == Some(home) {
                 // The request carries the whole bitmap.
@@ -432,13 +432,13 @@ impl Downloader {
     /// The number of this task's open runs, plus one if it has requested a lease.
     #[must_use]
     pub fn fetching(&self) -> usize {
-        self.origin.open() + usize::from(self.link.pulls.sent.is_some() && self.link.pulls.may_lend)
+        self.origin.open() + usize::from(self.link.pulls.sent.is_some() && self.link.pulls.may_lease)
     }
 
     /// Sets the sum of [`Self::fetching`] over this node's other tasks.
     pub fn handle_fetching_elsewhere(&mut self, runs: usize, now: Instant) {
         self.origin.fetching_elsewhere = runs;
-        if self.link.pulls.held_back && self.may_fetch_more() {
+        if self.link.pulls.throttled && self.may_fetch_more() {
             self.link.pull_at(now);
             self.advance(now);
         }
@@ -450,7 +450,7 @@ impl Downloader {
     }
 
     /// Whether a reader has been waiting for a piece that no neighbour offers.
-    fn reader_lacks(&self, unoffered: &Bitmap, now: Instant) -> bool {
+    fn reader_needs_unoffered(&self, unoffered: &Bitmap, now: Instant) -> bool {
         let waits = |waiting: &WaitingReader| {
             now >= waiting.since + self.tuning.reader_patience && unoffered.contains(waiting.piece)
         };
@@ -476,18 +476,18 @@ impl Downloader {
         for neighbour in self
             .neighbours
             .values()
-            .filter(|neighbour| !neighbour.paused(now))
+            .filter(|neighbour| !neighbour.is_paused(now))
         {
             unoffered.remove_all(neighbour.offered());
         }
         // Neighbours that offer some pieces will offer the rest later. More sources would only mean
         // more queues to wait in.
-        let fed = unoffered.count() < wanted.count();
+        let supplied = unoffered.count() < wanted.count();
         // In a partial read, a reader is waiting for every wanted piece.
         let parts = self.wants_parts();
-        let needed = parts || self.reader_lacks(&unoffered, now);
-        self.link.pulls.held_back = !needed && !self.may_fetch_more();
-        if self.link.pulls.held_back
+        let needed = parts || self.reader_needs_unoffered(&unoffered, now);
+        self.link.pulls.throttled = !needed && !self.may_fetch_more();
+        if self.link.pulls.throttled
             && self.neighbours.is_empty()
             && let Some(needed_at) = self
                 .readers
@@ -501,14 +501,14 @@ impl Downloader {
             return;
         }
         let can_fetch = self.origin.can_start(now)
-            && !self.link.pulls.held_back
+            && !self.link.pulls.throttled
             && (needed || self.origin.keeps_up(self.tuning.taken_within, now));
-        if urgent.is_none() && (unoffered.is_empty() || fed && !can_fetch) {
+        if urgent.is_none() && (unoffered.is_empty() || supplied && !can_fetch) {
             self.link.pulls.next = now + times::PULSE;
             return;
         }
         let urgent = urgent.or_else(|| unoffered.iter().next().filter(|_| parts));
-        let mut lacking = if fed && !parts {
+        let mut lacking = if supplied && !parts {
             Vec::new()
         } else {
             PieceRange::gather(unoffered.iter())
@@ -533,7 +533,7 @@ impl Downloader {
         (
             self.link.pulls.sent,
             self.link.pulls.last,
-            self.link.pulls.may_lend,
+            self.link.pulls.may_lease,
         ) = (Some(now), now, can_fetch);
         self.link.pulls.urgent = urgent;
         let request = PullPieceRequest {

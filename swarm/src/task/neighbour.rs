@@ -32,7 +32,7 @@ pub struct Neighbour {
     up: bool,
     reconnect_at: Option<Instant>,
     /// When the pending turn was requested.
-    in_line: Option<Instant>,
+    turn_requested_at: Option<Instant>,
     /// The pending piece requests.
     requests: BTreeMap<PieceIndex, PieceRequest>,
     paused_until: Option<Instant>,
@@ -40,9 +40,9 @@ pub struct Neighbour {
     /// Refusals since the last delivery.
     refusals: u32,
     /// The last observed sign of life.
-    heard: Option<Instant>,
+    last_seen: Option<Instant>,
     /// The silence timeout while a request is pending.
-    silence: Duration,
+    silence_timeout: Duration,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -52,26 +52,26 @@ struct PieceRequest {
 }
 
 impl Neighbour {
-    pub(super) fn new(pieces: u32, silence: Duration) -> Self {
+    pub(super) fn new(pieces: u32, silence_timeout: Duration) -> Self {
         Self {
             has: Bitmap::new(pieces),
             connected: false,
             up: false,
             reconnect_at: None,
-            in_line: None,
+            turn_requested_at: None,
             requests: BTreeMap::new(),
             paused_until: None,
             failures: 0,
             refusals: 0,
-            heard: None,
-            silence,
+            last_seen: None,
+            silence_timeout,
         }
     }
 
     /// Returns whether to open a session, and records the attempt. A peer with all pieces has no
     /// updates and needs none.
     pub(super) fn begin_connect(&mut self, now: Instant) -> bool {
-        let soon = self.paused(now) || self.reconnect_at.is_some_and(|at| now < at);
+        let soon = self.is_paused(now) || self.reconnect_at.is_some_and(|at| now < at);
         !soon && !self.has.is_full() && !std::mem::replace(&mut self.connected, true)
     }
 
@@ -80,21 +80,21 @@ impl Neighbour {
         self.up
     }
 
-    pub(super) fn up(&mut self) {
+    pub(super) fn mark_open(&mut self) {
         (self.connected, self.up) = (true, true);
     }
 
-    pub(super) fn gone(&mut self, now: Instant) {
+    pub(super) fn mark_closed(&mut self, now: Instant) {
         (self.connected, self.up) = (false, false);
         // Delay reconnecting. Homes keep listing the peer, and a peer without updates ends each
         // session immediately.
         self.reconnect_at = Some(now + times::GONE);
     }
 
-    pub(super) fn lost(&mut self, now: Instant) {
-        self.gone(now);
+    pub(super) fn mark_failed(&mut self, now: Instant) {
+        self.mark_closed(now);
         self.failures += 1;
-        self.pause_until(now + self.pause().max(times::GONE));
+        self.pause_until(now + self.failure_backoff().max(times::GONE));
     }
 
     /// Never shortens a backoff, so a peer that lied is not retried sooner because it was also
@@ -106,8 +106,8 @@ impl Neighbour {
     /// Whether the peer can be evicted at no cost: it has no session, no pending request and no
     /// useful piece.
     pub(super) fn expendable(&self, have: &Bitmap, now: Instant) -> bool {
-        let gives = !self.paused(now) && self.has.iter().any(|piece| !have.contains(piece));
-        !self.connected && self.owes_nothing() && !gives
+        let useful = !self.is_paused(now) && self.has.iter().any(|piece| !have.contains(piece));
+        !self.connected && self.is_idle() && !useful
     }
 
     /// Whether the peer offers `piece`.
@@ -146,10 +146,10 @@ impl Neighbour {
     }
 
     /// Whether the peer offers any of `pieces` that has not been requested from it.
-    pub(super) fn gives_any(&self, pieces: &[PieceIndex]) -> bool {
+    pub(super) fn offers_unrequested(&self, pieces: &[PieceIndex]) -> bool {
         pieces
             .iter()
-            .any(|piece| self.has(*piece) && !self.asked(*piece))
+            .any(|piece| self.has(*piece) && !self.is_requested(*piece))
     }
 
     /// Whether the peer offers any of `wanted`.
@@ -164,46 +164,46 @@ impl Neighbour {
 
     /// Whether a turn may be requested at `now`.
     #[must_use]
-    pub fn ready(&self, now: Instant) -> bool {
-        self.in_line.is_none() && self.requests.len() < PIPELINE && !self.paused(now)
+    pub fn is_ready(&self, now: Instant) -> bool {
+        self.turn_requested_at.is_none() && self.requests.len() < PIPELINE && !self.is_paused(now)
     }
 
     /// Whether no request is pending.
-    pub(super) fn owes_nothing(&self) -> bool {
-        self.in_line.is_none() && self.requests.is_empty()
+    pub(super) fn is_idle(&self) -> bool {
+        self.turn_requested_at.is_none() && self.requests.is_empty()
     }
 
     /// Records a turn request and returns its silence deadline.
-    pub(super) fn line_up(&mut self, now: Instant) -> Instant {
-        self.in_line = Some(now);
-        now + self.silence
+    pub(super) fn request_turn(&mut self, now: Instant) -> Instant {
+        self.turn_requested_at = Some(now);
+        now + self.silence_timeout
     }
 
     /// Clears the turn request and returns whether there was one.
-    pub(super) fn leave_line(&mut self) -> bool {
-        self.in_line.take().is_some()
+    pub(super) fn clear_turn_request(&mut self) -> bool {
+        self.turn_requested_at.take().is_some()
     }
 
     /// Whether the peer is backed off at `now`.
     #[must_use]
-    pub fn paused(&self, now: Instant) -> bool {
+    pub fn is_paused(&self, now: Instant) -> bool {
         self.paused_until.is_some_and(|until| now < until)
     }
 
     /// Whether a request for `piece` is pending.
     #[must_use]
-    pub fn asked(&self, piece: PieceIndex) -> bool {
+    pub fn is_requested(&self, piece: PieceIndex) -> bool {
         self.requests.contains_key(&piece)
     }
 
     /// When `piece` was requested.
-    pub(super) fn asked_since(&self, piece: PieceIndex) -> Option<Instant> {
+    pub(super) fn requested_at(&self, piece: PieceIndex) -> Option<Instant> {
         self.requests.get(&piece).map(|request| request.since)
     }
 
     /// When the pending turn was requested.
-    pub(super) fn in_line_since(&self) -> Option<Instant> {
-        self.in_line
+    pub(super) fn turn_requested_at(&self) -> Option<Instant> {
+        self.turn_requested_at
     }
 
     /// The pieces with pending requests.
@@ -212,35 +212,35 @@ impl Neighbour {
     }
 
     /// Records a sign of life. Returns the start of the silence if a request is pending.
-    pub(super) fn heard(&mut self, now: Instant) -> Option<Instant> {
+    pub(super) fn mark_alive(&mut self, now: Instant) -> Option<Instant> {
         let silent_since = self.silent_since();
-        self.heard = Some(now);
+        self.last_seen = Some(now);
         silent_since
     }
 
     /// The start of the peer's silence, if a request is pending.
     pub(super) fn silent_since(&self) -> Option<Instant> {
-        let owed = self
+        let oldest = self
             .requests
             .values()
             .map(|request| request.since)
-            .chain(self.in_line)
+            .chain(self.turn_requested_at)
             .min();
-        owed.map(|since| self.alive(since))
+        oldest.map(|since| self.silence_start(since))
     }
 
     /// Sets the silence timeout.
-    pub(super) fn set_silence(&mut self, silence: Duration) {
-        self.silence = silence;
+    pub(super) fn set_silence(&mut self, silence_timeout: Duration) {
+        self.silence_timeout = silence_timeout;
     }
 
     /// The start of the silence for a request sent at `since`.
-    fn alive(&self, since: Instant) -> Instant {
-        self.heard.map_or(since, |heard| heard.max(since))
+    fn silence_start(&self, since: Instant) -> Instant {
+        self.last_seen.map_or(since, |last_seen| last_seen.max(since))
     }
 
     /// Records a piece request and returns its silence deadline.
-    pub(super) fn ask(&mut self, piece: PieceIndex, bytes: u32, now: Instant) -> Instant {
+    pub(super) fn request_piece(&mut self, piece: PieceIndex, bytes: u32, now: Instant) -> Instant {
         let transfer = Duration::from_millis(u64::from(bytes) * 1000 / RATE_MIN);
         self.requests.insert(
             piece,
@@ -249,7 +249,7 @@ impl Neighbour {
                 deadline: now + times::TIMEOUT + transfer,
             },
         );
-        now + self.silence
+        now + self.silence_timeout
     }
 
     /// Records a delivered piece. Returns when it was requested, if it was.
@@ -273,7 +273,7 @@ impl Neighbour {
     ) -> bool {
         let open = self.requests.remove(&piece).is_some();
         if open {
-            self.leave_alone(kind, now, rng);
+            self.back_off(kind, now, rng);
         }
         open
     }
@@ -285,14 +285,14 @@ impl Neighbour {
         now: Instant,
         rng: &mut StdRng,
     ) -> bool {
-        let open = self.leave_line();
+        let open = self.clear_turn_request();
         if open {
-            self.leave_alone(kind, now, rng);
+            self.back_off(kind, now, rng);
         }
         open
     }
 
-    fn leave_alone(&mut self, kind: Option<ErrorKind>, now: Instant, rng: &mut StdRng) {
+    fn back_off(&mut self, kind: Option<ErrorKind>, now: Instant, rng: &mut StdRng) {
         let pause = match kind {
             None => {
                 let pause = backoff(times::MOMENT, self.refusals, times::SIGN_OF_LIFE);
@@ -302,7 +302,7 @@ impl Neighbour {
             Some(ErrorKind::NotFound) => times::MOMENT,
             Some(ErrorKind::Unreachable | ErrorKind::Silent) => {
                 self.failures += 1;
-                self.pause()
+                self.failure_backoff()
             }
             Some(ErrorKind::Mismatch) => times::MEMORY,
         };
@@ -310,33 +310,33 @@ impl Neighbour {
     }
 
     /// Whether the turn request has timed out in silence.
-    pub(super) fn line_is_dead(&self, now: Instant) -> bool {
-        self.in_line
-            .is_some_and(|since| now >= self.alive(since) + self.silence)
+    pub(super) fn is_turn_overdue(&self, now: Instant) -> bool {
+        self.turn_requested_at
+            .is_some_and(|since| now >= self.silence_start(since) + self.silence_timeout)
     }
 
     /// Returns the expired piece requests, each with whether silence was the cause.
     pub(super) fn overdue(&self, now: Instant) -> Vec<(PieceIndex, bool)> {
         let overdue = |(piece, request): (&PieceIndex, &PieceRequest)| {
-            let silent = now >= self.alive(request.since) + self.silence;
+            let silent = now >= self.silence_start(request.since) + self.silence_timeout;
             (silent || now >= request.deadline).then_some((*piece, silent))
         };
         self.requests.iter().filter_map(overdue).collect()
     }
 
     pub(super) fn deadlines(&self, now: Instant) -> impl Iterator<Item = Instant> + use<'_> {
-        let silent = |since: Instant| self.alive(since) + self.silence;
+        let silent = |since: Instant| self.silence_start(since) + self.silence_timeout;
         let requests = self
             .requests
             .values()
             .flat_map(move |request| [silent(request.since), request.deadline]);
         requests
             .chain(self.paused_until)
-            .chain(self.in_line.map(silent))
+            .chain(self.turn_requested_at.map(silent))
             .filter(move |at| *at > now)
     }
 
-    fn pause(&self) -> Duration {
+    fn failure_backoff(&self) -> Duration {
         backoff(times::PAUSE, self.failures.saturating_sub(1), times::MEMORY)
     }
 }

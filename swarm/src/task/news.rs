@@ -17,11 +17,11 @@ impl UnannouncedPieces {
     /// Queues a piece to be announced by `at`.
     pub(super) fn add(&mut self, piece: PieceIndex, at: Instant) {
         self.pieces.push(piece);
-        self.tell_by(at);
+        self.announce_by(at);
     }
 
     /// Schedules the whole batch to be announced by `at`.
-    pub(super) fn tell_by(&mut self, at: Instant) {
+    pub(super) fn announce_by(&mut self, at: Instant) {
         self.due = Some(self.due.map_or(at, |sooner| sooner.min(at)));
     }
 
@@ -43,7 +43,7 @@ impl UnannouncedPieces {
 
 impl Downloader {
     /// Announces the batch when it is due, or immediately if the task is complete.
-    pub(super) fn tell_neighbours(&mut self, now: Instant) {
+    pub(super) fn announce_pieces(&mut self, now: Instant) {
         let due = self.news.due().is_some_and(|at| at <= now)
             || self.is_complete() && !self.news.is_empty();
         if !due {

@@ -19,7 +19,7 @@ use crate::times;
 /// Time to first byte for a registry that has already served part of the blob. It allows for a cold
 /// object store behind two redirects. Longer silence costs the lease. Before the registry has
 /// served anything, [`times::WORK_MAX`] applies.
-pub const FIRST_BYTE: Duration = Duration::from_secs(10);
+pub const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A task's registry state.
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ pub(super) struct OriginRuns {
     concurrency: Concurrency,
     /// Fetched pieces that no neighbour has taken, with their fetch time. Entries expire after
     /// [`times::GONE`], so idle neighbours cannot stop this node from fetching.
-    unpassed: BTreeMap<PieceIndex, Instant>,
+    awaiting_upload: BTreeMap<PieceIndex, Instant>,
     /// Fetched or previously held pieces that were never uploaded and that no neighbour is known to
     /// hold.
     unshared: BTreeSet<PieceIndex>,
@@ -43,11 +43,11 @@ pub(super) struct OriginRuns {
     /// Whether the registry has sent any bytes.
     answered: bool,
     /// When the home last reported that the registry is working on another member's request.
-    works_elsewhere: Option<Instant>,
+    preparing_elsewhere_at: Option<Instant>,
     not_before: Option<Instant>,
     failures: u32,
     /// Leases that ended early and must be released, with any backoff that the registry asked for.
-    owed: VecDeque<OwedReport>,
+    releases: VecDeque<OwedReport>,
 }
 
 #[derive(Debug)]
@@ -67,11 +67,11 @@ struct Run {
     /// Pieces that may be read but have not arrived.
     credit: u32,
     /// Whether pieces have arrived since the last report.
-    fresh: bool,
-    reported: Instant,
-    began: Instant,
+    unreported: bool,
+    reported_at: Instant,
+    started_at: Instant,
     /// When the run last received bytes, started or was paused.
-    alive: Instant,
+    last_active: Instant,
     response: ResponseState,
     extent: ResponseExtent,
 }
@@ -100,10 +100,10 @@ enum ResponseExtent {
 
 impl Run {
     /// The timeout for silence from the registry.
-    fn patience(&self) -> Duration {
+    fn timeout(&self) -> Duration {
         match self.response {
             ResponseState::Streaming => times::TIMEOUT,
-            ResponseState::Awaited | ResponseState::Preparing => FIRST_BYTE,
+            ResponseState::Awaited | ResponseState::Preparing => FIRST_BYTE_TIMEOUT,
         }
     }
 
@@ -121,11 +121,11 @@ impl Run {
         let Some(unwanted) = unwanted else {
             return true;
         };
-        let mut left = (self.next + self.credit..self.pieces.end()).map(PieceIndex);
+        let mut remaining = (self.next + self.credit..self.pieces.end()).map(PieceIndex);
         if self.is_whole() {
             !unwanted.is_full()
         } else {
-            left.any(|piece| !unwanted.contains(piece))
+            remaining.any(|piece| !unwanted.contains(piece))
         }
     }
 }
@@ -147,10 +147,10 @@ impl OriginRuns {
                 pieces,
                 next: pieces.first.0,
                 credit: 0,
-                fresh: false,
-                reported: now,
-                began: now,
-                alive: now,
+                unreported: false,
+                reported_at: now,
+                started_at: now,
+                last_active: now,
                 response: ResponseState::Awaited,
                 extent: ResponseExtent::Exact,
             },
@@ -186,24 +186,24 @@ impl OriginRuns {
 
     /// Records that the registry has not started to respond to a run. If it has already served part
     /// of the blob, it has the blob, and the normal timeout applies.
-    pub(super) fn works(&mut self, run: RunId, now: Instant) {
+    pub(super) fn record_preparing(&mut self, run: RunId, now: Instant) {
         if let Some(state) = self.runs.get_mut(&run).filter(|_| !self.answered) {
             state.response = ResponseState::Preparing;
-            state.alive = now;
+            state.last_active = now;
         }
     }
 
     /// Whether a registry is still preparing a response, for this node or another.
     pub(super) fn waits_for_registry(&self, now: Instant) -> bool {
         let elsewhere = self
-            .works_elsewhere
+            .preparing_elsewhere_at
             .is_some_and(|at| now.saturating_duration_since(at) < times::TIMEOUT);
         elsewhere || self.runs.values().any(Run::is_preparing)
     }
 
     /// Releases an unneeded lease.
-    pub(super) fn give_back(&mut self, lease: Option<(NodeId, LeaseId)>) {
-        self.owe(lease, None);
+    pub(super) fn release(&mut self, lease: Option<(NodeId, LeaseId)>) {
+        self.queue_release(lease, None);
     }
 
     /// Ends runs with no wanted pieces left, once their pieces in flight have arrived.
@@ -218,7 +218,7 @@ impl OriginRuns {
             .collect();
         for run in &over {
             let lease = self.runs.remove(run).and_then(|run| run.lease);
-            self.owe(lease, None);
+            self.queue_release(lease, None);
         }
         over.into_iter().map(|run| Action::Stop { run }).collect()
     }
@@ -234,14 +234,14 @@ impl OriginRuns {
     pub(super) fn delivered(&mut self, run: RunId, piece: PieceIndex, now: Instant) {
         self.failures = 0;
         self.answered = true;
-        self.unpassed.insert(piece, now);
+        self.awaiting_upload.insert(piece, now);
         self.unshared.insert(piece);
         if let Some(state) = self.runs.get_mut(&run) {
             state.next = state.next.max(piece.0 + 1);
             state.credit = state.credit.saturating_sub(1);
-            state.fresh = true;
+            state.unreported = true;
             state.response = ResponseState::Streaming;
-            state.alive = now;
+            state.last_active = now;
         }
     }
 
@@ -249,7 +249,7 @@ impl OriginRuns {
         self.answered = true;
         if let Some(state) = self.runs.get_mut(&run) {
             state.response = ResponseState::Streaming;
-            state.alive = now;
+            state.last_active = now;
         }
     }
 
@@ -266,7 +266,7 @@ impl OriginRuns {
             OriginFailure::Busy(pause) => Some(now + pause.min(times::PAUSE_MAX)),
             OriginFailure::Refused | OriginFailure::WholeOnly | OriginFailure::Transient => None,
         };
-        self.owe(state.lease, pause);
+        self.queue_release(state.lease, pause);
         self.failures += 1;
         let backoff = backoff(times::PULSE, self.failures - 1, times::TIMEOUT);
         match failure {
@@ -285,12 +285,12 @@ impl OriginRuns {
             let until = now + pause.left.min(times::STALE);
             self.not_before = self.not_before.max(Some(until));
             if pause.left <= times::GONE {
-                self.works_elsewhere = Some(now);
+                self.preparing_elsewhere_at = Some(now);
             }
         }
     }
 
-    pub(super) fn offered(&mut self) {
+    pub(super) fn clear_refusal(&mut self) {
         self.refused = false;
     }
 
@@ -299,15 +299,15 @@ impl OriginRuns {
     }
 
     /// The outstanding pieces of the open runs.
-    pub(super) fn under_way(&self) -> Vec<PieceRange> {
-        let left = |run: &Run| PieceRange {
+    pub(super) fn outstanding(&self) -> Vec<PieceRange> {
+        let remaining = |run: &Run| PieceRange {
             first: PieceIndex(run.next),
             count: run.pieces.end().saturating_sub(run.next),
         };
         self.runs
             .values()
-            .map(left)
-            .filter(|left| left.count > 0)
+            .map(remaining)
+            .filter(|remaining| remaining.count > 0)
             .collect()
     }
 
@@ -316,7 +316,7 @@ impl OriginRuns {
     /// to expire.
     pub(super) fn rebind(&mut self, home: NodeId, leases: &[Lease]) -> Vec<Action> {
         // A former home's leases need not be released.
-        self.owed.clear();
+        self.releases.clear();
         let mut stopped = Vec::new();
         self.runs.retain(|id, run| {
             // A finished run needs no `Stop`.
@@ -342,25 +342,25 @@ impl OriginRuns {
                 }
                 run.pieces.count = lease.pieces.end() - run.pieces.first.0;
             }
-            run.fresh = true;
+            run.unreported = true;
             true
         });
         for lease in leases {
             let lease = Some((home, lease.id));
             if !self.runs.values().any(|run| run.lease == lease) {
-                self.owe(lease, None);
+                self.queue_release(lease, None);
             }
         }
         stopped
     }
 
-    pub(super) fn passed_on(&mut self, piece: PieceIndex) {
-        self.shared(piece);
-        self.unpassed.remove(&piece);
+    pub(super) fn record_upload(&mut self, piece: PieceIndex) {
+        self.mark_shared(piece);
+        self.awaiting_upload.remove(&piece);
     }
 
     /// Records that a peer has `piece`.
-    pub(super) fn shared(&mut self, piece: PieceIndex) {
+    pub(super) fn mark_shared(&mut self, piece: PieceIndex) {
         self.unshared.remove(&piece);
     }
 
@@ -374,7 +374,7 @@ impl OriginRuns {
     /// Whether another run may start. The next one may start while the last pieces of the previous
     /// one are in flight, which avoids a gap.
     pub(super) fn can_start(&self, now: Instant) -> bool {
-        self.may_ask(now) && self.open() < self.concurrency.runs()
+        self.may_request(now) && self.open() < self.concurrency.runs()
     }
 
     /// The number of runs that may be read concurrently.
@@ -384,7 +384,7 @@ impl OriginRuns {
 
     /// Whether neighbours are taking each fetched piece `within` this time.
     pub(super) fn keeps_up(&self, within: Duration, now: Instant) -> bool {
-        self.unpassed
+        self.awaiting_upload
             .values()
             .all(|since| now.saturating_duration_since(*since) < within)
     }
@@ -398,17 +398,17 @@ impl OriginRuns {
     }
 
     /// Whether any fetched piece is still waiting for a neighbour to take it.
-    pub(super) fn waits_to_pass_on(&self) -> bool {
-        !self.unpassed.is_empty()
+    pub(super) fn has_awaiting_upload(&self) -> bool {
+        !self.awaiting_upload.is_empty()
     }
 
     /// Whether an open run started after `then`.
     pub(super) fn began_since(&self, then: Instant) -> bool {
-        self.runs.values().any(|run| run.began > then)
+        self.runs.values().any(|run| run.started_at > then)
     }
 
     /// Whether no response is open.
-    pub(super) fn idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.runs.is_empty()
     }
 
@@ -421,7 +421,7 @@ impl OriginRuns {
 
     /// Whether any registry request is allowed. One run beyond the concurrency limit may be open,
     /// to overlap with the end of another or to fetch an urgent piece.
-    pub(super) fn may_ask(&self, now: Instant) -> bool {
+    pub(super) fn may_request(&self, now: Instant) -> bool {
         !self.refused
             && self.runs.len() <= self.concurrency.runs()
             && self.not_before.is_none_or(|at| now >= at)
@@ -455,16 +455,16 @@ impl OriginRuns {
 
     pub(super) fn stop_all(&mut self, actions: &mut VecDeque<Action>) {
         for (run, state) in std::mem::take(&mut self.runs) {
-            self.owe(state.lease.filter(|_| state.fresh), None);
+            self.queue_release(state.lease.filter(|_| state.unreported), None);
             if state.next < state.pieces.end() || state.extent == ResponseExtent::Longer {
                 actions.push_back(Action::Stop { run });
             }
         }
     }
 
-    fn owe(&mut self, lease: Option<(NodeId, LeaseId)>, paused_until: Option<Instant>) {
+    fn queue_release(&mut self, lease: Option<(NodeId, LeaseId)>, paused_until: Option<Instant>) {
         if let Some((home, lease)) = lease {
-            self.owed.push_back(OwedReport {
+            self.releases.push_back(OwedReport {
                 home,
                 lease,
                 paused_until,
@@ -475,12 +475,12 @@ impl OriginRuns {
     /// Returns the next report for `home`: new pieces, a renewal or a release.
     pub(super) fn renewal(&mut self, home: NodeId, now: Instant) -> Option<Renewal> {
         // A former home's leases need not be released.
-        self.owed.retain(|owed| owed.home == home);
+        self.releases.retain(|owed| owed.home == home);
         if let Some(OwedReport {
             lease,
             paused_until,
             ..
-        }) = self.owed.pop_front()
+        }) = self.releases.pop_front()
         {
             let left = paused_until
                 .map(|until| until.saturating_duration_since(now))
@@ -500,14 +500,14 @@ impl OriginRuns {
             let Some((to, lease)) = state.lease else {
                 continue;
             };
-            let alive = now.saturating_duration_since(state.alive) < times::SIGN_OF_LIFE * 2
+            let alive = now.saturating_duration_since(state.last_active) < times::SIGN_OF_LIFE * 2
                 || state.response != ResponseState::Streaming;
-            let due = now.saturating_duration_since(state.reported) >= times::SIGN_OF_LIFE;
-            if to == home && (state.fresh || due) {
+            let due = now.saturating_duration_since(state.reported_at) >= times::SIGN_OF_LIFE;
+            if to == home && (state.unreported || due) {
                 // A stalled registry eventually costs the lease. The report still shows that the
                 // fetcher is alive.
-                let lease = Some(lease).filter(|_| state.fresh || alive);
-                (state.fresh, state.reported) = (false, now);
+                let lease = Some(lease).filter(|_| state.unreported || alive);
+                (state.unreported, state.reported_at) = (false, now);
                 // Other members leave the registry alone for this long, unless the report is
                 // repeated.
                 let pause = state.is_preparing().then(|| Pause {
@@ -528,15 +528,15 @@ impl OriginRuns {
         // Both deadlines are fixed instants. One relative to `now` would never expire while events
         // keep arriving.
         let runs = self.runs.values().flat_map(|run| {
-            let renew = run.lease.map(|_| run.reported + times::SIGN_OF_LIFE);
-            [renew, (run.credit > 0).then(|| run.alive + run.patience())]
+            let renew = run.lease.map(|_| run.reported_at + times::SIGN_OF_LIFE);
+            [renew, (run.credit > 0).then(|| run.last_active + run.timeout())]
         });
-        let passed = self
-            .unpassed
+        let upload_deadline = self
+            .awaiting_upload
             .values()
             .min()
             .map(|since| *since + times::GONE);
-        runs.chain([passed, self.not_before])
+        runs.chain([upload_deadline, self.not_before])
             .flatten()
             .filter(move |at| *at > now)
     }
@@ -549,11 +549,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_fetched_is_unshared_until_somebody_has_it() {
+    fn a_fetched_piece_is_unshared_until_a_peer_has_it() {
         let (mut origin, now) = (OriginRuns::default(), Instant::now());
         (3..7).for_each(|piece| origin.delivered(RunId(1), PieceIndex(piece), now));
-        origin.passed_on(PieceIndex(4));
-        origin.shared(PieceIndex(6));
+        origin.record_upload(PieceIndex(4));
+        origin.mark_shared(PieceIndex(6));
         assert_eq!(
             origin
                 .unshared
@@ -570,7 +570,7 @@ mod tests {
         origin.delivered(RunId(1), PieceIndex(1), now);
         let within = Duration::from_millis(100);
         assert!(origin.keeps_up(within, now) && !origin.keeps_up(within, now + within));
-        origin.passed_on(PieceIndex(1));
+        origin.record_upload(PieceIndex(1));
         assert!(origin.keeps_up(within, now + within));
     }
 }

@@ -22,7 +22,7 @@ use super::neighbour::PIPELINE;
 use super::{Action, Downloader, Neighbour, WaitingReader};
 
 /// Turns requested per free download slot. One of two peers is likely to be free soon.
-const ASKS_PER_PLACE: usize = 2;
+const ASKS_PER_SLOT: usize = 2;
 
 /// The task-wide state of turn requests.
 #[derive(Debug, Default)]
@@ -37,23 +37,23 @@ impl Downloader {
     /// Handles a turn from a peer. Returns the piece to take, or `None` to pass. Report the result
     /// with [`Self::handle_piece`] or [`Self::handle_piece_failed`].
     ///
-    /// `room` is whether [`crate::intake`] has a free slot. If it has none, no turns are requested
-    /// until [`Self::handle_room`]. `named` is the peer's suggestion of a piece that only it has.
-    /// Execute all pending actions first, since one of them may cancel the same piece.
+    /// `has_slot` is whether [`crate::intake`] has a free slot. If it has none, no turns are
+    /// requested until [`Self::handle_room`]. `suggested` is the peer's suggestion of a piece that
+    /// only it has. Execute all pending actions first, since one of them may cancel the same piece.
     #[must_use]
     pub fn handle_turn(
         &mut self,
         peer: NodeId,
-        named: Option<PieceIndex>,
-        room: bool,
+        suggested: Option<PieceIndex>,
+        has_slot: bool,
         now: Instant,
     ) -> Option<PieceIndex> {
         let neighbour = self.neighbours.get_mut(&peer)?;
-        let _ = neighbour.heard(now);
-        if !neighbour.leave_line() || self.is_complete() {
+        let _ = neighbour.mark_alive(now);
+        if !neighbour.clear_turn_request() || self.is_complete() {
             return None;
         }
-        let piece = self.use_turn(peer, named, room, now);
+        let piece = self.use_turn(peer, suggested, has_slot, now);
         self.drive_request(peer, now);
         piece
     }
@@ -61,13 +61,13 @@ impl Downloader {
     /// Whether the task is waiting for [`Self::handle_room`].
     #[must_use]
     pub fn is_starved(&self) -> bool {
-        self.questions.starved
+        self.turn_requests.starved
     }
 
     /// Handles a free download slot and returns whether the task requested a turn for it. If it did
     /// not, the caller offers the slot to the next waiting pull.
     pub fn handle_room(&mut self, now: Instant) -> bool {
-        self.is_starved() && self.ask_for_room(ASKS_PER_PLACE, now)
+        self.is_starved() && self.ask_for_slot(ASKS_PER_SLOT, now)
     }
 
     /// Handles a refused turn. `kind` is `None` if the peer was only busy.
@@ -78,7 +78,7 @@ impl Downloader {
         if !neighbour.fail_turn(kind, now, &mut self.rng) {
             return;
         }
-        self.questions.unanswered += 1;
+        self.turn_requests.unanswered += 1;
         if let Some(kind) = kind {
             if kind != ErrorKind::Unreachable {
                 self.forget_offers(peer);
@@ -94,7 +94,7 @@ impl Downloader {
         for (peer, neighbour) in self
             .neighbours
             .iter()
-            .filter(|(_, neighbour)| !neighbour.owes_nothing())
+            .filter(|(_, neighbour)| !neighbour.is_idle())
         {
             overdue.extend(
                 neighbour
@@ -102,12 +102,12 @@ impl Downloader {
                     .into_iter()
                     .map(|(piece, silent)| (*peer, Some(piece), silent)),
             );
-            if neighbour.line_is_dead(now) {
+            if neighbour.is_turn_overdue(now) {
                 overdue.push((*peer, None, true));
             }
         }
         for (peer, piece, silent) in overdue {
-            let kind = self.may_judge(now).then_some(if silent {
+            let kind = self.may_judge_peers(now).then_some(if silent {
                 ErrorKind::Silent
             } else {
                 ErrorKind::Unreachable
@@ -120,16 +120,16 @@ impl Downloader {
                 Some(piece) => {
                     neighbour.fail(piece, kind, now, &mut self.rng);
                     self.actions.push_back(Action::Cancel { peer, piece });
-                    self.want_again(piece);
+                    self.requeue(piece);
                 }
                 None => {
                     neighbour.fail_turn(kind, now, &mut self.rng);
-                    self.questions.unanswered += 1;
+                    self.turn_requests.unanswered += 1;
                     self.actions.push_back(Action::Decline { peer });
                 }
             }
             if let Some(last) = last {
-                self.patience.give_up(peer, last, now);
+                self.timeouts.record_timeout(peer, last, now);
             }
             // A peer that is only slow is still useful to others.
             if let Some(kind) = kind.filter(|_| silent) {
@@ -142,33 +142,33 @@ impl Downloader {
     /// Requests a turn from every peer with a wanted piece, unless the task is waiting for a
     /// download slot.
     pub(super) fn drive_requests(&mut self, now: Instant) {
-        let unanswered = std::mem::take(&mut self.questions.unanswered);
+        let unanswered = std::mem::take(&mut self.turn_requests.unanswered);
         if self.is_complete() {
             return;
         }
         let ask = if self.is_starved() {
-            self.in_order_of_need(now)
+            self.peers_by_priority(now)
                 .into_iter()
                 .take(unanswered)
                 .collect()
         } else {
-            self.askable(&self.wanted(), now)
+            self.eligible_peers(&self.wanted(), now)
         };
         ask.into_iter().for_each(|peer| self.ask(peer, now));
     }
 
-    /// Requests turns from up to `most` neighbours and returns whether there was any.
-    fn ask_for_room(&mut self, most: usize, now: Instant) -> bool {
-        let mut askable = self.in_order_of_need(now);
-        self.questions.starved = askable.len() > most;
-        askable.truncate(most);
-        askable.iter().for_each(|peer| self.ask(*peer, now));
-        !askable.is_empty()
+    /// Requests turns from up to `max` neighbours and returns whether there was any.
+    fn ask_for_slot(&mut self, max: usize, now: Instant) -> bool {
+        let mut eligible_peers = self.peers_by_priority(now);
+        self.turn_requests.starved = eligible_peers.len() > max;
+        eligible_peers.truncate(max);
+        eligible_peers.iter().for_each(|peer| self.ask(*peer, now));
+        !eligible_peers.is_empty()
     }
 
     /// Returns the eligible peers in random order, starting with those that have a piece a reader
     /// is waiting for.
-    fn in_order_of_need(&mut self, now: Instant) -> Vec<NodeId> {
+    fn peers_by_priority(&mut self, now: Instant) -> Vec<NodeId> {
         let wanted = self.wanted();
         let due = |waiting: &&WaitingReader| {
             now.saturating_duration_since(waiting.since) >= self.tuning.reader_patience
@@ -180,13 +180,13 @@ impl Downloader {
             .filter(due)
             .map(|waiting| waiting.piece);
         let awaited: Vec<PieceIndex> = awaited.filter(|piece| wanted.contains(*piece)).collect();
-        let gives = |peer: &NodeId| {
+        let has_awaited = |peer: &NodeId| {
             self.neighbours
                 .get(peer)
-                .is_some_and(|peer| peer.gives_any(&awaited))
+                .is_some_and(|peer| peer.offers_unrequested(&awaited))
         };
         let (mut order, mut others): (Vec<_>, Vec<_>) =
-            self.askable(&wanted, now).into_iter().partition(gives);
+            self.eligible_peers(&wanted, now).into_iter().partition(has_awaited);
         order.shuffle(&mut self.rng);
         others.shuffle(&mut self.rng);
         order.append(&mut others);
@@ -194,11 +194,11 @@ impl Downloader {
     }
 
     /// Returns the peers that offer a wanted piece and can be asked for a turn.
-    fn askable(&self, wanted: &Bitmap, now: Instant) -> Vec<NodeId> {
+    fn eligible_peers(&self, wanted: &Bitmap, now: Instant) -> Vec<NodeId> {
         if self.readers.background && self.in_flight() >= PIPELINE {
             return Vec::new();
         }
-        let useful = |neighbour: &Neighbour| neighbour.ready(now) && neighbour.offers_any(wanted);
+        let useful = |neighbour: &Neighbour| neighbour.is_ready(now) && neighbour.offers_any(wanted);
         self.neighbours
             .iter()
             .filter(|(_, neighbour)| useful(neighbour))
@@ -212,7 +212,7 @@ impl Downloader {
             return;
         }
         let useful =
-            |neighbour: &Neighbour| neighbour.ready(now) && neighbour.offers_any(&self.wanted());
+            |neighbour: &Neighbour| neighbour.is_ready(now) && neighbour.offers_any(&self.wanted());
         if !self.is_complete()
             && !self.is_starved()
             && self.neighbours.get(&peer).is_some_and(useful)
@@ -226,8 +226,8 @@ impl Downloader {
         let Some(neighbour) = self.neighbours.get_mut(&peer) else {
             return;
         };
-        let judged = neighbour.line_up(now);
-        self.alarm.sooner(judged);
+        let deadline = neighbour.request_turn(now);
+        self.alarm.wake_by(deadline);
         self.actions.push_back(Action::Ask { peer });
     }
 
@@ -235,24 +235,24 @@ impl Downloader {
     fn use_turn(
         &mut self,
         peer: NodeId,
-        named: Option<PieceIndex>,
-        room: bool,
+        suggested: Option<PieceIndex>,
+        has_slot: bool,
         now: Instant,
     ) -> Option<PieceIndex> {
-        if !room {
-            self.questions.starved = true;
+        if !has_slot {
+            self.turn_requests.starved = true;
             return None;
         }
         if self.readers.background && self.in_flight() >= PIPELINE {
             return None;
         }
-        let piece = self.choose(peer, named, now)?;
-        let judged =
+        let piece = self.choose(peer, suggested, now)?;
+        let deadline =
             self.neighbours
                 .get_mut(&peer)?
-                .ask(piece, self.geometry.piece_length(piece), now);
-        self.pieces.asked(piece);
-        self.alarm.sooner(judged);
+                .request_piece(piece, self.geometry.piece_length(piece), now);
+        self.pieces.mark_requested(piece);
+        self.alarm.wake_by(deadline);
         Some(piece)
     }
 
@@ -268,29 +268,29 @@ impl Downloader {
     fn choose(
         &mut self,
         peer: NodeId,
-        named: Option<PieceIndex>,
+        suggested: Option<PieceIndex>,
         now: Instant,
     ) -> Option<PieceIndex> {
         let wanted = self.wanted().into_owned();
         let neighbour = self.neighbours.get(&peer)?;
-        let only_there = |piece: &PieceIndex| {
+        let exclusive = |piece: &PieceIndex| {
             wanted.contains(*piece) && neighbour.has(*piece) && self.pieces.offers(*piece) == 1
         };
-        let named = named.filter(only_there);
+        let suggested = suggested.filter(exclusive);
         // No client can start reading without the first piece, and its holder has nothing else yet
         // when it arrives.
         let awaited = self
             .awaited(peer, &wanted, now)
-            .filter(|piece| named.is_none() || piece.0 == 0);
-        awaited.or(named).or_else(|| self.rarest(peer, &wanted))
+            .filter(|piece| suggested.is_none() || piece.0 == 0);
+        awaited.or(suggested).or_else(|| self.rarest(peer, &wanted))
     }
 
     /// The wanted pieces that are neither held nor in flight.
     pub(super) fn wanted(&self) -> Cow<'_, Bitmap> {
-        if self.origin.idle() && self.pieces.unwanted().is_none() {
-            return Cow::Borrowed(self.pieces.unasked());
+        if self.origin.is_idle() && self.pieces.unwanted().is_none() {
+            return Cow::Borrowed(self.pieces.unrequested());
         }
-        let mut wanted = self.pieces.unasked().clone();
+        let mut wanted = self.pieces.unrequested().clone();
         if let Some(unwanted) = self.pieces.unwanted() {
             wanted.remove_all(unwanted);
         }
@@ -302,23 +302,23 @@ impl Downloader {
 
     /// Marks a piece as wanted again after a failed request, unless another request for it is
     /// pending.
-    pub(super) fn want_again(&mut self, piece: PieceIndex) {
+    pub(super) fn requeue(&mut self, piece: PieceIndex) {
         if !self
             .neighbours
             .values()
-            .any(|neighbour| neighbour.asked(piece))
+            .any(|neighbour| neighbour.is_requested(piece))
         {
-            self.pieces.given_up(piece);
+            self.pieces.mark_unrequested(piece);
         }
     }
 
     /// Whether a piece is in flight from the registry or a peer.
-    pub(super) fn coming(&self, piece: PieceIndex) -> bool {
+    pub(super) fn is_in_flight(&self, piece: PieceIndex) -> bool {
         self.origin.covers(piece)
             || self
                 .neighbours
                 .values()
-                .any(|neighbour| neighbour.asked(piece))
+                .any(|neighbour| neighbour.is_requested(piece))
     }
 
     /// Returns a piece of `peer` that a reader has waited long enough for.
@@ -345,7 +345,7 @@ impl Downloader {
             .values()
             .filter(|neighbour| neighbour.is_up())
             .count() as u32;
-        let read = self
+        let read_position = self
             .readers
             .waiting
             .values()
@@ -361,7 +361,7 @@ impl Downloader {
             // No neighbour needs a piece that all of them have, so take such pieces in reading
             // order.
             let order = if holders >= all {
-                piece.0.wrapping_sub(read)
+                piece.0.wrapping_sub(read_position)
             } else {
                 self.rng.random()
             };

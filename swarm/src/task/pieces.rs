@@ -15,7 +15,7 @@ pub(super) struct Pieces {
     held: Bitmap,
     /// Pieces that are neither held nor requested from a peer. This includes those requested from
     /// the registry.
-    unasked: Bitmap,
+    unrequested: Bitmap,
     /// Pieces that no reader wants. `None` while the whole blob is wanted.
     unwanted: Option<Bitmap>,
     /// The number of neighbours that offer each piece.
@@ -25,10 +25,10 @@ pub(super) struct Pieces {
 impl Pieces {
     /// Creates the state in which every missing piece is wanted and none is offered.
     pub(super) fn new(held: Bitmap) -> Self {
-        let mut unasked = Bitmap::full(held.pieces());
-        unasked.remove_all(&held);
+        let mut unrequested = Bitmap::full(held.pieces());
+        unrequested.remove_all(&held);
         Self {
-            unasked,
+            unrequested,
             unwanted: None,
             offers: vec![0; held.pieces() as usize],
             held,
@@ -39,8 +39,8 @@ impl Pieces {
         &self.held
     }
 
-    pub(super) fn unasked(&self) -> &Bitmap {
-        &self.unasked
+    pub(super) fn unrequested(&self) -> &Bitmap {
+        &self.unrequested
     }
 
     pub(super) fn unwanted(&self) -> Option<&Bitmap> {
@@ -49,19 +49,19 @@ impl Pieces {
 
     /// Records a received piece and returns whether it is new.
     pub(super) fn arrived(&mut self, piece: PieceIndex) -> bool {
-        self.unasked.remove(piece);
+        self.unrequested.remove(piece);
         self.held.insert(piece)
     }
 
     /// Records that `piece` was requested from a peer.
-    pub(super) fn asked(&mut self, piece: PieceIndex) {
-        self.unasked.remove(piece);
+    pub(super) fn mark_requested(&mut self, piece: PieceIndex) {
+        self.unrequested.remove(piece);
     }
 
     /// Records that no request for `piece` is pending any more.
-    pub(super) fn given_up(&mut self, piece: PieceIndex) {
+    pub(super) fn mark_unrequested(&mut self, piece: PieceIndex) {
         if !self.held.contains(piece) {
-            self.unasked.insert(piece);
+            self.unrequested.insert(piece);
         }
     }
 
@@ -127,9 +127,9 @@ impl Downloader {
     }
 
     /// Returns the first stretch of a run from the wire that is in range and wanted.
-    pub(super) fn useful(&self, run: PieceRange) -> Option<PieceRange> {
+    pub(super) fn wanted_range(&self, run: PieceRange) -> Option<PieceRange> {
         let mut pieces = self
-            .existing(run)?
+            .clamp_range(run)?
             .iter()
             .skip_while(|piece| !self.wants(*piece));
         let first = pieces.next()?;

@@ -77,7 +77,7 @@ fn the_rest_finish_when_any_node_dies() {
 }
 
 #[test]
-fn a_home_that_freezes_is_left_and_readers_do_not_wait_for_it() {
+fn a_frozen_home_fails_over_without_blocking_readers() {
     for seed in 0..20 {
         let mut net = Net::new(5, 100, seed);
         let home = net.index(net.homes(0)[0]);
@@ -100,7 +100,7 @@ fn a_home_that_freezes_is_left_and_readers_do_not_wait_for_it() {
 }
 
 #[test]
-fn whom_the_registry_refuses_gets_the_blob_from_the_others() {
+fn a_refused_node_gets_the_blob_from_peers() {
     for seed in 0..20 {
         let mut net = Net::new(5, 100, seed);
         net.registry_refuses = BTreeSet::from([0, 1, 2]);
@@ -114,14 +114,14 @@ fn a_latecomer_costs_the_registry_nothing() {
     let mut net = Net::new(4, 100, 9);
     net.run();
     let new = net.join();
-    net.know(new);
+    net.announce_member(new);
     net.push(Duration::from_secs(1), new, net::NetEvent::Start);
     net.run();
     assert_eq!(net.fetched(), 100);
 }
 
 #[test]
-fn a_node_that_leaves_is_nobodys_source() {
+fn a_departed_node_is_not_a_source() {
     let mut net = Net::new(3, 100, 4);
     net.run();
     let gone = net.nodes[0].id;
@@ -144,7 +144,7 @@ fn a_node_that_leaves_is_nobodys_source() {
 }
 
 #[test]
-fn lost_news_between_neighbours_stops_nobody() {
+fn lost_announcements_do_not_stall_a_pull() {
     for seed in 0..20 {
         let mut net = Net::new([2, 5, 16][seed as usize % 3], 100, seed);
         net.loses_news = true;
@@ -165,10 +165,10 @@ fn lost_news_between_neighbours_stops_nobody() {
 }
 
 #[test]
-fn who_has_dropped_a_blob_that_homes_believe_in_stops_nobody() {
+fn a_stale_holder_does_not_stall_a_pull() {
     for seed in 0..20 {
         let mut net = Net::new(5, 100, seed);
-        net.believed = BTreeSet::from([4]);
+        net.presumed_holders = BTreeSet::from([4]);
         net.nodes[4].done_at = Some(Duration::ZERO);
         net.nodes[4].absent = true;
         net.run();

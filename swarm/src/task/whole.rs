@@ -13,7 +13,7 @@ use super::Downloader;
 
 impl Downloader {
     /// Requests a lease for the whole blob, unless this node is already reading it.
-    pub(super) fn ask_for_whole(&mut self) {
+    pub(super) fn request_whole(&mut self) {
         if self.origin.reads_whole() {
             return;
         }
@@ -35,7 +35,7 @@ impl Downloader {
     }
 
     /// The open runs to list in a Register.
-    pub(super) fn runs_to_tell(&self) -> Vec<PieceRange> {
+    pub(super) fn runs_to_register(&self) -> Vec<PieceRange> {
         let all = PieceRange {
             first: PieceIndex(0),
             count: self.geometry.pieces(),
@@ -43,7 +43,7 @@ impl Downloader {
         let mut runs = if self.origin.claims_whole {
             vec![all]
         } else {
-            self.origin.under_way()
+            self.origin.outstanding()
         };
         if self.origin.claims_whole || self.origin.reads_whole() {
             Mark::Whole.put(&mut runs);

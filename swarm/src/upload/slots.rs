@@ -21,54 +21,54 @@ const SAMPLES: usize = 8;
 
 /// A member tries fewer slots if its ratio of upload to download is below this. In the lab, members
 /// with symmetric links were above it except for brief moments, and slow ones were at 0.3 to 0.7.
-const SHARE_MIN: f64 = 0.7;
+const RATIO_MIN: f64 = 0.7;
 
 /// Limit on evaluations between two probes. The interval doubles after each failed probe.
-const PATIENCE_MAX: u32 = 8;
+const PROBE_INTERVAL_MAX: u32 = 8;
 
 /// The adaptive number of upload slots.
 #[derive(Debug)]
 pub(super) struct UploadSlots {
-    least: usize,
-    most: usize,
+    min: usize,
+    max: usize,
     allowed: usize,
     /// Uploads in progress that started before the last change.
-    old: usize,
+    stale_uploads: usize,
     /// Duration and size of the completed uploads that started after it.
-    left: Vec<(Duration, u32)>,
+    samples: Vec<(Duration, u32)>,
     /// Evaluations since the last change.
-    kept: u32,
+    evaluations: u32,
     /// Evaluations until the next probe.
-    patience: u32,
+    probe_interval: u32,
     /// Whether the next probe tries more slots rather than fewer.
-    more: bool,
+    probe_up: bool,
     /// During a probe, the previous number and its upload rate in bytes per second.
-    before: Option<(usize, f64)>,
+    baseline: Option<(usize, f64)>,
 }
 
 impl UploadSlots {
     /// Starts at the maximum that [`Tuning`] allows.
     pub(super) fn new(tuning: &Tuning) -> Self {
-        Self::between(tuning.uploads_min, tuning.uploads)
+        Self::with_bounds(tuning.uploads_min, tuning.uploads)
     }
 
-    fn between(least: usize, most: usize) -> Self {
+    fn with_bounds(min: usize, max: usize) -> Self {
         Self {
-            least,
-            most,
-            allowed: most,
-            old: 0,
-            left: Vec::new(),
-            kept: 0,
-            patience: 1,
-            more: false,
-            before: None,
+            min,
+            max,
+            allowed: max,
+            stale_uploads: 0,
+            samples: Vec::new(),
+            evaluations: 0,
+            probe_interval: 1,
+            probe_up: false,
+            baseline: None,
         }
     }
 
     /// The maximum number of slots.
-    pub(super) fn most(&self) -> usize {
-        self.most
+    pub(super) fn max(&self) -> usize {
+        self.max
     }
 
     /// The current number of slots.
@@ -76,76 +76,76 @@ impl UploadSlots {
         self.allowed
     }
 
-    /// Records one upload: its `bytes`, how long it `took`, how many ran at the same time (`of`),
-    /// and the download rate in bytes per second (`gets`), if there is one.
-    pub(super) fn gave(&mut self, bytes: u32, took: Duration, of: usize, gets: Option<u64>) {
-        let Some(gets) = gets else {
-            *self = Self::between(self.least, self.most);
+    /// Records one of `concurrent` simultaneous uploads. `download_rate` is in bytes per second, or
+    /// `None` if unknown.
+    pub(super) fn record_upload(&mut self, bytes: u32, duration: Duration, concurrent: usize, download_rate: Option<u64>) {
+        let Some(download_rate) = download_rate else {
+            *self = Self::with_bounds(self.min, self.max);
             return;
         };
-        if self.old > 0 {
-            self.old -= 1;
+        if self.stale_uploads > 0 {
+            self.stale_uploads -= 1;
             return;
         }
         // Correct for the extra uploads allowed for latency, which slow each one down.
-        let took = took.mul_f64(self.allowed as f64 / of.max(self.allowed) as f64);
-        self.left.push((took, bytes));
-        if self.left.len() == SAMPLES {
-            self.left.sort_unstable();
-            let (took, bytes) = self
-                .left
+        let duration = duration.mul_f64(self.allowed as f64 / concurrent.max(self.allowed) as f64);
+        self.samples.push((duration, bytes));
+        if self.samples.len() == SAMPLES {
+            self.samples.sort_unstable();
+            let (duration, bytes) = self
+                .samples
                 .iter()
                 .take(SAMPLES - 1)
-                .fold((Duration::ZERO, 0), |(time, sum), (took, bytes)| {
-                    (time + *took, sum + u64::from(*bytes))
+                .fold((Duration::ZERO, 0), |(time, sum), (duration, bytes)| {
+                    (time + *duration, sum + u64::from(*bytes))
                 });
-            self.left.clear();
+            self.samples.clear();
             // The upload rate with all slots busy. With idle slots the real rate is lower, which is
             // harmless.
-            let gives = self.allowed as f64 * bytes as f64 / took.as_secs_f64().max(f64::EPSILON);
+            let upload_rate = self.allowed as f64 * bytes as f64 / duration.as_secs_f64().max(f64::EPSILON);
             let before = self.allowed;
-            self.judge(gives, gives / gets.max(1) as f64);
+            self.evaluate(upload_rate, upload_rate / download_rate.max(1) as f64);
             if self.allowed != before {
-                self.old = of.saturating_sub(1);
+                self.stale_uploads = concurrent.saturating_sub(1);
             }
         }
     }
 
-    /// Re-evaluates the number of slots. `gives` is the upload rate in bytes per second, and
+    /// Re-evaluates the number of slots. `upload_rate` is in bytes per second, and
     /// `share` is its ratio to the download rate.
-    fn judge(&mut self, gives: f64, share: f64) {
-        if let Some((number, gave)) = self.before.take() {
+    fn evaluate(&mut self, upload_rate: f64, share: f64) {
+        if let Some((baseline_slots, baseline_rate)) = self.baseline.take() {
             // Halfway between the rates expected if both numbers saturate the link and if neither
             // does.
-            let worth = gave * (1.0 + self.allowed as f64 / number as f64) / 2.0;
+            let threshold = baseline_rate * (1.0 + self.allowed as f64 / baseline_slots as f64) / 2.0;
             // Keep the direction after an improvement, and reverse it otherwise.
-            self.more = (self.allowed > number) == (gives >= worth);
-            if gives < worth {
-                self.patience = (self.patience * 2).min(PATIENCE_MAX);
-                return self.set(number, share);
+            self.probe_up = (self.allowed > baseline_slots) == (upload_rate >= threshold);
+            if upload_rate < threshold {
+                self.probe_interval = (self.probe_interval * 2).min(PROBE_INTERVAL_MAX);
+                return self.set(baseline_slots, share);
             }
-            self.patience = 1;
+            self.probe_interval = 1;
         }
-        self.kept += 1;
-        if self.kept < self.patience {
+        self.evaluations += 1;
+        if self.evaluations < self.probe_interval {
             return;
         }
-        let fit = ((self.most as f64 * share).round() as usize).clamp(self.least, self.most);
+        let proportional = ((self.max as f64 * share).round() as usize).clamp(self.min, self.max);
         // Skip this if more slots have proved faster.
-        if fit * 2 <= self.allowed && !self.more {
-            return self.set(fit, share);
+        if proportional * 2 <= self.allowed && !self.probe_up {
+            return self.set(proportional, share);
         }
-        let fewer = share < SHARE_MIN
-            && self.allowed > self.least
-            && (!self.more || self.allowed == self.most);
-        let other = if fewer {
-            (self.allowed / 2).max(self.least)
+        let fewer = share < RATIO_MIN
+            && self.allowed > self.min
+            && (!self.probe_up || self.allowed == self.max);
+        let candidate = if fewer {
+            (self.allowed / 2).max(self.min)
         } else {
             self.allowed + 1
         };
-        if other <= self.most {
-            self.before = Some((self.allowed, gives));
-            self.set(other, share);
+        if candidate <= self.max {
+            self.baseline = Some((self.allowed, upload_rate));
+            self.set(candidate, share);
         }
     }
 
@@ -157,7 +157,7 @@ impl UploadSlots {
             "upload slots changed"
         );
         self.allowed = allowed;
-        self.kept = 0;
+        self.evaluations = 0;
     }
 }
 
@@ -167,16 +167,17 @@ mod tests {
 
     const PIECE: u32 = 256 * 1024;
 
-    /// Uploads `pieces` over an uplink of `out` pieces per second, to receivers that each take
-    /// `each`, while downloading `gets`. Returns the number of slots after each piece.
-    fn give(slots: &mut UploadSlots, pieces: usize, out: f64, each: f64, gets: f64) -> Vec<usize> {
+    /// Uploads `pieces` over an uplink of `uplink_rate` pieces per second, to receivers that each
+    /// take `receiver_rate`, while downloading `download_rate`. Returns the number of slots after
+    /// each piece.
+    fn simulate(slots: &mut UploadSlots, pieces: usize, uplink_rate: f64, receiver_rate: f64, download_rate: f64) -> Vec<usize> {
         let one = |slots: &mut UploadSlots| {
-            let rate = each.min(out / slots.allowed() as f64);
-            slots.gave(
+            let rate = receiver_rate.min(uplink_rate / slots.allowed() as f64);
+            slots.record_upload(
                 PIECE,
                 Duration::from_secs_f64(1.0 / rate),
                 slots.allowed(),
-                Some((gets * f64::from(PIECE)) as u64),
+                Some((download_rate * f64::from(PIECE)) as u64),
             );
             slots.allowed()
         };
@@ -184,11 +185,11 @@ mod tests {
     }
 
     #[test]
-    fn who_gives_about_as_much_as_he_gets_uses_all_slots() {
+    fn symmetric_link_uses_all_slots() {
         for share in [0.9, 1.0, 3.0] {
             let mut slots = UploadSlots::new(&Tuning::DEFAULT);
             assert_eq!(
-                give(&mut slots, 500, 40.0 * share, 15.0, 40.0),
+                simulate(&mut slots, 500, 40.0 * share, 15.0, 40.0),
                 [Tuning::DEFAULT.uploads; 500],
                 "{share}"
             );
@@ -196,16 +197,16 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_way_out_is_left_to_few_pieces_at_a_time() {
+    fn slow_uplink_uses_few_slots() {
         // This also holds if downloads are so slow that the node uploads more than half as much.
-        for (out, gets, least) in [
+        for (uplink_rate, download_rate, min) in [
             (10.0, 40.0, 1),
             (10.0, 15.0, 1),
             (20.0, 40.0, 2),
             (1.0, 40.0, 1),
         ] {
             let mut slots = UploadSlots::new(&Tuning::DEFAULT);
-            let numbers = give(&mut slots, 1000, out, 15.0, gets);
+            let numbers = simulate(&mut slots, 1000, uplink_rate, 15.0, download_rate);
             let count = |number| {
                 numbers[50..]
                     .iter()
@@ -213,16 +214,16 @@ mod tests {
                     .count()
             };
             assert!(
-                count(least) * 10 >= (numbers.len() - 50) * 8,
-                "{out}: others are tried rarely: {numbers:?}"
+                count(min) * 10 >= (numbers.len() - 50) * 8,
+                "{uplink_rate}: others are tried rarely: {numbers:?}"
             );
         }
     }
 
     #[test]
-    fn where_receivers_are_slow_all_slots_are_used() {
+    fn slow_receivers_keep_all_slots_in_use() {
         let mut slots = UploadSlots::new(&Tuning::DEFAULT);
-        let numbers = give(&mut slots, 1000, 100.0, 5.0, 40.0);
+        let numbers = simulate(&mut slots, 1000, 100.0, 5.0, 40.0);
         let all = numbers
             .iter()
             .filter(|number| **number == Tuning::DEFAULT.uploads)
@@ -236,29 +237,29 @@ mod tests {
     #[test]
     fn a_link_that_recovers_is_used_again() {
         let mut slots = UploadSlots::new(&Tuning::DEFAULT);
-        give(&mut slots, 500, 10.0, 15.0, 40.0);
+        simulate(&mut slots, 500, 10.0, 15.0, 40.0);
         assert!(slots.allowed() <= 2);
-        let numbers = give(&mut slots, 250, 40.0, 10.0, 40.0);
+        let numbers = simulate(&mut slots, 250, 40.0, 10.0, 40.0);
         assert_eq!(numbers[200..], [Tuning::DEFAULT.uploads; 50], "{numbers:?}");
     }
 
     #[test]
-    fn nothing_is_judged_by_one_slow_receiver_or_without_knowledge() {
+    fn one_slow_receiver_or_no_baseline_keeps_all_slots() {
         let mut slots = UploadSlots::new(&Tuning::DEFAULT);
-        let gets = Some(u64::from(PIECE) * 40);
+        let download_rate = Some(u64::from(PIECE) * 40);
         for number in 0..200 {
-            let took = if number % SAMPLES == 0 { 1000 } else { 100 };
-            slots.gave(
+            let duration = if number % SAMPLES == 0 { 1000 } else { 100 };
+            slots.record_upload(
                 PIECE,
-                Duration::from_millis(took),
+                Duration::from_millis(duration),
                 Tuning::DEFAULT.uploads,
-                gets,
+                download_rate,
             );
             assert_eq!(slots.allowed(), Tuning::DEFAULT.uploads);
         }
-        give(&mut slots, 100, 10.0, 15.0, 40.0);
+        simulate(&mut slots, 100, 10.0, 15.0, 40.0);
         assert!(slots.allowed() < Tuning::DEFAULT.uploads);
-        slots.gave(PIECE, Duration::from_secs(1), 1, None);
+        slots.record_upload(PIECE, Duration::from_secs(1), 1, None);
         assert_eq!(
             slots.allowed(),
             Tuning::DEFAULT.uploads,

@@ -27,11 +27,11 @@ pub(crate) enum ServerMode {
 
 /// The server's records and query log.
 pub(crate) struct DnsZone {
-    pub(crate) mood: ServerMode,
+    pub(crate) mode: ServerMode,
     /// Names with this prefix are refused, as dnsmasq does without an upstream server.
     pub(crate) refused: Option<String>,
     /// Whether responses include the addresses of SRV targets.
-    pub(crate) brings_along: bool,
+    pub(crate) includes_additionals: bool,
     records: BTreeMap<(Name, RecordType), Vec<Record>>,
     pub(crate) asked: Vec<(String, RecordType)>,
     pub(crate) over_tcp: usize,
@@ -81,7 +81,7 @@ impl DnsZone {
             .refused
             .as_ref()
             .is_some_and(|refused| name.to_string().starts_with(refused));
-        match self.mood {
+        match self.mode {
             ServerMode::Silent => return None,
             ServerMode::Fails(code) => answer.metadata.response_code = code,
             ServerMode::Answers if refused => answer.metadata.response_code = ResponseCode::Refused,
@@ -98,7 +98,7 @@ impl DnsZone {
                     ResponseCode::NXDomain
                 };
                 for record in found {
-                    if let (RData::SRV(srv), true) = (&record.data, self.brings_along) {
+                    if let (RData::SRV(srv), true) = (&record.data, self.includes_additionals) {
                         for kind in [RecordType::A, RecordType::AAAA] {
                             let along = self
                                 .records
@@ -138,9 +138,9 @@ impl FakeDnsServer {
         };
         let address = udp.local_addr().unwrap();
         let zone = DnsZone {
-            mood: ServerMode::Answers,
+            mode: ServerMode::Answers,
             refused: None,
-            brings_along: true,
+            includes_additionals: true,
             records: BTreeMap::new(),
             asked: Vec::new(),
             over_tcp: 0,

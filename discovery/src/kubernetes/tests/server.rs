@@ -222,10 +222,10 @@ impl FakeApiServer {
     }
 
     /// Drops all history, as compaction does.
-    pub(crate) fn forget(&self, told_in_stream: bool) {
+    pub(crate) fn forget(&self, in_stream: bool) {
         let mut state = self.state();
         state.oldest = state.version;
-        state.expires_in_stream = told_in_stream;
+        state.expires_in_stream = in_stream;
     }
 
     /// Aborts all watches.

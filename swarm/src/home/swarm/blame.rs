@@ -22,7 +22,7 @@ const COMPLAINTS_MAX: usize = DEGREE_MAX;
 /// A single report removes a piece from its holder's bitmap, which allows it to be fetched again.
 /// This is done for one in this many of a blob's pieces, plus one. Further reports count as
 /// complaints against the holder.
-const DENIED_SHARE: u32 = 16;
+const WITHDRAWN_DIVISOR: u32 = 16;
 
 /// One member's complaint about another.
 #[derive(Clone, Copy, Debug)]
@@ -68,37 +68,37 @@ impl Swarm {
         Ok(())
     }
 
-    /// Records that `culprit` has failed `victim`. `silent` means that silence was the only
+    /// Records that `accused` has failed `complainant`. `silent` means that silence was the only
     /// failure.
     pub(in crate::home) fn blame(
         &mut self,
-        culprit: NodeId,
-        victim: NodeId,
+        accused: NodeId,
+        complainant: NodeId,
         silent: bool,
         now: Instant,
     ) {
-        if let Some(member) = self.members.get_mut(&culprit) {
+        if let Some(member) = self.members.get_mut(&accused) {
             member
                 .blamed_by
                 .retain(|_, complaint| complaint.is_fresh(now));
             // Repeated silence towards one member, but not towards this home, points to a bad path
             // between the two.
-            let again = |before: &Complaint| !before.silent || member.heard > Some(before.at);
-            let silent = silent && !member.blamed_by.get(&victim).is_some_and(again);
+            let again = |before: &Complaint| !before.silent || member.last_seen > Some(before.at);
+            let silent = silent && !member.blamed_by.get(&complainant).is_some_and(again);
             let oldest = member
                 .blamed_by
                 .iter()
                 .min_by_key(|(_, complaint)| complaint.at)
-                .map(|(victim, _)| *victim);
+                .map(|(complainant, _)| *complainant);
             if let Some(oldest) = oldest.filter(|_| member.blamed_by.len() >= COMPLAINTS_MAX) {
                 member.blamed_by.remove(&oldest);
             }
             member
                 .blamed_by
-                .insert(victim, Complaint { at: now, silent });
-            self.suspects.insert(culprit);
-            if self.shunned(now).contains(&culprit) {
-                self.leases.release_all(culprit);
+                .insert(complainant, Complaint { at: now, silent });
+            self.suspects.insert(accused);
+            if self.banned(now).contains(&accused) {
+                self.leases.release_all(accused);
             }
         }
     }
@@ -117,43 +117,43 @@ impl Swarm {
             .iter()
             .flat_map(|run| run.iter().take_while(|piece| piece.0 < total));
         for piece in pieces.take(total as usize) {
-            if self.denied > total / DENIED_SHARE {
+            if self.withdrawn > total / WITHDRAWN_DIVISOR {
                 return false;
             }
             if have.remove(piece) {
                 self.holders[piece.0 as usize] -= 1;
-                self.denied += 1;
+                self.withdrawn += 1;
             }
         }
         true
     }
 
-    /// Returns the members not to offer to `asker`: itself, those that failed it, and those that
-    /// failed several members. The set is small, so subtracting it from a piece's holder count is
-    /// cheaper than scanning a thousand members.
-    pub(super) fn distrusted(&self, asker: NodeId, now: Instant) -> BTreeSet<NodeId> {
+    /// Returns the members not to offer to `requester`: itself, those that failed it, and those
+    /// that failed several members. The set is small, so subtracting it from a piece's holder count
+    /// is cheaper than scanning a thousand members.
+    pub(super) fn distrusted(&self, requester: NodeId, now: Instant) -> BTreeSet<NodeId> {
         let failed_asker = |node: &&NodeId| {
             let complaint = self
                 .members
                 .get(*node)
-                .and_then(|member| member.blamed_by.get(&asker));
+                .and_then(|member| member.blamed_by.get(&requester));
             complaint.is_some_and(|complaint| complaint.is_fresh(now))
         };
         let failing = self.suspects.iter().filter(failed_asker).copied();
-        self.shunned(now)
+        self.banned(now)
             .into_iter()
             .chain(failing)
-            .chain([asker])
+            .chain([requester])
             .collect()
     }
 
     /// Returns the members that are never offered because they failed several others.
-    pub(in crate::home) fn shunned(&self, now: Instant) -> BTreeSet<NodeId> {
+    pub(in crate::home) fn banned(&self, now: Instant) -> BTreeSet<NodeId> {
         if self.suspects.is_empty() {
             return BTreeSet::new();
         }
         // If only one member is left to complain, its complaint is enough.
-        let askers = self
+        let downloaders = self
             .members
             .values()
             .filter(|member| !member.is_complete())
@@ -164,11 +164,11 @@ impl Swarm {
                 return false;
             };
             let alive = member
-                .heard
-                .is_some_and(|heard| !self.leases.is_silence(**node, heard, now));
+                .last_seen
+                .is_some_and(|last_seen| !self.leases.is_silent(**node, last_seen, now));
             let counts =
                 |complaint: &&Complaint| complaint.is_fresh(now) && !(complaint.silent && alive);
-            member.blamed_by.values().filter(counts).count() >= askers.max(1)
+            member.blamed_by.values().filter(counts).count() >= downloaders.max(1)
         };
         self.suspects.iter().filter(failed_many).copied().collect()
     }

@@ -16,7 +16,7 @@ use darter_tracker::{Bitmap, NodeId, PieceIndex, PieceRange};
 
 use super::Swarm;
 use crate::backoff::backoff;
-use crate::home::introductions::{FOREIGN, FOREIGN_MAX};
+use crate::home::introductions::{CROSS_ZONE, CROSS_ZONE_MAX};
 use crate::rendezvous;
 use crate::times;
 use crate::wire::HomeNews;
@@ -26,10 +26,10 @@ use crate::wire::HomeNews;
 const RIVALS_MAX: usize = 4;
 
 /// Limit on member ids per message.
-const NAMES_MAX: usize = 64;
+const MEMBER_IDS_MAX: usize = 64;
 
 /// Limit on members remembered for each other home.
-const STRANGERS_KEPT: usize = 1024;
+const RIVAL_MEMBERS_MAX: usize = 1024;
 
 /// The state of other homes.
 #[derive(Debug, Default)]
@@ -39,62 +39,62 @@ pub(super) struct Bridge {
     ranked_at: Option<Instant>,
     rivals: BTreeMap<NodeId, RivalHome>,
     /// When each piece was first ceded to another home.
-    claimed: Vec<Option<Instant>>,
+    claimed_at: Vec<Option<Instant>>,
     /// Whether this home has already deferred to another for [`times::GONE`].
     deferred: bool,
     /// The member that starts the next batch of ids.
-    named: Option<NodeId>,
+    next_member: Option<NodeId>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct NewsSent {
     at: Option<Instant>,
     /// Announcements sent since the member last had news of its own.
-    vain: u32,
+    unanswered: u32,
 }
 
 /// Another home.
 #[derive(Debug)]
 struct RivalHome {
-    heard: Instant,
+    last_seen: Instant,
     /// Whether the claims came directly from that home. Only these are forwarded, so that no home
     /// receives its own claims.
-    itself: bool,
+    direct: bool,
     /// The pieces that its members hold or are fetching.
     claims: Bitmap,
     members: BTreeSet<NodeId>,
 }
 
 impl RivalHome {
-    fn speaks(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.heard) < times::GONE
+    fn is_active(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.last_seen) < times::GONE
     }
 }
 
 impl Bridge {
     /// Whether another home is responsible for `piece`.
     pub(super) fn claims(&self, piece: PieceIndex, now: Instant) -> bool {
-        let since = self.claimed.get(piece.0 as usize).copied().flatten();
+        let since = self.claimed_at.get(piece.0 as usize).copied().flatten();
         since.is_some_and(|since| now.saturating_duration_since(since) < times::STALE)
             && self
                 .rivals
                 .values()
-                .any(|rival| rival.speaks(now) && rival.claims.contains(piece))
+                .any(|rival| rival.is_active(now) && rival.claims.contains(piece))
     }
 
     /// Returns members of other homes to introduce to `node`, the same ones each time. They are
     /// added to its neighbours, so fabricated ids displace no real member.
-    pub(super) fn strangers(&self, node: NodeId, fit: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
-        let mut strangers = Vec::new();
+    pub(super) fn foreign_members(&self, node: NodeId, eligible: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
+        let mut foreign_members = Vec::new();
         for rival in self.rivals.values() {
             let ring = rival
                 .members
                 .range(node..)
                 .chain(rival.members.range(..node));
-            strangers.extend(ring.filter(|other| fit(other)).take(FOREIGN).copied());
+            foreign_members.extend(ring.filter(|other| eligible(other)).take(CROSS_ZONE).copied());
         }
-        strangers.truncate(FOREIGN_MAX);
-        strangers
+        foreign_members.truncate(CROSS_ZONE_MAX);
+        foreign_members
     }
 
     /// Removes a member.
@@ -107,9 +107,9 @@ impl Bridge {
     }
 
     /// Whether `home` is tracked or can be added.
-    fn listens_to(&mut self, home: NodeId, now: Instant) -> bool {
+    fn admit(&mut self, home: NodeId, now: Instant) -> bool {
         if self.rivals.len() >= RIVALS_MAX && !self.rivals.contains_key(&home) {
-            self.rivals.retain(|_, rival| rival.speaks(now));
+            self.rivals.retain(|_, rival| rival.is_active(now));
         }
         self.rivals.len() < RIVALS_MAX || self.rivals.contains_key(&home)
     }
@@ -118,25 +118,25 @@ impl Bridge {
     /// had a response.
     fn due(&mut self, now: Instant) -> Vec<NodeId> {
         let rivals = &self.rivals;
-        let due = |(node, told): &(&NodeId, &mut NewsSent)| {
-            let last = told.at.max(rivals.get(node).map(|rival| rival.heard));
-            let pause = backoff(times::MOMENT, told.vain, times::PAUSE);
+        let due = |(node, sent): &(&NodeId, &mut NewsSent)| {
+            let last = sent.at.max(rivals.get(node).map(|rival| rival.last_seen));
+            let pause = backoff(times::MOMENT, sent.unanswered, times::PAUSE);
             last.is_none_or(|last| now.saturating_duration_since(last) >= pause)
         };
-        let tell = |(node, told): (&NodeId, &mut NewsSent)| {
-            *told = NewsSent {
+        let mark_sent = |(node, sent): (&NodeId, &mut NewsSent)| {
+            *sent = NewsSent {
                 at: Some(now),
-                vain: told.vain + 1,
+                unanswered: sent.unanswered + 1,
             };
             *node
         };
-        self.ranked.iter_mut().filter(due).map(tell).collect()
+        self.ranked.iter_mut().filter(due).map(mark_sent).collect()
     }
 }
 
 impl Swarm {
     /// Whether any member is pulling the task through this home.
-    fn acts(&self, now: Instant) -> bool {
+    fn is_active(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.last_used) < times::TIMEOUT
             && self
                 .members
@@ -146,12 +146,12 @@ impl Swarm {
 
     /// Returns the announcements that are due. `rank` returns the members in rank order, excluding
     /// this one.
-    pub(in crate::home) fn news(
+    pub(in crate::home) fn poll_news(
         &mut self,
         now: Instant,
         rank: impl FnOnce() -> Vec<NodeId>,
     ) -> Vec<(NodeId, HomeNews)> {
-        if !self.acts(now) {
+        if !self.is_active(now) {
             return Vec::new();
         }
         if self
@@ -161,21 +161,21 @@ impl Swarm {
         {
             self.bridge.ranked_at = Some(now);
             let before = std::mem::take(&mut self.bridge.ranked);
-            let told = |node: NodeId| (node, before.get(&node).copied().unwrap_or_default());
+            let carry_over = |node: NodeId| (node, before.get(&node).copied().unwrap_or_default());
             self.bridge.ranked = rank()
                 .into_iter()
                 .take(self.tuning.homes_told)
-                .map(told)
+                .map(carry_over)
                 .collect();
         }
         let due = self.bridge.due(now);
         due.into_iter()
-            .filter_map(|node| Some((node, self.tell(node, now)?)))
+            .filter_map(|node| Some((node, self.build_news(node, now)?)))
             .collect()
     }
 
     /// Builds this home's news for another home.
-    fn tell(&mut self, to: NodeId, now: Instant) -> Option<HomeNews> {
+    fn build_news(&mut self, to: NodeId, now: Instant) -> Option<HomeNews> {
         let geometry = self.geometry?;
         let mut held = Bitmap::new(geometry.pieces());
         for (piece, _) in (0..)
@@ -188,29 +188,29 @@ impl Swarm {
         self.leases.open().for_each(|run| open.add_all(run));
         let first = self
             .bridge
-            .named
+            .next_member
             .unwrap_or(NodeId::from_bytes([0; NodeId::BYTES]));
         let ring = self
             .members
             .range(first..)
             .chain(self.members.range(..first));
-        let names = ring
+        let ids = ring
             .filter(|(_, member)| member.registered)
             .map(|(node, _)| *node);
-        let mut members: Vec<NodeId> = names.take(NAMES_MAX + 1).collect();
-        self.bridge.named = if members.len() > NAMES_MAX {
+        let mut members: Vec<NodeId> = ids.take(MEMBER_IDS_MAX + 1).collect();
+        self.bridge.next_member = if members.len() > MEMBER_IDS_MAX {
             members.pop()
         } else {
             None
         };
-        let told = |(home, rival): &(&NodeId, &RivalHome)| {
-            **home != to && rival.itself && rival.speaks(now)
+        let relayable = |(home, rival): &(&NodeId, &RivalHome)| {
+            **home != to && rival.direct && rival.is_active(now)
         };
         let others = self
             .bridge
             .rivals
             .iter()
-            .filter(told)
+            .filter(relayable)
             .map(|(home, rival)| (*home, rival.claims.clone()))
             .collect();
         Some(HomeNews {
@@ -225,7 +225,7 @@ impl Swarm {
 
     /// Applies another home's news, from a request or a response. Returns whether this member is an
     /// active home that accepted it.
-    pub(in crate::home) fn hear(
+    pub(in crate::home) fn apply_news(
         &mut self,
         from: NodeId,
         me: NodeId,
@@ -234,7 +234,7 @@ impl Swarm {
     ) -> bool {
         let total = self.holders.len();
         let fits = self.geometry == Some(news.geometry) && news.held.pieces() as usize == total;
-        if !fits || !self.acts(now) || !self.bridge.listens_to(from, now) {
+        if !fits || !self.is_active(now) || !self.bridge.admit(from, now) {
             return false;
         }
         let (mut claims, held) = (news.held.clone(), news.held);
@@ -245,32 +245,32 @@ impl Swarm {
         for piece in lent.take(total) {
             claims.insert(piece);
         }
-        self.leave_to(from, claims, &held, me, true, now);
+        self.cede_to(from, claims, &held, me, true, now);
         self.leases
-            .left_by(&news.members[..news.members.len().min(NAMES_MAX)], now);
+            .release_moved(&news.members[..news.members.len().min(MEMBER_IDS_MAX)], now);
         let bridge = &mut self.bridge;
-        if let Some(told) = bridge.ranked.get_mut(&from) {
-            told.vain = 0;
+        if let Some(sent) = bridge.ranked.get_mut(&from) {
+            sent.unanswered = 0;
         }
         if let Some(rival) = bridge.rivals.get_mut(&from) {
-            let room = STRANGERS_KEPT.saturating_sub(rival.members.len());
+            let capacity = RIVAL_MEMBERS_MAX.saturating_sub(rival.members.len());
             rival
                 .members
-                .extend(news.members.into_iter().take(NAMES_MAX.min(room)));
+                .extend(news.members.into_iter().take(MEMBER_IDS_MAX.min(capacity)));
         }
         for (other, claims) in news.others.into_iter().take(RIVALS_MAX) {
-            let heard = self
+            let has_direct = self
                 .bridge
                 .rivals
                 .get(&other)
-                .is_some_and(|rival| rival.itself && rival.speaks(now));
+                .is_some_and(|rival| rival.direct && rival.is_active(now));
             if other != me
-                && !heard
+                && !has_direct
                 && claims.pieces() as usize == total
-                && self.bridge.listens_to(other, now)
+                && self.bridge.admit(other, now)
             {
                 let none = Bitmap::new(claims.pieces());
-                self.leave_to(other, claims, &none, me, false, now);
+                self.cede_to(other, claims, &none, me, false, now);
             }
         }
         true
@@ -278,32 +278,32 @@ impl Swarm {
 
     /// Cedes to another home the pieces that its members hold or are fetching. `claims` includes
     /// `held`.
-    fn leave_to(
+    fn cede_to(
         &mut self,
         home: NodeId,
         claims: Bitmap,
         held: &Bitmap,
         me: NodeId,
-        itself: bool,
+        direct: bool,
         now: Instant,
     ) {
         let bridge = &mut self.bridge;
-        bridge.claimed.resize(self.holders.len(), None);
+        bridge.claimed_at.resize(self.holders.len(), None);
         let mut new = Bitmap::new(claims.pieces());
         for piece in claims.iter() {
-            let since = &mut bridge.claimed[piece.0 as usize];
+            let since = &mut bridge.claimed_at[piece.0 as usize];
             if since.replace(since.unwrap_or(now)).is_none() {
                 new.insert(piece);
             }
         }
-        if rendezvous::before(&self.task, home, me) {
+        if rendezvous::outranks(&self.task, home, me) {
             // Defer only once. Otherwise fabricated homes could block leasing indefinitely.
             if !std::mem::replace(&mut bridge.deferred, true) {
                 // By then, members that wrongly left that home have returned to it.
-                self.defers = Some(now + times::GONE);
+                self.deferred_until = Some(now + times::GONE);
             }
             // Any overlapping lease here was granted before the homes knew of each other.
-            self.leases.leave(&new, held);
+            self.leases.cede(&new, held);
         }
         let members = bridge
             .rivals
@@ -313,8 +313,8 @@ impl Swarm {
         bridge.rivals.insert(
             home,
             RivalHome {
-                heard: now,
-                itself,
+                last_seen: now,
+                direct,
                 claims,
                 members,
             },
@@ -329,8 +329,8 @@ impl Swarm {
         news: HomeNews,
         now: Instant,
     ) -> Option<HomeNews> {
-        if self.hear(from, me, news, now) {
-            self.tell(from, now)
+        if self.apply_news(from, me, news, now) {
+            self.build_news(from, now)
         } else {
             None
         }

@@ -8,7 +8,7 @@ use darter_tracker::{
 };
 
 use super::Swarm;
-use crate::home::lease::{RUNS_ALONE, run_length};
+use crate::home::lease::{RUNS_ALONE_MAX, run_length};
 use crate::times;
 
 impl Swarm {
@@ -31,8 +31,8 @@ impl Swarm {
         let free = |piece: PieceIndex, distrusted: &BTreeSet<NodeId>| {
             !self.leases.covers(piece, distrusted) && missing(piece, distrusted)
         };
-        let defers = self.defers.is_some_and(|until| now < until);
-        let shunned = self.shunned(now);
+        let deferring = self.deferred_until.is_some_and(|until| now < until);
+        let banned = self.banned(now);
         let (only, last) = (
             Mark::Only.is_on(&request.lacking),
             Mark::Last.is_on(&request.lacking),
@@ -56,13 +56,13 @@ impl Swarm {
         let lacking: BTreeSet<PieceIndex> = lacking.take(geometry.pieces() as usize).collect();
         let mut needed = request.urgent.into_iter().chain(lacking.iter().copied());
         let first = needed.find(|piece| {
-            !self.leases.brings(*piece, distrusted, now) && missing(*piece, distrusted)
+            !self.leases.will_deliver(*piece, distrusted, now) && missing(*piece, distrusted)
         });
         if let Some(first) = first {
             let single =
-                defers || self.leases.has(from) || shunned.contains(&from) || !(only || last);
-            let most = if single { 1 } else { length(geometry.pieces()) };
-            let rest = (first.0 + 1..).take(most as usize - 1).map(PieceIndex);
+                deferring || self.leases.has(from) || banned.contains(&from) || !(only || last);
+            let length_max = if single { 1 } else { length(geometry.pieces()) };
+            let rest = (first.0 + 1..).take(length_max as usize - 1).map(PieceIndex);
             let rest = rest
                 .take_while(|piece| free(*piece, distrusted) && (!only || lacking.contains(piece)));
             return Some(PieceRange {
@@ -73,25 +73,25 @@ impl Swarm {
         if only {
             return None;
         }
-        let (most, each) = self.runs_max();
-        let full = self.leases.fetchers() >= most || self.first_alone(now);
-        let busy = if each > 1 {
-            self.leases.read_by(from) >= each
+        let (total_max, member_max) = self.runs_max();
+        let full = self.leases.run_count() >= total_max || self.is_first_alone(now);
+        let busy = if member_max > 1 {
+            self.leases.active_runs(from) >= member_max
         } else {
             self.leases.has(from)
         };
-        if defers || full || busy {
+        if deferring || full || busy {
             return None;
         }
         // If a holder fails only this member, other peers can supply the piece. Apart from pieces
         // that a client is waiting for, a piece is fetched again only if its holders are shunned by
         // all.
-        if shunned.contains(&from) {
+        if banned.contains(&from) {
             return None;
         }
         let open: Vec<PieceIndex> = (0..geometry.pieces())
             .map(PieceIndex)
-            .filter(|piece| free(*piece, &shunned))
+            .filter(|piece| free(*piece, &banned))
             .collect();
         let length = length(open.len() as u32);
         let first = PieceRange::gather(open).into_iter().next()?;
@@ -105,20 +105,20 @@ impl Swarm {
     /// have several. A lone member may have all, because it opens another only if that raises
     /// throughput.
     fn runs_max(&self) -> (usize, usize) {
-        let most = self.tuning.fetchers;
+        let total_max = self.tuning.fetchers;
         let lacking = self
             .members
             .values()
             .filter(|member| member.registered && !member.is_complete());
-        match lacking.take(most).count() {
-            0 | 1 => (RUNS_ALONE, RUNS_ALONE),
-            lacking => (most, most / lacking),
+        match lacking.take(total_max).count() {
+            0 | 1 => (RUNS_ALONE_MAX, RUNS_ALONE_MAX),
+            lacking => (total_max, total_max / lacking),
         }
     }
 
     /// Leases all pieces without a holder to `node`, whose registry serves the blob only whole.
     /// Returns `None` if another member has such a lease.
-    pub(super) fn lend_whole(
+    pub(super) fn lease_whole(
         &mut self,
         node: NodeId,
         runs: &[PieceRange],
@@ -126,35 +126,35 @@ impl Swarm {
         now: Instant,
     ) -> Option<Lease> {
         let total = self.holders.len() as u32;
-        let mut lacks = Bitmap::new(total);
+        let mut unheld = Bitmap::new(total);
         for piece in runs
             .iter()
             .flat_map(|run| run.iter().take_while(|piece| piece.0 < total))
             .take(total as usize)
         {
             if self.holders[piece.0 as usize] == 0 {
-                lacks.insert(piece);
+                unheld.insert(piece);
             }
         }
-        if lacks.is_empty() {
+        if unheld.is_empty() {
             return None;
         }
         self.leases.expire(now);
         *next_lease += 1;
         self.leases
-            .grant_whole(LeaseId(*next_lease), node, lacks, now)
+            .grant_whole(LeaseId(*next_lease), node, unheld, now)
     }
 
     /// Whether the first fetcher is still fetching the first piece alone. This does not apply after
     /// a takeover, where earlier progress may yet be reported.
-    fn first_alone(&self, now: Instant) -> bool {
-        self.defers.is_none() && !self.has_holders() && self.leases.first_alone(now)
+    fn is_first_alone(&self, now: Instant) -> bool {
+        self.deferred_until.is_none() && !self.has_holders() && self.leases.is_first_alone(now)
     }
 
     /// The retry delay for a member that got no lease.
     pub(super) fn retry_after(&self, now: Instant) -> Duration {
         // Other members should start fetching as soon as the first piece arrives.
-        let base = if self.first_alone(now) {
+        let base = if self.is_first_alone(now) {
             times::MOMENT
         } else {
             times::SILENCE

@@ -21,19 +21,19 @@ impl Swarm {
     ) -> Vec<NodeId> {
         let distrusted = self.distrusted(from, now);
         // Members that start at the same time register shortly and fill the remaining slots.
-        let came = self.members.get(&from).and_then(|member| member.came);
-        let new = came.is_some_and(|at| now.saturating_duration_since(at) < times::SILENCE)
+        let registered_at = self.members.get(&from).and_then(|member| member.registered_at);
+        let new = registered_at.is_some_and(|at| now.saturating_duration_since(at) < times::SILENCE)
             && self.members.len() > DEGREE_MAX;
         let degree = if new { DEGREE_NEW } else { DEGREE };
         let mut neighbours = self.introductions.introduce(from, degree, &distrusted, rng);
         // Neighbour ids make up most of the traffic of a home with thousands of members.
         if let Some(member) = self.members.get_mut(&from)
             && member
-                .named
+                .neighbours_sent_at
                 .is_none_or(|at| now.saturating_duration_since(at) >= times::TIMEOUT)
         {
-            member.named = Some(now);
-            neighbours = self.introductions.known(from, &distrusted);
+            member.neighbours_sent_at = Some(now);
+            neighbours = self.introductions.neighbours_of(from, &distrusted);
         }
         let registered = |node: &NodeId| {
             self.members
@@ -42,7 +42,7 @@ impl Swarm {
         };
         neighbours.extend(
             self.bridge
-                .strangers(from, |node| !registered(node) && !distrusted.contains(node)),
+                .foreign_members(from, |node| !registered(node) && !distrusted.contains(node)),
         );
         neighbours
     }

@@ -15,7 +15,7 @@ fn is_named(response: &PullPieceResponse, byte: u8) -> bool {
 /// Row 28: one complaint hides a member from the complainant, and two hide it from all members, for
 /// [`times::MEMORY`].
 #[test]
-fn a_member_that_failed_two_is_named_to_nobody_for_a_while() {
+fn two_complaints_ban_a_member_for_a_while() {
     for kind in [ErrorKind::Mismatch, ErrorKind::Unreachable] {
         let mut rig = HomeRig::new(6);
         let bad = 9;
@@ -83,7 +83,7 @@ fn a_member_that_failed_two_is_named_to_nobody_for_a_while() {
 /// A briefly stalled member is silent to all its peers. That alone must not cause its pieces to be
 /// fetched again.
 #[test]
-fn silence_to_others_counts_if_it_is_silence_to_the_home_or_comes_again() {
+fn reported_silence_counts_if_confirmed_or_repeated() {
     let mut rig = HomeRig::new(6);
     (1..=4).for_each(|byte| drop(rig.register(byte)));
     rig.report(1, None, 0, 256);
@@ -108,7 +108,7 @@ fn silence_to_others_counts_if_it_is_silence_to_the_home_or_comes_again() {
 /// A member cannot clear itself or blame another by complaining about itself or on behalf of
 /// others.
 #[test]
-fn complaints_about_oneself_and_of_strangers_do_not_count() {
+fn complaints_about_oneself_or_from_strangers_are_ignored() {
     let mut rig = HomeRig::new(6);
     rig.home.learn_holder(task(), geometry(), node(9), rig.now);
     for byte in 1..=3 {

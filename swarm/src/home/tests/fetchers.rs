@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn the_first_fetcher_is_left_alone_until_its_first_piece_is_there() {
+fn the_first_fetcher_runs_alone_until_its_first_piece() {
     let begun = || {
         let mut rig = HomeRig::new(3);
         (1..=3).for_each(|byte| drop(rig.register(byte)));
@@ -84,7 +84,7 @@ fn the_first_fetcher_is_left_alone_until_its_first_piece_is_there() {
 }
 
 #[test]
-fn a_lease_lapses_without_progress_and_goes_to_another() {
+fn a_lease_without_progress_expires_and_is_reassigned() {
     let mut rig = HomeRig::new(2);
     rig.register(1);
     rig.register(2);
@@ -130,7 +130,7 @@ fn a_lease_lapses_without_progress_and_goes_to_another() {
 }
 
 #[test]
-fn the_lease_of_a_silent_fetcher_is_free_soon() {
+fn the_lease_of_a_silent_fetcher_expires_early() {
     let mut rig = HomeRig::new(3);
     for byte in 1..=3 {
         rig.register(byte);
@@ -157,7 +157,7 @@ fn the_lease_of_a_silent_fetcher_is_free_soon() {
 }
 
 #[test]
-fn a_registry_that_works_is_left_to_one_member_until_it_has_given_something() {
+fn a_preparing_registry_gets_one_fetcher_until_it_delivers() {
     let mut rig = HomeRig::new(3);
     (1..=3).for_each(|byte| drop(rig.register(byte)));
     let works = |rig: &mut HomeRig, byte, lease: Lease| {

@@ -77,7 +77,7 @@ fn renew(rig: &mut HomeRig, lease: Lease, pause: Option<Pause>) -> bool {
 /// The liar claims that its registry is sending, or is preparing a response, which can take
 /// minutes.
 #[test]
-fn who_renews_a_lease_and_brings_nothing_holds_a_client_up_for_less_than_a_minute() {
+fn empty_renewals_delay_a_client_for_a_bounded_time() {
     let works = Some(Pause {
         registry: RegistryTag(1),
         left: times::PAUSE,
@@ -106,7 +106,7 @@ fn who_renews_a_lease_and_brings_nothing_holds_a_client_up_for_less_than_a_minut
 }
 
 #[test]
-fn who_says_that_it_is_another_home_holds_a_client_up_for_ten_seconds_in_all() {
+fn a_fake_home_delays_a_client_by_ten_seconds_in_total() {
     // The liar claims all pieces at once, or always the one that the client is waiting for.
     for all in [true, false] {
         let mut rig = HomeRig::new(10);
@@ -137,7 +137,7 @@ fn who_says_that_it_is_another_home_holds_a_client_up_for_ten_seconds_in_all() {
 }
 
 #[test]
-fn who_denies_that_others_hold_anything_costs_the_registry_a_sixteenth_of_a_copy() {
+fn false_complaints_cost_a_sixteenth_of_a_copy() {
     let mut rig = HomeRig::new(30);
     rig.register(LIAR);
     let mut fetched = 0;
@@ -175,7 +175,7 @@ fn name(number: u32) -> NodeId {
 
 /// Each fabricated member could have an 8 KiB bitmap per task.
 #[test]
-fn who_comes_under_many_names_fills_no_more_memory_than_there_is_for_tasks() {
+fn fabricated_members_stay_within_the_memory_limit() {
     let most = Geometry::new(1 << 40, PieceSize::new(16 << 20).unwrap()).unwrap();
     let (mut rig, mut unbounded) = (HomeRig::new(30), 0);
     rig.register(1);

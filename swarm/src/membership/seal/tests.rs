@@ -104,7 +104,7 @@ fn a_lost_challenge_is_repeated_by_a_later_datagram() {
     let (mut a, mut b) = pair();
     let first = a.seal(b"first");
     let lost = b.ask(&first);
-    b.now += CHALLENGE_AGAIN;
+    b.now += CHALLENGE_INTERVAL;
     let second = a.seal(b"second");
     let again = b.ask(&second);
     assert_ne!(lost, again);
@@ -116,7 +116,7 @@ fn a_lost_challenge_is_repeated_by_a_later_datagram() {
 }
 
 #[test]
-fn what_is_held_is_bounded_and_does_not_grow_old() {
+fn held_datagrams_are_bounded_and_expire() {
     let (mut a, mut b) = pair();
     let first = a.seal(b"0");
     b.ask(&first);
@@ -126,7 +126,7 @@ fn what_is_held_is_bounded_and_does_not_grow_old() {
     }
     let more = a.seal(b"more");
     assert_eq!(b.open(&more), OpenOutcome::Drop(DropReason::Full));
-    b.now += PENDING_FOR;
+    b.now += PENDING_TIMEOUT;
     let fresh = a.seal(b"fresh");
     let challenge = b.ask(&fresh);
     let answer = a.ask(&challenge);
@@ -172,7 +172,7 @@ fn an_answer_cannot_be_used_twice() {
 }
 
 #[test]
-fn old_words_of_a_living_sender_stay_outside_the_window() {
+fn old_datagrams_of_a_live_sender_stay_outside_the_window() {
     let (mut a, mut b) = pair();
     let old = a.seal(b"old");
     for _ in 0..super::super::replay::WINDOW {
@@ -241,7 +241,7 @@ fn a_secret_is_rotated_in_three_steps() {
 }
 
 #[test]
-fn datagrams_have_a_size() {
+fn datagram_size_is_bounded() {
     let (mut a, mut b) = pair();
     introduce(&mut a, &mut b);
     let full = a.seal(&[7; PLAINTEXT_BYTES_MAX]);

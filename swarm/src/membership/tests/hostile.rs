@@ -9,16 +9,16 @@ use super::*;
 /// The malicious member.
 const LIAR: usize = 9;
 
-fn told(members: &[foca::Member<SwimIdentity>]) -> Comparison {
-    let mut told = Vec::new();
+fn member_list(members: &[foca::Member<SwimIdentity>]) -> Comparison {
+    let mut member_list = Vec::new();
     members
         .iter()
-        .for_each(|member| PostcardCodec.encode_member(member, &mut told).unwrap());
-    Comparison::Told(told)
+        .for_each(|member| PostcardCodec.encode_member(member, &mut member_list).unwrap());
+    Comparison::Told(member_list)
 }
 
 /// Fabricates as many identities as fit in a datagram.
-fn made_up(rng: &mut StdRng) -> Vec<SwimIdentity> {
+fn fabricate(rng: &mut StdRng) -> Vec<SwimIdentity> {
     let one = |_| {
         let [b, c, d]: [u8; 3] = rng.random();
         let gossip = SocketAddr::from(([172, b, c, d], 8002));
@@ -54,7 +54,7 @@ fn absent(count: usize, seed: u64, victims: &[usize]) -> f64 {
             let lie: Vec<_> = others
                 .map(|other| foca::Member::down(SwimIdentity::of(other)))
                 .collect();
-            network.say(LIAR, to, &told(&lie));
+            network.send_comparison(LIAR, to, &member_list(&lie));
         }
         network.run_for(Duration::from_millis(100));
         for to in (0..count).filter(|to| *to != LIAR) {
@@ -71,7 +71,7 @@ fn absent(count: usize, seed: u64, victims: &[usize]) -> f64 {
 }
 
 #[test]
-fn who_is_said_to_be_dead_again_and_again_is_missed_once() {
+fn repeated_false_deaths_remove_a_member_once() {
     for (count, seed) in [(20, 30), (100, 31)] {
         let absent = absent(count, seed, &[3]);
         println!(
@@ -83,7 +83,7 @@ fn who_is_said_to_be_dead_again_and_again_is_missed_once() {
 }
 
 #[test]
-fn a_cluster_of_which_all_are_said_to_be_dead_holds_together() {
+fn a_cluster_survives_false_deaths_of_all_members() {
     let all: Vec<usize> = (0..20).filter(|of| *of != LIAR).collect();
     let absent = absent(20, 33, &all);
     println!(
@@ -94,7 +94,7 @@ fn a_cluster_of_which_all_are_said_to_be_dead_holds_together() {
 }
 
 #[test]
-fn members_that_are_made_up_fill_the_places_and_drive_nobody_out() {
+fn fabricated_members_evict_no_real_one() {
     let mut network = started(20, 32);
     network
         .run_until(secs(10), VirtualNetwork::is_complete)
@@ -102,15 +102,15 @@ fn members_that_are_made_up_fill_the_places_and_drive_nobody_out() {
     let mut rng = StdRng::seed_from_u64(1);
     for _ in 0..13 {
         for _ in 0..50 {
-            let alive: Vec<_> = made_up(&mut rng)
+            let alive: Vec<_> = fabricate(&mut rng)
                 .into_iter()
                 .map(foca::Member::alive)
                 .collect();
-            network.say(LIAR, 0, &told(&alive));
+            network.send_comparison(LIAR, 0, &member_list(&alive));
         }
         network.run_for(secs(1));
     }
-    let known = network.member(0).known().len();
+    let known = network.member(0).all_members().len();
     assert!((MEMBERS_MAX..MEMBERS_MAX + 30).contains(&known), "{known}");
     for number in 1..20 {
         let id = network.id(number);
@@ -125,12 +125,12 @@ fn the_dead_make_room_for_newcomers() {
         .run_until(secs(10), VirtualNetwork::is_complete)
         .unwrap();
     let mut rng = StdRng::seed_from_u64(2);
-    while network.member(0).known().len() < MEMBERS_MAX {
-        let dead: Vec<_> = made_up(&mut rng)
+    while network.member(0).all_members().len() < MEMBERS_MAX {
+        let dead: Vec<_> = fabricate(&mut rng)
             .into_iter()
             .map(foca::Member::down)
             .collect();
-        network.say(LIAR, 0, &told(&dead));
+        network.send_comparison(LIAR, 0, &member_list(&dead));
         network.run_for(Duration::from_millis(5));
     }
     network.start(10, "lab");

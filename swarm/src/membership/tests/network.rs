@@ -175,7 +175,7 @@ impl VirtualNetwork {
     }
 
     /// Moves a member from its initial address to its real one.
-    pub(super) fn go_to_own_address(&mut self, number: usize) {
+    pub(super) fn move_to_own_address(&mut self, number: usize) {
         let now = self.now;
         self.member(number)
             .set_address(address(number, 8002).ip(), now);
@@ -183,8 +183,8 @@ impl VirtualNetwork {
     }
 
     /// Sends a comparison message, which need not be true.
-    pub(super) fn say(&mut self, from: usize, to: usize, said: &Comparison) {
-        self.member(from).compare(address(to, 8002), said);
+    pub(super) fn send_comparison(&mut self, from: usize, to: usize, comparison: &Comparison) {
+        self.member(from).send_comparison(address(to, 8002), comparison);
         self.flush(from);
     }
 

@@ -11,17 +11,17 @@ pub(in crate::task) struct PullPieceCalls {
     /// When the pending call was sent.
     pub(in crate::task) sent: Option<Instant>,
     /// Whether the pending call may return a lease.
-    pub(in crate::task) may_lend: bool,
+    pub(in crate::task) may_lease: bool,
     /// The urgent piece of that call.
     pub(in crate::task) urgent: Option<PieceIndex>,
     /// Urgent pieces for which the home has listed peers, with the time.
-    told: BTreeMap<PieceIndex, Instant>,
+    sources_listed_at: BTreeMap<PieceIndex, Instant>,
     /// When the last call was sent, or the pull started.
     pub(in crate::task) last: Instant,
     /// When the next call is due.
     pub(in crate::task) next: Instant,
     /// Whether only the node-wide run limit stops this task from requesting a lease.
-    pub(in crate::task) held_back: bool,
+    pub(in crate::task) throttled: bool,
 }
 
 /// The state of ReportPiece calls.
@@ -39,47 +39,47 @@ impl PullPieceCalls {
     pub(in crate::task) fn new(now: Instant) -> Self {
         Self {
             sent: None,
-            may_lend: false,
+            may_lease: false,
             urgent: None,
-            told: BTreeMap::new(),
+            sources_listed_at: BTreeMap::new(),
             last: now,
             next: now,
-            held_back: false,
+            throttled: false,
         }
     }
 
     /// Records the sources that the home has listed, in case they cover the urgent piece.
-    pub(in crate::task) fn names_peers(
+    pub(in crate::task) fn record_sources(
         &mut self,
         sources: &[PieceSource],
         pause: Duration,
         now: Instant,
     ) {
-        self.told
+        self.sources_listed_at
             .retain(|_, at| now.saturating_duration_since(*at) < pause);
         if let Some(piece) = self
             .urgent
             .filter(|piece| sources.iter().any(|it| it.pieces.contains(*piece)))
         {
-            self.told.insert(piece, now);
+            self.sources_listed_at.insert(piece, now);
         }
     }
 
     /// Whether the home listed peers for `piece` less than `pause` ago.
-    pub(in crate::task) fn told_of(
+    pub(in crate::task) fn has_recent_sources(
         &self,
         piece: PieceIndex,
         pause: Duration,
         now: Instant,
     ) -> bool {
-        self.told
+        self.sources_listed_at
             .get(&piece)
             .is_some_and(|at| now.saturating_duration_since(*at) < pause)
     }
 
     /// Resets the state after a change of home.
-    pub(in crate::task) fn forget_answers(&mut self) {
+    pub(in crate::task) fn reset(&mut self) {
         self.sent = None;
-        self.told.clear();
+        self.sources_listed_at.clear();
     }
 }

@@ -6,7 +6,7 @@ use darter_tracker::{Lease, NodeId, PieceIndex};
 
 use super::super::{Action, Downloader, OriginFailure, RunId};
 use super::ResponseExtent;
-use crate::home::lease::LEAD;
+use crate::home::lease::READ_AHEAD_PIECES;
 use crate::times;
 use crate::upload::UnsharedPieces;
 
@@ -15,15 +15,15 @@ const NEIGHBOURS_FEW: usize = 1;
 
 impl Downloader {
     /// Starts the run of a new lease and returns when to request the next.
-    pub(in crate::task) fn lent(&mut self, home: NodeId, lease: Lease, now: Instant) -> Instant {
-        let lent = Some((home, lease.id));
+    pub(in crate::task) fn start_lease(&mut self, home: NodeId, lease: Lease, now: Instant) -> Instant {
+        let granted = Some((home, lease.id));
         if self.origin.whole_only() {
             // The previous reader of the whole blob has stopped.
-            self.ask_for_whole();
+            self.request_whole();
             return now;
         }
-        let Some(pieces) = self.useful(lease.pieces) else {
-            self.origin.give_back(lent);
+        let Some(pieces) = self.wanted_range(lease.pieces) else {
+            self.origin.release(granted);
             return now
                 + if self.wants_parts() {
                     times::PULSE
@@ -31,18 +31,18 @@ impl Downloader {
                     times::GONE
                 };
         };
-        let actions = self.origin.start(lent, pieces, now);
+        let actions = self.origin.start(granted, pieces, now);
         self.actions.extend(actions);
         now
     }
 
     /// Handles a fetched piece. A task that is alone or nearly alone may request its next run
     /// immediately, or additional runs.
-    pub(in crate::task) fn widen(&mut self, piece: PieceIndex, now: Instant) {
+    pub(in crate::task) fn adapt_concurrency(&mut self, piece: PieceIndex, now: Instant) {
         if self.neighbours.len() <= NEIGHBOURS_FEW {
             let (bytes, open) = (self.geometry.piece_length(piece), self.origin.open());
-            let wider = self.origin.concurrency.came(bytes, open, now);
-            if (wider || self.neighbours.is_empty()) && self.origin.can_start(now) {
+            let raised = self.origin.concurrency.record_piece(bytes, open, now);
+            if (raised || self.neighbours.is_empty()) && self.origin.can_start(now) {
                 self.link.pull_at(now);
             }
         }
@@ -51,19 +51,19 @@ impl Downloader {
     /// Grants read credit to runs, and drops dead and finished ones.
     pub(in crate::task) fn drive_origin(&mut self, now: Instant) {
         self.drop_dead_runs(now);
-        self.forget_passed(now);
-        let home_silent = self.link.silent(&self.patience, now);
+        self.prune_awaiting_upload(now);
+        let home_silent = self.link.is_silent(&self.timeouts, now);
         let ended = self.origin.end_unwanted(self.pieces.unwanted());
         self.actions.extend(ended);
         for (id, run) in &mut self.origin.runs {
-            while run.credit < LEAD
+            while run.credit < READ_AHEAD_PIECES
                 && run.next + run.credit < run.pieces.end()
                 && run.is_wanted(self.pieces.unwanted())
             {
                 // A run without a lease continues only while no home responds. This holds
                 // regardless of readers, since its pieces are not requested from any peer.
                 if run.lease.is_none() && !home_silent {
-                    run.alive = now;
+                    run.last_active = now;
                     break;
                 }
                 run.credit += 1;
@@ -75,7 +75,7 @@ impl Downloader {
         self.origin.runs.retain(|id, run| {
             let finished = run.next >= run.pieces.end();
             // A former home gets no reports.
-            let reported = !run.fresh || run.lease.is_none_or(|(to, _)| Some(to) != home);
+            let reported = !run.unreported || run.lease.is_none_or(|(to, _)| Some(to) != home);
             if finished && run.extent == ResponseExtent::Longer {
                 run.extent = ResponseExtent::Exact;
                 actions.push_back(Action::Stop { run: *id });
@@ -84,8 +84,8 @@ impl Downloader {
         });
     }
 
-    /// Returns up to [`UnsharedPieces::PIECES_MAX`] pieces that only this node is known to have, whether
-    /// fetched or held earlier. They are suggested to peers along with their turns.
+    /// Returns up to [`UnsharedPieces::PIECES_MAX`] pieces that only this node is known to have,
+    /// whether fetched or held earlier. They are suggested to peers along with their turns.
     pub fn unshared(&self) -> impl Iterator<Item = PieceIndex> + Clone + '_ {
         self.origin
             .unshared
@@ -95,7 +95,7 @@ impl Downloader {
     }
 
     fn drop_dead_runs(&mut self, now: Instant) {
-        if !self.may_judge(now) {
+        if !self.may_judge_peers(now) {
             return;
         }
         let dead: Vec<RunId> = self
@@ -103,7 +103,7 @@ impl Downloader {
             .runs
             .iter()
             .filter(|(_, run)| {
-                run.credit > 0 && now.saturating_duration_since(run.alive) >= run.patience()
+                run.credit > 0 && now.saturating_duration_since(run.last_active) >= run.timeout()
             })
             .map(|(id, _)| *id)
             .collect();
@@ -114,9 +114,9 @@ impl Downloader {
         }
     }
 
-    fn forget_passed(&mut self, now: Instant) {
+    fn prune_awaiting_upload(&mut self, now: Instant) {
         let neighbours = &self.neighbours;
-        self.origin.unpassed.retain(|piece, since| {
+        self.origin.awaiting_upload.retain(|piece, since| {
             now.saturating_duration_since(*since) < times::GONE
                 && neighbours.values().any(|neighbour| neighbour.lacks(*piece))
         });

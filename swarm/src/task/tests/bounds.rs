@@ -5,7 +5,7 @@
 
 use super::net::Net;
 use super::*;
-use crate::upload::{AHEAD, QUEUE_PER_TASK, Ticket, UploadStep, Uploads};
+use crate::upload::{TURNS_AHEAD, QUEUE_PER_TASK, Ticket, UploadStep, Uploads};
 use darter_tracker::{Added, Digest, PieceSize, PieceSource};
 use neighbour::PIPELINE;
 
@@ -99,7 +99,7 @@ fn the_rarest_piece_is_taken_first() {
 
 /// A suggestion only breaks ties between equally rare pieces.
 #[test]
-fn of_pieces_that_are_as_rare_the_named_one_is_taken() {
+fn the_suggested_piece_wins_among_equally_rare_ones() {
     let start = Instant::now();
     for seed in 0..50 {
         let mut task = reading(seed, start);
@@ -124,7 +124,7 @@ fn of_pieces_that_are_as_rare_the_named_one_is_taken() {
 
 /// Row 25, second half: a piece that the client has waited for comes before rare ones.
 #[test]
-fn what_a_reader_has_waited_for_comes_first() {
+fn an_awaited_piece_comes_first() {
     let start = Instant::now();
     let later = start + Tuning::DEFAULT.reader_patience;
     for seed in 0..50 {
@@ -139,7 +139,7 @@ fn what_a_reader_has_waited_for_comes_first() {
 
 /// Rows 30 and 31, checked at every step of whole pulls.
 #[test]
-fn no_peer_is_asked_for_more_than_its_share_and_none_uploads_more() {
+fn requests_per_peer_are_bounded() {
     for (count, seed) in [(2, 1), (5, 2), (16, 3), (40, 4)] {
         let mut net = Net::new(count, 200, seed);
         // Keep latency low, since high latency adds slots.
@@ -173,7 +173,7 @@ fn no_peer_is_asked_for_more_than_its_share_and_none_uploads_more() {
 /// A prefetch takes two pieces at a time from all neighbours together, and its full share once it
 /// is read.
 #[test]
-fn what_is_fetched_ahead_takes_little() {
+fn a_prefetch_keeps_few_pieces_in_flight() {
     let start = Instant::now();
     let mut task = reading(1, start);
     task.handle_reader_gone(ReaderId(1), start);
@@ -216,7 +216,7 @@ fn what_is_fetched_ahead_takes_little() {
 /// Without a free slot, no peer is asked. A free slot triggers two requests, including one to a
 /// peer with the reader's piece. Each refusal triggers another.
 #[test]
-fn a_place_is_worth_two_questions() {
+fn a_free_slot_triggers_two_turn_requests() {
     let start = Instant::now();
     let mut task = reading(1, start);
     (1..=7).for_each(|peer| task.handle_neighbour_up(node(peer), holding(11..100), start));
@@ -260,7 +260,7 @@ fn a_place_is_worth_two_questions() {
 
 /// A peer that offers a reader's piece but withholds it does not block other work.
 #[test]
-fn who_waits_for_one_peer_asks_for_what_the_registry_has() {
+fn a_node_waiting_for_one_peer_still_requests_leases() {
     let start = Instant::now();
     let (home, idle, awaited) = (node(99), node(1), PieceIndex(10));
     let mut task = reading(1, start);
@@ -319,7 +319,7 @@ fn uploads_stay_within_their_caps() {
         let moving = states
             .iter()
             .filter(|(_, state)| **state != "waiting")
-            .nth(rng.random_range(0..Tuning::DEFAULT.uploads + AHEAD));
+            .nth(rng.random_range(0..Tuning::DEFAULT.uploads + TURNS_AHEAD));
         let any = moving
             .map(|(ticket, _)| ticket)
             .or_else(|| states.keys().nth(rng.random_range(0..8)))
@@ -359,7 +359,7 @@ fn uploads_stay_within_their_caps() {
         let count = |state: &str| states.values().filter(|of| **of == state).count();
         assert!(count("served") <= Tuning::DEFAULT.uploads && count("served") == uploads.active());
         assert!(
-            count("served") + count("ready") + count("offered") <= Tuning::DEFAULT.uploads + AHEAD
+            count("served") + count("ready") + count("offered") <= Tuning::DEFAULT.uploads + TURNS_AHEAD
         );
         assert!(count("waiting") <= 6 * QUEUE_PER_TASK);
         most = most.max(count("served"));

@@ -6,36 +6,36 @@ use super::*;
 
 /// Allowance for requests in flight. Every fetcher may have sent one, and the response and its
 /// report take a moment.
-const UNDER_WAY: Duration = Duration::from_millis(20);
+const IN_FLIGHT: Duration = Duration::from_millis(20);
 
 /// The pull resumes within this time after the pause, since members poll their home every two
 /// seconds.
-const GOES_ON: Duration = Duration::from_secs(5);
+const RESUME_MAX: Duration = Duration::from_secs(5);
 
-fn busy(count: usize, seed: u64, rest: Duration) -> Net {
+fn busy(count: usize, seed: u64, pause: Duration) -> Net {
     let mut net = Net::new(count, 200, seed);
     let before = net.rng.random_range(1..100);
     net.run_until(before);
-    net.rest = Some(rest);
+    net.pause = Some(pause);
     net.run();
     net
 }
 
 #[test]
-fn nobody_asks_while_the_registry_rests() {
+fn no_requests_are_sent_during_a_registry_pause() {
     for seed in 0..60 {
         let count = [1, 2, 5, 16][seed as usize % 4];
-        let rest = Duration::from_secs(1 + seed % 9);
-        let net = busy(count, seed, rest);
+        let pause = Duration::from_secs(1 + seed % 9);
+        let net = busy(count, seed, pause);
         let late = net
-            .asked_in_rest
+            .requests_in_pause
             .iter()
-            .filter(|left| rest - **left > UNDER_WAY)
+            .filter(|left| pause - **left > IN_FLIGHT)
             .count();
         assert_eq!(
             late, 0,
-            "seed {seed}: {count} nodes, {rest:?}: {:?} before the end",
-            net.asked_in_rest
+            "seed {seed}: {count} nodes, {pause:?}: {:?} before the end",
+            net.requests_in_pause
         );
         assert_eq!(
             net.fetched(),
@@ -49,27 +49,27 @@ fn nobody_asks_while_the_registry_rests() {
             .max()
             .unwrap();
         assert!(
-            last < rest + GOES_ON,
-            "seed {seed}: {rest:?}, done after {last:?}"
+            last < pause + RESUME_MAX,
+            "seed {seed}: {pause:?}, done after {last:?}"
         );
     }
 }
 
 #[test]
-fn a_longer_rest_is_asked_about_once_more() {
+fn a_long_pause_is_confirmed_once() {
     for seed in 0..20 {
-        let rest = times::STALE * 3;
-        let net = busy(16, seed, rest);
+        let pause = times::STALE * 3;
+        let net = busy(16, seed, pause);
         // After the single report expires, the next fetchers see the response and add a second one.
         let late = net
-            .asked_in_rest
+            .requests_in_pause
             .iter()
-            .filter(|left| rest - **left > UNDER_WAY)
+            .filter(|left| pause - **left > IN_FLIGHT)
             .count();
         assert!(
             late <= Tuning::DEFAULT.fetchers,
             "seed {seed}: {:?}",
-            net.asked_in_rest
+            net.requests_in_pause
         );
         assert_eq!(net.fetched(), 200, "seed {seed}");
     }
@@ -78,7 +78,7 @@ fn a_longer_rest_is_asked_about_once_more() {
 /// Row 132: four of twenty members are faulty. Two send wrong bytes, one never answers requests,
 /// and one dies.
 #[test]
-fn everybody_else_finishes_where_every_fifth_is_bad() {
+fn the_rest_finish_when_a_fifth_of_the_members_are_faulty() {
     let (mut copies, mut stalls) = (Vec::new(), Vec::new());
     for seed in 0..100 {
         let mut net = Net::new(20, 200, seed);

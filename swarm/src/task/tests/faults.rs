@@ -144,7 +144,7 @@ fn fetches(actions: &[Action]) -> Vec<(RunId, PieceRange)> {
 }
 
 #[test]
-fn runs_of_a_former_home_do_not_keep_new_ones_out() {
+fn runs_of_a_former_home_do_not_block_new_ones() {
     let mut rig = DownloaderRig::new(&[HOME, SPARE, 1]);
     rig.registered(HOME);
     rig.lease(HOME, 1, run_of(0, 1));
@@ -162,7 +162,7 @@ fn runs_of_a_former_home_do_not_keep_new_ones_out() {
 }
 
 #[test]
-fn a_node_with_enough_runs_elsewhere_fetches_what_its_reader_needs_and_the_rest_later() {
+fn a_node_at_its_run_limit_fetches_awaited_pieces_first() {
     let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.task.handle_reader_gone(ReaderId(1), rig.now);
     rig.task
@@ -194,7 +194,7 @@ fn a_node_with_enough_runs_elsewhere_fetches_what_its_reader_needs_and_the_rest_
 }
 
 #[test]
-fn a_node_that_knows_nobody_soon_fetches_what_its_reader_needs() {
+fn a_node_without_neighbours_soon_fetches_awaited_pieces() {
     let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.task
         .handle_fetching_elsewhere(Tuning::DEFAULT.runs_per_node, rig.now);
@@ -214,7 +214,7 @@ fn a_node_that_knows_nobody_soon_fetches_what_its_reader_needs() {
 /// A report from before a failover is answered after the return. Its lease is over, but the run has
 /// a new one.
 #[test]
-fn what_is_said_of_a_former_lease_does_not_end_the_run() {
+fn the_end_of_a_former_lease_does_not_stop_the_run() {
     let mut rig = DownloaderRig::fetching_while_home_is_left();
     rig.adopted(HOME, 2, run_of(1, 3));
     rig.actions();
@@ -225,7 +225,7 @@ fn what_is_said_of_a_former_lease_does_not_end_the_run() {
 }
 
 #[test]
-fn a_lease_for_a_run_that_has_ended_meanwhile_is_given_back() {
+fn a_lease_for_an_ended_run_is_released() {
     let mut rig = DownloaderRig::fetching_while_home_is_left();
     rig.task
         .handle_origin_failed(RunId(1), OriginFailure::Transient, rig.now);
@@ -294,7 +294,7 @@ fn a_lease_is_renewed_whatever_else_happens() {
 }
 
 #[test]
-fn homes_that_refuse_are_not_asked_without_a_pause() {
+fn refusing_homes_are_retried_with_backoff() {
     let mut rig = DownloaderRig::new(&[HOME, 1]);
     let mut registers = 0;
     for _ in 0..100 {
@@ -321,7 +321,7 @@ fn homes_that_refuse_are_not_asked_without_a_pause() {
 }
 
 #[test]
-fn a_lease_of_pieces_that_do_not_exist_is_cut_to_those_that_do() {
+fn an_out_of_range_lease_is_clamped() {
     for (first, count, expected) in [
         (60, 10, Some(run_of(60, 4))),
         (64, 1, None),
@@ -349,13 +349,13 @@ fn a_lease_of_pieces_that_do_not_exist_is_cut_to_those_that_do() {
 }
 
 #[test]
-fn fetching_without_a_lease_ends_when_a_home_answers_although_a_reader_follows() {
+fn fetching_without_a_lease_ends_when_a_home_responds() {
     let mut rig = DownloaderRig::new(&[HOME, SPARE, 1]);
     let (run, pieces) = loop {
         rig.pass(Duration::from_millis(100));
         let begun = fetches(&rig.actions());
-        if let Some(rest) = begun.iter().find(|(_, pieces)| pieces.end() == 64) {
-            break *rest;
+        if let Some(pause) = begun.iter().find(|(_, pieces)| pieces.end() == 64) {
+            break *pause;
         }
         // While the homes are only late, pieces are fetched one at a time.
         for (run, pieces) in begun {
@@ -389,7 +389,7 @@ fn fetching_without_a_lease_ends_when_a_home_answers_although_a_reader_follows()
 }
 
 #[test]
-fn a_peer_that_is_gone_is_not_connected_to_again_and_again() {
+fn reconnecting_to_a_departed_peer_is_delayed() {
     let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.registered(HOME);
     let connects = |action: &Action| matches!(action, Action::Connect { .. });
@@ -419,7 +419,7 @@ fn a_peer_that_is_gone_is_not_connected_to_again_and_again() {
 }
 
 #[test]
-fn a_piece_that_a_home_names_is_asked_for_though_the_neighbour_has_not_offered_it() {
+fn a_source_from_the_home_counts_as_an_offer() {
     let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.registered(HOME);
     rig.task
@@ -444,7 +444,7 @@ fn a_piece_that_a_home_names_is_asked_for_though_the_neighbour_has_not_offered_i
 }
 
 #[test]
-fn who_sent_a_wrong_piece_is_not_asked_sooner_because_it_was_busy_as_well() {
+fn a_busy_reply_does_not_shorten_a_mismatch_backoff() {
     let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.registered(HOME);
     rig.task
@@ -471,7 +471,7 @@ fn who_sent_a_wrong_piece_is_not_asked_sooner_because_it_was_busy_as_well() {
 
 /// Two peers offer a reader's piece. One has only just fetched it, because the other withholds it.
 #[test]
-fn who_has_a_piece_since_a_moment_ago_does_not_withhold_it() {
+fn a_recent_holder_is_not_blamed_for_withholding() {
     for turn in [false, true] {
         let mut rig = DownloaderRig::new(&[HOME, 1]);
         rig.registered(HOME);
@@ -514,7 +514,7 @@ fn who_has_a_piece_since_a_moment_ago_does_not_withhold_it() {
 }
 
 #[test]
-fn neighbours_are_bounded_and_the_useless_make_room() {
+fn neighbours_are_bounded_and_useless_ones_are_evicted() {
     let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.registered(HOME);
     for peer in 100..100 + 2 * neighbour::NEIGHBOURS_MAX as u8 {
@@ -528,7 +528,7 @@ fn neighbours_are_bounded_and_the_useless_make_room() {
 }
 
 #[test]
-fn a_second_session_does_not_take_back_what_the_first_has_told() {
+fn a_second_session_keeps_the_offers_of_the_first() {
     let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.task
         .handle_neighbour_up(node(2), Bitmap::new(64), rig.now);
@@ -540,7 +540,7 @@ fn a_second_session_does_not_take_back_what_the_first_has_told() {
 }
 
 #[test]
-fn a_late_answer_of_a_former_home_does_not_hold_up_the_present_one() {
+fn a_late_reply_from_a_former_home_does_not_block_the_current_one() {
     let mut rig = DownloaderRig::new(&[HOME, SPARE, 1]);
     rig.registered(HOME);
     rig.unreachable(HOME);
@@ -602,7 +602,7 @@ fn without_any_home_everything_comes_from_the_registry_at_once() {
 /// All readers wait for the same piece. If all took it from one holder, that holder's unique pieces
 /// would not spread.
 #[test]
-fn what_only_its_holder_has_goes_before_what_a_reader_waits_for() {
+fn an_unshared_piece_comes_before_an_awaited_one() {
     let rig = |awaited: u32| {
         let mut rig = DownloaderRig::new(&[HOME]);
         rig.task
@@ -644,7 +644,7 @@ fn what_only_its_holder_has_goes_before_what_a_reader_waits_for() {
 
 /// A two-byte read, which is common with lazy snapshotters.
 #[test]
-fn of_a_blob_that_is_read_in_parts_only_those_are_fetched() {
+fn a_partial_read_fetches_only_its_parts() {
     let part = |pieces: &[u32]| {
         let mut part = Bitmap::new(64);
         for piece in pieces {

@@ -27,7 +27,7 @@ fn worst(scene: &str, pieces: u32, disturb: impl Fn(&mut Net, usize)) -> (f64, D
 
 /// Members return with their runs, and the home does not lease those pieces in the meantime.
 #[test]
-fn a_home_that_stood_still_holds_nobody_up_when_it_is_back() {
+fn a_home_that_returns_from_a_stall_delays_nobody() {
     for ms in [2100, 3000] {
         let (copies, stall) = worst(&format!("home frozen for {ms} ms"), 4500, |net, home| {
             net.push(Duration::ZERO, home, NetEvent::Freeze(true));
@@ -42,7 +42,7 @@ fn a_home_that_stood_still_holds_nobody_up_when_it_is_back() {
 
 /// A member that is reported dead returns under a new epoch a moment later.
 #[test]
-fn a_home_that_is_said_to_be_dead_costs_no_more_than_a_moment() {
+fn a_false_death_of_the_home_costs_little() {
     let (copies, stall) = worst("home said to be dead", 1000, |net, home| {
         for other in (0..10).filter(|other| *other != home) {
             let gone = Duration::from_millis(net.rng.random_range(0..300));

@@ -118,12 +118,12 @@ fn the_home_dies() {
 }
 
 #[test]
-fn the_home_and_its_first_stand_by_die() {
+fn the_home_and_its_first_standby_die() {
     play(|net| kill(net, homes(net, 2))).check("home and stand-by killed", KILLED, ONE_SECOND);
 }
 
 #[test]
-fn two_that_serve_die() {
+fn two_serving_nodes_die() {
     let scene = |net: &mut Net| {
         let homes = homes(net, 3);
         let victims = (0..NODES)
@@ -150,7 +150,7 @@ fn three_freeze_for_twenty_seconds() {
 }
 
 #[test]
-fn the_swarm_parts_for_fifteen_seconds() {
+fn the_swarm_splits_for_fifteen_seconds() {
     let scene = |net: &mut Net| {
         net.push(Duration::ZERO, 0, NetEvent::Part(Some(NODES / 2)));
         net.push(Duration::from_secs(15), 0, NetEvent::Part(None));

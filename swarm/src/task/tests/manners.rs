@@ -6,7 +6,7 @@ use super::*;
 
 /// A cold cache starts a full transfer for every request, whatever its range.
 #[test]
-fn a_registry_that_gives_only_the_whole_gives_it_once() {
+fn a_registry_without_ranges_serves_the_blob_once() {
     for seed in 0..40 {
         let count = [1, 2, 5, 16, 40][seed as usize % 5];
         let mut net = Net::new(count, 200, seed);
@@ -18,15 +18,15 @@ fn a_registry_that_gives_only_the_whole_gives_it_once() {
             "seed {seed}: {count} nodes"
         );
         assert!(
-            net.vain <= 1,
+            net.failed_range_requests <= 1,
             "seed {seed}: {count} nodes asked for parts {} times",
-            net.vain
+            net.failed_range_requests
         );
     }
 }
 
 #[test]
-fn another_reads_the_whole_when_its_reader_dies() {
+fn another_node_takes_over_when_the_whole_blob_fetcher_dies() {
     for seed in 0..20 {
         let mut net = Net::new(5, 200, seed);
         net.whole_only = true;
@@ -44,14 +44,14 @@ fn another_reads_the_whole_when_its_reader_dies() {
 
 /// Nexus does not respond until it has the whole layer.
 #[test]
-fn a_registry_that_works_on_its_answer_is_asked_once() {
+fn a_preparing_registry_gets_one_request() {
     for seed in 0..20 {
         let count = [1, 2, 5, 16, 40][seed as usize % 5];
         let mut net = Net::new(count, 200, seed);
-        net.works = Duration::from_secs(45);
+        net.prepare_time = Duration::from_secs(45);
         net.run();
         assert_eq!(
-            (net.asked_at_work, net.fallbacks),
+            (net.requests_while_preparing, net.fallbacks),
             (1, 0),
             "seed {seed}: {count} nodes"
         );
@@ -63,7 +63,7 @@ fn a_registry_that_works_on_its_answer_is_asked_once() {
             .max()
             .unwrap();
         assert!(
-            last < net.works + Duration::from_secs(4),
+            last < net.prepare_time + Duration::from_secs(4),
             "seed {seed}: {count} nodes took {last:?}"
         );
     }
@@ -72,7 +72,7 @@ fn a_registry_that_works_on_its_answer_is_asked_once() {
 /// In a rollout, all tokens expire in the same minute. Requests made with them still complete, as
 /// they would without the swarm.
 #[test]
-fn a_pull_outlives_the_credentials_of_all() {
+fn a_pull_finishes_when_all_credentials_expire() {
     for seed in 0..40 {
         let count = [1, 2, 5, 16, 40][seed as usize % 5];
         let mut net = Net::new(count, 400, seed);

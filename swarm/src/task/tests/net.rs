@@ -22,15 +22,15 @@ pub(super) const ORIGIN: Duration = Duration::from_millis(3);
 /// How far in advance the expiry of credentials is known.
 pub(super) const WARNING: Duration = Duration::from_millis(300);
 /// Timeout of a call to a silent member.
-const CALL_FAILS: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of an unanswered handshake.
-const CONNECT_FAILS: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Idle timeout of a connection.
 const IDLE: Duration = Duration::from_secs(5);
 /// Milliseconds until gossip detects a death.
-const DETECTED: std::ops::Range<u64> = 6000..8000;
+const DETECTION_MS: std::ops::Range<u64> = 6000..8000;
 /// Milliseconds until gossip reports a join or departure.
-const TOLD: std::ops::Range<u64> = 50..500;
+const GOSSIP_DELAY_MS: std::ops::Range<u64> = 50..500;
 
 #[derive(Debug)]
 pub(super) enum NetEvent {
@@ -90,7 +90,7 @@ pub(super) struct NetNode {
     frozen: Option<Vec<NetEvent>>,
     pub(super) done_at: Option<Duration>,
     /// The number of uploads started.
-    pub(super) gave: u32,
+    pub(super) uploads: u32,
 }
 
 pub(super) struct Net {
@@ -109,24 +109,24 @@ pub(super) struct Net {
     pub(super) fallbacks: u32,
     pub(super) registry_refuses: BTreeSet<usize>,
     /// The backoff that the registry asks for on the next request.
-    pub(super) rest: Option<Duration>,
-    pub(super) rest_until: Option<Instant>,
+    pub(super) pause: Option<Duration>,
+    pub(super) pause_until: Option<Instant>,
     /// The remaining backoff at each request that violated it.
-    pub(super) asked_in_rest: Vec<Duration>,
-    /// Whether the registry ignores ranges. `vain` counts the failed range requests.
+    pub(super) requests_in_pause: Vec<Duration>,
+    /// Whether the registry ignores ranges.
     pub(super) whole_only: bool,
-    pub(super) vain: u32,
-    /// The registry's delay before its first response. `works_until` is when that ends.
-    pub(super) works: Duration,
-    pub(super) works_until: Option<Instant>,
+    pub(super) failed_range_requests: u32,
+    /// The registry's delay before its first response. `preparing_until` is when that ends.
+    pub(super) prepare_time: Duration,
+    pub(super) preparing_until: Option<Instant>,
     /// The number of requests during that delay.
-    pub(super) asked_at_work: u32,
+    pub(super) requests_while_preparing: u32,
     /// When all credentials expire. Members know this [`WARNING`] in advance.
     pub(super) refuses_from: Option<Instant>,
     /// Whether half of the piece announcements are lost.
     pub(super) loses_news: bool,
     /// Members that homes believe to hold everything.
-    pub(super) believed: BTreeSet<usize>,
+    pub(super) presumed_holders: BTreeSet<usize>,
     /// Nodes below this number are partitioned from the rest.
     parted: Option<usize>,
     tuning: Tuning,
@@ -166,17 +166,17 @@ impl Net {
             requests: 0,
             fallbacks: 0,
             registry_refuses: BTreeSet::new(),
-            rest: None,
-            rest_until: None,
-            asked_in_rest: Vec::new(),
+            pause: None,
+            pause_until: None,
+            requests_in_pause: Vec::new(),
             whole_only: false,
-            vain: 0,
-            works: Duration::ZERO,
-            works_until: None,
-            asked_at_work: 0,
+            failed_range_requests: 0,
+            prepare_time: Duration::ZERO,
+            preparing_until: None,
+            requests_while_preparing: 0,
             refuses_from: None,
             loses_news: false,
-            believed: BTreeSet::new(),
+            presumed_holders: BTreeSet::new(),
             parted: None,
             tuning: tuning(),
             rng: StdRng::seed_from_u64(seed),
@@ -211,7 +211,7 @@ impl Net {
             absent: false,
             frozen: None,
             done_at: None,
-            gave: 0,
+            uploads: 0,
         });
         for node in &mut self.nodes {
             node.core.home().set_cluster_size(number + 1);
@@ -300,7 +300,7 @@ impl Net {
             (NetEvent::Freeze(frozen), _) => self.freeze(node, frozen),
             (NetEvent::Part(first), _) => self.part(first),
             (NetEvent::Restart, _) => self.restart(node),
-            (NetEvent::Kill, _) => self.kill(node, DETECTED),
+            (NetEvent::Kill, _) => self.kill(node, DETECTION_MS),
             (event, Some(waiting)) => waiting.push(event),
             (_, None) if !alive => {}
             (event, None) => {
@@ -352,23 +352,23 @@ impl Net {
 
     /// Simulates an upgrade: the node leaves and returns with a new identity and the same pieces.
     fn restart(&mut self, node: usize) {
-        self.kill(node, TOLD);
+        self.kill(node, GOSSIP_DELAY_MS);
         let kept = self.task(node).map(|task| task.have().clone());
         let new = self.join();
         if let Some(kept) = kept {
             self.nodes[new].kept = kept;
         }
-        self.know(new);
+        self.announce_member(new);
         // The node becomes ready, and gets a client, once the views have converged.
         self.push(Duration::from_secs(1), new, NetEvent::Start);
     }
 
     /// Gives a new member a full view at once. The others learn of it gradually.
-    pub(super) fn know(&mut self, new: usize) {
+    pub(super) fn announce_member(&mut self, new: usize) {
         for other in 0..self.nodes.len() {
             if self.nodes[other].alive {
                 self.nodes[new].view.insert(other);
-                let told = Duration::from_millis(self.rng.random_range(TOLD));
+                let told = Duration::from_millis(self.rng.random_range(GOSSIP_DELAY_MS));
                 self.push(told, other, NetEvent::Come(new));
             }
         }

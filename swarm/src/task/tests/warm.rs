@@ -14,12 +14,12 @@ fn pull(nodes: usize, holders: usize, seed: u64) -> (Vec<f64>, Duration) {
         0,
         "seed {seed}: nothing comes from the registry"
     );
-    let gave = net.nodes[..holders]
+    let uploads = net.nodes[..holders]
         .iter()
-        .map(|holder| f64::from(holder.gave) / f64::from(PIECES))
+        .map(|holder| f64::from(holder.uploads) / f64::from(PIECES))
         .collect();
     (
-        gave,
+        uploads,
         net.nodes
             .iter()
             .filter_map(|node| node.done_at)
@@ -29,12 +29,12 @@ fn pull(nodes: usize, holders: usize, seed: u64) -> (Vec<f64>, Duration) {
 }
 
 #[test]
-fn a_single_holder_gives_little_more_than_one_copy() {
+fn a_single_holder_uploads_little_more_than_one_copy() {
     for seed in 0..5 {
-        let (gave, last) = pull(8, 1, seed);
+        let (uploads, last) = pull(8, 1, seed);
         assert!(
-            gave[0] <= 1.12 && last <= Duration::from_millis(300),
-            "seed {seed}: {gave:?} copies, {last:?}"
+            uploads[0] <= 1.12 && last <= Duration::from_millis(300),
+            "seed {seed}: {uploads:?} copies, {last:?}"
         );
     }
 }
@@ -42,13 +42,13 @@ fn a_single_holder_gives_little_more_than_one_copy() {
 #[test]
 fn several_holders_share_the_load() {
     for (holders, seed) in [(2, 1), (3, 2), (2, 3), (3, 4)] {
-        let (gave, last) = pull(16, holders, seed);
-        let (least, most) = gave
+        let (uploads, last) = pull(16, holders, seed);
+        let (least, most) = uploads
             .iter()
-            .fold((f64::MAX, 0.0_f64), |(least, most), gave| {
-                (least.min(*gave), most.max(*gave))
+            .fold((f64::MAX, 0.0_f64), |(least, most), uploads| {
+                (least.min(*uploads), most.max(*uploads))
             });
-        assert!(most <= least * 1.2, "seed {seed}: {gave:?}");
+        assert!(most <= least * 1.2, "seed {seed}: {uploads:?}");
         assert!(last <= Duration::from_millis(300), "seed {seed}: {last:?}");
     }
 }

@@ -28,7 +28,7 @@ fn geometry() -> Geometry {
 /// Two homes, in rank order.
 fn homes() -> [Home; 2] {
     let (one, other) = (node(250), node(251));
-    let ranked = if rendezvous::before(&task(), one, other) {
+    let ranked = if rendezvous::outranks(&task(), one, other) {
         [one, other]
     } else {
         [other, one]
@@ -105,7 +105,7 @@ fn news(held: Bitmap, lent: Vec<PieceRange>, members: Vec<NodeId>) -> HomeNews {
 }
 
 #[test]
-fn two_homes_that_know_of_each_other_have_each_piece_fetched_once() {
+fn two_bridged_homes_lease_each_piece_once() {
     let ([mut first, mut second], mut now) = (homes(), Instant::now());
     for byte in 0..20 {
         register(&mut first, byte, now);
@@ -137,7 +137,7 @@ fn two_homes_that_know_of_each_other_have_each_piece_fetched_once() {
 }
 
 #[test]
-fn what_both_have_lent_is_left_to_the_first_in_rank() {
+fn overlapping_leases_go_to_the_higher_ranked_home() {
     let ([mut first, mut second], now) = (homes(), Instant::now());
     register(&mut first, 1, now);
     register(&mut second, 101, now);
@@ -169,14 +169,14 @@ fn what_both_have_lent_is_left_to_the_first_in_rank() {
 }
 
 #[test]
-fn homes_that_somebody_makes_up_do_not_keep_this_one_from_lending() {
+fn fabricated_homes_cannot_block_leases() {
     let ([_, mut home], start) = (homes(), Instant::now());
     register(&mut home, 1, start);
     let nothing = || news(Bitmap::new(256), Vec::new(), Vec::new());
     let me = home.me();
     let made_up = (0..=200)
         .map(node)
-        .filter(|node| rendezvous::before(&task(), *node, me));
+        .filter(|node| rendezvous::outranks(&task(), *node, me));
     let lent: Vec<bool> = (0u32..3)
         .zip(made_up)
         .map(|(number, node)| {
@@ -189,7 +189,7 @@ fn homes_that_somebody_makes_up_do_not_keep_this_one_from_lending() {
 }
 
 #[test]
-fn a_word_puts_off_a_lease_once_and_only_while_something_comes_from_who_gave_it() {
+fn a_claim_delays_a_lease_once_and_only_while_its_home_is_active() {
     let ([mut home, liar], start) = (homes(), Instant::now());
     let liar = liar.me();
     let tell = |home: &mut Home, now: Instant| {
@@ -221,7 +221,7 @@ fn a_word_puts_off_a_lease_once_and_only_while_something_comes_from_who_gave_it(
 }
 
 #[test]
-fn those_in_rank_are_told_at_once_and_ever_more_rarely() {
+fn announcements_start_at_once_and_back_off() {
     let ([mut home, _], start) = (homes(), Instant::now());
     let rank = |_: &TaskId| (1..=20).map(|byte| node(100 + byte)).collect();
     assert!(home.poll_news(start, rank).is_empty(), "nobody comes to it");
@@ -246,7 +246,7 @@ fn those_in_rank_are_told_at_once_and_ever_more_rarely() {
 }
 
 #[test]
-fn members_meet_across_and_made_up_ones_are_in_nobodys_place() {
+fn members_of_other_homes_are_introduced_and_displace_none() {
     let ([mut home, other], now) = (homes(), Instant::now());
     for byte in 1..=60 {
         register(&mut home, byte, now);
@@ -263,16 +263,16 @@ fn members_meet_across_and_made_up_ones_are_in_nobodys_place() {
         );
     }
     let neighbours = register(&mut home, 1, now);
-    let strangers = neighbours
+    let foreign_members = neighbours
         .iter()
         .filter(|node| node.as_bytes()[0] > 60)
         .count();
-    assert!((FOREIGN..=FOREIGN_MAX).contains(&strangers), "{strangers}");
-    assert_eq!(neighbours.len() - strangers, alone);
+    assert!((CROSS_ZONE..=CROSS_ZONE_MAX).contains(&foreign_members), "{foreign_members}");
+    assert_eq!(neighbours.len() - foreign_members, alone);
 }
 
 #[test]
-fn a_home_without_the_task_or_with_another_cut_has_nothing_to_tell() {
+fn a_home_without_the_task_or_its_layout_returns_no_news() {
     let ([mut first, mut second], now) = (homes(), Instant::now());
     let told = news(Bitmap::new(256), Vec::new(), Vec::new());
     assert_eq!(second.compare(first.me(), told.clone(), now), None);
@@ -317,7 +317,7 @@ fn a_home_without_the_task_or_with_another_cut_has_nothing_to_tell() {
 }
 
 #[test]
-fn homes_that_cannot_tell_each_other_hear_of_each_other_from_a_third() {
+fn a_third_home_relays_claims() {
     let ([mut first, mut second], now) = (homes(), Instant::now());
     let mut third = Home::new(node(252), 1);
     third.set_cluster_size(100);
@@ -349,7 +349,7 @@ fn homes_that_cannot_tell_each_other_hear_of_each_other_from_a_third() {
 /// A member that considers one home silent takes its run to the next, while the first still relies
 /// on it.
 #[test]
-fn what_a_member_has_brought_along_is_not_taken_from_him_for_the_sake_of_the_home_that_he_left() {
+fn an_adopted_lease_is_not_ceded_to_the_former_home() {
     let ([mut first, mut second], now) = (homes(), Instant::now());
     register(&mut first, 1, now);
     let lease = pull(&mut first, 1, now).unwrap();

@@ -22,7 +22,7 @@ impl Net {
             }
             NetEvent::Pulse => self.pulse(node),
             NetEvent::Said(from, message) if self.reaches(from, node) => {
-                self.said(node, from, message)
+                self.deliver(node, from, message)
             }
             NetEvent::Unanswered(by, number) => {
                 let by = self.nodes[by].id;
@@ -48,7 +48,7 @@ impl Net {
                     task.handle_origin_failed(run, OriginFailure::WholeOnly, now)
                 });
             }
-            NetEvent::OriginWorks(run) if self.works_until.is_some_and(|until| now < until) => {
+            NetEvent::OriginWorks(run) if self.preparing_until.is_some_and(|until| now < until) => {
                 self.tell(node, |task| task.handle_origin_works(run, now));
                 self.push(times::PULSE, node, NetEvent::OriginWorks(run));
             }
@@ -123,7 +123,7 @@ impl Net {
             .compare_homes(|_| others.clone(), self.now);
     }
 
-    fn said(&mut self, node: usize, from: usize, message: NodeMessage) {
+    fn deliver(&mut self, node: usize, from: usize, message: NodeMessage) {
         let called = matches!(message, NodeMessage::Call(..));
         if matches!(&message, NodeMessage::Call(_, call) if matches!(**call, Call::Register(_))) {
             self.learn(node);
@@ -150,7 +150,7 @@ impl Net {
             .iter()
             .filter(|other| done(other))
             .take(ADVERTISERS)
-            .chain(&self.believed);
+            .chain(&self.presumed_holders);
         let getting = everybody
             .iter()
             .filter(|other| registered(other) && !done(other))
@@ -178,7 +178,7 @@ impl Net {
     pub(super) fn follow(&mut self, node: usize) {
         self.read(node);
         while let Some(output) = self.nodes[node].core.poll_output() {
-            self.carry_out(node, output);
+            self.execute(node, output);
         }
         // Only the latest wake-up counts. Earlier ones are ignored.
         let Some(wake) = self.nodes[node].core.wake().map(|wake| wake.max(self.now)) else {
@@ -212,22 +212,22 @@ impl Net {
     }
 
     /// Records a registry request and returns whether the registry is asking for a backoff.
-    fn rests(&mut self) -> bool {
-        if let Some(rest) = self.rest.take() {
-            self.rest_until = Some(self.now + rest);
-            self.asked_in_rest.clear();
+    fn is_pausing(&mut self) -> bool {
+        if let Some(pause) = self.pause.take() {
+            self.pause_until = Some(self.now + pause);
+            self.requests_in_pause.clear();
             return true;
         }
-        let Some(until) = self.rest_until.filter(|until| self.now < *until) else {
+        let Some(until) = self.pause_until.filter(|until| self.now < *until) else {
             return false;
         };
-        self.asked_in_rest.push(until - self.now);
+        self.requests_in_pause.push(until - self.now);
         true
     }
 
-    fn carry_out(&mut self, node: usize, output: NodeOutput) {
+    fn execute(&mut self, node: usize, output: NodeOutput) {
         match output {
-            NodeOutput::Send { to, message, .. } => self.say(node, self.index(to), message),
+            NodeOutput::Send { to, message, .. } => self.send(node, self.index(to), message),
             NodeOutput::Have { peers, pieces, .. } => {
                 for peer in peers {
                     if !(self.loses_news && self.rng.random::<bool>()) {
@@ -243,7 +243,7 @@ impl Net {
             NodeOutput::Serve {
                 ticket, to, piece, ..
             } => {
-                self.nodes[node].gave += 1;
+                self.nodes[node].uploads += 1;
                 if self.nodes[node].bad != Some(Misbehaviour::Idles) {
                     self.push(TRANSFER, self.index(to), NetEvent::Came(node, piece));
                 }
@@ -254,7 +254,7 @@ impl Net {
         }
     }
 
-    fn say(&mut self, node: usize, to: usize, mut message: NodeMessage) {
+    fn send(&mut self, node: usize, to: usize, mut message: NodeMessage) {
         if let NodeMessage::Call(_, call) = &mut message
             && let Call::PullPiece(request) = &mut **call
             && request.can_fetch
@@ -266,9 +266,9 @@ impl Net {
         }
         if let Some(number) = message.awaited() {
             let fails = if matches!(message, NodeMessage::Offer(..)) {
-                CONNECT_FAILS
+                CONNECT_TIMEOUT
             } else {
-                CALL_FAILS
+                CALL_TIMEOUT
             };
             self.push(fails, node, NetEvent::Unanswered(to, number));
         }
@@ -284,7 +284,7 @@ impl Net {
             Action::Fetch { run, pieces }
                 if self.whole_only && pieces.count < self.geometry.pieces() =>
             {
-                self.vain += 1;
+                self.failed_range_requests += 1;
                 self.push(answered, node, NetEvent::OriginWhole(run));
             }
             Action::Fetch { run, .. }
@@ -295,15 +295,15 @@ impl Net {
                     task.handle_origin_failed(run, OriginFailure::Refused, now)
                 });
             }
-            Action::Fetch { run, .. } if self.rests() => {
-                let left = self.rest_until.map_or(Duration::ZERO, |until| until - now);
+            Action::Fetch { run, .. } if self.is_pausing() => {
+                let left = self.pause_until.map_or(Duration::ZERO, |until| until - now);
                 self.push(answered, node, NetEvent::OriginBusy(run, left));
             }
             Action::Fetch { run, pieces } => {
                 self.requests += 1;
-                let begins = *self.works_until.get_or_insert(now + self.works);
+                let begins = *self.preparing_until.get_or_insert(now + self.prepare_time);
                 if now < begins {
-                    self.asked_at_work += 1;
+                    self.requests_while_preparing += 1;
                     self.push(times::SILENCE, node, NetEvent::OriginWorks(run));
                 }
                 self.nodes[node].runs.insert(run, (pieces, begins.max(now)));
