@@ -26,7 +26,7 @@ use slots::UploadSlots;
 
 /// Turns that may be offered or accepted in addition to the active uploads. The next piece is
 /// requested while one is being sent, so the link never idles for a round trip.
-pub const TURNS_AHEAD: usize = 1;
+pub const AHEAD: usize = 1;
 
 /// Limit on queued peers per task: all neighbours, plus some that the home has referred.
 pub const QUEUE_PER_TASK: usize = 64;
@@ -261,7 +261,7 @@ impl Uploads {
     fn schedule(&mut self) -> Vec<UploadStep> {
         let mut steps = Vec::new();
         // The loops below change neither value.
-        let (slots, turns) = (self.slots(), TURNS_AHEAD + self.lag.extra_turns().min(self.extra_slots()));
+        let (slots, turns) = (self.slots(), AHEAD + self.lag.extra_turns().min(self.extra_slots()));
         while self.active() < slots
             && let Some(ticket) = self.next_in_state(UploadState::Ready)
         {
@@ -546,7 +546,7 @@ mod tests {
                 offered += steps.len();
             }
         }
-        assert_eq!(offered, Tuning::DEFAULT.uploads + TURNS_AHEAD);
+        assert_eq!(offered, Tuning::DEFAULT.uploads + AHEAD);
         let more = (0..=QUEUE_PER_TASK as u8)
             .take_while(|number| uploads.request(task(1), peer(100 + number), 0).is_some());
         assert_eq!(

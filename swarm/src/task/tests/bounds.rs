@@ -5,7 +5,7 @@
 
 use super::net::Net;
 use super::*;
-use crate::upload::{TURNS_AHEAD, QUEUE_PER_TASK, Ticket, UploadStep, Uploads};
+use crate::upload::{AHEAD, QUEUE_PER_TASK, Ticket, UploadStep, Uploads};
 use darter_tracker::{Added, Digest, PieceSize, PieceSource};
 use neighbour::PIPELINE;
 
@@ -319,7 +319,7 @@ fn uploads_stay_within_their_caps() {
         let moving = states
             .iter()
             .filter(|(_, state)| **state != "waiting")
-            .nth(rng.random_range(0..Tuning::DEFAULT.uploads + TURNS_AHEAD));
+            .nth(rng.random_range(0..Tuning::DEFAULT.uploads + AHEAD));
         let any = moving
             .map(|(ticket, _)| ticket)
             .or_else(|| states.keys().nth(rng.random_range(0..8)))
@@ -359,7 +359,7 @@ fn uploads_stay_within_their_caps() {
         let count = |state: &str| states.values().filter(|of| **of == state).count();
         assert!(count("served") <= Tuning::DEFAULT.uploads && count("served") == uploads.active());
         assert!(
-            count("served") + count("ready") + count("offered") <= Tuning::DEFAULT.uploads + TURNS_AHEAD
+            count("served") + count("ready") + count("offered") <= Tuning::DEFAULT.uploads + AHEAD
         );
         assert!(count("waiting") <= 6 * QUEUE_PER_TASK);
         most = most.max(count("served"));
