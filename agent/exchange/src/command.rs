@@ -28,20 +28,20 @@ use crate::pull::Pulls;
 
 /// Members that run commands at the same time. The rest start later, when more peers can serve
 /// them.
-const MEMBERS_AT_ONCE: usize = 128;
+const CONCURRENT_MEMBERS_MAX: usize = 128;
 
 /// Tasks that one member fetches at a time. Container runtimes request this many layers at once.
-const TASKS_AT_ONCE: usize = 3;
+const CONCURRENT_TASKS_MAX: usize = 3;
 
 /// How often a member reports that it is still working.
-const WORKING_EVERY: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Pulls that a member starts for one command. A pull ends early if no peer offers it a turn for a
 /// few seconds.
-const ATTEMPTS: usize = 3;
+const FETCH_ATTEMPTS: usize = 3;
 
 /// The delay between two attempts.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The members that a command applies to. The member that the operator contacts is always included.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -127,12 +127,13 @@ impl Commander {
         others(&self.roster.borrow().members, nodes, task)
     }
 
-    /// Makes each of `members` fetch all `tasks`. Calls `done` once for each member that succeeds.
+    /// Makes each of `members` fetch all `tasks`. Calls `on_done` once for each member that
+    /// succeeds.
     pub async fn fetch(
         &self,
         members: Vec<Member>,
         tasks: &[(TaskId, u64)],
-        done: impl Fn(),
+        on_done: impl Fn(),
     ) -> CommandReport {
         let commands: Vec<Command> = tasks
             .iter()
@@ -141,12 +142,12 @@ impl Commander {
                 length: *length,
             })
             .collect();
-        self.each(members, &commands, done).await
+        self.broadcast(members, &commands, on_done).await
     }
 
     /// Makes all other members remove `task`.
     pub async fn remove(&self, task: TaskId) -> CommandReport {
-        self.each(
+        self.broadcast(
             self.others(&NodeSelector::All, &task),
             &[Command::Remove { task }],
             || {},
@@ -154,22 +155,22 @@ impl Commander {
         .await
     }
 
-    async fn each(
+    async fn broadcast(
         &self,
         members: Vec<Member>,
         commands: &[Command],
-        done: impl Fn(),
+        on_done: impl Fn(),
     ) -> CommandReport {
         let mut report = CommandReport::default();
         // Collected first: a stream of borrowing closures is not Send.
-        let acts: Vec<_> = members
+        let requests: Vec<_> = members
             .into_iter()
-            .map(|member| self.give_all(member, commands))
+            .map(|member| self.send_commands(member, commands))
             .collect();
-        let mut acts = stream::iter(acts).buffer_unordered(MEMBERS_AT_ONCE);
-        while let Some((member, reply)) = acts.next().await {
+        let mut requests = stream::iter(requests).buffer_unordered(CONCURRENT_MEMBERS_MAX);
+        while let Some((member, reply)) = requests.next().await {
             if reply == Some(CommandReply::Done) {
-                done();
+                on_done();
             }
             report.add(member, reply);
         }
@@ -177,18 +178,18 @@ impl Commander {
     }
 
     /// Sends `commands` to one member. Returns the first reply other than `Done`, or else `Done`;
-    /// see [`Self::give`].
-    async fn give_all(
+    /// see [`Self::send_command`].
+    async fn send_commands(
         &self,
         member: Member,
         commands: &[Command],
     ) -> (SocketAddr, Option<CommandReply>) {
-        let acts: Vec<_> = commands
+        let requests: Vec<_> = commands
             .iter()
-            .map(|command| self.give(member, *command))
+            .map(|command| self.send_command(member, *command))
             .collect();
-        let mut acts = stream::iter(acts).buffer_unordered(TASKS_AT_ONCE);
-        while let Some(reply) = acts.next().await {
+        let mut requests = stream::iter(requests).buffer_unordered(CONCURRENT_TASKS_MAX);
+        while let Some(reply) = requests.next().await {
             if reply != Some(CommandReply::Done) {
                 return (member.peer, reply);
             }
@@ -198,7 +199,7 @@ impl Commander {
 
     /// Sends one command. Returns `None` if the member closes the stream without a reply, which
     /// means that it does not support commands.
-    async fn give(&self, member: Member, command: Command) -> Option<CommandReply> {
+    async fn send_command(&self, member: Member, command: Command) -> Option<CommandReply> {
         let exchange = async {
             let mut stream = self
                 .transport
@@ -248,16 +249,16 @@ fn others(members: &BTreeMap<NodeId, Member>, nodes: &NodeSelector, task: &TaskI
 }
 
 /// Runs an operator's command that `peer` forwarded, and replies with the result.
-pub(crate) async fn obey(
+pub(crate) async fn serve_command(
     (peer, command): (NodeId, Command),
     pulls: &Arc<Pulls>,
     store: &Arc<Store>,
     stream: &mut PeerStream,
 ) -> Result<(), NetError> {
     tracing::info!(%peer, ?command, "received an operator's command from another member");
-    let mut work = pin!(carry_out(command, pulls, store));
+    let mut work = pin!(execute(command, pulls, store));
     loop {
-        match tokio::time::timeout(WORKING_EVERY, &mut work).await {
+        match tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await {
             Ok(reply) => return stream.send_last(&reply).await,
             // The work is cancelled if the peer stops listening.
             Err(_) => stream.send(&CommandReply::Working).await?,
@@ -265,12 +266,12 @@ pub(crate) async fn obey(
     }
 }
 
-async fn carry_out(command: Command, pulls: &Arc<Pulls>, store: &Arc<Store>) -> CommandReply {
+async fn execute(command: Command, pulls: &Arc<Pulls>, store: &Arc<Store>) -> CommandReply {
     match command {
         Command::Fetch { task, length } => {
-            for attempt in 0..ATTEMPTS {
+            for attempt in 0..FETCH_ATTEMPTS {
                 if attempt > 0 {
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 if pulls.fetch_from_peers(task, length).await == Ok(true) {
                     return CommandReply::Done;
@@ -304,7 +305,7 @@ mod tests {
     use darter_transport::TransportMode;
 
     #[test]
-    fn members_are_chosen_as_they_are_named() {
+    fn selector_chooses_members() {
         let member = |last: u8| {
             let address = SocketAddr::from(([10, 0, 0, last], 1));
             let zone = if last.is_multiple_of(2) {
@@ -378,22 +379,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_member_of_an_earlier_release_is_told_from_one_that_fails() {
+    async fn old_release_is_distinguished_from_failure() {
         for mode in [TransportMode::Quic, TransportMode::Tcp] {
-            let ((own, me), (old, then), (new, now)) =
+            let ((own, me), (old, old_member), (new, new_member)) =
                 (member(1, mode), member(2, mode), member(3, mode));
             let roster = Roster {
                 me,
                 members: BTreeMap::new(),
             };
             let commander = Commander::new(own, watch::channel(Arc::new(roster)).1);
-            let answer_then = async {
+            let old_reply = async {
                 let mut stream = old.accept().await.unwrap().stream;
                 stream.receive::<LegacyOpen>().await.unwrap_err();
                 drop(stream);
                 std::future::pending::<()>().await;
             };
-            let answer_now = async {
+            let new_reply = async {
                 let mut stream = new.accept().await.unwrap().stream;
                 stream.receive::<Open>().await.unwrap();
                 stream.send(&CommandReply::Working).await.unwrap();
@@ -403,16 +404,16 @@ mod tests {
             let task = (TaskId::blob(Digest::Sha256([7; 32])), 1);
             let report = tokio::select! {
                 report = commander.fetch(
-                    vec![then, now],
+                    vec![old_member, new_member],
                     std::slice::from_ref(&task),
                     || {},
                 ) => report,
-                () = answer_then => unreachable!(),
-                () = answer_now => unreachable!(),
+                () = old_reply => unreachable!(),
+                () = new_reply => unreachable!(),
             };
             assert_eq!(
                 (report.failed.len(), report.earlier),
-                (2, vec![then.peer]),
+                (2, vec![old_member.peer]),
                 "{mode:?}"
             );
         }

@@ -43,10 +43,10 @@ use socket::GossipSocket;
 
 /// Requests queued for the gossip task, which drains them at once. Events beyond this are dropped
 /// and counted.
-const WISHES_MAX: usize = 256;
+const COMMAND_QUEUE_MAX: usize = 256;
 /// Events buffered for a lagging receiver. Beyond this it gets the number that it missed and reads
 /// the roster instead.
-const NEWS_MAX: usize = 1024;
+const EVENT_QUEUE_MAX: usize = 1024;
 /// The longest time that leaving takes, regardless of the network.
 pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -102,10 +102,10 @@ pub enum GossipError {
 /// [`Self::leave`] shuts down gracefully.
 pub struct Gossip {
     local: SocketAddr,
-    wishes: mpsc::Sender<GossipCommand>,
+    commands: mpsc::Sender<GossipCommand>,
     roster: watch::Receiver<Arc<Roster>>,
     holdings: Arc<RwLock<Holdings>>,
-    news: broadcast::Sender<MembershipEvent>,
+    events: broadcast::Sender<MembershipEvent>,
     metrics: Arc<Metrics>,
     seeds: Seeds,
     alone_since: watch::Receiver<Option<Instant>>,
@@ -155,23 +155,23 @@ impl Gossip {
         );
         metrics.members.set(1);
         let (roster_sender, roster) = watch::channel(Arc::new(membership.roster()));
-        let (wishes, wish_receiver) = mpsc::channel(WISHES_MAX);
-        let (news, _) = broadcast::channel(NEWS_MAX);
+        let (commands, command_rx) = mpsc::channel(COMMAND_QUEUE_MAX);
+        let (events, _) = broadcast::channel(EVENT_QUEUE_MAX);
         let holdings = Arc::new(RwLock::new(Holdings::default()));
         let seeds = seeds.into();
         let (alone_sender, alone_since) = watch::channel(None);
         let gossip_loop = GossipLoop::new(drive::GossipParts {
             socket,
             membership,
-            wishes: wish_receiver,
+            commands: command_rx,
             seeds: seeds.clone(),
             alone_since: alone_sender,
             listen: local,
-            may_move: settings.advertise_found,
+            may_change_address: settings.advertise_found,
             key,
             roster: roster_sender,
             holdings: holdings.clone(),
-            news: news.clone(),
+            events: events.clone(),
             metrics: metrics.clone(),
         });
         let task = Mutex::new(Some(AbortOnDropHandle::new(tokio::spawn(
@@ -179,10 +179,10 @@ impl Gossip {
         ))));
         Ok(Self {
             local,
-            wishes,
+            commands,
             roster,
             holdings,
-            news,
+            events,
             metrics,
             seeds,
             alone_since,
@@ -213,14 +213,14 @@ impl Gossip {
     /// Subscribes to future events. A lagging receiver misses the oldest events and gets an error.
     #[must_use]
     pub fn events(&self) -> broadcast::Receiver<MembershipEvent> {
-        self.news.subscribe()
+        self.events.subscribe()
     }
 
     /// Queues an event for all members. A few events are sent per second, and a new one replaces a
     /// queued one on the same subject. Events that wait too long are dropped and counted. No
     /// download depends on them.
     pub fn publish(&self, body: EventBody) {
-        if self.wishes.try_send(GossipCommand::Publish(body)).is_err() {
+        if self.commands.try_send(GossipCommand::Publish(body)).is_err() {
             self.metrics.gossip_events_dropped.inc();
         }
     }
@@ -228,7 +228,7 @@ impl Gossip {
     /// Announces this node's zone if it was unknown at startup.
     pub async fn set_zone(&self, zone: u16) {
         // An error means that the task has ended, so nothing can be announced.
-        let _ = self.wishes.send(GossipCommand::Zone(zone)).await;
+        let _ = self.commands.send(GossipCommand::Zone(zone)).await;
     }
 
     /// Returns the other live members that hold or are pulling `task`, with their progress in
@@ -290,14 +290,14 @@ impl Gossip {
         let Some(mut task) = self.task.lock().await.take() else {
             return;
         };
-        let farewell = async {
-            if self.wishes.send(GossipCommand::Leave).await.is_ok()
+        let leaving = async {
+            if self.commands.send(GossipCommand::Leave).await.is_ok()
                 && let Err(error) = (&mut task).await
             {
                 tracing::error!(%error, "gossip had failed");
             }
         };
-        if tokio::time::timeout(LEAVE_TIMEOUT, farewell).await.is_err() {
+        if tokio::time::timeout(LEAVE_TIMEOUT, leaving).await.is_err() {
             tracing::warn!("other members may not have been notified that this node is leaving");
         }
     }

@@ -16,14 +16,14 @@ use tokio::time::{Instant, timeout};
 use crate::gossip::{Member, Roster};
 
 /// Members that are queried at a time.
-const MEMBERS_AT_ONCE: usize = 32;
+const CONCURRENT_MEMBERS_MAX: usize = 32;
 
 /// How long a caller waits for names.
-const PATIENCE: Duration = Duration::from_secs(1);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The retry delay for a member that sent no name. It was busy, or its release does not support
 /// names.
-const AGAIN: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// No valid configuration has a longer name.
 const NAME_BYTES_MAX: usize = 253;
@@ -35,9 +35,9 @@ pub struct MemberNames {
     transport: Transport,
     roster: watch::Receiver<Arc<Roster>>,
     /// The time of each request, and the response.
-    asked: Mutex<BTreeMap<NodeId, (Instant, Option<Introduction>)>>,
+    responses: Mutex<BTreeMap<NodeId, (Instant, Option<Introduction>)>>,
     /// Held while requests are in progress.
-    asking: tokio::sync::Mutex<()>,
+    request_lock: tokio::sync::Mutex<()>,
 }
 
 impl MemberNames {
@@ -54,8 +54,8 @@ impl MemberNames {
             zone,
             transport,
             roster,
-            asked: Mutex::default(),
-            asking: tokio::sync::Mutex::default(),
+            responses: Mutex::default(),
+            request_lock: tokio::sync::Mutex::default(),
         }
     }
 
@@ -74,43 +74,43 @@ impl MemberNames {
         if *node == self.roster.borrow().me.id {
             return Some(self.own());
         }
-        lock(&self.asked).get(node)?.1.clone()
+        lock(&self.responses).get(node)?.1.clone()
     }
 
     /// Requests the missing names. Members that take longer than a second are skipped.
     pub async fn ask(&self) {
-        let _ = timeout(PATIENCE, self.ask_all()).await;
+        let _ = timeout(LOOKUP_TIMEOUT, self.request_all()).await;
     }
 
-    async fn ask_all(&self) {
-        let _asking = self.asking.lock().await;
-        let asks: Vec<_> = self
+    async fn request_all(&self) {
+        let _guard = self.request_lock.lock().await;
+        let requests: Vec<_> = self
             .unknown()
             .into_iter()
-            .map(|member| self.ask_one(member))
+            .map(|member| self.request_one(member))
             .collect();
-        stream::iter(asks)
-            .buffer_unordered(MEMBERS_AT_ONCE)
+        stream::iter(requests)
+            .buffer_unordered(CONCURRENT_MEMBERS_MAX)
             .collect::<()>()
             .await;
     }
 
     fn unknown(&self) -> Vec<Member> {
         let roster = self.roster.borrow().clone();
-        let mut asked = lock(&self.asked);
-        asked.retain(|node, (since, said)| {
-            roster.members.contains_key(node) && (said.is_some() || since.elapsed() < AGAIN)
+        let mut responses = lock(&self.responses);
+        responses.retain(|node, (since, response)| {
+            roster.members.contains_key(node) && (response.is_some() || since.elapsed() < RETRY_DELAY)
         });
         roster
             .members
             .values()
-            .filter(|member| !asked.contains_key(&member.id))
+            .filter(|member| !responses.contains_key(&member.id))
             .copied()
             .collect()
     }
 
-    async fn ask_one(&self, member: Member) {
-        lock(&self.asked).insert(member.id, (Instant::now(), None));
+    async fn request_one(&self, member: Member) {
+        lock(&self.responses).insert(member.id, (Instant::now(), None));
         let exchange = async {
             let mut stream = self
                 .transport
@@ -122,10 +122,10 @@ impl MemberNames {
             stream.send_last(&Open::Introduce).await?;
             stream.receive::<Introduction>().await
         };
-        let said: Result<_, NetError> = exchange.await;
-        let fits = |said: &Introduction| said.name.len().max(said.zone.len()) <= NAME_BYTES_MAX;
-        if let Some(said) = said.ok().flatten().filter(fits) {
-            lock(&self.asked).insert(member.id, (Instant::now(), Some(said)));
+        let response: Result<_, NetError> = exchange.await;
+        let fits = |response: &Introduction| response.name.len().max(response.zone.len()) <= NAME_BYTES_MAX;
+        if let Some(response) = response.ok().flatten().filter(fits) {
+            lock(&self.responses).insert(member.id, (Instant::now(), Some(response)));
         }
     }
 }

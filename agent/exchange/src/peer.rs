@@ -49,8 +49,8 @@ pub struct TurnStream(PeerStream);
 impl TurnStream {
     /// Declines the offered turn. Returns the stream if the message could be sent without waiting.
     pub fn pass(mut self) -> Option<Self> {
-        let said = self.0.send(&TurnFrame::Pass).now_or_never();
-        matches!(said, Some(Ok(()))).then_some(self)
+        let sent = self.0.send(&TurnFrame::Pass).now_or_never();
+        matches!(sent, Some(Ok(()))).then_some(self)
     }
 }
 
@@ -81,7 +81,7 @@ pub async fn turn(
     if let Some(TurnStream(mut stream)) = turn_stream
         && stream.send(&TurnFrame::Again { holds }).await.is_ok()
     {
-        match answer(stream).await {
+        match receive_turn(stream).await {
             // The peer closed the stream or the connection is gone. That is not yet a failure of
             // the peer.
             Err(PeerError::Unreachable(_) | PeerError::Wrong(_)) => {}
@@ -91,10 +91,10 @@ pub async fn turn(
     transport.expect_bulk(peer);
     let mut stream = transport.open(peer).await?;
     stream.send(&Open::Ask { task, holds }).await?;
-    answer(stream).await
+    receive_turn(stream).await
 }
 
-async fn answer(mut stream: PeerStream) -> Result<OfferedTurn, PeerError> {
+async fn receive_turn(mut stream: PeerStream) -> Result<OfferedTurn, PeerError> {
     loop {
         match stream.receive::<TurnReply>().await? {
             Some(TurnReply::Turn { ticket, preferred }) => {
@@ -128,13 +128,13 @@ pub async fn piece(
     piece: PieceIndex,
 ) -> Result<(PieceProof, HashedBytes, TransportKind), PeerError> {
     let mut stream = transport.open_bulk(peer).await?;
-    let way = stream.way();
+    let kind = stream.way();
     let open = Open::Piece {
         task,
         piece,
         ticket,
     };
-    match way {
+    match kind {
         // The stream is finished after the piece arrives, so that the same packet acknowledges it.
         TransportKind::Quic => stream.send(&open).await?,
         TransportKind::Tcp => stream.send_last(&open).await?,
@@ -161,7 +161,7 @@ pub async fn piece(
     if bytes.digest() != proof.digest {
         return Err(PeerError::Wrong("the bytes do not match their digest"));
     }
-    Ok((proof, bytes, way))
+    Ok((proof, bytes, kind))
 }
 
 /// Opens a session for a task and exchanges offers with the peer.

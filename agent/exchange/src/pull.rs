@@ -85,9 +85,9 @@ pub struct ClientIdentity {
 
 impl PartialEq for ClientIdentity {
     fn eq(&self, other: &Self) -> bool {
-        let who = |client: &Self| client.credential;
-        (&self.registry, &self.repository, who(self))
-            == (&other.registry, &other.repository, who(other))
+        let credential_of = |client: &Self| client.credential;
+        (&self.registry, &self.repository, credential_of(self))
+            == (&other.registry, &other.repository, credential_of(other))
     }
 }
 

@@ -28,7 +28,7 @@ pub struct SourceTotals {
 
 impl SourceTally {
     /// Counts a piece from `peer`.
-    pub fn peer(&self, peer: SocketAddr, bytes: u64) {
+    pub fn record_peer(&self, peer: SocketAddr, bytes: u64) {
         let mut peers = lock(&self.0);
         if peers.len() < PEERS_MAX || peers.contains_key(&peer) {
             *peers.entry(peer).or_default() += bytes;

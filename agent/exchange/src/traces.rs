@@ -22,7 +22,7 @@ pub use otlp::{TraceExporter, TraceResource};
 const CONTEXT: &str = "darter: a trace";
 
 /// Spans queued for the collector. Further spans are dropped.
-const WAITING_MAX: usize = 8192;
+const SPAN_QUEUE_MAX: usize = 8192;
 
 /// The sink for spans. It discards them if there is no collector.
 #[derive(Clone, Debug, Default)]
@@ -35,10 +35,10 @@ struct Span {
     /// The span id, or `None` for the root span of the pull.
     step: Option<[u8; 8]>,
     name: &'static str,
-    side: SpanKind,
-    began: SystemTime,
-    ended: SystemTime,
-    facts: Vec<(&'static str, Value)>,
+    kind: SpanKind,
+    started_at: SystemTime,
+    ended_at: SystemTime,
+    attributes: Vec<(&'static str, Value)>,
     error: Option<String>,
 }
 
@@ -50,9 +50,9 @@ struct TraceIds {
 }
 
 impl TraceIds {
-    fn of(task: &TaskId, getter: NodeId) -> Self {
+    fn new(task: &TaskId, puller: NodeId) -> Self {
         let mut hash = blake3::Hasher::new_derive_key(CONTEXT);
-        hash.update(getter.as_bytes())
+        hash.update(puller.as_bytes())
             .update(task.to_string().as_bytes());
         let mut ids = Self {
             trace: [0; 16],
@@ -81,54 +81,54 @@ pub struct FinishedSpan {
     /// The span name.
     pub name: &'static str,
     /// The span kind.
-    pub side: SpanKind,
+    pub kind: SpanKind,
     /// The duration.
-    pub took: Duration,
+    pub duration: Duration,
     /// The attributes: strings and integers.
-    pub facts: Vec<(&'static str, Value)>,
+    pub attributes: Vec<(&'static str, Value)>,
     /// The error, if it failed.
     pub error: Option<String>,
 }
 
 impl Traces {
-    /// Adds a span to the trace of a task that `getter` pulls. `work` is not called if the span
+    /// Adds a span to the trace of a task that `puller` pulls. `build` is not called if the span
     /// would be dropped.
-    pub fn step(&self, task: &TaskId, getter: NodeId, work: impl FnOnce() -> FinishedSpan) {
-        self.add(task, getter, || Some(rand::rng().random()), work);
+    pub fn record_step(&self, task: &TaskId, puller: NodeId, build: impl FnOnce() -> FinishedSpan) {
+        self.add(task, puller, || Some(rand::rng().random()), build);
     }
 
     /// Ends the trace with the root span of the pull.
-    pub fn pull(&self, task: &TaskId, getter: NodeId, work: impl FnOnce() -> FinishedSpan) {
-        self.add(task, getter, || None, work);
+    pub fn record_pull(&self, task: &TaskId, puller: NodeId, build: impl FnOnce() -> FinishedSpan) {
+        self.add(task, puller, || None, build);
     }
 
     fn add(
         &self,
         task: &TaskId,
-        getter: NodeId,
+        puller: NodeId,
         id: fn() -> Option<[u8; 8]>,
-        work: impl FnOnce() -> FinishedSpan,
+        build: impl FnOnce() -> FinishedSpan,
     ) {
-        let Some(place) = self.0.as_ref().and_then(|spans| spans.try_reserve().ok()) else {
+        let Some(permit) = self.0.as_ref().and_then(|spans| spans.try_reserve().ok()) else {
             return;
         };
         let FinishedSpan {
             name,
-            side,
-            took,
-            facts,
+            kind,
+            duration,
+            attributes,
             error,
-        } = work();
-        let ended = SystemTime::now();
-        let began = ended.checked_sub(took).unwrap_or(ended);
-        place.send(Span {
-            ids: TraceIds::of(task, getter),
+        } = build();
+        let ended_at = SystemTime::now();
+        let started_at = ended_at.checked_sub(duration).unwrap_or(ended_at);
+        permit.send(Span {
+            ids: TraceIds::new(task, puller),
             step: id(),
             name,
-            side,
-            began,
-            ended,
-            facts,
+            kind,
+            started_at,
+            ended_at,
+            attributes,
             error,
         });
     }

@@ -19,8 +19,8 @@ use super::{StoreContext, publish};
 
 /// One blob of the cache.
 ///
-/// Holding an `Arc<Blob>` prevents eviction. Pulls, uploads and each [`BlobReader`](super::BlobReader) hold
-/// one. The store's own reference does not count.
+/// Holding an `Arc<Blob>` prevents eviction. Pulls, uploads and each
+/// [`BlobReader`](super::BlobReader) hold one. The store's own reference does not count.
 pub struct Blob {
     pub(super) id: BlobId,
     task: TaskId,
@@ -32,33 +32,33 @@ pub struct Blob {
     /// Held while a piece is written, because the kernel serializes writes to a file and makes
     /// other writers spin. Also held while a piece is dropped, so that it is not rewritten before
     /// its record is erased.
-    pub(super) writing: Mutex<()>,
+    pub(super) write_lock: Mutex<()>,
     /// The pieces that were verified when the files were last open.
-    left: Arc<CheckMemo>,
+    check_memo: Arc<CheckMemo>,
     pub(super) context: Arc<StoreContext>,
 }
 
 impl Blob {
-    /// Creates a blob whose files are at `place` and contain the pieces `held`. It was last used
+    /// Creates a blob whose files are in `area` and contain the pieces `held`. It was last used
     /// `idle` ago.
     pub(super) fn new(
         context: &Arc<StoreContext>,
         task: TaskId,
         geometry: Geometry,
         held: Bitmap,
-        place: CacheArea,
+        area: CacheArea,
         idle: Duration,
     ) -> Self {
-        let state = BlobState::new(*task.digest(), geometry, held, place, idle);
+        let state = BlobState::new(*task.digest(), geometry, held, area, idle);
         Self {
-            id: context.memory.name(),
+            id: context.memory.next_id(),
             task,
             geometry,
             progress: watch::Sender::new(state.progress()),
             state: Mutex::new(state),
             files: Mutex::new(Weak::new()),
-            writing: Mutex::default(),
-            left: Arc::default(),
+            write_lock: Mutex::default(),
+            check_memo: Arc::default(),
             context: Arc::clone(context),
         }
     }
@@ -79,7 +79,7 @@ impl Blob {
     /// be served.
     #[must_use]
     pub fn held(&self) -> Bitmap {
-        self.look(|state| match state.usable() {
+        self.with_state(|state| match state.ensure_usable() {
             Ok(()) => state.held().clone(),
             Err(_) => Bitmap::new(self.geometry.pieces()),
         })
@@ -98,14 +98,14 @@ impl Blob {
     /// case of assigning blame.
     #[must_use]
     pub fn proofs(&self) -> Vec<(PieceIndex, PieceProof)> {
-        if self.look(|state| state.outcome()) == BlobStatus::Poisoned {
-            return self.look(|state| std::mem::take(&mut state.blame));
+        if self.with_state(|state| state.outcome()) == BlobStatus::Poisoned {
+            return self.with_state(|state| std::mem::take(&mut state.poisoned_proofs));
         }
         let held = self.held();
         let read = self.files().and_then(|files| {
             files
                 .proofs()
-                .map_err(|source| StoreError::reading(self.context.directory.path(), source))
+                .map_err(|source| StoreError::from_read(self.context.directory.path(), source))
         });
         match read {
             Ok(proofs) => proofs
@@ -143,14 +143,14 @@ impl Blob {
         let (proof, blob) = (*proof, Arc::clone(self));
         let (done, written) = oneshot::channel();
         drop(self.context.jobs.spawn_blocking(move || {
-            let (files, result) = match blob.keep(piece, &proof, bytes, source) {
+            let (files, result) = match blob.store_piece(piece, &proof, bytes, source) {
                 Ok(files) => (files.clone(), Ok(files.is_some())),
                 Err(error) => (None, Err(error)),
             };
             // Reply before hashing the whole blob further. The caller may be gone.
             let _ = done.send(result);
             if let Some(files) = files {
-                verify::run_along(&blob, &files);
+                verify::hash_prefix(&blob, &files);
             }
         }));
         written.await.map_err(|_| StoreError::Stopped)?
@@ -158,28 +158,28 @@ impl Blob {
 
     /// Writes a piece unless it is already stored. The piece is counted here, because the last one
     /// ends the pull and cancels the caller.
-    fn keep(
+    fn store_piece(
         &self,
         piece: PieceIndex,
         proof: &PieceProof,
         bytes: HashedBytes,
         source: PieceOrigin,
     ) -> Result<Option<Arc<BlobFiles>>, StoreError> {
-        let _writing = lock(&self.writing);
-        if self.look(|state| state.usable().map(|()| state.held().contains(piece)))? {
+        let _writing = lock(&self.write_lock);
+        if self.with_state(|state| state.ensure_usable().map(|()| state.held().contains(piece)))? {
             return Ok(None);
         }
         let length = bytes.length();
-        let verified = verify::received(&self.geometry, piece, proof, bytes)?;
+        let verified = verify::check_received(&self.geometry, piece, proof, bytes)?;
         let files = self.files()?;
         let directory = self.context.directory.path();
         files
             .write(&verified)
-            .map_err(|error| StoreError::writing(directory, "writing a piece", length, error))?;
+            .map_err(|error| StoreError::from_write(directory, "writing a piece", length, error))?;
         // Cache the piece before announcing it, so that woken readers find it in memory.
-        self.context.memory.keep(self.id, verified);
-        self.change(|state| state.arrived(piece))
-            .inspect_err(|_| self.context.memory.forget(self.id, piece))?;
+        self.context.memory.insert(self.id, verified);
+        self.update_state(|state| state.record_piece(piece))
+            .inspect_err(|_| self.context.memory.remove(self.id, piece))?;
         self.context.metrics.piece(source);
         Ok(Some(files))
     }
@@ -194,30 +194,30 @@ impl Blob {
         self: &Arc<Self>,
         piece: PieceIndex,
     ) -> Result<(PieceProof, Bytes), StoreError> {
-        self.look(|state| state.give(piece))?;
-        let at_hand = || {
-            self.open_files()
-                .and_then(|files| verify::stored_at_hand(&files, &self.context.buffers, piece))
+        self.with_state(|state| state.check_servable(piece))?;
+        let read_inline = || {
+            self.files_if_open()
+                .and_then(|files| verify::try_read_piece(&files, &self.context.buffers, piece))
         };
-        let stored = match self.remembered(piece).or_else(at_hand) {
+        let stored = match self.cached_piece(piece).or_else(read_inline) {
             Some(stored) => stored,
-            None => self.stored(piece).await?,
+            None => self.read_from_disk(piece).await?,
         };
         // The blob may have been poisoned during the read.
-        self.look(|state| state.give(piece))?;
+        self.with_state(|state| state.check_servable(piece))?;
         Ok(stored.into_parts())
     }
 
     /// Reads a piece from disk on a blocking thread.
-    async fn stored(self: &Arc<Self>, piece: PieceIndex) -> Result<VerifiedPiece, StoreError> {
+    async fn read_from_disk(self: &Arc<Self>, piece: PieceIndex) -> Result<VerifiedPiece, StoreError> {
         let blob = Arc::clone(self);
         let stored = self.context.blocking(move || {
             let files = blob.files().map_err(|error| match error {
                 StoreError::Gone => StoreError::NotHeld { piece },
                 other => other,
             })?;
-            verify::stored(&files, piece).map_err(|_| {
-                publish::lose(&blob, &files, piece);
+            verify::read_piece(&files, piece).map_err(|_| {
+                publish::drop_corrupt_piece(&blob, &files, piece);
                 StoreError::NotHeld { piece }
             })
         });
@@ -225,24 +225,24 @@ impl Blob {
     }
 
     /// Returns a recent piece from memory. The caller must check that it may be served.
-    pub(super) fn remembered(&self, piece: PieceIndex) -> Option<VerifiedPiece> {
+    pub(super) fn cached_piece(&self, piece: PieceIndex) -> Option<VerifiedPiece> {
         self.context.memory.get(self.id, piece)
     }
 
     /// Returns the blob's files if they are already open.
-    fn open_files(&self) -> Option<Arc<BlobFiles>> {
+    fn files_if_open(&self) -> Option<Arc<BlobFiles>> {
         self.files.try_lock().ok()?.upgrade()
     }
 
     /// Accesses the state without waking subscribers.
-    pub(super) fn look<T>(&self, look: impl FnOnce(&mut BlobState) -> T) -> T {
-        look(&mut lock(&self.state))
+    pub(super) fn with_state<T>(&self, f: impl FnOnce(&mut BlobState) -> T) -> T {
+        f(&mut lock(&self.state))
     }
 
     /// Changes the state and wakes subscribers.
-    pub(super) fn change<T>(&self, change: impl FnOnce(&mut BlobState) -> T) -> T {
+    pub(super) fn update_state<T>(&self, f: impl FnOnce(&mut BlobState) -> T) -> T {
         let mut state = lock(&self.state);
-        let outcome = change(&mut state);
+        let outcome = f(&mut state);
         self.progress.send_replace(state.progress());
         outcome
     }
@@ -254,36 +254,36 @@ impl Blob {
             if let Some(files) = files.upgrade() {
                 return Ok(files);
             }
-            let (place, suspect) =
-                self.look(|state| state.usable().map(|()| (state.place, state.suspect)))?;
-            match self.context.directory.open_pair(place, self.task.digest()) {
+            let (area, always_verify) =
+                self.with_state(|state| state.ensure_usable().map(|()| (state.area, state.always_verify)))?;
+            match self.context.directory.open_pair(area, self.task.digest()) {
                 Ok(pair) => {
                     let opened =
-                        Arc::new(BlobFiles::new(self.task, self.geometry, pair, &self.left));
-                    if suspect {
-                        opened.distrust();
+                        Arc::new(BlobFiles::new(self.task, self.geometry, pair, &self.check_memo));
+                    if always_verify {
+                        opened.set_always_verify();
                     }
                     *files = Arc::downgrade(&opened);
                     return Ok(opened);
                 }
-                Err(source) => StoreError::reading(self.context.directory.path(), source),
+                Err(source) => StoreError::from_read(self.context.directory.path(), source),
             }
         };
         if matches!(opened, StoreError::Gone) {
             tracing::warn!(task = %self.task, "the files of a blob were removed");
-            self.vanish();
+            self.invalidate();
         }
         Err(opened)
     }
 
     /// Returns whether the blob is readable: its files are open or still exist.
-    pub(super) fn is_there(&self) -> bool {
+    pub(super) fn exists_on_disk(&self) -> bool {
         let files = lock(&self.files);
-        let (outcome, place) = self.look(|state| (state.outcome(), state.place));
+        let (outcome, area) = self.with_state(|state| (state.outcome(), state.area));
         // A poisoned blob has no files.
         outcome == BlobStatus::Poisoned
             || files.strong_count() > 0
-            || self.context.directory.has(place, self.task.digest())
+            || self.context.directory.has(area, self.task.digest())
     }
 
     /// Returns whether this is the store's current blob for its task.
@@ -291,21 +291,21 @@ impl Blob {
         self.context
             .store
             .upgrade()
-            .is_some_and(|store| store.knows(self))
+            .is_some_and(|store| store.is_indexed(self))
     }
 
     /// Removes the blob from the store because its files are missing or damaged.
-    pub(super) fn vanish(&self) {
+    pub(super) fn invalidate(&self) {
         match self.context.store.upgrade() {
-            Some(store) => store.forget(self),
-            None => self.change(BlobState::leave),
+            Some(store) => store.remove_invalid(self),
+            None => self.update_state(BlobState::mark_gone),
         }
     }
 
     /// Returns the cache space that the blob uses.
     pub(super) fn allocated_bytes(&self) -> u64 {
         // The files of a poisoned blob are removed at once.
-        let has_files = self.look(|state| state.usable()).is_ok();
+        let has_files = self.with_state(|state| state.ensure_usable()).is_ok();
         if has_files && !self.is_borrowed() {
             self.geometry.length()
         } else {
@@ -315,7 +315,7 @@ impl Blob {
 
     /// Returns whether the bytes belong to a container runtime, which controls their lifetime.
     pub(super) fn is_borrowed(&self) -> bool {
-        self.look(|state| state.place) == CacheArea::Borrowed
+        self.with_state(|state| state.area) == CacheArea::Borrowed
     }
 }
 

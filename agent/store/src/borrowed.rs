@@ -57,7 +57,7 @@ impl Store {
         if lock(&self.fault).is_some() {
             return (Vec::new(), None);
         }
-        let mut names = match listing::lent(runtime) {
+        let mut names = match listing::runtime_blobs(runtime) {
             Ok(names) => names,
             Err(error) => return (Vec::new(), Some(error)),
         };
@@ -70,7 +70,7 @@ impl Store {
             match self
                 .context
                 .directory
-                .open_lent(&digest)
+                .open_runtime_blob(&digest)
                 .and_then(|file| file.metadata())
             {
                 Ok(file) => {
@@ -86,15 +86,15 @@ impl Store {
                 Err(error) => unreadable = Some(error),
             }
         }
-        found.sort_by_key(|lent| lent.changed);
-        let more = BORROWED_MAX.saturating_sub(self.borrowed());
+        found.sort_by_key(|blob| blob.changed);
+        let capacity = BORROWED_MAX.saturating_sub(self.borrowed());
         (
-            found.split_off(found.len().saturating_sub(more)),
+            found.split_off(found.len().saturating_sub(capacity)),
             unreadable,
         )
     }
 
-    /// Adds a runtime blob to the store, signing each piece with `vouch`. Returns `false` if the
+    /// Adds a runtime blob to the store, signing each piece with `sign`. Returns `false` if the
     /// store has the blob by now. Reads count towards `limit`.
     ///
     /// # Errors
@@ -104,15 +104,15 @@ impl Store {
         self: &Arc<Self>,
         task: TaskId,
         geometry: Geometry,
-        vouch: impl Fn(PieceIndex, PieceDigest) -> PieceProof,
+        sign: impl Fn(PieceIndex, PieceDigest) -> PieceProof,
         limit: &RateLimit,
     ) -> Result<bool, StoreError> {
         let file = self
             .context
             .directory
-            .open_lent(task.digest())
-            .map_err(|error| self.unread(error))?;
-        let (file, mut whole) = (Arc::new(file), BlobHasher::new(task.digest()));
+            .open_runtime_blob(task.digest())
+            .map_err(|error| self.runtime_read_error(error))?;
+        let (file, mut hasher) = (Arc::new(file), BlobHasher::new(task.digest()));
         let mut proofs = Vec::new();
         for piece in (0..geometry.pieces()).map(PieceIndex) {
             limit.clear().await;
@@ -120,25 +120,25 @@ impl Store {
             let read = self.context.blocking(move || {
                 let mut bytes = vec![0; geometry.piece_length(piece) as usize];
                 file.read_exact_at(&mut bytes, geometry.offset(piece))?;
-                whole.update(&bytes);
-                Ok((whole, PieceDigest::of(&bytes)))
+                hasher.update(&bytes);
+                Ok((hasher, PieceDigest::of(&bytes)))
             });
             let digest;
-            (whole, digest) = read.await?.map_err(|error| self.unread(error))?;
-            proofs.push((piece, vouch(piece, digest)));
+            (hasher, digest) = read.await?.map_err(|error| self.runtime_read_error(error))?;
+            proofs.push((piece, sign(piece, digest)));
             limit.count(u64::from(geometry.piece_length(piece)));
         }
-        if !whole.matches(task.digest()) {
+        if !hasher.matches(task.digest()) {
             return Err(StoreError::Poisoned);
         }
         let store = Arc::clone(self);
         self.context
-            .blocking(move || store.keep_borrowed(task, geometry, &proofs))
+            .blocking(move || store.insert_borrowed(task, geometry, &proofs))
             .await?
     }
 
-    fn unread(&self, error: io::Error) -> StoreError {
-        StoreError::reading(
+    fn runtime_read_error(&self, error: io::Error) -> StoreError {
+        StoreError::from_read(
             self.context
                 .directory
                 .runtime()
@@ -147,7 +147,7 @@ impl Store {
         )
     }
 
-    fn keep_borrowed(
+    fn insert_borrowed(
         &self,
         task: TaskId,
         geometry: Geometry,
@@ -173,14 +173,14 @@ impl Store {
             .create_journal(task.digest())
             .and_then(|journal| journal.write_all_at(&bytes, 0));
         written.map_err(|error| {
-            StoreError::writing(
+            StoreError::from_write(
                 directory.path(),
                 "writing a journal",
                 bytes.len() as u64,
                 error,
             )
         })?;
-        let blob = known(&self.context, task, geometry);
+        let blob = new_borrowed_blob(&self.context, task, geometry);
         lock(&self.index).insert(task, Arc::new(blob));
         Ok(true)
     }
@@ -200,20 +200,20 @@ impl Store {
     fn copy(&self, blob: &Blob) -> Result<(), StoreError> {
         let directory = &self.context.directory;
         let (digest, geometry) = (blob.task().digest(), *blob.geometry());
-        let unwritten = |error| {
-            StoreError::writing(directory.path(), "copying a blob", geometry.length(), error)
+        let write_error = |error| {
+            StoreError::from_write(directory.path(), "copying a blob", geometry.length(), error)
         };
-        let _copying = lock(&blob.writing);
+        let _write_guard = lock(&blob.write_lock);
         if !blob.is_borrowed() {
             return Ok(());
         }
         let original = blob.files()?;
         let copy = {
             let _disk = lock(&self.context.disk);
-            if !self.knows(blob) {
+            if !self.is_indexed(blob) {
                 return Err(StoreError::Gone);
             }
-            self.make_room(geometry.length())?;
+            self.make_space(geometry.length())?;
             BlobFiles::create(directory, *blob.task(), geometry)?
         };
         let copied = (0..geometry.pieces())
@@ -223,19 +223,19 @@ impl Store {
                     return Err(StoreError::Stopped);
                 }
                 copy.write(
-                    &verify::stored(&original, piece).map_err(|_| StoreError::NotHeld { piece })?,
+                    &verify::read_piece(&original, piece).map_err(|_| StoreError::NotHeld { piece })?,
                 )
-                .map_err(unwritten)
+                .map_err(write_error)
             });
-        let copied = copied.and_then(|()| copy.sync().map_err(unwritten));
+        let copied = copied.and_then(|()| copy.sync().map_err(write_error));
         let moved = {
             let _disk = lock(&self.context.disk);
-            if !self.knows(blob) {
+            if !self.is_indexed(blob) {
                 // Another blob for this task may own the partial files by now.
                 if !lock(&self.index).contains_key(blob.task()) {
                     directory
                         .remove(CacheArea::Partial, digest)
-                        .map_err(unwritten)?;
+                        .map_err(write_error)?;
                 }
                 return Err(StoreError::Gone);
             }
@@ -243,18 +243,18 @@ impl Store {
             let moved = copied.and_then(|()| {
                 directory
                     .relocate(CacheArea::Partial, CacheArea::Blobs, digest)
-                    .map_err(unwritten)
+                    .map_err(write_error)
             });
             let moved =
                 moved.inspect_err(|_| drop(directory.remove(CacheArea::Partial, digest)))?;
-            blob.look(|state| state.place = CacheArea::Blobs);
+            blob.with_state(|state| state.area = CacheArea::Blobs);
             *open = Weak::new();
             directory
                 .remove(CacheArea::Borrowed, digest)
-                .map_err(unwritten)?;
+                .map_err(write_error)?;
             moved
         };
-        moved.sync().map_err(unwritten)
+        moved.sync().map_err(write_error)
     }
 
     /// Returns the number of runtime blobs that are offered.
@@ -276,14 +276,14 @@ pub(super) fn recover(context: &Arc<StoreContext>, index: &mut BTreeMap<TaskId, 
     });
     for digest in journals {
         let task = TaskId::blob(digest);
-        let whole = |files: &BlobFiles| {
+        let has_full_length = |files: &BlobFiles| {
             files
                 .length()
                 .is_ok_and(|length| length == files.geometry.length())
         };
-        match BlobFiles::found(directory, CacheArea::Borrowed, digest) {
-            Ok(Some(files)) if !index.contains_key(&task) && whole(&files) => {
-                index.insert(task, Arc::new(known(context, task, files.geometry)));
+        match BlobFiles::open_existing(directory, CacheArea::Borrowed, digest) {
+            Ok(Some(files)) if !index.contains_key(&task) && has_full_length(&files) => {
+                index.insert(task, Arc::new(new_borrowed_blob(context, task, files.geometry)));
             }
             _ => {
                 if let Err(error) = directory.remove(CacheArea::Borrowed, &digest) {
@@ -299,7 +299,7 @@ fn is_abandoned(blob: &Arc<Blob>) -> bool {
     !in_use(blob) && blob.held().count() < blob.geometry().pieces()
 }
 
-fn known(context: &Arc<StoreContext>, task: TaskId, geometry: Geometry) -> Blob {
+fn new_borrowed_blob(context: &Arc<StoreContext>, task: TaskId, geometry: Geometry) -> Blob {
     Blob::new(
         context,
         task,

@@ -9,7 +9,7 @@ use darter_common::lock::lock;
 use super::verify::CHUNK_BYTES;
 
 /// Idle buffers to keep: 8 MiB in total.
-const KEPT_MAX: usize = 32;
+const IDLE_BUFFERS_MAX: usize = 32;
 
 /// A pool of idle chunk-sized buffers.
 #[derive(Debug, Default)]
@@ -19,12 +19,12 @@ pub(super) struct BufferPool(Mutex<Vec<Vec<u8>>>);
 struct PooledBuffer {
     buffer: Vec<u8>,
     length: usize,
-    home: Arc<BufferPool>,
+    pool: Arc<BufferPool>,
 }
 
 impl BufferPool {
     /// Lets `fill` write `length` bytes, at most one chunk. Returns `None` if that fails.
-    pub(super) fn filled(
+    pub(super) fn fill_with(
         self: &Arc<Self>,
         length: usize,
         fill: impl FnOnce(&mut [u8]) -> bool,
@@ -34,15 +34,15 @@ impl BufferPool {
             let mut bytes = vec![0; length];
             return fill(&mut bytes).then(|| bytes.into());
         }
-        let spare = lock(&self.0).pop();
-        let buffer = spare.unwrap_or_else(|| vec![0; CHUNK_BYTES]);
-        let mut lent = PooledBuffer {
+        let idle = lock(&self.0).pop();
+        let buffer = idle.unwrap_or_else(|| vec![0; CHUNK_BYTES]);
+        let mut pooled = PooledBuffer {
             buffer,
             length,
-            home: Arc::clone(self),
+            pool: Arc::clone(self),
         };
-        let filled = lent.buffer.get_mut(..length).is_some_and(fill);
-        filled.then(|| Bytes::from_owner(lent))
+        let filled = pooled.buffer.get_mut(..length).is_some_and(fill);
+        filled.then(|| Bytes::from_owner(pooled))
     }
 }
 
@@ -54,9 +54,9 @@ impl AsRef<[u8]> for PooledBuffer {
 
 impl Drop for PooledBuffer {
     fn drop(&mut self) {
-        let mut spare = lock(&self.home.0);
-        if spare.len() < KEPT_MAX {
-            spare.push(std::mem::take(&mut self.buffer));
+        let mut idle = lock(&self.pool.0);
+        if idle.len() < IDLE_BUFFERS_MAX {
+            idle.push(std::mem::take(&mut self.buffer));
         }
     }
 }
@@ -67,35 +67,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_buffer_is_used_again_when_its_last_reader_is_done() {
+    fn buffer_is_reused_after_last_reader() {
         let buffers = Arc::new(BufferPool::default());
-        let spare = || lock(&buffers.0).len();
+        let idle = || lock(&buffers.0).len();
         let fill = |byte| {
             move |into: &mut [u8]| {
                 into.fill(byte);
                 true
             }
         };
-        let first = buffers.filled(CHUNK_BYTES, fill(1)).unwrap();
+        let first = buffers.fill_with(CHUNK_BYTES, fill(1)).unwrap();
         let part = first.slice(5..9);
         drop(first);
-        assert_eq!((spare(), &part[..]), (0, &[1; 4][..]));
+        assert_eq!((idle(), &part[..]), (0, &[1; 4][..]));
         drop(part);
-        assert_eq!(spare(), 1);
+        assert_eq!(idle(), 1);
         assert_eq!(
-            buffers.filled(CHUNK_BYTES - 1, fill(2)).unwrap(),
+            buffers.fill_with(CHUNK_BYTES - 1, fill(2)).unwrap(),
             vec![2; CHUNK_BYTES - 1]
         );
         assert!(
-            buffers.filled(CHUNK_BYTES, |_| false).is_none()
-                && buffers.filled(CHUNK_BYTES + 1, fill(3)).is_none()
+            buffers.fill_with(CHUNK_BYTES, |_| false).is_none()
+                && buffers.fill_with(CHUNK_BYTES + 1, fill(3)).is_none()
         );
-        assert_eq!(spare(), 1);
-        assert_eq!(buffers.filled(3, fill(4)).unwrap(), vec![4; 3]);
-        let all: Vec<_> = (0..2 * KEPT_MAX)
-            .map(|_| buffers.filled(CHUNK_BYTES, fill(5)).unwrap())
+        assert_eq!(idle(), 1);
+        assert_eq!(buffers.fill_with(3, fill(4)).unwrap(), vec![4; 3]);
+        let all: Vec<_> = (0..2 * IDLE_BUFFERS_MAX)
+            .map(|_| buffers.fill_with(CHUNK_BYTES, fill(5)).unwrap())
             .collect();
         drop(all);
-        assert_eq!(spare(), KEPT_MAX);
+        assert_eq!(idle(), IDLE_BUFFERS_MAX);
     }
 }

@@ -51,7 +51,7 @@ const DIRECTORY_FLAGS: OFlags = OFlags::RDONLY
 pub(super) const ALGORITHMS: [&str; 2] = ["sha256", "sha512"];
 
 /// The message for a link or file where a directory is expected.
-const NO_DIRECTORY: &str =
+const NOT_A_DIRECTORY: &str =
     "is a symbolic link or not a directory: set cache.dir to the directory itself";
 
 /// The message for a directory that another process has locked.
@@ -100,8 +100,8 @@ pub(super) struct ChangedDirectories {
 impl ChangedDirectories {
     /// Makes the move durable.
     pub(super) fn sync(&self) -> io::Result<()> {
-        for folder in &self.changed {
-            rustix::fs::fsync(folder)?;
+        for dir in &self.changed {
+            rustix::fs::fsync(dir)?;
         }
         Ok(())
     }
@@ -134,18 +134,18 @@ impl CacheDirectory {
             .map_err(|error| {
                 match error.kind() {
                     // The path is a dangling link or a file.
-                    io::ErrorKind::AlreadyExists => refused(path, NO_DIRECTORY),
-                    _ => StoreError::writing(path, "making the directory", 0, error),
+                    io::ErrorKind::AlreadyExists => refused(path, NOT_A_DIRECTORY),
+                    _ => StoreError::from_write(path, "making the directory", 0, error),
                 }
             })?;
-        let root = checked(rustix::fs::open(path, DIRECTORY_FLAGS, Mode::empty()), path)?;
+        let root = require_private_dir(rustix::fs::open(path, DIRECTORY_FLAGS, Mode::empty()), path)?;
         match rustix::fs::flock(&root, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => return Err(refused(path, IN_USE)),
             // The cache is still usable on a file system without locks.
             Err(errno) => tracing::debug!(%errno, "the cache directory cannot be locked"),
             Ok(()) => {}
         }
-        self.make_folders(root.as_fd())?;
+        self.create_subdirs(root.as_fd())?;
         *lock(&self.root) = Some(Arc::new(root));
         Ok(())
     }
@@ -156,22 +156,22 @@ impl CacheDirectory {
     }
 
     /// Returns whether the path still refers to the open directory.
-    pub(super) fn is_there(&self) -> bool {
+    pub(super) fn is_current(&self) -> bool {
         let Ok(root) = self.root() else { return false };
         let stats = (rustix::fs::fstat(&root), rustix::fs::lstat(&self.path));
         matches!(
             stats,
-            (Ok(open), Ok(there)) if (open.st_dev, open.st_ino) == (there.st_dev, there.st_ino)
+            (Ok(open), Ok(at_path)) if (open.st_dev, open.st_ino) == (at_path.st_dev, at_path.st_ino)
         )
     }
 
     /// Recreates missing subdirectories and checks that a non-empty file can be written.
     pub(super) fn probe(&self) -> Result<(), StoreError> {
-        let failed = |error| StoreError::writing(&self.path, "trying to write", 1, error);
+        let failed = |error| StoreError::from_write(&self.path, "trying to write", 1, error);
         let root = self.root().map_err(failed)?;
-        self.make_folders(root.as_fd())?;
+        self.create_subdirs(root.as_fd())?;
         let flags = OFlags::RDWR | OFlags::CREATE | FILE_FLAGS;
-        let file = regular(rustix::fs::openat(&root, PROBE, flags, FILE_MODE)).map_err(failed)?;
+        let file = require_regular_file(rustix::fs::openat(&root, PROBE, flags, FILE_MODE)).map_err(failed)?;
         let written = file.write_all_at(b"\n", 0);
         let removed = rustix::fs::unlinkat(&root, PROBE, AtFlags::empty());
         written
@@ -180,12 +180,12 @@ impl CacheDirectory {
     }
 
     /// Creates the subdirectories that all blobs share.
-    fn make_folders(&self, root: BorrowedFd<'_>) -> Result<(), StoreError> {
-        for place in [CacheArea::Partial, CacheArea::Blobs] {
-            let path = self.path.join(place.name());
-            let folder = made(root, &path)?;
+    fn create_subdirs(&self, root: BorrowedFd<'_>) -> Result<(), StoreError> {
+        for area in [CacheArea::Partial, CacheArea::Blobs] {
+            let path = self.path.join(area.name());
+            let dir = open_or_create_dir(root, &path)?;
             for algorithm in ALGORITHMS {
-                drop(made(folder.as_fd(), &path.join(algorithm))?);
+                drop(open_or_create_dir(dir.as_fd(), &path.join(algorithm))?);
             }
         }
         Ok(())
@@ -196,29 +196,29 @@ impl CacheDirectory {
         lock(&self.root).clone().ok_or_else(closed)
     }
 
-    /// Opens the directory of a blob's files. With `made`, creates missing directories and adds
+    /// Opens the directory of a blob's files. With `created`, creates missing directories and adds
     /// their parents to it.
-    fn folder(
+    fn dir(
         &self,
-        place: CacheArea,
+        area: CacheArea,
         digest: &Digest,
-        mut made: Option<&mut Vec<OwnedFd>>,
+        mut created: Option<&mut Vec<OwnedFd>>,
     ) -> io::Result<OwnedFd> {
         let hex = digest.hex();
-        let names = [place.name(), digest.algorithm(), &hex[..2]];
-        let depth = if place == CacheArea::Blobs { 3 } else { 2 };
-        let mut folder = self.root()?.try_clone()?;
-        for name in &names[..depth] {
-            if let Some(made) = &mut made {
-                match rustix::fs::mkdirat(&folder, *name, DIRECTORY_MODE) {
-                    Ok(()) => made.push(folder.try_clone()?),
+        let file_names = [area.name(), digest.algorithm(), &hex[..2]];
+        let depth = if area == CacheArea::Blobs { 3 } else { 2 };
+        let mut dir = self.root()?.try_clone()?;
+        for name in &file_names[..depth] {
+            if let Some(created) = &mut created {
+                match rustix::fs::mkdirat(&dir, *name, DIRECTORY_MODE) {
+                    Ok(()) => created.push(dir.try_clone()?),
                     Err(Errno::EXIST) => {}
                     Err(errno) => return Err(errno.into()),
                 }
             }
-            folder = rustix::fs::openat(&folder, *name, DIRECTORY_FLAGS, Mode::empty())?;
+            dir = rustix::fs::openat(&dir, *name, DIRECTORY_FLAGS, Mode::empty())?;
         }
-        Ok(folder)
+        Ok(dir)
     }
 
     /// Returns the runtime's blob directory, if any.
@@ -227,56 +227,56 @@ impl CacheDirectory {
     }
 
     /// Opens the runtime's file of a blob.
-    pub(super) fn open_lent(&self, digest: &Digest) -> io::Result<File> {
-        regular(rustix::fs::open(
-            self.lent(digest)?,
+    pub(super) fn open_runtime_blob(&self, digest: &Digest) -> io::Result<File> {
+        require_regular_file(rustix::fs::open(
+            self.runtime_blob_path(digest)?,
             OFlags::RDONLY | FILE_FLAGS,
             Mode::empty(),
         ))
     }
 
-    fn lent(&self, digest: &Digest) -> io::Result<PathBuf> {
-        let nobody = || io::Error::new(io::ErrorKind::NotFound, "no container runtime is set");
+    fn runtime_blob_path(&self, digest: &Digest) -> io::Result<PathBuf> {
+        let no_runtime = || io::Error::new(io::ErrorKind::NotFound, "no container runtime is set");
         Ok(self
             .runtime()
-            .ok_or_else(nobody)?
+            .ok_or_else(no_runtime)?
             .join(digest.algorithm())
             .join(digest.hex()))
     }
 
     /// Returns whether a blob's files still exist. Other disk errors count as `true`.
-    pub(super) fn has(&self, place: CacheArea, digest: &Digest) -> bool {
-        let [bytes, journal] = names(place, digest);
-        let looked = self.folder(place, digest, None).and_then(|folder| {
-            match place {
-                CacheArea::Borrowed => rustix::fs::lstat(self.lent(digest)?)?,
+    pub(super) fn has(&self, area: CacheArea, digest: &Digest) -> bool {
+        let [bytes, journal] = file_names(area, digest);
+        let result = self.dir(area, digest, None).and_then(|dir| {
+            match area {
+                CacheArea::Borrowed => rustix::fs::lstat(self.runtime_blob_path(digest)?)?,
                 CacheArea::Partial | CacheArea::Blobs => {
-                    rustix::fs::statat(&folder, &bytes, AtFlags::SYMLINK_NOFOLLOW)?
+                    rustix::fs::statat(&dir, &bytes, AtFlags::SYMLINK_NOFOLLOW)?
                 }
             };
             Ok(rustix::fs::statat(
-                &folder,
+                &dir,
                 &journal,
                 AtFlags::SYMLINK_NOFOLLOW,
             )?)
         });
-        !looked.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+        !result.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     }
 
     /// Opens a blob's data file and journal, read-only if the disk is read-only.
-    pub(super) fn open_pair(&self, place: CacheArea, digest: &Digest) -> io::Result<(File, File)> {
-        let (folder, [bytes, journal]) = (self.folder(place, digest, None)?, names(place, digest));
+    pub(super) fn open_pair(&self, area: CacheArea, digest: &Digest) -> io::Result<(File, File)> {
+        let (dir, [bytes, journal]) = (self.dir(area, digest, None)?, file_names(area, digest));
         let pair = |flags: OFlags| -> io::Result<(File, File)> {
             let open = |name: &str| {
-                regular(rustix::fs::openat(
-                    &folder,
+                require_regular_file(rustix::fs::openat(
+                    &dir,
                     name,
                     flags | FILE_FLAGS,
                     Mode::empty(),
                 ))
             };
-            let bytes = if place == CacheArea::Borrowed {
-                self.open_lent(digest)
+            let bytes = if area == CacheArea::Borrowed {
+                self.open_runtime_blob(digest)
             } else {
                 open(&bytes)
             };
@@ -290,38 +290,38 @@ impl CacheDirectory {
 
     /// Creates empty files for a partial blob, replacing any existing ones.
     pub(super) fn create_pair(&self, digest: &Digest) -> io::Result<(File, File)> {
-        let (folder, [bytes, journal]) = (
-            self.cleared(CacheArea::Partial, digest)?,
-            names(CacheArea::Partial, digest),
+        let (dir, [bytes, journal]) = (
+            self.clear_files(CacheArea::Partial, digest)?,
+            file_names(CacheArea::Partial, digest),
         );
-        Ok((create(&folder, &bytes)?, create(&folder, &journal)?))
+        Ok((create(&dir, &bytes)?, create(&dir, &journal)?))
     }
 
     /// Creates an empty journal for a borrowed blob, replacing any existing one.
     pub(super) fn create_journal(&self, digest: &Digest) -> io::Result<File> {
-        let (folder, [_, journal]) = (
-            self.cleared(CacheArea::Borrowed, digest)?,
-            names(CacheArea::Borrowed, digest),
+        let (dir, [_, journal]) = (
+            self.clear_files(CacheArea::Borrowed, digest)?,
+            file_names(CacheArea::Borrowed, digest),
         );
-        create(&folder, &journal)
+        create(&dir, &journal)
     }
 
     /// Removes a blob's files and returns their directory.
-    fn cleared(&self, place: CacheArea, digest: &Digest) -> io::Result<OwnedFd> {
-        self.remove(place, digest)?;
-        self.folder(place, digest, Some(&mut Vec::new()))
+    fn clear_files(&self, area: CacheArea, digest: &Digest) -> io::Result<OwnedFd> {
+        self.remove(area, digest)?;
+        self.dir(area, digest, Some(&mut Vec::new()))
     }
 
     /// Removes a blob's files. Missing files are not an error.
-    pub(super) fn remove(&self, place: CacheArea, digest: &Digest) -> io::Result<()> {
-        let folder = match self.folder(place, digest, None) {
+    pub(super) fn remove(&self, area: CacheArea, digest: &Digest) -> io::Result<()> {
+        let dir = match self.dir(area, digest, None) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            folder => folder?,
+            dir => dir?,
         };
-        let [bytes, journal] = names(place, digest);
+        let [bytes, journal] = file_names(area, digest);
         // Remove the journal first: a data file without one is never trusted.
         for name in [journal, bytes] {
-            match rustix::fs::unlinkat(&folder, &name, AtFlags::empty()) {
+            match rustix::fs::unlinkat(&dir, &name, AtFlags::empty()) {
                 Ok(()) | Err(Errno::NOENT) => {}
                 Err(errno) => return Err(errno.into()),
             }
@@ -339,9 +339,9 @@ impl CacheDirectory {
         digest: &Digest,
     ) -> io::Result<ChangedDirectories> {
         let mut changed = Vec::new();
-        let source = self.folder(from, digest, None)?;
-        let target = self.folder(to, digest, Some(&mut changed))?;
-        let ([bytes, journal], [new_bytes, new_journal]) = (names(from, digest), names(to, digest));
+        let source = self.dir(from, digest, None)?;
+        let target = self.dir(to, digest, Some(&mut changed))?;
+        let ([bytes, journal], [new_bytes, new_journal]) = (file_names(from, digest), file_names(to, digest));
         for (old, new) in [(&journal, &new_journal), (&bytes, &new_bytes)] {
             match rustix::fs::renameat(&source, old, &target, new) {
                 Ok(()) => {}
@@ -367,8 +367,8 @@ impl CacheDirectory {
 }
 
 /// Returns the names of a blob's data file and journal.
-fn names(place: CacheArea, digest: &Digest) -> [String; 2] {
-    let suffix = if place == CacheArea::Partial {
+fn file_names(area: CacheArea, digest: &Digest) -> [String; 2] {
+    let suffix = if area == CacheArea::Partial {
         "journal"
     } else {
         "pieces"
@@ -376,18 +376,18 @@ fn names(place: CacheArea, digest: &Digest) -> [String; 2] {
     [digest.hex(), format!("{}.{suffix}", digest.hex())]
 }
 
-fn create(folder: &OwnedFd, name: &str) -> io::Result<File> {
+fn create(dir: &OwnedFd, name: &str) -> io::Result<File> {
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | FILE_FLAGS;
-    regular(rustix::fs::openat(folder, name, flags, FILE_MODE))
+    require_regular_file(rustix::fs::openat(dir, name, flags, FILE_MODE))
 }
 
 /// Opens the last component of `path` in `parent`, creating it if it is missing.
-fn made(parent: BorrowedFd<'_>, path: &Path) -> Result<OwnedFd, StoreError> {
+fn open_or_create_dir(parent: BorrowedFd<'_>, path: &Path) -> Result<OwnedFd, StoreError> {
     let name = path.file_name().unwrap_or_default();
     match rustix::fs::mkdirat(parent, name, DIRECTORY_MODE) {
         Ok(()) | Err(Errno::EXIST) => {}
         Err(errno) => {
-            return Err(StoreError::writing(
+            return Err(StoreError::from_write(
                 path,
                 "making the directory",
                 0,
@@ -395,40 +395,40 @@ fn made(parent: BorrowedFd<'_>, path: &Path) -> Result<OwnedFd, StoreError> {
             ));
         }
     }
-    checked(
+    require_private_dir(
         rustix::fs::openat(parent, name, DIRECTORY_FLAGS, Mode::empty()),
         path,
     )
 }
 
-/// Checks a directory like [`checked`], but accepts a missing one.
+/// Checks a directory like [`require_private_dir`], but accepts a missing one.
 pub(super) fn check(path: &Path) -> Result<(), StoreError> {
     match rustix::fs::open(path, DIRECTORY_FLAGS, Mode::empty()) {
         Err(Errno::NOENT) => Ok(()),
-        opened => checked(opened, path).map(drop),
+        opened => require_private_dir(opened, path).map(drop),
     }
 }
 
 /// Rejects a directory that is a link, belongs to another user, or is writable by others.
-fn checked(opened: rustix::io::Result<OwnedFd>, path: &Path) -> Result<OwnedFd, StoreError> {
+fn require_private_dir(opened: rustix::io::Result<OwnedFd>, path: &Path) -> Result<OwnedFd, StoreError> {
     let unusable = |errno: Errno| StoreError::unreadable(path, errno.into());
-    let folder = match opened {
-        Err(Errno::LOOP | Errno::NOTDIR) => return Err(refused(path, NO_DIRECTORY)),
+    let dir = match opened {
+        Err(Errno::LOOP | Errno::NOTDIR) => return Err(refused(path, NOT_A_DIRECTORY)),
         opened => opened.map_err(unusable)?,
     };
-    let stat = rustix::fs::fstat(&folder).map_err(unusable)?;
-    let us = rustix::process::geteuid().as_raw();
-    if stat.st_uid != us {
+    let stat = rustix::fs::fstat(&dir).map_err(unusable)?;
+    let own_uid = rustix::process::geteuid().as_raw();
+    if stat.st_uid != own_uid {
         let reason = format!(
-            "belongs to another user ({}, and the agent runs as {us}): chown -R {us} it, or remove \
-             it, since it holds only a cache",
+            "belongs to another user ({}, and the agent runs as {own_uid}): chown -R {own_uid} it, \
+             or remove it, since it holds only a cache",
             stat.st_uid
         );
         return Err(refused(path, reason));
     }
-    match open_to_others(&stat) {
+    match writable_by_others(&stat) {
         Some(reason) => Err(refused(path, reason)),
-        None => Ok(folder),
+        None => Ok(dir),
     }
 }
 
@@ -439,7 +439,7 @@ fn refused(path: &Path, reason: impl Into<String>) -> StoreError {
     }
 }
 
-fn open_to_others(stat: &Stat) -> Option<String> {
+fn writable_by_others(stat: &Stat) -> Option<String> {
     let mode = Mode::from_raw_mode(stat.st_mode);
     let mode = mode
         .intersects(Mode::WGRP | Mode::WOTH)
@@ -455,22 +455,22 @@ pub fn objection(path: &Path) -> Option<String> {
     let path: PathBuf = path.components().collect();
     let stat = rustix::fs::lstat(&path).ok()?;
     if FileType::from_raw_mode(stat.st_mode).is_dir() {
-        open_to_others(&stat)
+        writable_by_others(&stat)
     } else {
-        Some(NO_DIRECTORY.to_owned())
+        Some(NOT_A_DIRECTORY.to_owned())
     }
 }
 
 /// Treats anything but a regular file, in particular a link, as missing.
-fn regular(opened: rustix::io::Result<OwnedFd>) -> io::Result<File> {
-    let other = || io::Error::new(io::ErrorKind::NotFound, "the path is not a regular file");
+fn require_regular_file(opened: rustix::io::Result<OwnedFd>) -> io::Result<File> {
+    let not_regular = || io::Error::new(io::ErrorKind::NotFound, "the path is not a regular file");
     let file = match opened {
-        Err(Errno::LOOP) => return Err(other()),
+        Err(Errno::LOOP) => return Err(not_regular()),
         opened => File::from(opened?),
     };
     if file.metadata()?.is_file() {
         Ok(file)
     } else {
-        Err(other())
+        Err(not_regular())
     }
 }

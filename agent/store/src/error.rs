@@ -31,14 +31,14 @@ pub enum StoreError {
     /// The disk failed to write, create or rename a file. The affected piece or blob is not stored,
     /// and everything else stays. Stream without the cache. A retry may succeed.
     #[error(
-        "the cache {path:?} cannot be written: {doing}: {error}{}",
+        "the cache {path:?} cannot be written: {operation}: {error}{}",
         advice(error)
     )]
     Unwritable {
         /// The directory or file.
         path: PathBuf,
         /// The operation that failed.
-        doing: &'static str,
+        operation: &'static str,
         /// The error from the operating system.
         error: io::Error,
     },
@@ -72,8 +72,8 @@ pub enum StoreError {
     },
     /// A piece that was stored when the reader was created was corrupt on disk and has been
     /// dropped. All bytes returned so far are correct. Check [`Blob::held`](super::Blob::held)
-    /// again, fetch the missing pieces, and resume from [`BlobReader::offset`](super::BlobReader::offset)
-    /// with a new reader.
+    /// again, fetch the missing pieces, and resume from
+    /// [`BlobReader::offset`](super::BlobReader::offset) with a new reader.
     #[error("a piece was lost on the disk")]
     Lost,
     /// The bytes that a reader streamed early differ from the stored piece. The registry or the
@@ -113,7 +113,7 @@ impl StoreError {
 
     /// Converts a write error: a full disk or quota becomes [`Self::Full`], anything else
     /// [`Self::Unwritable`].
-    pub(super) fn writing(path: &Path, doing: &'static str, bytes: u64, error: io::Error) -> Self {
+    pub(super) fn from_write(path: &Path, operation: &'static str, bytes: u64, error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 let reason = format!(
@@ -124,14 +124,14 @@ impl StoreError {
             }
             _ => Self::Unwritable {
                 path: path.into(),
-                doing,
+                operation,
                 error,
             },
         }
     }
 
     /// Converts a read error: a deleted file becomes [`Self::Gone`].
-    pub(super) fn reading(path: &Path, error: io::Error) -> Self {
+    pub(super) fn from_read(path: &Path, error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::NotFound => Self::Gone,
             _ => Self::unreadable(path, error),

@@ -37,15 +37,15 @@ impl DiskSpace {
 pub const RELAY_BYTES: u64 = 1 << 30;
 
 /// The relay uses at most the free space divided by this.
-const RELAY_PART: u64 = 4;
+const RELAY_DIVISOR: u64 = 4;
 
 /// The relay may grow to the free space divided by this, up to the size of the cache. Machine
 /// learning images have layers of several GiB, and their nodes have disks to match.
-const LARGE_RELAY_PART: u64 = 10;
+const LARGE_RELAY_DIVISOR: u64 = 10;
 
 /// How long a relayed blob stays after its last use. The nodes of one rollout request it within
 /// this time.
-const RELAY_IDLE: Duration = Duration::from_secs(60);
+const RELAY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The cache limits, resolved for the current disk.
 #[derive(Clone, Copy, Debug)]
@@ -71,13 +71,13 @@ pub(super) struct EvictionCandidate {
     /// Whether it belongs to a kept image.
     pub(super) pinned: bool,
     /// Whether it is poisoned, which leaves nothing to keep.
-    pub(super) void: bool,
+    pub(super) poisoned: bool,
 }
 
-/// Returns the blobs to evict so that `wanted` bytes fit. Returns `None` if eviction cannot free
+/// Returns the blobs to evict so that `needed_bytes` fit. Returns `None` if eviction cannot free
 /// enough, and then nothing should be evicted.
-pub(super) fn room_for(
-    wanted: u64,
+pub(super) fn select_for_space(
+    needed_bytes: u64,
     candidates: Vec<EvictionCandidate>,
     limits: &CacheLimits,
     free_bytes: u64,
@@ -87,29 +87,29 @@ pub(super) fn room_for(
         .filter(|blob| !blob.in_use && !blob.pinned)
         .map(|blob| blob.bytes)
         .sum();
-    let over = excess(wanted, &candidates, limits, free_bytes);
+    let excess_bytes = excess(needed_bytes, &candidates, limits, free_bytes);
     let candidates: Vec<_> = candidates.into_iter().filter(|blob| !blob.pinned).collect();
-    let relayed = total(&candidates)
-        .saturating_add(wanted)
-        .saturating_sub(relay(limits, &candidates, free_bytes));
-    let over = if over <= evictable { over } else { relayed };
-    (over <= evictable).then(|| shed(candidates, over))
+    let relayed = size_total(&candidates)
+        .saturating_add(needed_bytes)
+        .saturating_sub(relay_allowance(limits, &candidates, free_bytes));
+    let excess_bytes = if excess_bytes <= evictable { excess_bytes } else { relayed };
+    (excess_bytes <= evictable).then(|| select_lru(candidates, excess_bytes))
 }
 
 /// Returns the blobs for a periodic sweep to evict: those idle for too long, then as much of the
 /// excess over the limits as possible.
-pub(super) fn overdue(
+pub(super) fn select_for_sweep(
     candidates: Vec<EvictionCandidate>,
     limits: &CacheLimits,
     free_bytes: u64,
 ) -> Vec<TaskId> {
     let (expired, rest): (Vec<_>, Vec<_>) = candidates
         .into_iter()
-        .partition(|blob| !blob.in_use && (blob.void || !blob.pinned && blob.idle > limits.idle));
+        .partition(|blob| !blob.in_use && (blob.poisoned || !blob.pinned && blob.idle > limits.idle));
     let freed: u64 = expired.iter().map(|blob| blob.bytes).sum();
     let free_bytes = free_bytes.saturating_add(freed);
-    let over = excess(0, &rest, limits, free_bytes);
-    let mut gone: Vec<TaskId> = expired.into_iter().map(|blob| blob.task).collect();
+    let excess_bytes = excess(0, &rest, limits, free_bytes);
+    let mut evicted: Vec<TaskId> = expired.into_iter().map(|blob| blob.task).collect();
     // Relayed blobs expire within a minute, so no pinned blob is evicted in their stead.
     let unpinned: u64 = rest
         .iter()
@@ -119,9 +119,9 @@ pub(super) fn overdue(
     let (pinned, others) = without_relayed(rest, limits, free_bytes)
         .into_iter()
         .partition(|blob| blob.pinned);
-    gone.extend(shed(others, over));
-    gone.extend(shed(pinned, over.saturating_sub(unpinned)));
-    gone
+    evicted.extend(select_lru(others, excess_bytes));
+    evicted.extend(select_lru(pinned, excess_bytes.saturating_sub(unpinned)));
+    evicted
 }
 
 /// Filters out the blobs that peers may still request, most recently used first.
@@ -130,27 +130,27 @@ fn without_relayed(
     limits: &CacheLimits,
     free_bytes: u64,
 ) -> Vec<EvictionCandidate> {
-    let mut room = relay(limits, &candidates, free_bytes);
+    let mut allowance = relay_allowance(limits, &candidates, free_bytes);
     candidates.sort_by_key(|blob| blob.idle);
     candidates.retain(|blob| {
-        let stays = blob.idle < RELAY_IDLE && blob.bytes <= room;
-        room -= if stays { blob.bytes } else { 0 };
+        let stays = blob.idle < RELAY_IDLE_TIMEOUT && blob.bytes <= allowance;
+        allowance -= if stays { blob.bytes } else { 0 };
         !stays
     });
     candidates
 }
 
 /// Returns the total size that blobs may have regardless of the other limits.
-fn relay(limits: &CacheLimits, candidates: &[EvictionCandidate], free_bytes: u64) -> u64 {
+fn relay_allowance(limits: &CacheLimits, candidates: &[EvictionCandidate], free_bytes: u64) -> u64 {
     if limits.relay_bytes == 0 {
         return 0;
     }
-    let free = free_bytes.saturating_add(total(candidates));
-    let large = limits.max_bytes.min(free / LARGE_RELAY_PART);
-    limits.relay_bytes.max(large).min(free / RELAY_PART)
+    let free = free_bytes.saturating_add(size_total(candidates));
+    let large = limits.max_bytes.min(free / LARGE_RELAY_DIVISOR);
+    limits.relay_bytes.max(large).min(free / RELAY_DIVISOR)
 }
 
-fn total(candidates: &[EvictionCandidate]) -> u64 {
+fn size_total(candidates: &[EvictionCandidate]) -> u64 {
     candidates
         .iter()
         .fold(0, |sum, blob| sum.saturating_add(blob.bytes))
@@ -158,29 +158,29 @@ fn total(candidates: &[EvictionCandidate]) -> u64 {
 
 /// Returns the number of bytes by which the cache would exceed one of its limits.
 fn excess(
-    wanted: u64,
+    needed_bytes: u64,
     candidates: &[EvictionCandidate],
     limits: &CacheLimits,
     free_bytes: u64,
 ) -> u64 {
-    let over_size = total(candidates)
-        .saturating_add(wanted)
+    let over_size = size_total(candidates)
+        .saturating_add(needed_bytes)
         .saturating_sub(limits.max_bytes);
     let over_free = limits
         .min_free_bytes
-        .saturating_add(wanted)
+        .saturating_add(needed_bytes)
         .saturating_sub(free_bytes);
     over_size.max(over_free)
 }
 
-fn shed(mut candidates: Vec<EvictionCandidate>, over: u64) -> Vec<TaskId> {
+fn select_lru(mut candidates: Vec<EvictionCandidate>, excess_bytes: u64) -> Vec<TaskId> {
     candidates.retain(|blob| !blob.in_use && blob.bytes > 0);
     candidates.sort_by_key(|blob| std::cmp::Reverse(blob.idle));
     let mut freed = 0_u64;
     candidates
         .into_iter()
         .take_while(|blob| {
-            let needed = freed < over;
+            let needed = freed < excess_bytes;
             freed = freed.saturating_add(blob.bytes);
             needed
         })
@@ -209,7 +209,7 @@ mod tests {
             idle: Duration::from_secs(idle),
             in_use,
             pinned: false,
-            void: false,
+            poisoned: false,
         }
     }
 
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pinned_blob_goes_only_when_others_fill_the_disk() {
+    fn pinned_blob_is_evicted_only_under_disk_pressure() {
         let cache = || {
             vec![
                 EvictionCandidate {
@@ -231,19 +231,19 @@ mod tests {
                 blob(2, 40, 100, false),
             ]
         };
-        assert!(overdue(cache(), &LIMITS, 1000).is_empty());
-        assert_eq!(room_for(60, cache(), &LIMITS, 1000).map(ids), Some(vec![2]));
-        assert_eq!(room_for(61, cache(), &LIMITS, 1000), None);
-        let crowded = CacheLimits {
+        assert!(select_for_sweep(cache(), &LIMITS, 1000).is_empty());
+        assert_eq!(select_for_space(60, cache(), &LIMITS, 1000).map(ids), Some(vec![2]));
+        assert_eq!(select_for_space(61, cache(), &LIMITS, 1000), None);
+        let pressured = CacheLimits {
             min_free_bytes: 100,
             ..LIMITS
         };
-        assert_eq!(ids(overdue(cache(), &crowded, 60)), [2]);
-        assert_eq!(ids(overdue(cache(), &crowded, 59)), [2, 1]);
+        assert_eq!(ids(select_for_sweep(cache(), &pressured, 60)), [2]);
+        assert_eq!(ids(select_for_sweep(cache(), &pressured, 59)), [2, 1]);
     }
 
     #[test]
-    fn the_least_recently_used_goes_first_and_only_as_much_as_needed() {
+    fn evicts_lru_first_and_only_as_needed() {
         let cache = || {
             vec![
                 blob(1, 40, 5, false),
@@ -251,7 +251,7 @@ mod tests {
                 blob(3, 20, 50, true),
             ]
         };
-        for (wanted, free, gone) in [
+        for (needed_bytes, free, evicted) in [
             (0, 1000, Some(vec![])),
             (1, 1000, Some(vec![2])),
             (40, 1000, Some(vec![2])),
@@ -265,22 +265,22 @@ mod tests {
             (u64::MAX, 1000, None),
         ] {
             assert_eq!(
-                room_for(wanted, cache(), &LIMITS, free).map(ids),
-                gone,
-                "{wanted} {free}"
+                select_for_space(needed_bytes, cache(), &LIMITS, free).map(ids),
+                evicted,
+                "{needed_bytes} {free}"
             );
         }
     }
 
     #[test]
-    fn what_is_pulled_is_passed_on_by_a_disk_that_may_keep_nothing() {
+    fn relay_allowance_applies_on_a_full_disk() {
         let limits = CacheLimits {
             relay_bytes: 50,
             min_free_bytes: 5000,
             ..LIMITS
         };
         let cache = || vec![blob(1, 30, 59, false), blob(2, 10, 5, true)];
-        for (wanted, free, gone) in [
+        for (needed_bytes, free, evicted) in [
             (10, 400, Some(vec![])),
             (11, 400, Some(vec![1])),
             (40, 400, Some(vec![1])),
@@ -295,26 +295,26 @@ mod tests {
             (61, 4000, Some(vec![1])),
         ] {
             assert_eq!(
-                room_for(wanted, cache(), &limits, free).map(ids),
-                gone,
-                "{wanted} {free}"
+                select_for_space(needed_bytes, cache(), &limits, free).map(ids),
+                evicted,
+                "{needed_bytes} {free}"
             );
         }
-        assert!(overdue(cache(), &limits, 400).is_empty());
+        assert!(select_for_sweep(cache(), &limits, 400).is_empty());
         let later = vec![
             blob(1, 30, 60, false),
             blob(2, 30, 59, false),
             blob(3, 30, 1, false),
         ];
         assert_eq!(
-            ids(overdue(later, &limits, 400)),
+            ids(select_for_sweep(later, &limits, 400)),
             [1, 2],
             "there is room for one"
         );
     }
 
     #[test]
-    fn idle_blobs_go_by_themselves() {
+    fn sweep_evicts_idle_blobs() {
         const LIMITS: CacheLimits = CacheLimits {
             idle: Duration::from_secs(60),
             ..super::tests::LIMITS
@@ -325,17 +325,17 @@ mod tests {
             blob(3, 30, 60, false),
             blob(4, 30, 7, false),
         ];
-        assert_eq!(ids(overdue(cache, &LIMITS, 1000)), [1, 3]);
-        let void = EvictionCandidate {
-            void: true,
+        assert_eq!(ids(select_for_sweep(cache, &LIMITS, 1000)), [1, 3]);
+        let poisoned = EvictionCandidate {
+            poisoned: true,
             ..blob(1, 0, 0, false)
         };
         assert_eq!(
-            ids(overdue(vec![void, blob(2, 30, 0, false)], &LIMITS, 1000)),
+            ids(select_for_sweep(vec![poisoned, blob(2, 30, 0, false)], &LIMITS, 1000)),
             [1]
         );
         assert_eq!(
-            ids(overdue(
+            ids(select_for_sweep(
                 vec![blob(1, 60, 61, false), blob(2, 10, 1, false)],
                 &LIMITS,
                 0
@@ -346,29 +346,29 @@ mod tests {
 
     proptest! {
         #[test]
-        fn room_is_room(
+        fn eviction_frees_just_enough_space(
             cache in prop::collection::vec((0..50u64, 0..100u64, any::<bool>()), 0..12),
-            wanted in 0..150u64, free in 0..300u64,
+            needed_bytes in 0..150u64, free in 0..300u64,
         ) {
             let cache: Vec<_> =
                 cache.into_iter()
                     .zip(0u8..)
                     .map(|((bytes, idle, used), id)| blob(id, bytes, idle, used))
                     .collect();
-            let fits = |gone: &[TaskId]| {
+            let fits = |evicted: &[TaskId]| {
                 let (out, stay): (Vec<EvictionCandidate>, Vec<EvictionCandidate>) =
-                    cache.iter().copied().partition(|blob| gone.contains(&blob.task));
+                    cache.iter().copied().partition(|blob| evicted.contains(&blob.task));
                 let freed: u64 = out.iter().map(|blob| blob.bytes).sum();
                 let kept: u64 = stay.iter().map(|blob| blob.bytes).sum();
-                kept + wanted <= LIMITS.max_bytes && free + freed >= LIMITS.min_free_bytes + wanted
+                kept + needed_bytes <= LIMITS.max_bytes && free + freed >= LIMITS.min_free_bytes + needed_bytes
             };
             let evictable: Vec<_> =
                 cache.iter().filter(|blob| !blob.in_use).map(|blob| blob.task).collect();
-            match room_for(wanted, cache.clone(), &LIMITS, free) {
-                Some(gone) => {
-                    prop_assert!(fits(&gone));
-                    prop_assert!(gone.iter().all(|task| evictable.contains(task)));
-                    if let Some((_, fewer)) = gone.split_last() {
+            match select_for_space(needed_bytes, cache.clone(), &LIMITS, free) {
+                Some(evicted) => {
+                    prop_assert!(fits(&evicted));
+                    prop_assert!(evicted.iter().all(|task| evictable.contains(task)));
+                    if let Some((_, fewer)) = evicted.split_last() {
                         prop_assert!(!fits(fewer));
                     }
                 }

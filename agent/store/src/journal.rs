@@ -35,7 +35,7 @@ pub(super) fn header(task: &TaskId, geometry: &Geometry) -> Vec<u8> {
         &geometry.piece_size().bytes().to_le_bytes(),
         &geometry.length().to_le_bytes(),
     ];
-    seal(task, geometry, fields.concat())
+    append_checksum(task, geometry, fields.concat())
 }
 
 /// Decodes the piece layout from a header. Returns `None` if the header is torn, or belongs to
@@ -48,7 +48,7 @@ pub(super) fn read_header(task: &TaskId, bytes: &[u8]) -> Option<Geometry> {
     }
     let piece_size = PieceSize::new(u32::from_le_bytes(rest.take()?))?;
     let geometry = Geometry::new(u64::from_le_bytes(rest.take()?), piece_size).ok()?;
-    sealed(task, &geometry, bytes).then_some(geometry)
+    has_valid_checksum(task, &geometry, bytes).then_some(geometry)
 }
 
 /// Returns the offset of the record of `piece`.
@@ -71,7 +71,7 @@ pub(super) fn record(
         &proof.signer.tag,
         &proof.signature(),
     ];
-    seal(task, geometry, fields.concat())
+    append_checksum(task, geometry, fields.concat())
 }
 
 /// Decodes a piece's slot. Returns `None` unless it holds an intact record of this piece.
@@ -83,7 +83,7 @@ pub(super) fn read_record(
 ) -> Option<PieceProof> {
     let bytes: &[u8; RECORD_BYTES] = bytes.try_into().ok()?;
     let mut rest = JournalCursor(bytes);
-    if u32::from_le_bytes(rest.take()?) != piece.0 || !sealed(task, geometry, bytes) {
+    if u32::from_le_bytes(rest.take()?) != piece.0 || !has_valid_checksum(task, geometry, bytes) {
         return None;
     }
     let epoch = u64::from_le_bytes(rest.take()?);
@@ -130,12 +130,12 @@ fn checksum(task: &TaskId, geometry: &Geometry, body: &[u8]) -> [u8; CHECKSUM_BY
     out
 }
 
-fn sealed(task: &TaskId, geometry: &Geometry, bytes: &[u8]) -> bool {
-    let (body, seal) = bytes.split_at(bytes.len() - CHECKSUM_BYTES);
-    checksum(task, geometry, body) == seal
+fn has_valid_checksum(task: &TaskId, geometry: &Geometry, bytes: &[u8]) -> bool {
+    let (body, expected) = bytes.split_at(bytes.len() - CHECKSUM_BYTES);
+    checksum(task, geometry, body) == expected
 }
 
-fn seal(task: &TaskId, geometry: &Geometry, mut bytes: Vec<u8>) -> Vec<u8> {
+fn append_checksum(task: &TaskId, geometry: &Geometry, mut bytes: Vec<u8>) -> Vec<u8> {
     bytes.extend(checksum(task, geometry, &bytes));
     bytes
 }
@@ -166,7 +166,7 @@ mod tests {
         PieceProof::new(PieceDigest::of(&[seed]), signer, &[seed ^ 2; 64])
     }
 
-    fn cut(pieces: u32) -> (TaskId, Geometry) {
+    fn task_with_pieces(pieces: u32) -> (TaskId, Geometry) {
         let size = PieceSize::new(PieceSize::MIN_BYTES).unwrap();
         let length = u64::from(pieces) * u64::from(size.bytes());
         (
@@ -176,8 +176,8 @@ mod tests {
     }
 
     #[test]
-    fn a_header_is_its_own_tasks_and_versions() {
-        let (task, geometry) = cut(3);
+    fn header_is_bound_to_its_task_and_version() {
+        let (task, geometry) = task_with_pieces(3);
         let bytes = header(&task, &geometry);
         assert_eq!(read_header(&task, &bytes), Some(geometry));
         assert_eq!(
@@ -197,8 +197,8 @@ mod tests {
     }
 
     #[test]
-    fn holes_are_no_records() {
-        let (task, geometry) = cut(2);
+    fn holes_are_not_records() {
+        let (task, geometry) = task_with_pieces(2);
         let mut bytes = header(&task, &geometry);
         bytes.extend([0; RECORD_BYTES]);
         bytes.extend(record(&task, &geometry, PieceIndex(1), &proof(9)));
@@ -212,10 +212,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_torn_or_flipped_is_lost_alone(
+        fn damage_loses_only_affected_records(
             pieces in 1..20u32, keep in 0.0..1.0f64, flip in any::<prop::sample::Index>(),
         ) {
-            let (task, geometry) = cut(pieces);
+            let (task, geometry) = task_with_pieces(pieces);
             let mut bytes = header(&task, &geometry);
             for piece in 0..pieces {
                 bytes.extend(record(&task, &geometry, PieceIndex(piece), &proof(piece as u8)));

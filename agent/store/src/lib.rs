@@ -16,8 +16,8 @@
 //!
 //! Invariants:
 //!
-//! - Bytes leave through a [`BlobReader`] or [`Blob::piece`] only after `verify` has checked them, and
-//!   never from a blob that is known to be poisoned.
+//! - Bytes leave through a [`BlobReader`] or [`Blob::piece`] only after `verify` has checked them,
+//!   and never from a blob that is known to be poisoned.
 //! - A record enters the journal only after the kernel has accepted its piece, and the piece
 //!   becomes readable only after that.
 //! - A blob is under `blobs/` only if it matched its digest.
@@ -90,7 +90,7 @@ pub const MEMORY_BYTES: u64 = 32 * 1024 * 1024;
 pub const PUT_OFF: Duration = Duration::from_secs(30);
 
 /// The files of a blob that was used this recently are assumed to exist.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const EXISTENCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The cache configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -150,7 +150,7 @@ pub struct Store {
     /// The reason the cache is unwritable.
     fault: Mutex<Option<String>>,
     /// Whether the warning that other data has filled the disk was logged.
-    is_crowded: AtomicBool,
+    disk_pressure_logged: AtomicBool,
     /// The blobs of kept images.
     pinned: Mutex<BTreeSet<TaskId>>,
 }
@@ -218,16 +218,16 @@ impl Store {
                 index: Mutex::default(),
                 removed: broadcast::Sender::new(REMOVED_BACKLOG),
                 fault: Mutex::default(),
-                is_crowded: AtomicBool::new(false),
+                disk_pressure_logged: AtomicBool::new(false),
                 pinned: Mutex::default(),
             }
         });
         let opened = {
             let _disk = lock(&store.context.disk);
-            store.try_disk()
+            store.probe_disk()
         };
         match opened {
-            Err(error) if error.is_disk() => store.note(Some(&error)),
+            Err(error) if error.is_disk() => store.set_fault(Some(&error)),
             opened => opened?,
         }
         Ok(store)
@@ -238,10 +238,10 @@ impl Store {
     #[must_use]
     pub fn find(&self, task: &TaskId) -> Option<Arc<Blob>> {
         let blob = lock(&self.index).get(task).map(Arc::clone)?;
-        if blob.look(|state| state.idle(Instant::now())) > LOOK_AGAIN && !blob.is_there() {
+        if blob.with_state(|state| state.idle(Instant::now())) > EXISTENCE_CHECK_INTERVAL && !blob.exists_on_disk() {
             return None;
         }
-        self.used(&blob);
+        self.mark_used(&blob);
         Some(blob)
     }
 
@@ -257,16 +257,16 @@ impl Store {
     /// with another layout. [`StoreError::Poisoned`] if it has to be discarded first.
     pub fn create(&self, task: &TaskId, geometry: Geometry) -> Result<Arc<Blob>, StoreError> {
         let _disk = lock(&self.context.disk);
-        match self.look_after() {
+        match self.check_disk() {
             // Eviction may free enough space.
             Ok(()) | Err(StoreError::Full { .. }) => {}
             Err(error) => return Err(error),
         }
         if let Some(blob) = self.resume(task, geometry)? {
-            self.used(&blob);
+            self.mark_used(&blob);
             return Ok(blob);
         }
-        self.make_room(geometry.length())?;
+        self.make_space(geometry.length())?;
         drop(BlobFiles::create(&self.context.directory, *task, geometry)?);
         let held = Bitmap::new(geometry.pieces());
         let blob = Arc::new(Blob::new(
@@ -378,17 +378,17 @@ impl Store {
     pub fn sweep_at(&self, now: Instant) {
         self.context.memory.sweep(now);
         let _disk = lock(&self.context.disk);
-        let usable = self.look_after();
-        self.forget_missing();
-        if matches!(usable, Err(StoreError::Unwritable { .. })) {
+        let disk_status = self.check_disk();
+        self.remove_all_missing();
+        if matches!(disk_status, Err(StoreError::Unwritable { .. })) {
             // The files of evicted blobs could not be removed.
             return;
         }
-        self.note_room();
-        self.note_uses();
+        self.log_disk_pressure();
+        self.persist_last_use();
         let (limits, free_bytes) = self.limits();
         self.evict(
-            |candidates| evict::overdue(candidates, &limits, free_bytes),
+            |candidates| evict::select_for_sweep(candidates, &limits, free_bytes),
             now,
         );
     }
@@ -411,13 +411,13 @@ impl Store {
             return Ok(None);
         };
         let held = *blob.geometry();
-        let outcome = blob.look(|state| state.outcome());
+        let outcome = blob.with_state(|state| state.outcome());
         if outcome == BlobStatus::Poisoned {
             return Err(StoreError::Poisoned);
         }
-        if !blob.is_there() {
+        if !blob.exists_on_disk() {
             drop(index);
-            self.take_out(task);
+            self.remove_missing(task);
             return Ok(None);
         }
         if held == geometry
@@ -446,15 +446,15 @@ impl Store {
         (self.context.settings.limits(total_bytes), free_bytes)
     }
 
-    /// Evicts blobs until `wanted` bytes fit. The caller holds the disk lock.
-    fn make_room(&self, wanted: u64) -> Result<(), StoreError> {
+    /// Evicts blobs until `needed_bytes` fit. The caller holds the disk lock.
+    fn make_space(&self, needed_bytes: u64) -> Result<(), StoreError> {
         let (limits, free_bytes) = self.limits();
         let mut fits = true;
         self.evict(
             |candidates| {
-                let gone = evict::room_for(wanted, candidates, &limits, free_bytes);
-                fits = gone.is_some();
-                gone.unwrap_or_default()
+                let evicted = evict::select_for_space(needed_bytes, candidates, &limits, free_bytes);
+                fits = evicted.is_some();
+                evicted.unwrap_or_default()
             },
             Instant::now(),
         );
@@ -475,25 +475,25 @@ impl Store {
             ByteSize(min_free_bytes)
         );
         Err(StoreError::Full {
-            bytes: wanted,
+            bytes: needed_bytes,
             reason,
         })
     }
 
     /// Evicts the blobs that `choose` returns. The caller holds the disk lock.
     fn evict(&self, choose: impl FnOnce(Vec<EvictionCandidate>) -> Vec<TaskId>, now: Instant) {
-        let gone: Vec<Arc<Blob>> = {
+        let evicted: Vec<Arc<Blob>> = {
             // While this lock is held, no caller can acquire an unused blob.
             let mut index = lock(&self.index);
             let pinned = lock(&self.pinned);
-            let own = index.values().filter(|blob| !blob.is_borrowed());
-            let candidates = own.map(|blob| EvictionCandidate {
+            let owned = index.values().filter(|blob| !blob.is_borrowed());
+            let candidates = owned.map(|blob| EvictionCandidate {
                 task: *blob.task(),
                 bytes: blob.allocated_bytes(),
-                idle: blob.look(|state| state.idle(now)),
+                idle: blob.with_state(|state| state.idle(now)),
                 in_use: in_use(blob),
                 pinned: pinned.contains(blob.task()),
-                void: blob.look(|state| state.outcome()) == BlobStatus::Poisoned,
+                poisoned: blob.with_state(|state| state.outcome()) == BlobStatus::Poisoned,
             });
             let chosen = choose(candidates.collect());
             chosen
@@ -501,7 +501,7 @@ impl Store {
                 .filter_map(|task| index.remove(task))
                 .collect()
         };
-        for blob in gone {
+        for blob in evicted {
             self.erase(&blob);
             self.context.metrics.evictions.inc();
             // Having no listener is not an error.
@@ -512,53 +512,53 @@ impl Store {
 
     /// Removes the files of a blob that has left the index. The caller holds the disk lock.
     fn erase(&self, blob: &Blob) {
-        let place = blob.look(|state| state.place);
-        blob.change(BlobState::leave);
-        blob.context.memory.forget_all(blob.id);
-        if let Err(error) = self.context.directory.remove(place, blob.task().digest()) {
+        let area = blob.with_state(|state| state.area);
+        blob.update_state(BlobState::mark_gone);
+        blob.context.memory.remove_blob(blob.id);
+        if let Err(error) = self.context.directory.remove(area, blob.task().digest()) {
             tracing::warn!(task = %blob.task(), %error, "a file of the cache could not be removed");
         }
     }
 
     /// Records recent uses on disk, so that their rough order survives a restart. The caller holds
     /// the disk lock.
-    fn note_uses(&self) {
+    fn persist_last_use(&self) {
         let used: Vec<_> = {
             let index = lock(&self.index);
             let used = index
                 .values()
-                .filter(|blob| blob.look(BlobState::take_used));
-            used.map(|blob| (*blob.task(), blob.look(|state| state.place)))
+                .filter(|blob| blob.with_state(BlobState::take_used));
+            used.map(|blob| (*blob.task(), blob.with_state(|state| state.area)))
                 .collect()
         };
-        for (task, place) in used {
-            let noted = self
+        for (task, area) in used {
+            let result = self
                 .context
                 .directory
-                .open_pair(place, task.digest())
+                .open_pair(area, task.digest())
                 .and_then(|(_, journal)| journal.set_modified(SystemTime::now()));
-            if let Err(error) = noted {
+            if let Err(error) = result {
                 tracing::debug!(%task, %error, "the use of a blob could not be recorded");
             }
         }
     }
 
-    fn used(&self, blob: &Arc<Blob>) {
-        blob.look(BlobState::touch);
+    fn mark_used(&self, blob: &Arc<Blob>) {
+        blob.with_state(BlobState::touch);
         // A recovered partial blob may be complete, or may have a prefix that is not hashed yet.
-        verify::kick(blob);
+        verify::resume_hashing(blob);
     }
 
     /// Returns whether any blob is being written.
     pub fn is_fetching(&self) -> bool {
         let index = lock(&self.index);
         index.values().any(|blob| {
-            in_use(blob) && blob.look(|state| state.outcome()) == BlobStatus::Incomplete
+            in_use(blob) && blob.with_state(|state| state.outcome()) == BlobStatus::Incomplete
         })
     }
 
     /// Returns whether `blob` is the indexed blob for its task.
-    fn knows(&self, blob: &Blob) -> bool {
+    fn is_indexed(&self, blob: &Blob) -> bool {
         lock(&self.index)
             .get(blob.task())
             .is_some_and(|known| std::ptr::eq(Arc::as_ptr(known), blob))

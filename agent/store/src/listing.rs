@@ -37,8 +37,8 @@ pub(super) struct DiskEntry {
 /// been opened, which guarantees that the algorithm subdirectories exist and are safe.
 pub(super) fn scan(directory: &CacheDirectory) -> Result<BTreeMap<Digest, DiskEntry>, StoreError> {
     let mut found: BTreeMap<Digest, DiskEntry> = BTreeMap::new();
-    let read = |folder: &Path, algorithm, suffix| {
-        files(folder, algorithm, suffix).map_err(|error| StoreError::unreadable(folder, error))
+    let read = |dir: &Path, algorithm, suffix| {
+        files(dir, algorithm, suffix).map_err(|error| StoreError::unreadable(dir, error))
     };
     for algorithm in ALGORITHMS {
         for (digest, is_journal) in read(
@@ -49,9 +49,9 @@ pub(super) fn scan(directory: &CacheDirectory) -> Result<BTreeMap<Digest, DiskEn
             found.entry(digest).or_default().partial.add(is_journal);
         }
         for prefix in (0..=u8::MAX).map(|byte| format!("{byte:02x}")) {
-            let folder = directory.path().join("blobs").join(algorithm).join(&prefix);
-            check(&folder)?;
-            for (digest, is_journal) in read(&folder, algorithm, ".pieces")? {
+            let dir = directory.path().join("blobs").join(algorithm).join(&prefix);
+            check(&dir)?;
+            for (digest, is_journal) in read(&dir, algorithm, ".pieces")? {
                 if digest.hex().starts_with(&prefix) {
                     found.entry(digest).or_default().blobs.add(is_journal);
                 }
@@ -68,14 +68,14 @@ pub(super) fn borrowed(directory: &CacheDirectory) -> io::Result<Vec<Digest>> {
 
 /// Returns the blobs in a directory of `<algorithm>/<hex>`, the layout of container runtimes and
 /// OCI images.
-pub(super) fn lent(runtime: &Path) -> io::Result<Vec<Digest>> {
+pub(super) fn runtime_blobs(runtime: &Path) -> io::Result<Vec<Digest>> {
     digests(runtime, "")
 }
 
-fn digests(top: &Path, suffix: &str) -> io::Result<Vec<Digest>> {
+fn digests(root: &Path, suffix: &str) -> io::Result<Vec<Digest>> {
     let mut found = Vec::new();
     for algorithm in ALGORITHMS {
-        let files = files(&top.join(algorithm), algorithm, suffix)?;
+        let files = files(&root.join(algorithm), algorithm, suffix)?;
         found.extend(
             files
                 .into_iter()
@@ -88,9 +88,9 @@ fn digests(top: &Path, suffix: &str) -> io::Result<Vec<Digest>> {
 
 /// Returns the digest that names each regular file in a directory, and whether the name ends with
 /// `suffix`.
-fn files(folder: &Path, algorithm: &str, suffix: &str) -> io::Result<Vec<(Digest, bool)>> {
+fn files(dir: &Path, algorithm: &str, suffix: &str) -> io::Result<Vec<(Digest, bool)>> {
     let mut found = Vec::new();
-    let entries = match std::fs::read_dir(folder) {
+    let entries = match std::fs::read_dir(dir) {
         // Nothing has been stored there yet.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(found),
         entries => entries?,

@@ -16,11 +16,11 @@ use lru::LruCache;
 use super::verify::VerifiedPiece;
 
 /// A piece that is not read for this long is dropped from memory.
-const KEPT: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A piece larger than the capacity divided by this is not cached, because it would displace many
 /// others.
-const PART_MAX: u64 = 2;
+const PIECE_SIZE_DIVISOR: u64 = 2;
 
 /// Identifies a blob for the lifetime of the process. A blob that is discarded and recreated gets a
 /// new id.
@@ -31,8 +31,8 @@ pub(super) struct BlobId(u64);
 pub(super) struct PieceCache {
     bytes_max: u64,
     /// The number of ids issued.
-    named: AtomicU64,
-    shelf: Mutex<PieceLru>,
+    ids_issued: AtomicU64,
+    cache: Mutex<PieceLru>,
 }
 
 struct PieceLru {
@@ -42,7 +42,7 @@ struct PieceLru {
 
 struct CachedPiece {
     piece: VerifiedPiece,
-    used: Instant,
+    last_used: Instant,
 }
 
 impl PieceCache {
@@ -50,8 +50,8 @@ impl PieceCache {
     pub(super) fn new(bytes_max: u64) -> Self {
         Self {
             bytes_max,
-            named: AtomicU64::new(0),
-            shelf: Mutex::new(PieceLru {
+            ids_issued: AtomicU64::new(0),
+            cache: Mutex::new(PieceLru {
                 pieces: LruCache::unbounded(),
                 bytes: 0,
             }),
@@ -59,73 +59,73 @@ impl PieceCache {
     }
 
     /// Returns the id for a new blob.
-    pub(super) fn name(&self) -> BlobId {
-        BlobId(self.named.fetch_add(1, Ordering::Relaxed))
+    pub(super) fn next_id(&self) -> BlobId {
+        BlobId(self.ids_issued.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Caches a piece, evicting others if necessary.
-    pub(super) fn keep(&self, blob: BlobId, piece: VerifiedPiece) {
+    pub(super) fn insert(&self, blob: BlobId, piece: VerifiedPiece) {
         let bytes = piece.bytes().len() as u64;
-        if bytes > self.bytes_max / PART_MAX {
+        if bytes > self.bytes_max / PIECE_SIZE_DIVISOR {
             return;
         }
-        let mut shelf = lock(&self.shelf);
+        let mut cache = lock(&self.cache);
         let key = (blob, piece.piece());
-        let before = shelf.pieces.put(
+        let replaced = cache.pieces.put(
             key,
             CachedPiece {
                 piece,
-                used: Instant::now(),
+                last_used: Instant::now(),
             },
         );
-        shelf.bytes += bytes;
-        shelf.bytes -= before.map_or(0, |kept| kept.bytes());
-        while shelf.bytes > self.bytes_max && shelf.drop_oldest() {}
+        cache.bytes += bytes;
+        cache.bytes -= replaced.map_or(0, |entry| entry.bytes());
+        while cache.bytes > self.bytes_max && cache.remove_oldest() {}
     }
 
     /// Returns a cached piece and marks it as used.
     pub(super) fn get(&self, blob: BlobId, piece: PieceIndex) -> Option<VerifiedPiece> {
-        let mut shelf = lock(&self.shelf);
-        let kept = shelf.pieces.get_mut(&(blob, piece))?;
-        kept.used = Instant::now();
-        Some(kept.piece.clone())
+        let mut cache = lock(&self.cache);
+        let entry = cache.pieces.get_mut(&(blob, piece))?;
+        entry.last_used = Instant::now();
+        Some(entry.piece.clone())
     }
 
     /// Drops a piece that is no longer valid.
-    pub(super) fn forget(&self, blob: BlobId, piece: PieceIndex) {
-        lock(&self.shelf).drop_one(&(blob, piece));
+    pub(super) fn remove(&self, blob: BlobId, piece: PieceIndex) {
+        lock(&self.cache).remove(&(blob, piece));
     }
 
     /// Drops all pieces of a blob.
-    pub(super) fn forget_all(&self, blob: BlobId) {
-        let mut shelf = lock(&self.shelf);
-        let keys: Vec<_> = shelf
+    pub(super) fn remove_blob(&self, blob: BlobId) {
+        let mut cache = lock(&self.cache);
+        let keys: Vec<_> = cache
             .pieces
             .iter()
             .map(|(key, _)| *key)
-            .filter(|(of, _)| *of == blob)
+            .filter(|(id, _)| *id == blob)
             .collect();
         for key in keys {
-            shelf.drop_one(&key);
+            cache.remove(&key);
         }
     }
 
     /// Drops the pieces that have expired.
     pub(super) fn sweep(&self, now: Instant) {
-        let mut shelf = lock(&self.shelf);
-        let old = |kept: &CachedPiece| now.saturating_duration_since(kept.used) >= KEPT;
-        while shelf.pieces.peek_lru().is_some_and(|(_, kept)| old(kept)) && shelf.drop_oldest() {}
+        let mut cache = lock(&self.cache);
+        let is_expired = |entry: &CachedPiece| now.saturating_duration_since(entry.last_used) >= IDLE_TIMEOUT;
+        while cache.pieces.peek_lru().is_some_and(|(_, entry)| is_expired(entry)) && cache.remove_oldest() {}
     }
 }
 
 impl PieceLru {
-    fn drop_one(&mut self, key: &(BlobId, PieceIndex)) {
-        self.bytes -= self.pieces.pop(key).map_or(0, |kept| kept.bytes());
+    fn remove(&mut self, key: &(BlobId, PieceIndex)) {
+        self.bytes -= self.pieces.pop(key).map_or(0, |entry| entry.bytes());
     }
 
-    fn drop_oldest(&mut self) -> bool {
+    fn remove_oldest(&mut self) -> bool {
         let oldest = self.pieces.pop_lru();
-        self.bytes -= oldest.as_ref().map_or(0, |(_, kept)| kept.bytes());
+        self.bytes -= oldest.as_ref().map_or(0, |(_, entry)| entry.bytes());
         oldest.is_some()
     }
 }

@@ -26,10 +26,10 @@ use super::journal;
 use super::verify::VerifiedPiece;
 
 /// How long a piece stays verified when its files are reopened.
-const COMPARED_FOR: Duration = Duration::from_secs(60);
+const CHECK_MEMO_TTL: Duration = Duration::from_secs(60);
 
 /// Longer than a tick of any kernel's clock.
-const TICK: Duration = Duration::from_millis(20);
+const CLOCK_TICK: Duration = Duration::from_millis(20);
 
 /// The open data file and journal of a blob.
 pub(super) struct BlobFiles {
@@ -40,11 +40,11 @@ pub(super) struct BlobFiles {
     /// The pieces that were written, or verified against their record, since the files were opened.
     checked: Mutex<Bitmap>,
     /// The earliest time at which any of them was verified.
-    since: Instant,
+    checked_at: Instant,
     /// Carries `checked` over to the next opening of the files.
-    left: Arc<CheckMemo>,
+    check_memo: Arc<CheckMemo>,
     /// Whether every read must be verified again.
-    suspect: AtomicBool,
+    always_verify: AtomicBool,
 }
 
 impl BlobFiles {
@@ -52,9 +52,9 @@ impl BlobFiles {
         task: TaskId,
         geometry: Geometry,
         (bytes, journal): (File, File),
-        left: &Arc<CheckMemo>,
+        check_memo: &Arc<CheckMemo>,
     ) -> Self {
-        let (checked, since) = left
+        let (checked, checked_at) = check_memo
             .take(&bytes)
             .unwrap_or_else(|| (Bitmap::new(geometry.pieces()), Instant::now()));
         Self {
@@ -63,20 +63,20 @@ impl BlobFiles {
             bytes,
             journal,
             checked: Mutex::new(checked),
-            since,
-            left: Arc::clone(left),
-            suspect: AtomicBool::new(false),
+            checked_at,
+            check_memo: Arc::clone(check_memo),
+            always_verify: AtomicBool::new(false),
         }
     }
 
     /// Opens the files that an earlier run left. Returns `None` if the journal is torn, or belongs
     /// to another version or task.
-    pub(super) fn found(
+    pub(super) fn open_existing(
         directory: &CacheDirectory,
-        place: CacheArea,
+        area: CacheArea,
         digest: Digest,
     ) -> io::Result<Option<Self>> {
-        let (task, pair) = (TaskId::blob(digest), directory.open_pair(place, &digest)?);
+        let (task, pair) = (TaskId::blob(digest), directory.open_pair(area, &digest)?);
         let geometry =
             journal::read_header(&task, &read_journal(&pair.1, journal::HEADER_BYTES as u64)?);
         Ok(geometry.map(|geometry| Self::new(task, geometry, pair, &Arc::default())))
@@ -91,7 +91,7 @@ impl BlobFiles {
     ) -> Result<Self, StoreError> {
         let length = geometry.length();
         let failed =
-            |source| StoreError::writing(directory.path(), "making the files", length, source);
+            |source| StoreError::from_write(directory.path(), "making the files", length, source);
         let files = Self::new(
             task,
             geometry,
@@ -152,7 +152,7 @@ impl BlobFiles {
         offset: u64,
         length: usize,
     ) -> Option<Bytes> {
-        buffers.filled(length, |into| cached(&self.bytes, into, offset))
+        buffers.fill_with(length, |into| try_read_cached(&self.bytes, into, offset))
     }
 
     /// Writes a piece's bytes, then its record. Calls must not overlap.
@@ -187,8 +187,8 @@ impl BlobFiles {
     /// Returns the proof of a piece if its record is in the page cache.
     pub(super) fn proof_cached(&self, piece: PieceIndex) -> Option<PieceProof> {
         let mut record = [0; journal::RECORD_BYTES];
-        let there = cached(&self.journal, &mut record, journal::slot(piece));
-        there
+        let is_cached = try_read_cached(&self.journal, &mut record, journal::slot(piece));
+        is_cached
             .then(|| journal::read_record(&self.task, &self.geometry, piece, &record))
             .flatten()
     }
@@ -200,7 +200,7 @@ impl BlobFiles {
     }
 
     /// Erases the record of a piece.
-    pub(super) fn forget(&self, piece: PieceIndex) -> io::Result<()> {
+    pub(super) fn erase_record(&self, piece: PieceIndex) -> io::Result<()> {
         lock(&self.checked).remove(piece);
         self.journal
             .write_all_at(&[0; journal::RECORD_BYTES], journal::slot(piece))
@@ -208,12 +208,12 @@ impl BlobFiles {
 
     /// Returns whether a piece has been verified since the files were opened.
     pub(super) fn is_checked(&self, piece: PieceIndex) -> bool {
-        !self.suspect.load(Ordering::Relaxed) && lock(&self.checked).contains(piece)
+        !self.always_verify.load(Ordering::Relaxed) && lock(&self.checked).contains(piece)
     }
 
     /// Makes every piece count as unverified from now on.
-    pub(super) fn distrust(&self) {
-        self.suspect.store(true, Ordering::Relaxed);
+    pub(super) fn set_always_verify(&self) {
+        self.always_verify.store(true, Ordering::Relaxed);
     }
 
     /// Marks a piece on disk as verified.
@@ -223,7 +223,7 @@ impl BlobFiles {
 
     /// Drops a piece that no client needs from the page cache, leaving the memory to other
     /// processes.
-    pub(super) fn let_go(&self, piece: PieceIndex) {
+    pub(super) fn drop_from_page_cache(&self, piece: PieceIndex) {
         let length = NonZeroU64::new(u64::from(self.geometry.piece_length(piece)));
         // This is only a hint.
         let _ = rustix::fs::fadvise(
@@ -249,16 +249,16 @@ impl BlobFiles {
     }
 
     /// Returns the time of the last use, as recorded on disk.
-    pub(super) fn used(&self) -> io::Result<SystemTime> {
+    pub(super) fn last_used(&self) -> io::Result<SystemTime> {
         self.journal.metadata()?.modified()
     }
 }
 
 impl Drop for BlobFiles {
     fn drop(&mut self) {
-        if !self.suspect.load(Ordering::Relaxed) {
-            self.left
-                .put(&self.bytes, lock(&self.checked).clone(), self.since);
+        if !self.always_verify.load(Ordering::Relaxed) {
+            self.check_memo
+                .put(&self.bytes, lock(&self.checked).clone(), self.checked_at);
         }
     }
 }
@@ -273,21 +273,21 @@ struct CheckedPieces {
     pieces: Bitmap,
     file: FileStamp,
     /// The earliest time at which any of them was verified.
-    since: Instant,
+    checked_at: Instant,
 }
 
 /// An inode and its modification time, which identify one version of one file.
 type FileStamp = (u64, SystemTime);
 
 impl CheckMemo {
-    fn put(&self, file: &File, pieces: Bitmap, since: Instant) {
+    fn put(&self, file: &File, pieces: Bitmap, checked_at: Instant) {
         // File timestamps advance in ticks, so a second change within one tick would go unnoticed.
-        let settled =
-            stamp(file).filter(|(_, changed)| changed.elapsed().is_ok_and(|ago| ago > TICK));
-        *lock(&self.0) = settled.map(|file| CheckedPieces {
+        let stable_stamp =
+            stamp(file).filter(|(_, changed)| changed.elapsed().is_ok_and(|ago| ago > CLOCK_TICK));
+        *lock(&self.0) = stable_stamp.map(|file| CheckedPieces {
             pieces,
             file,
-            since,
+            checked_at,
         });
     }
 
@@ -295,10 +295,10 @@ impl CheckMemo {
     fn take(&self, file: &File) -> Option<(Bitmap, Instant)> {
         let CheckedPieces {
             pieces,
-            file: before,
-            since,
+            file: previous,
+            checked_at,
         } = lock(&self.0).take()?;
-        (since.elapsed() < COMPARED_FOR && stamp(file) == Some(before)).then_some((pieces, since))
+        (checked_at.elapsed() < CHECK_MEMO_TTL && stamp(file) == Some(previous)).then_some((pieces, checked_at))
     }
 }
 
@@ -309,7 +309,7 @@ fn stamp(file: &File) -> Option<FileStamp> {
 
 /// Fills `into` if all the bytes are in the page cache and the file system supports non-blocking
 /// reads.
-fn cached(file: &File, into: &mut [u8], offset: u64) -> bool {
+fn try_read_cached(file: &File, into: &mut [u8], offset: u64) -> bool {
     let length = into.len();
     let read = rustix::io::preadv2(
         file,

@@ -20,22 +20,22 @@ use super::partial::BlobFiles;
 use super::state::BlobStatus;
 
 /// How often to check whether other fetches have finished or the store is closing.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a closing store keeps starting syncs, one at a time. systemd and Kubernetes give an
 /// agent 20 s to stop, which must also cover the last sync and the earlier shutdown steps. The
 /// remaining blobs are hashed again at the next start.
-const CLOSING_MAX: Duration = Duration::from_secs(5);
+const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Marks a blob that matched its digest as complete, which releases the last piece to readers. Then
 /// publishes it.
 ///
 /// Returns `false` if the bytes have changed since they were hashed, so hashing must start over.
 pub(super) fn complete(blob: &Arc<Blob>, files: &Arc<BlobFiles>, generation: u64) -> bool {
-    if !blob.change(|state| state.decide(generation, BlobStatus::Complete)) {
+    if !blob.update_state(|state| state.record_verdict(generation, BlobStatus::Complete)) {
         return false;
     }
-    blob.context.memory.forget_all(blob.id);
+    blob.context.memory.remove_blob(blob.id);
     if blob.context.settings.put_off.is_zero() {
         publish(blob, files);
     } else {
@@ -54,14 +54,14 @@ pub(super) fn complete(blob: &Arc<Blob>, files: &Arc<BlobFiles>, generation: u64
 ///
 /// The files stay open until then, so the next reader finds the pieces already verified.
 async fn publish_later(context: Arc<StoreContext>, blob: Weak<Blob>, files: Arc<BlobFiles>) {
-    let until = Instant::now() + context.settings.put_off;
-    while Instant::now() < until && !context.stopping.load(Ordering::Relaxed) {
-        tokio::time::sleep(LOOK).await;
-        let others_come = context
+    let deadline = Instant::now() + context.settings.put_off;
+    while Instant::now() < deadline && !context.stopping.load(Ordering::Relaxed) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let is_fetching = context
             .store
             .upgrade()
             .is_some_and(|store| store.is_fetching());
-        if !others_come || blob.strong_count() == 0 {
+        if !is_fetching || blob.strong_count() == 0 {
             break;
         }
     }
@@ -70,11 +70,11 @@ async fn publish_later(context: Arc<StoreContext>, blob: Weak<Blob>, files: Arc<
         return;
     }
     // Sync one blob at a time, because the disk has other users.
-    let _turn = context.publishing.lock().await;
+    let _guard = context.publishing.lock().await;
     if context
         .closing
         .get()
-        .is_some_and(|since| since.elapsed() >= CLOSING_MAX)
+        .is_some_and(|since| since.elapsed() >= CLOSE_TIME_MAX)
     {
         return;
     }
@@ -91,8 +91,8 @@ fn publish(blob: &Blob, files: &BlobFiles) {
     let synced = files.sync().inspect_err(|_| {
         // The kernel may drop pages that it failed to write, so earlier checks do not apply to the
         // disk.
-        blob.look(|state| state.suspect = true);
-        files.distrust();
+        blob.with_state(|state| state.always_verify = true);
+        files.set_always_verify();
     });
     if let Err(error) = synced.and_then(|()| {
         relocate(
@@ -111,17 +111,17 @@ fn publish(blob: &Blob, files: &BlobFiles) {
     }
 }
 
-/// Moves the files of a blob, if they are at `from` and its outcome is `wanted`.
+/// Moves the files of a blob, if they are at `from` and its outcome is `expected`.
 fn relocate(
     blob: &Blob,
-    wanted: BlobStatus,
+    expected: BlobStatus,
     from: CacheArea,
     to: CacheArea,
 ) -> std::io::Result<()> {
     let moved = {
         let _disk = lock(&blob.context.disk);
         let _opening = lock(&blob.files);
-        let due = blob.look(|state| state.outcome() == wanted && state.place == from);
+        let due = blob.with_state(|state| state.outcome() == expected && state.area == from);
         if !due || !blob.is_current() {
             return Ok(());
         }
@@ -131,7 +131,7 @@ fn relocate(
             // gone.
             drop(directory.relocate(to, from, digest));
         })?;
-        blob.look(|state| state.place = to);
+        blob.with_state(|state| state.area = to);
         moved
     };
     moved.sync()
@@ -149,10 +149,10 @@ pub(super) fn poison(blob: &Arc<Blob>, files: &BlobFiles, generation: u64) -> bo
     // A caller that sees the outcome may recreate the blob, but must wait until the file names are
     // free.
     let _disk = lock(&blob.context.disk);
-    let decided = blob.change(|state| {
-        let decided = state.decide(generation, BlobStatus::Poisoned);
+    let decided = blob.update_state(|state| {
+        let decided = state.record_verdict(generation, BlobStatus::Poisoned);
         if decided {
-            state.blame = proofs;
+            state.poisoned_proofs = proofs;
             // Count it before a reader can see the outcome.
             blob.context.metrics.poisoned.inc();
         }
@@ -161,7 +161,7 @@ pub(super) fn poison(blob: &Arc<Blob>, files: &BlobFiles, generation: u64) -> bo
     if !decided {
         return false;
     }
-    blob.context.memory.forget_all(blob.id);
+    blob.context.memory.remove_blob(blob.id);
     tracing::warn!(task = %blob.task(), "a blob does not match its digest");
     if blob.is_current()
         && let Err(error) = blob
@@ -176,20 +176,20 @@ pub(super) fn poison(blob: &Arc<Blob>, files: &BlobFiles, generation: u64) -> bo
 
 /// Drops a piece that is corrupt on disk and keeps the rest. A published blob becomes partial
 /// again, because the replacement piece has not been hashed with the others.
-pub(super) fn lose(blob: &Blob, files: &BlobFiles, piece: PieceIndex) {
+pub(super) fn drop_corrupt_piece(blob: &Blob, files: &BlobFiles, piece: PieceIndex) {
     // Block rewrites of the piece until the end, so that a crash cannot leave it in a published
     // blob.
-    let _writing = lock(&blob.writing);
-    if !blob.change(|state| state.lose(piece)) {
+    let _writing = lock(&blob.write_lock);
+    if !blob.update_state(|state| state.drop_corrupt_piece(piece)) {
         return;
     }
-    blob.context.memory.forget(blob.id, piece);
+    blob.context.memory.remove(blob.id, piece);
     tracing::warn!(
         task = %blob.task(),
         piece = piece.0,
         "a cached piece is corrupt and was dropped"
     );
-    if let Err(error) = files.forget(piece) {
+    if let Err(error) = files.erase_record(piece) {
         // The record still does not match the bytes, so the corruption will be detected again.
         tracing::warn!(task = %blob.task(), %error, "the journal of a blob cannot be written");
     }
@@ -199,7 +199,7 @@ pub(super) fn lose(blob: &Blob, files: &BlobFiles, piece: PieceIndex) {
             %error,
             "a corrupt blob could not be unpublished and was dropped"
         );
-        blob.vanish();
+        blob.invalidate();
     }
 }
 

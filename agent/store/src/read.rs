@@ -4,8 +4,8 @@
 //!
 //! - A piece that matched its digest is available as soon as it is stored.
 //! - Bytes that this node fetches from the registry are available as they arrive
-//!   ([`BlobReader::run_ahead`]), because they cannot be verified before the blob is complete. They are
-//!   compared with the stored piece before the reader continues, since that piece may have come
+//!   ([`BlobReader::run_ahead`]), because they cannot be verified before the blob is complete. They
+//!   are compared with the stored piece before the reader continues, since that piece may have come
 //!   from elsewhere.
 //! - If the range starts at the first byte, the last piece is withheld until the blob matches its
 //!   digest. A client that requested the whole blob thus never receives the end of a wrong one. A
@@ -37,7 +37,7 @@ pub struct BlobReader {
     end: u64,
     from_start: bool,
     /// The bytes just before `offset` that were streamed before their piece was stored.
-    ahead: Vec<Bytes>,
+    unverified: Vec<Bytes>,
     /// The blob's count of lost pieces when the reader was created.
     lost: u64,
 }
@@ -54,8 +54,8 @@ impl Blob {
             offset: range.start.min(end),
             end,
             from_start: range.start == 0,
-            ahead: Vec::new(),
-            lost: self.look(|state| state.lost()),
+            unverified: Vec::new(),
+            lost: self.with_state(|state| state.lost()),
         }
     }
 }
@@ -68,32 +68,32 @@ impl BlobReader {
     /// [`StoreError::Poisoned`], [`StoreError::Gone`], [`StoreError::Lost`] and
     /// [`StoreError::Differs`] end this reader. Other errors may be retried.
     pub async fn next(&mut self) -> Result<Option<Bytes>, StoreError> {
-        self.compare_ahead().await?;
+        self.verify_streamed().await?;
         if self.offset >= self.end {
             return Ok(None);
         }
-        let chunk = self.stored(self.position(), self.offset, self.end).await?;
+        let chunk = self.read_stored(self.position(), self.offset, self.end).await?;
         self.offset += chunk.len() as u64;
         Ok(Some(chunk))
     }
 
     /// Waits until the bytes that were streamed early are stored, and compares the two.
-    async fn compare_ahead(&mut self) -> Result<(), StoreError> {
-        while !self.ahead.is_empty() {
-            let waiting: u64 = self.ahead.iter().map(|bytes| bytes.len() as u64).sum();
-            let start = self.offset - waiting;
+    async fn verify_streamed(&mut self) -> Result<(), StoreError> {
+        while !self.unverified.is_empty() {
+            let unverified_bytes: u64 = self.unverified.iter().map(|bytes| bytes.len() as u64).sum();
+            let start = self.offset - unverified_bytes;
             let stored = self
-                .stored(self.blob.geometry().piece_at(start), start, self.offset)
+                .read_stored(self.blob.geometry().piece_at(start), start, self.offset)
                 .await?;
             let mut rest = &stored[..];
-            for given in &mut self.ahead {
-                let (compared, others) = rest.split_at(given.len().min(rest.len()));
-                if given.split_to(compared.len()) != compared {
+            for streamed in &mut self.unverified {
+                let (compared, others) = rest.split_at(streamed.len().min(rest.len()));
+                if streamed.split_to(compared.len()) != compared {
                     return Err(StoreError::Differs);
                 }
                 rest = others;
             }
-            self.ahead.retain(|given| !given.is_empty());
+            self.unverified.retain(|streamed| !streamed.is_empty());
         }
         Ok(())
     }
@@ -102,10 +102,10 @@ impl BlobReader {
     /// blob may not, and no piece may with `verify_before_stream`.
     #[must_use]
     pub fn may_run_ahead(&self) -> bool {
-        let begun = self.ahead.is_empty()
+        let same_piece = self.unverified.is_empty()
             || self.blob.geometry().piece_at(self.offset - 1) == self.position();
         let withheld = self.from_start && self.position() == self.blob.geometry().last();
-        begun
+        same_piece
             && self.offset < self.end
             && !withheld
             && !self.blob.context.settings.verify_before_stream
@@ -114,15 +114,15 @@ impl BlobReader {
     /// Accepts bytes of the current piece that start at the [offset](Self::offset). Returns those
     /// within the range.
     pub fn run_ahead(&mut self, mut bytes: Bytes) -> Bytes {
-        let left = self.end - self.offset;
-        bytes.truncate(usize::try_from(left).unwrap_or(usize::MAX));
+        let remaining = self.end - self.offset;
+        bytes.truncate(usize::try_from(remaining).unwrap_or(usize::MAX));
         self.offset += bytes.len() as u64;
-        self.ahead.push(bytes.clone());
+        self.unverified.push(bytes.clone());
         bytes
     }
 
     /// Waits for `piece` and returns its next bytes within `start..end`.
-    async fn stored(
+    async fn read_stored(
         &mut self,
         piece: PieceIndex,
         start: u64,
@@ -138,12 +138,12 @@ impl BlobReader {
                     .map_err(|_| StoreError::Gone)?;
                 continue;
             };
-            let remembered = self
+            let cached = self
                 .blob
-                .remembered(piece)
+                .cached_piece(piece)
                 .map(|it| it.range(self.blob.geometry(), start, end - start));
-            let at_hand = || {
-                verify::at_hand(
+            let read_inline = || {
+                verify::try_read_range(
                     &files,
                     &self.blob.context.buffers,
                     piece,
@@ -151,9 +151,9 @@ impl BlobReader {
                     end - start,
                 )
             };
-            let chunk = match remembered.or_else(at_hand) {
+            let chunk = match cached.or_else(read_inline) {
                 Some(range) => range.into_bytes(),
-                None => self.elsewhere(&files, piece, start, end - start).await?,
+                None => self.read_blocking(&files, piece, start, end - start).await?,
             };
             // A piece that was dropped and rewritten during the read may be a mix of both versions.
             if self.admit(piece)? == Some(lost) {
@@ -187,19 +187,19 @@ impl BlobReader {
     }
 
     /// Reads the next bytes of a piece on a blocking thread.
-    async fn elsewhere(
+    async fn read_blocking(
         &self,
         files: &Arc<BlobFiles>,
         piece: PieceIndex,
         offset: u64,
-        left: u64,
+        remaining: u64,
     ) -> Result<Bytes, StoreError> {
         let (blob, files) = (Arc::clone(&self.blob), Arc::clone(files));
         let chunk = self.blob.context.blocking(move || {
-            verify::range(&files, piece, offset, left)
+            verify::read_range(&files, piece, offset, remaining)
                 .map(VerifiedRange::into_bytes)
                 .map_err(|_| {
-                    publish::lose(&blob, &files, piece);
+                    publish::drop_corrupt_piece(&blob, &files, piece);
                     StoreError::Lost
                 })
         });
@@ -212,7 +212,7 @@ impl BlobReader {
         }
         let blob = Arc::clone(&self.blob);
         let files = self.blob.context.blocking(move || blob.files()).await??;
-        verify::kick(&self.blob);
+        verify::resume_hashing(&self.blob);
         Ok(Arc::clone(self.files.insert(files)))
     }
 
@@ -220,12 +220,12 @@ impl BlobReader {
     /// reader must wait.
     fn admit(&self, piece: PieceIndex) -> Result<Option<u64>, StoreError> {
         let before_stream = self.blob.context.settings.verify_before_stream;
-        self.blob.look(|state| {
-            state.usable()?;
+        self.blob.with_state(|state| {
+            state.ensure_usable()?;
             let withheld = before_stream || self.from_start && piece == self.blob.geometry().last();
-            let open = state.outcome() == BlobStatus::Complete || !withheld;
+            let readable = state.outcome() == BlobStatus::Complete || !withheld;
             state.touch();
-            if open && state.held().contains(piece) {
+            if readable && state.held().contains(piece) {
                 Ok(Some(state.lost()))
             } else if state.lost() > self.lost {
                 // The pull may assume that the piece is still stored, so the wait might never end.

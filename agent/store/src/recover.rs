@@ -1,8 +1,8 @@
 //! Recovers the cache from disk at startup.
 //!
 //! Published blobs are trusted by name and size, and their pieces are verified on use. Pieces of
-//! partial blobs are verified here for up to [`CHECKING_MAX`], and the rest on use. All of them are
-//! intact after `kill -9`. After a power cut, the corrupt ones are dropped.
+//! partial blobs are verified here for up to [`VERIFY_TIME_MAX`], and the rest on use. All of them
+//! are intact after `kill -9`. After a power cut, the corrupt ones are dropped.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,7 +22,7 @@ use super::{StoreContext, verify};
 
 /// How long pieces are verified at startup. This covers several GiB at 2 GiB/s from the page cache,
 /// without delaying a restart too much.
-const CHECKING_MAX: Duration = Duration::from_secs(2);
+const VERIFY_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The classification of one digest's files.
 #[derive(Debug, PartialEq, Eq)]
@@ -35,19 +35,19 @@ enum RecoveryVerdict {
     Rubbish,
 }
 
-fn judge(found: &DiskEntry) -> RecoveryVerdict {
+fn classify(found: &DiskEntry) -> RecoveryVerdict {
     const BOTH: FilePresence = FilePresence {
         bytes: true,
         journal: true,
     };
-    let other = |pair: FilePresence| FilePresence {
+    let complement = |pair: FilePresence| FilePresence {
         bytes: !pair.bytes,
         journal: !pair.journal,
     };
     match found {
         DiskEntry { blobs: BOTH, .. } => RecoveryVerdict::Published,
         DiskEntry { partial: BOTH, .. } => RecoveryVerdict::Partial,
-        DiskEntry { partial, blobs } if *partial == other(*blobs) => RecoveryVerdict::HalfMoved,
+        DiskEntry { partial, blobs } if *partial == complement(*blobs) => RecoveryVerdict::HalfMoved,
         DiskEntry { .. } => RecoveryVerdict::Rubbish,
     }
 }
@@ -56,20 +56,20 @@ fn judge(found: &DiskEntry) -> RecoveryVerdict {
 struct RecoveredBlob {
     files: BlobFiles,
     held: Bitmap,
-    place: CacheArea,
-    used: SystemTime,
+    area: CacheArea,
+    last_used: SystemTime,
 }
 
 /// Reads the directory. Blocking.
 pub(super) fn recover(
     context: &Arc<StoreContext>,
 ) -> Result<BTreeMap<TaskId, Arc<Blob>>, StoreError> {
-    let deadline = Instant::now() + CHECKING_MAX;
+    let deadline = Instant::now() + VERIFY_TIME_MAX;
     let directory = &context.directory;
-    let mut kept = Vec::new();
+    let mut recovered = Vec::new();
     for (digest, found) in listing::scan(directory)? {
         match inspect(directory, digest, &found, deadline) {
-            Ok(Some(blob)) => kept.push(blob),
+            Ok(Some(blob)) => recovered.push(blob),
             Ok(None) => {}
             // One unreadable blob does not affect the others.
             Err(error) => tracing::warn!(%digest, %error, "skipping a cached blob"),
@@ -77,26 +77,26 @@ pub(super) fn recover(
     }
     // Measure idle time from the newest use of any blob, so that neither downtime nor a clock jump
     // ages the cache.
-    let newest = kept
+    let newest = recovered
         .iter()
-        .map(|blob| blob.used)
+        .map(|blob| blob.last_used)
         .max()
         .unwrap_or(SystemTime::UNIX_EPOCH);
     let mut index = BTreeMap::new();
     for RecoveredBlob {
         files,
         held,
-        place,
-        used,
-    } in kept
+        area,
+        last_used,
+    } in recovered
     {
-        if place == CacheArea::Partial {
+        if area == CacheArea::Partial {
             for _ in held.iter() {
                 context.metrics.piece(PieceOrigin::Disk);
             }
         }
-        let idle = newest.duration_since(used).unwrap_or_default();
-        let blob = Blob::new(context, files.task, files.geometry, held, place, idle);
+        let idle = newest.duration_since(last_used).unwrap_or_default();
+        let blob = Blob::new(context, files.task, files.geometry, held, area, idle);
         index.insert(files.task, Arc::new(blob));
     }
     Ok(index)
@@ -108,13 +108,13 @@ fn inspect(
     found: &DiskEntry,
     deadline: Instant,
 ) -> io::Result<Option<RecoveredBlob>> {
-    let verdict = judge(found);
+    let verdict = classify(found);
     if verdict == RecoveryVerdict::HalfMoved {
         directory
             .relocate(CacheArea::Partial, CacheArea::Blobs, &digest)?
             .sync()?;
     }
-    let (place, other) = match verdict {
+    let (area, other) = match verdict {
         RecoveryVerdict::Published | RecoveryVerdict::HalfMoved => {
             (CacheArea::Blobs, CacheArea::Partial)
         }
@@ -125,63 +125,63 @@ fn inspect(
             return Ok(None);
         }
     };
-    let rest = if other == CacheArea::Partial {
+    let leftover = if other == CacheArea::Partial {
         found.partial
     } else {
         found.blobs
     };
     // Nothing can be removed from a read-only disk, but its published blobs are still readable.
-    if verdict != RecoveryVerdict::HalfMoved && rest != FilePresence::default() {
+    if verdict != RecoveryVerdict::HalfMoved && leftover != FilePresence::default() {
         directory.remove(other, &digest)?;
     }
-    let kept = if place == CacheArea::Partial {
-        partial(directory, digest, deadline)
+    let recovered = if area == CacheArea::Partial {
+        recover_partial(directory, digest, deadline)
     } else {
-        published(directory, digest)
+        recover_published(directory, digest)
     };
-    let kept = kept?;
-    if kept.is_none() {
-        directory.remove(place, &digest)?;
+    let recovered = recovered?;
+    if recovered.is_none() {
+        directory.remove(area, &digest)?;
     }
-    Ok(kept)
+    Ok(recovered)
 }
 
-fn published(directory: &CacheDirectory, digest: Digest) -> io::Result<Option<RecoveredBlob>> {
-    let Some(files) = BlobFiles::found(directory, CacheArea::Blobs, digest)? else {
+fn recover_published(directory: &CacheDirectory, digest: Digest) -> io::Result<Option<RecoveredBlob>> {
+    let Some(files) = BlobFiles::open_existing(directory, CacheArea::Blobs, digest)? else {
         return Ok(None);
     };
     if files.length()? != files.geometry.length() {
         return Ok(None);
     }
-    let (held, used) = (Bitmap::full(files.geometry.pieces()), files.used()?);
+    let (held, last_used) = (Bitmap::full(files.geometry.pieces()), files.last_used()?);
     Ok(Some(RecoveredBlob {
         files,
         held,
-        place: CacheArea::Blobs,
-        used,
+        area: CacheArea::Blobs,
+        last_used,
     }))
 }
 
-fn partial(
+fn recover_partial(
     directory: &CacheDirectory,
     digest: Digest,
     deadline: Instant,
 ) -> io::Result<Option<RecoveredBlob>> {
-    let Some(files) = BlobFiles::found(directory, CacheArea::Partial, digest)? else {
+    let Some(files) = BlobFiles::open_existing(directory, CacheArea::Partial, digest)? else {
         return Ok(None);
     };
-    let used = files.used()?;
+    let last_used = files.last_used()?;
     if let Err(error) = files.allocate() {
         tracing::warn!(%digest, %error, "no disk space for the rest of a partial blob");
     }
     let mut held = Bitmap::new(files.geometry.pieces());
     let mut dropped = 0_u32;
     for (piece, _) in files.proofs()? {
-        if Instant::now() >= deadline || verify::compare(&files, piece, |_| {}).is_ok() {
+        if Instant::now() >= deadline || verify::check_on_disk(&files, piece, |_| {}).is_ok() {
             held.insert(piece);
         } else {
             dropped += 1;
-            files.forget(piece)?;
+            files.erase_record(piece)?;
         }
     }
     if dropped > 0 {
@@ -193,8 +193,8 @@ fn partial(
     Ok(Some(RecoveredBlob {
         files,
         held,
-        place: CacheArea::Partial,
-        used,
+        area: CacheArea::Partial,
+        last_used,
     }))
 }
 
@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_combination_of_files_is_judged() {
+    fn classifies_every_combination_of_files() {
         let pair = |bits: u8| FilePresence {
             bytes: bits & 1 != 0,
             journal: bits & 2 != 0,
@@ -217,7 +217,7 @@ mod tests {
                     _ => RecoveryVerdict::Rubbish,
                 };
                 assert_eq!(
-                    judge(&DiskEntry {
+                    classify(&DiskEntry {
                         partial: pair(partial),
                         blobs: pair(blobs)
                     }),

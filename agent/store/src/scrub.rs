@@ -17,13 +17,13 @@ use super::state::{BlobState, BlobStatus};
 use super::{Store, in_use, publish, verify};
 
 /// How often to check whether pulls have finished.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Store {
-    /// Verifies the least recently scrubbed blob, if at least `every` has passed since. Returns
+    /// Verifies the least recently scrubbed blob, if at least `interval` has passed since. Returns
     /// whether a blob was due. Reads count towards `limit`.
-    pub async fn scrub(&self, every: Duration, limit: &RateLimit) -> bool {
-        let Some(blob) = self.stale(every) else {
+    pub async fn scrub(&self, interval: Duration, limit: &RateLimit) -> bool {
+        let Some(blob) = self.next_due(interval) else {
             return false;
         };
         let mut piece = PieceIndex(0);
@@ -31,7 +31,7 @@ impl Store {
             limit.clear().await;
             // Pulls have priority for the disk.
             while self.is_fetching() {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             // The blob may be evicted between two pieces.
             let Some(blob) = blob
@@ -42,7 +42,7 @@ impl Store {
             };
             limit.count(u64::from(blob.geometry().piece_length(piece)));
             // This fails only when tokio is shutting down.
-            if blob.scrub(piece).await.is_ok_and(|is_right| !is_right) {
+            if blob.scrub(piece).await.is_ok_and(|is_intact| !is_intact) {
                 // The rest is verified once the blob is complete again.
                 return true;
             }
@@ -51,20 +51,20 @@ impl Store {
     }
 
     /// Returns the next complete, unused blob that is due, and marks it as scrubbed.
-    fn stale(&self, every: Duration) -> Option<Weak<Blob>> {
+    fn next_due(&self, interval: Duration) -> Option<Weak<Blob>> {
         let now = Instant::now();
         let index = lock(&self.index);
         let idle = index
             .values()
             .filter(|blob| !in_use(blob) && !blob.is_borrowed());
         let due = idle.filter_map(|blob| {
-            let compared = blob.look(|state| {
-                (state.outcome() == BlobStatus::Complete).then_some(state.compared)
+            let scrubbed_at = blob.with_state(|state| {
+                (state.outcome() == BlobStatus::Complete).then_some(state.scrubbed_at)
             })?;
-            (now.saturating_duration_since(compared) >= every).then_some((compared, blob))
+            (now.saturating_duration_since(scrubbed_at) >= interval).then_some((scrubbed_at, blob))
         });
-        let (_, blob) = due.min_by_key(|(compared, _)| *compared)?;
-        blob.look(|state| state.compared = now);
+        let (_, blob) = due.min_by_key(|(scrubbed_at, _)| *scrubbed_at)?;
+        blob.with_state(|state| state.scrubbed_at = now);
         Some(Arc::downgrade(blob))
     }
 
@@ -74,7 +74,7 @@ impl Store {
         let index = lock(&self.index);
         let damaged = index
             .values()
-            .filter(|blob| !in_use(blob) && blob.look(BlobState::take_damaged));
+            .filter(|blob| !in_use(blob) && blob.with_state(BlobState::take_damaged));
         damaged
             .map(|blob| (*blob.task(), blob.geometry().length()))
             .collect()
@@ -85,15 +85,15 @@ impl Blob {
     /// Verifies a piece on disk and drops it if it is corrupt. Returns whether it was intact.
     async fn scrub(self: &Arc<Self>, piece: PieceIndex) -> Result<bool, super::StoreError> {
         let blob = Arc::clone(self);
-        let compared = self.context.blocking(move || {
+        let result = self.context.blocking(move || {
             let Ok(files) = blob.files() else { return true };
-            let is_right = verify::compare(&files, piece, |_| {}).is_ok();
-            if !is_right {
-                publish::lose(&blob, &files, piece);
+            let is_intact = verify::check_on_disk(&files, piece, |_| {}).is_ok();
+            if !is_intact {
+                publish::drop_corrupt_piece(&blob, &files, piece);
             }
-            files.let_go(piece);
-            is_right
+            files.drop_from_page_cache(piece);
+            is_intact
         });
-        compared.await
+        result.await
     }
 }

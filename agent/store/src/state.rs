@@ -2,7 +2,7 @@
 //! no I/O.
 //!
 //! ```text
-//! Incomplete --whole digest matches--> Complete --a piece rots--> Incomplete
+//! Incomplete --whole digest matches--> Complete --a piece is corrupt--> Incomplete
 //!     |  \--whole digest differs--> Poisoned
 //!     \--discarded, evicted, files removed--> Gone (from Complete too)
 //! ```
@@ -64,18 +64,18 @@ pub(super) struct BlobState {
     lost: u64,
     outcome: BlobStatus,
     hashing: HashProgress,
-    used: LastUse,
-    used_on_disk: bool,
+    last_use: LastUse,
+    use_persisted: bool,
     /// The location of the files.
-    pub(super) place: CacheArea,
+    pub(super) area: CacheArea,
     /// Whether a sync failed. Pieces are then verified on every read.
-    pub(super) suspect: bool,
+    pub(super) always_verify: bool,
     /// The time of the last scrub, or else the time at which the blob was loaded.
-    pub(super) compared: Instant,
+    pub(super) scrubbed_at: Instant,
     /// Whether pieces were lost and this has not been reported yet.
     damaged: bool,
     /// The proofs of a poisoned blob.
-    pub(super) blame: Vec<(PieceIndex, PieceProof)>,
+    pub(super) poisoned_proofs: Vec<(PieceIndex, PieceProof)>,
 }
 
 /// The time of a blob's last use, as an instant minus a duration.
@@ -84,7 +84,7 @@ pub(super) struct BlobState {
 #[derive(Clone, Copy, Debug)]
 struct LastUse {
     at: Instant,
-    before: Duration,
+    idle_before: Duration,
 }
 
 impl BlobState {
@@ -92,10 +92,10 @@ impl BlobState {
         digest: Digest,
         geometry: Geometry,
         held: Bitmap,
-        place: CacheArea,
+        area: CacheArea,
         idle: Duration,
     ) -> Self {
-        let outcome = if place == CacheArea::Blobs {
+        let outcome = if area == CacheArea::Blobs {
             BlobStatus::Complete
         } else {
             BlobStatus::Incomplete
@@ -111,16 +111,16 @@ impl BlobState {
                 next: PieceIndex(0),
                 hasher: Some(BlobHasher::new(&digest)),
             },
-            used: LastUse {
+            last_use: LastUse {
                 at: Instant::now(),
-                before: idle,
+                idle_before: idle,
             },
-            used_on_disk: true,
-            place,
-            suspect: false,
-            compared: Instant::now(),
+            use_persisted: true,
+            area,
+            always_verify: false,
+            scrubbed_at: Instant::now(),
             damaged: false,
-            blame: Vec::new(),
+            poisoned_proofs: Vec::new(),
         }
     }
 
@@ -140,7 +140,7 @@ impl BlobState {
     }
 
     /// Returns an error if the blob can no longer serve or accept pieces.
-    pub(super) fn usable(&self) -> Result<(), StoreError> {
+    pub(super) fn ensure_usable(&self) -> Result<(), StoreError> {
         match self.outcome {
             BlobStatus::Incomplete | BlobStatus::Complete => Ok(()),
             BlobStatus::Poisoned => Err(StoreError::Poisoned),
@@ -154,21 +154,21 @@ impl BlobState {
 
     /// Returns the time since the blob was last used.
     pub(super) fn idle(&self, now: Instant) -> Duration {
-        now.saturating_duration_since(self.used.at)
-            .saturating_add(self.used.before)
+        now.saturating_duration_since(self.last_use.at)
+            .saturating_add(self.last_use.idle_before)
     }
 
     pub(super) fn touch(&mut self) {
-        self.used = LastUse {
+        self.last_use = LastUse {
             at: Instant::now(),
-            before: Duration::ZERO,
+            idle_before: Duration::ZERO,
         };
-        self.used_on_disk = false;
+        self.use_persisted = false;
     }
 
     /// Returns whether the blob was used since the last call.
     pub(super) fn take_used(&mut self) -> bool {
-        !std::mem::replace(&mut self.used_on_disk, true)
+        !std::mem::replace(&mut self.use_persisted, true)
     }
 
     /// Returns whether the blob is incomplete and has lost pieces since the last call.
@@ -177,8 +177,8 @@ impl BlobState {
     }
 
     /// Checks that a piece may be served to a peer, and marks the blob as used.
-    pub(super) fn give(&mut self, piece: PieceIndex) -> Result<(), StoreError> {
-        match self.usable() {
+    pub(super) fn check_servable(&mut self, piece: PieceIndex) -> Result<(), StoreError> {
+        match self.ensure_usable() {
             Err(StoreError::Poisoned) => Err(StoreError::Poisoned),
             Ok(()) if self.held.contains(piece) => {
                 self.touch();
@@ -189,22 +189,22 @@ impl BlobState {
     }
 
     /// Records that a piece is on disk. Fails if the blob no longer accepts pieces.
-    pub(super) fn arrived(&mut self, piece: PieceIndex) -> Result<(), StoreError> {
-        self.usable()?;
+    pub(super) fn record_piece(&mut self, piece: PieceIndex) -> Result<(), StoreError> {
+        self.ensure_usable()?;
         self.held.insert(piece);
         self.touch();
         Ok(())
     }
 
     /// Drops a corrupt piece. Returns whether it was held.
-    pub(super) fn lose(&mut self, piece: PieceIndex) -> bool {
-        if self.usable().is_err() || !self.held.remove(piece) {
+    pub(super) fn drop_corrupt_piece(&mut self, piece: PieceIndex) -> bool {
+        if self.ensure_usable().is_err() || !self.held.remove(piece) {
             return false;
         }
         self.lost += 1;
         self.damaged = true;
-        let at_it = self.hashing.hasher.is_none() && piece == self.hashing.next;
-        if piece < self.hashing.next || at_it || self.outcome == BlobStatus::Complete {
+        let in_progress = self.hashing.hasher.is_none() && piece == self.hashing.next;
+        if piece < self.hashing.next || in_progress || self.outcome == BlobStatus::Complete {
             self.hashing.generation += 1;
             self.hashing.next = PieceIndex(0);
             if self.hashing.hasher.is_some() || self.outcome == BlobStatus::Complete {
@@ -216,7 +216,7 @@ impl BlobState {
     }
 
     /// Returns whether there is data to hash and no thread is hashing.
-    pub(super) fn has_turn(&self) -> bool {
+    pub(super) fn can_hash(&self) -> bool {
         let next = self.hashing.next;
         self.outcome == BlobStatus::Incomplete
             && self.hashing.hasher.is_some()
@@ -224,8 +224,8 @@ impl BlobState {
     }
 
     /// Claims the next step of hashing the whole blob.
-    pub(super) fn take_turn(&mut self) -> Option<HashStep> {
-        if !self.has_turn() {
+    pub(super) fn begin_hash_step(&mut self) -> Option<HashStep> {
+        if !self.can_hash() {
             return None;
         }
         let next = self.hashing.next;
@@ -239,7 +239,7 @@ impl BlobState {
     }
 
     /// Puts the hasher back, one piece further if `advanced`.
-    pub(super) fn end_turn(&mut self, generation: u64, hasher: BlobHasher, advanced: bool) {
+    pub(super) fn end_hash_step(&mut self, generation: u64, hasher: BlobHasher, advanced: bool) {
         if generation != self.hashing.generation {
             if self.hashing.hasher.is_none() {
                 self.hashing.hasher = Some(BlobHasher::new(&self.digest));
@@ -254,12 +254,12 @@ impl BlobState {
 
     /// Records the result of the digest check. Returns whether it still applies to the stored
     /// bytes.
-    pub(super) fn decide(&mut self, generation: u64, outcome: BlobStatus) -> bool {
+    pub(super) fn record_verdict(&mut self, generation: u64, outcome: BlobStatus) -> bool {
         if self.outcome != BlobStatus::Incomplete
             || generation != self.hashing.generation
             || !self.held.is_full()
         {
-            self.end_turn(generation, BlobHasher::new(&self.digest), false);
+            self.end_hash_step(generation, BlobHasher::new(&self.digest), false);
             return false;
         }
         self.outcome = outcome;
@@ -267,7 +267,7 @@ impl BlobState {
     }
 
     /// Marks the blob as gone. A poisoned blob stays poisoned, so that its readers see the reason.
-    pub(super) fn leave(&mut self) {
+    pub(super) fn mark_gone(&mut self) {
         if self.outcome != BlobStatus::Poisoned {
             self.outcome = BlobStatus::Gone;
         }
@@ -293,62 +293,62 @@ mod tests {
     }
 
     fn arrive(state: &mut BlobState, piece: u32) {
-        state.arrived(PieceIndex(piece)).unwrap();
+        state.record_piece(PieceIndex(piece)).unwrap();
     }
 
     #[test]
-    fn hashing_is_in_order_and_by_one_thread() {
+    fn hashing_is_sequential_and_exclusive() {
         let mut state = state(3);
         arrive(&mut state, 1);
-        assert!(!state.has_turn());
+        assert!(!state.can_hash());
         arrive(&mut state, 0);
-        let turn = state.take_turn().unwrap();
-        assert_eq!(turn.piece, Some(PieceIndex(0)));
-        assert!(state.take_turn().is_none());
-        state.end_turn(turn.generation, turn.hasher, true);
-        let turn = state.take_turn().unwrap();
-        assert_eq!(turn.piece, Some(PieceIndex(1)));
+        let step = state.begin_hash_step().unwrap();
+        assert_eq!(step.piece, Some(PieceIndex(0)));
+        assert!(state.begin_hash_step().is_none());
+        state.end_hash_step(step.generation, step.hasher, true);
+        let step = state.begin_hash_step().unwrap();
+        assert_eq!(step.piece, Some(PieceIndex(1)));
         arrive(&mut state, 2);
-        state.end_turn(turn.generation, turn.hasher, true);
-        let turn = state.take_turn().unwrap();
-        assert_eq!(turn.piece, Some(PieceIndex(2)));
-        state.end_turn(turn.generation, turn.hasher, true);
-        let turn = state.take_turn().unwrap();
-        assert_eq!(turn.piece, None);
-        assert!(state.decide(turn.generation, BlobStatus::Complete));
-        assert!(!state.has_turn());
+        state.end_hash_step(step.generation, step.hasher, true);
+        let step = state.begin_hash_step().unwrap();
+        assert_eq!(step.piece, Some(PieceIndex(2)));
+        state.end_hash_step(step.generation, step.hasher, true);
+        let step = state.begin_hash_step().unwrap();
+        assert_eq!(step.piece, None);
+        assert!(state.record_verdict(step.generation, BlobStatus::Complete));
+        assert!(!state.can_hash());
     }
 
     #[test]
-    fn a_lost_piece_undoes_the_hash_of_what_followed() {
+    fn lost_piece_restarts_hashing() {
         let mut state = state(3);
         for piece in 0..3 {
             arrive(&mut state, piece);
         }
-        let turn = state.take_turn().unwrap();
-        state.end_turn(turn.generation, turn.hasher, true);
-        let stale = state.take_turn().unwrap();
+        let step = state.begin_hash_step().unwrap();
+        state.end_hash_step(step.generation, step.hasher, true);
+        let stale = state.begin_hash_step().unwrap();
         assert_eq!(stale.piece, Some(PieceIndex(1)));
-        assert!(state.lose(PieceIndex(0)));
-        assert!(!state.lose(PieceIndex(0)));
-        assert!(!state.has_turn());
-        state.end_turn(stale.generation, stale.hasher, true);
-        assert!(!state.has_turn(), "piece 0 is missing");
+        assert!(state.drop_corrupt_piece(PieceIndex(0)));
+        assert!(!state.drop_corrupt_piece(PieceIndex(0)));
+        assert!(!state.can_hash());
+        state.end_hash_step(stale.generation, stale.hasher, true);
+        assert!(!state.can_hash(), "piece 0 is missing");
         arrive(&mut state, 0);
-        assert_eq!(state.take_turn().unwrap().piece, Some(PieceIndex(0)));
+        assert_eq!(state.begin_hash_step().unwrap().piece, Some(PieceIndex(0)));
     }
 
     #[test]
-    fn a_verdict_on_bytes_that_are_gone_does_not_count() {
+    fn stale_verdict_is_ignored() {
         let mut state = state(1);
         arrive(&mut state, 0);
-        let turn = state.take_turn().unwrap();
-        state.end_turn(turn.generation, turn.hasher, true);
-        let last = state.take_turn().unwrap();
-        assert!(state.lose(PieceIndex(0)));
-        assert!(!state.decide(last.generation, BlobStatus::Complete));
+        let step = state.begin_hash_step().unwrap();
+        state.end_hash_step(step.generation, step.hasher, true);
+        let last = state.begin_hash_step().unwrap();
+        assert!(state.drop_corrupt_piece(PieceIndex(0)));
+        assert!(!state.record_verdict(last.generation, BlobStatus::Complete));
         assert_eq!(state.outcome(), BlobStatus::Incomplete);
         arrive(&mut state, 0);
-        assert_eq!(state.take_turn().unwrap().piece, Some(PieceIndex(0)));
+        assert_eq!(state.begin_hash_step().unwrap().piece, Some(PieceIndex(0)));
     }
 }

@@ -30,7 +30,7 @@ use super::*;
 const PIECE: u64 = 4096;
 
 /// The timeout for every wait, so that a stuck test fails.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A blob's bytes, with its task and piece layout.
 #[derive(Clone)]
@@ -41,7 +41,7 @@ struct TestContent {
 }
 
 impl TestContent {
-    fn cut(length: u64, piece_size: u64, seed: u8) -> Self {
+    fn with_piece_size(length: u64, piece_size: u64, seed: u8) -> Self {
         let mut bytes = vec![0; length as usize];
         blake3::Hasher::new()
             .update(&[seed])
@@ -56,7 +56,7 @@ impl TestContent {
     }
 
     fn new(length: u64, seed: u8) -> Self {
-        Self::cut(length, PIECE, seed)
+        Self::with_piece_size(length, PIECE, seed)
     }
 
     fn piece(&self, piece: u32) -> Bytes {
@@ -105,7 +105,7 @@ async fn write(
     blob.write(
         PieceIndex(piece),
         &proof,
-        HashedBytes::now(bytes),
+        HashedBytes::hash_inline(bytes),
         PieceOrigin::Peer,
     )
     .await
@@ -154,7 +154,7 @@ fn cache() -> (tempfile::TempDir, Arc<Store>) {
 async fn outcome(blob: &Arc<Blob>, wanted: BlobStatus) {
     let mut state = blob.state();
     let reached = state.wait_for(|progress| progress.outcome == wanted);
-    tokio::time::timeout(PATIENCE, reached)
+    tokio::time::timeout(TEST_TIMEOUT, reached)
         .await
         .expect("the outcome comes in time")
         .unwrap();
@@ -162,21 +162,21 @@ async fn outcome(blob: &Arc<Blob>, wanted: BlobStatus) {
 
 /// Waits for publishing, which continues after the blob is complete.
 async fn published(blob: &Arc<Blob>) {
-    settled(&blob.context).await;
-    assert_eq!(blob.look(|state| state.place), CacheArea::Blobs);
+    wait_for_jobs(&blob.context).await;
+    assert_eq!(blob.with_state(|state| state.area), CacheArea::Blobs);
 }
 
 /// Waits for the background jobs, which hold their blobs and files.
-async fn settled(context: &StoreContext) {
+async fn wait_for_jobs(context: &StoreContext) {
     context.jobs.close();
-    tokio::time::timeout(PATIENCE, context.jobs.wait())
+    tokio::time::timeout(TEST_TIMEOUT, context.jobs.wait())
         .await
         .expect("jobs end");
     context.jobs.reopen();
 }
 
 async fn next(reader: &mut BlobReader) -> Result<Option<Bytes>, StoreError> {
-    tokio::time::timeout(PATIENCE, reader.next())
+    tokio::time::timeout(TEST_TIMEOUT, reader.next())
         .await
         .expect("the reader answers in time")
 }
@@ -197,18 +197,18 @@ async fn drain(reader: &mut BlobReader) -> (Vec<u8>, Option<StoreError>) {
 }
 
 /// Returns whether the reader is blocked.
-async fn waits(reader: &mut BlobReader) -> bool {
+async fn is_blocked(reader: &mut BlobReader) -> bool {
     let mut waiting = Box::pin(reader.next());
     let short = Duration::from_millis(50);
     tokio::time::timeout(short, &mut waiting).await.is_err()
 }
 
-fn path(dir: &Path, content: &TestContent, place: CacheArea) -> std::path::PathBuf {
+fn path(dir: &Path, content: &TestContent, area: CacheArea) -> std::path::PathBuf {
     let (algorithm, hex) = (
         content.task.digest().algorithm(),
         content.task.digest().hex(),
     );
-    match place {
+    match area {
         CacheArea::Partial => dir.join("partial").join(algorithm).join(hex),
         CacheArea::Blobs => dir.join("blobs").join(algorithm).join(&hex[..2]).join(hex),
         CacheArea::Borrowed => dir.join("borrowed").join(algorithm).join(hex),
@@ -228,7 +228,7 @@ fn flip(path: &Path, offset: u64) {
 }
 
 #[tokio::test]
-async fn blobs_of_every_awkward_size_arrive_backwards_and_survive() {
+async fn edge_sizes_written_in_reverse_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let sizes = [
         1,
@@ -278,35 +278,35 @@ async fn blobs_of_every_awkward_size_arrive_backwards_and_survive() {
 }
 
 /// Returns a store that defers syncs, a complete blob, and an empty blob that is being fetched.
-async fn whole_beside_one_that_comes(
+async fn complete_and_fetching_blobs(
     settings: StoreSettings,
     whole: &TestContent,
     other: &TestContent,
 ) -> (Arc<Store>, Arc<Blob>, Arc<Blob>) {
     let store = Store::open(
         StoreSettings {
-            put_off: PATIENCE * 2,
+            put_off: TEST_TIMEOUT * 2,
             ..settings
         },
         Arc::default(),
     )
     .unwrap();
-    let coming = other.begin(&store);
+    let fetching = other.begin(&store);
     let blob = whole.begin(&store);
     whole.write_all(&blob).await;
     outcome(&blob, BlobStatus::Complete).await;
-    (store, blob, coming)
+    (store, blob, fetching)
 }
 
 #[tokio::test]
-async fn a_whole_blob_is_not_synced_while_another_one_comes() {
+async fn sync_is_deferred_while_another_blob_is_fetched() {
     let dir = tempfile::tempdir().unwrap();
     let (first, second) = (
         TestContent::new(2 * PIECE, 1),
         TestContent::new(2 * PIECE, 2),
     );
-    let (store, blob, coming) =
-        whole_beside_one_that_comes(settings(dir.path()), &first, &second).await;
+    let (store, blob, fetching) =
+        complete_and_fetching_blobs(settings(dir.path()), &first, &second).await;
     let job = async { store.context.jobs.wait().await };
     store.context.jobs.close();
     assert!(
@@ -316,26 +316,26 @@ async fn a_whole_blob_is_not_synced_while_another_one_comes() {
         "it is put off"
     );
     store.context.jobs.reopen();
-    assert_eq!(blob.look(|state| state.place), CacheArea::Partial);
+    assert_eq!(blob.with_state(|state| state.area), CacheArea::Partial);
     assert!(
         drain(&mut blob.reader(0..2 * PIECE)).await.0 == first.bytes,
         "and given meanwhile"
     );
-    second.write_all(&coming).await;
-    outcome(&coming, BlobStatus::Complete).await;
+    second.write_all(&fetching).await;
+    outcome(&fetching, BlobStatus::Complete).await;
     published(&blob).await;
-    published(&coming).await;
+    published(&fetching).await;
 }
 
 #[tokio::test]
-async fn a_blob_whose_syncing_is_put_off_can_be_evicted_and_does_not_keep_the_store_open() {
+async fn deferred_sync_blocks_neither_eviction_nor_close() {
     let dir = tempfile::tempdir().unwrap();
     let (first, second) = (TestContent::new(PIECE, 1), TestContent::new(2 * PIECE, 2));
     let settings = StoreSettings {
         idle: Duration::ZERO,
         ..settings(dir.path())
     };
-    let (store, blob, _coming) = whole_beside_one_that_comes(settings, &first, &second).await;
+    let (store, blob, _fetching) = complete_and_fetching_blobs(settings, &first, &second).await;
     drop(blob);
     let gone = async {
         while store.find(&first.task).is_some() {
@@ -343,33 +343,33 @@ async fn a_blob_whose_syncing_is_put_off_can_be_evicted_and_does_not_keep_the_st
             store.sweep().await;
         }
     };
-    tokio::time::timeout(PATIENCE, gone)
+    tokio::time::timeout(TEST_TIMEOUT, gone)
         .await
         .expect("nobody holds it");
-    tokio::time::timeout(PATIENCE, store.close())
+    tokio::time::timeout(TEST_TIMEOUT, store.close())
         .await
         .expect("the store closes");
 }
 
 #[tokio::test]
-async fn what_is_not_synced_in_time_when_the_store_closes_is_whole_at_the_next_start() {
+async fn blob_unsynced_at_close_is_recovered() {
     let dir = tempfile::tempdir().unwrap();
     let (first, second) = (
         TestContent::new(2 * PIECE, 1),
         TestContent::new(2 * PIECE, 2),
     );
-    let (store, blob, coming) =
-        whole_beside_one_that_comes(settings(dir.path()), &first, &second).await;
+    let (store, blob, fetching) =
+        complete_and_fetching_blobs(settings(dir.path()), &first, &second).await;
     store
         .context
         .closing
-        .set(Instant::now() - PATIENCE)
+        .set(Instant::now() - TEST_TIMEOUT)
         .unwrap();
-    tokio::time::timeout(PATIENCE, store.close())
+    tokio::time::timeout(TEST_TIMEOUT, store.close())
         .await
         .expect("the store closes");
     assert!(path(dir.path(), &first, CacheArea::Partial).exists());
-    drop((coming, blob, store));
+    drop((fetching, blob, store));
     let store = open(dir.path());
     let blob = store.find(&first.task).unwrap();
     assert!(drain(&mut blob.reader(0..2 * PIECE)).await.0 == first.bytes);
@@ -391,7 +391,7 @@ async fn a_sha512_blob_is_checked_with_sha512() {
 }
 
 #[tokio::test]
-async fn the_last_piece_waits_for_the_whole_and_a_later_range_does_not() {
+async fn last_piece_is_withheld_only_from_full_reads() {
     let (_dir, store) = cache();
     let content = TestContent::new(3 * PIECE, 4);
     let blob = content.begin(&store);
@@ -401,16 +401,16 @@ async fn the_last_piece_waits_for_the_whole_and_a_later_range_does_not() {
     store.context.stopping.store(true, Ordering::Relaxed);
     content.write(&blob, 2).await;
     assert_eq!(next(&mut end).await.unwrap().unwrap(), content.piece(2));
-    assert!(waits(&mut whole).await);
+    assert!(is_blocked(&mut whole).await);
     content.write(&blob, 0).await;
     assert_eq!(next(&mut whole).await.unwrap().unwrap(), content.piece(0));
     assert_eq!(whole.position(), PieceIndex(1));
-    assert!(waits(&mut whole).await);
+    assert!(is_blocked(&mut whole).await);
     content.write(&blob, 1).await;
     assert!(drain(&mut tail).await.0 == content.bytes[1..]);
     assert_eq!(next(&mut whole).await.unwrap().unwrap(), content.piece(1));
     assert!(
-        waits(&mut whole).await,
+        is_blocked(&mut whole).await,
         "all is there, but nobody knows that it is right"
     );
     store.context.stopping.store(false, Ordering::Relaxed);
@@ -419,7 +419,7 @@ async fn the_last_piece_waits_for_the_whole_and_a_later_range_does_not() {
 }
 
 #[tokio::test]
-async fn what_does_not_match_its_proof_is_not_stored() {
+async fn mismatching_piece_is_not_stored() {
     let (_dir, store) = cache();
     let content = TestContent::new(2 * PIECE + 5, 6);
     let blob = content.begin(&store);
@@ -460,7 +460,7 @@ async fn what_does_not_match_its_proof_is_not_stored() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn pieces_are_written_by_many_at_once_and_each_counts_once() {
+async fn concurrent_writes_store_each_piece_once() {
     let (_dir, store) = cache();
     let content = TestContent::new(40 * PIECE + 1, 7);
     let blob = content.begin(&store);
@@ -491,17 +491,17 @@ async fn pieces_are_written_by_many_at_once_and_each_counts_once() {
 }
 
 #[tokio::test]
-async fn a_poisoned_blob_gives_nothing_away_and_starts_over() {
+async fn poisoned_blob_is_not_served_and_can_be_refetched() {
     let dir = tempfile::tempdir().unwrap();
     let metrics = Arc::new(Metrics::default());
     let store = Store::open(settings(dir.path()), Arc::clone(&metrics)).unwrap();
     let right = TestContent::new(3 * PIECE, 8);
     // A member signed the wrong bytes for piece 1.
-    let mut lie = right.clone();
-    lie.bytes[PIECE as usize] ^= 1;
+    let mut forged = right.clone();
+    forged.bytes[PIECE as usize] ^= 1;
     let blob = right.begin(&store);
     let mut reader = blob.reader(0..3 * PIECE);
-    lie.write_all(&blob).await;
+    forged.write_all(&blob).await;
     let (bytes, error) = drain(&mut reader).await;
     assert!(matches!(error, Some(StoreError::Poisoned)), "{error:?}");
     assert!(bytes.len() as u64 <= 2 * PIECE, "the last piece never left");
@@ -527,7 +527,7 @@ async fn a_poisoned_blob_gives_nothing_away_and_starts_over() {
     assert_eq!(
         proofs,
         (0..3)
-            .map(|p| (PieceIndex(p), lie.proof(p)))
+            .map(|p| (PieceIndex(p), forged.proof(p)))
             .collect::<Vec<_>>()
     );
     assert!(blob.proofs().is_empty());
@@ -551,7 +551,7 @@ async fn a_poisoned_blob_gives_nothing_away_and_starts_over() {
 }
 
 #[tokio::test]
-async fn a_poisoned_blob_of_one_piece_is_withheld_whole() {
+async fn poisoned_single_piece_blob_is_withheld() {
     let (dir, store) = cache();
     let mut content = TestContent::new(1, 9);
     content.task = TaskId::blob(Digest::Sha256([9; 32]));

@@ -51,8 +51,8 @@ impl Store {
             .settings
             .limits(size.map_or(0, |(total, _)| total));
         // Stored blobs can be evicted to free space.
-        let crowded = free_bytes.filter(|free| free.saturating_add(held_bytes) <= min_free_bytes);
-        let crowded = crowded.map(|free| {
+        let pressure = free_bytes.filter(|free| free.saturating_add(held_bytes) <= min_free_bytes);
+        let pressure = pressure.map(|free| {
             let path = self.context.directory.path().display();
             format!(
                 "no image is kept longer than it is pulled: {} are free on the disk of {path}, and \
@@ -62,7 +62,7 @@ impl Store {
                 ByteSize(min_free_bytes)
             )
         });
-        let fault = lock(&self.fault).clone().or(crowded);
+        let fault = lock(&self.fault).clone().or(pressure);
         CacheHealth {
             fault,
             held_bytes,
@@ -72,7 +72,7 @@ impl Store {
     }
 
     /// Opens the directory and recovers its contents. Blocking.
-    fn take_disk(&self) -> Result<(), StoreError> {
+    fn open_disk(&self) -> Result<(), StoreError> {
         let directory = &self.context.directory;
         directory.open()?;
         // If the listing fails, the next attempt starts over.
@@ -89,37 +89,37 @@ impl Store {
 
     /// Reopens the directory if it was removed, replaced or fixed, and checks that it is writable.
     /// Blocking. The caller holds the disk lock.
-    pub(super) fn try_disk(&self) -> Result<(), StoreError> {
-        if !self.context.directory.is_there() {
-            self.take_disk()?;
+    pub(super) fn probe_disk(&self) -> Result<(), StoreError> {
+        if !self.context.directory.is_current() {
+            self.open_disk()?;
         }
         self.context.directory.probe()
     }
 
     /// Checks the disk and logs any change in its state.
-    pub(super) fn look_after(&self) -> Result<(), StoreError> {
-        let usable = self.try_disk();
-        self.note(usable.as_ref().err());
-        usable
+    pub(super) fn check_disk(&self) -> Result<(), StoreError> {
+        let result = self.probe_disk();
+        self.set_fault(result.as_ref().err());
+        result
     }
 
     /// Logs once when other data fills the disk, and once when there is space again.
-    pub(super) fn note_room(&self) {
+    pub(super) fn log_disk_pressure(&self) {
         if lock(&self.fault).is_some() {
             return;
         }
-        let crowded = self.health().fault;
-        if self.is_crowded.swap(crowded.is_some(), Ordering::Relaxed) == crowded.is_some() {
+        let pressure = self.health().fault;
+        if self.disk_pressure_logged.swap(pressure.is_some(), Ordering::Relaxed) == pressure.is_some() {
             return;
         }
-        match crowded {
+        match pressure {
             Some(reason) => tracing::warn!("{reason}"),
             None => tracing::info!("the cache has space again"),
         }
     }
 
     /// Logs a fault once, and its end once.
-    pub(super) fn note(&self, error: Option<&StoreError>) {
+    pub(super) fn set_fault(&self, error: Option<&StoreError>) {
         let new =
             error.map(|error| format!("nothing is cached, and requests pass through: {error}"));
         let mut fault = lock(&self.fault);
@@ -135,7 +135,7 @@ impl Store {
 
     /// Removes the blobs whose files were deleted externally. Blobs in use are skipped, because
     /// their files may be open. The caller holds the disk lock.
-    pub(super) fn forget_missing(&self) {
+    pub(super) fn remove_all_missing(&self) {
         let idle: Vec<Arc<Blob>> = {
             let index = lock(&self.index);
             index
@@ -144,7 +144,7 @@ impl Store {
                 .map(Arc::clone)
                 .collect()
         };
-        let missing: Vec<Arc<Blob>> = idle.into_iter().filter(|blob| !blob.is_there()).collect();
+        let missing: Vec<Arc<Blob>> = idle.into_iter().filter(|blob| !blob.exists_on_disk()).collect();
         // A container runtime is free to delete its own blobs.
         let removed = missing.iter().filter(|blob| !blob.is_borrowed()).count();
         if removed > 0 {
@@ -154,13 +154,13 @@ impl Store {
             );
         }
         for blob in missing {
-            self.take_out(blob.task());
+            self.remove_missing(blob.task());
         }
     }
 
     /// Removes a blob whose files were deleted, and notifies listeners. The caller holds the disk
     /// lock.
-    pub(super) fn take_out(&self, task: &TaskId) {
+    pub(super) fn remove_missing(&self, task: &TaskId) {
         let blob = lock(&self.index).remove(task);
         if let Some(blob) = blob {
             self.erase(&blob);
@@ -170,12 +170,12 @@ impl Store {
     }
 
     /// Removes a blob whose files are missing or damaged. Blocking. Takes the disk lock.
-    pub(super) fn forget(&self, blob: &Blob) {
+    pub(super) fn remove_invalid(&self, blob: &Blob) {
         let _disk = lock(&self.context.disk);
-        if self.knows(blob) {
-            self.take_out(blob.task())
+        if self.is_indexed(blob) {
+            self.remove_missing(blob.task())
         } else {
-            blob.change(BlobState::leave)
+            blob.update_state(BlobState::mark_gone)
         }
     }
 }

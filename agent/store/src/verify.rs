@@ -44,13 +44,13 @@ impl HashedBytes {
     /// [`StoreError::Stopped`] if tokio is shutting down.
     pub async fn of(bytes: Bytes) -> Result<Self, StoreError> {
         if bytes.len() <= CHUNK_BYTES {
-            return Ok(Self::now(bytes));
+            return Ok(Self::hash_inline(bytes));
         }
-        let hashed = tokio::task::spawn_blocking(|| Self::now(bytes));
+        let hashed = tokio::task::spawn_blocking(|| Self::hash_inline(bytes));
         hashed.await.map_err(|_| StoreError::Stopped)
     }
 
-    pub(super) fn now(bytes: Bytes) -> Self {
+    pub(super) fn hash_inline(bytes: Bytes) -> Self {
         Self {
             digest: PieceDigest::of(&bytes),
             bytes,
@@ -114,7 +114,7 @@ impl VerifiedPiece {
     /// Returns up to `length` bytes, at most one chunk, starting at blob offset `offset`.
     pub(super) fn range(&self, geometry: &Geometry, offset: u64, length: u64) -> VerifiedRange {
         let from = (offset - geometry.offset(self.piece)) as usize;
-        let length = part_length(geometry, self.piece, offset, length);
+        let length = chunk_length(geometry, self.piece, offset, length);
         VerifiedRange {
             bytes: self.bytes.slice(from..from + length),
         }
@@ -128,7 +128,7 @@ impl VerifiedRange {
 }
 
 /// Verifies a received piece against its proof.
-pub(super) fn received(
+pub(super) fn check_received(
     geometry: &Geometry,
     piece: PieceIndex,
     proof: &PieceProof,
@@ -147,7 +147,7 @@ pub(super) fn received(
 
 /// Reads a whole piece for a peer. Skips verification if the piece was verified recently, since the
 /// peer checks it too.
-pub(super) fn stored(files: &BlobFiles, piece: PieceIndex) -> Result<VerifiedPiece, CorruptPiece> {
+pub(super) fn read_piece(files: &BlobFiles, piece: PieceIndex) -> Result<VerifiedPiece, CorruptPiece> {
     let proof = files.proof(piece)?.ok_or(CorruptPiece)?;
     let mut bytes = Vec::new();
     files.read(
@@ -155,11 +155,11 @@ pub(super) fn stored(files: &BlobFiles, piece: PieceIndex) -> Result<VerifiedPie
         files.geometry.piece_length(piece) as usize,
         &mut bytes,
     )?;
-    whole_piece(files, piece, proof, bytes.into())
+    check_piece(files, piece, proof, bytes.into())
 }
 
-/// Reads a whole piece without waiting for the disk, like [`at_hand`].
-pub(super) fn stored_at_hand(
+/// Reads a whole piece without waiting for the disk, like [`try_read_range`].
+pub(super) fn try_read_piece(
     files: &BlobFiles,
     buffers: &Arc<BufferPool>,
     piece: PieceIndex,
@@ -172,10 +172,10 @@ pub(super) fn stored_at_hand(
         files.proof_cached(piece)?,
         files.read_cached(buffers, offset, length)?,
     );
-    whole_piece(files, piece, proof, bytes).ok()
+    check_piece(files, piece, proof, bytes).ok()
 }
 
-fn whole_piece(
+fn check_piece(
     files: &BlobFiles,
     piece: PieceIndex,
     proof: PieceProof,
@@ -188,7 +188,7 @@ fn whole_piece(
             bytes,
         });
     }
-    let verified = received(&files.geometry, piece, &proof, HashedBytes::now(bytes))
+    let verified = check_received(&files.geometry, piece, &proof, HashedBytes::hash_inline(bytes))
         .map_err(|_| CorruptPiece)?;
     files.set_checked(piece);
     Ok(verified)
@@ -196,7 +196,7 @@ fn whole_piece(
 
 /// Reads up to `length` bytes of a piece, starting at blob offset `offset`. Verifies the piece
 /// first, unless that was done since its files were opened.
-pub(super) fn range(
+pub(super) fn read_range(
     files: &BlobFiles,
     piece: PieceIndex,
     offset: u64,
@@ -204,13 +204,13 @@ pub(super) fn range(
 ) -> Result<VerifiedRange, CorruptPiece> {
     if !files.is_checked(piece) {
         if files.geometry.piece_length(piece) as usize <= CHUNK_BYTES {
-            return Ok(stored(files, piece)?.range(&files.geometry, offset, length));
+            return Ok(read_piece(files, piece)?.range(&files.geometry, offset, length));
         }
-        compare(files, piece, |_| {})?;
+        check_on_disk(files, piece, |_| {})?;
     }
     let (mut bytes, length) = (
         Vec::new(),
-        part_length(&files.geometry, piece, offset, length),
+        chunk_length(&files.geometry, piece, offset, length),
     );
     files.read(offset, length, &mut bytes)?;
     if bytes.len() == length {
@@ -224,7 +224,7 @@ pub(super) fn range(
 
 /// Reads part of a piece inline, which is faster than waking a thread. Returns `None` if that would
 /// wait for the disk or process more than one chunk.
-pub(super) fn at_hand(
+pub(super) fn try_read_range(
     files: &BlobFiles,
     buffers: &Arc<BufferPool>,
     piece: PieceIndex,
@@ -232,33 +232,33 @@ pub(super) fn at_hand(
     length: u64,
 ) -> Option<VerifiedRange> {
     if !files.is_checked(piece) {
-        return Some(stored_at_hand(files, buffers, piece)?.range(&files.geometry, offset, length));
+        return Some(try_read_piece(files, buffers, piece)?.range(&files.geometry, offset, length));
     }
-    let length = part_length(&files.geometry, piece, offset, length);
+    let length = chunk_length(&files.geometry, piece, offset, length);
     files
         .read_cached(buffers, offset, length)
         .map(|bytes| VerifiedRange { bytes })
 }
 
 /// Clamps `length` at blob offset `offset` to the end of the piece and to one chunk.
-fn part_length(geometry: &Geometry, piece: PieceIndex, offset: u64, length: u64) -> usize {
+fn chunk_length(geometry: &Geometry, piece: PieceIndex, offset: u64, length: u64) -> usize {
     let end = geometry.offset(piece) + u64::from(geometry.piece_length(piece));
     end.saturating_sub(offset)
         .min(length)
         .min(CHUNK_BYTES as u64) as usize
 }
 
-/// Reads a piece in chunks, passes each to `see`, and verifies the piece against its record.
-pub(super) fn compare(
+/// Reads a piece in chunks, passes each to `on_chunk`, and verifies the piece against its record.
+pub(super) fn check_on_disk(
     files: &BlobFiles,
     piece: PieceIndex,
-    mut see: impl FnMut(&[u8]),
+    mut on_chunk: impl FnMut(&[u8]),
 ) -> Result<(), CorruptPiece> {
     let proof = files.proof(piece)?.ok_or(CorruptPiece)?;
     let mut hasher = blake3::Hasher::new();
     read_chunks(files, piece, |chunk| {
         hasher.update(chunk);
-        see(chunk);
+        on_chunk(chunk);
     })?;
     if hasher.finalize().as_bytes() != proof.digest.as_bytes() {
         return Err(CorruptPiece);
@@ -270,7 +270,7 @@ pub(super) fn compare(
 fn read_chunks(
     files: &BlobFiles,
     piece: PieceIndex,
-    mut see: impl FnMut(&[u8]),
+    mut on_chunk: impl FnMut(&[u8]),
 ) -> Result<(), CorruptPiece> {
     let mut chunk = Vec::new();
     let mut offset = files.geometry.offset(piece);
@@ -284,7 +284,7 @@ fn read_chunks(
         if chunk.is_empty() {
             return Err(CorruptPiece);
         }
-        see(&chunk);
+        on_chunk(&chunk);
         offset += chunk.len() as u64;
     }
     Ok(())
@@ -337,8 +337,8 @@ impl BlobHasher {
 ///
 /// Does nothing outside a tokio runtime. The next operation on the blob runs inside one and calls
 /// this again.
-pub(super) fn kick(blob: &Arc<Blob>) {
-    if !blob.look(|state| state.has_turn()) || tokio::runtime::Handle::try_current().is_err() {
+pub(super) fn resume_hashing(blob: &Arc<Blob>) {
+    if !blob.with_state(|state| state.can_hash()) || tokio::runtime::Handle::try_current().is_err() {
         return;
     }
     let hashed = Arc::clone(blob);
@@ -348,7 +348,7 @@ pub(super) fn kick(blob: &Arc<Blob>) {
         blob.context
             .jobs
             .spawn_blocking(move || match hashed.files() {
-                Ok(files) => run_along(&hashed, &files),
+                Ok(files) => hash_prefix(&hashed, &files),
                 Err(error) => {
                     tracing::debug!(task = %hashed.task(), %error, "a blob could not be hashed")
                 }
@@ -358,24 +358,24 @@ pub(super) fn kick(blob: &Arc<Blob>) {
 
 /// Hashes the stored prefix piece by piece, and checks the digest at the end. Does nothing if
 /// another thread is hashing. Blocking.
-pub(super) fn run_along(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
+pub(super) fn hash_prefix(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
     while !blob.context.stopping.load(Ordering::Relaxed) {
         let Some(HashStep {
             generation,
             mut hasher,
             piece,
-        }) = blob.look(|state| state.take_turn())
+        }) = blob.with_state(|state| state.begin_hash_step())
         else {
             return;
         };
         let Some(piece) = piece else {
             let decided = if hasher.matches(blob.task().digest()) {
                 publish::complete(blob, files, generation)
-            } else if let Some(rotten) = first_rotten(files) {
+            } else if let Some(corrupt) = first_corrupt_piece(files) {
                 // No signer is to blame: the disk has changed these bytes since they were verified.
-                publish::lose(blob, files, rotten);
-                blob.look(|state| {
-                    state.end_turn(generation, BlobHasher::new(blob.task().digest()), false)
+                publish::drop_corrupt_piece(blob, files, corrupt);
+                blob.with_state(|state| {
+                    state.end_hash_step(generation, BlobHasher::new(blob.task().digest()), false)
                 });
                 false
             } else {
@@ -386,23 +386,23 @@ pub(super) fn run_along(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
             }
             continue;
         };
-        match blob.remembered(piece) {
+        match blob.cached_piece(piece) {
             Some(piece) => {
                 hasher.update(piece.bytes());
-                blob.look(|state| state.end_turn(generation, hasher, true));
+                blob.with_state(|state| state.end_hash_step(generation, hasher, true));
             }
             None => {
                 let before = hasher.clone();
-                let see = |chunk: &[u8]| hasher.update(chunk);
+                let on_chunk = |chunk: &[u8]| hasher.update(chunk);
                 let outcome = if files.is_checked(piece) {
-                    read_chunks(files, piece, see)
+                    read_chunks(files, piece, on_chunk)
                 } else {
-                    compare(files, piece, see)
+                    check_on_disk(files, piece, on_chunk)
                 };
                 let hasher = if outcome.is_ok() { hasher } else { before };
-                blob.look(|state| state.end_turn(generation, hasher, outcome.is_ok()));
+                blob.with_state(|state| state.end_hash_step(generation, hasher, outcome.is_ok()));
                 if outcome.is_err() {
-                    publish::lose(blob, files, piece);
+                    publish::drop_corrupt_piece(blob, files, piece);
                 }
             }
         }
@@ -410,8 +410,8 @@ pub(super) fn run_along(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
 }
 
 /// Returns the first piece that is corrupt on disk.
-fn first_rotten(files: &BlobFiles) -> Option<PieceIndex> {
+fn first_corrupt_piece(files: &BlobFiles) -> Option<PieceIndex> {
     (0..files.geometry.pieces())
         .map(PieceIndex)
-        .find(|piece| compare(files, *piece, |_| {}).is_err())
+        .find(|piece| check_on_disk(files, *piece, |_| {}).is_err())
 }

@@ -31,7 +31,8 @@ pub struct PeerStream {
     receiver: FrameReceiver,
 }
 
-/// The sending half of a [`PeerStream`]. Dropping it ends the direction like [`FrameSender::finish`].
+/// The sending half of a [`PeerStream`]. Dropping it ends the direction like
+/// [`FrameSender::finish`].
 #[derive(Debug)]
 pub struct FrameSender {
     half: SendHalf,
@@ -39,7 +40,7 @@ pub struct FrameSender {
     pending: [Bytes; 2],
     /// Whether the stream is unsplit. No other task is reading then, so over TCP the sender
     /// processes the peer's keep-alives.
-    whole: bool,
+    unsplit: bool,
 }
 
 #[derive(Debug)]
@@ -51,7 +52,8 @@ enum SendHalf {
     Tcp(tcp::TcpSendHalf),
 }
 
-/// The receiving half of a [`PeerStream`]. Dropping it before the end tells the peer to stop sending.
+/// The receiving half of a [`PeerStream`]. Dropping it before the end tells the peer to stop
+/// sending.
 #[derive(Debug)]
 pub struct FrameReceiver {
     half: RecvHalf,
@@ -91,7 +93,7 @@ impl PeerStream {
             sender: FrameSender {
                 half: send,
                 pending: Default::default(),
-                whole: true,
+                unsplit: true,
             },
             receiver: FrameReceiver {
                 half: receive,
@@ -146,7 +148,7 @@ impl PeerStream {
         match &mut self.sender.half {
             SendHalf::Quic(stream, _) => match stream.stopped().await {
                 Ok(_) | Err(quinn::StoppedError::ZeroRttRejected) => Ok(()),
-                Err(quinn::StoppedError::ConnectionLost(lost)) => Err(lost.into()),
+                Err(quinn::StoppedError::ConnectionLost(error)) => Err(error.into()),
             },
             SendHalf::Tcp(half) => half.delivered().await,
         }
@@ -166,7 +168,7 @@ impl PeerStream {
     pub fn split(self) -> (FrameSender, FrameReceiver) {
         (
             FrameSender {
-                whole: false,
+                unsplit: false,
                 ..self.sender
             },
             self.receiver,
@@ -221,7 +223,7 @@ impl FrameSender {
                 }
                 Ok(())
             }
-            SendHalf::Tcp(half) => half.write(&mut self.pending, last, self.whole).await,
+            SendHalf::Tcp(half) => half.write(&mut self.pending, last, self.unsplit).await,
         }
     }
 }
@@ -294,15 +296,15 @@ impl FrameReceiver {
     async fn fill(&mut self, len: usize) -> Result<(), NetError> {
         self.partial.reserve(len.saturating_sub(self.partial.len()));
         while self.partial.len() < len {
-            let wanted = len - self.partial.len();
+            let remaining = len - self.partial.len();
             let more = match &mut self.half {
                 RecvHalf::Quic(stream, _) => {
-                    let chunk = stream.read_chunk(wanted, true).await?;
+                    let chunk = stream.read_chunk(remaining, true).await?;
                     chunk
                         .map(|chunk| self.partial.extend_from_slice(&chunk.bytes))
                         .is_some()
                 }
-                RecvHalf::Tcp(half) => half.read(&mut self.partial, wanted).await?,
+                RecvHalf::Tcp(half) => half.read(&mut self.partial, remaining).await?,
             };
             if !more {
                 return Err(NetError::Truncated);

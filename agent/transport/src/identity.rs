@@ -65,7 +65,7 @@ pub(super) fn certify(node: &NodeKey) -> Result<NodeCredentials, CertifyError> {
     let pkcs8 = PrivatePkcs8KeyDer::from(node.pkcs8().map_err(|_| CertifyError)?);
     let pair = rcgen::KeyPair::from_pkcs8_der_and_sign_algo(&pkcs8, &rcgen::PKCS_ED25519)
         .map_err(|_| CertifyError)?;
-    let certificate = envelope(&node.signer(), &pair)?;
+    let certificate = build_certificate(&node.signer(), &pair)?;
     Ok(NodeCredentials {
         certificate,
         key: PrivateKeyDer::Pkcs8(pkcs8),
@@ -73,7 +73,7 @@ pub(super) fn certify(node: &NodeKey) -> Result<NodeCredentials, CertifyError> {
 }
 
 /// Creates a certificate for `pair` that claims the epoch and tag of `signer`.
-fn envelope(
+fn build_certificate(
     signer: &Signer,
     pair: &rcgen::KeyPair,
 ) -> Result<CertificateDer<'static>, CertifyError> {
@@ -102,7 +102,7 @@ pub(super) fn member(
     if !others.is_empty() {
         return Err(CertificateRefusal::Unreadable);
     }
-    let signer = claim(certificate)?;
+    let signer = parse_claim(certificate)?;
     if keys.accepts(&signer) {
         Ok(signer)
     } else {
@@ -111,7 +111,7 @@ pub(super) fn member(
 }
 
 /// Parses the identity that a certificate claims, without verifying it.
-pub(super) fn claim(certificate: &CertificateDer<'_>) -> Result<Signer, CertificateRefusal> {
+pub(super) fn parse_claim(certificate: &CertificateDer<'_>) -> Result<Signer, CertificateRefusal> {
     let (rest, parsed) =
         X509Certificate::from_der(certificate).map_err(|_| CertificateRefusal::Unreadable)?;
     if !rest.is_empty() {
@@ -167,7 +167,7 @@ pub(super) mod forge {
         };
         let pair =
             rcgen::KeyPair::from_pkcs8_der_and_sign_algo(pkcs8, &rcgen::PKCS_ED25519).unwrap();
-        let certificate = envelope(claimed, &pair).unwrap();
+        let certificate = build_certificate(claimed, &pair).unwrap();
         NodeCredentials {
             certificate,
             key: honest.key,
@@ -188,32 +188,32 @@ pub(super) mod forge {
 mod tests {
     use super::*;
 
-    fn ring(byte: u8) -> ClusterKeys {
+    fn cluster_keys(byte: u8) -> ClusterKeys {
         ClusterKeys::new("lab", &[[byte; 32]]).unwrap()
     }
 
     #[test]
-    fn a_certificate_says_who_made_it() {
-        let node = NodeKey::new(&ring(1), &[9; 32], 77).unwrap();
+    fn certificate_identifies_its_node() {
+        let node = NodeKey::new(&cluster_keys(1), &[9; 32], 77).unwrap();
         let credentials = certify(&node).unwrap();
         assert_eq!(
-            member(&ring(1), &credentials.certificate, &[]),
+            member(&cluster_keys(1), &credentials.certificate, &[]),
             Ok(node.signer())
         );
         assert_eq!(
-            member(&ring(2), &credentials.certificate, &[]),
+            member(&cluster_keys(2), &credentials.certificate, &[]),
             Err(CertificateRefusal::NotAMember)
         );
     }
 
     #[test]
-    fn a_tag_holds_for_its_own_key_and_epoch() {
-        let ring = ring(1);
-        let node = NodeKey::new(&ring, &[9; 32], 77).unwrap();
-        let other = NodeKey::new(&ring, &[8; 32], 77).unwrap();
+    fn tag_is_bound_to_key_and_epoch() {
+        let cluster_keys = cluster_keys(1);
+        let node = NodeKey::new(&cluster_keys, &[9; 32], 77).unwrap();
+        let other = NodeKey::new(&cluster_keys, &[8; 32], 77).unwrap();
         let forged = forge::with_tag_of(&other, &node.signer());
         assert_eq!(
-            member(&ring, &forged.certificate, &[]),
+            member(&cluster_keys, &forged.certificate, &[]),
             Err(CertificateRefusal::NotAMember)
         );
         let aged = forge::with_tag_of(
@@ -224,26 +224,26 @@ mod tests {
             },
         );
         assert_eq!(
-            member(&ring, &aged.certificate, &[]),
+            member(&cluster_keys, &aged.certificate, &[]),
             Err(CertificateRefusal::NotAMember)
         );
     }
 
     #[test]
-    fn refuses_what_is_no_certificate_of_ours() {
-        let ring = ring(1);
-        let node = NodeKey::new(&ring, &[9; 32], 77).unwrap();
+    fn rejects_malformed_and_foreign_certificates() {
+        let cluster_keys = cluster_keys(1);
+        let node = NodeKey::new(&cluster_keys, &[9; 32], 77).unwrap();
         let good = certify(&node).unwrap().certificate;
         let chain = [good.clone()];
         assert_eq!(
-            member(&ring, &good, &chain),
+            member(&cluster_keys, &good, &chain),
             Err(CertificateRefusal::Unreadable)
         );
         let mut longer = good.to_vec();
         longer.push(0);
         for bytes in [vec![], vec![0x30], good[..good.len() - 1].to_vec(), longer] {
             assert_eq!(
-                member(&ring, &CertificateDer::from(bytes), &[]),
+                member(&cluster_keys, &CertificateDer::from(bytes), &[]),
                 Err(CertificateRefusal::Unreadable)
             );
         }
@@ -256,11 +256,11 @@ mod tests {
             )
         };
         assert_eq!(
-            member(&ring, &plain(&rcgen::PKCS_ECDSA_P256_SHA256), &[]),
+            member(&cluster_keys, &plain(&rcgen::PKCS_ECDSA_P256_SHA256), &[]),
             Err(CertificateRefusal::KeyType)
         );
         assert_eq!(
-            member(&ring, &plain(&rcgen::PKCS_ED25519), &[]),
+            member(&cluster_keys, &plain(&rcgen::PKCS_ED25519), &[]),
             Err(CertificateRefusal::NoMembership)
         );
     }

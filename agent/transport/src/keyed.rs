@@ -48,8 +48,8 @@ impl<K, T: Send + 'static> KeyedTasks<K, T> {
     }
 
     /// Counts the tasks whose key matches.
-    pub(super) fn count(&self, is_such: impl Fn(&K) -> bool) -> usize {
-        self.keys().filter(|key| is_such(key)).count()
+    pub(super) fn count(&self, predicate: impl Fn(&K) -> bool) -> usize {
+        self.keys().filter(|key| predicate(key)).count()
     }
 
     pub(super) fn len(&self) -> usize {

@@ -95,12 +95,12 @@ struct TransportState {
     endpoint: quinn::Endpoint,
     local: SocketAddr,
     timing: Timing,
-    census: Arc<LiveConnections>,
+    live_connections: Arc<LiveConnections>,
     mode: TransportMode,
     metrics: Arc<Metrics>,
-    opens: mpsc::Sender<QuicOpenRequest>,
+    open_tx: mpsc::Sender<QuicOpenRequest>,
     /// `None` if TCP is disabled.
-    tcp_opens: Option<mpsc::Sender<tcp::TcpOpenRequest>>,
+    tcp_open_tx: Option<mpsc::Sender<tcp::TcpOpenRequest>>,
     incoming: Mutex<mpsc::Receiver<IncomingStream>>,
     closing: CancellationToken,
     pools: Mutex<Vec<AbortOnDropHandle<()>>>,
@@ -138,32 +138,32 @@ impl Transport {
         metrics: Arc<Metrics>,
         timing: Timing,
     ) -> Result<Self, NetError> {
-        let (endpoint, listener) = sockets(listen, mode, &tls, &timing)?;
+        let (endpoint, listener) = bind_sockets(listen, mode, &tls, &timing)?;
         let local = endpoint
             .local_addr()
-            .map_err(|source| cannot_bind(listen, source))?;
+            .map_err(|source| bind_error(listen, source))?;
         let tls = Arc::new(tls);
-        let (opens, requests) = mpsc::channel(OPEN_QUEUE);
+        let (open_tx, requests) = mpsc::channel(OPEN_QUEUE);
         let (streams, incoming) = mpsc::channel(ACCEPT_QUEUE);
         let closing = CancellationToken::new();
-        let census = Arc::new(LiveConnections::default());
+        let live_connections = Arc::new(LiveConnections::default());
         let mut pools = Vec::new();
-        let mut tcp_opens = None;
+        let mut tcp_open_tx = None;
         if let Some(listener) = listener {
             let server = (tls.server()?, tls.clone());
             let pool = tcp::TcpPool::new(
                 (listener, local),
                 server,
-                (timing, way::first_max(mode, timing.idle)),
+                (timing, way::first_byte_timeout(mode, timing.idle)),
                 metrics.clone(),
                 streams.clone(),
-                census.clone(),
+                live_connections.clone(),
                 // A child token, because this pool also cancels it when the last clone is dropped.
                 closing.child_token(),
             );
-            let (opens, requests) = mpsc::channel(OPEN_QUEUE);
+            let (open_tx, requests) = mpsc::channel(OPEN_QUEUE);
             pools.push(AbortOnDropHandle::new(tokio::spawn(pool.run(requests))));
-            tcp_opens = Some(opens);
+            tcp_open_tx = Some(open_tx);
         }
         let pool = QuicPool::new(
             endpoint.clone(),
@@ -171,7 +171,7 @@ impl Transport {
             timing,
             metrics.clone(),
             streams,
-            census.clone(),
+            live_connections.clone(),
         );
         pools.push(AbortOnDropHandle::new(tokio::spawn(
             pool.run(requests, closing.clone()),
@@ -182,11 +182,11 @@ impl Transport {
                 endpoint,
                 local,
                 timing,
-                census,
+                live_connections,
                 mode,
                 metrics,
-                opens,
-                tcp_opens,
+                open_tx,
+                tcp_open_tx,
                 incoming: Mutex::new(incoming),
                 closing,
                 pools: Mutex::new(pools),
@@ -205,13 +205,13 @@ impl Transport {
     /// While the number rises, the peer's process is alive, even if it has not responded. A
     /// congested link delays responses by seconds, but a frozen process acknowledges nothing.
     pub fn received(&self, peer: NodeId) -> u64 {
-        self.shared.census.received(peer)
+        self.shared.live_connections.received(peer)
     }
 
     /// Returns the number of packets sent to `peer` on its live QUIC connections. They show the
     /// peer that this process is alive.
     pub fn sent(&self, peer: NodeId) -> u64 {
-        self.shared.census.sent(peer)
+        self.shared.live_connections.sent(peer)
     }
 
     /// Opens a stream for messages to `peer`, and rejects any other member at that address. The
@@ -235,19 +235,19 @@ impl Transport {
     /// effect if a connection exists or TCP is blocked.
     pub fn expect_bulk(&self, peer: Peer) {
         let wanted = way::wants_tcp(self.shared.mode, TrafficClass::Bulk)
-            && !self.shared.census.is_proven(peer.id);
-        if let Some(opens) = self.shared.tcp_opens.as_ref().filter(|_| wanted) {
+            && !self.shared.live_connections.is_reachable(peer.id);
+        if let Some(open_tx) = self.shared.tcp_open_tx.as_ref().filter(|_| wanted) {
             // If the queue is full, the piece request dials instead.
-            let _ = opens.try_send(tcp::TcpOpenRequest { peer, reply: None });
+            let _ = open_tx.try_send(tcp::TcpOpenRequest { peer, reply: None });
         }
     }
 
-    async fn open_for(&self, peer: Peer, cargo: TrafficClass) -> Result<PeerStream, NetError> {
-        if !way::wants_tcp(self.shared.mode, cargo) {
+    async fn open_for(&self, peer: Peer, class: TrafficClass) -> Result<PeerStream, NetError> {
+        if !way::wants_tcp(self.shared.mode, class) {
             return self.open_quic(peer).await;
         }
         // After the timeout, the dial continues for the next stream.
-        let opened = tokio::time::timeout(way::PATIENCE, self.open_tcp(peer)).await;
+        let opened = tokio::time::timeout(way::TCP_DIAL_WAIT, self.open_tcp(peer)).await;
         let failure = match opened.unwrap_or(Err(tcp::TcpOpenError::Slow)) {
             Ok(stream) => return Ok(stream),
             Err(failure) => failure,
@@ -269,43 +269,43 @@ impl Transport {
 
     /// Opens a stream over TCP. Calls for one peer reuse its idle connections.
     async fn open_tcp(&self, peer: Peer) -> Result<PeerStream, tcp::TcpOpenError> {
-        let opens = self
+        let open_tx = self
             .shared
-            .tcp_opens
+            .tcp_open_tx
             .as_ref()
             .ok_or(tcp::TcpOpenError::Closed)?;
-        let (reply, answer) = oneshot::channel();
-        opens
+        let (reply, response) = oneshot::channel();
+        open_tx
             .send(tcp::TcpOpenRequest {
                 peer,
                 reply: Some(reply),
             })
             .await
             .map_err(|_| tcp::TcpOpenError::Ending)?;
-        answer.await.map_err(|_| tcp::TcpOpenError::Ending)?
+        response.await.map_err(|_| tcp::TcpOpenError::Ending)?
     }
 
     /// Opens a stream over QUIC. Calls for one peer share one connection and one dial.
     async fn open_quic(&self, peer: Peer) -> Result<PeerStream, NetError> {
-        let mut last = NetError::Closed;
+        let mut last_error = NetError::Closed;
         for _ in 0..OPEN_ATTEMPTS {
-            let (reply, answer) = oneshot::channel();
+            let (reply, response) = oneshot::channel();
             self.shared
-                .opens
+                .open_tx
                 .send(QuicOpenRequest { peer, reply })
                 .await
                 .map_err(|_| NetError::Closed)?;
-            let link = answer.await.map_err(|_| NetError::Closed)??;
+            let link = response.await.map_err(|_| NetError::Closed)??;
             // This blocks only while the peer's stream limit is reached.
             match tokio::time::timeout(self.shared.timing.connect, link.connection().open_bi())
                 .await
             {
                 Ok(Ok((send, receive))) => return Ok(PeerStream::quic(send, receive, link)),
-                Ok(Err(error)) => last = error.into(),
+                Ok(Err(error)) => last_error = error.into(),
                 Err(_) => return Err(NetError::Full),
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     /// Returns the next stream that any peer has opened, or `None` once the transport is closed.
@@ -334,7 +334,7 @@ impl Transport {
 }
 
 /// Binds the UDP socket, and the TCP listener on the same port.
-fn sockets(
+fn bind_sockets(
     listen: SocketAddr,
     mode: TransportMode,
     tls: &TlsConfigs,
@@ -345,24 +345,24 @@ fn sockets(
         attempts += 1;
         let server = quic::server(tls.server()?, timing)?;
         let endpoint =
-            quic::endpoint(listen, server).map_err(|source| cannot_bind(listen, source))?;
+            quic::endpoint(listen, server).map_err(|source| bind_error(listen, source))?;
         if mode == TransportMode::Quic {
             return Ok((endpoint, None));
         }
         let local = endpoint
             .local_addr()
-            .map_err(|source| cannot_bind(listen, source))?;
+            .map_err(|source| bind_error(listen, source))?;
         match tcp::listen(local) {
             Ok(listener) => return Ok((endpoint, Some(listener))),
             Err(error) if listen.port() == 0 && attempts < PORT_ATTEMPTS => {
                 tracing::debug!(%error, "the port that the system chose for UDP is taken for TCP");
             }
-            Err(source) => return Err(cannot_bind(listen, source)),
+            Err(source) => return Err(bind_error(listen, source)),
         }
     }
 }
 
-fn cannot_bind(address: SocketAddr, source: std::io::Error) -> NetError {
+fn bind_error(address: SocketAddr, source: std::io::Error) -> NetError {
     NetError::Bind {
         address,
         source: Arc::new(source),

@@ -15,8 +15,8 @@ pub(super) struct QuicLink {
     /// The member at its other end.
     pub(super) peer: NodeId,
     /// How long it stays open without streams.
-    pub(super) unused_max: Duration,
-    uses: Mutex<LinkUsage>,
+    pub(super) idle_timeout: Duration,
+    usage: Mutex<LinkUsage>,
 }
 
 /// The live connections by peer, for liveness checks. The pools keep it up to date.
@@ -31,24 +31,24 @@ pub(super) struct LiveConnections {
 struct TcpLiveness {
     /// The number of non-empty reads. It counts data from the peer's process, not packets from its
     /// kernel.
-    heard: Arc<AtomicU64>,
+    reads: Arc<AtomicU64>,
     /// Whether a dial by this agent has succeeded.
-    proven: bool,
+    reachable: bool,
 }
 
 impl LiveConnections {
-    pub(super) fn enter(&self, link: &QuicLink) {
+    pub(super) fn insert_quic(&self, link: &QuicLink) {
         lock(&self.quic)
             .entry(link.peer)
             .or_default()
             .push(link.connection.clone());
     }
 
-    pub(super) fn strike(&self, link: &QuicLink) {
+    pub(super) fn remove_quic(&self, link: &QuicLink) {
         let mut links = lock(&self.quic);
-        if let Some(of_peer) = links.get_mut(&link.peer) {
-            of_peer.retain(|connection| connection.stable_id() != link.connection.stable_id());
-            if of_peer.is_empty() {
+        if let Some(peer_links) = links.get_mut(&link.peer) {
+            peer_links.retain(|connection| connection.stable_id() != link.connection.stable_id());
+            if peer_links.is_empty() {
                 links.remove(&link.peer);
             }
         }
@@ -63,7 +63,7 @@ impl LiveConnections {
     pub(super) fn received(&self, peer: NodeId) -> u64 {
         let reads = lock(&self.tcp)
             .get(&peer)
-            .map_or(0, |tcp| tcp.heard.load(Ordering::Relaxed));
+            .map_or(0, |tcp| tcp.reads.load(Ordering::Relaxed));
         reads + self.datagrams(peer, |stats| stats.udp_rx.datagrams)
     }
 
@@ -72,31 +72,31 @@ impl LiveConnections {
         self.datagrams(peer, |stats| stats.udp_tx.datagrams)
     }
 
-    fn datagrams(&self, peer: NodeId, counted: impl Fn(quinn::ConnectionStats) -> u64) -> u64 {
+    fn datagrams(&self, peer: NodeId, counter: impl Fn(quinn::ConnectionStats) -> u64) -> u64 {
         lock(&self.quic)
             .get(&peer)
             .into_iter()
             .flatten()
-            .map(|connection| counted(connection.stats()))
+            .map(|connection| counter(connection.stats()))
             .sum()
     }
 
     /// Returns the counter of TCP reads for `peer`. It is valid until the peer is removed.
-    pub(super) fn tcp(&self, peer: NodeId) -> Arc<AtomicU64> {
-        lock(&self.tcp).entry(peer).or_default().heard.clone()
+    pub(super) fn tcp_read_counter(&self, peer: NodeId) -> Arc<AtomicU64> {
+        lock(&self.tcp).entry(peer).or_default().reads.clone()
     }
 
     /// Records that `peer` is reachable over TCP.
-    pub(super) fn prove(&self, peer: NodeId) {
-        lock(&self.tcp).entry(peer).or_default().proven = true;
+    pub(super) fn mark_reachable(&self, peer: NodeId) {
+        lock(&self.tcp).entry(peer).or_default().reachable = true;
     }
 
     /// Returns whether `peer` was reached over TCP and still has connections.
-    pub(super) fn is_proven(&self, peer: NodeId) -> bool {
-        lock(&self.tcp).get(&peer).is_some_and(|tcp| tcp.proven)
+    pub(super) fn is_reachable(&self, peer: NodeId) -> bool {
+        lock(&self.tcp).get(&peer).is_some_and(|tcp| tcp.reachable)
     }
 
-    pub(super) fn strike_tcp(&self, peer: NodeId) {
+    pub(super) fn remove_tcp(&self, peer: NodeId) {
         lock(&self.tcp).remove(&peer);
     }
 
@@ -116,31 +116,31 @@ impl QuicLink {
     pub(super) fn new(
         connection: quinn::Connection,
         peer: NodeId,
-        unused_max: Duration,
+        idle_timeout: Duration,
     ) -> Arc<Self> {
-        let uses = Mutex::new(LinkUsage {
+        let usage = Mutex::new(LinkUsage {
             count: 0,
             since: Instant::now(),
         });
         Arc::new(Self {
             connection,
             peer,
-            unused_max,
-            uses,
+            idle_timeout,
+            usage,
         })
     }
 
     /// Marks the link as in use. It is not closed as idle until the guard and all its clones are
     /// dropped.
     pub(super) fn hold(self: &Arc<Self>) -> LinkGuard {
-        lock(&self.uses).count += 1;
+        lock(&self.usage).count += 1;
         LinkGuard(self.clone())
     }
 
     /// Returns the time at which the link became idle, or `None` while it is in use.
-    pub(super) fn unused_since(&self) -> Option<Instant> {
-        let uses = lock(&self.uses);
-        (uses.count == 0).then_some(uses.since)
+    pub(super) fn idle_since(&self) -> Option<Instant> {
+        let usage = lock(&self.usage);
+        (usage.count == 0).then_some(usage.since)
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -166,10 +166,10 @@ impl Clone for LinkGuard {
 
 impl Drop for LinkGuard {
     fn drop(&mut self) {
-        let mut uses = lock(&self.0.uses);
-        uses.count = uses.count.saturating_sub(1);
-        if uses.count == 0 {
-            uses.since = Instant::now();
+        let mut usage = lock(&self.0.usage);
+        usage.count = usage.count.saturating_sub(1);
+        if usage.count == 0 {
+            usage.since = Instant::now();
         }
     }
 }

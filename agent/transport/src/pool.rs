@@ -37,7 +37,7 @@ const WAITING_MAX: usize = 1024;
 const LINKS_PER_PEER_MAX: usize = 4;
 /// Sweeps for idle connections per idle timeout. An idle connection is not reused in the last
 /// interval, because the peer may be closing it.
-const SWEEPS: u32 = 12;
+const SWEEPS_PER_TIMEOUT: u32 = 12;
 /// How long a closing transport waits for its peers to be notified.
 pub const CLOSE_MAX: Duration = Duration::from_secs(1);
 
@@ -65,7 +65,7 @@ pub(super) struct QuicPool {
     timing: Timing,
     refusals: RefusalLog,
     streams: mpsc::Sender<IncomingStream>,
-    census: Arc<LiveConnections>,
+    live_connections: Arc<LiveConnections>,
     peers: BTreeMap<NodeId, QuicPeerEntry>,
     /// Each connection's share of the receive budget.
     window: VarInt,
@@ -83,7 +83,7 @@ impl QuicPool {
         timing: Timing,
         metrics: Arc<Metrics>,
         streams: mpsc::Sender<IncomingStream>,
-        census: Arc<LiveConnections>,
+        live_connections: Arc<LiveConnections>,
     ) -> Self {
         Self {
             endpoint,
@@ -91,7 +91,7 @@ impl QuicPool {
             timing,
             refusals: RefusalLog::new(metrics),
             streams,
-            census,
+            live_connections,
             peers: BTreeMap::new(),
             window: quic::receive_window(1),
             dials: KeyedTasks::new(),
@@ -107,7 +107,7 @@ impl QuicPool {
         mut requests: mpsc::Receiver<QuicOpenRequest>,
         closing: CancellationToken,
     ) {
-        let mut sweep = tokio::time::interval(self.timing.unused / SWEEPS);
+        let mut sweep = tokio::time::interval(self.timing.unused / SWEEPS_PER_TIMEOUT);
         sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -117,25 +117,25 @@ impl QuicPool {
                     None => break,
                 },
                 incoming = self.endpoint.accept() => match incoming {
-                    Some(incoming) => self.knock(incoming),
+                    Some(incoming) => self.handle_incoming(incoming),
                     None => {
                         error!("the peer socket has failed");
                         break;
                     }
                 },
-                (remote, shaken) = self.handshakes.next() => self.shaken(remote, shaken),
-                (peer, dialled) = self.dials.next() => self.dialled(peer, dialled),
-                (link, ended) = self.serving.next() => self.ended(&link, ended),
-                _ = sweep.tick() => self.close_unused(),
+                (remote, result) = self.handshakes.next() => self.handle_handshake(remote, result),
+                (peer, dialled) = self.dials.next() => self.handle_dial(peer, dialled),
+                (link, ended) = self.serving.next() => self.handle_closed(&link, ended),
+                _ = sweep.tick() => self.close_idle(),
             }
-            self.share_windows();
+            self.rebalance_windows();
         }
         drop(requests);
         self.close().await;
     }
 
     fn open(&mut self, QuicOpenRequest { peer, reply }: QuicOpenRequest) {
-        if let Some(link) = self.usable(peer.id) {
+        if let Some(link) = self.usable_link(peer.id) {
             // The caller may be gone.
             let _ = reply.send(Ok(link.hold()));
             return;
@@ -143,7 +143,7 @@ impl QuicPool {
         let dialling = self.dials.count(|other| other.id == peer.id) > 0;
         if !dialling
             && (self.dials.len() >= DIALS_MAX
-                || (self.is_full() && self.longest_unused().is_none()))
+                || (self.is_full() && self.oldest_idle().is_none()))
         {
             let _ = reply.send(Err(NetError::Full));
             return;
@@ -163,7 +163,7 @@ impl QuicPool {
         }
     }
 
-    fn knock(&mut self, incoming: quinn::Incoming) {
+    fn handle_incoming(&mut self, incoming: quinn::Incoming) {
         let count = self.handshakes.len();
         if count >= HANDSHAKES_MAX {
             incoming.ignore();
@@ -173,25 +173,25 @@ impl QuicPool {
         } else {
             let remote = incoming.remote_address().ip().to_canonical();
             self.handshakes
-                .spawn(remote, tasks::shake(incoming, self.timing.connect));
+                .spawn(remote, tasks::handshake(incoming, self.timing.connect));
         }
     }
 
-    fn shaken(
+    fn handle_handshake(
         &mut self,
         remote: IpAddr,
-        shaken: Result<Result<Connection, ConnectionError>, JoinError>,
+        result: Result<Result<Connection, ConnectionError>, JoinError>,
     ) {
-        match shaken {
-            Ok(Ok(connection)) => self.accepted(remote, connection),
-            Ok(Err(error)) if is_refusal(&error) => self.refusals.note(remote, &error),
+        match result {
+            Ok(Ok(connection)) => self.handle_accepted(remote, connection),
+            Ok(Err(error)) if is_refusal(&error) => self.refusals.record(remote, &error),
             Ok(Err(error)) => debug!(%remote, %error, "an incoming connection failed"),
             Err(panic) => debug!(%panic, "a handshake task failed"),
         }
     }
 
-    fn accepted(&mut self, remote: IpAddr, connection: Connection) {
-        match self.tls.bearer(&tasks::shown(&connection)) {
+    fn handle_accepted(&mut self, remote: IpAddr, connection: Connection) {
+        match self.tls.peer_identity(&tasks::peer_certificates(&connection)) {
             Ok(peer) => {
                 // The dialling side closes an idle connection first, because it knows whether it is
                 // about to use it.
@@ -201,20 +201,20 @@ impl QuicPool {
                     self.timing.unused + self.timing.unused / 4,
                 );
                 // An incoming connection also serves the callers that wait for a dial to this peer.
-                if self.usable(peer).is_some() {
-                    self.answer(peer, &NetError::Full);
+                if self.usable_link(peer).is_some() {
+                    self.reply_to_waiters(peer, &NetError::Full);
                 }
             }
             Err(refusal) => {
                 connection.close(close::STRANGER, b"stranger");
-                self.refusals.note(remote, &refusal);
+                self.refusals.record(remote, &refusal);
             }
         }
     }
 
-    fn dialled(&mut self, peer: Peer, dialled: Result<Result<Connection, NetError>, JoinError>) {
-        let otherwise = match dialled.unwrap_or(Err(NetError::Unreachable)) {
-            Ok(connection) if self.tls.bearer(&tasks::shown(&connection)) == Ok(peer.id) => {
+    fn handle_dial(&mut self, peer: Peer, dialled: Result<Result<Connection, NetError>, JoinError>) {
+        let fallback_error = match dialled.unwrap_or(Err(NetError::Unreachable)) {
+            Ok(connection) if self.tls.peer_identity(&tasks::peer_certificates(&connection)) == Ok(peer.id) => {
                 self.admit(peer.id, connection, self.timing.unused);
                 NetError::Full
             }
@@ -226,22 +226,22 @@ impl QuicPool {
             }
             Err(error) => error,
         };
-        if let NetError::Refused(_) | NetError::RefusedByPeer = &otherwise {
-            self.refusals.note(peer.addr.ip(), &ErrorChain(&otherwise));
+        if let NetError::Refused(_) | NetError::RefusedByPeer = &fallback_error {
+            self.refusals.record(peer.addr.ip(), &ErrorChain(&fallback_error));
         }
-        self.answer(peer.id, &otherwise);
+        self.reply_to_waiters(peer.id, &fallback_error);
     }
 
     /// Adds a connection with `peer` to the pool, or closes it if the pool is full.
-    fn admit(&mut self, peer: NodeId, connection: Connection, unused_max: Duration) {
-        let known = self.peers.get(&peer).map_or(0, |entry| entry.links.len());
-        if known >= LINKS_PER_PEER_MAX || (self.is_full() && !self.make_room()) {
+    fn admit(&mut self, peer: NodeId, connection: Connection, idle_timeout: Duration) {
+        let link_count = self.peers.get(&peer).map_or(0, |entry| entry.links.len());
+        if link_count >= LINKS_PER_PEER_MAX || (self.is_full() && !self.close_oldest_idle()) {
             connection.close(close::FULL, b"full");
             return;
         }
         connection.set_receive_window(self.window);
-        let link = QuicLink::new(connection, peer, unused_max);
-        self.census.enter(&link);
+        let link = QuicLink::new(connection, peer, idle_timeout);
+        self.live_connections.insert_quic(&link);
         self.serving.spawn(
             link.clone(),
             tasks::serve(link.clone(), self.streams.clone()),
@@ -249,55 +249,55 @@ impl QuicPool {
         self.peers.entry(peer).or_default().links.push(link);
     }
 
-    fn ended(&mut self, link: &Arc<QuicLink>, ended: Result<ConnectionError, JoinError>) {
+    fn handle_closed(&mut self, link: &Arc<QuicLink>, ended: Result<ConnectionError, JoinError>) {
         let peer = link.peer;
         if let Some(entry) = self.peers.get_mut(&peer) {
             entry.links.retain(|other| !Arc::ptr_eq(other, link));
         }
-        self.forget_if_empty(peer);
-        self.census.strike(link);
+        self.remove_if_empty(peer);
+        self.live_connections.remove_quic(link);
         if let Ok(error) = ended {
             let remote = link.connection.remote_address();
             debug!(%peer, %remote, %error, "a connection ended");
             // A peer's rejection arrives only after this side's handshake has completed.
             if is_refusal(&error) {
-                self.refusals.note(remote.ip().to_canonical(), &error);
+                self.refusals.record(remote.ip().to_canonical(), &error);
             }
         }
     }
 
     /// Replies to all callers that wait for `peer`, with a link if there is one.
-    fn answer(&mut self, peer: NodeId, otherwise: &NetError) {
-        let link = self.usable(peer).cloned();
+    fn reply_to_waiters(&mut self, peer: NodeId, fallback_error: &NetError) {
+        let link = self.usable_link(peer).cloned();
         let waiting = self
             .peers
             .get_mut(&peer)
             .map(|entry| std::mem::take(&mut entry.waiting));
         for reply in waiting.into_iter().flatten() {
-            let answer = link
+            let response = link
                 .as_ref()
                 .map(QuicLink::hold)
-                .ok_or_else(|| otherwise.clone());
-            let _ = reply.send(answer);
+                .ok_or_else(|| fallback_error.clone());
+            let _ = reply.send(response);
         }
-        self.forget_if_empty(peer);
+        self.remove_if_empty(peer);
     }
 
     /// Returns the connection for new streams to `peer`.
-    fn usable(&self, peer: NodeId) -> Option<&Arc<QuicLink>> {
+    fn usable_link(&self, peer: NodeId) -> Option<&Arc<QuicLink>> {
         self.peers.get(&peer)?.links.iter().find(|link| {
             let unused = link
-                .unused_since()
+                .idle_since()
                 .map_or(Duration::ZERO, |since| since.elapsed());
-            link.is_open() && unused < self.timing.unused - self.timing.unused / SWEEPS
+            link.is_open() && unused < self.timing.unused - self.timing.unused / SWEEPS_PER_TIMEOUT
         })
     }
 
-    fn close_unused(&mut self) {
+    fn close_idle(&mut self) {
         for link in self.serving.keys() {
             if link
-                .unused_since()
-                .is_some_and(|since| since.elapsed() > link.unused_max)
+                .idle_since()
+                .is_some_and(|since| since.elapsed() > link.idle_timeout)
             {
                 link.connection.close(close::UNUSED, b"unused");
             }
@@ -308,23 +308,23 @@ impl QuicPool {
         self.serving.len() >= CONNECTIONS_MAX
     }
 
-    fn longest_unused(&self) -> Option<&Arc<QuicLink>> {
+    fn oldest_idle(&self) -> Option<&Arc<QuicLink>> {
         let open = self.serving.keys().filter(|link| link.is_open());
-        open.filter_map(|link| Some((link.unused_since()?, link)))
+        open.filter_map(|link| Some((link.idle_since()?, link)))
             .min_by_key(|(since, _)| *since)
             .map(|(_, link)| link)
     }
 
     /// Closes the connection that has been idle longest. Returns `false` if all are in use.
-    fn make_room(&self) -> bool {
-        let longest = self.longest_unused();
-        if let Some(link) = longest {
+    fn close_oldest_idle(&self) -> bool {
+        let oldest = self.oldest_idle();
+        if let Some(link) = oldest {
             link.connection.close(close::UNUSED, b"unused");
         }
-        longest.is_some()
+        oldest.is_some()
     }
 
-    fn share_windows(&mut self) {
+    fn rebalance_windows(&mut self) {
         let window = quic::receive_window(self.serving.len());
         if window != self.window {
             self.window = window;
@@ -334,7 +334,7 @@ impl QuicPool {
         }
     }
 
-    fn forget_if_empty(&mut self, peer: NodeId) {
+    fn remove_if_empty(&mut self, peer: NodeId) {
         if self
             .peers
             .get(&peer)
@@ -351,7 +351,7 @@ impl QuicPool {
         // These tasks end because their connections are closed.
         self.serving.drain().await;
         self.peers.clear();
-        self.census.clear();
+        self.live_connections.clear();
         if tokio::time::timeout(CLOSE_MAX, self.endpoint.wait_idle())
             .await
             .is_err()

@@ -76,8 +76,8 @@ const UDP_PAYLOAD_BYTES_MAX: u16 = 1452;
 const UDP_PAYLOAD_BYTES_GSO: u16 = 6550;
 /// The requested number of packets per acknowledgement. The default of two costs CPU time at both
 /// ends, with no benefit on a path without long queues.
-const ACK_EVERY: u32 = 10;
-/// The longest delay of an acknowledgement that [`ACK_EVERY`] does not trigger. Most traffic is
+const ACK_THRESHOLD: u32 = 10;
+/// The longest delay of an acknowledgement that [`ACK_THRESHOLD`] does not trigger. Most traffic is
 /// single small messages, whose acknowledgements can share a later packet. The end of a piece is
 /// not delayed, because its turn's stream ends with it. The library requests no longer delay
 /// between machines that are less than 25 ms apart.
@@ -140,7 +140,7 @@ fn transport(timing: &Timing) -> Arc<TransportConfig> {
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(UDP_PAYLOAD_BYTES_MAX);
     let mut acks = AckFrequencyConfig::default();
-    acks.ack_eliciting_threshold(VarInt::from_u32(ACK_EVERY))
+    acks.ack_eliciting_threshold(VarInt::from_u32(ACK_THRESHOLD))
         .max_ack_delay(Some(ACK_DELAY));
     let idle = VarInt::from_u32(u32::try_from(timing.idle.as_millis()).unwrap_or(u32::MAX));
 

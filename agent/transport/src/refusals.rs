@@ -11,7 +11,7 @@ use tokio::time::{Duration, Instant};
 use tracing::warn;
 
 /// The interval between log lines about one address.
-const LOG_EVERY: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Addresses to remember. The least recently seen one is evicted, and may then be logged again.
 const ADDRESSES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
@@ -29,7 +29,7 @@ impl RefusalLog {
     }
 
     /// Counts a refusal, and logs it unless this address was logged recently.
-    pub(super) fn note(&mut self, remote: IpAddr, reason: &dyn std::fmt::Display) {
+    pub(super) fn record(&mut self, remote: IpAddr, reason: &dyn std::fmt::Display) {
         self.metrics.peers_refused.inc();
         if self.is_due(remote, Instant::now()) {
             warn!(
@@ -45,7 +45,7 @@ impl RefusalLog {
         let is_due = self
             .logged
             .get(&remote)
-            .is_none_or(|last| now.duration_since(*last) >= LOG_EVERY);
+            .is_none_or(|last| now.duration_since(*last) >= LOG_INTERVAL);
         if is_due {
             self.logged.put(remote, now);
         }
@@ -59,7 +59,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     #[test]
-    fn every_refusal_is_counted_and_one_a_minute_logged() {
+    fn refusals_are_counted_and_logged_once_a_minute() {
         let metrics = Arc::new(Metrics::default());
         let mut refusals = RefusalLog::new(metrics.clone());
         let (first, second) = (
@@ -68,10 +68,10 @@ mod tests {
         );
         let start = Instant::now();
         assert!(refusals.is_due(first, start));
-        assert!(!refusals.is_due(first, start + LOG_EVERY / 2));
-        assert!(refusals.is_due(second, start + LOG_EVERY / 2));
-        assert!(refusals.is_due(first, start + LOG_EVERY));
-        (0..4).for_each(|_| refusals.note(first, &"x"));
+        assert!(!refusals.is_due(first, start + LOG_INTERVAL / 2));
+        assert!(refusals.is_due(second, start + LOG_INTERVAL / 2));
+        assert!(refusals.is_due(first, start + LOG_INTERVAL));
+        (0..4).for_each(|_| refusals.record(first, &"x"));
         assert_eq!(metrics.peers_refused.get(), 4);
     }
 }

@@ -57,9 +57,9 @@ const ACCEPTED_BUFFER_BYTES: usize = 128 * 1024;
 const RECEIVE_BUDGET_BYTES: usize = 32 * 1024 * 1024;
 /// The keep-alive interval while the peer is sending. It is well below the 500 ms after which an
 /// upload loses its slot.
-const ALIVE_EVERY: Duration = Duration::from_millis(100);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(100);
 /// Consecutive probes that may be lost before an idle connection is dead.
-const PROBES: u32 = 3;
+const KEEP_ALIVE_PROBES: u32 = 3;
 
 const _: () = assert!(CONNECTIONS_MAX * READ_AHEAD_BYTES_MAX <= RECEIVE_BUDGET_BYTES);
 const _: () = assert!(
@@ -97,21 +97,21 @@ async fn connect(listen: SocketAddr, remote: SocketAddr, timing: &Timing) -> io:
         socket.bind(SocketAddr::new(listen.ip(), 0))?;
     }
     let stream = socket.connect(remote).await?;
-    set_up(&stream, timing)?;
+    configure_socket(&stream, timing)?;
     Ok(stream)
 }
 
 /// Disables Nagle's algorithm, and detects a dead, frozen or unreachable peer as quickly as QUIC
 /// does.
-fn set_up(stream: &TcpStream, timing: &Timing) -> io::Result<()> {
+fn configure_socket(stream: &TcpStream, timing: &Timing) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let idle = u32::try_from(timing.idle.as_millis()).unwrap_or(u32::MAX);
     // This also ends a connection with unanswered probes, regardless of the probe count.
     rustix::net::sockopt::set_tcp_user_timeout(stream, idle)?;
-    rustix::net::sockopt::set_tcp_keepcnt(stream, PROBES)?;
+    rustix::net::sockopt::set_tcp_keepcnt(stream, KEEP_ALIVE_PROBES)?;
     // The kernel counts in seconds.
-    let every = (timing.idle / (PROBES + 1)).max(Duration::from_secs(1));
-    rustix::net::sockopt::set_tcp_keepidle(stream, every)?;
-    rustix::net::sockopt::set_tcp_keepintvl(stream, every)?;
+    let interval = (timing.idle / (KEEP_ALIVE_PROBES + 1)).max(Duration::from_secs(1));
+    rustix::net::sockopt::set_tcp_keepidle(stream, interval)?;
+    rustix::net::sockopt::set_tcp_keepintvl(stream, interval)?;
     SockRef::from(stream).set_keepalive(true)
 }

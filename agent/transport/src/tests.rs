@@ -33,12 +33,12 @@ struct TransportNode {
     way: TransportKind,
 }
 
-fn ring(byte: u8) -> Arc<ClusterKeys> {
+fn cluster_keys(byte: u8) -> Arc<ClusterKeys> {
     Arc::new(ClusterKeys::new("lab", &[[byte; 32]]).unwrap())
 }
 
-fn key(ring: &ClusterKeys, seed: u8) -> NodeKey {
-    NodeKey::new(ring, &[seed; 32], 1).unwrap()
+fn key(cluster_keys: &ClusterKeys, seed: u8) -> NodeKey {
+    NodeKey::new(cluster_keys, &[seed; 32], 1).unwrap()
 }
 
 fn loopback(port: u16) -> SocketAddr {
@@ -46,17 +46,17 @@ fn loopback(port: u16) -> SocketAddr {
 }
 
 impl TransportNode {
-    /// Starts a member of the cluster with the secret `ring(1)`.
+    /// Starts a member of the cluster with the secret `cluster_keys(1)`.
     fn start(way: TransportKind, seed: u8) -> Self {
         Self::with(way, seed, TIMING)
     }
 
     fn with(way: TransportKind, seed: u8, timing: Timing) -> Self {
-        let ring = ring(1);
-        let key = key(&ring, seed);
+        let cluster_keys = cluster_keys(1);
+        let key = key(&cluster_keys, seed);
         Self::with_tls(
             way,
-            TlsConfigs::new(ring, &key).unwrap(),
+            TlsConfigs::new(cluster_keys, &key).unwrap(),
             key.id(),
             timing,
             0,
@@ -171,14 +171,14 @@ pub(crate) use over_both;
 
 over_both!(
     frames_and_bytes_travel_both_ways,
-    a_frame_and_the_largest_piece_end_together,
+    frame_and_largest_piece_are_sent_together,
     a_cancelled_receive_loses_nothing,
-    lengths_are_checked_before_memory_is_taken,
-    what_breaks_off_or_does_not_decode_is_said_to,
+    lengths_are_checked_before_allocation,
+    truncated_and_malformed_frames_are_errors,
     a_dead_connection_is_replaced,
-    closing_ends_everything,
-    an_unused_connection_is_closed_and_a_used_one_is_not,
-    an_ipv6_socket_serves_ipv4_peers_under_their_own_address,
+    close_ends_all_streams_and_calls,
+    only_idle_connections_are_closed,
+    dual_stack_socket_reports_plain_ipv4_addresses,
     a_peer_that_vanishes_is_noticed,
 );
 
@@ -228,7 +228,7 @@ async fn frames_and_bytes_travel_both_ways(way: TransportKind) {
 }
 
 /// The piece exceeds one chunk and the buffers between the two sides.
-async fn a_frame_and_the_largest_piece_end_together(way: TransportKind) {
+async fn frame_and_largest_piece_are_sent_together(way: TransportKind) {
     let (a, b) = (TransportNode::start(way, 1), TransportNode::start(way, 2));
     // Build the piece first. On a busy machine this takes long enough for a connection to time out.
     let piece: Bytes = (0..PieceSize::MAX_BYTES).map(|at| (at / 7) as u8).collect();
@@ -260,7 +260,7 @@ async fn a_cancelled_receive_loses_nothing(way: TransportKind) {
     assert_eq!(far.receive().await.unwrap(), Some("whole".to_owned()));
 }
 
-async fn lengths_are_checked_before_memory_is_taken(way: TransportKind) {
+async fn lengths_are_checked_before_allocation(way: TransportKind) {
     let (a, b) = (TransportNode::start(way, 1), TransportNode::start(way, 2));
     let (mut near, mut far) = a.pair(&b).await;
     let huge = near.send(&vec![0u8; FRAME_BYTES_MAX]).await;
@@ -284,7 +284,7 @@ async fn lengths_are_checked_before_memory_is_taken(way: TransportKind) {
     ));
 }
 
-async fn what_breaks_off_or_does_not_decode_is_said_to(way: TransportKind) {
+async fn truncated_and_malformed_frames_are_errors(way: TransportKind) {
     let (a, b) = (TransportNode::start(way, 1), TransportNode::start(way, 2));
     let (mut near, mut far) = a.pair(&b).await;
     near.send(&(1u8, 2u8)).await.unwrap();
@@ -321,7 +321,7 @@ async fn many_callers_share_one_connection() {
         TransportNode::start(TransportKind::Quic, 1),
         TransportNode::start(TransportKind::Quic, 2),
     );
-    let opens = (0..64u8).map(|number| {
+    let open_tx = (0..64u8).map(|number| {
         let (transport, peer) = (a.transport.clone(), b.peer());
         tokio::spawn(async move {
             let mut stream = transport.open(peer).await.unwrap();
@@ -329,14 +329,14 @@ async fn many_callers_share_one_connection() {
             stream.receive::<u8>().await.unwrap().unwrap()
         })
     });
-    let opens: Vec<_> = opens.collect();
-    for _ in 0..opens.len() {
+    let open_tx: Vec<_> = open_tx.collect();
+    for _ in 0..open_tx.len() {
         let mut incoming = b.accept().await;
         let number = incoming.stream.receive::<u8>().await.unwrap().unwrap();
         incoming.stream.send(&number).await.unwrap();
         incoming.stream.finish();
     }
-    for (number, open) in opens.into_iter().enumerate() {
+    for (number, open) in open_tx.into_iter().enumerate() {
         assert_eq!(usize::from(open.await.unwrap()), number);
     }
     assert_eq!(a.dialled(), 1);
@@ -362,8 +362,8 @@ async fn both_may_dial_at_once() {
 }
 
 #[tokio::test]
-async fn a_peer_that_is_not_there_fails_fast() {
-    let deaf = std::net::UdpSocket::bind(loopback(0)).unwrap();
+async fn dial_to_absent_peer_fails_fast() {
+    let silent_socket = std::net::UdpSocket::bind(loopback(0)).unwrap();
     let a = TransportNode::with(
         TransportKind::Quic,
         1,
@@ -374,7 +374,7 @@ async fn a_peer_that_is_not_there_fails_fast() {
     );
     let peer = Peer {
         id: NodeId::from_bytes([7; 16]),
-        addr: deaf.local_addr().unwrap(),
+        addr: silent_socket.local_addr().unwrap(),
     };
     let (first, second) = tokio::join!(a.transport.open(peer), a.transport.open(peer));
     for outcome in [first, second] {
@@ -416,12 +416,12 @@ async fn a_peer_that_vanishes_is_noticed(way: TransportKind) {
 }
 
 async fn a_dead_connection_is_replaced(way: TransportKind) {
-    let (ring, a) = (ring(1), TransportNode::start(way, 1));
+    let (cluster_keys, a) = (cluster_keys(1), TransportNode::start(way, 1));
     let again = |port| {
-        let key = key(&ring, 2);
+        let key = key(&cluster_keys, 2);
         TransportNode::with_tls(
             way,
-            TlsConfigs::new(ring.clone(), &key).unwrap(),
+            TlsConfigs::new(cluster_keys.clone(), &key).unwrap(),
             key.id(),
             TIMING,
             port,
@@ -445,7 +445,7 @@ async fn a_dead_connection_is_replaced(way: TransportKind) {
     assert_eq!(a.dialled(), if way == TransportKind::Quic { 2 } else { 0 });
 }
 
-async fn closing_ends_everything(way: TransportKind) {
+async fn close_ends_all_streams_and_calls(way: TransportKind) {
     let (a, b) = (TransportNode::start(way, 1), TransportNode::start(way, 2));
     let (mut near, mut far) = a.pair(&b).await;
     let (waiting, closing) = (b.transport.clone(), b.transport.clone());
@@ -465,7 +465,7 @@ async fn closing_ends_everything(way: TransportKind) {
     ));
 }
 
-async fn an_unused_connection_is_closed_and_a_used_one_is_not(way: TransportKind) {
+async fn only_idle_connections_are_closed(way: TransportKind) {
     let timing = Timing {
         unused: Duration::from_millis(240),
         ..TIMING
@@ -490,9 +490,9 @@ async fn an_unused_connection_is_closed_and_a_used_one_is_not(way: TransportKind
     assert_eq!(a.dialled(), if way == TransportKind::Quic { 3 } else { 0 });
 }
 
-async fn an_ipv6_socket_serves_ipv4_peers_under_their_own_address(way: TransportKind) {
-    let (ring, a) = (ring(1), TransportNode::start(way, 1));
-    let key = key(&ring, 2);
+async fn dual_stack_socket_reports_plain_ipv4_addresses(way: TransportKind) {
+    let (cluster_keys, a) = (cluster_keys(1), TransportNode::start(way, 1));
+    let key = key(&cluster_keys, 2);
     let listen = "[::]:0".parse().unwrap();
     // The test is skipped on a machine without IPv6.
     let mode = if way == TransportKind::Tcp {
@@ -500,7 +500,7 @@ async fn an_ipv6_socket_serves_ipv4_peers_under_their_own_address(way: Transport
     } else {
         TransportMode::Quic
     };
-    let Ok(transport) = Transport::bind(listen, mode, ring, &key, Arc::default()) else {
+    let Ok(transport) = Transport::bind(listen, mode, cluster_keys, &key, Arc::default()) else {
         return;
     };
     let addr = loopback(transport.local_addr().port());
@@ -515,7 +515,7 @@ async fn an_ipv6_socket_serves_ipv4_peers_under_their_own_address(way: Transport
 }
 
 #[tokio::test]
-async fn a_peer_with_too_many_streams_is_full() {
+async fn open_fails_at_the_stream_limit() {
     let (a, b) = (
         TransportNode::with(
             TransportKind::Quic,

@@ -91,8 +91,8 @@ impl TlsConfigs {
         &self,
         expected: NodeId,
     ) -> Result<(ClientConfig, RefusalSlot), CertifyError> {
-        let verdict = RefusalSlot::default();
-        let verifier = self.verifier(Some((expected, verdict.clone())));
+        let refusal_slot = RefusalSlot::default();
+        let verifier = self.verifier(Some((expected, refusal_slot.clone())));
         let mut config = ClientConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|_| CertifyError)?
@@ -103,15 +103,15 @@ impl TlsConfigs {
         config.resumption = Resumption::disabled();
         config.enable_early_data = false;
         config.enable_sni = false;
-        Ok((config, verdict))
+        Ok((config, refusal_slot))
     }
 
     /// Returns the peer of a completed handshake, given the certificates that it presented.
-    pub(super) fn bearer(
+    pub(super) fn peer_identity(
         &self,
-        shown: &[CertificateDer<'_>],
+        peer_certificates: &[CertificateDer<'_>],
     ) -> Result<NodeId, CertificateRefusal> {
-        let (certificate, others) = shown.split_first().ok_or(CertificateRefusal::Unreadable)?;
+        let (certificate, others) = peer_certificates.split_first().ok_or(CertificateRefusal::Unreadable)?;
         Ok(identity::member(&self.keys, certificate, others)?.node())
     }
 
@@ -151,9 +151,9 @@ impl MemberVerifier {
             (Ok(_), _) => return Ok(()),
             (Err(refusal), _) => refusal,
         };
-        if let Some((_, verdict)) = &self.dialled {
+        if let Some((_, refusal_slot)) = &self.dialled {
             // A handshake verifies once, so the first reason is kept.
-            let _ = verdict.set(refusal);
+            let _ = refusal_slot.set(refusal);
         }
         Err(Error::InvalidCertificate(CertificateError::Other(
             OtherError(Arc::new(refusal)),
@@ -194,7 +194,7 @@ impl ServerCertVerifier for MemberVerifier {
         if signature.scheme != SignatureScheme::ED25519 {
             return Err(CertificateError::BadEncoding.into());
         }
-        let signer = identity::claim(certificate).map_err(|_| CertificateError::BadEncoding)?;
+        let signer = identity::parse_claim(certificate).map_err(|_| CertificateError::BadEncoding)?;
         let spki = rustls::sign::public_key_to_spki(&alg_id::ED25519, signer.public_key);
         verify_tls13_signature_with_raw_key(
             message,

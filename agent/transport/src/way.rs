@@ -30,13 +30,13 @@ pub(super) enum TrafficClass {
 /// next stream. This is below the time after which a peer counts as silent, and far above the 2 to
 /// 3 ms of a handshake in a data centre. A handshake takes a tenth of a second when fifty members
 /// start at once on busy machines, and a piece over QUIC costs three times the CPU time.
-pub(super) const PATIENCE: Duration = Duration::from_millis(200);
+pub(super) const TCP_DIAL_WAIT: Duration = Duration::from_millis(200);
 
 /// Returns the timeout for the first bytes on a TCP stream that this agent opened. If it expires,
 /// later streams to that peer use QUIC. A path may pass the handshake but drop all full packets if
 /// a host's MTU exceeds the network's. An uploader sends keep-alives more often than this. Calls
 /// and sessions may be silent for as long as a connection.
-pub(super) fn first_max(mode: TransportMode, idle: Duration) -> Duration {
+pub(super) fn first_byte_timeout(mode: TransportMode, idle: Duration) -> Duration {
     if mode == TransportMode::Auto {
         times::GONE.min(idle)
     } else {
@@ -44,11 +44,11 @@ pub(super) fn first_max(mode: TransportMode, idle: Duration) -> Duration {
     }
 }
 
-/// Whether a stream goes over TCP where that gets through.
-pub(super) fn wants_tcp(mode: TransportMode, cargo: TrafficClass) -> bool {
+/// Returns whether a stream uses TCP if it is reachable.
+pub(super) fn wants_tcp(mode: TransportMode, class: TrafficClass) -> bool {
     match mode {
         TransportMode::Quic => false,
-        TransportMode::Auto => cargo == TrafficClass::Bulk,
+        TransportMode::Auto => class == TrafficClass::Bulk,
         TransportMode::Tcp => true,
     }
 }

@@ -11,11 +11,11 @@ use darter_common::readable::named;
 
 /// How long a node may be alone before it logs a warning. Joining takes a second, or a few more
 /// with a slow discovery source.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WARN_AFTER: Duration = Duration::from_secs(10);
 
-/// The shortest interval between two warnings. It doubles each time, up to [`QUIET_MAX`].
-const QUIET: Duration = Duration::from_secs(30 * 60);
-const QUIET_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+/// The shortest interval between two warnings. It doubles each time, up to [`REPEAT_INTERVAL_MAX`].
+const REPEAT_INTERVAL_MIN: Duration = Duration::from_secs(30 * 60);
+const REPEAT_INTERVAL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The state of a node that knows no other member. It displays as a sentence for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,15 +84,15 @@ impl fmt::Display for AloneStatus {
     }
 }
 
-/// Returns the address to advertise instead of `present`: the first of this node's addresses on its
-/// seeds' networks. Returns `None` if `present` is among them.
-pub(super) fn address(
-    present: IpAddr,
-    known_by: impl IntoIterator<Item = IpAddr>,
+/// Returns the address to advertise instead of `current`: the first of this node's addresses on its
+/// seeds' networks. Returns `None` if `current` is among them.
+pub(super) fn better_address(
+    current: IpAddr,
+    candidates: impl IntoIterator<Item = IpAddr>,
 ) -> Option<IpAddr> {
     let mut first = None;
-    for ip in known_by {
-        if ip == present {
+    for ip in candidates {
+        if ip == current {
             return None;
         }
         first = first.or(Some(ip));
@@ -104,10 +104,10 @@ pub(super) fn address(
 #[derive(Debug)]
 pub(super) struct AloneWarning {
     since: Option<Instant>,
-    say_at: Instant,
-    quiet: Duration,
+    warn_at: Instant,
+    repeat_interval: Duration,
     /// Whether the warning was logged for the current period.
-    said: bool,
+    warned: bool,
 }
 
 impl AloneWarning {
@@ -115,9 +115,9 @@ impl AloneWarning {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             since: Some(now),
-            say_at: now + PATIENCE,
-            quiet: QUIET,
-            said: false,
+            warn_at: now + WARN_AFTER,
+            repeat_interval: REPEAT_INTERVAL_MIN,
+            warned: false,
         }
     }
 
@@ -126,38 +126,38 @@ impl AloneWarning {
     }
 
     /// Records that a member responded. Returns how long this node was alone, if that was logged.
-    pub(super) fn met(&mut self, now: Instant) -> Option<Duration> {
+    pub(super) fn record_joined(&mut self, now: Instant) -> Option<Duration> {
         let since = self.since.take()?;
-        std::mem::take(&mut self.said).then(|| now.saturating_duration_since(since))
+        std::mem::take(&mut self.warned).then(|| now.saturating_duration_since(since))
     }
 
     /// Records that the last member is gone.
-    pub(super) fn lost(&mut self, now: Instant) {
+    pub(super) fn record_alone(&mut self, now: Instant) {
         if self.since.is_none() {
             self.since = Some(now);
             // A recent warning about an earlier period still delays the next one.
-            self.say_at = self.say_at.max(now + PATIENCE);
-            self.quiet = QUIET;
+            self.warn_at = self.warn_at.max(now + WARN_AFTER);
+            self.repeat_interval = REPEAT_INTERVAL_MIN;
         }
     }
 
     /// Returns the next time at which [`Self::is_due`] is true.
     pub(super) fn due(&self) -> Option<Instant> {
-        self.since.map(|_| self.say_at)
+        self.since.map(|_| self.warn_at)
     }
 
     pub(super) fn is_due(&self, now: Instant) -> bool {
         self.due().is_some_and(|due| due <= now)
     }
 
-    /// Schedules the next check. `said` is whether this one logged a warning.
-    pub(super) fn tried(&mut self, now: Instant, said: bool) {
-        if said {
-            self.said = true;
-            self.say_at = now + self.quiet;
-            self.quiet = (self.quiet * 2).min(QUIET_MAX);
+    /// Schedules the next check. `warned` is whether this one logged a warning.
+    pub(super) fn record_check(&mut self, now: Instant, warned: bool) {
+        if warned {
+            self.warned = true;
+            self.warn_at = now + self.repeat_interval;
+            self.repeat_interval = (self.repeat_interval * 2).min(REPEAT_INTERVAL_MAX);
         } else {
-            self.say_at = now + PATIENCE;
+            self.warn_at = now + WARN_AFTER;
         }
     }
 }
@@ -168,52 +168,52 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_said_after_ten_seconds_and_then_ever_more_seldom() {
+    fn warns_after_ten_seconds_then_backs_off() {
         let begin = Instant::now();
-        let mut solitude = AloneWarning::new(begin);
-        let mut said = Vec::new();
+        let mut alone_warning = AloneWarning::new(begin);
+        let mut warned = Vec::new();
         for _ in 0..5 {
-            let now = solitude.due().unwrap();
-            assert!(solitude.is_due(now) && !solitude.is_due(now - Duration::from_millis(1)));
-            solitude.tried(now, true);
-            said.push((now - begin).as_secs() / 60);
+            let now = alone_warning.due().unwrap();
+            assert!(alone_warning.is_due(now) && !alone_warning.is_due(now - Duration::from_millis(1)));
+            alone_warning.record_check(now, true);
+            warned.push((now - begin).as_secs() / 60);
         }
-        assert_eq!(said, [0, 30, 90, 210, 450]);
+        assert_eq!(warned, [0, 30, 90, 210, 450]);
     }
 
     #[test]
-    fn its_end_is_said_if_it_was_and_flapping_is_no_reason_to_say_more() {
+    fn recovery_is_logged_only_after_a_warning_and_flapping_is_quiet() {
         let mut now = Instant::now();
-        let mut solitude = AloneWarning::new(now);
+        let mut alone_warning = AloneWarning::new(now);
         now += Duration::from_secs(2);
         assert_eq!(
-            (solitude.met(now), solitude.due()),
+            (alone_warning.record_joined(now), alone_warning.due()),
             (None, None),
             "nobody was told"
         );
-        solitude.lost(now);
-        assert_eq!(solitude.due(), Some(now + PATIENCE));
-        solitude.tried(now + PATIENCE, true);
-        assert_eq!(solitude.met(now + 2 * PATIENCE), Some(2 * PATIENCE));
-        solitude.lost(now + 3 * PATIENCE);
-        assert_eq!(solitude.due(), Some(now + PATIENCE + QUIET));
-        assert_eq!(solitude.met(now + 5 * PATIENCE), None);
+        alone_warning.record_alone(now);
+        assert_eq!(alone_warning.due(), Some(now + WARN_AFTER));
+        alone_warning.record_check(now + WARN_AFTER, true);
+        assert_eq!(alone_warning.record_joined(now + 2 * WARN_AFTER), Some(2 * WARN_AFTER));
+        alone_warning.record_alone(now + 3 * WARN_AFTER);
+        assert_eq!(alone_warning.due(), Some(now + WARN_AFTER + REPEAT_INTERVAL_MIN));
+        assert_eq!(alone_warning.record_joined(now + 5 * WARN_AFTER), None);
     }
 
     #[test]
-    fn it_takes_the_address_that_its_seeds_are_reached_from() {
+    fn advertises_the_address_on_the_seeds_network() {
         let [wan, lan, other] = [10, 20, 30].map(|net| IpAddr::from([10, net, 0, 1]));
-        assert_eq!(address(wan, [lan, other, lan]), Some(lan));
+        assert_eq!(better_address(wan, [lan, other, lan]), Some(lan));
         assert_eq!(
-            address(wan, [lan, wan]),
+            better_address(wan, [lan, wan]),
             None,
             "some know it by the one that it has"
         );
-        assert_eq!(address(wan, []), None);
+        assert_eq!(better_address(wan, []), None);
     }
 
     #[test]
-    fn it_names_whom_it_asked_and_what_to_look_at() {
+    fn message_lists_seeds_and_hints() {
         let asked = |count: u8| {
             (1..=count)
                 .map(|last| SocketAddr::from(([10, 78, 0, last], 8002)))

@@ -19,21 +19,21 @@ use super::outbox::Outbox;
 use super::socket::GossipSocket;
 
 /// Datagrams read per iteration before other inputs are handled.
-const BATCH: usize = 64;
+const RECEIVE_BATCH: usize = 64;
 /// How long a leaving node stays to repeat its announcement and to prove to unknown members that it
 /// is alive.
-const FAREWELL: Duration = Duration::from_millis(400);
+const LEAVE_LINGER: Duration = Duration::from_millis(400);
 /// The interval between log lines about datagrams from another cluster.
 const FOREIGN_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The delay after a socket error, so that a persistent error does not spin a CPU core.
-const SOCKET_PAUSE: Duration = Duration::from_millis(50);
+const SOCKET_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Seeds whose route is looked up in the kernel. The rest of a long list is assumed to be on the
 /// same networks.
-const NAMED_MAX: usize = 64;
+const ROUTE_LOOKUPS_MAX: usize = 64;
 /// How often the reachable address families are checked. The kernel lookup takes microseconds.
 const FAMILIES_INTERVAL: Duration = Duration::from_secs(10);
 /// The sleep time when nothing is due, as on a node without seeds. The value is arbitrary.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_SLEEP: Duration = Duration::from_secs(60);
 
 /// A request from the handle to the task.
 pub(super) enum GossipCommand {
@@ -46,31 +46,31 @@ pub(super) enum GossipCommand {
 pub(super) struct GossipParts {
     pub(super) socket: GossipSocket,
     pub(super) membership: Membership,
-    pub(super) wishes: mpsc::Receiver<GossipCommand>,
+    pub(super) commands: mpsc::Receiver<GossipCommand>,
     pub(super) seeds: Seeds,
     pub(super) alone_since: watch::Sender<Option<Instant>>,
     /// The address that the socket is bound to.
     pub(super) listen: SocketAddr,
     /// Whether this node may change its advertised address.
-    pub(super) may_move: bool,
+    pub(super) may_change_address: bool,
     /// The id of this node's sealing key, formatted as in the reasons for dropping a datagram.
     pub(super) key: String,
     pub(super) roster: watch::Sender<Arc<Roster>>,
     pub(super) holdings: Arc<RwLock<Holdings>>,
-    pub(super) news: broadcast::Sender<MembershipEvent>,
+    pub(super) events: broadcast::Sender<MembershipEvent>,
     pub(super) metrics: Arc<Metrics>,
 }
 
 pub(super) struct GossipLoop {
     parts: GossipParts,
     outbox: Outbox,
-    solitude: AloneWarning,
+    alone_warning: AloneWarning,
     /// One byte longer than the largest datagram, to detect oversized ones.
     buffer: Box<[u8; DATAGRAM_BYTES_MAX + 1]>,
     /// False once the seeds can no longer change.
     follows_seeds: bool,
     leaves_at: Option<Instant>,
-    families_at: Option<Instant>,
+    families_checked_at: Option<Instant>,
     foreign_logged: Option<Instant>,
     foreign_count: u64,
 }
@@ -100,16 +100,16 @@ enum GossipInput {
 
 impl GossipLoop {
     pub(super) fn new(parts: GossipParts) -> Self {
-        let (outbox, solitude) = (Outbox::new(now()), AloneWarning::new(now()));
-        parts.alone_since.send_replace(solitude.since());
+        let (outbox, alone_warning) = (Outbox::new(now()), AloneWarning::new(now()));
+        parts.alone_since.send_replace(alone_warning.since());
         Self {
             parts,
             outbox,
-            solitude,
+            alone_warning,
             buffer: Box::new([0; DATAGRAM_BYTES_MAX + 1]),
             follows_seeds: true,
             leaves_at: None,
-            families_at: None,
+            families_checked_at: None,
             foreign_logged: None,
             foreign_count: 0,
         }
@@ -117,12 +117,12 @@ impl GossipLoop {
 
     /// Runs until the node leaves or the handle is dropped.
     pub(super) async fn run(mut self) {
-        self.take_seeds();
+        self.update_seeds();
         loop {
-            self.look_at_families();
-            self.say_what_is_due();
-            self.carry_out().await;
-            self.complain();
+            self.update_families();
+            self.flush_outbox();
+            self.flush_core().await;
+            self.warn_if_alone();
             if self.leaves_at.is_some_and(|at| at <= now()) {
                 return;
             }
@@ -138,19 +138,19 @@ impl GossipLoop {
             self.parts.membership.poll_timeout(),
             self.outbox.due(),
             self.leaves_at,
-            self.solitude.due(),
+            self.alone_warning.due(),
         ];
         let due = due
             .into_iter()
             .flatten()
             .min()
-            .unwrap_or_else(|| now() + IDLE);
+            .unwrap_or_else(|| now() + IDLE_SLEEP);
         tokio::select! {
             received = self.parts.socket.receive(self.buffer.as_mut_slice()) => match received {
                 Ok((length, from)) => GossipInput::Datagram(length, from),
                 Err(error) => GossipInput::SocketFailed(error),
             },
-            wish = self.parts.wishes.recv() => GossipInput::Wish(wish),
+            command = self.parts.commands.recv() => GossipInput::Wish(command),
             changed = self.parts.seeds.changed(), if self.follows_seeds => GossipInput::Seeds(changed),
             () = tokio::time::sleep_until(due.into()) => GossipInput::Timer,
         }
@@ -163,7 +163,7 @@ impl GossipLoop {
             GossipInput::Datagram(length, from) => self.receive(length, from, now),
             GossipInput::SocketFailed(error) => {
                 tracing::warn!(%error, "the gossip socket failed");
-                tokio::time::sleep(SOCKET_PAUSE).await;
+                tokio::time::sleep(SOCKET_RETRY_DELAY).await;
             }
             GossipInput::Wish(Some(GossipCommand::Publish(body))) => {
                 if self.outbox.push(body).is_some() {
@@ -175,10 +175,10 @@ impl GossipLoop {
             }
             GossipInput::Wish(Some(GossipCommand::Leave)) => {
                 self.parts.membership.leave(now);
-                self.leaves_at = Some(now + FAREWELL);
+                self.leaves_at = Some(now + LEAVE_LINGER);
             }
             GossipInput::Wish(None) => return false,
-            GossipInput::Seeds(true) => self.take_seeds(),
+            GossipInput::Seeds(true) => self.update_seeds(),
             GossipInput::Seeds(false) => self.follows_seeds = false,
             GossipInput::Timer => {}
         }
@@ -187,7 +187,7 @@ impl GossipLoop {
         true
     }
 
-    fn take_seeds(&mut self) {
+    fn update_seeds(&mut self) {
         self.choose_address();
         let seeds = self.parts.seeds.take();
         self.parts
@@ -198,15 +198,15 @@ impl GossipLoop {
     }
 
     /// Checks which address families can reach other hosts. Networks may come up late or go down.
-    fn look_at_families(&mut self) {
+    fn update_families(&mut self) {
         let now = now();
         if self
-            .families_at
+            .families_checked_at
             .is_some_and(|last| now.duration_since(last) < FAMILIES_INTERVAL)
         {
             return;
         }
-        self.families_at = Some(now);
+        self.families_checked_at = Some(now);
         let own = self.parts.membership.me().gossip.ip();
         let [v4, v6] = route::leads_out();
         let (v4, v6) = (
@@ -219,7 +219,7 @@ impl GossipLoop {
     /// Advertises this node's address on the seeds' network. This only happens while it is alone,
     /// because members keep the address that they know.
     fn choose_address(&mut self) {
-        if !self.parts.may_move || self.solitude.since().is_none() {
+        if !self.parts.may_change_address || self.alone_warning.since().is_none() {
             return;
         }
         let named = self
@@ -228,14 +228,14 @@ impl GossipLoop {
             .named()
             .into_iter()
             .map(|seed| seed.ip().to_canonical());
-        let heard = named
+        let reachable = named
             .filter(|ip| ip.is_ipv4() || self.parts.listen.is_ipv6())
-            .take(NAMED_MAX);
-        let present = self.parts.membership.me().gossip.ip();
-        if let Some(ip) = alone::address(present, heard.filter_map(route::known_by)) {
+            .take(ROUTE_LOOKUPS_MAX);
+        let current = self.parts.membership.me().gossip.ip();
+        if let Some(ip) = alone::better_address(current, reachable.filter_map(route::known_by)) {
             tracing::info!(
                 %ip,
-                instead_of = %present,
+                instead_of = %current,
                 "advertising the address from which the seeds are reached"
             );
             self.parts.membership.set_address(ip, now());
@@ -244,7 +244,7 @@ impl GossipLoop {
 
     fn receive(&mut self, length: usize, from: SocketAddr, now: Instant) {
         self.handle(length, from, now);
-        for _ in 1..BATCH {
+        for _ in 1..RECEIVE_BATCH {
             let Some((length, from)) = self.parts.socket.try_receive(self.buffer.as_mut_slice())
             else {
                 return;
@@ -288,7 +288,7 @@ impl GossipLoop {
         }
     }
 
-    fn say_what_is_due(&mut self) {
+    fn flush_outbox(&mut self) {
         while let Some(body) = self.outbox.pop(now()) {
             match self.parts.membership.publish(body) {
                 Ok(signed) => {
@@ -307,12 +307,12 @@ impl GossipLoop {
     }
 
     /// Publishes pending events and sends pending datagrams.
-    async fn carry_out(&mut self) {
+    async fn flush_core(&mut self) {
         let mut roster_changed = false;
-        while let Some(news) = self.parts.membership.poll_event() {
-            roster_changed |= self.learn(&news);
+        while let Some(event) = self.parts.membership.poll_event() {
+            roster_changed |= self.apply_event(&event);
             // Having no receiver is not an error.
-            let _ = self.parts.news.send(news);
+            let _ = self.parts.events.send(event);
         }
         if roster_changed {
             let roster = self.parts.membership.roster();
@@ -329,13 +329,13 @@ impl GossipLoop {
     }
 
     /// Applies an event and returns whether the roster changed.
-    fn learn(&mut self, news: &MembershipEvent) -> bool {
+    fn apply_event(&mut self, event: &MembershipEvent) -> bool {
         let mut holdings = self
             .parts
             .holdings
             .write()
             .unwrap_or_else(PoisonError::into_inner);
-        match news {
+        match event {
             MembershipEvent::Up(member) => {
                 holdings.member_up(member.id);
                 tracing::debug!(member = %member.id, peer = %member.peer, "a member is up");
@@ -350,7 +350,7 @@ impl GossipLoop {
                 return false;
             }
             MembershipEvent::Joined => {
-                match self.solitude.met(now()) {
+                match self.alone_warning.record_joined(now()) {
                     Some(alone) => {
                         tracing::info!(
                             alone_s = alone.as_secs(),
@@ -359,13 +359,13 @@ impl GossipLoop {
                     }
                     None => tracing::info!("joined the cluster"),
                 }
-                self.tell_whether_alone();
+                self.publish_alone_state();
                 return false;
             }
             MembershipEvent::Alone => {
                 tracing::info!("no other member is known to be alive");
-                self.solitude.lost(now());
-                self.tell_whether_alone();
+                self.alone_warning.record_alone(now());
+                self.publish_alone_state();
                 return false;
             }
             MembershipEvent::Moved => {}
@@ -387,16 +387,16 @@ impl GossipLoop {
         true
     }
 
-    fn tell_whether_alone(&self) {
-        let since = self.solitude.since();
+    fn publish_alone_state(&self) {
+        let since = self.alone_warning.since();
         self.parts.alone_since.send_replace(since);
         self.parts.seeds.set_joined(since.is_none());
     }
 
     /// Warns that no member responds, if members were expected and the warning is due.
-    fn complain(&mut self) {
+    fn warn_if_alone(&mut self) {
         let now = now();
-        let Some(since) = self.solitude.since().filter(|_| self.solitude.is_due(now)) else {
+        let Some(since) = self.alone_warning.since().filter(|_| self.alone_warning.is_due(now)) else {
             return;
         };
         self.choose_address();
@@ -404,6 +404,6 @@ impl GossipLoop {
         if alone.is_amiss() {
             tracing::warn!("{alone}");
         }
-        self.solitude.tried(now, alone.is_amiss());
+        self.alone_warning.record_check(now, alone.is_amiss());
     }
 }

@@ -32,12 +32,12 @@ use super::{Gossip, Roster};
 const CALLS_MAX: usize = 1024;
 
 /// Tasks for which a recent cluster-wide query is remembered.
-const ASKED_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
+const QUERIED_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 /// For this long after a member is lost, a home queries the cluster about tasks that have no known
 /// holder. It is as long as gossip remembers dead members. In a stable cluster, a new image causes
 /// no such query.
-const RECOVERING: Duration = Duration::from_secs(15 * 60);
+const RECOVERY_WINDOW: Duration = Duration::from_secs(15 * 60);
 
 struct HomeCall {
     from: NodeId,
@@ -50,7 +50,7 @@ struct HomeCall {
 pub struct HomeHandle {
     calls: mpsc::Sender<HomeCall>,
     /// The home's loop also detects stalls of this node.
-    pulse: Arc<Mutex<StallDetector>>,
+    stall_detector: Arc<Mutex<StallDetector>>,
 }
 
 impl HomeHandle {
@@ -65,22 +65,22 @@ impl HomeHandle {
         let (sender, calls) = mpsc::channel(CALLS_MAX);
         let handle = Self {
             calls: sender,
-            pulse: Arc::default(),
+            stall_detector: Arc::default(),
         };
         (
             handle.clone(),
-            tokio::spawn(run_home(home, store, peers, calls, handle.pulse)),
+            tokio::spawn(run_home(home, store, peers, calls, handle.stall_detector)),
         )
     }
 
     /// Returns whether this node stalled recently.
-    pub(super) fn stood_still(&self) -> bool {
-        lock(&self.pulse).stood_still(Instant::now())
+    pub(super) fn recently_stalled(&self) -> bool {
+        lock(&self.stall_detector).recently_stalled(Instant::now())
     }
 
     /// Records a call to another home, which makes stall detection necessary again.
-    pub(super) fn stir(&self) {
-        lock(&self.pulse).calls = true;
+    pub(super) fn record_outgoing_call(&self) {
+        lock(&self.stall_detector).calls = true;
     }
 
     /// Answers a call from the member `from`.
@@ -90,7 +90,7 @@ impl HomeHandle {
                 reason: "the agent is stopping".to_owned(),
             })
         };
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         if self
             .calls
             .send(HomeCall { from, call, reply })
@@ -99,7 +99,7 @@ impl HomeHandle {
         {
             return stopping();
         }
-        answer.await.unwrap_or_else(|_| stopping())
+        response.await.unwrap_or_else(|_| stopping())
     }
 }
 
@@ -108,7 +108,7 @@ async fn run_home(
     store: Arc<Store>,
     peers: Option<(Arc<Gossip>, Transport)>,
     mut calls: mpsc::Receiver<HomeCall>,
-    pulse: Arc<Mutex<StallDetector>>,
+    stall_detector: Arc<Mutex<StallDetector>>,
 ) {
     let (gossip, transport) = peers.unzip();
     let mut bridge = gossip
@@ -118,8 +118,8 @@ async fn run_home(
     // The time of the next pulse, and whether a call has arrived since the last one.
     let (mut next, mut called) = (Instant::now(), false);
     let mut packets = PacketCounts::default();
-    let mut lost = None;
-    let mut asked = LruCache::new(ASKED_MAX);
+    let mut member_lost_at = None;
+    let mut queried = LruCache::new(QUERIED_MAX);
     let mut events = gossip.as_ref().map(|gossip| gossip.events());
     let mut roster = gossip.as_ref().map(|gossip| gossip.roster());
     loop {
@@ -129,27 +129,27 @@ async fn run_home(
                     let now = Instant::now();
                     (next, called) = (next.min(now + times::PULSE), true);
                     if let Call::Register(request) = &call {
-                        let mut knowledge = TaskLookup {
+                        let mut lookup = TaskLookup {
                             store: &store,
                             gossip: gossip.as_deref(),
-                            lost,
-                            asked: &mut asked,
+                            member_lost_at,
+                            queried: &mut queried,
                         };
-                        knowledge.teach(&mut home, request, now);
+                        lookup.supply_holders(&mut home, request, now);
                     }
                     // The caller may have given up.
                     let _ = reply.send(home.answer(from, call, now));
-                    bridge.iter_mut().for_each(|bridge| bridge.tell(&mut home));
+                    bridge.iter_mut().for_each(|bridge| bridge.send_news(&mut home));
                 }
                 None => return,
             },
-            (from, news) = HomeBridge::answered(bridge.as_mut()) => {
+            (from, news) = HomeBridge::next_reply(bridge.as_mut()) => {
                 home.handle_news(from, news, Instant::now())
             }
             Some(event) = next_event(&mut events) => {
                 match event {
                     MembershipEvent::Down(node) => {
-                        lost = Some(Instant::now());
+                        member_lost_at = Some(Instant::now());
                         home.member_down(node);
                     }
                     // A member that has removed a blob is no longer a source for it.
@@ -166,14 +166,14 @@ async fn run_home(
                 let received =
                     |member| transport.as_ref().map_or(0, |transport| transport.received(member));
                 let watched = home.watched(now);
-                let calls = std::mem::take(&mut lock(&pulse).calls) | std::mem::take(&mut called);
-                let rests = watched.is_empty() && !calls;
+                let calls = std::mem::take(&mut lock(&stall_detector).calls) | std::mem::take(&mut called);
+                let is_idle = watched.is_empty() && !calls;
                 home.handle_pulse(packets.since(watched, received), now);
-                bridge.iter_mut().for_each(|bridge| bridge.tell(&mut home));
+                bridge.iter_mut().for_each(|bridge| bridge.send_news(&mut home));
                 // A timer costs two wake-ups, and most agents are idle most of the time.
-                next = now + if rests { times::PAUSE } else { times::PULSE };
+                next = now + if is_idle { times::PAUSE } else { times::PULSE };
                 home.rest_until(next);
-                lock(&pulse).beat(now, next);
+                lock(&stall_detector).beat(now, next);
             }
             Some(roster) = roster_change(&mut roster) => {
                 home.set_cluster_size(roster.members.len() + 1);
@@ -206,7 +206,7 @@ impl StallDetector {
     }
 
     /// Any task may be the first to run after a stall, so this check counts as a beat.
-    fn stood_still(&mut self, now: Instant) -> bool {
+    fn recently_stalled(&mut self, now: Instant) -> bool {
         self.beat(now, self.next.unwrap_or(now).max(now + times::PULSE));
         self.awake.stood_still(now)
     }
@@ -250,16 +250,16 @@ struct TaskLookup<'a> {
     store: &'a Store,
     gossip: Option<&'a Gossip>,
     /// The time at which a member last died or left.
-    lost: Option<Instant>,
+    member_lost_at: Option<Instant>,
     /// The time of the last cluster-wide query for each task.
-    asked: &'a mut LruCache<TaskId, Instant>,
+    queried: &'a mut LruCache<TaskId, Instant>,
 }
 
 impl TaskLookup<'_> {
     /// Supplies the holders of a task to a home that knows none: this node, and those known from
     /// gossip. Queries the cluster if none has the whole task and the previous home may have died
     /// recently.
-    fn teach(&mut self, home: &mut Home, request: &RegisterRequest, now: Instant) {
+    fn supply_holders(&mut self, home: &mut Home, request: &RegisterRequest, now: Instant) {
         let task = request.task;
         if home.knows_holders(&task) {
             return;
@@ -275,28 +275,28 @@ impl TaskLookup<'_> {
         let holders = gossip.holders(&task);
         // The caller has the length from the registry, which outweighs a member's announcement.
         let announced = gossip.geometry(&task);
-        let cut = request
+        let layout = request
             .geometry
             .or(announced)
-            .filter(|cut| announced.is_none_or(|announced| announced == *cut));
+            .filter(|layout| announced.is_none_or(|announced| announced == *layout));
         let me = home.me();
         let others = holders.iter().filter(|(node, _)| *node != me);
-        let others = others.filter_map(|(node, quarters)| Some((*node, *quarters, cut?)));
+        let others = others.filter_map(|(node, quarters)| Some((*node, *quarters, layout?)));
         home.teach(task, own.into_iter().chain(others), now);
         let recovering = self
-            .lost
-            .is_some_and(|lost| now.saturating_duration_since(lost) < RECOVERING);
-        let whole = holders
+            .member_lost_at
+            .is_some_and(|member_lost_at| now.saturating_duration_since(member_lost_at) < RECOVERY_WINDOW);
+        let has_complete_holder = holders
             .iter()
             .any(|(_, quarters)| *quarters == QUARTERS_ALL);
-        let asked = self
-            .asked
+        let queried = self
+            .queried
             .get(&task)
-            .is_some_and(|asked| now.saturating_duration_since(*asked) < times::GONE);
+            .is_some_and(|queried| now.saturating_duration_since(*queried) < times::GONE);
         // A caller that reads the whole blob itself, or only wants the length, needs no holders.
-        let seeks = request.geometry.is_some() && !Mark::Whole.is_on(&request.runs);
-        if seeks && own.is_none() && !whole && recovering && !asked {
-            self.asked.put(task, now);
+        let needs_holders = request.geometry.is_some() && !Mark::Whole.is_on(&request.runs);
+        if needs_holders && own.is_none() && !has_complete_holder && recovering && !queried {
+            self.queried.put(task, now);
             tracing::debug!(%task, "querying the cluster for holders");
             gossip.publish(EventBody::Recover { task: Some(task) });
         }

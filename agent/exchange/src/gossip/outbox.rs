@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use darter_tracker::{EventBody, TaskId};
 
 /// The sustained rate of one node, in events per second.
-const RATE: f64 = 5.0;
+const EVENTS_PER_SECOND: f64 = 5.0;
 /// The burst allowed after an idle period: enough for the layers of a large image.
 const BURST: f64 = 50.0;
 /// Queued events, each on a different subject. Beyond this the oldest is dropped.
@@ -18,7 +18,7 @@ const WAITING_MAX: usize = 256;
 pub(super) struct Outbox {
     waiting: VecDeque<EventBody>,
     tokens: f64,
-    filled: Instant,
+    refilled_at: Instant,
 }
 
 /// Returns the subject of an event. A new event replaces a queued one with the same subject.
@@ -37,17 +37,17 @@ impl Outbox {
         Self {
             waiting: VecDeque::new(),
             tokens: BURST,
-            filled: now,
+            refilled_at: now,
         }
     }
 
     /// Queues an event. Returns the event that was dropped to make space, if any.
     pub(super) fn push(&mut self, body: EventBody) -> Option<EventBody> {
-        let about = subject(&body);
+        let key = subject(&body);
         if let Some(stale) = self
             .waiting
             .iter_mut()
-            .find(|waiting| subject(waiting) == about)
+            .find(|waiting| subject(waiting) == key)
         {
             *stale = body;
             return None;
@@ -62,9 +62,9 @@ impl Outbox {
 
     /// Returns the next event if the rate limit allows it.
     pub(super) fn pop(&mut self, now: Instant) -> Option<EventBody> {
-        let gained = now.saturating_duration_since(self.filled).as_secs_f64() * RATE;
+        let gained = now.saturating_duration_since(self.refilled_at).as_secs_f64() * EVENTS_PER_SECOND;
         self.tokens = (self.tokens + gained).min(BURST);
-        self.filled = now;
+        self.refilled_at = now;
         if self.tokens < 1.0 {
             return None;
         }
@@ -77,8 +77,8 @@ impl Outbox {
     pub(super) fn due(&self) -> Option<Instant> {
         let missing = (1.0 - self.tokens).max(0.0);
         // Round up, or the task could repeatedly wake up just too early.
-        let wait = Duration::from_secs_f64(missing / RATE) + Duration::from_millis(1);
-        (!self.waiting.is_empty()).then(|| self.filled + wait)
+        let wait = Duration::from_secs_f64(missing / EVENTS_PER_SECOND) + Duration::from_millis(1);
+        (!self.waiting.is_empty()).then(|| self.refilled_at + wait)
     }
 }
 
@@ -94,29 +94,29 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_passes_and_then_the_rate_holds() {
+    fn allows_a_burst_then_limits_the_rate() {
         let mut now = Instant::now();
         let mut outbox = Outbox::new(now);
         for number in 0..100 {
             assert_eq!(outbox.push(EventBody::Start { task: task(number) }), None);
         }
-        let mut said = 0;
+        let mut sent = 0;
         while outbox.pop(now).is_some() {
-            said += 1;
+            sent += 1;
         }
-        assert_eq!(said, 50);
+        assert_eq!(sent, 50);
         let begin = now;
         while let Some(due) = outbox.due() {
             now = due;
-            said += u32::from(outbox.pop(now).is_some());
+            sent += u32::from(outbox.pop(now).is_some());
         }
-        assert_eq!(said, 100);
-        let took = (now - begin).as_secs_f64();
-        assert!((9.9..10.5).contains(&took), "{took}");
+        assert_eq!(sent, 100);
+        let elapsed = (now - begin).as_secs_f64();
+        assert!((9.9..10.5).contains(&elapsed), "{elapsed}");
     }
 
     #[test]
-    fn later_words_replace_waiting_ones_and_the_oldest_are_dropped() {
+    fn replaces_same_subject_and_drops_oldest() {
         let now = Instant::now();
         let mut outbox = Outbox::new(now);
         outbox.push(EventBody::Start { task: task(0) });

@@ -10,7 +10,7 @@ use darter_tracker::{Digest, PieceSize};
 use super::*;
 
 /// The timeout for every wait. Each takes well under a second on an idle machine.
-const PATIENCE: Duration = Duration::from_secs(8);
+const TEST_TIMEOUT: Duration = Duration::from_secs(8);
 
 struct GossipNode {
     gossip: Gossip,
@@ -43,7 +43,7 @@ fn start(cluster: &str, number: u8, seeds: BTreeSet<SocketAddr>) -> GossipNode {
 
 async fn until(node: &GossipNode, what: &str, done: impl Fn(&Roster) -> bool) {
     let mut roster = node.gossip.roster();
-    let waited = tokio::time::timeout(PATIENCE, roster.wait_for(|roster| done(roster))).await;
+    let waited = tokio::time::timeout(TEST_TIMEOUT, roster.wait_for(|roster| done(roster))).await;
     assert!(
         waited.is_ok_and(|seen| seen.is_ok()),
         "{what}: {:?}",
@@ -52,18 +52,18 @@ async fn until(node: &GossipNode, what: &str, done: impl Fn(&Roster) -> bool) {
 }
 
 /// Waits for events until `done` is true.
-async fn until_heard(node: &GossipNode, done: impl Fn(&Gossip) -> bool) {
+async fn until_event(node: &GossipNode, done: impl Fn(&Gossip) -> bool) {
     let mut events = node.gossip.events();
     let waiting = async {
         while !done(&node.gossip) {
             events.recv().await.unwrap();
         }
     };
-    tokio::time::timeout(PATIENCE, waiting).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, waiting).await.unwrap();
 }
 
 #[tokio::test]
-async fn five_nodes_meet_talk_and_part() {
+async fn five_nodes_join_gossip_and_leave() {
     let first = start("lab", 1, BTreeSet::new());
     let seed = first.gossip.local_addr();
     let mut nodes = vec![first];
@@ -93,8 +93,8 @@ async fn five_nodes_meet_talk_and_part() {
         .gossip
         .publish(EventBody::Progress { task, quarters: 4 });
     for node in [0, 1, 3, 4].map(|at| &nodes[at]) {
-        until_heard(node, |gossip| gossip.holders(&task) == [(nodes[2].id, 4)]).await;
-        until_heard(node, |gossip| gossip.geometry(&task) == Some(geometry)).await;
+        until_event(node, |gossip| gossip.holders(&task) == [(nodes[2].id, 4)]).await;
+        until_event(node, |gossip| gossip.geometry(&task) == Some(geometry)).await;
     }
     assert_eq!(
         nodes[2].gossip.holders(&task),
@@ -121,7 +121,7 @@ async fn five_nodes_meet_talk_and_part() {
 }
 
 #[tokio::test]
-async fn seeds_are_followed_and_ones_own_address_is_ignored() {
+async fn follows_seed_changes_and_ignores_own_address() {
     let (first, second) = (
         start("lab", 1, BTreeSet::new()),
         start("lab", 2, BTreeSet::new()),
@@ -141,7 +141,7 @@ async fn seeds_are_followed_and_ones_own_address_is_ignored() {
 }
 
 #[tokio::test]
-async fn another_cluster_is_counted_and_stays_outside() {
+async fn foreign_cluster_is_counted_and_ignored() {
     let first = start("lab", 1, BTreeSet::new());
     let stranger = start("other", 2, BTreeSet::from([first.gossip.local_addr()]));
     let reason = metrics_label();
@@ -150,7 +150,7 @@ async fn another_cluster_is_counted_and_stays_outside() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, waiting).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, waiting).await.unwrap();
     assert!(first.gossip.roster().borrow().members.is_empty());
     assert!(stranger.gossip.roster().borrow().members.is_empty());
 }
@@ -162,7 +162,7 @@ fn metrics_label() -> darter_common::metrics::DropLabel {
 }
 
 #[tokio::test]
-async fn a_taken_address_is_an_error() {
+async fn address_in_use_is_an_error() {
     let first = start("lab", 1, BTreeSet::new());
     let keys = Arc::new(ClusterKeys::new("lab", &[[1; 32]]).unwrap());
     let node = Arc::new(NodeKey::new(&keys, &[2; 32], 1).unwrap());
@@ -226,7 +226,7 @@ impl CapturedLog {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_nobody_answers_says_so_seldom_and_once_when_it_is_over() {
+async fn lone_node_warns_rarely_and_logs_joining_once() {
     let log = CapturedLog::default();
     let _captured = log.capture();
     // A seed that receives datagrams but never responds.
@@ -239,11 +239,11 @@ async fn a_node_that_nobody_answers_says_so_seldom_and_once_when_it_is_over() {
         (alone.asked, alone.silent),
         (BTreeSet::from([asked]), Vec::new())
     );
-    let complaint = format!("no member has answered: asked {asked} (UDP)");
-    for (minutes, said) in [(0, 0), (1, 1), (29, 1), (31, 2), (89, 2), (91, 3)] {
+    let warning = format!("no member has answered: asked {asked} (UDP)");
+    for (minutes, count) in [(0, 0), (1, 1), (29, 1), (31, 2), (89, 2), (91, 3)] {
         tokio::time::sleep_until(begin + Duration::from_secs(5 + 60 * minutes)).await;
-        let lines = log.lines_with(&complaint);
-        assert_eq!(lines.len(), said, "after {minutes} minutes: {lines:#?}");
+        let lines = log.lines_with(&warning);
+        assert_eq!(lines.len(), count, "after {minutes} minutes: {lines:#?}");
         assert!(lines.iter().all(|line| line.contains("WARN")));
     }
     let other = start("lab", 2, BTreeSet::from([node.gossip.local_addr()]));
@@ -261,7 +261,7 @@ async fn a_node_that_nobody_answers_says_so_seldom_and_once_when_it_is_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_first_node_that_is_told_of_nobody_has_nothing_to_complain_of() {
+async fn node_without_seeds_does_not_warn() {
     let log = CapturedLog::default();
     let _captured = log.capture();
     let node = start("lab", 1, BTreeSet::new());

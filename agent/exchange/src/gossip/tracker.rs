@@ -36,7 +36,7 @@ pub struct GossipTracker {
     home: HomeHandle,
     /// `None` for an agent without a secret: it has no peers and is its own home.
     peers: Option<(Transport, watch::Receiver<Arc<Roster>>)>,
-    silence: Mutex<SilentMembers>,
+    silent_members: Mutex<SilentMembers>,
     isolation: watch::Sender<Isolation>,
     metrics: Arc<Metrics>,
 }
@@ -54,7 +54,7 @@ impl GossipTracker {
             me,
             home,
             peers,
-            silence: Mutex::default(),
+            silent_members: Mutex::default(),
             isolation: watch::Sender::default(),
             metrics,
         }
@@ -80,20 +80,20 @@ impl GossipTracker {
         if self.is_isolated() {
             Vec::new()
         } else {
-            self.homes_if_reached(task)
+            self.homes_ignoring_isolation(task)
         }
     }
 
     /// Returns the homes to try for a task, even while this node is isolated.
     #[must_use]
-    pub fn homes_if_reached(&self, task: &TaskId) -> Vec<NodeId> {
+    pub fn homes_ignoring_isolation(&self, task: &TaskId) -> Vec<NodeId> {
         let mut members = Vec::new();
         if let Some((_, roster)) = &self.peers {
-            let (roster, silence, now) = (roster.borrow(), lock(&self.silence), Instant::now());
+            let (roster, silent_members, now) = (roster.borrow(), lock(&self.silent_members), Instant::now());
             members.push((self.me, roster.me.role));
             let others = roster.members.values();
             let others = others
-                .filter(|member| !silence.has(member.id, |member| self.received(member), now));
+                .filter(|member| !silent_members.has(member.id, |member| self.received(member), now));
             members.extend(others.map(|member| (member.id, member.role)));
         }
         rendezvous::homes(self.me, rendezvous::order(task, members))
@@ -138,7 +138,7 @@ impl GossipTracker {
 
     /// Records that a member was unreachable or silent.
     pub fn member_failed(&self, node: NodeId) {
-        if self.home.stood_still() {
+        if self.home.recently_stalled() {
             return;
         }
         // A member that has left, or never joined, is not expected to respond.
@@ -164,11 +164,11 @@ impl GossipTracker {
     /// Records that a member did not answer a call. `before` is its count of received packets at
     /// the start of the call.
     fn member_silent(&self, node: NodeId, before: u64) {
-        if self.home.stood_still() {
+        if self.home.recently_stalled() {
             return;
         }
         let received = Some(before).filter(|before| self.received(node) == *before);
-        lock(&self.silence).begin(node, received, Instant::now());
+        lock(&self.silent_members).begin(node, received, Instant::now());
         self.member_failed(node);
     }
 
@@ -209,18 +209,18 @@ impl GossipTracker {
         let reply = if node == self.me {
             self.home.call(self.me, call).await
         } else {
-            self.home.stir();
-            let mut verdict = TimeoutGuard::pending(self, node);
+            self.home.record_outgoing_call();
+            let mut guard = TimeoutGuard::pending(self, node);
             let outcome = self.while_alive(node, self.call_peer(node, call)).await;
-            verdict.over = true;
+            guard.completed = true;
             match outcome {
                 Ok(reply) => {
-                    lock(&self.silence).end(node);
+                    lock(&self.silent_members).end(node);
                     self.member_answered();
                     reply
                 }
                 Err(reason) => {
-                    self.member_silent(node, verdict.received);
+                    self.member_silent(node, guard.received);
                     return Err(TrackerError::Unreachable { reason });
                 }
             }
@@ -242,13 +242,13 @@ impl GossipTracker {
     async fn while_alive<T>(
         &self,
         node: NodeId,
-        asked: impl Future<Output = Result<T, String>>,
+        response: impl Future<Output = Result<T, String>>,
     ) -> Result<T, String> {
         let received = || self.received(node);
         let (begin, mut before) = (Instant::now(), received());
-        tokio::pin!(asked);
+        tokio::pin!(response);
         loop {
-            match tokio::time::timeout(times::GONE, &mut asked).await {
+            match tokio::time::timeout(times::GONE, &mut response).await {
                 Ok(outcome) => return outcome,
                 Err(_) if begin.elapsed() < times::TIMEOUT && received() != before => {
                     before = received()
@@ -280,7 +280,7 @@ struct TimeoutGuard<'a> {
     node: NodeId,
     since: Instant,
     received: u64,
-    over: bool,
+    completed: bool,
 }
 
 impl<'a> TimeoutGuard<'a> {
@@ -290,7 +290,7 @@ impl<'a> TimeoutGuard<'a> {
             node,
             since: Instant::now(),
             received: tracker.received(node),
-            over: false,
+            completed: false,
         }
     }
 }
@@ -298,14 +298,14 @@ impl<'a> TimeoutGuard<'a> {
 impl Drop for TimeoutGuard<'_> {
     fn drop(&mut self) {
         let waited = self.since.elapsed() >= times::SILENCE;
-        if !self.over && waited && self.tracker.received(self.node) == self.received {
+        if !self.completed && waited && self.tracker.received(self.node) == self.received {
             self.tracker.member_silent(self.node, self.received);
         }
     }
 }
 
 /// Returns the error for a reply that does not match the call.
-fn confused<T>() -> Result<T, TrackerError> {
+fn unexpected_reply<T>() -> Result<T, TrackerError> {
     Err(TrackerError::Unreachable {
         reason: "the reply does not match the call".to_owned(),
     })
@@ -319,7 +319,7 @@ impl Tracker for GossipTracker {
     ) -> Result<RegisterResponse, TrackerError> {
         match self.call(node, Call::Register(request)).await? {
             Reply::Registered(response) => Ok(response),
-            _ => confused(),
+            _ => unexpected_reply(),
         }
     }
 
@@ -330,7 +330,7 @@ impl Tracker for GossipTracker {
     ) -> Result<PullPieceResponse, TrackerError> {
         match self.call(node, Call::PullPiece(request)).await? {
             Reply::Pulled(response) => Ok(response),
-            _ => confused(),
+            _ => unexpected_reply(),
         }
     }
 
@@ -341,7 +341,7 @@ impl Tracker for GossipTracker {
     ) -> Result<ReportPieceResponse, TrackerError> {
         match self.call(node, Call::ReportPiece(request)).await? {
             Reply::Reported(response) => Ok(response),
-            _ => confused(),
+            _ => unexpected_reply(),
         }
     }
 
@@ -352,7 +352,7 @@ impl Tracker for GossipTracker {
     ) -> Result<(), TrackerError> {
         match self.call(node, Call::ServiceDown(request)).await? {
             Reply::Done => Ok(()),
-            _ => confused(),
+            _ => unexpected_reply(),
         }
     }
 
@@ -363,7 +363,7 @@ impl Tracker for GossipTracker {
     ) -> Result<(), TrackerError> {
         match self.call(node, Call::ReportError(request)).await? {
             Reply::Done => Ok(()),
-            _ => confused(),
+            _ => unexpected_reply(),
         }
     }
 }

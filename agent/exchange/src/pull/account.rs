@@ -83,10 +83,10 @@ pub struct ReceivedBytes {
 
 impl ByteAccount {
     pub(super) fn received(&self) -> ReceivedBytes {
-        let got = lock(&self.0);
+        let counts = lock(&self.0);
         ReceivedBytes {
-            from_peers: got.peers.values().sum(),
-            from_source: got.registry,
+            from_peers: counts.peers.values().sum(),
+            from_source: counts.registry,
         }
     }
 
@@ -99,22 +99,22 @@ impl ByteAccount {
     }
 
     /// Returns the final summary.
-    pub(super) fn close(
+    pub(super) fn summarize(
         &self,
         repository: String,
         length: u64,
-        took: Duration,
+        duration: Duration,
         reason: Option<RegistryReason>,
     ) -> PullSummary {
-        let got = lock(&self.0).clone();
-        let reason = reason.filter(|_| got.registry > 0);
+        let counts = lock(&self.0).clone();
+        let reason = reason.filter(|_| counts.registry > 0);
         PullSummary {
             repository,
             length,
-            took,
-            peers: got.peers.len(),
-            peer_bytes: got.peers.values().sum(),
-            registry_bytes: got.registry,
+            duration,
+            peers: counts.peers.len(),
+            peer_bytes: counts.peers.values().sum(),
+            registry_bytes: counts.registry,
             reason,
         }
     }
@@ -147,7 +147,7 @@ pub struct EndedPull {
 pub(super) struct PullSummary {
     repository: String,
     length: u64,
-    took: Duration,
+    duration: Duration,
     peers: usize,
     peer_bytes: u64,
     registry_bytes: u64,
@@ -156,7 +156,7 @@ pub(super) struct PullSummary {
 
 impl PullSummary {
     /// Converts the summary to a record for the history.
-    pub(super) fn ended(
+    pub(super) fn to_record(
         &self,
         task: &TaskId,
         name: String,
@@ -168,7 +168,7 @@ impl PullSummary {
             name,
             ended: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
             bytes: self.length,
-            ms: self.took.as_millis() as u64,
+            ms: self.duration.as_millis() as u64,
             from_peers: self.peer_bytes,
             from_source: self.registry_bytes,
             peers: self.peers,
@@ -178,35 +178,35 @@ impl PullSummary {
     }
 
     /// Converts the summary to a trace span.
-    pub(super) fn step(&self, outcome: &Result<(), PullError>) -> FinishedSpan {
-        let mut facts = vec![
+    pub(super) fn to_span(&self, outcome: &Result<(), PullError>) -> FinishedSpan {
+        let mut attributes = vec![
             ("darter.repository", self.repository.clone().into()),
             ("darter.bytes", self.length.into()),
             ("darter.bytes_from_peers", self.peer_bytes.into()),
             ("darter.bytes_from_registry", self.registry_bytes.into()),
         ];
-        facts.extend(
+        attributes.extend(
             self.reason
                 .map(|reason| ("darter.reason", reason.to_string().into())),
         );
         let error = outcome.as_ref().err().map(ToString::to_string);
         FinishedSpan {
             name: "pull",
-            side: SpanKind::Own,
-            took: self.took,
-            facts,
+            kind: SpanKind::Own,
+            duration: self.duration,
+            attributes,
             error,
         }
     }
 
     /// Logs the summary, as a readable message and as structured fields.
     pub(super) fn log(&self, task: &TaskId, outcome: &Result<(), PullError>) {
-        macro_rules! say {
+        macro_rules! log_at {
             ($level:ident, $($text:tt)+) => {
                 tracing::$level!(
                     %task,
                     bytes = self.length,
-                    ms = self.took.as_millis() as u64,
+                    ms = self.duration.as_millis() as u64,
                     from_peers = self.peer_bytes,
                     from_registry = self.registry_bytes,
                     peers = self.peers,
@@ -216,9 +216,9 @@ impl PullSummary {
             };
         }
         match outcome {
-            Ok(()) => say!(info, "{self}"),
-            Err(PullError::Resting) => say!(info, "unfinished, since no client is left: {self}"),
-            Err(error) => say!(warn, "unfinished, since {error}: {self}"),
+            Ok(()) => log_at!(info, "{self}"),
+            Err(PullError::Resting) => log_at!(info, "unfinished, since no client is left: {self}"),
+            Err(error) => log_at!(warn, "unfinished, since {error}: {self}"),
         }
     }
 }
@@ -230,21 +230,21 @@ impl fmt::Display for PullSummary {
             "{} {} in {:.1} s: ",
             self.repository,
             ByteSize(self.length),
-            self.took.as_secs_f64()
+            self.duration.as_secs_f64()
         )?;
         let peers = if self.peers == 1 {
             "1 peer".to_owned()
         } else {
             format!("{} peers", self.peers)
         };
-        let all = self.peer_bytes + self.registry_bytes;
+        let total = self.peer_bytes + self.registry_bytes;
         match (self.peer_bytes, self.registry_bytes) {
             (0, 0) => f.write_str("nothing was fetched")?,
             (_, 0) => write!(f, "100 % from {peers}")?,
             (0, _) => f.write_str("100 % from the registry")?,
             (from_peers, _) => {
                 // Never round a share to 0 % or 100 %.
-                let share = (from_peers * 100 / all).clamp(1, 99);
+                let share = (from_peers * 100 / total).clamp(1, 99);
                 write!(
                     f,
                     "{share} % from {peers}, {} % from the registry",
@@ -263,14 +263,14 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn said(peers: &[u64], registry: u64, reason: Option<RegistryReason>) -> String {
+    fn summary_line(peers: &[u64], registry: u64, reason: Option<RegistryReason>) -> String {
         let account = ByteAccount::default();
         for (peer, bytes) in (1..).zip(peers) {
             account.add_peer(NodeId::from_bytes([peer; 16]), *bytes);
         }
         account.add_registry(registry);
         account
-            .close(
+            .summarize(
                 "app/b".to_owned(),
                 40 * MIB,
                 Duration::from_millis(940),
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_tells_what_came_from_where_and_why_not_from_peers() {
+    fn summary_shows_shares_and_reason() {
         let slow = Some(RegistryReason::PeersSlow);
         for (peers, registry, reason, rest) in [
             (&[20 * MIB, 20 * MIB][..], 0, None, "100 % from 2 peers"),
@@ -312,14 +312,14 @@ mod tests {
             (&[], 0, None, "nothing was fetched"),
         ] {
             assert_eq!(
-                said(peers, registry, reason),
+                summary_line(peers, registry, reason),
                 format!("app/b 40.0 MiB in 0.9 s: {rest}")
             );
         }
     }
 
     #[test]
-    fn sizes_have_a_unit_that_fits() {
+    fn sizes_use_a_suitable_unit() {
         for (bytes, text) in [(512, "0.5 KiB"), (MIB, "1.0 MiB"), (1500 * MIB, "1.5 GiB")] {
             assert_eq!(ByteSize(bytes).to_string(), text);
         }

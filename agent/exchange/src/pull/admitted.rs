@@ -23,7 +23,7 @@ use super::ClientIdentity;
 const REPOSITORIES_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
 /// How long a client's headers are reused for other pulls. Most tokens have expired by then.
-const USED_FOR: Duration = Duration::from_secs(600);
+const HEADERS_TTL: Duration = Duration::from_secs(600);
 
 /// The latest client of each repository.
 pub(super) struct AdmittedClients(Mutex<LruCache<(String, String), (ClientIdentity, Instant)>>);
@@ -36,7 +36,7 @@ impl Default for AdmittedClients {
 
 impl AdmittedClients {
     /// Records that the registry authorized `client` for its repository.
-    pub(super) fn note(&self, client: &ClientIdentity, now: Instant) {
+    pub(super) fn record(&self, client: &ClientIdentity, now: Instant) {
         let repository = (client.registry.clone(), client.repository.clone());
         lock(&self.0).put(repository, (client.clone(), now));
     }
@@ -46,7 +46,7 @@ impl AdmittedClients {
         let repository = (client.registry.clone(), client.repository.clone());
         let admitted = lock(&self.0);
         let (latest, since) = admitted.peek(&repository)?;
-        (now.saturating_duration_since(*since) < USED_FOR).then(|| latest.clone())
+        (now.saturating_duration_since(*since) < HEADERS_TTL).then(|| latest.clone())
     }
 }
 
@@ -82,32 +82,32 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_headers_count_for_their_own_repository_alone() {
+    fn latest_headers_are_scoped_to_their_repository() {
         let (admitted, now) = (AdmittedClients::default(), Instant::now());
         let client = |registry: &str, repository: &str, token: &str| {
             ClientIdentity::new(registry, repository, &headers(token))
         };
-        let asked = client("https://r", "a", "Bearer old");
-        admitted.note(&asked, now);
+        let original = client("https://r", "a", "Bearer old");
+        admitted.record(&original, now);
         for other in [
             client("https://r", "b", "Bearer b"),
             client("https://s", "a", "Bearer s"),
         ] {
-            admitted.note(&other, now);
+            admitted.record(&other, now);
         }
-        assert_eq!(admitted.latest(&asked, now), Some(asked.clone()));
+        assert_eq!(admitted.latest(&original, now), Some(original.clone()));
         let fresh = client("https://r", "a", "Bearer new");
-        admitted.note(&fresh, now);
-        assert_eq!(admitted.latest(&asked, now), Some(fresh));
+        admitted.record(&fresh, now);
+        assert_eq!(admitted.latest(&original, now), Some(fresh));
         assert_eq!(
             admitted.latest(&client("https://r", "c", "Bearer old"), now),
             None
         );
-        assert_eq!(admitted.latest(&asked, now + USED_FOR), None);
+        assert_eq!(admitted.latest(&original, now + HEADERS_TTL), None);
     }
 
     #[test]
-    fn a_token_tells_when_it_ends() {
+    fn reads_token_expiry() {
         let now = UNIX_EPOCH + Duration::from_secs(1000);
         let token = |claims: &str| {
             headers(&format!(
@@ -115,17 +115,17 @@ mod tests {
                 URL_SAFE_NO_PAD.encode(claims)
             ))
         };
-        let left = |headers: &HeaderMap| expires_in(headers, now).map(|left| left.as_secs());
-        assert_eq!(left(&token(r#"{"exp":1300,"sub":"x"}"#)), Some(300));
-        assert_eq!(left(&token(r#"{"exp":900}"#)), Some(0));
-        for silent in [
+        let remaining = |headers: &HeaderMap| expires_in(headers, now).map(|remaining| remaining.as_secs());
+        assert_eq!(remaining(&token(r#"{"exp":1300,"sub":"x"}"#)), Some(300));
+        assert_eq!(remaining(&token(r#"{"exp":900}"#)), Some(0));
+        for opaque in [
             token("{}"),
             token(r#"{"exp":-1}"#),
             headers("Bearer opaque"),
             headers("Basic YTpi"),
         ] {
-            assert_eq!(left(&silent), None);
+            assert_eq!(remaining(&opaque), None);
         }
-        assert_eq!(left(&HeaderMap::new()), None);
+        assert_eq!(remaining(&HeaderMap::new()), None);
     }
 }

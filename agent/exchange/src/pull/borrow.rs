@@ -19,20 +19,20 @@ const READ_RATE: u64 = 64 << 20;
 
 /// How often to scan the runtime's blobs, and to check whether pulls have finished. Pulls have
 /// priority for the disk and the CPU.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Iterates over the runtime's blobs.
 pub struct BlobBorrower {
     pulls: Arc<Pulls>,
     limit: RateLimit,
     /// The blobs still to read, in reverse order.
-    left: Vec<RuntimeBlob>,
+    pending: Vec<RuntimeBlob>,
     /// The blobs that must not be read again.
-    refused: BTreeSet<TaskId>,
+    rejected: BTreeSet<TaskId>,
     /// A blob that the runtime obtained after this time did not come from this agent.
-    began: SystemTime,
+    started_at: SystemTime,
     /// The last error from reading the runtime's directory, so that it is logged only once.
-    trouble: Option<String>,
+    last_error: Option<String>,
 }
 
 impl BlobBorrower {
@@ -42,10 +42,10 @@ impl BlobBorrower {
         Self {
             pulls,
             limit,
-            left: Vec::new(),
-            refused: BTreeSet::new(),
-            began: SystemTime::now(),
-            trouble: None,
+            pending: Vec::new(),
+            rejected: BTreeSet::new(),
+            started_at: SystemTime::now(),
+            last_error: None,
         }
     }
 
@@ -55,73 +55,73 @@ impl BlobBorrower {
             return std::future::pending().await;
         }
         loop {
-            while let Some(lent) = self.left.pop() {
-                if self.take(lent).await {
-                    return lent.task;
+            while let Some(blob) = self.pending.pop() {
+                if self.borrow_blob(blob).await {
+                    return blob.task;
                 }
             }
-            self.look().await;
-            if self.left.is_empty() {
-                sleep(LOOK_EVERY).await;
+            self.scan().await;
+            if self.pending.is_empty() {
+                sleep(POLL_INTERVAL).await;
             }
         }
     }
 
-    async fn look(&mut self) {
+    async fn scan(&mut self) {
         let store = self.pulls.context.store.clone();
         // This fails only when tokio is shutting down.
         let Ok((found, unreadable)) = tokio::task::spawn_blocking(move || store.lent()).await
         else {
             return;
         };
-        let trouble = unreadable.map(|error| error.to_string());
-        if let Some(trouble) = trouble
+        let message = unreadable.map(|error| error.to_string());
+        if let Some(message) = message
             .as_ref()
-            .filter(|trouble| self.trouble.as_ref() != Some(*trouble))
+            .filter(|message| self.last_error.as_ref() != Some(*message))
         {
             tracing::warn!(
-                "some blobs of the container runtime cannot be shared: {trouble}; the agent's user \
+                "some blobs of the container runtime cannot be shared: {message}; the agent's user \
                  has to be able to read cache.runtime_blobs"
             );
         }
-        self.trouble = trouble;
-        if found.iter().any(|lent| lent.changed > self.began) {
+        self.last_error = message;
+        if found.iter().any(|blob| blob.changed > self.started_at) {
             self.pulls.context.metrics.misses.evade();
         }
-        self.left = found;
+        self.pending = found;
         // Forget the blobs that the runtime has deleted.
-        let refused = std::mem::take(&mut self.refused);
-        self.left
-            .retain(|lent| !(refused.contains(&lent.task) && self.refused.insert(lent.task)));
+        let rejected = std::mem::take(&mut self.rejected);
+        self.pending
+            .retain(|blob| !(rejected.contains(&blob.task) && self.rejected.insert(blob.task)));
     }
 
-    async fn take(&mut self, RuntimeBlob { task, length, .. }: RuntimeBlob) -> bool {
+    async fn borrow_blob(&mut self, RuntimeBlob { task, length, .. }: RuntimeBlob) -> bool {
         let context = &self.pulls.context;
         while context.store.is_fetching() {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         let Ok(geometry) = self.pulls.geometry(&task, length) else {
             // The blob is empty or too large.
-            self.refused.insert(task);
+            self.rejected.insert(task);
             return false;
         };
-        let vouch = |piece, digest| context.node.sign_piece(&task, &geometry, piece, digest);
+        let sign = |piece, digest| context.node.sign_piece(&task, &geometry, piece, digest);
         match context
             .store
-            .borrow(task, geometry, vouch, &self.limit)
+            .borrow(task, geometry, sign, &self.limit)
             .await
         {
-            Ok(taken) => taken,
+            Ok(added) => added,
             Err(StoreError::Gone | StoreError::Stopped) => false,
             Err(StoreError::Full { .. } | StoreError::Unwritable { .. }) => {
                 // The remaining blobs would fail too. The next scan waits until the cache is
                 // writable.
-                self.left.clear();
+                self.pending.clear();
                 false
             }
             Err(error) => {
                 tracing::warn!(%task, %error, "a blob of the container runtime cannot be shared");
-                self.refused.insert(task);
+                self.rejected.insert(task);
                 false
             }
         }

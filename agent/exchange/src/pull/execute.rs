@@ -30,7 +30,7 @@ pub(super) const READ_BYTES: usize = 64 * 1024;
 
 /// Waits for a turn at a peer, reusing the previous turn stream if there is one. Then takes a
 /// download permit if one is free.
-pub(super) async fn ask(
+pub(super) async fn request_turn(
     context: &PullContext,
     download_queue: &Arc<DownloadQueue>,
     task: TaskId,
@@ -47,7 +47,7 @@ pub(super) async fn ask(
 }
 
 /// Fetches one piece from a peer on the turn `ticket` and stores it.
-pub(super) async fn take(
+pub(super) async fn fetch_piece(
     context: &PullContext,
     handle: &PullHandle,
     (peer, ticket): (Peer, u64),
@@ -63,8 +63,8 @@ pub(super) async fn take(
     };
     let blob = &handle.blob;
     let (task, geometry) = (*blob.task(), *blob.geometry());
-    let since = Instant::now();
-    let came = peer::piece(
+    let started_at = Instant::now();
+    let result = peer::piece(
         transport,
         &context.keys,
         peer,
@@ -76,27 +76,27 @@ pub(super) async fn take(
     .await;
     context
         .traces
-        .step(&task, context.node.id(), || FinishedSpan {
+        .record_step(&task, context.node.id(), || FinishedSpan {
             name: "get a piece",
-            side: SpanKind::Asks,
-            took: since.elapsed(),
-            facts: vec![
+            kind: SpanKind::Asks,
+            duration: started_at.elapsed(),
+            attributes: vec![
                 ("darter.piece", piece.0.into()),
                 ("server.address", peer.addr.to_string().into()),
             ],
-            error: came.as_ref().err().map(ToString::to_string),
+            error: result.as_ref().err().map(ToString::to_string),
         });
     // The permit is held until the piece is stored or has failed.
-    match came {
+    match result {
         Ok((proof, bytes, way)) => {
             let length = bytes.length();
-            permit.came(length as u32);
+            permit.record_arrival(length as u32);
             // Count before writing: the write that completes the blob ends the pull, and this job
             // with it.
             context.metrics.received(way, length);
-            context.tally.peer(peer.addr, length);
+            context.tally.record_peer(peer.addr, length);
             handle.inflow.account.add_peer(peer.id, length);
-            handle.trail.came(piece, proof.signer.node());
+            handle.piece_log.record_arrival(piece, proof.signer.node());
             handle.inflow.limit.count(length);
             match blob.write(piece, &proof, bytes, PieceOrigin::Peer).await {
                 Ok(_) => {
@@ -173,8 +173,8 @@ pub(crate) fn own_offer(blob: &Blob) -> Offer {
 }
 
 /// Sends the frames of a session's queue until it is closed, and then `Finished`.
-pub(super) async fn talk(mut sender: FrameSender, mut news: mpsc::Receiver<SessionFrame>) {
-    while let Some(frame) = news.recv().await {
+pub(super) async fn send_frames(mut sender: FrameSender, mut frames: mpsc::Receiver<SessionFrame>) {
+    while let Some(frame) = frames.recv().await {
         if sender.send(&frame).await.is_err() {
             return;
         }
@@ -186,7 +186,7 @@ pub(super) async fn talk(mut sender: FrameSender, mut news: mpsc::Receiver<Sessi
 
 /// Turns a neighbour's frames into events until the session ends. Returns whether the neighbour
 /// keeps serving pieces.
-pub(super) async fn listen(
+pub(super) async fn receive_frames(
     mut receiver: FrameReceiver,
     peer: NodeId,
     events: &mpsc::Sender<PullEvent>,
@@ -222,22 +222,22 @@ pub(super) struct RunRequest {
 pub(super) async fn fetch(
     context: &PullContext,
     handle: &PullHandle,
-    order: RunRequest,
+    request: RunRequest,
     credits: mpsc::Receiver<()>,
 ) -> PullEvent {
-    let (since, pieces) = (Instant::now(), order.pieces);
-    let server = order.origin.url.authority().cloned();
-    let event = read_run(context, handle, order, credits)
+    let (started_at, pieces) = (Instant::now(), request.pieces);
+    let server = request.origin.url.authority().cloned();
+    let event = read_run(context, handle, request, credits)
         .await
         .err()
         .unwrap_or(PullEvent::Nothing);
     context
         .traces
-        .step(handle.blob.task(), context.node.id(), || FinishedSpan {
+        .record_step(handle.blob.task(), context.node.id(), || FinishedSpan {
             name: "ask the registry",
-            side: SpanKind::Asks,
-            took: since.elapsed(),
-            facts: vec![
+            kind: SpanKind::Asks,
+            duration: started_at.elapsed(),
+            attributes: vec![
                 ("darter.piece", pieces.first.0.into()),
                 ("darter.pieces", pieces.count.into()),
                 (
@@ -261,7 +261,7 @@ pub(super) async fn fetch(
 async fn read_run(
     context: &PullContext,
     handle: &PullHandle,
-    order: RunRequest,
+    request: RunRequest,
     mut credits: mpsc::Receiver<()>,
 ) -> Result<(), PullEvent> {
     let RunRequest {
@@ -269,15 +269,15 @@ async fn read_run(
         run,
         pieces,
         awaited,
-    } = order;
+    } = request;
     let geometry = *handle.blob.geometry();
     let last = PieceIndex(pieces.end() - 1);
     let range = geometry.offset(pieces.first)
         ..geometry.offset(last) + u64::from(geometry.piece_length(last));
-    let over = || PullEvent::Nothing;
+    let cancelled = || PullEvent::Nothing;
     // Send the request only with the first credit, so that a delayed run does not keep the registry
     // waiting.
-    credits.recv().await.ok_or_else(over)?;
+    credits.recv().await.ok_or_else(cancelled)?;
     let fetched = async {
         // Bytes that a client is waiting for must not queue behind prefetches.
         if awaited {
@@ -292,25 +292,25 @@ async fn read_run(
                 .await
         }
     };
-    let broken = |error| failed(run, handle.blob.task(), error);
-    let mut body = answered(fetched, run, &handle.events)
+    let to_event = |error| origin_failed(run, handle.blob.task(), error);
+    let mut body = await_headers(fetched, run, &handle.events)
         .await
-        .map_err(broken)?;
+        .map_err(to_event)?;
     let mut storing = FuturesOrdered::new();
-    for (at, piece) in pieces.iter().enumerate() {
+    for (index, piece) in pieces.iter().enumerate() {
         let read = async {
-            if at > 0 {
-                credits.recv().await.ok_or_else(over)?;
+            if index > 0 {
+                credits.recv().await.ok_or_else(cancelled)?;
             }
             // Kept until the piece is stored, so that readers never see a gap.
             let arrival = handle.arriving.begin(piece);
             let length = geometry.piece_length(piece);
             let bytes = read_piece(&mut body, &arrival, length, run, handle)
                 .await
-                .map_err(broken)?;
+                .map_err(to_event)?;
             Ok((arrival, bytes))
         };
-        match beside(&mut storing, read).await {
+        match poll_alongside(&mut storing, read).await {
             Ok((arrival, bytes)) => {
                 storing.push_back(store(context, handle, run, piece, bytes, arrival))
             }
@@ -327,16 +327,16 @@ async fn read_run(
     Ok(())
 }
 
-/// Polls the futures in `begun` while waiting for `next`.
-async fn beside<T>(
-    begun: &mut FuturesOrdered<impl Future<Output = Result<(), PullEvent>>>,
+/// Polls the futures in `pending` while waiting for `next`.
+async fn poll_alongside<T>(
+    pending: &mut FuturesOrdered<impl Future<Output = Result<(), PullEvent>>>,
     next: impl Future<Output = Result<T, PullEvent>>,
 ) -> Result<T, PullEvent> {
     let mut next = pin!(next);
     loop {
         tokio::select! {
             next = &mut next => return next,
-            Some(done) = begun.next() => done?,
+            Some(done) = pending.next() => done?,
         }
     }
 }
@@ -353,7 +353,7 @@ async fn store(
     let blob = &handle.blob;
     let bytes = HashedBytes::of(bytes).await.map_err(PullEvent::Store)?;
     handle.inflow.account.add_registry(bytes.length());
-    handle.trail.came(piece, context.node.id());
+    handle.piece_log.record_arrival(piece, context.node.id());
     let proof = context
         .node
         .sign_piece(blob.task(), blob.geometry(), piece, bytes.digest());
@@ -369,16 +369,16 @@ async fn store(
 }
 
 /// Waits for the response headers, and periodically reports that the registry is still working.
-async fn answered<T>(
-    answer: impl Future<Output = T>,
+async fn await_headers<T>(
+    response: impl Future<Output = T>,
     run: RunId,
     events: &mpsc::Sender<PullEvent>,
 ) -> T {
-    let mut answer = pin!(answer);
+    let mut response = pin!(response);
     let mut wait = times::SILENCE;
     loop {
-        match tokio::time::timeout(wait, &mut answer).await {
-            Ok(answer) => return answer,
+        match tokio::time::timeout(wait, &mut response).await {
+            Ok(response) => return response,
             // A dropped event is repeated soon.
             Err(_) => drop(events.try_send(PullEvent::OriginWorks(run))),
         }
@@ -395,19 +395,19 @@ async fn read_piece(
 ) -> Result<Bytes, OriginError> {
     let length = length as usize;
     let mut bytes = BytesMut::with_capacity(length);
-    let mut told = tokio::time::Instant::now();
+    let mut reported_at = tokio::time::Instant::now();
     while bytes.len() < length {
         handle.inflow.limit.clear().await;
         match body.read(READ_BYTES.min(length - bytes.len())).await? {
             Some(part) => {
                 handle.inflow.limit.count(part.len() as u64);
                 bytes.extend_from_slice(&part);
-                arrival.part(&part);
+                arrival.push(&part);
             }
             None => return Err(OriginError::Broken("the body ended early")),
         }
-        if told.elapsed() >= times::PULSE {
-            told = tokio::time::Instant::now();
+        if reported_at.elapsed() >= times::PULSE {
+            reported_at = tokio::time::Instant::now();
             // This only reports progress, which the next piece does as well.
             let _ = handle.events.try_send(PullEvent::OriginProgress(run));
         }
@@ -415,7 +415,7 @@ async fn read_piece(
     Ok(bytes.freeze())
 }
 
-fn failed(run: RunId, task: &TaskId, error: OriginError) -> PullEvent {
+fn origin_failed(run: RunId, task: &TaskId, error: OriginError) -> PullEvent {
     if matches!(error, OriginError::NoRange) {
         tracing::debug!(%task, "the registry does not serve ranges of the blob");
     } else {

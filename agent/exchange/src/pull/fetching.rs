@@ -9,7 +9,7 @@ pub(super) struct RunCounter(watch::Sender<usize>);
 /// One pull's share of the total. Dropping it removes the share.
 #[derive(Debug)]
 pub(super) struct RunShare {
-    all: RunCounter,
+    total: RunCounter,
     own: usize,
     changes: watch::Receiver<usize>,
 }
@@ -18,7 +18,7 @@ impl RunCounter {
     /// Returns a share with no runs.
     pub(super) fn share(&self) -> RunShare {
         RunShare {
-            all: self.clone(),
+            total: self.clone(),
             own: 0,
             changes: self.0.subscribe(),
         }
@@ -27,17 +27,17 @@ impl RunCounter {
 
 impl RunShare {
     /// Returns the number of runs of the other pulls.
-    pub(super) fn elsewhere(&self) -> usize {
-        self.all.0.borrow().saturating_sub(self.own)
+    pub(super) fn other_runs(&self) -> usize {
+        self.total.0.borrow().saturating_sub(self.own)
     }
 
     /// Sets the number of runs of this pull.
     pub(super) fn set(&mut self, own: usize) {
         let before = std::mem::replace(&mut self.own, own);
         if before != own {
-            self.all
+            self.total
                 .0
-                .send_modify(|all| *all = (*all + own).saturating_sub(before));
+                .send_modify(|total| *total = (*total + own).saturating_sub(before));
         }
     }
 
@@ -59,15 +59,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn pulls_know_what_the_others_fetch_until_those_end() {
-        let all = RunCounter::default();
-        let (mut one, mut other) = (all.share(), all.share());
+    async fn shares_count_the_runs_of_other_pulls() {
+        let total = RunCounter::default();
+        let (mut one, mut other) = (total.share(), total.share());
         one.set(2);
         other.changed().await;
-        assert_eq!((one.elsewhere(), other.elsewhere()), (0, 2));
+        assert_eq!((one.other_runs(), other.other_runs()), (0, 2));
         other.set(1);
-        assert_eq!(one.elsewhere(), 1);
+        assert_eq!(one.other_runs(), 1);
         drop(one);
-        assert_eq!((other.elsewhere(), all.share().elsewhere()), (0, 1));
+        assert_eq!((other.other_runs(), total.share().other_runs()), (0, 1));
     }
 }

@@ -97,7 +97,7 @@ pub struct Pulls {
     pub(super) download_queue: Arc<DownloadQueue>,
     pub(super) fetching: RunCounter,
     pulls: Mutex<BTreeMap<TaskId, Arc<PullHandle>>>,
-    beginning: tokio::sync::Mutex<()>,
+    start_lock: tokio::sync::Mutex<()>,
     /// Blobs that failed verification, with the proofs of their pieces.
     distrusted: Mutex<BTreeMap<TaskId, Vec<(PieceIndex, PieceProof)>>>,
     /// Recently authorized clients, by repository.
@@ -134,12 +134,12 @@ pub(super) struct PullHandle {
     /// Whether this is a segment or part of a file. The file then reports the outcome.
     pub(super) is_segment: bool,
     /// The origin and recipients of each piece.
-    pub(super) trail: PieceLog,
+    pub(super) piece_log: PieceLog,
     /// Whether a client has received bytes before their piece was stored. Its response can then no
     /// longer be replaced.
-    pub(super) given: AtomicBool,
+    pub(super) streamed_early: AtomicBool,
     /// The number of clients for which the blob is being prefetched.
-    pub(super) ahead: AtomicUsize,
+    pub(super) prefetchers: AtomicUsize,
     /// The pieces that only this node has.
     pub(super) unshared: Mutex<UnsharedPieces>,
     pub(super) events: mpsc::Sender<PullEvent>,
@@ -147,7 +147,7 @@ pub(super) struct PullHandle {
 }
 
 impl PullHandle {
-    pub(super) fn reading(&self) -> BTreeMap<ReaderId, ReadPosition> {
+    pub(super) fn read_positions(&self) -> BTreeMap<ReaderId, ReadPosition> {
         lock(&self.readers).clone()
     }
 
@@ -171,7 +171,7 @@ impl Pulls {
             download_queue: Arc::default(),
             fetching: RunCounter::default(),
             pulls: Mutex::default(),
-            beginning: tokio::sync::Mutex::default(),
+            start_lock: tokio::sync::Mutex::default(),
             distrusted: Mutex::default(),
             admitted: AdmittedClients::default(),
             loops: TaskTracker::new(),
@@ -193,7 +193,7 @@ impl Pulls {
     /// to the registry.
     pub async fn open(self: &Arc<Self>, request: BlobRequest) -> Result<BlobStream, PullError> {
         match self.open_for(request.clone(), None).await {
-            Err(PullError::Full { .. }) if self.may_go_in_parts(&request) => {
+            Err(PullError::Full { .. }) if self.can_split(&request) => {
                 self.open_parts(request, Duration::ZERO).await
             }
             opened => opened,
@@ -212,10 +212,10 @@ impl Pulls {
             });
         }
         if let Some(client) = &request.client {
-            self.admitted.note(client, Instant::now());
+            self.admitted.record(client, Instant::now());
         }
-        let asked = self.note_asked(&request);
-        if let Some(blob) = self.whole(&request.task) {
+        let layer_request = self.record_request(&request);
+        if let Some(blob) = self.find_complete(&request.task) {
             if blob.geometry().length() != request.length {
                 return Err(PullError::Unsuited {
                     reason: "its length differs from the expected length".to_owned(),
@@ -225,32 +225,32 @@ impl Pulls {
             return Ok(PullReader {
                 reader,
                 registration: None,
-                asked,
+                layer_request,
             }
             .stream());
         }
         for _ in 0..JOIN_ATTEMPTS {
-            let (wanted, asker) = ((request.task, request.length), PullClient::of(&request));
+            let (wanted, pull_client) = ((request.task, request.length), PullClient::from_request(&request));
             let handle = self
-                .join(wanted, &request.range, Some(asker), file.clone(), PULLS_MAX)
+                .join(wanted, &request.range, Some(pull_client), file.clone(), PULLS_MAX)
                 .await?;
             let id = ReaderId(self.next_reader.fetch_add(1, Ordering::Relaxed));
             if handle
                 .events
-                .send(PullEvent::Client(Box::new(PullClient::of(&request))))
+                .send(PullEvent::Client(Box::new(PullClient::from_request(&request))))
                 .await
                 .is_ok()
             {
                 let reader = handle.blob.reader(request.range.clone());
-                let registration = Some(ReaderRegistration::take(handle, id, &request.range));
+                let registration = Some(ReaderRegistration::new(handle, id, &request.range));
                 return Ok(PullReader {
                     reader,
                     registration,
-                    asked,
+                    layer_request,
                 }
                 .stream());
             }
-            self.forget(&request.task, &handle);
+            self.unregister(&request.task, &handle);
         }
         Err(PullError::Unavailable {
             reason: "the pull ended repeatedly before the client could join".to_owned(),
@@ -268,13 +268,13 @@ impl Pulls {
         range: Range<u64>,
     ) -> Result<BlobStream, PullError> {
         if let Some(blob) = self
-            .whole(&task)
+            .find_complete(&task)
             .filter(|blob| blob.geometry().length() == length)
         {
             return Ok(PullReader {
                 reader: blob.reader(range),
                 registration: None,
-                asked: None,
+                layer_request: None,
             }
             .stream());
         }
@@ -285,19 +285,19 @@ impl Pulls {
         let reader = handle.blob.reader(range.clone());
         Ok(PullReader {
             reader,
-            registration: Some(ReaderRegistration::take(handle, id, &range)),
-            asked: None,
+            registration: Some(ReaderRegistration::new(handle, id, &range)),
+            layer_request: None,
         }
         .stream())
     }
 
     /// Returns the pull of a blob, starting one unless `pulls_max` are running. Without an
-    /// `asker`, only peers are used. A segment's bytes are counted towards `file`.
+    /// `pull_client`, only peers are used. A segment's bytes are counted towards `file`.
     pub(super) async fn join(
         self: &Arc<Self>,
         (task, length): (TaskId, u64),
         range: &Range<u64>,
-        asker: Option<PullClient>,
+        pull_client: Option<PullClient>,
         file: Option<Arc<Inflow>>,
         pulls_max: usize,
     ) -> Result<Arc<PullHandle>, PullError> {
@@ -305,7 +305,7 @@ impl Pulls {
             return Err(PullError::Stopping);
         }
         // Start one pull at a time, so that a task cannot get a second pull during eviction.
-        let _beginning = self.beginning.lock().await;
+        let _guard = self.start_lock.lock().await;
         // A pull that is shutting down accepts no new clients.
         if let Some(handle) = lock(&self.pulls)
             .get(&task)
@@ -334,9 +334,9 @@ impl Pulls {
             arriving: ArrivingPieces::default(),
             is_segment: file.is_some(),
             inflow: file.unwrap_or_else(|| Inflow::new(&self.context.limits)),
-            trail: PieceLog::default(),
-            given: AtomicBool::new(false),
-            ahead: AtomicUsize::new(0),
+            piece_log: PieceLog::default(),
+            streamed_early: AtomicBool::new(false),
+            prefetchers: AtomicUsize::new(0),
             unshared: Mutex::default(),
             events,
             failed: failure,
@@ -345,23 +345,23 @@ impl Pulls {
         let pull_loop = PullLoop::new(
             self.clone(),
             handle.clone(),
-            (range, asker),
+            (range, pull_client),
             receiver,
             failed,
             alone,
         );
         let stopping = self.stopping.clone();
-        let (pulls_again, ended) = (self.clone(), handle.clone());
+        let (owner, ended) = (self.clone(), handle.clone());
         lock(&self.pulls).insert(task, handle.clone());
         self.loops.spawn(async move {
             pull_loop.run(stopping).await;
-            pulls_again.forget(&task, &ended);
+            owner.unregister(&task, &ended);
         });
         Ok(handle)
     }
 
     /// Returns the blob if it is complete in the cache.
-    pub(super) fn whole(&self, task: &TaskId) -> Option<Arc<Blob>> {
+    pub(super) fn find_complete(&self, task: &TaskId) -> Option<Arc<Blob>> {
         self.context
             .store
             .find(task)
@@ -380,7 +380,7 @@ impl Pulls {
             created.map_err(|_| PullError::Stopping)
         };
         match create().await? {
-            Err(StoreError::Full { .. }) if self.prefetch.let_go() => Ok(create().await??),
+            Err(StoreError::Full { .. }) if self.prefetch.release_unread() => Ok(create().await??),
             created => Ok(created?),
         }
     }
@@ -434,8 +434,8 @@ impl Pulls {
     pub(crate) fn uploaded(&self, task: &TaskId, peer: NodeId, piece: PieceIndex) {
         if let Some(handle) = lock(&self.pulls).get(task) {
             handle
-                .trail
-                .gave(peer, piece, handle.blob.geometry().pieces());
+                .piece_log
+                .record_upload(peer, piece, handle.blob.geometry().pieces());
             // If the queue is full, the piece counts as uploaded some time later.
             let _ = handle.events.try_send(PullEvent::Uploaded(piece));
         }
@@ -443,7 +443,7 @@ impl Pulls {
 
     /// Returns the piece to suggest with the next turn. During a pull, this is a piece that no
     /// other member has. Otherwise `stored` chooses.
-    pub(crate) fn name_piece(
+    pub(crate) fn preferred_piece(
         &self,
         task: &TaskId,
         stored: impl FnOnce() -> Option<PieceIndex>,
@@ -459,15 +459,15 @@ impl Pulls {
 
     /// Returns the missing bytes of a blob, rounded to whole pieces, or `None` if it is not being
     /// pulled.
-    pub(super) fn lacks(&self, task: &TaskId) -> Option<u64> {
+    pub(super) fn missing_bytes(&self, task: &TaskId) -> Option<u64> {
         let handle = lock(&self.pulls).get(task).cloned()?;
         let (geometry, held) = (handle.blob.geometry(), handle.blob.held());
         Some(u64::from(geometry.pieces() - held.count()) * u64::from(geometry.piece_size().bytes()))
     }
 
     /// Allows more pieces in transit when peers are slow to respond.
-    pub(crate) fn widen(&self, answer: Duration) {
-        self.download_queue.widen(answer);
+    pub(crate) fn set_response_time(&self, response_time: Duration) {
+        self.download_queue.set_response_time(response_time);
     }
 
     /// Returns the bytes by source of a task's current or last pull.
@@ -508,25 +508,25 @@ impl Pulls {
     /// Returns snapshots of a limited number of pulls in progress. Single-piece pulls have no
     /// useful map and are skipped.
     pub async fn live(&self) -> Vec<PullSnapshot> {
-        let cut = |handle: &&Arc<PullHandle>| handle.blob.geometry().pieces() > 1;
+        let has_many_pieces = |handle: &&Arc<PullHandle>| handle.blob.geometry().pieces() > 1;
         let pulls: Vec<_> = lock(&self.pulls)
             .values()
-            .filter(cut)
+            .filter(has_many_pieces)
             .take(LIVE_MAX)
             .cloned()
             .collect();
-        let looks = pulls.iter().map(|handle| async {
-            let (answer, look) = oneshot::channel();
-            handle.events.try_send(PullEvent::Look(answer)).ok()?;
-            tokio::time::timeout(times::PULSE, look).await.ok()?.ok()
+        let snapshots = pulls.iter().map(|handle| async {
+            let (reply, snapshot) = oneshot::channel();
+            handle.events.try_send(PullEvent::Look(reply)).ok()?;
+            tokio::time::timeout(times::PULSE, snapshot).await.ok()?.ok()
         });
-        join_all(looks).await.into_iter().flatten().collect()
+        join_all(snapshots).await.into_iter().flatten().collect()
     }
 
     /// Returns the final snapshots of recent pulls, newest first.
     #[must_use]
     pub fn last_looks(&self) -> Vec<PullSnapshot> {
-        self.past.shown()
+        self.past.snapshots()
     }
 
     /// Returns the records of recent pulls, newest first.
@@ -536,18 +536,18 @@ impl Pulls {
     }
 
     /// Reports the outcome of a file, whose parts do not report their own.
-    pub(super) fn tell_of_file(
+    pub(super) fn report_file(
         &self,
         task: &TaskId,
         name: String,
-        statement: &PullSummary,
+        summary: &PullSummary,
         outcome: &Result<(), PullError>,
     ) {
-        statement.log(task, outcome);
+        summary.log(task, outcome);
         self.context
             .traces
-            .pull(task, self.context.node.id(), || statement.step(outcome));
-        self.past.note(statement.ended(task, name, outcome), None);
+            .record_pull(task, self.context.node.id(), || summary.to_span(outcome));
+        self.past.record(summary.to_record(task, name, outcome), None);
     }
 
     /// Returns the tasks that are being pulled.
@@ -563,14 +563,14 @@ impl Pulls {
         self.loops.wait().await;
     }
 
-    fn forget(&self, task: &TaskId, handle: &Arc<PullHandle>) {
+    fn unregister(&self, task: &TaskId, handle: &Arc<PullHandle>) {
         let mut pulls = lock(&self.pulls);
         if pulls
             .get(task)
             .is_some_and(|current| Arc::ptr_eq(current, handle))
         {
             pulls.remove(task);
-            self.past.account(*task, handle.inflow.account.received());
+            self.past.record_bytes(*task, handle.inflow.account.received());
         }
     }
 
@@ -593,17 +593,17 @@ impl Pulls {
 
     /// Clears the distrust of a blob that has now been verified. Returns the earlier proofs that
     /// vouched for different bytes.
-    pub(super) fn settled(&self, blob: &Blob) -> Vec<(PieceIndex, PieceProof)> {
+    pub(super) fn clear_distrust(&self, blob: &Blob) -> Vec<(PieceIndex, PieceProof)> {
         let Some(before) = lock(&self.distrusted).remove(blob.task()) else {
             return Vec::new();
         };
-        let right: BTreeMap<PieceIndex, PieceProof> = blob.proofs().into_iter().collect();
-        let wrong = |(piece, proof): &(PieceIndex, PieceProof)| {
-            right
+        let verified: BTreeMap<PieceIndex, PieceProof> = blob.proofs().into_iter().collect();
+        let differs = |(piece, proof): &(PieceIndex, PieceProof)| {
+            verified
                 .get(piece)
-                .is_some_and(|right| right.digest != proof.digest)
+                .is_some_and(|verified| verified.digest != proof.digest)
         };
-        before.into_iter().filter(wrong).collect()
+        before.into_iter().filter(differs).collect()
     }
 }
 
@@ -624,7 +624,7 @@ struct ReaderRegistration {
 }
 
 impl ReaderRegistration {
-    fn take(handle: Arc<PullHandle>, id: ReaderId, bytes: &Range<u64>) -> Self {
+    fn new(handle: Arc<PullHandle>, id: ReaderId, bytes: &Range<u64>) -> Self {
         let part = readers::part(handle.blob.geometry(), bytes);
         Self {
             handle,
@@ -634,7 +634,7 @@ impl ReaderRegistration {
         }
     }
 
-    fn waits_for(&mut self, piece: PieceIndex) {
+    fn set_position(&mut self, piece: PieceIndex) {
         if self.at.replace(piece) != Some(piece) {
             lock(&self.handle.readers).insert(
                 self.id,
@@ -662,7 +662,7 @@ struct PullReader {
     reader: BlobReader,
     registration: Option<ReaderRegistration>,
     /// Keeps the request active for prefetching until the response ends.
-    asked: Option<LayerRequestGuard>,
+    layer_request: Option<LayerRequestGuard>,
 }
 
 impl PullReader {
@@ -673,9 +673,9 @@ impl PullReader {
             match reading.next().await {
                 Ok(Some(bytes)) => {
                     if reading.reader.position() != piece
-                        && let Some(asked) = &mut reading.asked
+                        && let Some(layer_request) = &mut reading.layer_request
                     {
-                        asked.given();
+                        layer_request.mark_delivered();
                     }
                     Some((Ok(bytes), Some(reading)))
                 }
@@ -690,13 +690,13 @@ impl PullReader {
         let Some(registration) = &mut self.registration else {
             return Ok(self.reader.next().await?);
         };
-        registration.waits_for(self.reader.position());
+        registration.set_position(self.reader.position());
         let (handle, next, at) = (
             registration.handle.clone(),
             self.reader.position(),
             self.reader.offset(),
         );
-        let arrives = self.reader.may_run_ahead();
+        let may_stream = self.reader.may_run_ahead();
         let ended = tokio::select! {
             // Stored bytes are served even if the pull has failed since.
             biased;
@@ -705,10 +705,10 @@ impl PullReader {
                 Err(StoreError::Gone) => handle.end().await.or(Some(StoreError::Gone.into())),
                 bytes => return Ok(bytes?),
             },
-            bytes = handle.arriving.after(next, at - handle.blob.geometry().offset(next)),
-                if arrives =>
+            bytes = handle.arriving.bytes_from(next, at - handle.blob.geometry().offset(next)),
+                if may_stream =>
             {
-                handle.given.store(true, Ordering::Release);
+                handle.streamed_early.store(true, Ordering::Release);
                 return Ok(Some(self.reader.run_ahead(bytes)));
             }
             ended = handle.end() => ended,

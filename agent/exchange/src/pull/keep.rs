@@ -14,7 +14,7 @@ impl Pulls {
     /// Stores a blob and registers it with its home in the background. Does nothing if the blob is
     /// cached or being pulled.
     pub fn keep(self: &Arc<Self>, task: TaskId, bytes: Bytes) {
-        if self.whole(&task).is_some() || self.active().contains(&task) {
+        if self.find_complete(&task).is_some() || self.active().contains(&task) {
             return;
         }
         let pulls = self.clone();

@@ -6,20 +6,20 @@ use darter_tracker::{Bitmap, EventBody, Geometry, NodeId, RegisterRequest, TaskI
 use super::Pulls;
 
 impl Pulls {
-    /// Registers a blob with `home`. Also announces it to the cluster if `everybody` is set and the
+    /// Registers a blob with `home`. Also announces it to the cluster if `announce` is set and the
     /// home requests it. Returns whether the home received the call.
     pub async fn make_known(
         &self,
         home: NodeId,
         (task, geometry, have): (TaskId, Geometry, Bitmap),
-        everybody: bool,
+        announce: bool,
     ) -> bool {
         let quarters = (u64::from(have.count()) * u64::from(QUARTERS_ALL)
             / u64::from(geometry.pieces())) as u8;
         let request = RegisterRequest::new(task, Some(geometry), Some(have));
         match self.context.tracker.register(home, request).await {
             Ok(response) => {
-                let wanted = everybody && response.advertise && response.geometry == Some(geometry);
+                let wanted = announce && response.advertise && response.geometry == Some(geometry);
                 if let Some(gossip) = self.context.gossip.as_ref().filter(|_| wanted) {
                     gossip.publish(EventBody::Length { task, geometry });
                     // Less than one quarter is announced as a start.

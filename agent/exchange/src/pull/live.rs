@@ -80,19 +80,19 @@ struct PieceLogState {
     /// The member that fetched each piece from the registry.
     fetchers: BTreeMap<PieceIndex, NodeId>,
     /// The pieces that this node uploaded to each peer.
-    given: BTreeMap<NodeId, Bitmap>,
+    uploaded: BTreeMap<NodeId, Bitmap>,
 }
 
 impl PieceLog {
     /// Records the arrival of a piece that `fetcher` fetched from the registry.
-    pub(super) fn came(&self, piece: PieceIndex, fetcher: NodeId) {
+    pub(super) fn record_arrival(&self, piece: PieceIndex, fetcher: NodeId) {
         lock(&self.0).fetchers.entry(piece).or_insert(fetcher);
     }
 
     /// Records the upload of a piece to `peer`. `pieces` is the blob's piece count.
-    pub(super) fn gave(&self, peer: NodeId, piece: PieceIndex, pieces: u32) {
+    pub(super) fn record_upload(&self, peer: NodeId, piece: PieceIndex, pieces: u32) {
         lock(&self.0)
-            .given
+            .uploaded
             .entry(peer)
             .or_insert_with(|| Bitmap::new(pieces))
             .insert(piece);
@@ -100,12 +100,12 @@ impl PieceLog {
 
     /// Describes a member that is known to have the pieces `held`.
     pub(super) fn holder(&self, node: NodeId, held: &Bitmap) -> PieceHolder {
-        let noted = lock(&self.0);
+        let state = lock(&self.0);
         let mut held = held.clone();
-        for piece in noted.given.get(&node).into_iter().flat_map(Bitmap::iter) {
+        for piece in state.uploaded.get(&node).into_iter().flat_map(Bitmap::iter) {
             held.insert(piece);
         }
-        let origin = |piece| match noted.fetchers.get(&piece) {
+        let origin = |piece| match state.fetchers.get(&piece) {
             _ if !held.contains(piece) => PieceProvenance::Missing,
             Some(fetcher) if *fetcher == node => PieceProvenance::Registry,
             Some(_) => PieceProvenance::Member,
@@ -134,36 +134,36 @@ fn cells(pieces: u32) -> impl Iterator<Item = PieceIndex> {
 mod tests {
     use super::*;
 
-    fn held(pieces: u32, of: &[u32]) -> Bitmap {
+    fn held(pieces: u32, indices: &[u32]) -> Bitmap {
         let mut held = Bitmap::new(pieces);
-        for piece in of {
+        for piece in indices {
             held.insert(PieceIndex(*piece));
         }
         held
     }
 
     #[test]
-    fn each_piece_is_shown_as_what_it_was_to_that_member() {
+    fn map_shows_piece_origins_per_member() {
         let [me, other] = [1, 2].map(|id| NodeId::from_bytes([id; 16]));
-        let trail = PieceLog::default();
-        trail.came(PieceIndex(0), me);
-        trail.came(PieceIndex(1), other);
-        trail.gave(other, PieceIndex(0), 5);
-        let mine = trail.holder(me, &held(5, &[0, 1, 3]));
+        let piece_log = PieceLog::default();
+        piece_log.record_arrival(PieceIndex(0), me);
+        piece_log.record_arrival(PieceIndex(1), other);
+        piece_log.record_upload(other, PieceIndex(0), 5);
+        let mine = piece_log.holder(me, &held(5, &[0, 1, 3]));
         assert_eq!((mine.held, mine.map.as_str()), (3, "rm-u-"));
         // The peer announced two pieces and received one from this node.
-        let theirs = trail.holder(other, &held(5, &[1, 4]));
+        let theirs = piece_log.holder(other, &held(5, &[1, 4]));
         assert_eq!((theirs.held, theirs.map.as_str()), (3, "mr--u"));
     }
 
     #[test]
-    fn maps_of_large_blobs_tell_of_pieces_from_all_over_them() {
+    fn map_samples_large_blobs_evenly() {
         for pieces in [1, 127, 128, 129, 65_536] {
-            let told: Vec<u32> = cells(pieces).map(|piece| piece.0).collect();
-            assert_eq!(told.len() as u32, pieces.min(CELLS_MAX));
-            assert!(told[0] == 0 && told.is_sorted_by(|a, b| a < b));
+            let shown: Vec<u32> = cells(pieces).map(|piece| piece.0).collect();
+            assert_eq!(shown.len() as u32, pieces.min(CELLS_MAX));
+            assert!(shown[0] == 0 && shown.is_sorted_by(|a, b| a < b));
             assert!(
-                pieces - told[told.len() - 1] <= pieces.div_ceil(CELLS_MAX),
+                pieces - shown[shown.len() - 1] <= pieces.div_ceil(CELLS_MAX),
                 "{pieces}"
             );
         }

@@ -10,13 +10,13 @@ use lru::LruCache;
 
 /// Named manifests and blobs, enough for a few hundred images. The least recently used entry is
 /// evicted.
-const NAMED_MAX: NonZeroUsize = NonZeroUsize::new(8192).unwrap();
+const NAMES_MAX: NonZeroUsize = NonZeroUsize::new(8192).unwrap();
 
 /// Entries per manifest that get a name. Images have up to 127 layers.
 const PARTS_MAX: usize = 256;
 
 /// The longest chain: from a layer to its manifest, to the index, to the name.
-const STEPS_MAX: usize = 3;
+const CHAIN_LENGTH_MAX: usize = 3;
 
 #[derive(Clone, Debug)]
 enum TaskName {
@@ -32,7 +32,7 @@ pub struct TaskNames(Mutex<LruCache<Digest, TaskName>>);
 
 impl Default for TaskNames {
     fn default() -> Self {
-        Self(Mutex::new(LruCache::new(NAMED_MAX)))
+        Self(Mutex::new(LruCache::new(NAMES_MAX)))
     }
 }
 
@@ -59,7 +59,7 @@ impl TaskNames {
     pub fn of(&self, digest: &Digest) -> Option<String> {
         let named = lock(&self.0);
         let mut at = *digest;
-        for _ in 0..=STEPS_MAX {
+        for _ in 0..=CHAIN_LENGTH_MAX {
             match named.peek(&at)? {
                 TaskName::Image(name) => return Some(name.to_string()),
                 TaskName::Part(manifest) => at = *manifest,
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_layer_has_the_name_by_which_its_image_was_asked_for() {
+    fn layer_is_named_after_its_image() {
         let digest = |at: u8| Digest::Sha256([at; 32]);
         let (index, manifest, layer) = (digest(1), digest(2), digest(3));
         let names = TaskNames::default();

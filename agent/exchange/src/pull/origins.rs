@@ -17,7 +17,7 @@ const REFUSED_MAX: usize = 64;
 
 /// If credentials expire within this time, the next request may be the last and should fetch as
 /// much as possible. A typical run takes less.
-const ENDS_SOON: Duration = Duration::from_secs(20);
+const EXPIRY_MARGIN: Duration = Duration::from_secs(20);
 
 /// A client of a pull.
 #[derive(Clone, Debug)]
@@ -28,7 +28,7 @@ pub(super) struct PullClient {
 }
 
 impl PullClient {
-    pub(super) fn of(request: &BlobRequest) -> Self {
+    pub(super) fn from_request(request: &BlobRequest) -> Self {
         Self {
             origin: request.origin.clone(),
             client: request.client.clone(),
@@ -57,11 +57,11 @@ impl PullClient {
     /// Returns the repository name without and with its registry.
     pub(super) fn names(&self) -> [String; 2] {
         let repository = self.repository();
-        let whole = match self.origin.url.authority() {
+        let qualified = match self.origin.url.authority() {
             Some(registry) if self.origin.version.is_none() => format!("{registry}/{repository}"),
             _ => repository.clone(),
         };
-        [repository, whole]
+        [repository, qualified]
     }
 }
 
@@ -77,33 +77,33 @@ pub(super) fn file(origin: &BlobOrigin) -> String {
 /// The clients of a pull, ordered by usefulness, best last.
 #[derive(Default)]
 pub(super) struct PullClients {
-    good: Vec<PullClient>,
+    valid: Vec<PullClient>,
     /// Clients that the registry now rejects. Their credentials may be renewed.
     stale: Vec<PullClient>,
     refused: BTreeSet<Credential>,
     /// Whether the home has reported a pause for a different registry.
-    pub(super) is_other: bool,
+    pub(super) has_foreign_pause: bool,
 }
 
 impl PullClients {
     /// Adds a client.
-    pub(super) fn offer(&mut self, asker: PullClient) {
-        self.good
-            .retain(|known| !same(&known.origin, &asker.origin));
-        self.good.push(asker);
-        if self.good.len() > ORIGINS_MAX {
-            self.good.remove(0);
+    pub(super) fn offer(&mut self, pull_client: PullClient) {
+        self.valid
+            .retain(|known| !same_request(&known.origin, &pull_client.origin));
+        self.valid.push(pull_client);
+        if self.valid.len() > ORIGINS_MAX {
+            self.valid.remove(0);
         }
     }
 
     /// Returns whether the pull has had no client.
     pub(super) fn is_empty(&self) -> bool {
-        self.good.is_empty() && self.stale.is_empty()
+        self.valid.is_empty() && self.stale.is_empty()
     }
 
     /// Returns the origin for the next request.
     pub(super) fn best(&self) -> Option<&BlobOrigin> {
-        self.good.last().map(|asker| &asker.origin)
+        self.valid.last().map(|pull_client| &pull_client.origin)
     }
 
     /// Records that the registry rejected this client. Returns whether another client's credentials
@@ -114,25 +114,25 @@ impl PullClients {
         }
         self.refused.insert(Credential::of(&origin.headers));
         let stale = self
-            .good
-            .extract_if(.., |known| same(&known.origin, origin));
+            .valid
+            .extract_if(.., |known| same_request(&known.origin, origin));
         self.stale.extend(stale);
         if self.stale.len() > ORIGINS_MAX {
             self.stale.remove(0);
         }
-        !self.good.is_empty()
+        !self.valid.is_empty()
     }
 
     /// Renews rejected clients with headers that the registry has since accepted for the same
     /// repository. Returns whether there were any.
     pub(super) fn renew(&mut self, admitted: &AdmittedClients, now: Instant) -> bool {
-        let fresh = |asker: &PullClient| {
-            let latest = admitted.latest(asker.client.as_ref()?, now)?;
+        let fresh = |pull_client: &PullClient| {
+            let latest = admitted.latest(pull_client.client.as_ref()?, now)?;
             let mut headers = latest.headers.clone();
             // The newer `Accept` header may have been meant for a manifest.
             headers.remove(ACCEPT);
             headers.extend(
-                asker
+                pull_client
                     .origin
                     .headers
                     .get(ACCEPT)
@@ -140,7 +140,7 @@ impl PullClients {
             );
             let origin = BlobOrigin {
                 headers,
-                ..asker.origin.clone()
+                ..pull_client.origin.clone()
             };
             (!self.refused.contains(&latest.credential)).then_some(PullClient {
                 origin,
@@ -152,22 +152,22 @@ impl PullClients {
         if any {
             self.stale.clear();
         }
-        renewed.into_iter().for_each(|asker| self.offer(asker));
+        renewed.into_iter().for_each(|pull_client| self.offer(pull_client));
         any
     }
 
     /// Returns whether the next request may be the last, because credentials have expired before or
     /// will expire soon.
-    pub(super) fn end_soon(&self, now: SystemTime) -> bool {
-        let left = self
+    pub(super) fn credentials_expire_soon(&self, now: SystemTime) -> bool {
+        let remaining = self
             .best()
             .and_then(|origin| admitted::expires_in(&origin.headers, now));
-        !self.refused.is_empty() || left.is_some_and(|left| left < ENDS_SOON)
+        !self.refused.is_empty() || remaining.is_some_and(|remaining| remaining < EXPIRY_MARGIN)
     }
 }
 
 /// Returns whether two clients used the same URL and headers.
-fn same(one: &BlobOrigin, other: &BlobOrigin) -> bool {
+fn same_request(one: &BlobOrigin, other: &BlobOrigin) -> bool {
     one.url == other.url && one.headers == other.headers
 }
 
@@ -190,7 +190,7 @@ mod tests {
         }
     }
 
-    fn asker(host: &str) -> PullClient {
+    fn pull_client(host: &str) -> PullClient {
         PullClient {
             origin: origin(host),
             client: None,
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_client_is_asked_for_first_and_who_was_refused_no_more() {
+    fn prefers_latest_client_and_skips_refused_ones() {
         let mut origins = PullClients::default();
         let best = |origins: &PullClients| {
             origins
@@ -206,17 +206,17 @@ mod tests {
                 .map(|origin| origin.url.host().unwrap().to_owned())
         };
         for n in 0..2 * ORIGINS_MAX {
-            origins.offer(asker(&format!("r{n}")));
+            origins.offer(pull_client(&format!("r{n}")));
             assert_eq!(best(&origins), Some(format!("r{n}")));
         }
-        assert_eq!(origins.good.len(), ORIGINS_MAX);
+        assert_eq!(origins.valid.len(), ORIGINS_MAX);
         assert!(origins.refused(&origin(&best(&origins).unwrap())));
         assert_eq!(best(&origins), Some(format!("r{}", 2 * ORIGINS_MAX - 2)));
         assert!(!PullClients::default().refused(&origin("x")));
     }
 
     #[test]
-    fn a_client_that_is_refused_goes_on_with_what_the_repository_has_taken_since() {
+    fn refused_client_is_renewed_with_newer_headers() {
         let (admitted, now) = (AdmittedClients::default(), Instant::now());
         let headers = |token: &str, accept: &str| -> HeaderMap {
             [
@@ -238,13 +238,13 @@ mod tests {
             origin: old.clone(),
             client: Some(client("Bearer old", "*/*")),
         });
-        admitted.note(&client("Bearer old", "*/*"), now);
+        admitted.record(&client("Bearer old", "*/*"), now);
         assert!(!origins.refused(&old));
         assert!(
             !origins.renew(&admitted, now),
             "what was refused is not tried again"
         );
-        admitted.note(&client("Bearer new", "application/json"), now);
+        admitted.record(&client("Bearer new", "application/json"), now);
         assert!(origins.renew(&admitted, now));
         let best = origins.best().unwrap();
         assert_eq!(
@@ -252,25 +252,25 @@ mod tests {
             (&old.url, &headers("Bearer new", "*/*"))
         );
         assert!(
-            origins.end_soon(SystemTime::now()),
+            origins.credentials_expire_soon(SystemTime::now()),
             "the next ones will end as well"
         );
     }
 
     #[test]
-    fn a_repository_is_named_by_its_path_where_its_client_is_not_known() {
-        let mut asker = asker("r");
+    fn repository_name_falls_back_to_the_path() {
+        let mut pull_client = pull_client("r");
         for path in [
             "/v2/library/app/manifests/sha256:1",
             "/v2/library/app/blobs/sha256:1",
         ] {
-            asker.origin.url = format!("https://r{path}").parse().unwrap();
-            assert_eq!(asker.repository(), "library/app");
+            pull_client.origin.url = format!("https://r{path}").parse().unwrap();
+            assert_eq!(pull_client.repository(), "library/app");
         }
-        asker.origin.url = "https://models.example/v2/a%20b/weights?signature=s3cret"
+        pull_client.origin.url = "https://models.example/v2/a%20b/weights?signature=s3cret"
             .parse()
             .unwrap();
-        asker.origin.version = Some(FileVersion::Tag(HeaderValue::from_static("\"1\"")));
-        assert_eq!(asker.repository(), "models.example/v2/a%20b/weights");
+        pull_client.origin.version = Some(FileVersion::Tag(HeaderValue::from_static("\"1\"")));
+        assert_eq!(pull_client.repository(), "models.example/v2/a%20b/weights");
     }
 }

@@ -35,7 +35,7 @@ const PART_BYTES: u64 = 128 << 20;
 const CONTEXT: &str = "darter: a part of a large file";
 
 /// Large files whose status is available while they are read and for some time afterwards.
-const KNOWN_MAX: usize = 64;
+const RECENT_FILES_MAX: usize = 64;
 
 /// The most recently read large files, with their lengths.
 pub(super) type RecentFiles = Mutex<Vec<(TaskId, u64, Arc<Inflow>)>>;
@@ -59,18 +59,18 @@ impl Pulls {
 
     /// Returns whether parts need less space than the whole, and may be streamed before the whole
     /// is verified.
-    pub(super) fn may_go_in_parts(&self, request: &BlobRequest) -> bool {
+    pub(super) fn can_split(&self, request: &BlobRequest) -> bool {
         request.length > 2 * PART_BYTES && !self.context.store.verifies_before_stream()
     }
 
-    /// Opens a file or blob in parts. The first part waits up to `patience` for cache space.
+    /// Opens a file or blob in parts. The first part waits up to `space_timeout` for cache space.
     pub(super) async fn open_parts(
         self: &Arc<Self>,
         request: BlobRequest,
-        patience: Duration,
+        space_timeout: Duration,
     ) -> Result<BlobStream, PullError> {
         let inflow = Inflow::new(&self.context.limits);
-        self.note_file(&request, &inflow);
+        self.record_file(&request, &inflow);
         let is_whole = request.range == (0..request.length);
         let digest = request.task.content().filter(|_| is_whole);
         let file = LargeFile {
@@ -79,28 +79,28 @@ impl Pulls {
             inflow,
         };
         let at = file.request.range.start;
-        let current = file.open(at, patience).await?;
+        let current = file.open(at, space_timeout).await?;
         let reading = PartsReader {
-            next: file.clone().prepare(part_end(at)),
-            next_at: part_end(at),
+            next: file.clone().prefetch_part(part_end(at)),
+            next_offset: part_end(at),
             current,
             hasher: digest.as_ref().map(BlobHasher::new),
             withheld: None,
-            began: Instant::now(),
-            left: file.request.range.end - at,
+            started_at: Instant::now(),
+            remaining_bytes: file.request.range.end - at,
             failed: None,
             file,
         };
         Ok(reading.stream())
     }
 
-    fn note_file(&self, request: &BlobRequest, inflow: &Arc<Inflow>) {
-        let mut known = lock(&self.files);
-        known.retain(|(task, ..)| *task != request.task);
-        if known.len() >= KNOWN_MAX {
-            known.remove(0);
+    fn record_file(&self, request: &BlobRequest, inflow: &Arc<Inflow>) {
+        let mut recent = lock(&self.files);
+        recent.retain(|(task, ..)| *task != request.task);
+        if recent.len() >= RECENT_FILES_MAX {
+            recent.remove(0);
         }
-        known.push((request.task, request.length, inflow.clone()));
+        recent.push((request.task, request.length, inflow.clone()));
     }
 
     /// Returns the length of a recently read large file, and its bytes by source.
@@ -109,7 +109,7 @@ impl Pulls {
         let files = lock(&self.files);
         files
             .iter()
-            .find(|(known, ..)| known == task)
+            .find(|(recent, ..)| recent == task)
             .map(|(_, length, inflow)| (*length, inflow.account.received()))
     }
 }
@@ -155,7 +155,7 @@ struct LargeFile {
 impl LargeFile {
     /// Opens the part that contains `offset`, starting there. Cache space frees up as clients read
     /// the parts held for them.
-    async fn open(&self, offset: u64, patience: Duration) -> Result<BlobStream, PullError> {
+    async fn open(&self, offset: u64, space_timeout: Duration) -> Result<BlobStream, PullError> {
         let BlobRequest {
             length,
             range,
@@ -184,7 +184,7 @@ impl LargeFile {
                 .open_for(part.clone(), Some(self.inflow.clone()))
                 .await
             {
-                Err(PullError::Full { .. }) if since.elapsed() < patience => {
+                Err(PullError::Full { .. }) if since.elapsed() < space_timeout => {
                     sleep(times::PULSE).await
                 }
                 opened => return opened,
@@ -193,7 +193,7 @@ impl LargeFile {
     }
 
     /// Starts fetching the next part while the client reads the current one.
-    fn prepare(self, offset: u64) -> Option<PendingPart> {
+    fn prefetch_part(self, offset: u64) -> Option<PendingPart> {
         if offset >= self.request.range.end {
             return None;
         }
@@ -218,14 +218,14 @@ struct PartsReader {
     /// The part after the current one.
     next: Option<PendingPart>,
     /// The offset of the next part.
-    next_at: u64,
+    next_offset: u64,
     /// Verifies the whole file if its id is a digest.
     hasher: Option<BlobHasher>,
     /// The last bytes, withheld until the whole file is verified.
     withheld: Option<Bytes>,
-    began: Instant,
+    started_at: Instant,
     /// Bytes that the client has not received yet.
-    left: u64,
+    remaining_bytes: u64,
     failed: Option<PullError>,
 }
 
@@ -233,9 +233,9 @@ impl PartsReader {
     fn stream(self) -> BlobStream {
         stream::unfold(Some(self), |reading| async {
             let mut reading = reading?;
-            match reading.checked().await {
+            match reading.next_verified().await {
                 Ok(Some(bytes)) => {
-                    reading.left = reading.left.saturating_sub(bytes.len() as u64);
+                    reading.remaining_bytes = reading.remaining_bytes.saturating_sub(bytes.len() as u64);
                     Some((Ok(bytes), Some(reading)))
                 }
                 Ok(None) => None,
@@ -249,9 +249,9 @@ impl PartsReader {
     }
 
     /// Returns the next bytes. The last ones are returned only after the whole file is verified.
-    async fn checked(&mut self) -> Result<Option<Bytes>, PullError> {
+    async fn next_verified(&mut self) -> Result<Option<Bytes>, PullError> {
         loop {
-            let bytes = self.bytes().await?;
+            let bytes = self.next_chunk().await?;
             let Some(hasher) = &mut self.hasher else {
                 return Ok(bytes);
             };
@@ -272,7 +272,7 @@ impl PartsReader {
         Err(PullError::Poisoned)
     }
 
-    async fn bytes(&mut self) -> Result<Option<Bytes>, PullError> {
+    async fn next_chunk(&mut self) -> Result<Option<Bytes>, PullError> {
         loop {
             if let Some(bytes) = self.current.next().await {
                 return bytes.map(Some);
@@ -281,8 +281,8 @@ impl PartsReader {
                 return Ok(None);
             };
             self.current = next.await.unwrap_or(Err(PullError::Stopping))?;
-            self.next_at += PART_BYTES;
-            self.next = self.file.clone().prepare(self.next_at);
+            self.next_offset += PART_BYTES;
+            self.next = self.file.clone().prefetch_part(self.next_offset);
         }
     }
 }
@@ -291,7 +291,7 @@ impl LargeFile {
     /// Discards all parts, because the corrupt one cannot be identified.
     fn distrust(&self) {
         for (part, _) in parts_of(self.request.task, self.request.length) {
-            if let Some(part) = self.pulls.whole(&part) {
+            if let Some(part) = self.pulls.find_complete(&part) {
                 self.pulls.distrust(&part);
             }
         }
@@ -312,15 +312,15 @@ impl Drop for PartsReader {
             ..
         } = &**request;
         let name = origins::file(origin);
-        let statement = inflow
+        let summary = inflow
             .account
-            .close(name.clone(), end - start, self.began.elapsed(), None);
+            .summarize(name.clone(), end - start, self.started_at.elapsed(), None);
         let outcome = match self.failed.take() {
             Some(error) => Err(error),
-            None if self.left > 0 => Err(PullError::Resting),
+            None if self.remaining_bytes > 0 => Err(PullError::Resting),
             None => Ok(()),
         };
-        pulls.tell_of_file(task, name, &statement, &outcome);
+        pulls.report_file(task, name, &summary, &outcome);
     }
 }
 
@@ -329,7 +329,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_follow_each_other_and_are_all_of_a_file() {
+    fn parts_are_contiguous_and_cover_the_file() {
         assert_eq!(
             [0, PART_BYTES - 1, PART_BYTES].map(part_end),
             [PART_BYTES, PART_BYTES, 2 * PART_BYTES]

@@ -18,7 +18,7 @@ const RECEIVED_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 const ENDED_MAX: usize = 256;
 
 /// Finished pulls whose final snapshot is kept.
-const SHOWN_MAX: usize = 4;
+const SNAPSHOTS_MAX: usize = 4;
 
 /// The finished pulls.
 pub(super) struct PullHistory {
@@ -27,7 +27,7 @@ pub(super) struct PullHistory {
     /// The records, oldest first.
     ended: Mutex<VecDeque<EndedPull>>,
     /// The final snapshots of the latest pulls, oldest first.
-    shown: Mutex<VecDeque<PullSnapshot>>,
+    snapshots: Mutex<VecDeque<PullSnapshot>>,
 }
 
 impl Default for PullHistory {
@@ -35,7 +35,7 @@ impl Default for PullHistory {
         Self {
             received: Mutex::new(LruCache::new(RECEIVED_MAX)),
             ended: Mutex::default(),
-            shown: Mutex::default(),
+            snapshots: Mutex::default(),
         }
     }
 }
@@ -43,15 +43,15 @@ impl Default for PullHistory {
 impl PullHistory {
     /// Stores a pull's record and final snapshot. The snapshot of a single-piece pull has no useful
     /// map and is dropped.
-    pub(super) fn note(&self, ended: EndedPull, shown: Option<PullSnapshot>) {
+    pub(super) fn record(&self, ended: EndedPull, snapshot: Option<PullSnapshot>) {
         push(&mut lock(&self.ended), ended, ENDED_MAX);
-        if let Some(shown) = shown.filter(|shown| shown.pieces > 1) {
-            push(&mut lock(&self.shown), shown, SHOWN_MAX);
+        if let Some(snapshot) = snapshot.filter(|snapshot| snapshot.pieces > 1) {
+            push(&mut lock(&self.snapshots), snapshot, SNAPSHOTS_MAX);
         }
     }
 
     /// Stores the bytes by source of a task's last pull.
-    pub(super) fn account(&self, task: TaskId, received: ReceivedBytes) {
+    pub(super) fn record_bytes(&self, task: TaskId, received: ReceivedBytes) {
         lock(&self.received).put(task, received);
     }
 
@@ -75,8 +75,8 @@ impl PullHistory {
     }
 
     /// Returns the snapshots, newest first.
-    pub(super) fn shown(&self) -> Vec<PullSnapshot> {
-        lock(&self.shown).iter().rev().cloned().collect()
+    pub(super) fn snapshots(&self) -> Vec<PullSnapshot> {
+        lock(&self.snapshots).iter().rev().cloned().collect()
     }
 }
 

@@ -30,8 +30,8 @@ pub(crate) struct PermitWaiter {
     download_queue: Arc<DownloadQueue>,
     /// The size of the largest piece that the pull may request.
     bytes: u32,
-    waits: bool,
-    bell: PermitSignal,
+    queued: bool,
+    signal: PermitSignal,
 }
 
 /// One download permit, released on drop.
@@ -44,7 +44,7 @@ pub(crate) struct DownloadPermit {
 impl DownloadQueue {
     /// Takes a permit for a piece of at most `bytes`, if one is free.
     pub(crate) fn take(self: &Arc<Self>, bytes: u32) -> Option<DownloadPermit> {
-        let taken = self.change(|intake| intake.take(bytes));
+        let taken = self.update(|intake| intake.take(bytes));
         taken.then(|| DownloadPermit {
             download_queue: self.clone(),
             bytes,
@@ -56,27 +56,27 @@ impl DownloadQueue {
         PermitWaiter {
             download_queue: self.clone(),
             bytes,
-            waits: false,
-            bell: PermitSignal::default(),
+            queued: false,
+            signal: PermitSignal::default(),
         }
     }
 
     /// Adjusts the number of permits to the response time of peers.
-    pub(crate) fn widen(&self, answer: Duration) {
-        self.change(|intake| intake.widen(answer, Instant::now()));
+    pub(crate) fn set_response_time(&self, response_time: Duration) {
+        self.update(|intake| intake.widen(response_time, Instant::now()));
     }
 
     /// Returns the download rate from peers in bytes per second, if known.
     pub(crate) fn rate(&self) -> Option<u64> {
-        self.change(|intake| intake.rate(Instant::now()))
+        self.update(|intake| intake.rate(Instant::now()))
     }
 
-    /// Runs `act` under the lock, then notifies the pulls for which a permit is free.
-    fn change<T>(&self, act: impl FnOnce(&mut Intake<PermitSignal>) -> T) -> T {
+    /// Runs `f` under the lock, then notifies the pulls for which a permit is free.
+    fn update<T>(&self, f: impl FnOnce(&mut Intake<PermitSignal>) -> T) -> T {
         let mut intake = lock(&self.intake);
-        let outcome = act(&mut intake);
-        while let Some(PermitSignal(bell)) = intake.poll_room() {
-            bell.notify_one();
+        let outcome = f(&mut intake);
+        while let Some(PermitSignal(signal)) = intake.poll_room() {
+            signal.notify_one();
         }
         outcome
     }
@@ -85,31 +85,31 @@ impl DownloadQueue {
 impl PermitWaiter {
     /// Waits until this pull may request a piece. The pull keeps its position if the future is
     /// cancelled.
-    pub(crate) async fn room(&mut self) {
-        if !std::mem::replace(&mut self.waits, true) {
+    pub(crate) async fn ready(&mut self) {
+        if !std::mem::replace(&mut self.queued, true) {
             self.download_queue
-                .change(|intake| intake.wait(self.bell.clone(), self.bytes));
+                .update(|intake| intake.wait(self.signal.clone(), self.bytes));
         }
-        self.bell.0.notified().await;
-        self.waits = false;
+        self.signal.0.notified().await;
+        self.queued = false;
     }
 
     /// Leaves the queue.
     pub(crate) fn leave(&mut self) {
-        if std::mem::take(&mut self.waits)
+        if std::mem::take(&mut self.queued)
             && !self
                 .download_queue
-                .change(|intake| intake.leave(&self.bell))
+                .update(|intake| intake.leave(&self.signal))
         {
             // The pull was notified in the meantime.
             self.pass_on();
-            self.bell = PermitSignal::default();
+            self.signal = PermitSignal::default();
         }
     }
 
     /// Passes an unused notification on to the next pull.
     pub(crate) fn pass_on(&self) {
-        self.download_queue.change(Intake::pass_on);
+        self.download_queue.update(Intake::pass_on);
     }
 }
 
@@ -121,16 +121,16 @@ impl Drop for PermitWaiter {
 
 impl DownloadPermit {
     /// Records the arrival of the piece, whose length is `bytes`.
-    pub(crate) fn came(&self, bytes: u32) {
+    pub(crate) fn record_arrival(&self, bytes: u32) {
         self.download_queue
-            .change(|intake| intake.came(bytes, Instant::now()));
+            .update(|intake| intake.came(bytes, Instant::now()));
     }
 }
 
 impl Drop for DownloadPermit {
     fn drop(&mut self) {
         self.download_queue
-            .change(|intake| intake.release(self.bytes));
+            .update(|intake| intake.release(self.bytes));
     }
 }
 
@@ -142,26 +142,26 @@ mod tests {
     use super::*;
 
     /// Polls once for a free permit, like a loop that also has other work.
-    fn told(waiter: &mut PermitWaiter) -> bool {
-        std::pin::pin!(waiter.room()).now_or_never().is_some()
+    fn is_notified(waiter: &mut PermitWaiter) -> bool {
+        std::pin::pin!(waiter.ready()).now_or_never().is_some()
     }
 
     #[test]
-    fn a_pull_keeps_its_position_however_often_it_looks_and_leaves_what_it_does_not_use() {
+    fn waiter_keeps_its_position_and_passes_on_unused_permits() {
         let download_queue = Arc::new(DownloadQueue::default());
         let mut taken: Vec<DownloadPermit> = (0..).map_while(|_| download_queue.take(1)).collect();
         assert_eq!(taken.len(), Tuning::DEFAULT.downloads);
         let [mut first, mut second, mut third] = [0; 3].map(|_| download_queue.waiter(1));
-        assert!(!told(&mut first) && !told(&mut second) && !told(&mut first) && !told(&mut third));
+        assert!(!is_notified(&mut first) && !is_notified(&mut second) && !is_notified(&mut first) && !is_notified(&mut third));
         taken.pop();
-        assert!(!told(&mut second) && told(&mut first));
+        assert!(!is_notified(&mut second) && is_notified(&mut first));
         first.pass_on();
         // The second pull is notified, but is dropped before it polls.
         drop(second);
-        assert!(told(&mut third));
+        assert!(is_notified(&mut third));
         taken.extend(download_queue.take(1));
-        assert!(taken.len() == Tuning::DEFAULT.downloads && !told(&mut first));
+        assert!(taken.len() == Tuning::DEFAULT.downloads && !is_notified(&mut first));
         drop(taken);
-        assert!(told(&mut first));
+        assert!(is_notified(&mut first));
     }
 }

@@ -2,7 +2,7 @@
 //! connects to their homes.
 //!
 //! One loop owns the pulls that it starts. Each is an ordinary pull without a reader, and uses few
-//! resources ([`Downloader::handle_background`](darter_swarm::task::Downloader::handle_background)) until its
+//! resources ([`darter_swarm::task::Downloader::handle_background`]) until its
 //! client arrives. A blob that completes earlier stays in the cache until the client arrives or is
 //! no longer expected. Requested blobs take priority when space is short.
 
@@ -34,11 +34,11 @@ pub(super) const PULLS_AHEAD_MAX: usize = PULLS_MAX / 2;
 /// The prefetched layers and their clients.
 #[derive(Default)]
 pub(super) struct Prefetcher {
-    ahead: Mutex<AheadPlanner<ClientIdentity, RequestTemplate>>,
+    planner: Mutex<AheadPlanner<ClientIdentity, RequestTemplate>>,
     changed: Notify,
     running: AtomicBool,
     /// Complete blobs that their clients have not requested yet. Holding them prevents eviction.
-    kept: Mutex<BTreeMap<AheadId, Arc<Blob>>>,
+    unread_blobs: Mutex<BTreeMap<AheadId, Arc<Blob>>>,
 }
 
 /// A client's request for one layer, used as a template for the other layers.
@@ -60,25 +60,25 @@ enum PrefetchOutcome {
 
 impl Prefetcher {
     /// Releases the blobs that no client has requested yet. Returns whether there were any.
-    pub(super) fn let_go(&self) -> bool {
-        let kept = std::mem::take(&mut *lock(&self.kept));
-        !kept.is_empty()
+    pub(super) fn release_unread(&self) -> bool {
+        let unread_blobs = std::mem::take(&mut *lock(&self.unread_blobs));
+        !unread_blobs.is_empty()
     }
 }
 
 /// A client's request for a blob, until its response ends.
 pub(super) struct LayerRequestGuard {
     pulls: Arc<Pulls>,
-    asked: LayerRequest,
-    given: bool,
+    layer_request: LayerRequest,
+    delivered: bool,
 }
 
 impl LayerRequestGuard {
     /// Records that the client has received a whole piece.
-    pub(super) fn given(&mut self) {
-        if !std::mem::replace(&mut self.given, true) {
+    pub(super) fn mark_delivered(&mut self) {
+        if !std::mem::replace(&mut self.delivered, true) {
             let prefetch = &self.pulls.prefetch;
-            lock(&prefetch.ahead).given(self.asked);
+            lock(&prefetch.planner).given(self.layer_request);
             prefetch.changed.notify_one();
         }
     }
@@ -87,7 +87,7 @@ impl LayerRequestGuard {
 impl Drop for LayerRequestGuard {
     fn drop(&mut self) {
         let prefetch = &self.pulls.prefetch;
-        lock(&prefetch.ahead).done(self.asked, Instant::now());
+        lock(&prefetch.planner).done(self.layer_request, Instant::now());
         prefetch.changed.notify_one();
     }
 }
@@ -99,11 +99,11 @@ impl Pulls {
     pub fn expect(self: &Arc<Self>, client: ClientIdentity, layers: Vec<(TaskId, u64)>) {
         let tracker = self.context.tracker.clone();
         let tasks: Vec<TaskId> = layers.iter().map(|(task, _)| *task).collect();
-        self.admitted.note(&client, Instant::now());
+        self.admitted.record(&client, Instant::now());
         let stopping = self.stopping.clone();
         self.loops
             .spawn(async move { stopping.run_until_cancelled(tracker.prepare(&tasks)).await });
-        lock(&self.prefetch.ahead).listed(client, &layers, Instant::now());
+        lock(&self.prefetch.planner).listed(client, &layers, Instant::now());
         if !self.prefetch.running.swap(true, Ordering::AcqRel) {
             self.loops.spawn(run(self.clone()));
         }
@@ -111,14 +111,14 @@ impl Pulls {
     }
 
     /// Records a request for a blob, which may be a layer of a manifest that the client received.
-    pub(super) fn note_asked(self: &Arc<Self>, request: &BlobRequest) -> Option<LayerRequestGuard> {
+    pub(super) fn record_request(self: &Arc<Self>, request: &BlobRequest) -> Option<LayerRequestGuard> {
         let client = request.client.as_ref()?;
         let whole = request.range == (0..request.length);
         let template = RequestTemplate {
             origin: request.origin.clone(),
             client: client.clone(),
         };
-        let asked = lock(&self.prefetch.ahead).asked(
+        let layer_request = lock(&self.prefetch.planner).asked(
             client,
             request.task,
             whole,
@@ -128,8 +128,8 @@ impl Pulls {
         self.prefetch.changed.notify_one();
         Some(LayerRequestGuard {
             pulls: self.clone(),
-            asked,
-            given: false,
+            layer_request,
+            delivered: false,
         })
     }
 }
@@ -138,10 +138,10 @@ impl Pulls {
 async fn run(pulls: Arc<Pulls>) {
     let prefetch = &pulls.prefetch;
     let mut jobs = JoinSet::new();
-    let mut stops: BTreeMap<AheadId, CancellationToken> = BTreeMap::new();
+    let mut stop_tokens: BTreeMap<AheadId, CancellationToken> = BTreeMap::new();
     loop {
-        let (moves, deadline) = due(&pulls);
-        for next in moves {
+        let (actions, deadline) = poll_actions(&pulls);
+        for next in actions {
             match next {
                 AheadAction::Start {
                     id,
@@ -150,15 +150,15 @@ async fn run(pulls: Arc<Pulls>) {
                     template,
                 } => {
                     let stop = CancellationToken::new();
-                    stops.insert(id, stop.clone());
+                    stop_tokens.insert(id, stop.clone());
                     let pulls = pulls.clone();
                     jobs.spawn(
                         async move { (id, fetch(&pulls, task, length, template, &stop).await) },
                     );
                 }
                 AheadAction::Stop { id } => {
-                    lock(&prefetch.kept).remove(&id);
-                    if let Some(stop) = stops.get(&id) {
+                    lock(&prefetch.unread_blobs).remove(&id);
+                    if let Some(stop) = stop_tokens.get(&id) {
                         stop.cancel();
                     }
                 }
@@ -170,37 +170,37 @@ async fn run(pulls: Arc<Pulls>) {
             () = prefetch.changed.notified() => {}
             () = sleep_until(wake) => {}
             Some(Ok((id, end))) = jobs.join_next() => {
-                stops.remove(&id);
-                let mut ahead = lock(&prefetch.ahead);
+                stop_tokens.remove(&id);
+                let mut planner = lock(&prefetch.planner);
                 match end {
                     PrefetchOutcome::Whole(blob, bytes) => {
-                        lock(&prefetch.kept).insert(id, blob);
-                        ahead.ended(id, true, bytes, Instant::now());
+                        lock(&prefetch.unread_blobs).insert(id, blob);
+                        planner.ended(id, true, bytes, Instant::now());
                     }
-                    PrefetchOutcome::Failed(bytes) => ahead.ended(id, false, bytes, Instant::now()),
-                    PrefetchOutcome::Stopped(bytes) => ahead.stopped(id, bytes, Instant::now()),
+                    PrefetchOutcome::Failed(bytes) => planner.ended(id, false, bytes, Instant::now()),
+                    PrefetchOutcome::Stopped(bytes) => planner.stopped(id, bytes, Instant::now()),
                 }
             }
         }
     }
-    lock(&prefetch.kept).clear();
+    lock(&prefetch.unread_blobs).clear();
     jobs.shutdown().await;
 }
 
 /// Returns the actions that are due, and the next deadline.
-fn due(pulls: &Pulls) -> (Vec<AheadAction<RequestTemplate>>, Option<Instant>) {
+fn poll_actions(pulls: &Pulls) -> (Vec<AheadAction<RequestTemplate>>, Option<Instant>) {
     let now = Instant::now();
-    let mut ahead = lock(&pulls.prefetch.ahead);
-    let moves: Vec<AheadAction<RequestTemplate>> =
-        std::iter::from_fn(|| ahead.poll(|task| pulls.lacks(task), now)).collect();
-    let unread = ahead.take_unread(now);
-    let deadline = ahead.deadline();
-    drop(ahead);
+    let mut planner = lock(&pulls.prefetch.planner);
+    let actions: Vec<AheadAction<RequestTemplate>> =
+        std::iter::from_fn(|| planner.poll(|task| pulls.missing_bytes(task), now)).collect();
+    let unread = planner.take_unread(now);
+    let deadline = planner.deadline();
+    drop(planner);
     if unread > 0 {
         tracing::debug!(bytes = unread, "no client has read the prefetched data");
         pulls.context.metrics.unread_bytes.inc_by(unread);
     }
-    (moves, deadline)
+    (actions, deadline)
 }
 
 async fn sleep_until(wake: Option<tokio::time::Instant>) {
@@ -214,8 +214,8 @@ async fn sleep_until(wake: Option<tokio::time::Instant>) {
 pub(super) struct BackgroundGuard(Arc<PullHandle>);
 
 impl BackgroundGuard {
-    pub(super) fn take(handle: Arc<PullHandle>) -> Self {
-        handle.ahead.fetch_add(1, Ordering::AcqRel);
+    pub(super) fn new(handle: Arc<PullHandle>) -> Self {
+        handle.prefetchers.fetch_add(1, Ordering::AcqRel);
         handle.readers_changed.notify_one();
         Self(handle)
     }
@@ -228,7 +228,7 @@ impl BackgroundGuard {
 
 impl Drop for BackgroundGuard {
     fn drop(&mut self) {
-        self.0.ahead.fetch_sub(1, Ordering::AcqRel);
+        self.0.prefetchers.fetch_sub(1, Ordering::AcqRel);
         self.0.readers_changed.notify_one();
     }
 }
@@ -246,7 +246,7 @@ async fn fetch(
     {
         return PrefetchOutcome::Whole(blob, 0);
     }
-    let Some(url) = sibling(&template.origin.url, &task) else {
+    let Some(url) = sibling_url(&template.origin.url, &task) else {
         return PrefetchOutcome::Failed(0);
     };
     let origin = BlobOrigin {
@@ -264,7 +264,7 @@ async fn fetch(
         .join(
             (task, length),
             &request.range,
-            Some(PullClient::of(&request)),
+            Some(PullClient::from_request(&request)),
             None,
             PULLS_AHEAD_MAX,
         )
@@ -274,9 +274,9 @@ async fn fetch(
             // A pull that was started without a client has no credentials.
             let _ = handle
                 .events
-                .send(PullEvent::Client(Box::new(PullClient::of(&request))))
+                .send(PullEvent::Client(Box::new(PullClient::from_request(&request))))
                 .await;
-            BackgroundGuard::take(handle)
+            BackgroundGuard::new(handle)
         }
         Err(error) => {
             tracing::debug!(%task, %error, "a layer cannot be fetched ahead");
@@ -292,11 +292,11 @@ async fn fetch(
         () = stop.cancelled() => true,
     };
     // The bytes are not wasted if another client is reading them.
-    let read = !guard.0.reading().is_empty();
-    let bytes = if read {
+    let has_readers = !guard.0.read_positions().is_empty();
+    let bytes = if has_readers {
         0
     } else {
-        fetched(blob.geometry(), &before, &blob.held())
+        fetched_bytes(blob.geometry(), &before, &blob.held())
     };
     match stopped {
         true => PrefetchOutcome::Stopped(bytes),
@@ -308,7 +308,7 @@ async fn fetch(
 }
 
 /// Returns the size of the pieces that are in `now` but not in `before`.
-fn fetched(geometry: &Geometry, before: &Bitmap, now: &Bitmap) -> u64 {
+fn fetched_bytes(geometry: &Geometry, before: &Bitmap, now: &Bitmap) -> u64 {
     now.iter()
         .filter(|piece| !before.contains(*piece))
         .map(|piece| u64::from(geometry.piece_length(piece)))
@@ -316,7 +316,7 @@ fn fetched(geometry: &Geometry, before: &Bitmap, now: &Bitmap) -> u64 {
 }
 
 /// Returns the URL of another blob in the same repository, if `url` has the standard form.
-fn sibling(url: &Uri, task: &TaskId) -> Option<Uri> {
+fn sibling_url(url: &Uri, task: &TaskId) -> Option<Uri> {
     let (repository, _) = url.path().rsplit_once("/blobs/")?;
     let mut parts = url.clone().into_parts();
     parts.path_and_query =
@@ -331,7 +331,7 @@ mod tests {
     use darter_tracker::Digest;
 
     #[test]
-    fn a_sibling_is_another_blob_of_the_same_repository() {
+    fn sibling_url_stays_in_the_repository() {
         let task = TaskId::blob(Digest::Sha256([7; 32]));
         let url: Uri = "https://r.example:5000/v2/a/blobs/b/blobs/sha256:00?x=y"
             .parse()
@@ -340,9 +340,9 @@ mod tests {
             "https://r.example:5000/v2/a/blobs/b/blobs/{}",
             Digest::Sha256([7; 32])
         );
-        assert_eq!(sibling(&url, &task).unwrap().to_string(), expected);
+        assert_eq!(sibling_url(&url, &task).unwrap().to_string(), expected);
         assert_eq!(
-            sibling(&"https://r.example/v2/a".parse().unwrap(), &task),
+            sibling_url(&"https://r.example/v2/a".parse().unwrap(), &task),
             None
         );
     }

@@ -21,10 +21,11 @@ use super::{PullError, Pulls};
 const READ_RATE: u64 = 8 << 20;
 
 /// How often to check for blobs to scrub or repair.
-const LOOK_EVERY: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Scrubs each cached blob once per `every`, if set, and repairs corrupt pieces. Never returns.
-pub async fn run(pulls: Arc<Pulls>, every: Option<Duration>) {
+/// Scrubs each cached blob once per `scrub_interval`, if set, and repairs corrupt pieces. Never
+/// returns.
+pub async fn run(pulls: Arc<Pulls>, scrub_interval: Option<Duration>) {
     let limit = RateLimit::following(Arc::new(AtomicU64::new(READ_RATE)));
     let store = pulls.context.store.clone();
     loop {
@@ -33,12 +34,12 @@ pub async fn run(pulls: Arc<Pulls>, every: Option<Duration>) {
                 tracing::debug!(%task, %error, "fetching a task from peers failed");
             }
         }
-        let compared = match every {
-            Some(every) => store.scrub(every, &limit).await,
+        let scrubbed = match scrub_interval {
+            Some(scrub_interval) => store.scrub(scrub_interval, &limit).await,
             None => false,
         };
-        if !compared {
-            sleep(every.unwrap_or(LOOK_EVERY).min(LOOK_EVERY)).await;
+        if !scrubbed {
+            sleep(scrub_interval.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)).await;
         }
     }
 }
@@ -61,7 +62,7 @@ impl Pulls {
         length: u64,
         file: Option<Arc<Inflow>>,
     ) -> Result<bool, PullError> {
-        if self.whole(&task).is_some() {
+        if self.find_complete(&task).is_some() {
             return Ok(true);
         }
         if self.context.transport.is_none() {
@@ -70,6 +71,6 @@ impl Pulls {
         let handle = self
             .join((task, length), &(0..length), None, file, PULLS_AHEAD_MAX)
             .await?;
-        Ok(BackgroundGuard::take(handle).end().await.is_none() && self.whole(&task).is_some())
+        Ok(BackgroundGuard::new(handle).end().await.is_none() && self.find_complete(&task).is_some())
     }
 }

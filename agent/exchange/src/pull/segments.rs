@@ -42,7 +42,7 @@ const MIB: u64 = 1 << 20;
 const CONTEXT: &str = "darter: a segment of a file of unknown length";
 
 /// Segments fetched concurrently for one client.
-const SEGMENTS_AT_ONCE: usize = 3;
+const CONCURRENT_SEGMENTS_MAX: usize = 3;
 
 /// Failed attempts to fetch a segment from peers before this node waits for its turn to read the
 /// source.
@@ -57,7 +57,7 @@ const CHUNKS_AHEAD: usize = 4;
 impl Pulls {
     /// Opens a file of unknown length. `name` identifies the version that `origin` refers to.
     pub fn open_unmeasured(self: &Arc<Self>, name: TaskId, origin: BlobOrigin) -> BlobStream {
-        let (client, mut given) = mpsc::channel(CHUNKS_AHEAD);
+        let (client, mut chunks) = mpsc::channel(CHUNKS_AHEAD);
         let file = SegmentedFile {
             pulls: self.clone(),
             name,
@@ -65,7 +65,7 @@ impl Pulls {
             inflow: Inflow::new(&self.context.limits),
         };
         self.loops.spawn(async move { file.deliver(&client).await });
-        stream::poll_fn(move |cx| given.poll_recv(cx)).boxed()
+        stream::poll_fn(move |cx| chunks.poll_recv(cx)).boxed()
     }
 }
 
@@ -89,7 +89,7 @@ struct SegmentedFile {
 impl SegmentedFile {
     /// Streams the whole file to a client and reports the outcome.
     async fn deliver(self, client: &mpsc::Sender<Result<Bytes, PullError>>) {
-        let (pulls, began) = (&self.pulls, Instant::now());
+        let (pulls, started_at) = (&self.pulls, Instant::now());
         let delivery = Arc::new(SegmentDelivery::new(self.clone()));
         let ended = tokio::select! {
             () = pulls.stopping.cancelled() => Err(PullError::Stopping),
@@ -99,11 +99,11 @@ impl SegmentedFile {
         let length = *ended.as_ref().unwrap_or(&0);
         let outcome = ended.map(|_| ());
         let name = origins::file(&self.origin);
-        let statement = self
+        let summary = self
             .inflow
             .account
-            .close(name.clone(), length, began.elapsed(), None);
-        pulls.tell_of_file(&self.name, name, &statement, &outcome);
+            .summarize(name.clone(), length, started_at.elapsed(), None);
+        pulls.report_file(&self.name, name, &summary, &outcome);
         if let Err(error) = outcome {
             // The client may be gone.
             let _ = client.send(Err(error)).await;
@@ -121,7 +121,7 @@ impl SegmentedFile {
     /// Returns the length of a segment if this node or another member has it.
     async fn length(&self, offset: u64) -> Option<u64> {
         let (segment, context) = (self.segment(offset), &self.pulls.context);
-        if let Some(blob) = self.pulls.whole(&segment) {
+        if let Some(blob) = self.pulls.find_complete(&segment) {
             return Some(blob.geometry().length());
         }
         let home = context.tracker.homes(&segment).first().copied()?;
@@ -141,8 +141,8 @@ struct SegmentDelivery {
     source: Mutex<Option<Arc<SourceReader>>>,
     failures: AtomicU32,
     /// The offset of the first segment that the client has not received.
-    needed: AtomicU64,
-    patience: Duration,
+    next_offset: AtomicU64,
+    claim_timeout: Duration,
 }
 
 impl SegmentDelivery {
@@ -151,9 +151,9 @@ impl SegmentDelivery {
             file,
             source: Mutex::default(),
             failures: AtomicU32::new(0),
-            needed: AtomicU64::new(0),
+            next_offset: AtomicU64::new(0),
             // Jitter keeps all members from reading the source at once.
-            patience: times::WORK_MAX.mul_f64(1.0 + rand::rng().random::<f64>()),
+            claim_timeout: times::WORK_MAX.mul_f64(1.0 + rand::rng().random::<f64>()),
         }
     }
 
@@ -169,8 +169,8 @@ impl SegmentDelivery {
                 let Some(offset) = offset else {
                     return Ok(None);
                 };
-                let (length, usual) = (this.find(offset).await?, segment_length(offset));
-                if length > usual {
+                let (length, full_length) = (this.find(offset).await?, segment_length(offset));
+                if length > full_length {
                     return Err(PullError::Unsuited {
                         reason: "members split the file differently".to_owned(),
                     });
@@ -179,17 +179,17 @@ impl SegmentDelivery {
                 // waiting for resources that it holds.
                 let loops = this.file.pulls.loops.clone();
                 let segment = AbortOnDropHandle::new(
-                    loops.spawn(async move { this.get(offset, length).await }),
+                    loops.spawn(async move { this.fetch_segment(offset, length).await }),
                 );
-                let next = (length == usual).then_some(offset + length - 1);
+                let next = (length == full_length).then_some(offset + length - 1);
                 Ok(Some((
                     async { segment.await.unwrap_or(Err(PullError::Stopping)) },
                     next,
                 )))
             }
         });
-        let mut segments = std::pin::pin!(segments.try_buffered(SEGMENTS_AT_ONCE));
-        let mut given = 0;
+        let mut segments = std::pin::pin!(segments.try_buffered(CONCURRENT_SEGMENTS_MAX));
+        let mut delivered_bytes = 0;
         while let Some(segment) = segments.try_next().await? {
             let end = segment.geometry().length() - 1;
             let mut bytes = segment.reader(0..end);
@@ -197,13 +197,13 @@ impl SegmentDelivery {
                 // The delivery is dropped when its client is gone.
                 let _ = client.send(Ok(bytes)).await;
             }
-            given += end;
-            self.needed.store(given, Ordering::Relaxed);
+            delivered_bytes += end;
+            self.next_offset.store(delivered_bytes, Ordering::Relaxed);
             if let Some(source) = &*lock(&self.source) {
-                source.given(given);
+                source.mark_delivered(delivered_bytes);
             }
         }
-        Ok(given)
+        Ok(delivered_bytes)
     }
 
     /// Waits until this node or another member has the segment at `offset`, and returns its length.
@@ -216,7 +216,7 @@ impl SegmentDelivery {
             if self.wait_for_source(offset).await? {
                 continue;
             }
-            let Some(claim) = self.turn(since).await else {
+            let Some(claim) = self.try_claim(since).await else {
                 continue;
             };
             // The previous reader of the source may have finished in the meantime.
@@ -228,11 +228,11 @@ impl SegmentDelivery {
     }
 
     /// Fetches a segment that a member has or once had.
-    async fn get(&self, offset: u64, length: u64) -> Result<Arc<Blob>, PullError> {
+    async fn fetch_segment(&self, offset: u64, length: u64) -> Result<Arc<Blob>, PullError> {
         let (segment, since, pulls) = (self.file.segment(offset), Instant::now(), &self.file.pulls);
         let mut attempts = 0;
         loop {
-            if let Some(blob) = pulls.whole(&segment) {
+            if let Some(blob) = pulls.find_complete(&segment) {
                 // The offsets of later segments depend on the announced length.
                 let same = blob.geometry().length() == length;
                 return same
@@ -255,7 +255,7 @@ impl SegmentDelivery {
             // If another member has the turn, it may have stored the segment by the next attempt.
             attempts = ATTEMPTS_MAX - 1;
             if !self.wait_for_source(offset).await?
-                && let Some(claim) = self.turn(since).await
+                && let Some(claim) = self.try_claim(since).await
             {
                 self.read_source(claim)?;
             }
@@ -266,26 +266,26 @@ impl SegmentDelivery {
     /// to.
     async fn wait_for_source(&self, offset: u64) -> Result<bool, PullError> {
         let source = {
-            let mut present = lock(&self.source);
-            if present.is_none() {
-                *present = self.file.pulls.sources.find(&self.file.name);
+            let mut current = lock(&self.source);
+            if current.is_none() {
+                *current = self.file.pulls.sources.find(&self.file.name);
             }
-            present.clone()
+            current.clone()
         };
         let Some(source) = source else {
             return Ok(false);
         };
-        let came = source.wait_for(offset).await;
-        let Err(error) = came else { return came };
+        let result = source.wait_for(offset).await;
+        let Err(error) = result else { return result };
         // Several segments wait at once, so count each failure only once.
         let is_new = lock(&self.source)
-            .take_if(|present| Arc::ptr_eq(present, &source))
+            .take_if(|current| Arc::ptr_eq(current, &source))
             .is_some();
         let before = self
             .failures
             .fetch_add(u32::from(is_new), Ordering::Relaxed);
         // A client that has received nothing yet can be passed through to the source.
-        if self.needed.load(Ordering::Relaxed) == 0 || before >= FAILURES_MAX {
+        if self.next_offset.load(Ordering::Relaxed) == 0 || before >= FAILURES_MAX {
             return Err(error);
         }
         sleep(times::PAUSE * 2u32.pow(before)).await;
@@ -293,11 +293,11 @@ impl SegmentDelivery {
     }
 
     /// Returns the claim to read the source if it is this node's turn. Otherwise sleeps briefly.
-    async fn turn(&self, since: Instant) -> Option<SourceClaim> {
-        if since.elapsed() >= self.patience {
+    async fn try_claim(&self, since: Instant) -> Option<SourceClaim> {
+        if since.elapsed() >= self.claim_timeout {
             return Some(SourceClaim::without_home(&self.file));
         }
-        let claim = SourceClaim::ask(&self.file).await;
+        let claim = SourceClaim::acquire(&self.file).await;
         if claim.is_none() {
             let members = self
                 .file
@@ -312,8 +312,8 @@ impl SegmentDelivery {
     }
 
     fn read_source(&self, claim: SourceClaim) -> Result<(), PullError> {
-        let needed = self.needed.load(Ordering::Relaxed);
-        let source = self.file.pulls.sources.begin(claim, needed)?;
+        let next_offset = self.next_offset.load(Ordering::Relaxed);
+        let source = self.file.pulls.sources.begin(claim, next_offset)?;
         *lock(&self.source) = Some(source);
         Ok(())
     }
@@ -332,11 +332,11 @@ mod tests {
         fn segments_say_where_the_next_begins_and_which_is_the_last(length in 0..64 * MIB) {
             let (mut offset, mut count) = (0, 0);
             loop {
-                let usual = segment_length(offset);
-                let segment = usual.min(length - offset + 1);
+                let full_length = segment_length(offset);
+                let segment = full_length.min(length - offset + 1);
                 offset += segment - 1;
                 count += 1;
-                if segment < usual {
+                if segment < full_length {
                     break;
                 }
             }

@@ -57,7 +57,7 @@ use crate::gossip::Roster;
 use crate::peer::OfferedTurn;
 
 /// Events applied in one batch before the resulting actions start.
-const EVENTS_AT_ONCE: usize = 32;
+const EVENT_BATCH_MAX: usize = 32;
 
 /// An input to a pull's loop.
 pub(super) enum PullEvent {
@@ -113,22 +113,22 @@ pub(super) struct PullLoop {
     packets: PacketCounts,
     origins: PullClients,
     readers: PullReaders,
-    standing: PullStatus,
+    status: PullStatus,
 }
 
 impl PullLoop {
     pub(super) fn new(
         pulls: Arc<Pulls>,
         handle: Arc<PullHandle>,
-        (range, asker): (&Range<u64>, Option<PullClient>),
+        (range, pull_client): (&Range<u64>, Option<PullClient>),
         events: mpsc::Receiver<PullEvent>,
         failed: watch::Sender<Option<PullError>>,
         alone: bool,
     ) -> Self {
         let now = Instant::now();
         let mut origins = PullClients::default();
-        let begun_for = asker.as_ref().map(PullClient::names);
-        asker.into_iter().for_each(|asker| origins.offer(asker));
+        let repository_names = pull_client.as_ref().map(PullClient::names);
+        pull_client.into_iter().for_each(|pull_client| origins.offer(pull_client));
         let blob = &handle.blob;
         // Without a home, the pull uses only the registry.
         let homes = if alone {
@@ -145,19 +145,19 @@ impl PullLoop {
             now,
         );
         task.handle_parts(
-            readers::together(
+            readers::union(
                 blob.geometry().pieces(),
                 [readers::part(blob.geometry(), range)],
             ),
             now,
         );
         pulls.context.metrics.active_tasks.inc();
-        let mut standing = PullStatus::new(begun_for, blob.held().count(), now);
+        let mut status = PullStatus::new(repository_names, blob.held().count(), now);
         if alone {
-            standing.because(RegistryReason::Distrusted);
+            status.record_reason(RegistryReason::Distrusted);
         } else if pulls.context.tracker.is_isolated() {
-            standing.isolated = true;
-            standing.because(RegistryReason::Isolated);
+            status.isolated = true;
+            status.record_reason(RegistryReason::Isolated);
             pulls.context.metrics.fallback(FallbackReason::Isolated);
         }
         Self {
@@ -166,7 +166,7 @@ impl PullLoop {
                 .download_queue
                 .waiter(blob.geometry().piece_size().bytes()),
             fetching: pulls.fetching.share(),
-            standing,
+            status,
             pulls,
             handle,
             events,
@@ -194,14 +194,14 @@ impl PullLoop {
         let outcome = loop {
             self.pull
                 .task
-                .handle_fetching_elsewhere(self.fetching.elsewhere(), Instant::now());
-            self.perform();
+                .handle_fetching_elsewhere(self.fetching.other_runs(), Instant::now());
+            self.run_actions();
             self.fetching.set(self.pull.task.fetching());
             lock(&self.handle.unshared).set(self.pull.task.unshared());
             if let Some(outcome) = self.outcome(&mut state) {
                 break outcome;
             }
-            let wake = self.wake();
+            let deadline = self.next_deadline();
             let handle = self.handle.clone();
             if !self.pull.task.is_starved() {
                 self.waiter.leave();
@@ -216,32 +216,32 @@ impl PullLoop {
                 () = handle.readers_changed.notified() => self.sync_readers(),
                 Ok(()) = state.changed() => {}
                 true = changed(&mut roster) => {
-                    self.reconsider_homes();
+                    self.update_homes();
                 }
                 _ = pulse.tick() => {
-                    self.feel_pulse();
+                    self.check_liveness();
                     self.turns.drop_idle_streams();
-                    self.reconsider_isolation();
+                    self.update_isolation();
                     self.renew_credentials();
                     // Catch deadlines that passed while other events were handled.
                     self.pull.task.handle_timeout(Instant::now());
                 }
                 () = self.fetching.changed() => {}
-                () = self.waiter.room(), if self.pull.task.is_starved() => self.room(),
+                () = self.waiter.ready(), if self.pull.task.is_starved() => self.handle_permit(),
                 Some(_) = self.jobs.join_next(), if !self.jobs.is_empty() => {}
-                () = self.sessions.talked() => {}
-                () = tokio::time::sleep_until(wake.into()) => {
+                () = self.sessions.sender_finished() => {}
+                () = tokio::time::sleep_until(deadline.into()) => {
                     self.pull.task.handle_timeout(Instant::now())
                 }
             }
         };
-        self.conclude(outcome).await;
+        self.finish(outcome).await;
     }
 
     /// Applies an event and those queued behind it, so that the loop's checks run once per batch.
     fn apply_all(&mut self, event: PullEvent) -> Result<(), PullError> {
         self.apply(event)?;
-        for _ in 1..EVENTS_AT_ONCE {
+        for _ in 1..EVENT_BATCH_MAX {
             let Ok(event) = self.events.try_recv() else {
                 break;
             };
@@ -254,18 +254,18 @@ impl PullLoop {
 
     fn apply(&mut self, event: PullEvent) -> Result<(), PullError> {
         let now = Instant::now();
-        self.judge(&event);
+        self.record_reachability(&event);
         match event {
-            PullEvent::Client(asker) => {
-                self.standing.begun_for.get_or_insert_with(|| asker.names());
-                self.origins.offer(*asker);
+            PullEvent::Client(pull_client) => {
+                self.status.repository_names.get_or_insert_with(|| pull_client.names());
+                self.origins.offer(*pull_client);
                 self.readers.expect(now);
                 self.pull.task.handle_origin_offered(now);
             }
             PullEvent::Session(session) => {
                 let (peer, offer, sender, receiver) = *session;
                 if self.pull.handle_offer(peer, offer, now) {
-                    self.talk(
+                    self.start_session(
                         peer,
                         sender,
                         receiver,
@@ -279,7 +279,7 @@ impl PullLoop {
                     // Pieces that arrived after the offer was built were announced only to the
                     // sessions open at the time.
                     let held = PieceRange::gather(self.pull.task.have().iter());
-                    self.talk(peer, sender, receiver, SessionFrame::Have(held));
+                    self.start_session(peer, sender, receiver, SessionFrame::Have(held));
                 }
             }
             PullEvent::Declined(peer) => self.pull.handle_declined(peer, now),
@@ -289,18 +289,18 @@ impl PullLoop {
                 self.sessions.end(peer, session);
                 self.pull.handle_session_ended(peer, serving, now);
             }
-            PullEvent::Replied(home, lease, reply) => self.replied(home, lease, reply, now),
-            PullEvent::Turn(peer, turn, permit) => self.turn(peer, *turn, permit),
+            PullEvent::Replied(home, lease, reply) => self.handle_reply(home, lease, reply, now),
+            PullEvent::Turn(peer, turn, permit) => self.handle_turn(peer, *turn, permit),
             PullEvent::NoTurn(peer, kind) => {
-                self.turns.answered(peer);
+                self.turns.request_finished(peer);
                 self.pull.task.handle_turn_failed(peer, kind, now);
             }
             PullEvent::Piece(peer, piece) => {
-                self.turns.came(peer, piece);
+                self.turns.piece_received(peer, piece);
                 self.pull.task.handle_piece(peer, piece, now);
             }
             PullEvent::PieceFailed(peer, piece, kind) => {
-                self.turns.failed(peer, piece);
+                self.turns.piece_failed(peer, piece);
                 self.pull.task.handle_piece_failed(peer, piece, kind, now);
             }
             PullEvent::OriginPiece(run, piece) => {
@@ -313,19 +313,19 @@ impl PullLoop {
             }
             PullEvent::Uploaded(piece) => self.pull.task.handle_uploaded(piece, now),
             // The requester may be gone.
-            PullEvent::Look(answer) => drop(answer.send(self.look(None))),
+            PullEvent::Look(reply) => drop(reply.send(self.snapshot(None))),
             PullEvent::Store(error) => return Err(execute::store_failed(&error)),
             PullEvent::Nothing => {}
         }
         Ok(())
     }
 
-    fn replied(&mut self, home: NodeId, lease: Option<LeaseId>, mut reply: Reply, now: Instant) {
+    fn handle_reply(&mut self, home: NodeId, lease: Option<LeaseId>, mut reply: Reply, now: Instant) {
         match &mut reply {
             Reply::Pulled(PullPieceResponse::Lease(lease))
                 if self.pull.task.is_offered(lease.pieces.first) =>
             {
-                self.standing.because(RegistryReason::PeersSlow);
+                self.status.record_reason(RegistryReason::PeersSlow);
             }
             Reply::Pulled(response) => self.drop_foreign_pause(response),
             Reply::Failed(error) => {
@@ -335,12 +335,12 @@ impl PullLoop {
         }
         self.pull.handle_reply(home, lease, reply, now);
         if self.pull.is_alone() {
-            self.standing.because(RegistryReason::CutDifferently);
+            self.status.record_reason(RegistryReason::CutDifferently);
         }
     }
 
     /// Starts the actions that the core requests.
-    fn perform(&mut self) {
+    fn run_actions(&mut self) {
         while let Some(action) = self.pull.task.poll_action() {
             let tracker = self.context().tracker.clone();
             match action {
@@ -350,7 +350,7 @@ impl PullLoop {
                     });
                 }
                 Action::Pull { home, mut request } => {
-                    self.complete(&mut request);
+                    self.fill_request(&mut request);
                     self.call(home, None, async move {
                         tracker.pull_piece(home, request).await.map(Reply::Pulled)
                     });
@@ -369,11 +369,11 @@ impl PullLoop {
                 }
                 Action::Blame { home, request } => self.blame(home, request),
                 Action::Connect { peer } => self.connect(peer),
-                Action::Ask { peer } => self.ask(peer),
+                Action::Ask { peer } => self.request_turn(peer),
                 Action::Decline { peer } => self.turns.decline(peer),
                 Action::Cancel { peer, piece } => self.turns.cancel(peer, piece),
                 Action::Have { peers, pieces } => {
-                    self.sessions.tell(&pieces, |peer| peers.contains(peer))
+                    self.sessions.announce(&pieces, |peer| peers.contains(peer))
                 }
                 Action::Fetch { run, pieces } => self.fetch(run, pieces),
                 Action::ReadOn { run } => {
@@ -388,7 +388,7 @@ impl PullLoop {
                     }
                 }
                 Action::CountFallback(why) => {
-                    let (counted, reason) = match why {
+                    let (metric_reason, reason) = match why {
                         Fallback::HomeSilent => {
                             (FallbackReason::HomeSilent, RegistryReason::HomeSilent)
                         }
@@ -396,8 +396,8 @@ impl PullLoop {
                             (FallbackReason::PeersSlow, RegistryReason::PeersSlow)
                         }
                     };
-                    self.context().metrics.fallback(counted);
-                    self.standing.because(reason);
+                    self.context().metrics.fallback(metric_reason);
+                    self.status.record_reason(reason);
                 }
             }
         }

@@ -16,22 +16,22 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{Span, SpanKind, Traces, WAITING_MAX};
+use super::{Span, SpanKind, Traces, SPAN_QUEUE_MAX};
 
 /// Spans per request.
 const SPANS_MAX: usize = 512;
 
 /// The batching interval.
-const GATHERING: Duration = Duration::from_secs(1);
+const BATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The timeout of one request. The next batch is sent afterwards.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The most that is read of a response body, which is ignored.
-const ANSWER_BYTES_MAX: usize = 64 << 10;
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 /// The timeout for the last spans when the agent stops.
-const LAST_MAX: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The node that produces the spans.
 #[derive(Clone, Debug)]
@@ -58,7 +58,7 @@ impl TraceExporter {
     /// Creates a sink and an exporter for the collector at `url`.
     #[must_use]
     pub fn new(upstream: Arc<Upstream>, url: Uri, origin: TraceResource) -> (Traces, Self) {
-        let (sender, spans) = mpsc::channel(WAITING_MAX);
+        let (sender, spans) = mpsc::channel(SPAN_QUEUE_MAX);
         (
             Traces(Some(sender)),
             Self {
@@ -76,13 +76,13 @@ impl TraceExporter {
         Box::pin(async move {
             let rounds = async {
                 loop {
-                    sleep(GATHERING).await;
+                    sleep(BATCH_INTERVAL).await;
                     self.send_all().await;
                 }
             };
             // A hanging collector must not delay shutdown.
             let _: Option<Infallible> = stopping.run_until_cancelled(rounds).await;
-            let _ = timeout(LAST_MAX, self.send_all()).await;
+            let _ = timeout(SHUTDOWN_TIMEOUT, self.send_all()).await;
         })
     }
 
@@ -100,7 +100,7 @@ impl TraceExporter {
 
     /// Sends one batch. A failed batch is not retried, because newer spans matter more.
     async fn send(&mut self, spans: Vec<Span>) {
-        let failed = match timeout(ANSWER_MAX, self.post(&spans)).await {
+        let failed = match timeout(REQUEST_TIMEOUT, self.post(&spans)).await {
             Ok(Ok(())) => None,
             Ok(Err(error)) => Some(error),
             Err(_) => Some("no answer in time".to_owned()),
@@ -125,14 +125,14 @@ impl TraceExporter {
         request
             .headers_mut()
             .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        let answer = self
+        let response = self
             .upstream
             .send(request)
             .await
             .map_err(|error| chain(&error))?;
-        let status = answer.status();
+        let status = response.status();
         // Drain the body so that the connection can be reused. A longer body closes it.
-        let _ = Limited::new(answer.into_body(), ANSWER_BYTES_MAX)
+        let _ = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
             .collect()
             .await;
         if status.is_success() {
@@ -163,32 +163,32 @@ pub(super) fn export(origin: &TraceResource, spans: &[Span]) -> Value {
 
 fn span(span: &Span) -> Value {
     let pull = hex(&span.ids.pull);
-    let mut shown = json!({
+    let mut encoded = json!({
         "traceId": hex(&span.ids.trace),
         "spanId": span.step.map_or_else(|| pull.clone(), |id| hex(&id)),
         "name": span.name,
-        "kind": match span.side { SpanKind::Own => 1, SpanKind::Gives => 2, SpanKind::Asks => 3 },
-        "startTimeUnixNano": nanoseconds(span.began),
-        "endTimeUnixNano": nanoseconds(span.ended),
-        "attributes": attributes(&span.facts),
+        "kind": match span.kind { SpanKind::Own => 1, SpanKind::Gives => 2, SpanKind::Asks => 3 },
+        "startTimeUnixNano": nanoseconds(span.started_at),
+        "endTimeUnixNano": nanoseconds(span.ended_at),
+        "attributes": attributes(&span.attributes),
     });
     if span.step.is_some() {
-        shown["parentSpanId"] = pull.into();
+        encoded["parentSpanId"] = pull.into();
     }
     if let Some(error) = &span.error {
-        shown["status"] = json!({"code": 2, "message": error});
+        encoded["status"] = json!({"code": 2, "message": error});
     }
-    shown
+    encoded
 }
 
-fn attributes(facts: &[(&str, Value)]) -> Value {
-    let value = |fact: &Value| match fact {
+fn attributes(attributes: &[(&str, Value)]) -> Value {
+    let value = |attribute: &Value| match attribute {
         Value::String(text) => json!({"stringValue": text}),
         number => json!({"intValue": number.to_string()}),
     };
-    facts
+    attributes
         .iter()
-        .map(|(key, fact)| json!({"key": key, "value": value(fact)}))
+        .map(|(key, attribute)| json!({"key": key, "value": value(attribute)}))
         .collect()
 }
 

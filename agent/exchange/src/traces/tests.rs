@@ -8,24 +8,24 @@ use serde_json::json;
 use super::*;
 
 #[test]
-fn who_gets_and_who_gives_write_into_one_trace() {
+fn trace_ids_depend_on_task_and_puller() {
     let (task, other) = (
         TaskId::blob(Digest::Sha256([1; 32])),
         TaskId::blob(Digest::Sha256([2; 32])),
     );
-    let getter = NodeId::from_bytes([3; 16]);
-    let ids = TraceIds::of(&task, getter);
-    assert_eq!(ids, TraceIds::of(&task, getter));
+    let puller = NodeId::from_bytes([3; 16]);
+    let ids = TraceIds::new(&task, puller);
+    assert_eq!(ids, TraceIds::new(&task, puller));
     assert!(
-        ids != TraceIds::of(&other, getter)
-            && ids != TraceIds::of(&task, NodeId::from_bytes([4; 16]))
+        ids != TraceIds::new(&other, puller)
+            && ids != TraceIds::new(&task, NodeId::from_bytes([4; 16]))
     );
 }
 
 /// Follows the specification: https://opentelemetry.io/docs/specs/otlp/#json-protobuf-encoding
 #[test]
-fn spans_are_written_as_collectors_read_them() {
-    let began = UNIX_EPOCH + Duration::from_nanos(1_700_000_000_000_000_001);
+fn spans_are_encoded_as_otlp_json() {
+    let started_at = UNIX_EPOCH + Duration::from_nanos(1_700_000_000_000_000_001);
     let span = |step, error| Span {
         ids: TraceIds {
             trace: [0xab; 16],
@@ -33,10 +33,10 @@ fn spans_are_written_as_collectors_read_them() {
         },
         step,
         name: "get a piece",
-        side: SpanKind::Asks,
-        began,
-        ended: began + Duration::from_secs(1),
-        facts: vec![
+        kind: SpanKind::Asks,
+        started_at,
+        ended_at: started_at + Duration::from_secs(1),
+        attributes: vec![
             ("darter.piece", 7u32.into()),
             ("server.address", "10.0.0.1:15001".to_owned().into()),
         ],
@@ -79,7 +79,7 @@ fn spans_are_written_as_collectors_read_them() {
 }
 
 #[tokio::test]
-async fn a_collector_that_hangs_keeps_no_agent() {
+async fn hanging_collector_does_not_block_shutdown() {
     let hanging = testing::ScriptedServer::start(|_| ScriptedReply::Hang(Vec::new())).await;
     let (upstream, _) = testing::upstream();
     let origin = TraceResource {
@@ -89,18 +89,18 @@ async fn a_collector_that_hangs_keeps_no_agent() {
     };
     let (traces, collector) =
         TraceExporter::new(upstream, hanging.url("/v1/traces").parse().unwrap(), origin);
-    let (task, getter) = (
+    let (task, puller) = (
         TaskId::blob(Digest::Sha256([1; 32])),
         NodeId::from_bytes([3; 16]),
     );
     let work = || FinishedSpan {
         name: "pull",
-        side: SpanKind::Own,
-        took: Duration::ZERO,
-        facts: Vec::new(),
+        kind: SpanKind::Own,
+        duration: Duration::ZERO,
+        attributes: Vec::new(),
         error: None,
     };
-    traces.pull(&task, getter, work);
+    traces.record_pull(&task, puller, work);
     let stopping = tokio_util::sync::CancellationToken::new();
     let running = tokio::spawn(collector.run(stopping.clone()));
     while hanging.seen().is_empty() {

@@ -83,7 +83,7 @@ struct QueuedUpload {
 impl UploadQueue {
     /// Queues a request for a turn. The receiver fires when the turn is available. `None` means
     /// busy.
-    fn line_up(
+    fn enqueue(
         &mut self,
         peer: NodeId,
         task: TaskId,
@@ -101,7 +101,7 @@ impl UploadQueue {
             taken: false,
         };
         self.requests.insert(ticket, request);
-        self.go_on(steps);
+        self.apply_steps(steps);
         Some((ticket, offered))
     }
 
@@ -119,17 +119,17 @@ impl UploadQueue {
         let served = self.requests.get_mut(&ticket).filter(own)?.served.take()?;
         let request = self.requests.get_mut(&ticket)?;
         request.taken = true;
-        let after = request
+        let offer_age = request
             .offered
             .map(|offered| offered.elapsed())
             .unwrap_or_default();
-        let steps = self.uploads.take(ticket, piece, bytes, after);
-        self.go_on(steps);
+        let steps = self.uploads.take(ticket, piece, bytes, offer_age);
+        self.apply_steps(steps);
         Some(served)
     }
 
     /// Records that the offer is being sent now.
-    fn offered_now(&mut self, ticket: Ticket) {
+    fn mark_offered(&mut self, ticket: Ticket) {
         if let Some(request) = self.requests.get_mut(&ticket) {
             request.offered = Some(Instant::now());
         }
@@ -138,26 +138,26 @@ impl UploadQueue {
     fn finish(&mut self, ticket: Ticket) {
         self.requests.remove(&ticket);
         let steps = self.uploads.finish(ticket);
-        self.go_on(steps);
+        self.apply_steps(steps);
     }
 
     /// Signals the requests that `steps` refer to. A request that was cancelled in the meantime
     /// releases its own turn.
-    fn go_on(&mut self, steps: Vec<UploadStep>) {
+    fn apply_steps(&mut self, steps: Vec<UploadStep>) {
         for step in steps {
             let (UploadStep::Offer(ticket) | UploadStep::Serve(ticket)) = step;
             let Some(request) = self.requests.get_mut(&ticket) else {
                 continue;
             };
-            let told = match step {
+            let signal = match step {
                 UploadStep::Offer(_) => {
                     request.offered = Some(Instant::now());
                     request.offer.take()
                 }
                 UploadStep::Serve(_) => request.serve.take(),
             };
-            if let Some(told) = told {
-                let _ = told.send(());
+            if let Some(signal) = signal {
+                let _ = signal.send(());
             }
         }
     }
@@ -212,7 +212,7 @@ impl Uploader {
             queue,
             lingering,
         };
-        uploader.show_slots();
+        uploader.update_slots_metric();
         Arc::new(uploader)
     }
 
@@ -225,10 +225,10 @@ impl Uploader {
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut streams = JoinSet::new();
-            let room = Arc::new(Semaphore::new(STREAMS_MAX));
+            let stream_permits = Arc::new(Semaphore::new(STREAMS_MAX));
             loop {
                 // The semaphore is never closed.
-                let Ok(permit) = room.clone().acquire_owned().await else {
+                let Ok(permit) = stream_permits.clone().acquire_owned().await else {
                     return;
                 };
                 tokio::select! {
@@ -278,7 +278,7 @@ impl Uploader {
             }
             Some(Open::Session(offer)) => self.session(peer, offer, stream).await,
             Some(Open::Command(command)) => {
-                command::obey((peer, command), &self.pulls, &self.store, &mut stream).await
+                command::serve_command((peer, command), &self.pulls, &self.store, &mut stream).await
             }
             Some(Open::Introduce) => stream.send_last(&self.introductions.own()).await,
             Some(Open::Images) => (self.images)(stream).await,
@@ -389,7 +389,7 @@ impl Uploader {
             stream.deliver().await?;
             self.limits.upload.count(u64::from(length));
             // Record this before the slot is released.
-            self.gave(length, since.elapsed());
+            self.record_upload(length, since.elapsed());
             Ok::<(), NetError>(())
         };
         // Dropping the stream notifies the peer.
@@ -400,11 +400,11 @@ impl Uploader {
         };
         sent?;
         tracing::debug!(%task, piece = piece.0, %peer, "a piece was uploaded");
-        self.traces.step(&task, peer, || FinishedSpan {
+        self.traces.record_step(&task, peer, || FinishedSpan {
             name: "give a piece",
-            side: SpanKind::Gives,
-            took: since.elapsed(),
-            facts: vec![("darter.piece", piece.0.into())],
+            kind: SpanKind::Gives,
+            duration: since.elapsed(),
+            attributes: vec![("darter.piece", piece.0.into())],
             error: None,
         });
         self.metrics.sent(way, u64::from(length));
@@ -413,17 +413,17 @@ impl Uploader {
     }
 
     /// Records the speed of an upload, which determines the number of slots.
-    fn gave(&self, bytes: u32, took: Duration) {
-        let gets = self.pulls.rate();
-        let answer = self.queue(|queue| {
-            queue.uploads.gave(bytes, took, gets);
+    fn record_upload(&self, bytes: u32, duration: Duration) {
+        let download_rate = self.pulls.rate();
+        let response_time = self.queue(|queue| {
+            queue.uploads.gave(bytes, duration, download_rate);
             queue.uploads.answer()
         });
-        self.pulls.widen(answer);
-        self.show_slots();
+        self.pulls.set_response_time(response_time);
+        self.update_slots_metric();
     }
 
-    fn show_slots(&self) {
+    fn update_slots_metric(&self) {
         let slots = self.queue(|queue| queue.uploads.slots());
         self.metrics
             .upload_slots
@@ -442,20 +442,20 @@ impl Uploader {
         let (mut sender, mut receiver) = stream.split();
         // Earlier turns of this peer. The request for a turn's piece comes on another stream and
         // may arrive late.
-        let mut before = VecDeque::new();
+        let mut earlier_turns = VecDeque::new();
         loop {
-            forget_stale(&mut before);
-            let slot = match self.line_up(peer, task, holds) {
+            release_expired(&mut earlier_turns);
+            let slot = match self.enqueue(peer, task, holds) {
                 Ok((slot, offered)) => {
                     // At the rate limit, delay the turn instead of the piece. The peer can then use
                     // other members in the meantime.
                     let turn = async {
                         let granted = offered.await.is_ok();
                         self.limits.upload.clear().await;
-                        self.queue(|queue| queue.offered_now(slot.ticket));
+                        self.queue(|queue| queue.mark_offered(slot.ticket));
                         granted
                     };
-                    if !wait_in_line(turn, (&mut sender, &mut receiver), &mut before, || {
+                    if !wait_for_turn(turn, (&mut sender, &mut receiver), &mut earlier_turns, || {
                         transport.sent(peer)
                     })
                     .await?
@@ -465,31 +465,31 @@ impl Uploader {
                     slot
                 }
                 Err(reply) => {
-                    in_time(sender.send_last(&reply)).await?;
+                    with_send_timeout(sender.send_last(&reply)).await?;
                     // Earlier offers remain valid.
-                    if let Some((_, offered)) = before.back() {
+                    if let Some((_, offered)) = earlier_turns.back() {
                         tokio::time::sleep_until(*offered + times::GONE).await;
                     }
                     return Ok(());
                 }
             };
-            let preferred = Added(self.name(slot.ticket, &task));
-            in_time(sender.send(&TurnReply::Turn {
+            let preferred = Added(self.preferred_piece(slot.ticket, &task));
+            with_send_timeout(sender.send(&TurnReply::Turn {
                 ticket: slot.ticket.0,
                 preferred,
             }))
             .await?;
-            before.push_back((slot, Instant::now()));
+            earlier_turns.push_back((slot, Instant::now()));
             // A peer may hold as many unused turns as there are slots by default. Beyond that it
             // loses the oldest.
-            if before.len() > Tuning::DEFAULT.uploads {
-                before.pop_front();
+            if earlier_turns.len() > Tuning::DEFAULT.uploads {
+                earlier_turns.pop_front();
             }
             holds = loop {
                 // Close the stream if the peer sends no further frame in time.
                 match tokio::time::timeout(times::GONE, receiver.receive()).await {
                     Ok(Ok(Some(TurnFrame::Again { holds }))) => break holds,
-                    Ok(Ok(Some(TurnFrame::Pass))) => drop(before.pop_back()),
+                    Ok(Ok(Some(TurnFrame::Pass))) => drop(earlier_turns.pop_back()),
                     Ok(Ok(None)) | Err(_) => return Ok(()),
                     Ok(Err(error)) => return Err(error),
                 }
@@ -498,15 +498,15 @@ impl Uploader {
     }
 
     /// Returns the piece to suggest with a turn.
-    fn name(&self, ticket: Ticket, task: &TaskId) -> Option<PieceIndex> {
-        self.pulls.name_piece(task, || {
+    fn preferred_piece(&self, ticket: Ticket, task: &TaskId) -> Option<PieceIndex> {
+        self.pulls.preferred_piece(task, || {
             let have = self.store.find(task)?.held();
             self.queue(|queue| queue.uploads.name(ticket, &have))
         })
     }
 
     /// Queues a peer for a turn, or returns the reply that rejects it.
-    fn line_up(
+    fn enqueue(
         self: &Arc<Self>,
         peer: NodeId,
         task: TaskId,
@@ -522,7 +522,7 @@ impl Uploader {
             return Err(TurnReply::NotHeld);
         }
         let (ticket, offered) = self
-            .queue(|queue| queue.line_up(peer, task, holds))
+            .queue(|queue| queue.enqueue(peer, task, holds))
             .ok_or(TurnReply::Busy)?;
         Ok((
             UploadPermit {
@@ -538,16 +538,16 @@ impl Uploader {
     /// `None` if the peer does not hold this turn.
     async fn slot(
         self: &Arc<Self>,
-        whose: (NodeId, TaskId),
+        owner: (NodeId, TaskId),
         ticket: Ticket,
         piece: PieceIndex,
         stream: &mut PeerStream,
     ) -> Result<Option<UploadPermit>, NetError> {
         let bytes = self
             .store
-            .find(&whose.1)
+            .find(&owner.1)
             .map_or(0, |blob| blob.geometry().piece_size().bytes());
-        let Some(mut served) = self.queue(|queue| queue.take(ticket, whose, (piece, bytes))) else {
+        let Some(mut served) = self.queue(|queue| queue.take(ticket, owner, (piece, bytes))) else {
             return Ok(None);
         };
         let slot = UploadPermit {
@@ -563,18 +563,18 @@ impl Uploader {
         }
     }
 
-    fn queue<T>(&self, act: impl FnOnce(&mut UploadQueue) -> T) -> T {
-        act(&mut lock(&self.queue))
+    fn queue<T>(&self, f: impl FnOnce(&mut UploadQueue) -> T) -> T {
+        f(&mut lock(&self.queue))
     }
 }
 
 /// Waits for a peer's turn, sending `Queued` periodically. Returns `false` if the peer stops
-/// waiting. The turns in `before` are released as they expire. `sent` counts the traffic to the
-/// peer.
-async fn wait_in_line(
+/// waiting. The turns in `earlier_turns` are released as they expire. `sent` counts the traffic to
+/// the peer.
+async fn wait_for_turn(
     turn: impl Future<Output = bool>,
     (sender, receiver): (&mut FrameSender, &mut FrameReceiver),
-    before: &mut VecDeque<(UploadPermit, Instant)>,
+    earlier_turns: &mut VecDeque<(UploadPermit, Instant)>,
     sent: impl Fn() -> u64,
 ) -> Result<bool, NetError> {
     let (mut count, mut since) = (sent(), Instant::now());
@@ -585,13 +585,13 @@ async fn wait_in_line(
             // A waiting peer sends nothing, so any input means that it has left.
             _ = receiver.receive::<TurnFrame>() => return Ok(false),
             () = tokio::time::sleep(times::PULSE) => {
-                forget_stale(before);
+                release_expired(earlier_turns);
                 // Any traffic to the peer shows that this node is alive, so one message covers all
                 // its requests.
                 if std::mem::replace(&mut count, sent()) < count {
                     since = Instant::now();
                 } else if since.elapsed() >= times::SIGN_OF_LIFE {
-                    in_time(sender.send(&TurnReply::Queued)).await?;
+                    with_send_timeout(sender.send(&TurnReply::Queued)).await?;
                     since = Instant::now();
                 }
             }
@@ -600,13 +600,13 @@ async fn wait_in_line(
 }
 
 /// Releases expired turns.
-fn forget_stale(before: &mut VecDeque<(UploadPermit, Instant)>) {
-    before.retain(|(_, offered)| offered.elapsed() < times::GONE);
+fn release_expired(earlier_turns: &mut VecDeque<(UploadPermit, Instant)>) {
+    earlier_turns.retain(|(_, offered)| offered.elapsed() < times::GONE);
 }
 
 /// Limits a send to the lifetime of a turn, so that a peer that does not read loses its turns.
-async fn in_time(said: impl Future<Output = Result<(), NetError>>) -> Result<(), NetError> {
-    tokio::time::timeout(times::GONE, said)
+async fn with_send_timeout(send_future: impl Future<Output = Result<(), NetError>>) -> Result<(), NetError> {
+    tokio::time::timeout(times::GONE, send_future)
         .await
         .unwrap_or(Err(NetError::Silent))
 }
@@ -622,22 +622,22 @@ async fn hold_while_alive<S, T>(
 ) -> Option<T> {
     let mut sending = std::pin::pin!(sending);
     let mut slot = Some(slot);
-    let mut lingers = None;
-    let (mut before, mut heard) = (received(), Instant::now());
+    let mut linger_permit = None;
+    let (mut last_count, mut last_heard_at) = (received(), Instant::now());
     loop {
         if let Ok(sent) = tokio::time::timeout(times::PULSE, &mut sending).await {
-            drop(lingers);
+            drop(linger_permit);
             return Some(sent);
         }
         let packets = received();
-        if packets != before {
-            (before, heard) = (packets, Instant::now());
-        } else if slot.is_some() && heard.elapsed() >= times::SILENCE {
+        if packets != last_count {
+            (last_count, last_heard_at) = (packets, Instant::now());
+        } else if slot.is_some() && last_heard_at.elapsed() >= times::SILENCE {
             // Otherwise two dead peers would block pieces that only this node has until their
             // connections time out.
             slot = None;
             // The piece stays in memory, so abort if too many uploads linger.
-            lingers = Some(lingering.try_acquire().ok()?);
+            linger_permit = Some(lingering.try_acquire().ok()?);
         }
     }
 }
@@ -657,7 +657,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn uploads_to_the_silent_are_bounded() {
+    async fn lingering_uploads_are_bounded() {
         let begin = Instant::now();
         let never = std::future::pending::<()>();
         assert_eq!(
@@ -671,7 +671,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_peer_loses_its_slot_and_not_its_upload() {
+    async fn silent_peer_loses_its_slot_but_not_its_upload() {
         let slot = Arc::new(());
         let packets = Cell::new(0);
         let begin = Instant::now();

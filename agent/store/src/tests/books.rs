@@ -66,7 +66,7 @@ fn compare(dir: &Path, store: &Store) -> Result<(), TestCaseError> {
                 geometry: *blob.geometry(),
             };
             (
-                path(dir, &content, blob.look(|state| state.place)),
+                path(dir, &content, blob.with_state(|state| state.area)),
                 blob.geometry().length(),
             )
         })
@@ -83,7 +83,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn the_books_are_right_after_any_steps(steps in steps()) {
+    fn index_matches_disk_after_any_operations(steps in steps()) {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -113,8 +113,8 @@ proptest! {
                     StoreOperation::Remove(at) => drop(store.remove(&contents[at].task)),
                     StoreOperation::Discard(at) => store.discard(&contents[at].task),
                     StoreOperation::Lose(at) => {
-                        for place in [CacheArea::Partial, CacheArea::Blobs] {
-                            drop(std::fs::remove_file(path(dir.path(), &contents[at], place)));
+                        for area in [CacheArea::Partial, CacheArea::Blobs] {
+                            drop(std::fs::remove_file(path(dir.path(), &contents[at], area)));
                         }
                     }
                     StoreOperation::Sweep(seconds) => {
@@ -126,7 +126,7 @@ proptest! {
                         store = open();
                     }
                 }
-                settled(&store.context).await;
+                wait_for_jobs(&store.context).await;
                 // A sweep detects external deletions.
                 store.sweep_at(Instant::now());
                 compare(dir.path(), &store)?;

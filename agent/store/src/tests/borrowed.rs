@@ -38,12 +38,12 @@ impl RuntimeDirectory {
 }
 
 async fn borrow(store: &Arc<Store>, content: &TestContent) -> Result<bool, StoreError> {
-    let vouch = |piece: PieceIndex, digest| {
+    let sign = |piece: PieceIndex, digest| {
         assert_eq!(digest, PieceDigest::of(&content.piece(piece.0)));
         content.proof(piece.0)
     };
     store
-        .borrow(content.task, content.geometry, vouch, &unlimited())
+        .borrow(content.task, content.geometry, sign, &unlimited())
         .await
 }
 
@@ -52,7 +52,7 @@ fn names(lent: &[RuntimeBlob]) -> Vec<TaskId> {
 }
 
 #[tokio::test]
-async fn it_is_given_from_where_it_is_for_as_long_as_it_is_there() {
+async fn runtime_blob_is_served_in_place_until_deleted() {
     let (dir, content, own) = (
         tempfile::tempdir().unwrap(),
         TestContent::new(5 * PIECE + 9, 1),
@@ -80,7 +80,7 @@ async fn it_is_given_from_where_it_is_for_as_long_as_it_is_there() {
         let (read, error) = drain(&mut blob.reader(0..u64::MAX)).await;
         assert!(read == content.bytes && error.is_none());
         drop(blob);
-        settled(&store.context).await;
+        wait_for_jobs(&store.context).await;
         // A restart recovers the blob without reading it.
         drop(store);
         store = runtime.open(dir.path());
@@ -98,7 +98,7 @@ async fn it_is_given_from_where_it_is_for_as_long_as_it_is_there() {
 }
 
 #[tokio::test]
-async fn what_is_not_what_its_name_says_is_given_to_nobody() {
+async fn mismatching_runtime_blob_is_not_served() {
     let (dir, [wrong, changed]) = (
         tempfile::tempdir().unwrap(),
         [1, 2].map(|seed| TestContent::new(3 * PIECE, seed)),
@@ -132,7 +132,7 @@ async fn what_is_not_what_its_name_says_is_given_to_nobody() {
 }
 
 #[tokio::test]
-async fn nothing_is_read_while_the_cache_cannot_be_written() {
+async fn nothing_is_borrowed_while_cache_is_unwritable() {
     let (top, content) = (tempfile::tempdir().unwrap(), TestContent::new(PIECE, 1));
     let (runtime, mount) = (RuntimeDirectory::new(&[&content]), top.path().join("disk"));
     write(&mount, b"no directory can be made in here").unwrap();
@@ -144,7 +144,7 @@ async fn nothing_is_read_while_the_cache_cannot_be_written() {
 }
 
 #[tokio::test]
-async fn it_replaces_an_abandoned_partial_and_a_copy_outlives_the_runtime_s_file() {
+async fn borrow_replaces_partial_and_copy_outlives_original() {
     let (dir, content) = (tempfile::tempdir().unwrap(), TestContent::new(PIECE + 9, 1));
     let runtime = RuntimeDirectory::new(&[&content]);
     let store = runtime.open(dir.path());

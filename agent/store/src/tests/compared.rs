@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn what_was_compared_counts_until_the_file_changes() {
+async fn piece_stays_verified_until_the_file_changes() {
     let (dir, store) = cache();
     let content = TestContent::new(3 * PIECE, 1);
     let blob = content.store(&store).await;
@@ -34,7 +34,7 @@ async fn what_was_compared_counts_until_the_file_changes() {
 }
 
 #[tokio::test]
-async fn a_piece_that_the_disk_has_changed_makes_no_blob_a_wrong_one() {
+async fn disk_corruption_does_not_poison_a_blob() {
     let (dir, store) = cache();
     let content = TestContent::new(3 * PIECE, 2);
     let blob = content.begin(&store);
@@ -46,7 +46,7 @@ async fn a_piece_that_the_disk_has_changed_makes_no_blob_a_wrong_one() {
     content.write(&blob, 0).await;
     let mut state = blob.state();
     let lost = state.wait_for(|progress| progress.lost == 1);
-    tokio::time::timeout(PATIENCE, lost)
+    tokio::time::timeout(TEST_TIMEOUT, lost)
         .await
         .expect("it is found")
         .unwrap();

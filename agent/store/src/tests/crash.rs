@@ -54,7 +54,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn a_kill_at_any_step_loses_nothing_that_was_written(
+    fn kill_at_any_step_keeps_written_pieces(
         length in 1..6 * PIECE, order in prop::collection::vec(any::<prop::sample::Index>(), 1..10),
     ) {
         let content = TestContent::new(length, 1);
@@ -79,7 +79,7 @@ proptest! {
     }
 
     #[test]
-    fn a_torn_journal_and_flipped_bits_cost_only_what_they_hit(
+    fn corruption_loses_only_affected_pieces(
         pieces in 2..8u32, cut in any::<Option<prop::sample::Index>>(),
         flips in prop::collection::vec(any::<prop::sample::Index>(), 0..4),
     ) {
@@ -134,7 +134,7 @@ proptest! {
 }
 
 #[tokio::test]
-async fn a_truncated_or_zeroed_partial_keeps_what_survives() {
+async fn truncated_partial_keeps_intact_pieces() {
     let dir = tempfile::tempdir().unwrap();
     let content = TestContent::new(4 * PIECE, 4);
     {
@@ -156,7 +156,7 @@ async fn a_truncated_or_zeroed_partial_keeps_what_survives() {
 }
 
 #[tokio::test]
-async fn a_crash_between_the_renames_is_completed() {
+async fn interrupted_move_is_completed() {
     use std::os::unix::fs::DirBuilderExt;
     for journal_moved in [true, false] {
         let dir = tempfile::tempdir().unwrap();
@@ -194,7 +194,7 @@ async fn a_crash_between_the_renames_is_completed() {
 }
 
 #[tokio::test]
-async fn files_without_their_other_half_are_removed() {
+async fn orphaned_files_are_removed() {
     let dir = tempfile::tempdir().unwrap();
     let content = TestContent::new(2 * PIECE, 6);
     drop(open(dir.path()));
@@ -207,7 +207,7 @@ async fn files_without_their_other_half_are_removed() {
 }
 
 #[tokio::test]
-async fn a_blob_of_another_size_or_version_is_dropped() {
+async fn blob_with_wrong_size_or_version_is_dropped() {
     for version in [true, false] {
         let dir = tempfile::tempdir().unwrap();
         let content = TestContent::new(2 * PIECE, 7);
@@ -233,7 +233,7 @@ async fn a_blob_of_another_size_or_version_is_dropped() {
 }
 
 #[tokio::test]
-async fn rot_in_a_published_blob_costs_one_piece() {
+async fn corruption_in_a_published_blob_costs_one_piece() {
     let (dir, store) = cache();
     let content = TestContent::new(4 * PIECE, 8);
     let blob = content.store(&store).await;
@@ -264,7 +264,7 @@ async fn rot_in_a_published_blob_costs_one_piece() {
 }
 
 #[test]
-fn a_lost_piece_is_not_written_before_the_blob_is_a_partial_again() {
+fn lost_piece_is_rewritten_only_after_unpublishing() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let (dir, store) = cache();
     let content = TestContent::new(2 * PIECE, 10);
@@ -291,9 +291,9 @@ fn a_lost_piece_is_not_written_before_the_blob_is_a_partial_again() {
 }
 
 #[tokio::test]
-async fn a_reader_never_gives_rot_out() {
+async fn reader_never_returns_corrupt_bytes() {
     let (dir, store) = cache();
-    let content = TestContent::cut(4 * 1024 * 1024, 1024 * 1024, 9);
+    let content = TestContent::with_piece_size(4 * 1024 * 1024, 1024 * 1024, 9);
     let blob = content.store(&store).await;
     // Corrupt the last chunk of the second piece. No part of that piece may be served.
     flip(

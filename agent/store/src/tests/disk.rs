@@ -23,7 +23,7 @@ async fn pulled(store: &Arc<Store>, content: &TestContent) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn who_empties_the_directory_loses_what_was_in_it_and_no_more() {
+async fn cache_recovers_after_directory_is_emptied() {
     let top = tempfile::tempdir().unwrap();
     let dir = top.path().join("cache");
     let store = open(&dir);
@@ -35,13 +35,13 @@ async fn who_empties_the_directory_loses_what_was_in_it_and_no_more() {
         let mut removed = store.removed();
         drop(old.store(&store).await);
         drop(other.store(&store).await);
-        settled(&store.context).await;
+        wait_for_jobs(&store.context).await;
         remove(&dir);
         assert!(pulled(&store, &new).await == new.bytes);
         // A blob that is requested again is reported at once, the others at the next sweep.
         assert!(pulled(&store, &old).await == old.bytes);
         assert_eq!(removed.try_recv(), Ok(old.task));
-        settled(&store.context).await;
+        wait_for_jobs(&store.context).await;
         store.sweep().await;
         assert_eq!(removed.try_recv(), Ok(other.task));
         assert!(removed.try_recv().is_err());
@@ -54,7 +54,7 @@ async fn who_empties_the_directory_loses_what_was_in_it_and_no_more() {
 }
 
 #[tokio::test]
-async fn who_reads_while_the_directory_is_emptied_reads_to_the_end() {
+async fn reader_finishes_after_directory_is_emptied() {
     let (dir, store) = cache();
     let content = TestContent::new(3 * PIECE, 1);
     let blob = content.begin(&store);
@@ -72,7 +72,7 @@ async fn who_reads_while_the_directory_is_emptied_reads_to_the_end() {
 }
 
 #[tokio::test]
-async fn without_a_disk_nothing_is_cached_until_there_is_one() {
+async fn caching_resumes_when_the_disk_returns() {
     let top = tempfile::tempdir().unwrap();
     let (mount, away) = (top.path().join("disk"), top.path().join("away"));
     let dir = mount.join("cache");
@@ -104,7 +104,7 @@ async fn without_a_disk_nothing_is_cached_until_there_is_one() {
 }
 
 #[tokio::test]
-async fn those_who_watch_see_how_full_it_is() {
+async fn health_reports_usage() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(
         StoreSettings {
@@ -138,7 +138,7 @@ async fn those_who_watch_see_how_full_it_is() {
 
 /// The disk is mounted after the agent has started, and then replaced.
 #[tokio::test]
-async fn shares_are_those_of_the_disk_that_the_cache_is_on_now() {
+async fn percent_limits_follow_the_current_disk() {
     let top = tempfile::tempdir().unwrap();
     let mount = top.path().join("disk");
     let half = StoreSettings {
@@ -168,9 +168,9 @@ async fn shares_are_those_of_the_disk_that_the_cache_is_on_now() {
 }
 
 #[test]
-fn errors_of_the_disk_say_where_why_and_what_helps() {
-    let said = |errno: rustix::io::Errno| {
-        StoreError::writing(
+fn disk_errors_name_path_cause_and_remedy() {
+    let message = |errno: rustix::io::Errno| {
+        StoreError::from_write(
             Path::new("/var/lib/darter"),
             "making the files",
             7,
@@ -196,7 +196,7 @@ fn errors_of_the_disk_say_where_why_and_what_helps() {
             ["/var/lib/darter", "os error 5", "making the files"],
         ),
     ] {
-        let said = said(errno);
-        assert!(parts.iter().all(|part| said.contains(part)), "{said}");
+        let message = message(errno);
+        assert!(parts.iter().all(|part| message.contains(part)), "{message}");
     }
 }

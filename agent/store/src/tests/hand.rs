@@ -7,11 +7,11 @@ use crate::verify;
 const LARGE: u64 = 2 * CHUNK_BYTES as u64;
 
 #[tokio::test]
-async fn a_piece_in_memory_is_compared_and_read_without_another_thread() {
+async fn page_cached_piece_is_verified_and_read_inline() {
     let dir = tempfile::tempdir().unwrap();
     let (content, large) = (
         TestContent::new(2 * PIECE + 9, 5),
-        TestContent::cut(3 * LARGE, LARGE, 7),
+        TestContent::with_piece_size(3 * LARGE, LARGE, 7),
     );
     {
         let store = open(dir.path());
@@ -29,7 +29,7 @@ async fn a_piece_in_memory_is_compared_and_read_without_another_thread() {
     let second = PieceIndex(1);
     assert!(!files.is_checked(second), "the files were just opened");
     let offset = PIECE + 3;
-    let range = verify::at_hand(&files, &Arc::default(), second, offset, 40)
+    let range = verify::try_read_range(&files, &Arc::default(), second, offset, 40)
         .expect("it was written a moment ago");
     assert_eq!(
         range.into_bytes(),
@@ -37,7 +37,7 @@ async fn a_piece_in_memory_is_compared_and_read_without_another_thread() {
     );
     assert!(files.is_checked(second) && !files.is_checked(PieceIndex(0)));
     // The piece is now verified, and the read stops at its end.
-    let range = verify::at_hand(&files, &Arc::default(), second, offset, u64::MAX)
+    let range = verify::try_read_range(&files, &Arc::default(), second, offset, u64::MAX)
         .expect("it is there still");
     assert_eq!(
         range.into_bytes(),
@@ -46,15 +46,15 @@ async fn a_piece_in_memory_is_compared_and_read_without_another_thread() {
 
     // Hashing more than a chunk needs a blocking thread.
     let files = store.find(&large.task).unwrap().files().unwrap();
-    assert!(verify::at_hand(&files, &Arc::default(), second, LARGE, 40).is_none());
+    assert!(verify::try_read_range(&files, &Arc::default(), second, LARGE, 40).is_none());
     assert_eq!(
-        verify::range(&files, second, LARGE, 40)
+        verify::read_range(&files, second, LARGE, 40)
             .unwrap()
             .into_bytes(),
         large.piece(1)[..40]
     );
     assert_eq!(
-        verify::at_hand(&files, &Arc::default(), second, LARGE, 40)
+        verify::try_read_range(&files, &Arc::default(), second, LARGE, 40)
             .expect("checked")
             .into_bytes(),
         large.piece(1)[..40]
@@ -62,16 +62,16 @@ async fn a_piece_in_memory_is_compared_and_read_without_another_thread() {
 }
 
 #[tokio::test]
-async fn a_rotten_piece_is_not_at_hand() {
+async fn inline_read_rejects_a_corrupt_piece() {
     let (dir, store) = cache();
     let content = TestContent::new(2 * PIECE, 6);
     let blob = content.store(&store).await;
     flip(&path(dir.path(), &content, CacheArea::Blobs), PIECE + 1);
     let files = blob.files().unwrap();
     // Far from the flipped bit, but in the same piece.
-    assert!(verify::at_hand(&files, &Arc::default(), PieceIndex(1), 2 * PIECE - 8, 8).is_none());
+    assert!(verify::try_read_range(&files, &Arc::default(), PieceIndex(1), 2 * PIECE - 8, 8).is_none());
     assert!(!files.is_checked(PieceIndex(1)));
-    assert!(verify::range(&files, PieceIndex(1), 2 * PIECE - 8, 8).is_err());
+    assert!(verify::read_range(&files, PieceIndex(1), 2 * PIECE - 8, 8).is_err());
     // The reader gets the same error whichever path detects the corruption.
     let mut reader = blob.reader(0..2 * PIECE);
     let (bytes, error) = drain(&mut reader).await;

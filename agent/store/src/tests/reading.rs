@@ -3,9 +3,9 @@
 use super::*;
 
 #[tokio::test]
-async fn large_pieces_come_in_small_chunks_and_ranges_are_exact() {
+async fn ranges_are_exact_and_read_in_chunks() {
     let (_dir, store) = cache();
-    let content = TestContent::cut(5 * 512 * 1024 + 77, 1024 * 1024, 3);
+    let content = TestContent::with_piece_size(5 * 512 * 1024 + 77, 1024 * 1024, 3);
     let blob = content.store(&store).await;
     let length = content.geometry.length();
     for range in [
@@ -39,7 +39,7 @@ async fn large_pieces_come_in_small_chunks_and_ranges_are_exact() {
 }
 
 #[tokio::test]
-async fn what_was_given_as_it_came_is_compared_with_what_is_stored() {
+async fn streamed_bytes_are_compared_with_the_stored_piece() {
     let (_dir, store) = cache();
     let content = TestContent::new(3 * PIECE, 11);
     let blob = content.begin(&store);
@@ -51,7 +51,7 @@ async fn what_was_given_as_it_came_is_compared_with_what_is_stored() {
     }
     assert!(wrong.may_run_ahead());
     wrong.run_ahead(Bytes::from_static(b"not what comes later"));
-    assert!(waits(&mut right).await && waits(&mut wrong).await);
+    assert!(is_blocked(&mut right).await && is_blocked(&mut wrong).await);
     content.write(&blob, 0).await;
     assert_eq!(next(&mut right).await.unwrap().unwrap(), whole[100..]);
     assert!(matches!(next(&mut wrong).await, Err(StoreError::Differs)));
@@ -59,13 +59,13 @@ async fn what_was_given_as_it_came_is_compared_with_what_is_stored() {
     assert_eq!(right.run_ahead(content.piece(1)), content.piece(1));
     assert!(!right.may_run_ahead());
     content.write(&blob, 2).await;
-    assert!(waits(&mut right).await);
+    assert!(is_blocked(&mut right).await);
     content.write(&blob, 1).await;
     assert!(drain(&mut right).await.0 == content.piece(2));
 }
 
 #[tokio::test]
-async fn the_end_of_a_whole_blob_is_not_given_as_it_comes() {
+async fn last_piece_of_a_full_read_is_not_streamed_early() {
     let (_dir, store) = cache();
     let content = TestContent::new(2 * PIECE, 12);
     let blob = content.begin(&store);
@@ -73,7 +73,7 @@ async fn the_end_of_a_whole_blob_is_not_given_as_it_comes() {
     whole.run_ahead(content.piece(0));
     part.run_ahead(content.piece(0).slice(PIECE as usize - 2..));
     content.write(&blob, 0).await;
-    assert!(waits(&mut whole).await && waits(&mut part).await);
+    assert!(is_blocked(&mut whole).await && is_blocked(&mut part).await);
     assert!(!whole.may_run_ahead());
     assert!(
         part.may_run_ahead(),
@@ -96,7 +96,7 @@ async fn the_end_of_a_whole_blob_is_not_given_as_it_comes() {
 }
 
 #[tokio::test]
-async fn nothing_leaves_before_the_whole_has_matched_where_that_is_wanted() {
+async fn verify_before_stream_withholds_all_bytes() {
     let dir = tempfile::tempdir().unwrap();
     let settings = StoreSettings {
         verify_before_stream: true,
@@ -108,7 +108,7 @@ async fn nothing_leaves_before_the_whole_has_matched_where_that_is_wanted() {
     let (mut whole, mut range) = (blob.reader(0..2 * PIECE), blob.reader(7..9));
     store.context.stopping.store(true, Ordering::Relaxed);
     content.write_all(&blob).await;
-    assert!(waits(&mut whole).await && waits(&mut range).await);
+    assert!(is_blocked(&mut whole).await && is_blocked(&mut range).await);
     store.context.stopping.store(false, Ordering::Relaxed);
     assert!(store.find(&content.task).is_some());
     assert!(drain(&mut whole).await.0 == content.bytes);
@@ -116,12 +116,12 @@ async fn nothing_leaves_before_the_whole_has_matched_where_that_is_wanted() {
 }
 
 #[tokio::test]
-async fn readers_hear_of_a_discard() {
+async fn discard_fails_readers() {
     let (_dir, store) = cache();
     let content = TestContent::new(2 * PIECE, 10);
     let blob = content.begin(&store);
     let mut reader = blob.reader(0..2 * PIECE);
-    assert!(waits(&mut reader).await);
+    assert!(is_blocked(&mut reader).await);
     store.discard(&content.task);
     assert!(matches!(next(&mut reader).await, Err(StoreError::Gone)));
     assert!(matches!(

@@ -3,11 +3,11 @@
 use super::*;
 
 /// Space for four pieces.
-const ROOM: u64 = 4 * PIECE;
+const MEMORY_LIMIT: u64 = 4 * PIECE;
 
 fn open_with_memory(dir: &Path) -> Arc<Store> {
     let settings = StoreSettings {
-        memory_bytes: ROOM,
+        memory_bytes: MEMORY_LIMIT,
         ..settings(dir)
     };
     Store::open(settings, Arc::new(Metrics::default())).unwrap()
@@ -22,19 +22,19 @@ async fn partial(store: &Arc<Store>, content: &TestContent) -> Arc<Blob> {
     blob
 }
 
-fn remembered(blob: &Blob) -> Vec<u32> {
+fn cached_pieces(blob: &Blob) -> Vec<u32> {
     (0..blob.geometry().pieces())
-        .filter(|piece| blob.remembered(PieceIndex(*piece)).is_some())
+        .filter(|piece| blob.cached_piece(PieceIndex(*piece)).is_some())
         .collect()
 }
 
 #[tokio::test]
-async fn what_has_just_come_is_given_without_the_disk() {
+async fn recent_pieces_are_served_from_memory() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_with_memory(dir.path());
     let content = TestContent::new(4 * PIECE + 9, 5);
     let blob = partial(&store, &content).await;
-    assert_eq!(remembered(&blob), [1, 2, 3, 4]);
+    assert_eq!(cached_pieces(&blob), [1, 2, 3, 4]);
     // Corruption on disk has no effect.
     flip(&path(dir.path(), &content, CacheArea::Partial), 2 * PIECE);
     let (proof, bytes) = blob.piece(PieceIndex(2)).await.unwrap();
@@ -57,8 +57,8 @@ async fn what_has_just_come_is_given_without_the_disk() {
     // The piece is not rewritten, and a complete blob leaves the memory cache.
     assert!(content.write(&blob, 0).await);
     outcome(&blob, BlobStatus::Complete).await;
-    settled(&blob.context).await;
-    assert!(remembered(&blob).is_empty());
+    wait_for_jobs(&blob.context).await;
+    assert!(cached_pieces(&blob).is_empty());
     // The hash used the copy in memory. The flipped bit is detected when the files are reopened.
     drop((reader, blob, store));
     let store = open(dir.path());
@@ -70,28 +70,28 @@ async fn what_has_just_come_is_given_without_the_disk() {
 }
 
 #[tokio::test]
-async fn memory_is_bounded_and_what_was_used_last_stays() {
+async fn memory_cache_is_a_bounded_lru() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_with_memory(dir.path());
     let first = partial(&store, &TestContent::new(5 * PIECE, 1)).await;
-    assert!(first.remembered(PieceIndex(1)).is_some(), "used last");
+    assert!(first.cached_piece(PieceIndex(1)).is_some(), "used last");
     let second = partial(&store, &TestContent::new(3 * PIECE, 2)).await;
     assert_eq!(
-        (remembered(&first), remembered(&second)),
+        (cached_pieces(&first), cached_pieces(&second)),
         (vec![1, 4], vec![1, 2])
     );
     // A piece that exceeds half of the capacity.
-    let large = TestContent::cut(2 * 4 * PIECE, 4 * PIECE, 3);
+    let large = TestContent::with_piece_size(2 * 4 * PIECE, 4 * PIECE, 3);
     let large = partial(&store, &large).await;
-    assert!(remembered(&large).is_empty());
+    assert!(cached_pieces(&large).is_empty());
     store.sweep_at(Instant::now());
-    assert_eq!(remembered(&first), [1, 4]);
+    assert_eq!(cached_pieces(&first), [1, 4]);
     store.sweep_at(Instant::now() + Duration::from_secs(11));
-    assert!(remembered(&first).is_empty() && remembered(&second).is_empty());
+    assert!(cached_pieces(&first).is_empty() && cached_pieces(&second).is_empty());
 }
 
 #[tokio::test]
-async fn nothing_of_what_is_wrong_or_gone_is_given() {
+async fn poisoned_or_discarded_blob_leaves_memory() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_with_memory(dir.path());
     let content = TestContent::new(3 * PIECE, 6);
@@ -100,31 +100,31 @@ async fn nothing_of_what_is_wrong_or_gone_is_given() {
     let wrong = Bytes::from(vec![7; PIECE as usize]);
     assert!(write(&blob, 0, proof_of(&wrong), wrong).await.unwrap());
     outcome(&blob, BlobStatus::Poisoned).await;
-    settled(&blob.context).await;
-    assert!(remembered(&blob).is_empty());
+    wait_for_jobs(&blob.context).await;
+    assert!(cached_pieces(&blob).is_empty());
     assert!(matches!(
         blob.piece(PieceIndex(1)).await,
         Err(StoreError::Poisoned)
     ));
     store.discard(&content.task);
     // The replacement blob inherits nothing from the old one.
-    let anew = partial(&store, &content).await;
-    assert_eq!(remembered(&anew), [1, 2]);
+    let recreated = partial(&store, &content).await;
+    assert_eq!(cached_pieces(&recreated), [1, 2]);
     store.discard(&content.task);
-    assert!(remembered(&anew).is_empty());
+    assert!(cached_pieces(&recreated).is_empty());
     assert!(matches!(
-        anew.piece(PieceIndex(1)).await,
+        recreated.piece(PieceIndex(1)).await,
         Err(StoreError::NotHeld { .. })
     ));
 }
 
 #[tokio::test]
-async fn what_was_refused_is_not_remembered() {
+async fn rejected_piece_is_not_cached() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_with_memory(dir.path());
     let content = TestContent::new(3 * PIECE, 8);
     let blob = content.begin(&store);
     let refused = write(&blob, 1, content.proof(1), content.piece(2)).await;
     assert!(matches!(refused, Err(StoreError::Mismatch { .. })));
-    assert!(remembered(&blob).is_empty());
+    assert!(cached_pieces(&blob).is_empty());
 }

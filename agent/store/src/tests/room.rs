@@ -24,7 +24,7 @@ fn present(store: &Store, contents: &[&TestContent]) -> Vec<bool> {
 }
 
 #[tokio::test]
-async fn the_least_recently_used_makes_room_and_others_hear_of_it() {
+async fn lru_blob_is_evicted_and_reported() {
     let dir = tempfile::tempdir().unwrap();
     let (store, metrics) = bounded(dir.path(), 6);
     let mut removed = store.removed();
@@ -32,9 +32,9 @@ async fn the_least_recently_used_makes_room_and_others_hear_of_it() {
     for content in [&a, &b, &c] {
         drop(content.store(&store).await);
     }
-    settled(&store.context).await;
+    wait_for_jobs(&store.context).await;
     assert!(store.find(&a.task).is_some());
-    settled(&store.context).await;
+    wait_for_jobs(&store.context).await;
     drop(d.store(&store).await);
     assert_eq!(
         present(&store, &[&a, &b, &c, &d]),
@@ -52,14 +52,14 @@ async fn the_least_recently_used_makes_room_and_others_hear_of_it() {
 }
 
 #[tokio::test]
-async fn what_is_in_use_stays_and_nothing_is_evicted_in_vain() {
+async fn eviction_spares_blobs_in_use_and_is_never_futile() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = bounded(dir.path(), 6);
     let [a, b, c] = [1, 2, 3].map(|seed| TestContent::new(2 * PIECE, seed));
     let reader = a.store(&store).await.reader(0..PIECE);
     drop(b.store(&store).await);
     let pulled = c.begin(&store);
-    settled(&store.context).await;
+    wait_for_jobs(&store.context).await;
     let large = TestContent::new(3 * PIECE, 5);
     assert!(matches!(
         store.create(&large.task, large.geometry),
@@ -81,7 +81,7 @@ async fn what_is_in_use_stays_and_nothing_is_evicted_in_vain() {
             && store.find(&small.task).is_none()
     );
     drop((reader, pulled));
-    settled(&store.context).await;
+    wait_for_jobs(&store.context).await;
     store.sweep_at(Instant::now() + Duration::from_secs(3600));
     assert!(store.find(&a.task).is_none() && store.find(&c.task).is_none());
     assert!(
@@ -91,24 +91,24 @@ async fn what_is_in_use_stays_and_nothing_is_evicted_in_vain() {
 }
 
 #[tokio::test]
-async fn a_sweep_takes_what_is_idle_and_only_that() {
+async fn sweep_evicts_only_idle_blobs() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = bounded(dir.path(), 100);
     let content = TestContent::new(PIECE, 1);
     drop(content.store(&store).await);
-    settled(&store.context).await;
+    wait_for_jobs(&store.context).await;
     store.sweep_at(Instant::now() + Duration::from_secs(50));
     assert!(store.find(&content.task).is_some());
     store.sweep().await;
-    settled(&store.context).await;
+    wait_for_jobs(&store.context).await;
     assert!(store.find(&content.task).is_some());
-    settled(&store.context).await;
+    wait_for_jobs(&store.context).await;
     store.sweep_at(Instant::now() + Duration::from_secs(70));
     assert!(store.find(&content.task).is_none());
 }
 
 #[tokio::test]
-async fn a_disk_that_is_too_full_takes_nothing() {
+async fn full_disk_rejects_new_blobs() {
     let dir = tempfile::tempdir().unwrap();
     let settings = StoreSettings {
         min_free: DiskSpace::Bytes(u64::MAX / 2),
@@ -127,7 +127,7 @@ async fn a_disk_that_is_too_full_takes_nothing() {
 }
 
 #[tokio::test]
-async fn the_order_of_use_survives_a_restart() {
+async fn lru_order_survives_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b, c] = [1, 2, 3].map(|seed| TestContent::new(2 * PIECE, seed));
     {
@@ -146,16 +146,16 @@ async fn the_order_of_use_survives_a_restart() {
     let (store, _) = bounded(dir.path(), 4);
     drop(c.store(&store).await);
     assert_eq!(present(&store, &[&a, &b, &c]), [true, false, true]);
-    settled(&store.context).await;
+    wait_for_jobs(&store.context).await;
     store.sweep_at(Instant::now());
     assert!(store.find(&a.task).is_some(), "the night does not count");
 }
 
 #[tokio::test]
-async fn another_cut_replaces_a_partial_that_nobody_uses() {
+async fn new_layout_replaces_an_unused_partial() {
     let (_dir, store) = cache();
-    let small = TestContent::cut(4 * PIECE, PIECE, 1);
-    let large = TestContent::cut(4 * PIECE, 2 * PIECE, 1);
+    let small = TestContent::with_piece_size(4 * PIECE, PIECE, 1);
+    let large = TestContent::with_piece_size(4 * PIECE, 2 * PIECE, 1);
     let blob = small.begin(&store);
     small.write(&blob, 1).await;
     let refused = store.create(&large.task, large.geometry);
@@ -164,7 +164,7 @@ async fn another_cut_replaces_a_partial_that_nobody_uses() {
         "{refused:?}"
     );
     drop((blob, refused));
-    settled(&store.context).await;
+    wait_for_jobs(&store.context).await;
     let blob = large.store(&store).await;
     // A complete blob is returned regardless of the requested layout.
     assert!(Arc::ptr_eq(&small.begin(&store), &blob));

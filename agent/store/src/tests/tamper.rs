@@ -9,7 +9,7 @@ fn refusal(dir: &Path) -> StoreError {
 }
 
 #[test]
-fn s5_the_directory_must_be_ours_and_closed_to_others() {
+fn s5_directory_must_be_owned_and_private() {
     let top = tempfile::tempdir().unwrap();
     let dir = top.path().join("deep/cache");
     drop(open(&dir));
@@ -53,7 +53,7 @@ fn s5_the_directory_must_be_ours_and_closed_to_others() {
 }
 
 #[test]
-fn s5_links_are_refused_wherever_they_stand() {
+fn s5_links_are_refused_at_every_level() {
     let top = tempfile::tempdir().unwrap();
     let elsewhere = tempfile::tempdir().unwrap();
     let dir = top.path().join("cache");
@@ -89,7 +89,7 @@ fn s5_links_are_refused_wherever_they_stand() {
 }
 
 #[tokio::test]
-async fn s5_links_under_a_blobs_name_are_not_followed() {
+async fn s5_links_at_blob_paths_are_not_followed() {
     let dir = tempfile::tempdir().unwrap();
     let content = TestContent::new(2 * PIECE, 1);
     drop(open(dir.path()));
@@ -107,7 +107,7 @@ async fn s5_links_under_a_blobs_name_are_not_followed() {
     let published = path(dir.path(), &content, CacheArea::Blobs);
     std::fs::remove_file(&published).unwrap();
     symlink(&victim, &published).unwrap();
-    settled(&store.context).await;
+    wait_for_jobs(&store.context).await;
     assert!(matches!(
         blob.piece(PieceIndex(0)).await,
         Err(StoreError::NotHeld { .. })
@@ -129,7 +129,7 @@ fn one_process_at_a_time() {
 }
 
 #[tokio::test]
-async fn files_that_are_removed_under_us_are_not_held() {
+async fn externally_deleted_blobs_are_dropped() {
     let (dir, store) = cache();
     let mut removed = store.removed();
     let [whole, part] = [1, 2].map(|seed| TestContent::new(2 * PIECE, seed));
@@ -137,7 +137,7 @@ async fn files_that_are_removed_under_us_are_not_held() {
     let part_blob = part.begin(&store);
     part.write(&part_blob, 0).await;
     // Wait for the files to close, because open files would stay readable.
-    settled(&store.context).await;
+    wait_for_jobs(&store.context).await;
     std::fs::remove_file(path(dir.path(), &whole, CacheArea::Blobs)).unwrap();
     std::fs::remove_file(path(dir.path(), &part, CacheArea::Partial).with_extension("journal"))
         .unwrap();
@@ -173,7 +173,7 @@ fn walk(dir: &Path) -> Vec<std::path::PathBuf> {
 }
 
 /// Replaces a blob's files with failing ones until the returned value is dropped.
-fn sabotage(blob: &Arc<Blob>, bytes: std::fs::File, journal: std::fs::File) -> Arc<BlobFiles> {
+fn replace_files(blob: &Arc<Blob>, bytes: std::fs::File, journal: std::fs::File) -> Arc<BlobFiles> {
     let files = Arc::new(BlobFiles::new(
         *blob.task(),
         *blob.geometry(),
@@ -185,7 +185,7 @@ fn sabotage(blob: &Arc<Blob>, bytes: std::fs::File, journal: std::fs::File) -> A
 }
 
 #[tokio::test]
-async fn a_disk_that_takes_no_writes_is_told_from_a_peer_that_lies() {
+async fn write_failures_are_blamed_on_the_disk() {
     let (dir, store) = cache();
     let content = TestContent::new(2 * PIECE, 1);
     let blob = content.begin(&store);
@@ -195,7 +195,7 @@ async fn a_disk_that_takes_no_writes_is_told_from_a_peer_that_lies() {
         || std::fs::File::open(&own),
     );
     for (bytes, is_full) in [(full().unwrap(), true), (readable().unwrap(), false)] {
-        let files = sabotage(&blob, bytes, readable().unwrap());
+        let files = replace_files(&blob, bytes, readable().unwrap());
         let error = write(&blob, 0, content.proof(0), content.piece(0))
             .await
             .unwrap_err();
@@ -214,7 +214,7 @@ async fn a_disk_that_takes_no_writes_is_told_from_a_peer_that_lies() {
 }
 
 #[tokio::test]
-async fn s7_a_blob_that_cannot_be_published_is_served_and_not_forgotten() {
+async fn s7_unpublishable_blob_is_served_and_recovered() {
     let dir = tempfile::tempdir().unwrap();
     let content = TestContent::new(2 * PIECE, 1);
     let in_the_way = path(dir.path(), &content, CacheArea::Blobs)
@@ -228,8 +228,8 @@ async fn s7_a_blob_that_cannot_be_published_is_served_and_not_forgotten() {
         let mut reader = blob.reader(0..u64::MAX);
         content.write_all(&blob).await;
         assert!(drain(&mut reader).await.0 == content.bytes);
-        settled(&store.context).await;
-        assert_eq!(blob.look(|state| state.place), CacheArea::Partial);
+        wait_for_jobs(&store.context).await;
+        assert_eq!(blob.with_state(|state| state.area), CacheArea::Partial);
         assert!(blob.piece(PieceIndex(1)).await.is_ok());
     }
     std::fs::remove_file(&in_the_way).unwrap();
@@ -240,11 +240,11 @@ async fn s7_a_blob_that_cannot_be_published_is_served_and_not_forgotten() {
 }
 
 #[tokio::test]
-async fn s7_after_a_failed_sync_every_reading_is_compared() {
+async fn s7_every_read_is_verified_after_a_failed_sync() {
     let (dir, store) = cache();
     let content = TestContent::new(3 * PIECE, 1);
     let blob = content.store(&store).await;
-    blob.look(|state| state.suspect = true);
+    blob.with_state(|state| state.always_verify = true);
     let mut reader = blob.reader(0..u64::MAX);
     assert_eq!(next(&mut reader).await.unwrap().unwrap(), content.piece(0));
     flip(&path(dir.path(), &content, CacheArea::Blobs), 7);

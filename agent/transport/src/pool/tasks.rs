@@ -26,7 +26,7 @@ pub(super) async fn dial(
     peer: Peer,
     timing: Timing,
 ) -> Result<Connection, NetError> {
-    let (config, verdict) = tls.client(peer.id)?;
+    let (config, refusal_slot) = tls.client(peer.id)?;
     // This fails for unreachable address families, such as IPv6 from an IPv4 socket.
     let connecting = endpoint.connect_with(quic::client(config, &timing)?, peer.addr, SERVER_NAME);
     let outcome = timeout(
@@ -34,7 +34,7 @@ pub(super) async fn dial(
         connecting.map_err(|_| NetError::Unreachable)?,
     )
     .await;
-    if let Some(refusal) = verdict.get() {
+    if let Some(refusal) = refusal_slot.get() {
         return Err(NetError::Refused(*refusal));
     }
     match outcome {
@@ -45,11 +45,11 @@ pub(super) async fn dial(
 }
 
 /// Completes the handshake of an incoming connection.
-pub(super) async fn shake(
+pub(super) async fn handshake(
     incoming: quinn::Incoming,
-    within: Duration,
+    time_limit: Duration,
 ) -> Result<Connection, ConnectionError> {
-    timeout(within, incoming)
+    timeout(time_limit, incoming)
         .await
         .unwrap_or(Err(ConnectionError::TimedOut))
 }
@@ -81,7 +81,7 @@ pub(super) async fn serve(
 }
 
 /// Returns the certificates that the peer presented in a completed handshake.
-pub(super) fn shown(connection: &Connection) -> Vec<CertificateDer<'static>> {
+pub(super) fn peer_certificates(connection: &Connection) -> Vec<CertificateDer<'static>> {
     let identity = connection
         .peer_identity()
         .and_then(|identity| identity.downcast().ok());

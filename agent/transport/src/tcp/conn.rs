@@ -22,21 +22,21 @@ use tokio::time::{Duration, Instant};
 use tokio_rustls::TlsStream;
 
 use super::wire::BufferedTcp;
-use super::{ALIVE_EVERY, WRITE_BYTES};
+use super::{KEEP_ALIVE_INTERVAL, WRITE_BYTES};
 use crate::error::NetError;
 
 /// The size of a chunk header.
-const HEAD_BYTES: usize = 4;
+const CHUNK_HEADER_BYTES: usize = 4;
 /// The bit position of the kind in a header.
 const KIND_SHIFT: u32 = 29;
 /// The largest data chunk. Keep-alives can be sent between chunks.
 const CHUNK_BYTES_MAX: usize = 1024 * 1024;
 /// Buffers passed to TLS per write: a chunk with a frame and a piece, anything queued before it,
 /// and the end marker.
-const PARTS_AT_ONCE: usize = 8;
+const IO_SLICES_MAX: usize = 8;
 /// Bytes of an abandoned stream that are read and discarded. Beyond this, the connection is closed
 /// instead.
-const UNWANTED_BYTES_MAX: usize = 64 * 1024;
+const DISCARD_BYTES_MAX: usize = 64 * 1024;
 
 const _: () = assert!(CHUNK_BYTES_MAX < 1 << KIND_SHIFT);
 
@@ -58,7 +58,7 @@ pub(super) enum ChunkKind {
 }
 
 impl ChunkKind {
-    fn of(head: u32) -> Option<Self> {
+    fn from_header(header: u32) -> Option<Self> {
         let all = [
             Self::Data,
             Self::End,
@@ -68,10 +68,10 @@ impl ChunkKind {
             Self::Full,
         ];
         all.into_iter()
-            .find(|kind| *kind as u32 == head >> KIND_SHIFT)
+            .find(|kind| *kind as u32 == header >> KIND_SHIFT)
     }
 
-    fn head(self, bytes: usize) -> Bytes {
+    fn header(self, bytes: usize) -> Bytes {
         // The length fits, because a chunk has at most a megabyte.
         Bytes::copy_from_slice(&((self as u32) << KIND_SHIFT | bytes as u32).to_le_bytes())
     }
@@ -82,53 +82,53 @@ impl ChunkKind {
 pub(super) struct Conn {
     tls: TlsStream<BufferedTcp>,
     /// Counts the reads from the peer, across all its connections.
-    heard: Arc<AtomicU64>,
-    head: [u8; HEAD_BYTES],
-    head_read: usize,
+    read_count: Arc<AtomicU64>,
+    header: [u8; CHUNK_HEADER_BYTES],
+    header_filled: usize,
     /// Unread bytes of the current data chunk.
     unread: usize,
     ended_by_peer: bool,
     stopped_by_peer: bool,
     acknowledged: bool,
     /// Chunk headers and data that TLS has not accepted yet.
-    out: VecDeque<Bytes>,
-    /// Bytes in `out` up to the end of its last data chunk.
+    send_queue: VecDeque<Bytes>,
+    /// Bytes in `send_queue` up to the end of its last data chunk.
     unwritten: usize,
     ended: bool,
     /// The error that made the connection unusable.
     failure: Option<NetError>,
-    wrote: Instant,
+    last_write_at: Instant,
     /// The time of the last read, or else the start of the stream.
-    heard_at: Instant,
+    last_read_at: Instant,
     /// The start of the stream.
-    began: Instant,
+    stream_started_at: Instant,
     /// The task that waits for incoming data.
-    reader: Option<Waker>,
+    read_waker: Option<Waker>,
 }
 
 impl Conn {
-    pub(super) fn new(mut tls: TlsStream<BufferedTcp>, heard: Arc<AtomicU64>) -> Self {
+    pub(super) fn new(mut tls: TlsStream<BufferedTcp>, read_count: Arc<AtomicU64>) -> Self {
         match &mut tls {
             TlsStream::Client(stream) => stream.get_mut().1.set_buffer_limit(Some(WRITE_BYTES)),
             TlsStream::Server(stream) => stream.get_mut().1.set_buffer_limit(Some(WRITE_BYTES)),
         }
         Self {
             tls,
-            heard,
-            head: [0; HEAD_BYTES],
-            head_read: 0,
+            read_count,
+            header: [0; CHUNK_HEADER_BYTES],
+            header_filled: 0,
             unread: 0,
             ended_by_peer: false,
             stopped_by_peer: false,
             acknowledged: false,
-            out: VecDeque::new(),
+            send_queue: VecDeque::new(),
             unwritten: 0,
             ended: false,
             failure: None,
-            wrote: Instant::now(),
-            heard_at: Instant::now(),
-            began: Instant::now(),
-            reader: None,
+            last_write_at: Instant::now(),
+            last_read_at: Instant::now(),
+            stream_started_at: Instant::now(),
+            read_waker: None,
         }
     }
 
@@ -143,7 +143,7 @@ impl Conn {
         last: bool,
     ) -> Poll<Result<(), NetError>> {
         loop {
-            self.sound()?;
+            self.check_failure()?;
             let more = parts.iter().any(|part| !part.is_empty());
             let queue = more && self.unwritten == 0;
             if queue && self.ended {
@@ -157,7 +157,7 @@ impl Conn {
             } else if last && !more && !self.ended {
                 self.queue_end();
             }
-            ready!(self.poll_out(cx))?;
+            ready!(self.poll_send_queue(cx))?;
             if parts.iter().all(Bytes::is_empty) {
                 return Poll::Ready(Ok(()));
             }
@@ -172,16 +172,16 @@ impl Conn {
             .map(Bytes::len)
             .sum::<usize>()
             .min(CHUNK_BYTES_MAX);
-        self.out.push_back(ChunkKind::Data.head(bytes));
-        let mut room = bytes;
+        self.send_queue.push_back(ChunkKind::Data.header(bytes));
+        let mut remaining = bytes;
         for part in parts.iter_mut() {
-            let taken = part.split_to(part.len().min(room));
-            room -= taken.len();
+            let taken = part.split_to(part.len().min(remaining));
+            remaining -= taken.len();
             if !taken.is_empty() {
-                self.out.push_back(taken);
+                self.send_queue.push_back(taken);
             }
         }
-        self.unwritten = self.out.iter().map(Bytes::len).sum();
+        self.unwritten = self.send_queue.iter().map(Bytes::len).sum();
         if last && parts.iter().all(Bytes::is_empty) {
             self.queue_end();
         }
@@ -189,7 +189,7 @@ impl Conn {
 
     fn queue_end(&mut self) {
         self.ended = true;
-        self.out.push_back(ChunkKind::End.head(0));
+        self.send_queue.push_back(ChunkKind::End.header(0));
     }
 
     /// Ends the sending direction. A stream cannot end cleanly in the middle of a chunk, so the
@@ -197,7 +197,7 @@ impl Conn {
     pub(super) fn end(&mut self, complete: bool) {
         if self.unwritten > 0 || !self.ended && !complete {
             self.ended = true;
-            self.cut(NetError::Abandoned);
+            self.abort(NetError::Abandoned);
         } else if !self.ended {
             self.queue_end();
             self.send_queued();
@@ -206,15 +206,15 @@ impl Conn {
 
     /// Queues a control chunk and sends it if that does not block. Otherwise it precedes the next
     /// write.
-    pub(super) fn say(&mut self, kind: ChunkKind) {
-        self.out.push_back(kind.head(0));
+    pub(super) fn send_control(&mut self, kind: ChunkKind) {
+        self.send_queue.push_back(kind.header(0));
         self.send_queued();
     }
 
     /// Asks the peer to stop sending, unless it has already ended its direction.
-    pub(super) fn say_unwanted(&mut self) {
+    pub(super) fn send_stop(&mut self) {
         if !self.ended_by_peer {
-            self.say(ChunkKind::Stop);
+            self.send_control(ChunkKind::Stop);
         }
     }
 
@@ -223,39 +223,39 @@ impl Conn {
         // A blocked writer has registered its waker with the socket, and it must not be replaced.
         if self.is_flushed() && self.unwritten == 0 {
             // Any error is returned again by the next call.
-            let _ = self.poll_out(&mut Context::from_waker(Waker::noop()));
+            let _ = self.poll_send_queue(&mut Context::from_waker(Waker::noop()));
         }
     }
 
     /// Sends the queue.
-    pub(super) fn poll_out(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
-        self.sound()?;
-        while !self.out.is_empty() {
-            let mut slices = [IoSlice::new(&[]); PARTS_AT_ONCE];
+    pub(super) fn poll_send_queue(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
+        self.check_failure()?;
+        while !self.send_queue.is_empty() {
+            let mut slices = [IoSlice::new(&[]); IO_SLICES_MAX];
             slices
                 .iter_mut()
-                .zip(&self.out)
+                .zip(&self.send_queue)
                 .for_each(|(slice, part)| *slice = IoSlice::new(part));
-            let count = self.out.len().min(PARTS_AT_ONCE);
+            let count = self.send_queue.len().min(IO_SLICES_MAX);
             let written = Pin::new(&mut self.tls).poll_write_vectored(cx, &slices[..count]);
             let written = ready!(written).map_err(|error| self.fail(&error))?;
-            self.written(written);
+            self.advance_queue(written);
         }
         self.poll_flush(cx)
     }
 
     /// Removes the bytes that TLS has accepted from the queue.
-    fn written(&mut self, mut bytes: usize) {
+    fn advance_queue(&mut self, mut bytes: usize) {
         self.unwritten = self.unwritten.saturating_sub(bytes);
-        self.wrote = Instant::now();
-        while let Some(part) = self.out.front_mut() {
+        self.last_write_at = Instant::now();
+        while let Some(part) = self.send_queue.front_mut() {
             let taken = bytes.min(part.len());
             part.advance(taken);
             bytes -= taken;
             if !part.is_empty() {
                 break;
             }
-            self.out.pop_front();
+            self.send_queue.pop_front();
         }
     }
 
@@ -287,26 +287,26 @@ impl Conn {
             }
             ready!(self.poll_chunk(cx))?;
         }
-        self.sound()?;
+        self.check_failure()?;
         let read = tokio_util::io::poll_read_buf(
             Pin::new(&mut self.tls),
             cx,
             &mut into.limit(self.unread.min(max)),
         );
-        let read = self.waits(cx, read);
+        let read = self.register_reader(cx, read);
         let read = ready!(read).map_err(|error| self.fail(&error))?;
-        self.heard(read)?;
+        self.record_read(read)?;
         self.unread -= read;
-        if self.wrote.elapsed() >= ALIVE_EVERY && self.out.is_empty() {
-            self.wrote = Instant::now();
-            self.say(ChunkKind::Alive);
+        if self.last_write_at.elapsed() >= KEEP_ALIVE_INTERVAL && self.send_queue.is_empty() {
+            self.last_write_at = Instant::now();
+            self.send_control(ChunkKind::Alive);
         }
         Poll::Ready(Ok(true))
     }
 
     /// Processes control chunks such as keep-alives and acknowledgements. Pending until data
     /// arrives or the end is acknowledged.
-    pub(super) fn poll_listen(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
+    pub(super) fn poll_control(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
         while self.unread == 0 && !(self.ended && self.acknowledged) {
             ready!(self.poll_chunk(cx))?;
         }
@@ -316,7 +316,7 @@ impl Conn {
     /// Ready once the peer has acknowledged the end or declined the data. Also ready if unread data
     /// from the peer is in front of the acknowledgement.
     pub(super) fn poll_acknowledged(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
-        if let Poll::Ready(Err(error)) = self.poll_out(cx) {
+        if let Poll::Ready(Err(error)) = self.poll_send_queue(cx) {
             return Poll::Ready(Err(error));
         }
         while !self.acknowledged && !self.stopped_by_peer && self.unread == 0 {
@@ -327,20 +327,20 @@ impl Conn {
 
     /// Reads the header of the next chunk.
     pub(super) fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<ChunkKind, NetError>> {
-        self.sound()?;
-        while self.head_read < HEAD_BYTES {
-            let mut head = ReadBuf::new(&mut self.head[self.head_read..]);
-            let read = AsyncRead::poll_read(Pin::new(&mut self.tls), cx, &mut head);
-            let read = read.map_ok(|()| head.filled().len());
-            let read = self.waits(cx, read);
+        self.check_failure()?;
+        while self.header_filled < CHUNK_HEADER_BYTES {
+            let mut header = ReadBuf::new(&mut self.header[self.header_filled..]);
+            let read = AsyncRead::poll_read(Pin::new(&mut self.tls), cx, &mut header);
+            let read = read.map_ok(|()| header.filled().len());
+            let read = self.register_reader(cx, read);
             let read = ready!(read).map_err(|error| self.fail(&error))?;
-            self.heard(read)?;
-            self.head_read += read;
+            self.record_read(read)?;
+            self.header_filled += read;
         }
-        self.head_read = 0;
-        let head = u32::from_le_bytes(self.head);
-        let bytes = (head & ((1 << KIND_SHIFT) - 1)) as usize;
-        let kind = ChunkKind::of(head);
+        self.header_filled = 0;
+        let header = u32::from_le_bytes(self.header);
+        let bytes = (header & ((1 << KIND_SHIFT) - 1)) as usize;
+        let kind = ChunkKind::from_header(header);
         match kind {
             Some(ChunkKind::Data)
                 if bytes > 0 && bytes <= CHUNK_BYTES_MAX && !self.ended_by_peer =>
@@ -349,7 +349,7 @@ impl Conn {
             }
             Some(ChunkKind::End) if !self.ended_by_peer => {
                 self.ended_by_peer = true;
-                self.out.push_back(ChunkKind::Ack.head(0));
+                self.send_queue.push_back(ChunkKind::Ack.header(0));
                 // Otherwise the `ACK` goes out with the next write, at the latest with this
                 // direction's end.
                 if self.ended {
@@ -359,71 +359,71 @@ impl Conn {
             Some(ChunkKind::Ack) if self.ended => self.acknowledged = true,
             Some(ChunkKind::Stop) => self.stopped_by_peer = true,
             Some(ChunkKind::Alive) => {}
-            Some(ChunkKind::Full) => self.cut(NetError::Full),
+            Some(ChunkKind::Full) => self.abort(NetError::Full),
             Some(ChunkKind::Data | ChunkKind::End | ChunkKind::Ack) | None => {
-                self.cut(NetError::Protocol)
+                self.abort(NetError::Protocol)
             }
         }
-        self.sound()?;
+        self.check_failure()?;
         Poll::Ready(kind.ok_or(NetError::Protocol))
     }
 
-    fn heard(&mut self, read: usize) -> Result<(), NetError> {
+    fn record_read(&mut self, read: usize) -> Result<(), NetError> {
         if read == 0 {
             self.failure.get_or_insert(NetError::ClosedByPeer);
-            return self.sound();
+            return self.check_failure();
         }
-        self.heard_at = Instant::now();
-        self.heard.fetch_add(1, Ordering::Relaxed);
+        self.last_read_at = Instant::now();
+        self.read_count.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
     /// Stores the reader's waker if the poll is pending.
-    fn waits<T>(&mut self, cx: &Context<'_>, polled: Poll<T>) -> Poll<T> {
+    fn register_reader<T>(&mut self, cx: &Context<'_>, polled: Poll<T>) -> Poll<T> {
         if polled.is_pending()
             && !self
-                .reader
+                .read_waker
                 .as_ref()
-                .is_some_and(|reader| reader.will_wake(cx.waker()))
+                .is_some_and(|read_waker| read_waker.will_wake(cx.waker()))
         {
-            self.reader = Some(cx.waker().clone());
+            self.read_waker = Some(cx.waker().clone());
         }
         polled
     }
 
     /// Starts a stream. The peer's silence is measured from now.
-    pub(super) fn begins(&mut self) {
-        self.began = Instant::now();
-        self.heard_at = self.began;
+    pub(super) fn begin_stream(&mut self) {
+        self.stream_started_at = Instant::now();
+        self.last_read_at = self.stream_started_at;
     }
 
     /// Returns the time since the last successful read.
     pub(super) fn silent_for(&self) -> Duration {
-        self.heard_at.elapsed()
+        self.last_read_at.elapsed()
     }
 
     /// Sends a keep-alive if one is due, and checks that the peer is alive. The peer sends one
     /// every `keep_alive`, so silence for `idle` means that it is dead, frozen or unreachable.
-    /// Before its first bytes, the limit is `first`.
-    pub(super) fn pulse(&mut self, keep_alive: Duration, idle: Duration, first: Duration) {
-        if self.wrote.elapsed() >= keep_alive && self.out.is_empty() {
-            self.say(ChunkKind::Alive);
+    /// Before its first bytes, the limit is `first_byte_timeout`.
+    pub(super) fn keep_alive_tick(&mut self, keep_alive: Duration, idle: Duration, first_byte_timeout: Duration) {
+        if self.last_write_at.elapsed() >= keep_alive && self.send_queue.is_empty() {
+            self.send_control(ChunkKind::Alive);
         }
         self.send_queued();
         // This poll replaces the reader's waker, so the reader is woken afterwards.
-        let reader = self.reader.take();
-        let heard = self.poll_listen(&mut Context::from_waker(Waker::noop()));
+        let read_waker = self.read_waker.take();
+        let polled = self.poll_control(&mut Context::from_waker(Waker::noop()));
         // Unread data hides any keep-alives behind it.
-        let silence_max = if self.heard_at == self.began {
-            first
+        let silence_max = if self.last_read_at == self.stream_started_at {
+            first_byte_timeout
         } else {
             idle
         };
-        if heard.is_pending() && self.heard_at.elapsed() >= silence_max {
-            self.cut(NetError::Silent);
+        if polled.is_pending() && self.last_read_at.elapsed() >= silence_max {
+            self.abort(NetError::Silent);
         }
-        if let Some(reader) = reader {
-            reader.wake();
+        if let Some(read_waker) = read_waker {
+            read_waker.wake();
         }
     }
 
@@ -439,23 +439,23 @@ impl Conn {
 
     /// Completes the stream on both sides and discards its remaining data, so that the next stream
     /// can begin.
-    pub(super) fn poll_over(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
+    pub(super) fn poll_finish(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
         self.end(true);
-        let mut unwanted = BytesMut::new();
+        let mut discarded = BytesMut::new();
         loop {
             // Poll both directions, because reading may queue control chunks.
-            let written = self.poll_out(cx)?;
+            let written = self.poll_send_queue(cx)?;
             if self.ended_by_peer && self.acknowledged {
                 ready!(written);
                 break;
             }
-            if self.unread > UNWANTED_BYTES_MAX {
+            if self.unread > DISCARD_BYTES_MAX {
                 return Poll::Ready(Err(NetError::Abandoned));
             }
             if self.unread > 0 {
-                let left = UNWANTED_BYTES_MAX;
-                ready!(self.poll_read(cx, &mut unwanted, left))?;
-                if unwanted.len() >= UNWANTED_BYTES_MAX {
+                let limit_bytes = DISCARD_BYTES_MAX;
+                ready!(self.poll_read(cx, &mut discarded, limit_bytes))?;
+                if discarded.len() >= DISCARD_BYTES_MAX {
                     return Poll::Ready(Err(NetError::Abandoned));
                 }
             } else {
@@ -478,23 +478,23 @@ impl Conn {
     }
 
     /// Shuts the socket down in both directions, which wakes any waiting task.
-    pub(super) fn cut(&mut self, reason: NetError) {
+    pub(super) fn abort(&mut self, reason: NetError) {
         self.failure.get_or_insert(reason);
         // This fails if the socket is already closed.
         let _ = SockRef::from(self.tls.get_ref().0.stream()).shutdown(std::net::Shutdown::Both);
     }
 
     fn fail(&mut self, error: &io::Error) -> NetError {
-        self.failure.get_or_insert_with(|| lost(error)).clone()
+        self.failure.get_or_insert_with(|| map_io_error(error)).clone()
     }
 
-    fn sound(&self) -> Result<(), NetError> {
+    fn check_failure(&self) -> Result<(), NetError> {
         self.failure.clone().map_or(Ok(()), Err)
     }
 }
 
 /// Converts a socket or TLS error into the error for the stream's user.
-pub(super) fn lost(error: &io::Error) -> NetError {
+pub(super) fn map_io_error(error: &io::Error) -> NetError {
     match tls_error(error) {
         Some(rustls::Error::AlertReceived(_)) => NetError::RefusedByPeer,
         Some(_) => NetError::Protocol,
@@ -518,7 +518,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn heads_are_read_as_they_are_written() {
+    fn chunk_header_round_trips() {
         for kind in [
             ChunkKind::Data,
             ChunkKind::End,
@@ -527,12 +527,12 @@ mod tests {
             ChunkKind::Stop,
             ChunkKind::Full,
         ] {
-            let head = kind.head(CHUNK_BYTES_MAX).get_u32_le();
+            let header = kind.header(CHUNK_BYTES_MAX).get_u32_le();
             assert_eq!(
-                (ChunkKind::of(head), head as usize & ((1 << KIND_SHIFT) - 1)),
+                (ChunkKind::from_header(header), header as usize & ((1 << KIND_SHIFT) - 1)),
                 (Some(kind), CHUNK_BYTES_MAX)
             );
         }
-        assert_eq!(ChunkKind::of(u32::MAX), None);
+        assert_eq!(ChunkKind::from_header(u32::MAX), None);
     }
 }

@@ -20,20 +20,20 @@ use crate::error::NetError;
 struct SharedConn {
     /// `None` only while it is being dropped.
     conn: Mutex<Option<Conn>>,
-    back: Option<oneshot::Sender<Conn>>,
+    return_tx: Option<oneshot::Sender<Conn>>,
 }
 
 impl SharedConn {
-    fn with<T>(&self, act: impl FnOnce(&mut Conn) -> T) -> Option<T> {
+    fn with<T>(&self, f: impl FnOnce(&mut Conn) -> T) -> Option<T> {
         // Only the TLS library can panic under this lock, and it then fails again on the next use.
-        lock(&self.conn).as_mut().map(act)
+        lock(&self.conn).as_mut().map(f)
     }
 
     fn poll<T>(
         &self,
-        act: impl FnOnce(&mut Conn) -> Poll<Result<T, NetError>>,
+        f: impl FnOnce(&mut Conn) -> Poll<Result<T, NetError>>,
     ) -> Poll<Result<T, NetError>> {
-        self.with(act).unwrap_or(Poll::Ready(Err(NetError::Closed)))
+        self.with(f).unwrap_or(Poll::Ready(Err(NetError::Closed)))
     }
 }
 
@@ -44,9 +44,9 @@ impl Drop for SharedConn {
             .get_mut()
             .unwrap_or_else(PoisonError::into_inner)
             .take();
-        if let (Some(conn), Some(back)) = (conn, self.back.take()) {
+        if let (Some(conn), Some(return_tx)) = (conn, self.return_tx.take()) {
             // If the owner is gone, the connection is closed.
-            let _ = back.send(conn);
+            let _ = return_tx.send(conn);
         }
     }
 }
@@ -73,10 +73,10 @@ pub(super) struct LentConn {
 
 /// Creates the halves of a stream on `conn`.
 pub(super) fn open_halves(conn: Conn) -> (TcpSendHalf, TcpRecvHalf, LentConn) {
-    let (back, returned) = oneshot::channel();
+    let (return_tx, returned) = oneshot::channel();
     let shared = Arc::new(SharedConn {
         conn: Mutex::new(Some(conn)),
-        back: Some(back),
+        return_tx: Some(return_tx),
     });
     let lent = LentConn {
         shared: Arc::downgrade(&shared),
@@ -98,28 +98,28 @@ impl LentConn {
         (&mut self.returned).await.map_err(|_| NetError::Closed)
     }
 
-    /// Runs `act` on the connection if it is still in use.
-    pub(super) fn with(&self, act: impl FnOnce(&mut Conn)) {
+    /// Runs `f` on the connection if it is still in use.
+    pub(super) fn with(&self, f: impl FnOnce(&mut Conn)) {
         if let Some(shared) = self.shared.upgrade() {
-            shared.with(act);
+            shared.with(f);
         }
     }
 }
 
 impl TcpSendHalf {
     /// Sends `parts`, then ends the direction if `last` is set. Bytes that remain in `parts` have
-    /// not been accepted yet. With `listens`, which requires that no other task is reading, also
-    /// processes the peer's keep-alives.
+    /// not been accepted yet. With `poll_keep_alives`, which requires that no other task is
+    /// reading, also processes the peer's keep-alives.
     pub(crate) async fn write(
         &mut self,
         parts: &mut [Bytes],
         last: bool,
-        listens: bool,
+        poll_keep_alives: bool,
     ) -> Result<(), NetError> {
         let Self { shared, unsent } = self;
         poll_fn(|cx| {
             let written = shared.poll(|conn| {
-                if listens && let Poll::Ready(Err(error)) = conn.poll_listen(cx) {
+                if poll_keep_alives && let Poll::Ready(Err(error)) = conn.poll_control(cx) {
                     return Poll::Ready(Err(error));
                 }
                 conn.poll_write(cx, parts, last)
@@ -158,7 +158,7 @@ impl Drop for TcpRecvHalf {
     fn drop(&mut self) {
         // If both halves are dropped, the connection's owner ends the stream.
         if Arc::strong_count(&self.shared) > 1 {
-            self.shared.with(|conn| conn.say_unwanted());
+            self.shared.with(|conn| conn.send_stop());
         }
     }
 }

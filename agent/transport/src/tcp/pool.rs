@@ -33,23 +33,23 @@ use crate::link::LiveConnections;
 use crate::quic::Timing;
 use crate::refusals::RefusalLog;
 use crate::tls::TlsConfigs;
-use crate::way::PATIENCE;
+use crate::way::TCP_DIAL_WAIT;
 use crate::{IncomingStream, Peer, canonical};
 
 /// The backoff for a peer that was unreachable or whose stream stalled. A restarted peer has a new
 /// id, so this only delays noticing a change in the network, such as a firewall.
-const FAILED_FOR: Duration = Duration::from_secs(300);
+const FAILURE_BACKOFF: Duration = Duration::from_secs(300);
 /// Failed peers to remember. Beyond this, the oldest may be dialled again.
 const FAILED_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 /// Callers that wait for a connection with one peer.
 const WAITING_MAX: usize = 64;
 /// The idle timeout is QUIC's divided by this. A TCP connection carries one stream, so there are
 /// more of them, and a new one takes milliseconds.
-const UNUSED_PART: u32 = 3;
+const IDLE_TIMEOUT_DIVISOR: u32 = 3;
 /// Sweeps for idle connections per idle timeout; see the QUIC pool.
-const SWEEPS: u32 = 12;
+const SWEEPS_PER_TIMEOUT: u32 = 12;
 /// The delay after a failed accept, such as for lack of descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A request for a stream, or only for a connection if there is none.
 #[derive(Debug)]
@@ -97,11 +97,11 @@ pub(crate) struct TcpPool {
     tls: Arc<TlsConfigs>,
     timing: Timing,
     /// The timeout for the first bytes on a stream that this agent opened.
-    first_max: Duration,
+    first_byte_timeout: Duration,
     metrics: Arc<Metrics>,
     refusals: RefusalLog,
     streams: mpsc::Sender<IncomingStream>,
-    census: Arc<LiveConnections>,
+    live_connections: Arc<LiveConnections>,
     closing: CancellationToken,
     peers: BTreeMap<NodeId, TcpPeerEntry>,
     /// Unreachable peers, with the time of the failure.
@@ -120,10 +120,10 @@ impl TcpPool {
     pub(crate) fn new(
         (listener, listen): (TcpListener, SocketAddr),
         (server, tls): (rustls::ServerConfig, Arc<TlsConfigs>),
-        (timing, first_max): (Timing, Duration),
+        (timing, first_byte_timeout): (Timing, Duration),
         metrics: Arc<Metrics>,
         streams: mpsc::Sender<IncomingStream>,
-        census: Arc<LiveConnections>,
+        live_connections: Arc<LiveConnections>,
         closing: CancellationToken,
     ) -> Self {
         Self {
@@ -132,11 +132,11 @@ impl TcpPool {
             acceptor: Arc::new(server).into(),
             tls,
             timing,
-            first_max,
+            first_byte_timeout,
             refusals: RefusalLog::new(metrics.clone()),
             metrics,
             streams,
-            census,
+            live_connections,
             closing,
             peers: BTreeMap::new(),
             failed: LruCache::new(FAILED_MAX),
@@ -150,7 +150,7 @@ impl TcpPool {
     /// Serves `requests` until the transport closes or all senders are dropped. Then closes all
     /// connections.
     pub(crate) async fn run(mut self, mut requests: mpsc::Receiver<TcpOpenRequest>) {
-        let mut sweep = tokio::time::interval(self.timing.unused / UNUSED_PART / SWEEPS);
+        let mut sweep = tokio::time::interval(self.timing.unused / IDLE_TIMEOUT_DIVISOR / SWEEPS_PER_TIMEOUT);
         sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -159,15 +159,15 @@ impl TcpPool {
                     Some(request) => self.open(request),
                     None => break,
                 },
-                (stream, remote) = accept(&self.listener) => self.knock(stream, remote),
-                (remote, shaken) = self.handshakes.next() => self.shaken(remote, shaken),
-                ((peer, _), dialled) = self.dials.next() => self.dialled(peer, dialled),
-                (peer, back) = self.lent.next() => self.take_back(peer, back),
+                (stream, remote) = accept(&self.listener) => self.handle_incoming(stream, remote),
+                (remote, result) = self.handshakes.next() => self.handle_handshake(remote, result),
+                ((peer, _), dialled) = self.dials.next() => self.handle_dial(peer, dialled),
+                (peer, returned) = self.lent.next() => self.handle_returned(peer, returned),
                 (peer, ended) = self.serving.next() => {
                     debug!(%peer, ?ended, "an accepted TCP connection ended");
-                    self.forget_if_gone(peer);
+                    self.remove_if_empty(peer);
                 }
-                _ = sweep.tick() => self.close_unused(),
+                _ = sweep.tick() => self.close_idle(),
             }
             self.metrics
                 .tcp_connections
@@ -181,7 +181,7 @@ impl TcpPool {
         // The cancelled token ends these tasks.
         self.lent.drain().await;
         self.serving.drain().await;
-        self.census.clear_tcp();
+        self.live_connections.clear_tcp();
         self.metrics.tcp_connections.set(0);
     }
 
@@ -192,9 +192,9 @@ impl TcpPool {
         let failed = self
             .failed
             .peek(&peer.id)
-            .is_some_and(|since| now.duration_since(*since) < FAILED_FOR);
+            .is_some_and(|since| now.duration_since(*since) < FAILURE_BACKOFF);
         let Some(reply) = reply else {
-            if !failed && self.dialled_to(peer.id) == 0 {
+            if !failed && self.outgoing_count(peer.id) == 0 {
                 // A later request for a stream reports any failure.
                 let _ = self.dial(peer, now);
             }
@@ -210,22 +210,22 @@ impl TcpPool {
         }
         // Do not wait for a dial that has already timed out for other callers.
         let is_slow = |(other, since): &(Peer, Instant)| {
-            other.id == peer.id && now.duration_since(*since) >= PATIENCE
+            other.id == peer.id && now.duration_since(*since) >= TCP_DIAL_WAIT
         };
-        if self.dials.keys().any(is_slow) && !self.census.is_proven(peer.id) {
+        if self.dials.keys().any(is_slow) && !self.live_connections.is_reachable(peer.id) {
             let _ = reply.send(Err(TcpOpenError::Slow));
             return;
         }
-        let dialling = self.dialling(peer.id);
+        let dial_count = self.dial_count(peer.id);
         let entry = self.peers.entry(peer.id).or_default();
         while let Some((since, mut conn)) = entry.idle.pop() {
-            if now.duration_since(since) < self.timing.unused / UNUSED_PART && conn.is_usable() {
+            if now.duration_since(since) < self.timing.unused / IDLE_TIMEOUT_DIVISOR && conn.is_usable() {
                 return self.lend(peer.id, conn, reply);
             }
         }
         entry.waiting.retain(|reply| !reply.is_closed());
         // A dial in progress that has no waiting caller serves this one.
-        let dialled = if entry.waiting.len() < dialling {
+        let dialled = if entry.waiting.len() < dial_count {
             Ok(())
         } else if entry.waiting.len() < WAITING_MAX {
             self.dial(peer, now)
@@ -241,32 +241,32 @@ impl TcpPool {
                 .push_back(reply),
             Err(failure) => {
                 let _ = reply.send(Err(failure));
-                self.forget_if_gone(peer.id);
+                self.remove_if_empty(peer.id);
             }
         }
     }
 
     fn dial(&mut self, peer: Peer, now: Instant) -> Result<(), TcpOpenError> {
-        let room = self.dialled_to(peer.id) < LINKS_PER_PEER_MAX && self.dials.len() < DIALS_MAX;
-        if !room || (self.is_full() && !self.make_room()) {
+        let has_capacity = self.outgoing_count(peer.id) < LINKS_PER_PEER_MAX && self.dials.len() < DIALS_MAX;
+        if !has_capacity || (self.is_full() && !self.close_oldest_idle()) {
             return Err(TcpOpenError::Full);
         }
         let dial = tasks::dial(
             self.listen,
             peer,
             self.tls.clone(),
-            self.census.tcp(peer.id),
+            self.live_connections.tcp_read_counter(peer.id),
             self.timing,
         );
         self.dials.spawn((peer, now), dial);
         Ok(())
     }
 
-    fn dialled(&mut self, peer: Peer, dialled: Result<Result<Conn, TcpOpenError>, JoinError>) {
+    fn handle_dial(&mut self, peer: Peer, dialled: Result<Result<Conn, TcpOpenError>, JoinError>) {
         let failure = match dialled.unwrap_or(Err(TcpOpenError::Broken)) {
             Ok(conn) => {
                 self.metrics.closed_ports.note(peer.addr, true);
-                return self.put(peer.id, conn);
+                return self.release(peer.id, conn);
             }
             Err(failure) => failure,
         };
@@ -275,27 +275,27 @@ impl TcpPool {
         }
         debug!(peer = %peer.id, ?failure, "no TCP connection");
         if let TcpOpenError::Refused(error) = &failure {
-            self.refusals.note(peer.addr.ip(), &ErrorChain(error));
+            self.refusals.record(peer.addr.ip(), &ErrorChain(error));
         }
-        if !matches!(failure, TcpOpenError::Full) && !self.census.is_proven(peer.id) {
+        if !matches!(failure, TcpOpenError::Full) && !self.live_connections.is_reachable(peer.id) {
             self.failed.put(peer.id, Instant::now());
         }
-        let dialling = self.dialling(peer.id);
+        let dial_count = self.dial_count(peer.id);
         if let Some(entry) = self.peers.get_mut(&peer.id) {
             // The remaining dials may still succeed, and each serves one caller.
             for reply in entry
                 .waiting
-                .drain(..entry.waiting.len().saturating_sub(dialling))
+                .drain(..entry.waiting.len().saturating_sub(dial_count))
             {
                 let _ = reply.send(Err(failure.clone()));
             }
         }
-        self.forget_if_gone(peer.id);
+        self.remove_if_empty(peer.id);
     }
 
-    fn take_back(&mut self, peer: NodeId, back: Result<Result<Conn, NetError>, JoinError>) {
-        match back {
-            Ok(Ok(conn)) => return self.put(peer, conn),
+    fn handle_returned(&mut self, peer: NodeId, returned: Result<Result<Conn, NetError>, JoinError>) {
+        match returned {
+            Ok(Ok(conn)) => return self.release(peer, conn),
             Ok(Err(NetError::Silent)) => {
                 debug!(%peer, "a TCP stream stalled");
                 self.failed.put(peer, Instant::now());
@@ -303,12 +303,12 @@ impl TcpPool {
             Ok(Err(error)) => debug!(%peer, %error, "a TCP connection ended"),
             Err(panic) => debug!(%panic, "a TCP connection was lost"),
         }
-        self.forget_if_gone(peer);
+        self.remove_if_empty(peer);
     }
 
     /// Hands a connection to a waiting caller, or keeps it as idle.
-    fn put(&mut self, peer: NodeId, conn: Conn) {
-        self.census.prove(peer);
+    fn release(&mut self, peer: NodeId, conn: Conn) {
+        self.live_connections.mark_reachable(peer);
         let entry = self.peers.entry(peer).or_default();
         while let Some(reply) = entry.waiting.pop_front() {
             if !reply.is_closed() {
@@ -322,7 +322,7 @@ impl TcpPool {
         let (send, receive, lent) = open_halves(conn);
         self.lent.spawn(
             peer,
-            tasks::over(lent, self.timing, self.first_max, self.closing.clone()),
+            tasks::supervise(lent, self.timing, self.first_byte_timeout, self.closing.clone()),
         );
         // If the caller is gone, dropping the stream returns the connection.
         let _ = reply.send(Ok(PeerStream::tcp(send, receive)));
@@ -330,50 +330,50 @@ impl TcpPool {
 
     // === Connections of peers ===
 
-    fn knock(&mut self, stream: TcpStream, remote: SocketAddr) {
+    fn handle_incoming(&mut self, stream: TcpStream, remote: SocketAddr) {
         let remote = canonical(remote);
-        let of_address = self.handshakes.count(|other| other.ip() == remote.ip());
+        let address_count = self.handshakes.count(|other| other.ip() == remote.ip());
         // Dropping the stream closes the connection. A member then falls back to QUIC.
-        if self.handshakes.len() < HANDSHAKES_MAX && of_address < HANDSHAKES_PER_ADDRESS_MAX {
+        if self.handshakes.len() < HANDSHAKES_MAX && address_count < HANDSHAKES_PER_ADDRESS_MAX {
             self.handshakes.spawn(
                 remote,
-                tasks::shake(stream, self.acceptor.clone(), self.timing),
+                tasks::handshake(stream, self.acceptor.clone(), self.timing),
             );
         }
     }
 
-    fn shaken(
+    fn handle_handshake(
         &mut self,
         remote: SocketAddr,
-        shaken: Result<io::Result<server::TlsStream<BufferedTcp>>, JoinError>,
+        result: Result<io::Result<server::TlsStream<BufferedTcp>>, JoinError>,
     ) {
-        match shaken {
-            Ok(Ok(stream)) => self.accepted(remote, stream),
+        match result {
+            Ok(Ok(stream)) => self.handle_accepted(remote, stream),
             Ok(Err(error)) => match tls_error(&error) {
-                Some(reason) => self.refusals.note(remote.ip(), reason),
+                Some(reason) => self.refusals.record(remote.ip(), reason),
                 None => debug!(%remote, %error, "an incoming TCP connection failed"),
             },
             Err(panic) => debug!(%panic, "a handshake task failed"),
         }
     }
 
-    fn accepted(&mut self, remote: SocketAddr, stream: server::TlsStream<BufferedTcp>) {
+    fn handle_accepted(&mut self, remote: SocketAddr, stream: server::TlsStream<BufferedTcp>) {
         let peer = match self
             .tls
-            .bearer(stream.get_ref().1.peer_certificates().unwrap_or_default())
+            .peer_identity(stream.get_ref().1.peer_certificates().unwrap_or_default())
         {
             Ok(peer) => peer,
-            Err(refusal) => return self.refusals.note(remote.ip(), &refusal),
+            Err(refusal) => return self.refusals.record(remote.ip(), &refusal),
         };
-        let mut conn = Conn::new(stream.into(), self.census.tcp(peer));
-        let of_peer = self.serving.count(|other| *other == peer);
-        if of_peer >= LINKS_PER_PEER_MAX || (self.is_full() && !self.make_room()) {
-            conn.say(ChunkKind::Full);
-            return self.forget_if_gone(peer);
+        let mut conn = Conn::new(stream.into(), self.live_connections.tcp_read_counter(peer));
+        let peer_count = self.serving.count(|other| *other == peer);
+        if peer_count >= LINKS_PER_PEER_MAX || (self.is_full() && !self.close_oldest_idle()) {
+            conn.send_control(ChunkKind::Full);
+            return self.remove_if_empty(peer);
         }
         // The dialling side closes an idle connection first, because it knows whether it is about
         // to use it.
-        let unused_max = self.timing.unused / UNUSED_PART * 5 / 4;
+        let idle_timeout = self.timing.unused / IDLE_TIMEOUT_DIVISOR * 5 / 4;
         let (streams, closing) = (self.streams.clone(), self.closing.clone());
         self.serving.spawn(
             peer,
@@ -382,7 +382,7 @@ impl TcpPool {
                 peer,
                 remote,
                 streams,
-                unused_max,
+                idle_timeout,
                 self.timing,
                 closing,
             ),
@@ -396,14 +396,14 @@ impl TcpPool {
     }
 
     /// Counts the dials in progress to one peer.
-    fn dialling(&self, peer: NodeId) -> usize {
+    fn dial_count(&self, peer: NodeId) -> usize {
         self.dials.count(|(other, _)| other.id == peer)
     }
 
     /// Counts the connections that this agent has dialled or is dialling to one peer.
-    fn dialled_to(&self, peer: NodeId) -> usize {
+    fn outgoing_count(&self, peer: NodeId) -> usize {
         let idle = self.peers.get(&peer).map_or(0, |entry| entry.idle.len());
-        idle + self.dialling(peer) + self.lent.count(|other| *other == peer)
+        idle + self.dial_count(peer) + self.lent.count(|other| *other == peer)
     }
 
     /// Returns the peer and idle start time of each idle connection.
@@ -418,35 +418,35 @@ impl TcpPool {
     }
 
     /// Closes the connection that has been idle longest. Returns `false` if all are in use.
-    fn make_room(&mut self) -> bool {
-        let longest = self.idle().min_by_key(|(_, since)| *since);
-        let Some(entry) = longest.and_then(|(peer, _)| self.peers.get_mut(&peer)) else {
+    fn close_oldest_idle(&mut self) -> bool {
+        let oldest = self.idle().min_by_key(|(_, since)| *since);
+        let Some(entry) = oldest.and_then(|(peer, _)| self.peers.get_mut(&peer)) else {
             return false;
         };
         drop(entry.idle.remove(0));
         true
     }
 
-    fn close_unused(&mut self) {
-        let unused_max = self.timing.unused / UNUSED_PART;
+    fn close_idle(&mut self) {
+        let idle_timeout = self.timing.unused / IDLE_TIMEOUT_DIVISOR;
         for entry in self.peers.values_mut() {
             entry
                 .idle
-                .retain_mut(|(since, conn)| since.elapsed() < unused_max && conn.is_usable());
+                .retain_mut(|(since, conn)| since.elapsed() < idle_timeout && conn.is_usable());
         }
         let peers: Vec<NodeId> = self.peers.keys().copied().collect();
-        peers.into_iter().for_each(|peer| self.forget_if_gone(peer));
+        peers.into_iter().for_each(|peer| self.remove_if_empty(peer));
     }
 
     /// Removes a peer that has no connection. Its read counter is kept as long as it has one.
-    fn forget_if_gone(&mut self, peer: NodeId) {
+    fn remove_if_empty(&mut self, peer: NodeId) {
         let waiting = self
             .peers
             .get(&peer)
             .is_some_and(|entry| !entry.waiting.is_empty());
-        if !waiting && self.dialled_to(peer) + self.serving.count(|other| *other == peer) == 0 {
+        if !waiting && self.outgoing_count(peer) + self.serving.count(|other| *other == peer) == 0 {
             self.peers.remove(&peer);
-            self.census.strike_tcp(peer);
+            self.live_connections.remove_tcp(peer);
         }
     }
 }
@@ -458,6 +458,6 @@ async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
             Ok(accepted) => return accepted,
             Err(error) => debug!(%error, "a TCP connection was not accepted"),
         }
-        tokio::time::sleep(ACCEPT_PAUSE).await;
+        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
     }
 }

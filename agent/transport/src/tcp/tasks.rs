@@ -29,20 +29,20 @@ use crate::{IncomingStream, Peer};
 /// by its key.
 const SERVER_NAME: &str = "darter";
 /// Checks for a silent peer per timeout.
-const LOOKS: u32 = 3;
+const CHECKS_PER_TIMEOUT: u32 = 3;
 /// How long the peer may take to end a stream. After that, the connection is closed instead of
 /// reused.
-const OVER_MAX: Duration = Duration::from_secs(1);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Dials `peer`, and waits until it has accepted this agent.
 pub(super) async fn dial(
     listen: SocketAddr,
     peer: Peer,
     tls: Arc<TlsConfigs>,
-    heard: Arc<AtomicU64>,
+    read_count: Arc<AtomicU64>,
     timing: Timing,
 ) -> Result<Conn, TcpOpenError> {
-    let (config, verdict) = tls.client(peer.id).map_err(|_| TcpOpenError::Broken)?;
+    let (config, refusal_slot) = tls.client(peer.id).map_err(|_| TcpOpenError::Broken)?;
     let handshake = async {
         let stream =
             super::connect(listen, peer.addr, &timing)
@@ -56,34 +56,34 @@ pub(super) async fn dial(
             TlsConnector::from(Arc::new(config)).connect(name, BufferedTcp::new(stream));
         let stream = connecting
             .await
-            .map_err(|error| refused(conn::lost(&error)))?;
+            .map_err(|error| to_open_error(conn::map_io_error(&error)))?;
         let session = stream.get_ref().1;
         if session.alpn_protocol() != Some(ALPN) {
             return Err(TcpOpenError::Broken);
         }
-        if tls.bearer(session.peer_certificates().unwrap_or_default()) != Ok(peer.id) {
+        if tls.peer_identity(session.peer_certificates().unwrap_or_default()) != Ok(peer.id) {
             // The verifier has already checked this. Check again where the identity is relied on.
             return Err(TcpOpenError::Refused(NetError::Protocol));
         }
-        let mut conn = Conn::new(stream.into(), heard);
+        let mut conn = Conn::new(stream.into(), read_count);
         // This side's handshake completes before the peer has checked the certificate.
         match poll_fn(|cx| conn.poll_chunk(cx)).await {
             Ok(_) => Ok(conn),
             Err(NetError::Full) => Err(TcpOpenError::Full),
-            Err(error) => Err(refused(error)),
+            Err(error) => Err(to_open_error(error)),
         }
     };
     let outcome = timeout(timing.connect, handshake)
         .await
         .unwrap_or(Err(TcpOpenError::Silent));
     outcome.map_err(|failure| {
-        verdict.get().map_or(failure, |refusal| {
+        refusal_slot.get().map_or(failure, |refusal| {
             TcpOpenError::Refused(NetError::Refused(*refusal))
         })
     })
 }
 
-fn refused(error: NetError) -> TcpOpenError {
+fn to_open_error(error: NetError) -> TcpOpenError {
     match error {
         NetError::RefusedByPeer | NetError::Refused(_) => TcpOpenError::Refused(error),
         NetError::Silent => TcpOpenError::Silent,
@@ -92,13 +92,13 @@ fn refused(error: NetError) -> TcpOpenError {
 }
 
 /// Completes the handshake of an incoming connection.
-pub(super) async fn shake(
+pub(super) async fn handshake(
     stream: TcpStream,
     acceptor: TlsAcceptor,
     timing: Timing,
 ) -> io::Result<server::TlsStream<BufferedTcp>> {
-    let shaking = async {
-        super::set_up(&stream, &timing)?;
+    let handshake_future = async {
+        super::configure_socket(&stream, &timing)?;
         let stream = acceptor.accept(BufferedTcp::new(stream)).await?;
         // TLS accepts a client that offers no ALPN protocol, but this version requires its own.
         if stream.get_ref().1.alpn_protocol() != Some(ALPN) {
@@ -109,7 +109,7 @@ pub(super) async fn shake(
         }
         Ok(stream)
     };
-    timeout(timing.connect, shaking).await?
+    timeout(timing.connect, handshake_future).await?
 }
 
 /// Forwards the streams that the peer opens on an accepted connection, one at a time. Returns the
@@ -120,14 +120,14 @@ pub(super) async fn serve(
     peer: NodeId,
     remote: SocketAddr,
     streams: mpsc::Sender<IncomingStream>,
-    unused_max: Duration,
+    idle_timeout: Duration,
     timing: Timing,
     closing: CancellationToken,
 ) -> NetError {
-    conn.say(ChunkKind::Alive);
+    conn.send_control(ChunkKind::Alive);
     loop {
-        let begun = timeout(unused_max, poll_fn(|cx| conn.poll_request(cx)));
-        match closing.run_until_cancelled(begun).await {
+        let request = timeout(idle_timeout, poll_fn(|cx| conn.poll_request(cx)));
+        match closing.run_until_cancelled(request).await {
             Some(Ok(Ok(()))) => {}
             Some(Ok(Err(error))) => return error,
             Some(Err(_)) | None => return NetError::Closed,
@@ -141,7 +141,7 @@ pub(super) async fn serve(
         let Some(Ok(())) = closing.run_until_cancelled(streams.send(incoming)).await else {
             return NetError::Closed;
         };
-        conn = match over(lent, timing, timing.idle, closing.clone()).await {
+        conn = match supervise(lent, timing, timing.idle, closing.clone()).await {
             Ok(conn) => conn,
             Err(error) => return error,
         };
@@ -150,34 +150,34 @@ pub(super) async fn serve(
 
 /// Waits until a stream is dropped and has also ended at the peer, and returns the connection for
 /// reuse. Meanwhile it sends keep-alives. It aborts the stream if the peer falls silent, or sends
-/// nothing at all within `first`.
-pub(super) async fn over(
+/// nothing at all within `first_byte_timeout`.
+pub(super) async fn supervise(
     mut lent: LentConn,
     timing: Timing,
-    first: Duration,
+    first_byte_timeout: Duration,
     closing: CancellationToken,
 ) -> Result<Conn, NetError> {
     // Silence between two streams does not count.
-    lent.with(Conn::begins);
-    let every = timing.keep_alive.min(first / LOOKS);
-    let mut pulse = tokio::time::interval_at(Instant::now() + every, every);
-    pulse.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    lent.with(Conn::begin_stream);
+    let period = timing.keep_alive.min(first_byte_timeout / CHECKS_PER_TIMEOUT);
+    let mut ticker = tokio::time::interval_at(Instant::now() + period, period);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut conn = loop {
         tokio::select! {
             biased;
             conn = lent.returned() => break conn?,
             () = closing.cancelled() => {
-                lent.with(|conn| conn.cut(NetError::Closed));
+                lent.with(|conn| conn.abort(NetError::Closed));
                 return Err(NetError::Closed);
             }
-            _ = pulse.tick() => lent.with(|conn| conn.pulse(timing.keep_alive, timing.idle, first)),
+            _ = ticker.tick() => lent.with(|conn| conn.keep_alive_tick(timing.keep_alive, timing.idle, first_byte_timeout)),
         }
     };
-    match timeout(OVER_MAX, poll_fn(|cx| conn.poll_over(cx))).await {
+    match timeout(FINISH_TIMEOUT, poll_fn(|cx| conn.poll_finish(cx))).await {
         Ok(Ok(())) => Ok(conn),
         Ok(Err(error)) => Err(error),
         // The stream was dropped because the peer sent nothing.
-        Err(_) if conn.silent_for() >= OVER_MAX => Err(NetError::Silent),
+        Err(_) if conn.silent_for() >= FINISH_TIMEOUT => Err(NetError::Silent),
         Err(_) => Err(NetError::Abandoned),
     }
 }

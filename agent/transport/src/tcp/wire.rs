@@ -17,17 +17,17 @@ use super::{READ_AHEAD_BYTES_MAX, READ_AHEAD_BYTES_MIN};
 #[derive(Debug)]
 pub(super) struct BufferedTcp {
     stream: TcpStream,
-    ahead: BytesMut,
+    buffer: BytesMut,
     /// The size of the next read.
-    want: usize,
+    read_size: usize,
 }
 
 impl BufferedTcp {
     pub(super) fn new(stream: TcpStream) -> Self {
         Self {
             stream,
-            ahead: BytesMut::new(),
-            want: READ_AHEAD_BYTES_MIN,
+            buffer: BytesMut::new(),
+            read_size: READ_AHEAD_BYTES_MIN,
         }
     }
 
@@ -37,9 +37,9 @@ impl BufferedTcp {
 
     /// Frees the memory that was used for a piece.
     pub(super) fn shrink(&mut self) {
-        self.want = READ_AHEAD_BYTES_MIN;
-        if self.ahead.is_empty() {
-            self.ahead = BytesMut::new();
+        self.read_size = READ_AHEAD_BYTES_MIN;
+        if self.buffer.is_empty() {
+            self.buffer = BytesMut::new();
         }
     }
 }
@@ -51,21 +51,21 @@ impl AsyncRead for BufferedTcp {
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.ahead.is_empty() {
-            this.ahead.clear();
-            this.ahead.reserve(this.want);
+        if this.buffer.is_empty() {
+            this.buffer.clear();
+            this.buffer.reserve(this.read_size);
             let read = ready!(tokio_util::io::poll_read_buf(
                 Pin::new(&mut this.stream),
                 cx,
-                &mut this.ahead
+                &mut this.buffer
             ))?;
-            if read >= this.want {
-                this.want = (this.want * 2).min(READ_AHEAD_BYTES_MAX);
+            if read >= this.read_size {
+                this.read_size = (this.read_size * 2).min(READ_AHEAD_BYTES_MAX);
             }
         }
-        let len = this.ahead.len().min(into.remaining());
-        into.put_slice(&this.ahead[..len]);
-        this.ahead.advance(len);
+        let len = this.buffer.len().min(into.remaining());
+        into.put_slice(&this.buffer[..len]);
+        this.buffer.advance(len);
         Poll::Ready(Ok(()))
     }
 }

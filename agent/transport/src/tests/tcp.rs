@@ -13,9 +13,9 @@ fn with_mode(mode: TransportMode, seed: u8) -> (Transport, Arc<Metrics>, Peer) {
 }
 
 fn with_timing(mode: TransportMode, seed: u8, timing: Timing) -> (Transport, Arc<Metrics>, Peer) {
-    let ring = ring(1);
-    let (key, metrics) = (key(&ring, seed), Arc::new(Metrics::default()));
-    let tls = TlsConfigs::new(ring, &key).unwrap();
+    let cluster_keys = cluster_keys(1);
+    let (key, metrics) = (key(&cluster_keys, seed), Arc::new(Metrics::default()));
+    let tls = TlsConfigs::new(cluster_keys, &key).unwrap();
     let transport = Transport::with_tls(loopback(0), mode, tls, metrics.clone(), timing).unwrap();
     let peer = Peer {
         id: key.id(),
@@ -48,7 +48,7 @@ async fn exchange(a: &TransportNode, b: &TransportNode) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn a_connection_is_used_again_after_a_whole_exchange() {
+async fn connection_is_reused_after_a_complete_exchange() {
     let (a, b) = (
         TransportNode::start(TransportKind::Tcp, 1),
         TransportNode::start(TransportKind::Tcp, 2),
@@ -64,7 +64,7 @@ async fn a_connection_is_used_again_after_a_whole_exchange() {
 
 /// The pause between two streams does not count as silence.
 #[tokio::test]
-async fn a_connection_that_has_rested_is_used_again() {
+async fn idle_connection_is_reused() {
     let timing = Timing {
         idle: Duration::from_millis(400),
         keep_alive: Duration::from_millis(50),
@@ -88,7 +88,7 @@ async fn a_connection_that_has_rested_is_used_again() {
 }
 
 #[tokio::test]
-async fn what_breaks_off_in_the_middle_takes_its_connection_with_it() {
+async fn aborted_stream_closes_its_connection() {
     let (a, b) = (
         TransportNode::start(TransportKind::Tcp, 1),
         TransportNode::start(TransportKind::Tcp, 2),
@@ -126,7 +126,7 @@ async fn what_breaks_off_in_the_middle_takes_its_connection_with_it() {
 }
 
 #[tokio::test]
-async fn a_sender_hears_that_a_slow_reader_lives() {
+async fn slow_reader_sends_keep_alives() {
     let (a, b) = (
         TransportNode::start(TransportKind::Tcp, 1),
         TransportNode::start(TransportKind::Tcp, 2),
@@ -137,12 +137,12 @@ async fn a_sender_hears_that_a_slow_reader_lives() {
         far.send_bytes(vec![1; length].into()).await.unwrap();
         far.deliver().await
     });
-    let mut heard = b.transport.received(a.id);
+    let mut received_count = b.transport.received(a.id);
     for _ in 0..8 {
         tokio::time::sleep(Duration::from_millis(150)).await;
         near.receive_bytes(length / 8).await.unwrap();
-        until("a sign of life", || b.transport.received(a.id) > heard).await;
-        heard = b.transport.received(a.id);
+        until("a sign of life", || b.transport.received(a.id) > received_count).await;
+        received_count = b.transport.received(a.id);
     }
     drop(near);
     timeout(DEADLINE, sending).await.unwrap().unwrap().unwrap();
@@ -178,7 +178,7 @@ async fn connections_with_one_peer_are_bounded() {
 }
 
 #[tokio::test]
-async fn where_tcp_is_closed_quic_is_used_at_once_and_from_then_on() {
+async fn closed_tcp_port_falls_back_to_quic_and_is_remembered() {
     let (a, metrics, _) = with_mode(TransportMode::Auto, 1);
     let (_b, _, peer) = with_mode(TransportMode::Quic, 2);
     // On the first attempt, the QUIC handshake may be slow, but the TCP one is not.
@@ -197,11 +197,11 @@ async fn where_tcp_is_closed_quic_is_used_at_once_and_from_then_on() {
 }
 
 #[tokio::test]
-async fn where_tcp_gets_no_answer_quic_is_used_after_some_milliseconds() {
+async fn silent_tcp_port_falls_back_to_quic_quickly() {
     let (a, metrics, _) = with_mode(TransportMode::Auto, 1);
     // The listener accepts connections and stays silent. Apart from the connected socket, this
     // looks like a firewall that drops packets. A port that is free for UDP may be in use for TCP.
-    let (_b, peer, mute) = (0..PORT_ATTEMPTS)
+    let (_b, peer, silent_listener) = (0..PORT_ATTEMPTS)
         .find_map(|_| {
             let (transport, _, peer) = with_mode(TransportMode::Quic, 2);
             let listener = std::net::TcpListener::bind(peer.addr).ok()?;
@@ -224,16 +224,16 @@ async fn where_tcp_gets_no_answer_quic_is_used_after_some_milliseconds() {
     // The dial continues, and later callers do not wait for it.
     let begin = std::time::Instant::now();
     let stream = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
-    assert!(begin.elapsed() < way::PATIENCE, "{:?}", begin.elapsed());
+    assert!(begin.elapsed() < way::TCP_DIAL_WAIT, "{:?}", begin.elapsed());
     assert_eq!(
         (stream.way(), fallbacks(&metrics, TcpFallback::Slow)),
         (TransportKind::Quic, 2)
     );
-    drop(mute);
+    drop(silent_listener);
 }
 
 #[tokio::test]
-async fn after_a_stream_that_stalls_the_next_ones_go_over_quic() {
+async fn stalled_stream_moves_later_streams_to_quic() {
     let (a, metrics, _) = with_timing(
         TransportMode::Auto,
         1,
@@ -254,7 +254,7 @@ async fn after_a_stream_that_stalls_the_next_ones_go_over_quic() {
     );
     a.expect_bulk(peer);
     until("the connection is there", || {
-        a.shared.census.is_proven(peer.id)
+        a.shared.live_connections.is_reachable(peer.id)
     })
     .await;
     let mut stream = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
@@ -279,7 +279,7 @@ async fn after_a_stream_that_stalls_the_next_ones_go_over_quic() {
 }
 
 #[tokio::test]
-async fn a_piece_that_was_expected_finds_a_connection() {
+async fn expect_bulk_dials_one_connection_ahead() {
     let ((a, metrics, _), (_b, _, peer)) = (
         with_mode(TransportMode::Auto, 1),
         with_mode(TransportMode::Auto, 2),
@@ -288,7 +288,7 @@ async fn a_piece_that_was_expected_finds_a_connection() {
         a.expect_bulk(peer);
     }
     until("the connection is there", || {
-        a.shared.census.is_proven(peer.id)
+        a.shared.live_connections.is_reachable(peer.id)
     })
     .await;
     let stream = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
@@ -301,7 +301,7 @@ async fn a_piece_that_was_expected_finds_a_connection() {
 }
 
 #[tokio::test]
-async fn pieces_go_over_tcp_and_calls_as_they_are_told() {
+async fn mode_selects_the_transport() {
     for (mode, talk) in [
         (TransportMode::Auto, TransportKind::Quic),
         (TransportMode::Tcp, TransportKind::Tcp),
@@ -343,7 +343,7 @@ async fn pieces_go_over_tcp_and_calls_as_they_are_told() {
 }
 
 #[tokio::test]
-async fn a_slow_handshake_is_dropped_and_one_address_does_not_keep_others_out() {
+async fn slow_handshakes_time_out_and_block_no_other_address() {
     let timing = Timing {
         connect: Duration::from_millis(500),
         ..TIMING
@@ -361,8 +361,8 @@ async fn a_slow_handshake_is_dropped_and_one_address_does_not_keep_others_out() 
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
     let stream = socket.connect(addr).await.unwrap();
-    let ring = ring(1);
-    let (config, _) = TlsConfigs::new(ring.clone(), &key(&ring, 9))
+    let cluster_keys = cluster_keys(1);
+    let (config, _) = TlsConfigs::new(cluster_keys.clone(), &key(&cluster_keys, 9))
         .unwrap()
         .client(b.id)
         .unwrap();

@@ -9,22 +9,22 @@ use rustls::sign::CertifiedKey;
 
 super::over_both!(
     another_cluster_is_refused_in_both_directions,
-    a_secret_that_only_one_side_has_yet_is_refused_by_the_other,
-    another_member_than_the_one_dialled_is_refused,
+    unknown_new_secret_is_refused,
+    unexpected_member_is_refused,
     a_forged_certificate_is_refused,
     a_client_without_certificate_is_refused,
-    another_version_of_the_protocol_is_refused,
+    other_protocol_version_is_refused,
 );
 
 fn member(way: TransportKind, tls: TlsConfigs, id: NodeId) -> TransportNode {
     TransportNode::with_tls(way, tls, id, TIMING, 0)
 }
 
-/// Starts a member of another cluster, with the secret `ring(2)`.
+/// Starts a member of another cluster, with the secret `cluster_keys(2)`.
 fn stranger(way: TransportKind, seed: u8) -> TransportNode {
-    let ring = ring(2);
-    let key = key(&ring, seed);
-    member(way, TlsConfigs::new(ring, &key).unwrap(), key.id())
+    let cluster_keys = cluster_keys(2);
+    let key = key(&cluster_keys, seed);
+    member(way, TlsConfigs::new(cluster_keys, &key).unwrap(), key.id())
 }
 
 /// Asserts that both ends count the refusal and that no stream was accepted.
@@ -70,7 +70,7 @@ async fn another_cluster_is_refused_in_both_directions(way: TransportKind) {
     assert_refused(&a, &b, outcome).await;
 }
 
-async fn a_secret_that_only_one_side_has_yet_is_refused_by_the_other(way: TransportKind) {
+async fn unknown_new_secret_is_refused(way: TransportKind) {
     // The dialler sends with the new secret and still accepts the old one. The listener has only
     // the old one.
     let both = Arc::new(ClusterKeys::new("lab", &[[2; 32], [1; 32]]).unwrap());
@@ -83,7 +83,7 @@ async fn a_secret_that_only_one_side_has_yet_is_refused_by_the_other(way: Transp
     assert_refused(&a, &b, outcome).await;
 }
 
-async fn another_member_than_the_one_dialled_is_refused(way: TransportKind) {
+async fn unexpected_member_is_refused(way: TransportKind) {
     let (a, b) = (TransportNode::start(way, 1), TransportNode::start(way, 2));
     let expected = NodeId::from_bytes([9; 16]);
     let outcome = a
@@ -108,12 +108,12 @@ async fn another_member_than_the_one_dialled_is_refused(way: TransportKind) {
 }
 
 async fn a_forged_certificate_is_refused(way: TransportKind) {
-    let ring = ring(1);
-    let (victim, thief) = (key(&ring, 3), key(&ring, 4));
+    let cluster_keys = cluster_keys(1);
+    let (victim, thief) = (key(&cluster_keys, 3), key(&cluster_keys, 4));
     let forged = |credentials| {
         member(
             way,
-            TlsConfigs::with_credentials(ring.clone(), credentials).unwrap(),
+            TlsConfigs::with_credentials(cluster_keys.clone(), credentials).unwrap(),
             victim.id(),
         )
     };
@@ -172,8 +172,8 @@ impl ResolvesClientCert for NoCertificate {
 
 /// Dials with an agent's TLS configuration, modified by `change`, and asserts that it is refused.
 async fn dial_raw(to: &TransportNode, change: impl FnOnce(&mut rustls::ClientConfig)) {
-    let ring = ring(1);
-    let tls = TlsConfigs::new(ring.clone(), &key(&ring, 1)).unwrap();
+    let cluster_keys = cluster_keys(1);
+    let tls = TlsConfigs::new(cluster_keys.clone(), &key(&cluster_keys, 1)).unwrap();
     let (mut config, _): (_, RefusalSlot) = tls.client(to.id).unwrap();
     change(&mut config);
     timeout(DEADLINE, async {
@@ -214,12 +214,12 @@ async fn dial_tcp(to: &TransportNode, config: rustls::ClientConfig) {
             .unwrap_err(),
         Err(error) => error,
     };
-    let told = error
+    let got_alert = error
         .get_ref()
         .is_some_and(|inner| inner.is::<rustls::Error>());
     // A client that offers no protocol gets no alert.
     assert!(
-        told || error.kind() == std::io::ErrorKind::UnexpectedEof,
+        got_alert || error.kind() == std::io::ErrorKind::UnexpectedEof,
         "{error:?}"
     );
 }
@@ -233,7 +233,7 @@ async fn a_client_without_certificate_is_refused(way: TransportKind) {
     until("it is counted", || b.metrics.peers_refused.get() == 1).await;
 }
 
-async fn another_version_of_the_protocol_is_refused(way: TransportKind) {
+async fn other_protocol_version_is_refused(way: TransportKind) {
     let b = TransportNode::start(way, 2);
     for protocols in [vec![b"darter/999".to_vec()], vec![]] {
         let before = b.metrics.peers_refused.get();
@@ -248,8 +248,8 @@ async fn another_version_of_the_protocol_is_refused(way: TransportKind) {
 async fn sessions_are_not_resumed() {
     // The client offers to resume, but the second connection must still present its certificate.
     let b = TransportNode::start(TransportKind::Quic, 2);
-    let ring = ring(1);
-    let tls = TlsConfigs::new(ring.clone(), &key(&ring, 1)).unwrap();
+    let cluster_keys = cluster_keys(1);
+    let tls = TlsConfigs::new(cluster_keys.clone(), &key(&cluster_keys, 1)).unwrap();
     let (mut config, _) = tls.client(b.id).unwrap();
     config.resumption = rustls::client::Resumption::in_memory_sessions(8);
     let endpoint = quinn::Endpoint::client(loopback(0)).unwrap();
@@ -264,7 +264,7 @@ async fn sessions_are_not_resumed() {
         send.write_all(&[0, 0, 0, 0]).await.unwrap();
         let mut incoming = b.accept().await;
         assert_eq!(incoming.stream.receive().await.unwrap(), Some(()));
-        assert_eq!(incoming.peer, key(&ring, 1).id());
+        assert_eq!(incoming.peer, key(&cluster_keys, 1).id());
         connection.close(0u32.into(), b"");
     }
 }

@@ -17,13 +17,13 @@ use crate::gossip::Roster;
 
 /// Messages in flight at a time. This covers all messages of several tasks to a few unresponsive
 /// homes. The rest is sent in the next round.
-const UNDER_WAY_MAX: usize = 64;
+const IN_FLIGHT_MAX: usize = 64;
 
 /// The calls to other homes.
 pub(super) struct HomeBridge {
     transport: Transport,
     roster: watch::Receiver<Arc<Roster>>,
-    under_way: JoinSet<Option<(NodeId, HomeNews)>>,
+    in_flight: JoinSet<Option<(NodeId, HomeNews)>>,
 }
 
 impl HomeBridge {
@@ -31,18 +31,18 @@ impl HomeBridge {
         Self {
             transport,
             roster,
-            under_way: JoinSet::new(),
+            in_flight: JoinSet::new(),
         }
     }
 
     /// Sends the pending news of `home` to other homes.
-    pub(super) fn tell(&mut self, home: &mut Home) {
+    pub(super) fn send_news(&mut self, home: &mut Home) {
         let roster = self.roster.borrow().clone();
         for (to, news) in home.poll_news(Instant::now(), |task| next_in_rank(&roster, task)) {
             let Some(member) = roster
                 .members
                 .get(&to)
-                .filter(|_| self.under_way.len() < UNDER_WAY_MAX)
+                .filter(|_| self.in_flight.len() < IN_FLIGHT_MAX)
             else {
                 continue;
             };
@@ -53,23 +53,23 @@ impl HomeBridge {
                     addr: member.peer,
                 },
             );
-            self.under_way.spawn(async move {
-                let answer = tokio::time::timeout(times::GONE, ask(&transport, peer, news))
+            self.in_flight.spawn(async move {
+                let reply = tokio::time::timeout(times::GONE, exchange_news(&transport, peer, news))
                     .await
                     .ok()??;
-                Some((to, answer))
+                Some((to, reply))
             });
         }
     }
 
     /// Waits for the next non-empty reply.
-    pub(super) async fn answered(bridge: Option<&mut Self>) -> (NodeId, HomeNews) {
+    pub(super) async fn next_reply(bridge: Option<&mut Self>) -> (NodeId, HomeNews) {
         let Some(bridge) = bridge else {
             return std::future::pending().await;
         };
-        while let Some(answer) = bridge.under_way.join_next().await {
-            if let Ok(Some(answer)) = answer {
-                return answer;
+        while let Some(reply) = bridge.in_flight.join_next().await {
+            if let Ok(Some(reply)) = reply {
+                return reply;
             }
         }
         std::future::pending().await
@@ -89,14 +89,14 @@ fn next_in_rank(roster: &Roster, task: &TaskId) -> Vec<NodeId> {
     order
 }
 
-async fn ask(transport: &Transport, peer: Peer, news: HomeNews) -> Option<HomeNews> {
+async fn exchange_news(transport: &Transport, peer: Peer, news: HomeNews) -> Option<HomeNews> {
     let mut stream = transport.open(peer).await.ok()?;
     stream
         .send_last(&Open::Call(Call::Compare(news)))
         .await
         .ok()?;
     match stream.receive::<Reply>().await.ok()?? {
-        Reply::Compared(answer) => answer,
+        Reply::Compared(reply) => reply,
         _ => None,
     }
 }

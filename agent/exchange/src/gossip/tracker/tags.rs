@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::GossipTracker;
 
 /// Members that receive updates: the home and its successor.
-const TOLD: usize = 2;
+const NOTIFIED_HOMES: usize = 2;
 
 /// The client for the homes of tags.
 pub struct TagHomeClient {
@@ -40,7 +40,7 @@ impl TagHomeClient {
         fresh: Duration,
     ) -> Option<(TagMeaning, Duration)> {
         let home = *self.tracker.homes(&tag.task()).first()?;
-        let conversation = async {
+        let lookup = async {
             loop {
                 match self
                     .call(
@@ -64,20 +64,20 @@ impl TagHomeClient {
                 }
             }
         };
-        timeout(times::GONE, conversation).await.ok().flatten()
+        timeout(times::GONE, lookup).await.ok().flatten()
     }
 
     /// Sends news about a tag to its homes.
     pub async fn tell(&self, tag: TagId, news: TagNews) {
-        let homes = self.tracker.homes(&tag.task()).into_iter().take(TOLD);
+        let homes = self.tracker.homes(&tag.task()).into_iter().take(NOTIFIED_HOMES);
         join_all(homes.map(|home| self.call(home, Call::TellTag { tag, news }))).await;
     }
 
     async fn call(&self, home: NodeId, call: Call) -> Option<Reply> {
         // Members respond in a millisecond. A frozen one must not delay every pull by more than
         // this.
-        let answer = timeout(times::SILENCE, self.tracker.call(home, call)).await;
-        let error = match answer {
+        let response = timeout(times::SILENCE, self.tracker.call(home, call)).await;
+        let error = match response {
             Ok(Ok(reply)) => return Some(reply),
             Ok(Err(error)) => error.to_string(),
             Err(_) => "no answer in time".to_owned(),

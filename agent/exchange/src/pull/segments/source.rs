@@ -32,20 +32,20 @@ use crate::pull::execute::READ_BYTES;
 const SOURCES_MAX: usize = 8;
 
 /// Recently read segments that peers may still be fetching from this node.
-const FRESH_MAX: usize = 32;
+const RECENT_SEGMENTS_MAX: usize = 32;
 
 /// The files that this node is reading for itself and its peers.
 #[derive(Default)]
 pub(in crate::pull) struct SourceReaders {
     reading: Mutex<BTreeMap<TaskId, Weak<SourceReader>>>,
     /// The most recently stored segments.
-    fresh: Mutex<VecDeque<FreshSegment>>,
+    recent: Mutex<VecDeque<FreshSegment>>,
 }
 
 struct FreshSegment {
     segment: TaskId,
     /// The home with which the segment is registered.
-    told: Option<NodeId>,
+    registered_home: Option<NodeId>,
 }
 
 /// Segments that this node's clients have not received yet, by offset. Holding them prevents
@@ -69,7 +69,7 @@ impl SourceReader {
     }
 
     /// Returns whether this read has yet to store the segment at `offset`.
-    fn is_to_store(&self, offset: u64) -> bool {
+    fn will_store(&self, offset: u64) -> bool {
         self.is_open()
             && self
                 .stored
@@ -79,7 +79,7 @@ impl SourceReader {
     }
 
     /// Releases the segments before `offset`, which a client has received.
-    pub(super) fn given(&self, offset: u64) {
+    pub(super) fn mark_delivered(&self, offset: u64) {
         lock(&self.held).retain(|at, _| *at >= offset);
     }
 
@@ -101,12 +101,12 @@ impl SourceReader {
 }
 
 impl SourceReaders {
-    fn note_stored(&self, segment: TaskId) {
-        let mut fresh = lock(&self.fresh);
-        fresh.truncate(FRESH_MAX - 1);
-        fresh.push_front(FreshSegment {
+    fn record_stored(&self, segment: TaskId) {
+        let mut recent = lock(&self.recent);
+        recent.truncate(RECENT_SEGMENTS_MAX - 1);
+        recent.push_front(FreshSegment {
             segment,
-            told: None,
+            registered_home: None,
         });
     }
 
@@ -128,10 +128,10 @@ impl SourceReaders {
         let name = claim.file.name;
         let mut reading = lock(&self.reading);
         reading.retain(|_, source| source.upgrade().is_some_and(|source| source.is_open()));
-        let present = reading.get(&name).and_then(Weak::upgrade);
-        if let Some(present) = present.filter(|source| source.is_to_store(offset)) {
-            claim.leave();
-            return Ok(present);
+        let current = reading.get(&name).and_then(Weak::upgrade);
+        if let Some(current) = current.filter(|source| source.will_store(offset)) {
+            claim.disarm();
+            return Ok(current);
         }
         // A client that has received the first bytes cannot be passed through to the source.
         if offset == 0 && reading.len() >= SOURCES_MAX {
@@ -141,10 +141,10 @@ impl SourceReaders {
         }
         claim.is_used = true;
         let ((sender, stored), held) = (watch::channel(Ok(offset)), Arc::<HeldSegments>::default());
-        let (holds, loops) = (held.clone(), claim.file.pulls.loops.clone());
+        let (job_held, loops) = (held.clone(), claim.file.pulls.loops.clone());
         let job = loops.spawn(async move {
             let ended = tokio::select! {
-                ended = claim.file.read(offset, &holds, &sender) => ended,
+                ended = claim.file.read(offset, &job_held, &sender) => ended,
                 never = claim.renew() => match never {},
             };
             if let Err(error) = ended {
@@ -172,7 +172,7 @@ pub(super) struct SourceClaim {
 
 impl SourceClaim {
     /// Requests the claim. A node without a home to ask always gets it.
-    pub(super) async fn ask(file: &SegmentedFile) -> Option<Self> {
+    pub(super) async fn acquire(file: &SegmentedFile) -> Option<Self> {
         // The home may grant the claim even if this future is cancelled.
         let mut claim = Self {
             file: file.clone(),
@@ -193,7 +193,7 @@ impl SourceClaim {
     }
 
     /// Drops the claim without releasing it, because another read on this node holds it.
-    fn leave(mut self) {
+    fn disarm(mut self) {
         self.is_held = false;
     }
 
@@ -214,7 +214,7 @@ impl SourceClaim {
         tracker
             .register(home, request)
             .await
-            .is_ok_and(|answer| !answer.leases.is_empty())
+            .is_ok_and(|response| !response.leases.is_empty())
     }
 
     /// Renews the claim. If another member has taken it, both keep reading. That costs one extra
@@ -223,7 +223,7 @@ impl SourceClaim {
         loop {
             sleep(times::SIGN_OF_LIFE).await;
             self.register().await;
-            self.file.tell_homes().await;
+            self.file.register_segments().await;
         }
     }
 }
@@ -260,7 +260,7 @@ impl SegmentedFile {
         stored: &watch::Sender<Result<u64, PullError>>,
     ) -> Result<(), PullError> {
         let mut body = self.pulls.context.upstream.fetch_all(&self.origin).await?;
-        let (mut offset, mut bytes) = (0, self.cut(&mut body, 0).await?);
+        let (mut offset, mut bytes) = (0, self.read_segment(&mut body, 0).await?);
         loop {
             let (at, length) = (offset, bytes.len() as u64);
             let is_last = length < segment_length(at);
@@ -269,15 +269,15 @@ impl SegmentedFile {
                 return Err(OriginError::Changed.into());
             }
             offset += length - 1;
-            let keep = async {
-                let here = self.compare(at, &bytes).await?;
+            let store = async {
+                let existing = self.find_identical(at, &bytes).await?;
                 if at < from {
                     return Ok(());
                 }
-                let blob = if let Some(here) = here {
-                    here
+                let blob = if let Some(existing) = existing {
+                    existing
                 } else {
-                    self.keep(at, &bytes, held).await?
+                    self.store_segment(at, &bytes, held).await?
                 };
                 lock(held).insert(at, blob);
                 // The last segment may contain only the padding byte.
@@ -285,21 +285,21 @@ impl SegmentedFile {
                 Ok(())
             };
             if is_last {
-                return keep.await;
+                return store.await;
             }
             // Read the next segment while this one is stored.
-            let ((), next) = tokio::try_join!(keep, self.cut(&mut body, offset))?;
+            let ((), next) = tokio::try_join!(store, self.read_segment(&mut body, offset))?;
             bytes = next;
         }
     }
 
     /// Reads the segment at `offset` from `body`.
-    async fn cut(&self, body: &mut RangeBody, offset: u64) -> Result<Bytes, PullError> {
-        let (inflow, room) = (&self.inflow, segment_length(offset) as usize - 1);
+    async fn read_segment(&self, body: &mut RangeBody, offset: u64) -> Result<Bytes, PullError> {
+        let (inflow, capacity) = (&self.inflow, segment_length(offset) as usize - 1);
         let mut bytes = BytesMut::new();
-        while bytes.len() < room {
+        while bytes.len() < capacity {
             inflow.limit.clear().await;
-            let Some(part) = body.read(READ_BYTES.min(room - bytes.len())).await? else {
+            let Some(part) = body.read(READ_BYTES.min(capacity - bytes.len())).await? else {
                 break;
             };
             inflow.limit.count(part.len() as u64);
@@ -312,8 +312,8 @@ impl SegmentedFile {
 
     /// Returns the stored copy of a segment, if any, after comparing it with `bytes`. A source may
     /// serve different content under the same version.
-    async fn compare(&self, offset: u64, bytes: &Bytes) -> Result<Option<Arc<Blob>>, PullError> {
-        let Some(blob) = self.pulls.whole(&self.segment(offset)) else {
+    async fn find_identical(&self, offset: u64, bytes: &Bytes) -> Result<Option<Arc<Blob>>, PullError> {
+        let Some(blob) = self.pulls.find_complete(&self.segment(offset)) else {
             return Ok(None);
         };
         let mut same = blob.geometry().length() == bytes.len() as u64;
@@ -329,16 +329,16 @@ impl SegmentedFile {
     }
 
     /// Signs and stores a segment, and registers it with its home.
-    async fn keep(
+    async fn store_segment(
         &self,
         offset: u64,
         bytes: &Bytes,
         held: &HeldSegments,
     ) -> Result<Arc<Blob>, PullError> {
         let (task, pulls) = (self.segment(offset), &self.pulls);
-        let cut = pulls.geometry(&task, bytes.len() as u64)?;
+        let layout = pulls.geometry(&task, bytes.len() as u64)?;
         let blob = loop {
-            match pulls.create(task, cut).await {
+            match pulls.create(task, layout).await {
                 // Space frees up as clients receive the segments held for them.
                 Err(PullError::Full { .. }) if !lock(held).is_empty() => sleep(times::PULSE).await,
                 created => break created?,
@@ -359,19 +359,19 @@ impl SegmentedFile {
             .state()
             .wait_for(|progress| progress.outcome != BlobStatus::Incomplete)
             .await;
-        pulls.sources.note_stored(task);
-        self.tell_homes().await;
+        pulls.sources.record_stored(task);
+        self.register_segments().await;
         Ok(blob)
     }
 
     /// Registers the latest segments with their homes, and again whenever a home changes.
-    async fn tell_homes(&self) {
-        let (pulls, mut told) = (&self.pulls, Vec::new());
-        let fresh: Vec<_> = lock(&pulls.sources.fresh)
+    async fn register_segments(&self) {
+        let (pulls, mut registered) = (&self.pulls, Vec::new());
+        let recent: Vec<_> = lock(&pulls.sources.recent)
             .iter()
-            .map(|fresh| (fresh.segment, fresh.told))
+            .map(|recent| (recent.segment, recent.registered_home))
             .collect();
-        for (segment, before) in fresh {
+        for (segment, before) in recent {
             let home = pulls
                 .context
                 .tracker
@@ -384,12 +384,12 @@ impl SegmentedFile {
                     .make_known(home, (segment, geometry, have), false)
                     .await
             {
-                told.push((segment, home));
+                registered.push((segment, home));
             }
         }
-        for fresh in &mut *lock(&pulls.sources.fresh) {
-            let home = told.iter().find(|(segment, _)| *segment == fresh.segment);
-            fresh.told = home.map(|(_, home)| *home).or(fresh.told);
+        for recent in &mut *lock(&pulls.sources.recent) {
+            let home = registered.iter().find(|(segment, _)| *segment == recent.segment);
+            recent.registered_home = home.map(|(_, home)| *home).or(recent.registered_home);
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::pull::permit::DownloadPermit;
 
 impl PullLoop {
     /// Starts sending and receiving on a session.
-    pub(super) fn talk(
+    pub(super) fn start_session(
         &mut self,
         peer: NodeId,
         sender: FrameSender,
@@ -27,7 +27,7 @@ impl PullLoop {
             PullEvent::SessionEnded(
                 peer,
                 session,
-                execute::listen(receiver, peer, &handle.events).await,
+                execute::receive_frames(receiver, peer, &handle.events).await,
             )
         });
     }
@@ -41,7 +41,7 @@ impl PullLoop {
         self.spawn(async move { execute::connect(&pulls.context, offer, address).await });
     }
 
-    pub(super) fn ask(&mut self, peer: NodeId) {
+    pub(super) fn request_turn(&mut self, peer: NodeId) {
         let Some(address) = self.context().tracker.peer(peer) else {
             return self.pull.task.handle_turn_failed(
                 peer,
@@ -54,31 +54,31 @@ impl PullLoop {
             *self.handle.blob.task(),
             self.handle.blob.geometry().piece_size().bytes(),
         );
-        let whom = (address, self.turns.turn_stream(peer));
+        let target = (address, self.turns.take_stream(peer));
         let job = self.spawn(async move {
-            execute::ask(
+            execute::request_turn(
                 &pulls.context,
                 &pulls.download_queue,
                 task,
-                whom,
+                target,
                 (holds, bytes),
             )
             .await
         });
-        self.turns.ask(peer, job);
+        self.turns.track_request(peer, job);
     }
 
     /// Uses a free download permit to request a piece, or passes it on to the next pull.
-    pub(super) fn room(&mut self) {
+    pub(super) fn handle_permit(&mut self) {
         if !self.pull.task.handle_room(Instant::now()) {
             self.waiter.pass_on();
         }
     }
 
     /// Uses a neighbour's turn at once, or declines it.
-    pub(super) fn turn(&mut self, peer: NodeId, turn: OfferedTurn, permit: Option<DownloadPermit>) {
-        self.turns.answered(peer);
-        self.perform();
+    pub(super) fn handle_turn(&mut self, peer: NodeId, turn: OfferedTurn, permit: Option<DownloadPermit>) {
+        self.turns.request_finished(peer);
+        self.run_actions();
         let now = Instant::now();
         match self
             .pull
@@ -86,12 +86,12 @@ impl PullLoop {
             .handle_turn(peer, turn.preferred, permit.is_some(), now)
             .zip(permit)
         {
-            Some((piece, permit)) => self.take(peer, piece, turn, permit, now),
-            None => self.pass(peer, turn.turn_stream, now),
+            Some((piece, permit)) => self.fetch_piece(peer, piece, turn, permit, now),
+            None => self.decline_turn(peer, turn.turn_stream, now),
         }
     }
 
-    fn take(
+    fn fetch_piece(
         &mut self,
         peer: NodeId,
         piece: PieceIndex,
@@ -107,20 +107,20 @@ impl PullLoop {
                 now,
             );
         };
-        let whom = (address, turn.ticket);
-        self.turns.keep(peer, turn.turn_stream, now);
+        let target = (address, turn.ticket);
+        self.turns.keep_stream(peer, turn.turn_stream, now);
         let (pulls, handle) = (self.pulls.clone(), self.handle.clone());
         let job =
             self.spawn(
-                async move { execute::take(&pulls.context, &handle, whom, permit, piece).await },
+                async move { execute::fetch_piece(&pulls.context, &handle, target, permit, piece).await },
             );
-        self.turns.take(peer, piece, job);
+        self.turns.track_piece(peer, piece, job);
     }
 
     /// Declines a turn and keeps its stream for the next one.
-    fn pass(&mut self, peer: NodeId, turn_stream: TurnStream, now: Instant) {
+    fn decline_turn(&mut self, peer: NodeId, turn_stream: TurnStream, now: Instant) {
         if let Some(turn_stream) = turn_stream.pass() {
-            self.turns.keep(peer, turn_stream, now);
+            self.turns.keep_stream(peer, turn_stream, now);
         }
     }
 

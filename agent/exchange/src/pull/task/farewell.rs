@@ -40,14 +40,14 @@ impl PullLoop {
 
     /// Reports completion to the home. If the blob failed verification earlier, also reports the
     /// members that signed the wrong bytes.
-    fn tell_complete(&self) -> impl Future<Output = ()> + Send + 'static {
+    fn report_complete(&self) -> impl Future<Output = ()> + Send + 'static {
         let (task, geometry) = (*self.handle.blob.task(), *self.handle.blob.geometry());
         let tracker = self.context().tracker.clone();
         let have = self.handle.blob.held();
-        let wrong = self.pulls.settled(&self.handle.blob);
+        let bad_proofs = self.pulls.clear_distrust(&self.handle.blob);
         let home = self.pull.task.home();
         async move {
-            let told = if let Some(home) = home {
+            let reported = if let Some(home) = home {
                 let pieces = PieceRange::gather(have.iter());
                 let request = ReportPieceRequest {
                     task,
@@ -60,13 +60,13 @@ impl PullLoop {
             } else {
                 // The pull used only the registry, so the home does not know this node yet. An
                 // isolated node also tries to register.
-                let Some(home) = tracker.homes_if_reached(&task).first().copied() else {
+                let Some(home) = tracker.homes_ignoring_isolation(&task).first().copied() else {
                     return;
                 };
                 let request = RegisterRequest::new(task, Some(geometry), Some(have));
                 tracker.register(home, request).await.map(|_| home)
             };
-            let home = match told {
+            let home = match reported {
                 Ok(home) => home,
                 Err(error) => {
                     return tracing::debug!(
@@ -76,7 +76,7 @@ impl PullLoop {
                     );
                 }
             };
-            for (piece, proof) in wrong {
+            for (piece, proof) in bad_proofs {
                 let (peer, pieces) = (
                     proof.signer.node(),
                     vec![PieceRange {
@@ -103,36 +103,36 @@ impl PullLoop {
     }
 
     /// Logs the pull's summary and adds it to the history.
-    fn state(&mut self, outcome: &Result<(), PullError>) {
+    fn record_summary(&mut self, outcome: &Result<(), PullError>) {
         if self.handle.is_segment {
             // The file's summary includes this segment.
             return;
         }
-        let others = self
+        let has_members = self
             .context()
             .tracker
             .roster()
             .is_some_and(|roster| !roster.borrow().members.is_empty());
         let reason = self
-            .standing
+            .status
             .reason
-            .or((!others).then_some(RegistryReason::Alone));
+            .or((!has_members).then_some(RegistryReason::Alone));
         let blob = &self.handle.blob;
-        let statement = self.handle.inflow.account.close(
-            self.standing.what(),
+        let summary = self.handle.inflow.account.summarize(
+            self.status.repository_name(),
             blob.geometry().length(),
-            self.standing.began.elapsed(),
+            self.status.started_at.elapsed(),
             reason,
         );
-        statement.log(blob.task(), outcome);
+        summary.log(blob.task(), outcome);
         let context = self.context();
         context
             .traces
-            .pull(blob.task(), context.node.id(), || statement.step(outcome));
-        let ended = statement.ended(blob.task(), self.name(), outcome);
+            .record_pull(blob.task(), context.node.id(), || summary.to_span(outcome));
+        let ended = summary.to_record(blob.task(), self.name(), outcome);
         self.pulls
             .past
-            .note(ended, Some(self.look(outcome.as_ref().err())));
+            .record(ended, Some(self.snapshot(outcome.as_ref().err())));
     }
 
     /// Returns the readable name of the image or file.
@@ -143,37 +143,37 @@ impl PullLoop {
             .task()
             .content()
             .and_then(|digest| self.pulls.names().of(&digest));
-        let begun_for = || {
-            self.standing
-                .begun_for
+        let repository_names = || {
+            self.status
+                .repository_names
                 .as_ref()
                 .map(|[_, whole]| whole.clone())
         };
         named
-            .or_else(begun_for)
-            .unwrap_or_else(|| self.standing.what())
+            .or_else(repository_names)
+            .unwrap_or_else(|| self.status.repository_name())
     }
 
     /// Returns a snapshot of the pull, with the `error` that ended it, if any.
-    pub(super) fn look(&self, error: Option<&PullError>) -> PullSnapshot {
-        let (blob, trail) = (&self.handle.blob, &self.handle.trail);
+    pub(super) fn snapshot(&self, error: Option<&PullError>) -> PullSnapshot {
+        let (blob, piece_log) = (&self.handle.blob, &self.handle.piece_log);
         let ReceivedBytes {
             from_peers,
             from_source,
         } = self.handle.inflow.account.received();
-        let me = trail.holder(self.context().node.id(), &blob.held());
+        let me = piece_log.holder(self.context().node.id(), &blob.held());
         let others = self
             .pull
             .task
             .neighbours()
-            .map(|(node, offers)| trail.holder(node, offers));
+            .map(|(node, offers)| piece_log.holder(node, offers));
         PullSnapshot {
             task: blob.task().to_string(),
-            what: self.standing.what(),
+            what: self.status.repository_name(),
             name: self.name(),
             bytes: blob.geometry().length(),
             pieces: blob.geometry().pieces(),
-            ms: self.standing.began.elapsed().as_millis() as u64,
+            ms: self.status.started_at.elapsed().as_millis() as u64,
             from_source,
             from_peers,
             holders: std::iter::once(me).chain(others).collect(),
@@ -182,28 +182,28 @@ impl PullLoop {
     }
 
     /// Ends the pull. Notifies the clients and the home, and discards a poisoned blob.
-    pub(super) async fn conclude(mut self, outcome: Result<(), PullError>) {
+    pub(super) async fn finish(mut self, outcome: Result<(), PullError>) {
         let task = *self.handle.blob.task();
         self.context().metrics.active_tasks.dec();
         // Hand any unused permit to the next pull.
         self.waiter.leave();
         self.waiter.pass_on();
-        self.state(&outcome);
+        self.record_summary(&outcome);
         if outcome == Err(PullError::Poisoned) {
             self.pulls.distrust(&self.handle.blob);
         }
-        let mut last_words = JoinSet::new();
+        let mut final_calls = JoinSet::new();
         if outcome.is_ok() {
             // The last pieces may not have reached the core before the digest matched.
             let all = vec![PieceRange {
                 first: PieceIndex(0),
                 count: self.pull.task.geometry().pieces(),
             }];
-            self.sessions.tell(&all, |_| true);
-            last_words.spawn(self.tell_complete());
+            self.sessions.announce(&all, |_| true);
+            final_calls.spawn(self.report_complete());
         } else if let Some(home) = self.pull.task.home() {
             let tracker = self.context().tracker.clone();
-            last_words.spawn(async move {
+            final_calls.spawn(async move {
                 // If the call fails, the home finds out when it refers a member to this node.
                 let _ = tracker
                     .service_down(home, ServiceDownRequest { task })
@@ -219,12 +219,12 @@ impl PullLoop {
         }
         self.runs.values().for_each(|open| open.job.abort());
         self.turns.close();
-        let farewell = async {
+        let closing = async {
             self.sessions.close().await;
-            while last_words.join_next().await.is_some() {}
+            while final_calls.join_next().await.is_some() {}
         };
         // Peers that miss these messages find out with their next request.
-        let _ = tokio::time::timeout(times::PAUSE, farewell).await;
+        let _ = tokio::time::timeout(times::PAUSE, closing).await;
         self.jobs.shutdown().await;
     }
 }

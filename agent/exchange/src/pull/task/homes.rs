@@ -12,32 +12,32 @@ use crate::pull::account::RegistryReason;
 impl PullLoop {
     /// Reports to the core which members with outstanding responses are alive. Any packet counts,
     /// even an acknowledgement.
-    pub(super) fn feel_pulse(&mut self) {
+    pub(super) fn check_liveness(&mut self) {
         let Some(transport) = self.context().transport.clone() else {
             return;
         };
         let packets = &mut self.packets;
         self.pull.handle_pulse(
-            |debtors| packets.since(debtors, |peer| transport.received(peer)),
+            |members| packets.since(members, |peer| transport.received(peer)),
             Instant::now(),
         );
     }
 
     /// Switches the pull to the registry alone while this node is isolated.
-    pub(super) fn reconsider_isolation(&mut self) {
+    pub(super) fn update_isolation(&mut self) {
         let isolated = self.context().tracker.is_isolated();
-        if isolated != self.standing.isolated && !self.pull.is_alone() {
-            self.standing.isolated = isolated;
+        if isolated != self.status.isolated && !self.pull.is_alone() {
+            self.status.isolated = isolated;
             if isolated {
                 self.context().metrics.fallback(FallbackReason::Isolated);
-                self.standing.because(RegistryReason::Isolated);
+                self.status.record_reason(RegistryReason::Isolated);
             }
-            self.reconsider_homes();
+            self.update_homes();
         }
     }
 
     /// Records whether a member responded, for isolation detection.
-    pub(super) fn judge(&self, event: &PullEvent) {
+    pub(super) fn record_reachability(&self, event: &PullEvent) {
         let tracker = &self.context().tracker;
         match event {
             PullEvent::Unreachable(peer)
@@ -73,16 +73,16 @@ impl PullLoop {
             && let (Some(pause), Some(registry)) = (paused.0, self.registry())
             && pause.registry != registry
         {
-            self.origins.is_other = true;
+            self.origins.has_foreign_pause = true;
             // Retry as soon as possible. The next call names the registry.
             (*paused, *retry_after) = (Added::default(), Duration::ZERO);
         }
     }
 
     /// Updates the homes after a membership change.
-    pub(super) fn reconsider_homes(&mut self) {
+    pub(super) fn update_homes(&mut self) {
         let now = Instant::now();
-        if self.standing.isolated {
+        if self.status.isolated {
             return self.pull.handle_members(Vec::new(), |_| false, now);
         }
         let tracker = self.context().tracker.clone();

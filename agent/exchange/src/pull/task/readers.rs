@@ -40,7 +40,7 @@ pub(in crate::pull) fn part(geometry: &Geometry, bytes: &Range<u64>) -> Option<P
 }
 
 /// Returns the union of `parts`, or `None` for the whole blob.
-pub(super) fn together(
+pub(super) fn union(
     pieces: u32,
     parts: impl IntoIterator<Item = Option<PieceRange>>,
 ) -> Option<Bitmap> {
@@ -58,52 +58,52 @@ pub(super) struct PullReaders {
     /// The piece that each reader waits for.
     at: BTreeMap<ReaderId, PieceIndex>,
     /// Whether the blob is being prefetched.
-    ahead: bool,
+    prefetching: bool,
     /// The time since which the pull has had neither a reader nor a prefetch.
-    gone_since: Option<Instant>,
+    idle_since: Option<Instant>,
 }
 
 impl PullReaders {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             at: BTreeMap::new(),
-            ahead: false,
-            gone_since: Some(now),
+            prefetching: false,
+            idle_since: Some(now),
         }
     }
 
     /// Restarts the idle timeout for a client that is about to register as a reader.
     pub(super) fn expect(&mut self, now: Instant) {
-        self.gone_since = self.gone_since.map(|_| now);
+        self.idle_since = self.idle_since.map(|_| now);
     }
 
     /// Returns the time at which the pull ends unless a client joins.
-    pub(super) fn end(&self) -> Option<Instant> {
-        self.gone_since.map(|since| since + times::TIMEOUT)
+    pub(super) fn idle_deadline(&self) -> Option<Instant> {
+        self.idle_since.map(|since| since + times::TIMEOUT)
     }
 
     /// Returns whether a client waits for one of these pieces.
-    pub(super) fn await_any(&self, pieces: PieceRange) -> bool {
+    pub(super) fn awaits_any(&self, pieces: PieceRange) -> bool {
         self.at.values().any(|piece| pieces.contains(*piece))
     }
 
     /// Replaces the readers and returns the previous ones.
-    fn change(
+    fn replace_all(
         &mut self,
         at: BTreeMap<ReaderId, PieceIndex>,
-        ahead: bool,
+        prefetching: bool,
         now: Instant,
     ) -> BTreeMap<ReaderId, PieceIndex> {
         let before = std::mem::replace(&mut self.at, at);
-        let given_up = std::mem::replace(&mut self.ahead, ahead) && !ahead;
+        let prefetch_cancelled = std::mem::replace(&mut self.prefetching, prefetching) && !prefetching;
         // The client of a cancelled prefetch may be about to request the blob.
-        let since = if given_up {
+        let since = if prefetch_cancelled {
             now.checked_sub(times::TIMEOUT - times::PAUSE)
                 .unwrap_or(now)
         } else {
             now
         };
-        self.gone_since = (self.at.is_empty() && !ahead).then(|| self.gone_since.unwrap_or(since));
+        self.idle_since = (self.at.is_empty() && !prefetching).then(|| self.idle_since.unwrap_or(since));
         before
     }
 }
@@ -112,7 +112,7 @@ impl PullLoop {
     /// Passes the current readers and their positions to the core.
     pub(super) fn sync_readers(&mut self) {
         let now = Instant::now();
-        let reading = self.handle.reading();
+        let reading = self.handle.read_positions();
         for gone in self
             .readers
             .at
@@ -121,13 +121,13 @@ impl PullLoop {
         {
             self.pull.task.handle_reader_gone(*gone, now);
         }
-        let ahead = self.handle.ahead.load(Ordering::Acquire) > 0;
+        let prefetching = self.handle.prefetchers.load(Ordering::Acquire) > 0;
         let pieces = self.pull.task.geometry().pieces();
-        if ahead {
+        if prefetching {
             self.pull.task.handle_parts(None, now);
         } else if !reading.is_empty() {
             self.pull.task.handle_parts(
-                together(pieces, reading.values().map(|reader| reader.part)),
+                union(pieces, reading.values().map(|reader| reader.part)),
                 now,
             );
         } else if !self.readers.at.is_empty() && self.pull.task.wants_parts() {
@@ -139,7 +139,7 @@ impl PullLoop {
             .into_iter()
             .map(|(id, reader)| (id, reader.at))
             .collect();
-        let before = self.readers.change(reading, ahead, now);
+        let before = self.readers.replace_all(reading, prefetching, now);
         for (id, piece) in &self.readers.at {
             if before.get(id) != Some(piece) {
                 self.pull.task.handle_reader(*id, *piece, now);
@@ -147,7 +147,7 @@ impl PullLoop {
         }
         self.pull
             .task
-            .handle_background(ahead && self.readers.at.is_empty(), now);
+            .handle_background(prefetching && self.readers.at.is_empty(), now);
     }
 }
 
@@ -161,7 +161,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn who_reads_a_few_bytes_wants_their_piece_and_who_reads_to_the_end_wants_all() {
+    fn short_ranges_want_their_pieces_and_long_tails_want_all() {
         let geometry = Geometry::new(100 * MIB + 5, PieceSize::new(1 << 20).unwrap()).unwrap();
         let run = |first, count| {
             Some(PieceRange {
@@ -180,11 +180,11 @@ mod tests {
         ] {
             assert_eq!(part(&geometry, &bytes), wanted, "{bytes:?}");
         }
-        let wanted = together(8, [run(1, 2), run(2, 2)]).unwrap();
+        let wanted = union(8, [run(1, 2), run(2, 2)]).unwrap();
         assert_eq!(
             wanted.iter().map(|piece| piece.0).collect::<Vec<_>>(),
             [1, 2, 3]
         );
-        assert_eq!(together(8, [run(1, 2), None]), None);
+        assert_eq!(union(8, [run(1, 2), None]), None);
     }
 }

@@ -10,7 +10,7 @@ use http::StatusCode;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
-use super::verdict::TROUBLES_MAX;
+use super::verdict::FAILURES_MAX;
 use super::{PullError, PullLoop};
 use crate::pull::execute;
 
@@ -36,16 +36,16 @@ impl PullLoop {
                 Instant::now(),
             );
         };
-        let order = execute::RunRequest {
+        let request = execute::RunRequest {
             origin: origin.clone(),
             run,
             pieces,
-            awaited: self.readers.await_any(pieces),
+            awaited: self.readers.awaits_any(pieces),
         };
         let (credits, granted) = mpsc::channel(CREDITS_MAX);
         let (pulls, handle) = (self.pulls.clone(), self.handle.clone());
         let job = self
-            .spawn(async move { execute::fetch(&pulls.context, &handle, order, granted).await });
+            .spawn(async move { execute::fetch(&pulls.context, &handle, request, granted).await });
         self.runs.insert(
             run,
             OpenRun {
@@ -64,17 +64,17 @@ impl PullLoop {
         error: &OriginError,
         now: Instant,
     ) -> Result<(), PullError> {
-        let asked = self.runs.remove(&run);
-        self.standing.last_trouble = error.to_string();
-        self.standing.limited_since = matches!(error, OriginError::Busy { .. })
-            .then(|| self.standing.limited_since.unwrap_or_else(Instant::now));
+        let open_run = self.runs.remove(&run);
+        self.status.last_error = error.to_string();
+        self.status.limited_since = matches!(error, OriginError::Busy { .. })
+            .then(|| self.status.limited_since.unwrap_or_else(Instant::now));
         if matches!(error, OriginError::NoRange) {
             let whole = PieceRange {
                 first: darter_tracker::PieceIndex(0),
                 count: self.pull.task.geometry().pieces(),
             };
-            match asked {
-                Some(asked) if asked.pieces == whole => return Err(PullError::NoRange),
+            match open_run {
+                Some(open_run) if open_run.pieces == whole => return Err(PullError::NoRange),
                 Some(_) => {}
                 // The run was cancelled before it failed.
                 None => return Ok(()),
@@ -90,7 +90,7 @@ impl PullLoop {
                 reason: error.to_string(),
             });
         }
-        self.standing.troubles += match error {
+        self.status.failures += match error {
             // The registry is up but cannot serve. If that persists, the client should see it.
             OriginError::Busy {
                 answer: Some(_),
@@ -100,14 +100,14 @@ impl PullLoop {
             // The whole cluster waits, and the client waits too.
             OriginError::Busy { retry_after, .. } if *retry_after <= times::STALE => 0,
             // For a longer backoff, the client should get the registry's own response.
-            OriginError::Busy { .. } => TROUBLES_MAX,
+            OriginError::Busy { .. } => FAILURES_MAX,
             _ => 1,
         };
         if failure == OriginFailure::Refused {
             // Another client's credentials may work: those of a later client, or of one that reads
             // another blob.
-            let another = asked.is_none_or(|asked| self.origins.refused(&asked.origin));
-            if another || self.origins.renew(&self.pulls.admitted, now) {
+            let has_other_client = open_run.is_none_or(|open_run| self.origins.refused(&open_run.origin));
+            if has_other_client || self.origins.renew(&self.pulls.admitted, now) {
                 failure = OriginFailure::Transient;
             }
         }
@@ -126,9 +126,9 @@ impl PullLoop {
 
     /// Adds the facts that the core lacks to a request: the registry in use, and whether the
     /// credentials expire soon.
-    pub(super) fn complete(&self, request: &mut PullPieceRequest) {
-        request.registry = Added(self.origins.is_other.then(|| self.registry()).flatten());
-        if request.can_fetch && self.origins.end_soon(SystemTime::now()) {
+    pub(super) fn fill_request(&self, request: &mut PullPieceRequest) {
+        request.registry = Added(self.origins.has_foreign_pause.then(|| self.registry()).flatten());
+        if request.can_fetch && self.origins.credentials_expire_soon(SystemTime::now()) {
             Mark::Last.put(&mut request.lacking);
         }
     }

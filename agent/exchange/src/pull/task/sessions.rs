@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use crate::pull::execute;
 
 /// Frames queued for one neighbour. Beyond this its session is closed.
-const NEWS_MAX: usize = 64;
+const FRAME_QUEUE_MAX: usize = 64;
 
 /// Identifies one session of a pull, so that the end of an old session is not mistaken for the end
 /// of its successor.
@@ -24,7 +24,7 @@ pub(super) struct Sessions {
     open: BTreeMap<(NodeId, SessionId), mpsc::Sender<SessionFrame>>,
     next: u64,
     /// The sending tasks. Each ends when its session is dropped.
-    talks: JoinSet<()>,
+    senders: JoinSet<()>,
 }
 
 impl Sessions {
@@ -35,13 +35,13 @@ impl Sessions {
         sender: FrameSender,
         first: SessionFrame,
     ) -> SessionId {
-        let (news, queue) = mpsc::channel(NEWS_MAX);
+        let (frames, queue) = mpsc::channel(FRAME_QUEUE_MAX);
         // The queue is new and empty.
-        let _ = news.try_send(first);
+        let _ = frames.try_send(first);
         let session = SessionId(self.next);
         self.next += 1;
-        self.open.insert((peer, session), news);
-        self.talks.spawn(execute::talk(sender, queue));
+        self.open.insert((peer, session), frames);
+        self.senders.spawn(execute::send_frames(sender, queue));
         session
     }
 
@@ -53,17 +53,17 @@ impl Sessions {
         self.open.is_empty()
     }
 
-    /// Announces pieces to the neighbours that `meant` selects. A neighbour that does not read its
-    /// frames is disconnected.
-    pub(super) fn tell(&mut self, pieces: &[PieceRange], meant: impl Fn(&NodeId) -> bool) {
-        self.open.retain(|(peer, _), news| {
-            !meant(peer) || news.try_send(SessionFrame::Have(pieces.to_vec())).is_ok()
+    /// Announces pieces to the neighbours that `is_recipient` selects. A neighbour that does not
+    /// read its frames is disconnected.
+    pub(super) fn announce(&mut self, pieces: &[PieceRange], is_recipient: impl Fn(&NodeId) -> bool) {
+        self.open.retain(|(peer, _), frames| {
+            !is_recipient(peer) || frames.try_send(SessionFrame::Have(pieces.to_vec())).is_ok()
         });
     }
 
     /// Waits until a sending task ends. Never resolves while there is none.
-    pub(super) async fn talked(&mut self) {
-        if self.talks.join_next().await.is_none() {
+    pub(super) async fn sender_finished(&mut self) {
+        if self.senders.join_next().await.is_none() {
             std::future::pending().await
         }
     }
@@ -71,6 +71,6 @@ impl Sessions {
     /// Closes all sessions after their queued frames are sent.
     pub(super) async fn close(&mut self) {
         self.open.clear();
-        while self.talks.join_next().await.is_some() {}
+        while self.senders.join_next().await.is_some() {}
     }
 }

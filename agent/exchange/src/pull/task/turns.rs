@@ -13,7 +13,7 @@ use crate::peer::TurnStream;
 #[derive(Default)]
 pub(super) struct PendingTurns {
     /// Pending requests for turns.
-    asks: BTreeMap<NodeId, AbortHandle>,
+    requests: BTreeMap<NodeId, AbortHandle>,
     /// Turn streams kept for reuse, with the time since which each is idle.
     streams: BTreeMap<NodeId, (TurnStream, Instant)>,
     /// Pieces in transit.
@@ -22,35 +22,35 @@ pub(super) struct PendingTurns {
 
 impl PendingTurns {
     /// Records that `job` waits for a turn at `peer`.
-    pub(super) fn ask(&mut self, peer: NodeId, job: AbortHandle) {
-        self.asks.insert(peer, job);
+    pub(super) fn track_request(&mut self, peer: NodeId, job: AbortHandle) {
+        self.requests.insert(peer, job);
     }
 
     /// Records that the request for a turn has succeeded or failed.
-    pub(super) fn answered(&mut self, peer: NodeId) {
-        self.asks.remove(&peer);
+    pub(super) fn request_finished(&mut self, peer: NodeId) {
+        self.requests.remove(&peer);
     }
 
     /// Cancels the request for a turn.
     pub(super) fn decline(&mut self, peer: NodeId) {
-        if let Some(job) = self.asks.remove(&peer) {
+        if let Some(job) = self.requests.remove(&peer) {
             job.abort();
         }
     }
 
     /// Records that `job` fetches a piece.
-    pub(super) fn take(&mut self, peer: NodeId, piece: PieceIndex, job: AbortHandle) {
+    pub(super) fn track_piece(&mut self, peer: NodeId, piece: PieceIndex, job: AbortHandle) {
         self.pieces.insert((peer, piece), job);
     }
 
     /// Records that a piece has arrived.
-    pub(super) fn came(&mut self, peer: NodeId, piece: PieceIndex) {
+    pub(super) fn piece_received(&mut self, peer: NodeId, piece: PieceIndex) {
         self.pieces.remove(&(peer, piece));
     }
 
     /// Records that a piece has failed. Closes the turn stream to release any unused turn, unless
     /// other pieces from `peer` are in transit.
-    pub(super) fn failed(&mut self, peer: NodeId, piece: PieceIndex) {
+    pub(super) fn piece_failed(&mut self, peer: NodeId, piece: PieceIndex) {
         self.pieces.remove(&(peer, piece));
         if self
             .pieces
@@ -70,14 +70,14 @@ impl PendingTurns {
     }
 
     /// Takes the idle turn stream to `peer`, if there is one.
-    pub(super) fn turn_stream(&mut self, peer: NodeId) -> Option<TurnStream> {
+    pub(super) fn take_stream(&mut self, peer: NodeId) -> Option<TurnStream> {
         self.streams
             .remove(&peer)
             .map(|(turn_stream, _)| turn_stream)
     }
 
     /// Keeps a turn stream for the next request.
-    pub(super) fn keep(&mut self, peer: NodeId, turn_stream: TurnStream, now: Instant) {
+    pub(super) fn keep_stream(&mut self, peer: NodeId, turn_stream: TurnStream, now: Instant) {
         self.streams.insert(peer, (turn_stream, now));
     }
 

@@ -11,82 +11,82 @@ use super::{PullError, PullLoop};
 use crate::pull::account::RegistryReason;
 
 /// Clients get an error after this long without a piece from the registry or a peer.
-const STALLED_PATIENCE: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Failed registry requests after which a pull with no bytes and no neighbours passes its clients
 /// through. They then get the registry's own response, because the agent has sent no headers yet.
-pub(super) const TROUBLES_MAX: u32 = 3;
+pub(super) const FAILURES_MAX: u32 = 3;
 
 /// The progress of a pull.
 pub(super) struct PullStatus {
     /// The repository that it was started for, without and with the registry. `None` until a client
     /// joins.
-    pub(super) begun_for: Option<[String; 2]>,
+    pub(super) repository_names: Option<[String; 2]>,
     /// The reason the registry is used although peers may have the blob.
     pub(super) reason: Option<RegistryReason>,
     /// Whether this node is isolated. It then contacts no member, but accepts incoming sessions.
     pub(super) isolated: bool,
-    pub(super) began: Instant,
+    pub(super) started_at: Instant,
     /// The piece count at the last progress, and the time of that progress.
     held: u32,
-    held_since: Instant,
+    last_progress_at: Instant,
     /// The store's count of corrupt pieces at the start of the pull.
     lost_before: Option<u64>,
     /// The number of registry failures since the last piece, and the last error.
-    pub(super) troubles: u32,
-    pub(super) last_trouble: String,
+    pub(super) failures: u32,
+    pub(super) last_error: String,
     /// The time since which the registry has only asked for backoff.
     pub(super) limited_since: Option<Instant>,
 }
 
 impl PullStatus {
-    pub(super) fn new(begun_for: Option<[String; 2]>, held: u32, now: Instant) -> Self {
+    pub(super) fn new(repository_names: Option<[String; 2]>, held: u32, now: Instant) -> Self {
         Self {
-            begun_for,
+            repository_names,
             reason: None,
             isolated: false,
-            began: now,
+            started_at: now,
             held,
-            held_since: now,
+            last_progress_at: now,
             lost_before: None,
-            troubles: 0,
-            last_trouble: "no member has the blob".to_owned(),
+            failures: 0,
+            last_error: "no member has the blob".to_owned(),
             limited_since: None,
         }
     }
 
     /// Returns the readable name of the repository.
-    pub(super) fn what(&self) -> String {
-        self.begun_for.as_ref().map_or_else(
+    pub(super) fn repository_name(&self) -> String {
+        self.repository_names.as_ref().map_or_else(
             || "for no client yet".to_owned(),
             |[repository, _]| repository.clone(),
         )
     }
 
     /// Records a reason for using the registry. The highest-ordered reason is reported.
-    pub(super) fn because(&mut self, reason: RegistryReason) {
+    pub(super) fn record_reason(&mut self, reason: RegistryReason) {
         self.reason = self.reason.max(Some(reason));
     }
 
-    /// Records the piece count. Time also counts as progress while the registry `works` on its
+    /// Records the piece count. Time also counts as progress while the registry is preparing its
     /// response or the pull is `idle`.
-    fn note(&mut self, held: u32, works: bool, idle: bool, now: Instant) {
+    fn record_progress(&mut self, held: u32, registry_busy: bool, idle: bool, now: Instant) {
         if held != self.held {
             (
                 self.held,
-                self.held_since,
-                self.troubles,
+                self.last_progress_at,
+                self.failures,
                 self.limited_since,
             ) = (held, now, 0, None);
-        } else if works && now < self.began + times::WORK_MAX || idle {
-            self.held_since = now;
+        } else if registry_busy && now < self.started_at + times::WORK_MAX || idle {
+            self.last_progress_at = now;
         }
     }
 
     /// Returns the error for clients when no source delivers the blob.
     fn unavailable(&self) -> PullError {
         PullError::Unavailable {
-            reason: self.last_trouble.clone(),
+            reason: self.last_error.clone(),
         }
     }
 }
@@ -100,12 +100,12 @@ impl PullLoop {
         let now = Instant::now();
         let BlobProgress { outcome, lost, .. } = *state.borrow_and_update();
         // Pieces that were corrupt before this pull started are simply missing.
-        let lost = lost - *self.standing.lost_before.get_or_insert(lost);
+        let lost = lost - *self.status.lost_before.get_or_insert(lost);
         match outcome {
             BlobStatus::Poisoned => return Some(Err(PullError::Poisoned)),
             BlobStatus::Complete => {
                 // Announce the last pieces before the loop ends.
-                self.perform();
+                self.run_actions();
                 return Some(Ok(()));
             }
             BlobStatus::Gone => {
@@ -120,61 +120,61 @@ impl PullLoop {
                 reason: "a piece is corrupt on disk".to_owned(),
             }));
         }
-        if self.events.is_empty() && self.readers.end().is_some_and(|end| now >= end) {
+        if self.events.is_empty() && self.readers.idle_deadline().is_some_and(|end| now >= end) {
             return Some(Err(PullError::Resting));
         }
         let held = self.pull.task.have().count();
-        let (works, idle) = (
+        let (registry_busy, idle) = (
             self.pull.task.registry_works(now),
             self.pull.task.is_satisfied(),
         );
-        self.standing.note(held, works, idle, now);
-        let stalled = now.saturating_duration_since(self.standing.held_since);
+        self.status.record_progress(held, registry_busy, idle, now);
+        let stalled = now.saturating_duration_since(self.status.last_progress_at);
         // All pieces are present, and only the digest of the whole blob is pending.
         if self.pull.task.is_complete() {
             return None;
         }
-        let hopeless =
-            held == 0 && self.sessions.is_empty() && !self.handle.given.load(Ordering::Acquire);
+        let no_alternative =
+            held == 0 && self.sessions.is_empty() && !self.handle.streamed_early.load(Ordering::Acquire);
         // Peers may still deliver, and new clients may bring other credentials. Some clients cannot
         // resume a download, so the wait grows with the work at stake: it is as long as the
         // progress so far took.
-        let took = self
-            .standing
-            .held_since
-            .saturating_duration_since(self.standing.began);
+        let invested = self
+            .status
+            .last_progress_at
+            .saturating_duration_since(self.status.started_at);
         if self.pull.task.origin_refused()
-            && (hopeless || stalled >= took.clamp(times::TIMEOUT, STALLED_PATIENCE))
+            && (no_alternative || stalled >= invested.clamp(times::TIMEOUT, STALL_TIMEOUT))
         {
             return Some(Err(if self.origins.is_empty() {
-                self.standing.unavailable()
+                self.status.unavailable()
             } else {
                 PullError::Refused
             }));
         }
         // Neighbours may have the blob even if the registry is failing.
-        let troubled = held == 0
-            && self.standing.troubles >= TROUBLES_MAX
-            && (hopeless || stalled >= times::STALE);
+        let failing = held == 0
+            && self.status.failures >= FAILURES_MAX
+            && (no_alternative || stalled >= times::STALE);
         // After this much rate limiting, the client should get the registry's own response. The
         // wait again grows with the work at stake.
-        let patience = took.clamp(times::STALE * 2, STALLED_PATIENCE);
+        let backoff_max = invested.clamp(times::STALE * 2, STALL_TIMEOUT);
         let limited = self
-            .standing
+            .status
             .limited_since
-            .is_some_and(|since| now >= since + patience);
-        if troubled || limited || stalled >= STALLED_PATIENCE {
-            return Some(Err(self.standing.unavailable()));
+            .is_some_and(|since| now >= since + backoff_max);
+        if failing || limited || stalled >= STALL_TIMEOUT {
+            return Some(Err(self.status.unavailable()));
         }
         None
     }
 
     /// Returns the loop's next deadline.
-    pub(super) fn wake(&mut self) -> Instant {
+    pub(super) fn next_deadline(&mut self) -> Instant {
         let now = Instant::now();
         let own = [
-            self.readers.end(),
-            Some(self.standing.held_since + times::TIMEOUT),
+            self.readers.idle_deadline(),
+            Some(self.status.last_progress_at + times::TIMEOUT),
         ];
         let own = own.into_iter().flatten().filter(|at| *at > now).min();
         let core = self.pull.task.poll_timeout(now);
