@@ -45,10 +45,10 @@ use tokio_util::task::TaskTracker;
 use activation::InheritedListeners;
 
 /// The time allowed for pulls to end. Their goodbyes take at most a second.
-const PULLS_END: Duration = Duration::from_millis(1500);
+const PULL_STOP_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The time allowed for client connections to close after their pulls have ended.
-const CUT: Duration = Duration::from_millis(500);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The time allowed for uploads after that.
 const UPLOAD_DRAIN: Duration = Duration::from_secs(2);
@@ -58,12 +58,12 @@ const UPLOAD_DRAIN: Duration = Duration::from_secs(2);
 const STOP_MAX: Duration = Duration::from_secs(10);
 
 /// A reserve for the steps without a timeout: ending loops and closing files.
-const STOP_REST: Duration = Duration::from_millis(500);
+const STOP_RESERVE: Duration = Duration::from_millis(500);
 
 // Leaving the cluster overlaps with draining clients. All other steps are sequential.
 const _: () = {
     assert!(LEAVE_TIMEOUT.as_millis() <= DRAIN.as_millis());
-    let steps = [DRAIN, PULLS_END, CUT, UPLOAD_DRAIN, CLOSE_MAX, STOP_REST];
+    let steps = [DRAIN, PULL_STOP_TIMEOUT, DISCONNECT_TIMEOUT, UPLOAD_DRAIN, CLOSE_MAX, STOP_RESERVE];
     let (mut at, mut sum_ms) = (0, 0);
     while at < steps.len() {
         sum_ms += steps[at].as_millis();
@@ -96,29 +96,29 @@ struct RunningAgent {
 #[derive(Default)]
 struct AgentTasks {
     /// Stops the tasks that accept work from clients.
-    front: CancellationToken,
-    fronts: TaskTracker,
+    stop_clients: CancellationToken,
+    client_tasks: TaskTracker,
     /// Stops the tasks that serve peers, and the housekeeping.
-    back: CancellationToken,
-    backs: TaskTracker,
+    stop_peers: CancellationToken,
+    peer_tasks: TaskTracker,
 }
 
 impl AgentTasks {
     /// Spawns a cancel-safe task that runs until the agent stops serving peers.
-    fn keep(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.backs
-            .spawn(self.back.clone().run_until_cancelled_owned(task));
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.peer_tasks
+            .spawn(self.stop_peers.clone().run_until_cancelled_owned(task));
     }
 }
 
-/// Runs the agent until SIGTERM or SIGINT. `passed` comes from [`activation::take`]. On SIGHUP,
-/// `read` reloads the configuration and `log` applies its filter.
+/// Runs the agent until SIGTERM or SIGINT. `inherited` comes from [`activation::take`]. On
+/// SIGHUP, `read` reloads the configuration and `log` applies its filter.
 ///
 /// # Errors
 /// Fails if a component cannot start. The components that did start are stopped.
 pub async fn run(
     mut config: Config,
-    passed: InheritedListeners,
+    inherited: InheritedListeners,
     (read, log): (
         impl Fn() -> Result<Config, Problems> + Clone + Send + 'static,
         telemetry::LogHandle,
@@ -129,19 +129,19 @@ pub async fn run(
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hang_up = signal(SignalKind::hangup())?;
     descriptors::raise();
-    let running = start::start(&config, passed).await?;
-    notify::tell(notify::ServiceState::Ready);
+    let running = start::start(&config, inherited).await?;
+    notify::report(notify::ServiceState::Ready);
     loop {
         tokio::select! {
             _ = terminate.recv() => break tracing::info!("told to stop"),
             _ = interrupt.recv() => break tracing::info!("interrupted"),
             _ = hang_up.recv() => {
                 let read = tokio::task::spawn_blocking(read.clone()).await?;
-                reload::take_over(&mut config, read, &log, &running.pulls.limits());
+                reload::apply(&mut config, read, &log, &running.pulls.limits());
             }
         }
     }
-    notify::tell(notify::ServiceState::Stopping);
+    notify::report(notify::ServiceState::Stopping);
     running.stop().await;
     Ok(())
 }
@@ -150,37 +150,37 @@ impl RunningAgent {
     /// Leaves the cluster, drains clients and peers, and closes everything.
     async fn stop(self) {
         let AgentTasks {
-            front,
-            fronts,
-            back,
-            backs,
+            stop_clients,
+            client_tasks,
+            stop_peers,
+            peer_tasks,
         } = &self.tasks;
-        front.cancel();
-        fronts.close();
-        backs.close();
+        stop_clients.cancel();
+        client_tasks.close();
+        peer_tasks.close();
         // The node keeps serving peers during this part of the drain.
-        let _ = tokio::time::timeout(self.drain.saturating_sub(DRAIN), fronts.wait()).await;
+        let _ = tokio::time::timeout(self.drain.saturating_sub(DRAIN), client_tasks.wait()).await;
         let leave = async {
             if let Some((gossip, _)) = &self.peers {
                 gossip.leave().await;
             }
         };
         // Leave now, so that peers stop sending requests while the last clients finish.
-        let drained = tokio::time::timeout(DRAIN, fronts.wait());
+        let drained = tokio::time::timeout(DRAIN, client_tasks.wait());
         let (drained, ()) = tokio::join!(drained, leave);
         if drained.is_err() {
             tracing::warn!("disconnecting clients that did not finish in time");
         }
-        if tokio::time::timeout(PULLS_END, self.pulls.stop())
+        if tokio::time::timeout(PULL_STOP_TIMEOUT, self.pulls.stop())
             .await
             .is_err()
         {
             tracing::warn!("aborting pulls that did not end in time");
         }
         // Streamed responses have ended with their pulls.
-        let _ = tokio::time::timeout(CUT, fronts.wait()).await;
-        back.cancel();
-        backs.wait().await;
+        let _ = tokio::time::timeout(DISCONNECT_TIMEOUT, client_tasks.wait()).await;
+        stop_peers.cancel();
+        peer_tasks.wait().await;
         if let Some((_, transport)) = self.peers {
             transport.close().await;
         }

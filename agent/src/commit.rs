@@ -4,7 +4,7 @@
 const DIGITS: usize = 12;
 
 /// Only these digits end up in the binary, not the whole file.
-static COMMIT: [u8; DIGITS] = last(include_bytes!(env!("COMMITS_FILE")));
+static COMMIT: [u8; DIGITS] = last_commit(include_bytes!(env!("COMMITS_FILE")));
 
 /// Returns the abbreviated commit ID, if known.
 pub(crate) fn checked_out() -> Option<&'static str> {
@@ -16,7 +16,7 @@ pub(crate) fn checked_out() -> Option<&'static str> {
 
 /// Extracts the commit from the last `BEFORE AFTER ...` line, padded with spaces if it is short or
 /// missing.
-const fn last(lines: &[u8]) -> [u8; DIGITS] {
+const fn last_commit(lines: &[u8]) -> [u8; DIGITS] {
     let mut at = lines.len().saturating_sub(1);
     while at > 0 && lines[at - 1] != b'\n' {
         at -= 1;
@@ -53,7 +53,7 @@ mod tests {
             ("-\n", "            "),
             ("", "            "),
         ] {
-            assert_eq!(last(lines.as_bytes()), digits.as_bytes(), "{lines:?}");
+            assert_eq!(last_commit(lines.as_bytes()), digits.as_bytes(), "{lines:?}");
         }
     }
 }

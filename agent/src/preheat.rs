@@ -39,13 +39,13 @@ use darter_images::{ImageName, Images};
 const RUNNING_MAX: usize = 16;
 
 /// The most preheats to remember. The oldest is forgotten, whatever its state.
-const KNOWN_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
+const HISTORY_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 /// How long a finished preheat is not repeated. After that, its tag may point to another image.
-const FRESH: Duration = Duration::from_secs(60);
+const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
 /// The timeout for a preheat, longer than any image takes.
-const LONGEST: Duration = Duration::from_secs(6 * 3600);
+const PREHEAT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// Opens a connection to the proxy as a local client.
 pub type ProxyConnector = Arc<dyn Fn() -> DuplexStream + Send + Sync>;
@@ -214,7 +214,7 @@ impl Preheats {
             hub,
             commander,
             images,
-            tasks: Mutex::new(LruCache::new(KNOWN_MAX)),
+            tasks: Mutex::new(LruCache::new(HISTORY_MAX)),
             jobs,
             stopping,
         })
@@ -228,7 +228,7 @@ impl Preheats {
         self: &Arc<Self>,
         request: PreheatRequest,
     ) -> Result<PreheatOutcome, PreheatError> {
-        let id = id_of(&request);
+        let id = preheat_id(&request);
         let job = PreheatJob::new(request, self)?;
         let mut tasks = lock(&self.tasks);
         if let Some(task) = tasks.get(&id) {
@@ -236,7 +236,7 @@ impl Preheats {
                 None => return Ok(PreheatOutcome::Started(id)),
                 // A kept image may have been released since.
                 Some((at, Ok(())))
-                    if job.keep.is_none() && at.elapsed().is_ok_and(|ago| ago < FRESH) =>
+                    if job.keep.is_none() && at.elapsed().is_ok_and(|ago| ago < REPEAT_AFTER) =>
                 {
                     return Ok(PreheatOutcome::Done(id));
                 }
@@ -265,10 +265,10 @@ impl Preheats {
         drop(tasks);
         let (this, name) = (self.clone(), id.clone());
         self.jobs.spawn(async move {
-            let work = tokio::time::timeout(LONGEST, job.run(&progress));
+            let work = tokio::time::timeout(PREHEAT_TIMEOUT, job.run(&progress));
             let ended = match stop.run_until_cancelled(work).await {
                 Some(Ok(ended)) => ended.map_err(|failure| failure.to_string()),
-                Some(Err(_)) => Err(format!("timed out after {} h", LONGEST.as_secs() / 3600)),
+                Some(Err(_)) => Err(format!("timed out after {} h", PREHEAT_TIMEOUT.as_secs() / 3600)),
                 None => Err("it was stopped".to_owned()),
             };
             match &ended {
@@ -291,7 +291,7 @@ impl Preheats {
 
     /// Returns a preheat's status, or `None` if it is unknown.
     #[must_use]
-    pub fn look(&self, id: &str) -> Option<PreheatStatus> {
+    pub fn status_of(&self, id: &str) -> Option<PreheatStatus> {
         let mut tasks = lock(&self.tasks);
         let PreheatTask {
             started,
@@ -320,11 +320,11 @@ impl Preheats {
 
     /// Returns the full ID of the preheat with this prefix.
     #[must_use]
-    pub fn find(&self, beginning: &str) -> Option<String> {
+    pub fn find(&self, prefix: &str) -> Option<String> {
         lock(&self.tasks)
             .iter()
             .map(|(id, _)| id)
-            .find(|id| id.starts_with(beginning))
+            .find(|id| id.starts_with(prefix))
             .cloned()
     }
 
@@ -349,7 +349,7 @@ enum PreheatSource {
 
 impl PreheatSource {
     /// Validates a request to keep the source on `copies` nodes.
-    fn kept(&self, copies: u8) -> Result<(ImageName, u8), PreheatError> {
+    fn keep_order(&self, copies: u8) -> Result<(ImageName, u8), PreheatError> {
         let name = match self {
             Self::Image(url, _) => url
                 .authority()
@@ -378,32 +378,32 @@ struct PreheatJob {
 
 impl PreheatJob {
     fn new(request: PreheatRequest, preheats: &Preheats) -> Result<Self, PreheatError> {
-        let wrong = |what: &str| PreheatError::Wrong(what.to_owned());
+        let invalid = |what: &str| PreheatError::Wrong(what.to_owned());
         let mut headers = HeaderMap::new();
         for (name, value) in &request.headers {
             let value = value
                 .as_str()
-                .ok_or_else(|| wrong("a header value is not a string"))?;
+                .ok_or_else(|| invalid("a header value is not a string"))?;
             let header = (name.parse::<HeaderName>().ok()).zip(HeaderValue::from_str(value).ok());
             let (name, value) =
-                header.ok_or_else(|| wrong("a header has an invalid name or value"))?;
+                header.ok_or_else(|| invalid("a header has an invalid name or value"))?;
             headers.insert(name, value);
         }
         let url = || {
             let url: Uri = request
                 .url
                 .parse()
-                .map_err(|_| wrong("url is not a valid URL"))?;
+                .map_err(|_| invalid("url is not a valid URL"))?;
             let known = matches!(url.scheme_str(), Some("http" | "https"));
             known
                 .then_some(url)
-                .ok_or_else(|| wrong("url must use http or https"))
+                .ok_or_else(|| invalid("url must use http or https"))
         };
         let source = match request.kind {
             PreheatKind::Image => {
                 let url = url()?;
                 if !image::is_manifest(&url) {
-                    return Err(wrong(
+                    return Err(invalid(
                         "url is not a manifest URL: .../v2/NAME/manifests/TAG",
                     ));
                 }
@@ -413,7 +413,7 @@ impl PreheatJob {
                     .map_or_else(|| Ok(PlatformFilter::own()), str::parse);
                 PreheatSource::Image(
                     url,
-                    platform.map_err(|_| wrong("platform must be all or look like linux/amd64"))?,
+                    platform.map_err(|_| invalid("platform must be all or look like linux/amd64"))?,
                 )
             }
             PreheatKind::File => PreheatSource::File(url()?),
@@ -421,7 +421,7 @@ impl PreheatJob {
                 let hub = preheats
                     .hub
                     .clone()
-                    .ok_or_else(|| wrong("this agent has no hub: endpoints.hf is null"))?;
+                    .ok_or_else(|| invalid("this agent has no hub: endpoints.hf is null"))?;
                 PreheatSource::Model(hub, request.url.parse().map_err(PreheatError::Wrong)?)
             }
         };
@@ -438,7 +438,7 @@ impl PreheatJob {
             // Form encoding always produces a valid header value.
             headers.insert(
                 FILE_MARK,
-                HeaderValue::try_from(form.finish()).map_err(|_| wrong("invalid filter"))?,
+                HeaderValue::try_from(form.finish()).map_err(|_| invalid("invalid filter"))?,
             );
         }
         let nodes = request
@@ -448,10 +448,10 @@ impl PreheatJob {
             .transpose()
             .map_err(PreheatError::Wrong)?;
         let others = match (nodes, preheats.commander.clone()) {
-            (Some(_), None) => return Err(wrong("this agent has no peers: it has no secret")),
+            (Some(_), None) => return Err(invalid("this agent has no peers: it has no secret")),
             (nodes, commander) => commander.zip(nodes),
         };
-        let keep = request.keep.map(|copies| source.kept(copies)).transpose()?;
+        let keep = request.keep.map(|copies| source.keep_order(copies)).transpose()?;
         let client = PreheatClient::new(preheats.connect.clone(), headers);
         Ok(Self {
             client,
@@ -486,7 +486,7 @@ impl PreheatJob {
             self.images.keep(name, *copies).await?;
         }
         match &self.others {
-            Some((commander, nodes)) => self.spread(commander, nodes, &tasks, progress).await,
+            Some((commander, nodes)) => self.fetch_on_others(commander, nodes, &tasks, progress).await,
             None => Ok(()),
         }
     }
@@ -500,7 +500,7 @@ impl PreheatJob {
     }
 
     /// Makes other members fetch the tasks that this node now has.
-    async fn spread(
+    async fn fetch_on_others(
         &self,
         commander: &Commander,
         nodes: &NodeSelector,
@@ -551,10 +551,10 @@ fn missing(report: &CommandReport) -> String {
 }
 
 /// Derives an ID from the requested content. Credentials are excluded, because the cache is shared.
-fn id_of(request: &PreheatRequest) -> String {
+fn preheat_id(request: &PreheatRequest) -> String {
     let mut hasher = blake3::Hasher::new_derive_key("darter: a preheat");
-    let said = [&request.filter, &request.identifier, &request.platform]
-        .map(|said| said.as_deref().unwrap_or_default());
+    let options = [&request.filter, &request.identifier, &request.platform]
+        .map(|option| option.as_deref().unwrap_or_default());
     let nodes = request.nodes.as_deref();
     let kind = match request.kind {
         PreheatKind::Image => "image",
@@ -563,7 +563,7 @@ fn id_of(request: &PreheatRequest) -> String {
     };
     for part in [kind, request.url.as_str()]
         .into_iter()
-        .chain(said)
+        .chain(options)
         .chain(nodes)
     {
         hasher
@@ -579,9 +579,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_to_be_asked_again_and_who_never_will_is_said() {
+    fn retryable_and_outdated_members_are_reported_separately() {
         let member = |last: u8| std::net::SocketAddr::from(([10, 0, 0, last], 1));
-        let said = |failed: &[u8], earlier: &[u8]| {
+        let describe = |failed: &[u8], earlier: &[u8]| {
             let members = |all: &[u8]| all.iter().copied().map(member).collect();
             missing(&CommandReport {
                 failed: members(failed),
@@ -590,10 +590,10 @@ mod tests {
             })
         };
         assert_eq!(
-            said(&[1], &[]),
+            describe(&[1], &[]),
             "not on 10.0.0.1:1: ask again to retry those nodes"
         );
-        let (both, old) = (said(&[1, 2], &[2]), said(&[2], &[2]));
+        let (both, old) = (describe(&[1, 2], &[2]), describe(&[2], &[2]));
         assert!(
             both.starts_with("not on 10.0.0.1:1: ask again") && both.ends_with(&old),
             "{both}"

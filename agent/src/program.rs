@@ -17,11 +17,11 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 #[must_use]
 pub fn main(commit: Option<&'static str>) -> ExitCode {
     version::built_from(commit);
-    write_no_core();
-    if install::is_called(std::env::args_os().next().as_ref()) {
-        return done(install::run(&InstallArgs::parse()));
+    disable_core_dumps();
+    if install::is_invoked(std::env::args_os().next().as_ref()) {
+        return exit_code(install::run(&InstallArgs::parse()));
     }
-    if dfget::is_called(std::env::args_os().next().as_ref()) {
+    if dfget::is_invoked(std::env::args_os().next().as_ref()) {
         return match Dfget::read(std::env::args_os()) {
             Ok(call) => run(call.run()),
             Err(code) => code,
@@ -33,24 +33,24 @@ pub fn main(commit: Option<&'static str>) -> ExitCode {
     match args.command {
         CliCommand::Agent(args) => agent(&args),
         CliCommand::Get(args) => run(get::run(&args)),
-        CliCommand::Demo(args) => demonstrate(&args),
-        CliCommand::GenCa(args) => done(cli::keys::gen_ca(&args)),
+        CliCommand::Demo(args) => run_demo(&args),
+        CliCommand::GenCa(args) => exit_code(cli::keys::gen_ca(&args)),
         CliCommand::Secret => match cli::keys::secret() {
             Ok(secret) => cli::print(&secret),
-            Err(error) => done(Err(error)),
+            Err(error) => exit_code(Err(error)),
         },
         CliCommand::Config { command } => cli::config::run(&command),
         CliCommand::Node {
             command: NodeCommand::Configure(args),
-        } => ask(cli::node::configure(&args)),
-        CliCommand::Pod { command } => ask(cli::pod::run(&command)),
-        CliCommand::Status(args) => show(cli::status::status(&args)),
-        CliCommand::Peers(args) => show(cli::status::peers(&args)),
-        CliCommand::Tasks(args) => show(cli::status::tasks(&args)),
-        CliCommand::Why(args) => show(cli::why::why(&args)),
-        CliCommand::Preheat(args) => ask(cli::preheat::preheat(&args)),
-        CliCommand::Images(args) => show(cli::images::images(&args)),
-        CliCommand::Forget(args) => ask(cli::forget::forget(&args)),
+        } => run_command(cli::node::configure(&args)),
+        CliCommand::Pod { command } => run_command(cli::pod::run(&command)),
+        CliCommand::Status(args) => run_query(cli::status::status(&args)),
+        CliCommand::Peers(args) => run_query(cli::status::peers(&args)),
+        CliCommand::Tasks(args) => run_query(cli::status::tasks(&args)),
+        CliCommand::Why(args) => run_query(cli::why::why(&args)),
+        CliCommand::Preheat(args) => run_command(cli::preheat::preheat(&args)),
+        CliCommand::Images(args) => run_query(cli::images::images(&args)),
+        CliCommand::Forget(args) => run_command(cli::forget::forget(&args)),
         CliCommand::Completion { shell } => cli::manual::completion(shell, command),
         CliCommand::Manual => cli::manual::manual(command),
         CliCommand::Version => cli::print(&version::version()),
@@ -59,7 +59,7 @@ pub fn main(commit: Option<&'static str>) -> ExitCode {
 
 /// Disables core dumps. Memory holds secrets and private layers, and Kubernetes sets no core limit.
 /// The hard limit is unchanged, so `prlimit --core=unlimited:` can enable them again.
-fn write_no_core() {
+fn disable_core_dumps() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Core);
     // Lowering a limit needs no privilege.
     let _ = setrlimit(
@@ -72,16 +72,16 @@ fn write_no_core() {
 }
 
 /// Runs a command and prints its error, if any.
-fn ask(question: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
-    done(block_on(question))
+fn run_command(future: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
+    exit_code(block_on(future))
 }
 
 /// Runs a command that returns an exit code, and prints its error, if any.
-fn show(question: impl Future<Output = anyhow::Result<ExitCode>>) -> ExitCode {
-    block_on(question).unwrap_or_else(|error| cli::fail(&format!("{error:#}")))
+fn run_query(future: impl Future<Output = anyhow::Result<ExitCode>>) -> ExitCode {
+    block_on(future).unwrap_or_else(|error| cli::fail(&format!("{error:#}")))
 }
 
-fn done(result: anyhow::Result<()>) -> ExitCode {
+fn exit_code(result: anyhow::Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => cli::fail(&format!("{error:#}")),
@@ -94,33 +94,33 @@ fn agent(args: &cli::AgentArgs) -> ExitCode {
     let read = move || Config::load(&file, cli::config::variables());
     let loaded = read().and_then(|config| {
         // This must happen before any thread starts.
-        let passed = activation::take(&config.client_listeners()).map_err(|error| {
+        let inherited = activation::take(&config.client_listeners()).map_err(|error| {
             config.problems(vec![config.problem("proxy.listen", error.to_string())])
         })?;
-        config.try_listeners(&passed.keys().copied().collect::<Vec<_>>())?;
-        Ok((config, passed))
+        config.try_listeners(&inherited.keys().copied().collect::<Vec<_>>())?;
+        Ok((config, inherited))
     });
-    let (config, passed) = match loaded {
+    let (config, inherited) = match loaded {
         Ok(loaded) => loaded,
         Err(problems) => {
-            return cli::refuse(&journal::last_words(&problems.to_string()));
+            return cli::refuse(&journal::format_fatal(&problems.to_string()));
         }
     };
     let log = match LogHandle::start(config.log.as_deref(), config.log_file.as_deref()) {
         Ok(log) => log,
-        Err(error) => return cli::refuse(&journal::last_words(&error.to_string())),
+        Err(error) => return cli::refuse(&journal::format_fatal(&error.to_string())),
     };
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
-    match block_on(app::run(config, passed, (read, log))) {
+    match block_on(app::run(config, inherited, (read, log))) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => cli::fail(&journal::last_words(&format!("{error:#}"))),
+        Err(error) => cli::fail(&journal::format_fatal(&format!("{error:#}"))),
     }
 }
 
 /// Runs the demo. Any failure exits with 1.
-fn demonstrate(args: &cli::DemoArgs) -> ExitCode {
+fn run_demo(args: &cli::DemoArgs) -> ExitCode {
     let options = demo::DemoOptions {
         agents: usize::from(args.agents),
         size_bytes: args.size_bytes.unwrap_or(demo::SIZE_BYTES),

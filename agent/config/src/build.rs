@@ -34,17 +34,17 @@ const CACHE_BYTES_MIN: u64 = darter_tracker::PieceSize::MAX_BYTES as u64;
 
 /// The default `cache.idle` of a node. Dragonfly v1 evicted after 5 minutes, before the slow half
 /// of a rollout had pulled.
-const IDLE_NODE: Duration = Duration::from_secs(3600);
+const NODE_IDLE_DEFAULT: Duration = Duration::from_secs(3600);
 
 /// The default `cache.idle` of a seed, which keeps blobs that other nodes have evicted. A morning's
 /// rollout is rolled back or extended within a day. `cache.max_size` still applies.
-const IDLE_SEED: Duration = Duration::from_secs(24 * 3600);
+const SEED_IDLE_DEFAULT: Duration = Duration::from_secs(24 * 3600);
 
 /// The lowest rate limit. Below it, a large piece would time out and fail its pull.
 const RATE_MIN: u64 = 256 << 10;
 
 /// The warning for rules that send nothing to the swarm.
-const ALL_DIRECT: &str = "every one of the rules is direct, as is any URL that matches none, so blobs requested through \
+const ALL_DIRECT_WARNING: &str = "every one of the rules is direct, as is any URL that matches none, so blobs requested through \
      the proxy bypass the swarm. Append `- {regex: /blobs/sha256}` to send the remaining blobs to \
      the swarm";
 
@@ -59,8 +59,8 @@ pub(super) fn config(reader: &mut TreeReader<'_>) -> Option<Config> {
     );
     let listeners = ListenAddresses {
         proxy: reader.value("proxy.listen", scalar::listen),
-        peer: check::for_members(reader, "peer.listen"),
-        gossip: check::for_members(reader, "gossip.listen"),
+        peer: check::member_listen_address(reader, "peer.listen"),
+        gossip: check::member_listen_address(reader, "gossip.listen"),
         admin: reader.value("admin.listen", scalar::listen),
         mirrors: mirrors.iter().map(|mirror| mirror.listen).collect(),
         endpoints: reader.nullable("endpoints.listen", scalar::listen),
@@ -72,21 +72,21 @@ pub(super) fn config(reader: &mut TreeReader<'_>) -> Option<Config> {
     let secrets = secret_file
         .as_deref()
         .map_or_else(Vec::new, |file| secrets(reader, file));
-    let peers = reader.given("secret_file");
-    if !peers {
+    let has_peers = reader.given("secret_file");
+    if !has_peers {
         warnings.push(
             "secret_file is not set: this agent is a proxy only, without gossip and peers"
                 .to_owned(),
         );
     }
-    let node = node(reader, &listeners, peers);
+    let node = node(reader, &listeners, has_peers);
     let tls = reader.node("proxy.tls").and_then(|node| {
         let map = reader.map(node, "proxy.tls", &["cert", "key"])?;
         identity(reader, map, "proxy.tls")
     });
     let transport = reader.value("peer.transport", scalar::transport);
     let discovery = sources::discovery(reader, listeners.gossip);
-    if peers && sources::name_nobody(&discovery) {
+    if has_peers && sources::are_empty(&discovery) {
         warnings.push(
             "discovery names nobody: this agent stays alone until another agent contacts \
              it"
@@ -108,7 +108,7 @@ pub(super) fn config(reader: &mut TreeReader<'_>) -> Option<Config> {
     };
     let rules = reader.each(reader.node("rules"), "rules", rule);
     if !rules.is_empty() && rules.iter().all(|rule| rule.direct) {
-        warnings.push(ALL_DIRECT.to_owned());
+        warnings.push(ALL_DIRECT_WARNING.to_owned());
     }
     let hijack = hijack(reader, &mut warnings);
     let mut registries = registries(reader);
@@ -189,7 +189,7 @@ pub(super) fn config(reader: &mut TreeReader<'_>) -> Option<Config> {
 }
 
 fn secrets(reader: &mut TreeReader<'_>, file: &Path) -> Vec<Redacted<Vec<u8>>> {
-    if reader.skips(file.display()) {
+    if reader.skip_if_offline(file.display()) {
         return Vec::new();
     }
     files::secrets(file).unwrap_or_else(|problems| {
@@ -204,14 +204,14 @@ fn admin_token(reader: &mut TreeReader<'_>) -> Option<Arc<Redacted<String>>> {
     const PATH: &str = "admin.token_file";
     let file = reader
         .nullable(PATH, scalar::file)
-        .filter(|file| !reader.skips(file.display()))?;
+        .filter(|file| !reader.skip_if_offline(file.display()))?;
     files::token(&file)
         .map_err(|problem| reader.problem(PATH, problem))
         .ok()
         .map(Arc::new)
 }
 
-fn node(reader: &mut TreeReader<'_>, listeners: &ListenAddresses, peers: bool) -> Option<ThisNode> {
+fn node(reader: &mut TreeReader<'_>, listeners: &ListenAddresses, has_peers: bool) -> Option<ThisNode> {
     const HOST_NAMES: &str = "node.host_names";
     let name = reader.nullable("node.name", scalar::name);
     let host_names = reader.scalars(reader.node(HOST_NAMES), HOST_NAMES, parsed::<HostPattern>);
@@ -220,8 +220,8 @@ fn node(reader: &mut TreeReader<'_>, listeners: &ListenAddresses, peers: bool) -
     let kubernetes_node = reader.nullable("node.kubernetes_node", sources::dns_name);
     let startup_taint = reader.nullable("node.startup_taint", scalar::name);
     let role = reader.value("node.role", scalar::role);
-    let advertise = check::advertise(reader, listeners, peers);
-    let advertise_found = check::finds_address(reader, listeners);
+    let advertise = check::advertise(reader, listeners, has_peers);
+    let advertise_found = check::is_advertise_detected(reader, listeners);
     let name = name.unwrap_or_else(host::name);
     let (cluster, advertise, role) = (cluster?, advertise?, role?);
     Some(ThisNode {
@@ -241,11 +241,11 @@ fn node(reader: &mut TreeReader<'_>, listeners: &ListenAddresses, peers: bool) -
 fn identity(reader: &mut TreeReader<'_>, map: &YamlNode, path: &str) -> Option<Arc<TlsIdentity>> {
     const MISSING: &str = "a certificate and its key belong together";
     // Report the missing one at the position of the other.
-    let place = &map.given("cert").or(map.given("key"))?.place;
-    let cert = reader.required(map, place, path, "cert", MISSING, scalar::file);
-    let key = reader.required(map, place, path, "key", MISSING, scalar::file);
+    let location = &map.given("cert").or(map.given("key"))?.location;
+    let cert = reader.required(map, location, path, "cert", MISSING, scalar::file);
+    let key = reader.required(map, location, path, "key", MISSING, scalar::file);
     let (cert, key) = (cert?, key?);
-    if reader.skips(cert.display()) && reader.skips(key.display()) {
+    if reader.skip_if_offline(cert.display()) && reader.skip_if_offline(key.display()) {
         return None;
     }
     match files::identity(&cert, &key) {
@@ -307,8 +307,8 @@ fn cache(reader: &mut TreeReader<'_>, role: Role) -> Option<CacheConfig> {
         );
     }
     let by_role = match role {
-        Role::Node => IDLE_NODE,
-        Role::Seed => IDLE_SEED,
+        Role::Node => NODE_IDLE_DEFAULT,
+        Role::Seed => SEED_IDLE_DEFAULT,
     };
     let idle = idle.unwrap_or(by_role);
     Some(CacheConfig {
@@ -350,10 +350,10 @@ fn mirror_listener(
 ) -> Option<MirrorListener> {
     const MISSING: &str = "each mirror needs its own port and one registry";
     let map = reader.map(node, path, &["listen", "remote"])?;
-    let listen = reader.required(map, &node.place, path, "listen", MISSING, scalar::listen);
+    let listen = reader.required(map, &node.location, path, "listen", MISSING, scalar::listen);
     let remote = reader.required(
         map,
-        &node.place,
+        &node.location,
         path,
         "remote",
         MISSING,
@@ -372,7 +372,7 @@ fn rule(reader: &mut TreeReader<'_>, node: &YamlNode, path: &str) -> Option<Rule
         path,
         &["regex", "direct", "use_https", "redirect", "filter"],
     )?;
-    let regex = reader.required(map, &node.place, path, "regex", MISSING, scalar::regex);
+    let regex = reader.required(map, &node.location, path, "regex", MISSING, scalar::regex);
     let direct = reader
         .field(map, path, "direct", scalar::boolean)
         .unwrap_or(false);
@@ -418,7 +418,7 @@ fn registries(reader: &mut TreeReader<'_>) -> BTreeMap<HostPort, RegistryConfig>
         let path = join(PATH, &entry.key);
         let host = entry.key.parse::<HostPort>();
         if let Err(error) = &host {
-            reader.problem_at(&entry.place, path.as_str(), *error);
+            reader.problem_at(&entry.location, path.as_str(), *error);
         }
         // Read the entry even if its name is invalid, to find all problems.
         let registry = registry(reader, &entry.node, &path);
@@ -427,7 +427,7 @@ fn registries(reader: &mut TreeReader<'_>) -> BTreeMap<HostPort, RegistryConfig>
             && host.to_string() != entry.key
         {
             reader.problem_at(
-                &entry.place,
+                &entry.location,
                 path,
                 "the same host is given twice in two spellings",
             );
@@ -465,7 +465,7 @@ fn registry(reader: &mut TreeReader<'_>, node: &YamlNode, path: &str) -> Option<
     let mut authorities = Vec::new();
     if let Some(file) = ca_file
         .as_ref()
-        .filter(|file| !reader.skips(file.display()))
+        .filter(|file| !reader.skip_if_offline(file.display()))
     {
         match files::authorities(file) {
             Ok(found) => authorities = found,
@@ -475,7 +475,7 @@ fn registry(reader: &mut TreeReader<'_>, node: &YamlNode, path: &str) -> Option<
     let credentials_file = reader.field(map, path, "credentials_file", scalar::file);
     let checked = match (&credentials_file, &via) {
         (Some(_), None) => Err("needs `via`, the registry that the credentials are for".to_owned()),
-        (Some(file), Some(via)) if !reader.skips(file.display()) => {
+        (Some(file), Some(via)) if !reader.skip_if_offline(file.display()) => {
             files::check_credentials(file, via)
         }
         _ => Ok(()),

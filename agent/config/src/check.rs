@@ -34,7 +34,7 @@ pub(super) enum Protocol {
 
 impl ListenAddresses {
     /// Returns all sockets that these addresses need. The peer port uses both protocols.
-    pub(super) fn opened(&self) -> Vec<PlannedSocket> {
+    pub(super) fn sockets(&self) -> Vec<PlannedSocket> {
         use Protocol::{Tcp, Udp};
         let all = [
             ("proxy.listen", Tcp, self.proxy),
@@ -62,13 +62,13 @@ impl ListenAddresses {
 
 /// Reads a listen address for members. The default switches to IPv6 if peers reach this host only
 /// that way.
-pub(super) fn for_members(reader: &mut TreeReader<'_>, key: &'static str) -> Option<SocketAddr> {
+pub(super) fn member_listen_address(reader: &mut TreeReader<'_>, key: &'static str) -> Option<SocketAddr> {
     let listen = reader.value(key, scalar::listen)?;
     let v6 = match reader.node(ADVERTISE).map(|node| &node.value) {
         Some(YamlValue::Scalar(advertised)) => {
             scalar::ip(advertised.trim()).is_ok_and(|ip| ip.is_ipv6())
         }
-        _ => !reader.offline && has_v6_alone(),
+        _ => !reader.offline && is_ipv6_only(),
     };
     Some(if v6 && !reader.given(key) {
         SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), listen.port())
@@ -79,27 +79,27 @@ pub(super) fn for_members(reader: &mut TreeReader<'_>, key: &'static str) -> Opt
 
 /// Returns whether this host reaches other networks only over IPv6. It may still have IPv4 for its
 /// containers.
-fn has_v6_alone() -> bool {
+fn is_ipv6_only() -> bool {
     route::leads_out() == [false, true]
 }
 
 /// Checks that the listeners use this host's addresses and do not conflict.
 pub(super) fn listeners(reader: &mut TreeReader<'_>, listeners: &ListenAddresses) {
-    let opened = listeners.opened();
-    for (at, (key, protocol, listen)) in opened.iter().enumerate() {
+    let sockets = listeners.sockets();
+    for (at, (key, protocol, listen)) in sockets.iter().enumerate() {
         let ip = listen.ip();
-        let repeated = opened
+        let repeated = sockets
             .iter()
             .take(at)
             .any(|(before, _, other)| before == key && other == listen);
-        if !repeated && !ip.is_unspecified() && !is_own(reader, ip) {
+        if !repeated && !ip.is_unspecified() && !is_local_address(reader, ip) {
             reader.problem(key, format!("{ip} is not an address of this host"));
         }
-        let taken = opened
+        let conflict = sockets
             .iter()
             .take(at)
             .find(|(_, other, before)| other == protocol && overlap(*before, *listen));
-        if let Some((before, ..)) = taken {
+        if let Some((before, ..)) = conflict {
             reader.problem(
                 key,
                 format!("port {} is taken by {before} already", listen.port()),
@@ -109,8 +109,8 @@ pub(super) fn listeners(reader: &mut TreeReader<'_>, listeners: &ListenAddresses
 }
 
 /// Returns whether an address belongs to the target machine. Loopback always does.
-fn is_own(reader: &mut TreeReader<'_>, ip: IpAddr) -> bool {
-    (reader.offline && ip.is_loopback()) || reader.skips(ip) || host::has(ip)
+fn is_local_address(reader: &mut TreeReader<'_>, ip: IpAddr) -> bool {
+    (reader.offline && ip.is_loopback()) || reader.skip_if_offline(ip) || host::has(ip)
 }
 
 /// Returns whether two sockets of the same protocol conflict. Port 0 never does.
@@ -122,15 +122,15 @@ fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
     a.port() == b.port() && a.port() != 0 && (a.ip() == b.ip() || covers(a, b) || covers(b, a))
 }
 
-/// Returns the address to advertise, configured or detected. `peers` is false for a proxy-only
-/// agent.
+/// Returns the address to advertise, configured or detected. `has_peers` is false for a
+/// proxy-only agent.
 pub(super) fn advertise(
     reader: &mut TreeReader<'_>,
     listeners: &ListenAddresses,
-    peers: bool,
+    has_peers: bool,
 ) -> Option<IpAddr> {
     if !reader.given(ADVERTISE) {
-        return default_advertise(reader, listeners, peers);
+        return default_advertise(reader, listeners, has_peers);
     }
     let ip = reader.value(ADVERTISE, |text| match scalar::ip(text)? {
         // A common mistake: a member that dials 0.0.0.0 connects to itself.
@@ -139,7 +139,7 @@ pub(super) fn advertise(
         }
         ip => Ok(ip),
     })?;
-    if !is_own(reader, ip) {
+    if !is_local_address(reader, ip) {
         reader.problem(ADVERTISE, format!("{ip} is not an address of this host"));
     } else if ip.is_loopback() && !listeners.all_loopback()? {
         reader.problem(
@@ -152,14 +152,14 @@ pub(super) fn advertise(
             ("gossip.listen", listeners.gossip?),
         ] {
             if !reaches(ip, listen) {
-                let instead = if listen.ip().is_unspecified() {
+                let suggestion = if listen.ip().is_unspecified() {
                     Ipv6Addr::UNSPECIFIED.into()
                 } else {
                     ip
                 };
-                let instead = SocketAddr::new(instead, listen.port());
+                let suggestion = SocketAddr::new(suggestion, listen.port());
                 let message = format!(
-                    "{ip} does not reach {key}, which is {listen}; {key} may be \"{instead}\""
+                    "{ip} does not reach {key}, which is {listen}; {key} may be \"{suggestion}\""
                 );
                 reader.problem(ADVERTISE, message);
             }
@@ -170,32 +170,32 @@ pub(super) fn advertise(
 
 /// Returns whether the advertised address is unconstrained, so that any address of this host would
 /// work.
-pub(super) fn finds_address(reader: &TreeReader<'_>, listeners: &ListenAddresses) -> bool {
-    let anywhere = |listen: Option<SocketAddr>| {
+pub(super) fn is_advertise_detected(reader: &TreeReader<'_>, listeners: &ListenAddresses) -> bool {
+    let wildcard_ip = |listen: Option<SocketAddr>| {
         listen
             .map(|listen| listen.ip())
             .filter(IpAddr::is_unspecified)
     };
     !reader.given(ADVERTISE)
-        && anywhere(listeners.peer).is_some_and(|ip| anywhere(listeners.gossip) == Some(ip))
+        && wildcard_ip(listeners.peer).is_some_and(|ip| wildcard_ip(listeners.gossip) == Some(ip))
 }
 
 /// Returns the listeners' address, or else this host's outward-facing address.
 fn default_advertise(
     reader: &mut TreeReader<'_>,
     listeners: &ListenAddresses,
-    peers: bool,
+    has_peers: bool,
 ) -> Option<IpAddr> {
-    let reached = [
+    let member_listeners = [
         ("peer.listen", listeners.peer?),
         ("gossip.listen", listeners.gossip?),
     ];
-    let named = reached
+    let named = member_listeners
         .iter()
         .map(|(_, listen)| listen.ip())
         .find(|ip| !ip.is_unspecified());
-    let v6 = reached.iter().all(|(_, listen)| listen.is_ipv6());
-    let v4 = reached
+    let v6 = member_listeners.iter().all(|(_, listen)| listen.is_ipv6());
+    let v4 = member_listeners
         .iter()
         .all(|(_, listen)| listen.is_ipv4() || listen.ip().is_unspecified());
     let ip = named.or_else(|| {
@@ -205,13 +205,13 @@ fn default_advertise(
             host::outward(v4, v6)
         }
     });
-    if !peers || (reader.offline && ip.is_none()) {
+    if !has_peers || (reader.offline && ip.is_none()) {
         // The address is never advertised, so any value works.
         return Some(ip.unwrap_or(Ipv4Addr::LOCALHOST.into()));
     }
-    if ip.is_none() && has_v6_alone() {
+    if ip.is_none() && is_ipv6_only() {
         // At least one was set explicitly; the other may have its default.
-        for (key, listen) in reached.into_iter().filter(|(_, listen)| listen.is_ipv4()) {
+        for (key, listen) in member_listeners.into_iter().filter(|(_, listen)| listen.is_ipv4()) {
             let port = listen.port();
             reader.problem(
                 key,
@@ -234,7 +234,7 @@ fn default_advertise(
             "peer.listen",
             "is loopback, so no peer can reach it, but other listeners are not",
         );
-    } else if let Some((key, listen)) = reached
+    } else if let Some((key, listen)) = member_listeners
         .into_iter()
         .find(|(_, listen)| !reaches(ip, *listen))
     {

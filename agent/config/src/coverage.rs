@@ -45,12 +45,12 @@ pub(super) fn warnings(identity: &TlsIdentity, hosts: &[HostPattern]) -> Vec<Str
         } else {
             name.clone()
         };
-        let believed = if certificate.is_ca() {
-            signs(identity, first, name)
+        let verified = if certificate.is_ca() {
+            verify_signed_leaf(identity, first, name)
         } else {
-            names(first, name)
+            verify_name(first, name)
         };
-        if believed.is_err() {
+        if verified.is_err() {
             warnings.push(format!(
                 "hijack.hosts: {host} is not among the names that {file} covers; clients will \
                  refuse it"
@@ -61,7 +61,7 @@ pub(super) fn warnings(identity: &TlsIdentity, hosts: &[HostPattern]) -> Vec<Str
 }
 
 /// Checks that a certificate is valid for a name.
-fn names(certificate: &CertificateDer<'_>, name: String) -> Result<(), Box<dyn Error>> {
+fn verify_name(certificate: &CertificateDer<'_>, name: String) -> Result<(), Box<dyn Error>> {
     Ok(verify_server_name(
         &ParsedCertificate::try_from(certificate)?,
         &ServerName::try_from(name)?,
@@ -69,7 +69,7 @@ fn names(certificate: &CertificateDer<'_>, name: String) -> Result<(), Box<dyn E
 }
 
 /// Checks that a client that trusts the CA accepts a leaf that it signs for a name.
-fn signs(
+fn verify_signed_leaf(
     identity: &TlsIdentity,
     ca: &CertificateDer<'static>,
     name: String,

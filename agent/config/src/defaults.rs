@@ -10,7 +10,7 @@ pub(super) struct DefaultKey {
     /// The default as YAML.
     pub(super) default: &'static str,
     /// The key's meaning and the reason for its default.
-    pub(super) why: &'static str,
+    pub(super) description: &'static str,
     /// A sample value, for keys with an empty default.
     pub(super) example: &'static [&'static str],
     /// Whether the value is a scalar. The environment can only override scalars.
@@ -19,11 +19,11 @@ pub(super) struct DefaultKey {
     pub(super) plain: bool,
 }
 
-const fn scalar(path: &'static str, default: &'static str, why: &'static str) -> DefaultKey {
+const fn scalar(path: &'static str, default: &'static str, description: &'static str) -> DefaultKey {
     DefaultKey {
         path,
         default,
-        why,
+        description,
         example: &[],
         scalar: true,
         plain: true,
@@ -33,23 +33,23 @@ const fn scalar(path: &'static str, default: &'static str, why: &'static str) ->
 const fn nested(
     path: &'static str,
     default: &'static str,
-    why: &'static str,
+    description: &'static str,
     example: &'static [&'static str],
 ) -> DefaultKey {
     DefaultKey {
         path,
         default,
-        why,
+        description,
         example,
         scalar: false,
         plain: true,
     }
 }
 
-const fn unsaid(path: &'static str, default: &'static str, why: &'static str) -> DefaultKey {
+const fn commented_out(path: &'static str, default: &'static str, description: &'static str) -> DefaultKey {
     DefaultKey {
         plain: false,
-        ..scalar(path, default, why)
+        ..scalar(path, default, description)
     }
 }
 
@@ -265,7 +265,7 @@ pub(super) const KEYS: &[DefaultKey] = &[
         "0",
         "The limit for one blob in bytes per second. 0: no limit.",
     ),
-    unsaid(
+    commented_out(
         "registry_mirror.remote",
         "https://index.docker.io",
         "The registry for mirror requests that do not name one with ?ns=. While this line is \
@@ -451,17 +451,17 @@ pub(super) fn split(path: &str) -> (Option<&str>, &str) {
 }
 
 /// Returns the top-level sections and keys in order.
-pub(super) fn top() -> Vec<&'static str> {
-    let mut top: Vec<_> = KEYS
+pub(super) fn top_level_keys() -> Vec<&'static str> {
+    let mut keys: Vec<_> = KEYS
         .iter()
         .map(|key| split(key.path).0.unwrap_or(key.path))
         .collect();
-    top.dedup();
-    top
+    keys.dedup();
+    keys
 }
 
 /// The column at which comments wrap, so that they fit beside a file tree.
-const WIDTH: usize = 100;
+const COMMENT_WIDTH: usize = 100;
 
 /// Returns all defaults as YAML, with their reasons as comments. The result parses back to the
 /// default configuration.
@@ -481,7 +481,7 @@ pub fn yaml() -> String {
     for DefaultKey {
         path,
         default,
-        why,
+        description,
         example,
         plain,
         ..
@@ -496,7 +496,7 @@ pub fn yaml() -> String {
             out.push_str(&format!("{section}:\n"));
         }
         current = section;
-        comment(&mut out, indent, why);
+        comment(&mut out, indent, description);
         for (at, line) in example.iter().enumerate() {
             let lead = if at == 0 { "example:" } else { "        " };
             out.push_str(&format!("{indent}# {lead} {line}\n"));
@@ -510,7 +510,7 @@ pub fn yaml() -> String {
 fn comment(out: &mut String, indent: &str, text: &str) {
     let mut line = format!("{indent}#");
     for word in text.split_whitespace() {
-        if line.len() + 1 + word.len() > WIDTH {
+        if line.len() + 1 + word.len() > COMMENT_WIDTH {
             out.push_str(&line);
             out.push('\n');
             line = format!("{indent}#");

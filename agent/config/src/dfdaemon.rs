@@ -21,10 +21,10 @@ use serde_json::{Value as Json, json};
 use super::problems::{ConfigLocation, Problem, Problems};
 use super::read::{TreeReader, join};
 use super::tree::{self, YamlEntry, YamlNode, YamlValue};
-use super::{defaults, scalar, text_of};
+use super::{defaults, scalar, read_text};
 
 /// The header of the output.
-const HEAD: &str = "# Imported from a dfdaemon.yml of Dragonfly v1. `darter config default` prints all keys with \
+const HEADER: &str = "# Imported from a dfdaemon.yml of Dragonfly v1. `darter config default` prints all keys with \
      their reasons.\n\
      # To join a swarm, add these keys, which v1 did not have:\n\
      # secret_file: /etc/darter/secret\n\
@@ -32,7 +32,7 @@ const HEAD: &str = "# Imported from a dfdaemon.yml of Dragonfly v1. `darter conf
 
 /// The note that an imported agent is proxy-only. In v1, any client that reached a supernode could
 /// join.
-const NO_PEERS: &str =
+const NO_PEERS_NOTE: &str =
     "v1 has no equivalent of secret_file and discovery: add both, or this agent has no peers";
 
 /// The result of importing a `dfdaemon.yml`.
@@ -49,7 +49,7 @@ pub struct ImportedConfig {
 /// # Errors
 /// Fails like [`import`], or if the file cannot be read.
 pub fn load(path: &Path, offline: bool) -> Result<ImportedConfig, Problems> {
-    import(&path.display().to_string(), &text_of(path)?, offline)
+    import(&path.display().to_string(), &read_text(path)?, offline)
 }
 
 /// Imports a text, named `file` in messages. With `offline`, the files and addresses that it refers
@@ -82,16 +82,16 @@ pub fn import(file: &str, text: &str, offline: bool) -> Result<ImportedConfig, P
         Problems::new(file, vec![Problem::new(ConfigLocation::Whole, "", message)])
     })?;
     match super::read("", &yaml, std::iter::empty(), offline) {
-        Ok((config, unseen)) => {
-            notes.push(Problem::new(ConfigLocation::Whole, "", NO_PEERS));
-            if !unseen.is_empty() {
+        Ok((config, unchecked)) => {
+            notes.push(Problem::new(ConfigLocation::Whole, "", NO_PEERS_NOTE));
+            if !unchecked.is_empty() {
                 notes.push(Problem::new(
                     ConfigLocation::Whole,
                     "",
-                    format!("not checked: {}", unseen.join(", ")),
+                    format!("not checked: {}", unchecked.join(", ")),
                 ));
             }
-            // `NO_PEERS` already covers the missing secret.
+            // `NO_PEERS_NOTE` already covers the missing secret.
             let warnings = config
                 .warnings
                 .into_iter()
@@ -103,19 +103,19 @@ pub fn import(file: &str, text: &str, offline: bool) -> Result<ImportedConfig, P
             })
         }
         Err(problems) => {
-            let there = problems
+            let mapped = problems
                 .list()
                 .iter()
-                .map(|problem| traced(problem, &sources));
-            Err(Problems::new(file, there.collect()))
+                .map(|problem| map_to_source(problem, &sources));
+            Err(Problems::new(file, mapped.collect()))
         }
     }
 }
 
 /// Renders the result in the order of `darter config default`.
 fn yaml(out: &Json) -> Result<String, serde_saphyr::ser::Error> {
-    let mut yaml = HEAD.to_owned();
-    for key in defaults::top()
+    let mut yaml = HEADER.to_owned();
+    for key in defaults::top_level_keys()
         .into_iter()
         .filter(|key| !out[key].is_null())
     {
@@ -128,14 +128,14 @@ fn yaml(out: &Json) -> Result<String, serde_saphyr::ser::Error> {
 type SourceKeys = BTreeMap<String, (String, ConfigLocation)>;
 
 /// Maps a problem in the result back to the original file.
-fn traced(problem: &Problem, sources: &SourceKeys) -> Problem {
+fn map_to_source(problem: &Problem, sources: &SourceKeys) -> Problem {
     let nearest = sources
         .iter()
         .filter(|(key, _)| problem.key.starts_with(key.as_str()))
         .max_by_key(|(key, _)| key.len());
     match nearest {
-        Some((_, (key, place))) => {
-            Problem::new(place.clone(), key.as_str(), problem.message.as_str())
+        Some((_, (key, location))) => {
+            Problem::new(location.clone(), key.as_str(), problem.message.as_str())
         }
         None => Problem::new(
             ConfigLocation::Whole,
@@ -160,7 +160,7 @@ impl Importer<'_> {
         let Some(map) = self.reader.any_map(root, "") else {
             return;
         };
-        if let Some(problem) = keys::foreign(map) {
+        if let Some(problem) = keys::detect_other_format(map) {
             self.reader.problems.push(problem);
             return;
         }
@@ -170,7 +170,7 @@ impl Importer<'_> {
         self.copy(map, "", "ratelimit", "limits.download");
         self.copy(map, "", "ratelimit", "limits.upload");
         let mut rules = Vec::new();
-        for YamlEntry { key, place, node } in
+        for YamlEntry { key, location, node } in
             map.entries().iter().filter(|entry| !is_empty(&entry.node))
         {
             match key.as_str() {
@@ -181,7 +181,7 @@ impl Importer<'_> {
                 "hijack_https" => self.hijack(node),
                 "registry_mirror" => self.mirror(node),
                 "dfget_flags" => self.dfget_flags(node),
-                _ => self.note(place, key, keys::left_out(key).unwrap_or(keys::UNKNOWN)),
+                _ => self.note(location, key, keys::unsupported_note(key).unwrap_or(keys::UNKNOWN)),
             }
         }
         if rules.is_empty() {
@@ -212,7 +212,7 @@ impl Importer<'_> {
             if !ip.is_loopback() {
                 let message = "kept, so other hosts can use the proxy for the configured registries; metrics \
                      have moved from this port to admin.listen";
-                self.note(&entry.place, &entry.key, message);
+                self.note(&entry.location, &entry.key, message);
             }
         }
         // If only one of the pair is set, report the problem at that one.
@@ -235,27 +235,27 @@ impl Importer<'_> {
     fn proxies(&mut self, node: &YamlNode) -> Vec<Json> {
         let mut rules = Vec::new();
         for (at, item) in self.reader.list(node, "proxies").iter().enumerate() {
-            let (path, ours) = (format!("proxies[{at}]"), format!("rules[{at}]"));
+            let (path, target) = (format!("proxies[{at}]"), format!("rules[{at}]"));
             let Some(map) = self.reader.any_map(item, &path) else {
                 continue;
             };
-            self.unknown(map, &path, &["regx", "direct", "use_https", "redirect"]);
-            self.source(&ours, &path, item);
+            self.note_unknown_keys(map, &path, &["regx", "direct", "use_https", "redirect"]);
+            self.source(&target, &path, item);
             if map.get("regx").is_none() {
                 self.reader.problem_at(
-                    &item.place,
+                    &item.location,
                     join(&path, "regx"),
                     "missing: the expression of the rule",
                 );
             }
-            let regex = self.field(map, &path, "regx", &join(&ours, "regex"), text);
+            let regex = self.field(map, &path, "regx", &join(&target, "regex"), text);
             let mut rule = json!({"regex": regex.unwrap_or_default()});
             for key in ["direct", "use_https"] {
                 if self.field(map, &path, key, "", scalar::boolean) == Some(true) {
                     rule[key] = true.into();
                 }
             }
-            if let Some(host) = self.field(map, &path, "redirect", &join(&ours, "redirect"), text) {
+            if let Some(host) = self.field(map, &path, "redirect", &join(&target, "redirect"), text) {
                 rule["redirect"] = host.into();
             }
             rules.push(rule);
@@ -268,7 +268,7 @@ impl Importer<'_> {
         let Some(map) = self.reader.any_map(node, PATH) else {
             return;
         };
-        self.unknown(map, PATH, &["cert", "key", "hosts"]);
+        self.note_unknown_keys(map, PATH, &["cert", "key", "hosts"]);
         self.source("hijack", PATH, node);
         self.copy(map, PATH, "cert", "hijack.cert");
         self.copy(map, PATH, "key", "hijack.key");
@@ -281,25 +281,25 @@ impl Importer<'_> {
             let Some(map) = self.reader.any_map(item, &path) else {
                 continue;
             };
-            self.unknown(map, &path, &["regx", "insecure", "certs"]);
+            self.note_unknown_keys(map, &path, &["regx", "insecure", "certs"]);
             let Some((node, regex)) = map.at("regx").zip(self.field(map, &path, "regx", "", text))
             else {
                 continue;
             };
-            let Some(pattern) = host_of(&regex) else {
+            let Some(pattern) = host_pattern(&regex) else {
                 let message = format!(
                     "left out: '{regex}' does not match exactly one host or *.suffix; list the \
                      hosts in hijack.hosts"
                 );
-                self.note(&node.place, &join(&path, "regx"), message);
+                self.note(&node.location, &join(&path, "regx"), message);
                 continue;
             };
             let message = format!(
                 "became {pattern}: darter compares whole host names instead of matching expressions"
             );
-            self.note(&node.place, &join(&path, "regx"), message);
+            self.note(&node.location, &join(&path, "regx"), message);
             patterns.push(pattern.to_string());
-            self.trust(map, &path, &pattern);
+            self.import_tls(map, &path, &pattern);
         }
         self.out["hijack"]["hosts"] = patterns.into();
     }
@@ -309,7 +309,7 @@ impl Importer<'_> {
         let Some(map) = self.reader.any_map(node, PATH) else {
             return;
         };
-        self.unknown(map, PATH, &["remote", "insecure", "certs", "direct"]);
+        self.note_unknown_keys(map, PATH, &["remote", "insecure", "certs", "direct"]);
         let remote = self.field(map, PATH, "remote", "registry_mirror.remote", text);
         if remote
             .as_ref()
@@ -317,7 +317,7 @@ impl Importer<'_> {
         {
             let message = "left out: this is already the default for docker, and setting it would apply it \
                  to all clients";
-            self.note_of(map, PATH, "remote", message);
+            self.note_for_key(map, PATH, "remote", message);
         } else if let Some(remote) = &remote {
             self.out[PATH]["remote"] = remote.as_str().into();
         }
@@ -329,14 +329,14 @@ impl Importer<'_> {
         let host = host.and_then(|url| url.authority()?.as_str().parse::<HostPort>().ok());
         // Without a host, the check of the result reports the problem with `remote`.
         if let Some(host) = host {
-            self.trust(map, PATH, &host.into());
+            self.import_tls(map, PATH, &host.into());
         }
     }
 
     /// Imports a host's `insecure` and `certs`.
-    fn trust(&mut self, map: &YamlNode, path: &str, pattern: &HostPattern) {
+    fn import_tls(&mut self, map: &YamlNode, path: &str, pattern: &HostPattern) {
         if self.field(map, path, "insecure", "", scalar::boolean) == Some(true) {
-            self.note_of(map, path, "insecure", keys::INSECURE);
+            self.note_for_key(map, path, "insecure", keys::INSECURE);
         }
         let Some(node) = map.at("certs").filter(|node| !is_empty(node)) else {
             return;
@@ -351,7 +351,7 @@ impl Importer<'_> {
             _ if pattern.below => {
                 let message =
                     format!("left out: name the hosts of {pattern} in registries, with ca_file");
-                self.note_of(map, path, "certs", message);
+                self.note_for_key(map, path, "certs", message);
             }
             [file] => {
                 let host = pattern.host.to_string();
@@ -361,68 +361,68 @@ impl Importer<'_> {
             _ => {
                 let message = "left out: registries.HOST.ca_file takes one file; concatenate these and set \
                      it there";
-                self.note_of(map, path, "certs", message);
+                self.note_for_key(map, path, "certs", message);
             }
         }
     }
 
-    /// Reads a key of the file. `ours` is the key that it becomes, or empty if the result needs no
-    /// check.
+    /// Reads a key of the file. `target` is the key that it becomes, or empty if the result needs
+    /// no check.
     fn field<T>(
         &mut self,
         map: &YamlNode,
         path: &str,
         key: &str,
-        ours: &str,
+        target: &str,
         parse: impl Fn(&str) -> scalar::ParseResult<T>,
     ) -> Option<T> {
         let node = map.at(key).filter(|node| !is_empty(node))?;
         let path = join(path, key);
-        if !ours.is_empty() {
-            self.source(ours, &path, node);
+        if !target.is_empty() {
+            self.source(target, &path, node);
         }
         self.reader.scalar(node, &path, parse)
     }
 
     /// Copies a value unchanged.
-    fn copy(&mut self, map: &YamlNode, path: &str, key: &str, ours: &str) {
-        if let Some((node, text)) = map.at(key).zip(self.field(map, path, key, ours, text)) {
-            self.set(ours, &join(path, key), node, text);
+    fn copy(&mut self, map: &YamlNode, path: &str, key: &str, target: &str) {
+        if let Some((node, text)) = map.at(key).zip(self.field(map, path, key, target, text)) {
+            self.set(target, &join(path, key), node, text);
         }
     }
 
     /// Sets a key of the result, such as `proxy.listen`, and records `key` as its source.
-    fn set(&mut self, ours: &str, key: &str, node: &YamlNode, value: impl Into<Json>) {
-        self.source(ours, key, node);
-        *ours
+    fn set(&mut self, target: &str, key: &str, node: &YamlNode, value: impl Into<Json>) {
+        self.source(target, key, node);
+        *target
             .split('.')
             .fold(&mut self.out, |out, key| &mut out[key]) = value.into();
     }
 
-    fn unknown(&mut self, map: &YamlNode, path: &str, known: &[&str]) {
+    fn note_unknown_keys(&mut self, map: &YamlNode, path: &str, known: &[&str]) {
         for entry in map
             .entries()
             .iter()
             .filter(|entry| !known.contains(&entry.key.as_str()))
         {
-            self.note(&entry.place, &join(path, &entry.key), keys::UNKNOWN);
+            self.note(&entry.location, &join(path, &entry.key), keys::UNKNOWN);
         }
     }
 
-    fn source(&mut self, ours: &str, key: &str, node: &YamlNode) {
+    fn source(&mut self, target: &str, key: &str, node: &YamlNode) {
         self.sources
-            .insert(ours.to_owned(), (key.to_owned(), node.place.clone()));
+            .insert(target.to_owned(), (key.to_owned(), node.location.clone()));
     }
 
-    fn note_of(&mut self, map: &YamlNode, path: &str, key: &str, message: impl Into<String>) {
-        let place = map
+    fn note_for_key(&mut self, map: &YamlNode, path: &str, key: &str, message: impl Into<String>) {
+        let location = map
             .get(key)
-            .map_or(ConfigLocation::Whole, |entry| entry.place.clone());
-        self.note(&place, &join(path, key), message);
+            .map_or(ConfigLocation::Whole, |entry| entry.location.clone());
+        self.note(&location, &join(path, key), message);
     }
 
-    fn note(&mut self, place: &ConfigLocation, key: &str, message: impl Into<String>) {
-        self.notes.push(Problem::new(place.clone(), key, message));
+    fn note(&mut self, location: &ConfigLocation, key: &str, message: impl Into<String>) {
+        self.notes.push(Problem::new(location.clone(), key, message));
     }
 }
 
@@ -445,7 +445,7 @@ fn is_empty(node: &YamlNode) -> bool {
 ///
 /// v1 matched it against `host:port`. Supported forms are a literal name with optional escaped
 /// dots, anchors, an optional port, and a wildcard before a suffix.
-fn host_of(regex: &str) -> Option<HostPattern> {
+fn host_pattern(regex: &str) -> Option<HostPattern> {
     let name = regex.strip_prefix('^').unwrap_or(regex);
     let name = name.strip_suffix('$').unwrap_or(name);
     let name = ["(:443)?", "(:\\d+)?", "(:[0-9]+)?", ":.*"]

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use super::problems::Problems;
 use super::read::TreeReader;
 use super::tree::{self, YamlNode};
-use super::{scalar, text_of};
+use super::{scalar, read_text};
 
 /// The path of v1's file.
-const YAML: &str = "/etc/dragonfly/dfget.yml";
+const YAML_PATH: &str = "/etc/dragonfly/dfget.yml";
 
 /// The file from before 0.3, which only lists supernodes.
-const INI: &str = "/etc/dragonfly.conf";
+const INI_PATH: &str = "/etc/dragonfly.conf";
 
 /// The known keys. The unsupported ones concern supernodes and v1's own log.
 const KEYS: [&str; 7] = [
@@ -42,7 +42,7 @@ pub struct DfgetConfig {
 impl DfgetConfig {
     /// Loads this machine's file, and returns it with any notes.
     pub fn load() -> (Self, Vec<String>) {
-        Self::read(Path::new(YAML), Path::new(INI))
+        Self::read(Path::new(YAML_PATH), Path::new(INI_PATH))
     }
 
     fn read(yaml: &Path, ini: &Path) -> (Self, Vec<String>) {
@@ -58,7 +58,7 @@ impl DfgetConfig {
                 ini.exists().then(unused).into_iter().collect(),
             );
         }
-        match text_of(yaml) {
+        match read_text(yaml) {
             Ok(text) => Self::parse(&yaml.display().to_string(), &text),
             Err(problems) => (Self::default(), vec![problems.to_string()]),
         }
@@ -66,17 +66,17 @@ impl DfgetConfig {
 
     /// Parses a text, named `file` in messages.
     fn parse(file: &str, text: &str) -> (Self, Vec<String>) {
-        let mut said = Self::default();
+        let mut config = Self::default();
         let root = match tree::parse(text) {
             Ok(root) => root,
-            Err(problem) => return (said, vec![Problems::new(file, vec![problem]).to_string()]),
+            Err(problem) => return (config, vec![Problems::new(file, vec![problem]).to_string()]),
         };
         let mut reader = TreeReader::new(&root);
         if let Some(map) = reader.map(&root, "", &KEYS) {
-            said.local_limit = rate(&mut reader, map, "localLimit");
-            said.min_rate = rate(&mut reader, map, "minRate");
-            said.total_limit = rate(&mut reader, map, "totalLimit");
-            said.work_home = reader.field(map, "", "workHome", scalar::file);
+            config.local_limit = rate(&mut reader, map, "localLimit");
+            config.min_rate = rate(&mut reader, map, "minRate");
+            config.total_limit = rate(&mut reader, map, "totalLimit");
+            config.work_home = reader.field(map, "", "workHome", scalar::file);
         }
         let problems = reader.problems;
         let notes = if problems.is_empty() {
@@ -84,7 +84,7 @@ impl DfgetConfig {
         } else {
             vec![Problems::new(file, problems).to_string()]
         };
-        (said, notes)
+        (config, notes)
     }
 }
 
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn v1_s_template_is_understood() {
+    fn the_v1_template_is_parsed() {
         let text = "---\nnodes:\n   - 127.0.0.1=1\n   - 10.10.10.1:8002=2\nlocalLimit: 20M\nminRate: \
              64KB\ntotalLimit: 20971520\nclientQueueSize: 6\nworkHome: /srv/dragonfly\n";
         let expected = DfgetConfig {
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_and_the_rest_counts() {
+    fn invalid_keys_are_reported_and_the_rest_applies() {
         let (file, notes) =
             DfgetConfig::parse("dfget.yml", "localLimit: fast\nminRate: 1K\nspeed: 1\n");
         assert_eq!((file.local_limit, file.min_rate), (None, Some(1024)));
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_file_that_is_there_counts() {
+    fn the_first_existing_file_wins() {
         let folder = tempfile::tempdir().unwrap();
         let (yaml, ini) = (
             folder.path().join("dfget.yml"),

@@ -13,7 +13,7 @@ use super::tree::{YamlEntry, YamlNode, YamlValue};
 const PREFIX: &str = "DARTER_";
 
 /// The variable for the file's own path, which the command line reads.
-const ELSEWHERE: &[&str] = &["DARTER_CONFIG"];
+const CLI_VARIABLES: &[&str] = &["DARTER_CONFIG"];
 
 /// Applies the variables to the file's tree. An unknown variable is a problem, because a silently
 /// ignored typo is worse than a failed start.
@@ -24,7 +24,7 @@ pub(super) fn overlay(
 ) {
     for (variable, value) in variables {
         if !variable.starts_with(PREFIX)
-            || ELSEWHERE.contains(&variable.as_str())
+            || CLI_VARIABLES.contains(&variable.as_str())
             || is_service_link(&variable, &value)
         {
             continue;
@@ -80,7 +80,7 @@ fn is_service_link(variable: &str, value: &str) -> bool {
 
 /// Sets a key from a variable. A section that is not a mapping is left alone and reported later.
 fn set(root: &mut YamlNode, path: &str, variable: &str, value: String) {
-    let place = ConfigLocation::Environment(variable.to_owned());
+    let location = ConfigLocation::Environment(variable.to_owned());
     let value = if matches!(value.as_str(), "null" | "~") {
         YamlValue::Null
     } else {
@@ -88,9 +88,9 @@ fn set(root: &mut YamlNode, path: &str, variable: &str, value: String) {
     };
     if let Some(node) = path
         .split('.')
-        .try_fold(root, |node, key| child(node, key, &place))
+        .try_fold(root, |node, key| child(node, key, &location))
     {
-        *node = YamlNode { place, value };
+        *node = YamlNode { location, value };
     }
 }
 
@@ -98,7 +98,7 @@ fn set(root: &mut YamlNode, path: &str, variable: &str, value: String) {
 fn child<'a>(
     node: &'a mut YamlNode,
     key: &str,
-    place: &ConfigLocation,
+    location: &ConfigLocation,
 ) -> Option<&'a mut YamlNode> {
     if matches!(node.value, YamlValue::Null) {
         node.value = YamlValue::Map(Vec::new());
@@ -110,12 +110,12 @@ fn child<'a>(
         Some(at) => at,
         None => {
             let node = YamlNode {
-                place: place.clone(),
+                location: location.clone(),
                 value: YamlValue::Null,
             };
             entries.push(YamlEntry {
                 key: key.to_owned(),
-                place: place.clone(),
+                location: location.clone(),
                 node,
             });
             entries.len() - 1

@@ -27,16 +27,16 @@ const TOKEN_BYTES_MIN: usize = 16;
 const PEM_FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The world read and write bits.
-const OTHERS: u32 = 0o006;
+const WORLD_READ_WRITE: u32 = 0o006;
 
 /// The group write bit, which is forbidden for private keys. Group read is allowed, because the
 /// files of a Kubernetes Secret belong to root and the agent's group.
-const GROUP_WRITES: u32 = 0o020;
+const GROUP_WRITE: u32 = 0o020;
 
 /// Reads a file's secrets, one per line in base64, or returns all of its problems.
 pub(super) fn secrets(path: &Path) -> Result<Vec<Redacted<Vec<u8>>>, Vec<String>> {
     let (bytes, mode) = read(path, SECRET_FILE_BYTES_MAX).map_err(|message| vec![message])?;
-    let mut problems: Vec<String> = open_to_others(path, mode, OTHERS).into_iter().collect();
+    let mut problems: Vec<String> = permission_problem(path, mode, WORLD_READ_WRITE).into_iter().collect();
     let mut secrets = Vec::new();
     let text = match text::decode(&bytes) {
         Ok(text) => text,
@@ -76,7 +76,7 @@ pub(super) fn secrets(path: &Path) -> Result<Vec<Redacted<Vec<u8>>>, Vec<String>
 /// Reads a one-word token from a file.
 pub(super) fn token(path: &Path) -> Result<Redacted<String>, String> {
     let (bytes, mode) = read(path, SECRET_FILE_BYTES_MAX)?;
-    if let Some(problem) = open_to_others(path, mode, OTHERS) {
+    if let Some(problem) = permission_problem(path, mode, WORLD_READ_WRITE) {
         return Err(problem);
     }
     let text = text::decode(&bytes).map_err(|why| format!("{}: {why}", path.display()))?;
@@ -84,8 +84,8 @@ pub(super) fn token(path: &Path) -> Result<Redacted<String>, String> {
     if token.len() < TOKEN_BYTES_MIN
         || token.contains(|c: char| c.is_whitespace() || c.is_control())
     {
-        let say = "does not hold one word of 16 characters or more (darter secret prints one)";
-        return Err(format!("{} {say}", path.display()));
+        let advice = "does not hold one word of 16 characters or more (darter secret prints one)";
+        return Err(format!("{} {advice}", path.display()));
     }
     Ok(Redacted::new(token.to_owned()))
 }
@@ -93,7 +93,7 @@ pub(super) fn token(path: &Path) -> Result<Redacted<String>, String> {
 /// Checks that a file has credentials for `via`, and that others cannot read it.
 pub(super) fn check_credentials(path: &Path, via: &http::Uri) -> Result<(), String> {
     let (bytes, mode) = read(path, darter_upstream::CREDENTIALS_BYTES_MAX)?;
-    if let Some(problem) = open_to_others(path, mode, OTHERS) {
+    if let Some(problem) = permission_problem(path, mode, WORLD_READ_WRITE) {
         return Err(problem);
     }
     let text = str::from_utf8(&bytes).map_err(|_| "the file is not UTF-8");
@@ -164,7 +164,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
         CertificateDer::pem_slice_iter(text::decode_lossy(&bytes).as_bytes()).collect();
     let found = found.map_err(|error| format!("{} is not PEM: {error}", path.display()))?;
     if found.is_empty() {
-        Err(no_pem(path, "certificate", &bytes))
+        Err(missing_pem_message(path, "certificate", &bytes))
     } else {
         Ok(found)
     }
@@ -172,24 +172,24 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
     let (bytes, mode) = read(path, PEM_FILE_BYTES_MAX)?;
-    if let Some(problem) = open_to_others(path, mode, OTHERS | GROUP_WRITES) {
+    if let Some(problem) = permission_problem(path, mode, WORLD_READ_WRITE | GROUP_WRITE) {
         return Err(problem);
     }
     let key = PrivateKeyDer::from_pem_slice(text::decode_lossy(&bytes).as_bytes());
-    key.map_err(|_| no_pem(path, "private key", &bytes))
+    key.map_err(|_| missing_pem_message(path, "private key", &bytes))
 }
 
 /// Returns the message for a file without the wanted PEM block.
-fn no_pem(path: &Path, wanted: &str, bytes: &[u8]) -> String {
+fn missing_pem_message(path: &Path, wanted: &str, bytes: &[u8]) -> String {
     let instead = text::kind(bytes).map_or(String::new(), |kind| format!("; it is {kind}"));
     format!("{} holds no PEM {wanted}{instead}", path.display())
 }
 
-/// Returns a message if `mode` has any of the `refused` bits.
-fn open_to_others(path: &Path, mode: u32, refused: u32) -> Option<String> {
-    let who = match mode & refused {
-        open if open & OTHERS != 0 => "read or written by everybody",
-        open if open & GROUP_WRITES != 0 => "written by its group",
+/// Returns a message if `mode` has any of the `forbidden` bits.
+fn permission_problem(path: &Path, mode: u32, forbidden: u32) -> Option<String> {
+    let who = match mode & forbidden {
+        open if open & WORLD_READ_WRITE != 0 => "read or written by everybody",
+        open if open & GROUP_WRITE != 0 => "written by its group",
         _ => return None,
     };
     let shown = path.display();

@@ -27,14 +27,14 @@ mod tests {
     use std::net::Ipv4Addr;
 
     #[test]
-    fn loopback_is_ours_and_documentation_is_not() {
+    fn loopback_is_local_and_a_documentation_address_is_not() {
         assert!(has(Ipv4Addr::LOCALHOST.into()));
         assert!(has(Ipv4Addr::new(127, 9, 9, 9).into()));
         assert!(!has(Ipv4Addr::new(203, 0, 113, 7).into()));
     }
 
     #[test]
-    fn what_is_found_is_ours() {
+    fn detected_addresses_are_local() {
         assert!(!name().is_empty());
         for (v4, v6) in [(true, false), (false, true), (true, true)] {
             if let Some(ip) = outward(v4, v6) {

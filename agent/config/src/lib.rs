@@ -136,7 +136,7 @@ pub struct OfflineReport {
     /// As [`Config::warnings`].
     pub warnings: Vec<String>,
     /// The files and addresses that were not checked.
-    pub unseen: Vec<String>,
+    pub unchecked: Vec<String>,
 }
 
 impl Config {
@@ -149,7 +149,7 @@ impl Config {
         path: &Path,
         env: impl Iterator<Item = (String, String)>,
     ) -> Result<Self, Problems> {
-        Self::parse(&path.display().to_string(), &text_of(path)?, env)
+        Self::parse(&path.display().to_string(), &read_text(path)?, env)
     }
 
     /// Like `load`, for a text that is named `file` in messages.
@@ -172,10 +172,10 @@ impl Config {
         path: &Path,
         env: impl Iterator<Item = (String, String)>,
     ) -> Result<OfflineReport, Problems> {
-        let (config, unseen) = read(&path.display().to_string(), &text_of(path)?, env, true)?;
+        let (config, unchecked) = read(&path.display().to_string(), &read_text(path)?, env, true)?;
         Ok(OfflineReport {
             warnings: config.warnings,
-            unseen,
+            unchecked,
         })
     }
 
@@ -202,18 +202,18 @@ impl Config {
     }
 
     /// Returns the position at which a key was set.
-    fn place(&self, key: &str) -> ConfigLocation {
+    fn location(&self, key: &str) -> ConfigLocation {
         self.origin
             .root
             .at(key)
-            .map(|node| node.place.clone())
+            .map(|node| node.location.clone())
             .unwrap_or_default()
     }
 
     /// Creates a run-time problem at the position of a key.
     #[must_use]
     pub fn problem(&self, key: &str, message: impl Into<String>) -> Problem {
-        Problem::new(self.place(key), key, message)
+        Problem::new(self.location(key), key, message)
     }
 
     /// Attributes problems to this configuration's file.
@@ -237,19 +237,19 @@ impl Config {
     }
 
     /// Checks that all sockets can be bound now, by opening them together and closing them again.
-    /// `passed` lists the client sockets that are already open.
+    /// `inherited` lists the client sockets that are already open.
     ///
     /// Use this at startup to report all taken addresses at once. It is unsuitable for checking a
     /// file, because a running agent holds them all.
     ///
     /// # Errors
     /// Returns a problem for each address that cannot be bound.
-    pub fn try_listeners(&self, passed: &[SocketAddr]) -> Result<(), Problems> {
-        let peers = !self.secrets.is_empty();
+    pub fn try_listeners(&self, inherited: &[SocketAddr]) -> Result<(), Problems> {
+        let has_peers = !self.secrets.is_empty();
         let listeners = ListenAddresses {
             proxy: Some(self.proxy.listen),
-            peer: peers.then_some(self.peer.listen),
-            gossip: peers.then_some(self.gossip.listen),
+            peer: has_peers.then_some(self.peer.listen),
+            gossip: has_peers.then_some(self.gossip.listen),
             admin: Some(self.admin.listen),
             mirrors: self
                 .registry_mirror
@@ -261,8 +261,8 @@ impl Config {
         };
         let (mut tcp, mut udp, mut problems) = (Vec::new(), Vec::new(), Vec::new());
         let quic_only = self.peer.transport == Transport::Quic;
-        for (key, protocol, listen) in listeners.opened() {
-            let is_open = protocol == Protocol::Tcp && passed.contains(&listen);
+        for (key, protocol, listen) in listeners.sockets() {
+            let is_open = protocol == Protocol::Tcp && inherited.contains(&listen);
             if is_open || quic_only && (key, protocol) == ("peer.listen", Protocol::Tcp) {
                 continue;
             }
@@ -283,7 +283,7 @@ impl Config {
 }
 
 /// Reads a configuration file of any supported format as text.
-fn text_of(path: &Path) -> Result<String, Problems> {
+fn read_text(path: &Path) -> Result<String, Problems> {
     files::text(path, FILE_BYTES_MAX).map_err(|message| {
         Problems::new(
             path.display().to_string(),
@@ -309,7 +309,7 @@ fn read(
     let Some(mut config) = build::config(&mut reader) else {
         return Err(Problems::new(file, reader.problems));
     };
-    let unseen = reader.unseen;
+    let unchecked = reader.unchecked;
     if is_empty {
         config.warnings.push(
             "the file is empty: all keys that the environment does not set have their \
@@ -321,7 +321,7 @@ fn read(
         file: file.to_owned(),
         root,
     };
-    Ok((config, unseen))
+    Ok((config, unchecked))
 }
 
 #[cfg(test)]

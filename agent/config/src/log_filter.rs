@@ -15,7 +15,7 @@ const DEFAULT: &str =
 const PROGRAM: &str = "darter";
 
 /// Maps the component names used in filters to their module paths.
-const PARTS: [(&str, &str); 18] = [
+const COMPONENTS: [(&str, &str); 18] = [
     ("net::dial", "darter_upstream::dial"),
     ("source::registry", "darter_upstream"),
     ("source::peer", "darter_exchange::peer"),
@@ -72,8 +72,8 @@ pub fn parse(text: &str) -> Result<EnvFilter, FilterError> {
         .map(str::trim)
         .filter(|word| !word.is_empty());
     let words = words.map(directive).collect::<Result<Vec<_>, _>>()?;
-    let of_all = words.iter().any(|word| level(word).is_some());
-    let words: Vec<&str> = if of_all { Vec::new() } else { vec![DEFAULT] }
+    let has_global_level = words.iter().any(|word| level(word).is_some());
+    let words: Vec<&str> = if has_global_level { Vec::new() } else { vec![DEFAULT] }
         .into_iter()
         .chain(words.iter().map(String::as_str))
         .collect();
@@ -98,16 +98,16 @@ fn directive(word: &str) -> Result<String, FilterError> {
     }
     match word.split_once('=') {
         None => Ok(level(word).map_or_else(|| module(word), str::to_owned)),
-        Some((name, said)) => {
+        Some((name, level_text)) => {
             let no_level = || FilterError::Level {
-                word: said.to_owned(),
+                word: level_text.to_owned(),
                 module: name.to_owned(),
             };
             // An empty level enables everything.
-            let level = if said.trim().is_empty() {
+            let level = if level_text.trim().is_empty() {
                 "trace"
             } else {
-                level(said.trim()).ok_or_else(no_level)?
+                level(level_text.trim()).ok_or_else(no_level)?
             };
             Ok(format!("{}={level}", module(name.trim())))
         }
@@ -125,7 +125,7 @@ fn module(name: &str) -> String {
                     .strip_prefix(of)
                     .filter(|rest| rest.is_empty() || rest.starts_with("::"))
             };
-            let found = PARTS
+            let found = COMPONENTS
                 .iter()
                 .find_map(|(part, module)| Some(format!("{module}{}", rest(part)?)));
             found.unwrap_or_else(|| name.to_owned())
@@ -160,8 +160,8 @@ mod tests {
     }
 
     #[test]
-    fn words_mean_what_people_mean() {
-        for (text, meant) in [
+    fn level_aliases_are_accepted() {
+        for (text, expected) in [
             ("", DEFAULT),
             (" , ", DEFAULT),
             ("warning", "warn"),
@@ -180,25 +180,25 @@ mod tests {
         ] {
             assert_eq!(
                 parts(&parse(text).unwrap().to_string()),
-                parts(meant),
+                parts(expected),
                 "{text:?}"
             );
         }
     }
 
     #[test]
-    fn who_wants_more_of_one_module_keeps_the_rest() {
+    fn a_module_level_keeps_the_default_for_the_rest() {
         for text in [
             "darter_exchange::pull=debug",
             "darter_exchange::pull=debug,",
         ] {
-            let meant = format!("{DEFAULT},darter_exchange::pull=debug");
-            assert_eq!(parts(&parse(text).unwrap().to_string()), parts(&meant));
+            let expected = format!("{DEFAULT},darter_exchange::pull=debug");
+            assert_eq!(parts(&parse(text).unwrap().to_string()), parts(&expected));
         }
-        let meant = format!("{DEFAULT},darter_store=trace");
+        let expected = format!("{DEFAULT},darter_store=trace");
         assert_eq!(
             parts(&parse("darter_store").unwrap().to_string()),
-            parts(&meant)
+            parts(&expected)
         );
         assert_eq!(
             parts(&parse("off,foca=debug").unwrap().to_string()),
@@ -207,8 +207,8 @@ mod tests {
     }
 
     #[test]
-    fn what_the_libraries_take_is_taken() {
-        for (text, meant) in [
+    fn env_logger_and_env_filter_syntax_is_accepted() {
+        for (text, expected) in [
             // env_logger's.
             ("info,darter_store", "info,darter_store=trace"),
             ("darter_store,info", "info,darter_store=trace"),
@@ -240,7 +240,7 @@ mod tests {
             let theirs = EnvFilter::try_new(text).unwrap();
             assert_eq!(
                 theirs.to_string(),
-                EnvFilter::try_new(meant).unwrap().to_string(),
+                EnvFilter::try_new(expected).unwrap().to_string(),
                 "{text}"
             );
             assert_eq!(
@@ -252,23 +252,23 @@ mod tests {
     }
 
     #[test]
-    fn a_slip_costs_no_line_and_is_told() {
+    fn a_typo_keeps_the_default_and_is_reported() {
         assert_eq!(
             parts(&parse("verbose").unwrap().to_string()),
             parts(&format!("{DEFAULT},verbose=trace"))
         );
-        let told = |text| modules(text).collect::<Vec<_>>();
-        assert_eq!(told("verbose, warn;info,debug"), ["verbose", "warn;info"]);
-        assert!(told("warning,darter_store,some::module,foca=debug,[pull],").is_empty());
+        let suspects = |text| modules(text).collect::<Vec<_>>();
+        assert_eq!(suspects("verbose, warn;info,debug"), ["verbose", "warn;info"]);
+        assert!(suspects("warning,darter_store,some::module,foca=debug,[pull],").is_empty());
     }
 
     #[test]
-    fn what_is_no_level_is_refused_with_the_list_of_them() {
+    fn an_unknown_level_is_refused_with_the_valid_ones() {
         for text in ["foca=loud", "info,foca=loud", "debug=1=2", "foca=7"] {
-            let told = parse(text).unwrap_err().to_string();
+            let message = parse(text).unwrap_err().to_string();
             assert!(
-                told.contains("off, error, warn, info, debug and trace"),
-                "{text}: {told}"
+                message.contains("off, error, warn, info, debug and trace"),
+                "{text}: {message}"
             );
         }
         for text in ["info,[", "%=debug"] {
@@ -280,8 +280,8 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_the_agent_are_meant_by_all_their_names() {
-        for (text, meant) in [
+    fn component_names_map_to_modules() {
+        for (text, expected) in [
             ("info,darter_agent=debug", "info,darter=debug"),
             ("info,darter_agent", "info,darter=trace"),
             (
@@ -323,7 +323,7 @@ mod tests {
         ] {
             assert_eq!(
                 parse(text).unwrap().to_string(),
-                EnvFilter::try_new(meant).unwrap().to_string(),
+                EnvFilter::try_new(expected).unwrap().to_string(),
                 "{text}"
             );
         }

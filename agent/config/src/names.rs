@@ -21,16 +21,16 @@ const HOSTS_FILE: &str = "/etc/hosts";
 #[derive(Clone, Debug, Default)]
 pub struct HostNames {
     own: Vec<String>,
-    further: Vec<HostPattern>,
+    extra: Vec<HostPattern>,
 }
 
 impl HostNames {
-    /// Combines `name`, the host name and the `further` names.
+    /// Combines `name`, the host name and the `extra` names.
     #[must_use]
-    pub fn new(name: &str, further: &[HostPattern]) -> Self {
+    pub fn new(name: &str, extra: &[HostPattern]) -> Self {
         Self {
             own: vec![name.to_owned(), host::name()],
-            further: further.to_vec(),
+            extra: extra.to_vec(),
         }
     }
 
@@ -55,7 +55,7 @@ impl HostNames {
             || host == "localhost"
             || host.ends_with(".localhost")
             || self.own.iter().any(|own| own.eq_ignore_ascii_case(&host))
-            || self.further.iter().any(|further| further.matches(&host, port))
+            || self.extra.iter().any(|extra| extra.matches(&host, port))
             || fs::read_to_string(HOSTS_FILE).is_ok_and(|hosts| is_listed(&hosts, &host))
     }
 }
@@ -76,9 +76,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_that_a_stranger_can_give_is_none_of_ours() {
-        let further = ["mirror.example.org", "*.corp.example"].map(|name| name.parse().unwrap());
-        let names = HostNames::new("node-7", &further);
+    fn untrusted_host_names_are_rejected() {
+        let extra = ["mirror.example.org", "*.corp.example"].map(|name| name.parse().unwrap());
+        let names = HostNames::new("node-7", &extra);
         let own = host::name();
         for (host, ours) in [
             ("127.0.0.1:15003", true),
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn names_in_the_file_of_hosts_are_the_administrators() {
+    fn names_in_the_hosts_file_are_trusted() {
         let hosts = "127.0.0.1 localhost\n127.0.1.1\tnode1.example.org  node1 # rebound.example\n#1.2.3.4 \
              old.example\n";
         for (name, listed) in [

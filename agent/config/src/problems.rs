@@ -24,7 +24,7 @@ pub enum ConfigLocation {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Problem {
     /// The position of the value.
-    pub place: ConfigLocation,
+    pub location: ConfigLocation,
     /// The affected key, such as `proxy.listen`. Empty for the whole file.
     pub key: String,
     /// The description, which never contains a secret.
@@ -34,9 +34,9 @@ pub struct Problem {
 impl Problem {
     /// Creates a problem for `key`.
     #[must_use]
-    pub fn new(place: ConfigLocation, key: impl Into<String>, message: impl Into<String>) -> Self {
+    pub fn new(location: ConfigLocation, key: impl Into<String>, message: impl Into<String>) -> Self {
         Self {
-            place,
+            location,
             key: key.into(),
             message: message.into(),
         }
@@ -76,7 +76,7 @@ impl fmt::Display for Problems {
         for (
             at,
             Problem {
-                place,
+                location,
                 key,
                 message,
             },
@@ -85,7 +85,7 @@ impl fmt::Display for Problems {
             if at > 0 {
                 f.write_str("\n")?;
             }
-            match place {
+            match location {
                 ConfigLocation::Whole => write!(f, "{}: ", self.file)?,
                 ConfigLocation::File { line, column } => {
                     write!(f, "{}:{line}:{column}: ", self.file)?

@@ -34,13 +34,13 @@ const DURATION_UNITS: &[(&[&str], u64)] = &[
 /// # Errors
 /// Fails if the size does not fit in 64 bits.
 pub(crate) fn bytes(text: &str, base: UnitBase) -> Result<Option<u64>, String> {
-    let found = DecimalNumber::before(text.trim())
+    let found = DecimalNumber::split_prefix(text.trim())
         .and_then(|(number, unit)| Some((number, factor(unit.trim_start(), base)?)));
     let Some((number, factor)) = found else {
         return Ok(None);
     };
     number
-        .times(factor)
+        .checked_mul(factor)
         .map(Some)
         .ok_or_else(|| format!("'{text}' is too large"))
 }
@@ -65,7 +65,7 @@ fn factor(unit: &str, base: UnitBase) -> Option<u64> {
 /// # Errors
 /// Returns a message for the operator if the text is invalid.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("'{text}' is not a duration, as in 90s, 5m or 1h30m");
+    let invalid = || format!("'{text}' is not a duration, as in 90s, 5m or 1h30m");
     let (mut rest, mut total) = (text.trim(), 0u64);
     if is_number(rest) {
         let zero = rest.bytes().all(|byte| byte == b'0');
@@ -78,7 +78,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         };
     }
     while !rest.is_empty() {
-        let (number, after) = DecimalNumber::before(rest).ok_or_else(wrong)?;
+        let (number, after) = DecimalNumber::split_prefix(rest).ok_or_else(invalid)?;
         let after = after.trim_start();
         let letters = after.bytes().take_while(u8::is_ascii_alphabetic).count();
         let (unit, after) = after.split_at(letters);
@@ -88,15 +88,15 @@ pub fn duration(text: &str) -> Result<Duration, String> {
             .find(|(names, _)| known(names))
             .map(|(_, factor)| *factor);
         // In systemd, a capital M means months.
-        let factor = factor.filter(|_| unit != "M").ok_or_else(wrong)?;
-        let part = number.times(factor);
+        let factor = factor.filter(|_| unit != "M").ok_or_else(invalid)?;
+        let part = number.checked_mul(factor);
         total = part
             .and_then(|part| total.checked_add(part))
             .ok_or_else(|| format!("'{text}' is too long"))?;
         rest = after.trim_start();
     }
     if text.trim().is_empty() {
-        Err(wrong())
+        Err(invalid())
     } else {
         Ok(Duration::from_millis(total))
     }
@@ -115,7 +115,7 @@ struct DecimalNumber<'a> {
 
 impl<'a> DecimalNumber<'a> {
     /// Splits a text into its leading number and the rest.
-    fn before(text: &'a str) -> Option<(Self, &'a str)> {
+    fn split_prefix(text: &'a str) -> Option<(Self, &'a str)> {
         let digits =
             |text: &'a str| text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
         let (whole, rest) = digits(text);
@@ -128,7 +128,7 @@ impl<'a> DecimalNumber<'a> {
     }
 
     /// Multiplies and rounds down. Returns `None` on overflow.
-    fn times(&self, factor: u64) -> Option<u64> {
+    fn checked_mul(&self, factor: u64) -> Option<u64> {
         let whole = self.whole.parse::<u64>().ok()?.checked_mul(factor)?;
         let digits = self
             .fraction

@@ -23,7 +23,7 @@ pub(super) struct TreeReader<'a> {
     /// Whether the configuration is for another machine.
     pub(super) offline: bool,
     /// The items that were skipped because they belong to that machine.
-    pub(super) unseen: Vec<String>,
+    pub(super) unchecked: Vec<String>,
 }
 
 impl<'a> TreeReader<'a> {
@@ -32,15 +32,15 @@ impl<'a> TreeReader<'a> {
             root,
             problems: Vec::new(),
             offline: false,
-            unseen: Vec::new(),
+            unchecked: Vec::new(),
         }
     }
 
     /// Checks the sections and their keys against [`KEYS`].
     pub(super) fn sections(&mut self) {
-        let top = defaults::top();
-        self.map(self.root, "", &top);
-        for section in top {
+        let keys = defaults::top_level_keys();
+        self.map(self.root, "", &keys);
+        for section in keys {
             let names = KEYS
                 .iter()
                 .filter_map(|key| key.path.strip_prefix(section)?.strip_prefix('.'));
@@ -52,11 +52,11 @@ impl<'a> TreeReader<'a> {
     }
 
     /// Returns whether a file or address must be skipped in offline mode, and records it if so.
-    pub(super) fn skips(&mut self, what: impl Display) -> bool {
+    pub(super) fn skip_if_offline(&mut self, what: impl Display) -> bool {
         if self.offline {
             let what = what.to_string();
-            if !self.unseen.contains(&what) {
-                self.unseen.push(what);
+            if !self.unchecked.contains(&what) {
+                self.unchecked.push(what);
             }
         }
         self.offline
@@ -74,21 +74,21 @@ impl<'a> TreeReader<'a> {
 
     /// Reports a problem with a key from the table.
     pub(super) fn problem(&mut self, path: &str, message: impl Into<String>) {
-        let place = self
+        let location = self
             .node(path)
-            .map_or(ConfigLocation::Whole, |node| node.place.clone());
-        self.problem_at(&place, path, message);
+            .map_or(ConfigLocation::Whole, |node| node.location.clone());
+        self.problem_at(&location, path, message);
     }
 
     /// Reports a problem at a position.
     pub(super) fn problem_at(
         &mut self,
-        place: &ConfigLocation,
+        location: &ConfigLocation,
         path: impl Into<String>,
         message: impl Into<String>,
     ) {
         self.problems
-            .push(Problem::new(place.clone(), path, message));
+            .push(Problem::new(location.clone(), path, message));
     }
 
     /// Parses a key from the table, or its default.
@@ -136,7 +136,7 @@ impl<'a> TreeReader<'a> {
             )),
         };
         parsed
-            .map_err(|message| self.problem_at(&node.place, path, message))
+            .map_err(|message| self.problem_at(&node.location, path, message))
             .ok()
     }
 
@@ -152,18 +152,18 @@ impl<'a> TreeReader<'a> {
         self.scalar(node, &join(path, key), parse)
     }
 
-    /// Parses a required field. A missing one is reported at `place`.
+    /// Parses a required field. A missing one is reported at `location`.
     pub(super) fn required<T>(
         &mut self,
         map: &YamlNode,
-        place: &ConfigLocation,
+        location: &ConfigLocation,
         path: &str,
         key: &str,
         missing: &str,
         parse: impl Fn(&str) -> ParseResult<T>,
     ) -> Option<T> {
         if map.given(key).is_none() {
-            self.problem_at(place, join(path, key), format!("missing: {missing}"));
+            self.problem_at(location, join(path, key), format!("missing: {missing}"));
         }
         self.field(map, path, key, parse)
     }
@@ -176,7 +176,7 @@ impl<'a> TreeReader<'a> {
         key: &str,
         message: impl Into<String>,
     ) {
-        self.problem_at(&map.at(key).unwrap_or(map).place, join(path, key), message);
+        self.problem_at(&map.at(key).unwrap_or(map).location, join(path, key), message);
     }
 
     /// Returns the items of a list. Null counts as empty.
@@ -185,11 +185,11 @@ impl<'a> TreeReader<'a> {
             YamlValue::Null => {}
             YamlValue::List(items) => return items,
             other => {
-                let form = form(path);
+                let example_hint = example_hint(path);
                 self.problem_at(
-                    &node.place,
+                    &node.location,
                     path,
-                    format!("a list is wanted here, not {}{form}", other.kind()),
+                    format!("a list is wanted here, not {}{example_hint}", other.kind()),
                 );
             }
         }
@@ -240,7 +240,7 @@ impl<'a> TreeReader<'a> {
                     None => format!("; there are {}", known.join(", ")),
                 };
                 self.problem_at(
-                    &entry.place,
+                    &entry.location,
                     join(path, &entry.key),
                     format!("no such key{hint}"),
                 );
@@ -252,24 +252,24 @@ impl<'a> TreeReader<'a> {
     /// Checks that a mapping has no duplicate keys. Null counts as empty.
     pub(super) fn any_map<'n>(&mut self, node: &'n YamlNode, path: &str) -> Option<&'n YamlNode> {
         if !matches!(node.value, YamlValue::Null | YamlValue::Map(_)) {
-            let (form, kind) = (form(path), node.value.kind());
+            let (example_hint, kind) = (example_hint(path), node.value.kind());
             self.problem_at(
-                &node.place,
+                &node.location,
                 path,
-                format!("a mapping is wanted here, not {kind}{form}"),
+                format!("a mapping is wanted here, not {kind}{example_hint}"),
             );
             return None;
         }
         let mut first = BTreeMap::new();
         for entry in node.entries() {
-            if let Some(before) = first.insert(&entry.key, &entry.place) {
+            if let Some(before) = first.insert(&entry.key, &entry.location) {
                 let line = if let ConfigLocation::File { line, .. } = before {
                     format!(", first in line {line}")
                 } else {
                     String::new()
                 };
                 self.problem_at(
-                    &entry.place,
+                    &entry.location,
                     join(path, &entry.key),
                     format!("given twice{line}"),
                 );
@@ -280,7 +280,7 @@ impl<'a> TreeReader<'a> {
 }
 
 /// Returns an example for the key at or above `path`, if the table has one.
-fn form(path: &str) -> String {
+fn example_hint(path: &str) -> String {
     let key = path.split('[').next().unwrap_or_default();
     let example = KEYS
         .iter()
@@ -301,11 +301,11 @@ pub(super) fn join(path: &str, key: &str) -> String {
 }
 
 /// Returns the name that was probably intended.
-pub(super) fn nearest<S: AsRef<str>>(written: &str, names: impl Iterator<Item = S>) -> Option<S> {
-    let written = written.to_ascii_lowercase();
+pub(super) fn nearest<S: AsRef<str>>(input: &str, names: impl Iterator<Item = S>) -> Option<S> {
+    let input = input.to_ascii_lowercase();
     let measured = names.map(|name| {
         (
-            distance(&written, &name.as_ref().to_ascii_lowercase()),
+            distance(&input, &name.as_ref().to_ascii_lowercase()),
             name,
         )
     });
@@ -348,7 +348,7 @@ mod tests {
         assert_eq!(distance("", "abc"), 3);
         assert_eq!(distance("abc", "abc"), 0);
         let names = ["listen", "tls", "transport", "cache"];
-        for (written, expected) in [
+        for (input, expected) in [
             ("lisen", Some("listen")),
             ("Listen", Some("listen")),
             ("transprot", Some("transport")),
@@ -357,7 +357,7 @@ mod tests {
             ("cash", Some("cache")),
             ("something", None),
         ] {
-            assert_eq!(nearest(written, names.into_iter()), expected, "{written}");
+            assert_eq!(nearest(input, names.into_iter()), expected, "{input}");
         }
     }
 }

@@ -71,7 +71,7 @@ impl Repositories {
             let pattern = entry
                 .key
                 .parse()
-                .map_err(|error: &str| reader.problem_at(&entry.place, path.as_str(), error));
+                .map_err(|error: &str| reader.problem_at(&entry.location, path.as_str(), error));
             let Some(map) = reader.map(&entry.node, &path, &["shared", "keep"]) else {
                 continue;
             };
@@ -143,7 +143,7 @@ mod tests {
     use crate::Config;
 
     #[test]
-    fn the_longest_pattern_counts_and_names_its_registry() {
+    fn the_longest_pattern_wins_and_adds_its_registry() {
         let text = "repositories: {r.example/team/*: {shared: true, keep: 2}, r.example/team/vault: {}, \
              index.docker.io/*: {keep: 1}}";
         let config = Config::parse("f.yaml", text, std::iter::empty()).unwrap();

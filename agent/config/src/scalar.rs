@@ -98,8 +98,8 @@ pub(super) fn ip(text: &str) -> ParseResult<IpAddr> {
 
 /// A name of a node, a cluster or a zone.
 pub(super) fn name(text: &str) -> ParseResult<String> {
-    let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | '/' | ':');
-    if text.is_empty() || text.len() > NAME_CHARS_MAX || !text.chars().all(fits) {
+    let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | '/' | ':');
+    if text.is_empty() || text.len() > NAME_CHARS_MAX || !text.chars().all(is_valid) {
         return Err(format!(
             "'{text}' is not a name: use 1 to {NAME_CHARS_MAX} letters, digits and . - _ / :"
         ));
@@ -196,8 +196,8 @@ pub(super) fn piece_size(text: &str) -> ParseResult<PieceSizeRule> {
 pub(super) fn regex(text: &str) -> ParseResult<Regex> {
     Regex::new(text).map_err(|error| {
         // The library's message spans several lines. The last one has the cause.
-        let picture = error.to_string();
-        let last = picture
+        let rendered = error.to_string();
+        let last = rendered
             .lines()
             .last()
             .unwrap_or_default()
@@ -216,7 +216,7 @@ pub(super) fn registry_url(text: &str) -> ParseResult<http::Uri> {
     };
     let url = url(text, REGISTRY)?;
     if !matches!(url.path(), "" | "/") {
-        return Err(REGISTRY.is_not(text, "it has a path"));
+        return Err(REGISTRY.error_message(text, "it has a path"));
     }
     Ok(url)
 }
@@ -255,7 +255,7 @@ pub(super) fn collector(text: &str) -> ParseResult<http::Uri> {
     }
     let mut parts = url.into_parts();
     parts.path_and_query = Some(http::uri::PathAndQuery::from_static("/v1/traces"));
-    http::Uri::from_parts(parts).map_err(|error| COLLECTOR.is_not(text, &error.to_string()))
+    http::Uri::from_parts(parts).map_err(|error| COLLECTOR.error_message(text, &error.to_string()))
 }
 
 /// The URL of a pull-through cache: the scheme, the authority and the path that replaces `/v2`.
@@ -269,12 +269,12 @@ pub(super) fn via(text: &str) -> ParseResult<http::Uri> {
     if !path.is_empty()
         && (!path.split('/').any(|segment| segment == "v2") || path.contains(['%', ';']))
     {
-        return Err(REGISTRY.is_not(text, "its path has no /v2 in it"));
+        return Err(REGISTRY.error_message(text, "its path has no /v2 in it"));
     }
     let path = if path.is_empty() { "/v2" } else { path };
     let mut parts = url.clone().into_parts();
     parts.path_and_query = path.parse().ok();
-    http::Uri::from_parts(parts).map_err(|error| REGISTRY.is_not(text, &error.to_string()))
+    http::Uri::from_parts(parts).map_err(|error| REGISTRY.error_message(text, &error.to_string()))
 }
 
 /// The expected kind of URL, for error messages.
@@ -285,7 +285,7 @@ struct UrlPurpose {
 }
 
 impl UrlPurpose {
-    fn is_not(self, text: &str, why: &str) -> String {
+    fn error_message(self, text: &str, why: &str) -> String {
         format!(
             "'{text}' is not the URL of {}, as in {}: {why}",
             self.what, self.example
@@ -293,23 +293,23 @@ impl UrlPurpose {
     }
 }
 
-fn url(text: &str, meant: UrlPurpose) -> ParseResult<http::Uri> {
-    let wrong = |why: &str| meant.is_not(text, why);
+fn url(text: &str, purpose: UrlPurpose) -> ParseResult<http::Uri> {
+    let invalid = |why: &str| purpose.error_message(text, why);
     if text.contains('@') {
         // Do not echo the text, because it may contain a password.
         return Err("credentials are not allowed in this URL; clients send their own".to_owned());
     }
-    let url: http::Uri = text.parse().map_err(|error| wrong(&format!("{error}")))?;
+    let url: http::Uri = text.parse().map_err(|error| invalid(&format!("{error}")))?;
     if !matches!(url.scheme_str(), Some("http" | "https")) {
-        return Err(wrong("it starts with neither https:// nor http://"));
+        return Err(invalid("it starts with neither https:// nor http://"));
     }
-    let authority = url.authority().ok_or_else(|| wrong("it names no host"))?;
+    let authority = url.authority().ok_or_else(|| invalid("it names no host"))?;
     authority
         .as_str()
         .parse::<darter_common::host::HostPort>()
-        .map_err(wrong)?;
+        .map_err(invalid)?;
     if url.query().is_some() {
-        return Err(wrong("it has a query"));
+        return Err(invalid("it has a query"));
     }
     Ok(url)
 }
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_is_a_time_to_live_in_seconds() {
+    fn a_bare_ttl_is_in_seconds() {
         for (text, expected) in [
             ("300", Some(300)),
             ("0", Some(0)),
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn truth_is_written_in_many_ways() {
+    fn booleans_have_many_spellings() {
         for (words, expected) in [
             (
                 &[
@@ -478,8 +478,8 @@ mod tests {
     }
 
     #[test]
-    fn registries_are_urls_without_more() {
-        for (text, fits) in [
+    fn registry_urls_have_only_scheme_and_authority() {
+        for (text, is_valid) in [
             ("https://index.docker.io", true),
             ("https://10.0.0.1:5000/", true),
             ("http://[fd00::1]:5000", true),
@@ -492,7 +492,7 @@ mod tests {
             ("/v2", false),
             ("https://a:99999", false),
         ] {
-            assert_eq!(registry_url(text).is_ok(), fits, "{text}");
+            assert_eq!(registry_url(text).is_ok(), is_valid, "{text}");
         }
         let refused = registry_url("https://me:hunter2@a")
             .err()

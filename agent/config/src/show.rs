@@ -11,7 +11,7 @@ use super::problems::ConfigLocation;
 use super::tree::{YamlNode, YamlValue};
 
 /// The column of the comments, unless a value is longer.
-const COMMENT_AT: usize = 40;
+const COMMENT_COLUMN: usize = 40;
 
 impl Config {
     /// Renders every key and value, with its source as a comment.
@@ -25,21 +25,21 @@ impl Config {
             }
             current = section;
             let indent = if section.is_some() { "  " } else { "" };
-            let line = format!("{indent}{name}: {}", self.in_force(key.path, key.default));
-            let given = match self.place(key.path) {
+            let line = format!("{indent}{name}: {}", self.effective_value(key.path, key.default));
+            let given = match self.location(key.path) {
                 ConfigLocation::File { line, column } => {
                     format!("{}:{line}:{column}", self.origin.file)
                 }
                 ConfigLocation::Environment(variable) => variable,
                 ConfigLocation::Whole => "default".to_owned(),
             };
-            let _ = writeln!(out, "{line:<COMMENT_AT$} # {given}");
+            let _ = writeln!(out, "{line:<COMMENT_COLUMN$} # {given}");
         }
         out
     }
 
     /// Renders a value as YAML. A null that the agent resolves is shown as the resolved value.
-    fn in_force(&self, path: &str, default: &str) -> String {
+    fn effective_value(&self, path: &str, default: &str) -> String {
         let given = self.origin.root.at(path).is_some();
         let text = self
             .origin
@@ -90,11 +90,11 @@ fn flow(value: &YamlValue) -> String {
 /// Quotes a text if YAML requires it.
 fn quoted(text: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "._/%-".contains(c);
-    let means_itself = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/')
+    let is_bare = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/')
         && text.chars().all(plain)
         && !text.eq_ignore_ascii_case("null");
     // JSON strings are valid YAML, and serializing a string cannot fail.
-    if means_itself {
+    if is_bare {
         text.to_owned()
     } else {
         serde_json::to_string(text).unwrap_or_default()

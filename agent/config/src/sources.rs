@@ -60,7 +60,7 @@ fn source(
     let map = reader.map(node, path, &["static", "file", "http", "dns", "kubernetes"])?;
     let [entry] = map.entries() else {
         reader.problem_at(
-            &node.place,
+            &node.location,
             path,
             "one of static, file, http, dns or kubernetes is wanted here",
         );
@@ -68,35 +68,35 @@ fn source(
     };
     let path = &join(path, &entry.key);
     match entry.key.as_str() {
-        "static" => list(reader, entry, path),
+        "static" => static_source(reader, entry, path),
         "file" => {
             const MISSING: &str = "a file with an address per line";
             Some(SeedSource::File {
-                path: only(reader, entry, path, "path", MISSING, scalar::absolute)?,
+                path: single_field(reader, entry, path, "path", MISSING, scalar::absolute)?,
             })
         }
         "http" => {
             const MISSING: &str = "the URL of the member list";
             Some(SeedSource::Web {
-                url: only(reader, entry, path, "url", MISSING, web_url)?,
+                url: single_field(reader, entry, path, "url", MISSING, web_url)?,
             })
         }
         "dns" => name(reader, entry, path, port),
-        "kubernetes" => objects(reader, entry, path, port),
+        "kubernetes" => kubernetes_source(reader, entry, path, port),
         // Already reported as an unknown key.
         _ => None,
     }
 }
 
 /// Returns whether no source can ever find a member.
-pub(super) fn name_nobody(sources: &[SeedSource]) -> bool {
+pub(super) fn are_empty(sources: &[SeedSource]) -> bool {
     sources
         .iter()
         .all(|source| matches!(source, SeedSource::Fixed { addresses } if addresses.is_empty()))
 }
 
 /// Parses a source's only field, whose key may be omitted.
-fn only<T>(
+fn single_field<T>(
     reader: &mut TreeReader<'_>,
     entry: &YamlEntry,
     path: &str,
@@ -108,10 +108,10 @@ fn only<T>(
         return reader.scalar(&entry.node, path, parse);
     }
     let map = reader.map(&entry.node, path, &[key])?;
-    reader.required(map, &entry.place, path, key, missing, parse)
+    reader.required(map, &entry.location, path, key, missing, parse)
 }
 
-fn list(reader: &mut TreeReader<'_>, entry: &YamlEntry, path: &str) -> Option<SeedSource> {
+fn static_source(reader: &mut TreeReader<'_>, entry: &YamlEntry, path: &str) -> Option<SeedSource> {
     let addresses = match &entry.node.value {
         // A bare list, which most people write first.
         YamlValue::List(_) => reader.scalars(Some(&entry.node), path, parsed::<SeedAddress>),
@@ -125,7 +125,7 @@ fn list(reader: &mut TreeReader<'_>, entry: &YamlEntry, path: &str) -> Option<Se
             let addresses = map.at("addresses");
             if addresses.is_none() {
                 reader.problem_at(
-                    &entry.place,
+                    &entry.location,
                     path.as_str(),
                     "missing: a list as in [\"10.77.0.2:8002\"]",
                 );
@@ -168,7 +168,7 @@ fn name(
     let map = reader.map(&entry.node, path, &["name", "port", "servers"])?;
     let name = reader.required(
         map,
-        &entry.place,
+        &entry.location,
         path,
         "name",
         "the name to look up",
@@ -191,7 +191,7 @@ fn name(
     }))
 }
 
-fn objects(
+fn kubernetes_source(
     reader: &mut TreeReader<'_>,
     entry: &YamlEntry,
     path: &str,
@@ -212,17 +212,17 @@ fn objects(
     };
     match (map.given("service"), nodes) {
         (None, false) => reader.problem_at(
-            &entry.place,
+            &entry.location,
             path,
             "a service, or nodes: true, is wanted here",
         ),
         (Some(_), true) => {
             let message = "a service and nodes: true are two sources, each with its own entry";
-            reader.problem_at(&entry.place, path, message);
+            reader.problem_at(&entry.location, path, message);
         }
         (None, true) if namespace.is_some() => {
             reader.problem_at(
-                &entry.place,
+                &entry.location,
                 join(path, "namespace"),
                 "has no effect with nodes: true, because nodes have no namespace",
             );

@@ -257,7 +257,7 @@ fn bad_values_are_found() {
 }
 
 #[test]
-fn addresses_that_nobody_reaches_are_found() {
+fn unreachable_addresses_are_found() {
     for (text, begins, contains) in [
         (
             "node: {advertise: 0.0.0.0}",
@@ -319,7 +319,7 @@ fn addresses_that_nobody_reaches_are_found() {
 }
 
 #[test]
-fn listeners_in_each_others_way_are_found() {
+fn conflicting_listeners_are_found() {
     for (text, begins, contains) in [
         (
             "proxy: {listen: 127.0.0.1:15003}",
@@ -497,7 +497,7 @@ fn bad_certificates_and_keys_are_found() {
 }
 
 #[test]
-fn a_cache_directory_that_no_agent_takes_is_found() {
+fn an_unusable_cache_directory_is_found() {
     let files = TestFiles::new();
     let (open, link) = (files.path("open"), files.path("link"));
     fs::create_dir(&open).unwrap();
@@ -526,7 +526,7 @@ fn a_cache_directory_that_no_agent_takes_is_found() {
 }
 
 #[test]
-fn who_may_not_read_a_file_is_named() {
+fn a_permission_error_names_the_user() {
     let told = |kind: std::io::ErrorKind| files::unreadable(Path::new("/a"), &kind.into());
     let us = rustix::process::geteuid().as_raw();
     assert!(
@@ -537,7 +537,7 @@ fn who_may_not_read_a_file_is_named() {
 }
 
 #[test]
-fn all_problems_come_at_once_in_the_order_of_the_file() {
+fn all_problems_are_reported_in_file_order() {
     let text = "\
 cache:
   idle: never
@@ -558,7 +558,7 @@ verify: y
     let lines: Vec<_> = problems
         .list()
         .iter()
-        .map(|problem| (problem.place.clone(), problem.key.as_str()))
+        .map(|problem| (problem.location.clone(), problem.key.as_str()))
         .collect();
     let at = |line, column| ConfigLocation::File { line, column };
     let variable = |name: &str| ConfigLocation::Environment(name.to_owned());
@@ -589,7 +589,7 @@ verify: y
 }
 
 #[test]
-fn files_that_cannot_be_read_are_said() {
+fn unreadable_files_are_reported() {
     let files = TestFiles::new();
     let load = |path: &Path| {
         Config::load(path, std::iter::empty())
@@ -613,7 +613,7 @@ fn files_that_cannot_be_read_are_said() {
 }
 
 #[test]
-fn addresses_that_are_taken_are_all_told() {
+fn all_addresses_in_use_are_reported() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let also = TcpListener::bind("127.0.0.1:0").unwrap();
     let (taken, also) = (
@@ -643,7 +643,7 @@ fn addresses_that_are_taken_are_all_told() {
 }
 
 #[test]
-fn peers_need_their_port_for_tcp_unless_they_use_quic_alone() {
+fn the_peer_port_needs_tcp_unless_quic_only() {
     let files = TestFiles::new();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port();

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_is_named() {
+    fn non_text_formats_are_identified() {
         let pair = |text: &str| utf16(text, u16::to_le_bytes);
         for (bytes, expected) in [
             (
@@ -116,11 +116,11 @@ mod tests {
             (b"\x30\x82\x01\x0a".to_vec(), "DER"),
             (b"node: \0".to_vec(), "zero bytes"),
         ] {
-            let told = decode(&bytes);
+            let result = decode(&bytes);
             assert!(
-                told.as_ref()
+                result.as_ref()
                     .is_err_and(|message| message.contains(expected)),
-                "{expected}: {told:?}"
+                "{expected}: {result:?}"
             );
         }
         assert_eq!(decode_lossy(b"\xe9\n-----BEGIN"), "\u{fffd}\n-----BEGIN");

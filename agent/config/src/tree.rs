@@ -16,7 +16,7 @@ use super::problems::{ConfigLocation, Problem};
 /// A value and its position.
 #[derive(Clone, Debug, Default)]
 pub(super) struct YamlNode {
-    pub(super) place: ConfigLocation,
+    pub(super) location: ConfigLocation,
     pub(super) value: YamlValue,
 }
 
@@ -34,7 +34,7 @@ pub(super) enum YamlValue {
 #[derive(Clone, Debug)]
 pub(super) struct YamlEntry {
     pub(super) key: String,
-    pub(super) place: ConfigLocation,
+    pub(super) location: ConfigLocation,
     pub(super) node: YamlNode,
 }
 
@@ -99,16 +99,16 @@ pub(super) fn parse(text: &str) -> Result<YamlNode, Problem> {
         Ok(raw) => Ok(node(raw, text)),
         Err(error) => {
             let error = error.without_snippet();
-            let place = error.location().map_or(ConfigLocation::Whole, place);
+            let location = error.location().map_or(ConfigLocation::Whole, convert_location);
             if let Error::MultipleDocuments { .. } = error {
                 let message = "a second document begins after ---: a configuration is a single document, so \
                      remove the other";
-                return Err(Problem::new(place, "", message));
+                return Err(Problem::new(location, "", message));
             }
             if text.lines().any(|line| line.starts_with("```")) {
                 let message = "not valid YAML: remove the lines with ```, which were copied from a Markdown \
                      page";
-                return Err(Problem::new(place, "", message));
+                return Err(Problem::new(location, "", message));
             }
             let message = one_line(&error.render_with_formatter(&UserMessageFormatter));
             // Drop the position, which the problem already has.
@@ -116,7 +116,7 @@ pub(super) fn parse(text: &str) -> Result<YamlNode, Problem> {
                 .rsplit_once(" at line ")
                 .map_or(message.as_str(), |(message, _)| message);
             Err(Problem::new(
-                place,
+                location,
                 "",
                 format!("not valid YAML: {message}"),
             ))
@@ -128,7 +128,7 @@ fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn place(location: Location) -> ConfigLocation {
+fn convert_location(location: Location) -> ConfigLocation {
     ConfigLocation::File {
         line: location.line(),
         column: location.column(),
@@ -155,7 +155,7 @@ fn node(raw: Spanned<RawYaml>, source: &str) -> YamlNode {
     let value = match value {
         RawYaml::Null => YamlValue::Null,
         RawYaml::Text(text) => YamlValue::Scalar(text),
-        RawYaml::Typed => YamlValue::Scalar(written(defined, source)),
+        RawYaml::Typed => YamlValue::Scalar(source_text(defined, source)),
         RawYaml::List(items) => {
             YamlValue::List(items.into_iter().map(|item| node(item, source)).collect())
         }
@@ -167,7 +167,7 @@ fn node(raw: Spanned<RawYaml>, source: &str) -> YamlNode {
         ),
     };
     YamlNode {
-        place: place(referenced),
+        location: convert_location(referenced),
         value,
     }
 }
@@ -183,13 +183,13 @@ fn entry((key, value): (Spanned<RawYaml>, Spanned<RawYaml>), source: &str) -> Ya
     };
     YamlEntry {
         key: text,
-        place: key.place,
+        location: key.location,
         node: node(value, source),
     }
 }
 
 /// Returns the source text of a scalar.
-fn written(location: Location, source: &str) -> String {
+fn source_text(location: Location, source: &str) -> String {
     let span = location.span();
     let range = span
         .byte_offset()
@@ -272,13 +272,13 @@ mod tests {
 
     /// Lists every key and scalar with its position.
     fn flat(node: &YamlNode, path: &str, out: &mut Vec<String>) {
-        let at = |place: &ConfigLocation| match place {
+        let at = |location: &ConfigLocation| match location {
             ConfigLocation::File { line, column } => format!("{line}:{column}"),
             other => format!("{other:?}"),
         };
         match &node.value {
-            YamlValue::Null => out.push(format!("{path} null @{}", at(&node.place))),
-            YamlValue::Scalar(text) => out.push(format!("{path} <{text}> @{}", at(&node.place))),
+            YamlValue::Null => out.push(format!("{path} null @{}", at(&node.location))),
+            YamlValue::Scalar(text) => out.push(format!("{path} <{text}> @{}", at(&node.location))),
             YamlValue::List(items) => {
                 for (index, item) in items.iter().enumerate() {
                     flat(item, &format!("{path}[{index}]"), out);
@@ -286,7 +286,7 @@ mod tests {
             }
             YamlValue::Map(entries) => {
                 for entry in entries {
-                    out.push(format!("{path}.{} @{}", entry.key, at(&entry.place)));
+                    out.push(format!("{path}.{} @{}", entry.key, at(&entry.location)));
                     flat(&entry.node, &format!("{path}.{}", entry.key), out);
                 }
             }
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_keeps_its_text_and_place() {
+    fn nodes_keep_their_text_and_location() {
         let text = "a: {b: 1.10, c: [yes, 007]}\nd: 'it''s'\nd: ~\n\"é\": 20GiB  # so\ne: -1_0\nf: \
              99999999999999999999999999\ng: &x 0x10\nh: *x\ni: .inf\n";
         let mut out = Vec::new();
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_yaml_has_a_place() {
+    fn syntax_errors_have_a_location() {
         for (text, line) in [
             ("a: [1\nb: 2\n", 2),
             ("a: 1\n\tb: 2\n", 1),
@@ -348,7 +348,7 @@ mod tests {
         ] {
             let problem = parse(text).unwrap_err();
             assert!(
-                matches!(problem.place, ConfigLocation::File { line: at, .. } if at >= line),
+                matches!(problem.location, ConfigLocation::File { line: at, .. } if at >= line),
                 "{text:?} {problem:?}"
             );
             assert!(!problem.message.contains('\n'));
@@ -357,11 +357,11 @@ mod tests {
             parse("a: 1\n---\n").unwrap().value,
             YamlValue::Map(_)
         ));
-        let told = parse("a: 1\n---\n# old\nb: 1\n").unwrap_err();
+        let problem = parse("a: 1\n---\n# old\nb: 1\n").unwrap_err();
         assert!(
-            told.message
+            problem.message
                 .starts_with("a second document begins after ---"),
-            "{told:?}"
+            "{problem:?}"
         );
     }
 }

@@ -2,11 +2,11 @@
 //!
 //! | | without `admin.token_file` | with it |
 //! |---|---|---|
-//! | [`OPEN`] | any client | any client |
+//! | [`PUBLIC_PATHS`] | any client | any client |
 //! | `/metrics`, unless `admin.public_metrics` is false | any client | any client |
 //! | everything else | local clients | clients with the token |
 //!
-//! A web page that rebinds its own name to this host is not a local client (see `config::HostNames`).
+//! A web page that rebinds its own name to this host is not a local client (see [`HostNames`]).
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use http::{HeaderMap, StatusCode};
 
 /// The one-word health checks. Probes send no credentials, and the kubelet kills an agent that
 /// refuses them.
-const OPEN: [&str; 4] = ["/livez", "/readyz", "/_ping", super::jobs::HEALTH];
+const PUBLIC_PATHS: [&str; 4] = ["/livez", "/readyz", "/_ping", super::jobs::HEALTH];
 
 const METRICS: &str = "/metrics";
 
@@ -41,7 +41,7 @@ pub struct AdminAccess {
 pub(super) struct AdminClient {
     pub(super) address: SocketAddr,
     /// The local address that the client connected to.
-    pub(super) came_to: IpAddr,
+    pub(super) local_ip: IpAddr,
 }
 
 /// The reason that a client is refused.
@@ -80,50 +80,50 @@ impl AdminAccess {
         headers: &HeaderMap,
         client: AdminClient,
     ) -> Result<(), AccessDenied> {
-        if OPEN.contains(&path) {
+        if PUBLIC_PATHS.contains(&path) {
             Ok(())
         } else {
-            self.check_closed(path, headers, client)
+            self.check_protected(path, headers, client)
         }
     }
 
     /// Checks access without the exemption for the one-word health checks.
-    pub(super) fn check_closed(
+    pub(super) fn check_protected(
         &self,
         path: &str,
         headers: &HeaderMap,
         client: AdminClient,
     ) -> Result<(), AccessDenied> {
-        let local = is_loopback(client.address.ip());
-        let here = local || client.address.ip().to_canonical() == client.came_to.to_canonical();
-        let renamed = here && !self.names.are_in(headers);
-        if path == METRICS && self.public_metrics && !(local && renamed) {
+        let is_loopback_client = is_loopback(client.address.ip());
+        let is_same_host = is_loopback_client || client.address.ip().to_canonical() == client.local_ip.to_canonical();
+        let is_rebound = is_same_host && !self.names.are_in(headers);
+        if path == METRICS && self.public_metrics && !(is_loopback_client && is_rebound) {
             return Ok(());
         }
         if let Some(token) = &self.token {
-            return if shows(headers, token) {
+            return if has_token(headers, token) {
                 Ok(())
             } else {
                 Err(AccessDenied::Token)
             };
         }
-        match here {
-            true if renamed => Err(AccessDenied::Renamed),
+        match is_same_host {
+            true if is_rebound => Err(AccessDenied::Renamed),
             true => Ok(()),
             false => Err(AccessDenied::Elsewhere),
         }
     }
 }
 
-fn shows(headers: &HeaderMap, token: &str) -> bool {
-    let shown = headers
+fn has_token(headers: &HeaderMap, token: &str) -> bool {
+    let presented = headers
         .get(AUTHORIZATION)
-        .and_then(|value| shown(value.to_str().ok()?));
-    shown.is_some_and(|shown| verify_slices_are_equal(shown.as_bytes(), token.as_bytes()).is_ok())
+        .and_then(|value| extract_token(value.to_str().ok()?));
+    presented.is_some_and(|presented| verify_slices_are_equal(presented.as_bytes(), token.as_bytes()).is_ok())
 }
 
 /// Extracts the token from an `Authorization` header: a Bearer token, or the password of any user.
-fn shown(authorization: &str) -> Option<String> {
+fn extract_token(authorization: &str) -> Option<String> {
     let (scheme, value) = authorization.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {
         return Some(value.trim().to_owned());
@@ -144,7 +144,7 @@ mod tests {
     const TOKEN: &str = "0123456789abcdef";
 
     /// Returns the status that a client gets, without and with a configured token.
-    fn ask(
+    fn statuses(
         public_metrics: bool,
         path: &str,
         (client, host): (&str, &str),
@@ -156,7 +156,7 @@ mod tests {
         }
         let client = AdminClient {
             address: SocketAddr::new(client.parse().unwrap(), 9),
-            came_to: "10.0.0.1".parse().unwrap(),
+            local_ip: "10.0.0.1".parse().unwrap(),
         };
         [None, Some(TOKEN.into())].map(|token| {
             let access = AdminAccess {
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn one_rule_holds_for_all_of_the_port() {
+    fn one_rule_covers_all_routes() {
         let (here, same) = (
             ("127.0.0.1", "127.0.0.1:15003"),
             ("10.0.0.1", "node-7:15003"),
@@ -203,7 +203,7 @@ mod tests {
                 (page, [403, 401]),
                 (page_there, [403, 401]),
             ] {
-                assert_eq!(ask(true, path, client, ""), expected, "{path} {client:?}");
+                assert_eq!(statuses(true, path, client, ""), expected, "{path} {client:?}");
             }
         }
         for (client, expected) in [
@@ -212,18 +212,18 @@ mod tests {
             (named, [200; 2]),
             (page, [403, 401]),
         ] {
-            assert_eq!(ask(true, "/metrics", client, ""), expected, "{client:?}");
+            assert_eq!(statuses(true, "/metrics", client, ""), expected, "{client:?}");
         }
         assert_eq!(
             (
-                ask(false, "/metrics", here, ""),
-                ask(false, "/metrics", there, "")
+                statuses(false, "/metrics", here, ""),
+                statuses(false, "/metrics", there, "")
             ),
             ([200, 401], [403, 401])
         );
-        for path in OPEN {
+        for path in PUBLIC_PATHS {
             assert_eq!(
-                (ask(true, path, page, ""), ask(false, path, named, "")),
+                (statuses(true, path, page, ""), statuses(false, path, named, "")),
                 ([200; 2], [200; 2]),
                 "{path}"
             );
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn the_token_is_shown_in_two_ways() {
+    fn the_token_is_accepted_as_bearer_or_password() {
         let password =
             |password: &str| format!("Basic {}", STANDARD.encode(format!("harbor:{password}")));
         for (authorization, status) in [
@@ -246,7 +246,7 @@ mod tests {
                 ("127.0.0.1", "127.0.0.1"),
                 ("127.0.0.1", "darter.example"),
             ] {
-                let got = ask(true, "/preheats", client, &authorization);
+                let got = statuses(true, "/preheats", client, &authorization);
                 assert_eq!(got[1], status, "{client:?} {authorization}");
             }
         }

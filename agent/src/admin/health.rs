@@ -19,11 +19,11 @@ use super::{AdminState, members};
 
 /// Token servers and package mirrors send less than this. A tunnel that carries more probably
 /// carries layers.
-const LAYERS_BYTES: u64 = 10 * 1024 * 1024;
+const LAYER_TRAFFIC_BYTES_MIN: u64 = 10 * 1024 * 1024;
 
 /// How long a request that failed or bypassed the swarm is reported: long enough for an operator to
 /// notice.
-const LATELY: Duration = Duration::from_secs(60 * 60);
+const MISS_WINDOW: Duration = Duration::from_secs(60 * 60);
 
 /// The most hosts to report such requests for. `darter status` shows more.
 const HOSTS_MAX: usize = 3;
@@ -45,7 +45,7 @@ pub(super) struct NodeHealth {
     /// Whether any client has sent this agent a request.
     pub(super) asked: bool,
     /// Whether the container runtime pulls images but has never used this agent.
-    pub(super) evaded: bool,
+    pub(super) bypassed_by_runtime: bool,
     /// Requests that failed or that the swarm should have served, newest first.
     pub(super) missed: Vec<MissRecord>,
     /// Why containerd lists no images, or too few nodes keep one.
@@ -91,10 +91,10 @@ impl NodeHealth {
             }
         });
         let misses = &admin.metrics.misses;
-        let is_late = |missed: &MissRecord| {
+        let is_stale = |missed: &MissRecord| {
             SystemTime::now()
                 .duration_since(missed.last)
-                .is_ok_and(|ago| ago > LATELY)
+                .is_ok_and(|ago| ago > MISS_WINDOW)
         };
         Self {
             ready: admin.readiness.is_set(),
@@ -105,11 +105,11 @@ impl NodeHealth {
             tunnels: admin.metrics.tunnels.hosts(),
             images: admin.images.problem(),
             asked: misses.is_asked(),
-            evaded: misses.is_evaded(),
+            bypassed_by_runtime: misses.is_evaded(),
             missed: misses
                 .all()
                 .into_iter()
-                .filter(|missed| missed.is_amiss() && !is_late(missed))
+                .filter(|missed| missed.is_amiss() && !is_stale(missed))
                 .collect(),
         }
     }
@@ -145,12 +145,12 @@ impl NodeHealth {
             ("tunnels", self.tunnels()),
         ]);
         lines.extend(self.images.clone().map(|problem| ("images", Err(problem))));
-        let line = |(name, said): (_, CheckResult)| {
-            let well = said.is_ok();
+        let line = |(name, result): (_, CheckResult)| {
+            let well = result.is_ok();
             HealthCheck {
                 name,
                 well,
-                says: plain(&said.unwrap_or_else(|amiss| amiss)).into_owned(),
+                says: plain(&result.unwrap_or_else(|message| message)).into_owned(),
             }
         };
         lines.into_iter().map(line).collect()
@@ -242,18 +242,19 @@ impl NodeHealth {
     }
 
     fn clients(&self) -> CheckResult {
-        const TRY: &str = "`darter node configure --pull IMAGE`";
-        if self.evaded {
+        const TEST_COMMAND: &str = "`darter node configure --pull IMAGE`";
+        if self.bypassed_by_runtime {
             return Err(format!(
                 "this node's container runtime pulls images but has never used this agent: \
-                 configure it with {TRY}"
+                 configure it with {TEST_COMMAND}"
             ));
         }
         Ok(if self.asked {
             "this agent is asked".to_owned()
         } else {
             format!(
-                "nobody has asked this agent yet; {TRY} tests whether the container runtime uses it"
+                "nobody has asked this agent yet; {TEST_COMMAND} tests whether the container \
+                 runtime uses it"
             )
         })
     }
@@ -264,12 +265,12 @@ impl NodeHealth {
         }
         let line = |missed: &MissRecord| {
             let what = missed.names.back().unwrap_or(&missed.asked.host);
-            let became = if missed.miss.is_passed() {
+            let outcome = if missed.miss.is_passed() {
                 "came past the swarm"
             } else {
                 "failed"
             };
-            format!("{what} {became}: {}", missed.says)
+            format!("{what} {outcome}: {}", missed.says)
         };
         let mut lines: Vec<_> = self.missed.iter().take(HOSTS_MAX).map(line).collect();
         if self.missed.len() > HOSTS_MAX {
@@ -279,25 +280,25 @@ impl NodeHealth {
     }
 
     fn tunnels(&self) -> CheckResult {
-        let mut past: Vec<_> = self
+        let mut bypassed: Vec<_> = self
             .tunnels
             .iter()
-            .filter(|(_, bytes)| **bytes >= LAYERS_BYTES)
+            .filter(|(_, bytes)| **bytes >= LAYER_TRAFFIC_BYTES_MIN)
             .collect();
-        if past.is_empty() {
+        if bypassed.is_empty() {
             return Ok(format!(
                 "{} hosts, with little from each",
                 self.tunnels.len()
             ));
         }
-        past.sort_by_key(|(_, bytes)| std::cmp::Reverse(**bytes));
-        let past: Vec<_> = past
+        bypassed.sort_by_key(|(_, bytes)| std::cmp::Reverse(**bytes));
+        let bypassed: Vec<_> = bypassed
             .into_iter()
             .map(|(host, bytes)| format!("{host} ({})", ByteSize(*bytes)))
             .collect();
         Err(format!(
             "unread, past the swarm: {}. Add any registries among them to hijack.hosts",
-            named(&past)
+            named(&bypassed)
         ))
     }
 }
@@ -332,13 +333,13 @@ mod tests {
             },
             tunnels: [("auth.example.org".to_owned(), 4096)].into(),
             asked: true,
-            evaded: false,
+            bypassed_by_runtime: false,
             missed: Vec::new(),
         }
     }
 
     /// Returns the lines of failed checks.
-    fn amiss(health: &NodeHealth) -> Vec<String> {
+    fn failures(health: &NodeHealth) -> Vec<String> {
         health
             .to_string()
             .lines()
@@ -348,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_well_has_a_line_for_everything() {
+    fn a_healthy_node_has_a_line_per_check() {
         let expected = "[+]proxy ok: listens on 127.0.0.1:65001\n\
                         [+]secret ok: cluster \"dc1\"\n\
                         [+]members ok: 3 beside this one\n\
@@ -363,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_amiss_is_told_with_what_helps() {
+    fn failed_checks_include_advice() {
         let cut_off = NodeHealth {
             peers: well().peers.map(|peers| PeerHealth {
                 isolated: true,
@@ -391,13 +392,13 @@ mod tests {
             MissReason::Unruled,
             "",
         );
-        let past = [
+        let bypassed = [
             ("registry.example.org", 68 << 20),
             ("quay.example.org", GIB),
             ("auth.example.org", 9),
         ];
-        let past = past.map(|(host, bytes)| (host.to_owned(), bytes)).into();
-        for (health, helps) in [
+        let bypassed = bypassed.map(|(host, bytes)| (host.to_owned(), bytes)).into();
+        for (health, advice) in [
             (cut_off, "15001/tcp and 15001/udp"),
             (
                 NodeHealth {
@@ -409,7 +410,7 @@ mod tests {
             (slow, "10.0.0.2:15001 come over QUIC"),
             (
                 NodeHealth {
-                    evaded: true,
+                    bypassed_by_runtime: true,
                     ..well()
                 },
                 "darter node configure --pull IMAGE",
@@ -430,16 +431,16 @@ mod tests {
             ),
             (
                 NodeHealth {
-                    tunnels: past,
+                    tunnels: bypassed,
                     ..well()
                 },
                 "quay.example.org (1.0 GiB), registry.example.org (68.0 MiB). ",
             ),
         ] {
-            let amiss = amiss(&health);
+            let failures = failures(&health);
             assert!(
-                amiss.len() == 1 && amiss[0].contains(helps),
-                "{helps}: {amiss:?}"
+                failures.len() == 1 && failures[0].contains(advice),
+                "{advice}: {failures:?}"
             );
         }
     }

@@ -8,7 +8,7 @@ use hyper::body::Incoming;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::preheats::{failed, read, reply};
+use super::preheats::{error_response, read_json, reply};
 use super::server::AdminResponse;
 use crate::preheat::{self, PreheatOutcome, PreheatStatus, Preheats};
 
@@ -48,15 +48,15 @@ struct JobArgs {
 
 impl From<JobArgs> for preheat::PreheatRequest {
     fn from(args: JobArgs) -> Self {
-        let said = |text: Option<String>| text.filter(|text| !text.is_empty());
+        let non_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
         Self {
             keep: None,
             kind: args.kind,
             url: args.url,
-            filter: said(args.filtered_query_params),
-            identifier: said(args.tag),
+            filter: non_empty(args.filtered_query_params),
+            identifier: non_empty(args.tag),
             headers: args.headers.unwrap_or_default(),
-            platform: said(args.platform),
+            platform: non_empty(args.platform),
             nodes: args
                 .scope
                 .filter(|scope| scope == "all_peers")
@@ -66,12 +66,12 @@ impl From<JobArgs> for preheat::PreheatRequest {
 }
 
 /// Returns whether this module handles a path.
-pub(super) fn is_for(path: &str) -> bool {
+pub(super) fn handles(path: &str) -> bool {
     path == HEALTH || path == PATH || path.starts_with("/oapi/v1/jobs/")
 }
 
 /// Handles an authorized request.
-pub(super) async fn answer(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminResponse {
+pub(super) async fn handle(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminResponse {
     let path = request.uri().path().to_owned();
     if path == HEALTH {
         return reply(StatusCode::OK, &json!("OK"));
@@ -80,7 +80,7 @@ pub(super) async fn answer(request: Request<Incoming>, preheats: &Arc<Preheats>)
         .strip_prefix("/oapi/v1/jobs/")
         .filter(|id| !id.is_empty());
     match (request.method().clone(), id) {
-        (Method::POST, None) => match read::<JobRequest>(request).await {
+        (Method::POST, None) => match read_json::<JobRequest>(request).await {
             Ok(job) => start(job, preheats),
             Err(refused) => refused,
         },
@@ -89,12 +89,12 @@ pub(super) async fn answer(request: Request<Incoming>, preheats: &Arc<Preheats>)
                 .parse()
                 .ok()
                 .and_then(|number: u64| preheats.find(&format!("{number:0DIGITS$x}")));
-            match name.and_then(|name| preheats.look(&name)) {
-                Some(shown) => reply(StatusCode::OK, &told(&shown)),
-                None => failed(StatusCode::NOT_FOUND, "there is no such job"),
+            match name.and_then(|name| preheats.status_of(&name)) {
+                Some(status) => reply(StatusCode::OK, &job_json(&status)),
+                None => error_response(StatusCode::NOT_FOUND, "there is no such job"),
             }
         }
-        _ => failed(
+        _ => error_response(
             StatusCode::METHOD_NOT_ALLOWED,
             "POST /oapi/v1/jobs, GET /oapi/v1/jobs/ID",
         ),
@@ -103,34 +103,34 @@ pub(super) async fn answer(request: Request<Incoming>, preheats: &Arc<Preheats>)
 
 fn start(job: JobRequest, preheats: &Arc<Preheats>) -> AdminResponse {
     if job.kind != "preheat" {
-        return failed(
+        return error_response(
             StatusCode::UNPROCESSABLE_ENTITY,
             "the only supported job type is preheat",
         );
     }
     match preheats.start(job.args.into()) {
         Ok(PreheatOutcome::Started(name) | PreheatOutcome::Done(name)) => {
-            match preheats.look(&name) {
-                Some(shown) => reply(StatusCode::OK, &told(&shown)),
-                None => failed(
+            match preheats.status_of(&name) {
+                Some(status) => reply(StatusCode::OK, &job_json(&status)),
+                None => error_response(
                     StatusCode::NOT_FOUND,
                     "the job was dropped immediately; try again",
                 ),
             }
         }
-        Err(refusal) => failed(refusal.status(), &refusal.to_string()),
+        Err(refusal) => error_response(refusal.status(), &refusal.to_string()),
     }
 }
 
-fn told(shown: &PreheatStatus) -> Value {
-    let ((state, error), [created, updated]) = (shown.state(), shown.times());
+fn job_json(status: &PreheatStatus) -> Value {
+    let ((state, error), [created, updated]) = (status.state(), status.times());
     let states = if error.is_empty() {
         json!([])
     } else {
         json!([{"state": state, "error": error, "results": []}])
     };
     json!({
-        "id": u64::from_str_radix(&shown.id()[..DIGITS], 16).unwrap_or_default(),
+        "id": u64::from_str_radix(&status.id()[..DIGITS], 16).unwrap_or_default(),
         "created_at": created,
         "updated_at": updated,
         "type": "preheat",

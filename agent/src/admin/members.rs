@@ -50,7 +50,7 @@ struct MemberDetails {
 }
 
 /// Lists this node, then the other members by address, then the silent addresses.
-pub(super) fn shown(
+pub(super) fn views(
     roster: &Roster,
     seeds: &BTreeSet<SocketAddr>,
     name: impl Fn(&NodeId) -> Option<Introduction>,
@@ -88,7 +88,7 @@ pub(super) fn silent<'a>(
         .filter(move |seed| !members.contains(seed))
 }
 
-fn known(state: MemberStatus, member: &Member, said: Option<Introduction>) -> MemberView {
+fn known(state: MemberStatus, member: &Member, introduction: Option<Introduction>) -> MemberView {
     let Member {
         id,
         gossip,
@@ -97,7 +97,7 @@ fn known(state: MemberStatus, member: &Member, said: Option<Introduction>) -> Me
         role,
         zone,
     } = *member;
-    let (name, zone_name) = said.map(|said| (said.name, said.zone)).unzip();
+    let (name, zone_name) = introduction.map(|introduction| (introduction.name, introduction.zone)).unzip();
     let zone_name = zone_name.filter(|zone| !zone.is_empty());
     MemberView {
         state,
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_missing_is_shown_as_well() {
+    fn silent_addresses_are_listed_too() {
         let members = [3, 2].map(|last| (member(last).id, member(last))).into();
         let roster = Roster {
             me: member(1),
@@ -147,7 +147,7 @@ mod tests {
                 zone: "room-1".to_owned(),
             })
         };
-        let shown = serde_json::to_value(shown(&roster, &seeds, name)).unwrap();
+        let views = serde_json::to_value(views(&roster, &seeds, name)).unwrap();
         let of = |last: u8, state: &str| {
             json!({
                 "state": state, "gossip": format!("10.0.0.{last}:8002"),
@@ -160,6 +160,6 @@ mod tests {
         let expected = json!([
             of(1, "me"), two, of(3, "alive"), {"state": "silent", "gossip": "10.0.0.9:8002"}
         ]);
-        assert_eq!(shown, expected);
+        assert_eq!(views, expected);
     }
 }

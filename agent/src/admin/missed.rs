@@ -25,8 +25,8 @@ pub(super) struct MissView {
 }
 
 /// Converts missed requests to their JSON form.
-pub(super) fn shown(missed: Vec<MissRecord>) -> Vec<MissView> {
-    let shown = |missed: MissRecord| MissView {
+pub(super) fn views(missed: Vec<MissRecord>) -> Vec<MissView> {
+    let view = |missed: MissRecord| MissView {
         bytes: missed.bytes(),
         host: missed.asked.host,
         image: missed.asked.is_image,
@@ -37,5 +37,5 @@ pub(super) fn shown(missed: Vec<MissRecord>) -> Vec<MissView> {
         last: humantime::format_rfc3339_seconds(missed.last).to_string(),
         names: missed.names,
     };
-    missed.into_iter().map(shown).collect()
+    missed.into_iter().map(view).collect()
 }

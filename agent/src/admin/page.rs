@@ -24,7 +24,7 @@ use super::server::{AdminResponse, TEXT, reply};
 const EVENTS: &str = "/api/v1/events";
 
 /// Allows only the page's own files, and forbids framing and inline code.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
      base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 const HTML: &str = "text/html; charset=utf-8";
@@ -55,47 +55,47 @@ const FILES: [(&str, &str, &str); 11] = [
 ];
 
 /// Returns whether this module handles a path.
-pub(super) fn is_for(path: &str) -> bool {
+pub(super) fn handles(path: &str) -> bool {
     path == EVENTS || FILES.iter().any(|(file, ..)| *file == path)
 }
 
 /// Handles an authorized request.
-pub(super) fn answer(request: &Request<Incoming>, admin: &Arc<AdminState>) -> AdminResponse {
-    let mut answer = content(request, admin);
+pub(super) fn handle(request: &Request<Incoming>, admin: &Arc<AdminState>) -> AdminResponse {
+    let mut response = content(request, admin);
     for (name, value) in [
-        (CONTENT_SECURITY_POLICY, POLICY),
+        (CONTENT_SECURITY_POLICY, CSP),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (REFERRER_POLICY, "no-referrer"),
         // An upgraded agent serves a different page.
         (CACHE_CONTROL, "no-store"),
     ] {
-        answer
+        response
             .headers_mut()
             .insert(name, HeaderValue::from_static(value));
     }
-    answer
+    response
 }
 
 fn content(request: &Request<Incoming>, admin: &Arc<AdminState>) -> AdminResponse {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
-        let mut answer = reply(StatusCode::METHOD_NOT_ALLOWED, TEXT, "read-only\n");
-        answer
+        let mut response = reply(StatusCode::METHOD_NOT_ALLOWED, TEXT, "read-only\n");
+        response
             .headers_mut()
             .insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
-        return answer;
+        return response;
     }
     let path = request.uri().path();
     if let Some((_, content_type, text)) = FILES.iter().find(|(file, ..)| *file == path) {
         return reply(StatusCode::OK, content_type, *text);
     }
     let Some(events) = feed::events(admin) else {
-        let say = "Too many pages are open for this agent. Close one.\n";
-        return reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, say);
+        let message = "Too many pages are open for this agent. Close one.\n";
+        return reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, message);
     };
     let events = StreamBody::new(events.map(|event| Ok(Frame::data(event))));
-    let mut answer = Response::new(events.boxed_unsync());
-    answer
+    let mut response = Response::new(events.boxed_unsync());
+    response
         .headers_mut()
         .insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
-    answer
+    response
 }

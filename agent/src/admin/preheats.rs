@@ -22,15 +22,15 @@ const PATH: &str = "/preheats";
 const REQUEST_BYTES_MAX: usize = 256 * 1024;
 
 /// Returns whether this module handles a path.
-pub(super) fn is_for(path: &str) -> bool {
-    path == PING || path == PATH || path.starts_with("/preheats/") || jobs::is_for(path)
+pub(super) fn handles(path: &str) -> bool {
+    path == PING || path == PATH || path.starts_with("/preheats/") || jobs::handles(path)
 }
 
 /// Handles an authorized request.
-pub(super) async fn answer(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminResponse {
+pub(super) async fn handle(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminResponse {
     let path = request.uri().path().to_owned();
-    if jobs::is_for(&path) {
-        return jobs::answer(request, preheats).await;
+    if jobs::handles(&path) {
+        return jobs::handle(request, preheats).await;
     }
     if path == PING {
         return reply(StatusCode::OK, &json!("OK"));
@@ -38,13 +38,13 @@ pub(super) async fn answer(request: Request<Incoming>, preheats: &Arc<Preheats>)
     let id = path.strip_prefix("/preheats/").filter(|id| !id.is_empty());
     match (request.method().clone(), id) {
         (Method::POST, None) => start(request, preheats).await,
-        (Method::GET, Some(id)) => match preheats.look(id) {
-            Some(shown) => reply(StatusCode::OK, &json!(shown)),
-            None => unknown(id),
+        (Method::GET, Some(id)) => match preheats.status_of(id) {
+            Some(status) => reply(StatusCode::OK, &json!(status)),
+            None => not_found(id),
         },
         (Method::DELETE, Some(id)) if preheats.forget(id) => reply(StatusCode::OK, &json!(true)),
-        (Method::DELETE, Some(id)) => unknown(id),
-        _ => failed(
+        (Method::DELETE, Some(id)) => not_found(id),
+        _ => error_response(
             StatusCode::METHOD_NOT_ALLOWED,
             "POST /preheats, GET and DELETE /preheats/ID",
         ),
@@ -52,7 +52,7 @@ pub(super) async fn answer(request: Request<Incoming>, preheats: &Arc<Preheats>)
 }
 
 /// Parses a JSON request, or returns the error response.
-pub(super) async fn read<T: DeserializeOwned>(
+pub(super) async fn read_json<T: DeserializeOwned>(
     request: Request<Incoming>,
 ) -> Result<T, AdminResponse> {
     // Browsers let any web page send other content types to this host without a preflight.
@@ -63,7 +63,7 @@ pub(super) async fn read<T: DeserializeOwned>(
     if json.is_none_or(|value| {
         value.split(';').next().unwrap_or_default().trim() != "application/json"
     }) {
-        return Err(failed(
+        return Err(error_response(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
             "send application/json",
         ));
@@ -72,21 +72,21 @@ pub(super) async fn read<T: DeserializeOwned>(
         .collect()
         .await
     else {
-        return Err(failed(
+        return Err(error_response(
             StatusCode::PAYLOAD_TOO_LARGE,
             "the request is too long or incomplete",
         ));
     };
     serde_json::from_slice(&body.to_bytes())
-        .map_err(|error| failed(StatusCode::BAD_REQUEST, &error.to_string()))
+        .map_err(|error| error_response(StatusCode::BAD_REQUEST, &error.to_string()))
 }
 
 async fn start(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminResponse {
-    let asked: preheat::PreheatRequest = match read(request).await {
-        Ok(asked) => asked,
+    let preheat_request: preheat::PreheatRequest = match read_json(request).await {
+        Ok(preheat_request) => preheat_request,
         Err(refused) => return refused,
     };
-    match preheats.start(asked) {
+    match preheats.start(preheat_request) {
         Ok(PreheatOutcome::Started(id)) => reply(StatusCode::CREATED, &json!({"ID": id})),
         Ok(PreheatOutcome::Done(id)) => {
             let message = format!("preheat task already exists, id:{id}");
@@ -95,15 +95,15 @@ async fn start(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminRes
                 &json!({"ID": id, "code": 208, "message": message}),
             )
         }
-        Err(refusal) => failed(refusal.status(), &refusal.to_string()),
+        Err(refusal) => error_response(refusal.status(), &refusal.to_string()),
     }
 }
 
-fn unknown(id: &str) -> AdminResponse {
-    failed(StatusCode::NOT_FOUND, &format!("{id} doesn't exists"))
+fn not_found(id: &str) -> AdminResponse {
+    error_response(StatusCode::NOT_FOUND, &format!("{id} doesn't exists"))
 }
 
-pub(super) fn failed(status: StatusCode, message: &str) -> AdminResponse {
+pub(super) fn error_response(status: StatusCode, message: &str) -> AdminResponse {
     reply(
         status,
         &json!({"code": status.as_u16(), "message": message}),

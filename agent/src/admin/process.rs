@@ -13,11 +13,11 @@ const REDACTED: &str = "[redacted]";
 
 /// The prefix of darter's own variables. None is a secret: secrets and keys come from files, and an
 /// unknown variable stops the agent from starting.
-const OWN: &str = "DARTER_";
+const OWN_PREFIX: &str = "DARTER_";
 
 /// Other variables that are safe to show. Proxy variables are excluded, because their URLs can
 /// contain a password.
-const HARMLESS: [&str; 11] = [
+const SAFE_VARIABLES: [&str; 11] = [
     "HOME",
     "HOSTNAME",
     "KUBERNETES_SERVICE_HOST",
@@ -61,15 +61,15 @@ pub(super) fn args() -> String {
 
 /// Returns the environment as sorted `NAME=value` lines.
 pub(super) fn env() -> String {
-    lines(shown(std::env::vars_os()).into_iter())
+    lines(redacted(std::env::vars_os()).into_iter())
 }
 
-fn shown(variables: impl Iterator<Item = (OsString, OsString)>) -> Vec<String> {
-    let mut shown: Vec<String> = variables
+fn redacted(variables: impl Iterator<Item = (OsString, OsString)>) -> Vec<String> {
+    let mut redacted: Vec<String> = variables
         .map(|(name, value)| {
             let name = name.to_string_lossy();
-            let harmless = name.starts_with(OWN) || HARMLESS.contains(&&*name);
-            let value = if harmless {
+            let is_safe = name.starts_with(OWN_PREFIX) || SAFE_VARIABLES.contains(&&*name);
+            let value = if is_safe {
                 redacted_url(&value.to_string_lossy())
             } else {
                 REDACTED.to_owned()
@@ -77,8 +77,8 @@ fn shown(variables: impl Iterator<Item = (OsString, OsString)>) -> Vec<String> {
             format!("{name}={value}")
         })
         .collect();
-    shown.sort_unstable();
-    shown
+    redacted.sort_unstable();
+    redacted
 }
 
 /// Redacts the text between `//` and `@`.
@@ -107,7 +107,7 @@ mod tests {
 
     // S16
     #[test]
-    fn only_what_cannot_be_a_secret_is_shown() {
+    fn only_safe_variables_are_shown() {
         let given = [
             ("REGISTRY_PASSWORD", "s3cret"),
             ("AWS_SECRET_ACCESS_KEY", "s3cret"),
@@ -123,7 +123,7 @@ mod tests {
             ("TZ", "UTC\nPATH=/forged"),
         ];
         let text = lines(
-            shown(
+            redacted(
                 given
                     .map(|(name, value)| (name.into(), value.into()))
                     .into_iter(),
@@ -139,14 +139,14 @@ mod tests {
             "PATH=/bin:/sbin",
             "TZ=UTC\\nPATH=/forged",
         ] {
-            assert!(text.lines().any(|shown| shown == line), "{line} in {text}");
+            assert!(text.lines().any(|redacted| redacted == line), "{line} in {text}");
         }
         assert_eq!(text.lines().count(), given.len());
     }
 
     #[test]
-    fn users_of_urls_are_not_shown() {
-        for (text, shown) in [
+    fn url_credentials_are_redacted() {
+        for (text, redacted) in [
             ("--config", "--config"),
             (
                 "/etc/darter//config@home.yaml",
@@ -156,7 +156,7 @@ mod tests {
             ("https://u:p@q@a:1/b", "https://[redacted]@a:1/b"),
             ("//", "//"),
         ] {
-            assert_eq!(redacted_url(text), shown);
+            assert_eq!(redacted_url(text), redacted);
         }
     }
 }

@@ -42,7 +42,7 @@ use crate::preheat::Preheats;
 
 /// The connection limits, sized for a few scrapers and a person. A new client, such as a kubelet
 /// probe, never waits: if all slots are taken, the longest-idle client is dropped.
-const PLACES: ConnectionLimits = ConnectionLimits {
+const CONNECTION_LIMITS: ConnectionLimits = ConnectionLimits {
     places: 64,
     per_address: 48,
     idle: Activity::silent,
@@ -134,7 +134,7 @@ impl AdminState {
     pub async fn run(self, listener: TcpListener, stopping: CancellationToken) {
         let admin = Arc::new(self);
         let begin = |stream, address| admin.clone().connection(stream, address);
-        clients::serve(&listener, PLACES, &stopping, begin)
+        clients::serve(&listener, CONNECTION_LIMITS, &stopping, begin)
             .await
             .shutdown()
             .await;
@@ -150,7 +150,7 @@ impl AdminState {
         };
         let client = AdminClient {
             address,
-            came_to: own.ip(),
+            local_ip: own.ip(),
         };
         let service = service_fn(|request| async {
             Ok::<_, Infallible>(self.respond(request, client).await)
@@ -177,19 +177,19 @@ impl AdminState {
         // A client may pipeline a thousand requests. Yield, so that a probe waits for only one
         // response per client.
         tokio::task::yield_now().await;
-        if page::is_for(path) {
-            page::answer(&request, self)
-        } else if preheats::is_for(path) {
-            preheats::answer(request, &self.preheats).await
-        } else if let (&Method::DELETE, Some(task)) = (request.method(), tasks::named(path)) {
-            match self.commander.as_ref().filter(|_| is_of_cluster(&request)) {
+        if page::handles(path) {
+            page::handle(&request, self)
+        } else if preheats::handles(path) {
+            preheats::handle(request, &self.preheats).await
+        } else if let (&Method::DELETE, Some(task)) = (request.method(), tasks::task_in_path(path)) {
+            match self.commander.as_ref().filter(|_| is_cluster_wide(&request)) {
                 Some(commander) => tasks::remove_everywhere(task, &self.store, commander).await,
                 None => tasks::remove(task, &self.store).await,
             }
         } else if let (&Method::DELETE, Some(image)) = (request.method(), path.strip_prefix(TAGS)) {
             match self.front.forget_tag(image).await {
                 true => json(&serde_json::json!({"forgotten": image})),
-                false => preheats::failed(
+                false => preheats::error_response(
                     StatusCode::BAD_REQUEST,
                     "name a tag: registry.example.org/team/app:1.2",
                 ),
@@ -200,9 +200,9 @@ impl AdminState {
             json(&self.images.list().await)
         } else {
             if path == MEMBERS {
-                self.ask_names().await;
+                self.fetch_member_names().await;
             }
-            self.answer(&request, client)
+            self.handle_read(&request, client)
         }
     }
 
@@ -212,7 +212,7 @@ impl AdminState {
                 self.images.release(&name).await;
                 json(&serde_json::json!({"released": name}))
             }
-            Err(error) => preheats::failed(StatusCode::BAD_REQUEST, &error.to_string()),
+            Err(error) => preheats::error_response(StatusCode::BAD_REQUEST, &error.to_string()),
         }
     }
 
@@ -230,7 +230,7 @@ impl AdminState {
     }
 
     /// Updates the gauges. This happens on each scrape.
-    fn measure(&self) {
+    fn update_gauges(&self) {
         let gauge = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
         let known = self
             .gossip
@@ -269,12 +269,12 @@ impl AdminState {
             .map(|gossip| gossip.roster().borrow().clone());
         let name = |node: &NodeId| self.introductions.as_ref()?.of(node);
         roster
-            .map(|roster| members::shown(&roster, &self.seeds(), name))
+            .map(|roster| members::views(&roster, &self.seeds(), name))
             .unwrap_or_default()
     }
 
     /// Requests the members' names, waiting at most a second.
-    pub(super) async fn ask_names(&self) {
+    pub(super) async fn fetch_member_names(&self) {
         if let Some(introductions) = &self.introductions {
             introductions.ask().await;
         }
@@ -305,16 +305,16 @@ impl AdminState {
             true => (StatusCode::OK, "ok"),
             false => (StatusCode::SERVICE_UNAVAILABLE, "starting"),
         };
-        if !request.uri().query().is_some_and(asks_for_all) {
+        if !request.uri().query().is_some_and(is_verbose) {
             return reply(status, TEXT, format!("{word}\n"));
         }
         // The report reveals members and the hosts that this node's users contact.
         match self
             .access
-            .check_closed(request.uri().path(), request.headers(), client)
+            .check_protected(request.uri().path(), request.headers(), client)
         {
             Ok(()) => reply(status, TEXT, NodeHealth::of(self).to_string()),
-            Err(refusal) => challenged(
+            Err(refusal) => with_challenge(
                 reply(status, TEXT, format!("{word}\nfor more: {refusal}\n")),
                 refusal,
             ),
@@ -322,15 +322,15 @@ impl AdminState {
     }
 
     /// Looks up the path before checking the method, so that all paths are in one table.
-    fn answer(&self, request: &Request<Incoming>, client: AdminClient) -> AdminResponse {
-        let Some(answer) = self.read(request, client) else {
+    fn handle_read(&self, request: &Request<Incoming>, client: AdminClient) -> AdminResponse {
+        let Some(response) = self.read(request, client) else {
             return reply(StatusCode::NOT_FOUND, TEXT, "not found\n");
         };
         if matches!(*request.method(), Method::GET | Method::HEAD) {
-            return answer;
+            return response;
         }
         let mut refusal = reply(StatusCode::METHOD_NOT_ALLOWED, TEXT, "method not allowed\n");
-        let methods = if tasks::named(request.uri().path()).is_some() {
+        let methods = if tasks::task_in_path(request.uri().path()).is_some() {
             "GET, HEAD, DELETE"
         } else {
             "GET, HEAD"
@@ -348,7 +348,7 @@ impl AdminState {
             "/livez" => reply(StatusCode::OK, TEXT, "ok\n"),
             "/readyz" => self.ready(request, client),
             "/metrics" => {
-                self.measure();
+                self.update_gauges();
                 let mut text = String::new();
                 if prometheus_client::encoding::text::encode(&mut text, self.metrics.exposition())
                     .is_err()
@@ -374,13 +374,13 @@ impl AdminState {
             )),
             MEMBERS => json(&self.members()),
             tasks::PATH => json(
-                &match self.gossip.as_ref().filter(|_| is_of_cluster(request)) {
-                    Some(gossip) => tasks::everywhere(&self.store, &self.pulls, gossip),
+                &match self.gossip.as_ref().filter(|_| is_cluster_wide(request)) {
+                    Some(gossip) => tasks::list_cluster(&self.store, &self.pulls, gossip),
                     None => tasks::all(&self.store, &self.pulls),
                 },
             ),
             "/api/v1/pulls" => json(&self.pulls.ended()),
-            "/api/v1/missed" => json(&missed::shown(self.metrics.misses.all())),
+            "/api/v1/missed" => json(&missed::views(self.metrics.misses.all())),
             "/api/v1/tunnels" => json(&self.metrics.tunnels.hosts()),
             "/api/v1/holdings" => json(&self.holdings()),
             "/api/v1/homes" => match self.homes(request.uri().query()) {
@@ -391,7 +391,7 @@ impl AdminState {
                     "ask for ?digest=sha256:...\n",
                 ),
             },
-            _ => match tasks::one(tasks::named(path)?, &self.store, &self.pulls) {
+            _ => match tasks::one(tasks::task_in_path(path)?, &self.store, &self.pulls) {
                 Some(task) => json(&task),
                 None => reply(StatusCode::NOT_FOUND, TEXT, "no such task on this node\n"),
             },
@@ -400,7 +400,7 @@ impl AdminState {
 }
 
 /// Returns whether a request applies to the whole cluster.
-fn is_of_cluster(request: &Request<Incoming>) -> bool {
+fn is_cluster_wide(request: &Request<Incoming>) -> bool {
     request
         .uri()
         .query()
@@ -408,7 +408,7 @@ fn is_of_cluster(request: &Request<Incoming>) -> bool {
 }
 
 /// Returns whether a query has `verbose`, with or without a value, as in Kubernetes' own servers.
-fn asks_for_all(query: &str) -> bool {
+fn is_verbose(query: &str) -> bool {
     query
         .split('&')
         .any(|part| part.split('=').next() == Some("verbose"))
@@ -426,24 +426,24 @@ fn json(value: &impl Serialize) -> AdminResponse {
 }
 
 fn refuse(path: &str, refusal: AccessDenied) -> AdminResponse {
-    let answer = if preheats::is_for(path) {
-        preheats::failed(refusal.status(), &refusal.to_string())
+    let response = if preheats::handles(path) {
+        preheats::error_response(refusal.status(), &refusal.to_string())
     } else {
         reply(refusal.status(), TEXT, format!("{refusal}\n"))
     };
-    challenged(answer, refusal)
+    with_challenge(response, refusal)
 }
 
 /// Adds a challenge if the token would help. This is allowed with any status (RFC 9110, section
 /// 11.6.1).
-fn challenged(mut answer: AdminResponse, refusal: AccessDenied) -> AdminResponse {
+fn with_challenge(mut response: AdminResponse, refusal: AccessDenied) -> AdminResponse {
     if refusal == AccessDenied::Token {
-        answer.headers_mut().insert(
+        response.headers_mut().insert(
             WWW_AUTHENTICATE,
             HeaderValue::from_static("Basic realm=\"darter\""),
         );
     }
-    answer
+    response
 }
 
 pub(super) fn reply(

@@ -43,7 +43,7 @@ pub(super) struct TaskView {
 
 impl TaskView {
     /// Adds the other holders, given in quarters.
-    fn with(self, members: BTreeMap<SocketAddr, u8>) -> Self {
+    fn with_members(self, members: BTreeMap<SocketAddr, u8>) -> Self {
         let percent = |(member, quarters)| (member, quarters * (100 / QUARTERS_ALL));
         Self {
             members: Some(members.into_iter().map(percent).collect()),
@@ -53,7 +53,7 @@ impl TaskView {
 }
 
 /// Extracts the task name from a path.
-pub(super) fn named(path: &str) -> Option<&str> {
+pub(super) fn task_in_path(path: &str) -> Option<&str> {
     path.strip_prefix(PATH)?.strip_prefix('/')
 }
 
@@ -106,10 +106,10 @@ pub(super) async fn remove_everywhere(
             readable::named(&report.failed)
         );
     }
-    let stays =
+    let remains =
         here == CommandReply::InUse || !report.in_use.is_empty() || !report.failed.is_empty();
     let status = match report.done {
-        _ if stays => StatusCode::CONFLICT,
+        _ if remains => StatusCode::CONFLICT,
         0 => StatusCode::NOT_FOUND,
         _ => StatusCode::OK,
     };
@@ -121,18 +121,18 @@ pub(super) fn all(store: &Store, pulls: &Pulls) -> Vec<TaskView> {
     store
         .tasks()
         .iter()
-        .map(|task| shown(task, pulls))
+        .map(|task| view(task, pulls))
         .collect()
 }
 
 /// Lists the cluster's tasks as far as this node knows them. Only the first few members that pull a
 /// task announce it.
-pub(super) fn everywhere(store: &Store, pulls: &Pulls, gossip: &Gossip) -> Vec<TaskView> {
+pub(super) fn list_cluster(store: &Store, pulls: &Pulls, gossip: &Gossip) -> Vec<TaskView> {
     let mut known = gossip.known();
     let here = store.tasks();
     let mut all: Vec<TaskView> = here
         .iter()
-        .map(|task| shown(task, pulls).with(known.remove(&task.0).unwrap_or_default()))
+        .map(|task| view(task, pulls).with_members(known.remove(&task.0).unwrap_or_default()))
         .collect();
     all.extend(known.into_iter().map(|(task, members)| {
         let bytes = gossip
@@ -148,7 +148,7 @@ pub(super) fn everywhere(store: &Store, pulls: &Pulls, gossip: &Gossip) -> Vec<T
             from_source: 0,
             members: None,
         }
-        .with(members)
+        .with_members(members)
     }));
     all
 }
@@ -157,7 +157,7 @@ pub(super) fn everywhere(store: &Store, pulls: &Pulls, gossip: &Gossip) -> Vec<T
 pub(super) fn one(name: &str, store: &Store, pulls: &Pulls) -> Option<TaskView> {
     let task: TaskId = name.parse().ok()?;
     match store.look(&task) {
-        Some((geometry, held)) => Some(shown(&(task, geometry, held), pulls)),
+        Some((geometry, held)) => Some(view(&(task, geometry, held), pulls)),
         None => pulls.large_file(&task).map(
             |(
                 bytes,
@@ -178,7 +178,7 @@ pub(super) fn one(name: &str, store: &Store, pulls: &Pulls) -> Option<TaskView> 
     }
 }
 
-fn shown((task, geometry, held): &(TaskId, Geometry, Bitmap), pulls: &Pulls) -> TaskView {
+fn view((task, geometry, held): &(TaskId, Geometry, Bitmap), pulls: &Pulls) -> TaskView {
     let ReceivedBytes {
         from_peers,
         from_source,

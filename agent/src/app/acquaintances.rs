@@ -20,17 +20,17 @@ use super::epoch;
 const FILE: &str = "members";
 
 /// The most members to save. If this many are gone, the cluster is assumed to be gone.
-const KEPT_MAX: usize = 32;
+const SAVED_MEMBERS_MAX: usize = 32;
 
 /// The shortest time between two writes.
-const KEEP_EVERY: Duration = Duration::from_secs(2);
+const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// Loads the members of an earlier run as a discovery source. Invalid lines are ignored.
-pub(super) fn recall(dir: &Path) -> Option<SeedSource> {
+pub(super) fn load(dir: &Path) -> Option<SeedSource> {
     let text = fs::read_to_string(dir.join(FILE)).ok()?;
     let addresses: Vec<SeedAddress> = text
         .lines()
-        .take(KEPT_MAX)
+        .take(SAVED_MEMBERS_MAX)
         .filter_map(|line| line.parse().ok().map(SeedAddress::Literal))
         .collect();
     (!addresses.is_empty()).then_some(SeedSource::Remembered { addresses })
@@ -38,11 +38,11 @@ pub(super) fn recall(dir: &Path) -> Option<SeedSource> {
 
 /// How often to check that the files still exist. People empty cache directories while the agent
 /// runs.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Keeps the files up to date.
-pub(super) async fn keep(dir: PathBuf, mut roster: watch::Receiver<Arc<Roster>>) {
-    let (mut kept, mut kept_epoch) = (BTreeSet::new(), None);
+pub(super) async fn run(dir: PathBuf, mut roster: watch::Receiver<Arc<Roster>>) {
+    let (mut saved, mut saved_epoch) = (BTreeSet::new(), None);
     loop {
         let (members, epoch) = {
             let roster = roster.borrow_and_update();
@@ -50,40 +50,40 @@ pub(super) async fn keep(dir: PathBuf, mut roster: watch::Receiver<Arc<Roster>>)
                 .members
                 .values()
                 .map(|member| member.gossip)
-                .take(KEPT_MAX);
+                .take(SAVED_MEMBERS_MAX);
             (members.collect::<BTreeSet<SocketAddr>>(), roster.me.epoch)
         };
-        if !is_there(&dir, FILE).await {
-            kept.clear();
+        if !exists(&dir, FILE).await {
+            saved.clear();
         }
         // A failed write is retried on the next check.
-        if kept_epoch != Some(epoch) || !is_there(&dir, epoch::FILE).await {
+        if saved_epoch != Some(epoch) || !exists(&dir, epoch::FILE).await {
             let dir = dir.clone();
-            if written(move || epoch::keep(&dir, epoch)).await {
-                kept_epoch = Some(epoch);
+            if try_write(move || epoch::save(&dir, epoch)).await {
+                saved_epoch = Some(epoch);
             }
         }
         // Keep the old list while alone, because those members may be back at the next start.
-        if !members.is_empty() && members != kept {
+        if !members.is_empty() && members != saved {
             let (dir, addresses) = (dir.clone(), members.clone());
-            if written(move || write(&dir, &addresses)).await {
-                kept = members;
+            if try_write(move || write(&dir, &addresses)).await {
+                saved = members;
             }
         }
-        let next = async { tokio::join!(roster.changed(), tokio::time::sleep(KEEP_EVERY)).0 };
+        let next = async { tokio::join!(roster.changed(), tokio::time::sleep(SAVE_INTERVAL_MIN)).0 };
         tokio::select! {
             changed = next => if changed.is_err() { return },
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
     }
 }
 
 /// Returns whether a file exists, assuming that it does on an I/O error.
-async fn is_there(dir: &Path, file: &str) -> bool {
+async fn exists(dir: &Path, file: &str) -> bool {
     tokio::fs::try_exists(dir.join(file)).await.unwrap_or(true)
 }
 
-async fn written(write: impl FnOnce() -> io::Result<()> + Send + 'static) -> bool {
+async fn try_write(write: impl FnOnce() -> io::Result<()> + Send + 'static) -> bool {
     match tokio::task::spawn_blocking(write).await {
         Ok(Ok(())) => return true,
         Ok(Err(error)) => tracing::debug!(%error, "cannot save state for the next start"),
@@ -117,26 +117,26 @@ mod tests {
     use darter_exchange::gossip::Member;
 
     #[test]
-    fn what_was_kept_is_a_source_and_rubbish_is_none() {
+    fn saved_members_are_loaded_and_garbage_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(recall(dir.path()), None);
+        assert_eq!(load(dir.path()), None);
         let addresses: BTreeSet<SocketAddr> = ["10.0.0.1:8002", "[fd00::2]:8002"]
             .map(|a| a.parse().unwrap())
             .into();
         write(dir.path(), &addresses).unwrap();
         let expected = addresses.into_iter().map(SeedAddress::Literal).collect();
         assert_eq!(
-            recall(dir.path()),
+            load(dir.path()),
             Some(SeedSource::Remembered {
                 addresses: expected
             })
         );
         fs::write(dir.path().join(FILE), "\0\u{1}\nnot an address\n").unwrap();
-        assert_eq!(recall(dir.path()), None);
+        assert_eq!(load(dir.path()), None);
     }
 
     #[tokio::test]
-    async fn the_epoch_under_which_others_know_this_node_is_kept() {
+    async fn the_epoch_known_to_the_cluster_is_saved() {
         const BELIEVED: u64 = 9_000_000_000_000_000_000;
         let dir = tempfile::tempdir().unwrap();
         let at: SocketAddr = "10.0.0.1:8002".parse().unwrap();
@@ -155,15 +155,15 @@ mod tests {
             })
         };
         let (sender, receiver) = watch::channel(roster(me));
-        let keeping = tokio::spawn(keep(dir.path().to_owned(), receiver));
+        let keeping = tokio::spawn(run(dir.path().to_owned(), receiver));
         me.epoch = BELIEVED;
         sender.send_replace(roster(me));
-        let kept = || {
+        let saved = || {
             fs::read_to_string(dir.path().join("epoch"))
                 .is_ok_and(|text| text.trim() == BELIEVED.to_string())
         };
         let waited = tokio::time::timeout(Duration::from_secs(30), async {
-            while !kept() {
+            while !saved() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         });
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_somebody_removed_is_written_again() {
+    async fn deleted_files_are_rewritten() {
         let dir = tempfile::tempdir().unwrap();
         let at: SocketAddr = "10.0.0.1:8002".parse().unwrap();
         let me = Member {
@@ -193,12 +193,12 @@ mod tests {
             me,
             members: [(other.id, other)].into(),
         }));
-        let keeping = tokio::spawn(keep(dir.path().to_owned(), receiver));
+        let keeping = tokio::spawn(run(dir.path().to_owned(), receiver));
         for _ in 0..2 {
             for file in [FILE, epoch::FILE] {
-                let waited = tokio::time::timeout(3 * LOOK_EVERY, async {
+                let waited = tokio::time::timeout(3 * CHECK_INTERVAL, async {
                     while fs::remove_file(dir.path().join(file)).is_err() {
-                        tokio::time::sleep(KEEP_EVERY).await;
+                        tokio::time::sleep(SAVE_INTERVAL_MIN).await;
                     }
                 });
                 assert!(waited.await.is_ok(), "{file}");

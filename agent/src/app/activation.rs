@@ -36,7 +36,7 @@ pub enum ActivationError {
         "a socket that was passed to this process listens on {passed}, but clients are served on \
          {}: each ListenStream= of the socket unit must be proxy.listen or one of \
          registry_mirror.listeners",
-        written(wanted)
+        format_list(wanted)
     )]
     Elsewhere {
         /// The socket's address.
@@ -46,7 +46,7 @@ pub enum ActivationError {
     },
 }
 
-fn written(addresses: &[SocketAddr]) -> String {
+fn format_list(addresses: &[SocketAddr]) -> String {
     addresses
         .iter()
         .map(ToString::to_string)
@@ -75,7 +75,7 @@ pub fn take(wanted: &[SocketAddr]) -> Result<InheritedListeners, ActivationError
         let listener = sockets
             .take_tcp_listener(at)
             .map_err(ActivationError::Unusable)?;
-        judge(
+        validate(
             listener.ok_or_else(|| ActivationError::Unusable(io::ErrorKind::NotFound.into()))?,
             wanted,
         )
@@ -91,7 +91,7 @@ fn count(listen_pid: Option<&str>, listen_fds: Option<&str>, process: u32) -> us
 }
 
 /// Checks that a socket listens on a wanted address, and makes it non-blocking.
-fn judge(
+fn validate(
     listener: TcpListener,
     wanted: &[SocketAddr],
 ) -> Result<(SocketAddr, TcpListener), ActivationError> {
@@ -145,7 +145,7 @@ mod tests {
         let listener = || TcpListener::bind("127.0.0.1:0").unwrap();
         let (passed, another) = (listener(), listener());
         let wanted = [another.local_addr().unwrap(), passed.local_addr().unwrap()];
-        let (listen, taken) = judge(passed, &wanted).unwrap();
+        let (listen, taken) = validate(passed, &wanted).unwrap();
         assert_eq!(
             (listen, taken.local_addr().unwrap()),
             (wanted[1], wanted[1])
@@ -153,19 +153,19 @@ mod tests {
 
         let passed = listener();
         let elsewhere = passed.local_addr().unwrap();
-        let told = judge(passed, &wanted).unwrap_err().to_string();
+        let message = validate(passed, &wanted).unwrap_err().to_string();
         assert!(
             [elsewhere, wanted[0], wanted[1]]
                 .iter()
-                .all(|address| told.contains(&address.to_string())),
-            "{told}"
+                .all(|address| message.contains(&address.to_string())),
+            "{message}"
         );
 
         let connection = TcpStream::connect(another.local_addr().unwrap()).unwrap();
         let local = connection.local_addr().unwrap();
         let connection = TcpListener::from(std::os::fd::OwnedFd::from(connection));
         assert!(matches!(
-            judge(connection, &[local]),
+            validate(connection, &[local]),
             Err(ActivationError::Connected)
         ));
     }

@@ -4,7 +4,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The descriptors needed at full load: 1024 clients with a two-ended tunnel each, 256 peers, two
 /// files for each of 512 pulls, and some listeners and registry connections.
-const NEEDED: u64 = 2 * 1024 + 256 + 2 * 512 + 256;
+const DESCRIPTORS_NEEDED: u64 = 2 * 1024 + 256 + 2 * 512 + 256;
 
 /// Raises the soft limit to the hard limit, and warns if that is too low.
 pub(super) fn raise() {
@@ -23,16 +23,16 @@ pub(super) fn raise() {
         return;
     }
     tracing::debug!(before = ?current, now = ?maximum, "open file limit");
-    if let Some(warning) = too_low(maximum) {
+    if let Some(warning) = low_limit_warning(maximum) {
         tracing::warn!("{warning}");
     }
 }
 
-fn too_low(maximum: Option<u64>) -> Option<String> {
-    let maximum = maximum.filter(|maximum| *maximum < NEEDED)?;
+fn low_limit_warning(maximum: Option<u64>) -> Option<String> {
+    let maximum = maximum.filter(|maximum| *maximum < DESCRIPTORS_NEEDED)?;
     Some(format!(
-        "this process may open {maximum} files but needs {NEEDED} under full load: raise \
-         LimitNOFILE= in its unit, or the hard limit (ulimit -Hn) of its parent process"
+        "this process may open {maximum} files but needs {DESCRIPTORS_NEEDED} under full load: \
+         raise LimitNOFILE= in its unit, or the hard limit (ulimit -Hn) of its parent process"
     ))
 }
 
@@ -41,13 +41,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_limit_that_clients_would_meet_is_told() {
-        assert_eq!(too_low(None), None);
-        assert_eq!(too_low(Some(NEEDED)), None);
-        let told = too_low(Some(1024)).unwrap_or_default();
+    fn a_low_limit_causes_a_warning() {
+        assert_eq!(low_limit_warning(None), None);
+        assert_eq!(low_limit_warning(Some(DESCRIPTORS_NEEDED)), None);
+        let warning = low_limit_warning(Some(1024)).unwrap_or_default();
         assert!(
-            told.contains("1024") && told.contains("LimitNOFILE="),
-            "{told}"
+            warning.contains("1024") && warning.contains("LimitNOFILE="),
+            "{warning}"
         );
     }
 }

@@ -10,7 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 pub(super) const FILE: &str = "epoch";
 
 /// How far the clock may lag the last epoch without a warning. No two starts are closer than this.
-const BEHIND: u64 = 1000;
+const CLOCK_LAG_MS_MAX: u64 = 1000;
 
 /// Returns the epoch for this start: the wall clock in milliseconds, or the last epoch plus one if
 /// the clock went back.
@@ -35,7 +35,7 @@ pub fn next(dir: &Path) -> u64 {
     let clock = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since| since.as_millis() as u64);
-    if last.saturating_sub(clock) > BEHIND {
+    if last.saturating_sub(clock) > CLOCK_LAG_MS_MAX {
         let behind_s = (last - clock) / 1000;
         tracing::warn!(
             behind_s,
@@ -44,7 +44,7 @@ pub fn next(dir: &Path) -> u64 {
         );
     }
     let epoch = clock.max(last.saturating_add(1));
-    if let Err(error) = keep(dir, epoch) {
+    if let Err(error) = save(dir, epoch) {
         tracing::warn!("{error}; the next start will use only the clock for its epoch");
     }
     epoch
@@ -52,7 +52,7 @@ pub fn next(dir: &Path) -> u64 {
 
 /// Saves an epoch for the next start: this start's, or a higher one with which the node had to
 /// rejoin.
-pub(super) fn keep(dir: &Path, epoch: u64) -> io::Result<()> {
+pub(super) fn save(dir: &Path, epoch: u64) -> io::Result<()> {
     let new = dir.join("epoch.new");
     let write = || {
         let mut file = fs::File::create(&new)?;
@@ -74,11 +74,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_only_rises() {
+    fn the_epoch_only_increases() {
         let dir = tempfile::tempdir().unwrap();
         let first = next(dir.path());
         assert!(next(dir.path()) > first);
-        keep(dir.path(), 9_000_000_000_000_000_000).unwrap();
+        save(dir.path(), 9_000_000_000_000_000_000).unwrap();
         assert_eq!(
             next(dir.path()),
             9_000_000_000_000_000_001,
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_neither_gives_nor_takes_it_is_in_nobodys_way() {
+    fn disk_errors_are_not_fatal() {
         let dir = tempfile::tempdir().unwrap();
         let first = next(dir.path());
         // A directory blocks the new file, even for root.

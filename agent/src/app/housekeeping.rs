@@ -11,20 +11,20 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::task::JoinSet;
 
 /// The interval between sweeps for idle or excess blobs.
-const SWEEP_EVERY: Duration = Duration::from_secs(15);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The most concurrent goodbyes to homes. A larger eviction waits for one to finish.
 const GOODBYES_MAX: usize = 32;
 
 /// Sweeps the cache periodically and announces evictions.
-pub(super) async fn keep(
+pub(super) async fn run(
     store: Arc<Store>,
     gossip: Option<Arc<Gossip>>,
     tracker: Arc<GossipTracker>,
 ) {
     let mut removed = store.removed();
     let mut goodbyes = JoinSet::new();
-    let mut sweep = tokio::time::interval(SWEEP_EVERY);
+    let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
     loop {
         tokio::select! {
             _ = sweep.tick() => store.sweep().await,

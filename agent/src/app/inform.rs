@@ -23,17 +23,17 @@ use tokio::time::Instant;
 
 /// The most blobs from an earlier run to register at startup. The rest are found when their home
 /// asks.
-const KNOWN_AGAIN_MAX: usize = 1000;
+const REREGISTER_MAX: usize = 1000;
 
 /// The pause between registrations, so that a restart does not overload the homes.
-const KNOWN_AGAIN_PAUSE: Duration = Duration::from_millis(5);
+const REREGISTER_PAUSE: Duration = Duration::from_millis(5);
 
 /// The maximum random delay, per member, before replying to a home's broadcast. The reply is
 /// skipped once enough holders are known, so only a few of a thousand members reply.
-const ANSWER_SPREAD: Duration = Duration::from_millis(10);
+const REPLY_JITTER_PER_MEMBER: Duration = Duration::from_millis(10);
 
 /// The most queries that can wait for their delay. Further ones are ignored.
-const QUESTIONS_MAX: usize = 64;
+const QUERIES_MAX: usize = 64;
 
 /// A home's query for the holders of a blob, and when the reply is due.
 struct HolderQuery {
@@ -58,30 +58,30 @@ impl Informer {
     pub(super) async fn run(&self) {
         let mut roster = self.gossip.roster();
         let mut events = self.gossip.events();
-        members_known(roster.clone()).await;
-        let mut told = BTreeSet::new();
-        let mut questions = Vec::new();
+        wait_for_members(roster.clone()).await;
+        let mut informed = BTreeSet::new();
+        let mut queries = Vec::new();
         let mut isolations = self.tracker.isolations();
         loop {
             let members: BTreeSet<NodeId> =
                 roster.borrow_and_update().members.keys().copied().collect();
-            let first = told.is_empty();
-            let new: BTreeSet<NodeId> = members.difference(&told).copied().collect();
-            told = members;
+            let first = informed.is_empty();
+            let new: BTreeSet<NodeId> = members.difference(&informed).copied().collect();
+            informed = members;
             if first || !new.is_empty() {
-                self.tell(|home| first || new.contains(&home)).await;
+                self.report_blobs(|home| first || new.contains(&home)).await;
             }
             // An isolation may have started and ended in the meantime.
             if self.tracker.isolations() != isolations && !self.tracker.is_isolated() {
                 isolations = self.tracker.isolations();
-                told.clear();
+                informed.clear();
                 continue;
             }
             let mut over = std::pin::pin!(self.tracker.isolation_over());
             loop {
-                let next = questions
+                let next = queries
                     .iter()
-                    .map(|question: &HolderQuery| question.due)
+                    .map(|query: &HolderQuery| query.due)
                     .min();
                 tokio::select! {
                     changed = roster.changed() => match changed {
@@ -91,17 +91,17 @@ impl Informer {
                     () = &mut over => {
                         // The homes do not know about blobs fetched during the isolation.
                         isolations = self.tracker.isolations();
-                        told.clear();
+                        informed.clear();
                         break;
                     }
-                    asked = question(&mut events) => match asked {
-                        Some((task, home)) => self.note(&mut questions, task, home),
+                    query = next_query(&mut events) => match query {
+                        Some((task, home)) => self.schedule_reply(&mut queries, task, home),
                         None => return,
                     },
                     () = sleep_until(next) => {
                         let now = Instant::now();
-                        for due in questions.extract_if(.., |question| question.due <= now) {
-                            self.answer(due.task, due.home).await;
+                        for due in queries.extract_if(.., |query| query.due <= now) {
+                            self.reply(due.task, due.home).await;
                         }
                     }
                 }
@@ -109,18 +109,18 @@ impl Informer {
         }
     }
 
-    /// Reports local blobs to the homes that `meant` selects.
-    async fn tell(&self, meant: impl Fn(NodeId) -> bool) {
-        for (task, geometry, have) in self.store.tasks().into_iter().take(KNOWN_AGAIN_MAX) {
+    /// Reports local blobs to the homes for which `is_selected` is true.
+    async fn report_blobs(&self, is_selected: impl Fn(NodeId) -> bool) {
+        for (task, geometry, have) in self.store.tasks().into_iter().take(REREGISTER_MAX) {
             let Some(home) = self.tracker.homes(&task).first().copied() else {
                 continue;
             };
             // A running pull has already registered and keeps its home.
-            if meant(home) && !self.pulls.active().contains(&task) {
+            if is_selected(home) && !self.pulls.active().contains(&task) {
                 self.pulls
                     .make_known(home, (task, geometry, have), true)
                     .await;
-                tokio::time::sleep(KNOWN_AGAIN_PAUSE).await;
+                tokio::time::sleep(REREGISTER_PAUSE).await;
             }
         }
     }
@@ -139,23 +139,23 @@ impl Informer {
         }
     }
 
-    fn note(&self, questions: &mut Vec<HolderQuery>, task: TaskId, home: NodeId) {
-        let here = self
+    fn schedule_reply(&self, queries: &mut Vec<HolderQuery>, task: TaskId, home: NodeId) {
+        let is_held = self
             .store
             .find(&task)
             .is_some_and(|blob| !blob.held().is_empty());
         let roster = self.gossip.roster();
         let is_member = roster.borrow().members.contains_key(&home);
-        if !here || !is_member || questions.len() >= QUESTIONS_MAX {
+        if !is_held || !is_member || queries.len() >= QUERIES_MAX {
             return;
         }
         let members = roster.borrow().members.len() as u32;
-        let spread = (ANSWER_SPREAD * members).min(times::TIMEOUT);
+        let spread = (REPLY_JITTER_PER_MEMBER * members).min(times::TIMEOUT);
         let due = Instant::now() + spread.mul_f64(rand::rng().random());
-        questions.push(HolderQuery { task, home, due });
+        queries.push(HolderQuery { task, home, due });
     }
 
-    async fn answer(&self, task: TaskId, home: NodeId) {
+    async fn reply(&self, task: TaskId, home: NodeId) {
         let holders = self
             .gossip
             .holders(&task)
@@ -175,7 +175,7 @@ impl Informer {
 
 /// Returns the next query from a home, or `None` once gossip has ended. A query lost in a burst is
 /// repeated for the next client, as long as the home knows no holder.
-async fn question(events: &mut broadcast::Receiver<MembershipEvent>) -> Option<(TaskId, NodeId)> {
+async fn next_query(events: &mut broadcast::Receiver<MembershipEvent>) -> Option<(TaskId, NodeId)> {
     loop {
         match events.recv().await {
             Ok(MembershipEvent::Event(signed)) => {
@@ -198,7 +198,7 @@ async fn sleep_until(at: Option<Instant>) {
 
 /// Waits until the other members are known or probably do not exist. Until then this node is the
 /// home of every task.
-pub(super) async fn members_known(mut roster: watch::Receiver<Arc<Roster>>) {
+pub(super) async fn wait_for_members(mut roster: watch::Receiver<Arc<Roster>>) {
     let settled = async {
         // An error means that gossip has ended.
         let _ = roster.wait_for(|roster| !roster.members.is_empty()).await;

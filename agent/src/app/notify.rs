@@ -29,7 +29,7 @@ impl ServiceState {
 
 /// Notifies the service manager, if any. A failure is only logged, because the manager handles a
 /// missing notification.
-pub fn tell(state: ServiceState) {
+pub fn report(state: ServiceState) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) else {
         return;
     };

@@ -12,25 +12,25 @@ use darter_config::{Config, LimitsConfig, Problems, TlsIdentity};
 use super::telemetry::LogHandle;
 
 /// Applies the reloadable settings and logs which others differ from the running ones.
-pub(super) fn take_over(
+pub(super) fn apply(
     running: &mut Config,
-    read: Result<Config, Problems>,
+    reloaded: Result<Config, Problems>,
     log: &LogHandle,
     limits: &RateLimits,
 ) {
-    match read {
-        Ok(read) => {
-            if running.log != read.log {
-                log.set(read.log.as_deref());
+    match reloaded {
+        Ok(reloaded) => {
+            if running.log != reloaded.log {
+                log.set(reloaded.log.as_deref());
                 tracing::info!("the log filter was taken over");
-                running.log.clone_from(&read.log);
+                running.log.clone_from(&reloaded.log);
             }
-            if running.limits != read.limits {
+            if running.limits != reloaded.limits {
                 let LimitsConfig {
                     download,
                     upload,
                     per_task,
-                } = read.limits;
+                } = reloaded.limits;
                 limits.set(download, upload, per_task);
                 tracing::info!(
                     download,
@@ -38,9 +38,9 @@ pub(super) fn take_over(
                     per_task,
                     "the rate limits were taken over"
                 );
-                running.limits = read.limits;
+                running.limits = reloaded.limits;
             }
-            match changed(running, &read).join(", ") {
+            match changed(running, &reloaded).join(", ") {
                 keys if keys.is_empty() => {
                     tracing::info!("the configuration was read again: all of it is in force")
                 }
@@ -52,7 +52,7 @@ pub(super) fn take_over(
                 }
             }
             let credentials = std::env::var_os("CREDENTIALS_DIRECTORY");
-            if is_copy(
+            if is_systemd_credential(
                 running.secret_file.as_deref(),
                 credentials.as_deref().map(Path::new),
             ) {
@@ -78,19 +78,19 @@ pub(super) fn take_over(
 
 /// Returns whether the secret is a systemd credential. systemd copies it at startup, so later edits
 /// are invisible.
-fn is_copy(secret_file: Option<&Path>, credentials: Option<&Path>) -> bool {
+fn is_systemd_credential(secret_file: Option<&Path>, credentials: Option<&Path>) -> bool {
     secret_file
         .zip(credentials)
         .is_some_and(|(file, credentials)| file.starts_with(credentials))
 }
 
 /// Returns the top-level keys whose values or referenced files differ.
-fn changed(running: &Config, read: &Config) -> Vec<&'static str> {
-    let (running, read) = (values(running), values(read));
+fn changed(running: &Config, reloaded: &Config) -> Vec<&'static str> {
+    let (running, reloaded) = (values(running), values(reloaded));
     running
         .into_iter()
-        .zip(read)
-        .filter(|(running, read)| running != read)
+        .zip(reloaded)
+        .filter(|(running, reloaded)| running != reloaded)
         .map(|((key, _), _)| key)
         .collect()
 }
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_changed_is_named_and_nothing_else() {
+    fn only_changed_keys_are_named() {
         let before = config("{verify: streaming, cache: {max_size: 20GiB}}");
         assert_eq!(changed(&before, &config("# the same\n")), [""; 0]);
         let after =
@@ -210,7 +210,7 @@ mod tests {
 
     /// A renewed CA has the same path as the old one.
     #[test]
-    fn what_a_file_holds_counts_as_well() {
+    fn file_contents_are_compared_too() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("ca.crt");
         let renewed = || {
@@ -229,16 +229,16 @@ mod tests {
     }
 
     #[test]
-    fn a_credential_of_systemd_is_known_by_its_place() {
+    fn a_systemd_credential_is_recognized_by_its_path() {
         let [credentials, secret, own] = [
             "/run/credentials/darter.service",
             "/run/credentials/darter.service/secret",
             "/etc/darter/secret",
         ]
         .map(|path| Some(Path::new(path)));
-        assert!(is_copy(secret, credentials));
+        assert!(is_systemd_credential(secret, credentials));
         assert!(
-            !is_copy(own, credentials) && !is_copy(secret, None) && !is_copy(None, credentials)
+            !is_systemd_credential(own, credentials) && !is_systemd_credential(secret, None) && !is_systemd_credential(None, credentials)
         );
     }
 }

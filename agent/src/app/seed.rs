@@ -16,7 +16,7 @@ use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::task::JoinSet;
 
-use super::inform::members_known;
+use super::inform::wait_for_members;
 
 /// The most concurrent pulls. More would take turns from members with waiting clients.
 const PULLS_MAX: usize = 4;
@@ -25,9 +25,9 @@ const PULLS_MAX: usize = 4;
 const WAITING_MAX: usize = 1024;
 
 /// Fetches blobs until gossip ends.
-pub(super) async fn keep(gossip: Arc<Gossip>, tracker: Arc<GossipTracker>, pulls: Arc<Pulls>) {
+pub(super) async fn run(gossip: Arc<Gossip>, tracker: Arc<GossipTracker>, pulls: Arc<Pulls>) {
     let mut events = gossip.events();
-    members_known(gossip.roster()).await;
+    wait_for_members(gossip.roster()).await;
     let known = gossip.known().into_iter();
     let whole =
         known.filter(|(_, holders)| holders.values().any(|quarters| *quarters == QUARTERS_ALL));
@@ -49,7 +49,7 @@ pub(super) async fn keep(gossip: Arc<Gossip>, tracker: Arc<GossipTracker>, pulls
             }
         }
         tokio::select! {
-            task = whole_somewhere(&mut events) => match task {
+            task = next_completed(&mut events) => match task {
                 Some(task) if waiting.len() < WAITING_MAX => _ = waiting.insert(task),
                 Some(_) => {}
                 None => return,
@@ -62,7 +62,7 @@ pub(super) async fn keep(gossip: Arc<Gossip>, tracker: Arc<GossipTracker>, pulls
 }
 
 /// Returns the next task that a member has completed, or `None` once gossip has ended.
-async fn whole_somewhere(events: &mut broadcast::Receiver<MembershipEvent>) -> Option<TaskId> {
+async fn next_completed(events: &mut broadcast::Receiver<MembershipEvent>) -> Option<TaskId> {
     loop {
         match events.recv().await {
             Ok(MembershipEvent::Event(signed)) => {

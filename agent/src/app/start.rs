@@ -34,7 +34,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use super::activation::InheritedListeners;
-use super::inform::{Informer, members_known};
+use super::inform::{Informer, wait_for_members};
 use super::{
     AgentTasks, PeerNetwork, RunningAgent, STOP_MAX, UPLOAD_DRAIN, acquaintances, epoch,
     housekeeping, seed, taint, wiring, zone,
@@ -44,13 +44,13 @@ use crate::preheat::{Preheats, ProxyConnector};
 
 /// How long readiness waits for a reply from a discovered address. A cluster's first node gets
 /// none.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
+const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long readiness waits while members are still being learned.
-const JOIN_PATIENCE: Duration = Duration::from_secs(3);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The buffer size between the proxy and an in-process client.
-const OWN_CLIENT_BYTES: usize = 256 * 1024;
+const IN_PROCESS_BUFFER_BYTES: usize = 256 * 1024;
 
 /// Starts an agent.
 ///
@@ -58,7 +58,7 @@ const OWN_CLIENT_BYTES: usize = 256 * 1024;
 /// Fails if a component cannot start.
 pub(super) async fn start(
     config: &Config,
-    passed: InheritedListeners,
+    inherited: InheritedListeners,
 ) -> anyhow::Result<RunningAgent> {
     let metrics = Arc::new(Metrics::default());
     let store =
@@ -66,7 +66,7 @@ pub(super) async fn start(
     let (keys, node) = identity(config)?;
     let upstream = upstream(config, &metrics)?;
     // Bind everything before announcing anything.
-    let listeners = Listeners::bind(config, passed).await?;
+    let listeners = Listeners::bind(config, inherited).await?;
     let tasks = AgentTasks::default();
     let zone = Arc::default();
     let (peers, discovery) = join(config, &keys, &node, &metrics, &tasks, &zone)
@@ -132,16 +132,16 @@ pub(super) async fn start(
         home: home_loop,
         tasks,
     };
-    running.serve_clients(&proxy, listeners.proxy, listeners.further);
+    running.serve_clients(&proxy, listeners.proxy, listeners.extra);
     let readiness = Readiness::default();
-    running.serve_operators(
+    running.serve_admin(
         config,
         &proxy,
         listeners.admin,
         (readiness.clone(), introductions.clone()),
     );
     running.serve_peers(home, introductions);
-    running.keep_up(config, readiness);
+    running.start_maintenance(config, readiness);
     tracing::info!(
         name = config.node.name, node = %node.id(), cluster = config.node.cluster,
         proxy = %config.proxy.listen, peers = running.peers.is_some(),
@@ -179,28 +179,28 @@ fn identity(config: &Config) -> anyhow::Result<(Arc<ClusterKeys>, Arc<NodeKey>)>
 struct Listeners {
     proxy: TcpListener,
     /// Additional listeners with their roles.
-    further: Vec<(TcpListener, ListenerKind)>,
+    extra: Vec<(TcpListener, ListenerKind)>,
     admin: TcpListener,
 }
 
 impl Listeners {
-    async fn bind(config: &Config, mut passed: InheritedListeners) -> anyhow::Result<Self> {
-        let proxy = listen(config.proxy.listen, &mut passed)
+    async fn bind(config: &Config, mut inherited: InheritedListeners) -> anyhow::Result<Self> {
+        let proxy = listen(config.proxy.listen, &mut inherited)
             .await
             .context("proxy.listen")?;
-        let mut further = Vec::new();
+        let mut extra = Vec::new();
         for mirror in &config.registry_mirror.listeners {
-            let listener = listen(mirror.listen, &mut passed)
+            let listener = listen(mirror.listen, &mut inherited)
                 .await
                 .context("registry_mirror.listeners")?;
-            further.push((
+            extra.push((
                 listener,
                 ListenerKind::Mirror(mirror.remote.to_string().parse()?),
             ));
         }
         if let Some(address) = config.endpoints.listen {
-            further.push((
-                listen(address, &mut passed)
+            extra.push((
+                listen(address, &mut inherited)
                     .await
                     .context("endpoints.listen")?,
                 ListenerKind::Endpoints,
@@ -211,7 +211,7 @@ impl Listeners {
             .context("admin.listen")?;
         Ok(Self {
             proxy,
-            further,
+            extra,
             admin,
         })
     }
@@ -220,13 +220,13 @@ impl Listeners {
 /// Returns the listener passed for this address, or binds a new one.
 async fn listen(
     address: SocketAddr,
-    passed: &mut InheritedListeners,
+    inherited: &mut InheritedListeners,
 ) -> std::io::Result<TcpListener> {
-    match passed.remove(&address) {
-        Some(passed) => {
+    match inherited.remove(&address) {
+        Some(inherited) => {
             tracing::info!(proxy = %address,
                 "the proxy takes over the socket that the service manager holds");
-            TcpListener::from_std(passed)
+            TcpListener::from_std(inherited)
         }
         None => TcpListener::bind(address).await,
     }
@@ -254,7 +254,7 @@ async fn join(
     )
     .context("peer.listen")?;
     let mut zone = Box::pin(zone::find(config, zone.clone()));
-    let known_zone = tokio::time::timeout(zone::PATIENCE, &mut zone).await.ok();
+    let known_zone = tokio::time::timeout(zone::LOOKUP_TIMEOUT, &mut zone).await.ok();
     // Include the listen address: a wildcard covers every local address that discovery may list.
     let own = vec![
         SocketAddr::new(config.node.advertise, config.gossip.listen.port()),
@@ -264,7 +264,7 @@ async fn join(
         .discovery
         .iter()
         .cloned()
-        .chain(acquaintances::recall(&config.cache.dir))
+        .chain(acquaintances::load(&config.cache.dir))
         .collect();
     let discovery = Discovery::start(sources, own);
     let settings = GossipSettings {
@@ -284,7 +284,7 @@ async fn join(
     )?);
     if known_zone.is_none() {
         let gossip = gossip.clone();
-        tasks.keep(async move { gossip.set_zone(zone.await).await });
+        tasks.spawn(async move { gossip.set_zone(zone.await).await });
     }
     Ok(Some(((gossip, transport), discovery)))
 }
@@ -301,7 +301,7 @@ fn traces(config: &Config, node: &NodeKey, upstream: &Arc<Upstream>, tasks: &Age
         instance: node.id().to_string(),
     };
     let (traces, collector) = TraceExporter::new(upstream.clone(), url.clone(), origin);
-    tasks.backs.spawn(collector.run(tasks.back.clone()));
+    tasks.peer_tasks.spawn(collector.run(tasks.stop_peers.clone()));
     traces
 }
 
@@ -310,20 +310,20 @@ impl RunningAgent {
         &self,
         proxy: &Arc<Proxy>,
         listener: TcpListener,
-        further: Vec<(TcpListener, ListenerKind)>,
+        extra: Vec<(TcpListener, ListenerKind)>,
     ) {
-        let AgentTasks { front, fronts, .. } = &self.tasks;
-        fronts.spawn(
+        let AgentTasks { stop_clients, client_tasks, .. } = &self.tasks;
+        client_tasks.spawn(
             proxy
                 .clone()
-                .serve(listener, ListenerKind::Proxy, front.clone()),
+                .serve(listener, ListenerKind::Proxy, stop_clients.clone()),
         );
-        for (listener, port) in further {
-            fronts.spawn(proxy.clone().serve(listener, port, front.clone()));
+        for (listener, port) in extra {
+            client_tasks.spawn(proxy.clone().serve(listener, port, stop_clients.clone()));
         }
     }
 
-    fn serve_operators(
+    fn serve_admin(
         &self,
         config: &Config,
         proxy: &Arc<Proxy>,
@@ -331,16 +331,16 @@ impl RunningAgent {
         (readiness, introductions): (Readiness, Option<Arc<MemberNames>>),
     ) {
         let AgentTasks {
-            front,
-            fronts,
-            back,
-            backs,
+            stop_clients,
+            client_tasks,
+            stop_peers,
+            peer_tasks,
         } = &self.tasks;
         let commander = self
             .peers
             .as_ref()
             .map(|(gossip, transport)| Commander::new(transport.clone(), gossip.roster()));
-        let own_client = own_client(proxy, &self.tasks);
+        let in_process_connector = in_process_connector(proxy, &self.tasks);
         let admin = AdminState {
             metrics: self.metrics.clone(),
             tally: self.tally.clone(),
@@ -354,31 +354,31 @@ impl RunningAgent {
             pulls: self.pulls.clone(),
             images: self.images.clone(),
             preheats: Preheats::new(
-                own_client,
+                in_process_connector,
                 config.endpoints.hf.clone(),
                 commander.clone(),
                 self.images.clone(),
-                fronts.clone(),
-                front.clone(),
+                client_tasks.clone(),
+                stop_clients.clone(),
             ),
             commander,
             introductions,
             access: wiring::access(config),
             feed_permits: FeedPermits::default(),
-            leaving: front.clone(),
+            leaving: stop_clients.clone(),
             cluster: config.node.cluster.clone(),
             proxy: config.proxy.listen,
             front: proxy.clone(),
             readiness,
         };
-        backs.spawn(admin.run(listener, back.clone()));
+        peer_tasks.spawn(admin.run(listener, stop_peers.clone()));
     }
 
     fn serve_peers(&self, home: HomeHandle, introductions: Option<Arc<MemberNames>>) {
         let Some(((_, transport), introductions)) = self.peers.as_ref().zip(introductions) else {
             return;
         };
-        let AgentTasks { back, backs, .. } = &self.tasks;
+        let AgentTasks { stop_peers, peer_tasks, .. } = &self.tasks;
         let images = self.images.clone();
         let images: ServeImages = Box::new(move |stream| images.clone().serve(stream));
         let uploader = Uploader::new(
@@ -389,38 +389,38 @@ impl RunningAgent {
             images,
             self.metrics.clone(),
         );
-        backs.spawn(uploader.run(transport.clone(), back.clone(), UPLOAD_DRAIN));
+        peer_tasks.spawn(uploader.run(transport.clone(), stop_peers.clone(), UPLOAD_DRAIN));
     }
 
     /// Starts the tasks that maintain the cache and this node's announced and saved state.
-    fn keep_up(&self, config: &Config, readiness: Readiness) {
+    fn start_maintenance(&self, config: &Config, readiness: Readiness) {
         let (store, pulls, tracker) =
             (self.store.clone(), self.pulls.clone(), self.tracker.clone());
         self.tasks
-            .keep(repair::run(pulls.clone(), config.cache.scrub));
-        self.tasks.keep(housekeeping::keep(
+            .spawn(repair::run(pulls.clone(), config.cache.scrub));
+        self.tasks.spawn(housekeeping::run(
             store.clone(),
             self.gossip(),
             tracker.clone(),
         ));
-        self.tasks.keep(self.images.clone().run());
-        let untaint = taint::take_off(config);
+        self.tasks.spawn(self.images.clone().run());
+        let untaint = taint::remove_taint(config);
         let Some((gossip, discovery)) = self.gossip().zip(self.discovery.as_ref()) else {
             readiness.set();
-            return self.tasks.keep(untaint);
+            return self.tasks.spawn(untaint);
         };
-        self.tasks.keep(acquaintances::keep(
+        self.tasks.spawn(acquaintances::run(
             config.cache.dir.clone(),
             gossip.roster(),
         ));
         if config.node.role == Role::Seed {
             self.tasks
-                .keep(seed::keep(gossip.clone(), tracker.clone(), pulls.clone()));
+                .spawn(seed::run(gossip.clone(), tracker.clone(), pulls.clone()));
         }
-        let sought = (discovery.first_round.clone(), discovery.seeds.clone());
-        self.tasks.keep(become_ready(
+        let discovered = (discovery.first_round.clone(), discovery.seeds.clone());
+        self.tasks.spawn(become_ready(
             readiness,
-            sought,
+            discovered,
             untaint,
             Informer {
                 gossip,
@@ -437,10 +437,10 @@ impl RunningAgent {
 }
 
 /// Returns a connector from in-process clients to the proxy.
-fn own_client(proxy: &Arc<Proxy>, tasks: &AgentTasks) -> ProxyConnector {
-    let (proxy, served, stop) = (proxy.clone(), tasks.fronts.clone(), tasks.front.clone());
+fn in_process_connector(proxy: &Arc<Proxy>, tasks: &AgentTasks) -> ProxyConnector {
+    let (proxy, served, stop) = (proxy.clone(), tasks.client_tasks.clone(), tasks.stop_clients.clone());
     Arc::new(move || {
-        let (near, far) = tokio::io::duplex(OWN_CLIENT_BYTES);
+        let (near, far) = tokio::io::duplex(IN_PROCESS_BUFFER_BYTES);
         served.spawn(proxy.clone().serve_own(far, stop.clone()));
         near
     })
@@ -457,7 +457,7 @@ async fn become_ready(
     // If discovery has ended, its first round is over too.
     let _ = first_round.wait_for(|over| *over).await;
     if !seeds.borrow().is_empty() {
-        joined(informer.gossip.roster()).await;
+        wait_until_joined(informer.gossip.roster()).await;
     }
     readiness.set();
     let inform = async {
@@ -471,12 +471,12 @@ async fn become_ready(
 
 /// Waits until this node and the other members know each other. Before that it would fetch blobs
 /// from the registry that they already have.
-async fn joined(mut roster: watch::Receiver<Arc<Roster>>) {
+async fn wait_until_joined(mut roster: watch::Receiver<Arc<Roster>>) {
     let answered = roster.wait_for(|roster| !roster.members.is_empty());
-    if tokio::time::timeout(ANSWER_PATIENCE, answered)
+    if tokio::time::timeout(FIRST_REPLY_TIMEOUT, answered)
         .await
         .is_ok()
     {
-        let _ = tokio::time::timeout(JOIN_PATIENCE, members_known(roster.clone())).await;
+        let _ = tokio::time::timeout(JOIN_TIMEOUT, wait_for_members(roster.clone())).await;
     }
 }

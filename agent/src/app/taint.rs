@@ -10,7 +10,7 @@ use darter_discovery::kubernetes;
 use super::zone::kubeconfig;
 
 /// Removes the node's startup taint, if one is configured.
-pub(super) fn take_off(config: &Config) -> impl Future<Output = ()> + Send + 'static + use<> {
+pub(super) fn remove_taint(config: &Config) -> impl Future<Output = ()> + Send + 'static + use<> {
     let (taint, node) = (
         config.node.startup_taint.clone(),
         config.node.kubernetes_node.clone(),

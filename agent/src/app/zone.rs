@@ -14,7 +14,7 @@ use darter_exchange::gossip::zone_number;
 
 /// How long startup waits for the zone. The API server is normally faster. A node that learns its
 /// zone later has to rejoin.
-pub(super) const PATIENCE: Duration = Duration::from_millis(500);
+pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns this node's zone number, or 0 for no zone. Stores the zone's name in `known`.
 pub(super) fn find(

@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 use super::complain;
 
 /// The response size limit, large enough for the holdings of thousands of members.
-const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The agent to contact.
 #[derive(Clone, Debug, clap::Args)]
@@ -42,22 +42,22 @@ pub struct AdminArgs {
 impl AdminArgs {
     /// Fetches a route as JSON.
     pub(super) async fn get(&self, path: &str) -> anyhow::Result<Value> {
-        let (status, answer) = self.ask(Method::GET, path, &Value::Null).await?;
+        let (status, response) = self.send_with_token(Method::GET, path, &Value::Null).await?;
         if status == StatusCode::FORBIDDEN {
             bail!(
                 "the agent at {} refused the request: {}",
                 self.admin,
-                plain(String::from_utf8_lossy(&answer).trim())
+                plain(String::from_utf8_lossy(&response).trim())
             );
         }
         if !status.is_success() {
             bail!("{path} returned {status}; the agent may be an older version");
         }
-        self.read(&answer)
+        self.read(&response)
     }
 
-    fn read(&self, answer: &[u8]) -> anyhow::Result<Value> {
-        serde_json::from_slice(answer)
+    fn read(&self, response: &[u8]) -> anyhow::Result<Value> {
+        serde_json::from_slice(response)
             .with_context(|| format!("{} is not the admin port of an agent", self.admin))
     }
 
@@ -67,22 +67,22 @@ impl AdminArgs {
         path: &str,
         body: &Value,
     ) -> anyhow::Result<(StatusCode, Value)> {
-        let (status, answer) = self.ask(method, path, body).await?;
-        let answer = if status == StatusCode::NOT_FOUND {
-            serde_json::from_slice(&answer).unwrap_or_default()
+        let (status, response) = self.send_with_token(method, path, body).await?;
+        let response = if status == StatusCode::NOT_FOUND {
+            serde_json::from_slice(&response).unwrap_or_default()
         } else {
-            self.read(&answer)?
+            self.read(&response)?
         };
-        Ok((status, answer))
+        Ok((status, response))
     }
 
     /// Fetches a route as text.
     pub(super) async fn text(&self, path: &str) -> anyhow::Result<String> {
-        let (_, answer) = self.ask(Method::GET, path, &Value::Null).await?;
-        Ok(String::from_utf8_lossy(&answer).into_owned())
+        let (_, response) = self.send_with_token(Method::GET, path, &Value::Null).await?;
+        Ok(String::from_utf8_lossy(&response).into_owned())
     }
 
-    async fn ask(
+    async fn send_with_token(
         &self,
         method: Method,
         path: &str,
@@ -92,24 +92,24 @@ impl AdminArgs {
             std::fs::read_to_string(file)
                 .with_context(|| format!("{} cannot be read", file.display()))
         };
-        let named = self.token_file.as_ref().map(read).transpose()?;
-        if named.is_some() && !host::has(self.admin.ip().to_canonical()) {
-            static SAID: Once = Once::new();
-            SAID.call_once(|| {
+        let token = self.token_file.as_ref().map(read).transpose()?;
+        if token.is_some() && !host::has(self.admin.ip().to_canonical()) {
+            static WARNED: Once = Once::new();
+            WARNED.call_once(|| {
                 complain(&format!(
                     "sending the admin token to {} unencrypted",
                     self.admin.ip()
                 ))
             });
         }
-        let mut answer = self.send(&method, path, body, named.as_deref()).await?;
-        if answer.headers().contains_key(WWW_AUTHENTICATE)
-            && named.is_none()
+        let mut response = self.send(&method, path, body, token.as_deref()).await?;
+        if response.headers().contains_key(WWW_AUTHENTICATE)
+            && token.is_none()
             && let Some(own) = own::token(self.admin)
         {
-            answer = self.send(&method, path, body, Some(&own)).await?;
+            response = self.send(&method, path, body, Some(&own)).await?;
         }
-        let (status, answer) = (answer.status(), answer.into_body());
+        let (status, response) = (response.status(), response.into_body());
         if status == StatusCode::UNAUTHORIZED {
             bail!(
                 "the agent at {} requires the token from its admin.token_file; pass that file with \
@@ -117,7 +117,7 @@ impl AdminArgs {
                 self.admin
             );
         }
-        Ok((status, answer))
+        Ok((status, response))
     }
 
     async fn send(
@@ -150,7 +150,7 @@ impl AdminArgs {
                 .insert(AUTHORIZATION, format!("Bearer {}", token.trim()).parse()?);
         }
         let (head, body) = send(stream, request).await?.into_parts();
-        let body = Limited::new(body, ANSWER_BYTES_MAX)
+        let body = Limited::new(body, RESPONSE_BYTES_MAX)
             .collect()
             .await
             .map_err(|error| anyhow::anyhow!(error))?;

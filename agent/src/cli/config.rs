@@ -42,9 +42,9 @@ fn check(file: &Path, show: bool) -> ExitCode {
 
 fn check_offline(file: &Path) -> ExitCode {
     match Config::check_offline(file, variables()) {
-        Ok(OfflineReport { warnings, unseen }) => {
-            if !unseen.is_empty() {
-                complain(&format!("not checked: {}", unseen.join(", ")));
+        Ok(OfflineReport { warnings, unchecked }) => {
+            if !unchecked.is_empty() {
+                complain(&format!("not checked: {}", unchecked.join(", ")));
             }
             accept(&warnings, OK)
         }
@@ -53,11 +53,11 @@ fn check_offline(file: &Path) -> ExitCode {
 }
 
 /// Reports a valid configuration and its warnings.
-fn accept(warnings: &[String], said: &str) -> ExitCode {
+fn accept(warnings: &[String], output: &str) -> ExitCode {
     warnings
         .iter()
         .for_each(|warning| complain(&format!("warning: {warning}")));
-    print(said)
+    print(output)
 }
 
 /// Converts a Dragonfly v1 `dfdaemon.yml` and writes the result to stdout or `output`. Lists
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn an_import_is_accepted_and_replaces_nothing_unasked() {
+    fn an_import_is_valid_and_only_overwrites_on_request() {
         let folder = tempfile::tempdir().unwrap();
         let (from, output) = (
             folder.path().join("dfdaemon.yml"),

@@ -31,7 +31,7 @@ pub const KEY_FILE: &str = "ca.key";
 const SECRET_BYTES: usize = 32;
 
 /// How far a CA's validity is backdated, to allow for clock skew and wrong time zones.
-const BACKDATED: Duration = Duration::from_secs(24 * 60 * 60);
+const BACKDATE: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Only its owner may read a key.
 const KEY_MODE: u32 = 0o600;
@@ -46,24 +46,24 @@ pub fn gen_ca(args: &GenCaArgs) -> anyhow::Result<()> {
     fs::create_dir_all(&args.out)
         .with_context(|| format!("cannot write {}", args.out.display()))?;
     if !args.overwrite
-        && let Some(there) = [&cert, &key]
+        && let Some(existing) = [&cert, &key]
             .into_iter()
             .find(|path| path.symlink_metadata().is_ok())
     {
-        let there = there.display();
+        let existing = existing.display();
         bail!(
-            "{there} exists already; --overwrite replaces it and invalidates the certificates that \
-             it signed"
+            "{existing} exists already; --overwrite replaces it and invalidates the certificates \
+             that it signed"
         );
     }
     let authority = authority(&args.hosts, args.days, &host::name(), SystemTime::now());
     let (cert_pem, key_pem) = authority.context("cannot create the certificate")?;
-    let unwritten = || format!("cannot write the CA in {}", args.out.display());
-    let new_cert = file::stage(&cert, &cert_pem, file::PUBLIC_MODE).with_context(unwritten)?;
-    let new_key = file::stage(&key, &key_pem, KEY_MODE).with_context(unwritten)?;
+    let write_error = || format!("cannot write the CA in {}", args.out.display());
+    let new_cert = file::stage(&cert, &cert_pem, file::PUBLIC_MODE).with_context(write_error)?;
+    let new_key = file::stage(&key, &key_pem, KEY_MODE).with_context(write_error)?;
     // The key is replaced last, because the old certificate has copies in trust stores.
-    file::persist(new_cert, &cert, args.overwrite).with_context(unwritten)?;
-    file::persist(new_key, &key, args.overwrite).with_context(unwritten)
+    file::persist(new_cert, &cert, args.overwrite).with_context(write_error)?;
+    file::persist(new_key, &key, args.overwrite).with_context(write_error)
 }
 
 /// Generates a cluster secret in the format of a secret file.
@@ -89,7 +89,7 @@ fn authority(
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
     let mut params = CertificateParams::default();
-    params.not_before = epoch + now.saturating_sub(BACKDATED);
+    params.not_before = epoch + now.saturating_sub(BACKDATE);
     params.not_after = epoch + now + Duration::from_secs(u64::from(days) * 24 * 60 * 60);
     params.distinguished_name = DistinguishedName::new();
     // The node name distinguishes a cluster's CAs in a trust store.

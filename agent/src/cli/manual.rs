@@ -29,14 +29,14 @@ pub fn manual(mut command: Command) -> ExitCode {
 }
 
 fn render(command: Command, page: &mut Vec<u8>) -> std::io::Result<()> {
-    let below: Vec<Command> = command
+    let subcommands: Vec<Command> = command
         .get_subcommands()
-        .filter(|below| below.get_name() != "help")
+        .filter(|sub| sub.get_name() != "help")
         .cloned()
         .collect();
     Man::new(command).render(page)?;
-    below
+    subcommands
         .into_iter()
-        .filter(|below| !below.is_hide_set())
-        .try_for_each(|below| render(below, page))
+        .filter(|sub| !sub.is_hide_set())
+        .try_for_each(|sub| render(sub, page))
 }

@@ -87,11 +87,11 @@ impl DesiredFile {
 struct RuntimePlan {
     files: Vec<DesiredFile>,
     /// Registries that are skipped. `notes` explains why.
-    left_out: Vec<HostPort>,
+    skipped: Vec<HostPort>,
     /// Messages for the operator.
     notes: Vec<String>,
     /// The steps that make the files take effect, if they differ from the usual ones.
-    effect: Option<String>,
+    next_steps: Option<String>,
 }
 
 /// The inputs of a plan: the agent as its clients see it, and the registries to configure.
@@ -188,7 +188,7 @@ pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
     }
     let done = record.write(&setup.root, args.runtime, &plan.files)?;
     plan.notes.iter().for_each(|note| complain(note));
-    report(&setup.root, args.runtime, &done, plan.effect)?;
+    report(&setup.root, args.runtime, &done, plan.next_steps)?;
     trial::run(&setup).await
 }
 
@@ -197,7 +197,7 @@ fn prepare(setup: &mut RuntimeSetup<'_>) -> anyhow::Result<(RuntimePlan, ChangeR
     let mut plan = plan(setup)?;
     setup
         .registries
-        .retain(|host| !plan.left_out.contains(host));
+        .retain(|host| !plan.skipped.contains(host));
     let mut record = ChangeRecord::load(&setup.root, setup.args.runtime)?;
     record.compare(&setup.root, &mut plan.files)?;
     Ok((plan, record))
@@ -224,24 +224,24 @@ fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     }
 }
 
-/// Prints the outcome for each file, then `effect` or the usual next step.
+/// Prints the outcome for each file, then `next_steps` or the usual next step.
 fn report(
     root: &FsRoot,
     runtime: RuntimeKind,
     done: &[(PathBuf, &str)],
-    effect: Option<String>,
+    next_steps: Option<String>,
 ) -> anyhow::Result<()> {
     for (path, done) in done {
         let _ = print(&format!("{done} {}", path.display()));
     }
     let files: Vec<&Path> = done.iter().map(|(path, _)| path.as_path()).collect();
-    let told = effect.map_or_else(|| restart::told(root, runtime, &files), Ok)?;
+    let instructions = next_steps.map_or_else(|| restart::instructions(root, runtime, &files), Ok)?;
     let before = done.iter().all(|(_, done)| *done == "unchanged");
-    let told = match told.strip_prefix(restart::TO_TAKE_EFFECT) {
+    let instructions = match instructions.strip_prefix(restart::ACTION_PREFIX) {
         Some(how) if before => format!("if you have not done so already: {how}"),
-        _ => told,
+        _ => instructions,
     };
-    let _ = print(&told);
+    let _ = print(&instructions);
     Ok(())
 }
 
@@ -300,7 +300,7 @@ fn registries(
     if found.is_empty() {
         let named: Vec<_> = config.registries.keys().cloned().collect();
         if args.runtime == RuntimeKind::Crio && !named.is_empty() {
-            bail!(crio::unmirrored(config, &named));
+            bail!(crio::missing_mirror_advice(config, &named));
         }
         bail!(match args.runtime {
             RuntimeKind::Containerd =>

@@ -19,7 +19,7 @@ use super::complain;
 use containerd::ContainerdArgs;
 
 /// The timeout for all nodes together. Helm waits for five minutes.
-const FINISH_MAX: Duration = Duration::from_secs(120);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The mode that the agent requires for its cache directory.
 const CACHE_MODE: u32 = 0o700;
@@ -66,13 +66,13 @@ pub async fn run(command: &PodCommand) -> anyhow::Result<()> {
         }
         PodCommand::Containerd(args) => containerd::run(args),
         PodCommand::Finish { name } => {
-            let finished = timeout(FINISH_MAX, kubernetes::finish(name)).await;
+            let finished = timeout(FINISH_TIMEOUT, kubernetes::finish(name)).await;
             finished.map_err(|_| {
                 anyhow!(
                     "some nodes were not reached within {} s; kubectl get nodes shows which are \
                      not ready. {name} stays in place for them; delete it once they are back or \
                      permanently removed",
-                    FINISH_MAX.as_secs()
+                    FINISH_TIMEOUT.as_secs()
                 )
             })?;
         }

@@ -19,10 +19,10 @@ use super::agent::AdminArgs;
 use super::print;
 
 /// The interval between progress polls.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The local port in the ssh example. Any free port would do.
-const TUNNEL: u16 = 15004;
+const TUNNEL_PORT: u16 = 15004;
 
 /// Docker Hub's name, its registry host, and its key in docker's credentials file.
 const HUB: (&str, &str, &str) = (
@@ -101,7 +101,7 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
     };
     secrets.extend(args.agent.token_file.is_some().then_some("the admin token"));
     if !args.unencrypted {
-        stay_here(args.agent.admin, &secrets)?;
+        ensure_secrets_stay_local(args.agent.admin, &secrets)?;
     }
     if let Some(nodes) = &args.nodes {
         request["nodes"] = nodes.to_string().into();
@@ -111,12 +111,12 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
         args.agent.get("/api/v1/images").await?;
         request["keep"] = copies.into();
     }
-    let (status, answer) = args.agent.call(Method::POST, "/preheats", &request).await?;
-    let id = answer["ID"].as_str().filter(|_| status.is_success());
+    let (status, response) = args.agent.call(Method::POST, "/preheats", &request).await?;
+    let id = response["ID"].as_str().filter(|_| status.is_success());
     let Some(id) = id else {
         bail!(
             "the agent refused the request: {}",
-            answer["message"].as_str().unwrap_or("no reason given")
+            response["message"].as_str().unwrap_or("no reason given")
         )
     };
     let bar = ProgressBar::new(0);
@@ -126,23 +126,23 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
         bar.set_style(style);
     }
     loop {
-        let (status, answer) = args
+        let (status, response) = args
             .agent
             .call(Method::GET, &format!("/preheats/{id}"), &Value::Null)
             .await?;
         if !status.is_success() {
             bail!("the agent no longer has this preheat: it was cancelled, or the agent restarted");
         }
-        let done = answer["done"].as_u64().unwrap_or(0);
-        bar.set_length(answer["bytes"].as_u64().unwrap_or(0));
+        let done = response["done"].as_u64().unwrap_or(0);
+        bar.set_length(response["bytes"].as_u64().unwrap_or(0));
         bar.set_position(done);
         let [nodes, nodes_done] =
-            ["nodes", "nodesDone"].map(|name| answer[name].as_u64().unwrap_or(1));
+            ["nodes", "nodesDone"].map(|name| response[name].as_u64().unwrap_or(1));
         if nodes > 1 {
             bar.set_message(format!(", {nodes_done} of {nodes} nodes have it"));
         }
-        match answer["status"].as_str() {
-            Some("RUNNING") => tokio::time::sleep(LOOK).await,
+        match response["status"].as_str() {
+            Some("RUNNING") => tokio::time::sleep(POLL_INTERVAL).await,
             Some("SUCCESS") => {
                 bar.finish_and_clear();
                 let whose = if nodes > 1 {
@@ -164,22 +164,22 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
             }
             _ => {
                 bar.abandon();
-                bail!("{}", answer["errorMsg"].as_str().unwrap_or("it failed"));
+                bail!("{}", response["errorMsg"].as_str().unwrap_or("it failed"));
             }
         }
     }
 }
 
 /// Refuses to send secrets to another host, because the admin port uses plain HTTP.
-fn stay_here(admin: SocketAddr, secrets: &[&str]) -> anyhow::Result<()> {
+fn ensure_secrets_stay_local(admin: SocketAddr, secrets: &[&str]) -> anyhow::Result<()> {
     if secrets.is_empty() || host::has(admin.ip().to_canonical()) {
         return Ok(());
     }
     let host = admin.ip();
     bail!(
         "{} would go to {host} unencrypted, so nothing was sent. Use the local agent with --nodes \
-         to preheat other nodes; or tunnel through ssh (ssh -N -L {TUNNEL}:{admin} {host}) and use \
-         --admin 127.0.0.1:{TUNNEL}; or pass --unencrypted",
+         to preheat other nodes; or tunnel through ssh (ssh -N -L {TUNNEL_PORT}:{admin} {host}) \
+         and use --admin 127.0.0.1:{TUNNEL_PORT}; or pass --unencrypted",
         secrets.join(" and ")
     )
 }
@@ -302,7 +302,7 @@ mod tests {
     fn no_secret_goes_to_another_host_unencrypted() {
         // A documentation address. Nothing is sent to it.
         let elsewhere = "192.0.2.1:15003".parse().unwrap();
-        let refused = stay_here(elsewhere, &["the password", "the admin token"])
+        let refused = ensure_secrets_stay_local(elsewhere, &["the password", "the admin token"])
             .unwrap_err()
             .to_string();
         assert!(
@@ -317,7 +317,7 @@ mod tests {
         ] {
             assert!(refused.contains(way), "{refused}");
         }
-        assert!(stay_here(elsewhere, &[]).is_ok());
+        assert!(ensure_secrets_stay_local(elsewhere, &[]).is_ok());
         for here in [
             "127.0.0.1:1",
             "127.9.9.9:1",
@@ -326,7 +326,7 @@ mod tests {
             "0.0.0.0:1",
         ] {
             assert!(
-                stay_here(here.parse().unwrap(), &["the admin token"]).is_ok(),
+                ensure_secrets_stay_local(here.parse().unwrap(), &["the admin token"]).is_ok(),
                 "{here}"
             );
         }

@@ -13,13 +13,13 @@ use super::agent::AdminArgs;
 use super::{EXIT_FAILED, print};
 
 /// The refresh interval of `status --watch`.
-const WATCH: Duration = Duration::from_secs(2);
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The number of pulls that `status` shows.
-const RECENT: usize = 5;
+const RECENT_PULLS: usize = 5;
 
 /// The length of an abbreviated digest.
-const DIGEST: usize = 19;
+const SHORT_DIGEST_CHARS: usize = 19;
 
 /// Arguments of `darter status`.
 #[derive(Clone, Debug, clap::Args)]
@@ -71,7 +71,7 @@ pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
             {
                 return Ok(ExitCode::SUCCESS);
             }
-            tokio::time::sleep(WATCH).await;
+            tokio::time::sleep(WATCH_INTERVAL).await;
             continue;
         }
         let printed = if args.json {
@@ -79,8 +79,8 @@ pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
         } else {
             print(overview(&health, &sources, &pulls, &missed).trim_end())
         };
-        let is_amiss = checks(&health).any(|check| !check.well);
-        return Ok(if args.check && is_amiss {
+        let has_failure = checks(&health).any(|check| !check.ok);
+        return Ok(if args.check && has_failure {
             ExitCode::from(EXIT_FAILED)
         } else {
             printed
@@ -96,24 +96,24 @@ pub(super) async fn missed(agent: &AdminArgs) -> Value {
 /// A line of `/readyz?verbose`.
 struct ReadinessCheck<'a> {
     name: &'a str,
-    well: bool,
-    says: &'a str,
+    ok: bool,
+    message: &'a str,
 }
 
 fn checks(health: &str) -> impl Iterator<Item = ReadinessCheck<'_>> {
     health.lines().filter_map(|line| {
-        let (well, rest) = match line.strip_prefix("[+]") {
+        let (ok, rest) = match line.strip_prefix("[+]") {
             Some(rest) => (true, rest),
             None => (false, line.strip_prefix("[-]")?),
         };
-        let (name, says) = rest.split_once(' ')?;
+        let (name, message) = rest.split_once(' ')?;
         Some(ReadinessCheck {
             name,
-            well,
-            says: if well {
-                says.strip_prefix("ok: ").unwrap_or(says)
+            ok,
+            message: if ok {
+                message.strip_prefix("ok: ").unwrap_or(message)
             } else {
-                says
+                message
             },
         })
     })
@@ -122,7 +122,7 @@ fn checks(health: &str) -> impl Iterator<Item = ReadinessCheck<'_>> {
 /// Returns [`overview`] as JSON.
 fn summary(health: &str, sources: &Value, pulls: &Value, missed: &Value) -> Value {
     let checks = checks(health).map(
-        |ReadinessCheck { name, well, says }| json!({"name": name, "well": well, "says": says}),
+        |ReadinessCheck { name, ok, message }| json!({"name": name, "well": ok, "says": message}),
     );
     json!({
         "checks": checks.collect::<Vec<_>>(),
@@ -158,7 +158,7 @@ pub async fn peers(args: &ListArgs) -> anyhow::Result<ExitCode> {
     }
     let row = |member: &Value| {
         let text = |key: &str| text(member, key).unwrap_or("-".into()).into_owned();
-        let given = member["peer"]
+        let received = member["peer"]
             .as_str()
             .and_then(|peer| sources["peers"][peer].as_u64());
         let number = member["zone"]
@@ -175,7 +175,7 @@ pub async fn peers(args: &ListArgs) -> anyhow::Result<ExitCode> {
             text("gossip"),
             text("role"),
             zone,
-            given.map_or_else(|| "-".to_owned(), |it| ByteSize(it).to_string()),
+            received.map_or_else(|| "-".to_owned(), |it| ByteSize(it).to_string()),
         ]
     };
     let rows = members.as_array().into_iter().flatten().map(row);
@@ -207,11 +207,11 @@ pub async fn tasks(args: &ListArgs) -> anyhow::Result<ExitCode> {
     let row = |task: &Value| {
         let number = |key: &str| task[key].as_u64().unwrap_or(0);
         let (bytes, held) = (number("bytes"), number("held"));
-        let share = held * 100 / bytes.max(1);
+        let percent = held * 100 / bytes.max(1);
         let digest = text(task, "task").unwrap_or_default();
-        let came =
+        let received =
             [number("from_peers"), number("from_source")].map(|bytes| ByteSize(bytes).to_string());
-        let [peers, source] = came;
+        let [peers, source] = received;
         let others = task["members"]
             .as_object()
             .map_or(0, serde_json::Map::len)
@@ -219,7 +219,7 @@ pub async fn tasks(args: &ListArgs) -> anyhow::Result<ExitCode> {
         [
             short(&digest).to_owned(),
             ByteSize(bytes).to_string(),
-            format!("{share} %"),
+            format!("{percent} %"),
             peers,
             source,
             others,
@@ -255,31 +255,32 @@ fn overview(health: &str, sources: &Value, pulls: &Value, missed: &Value) -> Str
         number("registry_bytes"),
         number("passed_bytes"),
     );
-    let spared = share(peers, peers + registry + passed);
+    let saved_percent = percent(peers, peers + registry + passed);
     let (peers, registry) = (ByteSize(peers), ByteSize(registry));
     let _ = if passed > 0 {
         let passed = ByteSize(passed);
         writeln!(
             text,
             "\nreceived {peers} from members, {registry} from registries, and {passed} past the \
-             swarm: {spared} % spared"
+             swarm: {saved_percent} % spared"
         )
     } else {
         writeln!(
             text,
-            "\nreceived {peers} from members and {registry} from registries: {spared} % spared"
+            "\nreceived {peers} from members and {registry} from registries: \
+             {saved_percent} % spared"
         )
     };
     let pulls = pulls.as_array().into_iter().flatten().map(line);
     let missed = missed.as_array().into_iter().flatten().map(missed_line);
-    for line in pulls.take(RECENT).chain(missed.take(RECENT)) {
+    for line in pulls.take(RECENT_PULLS).chain(missed.take(RECENT_PULLS)) {
         let _ = writeln!(text, "{line}");
     }
     text
 }
 
 /// Returns a percentage. Rounding never produces 0 or 100.
-fn share(part: u64, whole: u64) -> u64 {
+fn percent(part: u64, whole: u64) -> u64 {
     if part == 0 || part == whole {
         part.min(1) * 100
     } else {
@@ -298,7 +299,7 @@ pub(super) fn missed_line(missed: &Value) -> String {
     } else {
         "requests"
     };
-    let became = if missed["passed"] == true {
+    let outcome = if missed["passed"] == true {
         format!("came past the swarm with {}", ByteSize(number("bytes")))
     } else {
         "failed".to_owned()
@@ -308,7 +309,7 @@ pub(super) fn missed_line(missed: &Value) -> String {
         .and_then(|names| names.last()?.as_str())
         .map(|name| format!(", the last for {}", plain(name)));
     format!(
-        "{} {}: {} {requests} {became}{}: {}",
+        "{} {}: {} {requests} {outcome}{}: {}",
         text("last"),
         text("host"),
         number("requests"),
@@ -324,9 +325,9 @@ pub(super) fn line(pull: &Value) -> String {
         |key: &str| pull[key].as_u64().unwrap_or(0),
     );
     let (peers, source) = (number("from_peers"), number("from_source"));
-    let share = share(peers, peers + source);
+    let percent = percent(peers, peers + source);
     let mut line = format!(
-        "{} {} {} {} in {:.1} s: {share} % from {} {}",
+        "{} {} {} {} in {:.1} s: {percent} % from {} {}",
         text("ended").unwrap_or_default(),
         name(pull),
         short(&text("task").unwrap_or_default()),
@@ -365,7 +366,7 @@ fn text<'a>(of: &'a Value, key: &str) -> Option<Cow<'a, str>> {
 }
 
 pub(super) fn short(task: &str) -> &str {
-    task.get(..DIGEST).unwrap_or(task)
+    task.get(..SHORT_DIGEST_CHARS).unwrap_or(task)
 }
 
 /// Renders a table with columns sized to fit.
@@ -396,7 +397,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_get_what_people_see() {
+    fn json_matches_the_text_output() {
         let health = "[+]proxy ok: listens on 127.0.0.1:65001\n[-]secret none: this node only caches\n\
              readyz check passed\n";
         let sources = json!({
@@ -418,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_past_the_swarm_is_not_spared() {
+    fn bypassed_bytes_do_not_count_as_saved() {
         let sources = json!({
             "registry_bytes": 0, "passed_bytes": 54 << 20, "peers": {"10.0.0.1:15001": 1 << 19}
         });
@@ -434,13 +435,13 @@ mod tests {
              with 54.0 MiB, the last for r.example/b:1: no pull could begin\n"
         );
         assert_eq!(
-            [(0, 0), (0, 5), (5, 5), (1, 1000), (999, 1000)].map(|(part, all)| share(part, all)),
+            [(0, 0), (0, 5), (5, 5), (1, 1000), (999, 1000)].map(|(part, all)| percent(part, all)),
             [0, 0, 100, 1, 99]
         );
     }
 
     #[test]
-    fn what_is_shown_is_for_people() {
+    fn output_is_readable_and_escaped() {
         let pull = json!({
             "task": "sha256:0123456789abcdef", "what": "app/b", "ended": "2026-12-21T12:00:00Z",
             "bytes": 41_943_040, "ms": 940,

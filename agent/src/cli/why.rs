@@ -36,7 +36,7 @@ pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
         .as_array()
         .into_iter()
         .flatten()
-        .filter(|pull| wanted.is_of(pull))
+        .filter(|pull| wanted.matches_entry(pull))
         .collect();
     if args.json {
         return Ok(print(&plain_json(&pulls.into_iter().cloned().collect())));
@@ -48,7 +48,7 @@ pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
             .as_array()
             .into_iter()
             .flatten()
-            .filter(|missed| wanted.is_among(missed))
+            .filter(|missed| wanted.matches_missed(missed))
             .map(missed_line),
     );
     if lines.is_empty() {
@@ -56,19 +56,19 @@ pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
             args.agent.get("/api/v1/tasks").await?,
             args.agent.get("/api/v1/tunnels").await?,
         );
-        lines.extend(nothing(&args.what, &wanted, &tasks, &tunnels));
+        lines.extend(explain_no_pulls(&args.what, &wanted, &tasks, &tunnels));
     }
     Ok(print(&lines.join("\n")))
 }
 
 /// Returns the explanation for a name without pulls or missed requests.
-fn nothing(what: &str, wanted: &ItemName<'_>, tasks: &Value, tunnels: &Value) -> Vec<String> {
+fn explain_no_pulls(what: &str, wanted: &ItemName<'_>, tasks: &Value, tunnels: &Value) -> Vec<String> {
     let what = plain(what);
     let held = tasks
         .as_array()
         .into_iter()
         .flatten()
-        .filter(|task| wanted.is_of(task));
+        .filter(|task| wanted.matches_entry(task));
     let held: u64 = held.filter_map(|task| task["held"].as_u64()).sum();
     let mut lines = vec![if held > 0 {
         format!(
@@ -88,7 +88,7 @@ fn nothing(what: &str, wanted: &ItemName<'_>, tasks: &Value, tunnels: &Value) ->
         .flatten()
         .map(|(host, _)| host);
     let hosts: Vec<_> = hosts
-        .filter(|host| wanted.may_be_at(host))
+        .filter(|host| wanted.matches_host(host))
         .map(|host| plain(host))
         .collect();
     if !hosts.is_empty() {
@@ -143,8 +143,8 @@ impl<'a> ItemName<'a> {
     }
 
     /// Returns whether a pull or task matches this name.
-    fn is_of(&self, told: &Value) -> bool {
-        let text = |key: &str| told[key].as_str().unwrap_or_default();
+    fn matches_entry(&self, entry: &Value) -> bool {
+        let text = |key: &str| entry[key].as_str().unwrap_or_default();
         let is_task = self
             .digest
             .is_some_and(|digest| text("task").starts_with(digest));
@@ -153,11 +153,11 @@ impl<'a> ItemName<'a> {
         } else {
             text("name")
         };
-        is_task || self.means(name)
+        is_task || self.matches_name(name)
     }
 
     /// Returns whether missed requests were for this name or for its whole registry.
-    fn is_among(&self, missed: &Value) -> bool {
+    fn matches_missed(&self, missed: &Value) -> bool {
         let mut names = missed["names"]
             .as_array()
             .into_iter()
@@ -166,14 +166,14 @@ impl<'a> ItemName<'a> {
             .peekable();
         if names.peek().is_none() {
             return self.host.is_some()
-                && self.may_be_at(missed["host"].as_str().unwrap_or_default());
+                && self.matches_host(missed["host"].as_str().unwrap_or_default());
         }
-        names.any(|name| self.means(name))
+        names.any(|name| self.matches_name(name))
     }
 
     /// Returns whether one of the agent's names matches. A part that either side omits matches
     /// anything.
-    fn means(&self, name: &str) -> bool {
+    fn matches_name(&self, name: &str) -> bool {
         let other = ItemName::of(name);
         let same = |one: Option<&str>, other: Option<&str>| {
             one.is_none() || other.is_none() || one == other
@@ -181,13 +181,13 @@ impl<'a> ItemName<'a> {
         let of_hub = || other.path.strip_prefix("library/") == Some(self.path);
         !self.path.is_empty()
             && (self.path == other.path || of_hub())
-            && other.host.is_none_or(|host| self.may_be_at(host))
+            && other.host.is_none_or(|host| self.matches_host(host))
             && same(self.tag, other.tag)
             && same(self.digest, other.digest)
     }
 
     /// Returns whether `host` matches. Docker Hub has several names, and the port is optional.
-    fn may_be_at(&self, host: &str) -> bool {
+    fn matches_host(&self, host: &str) -> bool {
         let Some(own) = self.host else { return true };
         let with_port = |host: &str, other: &str| {
             host.strip_prefix(other)
@@ -206,7 +206,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_name_means_one_image_and_no_other() {
+    fn a_name_matches_only_its_image() {
         let digest = "sha256:0123";
         for (wanted, name, expected) in [
             ("app/b", "r.example:5000/app/b:1.2", true),
@@ -238,29 +238,29 @@ mod tests {
             (digest, "r.example/b:1", false),
         ] {
             assert_eq!(
-                ItemName::of(wanted).means(name),
+                ItemName::of(wanted).matches_name(name),
                 expected,
                 "{wanted} {name}"
             );
         }
-        assert!(ItemName::of(digest).is_of(&json!({"task": "sha256:0123456789", "what": "b"})));
+        assert!(ItemName::of(digest).matches_entry(&json!({"task": "sha256:0123456789", "what": "b"})));
     }
 
     #[test]
     fn a_registry_that_fails_as_a_whole_fails_each_image() {
         let failed = json!({"host": "r.example", "names": []});
         assert!(
-            ItemName::of("r.example/app:1").is_among(&failed)
-                && !ItemName::of("other.example/app:1").is_among(&failed)
+            ItemName::of("r.example/app:1").matches_missed(&failed)
+                && !ItemName::of("other.example/app:1").matches_missed(&failed)
         );
         let passed = json!({"host": "r.example", "names": ["r.example/app:2"]});
-        assert!(!ItemName::of("r.example/app:1").is_among(&passed));
+        assert!(!ItemName::of("r.example/app:1").matches_missed(&passed));
     }
 
     #[test]
-    fn where_nothing_was_pulled_it_is_said_what_is_known() {
-        let said = |tasks, tunnels| {
-            nothing(
+    fn without_pulls_the_cache_and_tunnels_are_reported() {
+        let explain = |tasks, tunnels| {
+            explain_no_pulls(
                 "r.example/app:1",
                 &ItemName::of("r.example/app:1"),
                 &tasks,
@@ -269,13 +269,13 @@ mod tests {
             .join("\n")
         };
         assert!(
-            said(
+            explain(
                 json!([{"name": "r.example/app:1", "held": 1 << 20}]),
                 json!({})
             )
             .ends_with("1.0 MiB of it are in its cache.")
         );
         let tunnels = json!({"r.example": 5, "auth.example": 1});
-        assert!(said(json!([]), tunnels).ends_with("hijack.hosts does not name them: r.example"));
+        assert!(explain(json!([]), tunnels).ends_with("hijack.hosts does not name them: r.example"));
     }
 }

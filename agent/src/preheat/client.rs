@@ -20,20 +20,20 @@ use tokio::time::timeout;
 use super::{PreheatProgress, ProxyConnector};
 
 /// The timeout for a silent proxy. It exceeds the proxy's own timeouts, which abort the response.
-const STALL_MAX: Duration = Duration::from_secs(900);
+const STALL_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The size limit for a buffered response: a file list, a manifest or a token.
-const BYTES_MAX: usize = darter_common::model::LIST_BYTES_MAX;
+const BUFFERED_BYTES_MAX: usize = darter_common::model::LIST_BYTES_MAX;
 
 /// The reason that a fetch failed. The request can be retried.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FetchError {
     /// The response has an error status.
-    #[error("{path} returned {status}: {said}")]
+    #[error("{path} returned {status}: {excerpt}")]
     Status {
         path: String,
         status: StatusCode,
-        said: String,
+        excerpt: String,
     },
     /// The response ended early.
     #[error("{path} broke off")]
@@ -79,33 +79,33 @@ pub(super) struct PreheatClient {
 struct PreheatResponse(Response<Incoming>);
 
 impl PreheatResponse {
-    async fn whole(mut self, url: &Uri) -> Result<Bytes, FetchError> {
-        let whole = timeout(
-            STALL_MAX,
-            Limited::new(self.0.body_mut(), BYTES_MAX).collect(),
+    async fn bytes(mut self, url: &Uri) -> Result<Bytes, FetchError> {
+        let bytes = timeout(
+            STALL_TIMEOUT,
+            Limited::new(self.0.body_mut(), BUFFERED_BYTES_MAX).collect(),
         )
         .await;
-        Ok(whole
+        Ok(bytes
             .map_err(|_| broken(url))?
             .map_err(|_| broken(url))?
             .to_bytes())
     }
 
     /// Turns any status but 200 into an error.
-    async fn success(self, url: &Uri) -> Result<Self, FetchError> {
+    async fn error_for_status(self, url: &Uri) -> Result<Self, FetchError> {
         let status = self.0.status();
         if status == StatusCode::OK {
             return Ok(self);
         }
-        let said = self.whole(url).await.unwrap_or_default();
-        let said = String::from_utf8_lossy(&said[..said.len().min(200)])
+        let excerpt = self.bytes(url).await.unwrap_or_default();
+        let excerpt = String::from_utf8_lossy(&excerpt[..excerpt.len().min(200)])
             .trim()
             .escape_debug()
             .to_string();
         Err(FetchError::Status {
             path: url.path().to_owned(),
             status,
-            said,
+            excerpt,
         })
     }
 }
@@ -127,7 +127,7 @@ impl PreheatClient {
 
     /// Fetches a small document of the accepted media types.
     pub(super) async fn read(&self, url: &Uri, accept: String) -> Result<Bytes, FetchError> {
-        self.get(url, Some(accept)).await?.whole(url).await
+        self.get(url, Some(accept)).await?.bytes(url).await
     }
 
     /// Downloads and discards a body, whose `length` may be known. Returns its length, and its task
@@ -145,18 +145,18 @@ impl PreheatClient {
                 Ordering::Relaxed,
             );
         }
-        let shown = response.headers().get(FILE_PROGRESS);
-        let shown = shown.and_then(|shown| shown.to_str().ok()?.rsplit('/').next()?.parse().ok());
-        let (mut body, mut come) = (response.body_mut().into_data_stream(), 0);
-        while let Some(bytes) = timeout(STALL_MAX, body.next())
+        let task = response.headers().get(FILE_PROGRESS);
+        let task = task.and_then(|task| task.to_str().ok()?.rsplit('/').next()?.parse().ok());
+        let (mut body, mut received) = (response.body_mut().into_data_stream(), 0);
+        while let Some(bytes) = timeout(STALL_TIMEOUT, body.next())
             .await
             .map_err(|_| broken(url))?
         {
             let bytes = bytes.map_err(|_| broken(url))?.len() as u64;
-            come += bytes;
+            received += bytes;
             progress.done.fetch_add(bytes, Ordering::Relaxed);
         }
-        Ok((come, shown))
+        Ok((received, task))
     }
 
     async fn get(&self, url: &Uri, accept: Option<String>) -> Result<PreheatResponse, FetchError> {
@@ -170,49 +170,49 @@ impl PreheatClient {
         if let Some(token) = lock(&self.token).clone() {
             headers.insert(AUTHORIZATION, token);
         }
-        let answer = self.ask(url, headers.clone()).await?;
-        let challenge = answer
+        let reply = self.send_request(url, headers.clone()).await?;
+        let challenge = reply
             .0
             .headers()
             .get(WWW_AUTHENTICATE)
             .and_then(|value| value.to_str().ok());
-        let Some(challenge) = challenge.filter(|_| answer.0.status() == StatusCode::UNAUTHORIZED)
+        let Some(challenge) = challenge.filter(|_| reply.0.status() == StatusCode::UNAUTHORIZED)
         else {
-            return answer.success(url).await;
+            return reply.error_for_status(url).await;
         };
         let token = self.token(url, challenge).await?;
         headers.insert(AUTHORIZATION, token.clone());
         *lock(&self.token) = Some(token);
-        self.ask(url, headers).await?.success(url).await
+        self.send_request(url, headers).await?.error_for_status(url).await
     }
 
     /// Requests a token from the registry's token server with the given credentials (distribution
     /// specification, token authentication).
     async fn token(&self, url: &Uri, challenge: &str) -> Result<HeaderValue, FetchError> {
-        let none = |why| FetchError::Token {
+        let token_error = |why| FetchError::Token {
             path: url.path().to_owned(),
             why,
         };
         let realm = token::server(challenge)
-            .ok_or_else(|| none("the registry does not use token authentication"))?;
+            .ok_or_else(|| token_error("the registry does not use token authentication"))?;
         // A registry must not be able to downgrade a password to plain HTTP.
         let secure = realm.scheme_str() == Some("https") || url.scheme_str() == Some("http");
-        let given = self.headers.get(AUTHORIZATION).filter(|_| secure);
-        let headers = given
-            .map(|given| (AUTHORIZATION, given.clone()))
+        let credentials = self.headers.get(AUTHORIZATION).filter(|_| secure);
+        let headers = credentials
+            .map(|credentials| (AUTHORIZATION, credentials.clone()))
             .into_iter()
             .collect();
-        let answer = self
-            .ask(&realm, headers)
+        let reply = self
+            .send_request(&realm, headers)
             .await?
-            .success(&realm)
+            .error_for_status(&realm)
             .await?
-            .whole(&realm)
+            .bytes(&realm)
             .await?;
-        token::bearer(&answer).ok_or_else(|| none("the token server returned no token"))
+        token::bearer(&reply).ok_or_else(|| token_error("the token server returned no token"))
     }
 
-    async fn ask(&self, url: &Uri, mut headers: HeaderMap) -> Result<PreheatResponse, FetchError> {
+    async fn send_request(&self, url: &Uri, mut headers: HeaderMap) -> Result<PreheatResponse, FetchError> {
         let host = url
             .authority()
             .and_then(|host| HeaderValue::from_str(host.as_str()).ok())
@@ -221,9 +221,9 @@ impl PreheatClient {
         let mut request = Request::new(Empty::<Bytes>::new());
         *request.uri_mut() = url.clone();
         *request.headers_mut() = headers;
-        let answer = timeout(STALL_MAX, send((self.connect)(), request))
+        let reply = timeout(STALL_TIMEOUT, send((self.connect)(), request))
             .await
             .map_err(|_| broken(url))?;
-        answer.map(PreheatResponse).map_err(|_| broken(url))
+        reply.map(PreheatResponse).map_err(|_| broken(url))
     }
 }

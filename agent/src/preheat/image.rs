@@ -14,7 +14,7 @@ use super::PreheatProgress;
 use super::client::{FetchError, PreheatClient};
 
 /// The number of concurrent blob downloads, as in docker and containerd.
-const AT_ONCE: usize = 3;
+const CONCURRENT_BLOBS: usize = 3;
 
 /// The most manifests per image, including nested indexes. Real images have fewer.
 const MANIFESTS_MAX: usize = 256;
@@ -40,7 +40,7 @@ impl PlatformFilter {
         Self::One(vec!["linux".to_owned(), architecture.to_owned()])
     }
 
-    fn takes(&self, entry: &ManifestEntry) -> bool {
+    fn matches(&self, entry: &ManifestEntry) -> bool {
         match (self, &entry.platform) {
             (Self::All, _) => true,
             // An entry without a platform matches any.
@@ -94,24 +94,24 @@ pub(super) async fn fetch(
     progress: &PreheatProgress,
 ) -> Result<Vec<(TaskId, u64)>, FetchError> {
     let path = || url.path().to_owned();
-    let unknown = || FetchError::Manifest { path: path() };
+    let invalid_manifest = || FetchError::Manifest { path: path() };
     let (mut manifests, mut at) = (vec![url.clone()], 0);
     let mut blobs: BTreeSet<(Digest, Option<u64>)> = BTreeSet::new();
     while let Some(next) = manifests.get(at).cloned() {
         at += 1;
         let manifest = client.read(&next, accept()).await?;
-        let manifest: Manifest = serde_json::from_slice(&manifest).map_err(|_| unknown())?;
+        let manifest: Manifest = serde_json::from_slice(&manifest).map_err(|_| invalid_manifest())?;
         let before = manifests.len();
         for entry in manifest
             .manifests
             .iter()
-            .filter(|entry| platform.takes(entry))
+            .filter(|entry| platform.matches(entry))
         {
-            let digest: Digest = entry.digest.parse().map_err(|_| unknown())?;
-            manifests.push(beside(&next, "manifests", &digest).ok_or_else(unknown)?);
+            let digest: Digest = entry.digest.parse().map_err(|_| invalid_manifest())?;
+            manifests.push(sibling_url(&next, "manifests", &digest).ok_or_else(invalid_manifest)?);
         }
         if manifests.len() > MANIFESTS_MAX {
-            return Err(unknown());
+            return Err(invalid_manifest());
         }
         if !manifest.manifests.is_empty() && manifests.len() == before {
             return Err(FetchError::Platform {
@@ -126,12 +126,12 @@ pub(super) async fn fetch(
             .filter(|entry| entry.urls.is_empty())
         {
             blobs.insert((
-                entry.digest.parse().map_err(|_| unknown())?,
+                entry.digest.parse().map_err(|_| invalid_manifest())?,
                 Some(entry.size),
             ));
         }
         for layer in &manifest.fs_layers {
-            blobs.insert((layer.blob_sum.parse().map_err(|_| unknown())?, None));
+            blobs.insert((layer.blob_sum.parse().map_err(|_| invalid_manifest())?, None));
         }
     }
     progress.wanted.fetch_add(
@@ -139,20 +139,20 @@ pub(super) async fn fetch(
         Ordering::Relaxed,
     );
     let fetches = blobs.iter().map(|(digest, size)| async move {
-        let blob = beside(url, "blobs", digest).ok_or_else(unknown)?;
-        let (length, shown) = client.drain(&blob, *size, progress).await?;
-        Ok((shown.unwrap_or(TaskId::blob(*digest)), length))
+        let blob = sibling_url(url, "blobs", digest).ok_or_else(invalid_manifest)?;
+        let (length, task) = client.drain(&blob, *size, progress).await?;
+        Ok((task.unwrap_or(TaskId::blob(*digest)), length))
     });
     // Collected first: a stream of borrowing closures is not Send.
     let fetches: Vec<_> = fetches.collect();
     stream::iter(fetches)
-        .buffer_unordered(AT_ONCE)
+        .buffer_unordered(CONCURRENT_BLOBS)
         .try_collect()
         .await
 }
 
 /// Returns the URL of another object in the same repository as the manifest at `url`.
-fn beside(url: &Uri, kind: &str, digest: &Digest) -> Option<Uri> {
+fn sibling_url(url: &Uri, kind: &str, digest: &Digest) -> Option<Uri> {
     let (repository, _) = url.path().rsplit_once("/manifests/")?;
     format!(
         "{}://{}{repository}/{kind}/{digest}",
@@ -175,7 +175,7 @@ mod tests {
         };
         let arm = entry(r#","platform":{"os":"linux","architecture":"arm","variant":"v7"}"#);
         let amd = entry(r#","platform":{"os":"linux","architecture":"amd64"}"#);
-        for (wanted, takes) in [
+        for (wanted, matches) in [
             ("all", [true, true]),
             ("linux/arm", [true, false]),
             ("linux/arm/v7", [true, false]),
@@ -184,8 +184,8 @@ mod tests {
             ("linux/amd64/v2", [false, false]),
         ] {
             let wanted: PlatformFilter = wanted.parse().unwrap();
-            assert_eq!([wanted.takes(&arm), wanted.takes(&amd)], takes, "{wanted}");
-            assert!(wanted.takes(&entry("")));
+            assert_eq!([wanted.matches(&arm), wanted.matches(&amd)], matches, "{wanted}");
+            assert!(wanted.matches(&entry("")));
         }
         for wrong in ["", "linux", "linux/", "a/b/c/d"] {
             assert!(wrong.parse::<PlatformFilter>().is_err(), "{wrong}");

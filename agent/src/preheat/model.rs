@@ -11,7 +11,7 @@ use super::PreheatProgress;
 use super::client::{FetchError, PreheatClient};
 
 /// The number of concurrent file downloads.
-const AT_ONCE: usize = 3;
+const CONCURRENT_FILES: usize = 3;
 
 /// Fetches a model or one of its files through the proxy, and returns the tasks. Small files have
 /// none.
@@ -50,7 +50,7 @@ pub(super) async fn fetch(
     // Collected first: a stream of borrowing closures is not Send.
     let fetches: Vec<_> = fetches.collect();
     let tasks: Vec<Option<_>> = stream::iter(fetches)
-        .buffer_unordered(AT_ONCE)
+        .buffer_unordered(CONCURRENT_FILES)
         .try_collect()
         .await?;
     Ok(tasks.into_iter().flatten().collect())

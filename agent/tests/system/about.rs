@@ -9,7 +9,7 @@ use crate::stage::{MIB, Stage, StagePlan, admin, command, is_ready, program};
 use crate::wire;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_process_is_described_and_its_secrets_are_not() {
+async fn process_routes_redact_secrets() {
     let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
@@ -92,7 +92,7 @@ async fn the_process_is_described_and_its_secrets_are_not() {
 
 /// Shells and container runtimes set a soft limit that is too low for an agent under full load.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn as_many_files_may_be_open_as_the_hard_limit_allows() {
+async fn open_file_limit_is_raised_to_the_hard_limit() {
     let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
@@ -136,7 +136,7 @@ async fn as_many_files_may_be_open_as_the_hard_limit_allows() {
 
 /// Row 85.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_direct_mirror_gives_no_peer_a_byte() {
+async fn a_direct_mirror_bypasses_the_swarm() {
     let mut stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![3 * MIB],

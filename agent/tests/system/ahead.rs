@@ -18,7 +18,7 @@ const UNREAD_PERMILLE_MAX: u64 = 10;
 const COUNTED_MAX: Duration = Duration::from_secs(40);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_next_layers_are_there_when_the_client_comes_for_them() {
+async fn next_layers_are_prefetched() {
     // The registry needs a second per layer, whether it serves three at a time or six.
     let registry = at_rate(MIB);
     let stage = Stage::start(StagePlan {
@@ -38,7 +38,7 @@ async fn the_next_layers_are_there_when_the_client_comes_for_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sixteen_clients_that_hold_nine_layers_of_ten_cost_that_layer() {
+async fn sixteen_clients_missing_one_layer_fetch_only_that_layer() {
     let stage = Stage::start(StagePlan {
         agents: 16,
         layers: LAYERS.to_vec(),
@@ -74,7 +74,7 @@ async fn sixteen_clients_that_hold_nine_layers_of_ten_cost_that_layer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_client_does_not_come_for_is_given_up_and_counted() {
+async fn unused_prefetches_are_abandoned_and_counted() {
     let registry = at_rate(256 * KIB);
     let stage = Stage::start(StagePlan {
         agents: 1,

@@ -4,7 +4,7 @@ use crate::stage::{MIB, Stage, StagePlan, metric};
 use crate::wait;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_runtime_has_needs_no_registry() {
+async fn runtime_blobs_are_served_without_the_registry() {
     let mut stage = Stage::start(StagePlan {
         agents: 3,
         layers: vec![6 * MIB + 5, 3 * MIB],

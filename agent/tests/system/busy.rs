@@ -20,7 +20,7 @@ const FETCHERS_MAX: usize = 4;
 const FETCHES_MAX: u64 = 16;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_whole_cluster_leaves_a_registry_alone_that_says_so_to_one() {
+async fn one_rate_limit_response_pauses_the_whole_cluster() {
     let plan = StagePlan {
         agents: 5,
         layers: vec![24 * MIB],
@@ -52,7 +52,7 @@ async fn the_whole_cluster_leaves_a_registry_alone_that_says_so_to_one() {
 
 /// The client requests three of forty layers at a time, and the agent prefetches three more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_layers_are_not_many_requests_at_a_time() {
+async fn concurrent_registry_requests_are_bounded() {
     const AGENTS: u64 = 3;
     let registry = at_rate(2 * MIB);
     let plan = StagePlan {

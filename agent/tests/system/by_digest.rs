@@ -6,7 +6,7 @@ use crate::stage::{MIB, Stage, StagePlan, private, puller};
 use crate::wire;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_manifest_leaves_the_registry_once_and_reaches_whom_it_lets_in() {
+async fn a_manifest_is_fetched_once_and_served_to_authorized_clients() {
     const AGENTS: usize = 3;
     let stage = Stage::start(StagePlan {
         agents: AGENTS,

@@ -9,7 +9,7 @@ const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
 
 /// The other members remember the epoch from the wrong clock, and the node has lost its epoch file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_clock_was_ahead_is_believed_again_at_once() {
+async fn a_node_whose_clock_was_ahead_rejoins_at_once() {
     let mut stage = Stage::start(StagePlan {
         agents: 3,
         layers: vec![MIB],

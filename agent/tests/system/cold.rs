@@ -118,7 +118,7 @@ async fn late(is_home: bool) {
 /// A lease that makes progress is not a stall, even if the registry is slower than any reader's
 /// timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_registry_is_asked_once_too() {
+async fn a_slow_registry_sends_each_piece_once() {
     let registry = at_rate(2 * MIB);
     let plan = StagePlan {
         agents: 4,

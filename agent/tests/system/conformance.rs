@@ -49,7 +49,7 @@ async fn registries(stage: &Stage) -> (ScriptedServer, ScriptedServer) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_way_gets_the_registrys_verdict_case_by_case() {
+async fn every_route_matches_the_registry_in_each_case() {
     let mut stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![64 * KIB],
@@ -129,7 +129,7 @@ async fn every_way_gets_the_registrys_verdict_case_by_case() {
 
 /// The read-only mode is for third-party registries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_image_that_is_there_is_only_read() {
+async fn an_existing_image_is_only_read() {
     let image = DemoImage::new("some/app", "latest", &[100, 600 * KIB], 1);
     let registry = DemoRegistry::start(std::slice::from_ref(&image), RegistryOptions::default())
         .await
@@ -157,7 +157,7 @@ async fn an_image_that_is_there_is_only_read() {
 
 /// Checks the suite itself, which is useless if it passes everything.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whatever_a_registry_gets_wrong_is_noticed() {
+async fn registry_violations_are_detected() {
     let authority = CertificateAuthority::new("nobody", &["localhost"]).unwrap();
     for (slip, cases) in [
         (RegistryBug::None, &[][..]),

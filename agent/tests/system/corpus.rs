@@ -82,7 +82,7 @@ impl Placeholders {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hundreds_of_hostile_requests_reach_nothing_and_give_nothing_away() {
+async fn hostile_requests_reach_nothing_and_leak_nothing() {
     let mut world = CorpusWorld::start().await;
     let begun = world.cases;
     for way in [Framed::Absolute, Framed::Mirror, Framed::Inside] {

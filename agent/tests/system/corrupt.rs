@@ -12,7 +12,7 @@ use crate::wait;
 use crate::wire;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lying_registry_is_never_believed() {
+async fn corrupt_registry_data_is_rejected() {
     let stage = Stage::start(StagePlan {
         agents: 3,
         layers: vec![MIB, 8 * MIB + 5],
@@ -74,7 +74,7 @@ async fn a_lying_registry_is_never_believed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_of_a_wrong_blob_of_one_piece_leaves() {
+async fn no_byte_of_a_corrupt_single_piece_blob_is_served() {
     let stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![100_000],
@@ -106,13 +106,13 @@ async fn nothing_of_a_wrong_blob_of_one_piece_leaves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rotten_cache_harms_nobody() {
+async fn a_corrupt_cache_does_not_affect_clients() {
     rotten_cache(false).await;
 }
 
 /// The home counts itself as a holder until it learns otherwise.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rotten_cache_of_the_home_harms_nobody() {
+async fn a_corrupt_cache_on_the_home_does_not_affect_clients() {
     rotten_cache(true).await;
 }
 
@@ -175,7 +175,7 @@ async fn rotten_cache(of_home: bool) {
 
 /// The scrubber finds the flipped bit, and peers supply the piece again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rotten_piece_is_replaced_before_anybody_asks() {
+async fn scrubbing_replaces_a_corrupt_piece() {
     let overrides = json!({"cache": {"scrub": "1s"}});
     let stage = Stage::start(StagePlan {
         agents: 3,
@@ -203,7 +203,7 @@ async fn a_rotten_piece_is_replaced_before_anybody_asks() {
 
 /// Row 70: the only holder's cache files are deleted while another node pulls from it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pull_outlives_the_files_that_it_comes_from() {
+async fn a_pull_outlives_its_source_files() {
     let overrides = json!({"limits": {"upload": "3M"}});
     let stage = Stage::start(StagePlan {
         layers: vec![12 * MIB],
@@ -242,7 +242,7 @@ fn flip(path: &Path, at: u64) {
 
 /// Checks the helper that the tests above depend on.
 #[test]
-fn a_flipped_bit_is_seen() {
+fn a_flipped_bit_is_detected() {
     let blob = DemoBlob::layer(1, 1000);
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("blob");

@@ -70,7 +70,7 @@ async fn begun(stage: &Stage, blob: &DemoBlob, clients: usize) -> Vec<StreamingR
 
 /// Row 60. Also checks the memory budget at the number of clients that it is designed for.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_thousand_clients_are_one_pull() {
+async fn a_thousand_clients_share_one_pull() {
     let stage = stage(StagePlan {
         agents: 1,
         layers: vec![MIB / 2],
@@ -125,7 +125,7 @@ async fn clients_that_read_nothing_cost_little_memory() {
 
 /// Silent clients hold their slots until the header timeout, and new clients wait until then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_comes_when_all_places_are_taken_waits_for_one() {
+async fn a_client_waits_when_all_slots_are_taken() {
     let stage = stage(StagePlan {
         agents: 1,
         layers: vec![MIB],

@@ -150,7 +150,7 @@ fn defaults() -> Config {
 }
 
 #[test]
-fn what_a_kustomization_names_is_there() {
+fn kustomization_resources_exist() {
     for (folder, kustomization) in kustomizations() {
         for base in strings(&kustomization, "bases") {
             let base = folder.join(base).join("kustomization.yaml");
@@ -206,7 +206,7 @@ fn no_secret_is_committed() {
 
 /// Uses the environment from the manifests, but this machine's addresses.
 #[test]
-fn the_agent_takes_the_configurations() {
+fn the_agent_accepts_the_shipped_configurations() {
     let directory = tempfile::tempdir().unwrap();
     let secret = directory.path().join("secret");
     write(
@@ -247,7 +247,7 @@ fn the_agent_takes_the_configurations() {
 }
 
 #[test]
-fn pods_are_as_locked_as_the_agent_allows() {
+fn pods_run_with_least_privilege() {
     for workload in workloads() {
         let pod = &workload["spec"]["template"]["spec"];
         assert_eq!(pod["securityContext"]["runAsNonRoot"], true);
@@ -307,7 +307,7 @@ fn an_agent_that_hangs_is_soon_replaced() {
 const KUBELET_FREE: u8 = 20;
 
 #[test]
-fn the_cache_leaves_more_free_than_a_kubelet_wants() {
+fn the_cache_leaves_more_free_space_than_the_kubelet_needs() {
     let configured = configurations()
         .into_iter()
         .map(|file| documents(&file).remove(0)["cache"]["min_free"].clone());
@@ -338,7 +338,7 @@ fn the_cache_leaves_more_free_than_a_kubelet_wants() {
 
 /// The directory may belong to root (from the kubelet) or to an earlier agent under systemd.
 #[test]
-fn the_cache_is_given_to_the_agents_user() {
+fn the_cache_is_chowned_to_the_agent_user() {
     let daemon_set = workloads().remove(0);
     let pod = &daemon_set["spec"]["template"]["spec"];
     let [command, chown, owner, directory] = strings(&pod["initContainers"][0], "args")[..] else {
@@ -410,7 +410,7 @@ fn the_cache_is_given_to_the_agents_user() {
 /// The agent must start on any node. The init container reports the remaining manual steps and can
 /// undo its changes.
 #[test]
-fn a_pod_tells_containerd_of_what_it_can_and_never_fails() {
+fn containerd_setup_in_a_pod_is_best_effort() {
     let top = tempfile::tempdir().unwrap();
     let (node, config) = (top.path().join("node"), top.path().join("agent.yaml"));
     let hosts = |registry: &str| {
@@ -473,7 +473,7 @@ fn on_selinux_the_whole_pod_may_write_to_the_node() {
 }
 
 #[test]
-fn what_is_laid_over_the_agents_fits_them() {
+fn overlays_match_the_agent_manifests() {
     let [base, _] = &workloads()[..] else {
         panic!("the DaemonSet and the StatefulSet")
     };
@@ -530,7 +530,7 @@ fn what_is_laid_over_the_agents_fits_them() {
 }
 
 #[test]
-fn what_holds_the_next_image_is_no_member() {
+fn the_pod_holding_the_next_image_is_not_a_member() {
     let next = objects("DaemonSet")
         .into_iter()
         .find(|object| object["metadata"]["name"] == NEXT)
@@ -553,7 +553,7 @@ fn what_holds_the_next_image_is_no_member() {
 }
 
 #[test]
-fn paths_and_ports_are_the_agents() {
+fn paths_and_ports_match_the_agent() {
     let defaults = defaults();
     let admin = defaults.admin.listen;
     for workload in workloads() {
@@ -675,7 +675,7 @@ fn paths_and_ports_are_the_agents() {
 }
 
 #[test]
-fn rights_are_to_look_only() {
+fn permissions_are_read_only() {
     let mut rules = Vec::new();
     for role in objects("Role").iter().chain(&objects("ClusterRole")) {
         for rule in role["rules"].as_array().unwrap() {

@@ -15,7 +15,7 @@ use crate::wire;
 
 /// Rows 11 and 13: a member that never requested a blob learns of its download and its eviction.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn others_hear_who_has_a_blob_and_who_has_it_no_longer() {
+async fn new_and_evicted_blobs_are_announced() {
     // The cache fits one of the two layers at a time.
     let overrides = json!({"cache": {"max_size": "24MiB"}});
     let layers = vec![14 * MIB, 15 * MIB];
@@ -41,7 +41,7 @@ async fn others_hear_who_has_a_blob_and_who_has_it_no_longer() {
 
 /// Row 135: an operator can remove a blob from a node, but a foreign web page cannot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn others_hear_what_an_operator_removes() {
+async fn manual_removals_are_announced() {
     let stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![2 * MIB],
@@ -67,7 +67,7 @@ async fn others_hear_what_an_operator_removes() {
 
 /// Row 66: idle blobs are evicted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn others_hear_what_was_idle_for_too_long() {
+async fn idle_evictions_are_announced() {
     let overrides = json!({"cache": {"idle": "3s"}});
     let stage = Stage::start(StagePlan {
         agents: 2,
@@ -111,7 +111,7 @@ async fn everybody_names_the_same_homes(stage: &Stage, blob: Digest) {
 /// A new home may take over after the old home and all announced holders are gone. It then queries
 /// all members (Recover), and unannounced holders respond.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_holder_that_nobody_announced_is_found_when_the_others_are_gone() {
+async fn an_unannounced_holder_is_found_when_the_others_are_gone() {
     // The registry needs four seconds for half a layer, enough for the query on a busy machine.
     let registry = at_rate(MIB / 2);
     let layers = (0..8).map(|at| 4 * MIB + at).collect();

@@ -57,7 +57,7 @@ async fn copies(stage: &Stage) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_leaves_its_source_once_and_again_when_it_has_changed() {
+async fn a_file_is_fetched_once_per_version() {
     let stage = stage(3).await;
     let versions = [content(1), content(2)];
     let (now, held) = (Arc::new(AtomicUsize::new(0)), versions.clone());
@@ -108,7 +108,7 @@ async fn a_file_leaves_its_source_once_and_again_when_it_has_changed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_changes_in_mid_download_is_never_mixed() {
+async fn versions_are_not_mixed_if_a_file_changes_mid_download() {
     let stage = stage(2).await;
     let versions = [content(1), content(2)];
     // The source serves the first version for three GETs, then only the second.
@@ -146,7 +146,7 @@ async fn what_changes_in_mid_download_is_never_mixed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_gets_what_the_source_gives_to_others() {
+async fn private_files_are_not_served_to_other_clients() {
     let stage = stage(2).await;
     let (ours, theirs) = (content(1), content(2));
     let held = [ours.clone(), theirs.clone()];
@@ -177,7 +177,7 @@ async fn nobody_gets_what_the_source_gives_to_others() {
 
 /// Streaming servers send no length in response to HEAD, even if they know it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_length_that_comes_with_ranges_alone_is_enough() {
+async fn a_length_from_range_responses_is_enough() {
     let (stage, file) = (stage(2).await, content(5));
     let held = file.clone();
     let source = stage
@@ -227,7 +227,7 @@ fn stream(seen: &SeenRequest, file: &[u8]) -> ScriptedReply {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_of_unknown_length_is_read_by_one_and_others_go_on_without_it() {
+async fn a_file_of_unknown_length_has_one_fetcher_and_survives_its_loss() {
     let (mut stage, file) = (stage(3).await, content(8));
     let held = file.clone();
     let source = stage.origin(move |seen| stream(seen, &held)).await;
@@ -307,7 +307,7 @@ async fn a_file_of_unknown_length_is_read_by_one_and_others_go_on_without_it() {
 
 /// The first response is truncated. A response delimited by connection close might be too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_of_unknown_length_that_breaks_off_is_not_taken_for_a_whole_one() {
+async fn a_truncated_file_of_unknown_length_is_not_treated_as_complete() {
     let (stage, file) = (stage(2).await, content(10));
     let (held, asked) = (file.clone(), AtomicUsize::new(0));
     let source = stage
@@ -345,7 +345,7 @@ async fn a_file_of_unknown_length_that_breaks_off_is_not_taken_for_a_whole_one()
 
 /// Simple servers do not support ranges, and object stores sign a different URL for each client.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_marked_request_is_for_the_swarm_whatever_the_source_can_do() {
+async fn a_marked_request_uses_the_swarm_with_any_source() {
     let stage = stage(3).await;
     let (file, held) = (content(3), content(3));
     let source = stage
@@ -418,7 +418,7 @@ async fn a_marked_request_is_for_the_swarm_whatever_the_source_can_do() {
 
 /// No rule matches this file, and each call has a different signature in its URL.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn darter_get_has_its_file_from_the_swarm() {
+async fn darter_get_downloads_from_the_swarm() {
     let (stage, file, folder) = (stage(2).await, content(7), tempfile::tempdir().unwrap());
     let held = file.clone();
     let source = stage

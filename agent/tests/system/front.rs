@@ -18,7 +18,7 @@ type RequestSpec<'a> = (Method, &'a str, Vec<(&'static str, &'a str)>);
 
 /// Compares statuses, headers and bodies with a cold and a warm cache.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_are_the_registrys() {
+async fn responses_match_the_registry() {
     let stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![3 * MIB + 5],
@@ -112,7 +112,7 @@ async fn answers_are_the_registrys() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_no_registry_would_take_is_refused_as_it_would() {
+async fn invalid_requests_are_refused_like_a_registry_would() {
     let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
@@ -164,7 +164,7 @@ async fn site(stage: &mut Stage) -> (DemoRegistry, DemoImage) {
 
 /// The registry's manual recommends a self-signed CA certificate in the system trust store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_that_the_machine_trusts_may_be_the_registrys_own() {
+async fn the_system_trust_store_may_hold_the_registry_certificate() {
     let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
@@ -204,7 +204,7 @@ async fn a_certificate_that_the_machine_trusts_may_be_the_registrys_own() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tunnels_are_blind_and_hijacks_are_not() {
+async fn tunnels_are_opaque_unless_hijacked() {
     let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
@@ -273,7 +273,7 @@ async fn tunnels_are_blind_and_hijacks_are_not() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mirror_serves_the_registry_that_is_meant() {
+async fn a_mirror_serves_the_requested_registry() {
     let mut stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![4 * MIB],
@@ -335,7 +335,7 @@ async fn a_mirror_serves_the_registry_that_is_meant() {
 
 /// CRI-O, podman and others do not name the registry, so the port selects it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_further_port_is_the_mirror_of_its_registry() {
+async fn each_extra_port_mirrors_its_registry() {
     let mut stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![MIB],
@@ -476,7 +476,7 @@ async fn the_first_byte_comes_long_before_the_last() {
 
 /// Row 60.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ten_clients_are_one_pull() {
+async fn ten_clients_share_one_pull() {
     let registry = at_rate(16 * MIB);
     let stage = Stage::start(StagePlan {
         agents: 2,

@@ -117,7 +117,7 @@ async fn one_command_gets_one_file_without_an_agent() {
 
 /// The scripts of v1's users depend on these lines and exit codes.
 #[tokio::test]
-async fn dfget_prints_and_ends_as_v1_did() {
+async fn dfget_output_and_exit_codes_match_v1() {
     let folder = place();
     let origin = ScriptedServer::start(|seen| {
         ScriptedReply::Say(if seen.path == "/none" {
@@ -266,7 +266,7 @@ async fn dfget_writes_its_log_and_names_its_caller() {
 }
 
 #[tokio::test]
-async fn a_call_ends_when_its_time_is_over() {
+async fn a_call_ends_at_its_timeout() {
     let folder = place();
     let origin = ScriptedServer::start(|_| ScriptedReply::Hang(Vec::new())).await;
     let done = run(
@@ -394,7 +394,7 @@ async fn a_wrong_password_is_not_tried_again() {
 }
 
 #[tokio::test]
-async fn of_a_wrong_file_nothing_is_said_to_stay() {
+async fn a_checksum_mismatch_prints_no_resume_hint() {
     let folder = place();
     let origin = ScriptedServer::start(|seen| ScriptedReply::Say(answer(b"hello", seen))).await;
     let line = format!(
@@ -411,7 +411,7 @@ async fn of_a_wrong_file_nothing_is_said_to_stay() {
 
 /// Row 59: after a kill, the same command downloads the rest.
 #[tokio::test]
-async fn a_killed_call_is_gone_on_with() {
+async fn a_killed_call_is_resumed() {
     let folder = place();
     let file: Arc<[u8]> = (0..8_000_000_u32).map(|at| (at * 31 % 251) as u8).collect();
     let body = file.clone();

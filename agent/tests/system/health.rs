@@ -24,7 +24,7 @@ const PROBED_WITHIN: Duration = Duration::from_secs(1);
 const ENDED_WITHIN: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_admin_port_tells_what_operators_ask() {
+async fn the_admin_port_serves_operator_routes() {
     let stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![3 * MIB],
@@ -170,7 +170,7 @@ async fn the_cluster_is_seen_from_any_node() {
 
 /// A kubelet kills an agent that fails its probes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn probes_are_answered_whoever_else_is_there() {
+async fn probes_are_answered_despite_other_clients() {
     let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
@@ -201,7 +201,7 @@ async fn probes_are_answered_whoever_else_is_there() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_told_to_stop_leaves_first() {
+async fn a_stopping_agent_leaves_the_cluster_first() {
     let mut stage = Stage::start(StagePlan {
         agents: 3,
         ..StagePlan::default()
@@ -235,7 +235,7 @@ async fn who_is_told_to_stop_leaves_first() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_does_not_read_keeps_no_agent() {
+async fn a_stalled_client_does_not_block_shutdown() {
     let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![24 * MIB],

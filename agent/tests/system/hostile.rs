@@ -26,13 +26,13 @@ const AGAIN_MAX: u64 = 2;
 const PAUSE: Duration = Duration::from_secs(1);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_sends_wrong_bytes_is_asked_no_more() {
+async fn a_peer_that_sends_corrupt_data_is_not_used_again() {
     let asked_max = |_| PIPELINE;
     lied_to(LiarBehaviour::WrongBytes, asked_max).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_breaks_off_is_asked_seldom_and_by_others_not_at_all() {
+async fn a_peer_that_aborts_is_rarely_retried_and_avoided_by_others() {
     let asked_max = |pulled: Duration| {
         let pauses = (0..).scan(Duration::ZERO, |sum, at| {
             *sum += PAUSE * 2u32.pow(at);
@@ -145,7 +145,7 @@ async fn lied_to(manner: LiarBehaviour, asked_max: impl Fn(Duration) -> usize) {
 /// Only the digest of the whole blob exposes wrong bytes with a valid signature. The agent aborts
 /// the response, refetches the blob from the registry, identifies the culprit and reports it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_vouches_for_wrong_bytes_is_found_out() {
+async fn a_peer_that_vouches_for_corrupt_data_is_detected() {
     let scene = LiarScene::start(3, 12 * MIB, LiarBehaviour::SignsWrongBytes).await;
     let (stage, blob, victim, late) = (&scene.stage, &scene.blob, 1, 2);
     let path = stage.blob_path(&blob.digest());

@@ -114,7 +114,7 @@ fn blob(stage: &Stage) -> (DemoBlob, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn everything_comes_as_over_http1_a_hundred_at_a_time() {
+async fn a_hundred_concurrent_responses_match_http1() {
     let stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![5 * MIB + 3],
@@ -227,7 +227,7 @@ async fn quickest(mut get: impl AsyncFnMut() -> Bytes, length: u64) -> Duration 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_blob_that_is_here_comes_about_as_fast_as_over_http1() {
+async fn a_cached_blob_is_about_as_fast_as_over_http1() {
     let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![128 * MIB],

@@ -105,7 +105,7 @@ fn answer(seen: &SeenRequest, sha256: &str, storage: &str) -> ScriptedReply {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gated_file_leaves_the_hub_once_and_reaches_whom_it_lets_in() {
+async fn a_gated_file_is_fetched_once_and_served_to_authorized_clients() {
     let FakeHub {
         stage,
         mut hub,
@@ -182,7 +182,7 @@ async fn a_gated_file_leaves_the_hub_once_and_reaches_whom_it_lets_in() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lists_lead_back_to_the_agent_and_hint_at_no_other_way() {
+async fn listings_link_only_to_the_agent() {
     let FakeHub {
         stage,
         hub: _running,
@@ -200,7 +200,7 @@ async fn lists_lead_back_to_the_agent_and_hint_at_no_other_way() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failing_hub_is_an_outage_for_all_but_the_clients_that_it_has_refused() {
+async fn a_hub_outage_does_not_admit_refused_clients() {
     let hub = FakeHub::start(1).await;
     let way = hub.stage.mirror(0);
     for (file, from_hub, from_agent) in [

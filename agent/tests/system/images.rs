@@ -41,7 +41,7 @@ async fn fickle_registry(stage: &Stage, status: Arc<AtomicU16>) -> ScriptedServe
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deleted_image_comes_from_a_node_in_a_shared_repository_and_in_no_other() {
+async fn a_deleted_image_is_served_only_in_a_shared_repository() {
     let mut stage = Stage::start(StagePlan {
         agents: 3,
         layers: vec![2 * MIB],
@@ -182,7 +182,7 @@ async fn a_rule_keeps_copies_beyond_their_idle_time_and_replaces_a_lost_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_preheated_image_is_kept_over_a_restart_of_all_nodes_until_it_is_released() {
+async fn a_kept_image_survives_a_cluster_restart_until_released() {
     let overrides = json!({"repositories": {"{registry}/demo/app": {"shared": true}}});
     let mut stage = Stage::start(StagePlan {
         agents: 3,
@@ -237,7 +237,7 @@ async fn a_preheated_image_is_kept_over_a_restart_of_all_nodes_until_it_is_relea
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_agent_logs_in_behind_via_for_reading_only_and_takes_a_new_password() {
+async fn via_credentials_are_used_for_reads_only_and_reloaded() {
     for token_life in [None, Some(Duration::from_secs(60))] {
         let registry = darter_tools::demo::registry::RegistryOptions {
             token_life,

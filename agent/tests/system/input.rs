@@ -136,7 +136,7 @@ pub(crate) fn write(path: &Path, text: &str, mode: u32) {
 }
 
 #[tokio::test]
-async fn each_mistake_is_told_with_its_place() {
+async fn each_mistake_is_reported_with_its_location() {
     let hijack = |cert: &str, key: &str| {
         format!("hijack: {{cert: CERT{cert}, key: CERT{key}, hosts: [a.example]}}")
     };
@@ -225,7 +225,7 @@ async fn each_mistake_is_told_with_its_place() {
 }
 
 #[tokio::test]
-async fn all_mistakes_are_told_at_once() {
+async fn all_mistakes_are_reported_at_once() {
     let mut setting = Setting::new();
     setting.put("node: {name: a, cluster: c, advertise: 0.0.0.0}");
     setting.put("secret_file: /nowhere/at/all");
@@ -251,7 +251,7 @@ async fn all_mistakes_are_told_at_once() {
 }
 
 #[tokio::test]
-async fn an_address_that_is_taken_starts_nothing() {
+async fn an_address_in_use_prevents_startup() {
     let setting = Setting::new();
     let [proxy, _, gossip, admin] = setting.ports;
     let taken = TcpListener::bind((setting.subnet.registry(), proxy)).unwrap();
@@ -276,7 +276,7 @@ async fn an_address_that_is_taken_starts_nothing() {
 }
 
 #[tokio::test]
-async fn a_log_filter_that_is_none_starts_no_agent() {
+async fn an_invalid_log_filter_prevents_startup() {
     let refused = Setting::new()
         .refused(&[("DARTER_LOG", "darter_agent=verbose")])
         .await;
@@ -290,7 +290,7 @@ async fn a_log_filter_that_is_none_starts_no_agent() {
 
 /// The control for the tests above.
 #[tokio::test]
-async fn the_good_configuration_is_good() {
+async fn the_baseline_configuration_is_valid() {
     let setting = Setting::new();
     let config = setting.file("darter.yaml");
     write(&config, &(setting.lines.join("\n") + "\n"), 0o644);

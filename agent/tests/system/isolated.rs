@@ -8,7 +8,7 @@ use crate::wait;
 
 /// Row 29. Frozen peers look like a broken local link: connections open, but no data arrives.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_reaches_nobody_asks_the_registry_alone() {
+async fn an_isolated_node_uses_only_the_registry() {
     let layers = vec![2 * MIB; 12];
     let mut stage = Stage::start(StagePlan {
         agents: 4,

@@ -17,7 +17,7 @@ fn most(took: Duration) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_receives_and_sends_no_faster_than_it_may() {
+async fn download_and_upload_limits_are_enforced() {
     let overrides = json!({"limits": {"download": "4M", "upload": "4M"}});
     let stage = Stage::start(StagePlan {
         layers: vec![LAYER],

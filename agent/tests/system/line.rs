@@ -96,7 +96,7 @@ async fn turns_follow_each_other_on_one_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_refused_another_turn_keeps_the_one_before() {
+async fn a_refused_turn_leaves_the_previous_one_intact() {
     let given = Given::start().await;
     let mut lines = Vec::new();
     for _ in 0..Tuning::DEFAULT.uploads + AHEAD {

@@ -9,7 +9,7 @@ use crate::stage::{MIB, Stage, StagePlan, admin, log, reconfigure, signal};
 use crate::wait;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_journal_learns_how_much_a_line_weighs() {
+async fn journal_lines_carry_a_priority() {
     let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
@@ -45,7 +45,7 @@ async fn the_journal_learns_how_much_a_line_weighs() {
 
 /// Row 111.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_goes_to_a_file_where_one_is_named() {
+async fn the_log_goes_to_the_configured_file() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("logs").join("darter.log");
     let overrides = json!({"log_file": file});
@@ -115,7 +115,7 @@ async fn each_piece_is_logged_with_its_source() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hang_up_has_the_configuration_read_and_ends_nobody() {
+async fn sighup_reloads_the_configuration_without_stopping() {
     let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],

@@ -75,7 +75,7 @@ async fn a_registry_that_is_slow_to_answer_is_asked_once() {
 
 /// A direct download would complete, because a token is only checked at the start of a response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_layer_is_not_cut_when_the_tokens_of_all_nodes_end() {
+async fn a_layer_survives_token_expiry_on_all_nodes() {
     let (credentials, token_life) = (Some(puller("right")), Some(Duration::from_secs(3)));
     let registry = registry::RegistryOptions {
         credentials,
@@ -157,7 +157,7 @@ async fn a_read_of_two_bytes_costs_one_piece() {
 /// containerd 2 reads a layer in chunks. It requests an open-ended range for each and disconnects
 /// at the chunk's end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_layer_that_is_read_in_open_ranges_at_once_is_fetched_once() {
+async fn concurrent_open_ranges_fetch_a_layer_once() {
     const CHUNK: u64 = 4 * MIB;
     const PARALLEL: usize = 3;
     let registry = at_rate(16 * MIB);
@@ -218,7 +218,7 @@ async fn a_layer_that_is_read_in_open_ranges_at_once_is_fetched_once() {
 
 /// Many small sites have a registry with TLS and storage without it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn blobs_that_are_kept_elsewhere_come_from_there() {
+async fn blob_redirects_to_storage_are_followed() {
     let image = DemoImage::new("demo/app", "latest", &[8 * MIB], 1);
     let storage = DemoRegistry::start(
         std::slice::from_ref(&image),

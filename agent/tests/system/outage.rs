@@ -12,7 +12,7 @@ use crate::wire::{self, RequestPath};
 /// One node has pulled the image, by tag or by digest as containerd does. The others have never
 /// seen it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_default_settings_an_open_image_is_had_by_its_tag_from_the_others() {
+async fn by_default_peers_serve_a_public_image_by_tag() {
     for by_digest in [false, true] {
         let stage = Stage::start(StagePlan {
             agents: 3,
@@ -83,7 +83,7 @@ async fn get(way: &RequestPath, path: &str, credentials: &str) -> (String, Statu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_was_let_in_before_is_asked_and_served() {
+async fn a_known_client_is_challenged_and_served() {
     let credentials = puller("right").authorization();
     let overrides = json!({"tag_ttl": "1h", "registry_mirror": {"remote": "https://{registry}"}});
     let plan = StagePlan {

@@ -26,7 +26,7 @@ const MARKED_WITHIN: Duration = Duration::from_millis(12_500);
 const PICTURES: &str = "DARTER_PICTURES";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_page_is_for_this_host_and_loads_nothing_from_elsewhere() {
+async fn the_page_is_local_and_self_contained() {
     let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
@@ -74,7 +74,7 @@ async fn the_page_is_for_this_host_and_loads_nothing_from_elsewhere() {
 /// DNS rebinding: a foreign page's name now resolves to this host, so the browser lets it read
 /// responses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_page_that_gave_this_host_its_name_reads_nothing() {
+async fn dns_rebinding_is_refused() {
     let overrides = json!({
         "registry_mirror": {"remote": "https://{registry}"},
         "node": {"host_names": ["mirror.example.org"]},
@@ -137,7 +137,7 @@ async fn told(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_page_is_told_which_piece_came_from_where() {
+async fn the_feed_reports_the_source_of_each_piece() {
     let stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![5 * MIB],

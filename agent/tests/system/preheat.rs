@@ -63,7 +63,7 @@ async fn pull(stage: &Stage, at: usize, authorization: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn harbor_has_an_image_fetched_before_anybody_pulls_it() {
+async fn harbor_preheats_an_image() {
     let authorization = puller("right").authorization();
     let registry = RegistryOptions {
         token_life: Some(std::time::Duration::from_secs(300)),
@@ -162,7 +162,7 @@ async fn harbor_has_an_image_fetched_before_anybody_pulls_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_image_is_put_on_all_nodes_and_taken_off_them() {
+async fn an_image_is_preheated_and_removed_on_all_nodes() {
     let stage = Stage::start(StagePlan {
         agents: 4,
         layers: vec![8 * MIB, 2 * MIB],
@@ -238,7 +238,7 @@ async fn an_image_is_put_on_all_nodes_and_taken_off_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_person_has_an_image_fetched_with_a_command() {
+async fn the_preheat_command_fetches_an_image() {
     let stage = Stage::start(StagePlan {
         layers: vec![2 * MIB],
         ..StagePlan::default()

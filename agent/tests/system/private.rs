@@ -7,7 +7,7 @@ use crate::stage::{MIB, Stage, StagePlan, log, private, puller};
 use crate::wire;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_byte_without_the_registrys_leave() {
+async fn nothing_is_served_without_registry_authorization() {
     let overrides = json!({"registry_mirror": {"remote": "https://{registry}"}});
     let plan = StagePlan {
         agents: 2,
@@ -94,7 +94,7 @@ async fn no_byte_without_the_registrys_leave() {
 
 /// An authorization covers one repository and one credential.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_one_client_may_have_says_nothing_about_the_next() {
+async fn authorization_is_per_client() {
     let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![2 * MIB],

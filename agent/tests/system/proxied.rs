@@ -7,7 +7,7 @@ use crate::stage::{MIB, Stage, StagePlan, log};
 use crate::wire;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_environments_proxy_leads_to_the_registry_and_not_to_members() {
+async fn the_environment_proxy_is_used_for_registries_but_not_members() {
     let overrides = json!({"registry_mirror": {"remote": "http://registry.example.org"}});
     let plan = StagePlan {
         layers: vec![4 * MIB],

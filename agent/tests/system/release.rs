@@ -65,7 +65,7 @@ fn the_program_names_its_commit() {
 }
 
 #[test]
-fn shells_and_man_are_told_of_every_command() {
+fn completions_and_manual_cover_every_command() {
     let (bash, manual) = (
         output(darter().args(["completion", "bash"])),
         output(darter().arg("manual")),
@@ -84,7 +84,7 @@ fn shells_and_man_are_told_of_every_command() {
 
 /// Nodes do not pull a tag that they already have.
 #[test]
-fn whatever_is_installed_has_the_programs_version() {
+fn installed_artifacts_have_the_program_version() {
     for (folder, kustomization) in kustomizations() {
         for image in kustomization["images"].as_array().into_iter().flatten() {
             let is_next = folder.ends_with("overlays/next");

@@ -112,7 +112,7 @@ const LOSSES: usize = 4;
 /// holder is the home of the rest. Each start creates a new member ID, so the split changes every
 /// time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_comes_back_with_nothing_gets_it_from_the_others() {
+async fn a_node_restarted_with_an_empty_cache_pulls_from_peers() {
     let layers: Vec<u64> = (0..12).map(|at| 900 * KIB + at).collect();
     let mut stage = Stage::start(StagePlan {
         agents: 2,

@@ -96,7 +96,7 @@ struct RightsScene {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_may_not_read_a_blob_gets_no_byte_of_it_in_a_thousand_attempts() {
+async fn an_unauthorized_client_gets_no_byte_in_a_thousand_attempts() {
     let mut scene = RightsScene::start(20_261_126).await;
     let ear = Eavesdropper::listen(&scene).await;
 

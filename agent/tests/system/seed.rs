@@ -19,7 +19,7 @@ const RATE: u64 = 12 * MIB;
 const AGAIN_PERCENT_MAX: u64 = 25;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_seed_brings_nodes_together_and_may_go() {
+async fn a_seed_introduces_nodes_and_can_then_leave() {
     let plan = StagePlan {
         agents: 3,
         layers: vec![8 * MIB, 24 * MIB, 8 * MIB],

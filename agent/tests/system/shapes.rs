@@ -35,7 +35,7 @@ const GIGANTIC_PAUSE: Duration = Duration::from_millis(31);
 const GIGANTIC_FETCHED_BYTES_MAX: u64 = 512 * MIB;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_image_of_127_layers_comes_whole_but_for_one_that_is_wrong() {
+async fn an_image_of_127_layers_arrives_except_for_a_corrupt_one() {
     let layers = (0..LAYERS_MAX as u64).map(|at| 20 * KIB + at).collect();
     let stage = Stage::start(StagePlan {
         agents: 2,
@@ -130,7 +130,7 @@ pub(crate) fn memory_peak(agent: &AgentProcess) -> u64 {
 /// No client reads the whole blob, so its digest is never verified. A client that reads ranges has
 /// to verify the whole itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_blob_of_ten_gibibytes_is_read_where_it_is_wanted() {
+async fn ranges_of_a_ten_gibibyte_blob_are_read_on_demand() {
     let stage = stage().await;
     let registry = stage.origin(gigantic_registry).await;
     let way = |at: usize| stage.way(at, registry.address);
@@ -230,7 +230,7 @@ async fn a_blob_of_ten_gibibytes_is_read_where_it_is_wanted() {
 /// Registries do not check that a foreign layer is in the repository. An agent that trusted the
 /// manifest would expose other users' cached blobs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_foreign_layer_is_not_anothers_blob() {
+async fn a_foreign_layer_is_not_confused_with_another_blob() {
     let stage = stage().await;
     let (store, secret) = (RegistryStore::default(), vec![7; 100_000]);
     store.hold("private", std::slice::from_ref(&secret));
@@ -294,7 +294,7 @@ async fn a_foreign_layer_is_not_anothers_blob() {
 
 /// A failed write may still have taken effect, so only the client may retry it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upload_is_made_once_and_ends_as_the_registry_says() {
+async fn an_upload_is_sent_once_and_returns_the_registry_response() {
     let stage = stage().await;
     let registry = stage
         .origin(|seen| match seen.path.rsplit_once('/').unwrap().1 {

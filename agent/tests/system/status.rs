@@ -19,7 +19,7 @@ async fn said(stage: &Stage, at: usize, words: &[&str]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_person_hears_whether_it_works_and_why_the_registry_was_asked() {
+async fn commands_show_health_and_why_the_registry_was_used() {
     let mut stage = Stage::start(StagePlan {
         agents: 3,
         layers: vec![4 * MIB],
@@ -163,7 +163,7 @@ async fn a_person_hears_whether_it_works_and_why_the_registry_was_asked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_person_hears_why_a_pull_gained_nothing() {
+async fn commands_explain_why_a_pull_saved_nothing() {
     let overrides = json!({"rules": [{"regex": "//other\\.example/"}]});
     let mut stage = Stage::start(StagePlan {
         agents: 1,
@@ -231,7 +231,7 @@ async fn a_person_hears_why_a_pull_gained_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn where_there_is_a_token_commands_show_it_and_others_are_told_nothing() {
+async fn commands_send_the_token_and_other_clients_are_refused() {
     let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
@@ -302,7 +302,7 @@ async fn where_there_is_a_token_commands_show_it_and_others_are_told_nothing() {
 
 /// A client can put any character into a URL.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn names_of_others_do_nothing_to_a_terminal() {
+async fn untrusted_names_are_escaped() {
     let overrides =
         json!({"registries": {"{host}": {"insecure_http": true}}, "rules": [{"regex": "/files/"}]});
     let stage = Stage::start(StagePlan {

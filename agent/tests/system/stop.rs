@@ -32,7 +32,7 @@ async fn an_upload_ends_before_the_agent_does() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_does_not_read_keeps_no_agent() {
+async fn a_stalled_peer_does_not_block_shutdown() {
     stopped_while_giving(false).await;
 }
 
@@ -99,7 +99,7 @@ async fn stopped_while_giving(reads: bool) {
 /// The fetcher lives a few more seconds for its client, but its lease does not have to expire
 /// first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leavers_lease_is_free_at_once() {
+async fn a_leaving_member_frees_its_lease_at_once() {
     // One piece, which takes the registry a minute.
     let (registry, piece_bytes) = (at_rate(PIECE_BYTES / 60), Some(PIECE_BYTES));
     let plan = StagePlan {

@@ -88,7 +88,7 @@ async fn gets(stage: &Stage, to: SocketAddr, at: usize, manifest: &Bytes) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_asks_for_a_tag_once_and_has_it_while_the_registry_is_down() {
+async fn a_tag_is_resolved_once_and_survives_a_registry_outage() {
     let (mut stage, mut registry) = start(AGENTS).await;
     let to = registry.address;
     let first = push(&RequestPath::To(to, None), TAG, "1").await;
@@ -155,7 +155,7 @@ async fn a_cluster_asks_for_a_tag_once_and_has_it_while_the_registry_is_down() {
 
 /// The tag is overwritten directly at the registry, so the agents cannot notice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tag_is_asked_for_anew_where_a_client_or_an_operator_says_so() {
+async fn a_client_or_operator_can_refresh_a_tag() {
     let (stage, registry) = start(3).await;
     let to = registry.address;
     let before = push(&RequestPath::To(to, None), TAG, "1").await;
@@ -184,7 +184,7 @@ async fn a_tag_is_asked_for_anew_where_a_client_or_an_operator_says_so() {
 
 /// A tag's home may ignore tag calls. The caller then acts as the tag's home for a while.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn where_the_home_of_a_tag_does_not_answer_the_registry_is_asked_once() {
+async fn a_tag_is_resolved_once_if_its_home_is_unresponsive() {
     let (stage, registry) = start(1).await;
     let member = Arc::new(TestMember::join(&stage, 0).await);
     let dropped = Arc::new(AtomicUsize::new(0));

@@ -28,7 +28,7 @@ async fn cold(stage: &Stage) -> (u64, u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pieces_go_over_tcp_by_themselves() {
+async fn pieces_use_tcp_by_default() {
     let stage = Stage::start(plan()).await;
     let (tcp, quic) = cold(&stage).await;
     // Only pieces requested before the first handshake finishes use QUIC.
@@ -37,7 +37,7 @@ async fn pieces_go_over_tcp_by_themselves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn everything_goes_over_tcp_where_it_is_wanted() {
+async fn everything_uses_tcp_if_configured() {
     let stage = Stage::start(StagePlan {
         overrides: json!({"peer": {"transport": "tcp"}}),
         ..plan()
@@ -48,7 +48,7 @@ async fn everything_goes_over_tcp_where_it_is_wanted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_takes_quic_only_is_no_obstacle() {
+async fn a_quic_only_member_interoperates() {
     let mut stage = Stage::start(plan()).await;
     stage
         .restart(0, &[], |config| config["peer"]["transport"] = json!("quic"))

@@ -54,7 +54,7 @@ impl ExpectedOutcome {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whatever_a_registry_does_nothing_wrong_is_kept_or_passed_for_right() {
+async fn bad_registry_data_is_never_cached_or_served_as_valid() {
     let stage = stage().await;
     let unruly = Unruly::start(&stage).await;
     let faults = join_all(

@@ -26,7 +26,7 @@ async fn members(stage: &Stage) -> Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_nobody_answers_says_so_and_serves() {
+async fn a_lone_node_reports_it_and_still_serves() {
     let mut stage = Stage::start(StagePlan {
         agents: 2,
         layers: vec![MIB],
@@ -69,7 +69,7 @@ async fn a_node_that_nobody_answers_says_so_and_serves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cache_without_room_is_told() {
+async fn a_full_cache_is_reported() {
     let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![3 * MIB],
@@ -115,7 +115,7 @@ async fn a_cache_without_room_is_told() {
 
 /// With only a `direct` rule, unmatched requests bypass the swarm too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn blobs_that_no_rule_sends_through_the_swarm_are_told_once() {
+async fn blobs_without_a_swarm_rule_are_reported_once() {
     let overrides = json!({"rules": [{"regex": "//other\\.example/", "direct": true}]});
     let stage = Stage::start(StagePlan {
         agents: 1,
@@ -138,7 +138,7 @@ async fn blobs_that_no_rule_sends_through_the_swarm_are_told_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_runtime_that_never_asks_is_told() {
+async fn a_runtime_that_bypasses_the_agent_is_reported() {
     let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
@@ -183,7 +183,7 @@ async fn a_runtime_that_never_asks_is_told() {
 
 /// For example, the disk is not mounted yet or returns errors.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cache_without_a_disk_is_told_and_stops_nobody() {
+async fn a_missing_cache_disk_is_reported_but_not_fatal() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let overrides = json!({"cache": {"dir": file.path().join("cache")}});
     let stage = Stage::start(StagePlan {
@@ -203,7 +203,7 @@ async fn a_cache_without_a_disk_is_told_and_stops_nobody() {
 
 /// Clients get their image through a blind tunnel, without the swarm.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_registry_that_is_not_hijacked_is_told_once() {
+async fn a_registry_that_is_not_hijacked_is_reported_once() {
     let overrides = json!({"hijack": {"hosts": ["elsewhere.example.org"]}});
     let stage = Stage::start(StagePlan {
         agents: 1,

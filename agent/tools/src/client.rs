@@ -28,17 +28,17 @@ mod connect;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use connect::ask_proxy;
+pub(crate) use connect::send_to_proxy;
 
 /// The number of concurrent layer downloads, the default of docker and containerd.
 pub const LAYERS_AT_ONCE: usize = 3;
 
 /// The timeout for response headers. An agent streams blobs piece by piece, so only a hang takes
 /// this long.
-const HEAD_MAX: Duration = Duration::from_secs(60);
+const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The timeout for a stalled body, chosen for the same reason.
-const STALL_MAX: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The size limit for manifests and other small responses. The specification asks clients to accept
 /// 4 MiB.
@@ -196,9 +196,9 @@ impl RegistryClient {
         path: &str,
         headers: HeaderMap,
     ) -> Result<Response<Bytes>, ImagePullError> {
-        let mut answer = self.ask(method, path, headers).await?;
+        let mut response = self.send_request(method, path, headers).await?;
         let mut body = BytesMut::new();
-        while let Some(bytes) = next_bytes(&mut answer, path).await? {
+        while let Some(bytes) = next_bytes(&mut response, path).await? {
             if body.len() + bytes.len() > SMALL_BODY_BYTES_MAX {
                 return Err(
                     anyhow::anyhow!("{path} is larger than {SMALL_BODY_BYTES_MAX} bytes").into(),
@@ -206,7 +206,7 @@ impl RegistryClient {
             }
             body.extend_from_slice(&bytes);
         }
-        Ok(answer.map(|_| body.freeze()))
+        Ok(response.map(|_| body.freeze()))
     }
 
     async fn manifest(
@@ -261,46 +261,46 @@ impl RegistryClient {
         transfer: &TransferProgress,
     ) -> anyhow::Result<()> {
         let path = format!("/v2/{repository}/blobs/{}", wanted.digest);
-        let mut answer = self.ask(Method::GET, &path, HeaderMap::new()).await?;
-        if answer.status() != StatusCode::OK {
-            bail!("{path} was answered {}", answer.status());
+        let mut response = self.send_request(Method::GET, &path, HeaderMap::new()).await?;
+        if response.status() != StatusCode::OK {
+            bail!("{path} was answered {}", response.status());
         }
         let mut hash = hasher(&wanted.digest);
-        let mut came = 0;
-        while let Some(bytes) = next_bytes(&mut answer, &path).await? {
+        let mut received_bytes = 0;
+        while let Some(bytes) = next_bytes(&mut response, &path).await? {
             hash.update(&bytes);
-            came += bytes.len() as u64;
+            received_bytes += bytes.len() as u64;
             transfer.add(bytes.len() as u64);
         }
         let got = hash.finalize();
-        if *got != *wanted.digest.as_bytes() || came != wanted.bytes {
+        if *got != *wanted.digest.as_bytes() || received_bytes != wanted.bytes {
             let (digest, got) = (wanted.digest, hex(&got));
             bail!(
-                "{digest} came with {came} bytes that hash to {}:{got}",
+                "{digest} came with {received_bytes} bytes that hash to {}:{got}",
                 digest.algorithm()
             );
         }
         Ok(())
     }
 
-    async fn ask(
+    async fn send_request(
         &self,
         method: Method,
         path: &str,
         headers: HeaderMap,
     ) -> anyhow::Result<Response<Incoming>> {
-        let to = match self.host.parse::<Ipv6Addr>() {
+        let authority = match self.host.parse::<Ipv6Addr>() {
             Ok(address) => format!("[{address}]:{}", self.port),
             Err(_) => format!("{}:{}", self.host, self.port),
         };
         // A request to a plain HTTP proxy uses the absolute URL.
-        let is_told = self.proxy.is_some() && self.tls.is_none();
-        let uri = if is_told {
-            format!("http://{to}{path}")
+        let is_absolute_form = self.proxy.is_some() && self.tls.is_none();
+        let uri = if is_absolute_form {
+            format!("http://{authority}{path}")
         } else {
             path.to_owned()
         };
-        let mut request = Request::builder().method(method).uri(uri).header(HOST, &to);
+        let mut request = Request::builder().method(method).uri(uri).header(HOST, &authority);
         if let Some(credentials) = &self.credentials {
             request = request.header(AUTHORIZATION, credentials.authorization());
         }
@@ -308,19 +308,19 @@ impl RegistryClient {
             .body(Empty::<Bytes>::new())
             .context("cannot build the request")?;
         request.headers_mut().extend(headers);
-        let stream = connect::open(self, &to).await?;
-        match timeout(HEAD_MAX, send(stream, request)).await {
-            Ok(answer) => answer.with_context(|| format!("the connection broke at {path}")),
-            Err(_) => bail!("nothing came for {HEAD_MAX:?} from {path}"),
+        let stream = connect::open(self, &authority).await?;
+        match timeout(HEAD_TIMEOUT, send(stream, request)).await {
+            Ok(response) => response.with_context(|| format!("the connection broke at {path}")),
+            Err(_) => bail!("nothing came for {HEAD_TIMEOUT:?} from {path}"),
         }
     }
 }
 
 /// Returns the next chunk of a body, or `None` at its end.
-async fn next_bytes(answer: &mut Response<Incoming>, path: &str) -> anyhow::Result<Option<Bytes>> {
+async fn next_bytes(response: &mut Response<Incoming>, path: &str) -> anyhow::Result<Option<Bytes>> {
     loop {
-        let Ok(frame) = timeout(STALL_MAX, answer.body_mut().frame()).await else {
-            bail!("nothing came for {STALL_MAX:?} from {path}");
+        let Ok(frame) = timeout(STALL_TIMEOUT, response.body_mut().frame()).await else {
+            bail!("nothing came for {STALL_TIMEOUT:?} from {path}");
         };
         let Some(frame) = frame
             .transpose()

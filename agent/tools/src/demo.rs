@@ -42,20 +42,20 @@ pub const SIZE_BYTES: u64 = 160 << 20;
 
 /// The time allowed for the agents to find each other. A second is typical, but discovery's first
 /// round can take three, and the machine may be busy.
-const READY_MAX: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time allowed for the counters of the registry and the agents to agree. They are updated
 /// slightly after the last byte.
-const SETTLE_MAX: Duration = Duration::from_secs(2);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The polling interval for those counters.
-const SETTLE_EVERY: Duration = Duration::from_millis(20);
+const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The disk space needed beyond the caches, for journals, logs and file system overhead.
 const SPARE_BYTES: u64 = 64 << 20;
 
 /// The error for a panicked task, which is a bug.
-const BROKEN: &str = "a task of the demo panicked";
+const TASK_PANICKED: &str = "a task of the demo panicked";
 
 /// The demo's options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,7 +116,7 @@ pub fn run(options: DemoOptions) -> LocalBoxFuture<'static, Result<bool, DemoErr
                 .first()
                 .filter(|_| options.stay && report.is_ok())
             {
-                say(
+                print_status(
                     style,
                     &format!(
                         "the page of {} is at http://{}/; Ctrl-C ends the demo",
@@ -155,12 +155,12 @@ async fn perform(
     style: DisplayMode,
     running: &mut Option<LocalCluster>,
 ) -> anyhow::Result<DemoReport> {
-    enough_space(&options)?;
+    check_free_space(&options)?;
     let program = std::env::current_exe().context("cannot find this program's executable")?;
-    say(style, "generating an image with five layers");
+    print_status(style, "generating an image with five layers");
     let image = tokio::task::spawn_blocking(move || DemoImage::demo(options.size_bytes))
         .await
-        .context(BROKEN)?;
+        .context(TASK_PANICKED)?;
     let subnet = Subnet::claim().context("cannot find loopback addresses")?;
     let host = subnet.registry().to_string();
     let authority = CertificateAuthority::new("darter demo registry", &[&host])?;
@@ -174,7 +174,7 @@ async fn perform(
         address: registry.address(),
         authority_pem: Some(authority.certificate_pem().to_owned()),
     };
-    say(
+    print_status(
         style,
         &format!(
             "registry at https://{}, starting {} agents",
@@ -189,7 +189,7 @@ async fn perform(
         overrides: serde_json::Value::Null,
     };
     let cluster = running.insert(LocalCluster::start(&agents, &subnet)?);
-    cluster.ready(READY_MAX).await?;
+    cluster.ready(READY_TIMEOUT).await?;
     let report = observe(cluster, &registry, &image, style).await;
     registry.stop().await;
     report
@@ -203,7 +203,7 @@ async fn observe(
     style: DisplayMode,
 ) -> anyhow::Result<DemoReport> {
     let (agents, address) = (cluster.agents(), registry.address());
-    say(
+    print_status(
         style,
         &format!(
             "pulling {}:{} through every agent at once",
@@ -212,10 +212,10 @@ async fn observe(
         ),
     );
     let cold = pull_through_all(agents, address, image, style).await?;
-    let (sources, sent) = settled(agents, registry).await?;
-    say(style, "pulling again");
+    let (sources, sent) = settled_counters(agents, registry).await?;
+    print_status(style, "pulling again");
     let warm = pull_through_all(agents, address, image, style).await?;
-    let (_, all) = settled(agents, registry).await?;
+    let (_, all) = settled_counters(agents, registry).await?;
     let parts = agents.iter().zip(sources).zip(cold.into_iter().zip(warm));
     let parts = parts.map(|((agent, source), (cold, warm))| AgentReport {
         name: agent.name().to_owned(),
@@ -262,15 +262,15 @@ async fn pull_through_all(
     let pulls: Vec<_> = pulls.collect();
     let names = agents.iter().map(|agent| agent.name().to_owned());
     let progress = DemoProgress::new(style, names.zip(transfers));
-    progress.during(try_join_all(pulls)).await.context(BROKEN)
+    progress.during(try_join_all(pulls)).await.context(TASK_PANICKED)
 }
 
 /// Returns the counters of the agents and the registry, once they agree or the deadline passes.
-async fn settled(
+async fn settled_counters(
     agents: &[AgentProcess],
     registry: &DemoRegistry,
 ) -> anyhow::Result<(Vec<AgentSources>, RegistryStats)> {
-    let end = Instant::now() + SETTLE_MAX;
+    let end = Instant::now() + SETTLE_TIMEOUT;
     loop {
         let mut sources = Vec::with_capacity(agents.len());
         for agent in agents {
@@ -286,7 +286,7 @@ async fn settled(
         if read == sent.blob_bytes() || Instant::now() >= end {
             return Ok((sources, sent));
         }
-        tokio::time::sleep(SETTLE_EVERY).await;
+        tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
     }
 }
 
@@ -305,7 +305,7 @@ fn by_name(agents: &[AgentProcess], peers: BTreeMap<String, u64>) -> BTreeMap<St
 }
 
 /// Checks that all caches fit on the disk together.
-fn enough_space(options: &DemoOptions) -> anyhow::Result<()> {
+fn check_free_space(options: &DemoOptions) -> anyhow::Result<()> {
     let directory = std::env::temp_dir();
     let disk = rustix::fs::statvfs(&directory).context("cannot determine the free disk space")?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
@@ -339,7 +339,7 @@ pub(crate) fn interruption() -> std::io::Result<impl Future<Output = ()>> {
 }
 
 /// Prints a progress message.
-fn say(style: DisplayMode, text: &str) {
+fn print_status(style: DisplayMode, text: &str) {
     if style != DisplayMode::Silent {
         // A closed stderr must not stop the demo.
         let _ = writeln!(std::io::stderr(), "{text}");
@@ -353,7 +353,7 @@ mod tests {
 
     #[test]
     fn an_image_larger_than_the_disk_is_refused() {
-        let refused = enough_space(&DemoOptions {
+        let refused = check_free_space(&DemoOptions {
             size_bytes: u64::MAX,
             ..DemoOptions::default()
         })
@@ -365,7 +365,7 @@ mod tests {
             "{refused}"
         );
         assert!(
-            enough_space(&DemoOptions {
+            check_free_space(&DemoOptions {
                 size_bytes: 0,
                 agents: 1,
                 ..DemoOptions::default()

@@ -96,7 +96,7 @@ impl<'a> GetContext<'a> {
                 .with_context(|| format!("cannot share --totallimit in {}", home.display()))
         });
         let agent = match &options.agent {
-            _ if is_own_way(options) => Err(BypassReason::Asked),
+            _ if needs_direct_connection(options) => Err(BypassReason::Asked),
             AgentChoice::At(address) => Ok(address.clone()),
             AgentChoice::None => Err(BypassReason::NoAgent),
         };
@@ -113,7 +113,7 @@ impl<'a> GetContext<'a> {
     }
 
     /// Bypasses the agent.
-    pub(crate) fn go_straight(&mut self) {
+    pub(crate) fn bypass_agent(&mut self) {
         self.agent = Err(BypassReason::Asked);
     }
 
@@ -123,16 +123,16 @@ impl<'a> GetContext<'a> {
         url: &Url,
         target: &OutputPath,
         meter: &Meter,
-        tell: &(dyn Fn(&TransferEvent<'_>) + Sync),
+        on_event: &(dyn Fn(&TransferEvent<'_>) + Sync),
     ) -> Result<FetchedFile, TransferError> {
         let uri: Uri = url
             .as_str()
             .parse()
             .map_err(|error: http::uri::InvalidUri| {
-                let trouble = ask::AttemptError::Broken(format!("invalid URL: {error}"));
+                let cause = ask::AttemptError::Broken(format!("invalid URL: {error}"));
                 TransferError::Source {
-                    straight: BypassReason::Asked,
-                    trouble,
+                    bypass: BypassReason::Asked,
+                    cause,
                 }
             })?;
         let transfer = Transfer {
@@ -142,18 +142,18 @@ impl<'a> GetContext<'a> {
             target,
             options: self.options,
             expected: &self.expected,
-            agent: self.agent.as_deref().map_err(|straight| *straight),
+            agent: self.agent.as_deref().map_err(|bypass| *bypass),
             upstream: &self.upstream,
             limits: &mut self.limits,
             meter,
-            tell,
+            on_event,
         };
         transfer.run().await
     }
 }
 
 /// Returns whether the options change TLS verification, which requires a direct connection.
-fn is_own_way(options: &GetOptions) -> bool {
+fn needs_direct_connection(options: &GetOptions) -> bool {
     options.insecure || !options.cacerts.is_empty()
 }
 
@@ -176,7 +176,7 @@ async fn bounded<T>(
     work: impl Future<Output = T>,
     timeout: Option<Duration>,
 ) -> Result<T, Interruption> {
-    let late = async {
+    let deadline = async {
         match timeout.filter(|timeout| !timeout.is_zero()) {
             Some(timeout) => tokio::time::sleep(timeout).await,
             None => std::future::pending().await,
@@ -193,7 +193,7 @@ async fn bounded<T>(
         biased;
         done = work => Ok(done),
         () = stopped => Err(Interruption::Stopped),
-        () = late => Err(Interruption::Late),
+        () = deadline => Err(Interruption::Late),
     }
 }
 
@@ -206,7 +206,7 @@ fn warnings(options: &GetOptions) -> Vec<&'static str> {
              the transfer",
         );
     }
-    if is_own_way(options) && options.agent != AgentChoice::None {
+    if needs_direct_connection(options) && options.agent != AgentChoice::None {
         lines
             .push("bypassing the agent: --cacerts and --insecure only apply to direct connections");
     }
@@ -233,30 +233,30 @@ pub fn run(args: &GetArgs) -> LocalBoxFuture<'_, ExitCode> {
         match &source.model {
             Some(model) => model::run(call, model, style).await,
             None if *recursive => index::run(call, &source.url, style).await,
-            None => one(call, &source.url, style).await,
+            None => run_single(call, &source.url, style).await,
         }
     })
 }
 
-async fn one(mut call: GetContext<'_>, url: &Url, style: DisplayMode) -> ExitCode {
+async fn run_single(mut call: GetContext<'_>, url: &Url, style: DisplayMode) -> ExitCode {
     let target = match target(call.options.output.as_deref(), url) {
         Ok(target) => target,
         Err(error) => return terminal::fail(&format!("{error:#}")),
     };
     let timeout = call.options.timeout;
     let meter = Meter::default();
-    match bounded(show(&mut call, url, &target, style, &meter), timeout).await {
+    match bounded(fetch_with_progress(&mut call, url, &target, style, &meter), timeout).await {
         Ok(Ok(line)) if style != DisplayMode::Silent => terminal::print(&line),
         Ok(Ok(_)) => ExitCode::SUCCESS,
         // No partial file remains after a mismatch or a write error.
         Ok(Err(error @ TransferError::Output(_))) => terminal::fail(&chain(&error)),
-        Ok(Err(error)) => terminal::fail(&with_rest(&chain(&error), &meter)),
+        Ok(Err(error)) => terminal::fail(&with_resume_hint(&chain(&error), &meter)),
         Err(Interruption::Stopped) => {
-            terminal::complain(&with_rest(&Interruption::Stopped.to_string(), &meter));
+            terminal::complain(&with_resume_hint(&Interruption::Stopped.to_string(), &meter));
             ExitCode::from(EXIT_STOPPED)
         }
         Err(Interruption::Late) => {
-            terminal::fail(&with_rest(&Interruption::Late.to_string(), &meter))
+            terminal::fail(&with_resume_hint(&Interruption::Late.to_string(), &meter))
         }
     }
 }
@@ -271,7 +271,7 @@ fn target(output: Option<&Path>, url: &Url) -> anyhow::Result<OutputPath> {
 }
 
 /// Downloads one file with a progress display, and returns its result line.
-async fn show(
+async fn fetch_with_progress(
     call: &mut GetContext<'_>,
     url: &Url,
     target: &OutputPath,
@@ -280,36 +280,36 @@ async fn show(
 ) -> Result<String, TransferError> {
     let started = Instant::now();
     let progress = ProgressReporter::new(style, meter);
-    let tell = |event: &TransferEvent<'_>| {
-        if let Some(line) = told(event) {
-            progress.say(&line);
+    let on_event = |event: &TransferEvent<'_>| {
+        if let Some(line) = event_message(event) {
+            progress.println(&line);
         }
     };
-    let got = progress
-        .during(call.fetch(url, target, meter, &tell))
+    let fetched = progress
+        .during(call.fetch(url, target, meter, &on_event))
         .await?;
-    Ok(result(target, got, started.elapsed(), meter))
+    Ok(result_line(target, fetched, started.elapsed(), meter))
 }
 
 /// Returns the message for an event. A missing agent is not reported, because most machines have
 /// none.
-fn told(event: &TransferEvent<'_>) -> Option<String> {
+fn event_message(event: &TransferEvent<'_>) -> Option<String> {
     Some(match event {
         TransferEvent::Left(BypassReason::Unreached, _)
         | TransferEvent::Agent(_)
         | TransferEvent::Source => return None,
-        TransferEvent::Left(_, trouble) => format!("{trouble}; falling back to the source"),
+        TransferEvent::Left(_, cause) => format!("{cause}; falling back to the source"),
         TransferEvent::Anew => {
             "the partial file may be of another version: starting over".to_owned()
         }
         TransferEvent::GoneOn(bytes) => format!("resuming after {}", size(*bytes)),
-        TransferEvent::Again(trouble) => format!("{trouble}; trying again"),
+        TransferEvent::Again(cause) => format!("{cause}; trying again"),
     })
 }
 
-fn result(target: &OutputPath, got: FetchedFile, took: Duration, meter: &Meter) -> String {
-    let way = match (
-        got.straight,
+fn result_line(target: &OutputPath, fetched: FetchedFile, elapsed: Duration, meter: &Meter) -> String {
+    let route = match (
+        fetched.bypass,
         meter.received().and_then(progress::SourceBytes::share),
     ) {
         (Some(BypassReason::Broken | BypassReason::Wrong), _) => {
@@ -319,13 +319,13 @@ fn result(target: &OutputPath, got: FetchedFile, took: Duration, meter: &Meter) 
         (None, Some(share)) => format!("{share} % from peers"),
         (None, None) => "through the agent".to_owned(),
     };
-    let (path, size, seconds) = (target.path().display(), size(got.bytes), took.as_secs_f64());
-    format!("{path}: {size} in {seconds:.1} s, {way}")
+    let (path, size, seconds) = (target.path().display(), size(fetched.bytes), elapsed.as_secs_f64());
+    format!("{path}: {size} in {seconds:.1} s, {route}")
 }
 
 /// Adds to an error how much the next call can resume from.
-fn with_rest(error: &str, meter: &Meter) -> String {
-    match meter.kept() {
+fn with_resume_hint(error: &str, meter: &Meter) -> String {
+    match meter.resumable_bytes() {
         0 => error.to_owned(),
         bytes => format!(
             "{error}; the same command goes on from the {} already received",

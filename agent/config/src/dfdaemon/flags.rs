@@ -47,56 +47,56 @@ impl Importer<'_> {
                 .iter()
                 .find(|(short, _)| *short == name)
                 .map_or(name, |(_, long)| *long);
-            let (place, value) = match (inline, SWITCHES.contains(&name)) {
+            let (value_node, value) = match (inline, SWITCHES.contains(&name)) {
                 (Some(value), _) => (at, value),
                 (None, true) => (at, String::new()),
                 (None, false) => match words.next() {
                     Some((node, value)) => (node, value),
                     None => {
                         self.reader
-                            .problem_at(&at.place, PATH, format!("{name} has no value"));
+                            .problem_at(&at.location, PATH, format!("{name} has no value"));
                         return;
                     }
                 },
             };
-            self.dfget_flag(at, name, place, value);
+            self.dfget_flag(at, name, value_node, value);
         }
     }
 
-    fn dfget_flag(&mut self, at: &YamlNode, name: &str, place: &YamlNode, value: String) {
+    fn dfget_flag(&mut self, at: &YamlNode, name: &str, value_node: &YamlNode, value: String) {
         let key = format!("dfget_flags {name}");
         match name {
             "--ip" if value == "0.0.0.0" || value == "::" => {
                 self.note(
-                    &at.place,
+                    &at.location,
                     &key,
                     "left out: this address cannot be advertised; the agent detects its own",
                 );
             }
-            "--ip" => self.set("node.advertise", &key, place, value),
+            "--ip" => self.set("node.advertise", &key, value_node, value),
             "--port" => match number(&value) {
                 Ok(0) => {}
-                Ok(port) => self.set("peer.listen", &key, place, format!("0.0.0.0:{port}")),
-                Err(message) => self.reader.problem_at(&place.place, key, message),
+                Ok(port) => self.set("peer.listen", &key, value_node, format!("0.0.0.0:{port}")),
+                Err(message) => self.reader.problem_at(&value_node.location, key, message),
             },
             "--expiretime" => {
-                self.set("cache.idle", &key, place, value);
+                self.set("cache.idle", &key, value_node, value);
                 let message = "became cache.idle; without it blobs are kept for 1h, so that late nodes still \
                      find them";
-                self.note(&at.place, &key, message);
+                self.note(&at.location, &key, message);
             }
             "--filter" => self.filter = Some(value),
-            "--locallimit" => self.set("limits.per_task", &key, place, value),
+            "--locallimit" => self.set("limits.per_task", &key, value_node, value),
             "--totallimit" => {
-                self.set("limits.download", &key, place, value.as_str());
-                self.set("limits.upload", &key, place, value);
+                self.set("limits.download", &key, value_node, value.as_str());
+                self.set("limits.upload", &key, value_node, value);
             }
             _ if SILENT.contains(&name) => {}
             _ => {
                 self.note(
-                    &at.place,
+                    &at.location,
                     &key,
-                    keys::left_out(name).unwrap_or("left out: not a flag of dfget v1"),
+                    keys::unsupported_note(name).unwrap_or("left out: not a flag of dfget v1"),
                 );
             }
         }

@@ -6,7 +6,7 @@ use crate::defaults;
 use crate::problems::ConfigLocation;
 
 /// The keys that can be imported.
-const TAKEN: [&str; 12] = [
+const SUPPORTED: [&str; 12] = [
     "registry_mirror",
     "proxies",
     "hijack_https",
@@ -26,7 +26,7 @@ pub(super) const INSECURE: &str = "left out: certificates are always checked. Us
      registries.HOST.insecure_http for plain HTTP";
 
 /// The notes for unsupported keys and `dfget_flags`. Any others are unknown.
-const LEFT_OUT: [(&[&str], &str); 18] = [
+const UNSUPPORTED: [(&[&str], &str); 18] = [
     (
         &["supernodes", "--node"],
         "left out: there is no supernode; members find each other",
@@ -90,7 +90,7 @@ const LEFT_OUT: [(&[&str], &str); 18] = [
 pub(super) const UNKNOWN: &str = "left out: not a known key of dfdaemon v1";
 
 /// The keys of v2's Go and Rust clients that neither v1 nor this agent has.
-const V2: [&str; 13] = [
+const V2_KEYS: [&str; 13] = [
     "scheduler",
     "server",
     "manager",
@@ -107,15 +107,15 @@ const V2: [&str; 13] = [
 ];
 
 /// Returns the note for an unsupported key or flag.
-pub(super) fn left_out(name: &str) -> Option<&'static str> {
-    LEFT_OUT
+pub(super) fn unsupported_note(name: &str) -> Option<&'static str> {
+    UNSUPPORTED
         .iter()
         .find(|(names, _)| names.contains(&name))
         .map(|(_, why)| *why)
 }
 
 /// Returns advice for a file in another format, or `None` for a v1 file.
-pub(super) fn foreign(map: &YamlNode) -> Option<Problem> {
+pub(super) fn detect_other_format(map: &YamlNode) -> Option<Problem> {
     let keys: Vec<&str> = map
         .entries()
         .iter()
@@ -129,13 +129,13 @@ pub(super) fn foreign(map: &YamlNode) -> Option<Problem> {
         ));
     }
     // v2 has these too.
-    let both = |key: &&str| matches!(*key, "workHome" | "verbose");
-    let v1 = |key: &&str| TAKEN.contains(key) || left_out(key).is_some();
-    if keys.iter().all(both) || keys.iter().any(|key| v1(key) && !both(key)) {
+    let is_shared = |key: &&str| matches!(*key, "workHome" | "verbose");
+    let v1 = |key: &&str| SUPPORTED.contains(key) || unsupported_note(key).is_some();
+    if keys.iter().all(is_shared) || keys.iter().any(|key| v1(key) && !is_shared(key)) {
         return None;
     }
     let v2 = |key: &str| {
-        V2.contains(&key) || (key == "proxy" && map.at("proxy.registryMirror").is_some())
+        V2_KEYS.contains(&key) || (key == "proxy" && map.at("proxy.registryMirror").is_some())
     };
     if let Some(entry) = map.entries().iter().find(|entry| v2(&entry.key)) {
         let message = "this is a file of Dragonfly v2, and only v1's dfdaemon.yml can be imported. Start \
@@ -143,13 +143,13 @@ pub(super) fn foreign(map: &YamlNode) -> Option<Problem> {
              registry_mirror, and proxy.rules or proxy.proxies become rules; scheduler and manager \
              have no equivalent";
         return Some(Problem::new(
-            entry.place.clone(),
+            entry.location.clone(),
             entry.key.as_str(),
             message,
         ));
     }
-    let ours = defaults::top();
-    let message = if keys.iter().all(|key| ours.contains(key)) {
+    let darter_keys = defaults::top_level_keys();
+    let message = if keys.iter().all(|key| darter_keys.contains(key)) {
         "this is already a darter configuration: validate it with darter config check"
     } else {
         "this is not a Dragonfly v1 dfdaemon.yml: it has none of its keys"

@@ -54,7 +54,7 @@ fn import(file: &str, text: &str) -> Result<ImportedConfig, Problems> {
 }
 
 #[test]
-fn files_of_others_are_refused_with_what_to_do() {
+fn other_formats_are_refused_with_advice() {
     let v2 = "this is a file of Dragonfly v2";
     for (text, begins, says) in [
         (
@@ -97,7 +97,7 @@ fn files_of_others_are_refused_with_what_to_do() {
 
 /// Files in a repository are checked without the node's files.
 #[test]
-fn files_of_another_machine_are_taken_on_trust() {
+fn offline_import_skips_referenced_files() {
     let text = "hostIp: 203.0.113.7\nproxies: [{regx: a, use_https: Yes}]\nregistry_mirror: {remote: \
          'https://a.org', certs: [/no.crt]}\nhijack_https: {cert: /no.pem, key: /no.key, hosts: \
          [{regx: a.org}]}\n";
@@ -122,7 +122,7 @@ fn files_of_another_machine_are_taken_on_trust() {
 
 /// Row 86 and row 95.
 #[test]
-fn wikimedia_s_file_means_what_it_meant() {
+fn the_wikimedia_file_keeps_its_meaning() {
     let files = TestFiles::new();
     let ((cert, key), (ca, _)) = (files.pair("dfdaemon"), files.pair("ca"));
     let imported = import("d.yml", &wikimedia(&cert, &key, &ca)).unwrap();
@@ -163,14 +163,14 @@ fn wikimedia_s_file_means_what_it_meant() {
     assert_noted(&notes, "19:62: dfget_flags --ip", "cannot be advertised");
     assert_noted(&notes, "21:1: supernodes", "left out");
     assert!(
-        notes.iter().any(|line| line.ends_with(NO_PEERS)),
+        notes.iter().any(|line| line.ends_with(NO_PEERS_NOTE)),
         "{notes:#?}"
     );
 }
 
 /// If set explicitly, it would also serve clients that want another registry.
 #[test]
-fn v1_s_default_mirror_stays_the_default() {
+fn the_v1_default_mirror_stays_the_default() {
     for (remote, expected) in [
         ("https://index.docker.io", false),
         ("https://index.docker.io/", false),
@@ -193,7 +193,7 @@ fn v1_s_default_mirror_stays_the_default() {
 }
 
 #[test]
-fn rules_keep_their_order_and_all_they_say() {
+fn rules_keep_their_order_and_settings() {
     let text = "proxies:\n- {regx: no-proxy, direct: true}\n- {regx: 'a \"b\" \\d: #{1,2}', redirect: \
          'new.example:5000'}\n- {regx: 0x10, use_https: true}\n";
     let config = config(&import("d.yml", text).unwrap().yaml);
@@ -217,7 +217,7 @@ fn rules_keep_their_order_and_all_they_say() {
 }
 
 #[test]
-fn whatever_cannot_come_along_is_noted_with_its_place() {
+fn unsupported_settings_are_noted_with_their_location() {
     let text = r#"registry_mirror:
   remote: https://registry.example.org
   insecure: true
@@ -284,7 +284,7 @@ dfget_flags: ["-s", "20M", "-n", "a,b", "--notbs", "--callsystem=com_ops", "--ex
 }
 
 #[test]
-fn parameters_that_v1_did_not_look_at_come_along_with_each_rule_for_the_swarm() {
+fn the_url_filter_is_copied_to_each_swarm_rule() {
     let rules = "proxies:\n- {regx: a}\n- {regx: b, direct: true}\n";
     for said in [
         "urlfilter: Signature&Expires\n",
@@ -305,7 +305,7 @@ fn parameters_that_v1_did_not_look_at_come_along_with_each_rule_for_the_swarm() 
 }
 
 #[test]
-fn all_that_is_wrong_is_told_at_once_with_its_place() {
+fn all_problems_are_reported_at_once_with_locations() {
     let text = "port: 99999\nproxies:\n- {regx: a, direct: perhaps}\n- {use_https: true}\n- x\n\
          dfget_flags: [--port]\nsupernodes: a\nport: 1\n";
     let problems = lines(&import("d.yml", text).unwrap_err());
@@ -331,7 +331,7 @@ fn all_that_is_wrong_is_told_at_once_with_its_place() {
 
 /// All problems in the result are reported at their positions in v1's file.
 #[test]
-fn what_the_agent_would_refuse_is_told_at_v1_s_key() {
+fn invalid_results_are_reported_at_the_v1_key() {
     let text = "registry_mirror: {remote: index.docker.io, certs: [/no.crt]}\nproxies:\n- regx: '('\n- \
          {regx: a, redirect: 'http://b'}\ncertpem: /no.pem\nhijack_https:\n  cert: /no.crt\n  key: \
          /no.key\n  hosts: [{regx: a.org}]\n";
@@ -380,7 +380,7 @@ fn what_the_agent_would_refuse_is_told_at_v1_s_key() {
 }
 
 #[test]
-fn expressions_become_hosts_where_they_stand_for_some() {
+fn simple_expressions_become_host_patterns() {
     for (regex, expected) in [
         (
             "docker-registry.discovery.wmnet",
@@ -405,7 +405,7 @@ fn expressions_become_hosts_where_they_stand_for_some() {
         ("a.*.example.org", None),
     ] {
         assert_eq!(
-            host_of(regex).map(|pattern| pattern.to_string()).as_deref(),
+            host_pattern(regex).map(|pattern| pattern.to_string()).as_deref(),
             expected,
             "{regex}"
         );

@@ -26,7 +26,7 @@ fn every_default_is_valid_and_explained() {
     assert_eq!(config.cluster_keys().map(|keys| keys.is_none()), Ok(true));
     for key in defaults::KEYS {
         assert!(
-            !key.default.is_empty() && key.why.len() > 20,
+            !key.default.is_empty() && key.description.len() > 20,
             "{}",
             key.path
         );
@@ -91,7 +91,7 @@ fn the_printed_examples_are_valid() {
 }
 
 #[test]
-fn rules_that_leave_nothing_to_the_swarm_are_told() {
+fn all_direct_rules_cause_a_warning() {
     let direct = "{regex: //a\\.org/, direct: true}";
     for (rules, told) in [
         ("", false),
@@ -337,7 +337,7 @@ fn the_environment_overrides_single_values() {
     assert!(config.registry_mirror.remote.is_none());
     assert_eq!(config.verify, VerifyMode::BeforeStream);
     assert_eq!(
-        config.problem("proxy.listen", "").place,
+        config.problem("proxy.listen", "").location,
         ConfigLocation::Environment("DARTER_PROXY_LISTEN".to_owned())
     );
     assert_eq!(
@@ -356,7 +356,7 @@ fn the_environment_overrides_single_values() {
         let problems = with_env("", &[(name, "1")]).unwrap_err();
         assert_eq!(problems.list().len(), 1);
         assert_eq!(
-            problems.list()[0].place,
+            problems.list()[0].location,
             ConfigLocation::Environment(name.to_owned())
         );
     }
@@ -371,7 +371,7 @@ fn the_environment_overrides_single_values() {
 
 /// The output is an equivalent configuration and names the source of each value.
 #[test]
-fn what_is_in_force_is_shown_with_its_origin() {
+fn effective_values_are_shown_with_their_source() {
     let files = TestFiles::new();
     let (cert, key) = files.pair("proxy");
     let text = format!(

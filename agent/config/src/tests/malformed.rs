@@ -299,7 +299,7 @@ fn duplicate_keys_are_found() {
 }
 
 #[test]
-fn what_is_not_yaml_is_found() {
+fn invalid_yaml_is_found() {
     assert_wrong("proxy: [1\nnode: 2", "2:5", "not valid YAML");
     assert_wrong("proxy: *nothing", "1:8", "not valid YAML");
     assert_wrong(

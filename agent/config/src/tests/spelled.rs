@@ -8,7 +8,7 @@ use super::*;
 
 /// The spellings of Ansible, Kubernetes, systemd and people.
 #[test]
-fn values_are_taken_in_the_spellings_of_others() {
+fn alternative_spellings_are_accepted() {
     let text = r#"
 node: {name: yes, cluster: 1.10, zone: 01, role: Seed}
 cache: {max_size: 20Gi, min_free: 1.5 GiB, idle: 5 minutes}
@@ -50,7 +50,7 @@ piece_size: 1Mi
 
 /// Such files come from editors, PowerShell and Windows.
 #[test]
-fn files_may_be_saved_in_any_unicode() {
+fn files_may_use_utf8_or_utf16() {
     let files = TestFiles::new();
     let (cert, key) = files.pair("plain");
     let (secret, cert, key) = (
@@ -208,7 +208,7 @@ fn an_agent_that_will_find_nobody_is_warned_about() {
 /// Files in a repository are checked without the node's files. Problems in the file itself are
 /// still found.
 #[test]
-fn files_of_another_machine_are_checked_without_it() {
+fn offline_checks_skip_files_and_addresses() {
     let files = TestFiles::new();
     let text = "\
 node: {advertise: 203.0.113.7}
@@ -228,19 +228,19 @@ registries: {a.org: {ca_file: /nowhere/ca.crt}}
     };
     let (offline, here) = check(text);
     assert_eq!(here.unwrap_err().list().len(), 6);
-    let unseen = [
+    let unchecked = [
         "203.0.113.7",
         "/nowhere/secret",
         "/nowhere/proxy.crt",
         "/nowhere/proxy.key",
         "/nowhere/ca.crt",
     ];
-    let unseen = unseen.map(str::to_owned).to_vec();
+    let unchecked = unchecked.map(str::to_owned).to_vec();
     assert_eq!(
         offline,
         Ok(OfflineReport {
             warnings: Vec::new(),
-            unseen
+            unchecked
         })
     );
     // An IPv6 address needs no explicit listeners.

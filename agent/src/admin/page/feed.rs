@@ -21,11 +21,11 @@ use crate::admin::process::VERSION;
 use crate::admin::{AdminState, members};
 
 /// The most pages that can be open at once; further ones are refused. Each costs a snapshot every
-/// [`EVERY`].
+/// [`UPDATE_INTERVAL`].
 const PAGES_MAX: usize = 8;
 
 /// The update interval. A slow page gets fewer updates, because nothing is queued for it.
-const EVERY: Duration = Duration::from_millis(500);
+const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The most members to list; the rest are only counted. This keeps a large cluster's events below
 /// 200 KB.
@@ -50,22 +50,22 @@ struct PageFeed {
     _permit: OwnedSemaphorePermit,
     tick: Interval,
     /// The last data sent for each subject.
-    told: BTreeMap<&'static str, String>,
+    last_sent: BTreeMap<&'static str, String>,
     /// Whether the page was notified that the agent is stopping.
-    left: bool,
+    sent_stopping: bool,
 }
 
 /// Streams events until the agent stops or the page closes. Returns `None` if no slot is free.
 pub(super) fn events(admin: &Arc<AdminState>) -> Option<impl Stream<Item = Bytes> + Send + use<>> {
     let permit = Arc::clone(&admin.feed_permits.0).try_acquire_owned().ok()?;
-    let mut tick = tokio::time::interval(EVERY);
+    let mut tick = tokio::time::interval(UPDATE_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let page = PageFeed {
         admin: Arc::clone(admin),
         _permit: permit,
         tick,
-        told: BTreeMap::new(),
-        left: false,
+        last_sent: BTreeMap::new(),
+        sent_stopping: false,
     };
     Some(stream::unfold(page, |mut page| async {
         Some((page.next().await, page))
@@ -79,42 +79,42 @@ impl PageFeed {
         tokio::select! {
             _ = self.tick.tick() => {}
             // Send this immediately, because the agent may exit soon.
-            () = leaving.cancelled(), if !self.left => self.left = true,
+            () = leaving.cancelled(), if !self.sent_stopping => self.sent_stopping = true,
         }
         let mut text = String::new();
-        self.tell(&mut text, "agent", &self.agent());
-        self.admin.ask_names().await;
+        self.push_if_changed(&mut text, "agent", &self.agent());
+        self.admin.fetch_member_names().await;
         let (all, members) = self.members();
-        self.tell(&mut text, "members", &json!({"all": all, "shown": members}));
-        self.tell(&mut text, "health", &NodeHealth::of(&self.admin).lines());
-        self.tell(&mut text, "sources", &self.sources());
+        self.push_if_changed(&mut text, "members", &json!({"all": all, "shown": members}));
+        self.push_if_changed(&mut text, "health", &NodeHealth::of(&self.admin).lines());
+        self.push_if_changed(&mut text, "sources", &self.sources());
         let mut ended = self.admin.pulls.ended();
         ended.truncate(PULLS_MAX);
-        self.tell(&mut text, "pulls", &ended);
-        self.tell(&mut text, "ended", &self.admin.pulls.last_looks());
-        self.told.remove("live");
+        self.push_if_changed(&mut text, "pulls", &ended);
+        self.push_if_changed(&mut text, "ended", &self.admin.pulls.last_looks());
+        self.last_sent.remove("live");
         let live = self.admin.pulls.live().await;
-        self.tell(&mut text, "live", &live);
+        self.push_if_changed(&mut text, "live", &live);
         text.into()
     }
 
     /// Appends an event if the subject has changed.
-    fn tell(&mut self, text: &mut String, subject: &'static str, value: &impl Serialize) {
+    fn push_if_changed(&mut self, text: &mut String, subject: &'static str, value: &impl Serialize) {
         // Numbers, strings and lists always serialize.
         let Ok(json) = serde_json::to_string(value) else {
             return;
         };
         let json = plain(&json).into_owned();
-        if self.told.get(subject) != Some(&json) {
+        if self.last_sent.get(subject) != Some(&json) {
             let _ = write!(text, "event: {subject}\ndata: {json}\n\n");
-            self.told.insert(subject, json);
+            self.last_sent.insert(subject, json);
         }
     }
 
     fn agent(&self) -> serde_json::Value {
         json!({
             "cluster": self.admin.cluster, "build": VERSION, "proxy": self.admin.proxy,
-            "stopping": self.left
+            "stopping": self.sent_stopping
         })
     }
 

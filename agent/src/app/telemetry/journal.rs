@@ -32,17 +32,17 @@ fn is_stream(named: &str, device: u64, inode: u64) -> bool {
 
 /// Formats a fatal message for stderr, so that the journal records each line as an error.
 #[must_use]
-pub fn last_words(text: &str) -> String {
+pub fn format_fatal(text: &str) -> String {
     if is_stderr() {
-        weigh(text, ERROR)
+        with_priority(text, ERROR)
     } else {
         text.to_owned()
     }
 }
 
-fn weigh(text: &str, weight: u8) -> String {
+fn with_priority(text: &str, priority: u8) -> String {
     text.lines()
-        .map(|line| format!("<{weight}>{line}"))
+        .map(|line| format!("<{priority}>{line}"))
         .collect::<Vec<_>>()
         .join("\n")
 }
@@ -63,13 +63,13 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        let weight = match *event.metadata().level() {
+        let priority = match *event.metadata().level() {
             Level::ERROR => ERROR,
             Level::WARN => 4,
             Level::INFO => 6,
             Level::DEBUG | Level::TRACE => 7,
         };
-        write!(writer, "<{weight}>")?;
+        write!(writer, "<{priority}>")?;
         self.0.format_event(context, writer, event)
     }
 }
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_named_stream_is_the_journals() {
+    fn only_the_named_stream_is_the_journal() {
         for (named, is) in [
             ("8:22", true),
             ("8:23", false),
@@ -94,9 +94,9 @@ mod tests {
     }
 
     #[test]
-    fn every_line_of_an_error_is_one() {
+    fn every_line_of_an_error_gets_the_priority() {
         assert_eq!(
-            weigh("two problems:\n  a\n  b", 3),
+            with_priority("two problems:\n  a\n  b", 3),
             "<3>two problems:\n<3>  a\n<3>  b"
         );
     }

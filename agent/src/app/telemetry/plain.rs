@@ -49,7 +49,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_others_do_nothing_to_a_terminal() {
+    fn untrusted_names_are_escaped() {
         let log = LogBuffer::default();
         let writer = log.clone();
         let lines = fmt::layer()

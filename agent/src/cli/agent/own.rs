@@ -11,10 +11,10 @@ use crate::cli::args::CONFIG_FILE;
 use crate::cli::config::variables;
 
 /// The kernel's tables of sockets and their owners; see proc(5).
-const SOCKETS: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
+const SOCKET_TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 
 /// The state of a listening socket.
-const LISTENS: &str = "0A";
+const STATE_LISTEN: &str = "0A";
 
 /// Returns the configured token if `admin` is the admin port of the local agent.
 pub(super) fn token(admin: SocketAddr) -> Option<String> {
@@ -23,19 +23,19 @@ pub(super) fn token(admin: SocketAddr) -> Option<String> {
     // This variable belongs to the command line and is not a configuration key.
     let variables = variables().filter(|(name, _)| name != "DARTER_ADMIN");
     let config = Config::load(&file, variables).ok()?;
-    let here = admin.port() == config.admin.listen.port() && host::has(admin.ip());
+    let is_local = admin.port() == config.admin.listen.port() && host::has(admin.ip());
     // Another user could listen on the port while the agent is down.
     let agent = fs::metadata(&config.cache.dir).ok()?.uid();
-    let known = SOCKETS
+    let trusted = SOCKET_TABLES
         .iter()
         .filter_map(|table| fs::read_to_string(Path::new(table)).ok());
-    let known = known
+    let trusted = trusted
         .flat_map(|table| owners(&table, admin.port()))
         .all(|owner| owner == 0 || owner == agent);
     config
         .admin
         .token
-        .filter(|_| here && known)
+        .filter(|_| is_local && trusted)
         .map(|token| token.expose().clone())
 }
 
@@ -44,7 +44,7 @@ fn owners(table: &str, port: u16) -> Vec<u32> {
     let port = format!(":{port:04X}");
     let owner = |line: &str| {
         let columns: Vec<&str> = line.split_whitespace().collect();
-        let listens = columns.get(1)?.ends_with(&port) && *columns.get(3)? == LISTENS;
+        let listens = columns.get(1)?.ends_with(&port) && *columns.get(3)? == STATE_LISTEN;
         if listens {
             columns.get(7)?.parse().ok()
         } else {
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_says_who_listens() {
+    fn listener_owners_are_read_from_the_socket_table() {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
    0: 0100007F:3A9B 00000000:0000 0A 00000000:00000000 00:00000000 00000000   997        0 31 1 0 100 0 0 10 0
    1: 0100007F:3A9C 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 32 1 0 100 0 0 10 0

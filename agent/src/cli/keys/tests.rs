@@ -51,7 +51,7 @@ fn believed(dir: &Path, host: &str) -> bool {
 }
 
 #[test]
-fn the_ca_says_what_it_is_for() {
+fn the_ca_declares_its_purpose() {
     let dir = tempfile::tempdir().unwrap();
     let out = dir.path().join("new/folder");
     gen_ca(&args(
@@ -101,7 +101,7 @@ fn the_ca_says_what_it_is_for() {
 }
 
 #[test]
-fn clients_believe_leaves_of_its_hosts_and_of_nobody_else() {
+fn clients_accept_leaves_only_for_permitted_hosts() {
     for (hosts, good, bad) in [
         (
             "registry.example.org,*.corp.example.org",
@@ -165,7 +165,7 @@ fn openssl_reads_it_too() {
 }
 
 #[test]
-fn an_existing_ca_is_not_replaced_without_being_told() {
+fn an_existing_ca_is_only_replaced_with_overwrite() {
     let dir = tempfile::tempdir().unwrap();
     let (cert, key) = (dir.path().join(CERT_FILE), dir.path().join(KEY_FILE));
     gen_ca(&args(dir.path(), "a.org")).unwrap();
@@ -207,7 +207,7 @@ fn a_failed_overwrite_leaves_the_old_key() {
 }
 
 #[test]
-fn a_folder_that_cannot_be_written_is_said() {
+fn an_unwritable_directory_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("file");
     fs::write(&file, "").unwrap();

@@ -32,7 +32,7 @@ const K0S_DROP_INS: &str = "/etc/k0s/containerd.d";
 const MICROK8S: &str = "/var/snap/microk8s/current/args";
 
 /// The paths that identify each kind of containerd installation.
-const MARKS: [(ContainerdFlavour, &[&str]); 5] = [
+const MARKER_PATHS: [(ContainerdFlavour, &[&str]); 5] = [
     (ContainerdFlavour::System, &[CONFIG]),
     (
         ContainerdFlavour::K3s,
@@ -49,7 +49,7 @@ const MARKS: [(ContainerdFlavour, &[&str]); 5] = [
 /// Plans the files for containerd.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     let (root, mut plan) = (&setup.root, RuntimePlan::default());
-    let kind = setup.args.containerd.map_or_else(|| found(root), Ok)?;
+    let kind = setup.args.containerd.map_or_else(|| detect(root), Ok)?;
     let lookup = match kind {
         ContainerdFlavour::K3s | ContainerdFlavour::Rke2 => return rancher::plan(setup, kind),
         ContainerdFlavour::Microk8s => HostsLookup::into(Path::new(MICROK8S).join("certs.d")),
@@ -64,15 +64,15 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
                     ..HostsLookup::default()
                 },
                 None => {
-                    settings.allow_hosts(true)?;
+                    settings.check_hosts_allowed(true)?;
                     let folder = Path::new(K0S_DROP_INS).join("certs.d");
                     let file = format!("{K0S_DROP_INS}/registry.toml");
-                    let effect = format!(
+                    let next_steps = format!(
                         "k0s sets no config_path. {}",
-                        setting(&file, "k0s", &folder)
+                        config_path_advice(&file, "k0s", &folder)
                     );
                     HostsLookup {
-                        effect: Some(effect),
+                        next_steps: Some(next_steps),
                         ..HostsLookup::into(folder)
                     }
                 }
@@ -80,27 +80,27 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
         }
         ContainerdFlavour::System => system::lookup(root)?,
     };
-    let Some((folder, behind)) = lookup.folders.split_first() else {
+    let Some((folder, fallbacks)) = lookup.folders.split_first() else {
         return Ok(plan);
     };
     for host in &setup.registries {
-        let hosts = HostsConfig::find(root, folder, behind, &reference(host))?;
-        let hidden = hosts.hidden().filter(|_| !hosts.document.is_empty()).map(|from| {
+        let hosts = HostsConfig::find(root, folder, fallbacks, &reference(host))?;
+        let shadowed = hosts.shadowed().filter(|_| !hosts.document.is_empty()).map(|from| {
             let (own, from) = (hosts.folder.display(), from.display());
             format!(
                 "{own} begins as a copy of {from}, which no longer applies to {host}: make future \
                  changes in both")
         });
-        plan.notes.extend(hidden);
+        plan.notes.extend(shadowed);
         let own = hosts.folder.clone();
         plan.files
             .push(with_agent(setup, hosts, host, &mut plan.notes)?);
-        if let Some(one) = &lookup.taken_for_one {
+        if let Some(list_path) = &lookup.list_as_path {
             plan.files
-                .extend(in_one(setup, one, &own, host, &mut plan.notes)?);
+                .extend(link_below_list_path(setup, list_path, &own, host, &mut plan.notes)?);
         }
     }
-    plan.effect = lookup.effect;
+    plan.next_steps = lookup.next_steps;
     Ok(plan)
 }
 
@@ -110,9 +110,9 @@ struct HostsLookup {
     /// In order of precedence.
     folders: Vec<PathBuf>,
     /// The whole list as a single path, for versions that misread several directories as one.
-    taken_for_one: Option<PathBuf>,
+    list_as_path: Option<PathBuf>,
     /// The steps needed before containerd reads these directories, if any.
-    effect: Option<String>,
+    next_steps: Option<String>,
 }
 
 impl HostsLookup {
@@ -125,11 +125,11 @@ impl HostsLookup {
 }
 
 /// Detects the kind of containerd on this host.
-fn found(root: &FsRoot) -> anyhow::Result<ContainerdFlavour> {
-    let there = |marks: &[&str]| marks.iter().any(|mark| root.at(Path::new(mark)).exists());
-    let found: Vec<_> = MARKS
+fn detect(root: &FsRoot) -> anyhow::Result<ContainerdFlavour> {
+    let any_exists = |marks: &[&str]| marks.iter().any(|mark| root.at(Path::new(mark)).exists());
+    let found: Vec<_> = MARKER_PATHS
         .iter()
-        .filter(|(_, marks)| there(marks))
+        .filter(|(_, marks)| any_exists(marks))
         .map(|(kind, _)| *kind)
         .collect();
     match found.as_slice() {
@@ -168,7 +168,7 @@ fn folders(file: &Path, paths: &str) -> anyhow::Result<Vec<PathBuf>> {
 }
 
 /// Returns instructions for a new containerd file that sets `config_path` to `folder`.
-fn setting(file: &str, service: &str, folder: &Path) -> String {
+fn config_path_advice(file: &str, service: &str, folder: &Path) -> String {
     let (plugin, folder) = (PLUGINS[2], folder.display());
     format!(
         "Add this to {file} and restart {service}:\nversion = 3\n\
@@ -200,32 +200,32 @@ fn with_agent(
 
 /// Plans the entry below the misread path: a link to the registry's own directory, unless an entry
 /// already exists.
-fn in_one(
+fn link_below_list_path(
     setup: &RuntimeSetup<'_>,
-    one: &Path,
+    list_path: &Path,
     own: &Path,
     host: &HostPort,
     notes: &mut Vec<String>,
 ) -> anyhow::Result<Option<DesiredFile>> {
     let root = &setup.root;
-    let there = HostsConfig::find(root, one, &[], &reference(host))?;
-    let place = |path: &Path| fs::canonicalize(root.at(path)).ok();
-    match &there.from {
+    let existing = HostsConfig::find(root, list_path, &[], &reference(host))?;
+    let canonical = |path: &Path| fs::canonicalize(root.at(path)).ok();
+    match &existing.from {
         None => {
-            let told = format!(
+            let note = format!(
                 "{} holds links for Kubernetes pulls: containerd 2.1 to 2.4 reads the directory \
                  list in its config_path as this single path (containerd issue 12808)",
-                one.display()
+                list_path.display()
             );
-            if !notes.contains(&told) {
-                notes.push(told);
+            if !notes.contains(&note) {
+                notes.push(note);
             }
             Ok(own
                 .file_name()
-                .map(|name| DesiredFile::link(one.join(name), own)))
+                .map(|name| DesiredFile::link(list_path.join(name), own)))
         }
-        Some(from) if place(from) == place(own) => Ok(None),
-        Some(_) => with_agent(setup, there, host, notes).map(Some),
+        Some(from) if canonical(from) == canonical(own) => Ok(None),
+        Some(_) => with_agent(setup, existing, host, notes).map(Some),
     }
 }
 

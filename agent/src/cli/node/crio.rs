@@ -42,7 +42,7 @@ const CERTS: &str = "/etc/containers/certs.d";
 const FIRST_PORT: u16 = 65002;
 
 /// The first line of the drop-in.
-const HEAD: &str = "# Written by darter node configure; --undo takes it back.\n";
+const HEADER: &str = "# Written by darter node configure; --undo takes it back.\n";
 
 /// An agent port that mirrors one registry.
 #[derive(Clone, Debug)]
@@ -61,7 +61,7 @@ pub(super) fn mirrors(config: &Config) -> Vec<CrioMirror> {
         .iter()
         .filter(|_| config.is_given("registry_mirror.remote"));
     let own = remote.map(|remote| (config.proxy.listen, remote));
-    let further = config
+    let extra = config
         .registry_mirror
         .listeners
         .iter()
@@ -74,24 +74,24 @@ pub(super) fn mirrors(config: &Config) -> Vec<CrioMirror> {
             plain: remote.scheme_str() == Some("http"),
         })
     };
-    own.chain(further).filter_map(mirror).collect()
+    own.chain(extra).filter_map(mirror).collect()
 }
 
 /// Plans the files for CRI-O.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
-    let (root, there, mut plan) = (&setup.root, mirrors(&setup.config), RuntimePlan::default());
+    let (root, available, mut plan) = (&setup.root, mirrors(&setup.config), RuntimePlan::default());
     let files = files(root)?;
     let mut entries = Vec::new();
     for host in &setup.registries {
-        let mirror = there
+        let mirror = available
             .iter()
             .find(|mirror| same_registry(&mirror.registry, host));
         let mirror =
-            mirror.with_context(|| unmirrored(&setup.config, std::slice::from_ref(host)))?;
+            mirror.with_context(|| missing_mirror_advice(&setup.config, std::slice::from_ref(host)))?;
         let (name, at) = (reference(host), mirror.at.to_string());
         let mut done = false;
         for (file, document) in &files {
-            done |= foreign(setup, file, document, mirror)?;
+            done |= is_configured_in(setup, file, document, mirror)?;
         }
         match rules::of(&files, &name) {
             _ if done => {}
@@ -108,11 +108,11 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
                     "[[registry]]\nprefix = \"{name}\"\nlocation = \"{name}\"\n{plain}\n{mirror}"
                 ));
             }
-            Some(rule) if rule.asked().contains(&at) => {}
+            Some(rule) if rule.hosts_in_order().contains(&at) => {}
             Some(rule) => {
-                let around = around(setup, mirror, rule.asked().first());
-                plan.notes.push(rule.told(&entry(setup, mirror), &around));
-                plan.left_out.push(host.clone());
+                let via_advice = via_advice(setup, mirror, rule.hosts_in_order().first());
+                plan.notes.push(rule.instructions(&entry(setup, mirror), &via_advice));
+                plan.skipped.push(host.clone());
                 continue;
             }
         }
@@ -124,13 +124,13 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     // Entries from an earlier run may need to be removed.
     let written = root
         .read(Path::new(DROP_IN))?
-        .is_some_and(|text| text.starts_with(HEAD));
+        .is_some_and(|text| text.starts_with(HEADER));
     if !entries.is_empty() || written {
         plan.files.insert(
             0,
-            DesiredFile::own(DROP_IN, format!("{HEAD}{}", entries.join("\n"))),
+            DesiredFile::own(DROP_IN, format!("{HEADER}{}", entries.join("\n"))),
         );
-    } else if plan.left_out.len() == setup.registries.len() {
+    } else if plan.skipped.len() == setup.registries.len() {
         bail!("there is nothing to write\n{}", plan.notes.join("\n"));
     }
     Ok(plan)
@@ -159,7 +159,7 @@ fn files(root: &FsRoot) -> anyhow::Result<Vec<(PathBuf, DocumentMut)>> {
 }
 
 /// Returns instructions for registries that have no mirror port.
-pub(super) fn unmirrored(config: &Config, hosts: &[HostPort]) -> String {
+pub(super) fn missing_mirror_advice(config: &Config, hosts: &[HostPort]) -> String {
     let taken: Vec<u16> = config
         .registry_mirror
         .listeners
@@ -212,7 +212,7 @@ fn entry(setup: &RuntimeSetup<'_>, mirror: &CrioMirror) -> String {
 /// # Errors
 /// Fails if the file configures the registry without the agent. With two entries, one would be
 /// ignored entirely.
-fn foreign(
+fn is_configured_in(
     setup: &RuntimeSetup<'_>,
     file: &Path,
     document: &DocumentMut,
@@ -230,24 +230,24 @@ fn foreign(
         .find(|entry| rules::name(entry).as_ref() == Some(&registry));
     let Some(own) = own else { return Ok(false) };
     let mirrors = rules::tables(own, "mirror");
-    let mut asked: Vec<String> = mirrors
+    let mut hosts_in_order: Vec<String> = mirrors
         .filter_map(|mirror| rules::text(mirror, "location"))
         .collect();
-    if asked.contains(&mirror.at.to_string()) {
+    if hosts_in_order.contains(&mirror.at.to_string()) {
         return Ok(true);
     }
-    asked.extend(rules::text(own, "location"));
+    hosts_in_order.extend(rules::text(own, "location"));
     bail!(
         "{shown} already has settings for {registry}, which a second entry would override. Add \
          this there as the first mirror, and run this again:\n{}{}",
         entry(setup, mirror),
-        around(setup, mirror, asked.first())
+        via_advice(setup, mirror, hosts_in_order.first())
     )
 }
 
 /// Returns the configuration that the agent needs if another host is tried `first` for a registry's
 /// images.
-fn around(setup: &RuntimeSetup<'_>, mirror: &CrioMirror, first: Option<&String>) -> String {
+fn via_advice(setup: &RuntimeSetup<'_>, mirror: &CrioMirror, first: Option<&String>) -> String {
     let registry = reference(&mirror.registry);
     let via = setup
         .config

@@ -52,7 +52,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     let registries = hijacked(config, over_tls, &daemon)?;
     if let Some(both) = no_proxy
         .iter()
-        .find(|past| registries.iter().any(|host| same_registry(host, past)))
+        .find(|bypassed| registries.iter().any(|host| same_registry(host, bypassed)))
     {
         bail!(
             "{both} bypasses the agent (--no-proxy), so none of its images would come from the \
@@ -60,18 +60,18 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
              come from another registry or be pulled in advance"
         );
     }
-    let ours = setup.url();
+    let agent_url = setup.url();
     let mut plan = RuntimePlan::default();
     plan.files.push(DesiredFile::own(
         DROP_IN,
-        drop_in(root, &ours, no_proxy, &plain, &mut plan.notes)?,
+        drop_in(root, &agent_url, no_proxy, &plain, &mut plan.notes)?,
     ));
     if let Some(other) = daemon
         .pointer("/proxies/https-proxy")
         .and_then(Value::as_str)
-        .filter(|other| *other != ours)
+        .filter(|other| *other != agent_url)
     {
-        return Err(other_proxy(
+        return Err(proxy_conflict(
             &format!("{DAEMON} sets proxies.https-proxy to {other}"),
             other,
         ));
@@ -117,14 +117,14 @@ pub(super) fn plain(
         }
     }
     plain.retain(|it| {
-        let here = it.starts_with("127.")
+        let is_local = it.starts_with("127.")
             || it.starts_with("localhost")
             || it.starts_with("::1")
             || it.starts_with("[::1]");
-        let past = |host: HostPort| {
-            is_hijacked(config, &host) || no_proxy.iter().any(|past| same_registry(past, &host))
+        let bypassed = |host: HostPort| {
+            is_hijacked(config, &host) || no_proxy.iter().any(|bypassed| same_registry(bypassed, &host))
         };
-        !here && !it.parse().is_ok_and(past)
+        !is_local && !it.parse().is_ok_and(bypassed)
     });
     Ok(plain)
 }
@@ -205,7 +205,7 @@ fn trust(
     let cert = certs.join(&name).join(CERT_FILE);
     plan.files
         .push(DesiredFile::own(&cert, certificate.to_owned()));
-    let elsewhere = hosts.hidden().is_some();
+    let elsewhere = hosts.shadowed().is_some();
     if hosts.folder != certs.join(&name) {
         plan.files.push(DesiredFile::own(
             hosts.folder.join(CERT_FILE),
@@ -217,7 +217,7 @@ fn trust(
         return Ok(());
     }
     let path = hosts.folder.join(FILE);
-    let is_ours = |url: &str| {
+    let is_served_by_agent = |url: &str| {
         let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
         let host = rest
             .split('/')
@@ -225,10 +225,10 @@ fn trust(
             .and_then(|authority| authority.parse::<HostPort>().ok());
         url.is_empty() || host.is_some_and(|host| is_hijacked(config, &host))
     };
-    if let Some(first) = upstream::asked(&document)
+    if let Some(first) = upstream::hosts_in_order(&document)
         .first()
         .map(|(url, _)| *url)
-        .filter(|url| !is_ours(url))
+        .filter(|url| !is_served_by_agent(url))
     {
         plan.notes.push(format!(
             "{} makes docker ask {first} first for {host}; that host is not in hijack.hosts, so it \
@@ -237,7 +237,7 @@ fn trust(
         ));
     }
     let cert = cert.display().to_string();
-    if is_ours(
+    if is_served_by_agent(
         document
             .get("server")
             .and_then(Item::as_str)
@@ -247,7 +247,7 @@ fn trust(
     }
     let others = document.get_mut("host").and_then(Item::as_table_mut);
     for (url, other) in others.into_iter().flat_map(Table::iter_mut) {
-        if let Some(other) = other.as_table_mut().filter(|_| is_ours(url.get())) {
+        if let Some(other) = other.as_table_mut().filter(|_| is_served_by_agent(url.get())) {
             add_ca(other, &cert);
         }
     }
@@ -258,16 +258,16 @@ fn trust(
 
 /// Adds a certificate to a host's trusted CAs.
 fn add_ca(host: &mut Table, cert: &str) {
-    let there = host.get("ca").and_then(Item::as_value);
-    let mut trusted = match there {
+    let existing = host.get("ca").and_then(Item::as_value);
+    let mut trusted = match existing {
         Some(toml_edit::Value::Array(list)) => list.clone(),
         one => one.and_then(toml_edit::Value::as_str).into_iter().collect(),
     };
     if !trusted.iter().any(|it| it.as_str() == Some(cert)) {
         trusted.push(cert);
         let mut trusted = toml_edit::Value::from(trusted);
-        if let Some(there) = there {
-            *trusted.decor_mut() = there.decor().clone();
+        if let Some(existing) = existing {
+            *trusted.decor_mut() = existing.decor().clone();
         }
         host.insert("ca", value(trusted));
     }
@@ -276,7 +276,7 @@ fn add_ca(host: &mut Table, cert: &str) {
 /// Returns the drop-in for docker's unit. Hosts that already bypass the agent stay in its list.
 fn drop_in(
     root: &FsRoot,
-    ours: &str,
+    agent_url: &str,
     no_proxy: &[HostPort],
     plain: &[String],
     notes: &mut Vec<String>,
@@ -284,17 +284,17 @@ fn drop_in(
     let environment = environment(root)?;
     let set = |names: [&str; 2]| names.into_iter().find_map(|name| environment.get(name));
     if let Some((at, other)) =
-        set(["HTTPS_PROXY", "https_proxy"]).filter(|(_, value)| *value != ours)
+        set(["HTTPS_PROXY", "https_proxy"]).filter(|(_, value)| *value != agent_url)
     {
-        return Err(other_proxy(
+        return Err(proxy_conflict(
             &format!("{} sets HTTPS_PROXY={other}", at.display()),
             other,
         ));
     }
-    let past: Vec<String> = no_proxy.iter().map(HostPort::to_string).collect();
-    let no_proxy = if let Some((at, there)) = set(["NO_PROXY", "no_proxy"]) {
-        let there: Vec<&str> = there.split(',').map(str::trim).collect();
-        if let Some(missing) = past.iter().find(|host| !there.contains(&host.as_str())) {
+    let bypassed: Vec<String> = no_proxy.iter().map(HostPort::to_string).collect();
+    let no_proxy = if let Some((at, existing)) = set(["NO_PROXY", "no_proxy"]) {
+        let existing: Vec<&str> = existing.split(',').map(str::trim).collect();
+        if let Some(missing) = bypassed.iter().find(|host| !existing.contains(&host.as_str())) {
             let at = at.display();
             bail!("{at} sets NO_PROXY already: add {missing} there, and leave out --no-proxy");
         }
@@ -309,7 +309,7 @@ fn drop_in(
         for host in own
             .into_iter()
             .flat_map(|own| own.split(','))
-            .chain(past.iter().map(String::as_str))
+            .chain(bypassed.iter().map(String::as_str))
         {
             if !hosts.contains(&host) {
                 hosts.push(host);
@@ -326,13 +326,13 @@ fn drop_in(
         )
     };
     let daemon = daemon(root)?;
-    let told = daemon
+    let configured = daemon
         .pointer("/proxies/http-proxy")
         .and_then(Value::as_str);
-    let told = told.map(|other| (PathBuf::from(DAEMON), other.to_owned()));
-    let other = told
+    let configured = configured.map(|other| (PathBuf::from(DAEMON), other.to_owned()));
+    let other = configured
         .or(set(["HTTP_PROXY", "http_proxy"]).cloned())
-        .filter(|(_, value)| *value != ours);
+        .filter(|(_, value)| *value != agent_url);
     let http_proxy = match other {
         _ if plain.is_empty() => String::new(),
         Some((at, other)) => {
@@ -346,21 +346,22 @@ fn drop_in(
             String::new()
         }
         None => format!(
-            "# For the insecure-registries of docker: {}.\nEnvironment=\"HTTP_PROXY={ours}\"\n",
+            "# For the insecure-registries of docker: {}.\n\
+             Environment=\"HTTP_PROXY={agent_url}\"\n",
             plain.join(", ")
         ),
     };
     Ok(format!(
         "# Written by darter node configure; --undo takes it back.\n[Unit]\n# The socket and not \
          the service: connections wait in it until the agent is there.\nWants=darter-proxy.socket\n\
-         After=darter-proxy.socket\n\n[Service]\nEnvironment=\"HTTPS_PROXY={ours}\"\n\
+         After=darter-proxy.socket\n\n[Service]\nEnvironment=\"HTTPS_PROXY={agent_url}\"\n\
          {http_proxy}{no_proxy}"
     ))
 }
 
 /// Returns the error for an existing proxy. docker supports only one, so the agent must use the
 /// existing one as its upstream proxy.
-fn other_proxy(sets: &str, other: &str) -> anyhow::Error {
+fn proxy_conflict(sets: &str, other: &str) -> anyhow::Error {
     anyhow!(
         "{sets}, and the agent must replace that proxy. The agent can use that proxy itself: put \
          it into the agent's environment (systemctl edit darter.service, with the lines [Service] \

@@ -37,11 +37,11 @@ pub(super) struct HostsConfig {
 
 impl HostsConfig {
     /// Looks up a registry as containerd does: the first existing directory wins, whatever it
-    /// contains. `folder` is searched first, then `behind`.
+    /// contains. `folder` is searched first, then `fallbacks`.
     pub(super) fn find(
         root: &FsRoot,
         folder: &Path,
-        behind: &[PathBuf],
+        fallbacks: &[PathBuf],
         name: &str,
     ) -> anyhow::Result<Self> {
         let with_port = name.rfind(':').filter(|at| *at > 0);
@@ -51,7 +51,7 @@ impl HostsConfig {
             .into_iter()
             .chain([name, DEFAULT])
             .collect();
-        let folders = std::iter::once(folder).chain(behind.iter().map(PathBuf::as_path));
+        let folders = std::iter::once(folder).chain(fallbacks.iter().map(PathBuf::as_path));
         let from = folders
             .flat_map(|folder| names.iter().map(|name| folder.join(name)))
             .find(|it| root.at(it).exists());
@@ -83,7 +83,7 @@ impl HostsConfig {
     }
 
     /// Returns the directory that a new file would shadow for this registry.
-    pub(super) fn hidden(&self) -> Option<&Path> {
+    pub(super) fn shadowed(&self) -> Option<&Path> {
         self.from.as_deref().filter(|from| *from != self.folder)
     }
 }
@@ -97,7 +97,7 @@ fn certificates(root: &FsRoot, folder: &Path) -> anyhow::Result<DocumentMut> {
         .into_iter()
         .filter(|path| !path.ends_with(CERT_FILE));
     let trusted: Array = trusted.map(|path| path.display().to_string()).collect();
-    let shown = root.list(folder, "cert")?.into_iter().map(|cert| {
+    let client_certs = root.list(folder, "cert")?.into_iter().map(|cert| {
         let key = cert.with_extension("key");
         let text = |path: &Path| path.display().to_string();
         match root.at(&key).exists() {
@@ -105,8 +105,8 @@ fn certificates(root: &FsRoot, folder: &Path) -> anyhow::Result<DocumentMut> {
             false => text(&cert).into(),
         }
     });
-    let shown: Array = shown.collect();
-    for (key, paths) in [("ca", trusted), ("client", shown)] {
+    let client_certs: Array = client_certs.collect();
+    for (key, paths) in [("ca", trusted), ("client", client_certs)] {
         if !paths.is_empty() {
             document.insert(key, value(paths));
         }
@@ -118,7 +118,7 @@ fn certificates(root: &FsRoot, folder: &Path) -> anyhow::Result<DocumentMut> {
 fn absolute(table: &mut Table, folder: &Path) {
     for key in ["ca", "client"] {
         if let Some(paths) = table.get_mut(key).and_then(Item::as_value_mut) {
-            whole(paths, folder);
+            make_absolute(paths, folder);
         }
     }
     let hosts = table.get_mut("host").and_then(Item::as_table_mut);
@@ -131,7 +131,7 @@ fn absolute(table: &mut Table, folder: &Path) {
     }
 }
 
-fn whole(paths: &mut Value, folder: &Path) {
+fn make_absolute(paths: &mut Value, folder: &Path) {
     if let Some(path) = paths
         .as_str()
         .filter(|path| !path.starts_with('/'))
@@ -145,5 +145,5 @@ fn whole(paths: &mut Value, folder: &Path) {
         .as_array_mut()
         .into_iter()
         .flat_map(Array::iter_mut)
-        .for_each(|path| whole(path, folder));
+        .for_each(|path| make_absolute(path, folder));
 }

@@ -17,8 +17,8 @@ use super::args::RuntimeKind;
 use super::{HUB, RuntimeSetup, crio, docker, local, reference, same_registry};
 
 /// The time allowed for a new agent to become ready. It looks for members for up to three seconds.
-const START_PATIENCE: Duration = Duration::from_secs(10);
-const ASK_AGAIN: Duration = Duration::from_millis(200);
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The manifest types that image clients accept.
 const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
@@ -31,22 +31,22 @@ const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vn
 pub(super) async fn run(setup: &RuntimeSetup<'_>) -> anyhow::Result<Vec<(HostPort, String)>> {
     let (runtime, registries) = (setup.args.runtime, &setup.registries);
     let address = local(setup.config.admin.listen);
-    let (admin, asked) = (RegistryClient::direct(address, None), Instant::now());
+    let (admin, started) = (RegistryClient::direct(address, None), Instant::now());
     loop {
-        match ask(&admin, "/readyz", &format!("the agent at {address}")).await? {
+        match get_status(&admin, "/readyz", &format!("the agent at {address}")).await? {
             StatusCode::OK => break,
             // The agent has just started.
-            StatusCode::SERVICE_UNAVAILABLE if asked.elapsed() < START_PATIENCE => {
-                sleep(ASK_AGAIN).await
+            StatusCode::SERVICE_UNAVAILABLE if started.elapsed() < READY_TIMEOUT => {
+                sleep(READY_POLL_INTERVAL).await
             }
             status => bail!("the agent is not ready: /readyz returned {status}"),
         }
     }
-    let mut others = Vec::new();
+    let mut non_registries = Vec::new();
     for host in registries {
         let name = reference(host);
         let client = client(setup, host)?;
-        let status = ask(&client, &path(runtime, &name, "/v2/"), &name).await?;
+        let status = get_status(&client, &path(runtime, &name, "/v2/"), &name).await?;
         match status {
             // A 401 shows that the registry is reachable.
             StatusCode::OK | StatusCode::UNAUTHORIZED => {}
@@ -57,20 +57,20 @@ pub(super) async fn run(setup: &RuntimeSetup<'_>) -> anyhow::Result<Vec<(HostPor
                 let why = format!(
                     "left out: {name} answers /v2/ with {status}, so it is treated as a file server"
                 );
-                others.push((host.clone(), why));
+                non_registries.push((host.clone(), why));
             }
             _ => bail!("{name}: /v2/ returned {status} through the agent"),
         }
     }
-    if !others.is_empty() && others.len() == registries.len() {
-        let all: Vec<_> = others.into_iter().map(|(_, why)| why).collect();
+    if !non_registries.is_empty() && non_registries.len() == registries.len() {
+        let all: Vec<_> = non_registries.into_iter().map(|(_, why)| why).collect();
         bail!(
             "the agent's configuration names no registry\n{}",
             all.join("\n")
         );
     }
     let Some(image) = &setup.args.probe else {
-        return Ok(others);
+        return Ok(non_registries);
     };
     let parsed = registries
         .iter()
@@ -79,8 +79,8 @@ pub(super) async fn run(setup: &RuntimeSetup<'_>) -> anyhow::Result<Vec<(HostPor
         bail!("{image} is not an image of a configured registry");
     };
     let client = client(setup, host)?;
-    match ask(&client, &path(runtime, &reference(host), &manifest), image).await? {
-        StatusCode::OK => Ok(others),
+    match get_status(&client, &path(runtime, &reference(host), &manifest), image).await? {
+        StatusCode::OK => Ok(non_registries),
         StatusCode::UNAUTHORIZED => {
             bail!("{image} requires credentials; --probe needs a public image")
         }
@@ -95,13 +95,13 @@ fn manifest(image: &str) -> Option<String> {
         .split_once('@')
         .or_else(|| image.rsplit_once(':'))
         .unwrap_or((image, "latest"));
-    let fits = |part: &str| {
+    let is_valid = |part: &str| {
         !part.is_empty()
             && part
                 .bytes()
                 .all(|b| b.is_ascii_alphanumeric() || b"/._-:".contains(&b))
     };
-    (fits(repository) && fits(reference)).then(|| format!("/v2/{repository}/manifests/{reference}"))
+    (is_valid(repository) && is_valid(reference)).then(|| format!("/v2/{repository}/manifests/{reference}"))
 }
 
 /// Returns the path that a runtime requests from the agent.
@@ -116,7 +116,7 @@ fn path(runtime: RuntimeKind, registry: &str, path: &str) -> String {
 fn client(setup: &RuntimeSetup<'_>, host: &HostPort) -> anyhow::Result<RegistryClient> {
     let (runtime, config, proxy) = (setup.args.runtime, &setup.config, setup.proxy());
     if runtime != RuntimeKind::Docker {
-        let tls = config.proxy.tls.as_deref().map(trusting).transpose()?;
+        let tls = config.proxy.tls.as_deref().map(tls_config).transpose()?;
         let mirrors = if runtime == RuntimeKind::Crio {
             crio::mirrors(config)
         } else {
@@ -139,7 +139,7 @@ fn client(setup: &RuntimeSetup<'_>, host: &HostPort) -> anyhow::Result<RegistryC
         .identity
         .as_deref()
         .filter(|_| docker::is_hijacked(config, host));
-    let tls = identity.map(trusting).transpose()?;
+    let tls = identity.map(tls_config).transpose()?;
     let name = if reference(host) == HUB[0] {
         HUB[1]
     } else {
@@ -159,7 +159,7 @@ fn client(setup: &RuntimeSetup<'_>, host: &HostPort) -> anyhow::Result<RegistryC
 }
 
 /// Returns a TLS configuration that trusts the system's roots and the agent's certificate.
-fn trusting(identity: &TlsIdentity) -> anyhow::Result<Arc<rustls::ClientConfig>> {
+fn tls_config(identity: &TlsIdentity) -> anyhow::Result<Arc<rustls::ClientConfig>> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     roots.add_parsable_certificates(identity.chain.iter().cloned());
@@ -174,8 +174,8 @@ fn trusting(identity: &TlsIdentity) -> anyhow::Result<Arc<rustls::ClientConfig>>
     Ok(Arc::new(tls))
 }
 
-async fn ask(client: &RegistryClient, path: &str, whom: &str) -> anyhow::Result<StatusCode> {
+async fn get_status(client: &RegistryClient, path: &str, target: &str) -> anyhow::Result<StatusCode> {
     let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(MANIFESTS))]);
-    let answer = client.request(Method::GET, path, headers).await;
-    Ok(answer.with_context(|| whom.to_owned())?.status())
+    let response = client.request(Method::GET, path, headers).await;
+    Ok(response.with_context(|| target.to_owned())?.status())
 }

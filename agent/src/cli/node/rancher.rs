@@ -37,9 +37,9 @@ pub(super) fn plan(
     let mut text = setup.root.read(&path)?.unwrap_or_default();
     let mut plan = RuntimePlan::default();
     let mut named = Vec::new();
-    let there = parse(&path, &text)?;
+    let existing = parse(&path, &text)?;
     for host in &setup.registries {
-        match unnamed(setup, kind, &there, host)? {
+        match plan_hosts_file(setup, kind, &existing, host)? {
             Some(file) => plan.files.push(file),
             None => named.push(host),
         }
@@ -48,17 +48,17 @@ pub(super) fn plan(
         return Ok(plan);
     }
     for host in named {
-        let said = parse(&path, &text)?;
+        let settings = parse(&path, &text)?;
         let name = reference(host);
-        let mirrors = map(&path, said.get("mirrors"))?;
+        let mirrors = map(&path, settings.get("mirrors"))?;
         let own = map(&path, mirrors.get(&name))?;
-        let holds = if own.is_empty() {
+        let effective = if own.is_empty() {
             map(&path, mirrors.get(DEFAULT))?
         } else {
             own.clone()
         };
-        let upstream = upstream::find(setup, &path, &hosts(&said, &holds), host)?;
-        if !upstream.mirror && holds.get("rewrite").is_some_and(|it| !it.is_null()) {
+        let upstream = upstream::find(setup, &path, &hosts(&settings, &effective), host)?;
+        if !upstream.mirror && effective.get("rewrite").is_some_and(|it| !it.is_null()) {
             bail!(
                 "{} has rewrite for {name}, which would change the agent's requests to the \
                  registry. Leave {name} out by listing the other registries with --registry",
@@ -66,12 +66,12 @@ pub(super) fn plan(
             );
         }
         plan.notes.extend(upstream.notes);
-        let mut endpoints = list(&holds);
+        let mut endpoints = list(&effective);
         if list(&own).contains(&url) {
             continue;
         }
         endpoints.insert(0, url.clone());
-        let mut entry = holds;
+        let mut entry = effective;
         entry.insert("endpoint".to_owned(), json!(endpoints));
         let changed = if own.is_empty() {
             with_mirror(&text, &name, &entry)
@@ -79,12 +79,12 @@ pub(super) fn plan(
             with_endpoint(&text, &name, &url)
         };
         let lines = lines("  ", &name, &entry);
-        let (mut wanted, mut mirrors) = (map(&path, Some(&said))?, mirrors);
+        let (mut wanted, mut mirrors) = (map(&path, Some(&settings))?, mirrors);
         mirrors.insert(name, entry.into());
         wanted.insert("mirrors".to_owned(), mirrors.into());
         let wanted = Value::from(wanted);
         text = changed
-            .filter(|text| parse(&path, text).is_ok_and(|said| said == wanted))
+            .filter(|text| parse(&path, text).is_ok_and(|settings| settings == wanted))
             .with_context(|| {
                 format!(
                     "{} cannot be edited automatically. Add the agent there by hand, before other \
@@ -112,16 +112,16 @@ pub(super) fn plan(
 
 /// Plans the `hosts.toml` of a registry that is not in `registries.yaml`. Returns `None` if the
 /// registry is listed there, containerd reads no such file, or a foreign file exists.
-fn unnamed(
+fn plan_hosts_file(
     setup: &RuntimeSetup<'_>,
     kind: ContainerdFlavour,
-    said: &Value,
+    settings: &Value,
     host: &HostPort,
 ) -> anyhow::Result<Option<DesiredFile>> {
     let containerd = Path::new("/var/lib/rancher")
         .join(name(&kind))
         .join("agent/etc/containerd");
-    let looks = setup
+    let has_config_path = setup
         .root
         .read(&containerd.join("config.toml"))?
         .is_some_and(|text| text.contains("config_path"));
@@ -129,9 +129,9 @@ fn unnamed(
     let is_named = |key: &str| {
         [reference.as_str(), DEFAULT]
             .iter()
-            .any(|name| said[key].get(name).is_some())
+            .any(|name| settings[key].get(name).is_some())
     };
-    if !looks || is_named("mirrors") || is_named("configs") {
+    if !has_config_path || is_named("mirrors") || is_named("configs") {
         return Ok(None);
     }
     let path = containerd.join("certs.d").join(&reference).join(FILE);
@@ -146,7 +146,7 @@ fn unnamed(
     hosts.insert(&setup.url(), Item::Table(agent));
     document.insert("host", Item::Table(hosts));
     let text = document.to_string();
-    let other = setup.root.read(&path)?.is_some_and(|there| there != text);
+    let other = setup.root.read(&path)?.is_some_and(|existing| existing != text);
     Ok((!other).then(|| DesiredFile::own(path, text)))
 }
 
@@ -189,7 +189,7 @@ fn list(entry: &Map<String, Value>) -> Vec<String> {
 }
 
 /// Returns the `hosts.toml` that an entry generates.
-fn hosts(said: &Value, entry: &Map<String, Value>) -> DocumentMut {
+fn hosts(config: &Value, entry: &Map<String, Value>) -> DocumentMut {
     let mut hosts = Table::new();
     for endpoint in list(entry) {
         let mut host = Table::new();
@@ -199,7 +199,7 @@ fn hosts(said: &Value, entry: &Map<String, Value>) -> DocumentMut {
         let (name, path) = rest.split_once('/').unwrap_or((rest, ""));
         // A non-standard path is used verbatim.
         host.insert("override_path", value(!matches!(path, "" | "v2")));
-        let tls = &said["configs"][name]["tls"];
+        let tls = &config["configs"][name]["tls"];
         for (key, of) in [("ca", "ca_file"), ("client", "cert_file")] {
             if let Some(path) = tls[of].as_str() {
                 host.insert(key, value(path));
@@ -221,16 +221,16 @@ fn lines(indent: &str, name: &str, entry: &Map<String, Value>) -> String {
     for endpoint in list(entry) {
         lines += &format!("{indent}    - \"{endpoint}\"\n");
     }
-    for (key, said) in entry.iter().filter(|(key, _)| *key != "endpoint") {
-        lines += &format!("{indent}  {key}: {said}\n");
+    for (key, value) in entry.iter().filter(|(key, _)| *key != "endpoint") {
+        lines += &format!("{indent}  {key}: {value}\n");
     }
     lines
 }
 
 /// Inserts a registry at the start of `mirrors`.
 fn with_mirror(text: &str, name: &str, entry: &Map<String, Value>) -> Option<String> {
-    let mut there: Vec<&str> = text.split_inclusive('\n').collect();
-    let Some(mirrors) = there.iter().position(|line| line.starts_with("mirrors:")) else {
+    let mut existing: Vec<&str> = text.split_inclusive('\n').collect();
+    let Some(mirrors) = existing.iter().position(|line| line.starts_with("mirrors:")) else {
         let end = if text.is_empty() || text.ends_with('\n') {
             ""
         } else {
@@ -238,41 +238,41 @@ fn with_mirror(text: &str, name: &str, entry: &Map<String, Value>) -> Option<Str
         };
         return Some(format!("{text}{end}mirrors:\n{}", lines("  ", name, entry)));
     };
-    let first = there.iter().skip(mirrors + 1).find(|line| is_said(line));
+    let first = existing.iter().skip(mirrors + 1).find(|line| has_content(line));
     let indent = match first.map_or("", |line| indent(line)) {
         "" => "  ",
         indent => indent,
     };
     let added = lines(indent, name, entry);
-    there.insert(mirrors + 1, &added);
-    Some(there.concat())
+    existing.insert(mirrors + 1, &added);
+    Some(existing.concat())
 }
 
 /// Inserts an endpoint at the start of a registry's list.
 fn with_endpoint(text: &str, name: &str, url: &str) -> Option<String> {
-    let mut there: Vec<&str> = text.split_inclusive('\n').collect();
+    let mut existing: Vec<&str> = text.split_inclusive('\n').collect();
     let is = |line: &str, key: &str| {
         line.trim()
             .strip_suffix(':')
             .is_some_and(|it| it.trim_matches(['"', '\'']) == key)
     };
     let after = |from: usize, key: &str| {
-        Some(from + 1 + there.iter().skip(from + 1).position(|line| is(line, key))?)
+        Some(from + 1 + existing.iter().skip(from + 1).position(|line| is(line, key))?)
     };
-    let mirrors = there.iter().position(|line| line.starts_with("mirrors:"))?;
+    let mirrors = existing.iter().position(|line| line.starts_with("mirrors:"))?;
     let endpoints = after(after(mirrors, name)?, "endpoint")?;
     let first = endpoints
         + 1
-        + there
+        + existing
             .iter()
             .skip(endpoints + 1)
-            .position(|line| is_said(line))?;
-    let added = format!("{}- \"{url}\"\n", indent(there.get(first)?));
-    there.insert(first, &added);
-    Some(there.concat())
+            .position(|line| has_content(line))?;
+    let added = format!("{}- \"{url}\"\n", indent(existing.get(first)?));
+    existing.insert(first, &added);
+    Some(existing.concat())
 }
 
-fn is_said(line: &str) -> bool {
+fn has_content(line: &str) -> bool {
     !line.trim().is_empty() && !line.trim_start().starts_with('#')
 }
 

@@ -49,8 +49,8 @@ impl FsRoot {
 
     /// Reads a file, or returns `None` if it does not exist.
     pub(super) fn read(&self, path: &Path) -> anyhow::Result<Option<String>> {
-        let there = self.at(path);
-        match fs::metadata(&there) {
+        let real_path = self.at(path);
+        match fs::metadata(&real_path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error).with_context(|| path.display().to_string()),
             Ok(meta) if !meta.is_file() => bail!("{} is not a file", path.display()),
@@ -59,7 +59,7 @@ impl FsRoot {
             }
             Ok(_) => {}
         }
-        fs::read_to_string(&there)
+        fs::read_to_string(&real_path)
             .map(Some)
             .with_context(|| path.display().to_string())
     }
@@ -82,7 +82,7 @@ impl FsRoot {
         let Some((begin, end)) = name.split_once('*') else {
             return Ok(vec![pattern.to_owned()]);
         };
-        let fits = |path: &PathBuf| {
+        let matches_pattern = |path: &PathBuf| {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             name.strip_prefix(begin)
                 .is_some_and(|rest| rest.ends_with(end))
@@ -90,7 +90,7 @@ impl FsRoot {
         Ok(self
             .entries(pattern.parent().unwrap_or(Path::new("/")))?
             .into_iter()
-            .filter(fits)
+            .filter(matches_pattern)
             .collect())
     }
 
@@ -122,32 +122,32 @@ impl FsRoot {
 
     /// Creates or replaces a link.
     fn link(&self, path: &Path, to: &str) -> anyhow::Result<()> {
-        let there = self.at(path);
-        if there.is_symlink() {
-            fs::remove_file(&there).with_context(|| path.display().to_string())?;
+        let real_path = self.at(path);
+        if real_path.is_symlink() {
+            fs::remove_file(&real_path).with_context(|| path.display().to_string())?;
         }
-        symlink(to, &there).with_context(|| path.display().to_string())
+        symlink(to, &real_path).with_context(|| path.display().to_string())
     }
 
     /// Writes a file, preserving the permissions and owner of an existing one.
     fn write(&self, path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
-        let (there, shown) = (self.at(path), || path.display().to_string());
-        let before = fs::symlink_metadata(&there).ok();
+        let (real_path, shown) = (self.at(path), || path.display().to_string());
+        let before = fs::symlink_metadata(&real_path).ok();
         let mode = before
             .as_ref()
             .map_or(mode, |before| before.permissions().mode() & 0o7777);
-        file::write(&there, text, mode, true).with_context(shown)?;
+        file::write(&real_path, text, mode, true).with_context(shown)?;
         let owner = |meta: &fs::Metadata| (meta.uid(), meta.gid());
         if let Some((uid, gid)) = before.as_ref().map(owner)
-            && fs::metadata(&there).is_ok_and(|now| owner(&now) != (uid, gid))
+            && fs::metadata(&real_path).is_ok_and(|now| owner(&now) != (uid, gid))
         {
-            chown(&there, Some(uid), Some(gid)).with_context(shown)?;
+            chown(&real_path, Some(uid), Some(gid)).with_context(shown)?;
         }
         Ok(())
     }
 
     /// Creates a directory and its parents. Returns the new ones, topmost first.
-    fn make(&self, folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    fn create_dirs(&self, folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
         let missing = folder
             .ancestors()
             .take_while(|folder| !self.at(folder).exists());
@@ -172,7 +172,7 @@ struct FileRecord {
 
 impl FileRecord {
     /// Returns the current contents or link target.
-    fn there(root: &FsRoot, path: &Path, link: bool) -> anyhow::Result<Option<String>> {
+    fn current(root: &FsRoot, path: &Path, link: bool) -> anyhow::Result<Option<String>> {
         if link {
             root.read_link(path)
         } else {
@@ -209,22 +209,22 @@ impl ChangeRecord {
         files: &mut [DesiredFile],
     ) -> anyhow::Result<()> {
         for file in files {
-            let there = FileRecord::there(root, &file.path, file.link)?;
+            let current = FileRecord::current(root, &file.path, file.link)?;
             if !file.link && root.at(&file.path).is_symlink() {
                 bail!(
                     "{} is a link, so it was left unchanged",
                     file.path.display()
                 );
             }
-            file.changed = there.as_deref() != Some(&file.text);
+            file.changed = current.as_deref() != Some(&file.text);
             if !file.changed {
                 continue;
             }
             let known = self.files.iter_mut().find(|entry| entry.path == file.path);
             let own = known
                 .as_ref()
-                .is_some_and(|entry| there.as_ref() == Some(&entry.after));
-            if there.is_some() && !own && !file.merged {
+                .is_some_and(|entry| current.as_ref() == Some(&entry.after));
+            if current.is_some() && !own && !file.merged {
                 bail!(
                     "{} is there already with different contents: move it away first",
                     file.path.display()
@@ -232,14 +232,14 @@ impl ChangeRecord {
             }
             match known {
                 Some(entry) => {
-                    entry.before = if own { entry.before.take() } else { there };
+                    entry.before = if own { entry.before.take() } else { current };
                     entry.after.clone_from(&file.text);
                 }
                 None => {
                     let (path, after) = (file.path.clone(), file.text.clone());
                     self.files.push(FileRecord {
                         path,
-                        before: there,
+                        before: current,
                         after,
                         link: file.link,
                     });
@@ -261,9 +261,9 @@ impl ChangeRecord {
             self.save(root, runtime)?;
         }
         for file in files.iter().filter(|file| file.changed) {
-            let made = root.make(file.path.parent().unwrap_or(Path::new("/")))?;
-            if !made.is_empty() {
-                self.folders.extend(made);
+            let created = root.create_dirs(file.path.parent().unwrap_or(Path::new("/")))?;
+            if !created.is_empty() {
+                self.folders.extend(created);
                 self.save(root, runtime)?;
             }
             if file.link {
@@ -282,7 +282,7 @@ impl ChangeRecord {
     }
 
     fn save(&mut self, root: &FsRoot, runtime: RuntimeKind) -> anyhow::Result<()> {
-        self.folders.extend(root.make(Path::new(RECORDS))?);
+        self.folders.extend(root.create_dirs(Path::new(RECORDS))?);
         root.write(
             &path(runtime),
             &serde_json::to_string_pretty(self)?,
@@ -303,10 +303,10 @@ pub(super) fn undo(
     let mut changed = Vec::new();
     let mut restore = Vec::new();
     for entry in &record.files {
-        let there = FileRecord::there(root, &entry.path, entry.link)?;
-        if there == entry.before {
+        let current = FileRecord::current(root, &entry.path, entry.link)?;
+        if current == entry.before {
             restore.push((entry, "unchanged"));
-        } else if there.as_ref() == Some(&entry.after) {
+        } else if current.as_ref() == Some(&entry.after) {
             restore.push((
                 entry,
                 if entry.before.is_some() {

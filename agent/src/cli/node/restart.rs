@@ -8,10 +8,10 @@ use super::record::FsRoot;
 use super::{docker, rancher};
 
 /// The prefix of instructions that require action.
-pub(super) const TO_TAKE_EFFECT: &str = "to take effect: ";
+pub(super) const ACTION_PREFIX: &str = "to take effect: ";
 
 /// Returns the steps that remain after a runtime's files were written.
-pub(super) fn told(root: &FsRoot, runtime: RuntimeKind, files: &[&Path]) -> anyhow::Result<String> {
+pub(super) fn instructions(root: &FsRoot, runtime: RuntimeKind, files: &[&Path]) -> anyhow::Result<String> {
     let rancher = [ContainerdFlavour::K3s, ContainerdFlavour::Rke2]
         .into_iter()
         .find(|kind| files.contains(&&*rancher::file(*kind)));

@@ -168,7 +168,7 @@ fn assert_refused<T: std::fmt::Debug>(result: anyhow::Result<T>, contains: &str)
 }
 
 #[test]
-fn a_file_of_somebody_else_or_changed_since_is_not_touched() {
+fn foreign_or_edited_files_are_not_touched() {
     let path = "/etc/containers/registries.conf.d/10-darter.conf";
     let stage = NodeFixture::new();
     stage.write(path, "unqualified-search-registries = []\n");
@@ -192,7 +192,7 @@ fn a_file_of_somebody_else_or_changed_since_is_not_touched() {
 }
 
 #[test]
-fn names_of_registries_are_safe_names_of_folders() {
+fn registry_names_are_safe_directory_names() {
     for text in [
         "..",
         "../../etc",
@@ -272,7 +272,7 @@ fn options_go_with_their_runtime() {
 /// The output for the shipped configuration matches the examples in `deploy/node`, apart from
 /// comments.
 #[test]
-fn the_shipped_examples_are_what_is_written() {
+fn the_shipped_examples_match_the_output() {
     let agent = include_str!("../../../../deploy/node/agent.yaml");
     let (_, mirror) = agent.split_once("\nregistry_mirror:").unwrap();
     let mirror = mirror.split("\nregistries:").next().unwrap();

@@ -10,14 +10,14 @@ use super::{RuntimeSetup, local, print, reference};
 use crate::cli::agent::AdminArgs;
 
 /// The counters of bytes served to clients, from the swarm and passed through.
-const GIVEN: [&str; 2] = [
+const SERVED_METRICS: [&str; 2] = [
     "darter_client_sent_bytes_total",
     "darter_passed_bytes_total",
 ];
 
 /// The passed-through bytes that the agent cannot read, such as those of a registry that is not in
 /// `hijack.hosts`.
-const UNREAD: &str = "darter_tunnelled_bytes_total";
+const TUNNELLED_METRIC: &str = "darter_tunnelled_bytes_total";
 
 /// Pulls the image of `--pull`, or prints how to run such a check by hand.
 ///
@@ -42,9 +42,9 @@ pub(super) async fn run(setup: &RuntimeSetup<'_>) -> anyhow::Result<()> {
         admin: local(setup.config.admin.listen),
         token_file: None,
     };
-    let before = given(&agent).await?;
-    let program = pulled(*runtime, image).await?;
-    let bytes = given(&agent).await?.saturating_sub(before);
+    let before = served_bytes(&agent).await?;
+    let program = pull_image(*runtime, image).await?;
+    let bytes = served_bytes(&agent).await?.saturating_sub(before);
     if bytes == 0 {
         bail!(
             "{program} has pulled {image}, but nothing of it came through the agent. Either this \
@@ -67,7 +67,7 @@ fn clients(runtime: RuntimeKind) -> &'static [&'static str] {
 }
 
 /// Pulls an image with the first installed client and returns its name.
-async fn pulled(runtime: RuntimeKind, image: &str) -> anyhow::Result<&'static str> {
+async fn pull_image(runtime: RuntimeKind, image: &str) -> anyhow::Result<&'static str> {
     let clients = clients(runtime);
     for program in clients {
         match Command::new(program).args(["pull", image]).output().await {
@@ -87,7 +87,7 @@ async fn pulled(runtime: RuntimeKind, image: &str) -> anyhow::Result<&'static st
 }
 
 /// Returns the bytes served to clients so far, excluding tunnelled ones.
-async fn given(agent: &AdminArgs) -> anyhow::Result<u64> {
+async fn served_bytes(agent: &AdminArgs) -> anyhow::Result<u64> {
     let metrics = agent.text("/metrics").await?;
     let counted = |names: &[&str]| -> u64 {
         let lines = metrics.lines().filter_map(|line| line.split_once(' '));
@@ -96,5 +96,5 @@ async fn given(agent: &AdminArgs) -> anyhow::Result<u64> {
             .filter_map(|(_, value)| value.parse::<u64>().ok())
             .sum()
     };
-    Ok(counted(&GIVEN).saturating_sub(counted(&[UNREAD])))
+    Ok(counted(&SERVED_METRICS).saturating_sub(counted(&[TUNNELLED_METRIC])))
 }

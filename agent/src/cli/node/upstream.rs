@@ -13,7 +13,7 @@ use toml_edit::{DocumentMut, InlineTable, Item, Table, value};
 use super::{RuntimeSetup, same_registry};
 
 /// Mirror settings that the agent does not support, with the reasons.
-const LOST: [(&str, &str); 2] = [
+const UNSUPPORTED: [(&str, &str); 2] = [
     ("client", "the agent presents no client certificate"),
     (
         "skip_verify",
@@ -47,14 +47,14 @@ pub(super) fn find(
     host: &HostPort,
 ) -> anyhow::Result<UpstreamHost> {
     let (config, agent) = (&setup.config, setup.url());
-    let asked: Vec<_> = asked(document)
+    let hosts_in_order: Vec<_> = hosts_in_order(document)
         .into_iter()
         .filter(|(url, _)| *url != agent)
         .collect();
     let first = |capability| {
-        asked
+        hosts_in_order
             .iter()
-            .position(|(url, table)| url.is_empty() || can(table, capability))
+            .position(|(url, table)| url.is_empty() || has_capability(table, capability))
     };
     let Some(pulled) = first("pull") else {
         bail!(
@@ -68,7 +68,7 @@ pub(super) fn find(
     } else {
         vec!["pull"]
     };
-    let Some((url, table)) = asked.get(pulled) else {
+    let Some((url, table)) = hosts_in_order.get(pulled) else {
         return Ok(UpstreamHost::default());
     };
     let base = base(url, table);
@@ -97,10 +97,10 @@ pub(super) fn find(
         .iter()
         .find(|(name, _)| same_registry(name, host))
         .and_then(|(_, it)| it.via.as_ref());
-    let lost = LOST
+    let unsupported = UNSUPPORTED
         .iter()
         .filter(|(key, _)| table.get(key).is_some_and(|it| it.as_bool() != Some(false)));
-    upstream.notes = lost
+    upstream.notes = unsupported
         .map(|(key, why)| format!("{key} of {url} is not supported: {why}"))
         .collect();
     if via
@@ -117,7 +117,7 @@ pub(super) fn find(
              has no /v2. Leave {host} out by listing the other registries with --registry"
         );
     };
-    let lost: String = upstream
+    let unsupported: String = upstream
         .notes
         .iter()
         .map(|note| format!("\n{note}"))
@@ -126,7 +126,7 @@ pub(super) fn find(
         "{shown} uses {url} for images of {host}, and the agent would bypass it. Either leave \
          {host} out (list the other registries with --registry), or make the agent use it too: add \
          this to the agent's configuration, restart the agent, and run this again\nregistries:\n\
-         {lines}{lost}"
+         {lines}{unsupported}"
     )
 }
 
@@ -154,7 +154,7 @@ fn lines(base: &Uri, file: &Path, table: &Table, host: &HostPort, config: &Confi
 
 /// Returns the hosts in the order in which they are tried. The server comes last, and its URL may
 /// be empty.
-pub(super) fn asked(document: &DocumentMut) -> Vec<(&str, &Table)> {
+pub(super) fn hosts_in_order(document: &DocumentMut) -> Vec<(&str, &Table)> {
     let hosts = document
         .get("host")
         .and_then(Item::as_table)
@@ -170,7 +170,7 @@ pub(super) fn asked(document: &DocumentMut) -> Vec<(&str, &Table)> {
         .collect()
 }
 
-fn can(host: &Table, capability: &str) -> bool {
+fn has_capability(host: &Table, capability: &str) -> bool {
     let listed = host
         .get("capabilities")
         .and_then(Item::as_array)
@@ -192,9 +192,9 @@ fn base(url: &str, host: &Table) -> Option<Uri> {
     }
     .ok()?;
     let path = url.path().trim_end_matches('/');
-    let whole =
+    let is_complete =
         path.ends_with("/v2") || host.get("override_path").and_then(Item::as_bool) == Some(true);
-    let path = if whole {
+    let path = if is_complete {
         path.to_owned()
     } else {
         format!("{path}/v2")

@@ -19,10 +19,10 @@ const TERMINATION_LOG: &str = "/dev/termination-log";
 
 /// The prefix of the `--force` warning. It is filtered out, because no probe is possible before the
 /// agent runs.
-const NOT_TRIED: &str = "WARNING: --force";
+const FORCE_WARNING: &str = "WARNING: --force";
 
 /// The default state directory of each kind of containerd, most specific first.
-const STATES: [(&str, &str); 5] = [
+const STATE_DIRS: [(&str, &str); 5] = [
     ("/var/lib/rancher/k3s/", "k3s"),
     ("/var/lib/rancher/rke2/", "rke2"),
     ("/var/lib/k0s/", "k0s"),
@@ -51,7 +51,7 @@ pub struct ContainerdArgs {
 pub(super) fn run(args: &ContainerdArgs) {
     // Always undo first, to remove registries that are no longer configured.
     let undone = configure(&args.root, &["--undo"]);
-    let told = match &args.config {
+    let report = match &args.config {
         None => undone.unwrap_or_else(|error| {
             format!("this node's containerd still asks the agent first: {error}")
         }),
@@ -59,20 +59,20 @@ pub(super) fn run(args: &ContainerdArgs) {
             if let Err(error) = undone {
                 complain(&error);
             }
-            tell(args, config)
+            configure_all(args, config)
         }
     };
-    complain(&told);
+    complain(&report);
     // The file only exists inside a container and is never created.
     if Path::new(TERMINATION_LOG).exists()
-        && let Err(error) = fs::write(TERMINATION_LOG, &told)
+        && let Err(error) = fs::write(TERMINATION_LOG, &report)
     {
         complain(&format!("{TERMINATION_LOG}: {error}"));
     }
 }
 
 /// Configures containerd for all registries, or else for as many as possible.
-fn tell(args: &ContainerdArgs, config: &Path) -> String {
+fn configure_all(args: &ContainerdArgs, config: &Path) -> String {
     let file = config.display().to_string();
     let mut options = vec!["--force", "--config", &file];
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
@@ -82,20 +82,20 @@ fn tell(args: &ContainerdArgs, config: &Path) -> String {
         .or_else(|| own_containerd(&mounts));
     options.extend(kind.iter().flat_map(|kind| ["--containerd", kind]));
     let error = match configure(&args.root, &options) {
-        Ok(told) => return told,
+        Ok(report) => return report,
         Err(error) => error,
     };
     let registries = Config::load(config, variables())
         .map(|config| config.registries)
         .unwrap_or_default();
     let mut failed: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    let mut told = BTreeSet::new();
+    let mut report = BTreeSet::new();
     for registry in registries.keys().map(ToString::to_string) {
         match configure(
             &args.root,
             &[options.as_slice(), &["--registry", &registry]].concat(),
         ) {
-            Ok(done) => _ = told.insert(done),
+            Ok(done) => _ = report.insert(done),
             Err(error) => failed.entry(error).or_default().push(registry),
         }
     }
@@ -119,7 +119,7 @@ fn tell(args: &ContainerdArgs, config: &Path) -> String {
     failed
         .into_iter()
         .map(line)
-        .chain(told)
+        .chain(report)
         .collect::<Vec<_>>()
         .join("\n")
 }
@@ -129,7 +129,7 @@ fn own_containerd(mounts: &str) -> Option<&'static str> {
     let root = mounts
         .lines()
         .find(|line| line.split(' ').nth(4) == Some("/"))?;
-    STATES
+    STATE_DIRS
         .iter()
         .find(|(state, _)| root.contains(state))
         .map(|(_, kind)| *kind)
@@ -148,7 +148,7 @@ fn configure(root: &Path, options: &[&str]) -> Result<String, String> {
         String::from_utf8_lossy(&output.stderr),
         String::from_utf8_lossy(&output.stdout),
     );
-    let notes = notes.lines().filter(|line| !line.starts_with(NOT_TRIED));
+    let notes = notes.lines().filter(|line| !line.starts_with(FORCE_WARNING));
     match output.status.success() {
         true => Ok(notes.chain(done.lines()).collect::<Vec<_>>().join("\n")),
         false => Err(notes.collect::<Vec<_>>().join("\n")),
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_knows_whose_it_is() {
+    fn the_containerd_is_detected_from_the_mounts() {
         let mounts = |state: &str| {
             format!(
                 "335 250 0:63 / / ro,relatime master:74 - overlay overlay \

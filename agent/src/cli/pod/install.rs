@@ -36,7 +36,7 @@ pub struct InstallArgs {
 
 /// Returns whether the program was invoked as `install`.
 #[must_use]
-pub fn is_called(program: Option<&OsString>) -> bool {
+pub fn is_invoked(program: Option<&OsString>) -> bool {
     program
         .and_then(|program| Path::new(program).file_name())
         .is_some_and(|name| name == NAME)

@@ -66,7 +66,7 @@ struct ModelScene {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whatever_is_claimed_nobody_gets_more_than_directly_in_ten_thousand_requests() {
+async fn no_client_gets_more_than_direct_access_in_ten_thousand_requests() {
     let seed = rand::random();
     println!("seed {seed}");
     let began = tokio::time::Instant::now();

@@ -22,7 +22,7 @@ use tokio_rustls::TlsConnector;
 use super::RegistryClient;
 
 /// The timeout for connecting, including the tunnel and the TLS handshake.
-const CONNECT_MAX: Duration = Duration::from_secs(15);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A stream that can carry HTTP.
 pub(super) trait HttpIo: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -49,14 +49,14 @@ pub(super) async fn open(client: &RegistryClient, to: &str) -> anyhow::Result<Bo
             Box::new(secure.with_context(|| format!("no TLS with {to}"))?);
         anyhow::Ok(secure)
     };
-    timeout(CONNECT_MAX, connecting)
+    timeout(CONNECT_TIMEOUT, connecting)
         .await
-        .unwrap_or_else(|_| bail!("no connection to {to} within {CONNECT_MAX:?}"))
+        .unwrap_or_else(|_| bail!("no connection to {to} within {CONNECT_TIMEOUT:?}"))
 }
 
 /// Sends a request to a proxy that accepts absolute URLs even for https, as an agent does. The
 /// caller sets the timeout.
-pub(crate) async fn ask_proxy(
+pub(crate) async fn send_to_proxy(
     proxy: &str,
     mut request: Request<Empty<Bytes>>,
 ) -> anyhow::Result<Response<Incoming>> {
@@ -92,13 +92,13 @@ async fn tunnel(proxy: SocketAddr, to: &str) -> anyhow::Result<TokioIo<Upgraded>
     let request = request.map_err(|_| anyhow!("{to} is not a server name"))?;
     let proxy = proxy.to_string();
     let no_http = || format!("no HTTP with {proxy}");
-    let mut answer = send(tcp(&proxy).await?, request)
+    let mut response = send(tcp(&proxy).await?, request)
         .await
         .with_context(no_http)?;
-    if answer.status() != StatusCode::OK {
-        bail!("the proxy answered CONNECT {to} with {}", answer.status());
+    if response.status() != StatusCode::OK {
+        bail!("the proxy answered CONNECT {to} with {}", response.status());
     }
-    hyper::upgrade::on(&mut answer)
+    hyper::upgrade::on(&mut response)
         .await
         .map(TokioIo::new)
         .with_context(no_http)

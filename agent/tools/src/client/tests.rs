@@ -102,7 +102,7 @@ async fn a_pull_goes_through_the_tunnel_and_ends_at_the_registry() {
 }
 
 #[tokio::test]
-async fn a_refused_tunnel_is_told_with_its_status() {
+async fn a_refused_tunnel_is_reported_with_its_status() {
     let authority = CertificateAuthority::new("registry test", &["127.0.0.1"]).unwrap();
     let proxy = FakeProxy::start(Some("403 Forbidden")).await;
     let registry = SocketAddr::from(([127, 0, 0, 1], 9));
@@ -118,7 +118,7 @@ async fn a_refused_tunnel_is_told_with_its_status() {
 }
 
 #[tokio::test]
-async fn without_tls_a_proxy_gets_the_whole_address() {
+async fn without_tls_a_proxy_gets_the_absolute_url() {
     let proxy = FakeProxy::start(Some("502 Bad Gateway")).await;
     let client = RegistryClient {
         host: "registry.test".to_owned(),
@@ -142,7 +142,7 @@ async fn without_tls_a_proxy_gets_the_whole_address() {
 }
 
 #[tokio::test]
-async fn a_body_that_is_cut_fails_the_pull() {
+async fn a_truncated_body_fails_the_pull() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = RegistryClient::direct(listener.local_addr().unwrap(), None);
     let cut = async {
@@ -162,7 +162,7 @@ async fn a_body_that_is_cut_fails_the_pull() {
 }
 
 #[tokio::test]
-async fn nobody_there_is_an_error_at_once() {
+async fn a_refused_connection_fails_at_once() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     drop(listener);

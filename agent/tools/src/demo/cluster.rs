@@ -32,7 +32,7 @@ pub const AGENTS_MAX: usize = 64;
 const SECRET_BYTES: usize = darter_swarm::identity::SECRET_BYTES_MIN;
 
 /// The polling interval for readiness. The request is local, and startup takes about a second.
-const ASK_EVERY: Duration = Duration::from_millis(50);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Readable and writable by the owner only.
 const PRIVATE_MODE: u32 = 0o600;
@@ -136,25 +136,25 @@ impl LocalCluster {
     /// Waits until every agent is ready and knows all the others.
     ///
     /// # Errors
-    /// Fails if an agent exits or is not ready `within` the given time.
-    pub async fn ready(&mut self, within: Duration) -> anyhow::Result<()> {
-        let end = Instant::now() + within;
+    /// Fails if an agent exits or is not ready within `timeout`.
+    pub async fn ready(&mut self, timeout: Duration) -> anyhow::Result<()> {
+        let end = Instant::now() + timeout;
         let count = self.agents.len() as u64;
         for agent in &mut self.agents {
             loop {
-                agent.running()?;
-                let asked = tokio::time::timeout_at(end, agent.joined(count)).await;
-                let Err(missing) = asked.unwrap_or_else(|_| bail!("it does not answer")) else {
+                agent.ensure_running()?;
+                let result = tokio::time::timeout_at(end, agent.ensure_joined(count)).await;
+                let Err(missing) = result.unwrap_or_else(|_| bail!("it does not answer")) else {
                     break;
                 };
                 if Instant::now() >= end {
                     bail!(
-                        "{} was not ready after {within:?}: {missing}\n{}",
+                        "{} was not ready after {timeout:?}: {missing}\n{}",
                         agent.name(),
                         agent.log_tail()
                     );
                 }
-                tokio::time::sleep(ASK_EVERY).await;
+                tokio::time::sleep(READY_POLL_INTERVAL).await;
             }
         }
         Ok(())

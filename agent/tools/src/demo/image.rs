@@ -267,7 +267,7 @@ mod tests {
         "sha256:0cd5ea87200534d20b66d6f8ba2f6e759ff104f597125c1d91c6571931f47d2e";
 
     #[test]
-    fn any_range_reads_what_the_whole_holds() {
+    fn any_range_matches_the_whole_blob() {
         let blob = DemoBlob::layer(3, 100_003);
         let whole = blob.read(0..blob.length());
         assert_eq!(blob.digest(), Digest::Sha256(Sha256::digest(&whole).into()));
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn the_manifest_lists_what_is_there() {
+    fn the_manifest_lists_all_blobs() {
         let image = DemoImage::demo(1 << 20);
         let manifest: serde_json::Value = serde_json::from_slice(image.manifest()).unwrap();
         assert_eq!(manifest["schemaVersion"], 2);

@@ -13,10 +13,10 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use crate::client::TransferProgress;
 
 /// The redraw interval: smooth enough, at negligible cost.
-const DRAW_EVERY: Duration = Duration::from_millis(100);
+const DRAW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Without a terminal, a line is printed at each multiple of this percentage.
-const LINE_EVERY_PERCENT: u64 = 25;
+const LINE_STEP_PERCENT: u64 = 25;
 
 /// Fits 80 columns.
 const TEMPLATE: &str =
@@ -47,7 +47,7 @@ impl DisplayMode {
 /// Runs `work` and calls `draw` periodically.
 pub(crate) async fn during<T>(work: impl Future<Output = T>, draw: impl Fn()) -> T {
     let mut work = pin!(work);
-    let mut ticks = tokio::time::interval(DRAW_EVERY);
+    let mut ticks = tokio::time::interval(DRAW_INTERVAL);
     loop {
         tokio::select! {
             biased;
@@ -61,7 +61,7 @@ pub(crate) async fn during<T>(work: impl Future<Output = T>, draw: impl Fn()) ->
 #[derive(Debug)]
 pub(crate) struct DemoProgress {
     rows: Vec<Row>,
-    shown: DemoDisplay,
+    display: DemoDisplay,
 }
 
 #[derive(Debug)]
@@ -88,19 +88,19 @@ impl DemoProgress {
             .into_iter()
             .map(|(name, transfer)| Row { name, transfer })
             .collect();
-        let shown = match style {
+        let display = match style {
             DisplayMode::Bars => DemoDisplay::Bars(bars(&rows)),
             DisplayMode::Lines => DemoDisplay::Lines(RefCell::new(vec![0; rows.len()])),
             DisplayMode::Silent => DemoDisplay::Silent,
         };
-        Self { rows, shown }
+        Self { rows, display }
     }
 
     /// Runs `work` while showing progress, and draws once more at the end.
     pub(crate) async fn during<T>(&self, work: impl Future<Output = T>) -> T {
         let done = during(work, || self.draw()).await;
         self.draw();
-        if let DemoDisplay::Bars(bars) = &self.shown {
+        if let DemoDisplay::Bars(bars) = &self.display {
             // Leave the bars on screen.
             bars.iter().for_each(ProgressBar::abandon);
         }
@@ -108,7 +108,7 @@ impl DemoProgress {
     }
 
     fn draw(&self) {
-        match &self.shown {
+        match &self.display {
             DemoDisplay::Bars(bars) => {
                 for (row, bar) in self.rows.iter().zip(bars) {
                     bar.set_length(row.transfer.expected_bytes());
@@ -129,7 +129,7 @@ impl DemoProgress {
     fn lines(&self, last: &mut [u64]) -> Vec<String> {
         let due = self.rows.iter().zip(last).filter_map(|(row, last)| {
             let share = percent(row.transfer.done_bytes(), row.transfer.expected_bytes());
-            let share = share - share % LINE_EVERY_PERCENT;
+            let share = share - share % LINE_STEP_PERCENT;
             (share > *last).then(|| {
                 *last = share;
                 format!("{}: {share} %", row.name)
@@ -154,8 +154,8 @@ fn bars(rows: &[Row]) -> Vec<ProgressBar> {
     rows.iter().map(bar).collect()
 }
 
-fn percent(done: u64, of: u64) -> u64 {
-    u64::try_from(u128::from(done) * 100 / u128::from(of.max(1)))
+fn percent(done: u64, total: u64) -> u64 {
+    u64::try_from(u128::from(done) * 100 / u128::from(total.max(1)))
         .unwrap_or(100)
         .min(100)
 }

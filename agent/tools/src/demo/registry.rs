@@ -1,8 +1,9 @@
 //! A small OCI registry that serves the pull side of the distribution API over HTTPS or HTTP, and
 //! counts every blob byte that it sends.
 //!
-//! Its [`DemoImage`]s are generated on read, so they need no memory or disk. The demo runs it next to
-//! its agents, and tests use [`RegistryOptions`] to imitate real registries. It does not support pushes.
+//! Its [`DemoImage`]s are generated on read, so they need no memory or disk. The demo runs it next
+//! to its agents, and tests use [`RegistryOptions`] to imitate real registries. It does not support
+//! pushes.
 //!
 //! It counts the body bytes that the connection accepts. TLS and kernel buffers are small (see
 //! [`SEND_BUFFER_BYTES`]), so the count is close to what a disconnecting client read, and exact
@@ -51,16 +52,16 @@ const TLS_BUFFER_BYTES: usize = 32 << 10;
 const CONNECTIONS_MAX: usize = 4096;
 
 /// The timeout for the TLS handshake.
-const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The idle timeout between requests. It exceeds that of clients, so that they close first.
-const IDLE_MAX: Duration = Duration::from_secs(120);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The pause after a failed accept, for example when file descriptors run out.
-const ACCEPT_REST: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The most requests to record during a rate-limit pause.
-const RESTS_MAX: usize = 4096;
+const THROTTLED_REQUESTS_MAX: usize = 4096;
 
 /// The registry's behaviour. The default is plain HTTP without authentication or delays, on a free
 /// port of 127.0.0.1.
@@ -168,14 +169,14 @@ impl DemoRegistry {
     pub fn rest(&self, pause: Duration) {
         *lock(&self.shared.rest) = Throttle {
             pause: Some(pause),
-            asked: Vec::new(),
+            requests: Vec::new(),
         };
     }
 
     /// Returns the times of the blob requests during the pause, including the first.
     #[must_use]
     pub fn asked_at_rest(&self) -> Vec<Instant> {
-        lock(&self.shared.rest).asked.clone()
+        lock(&self.shared.rest).requests.clone()
     }
 
     /// Stops listening and closes all connections.
@@ -205,21 +206,21 @@ struct RegistryState {
 struct Throttle {
     pause: Option<Duration>,
     /// The times of the requests during the pause.
-    asked: Vec<Instant>,
+    requests: Vec<Instant>,
 }
 
 impl Throttle {
     /// Records a request and returns the remaining pause, if any.
-    fn left(&mut self, now: Instant) -> Option<Duration> {
+    fn remaining(&mut self, now: Instant) -> Option<Duration> {
         let pause = self.pause?;
-        let until = *self.asked.first().unwrap_or(&now) + pause;
-        let left = until
+        let until = *self.requests.first().unwrap_or(&now) + pause;
+        let remaining = until
             .checked_duration_since(now)
-            .filter(|left| !left.is_zero());
-        if left.is_some() && self.asked.len() < RESTS_MAX {
-            self.asked.push(now);
+            .filter(|remaining| !remaining.is_zero());
+        if remaining.is_some() && self.requests.len() < THROTTLED_REQUESTS_MAX {
+            self.requests.push(now);
         }
-        left
+        remaining
     }
 }
 
@@ -295,7 +296,7 @@ async fn accept(listener: TcpListener, shared: Arc<RegistryState>) {
                 }
                 Err(error) => {
                     tracing::debug!(%error, "the demo registry could not accept a connection");
-                    tokio::time::sleep(ACCEPT_REST).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             },
             Some(_) = connections.join_next() => {}
@@ -313,13 +314,13 @@ async fn serve(stream: TcpStream, shared: Arc<RegistryState>) {
         return;
     }
     let Some(tls) = shared.options.tls.clone() else {
-        return answer(stream, shared).await;
+        return serve_http(stream, shared).await;
     };
-    let handshake = tokio::time::timeout(HANDSHAKE_MAX, TlsAcceptor::from(tls).accept(stream));
+    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream));
     match handshake.await {
         Ok(Ok(mut stream)) => {
             stream.get_mut().1.set_buffer_limit(Some(TLS_BUFFER_BYTES));
-            answer(stream, shared).await;
+            serve_http(stream, shared).await;
         }
         Ok(Err(error)) => {
             tracing::debug!(%error, "a handshake with the demo registry failed")
@@ -328,7 +329,7 @@ async fn serve(stream: TcpStream, shared: Arc<RegistryState>) {
     }
 }
 
-async fn answer(stream: impl AsyncRead + AsyncWrite + Unpin + Send, shared: Arc<RegistryState>) {
+async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send, shared: Arc<RegistryState>) {
     let service = hyper::service::service_fn(|request| {
         let shared = Arc::clone(&shared);
         async move {
@@ -343,7 +344,7 @@ async fn answer(stream: impl AsyncRead + AsyncWrite + Unpin + Send, shared: Arc<
         // A chunk only learns that its bytes were written if buffers are queued rather than copied.
         .writev(true)
         .timer(TokioTimer::new())
-        .header_read_timeout(IDLE_MAX)
+        .header_read_timeout(IDLE_TIMEOUT)
         .serve_connection(TokioIo::new(stream), service)
         .await;
     if let Err(error) = served {

@@ -136,10 +136,10 @@ impl DemoReport {
                 }
             }
         }
-        let (counted, told) = (self.registry_bytes, self.agents_registry_bytes());
+        let (counted, reported) = (self.registry_bytes, self.agents_registry_bytes());
         if !self.counts_agree() {
             problems.push(format!(
-                "the registry sent {counted} bytes of blobs, the agents say they read {told}"
+                "the registry sent {counted} bytes of blobs, the agents say they read {reported}"
             ));
         }
         let over = self.registry_over_image();
@@ -196,9 +196,9 @@ impl DemoReport {
     }
 
     /// Builds the table, with a column per peer or one for all peers.
-    fn table(&self, single: bool) -> Table {
+    fn table(&self, per_peer: bool) -> Table {
         let mut head = vec!["got from".to_owned(), "registry".to_owned()];
-        if single {
+        if per_peer {
             head.extend(self.agents.iter().map(|peer| peer.name.clone()));
         } else {
             head.push("peers".to_owned());
@@ -207,7 +207,7 @@ impl DemoReport {
         let mut table = vec![head];
         for agent in &self.agents {
             let mut row = vec![agent.name.clone(), mebibytes(agent.registry_bytes)];
-            if single {
+            if per_peer {
                 let from = |peer: &AgentReport| agent.peer_bytes.get(&peer.name).copied();
                 row.extend(
                     self.agents
@@ -234,7 +234,7 @@ impl fmt::Display for DemoReport {
         let wide = self.table(true);
         writeln!(f, "{}", if wide.fits() { wide } else { self.table(false) })?;
         writeln!(f, "image             {:>12}", mebibytes(self.image_bytes))?;
-        let (counted, told) = (self.registry_bytes, self.agents_registry_bytes());
+        let (counted, reported) = (self.registry_bytes, self.agents_registry_bytes());
         let agree = match (self.counts_agree(), self.registry_cuts) {
             (true, 0) => "they agree".to_owned(),
             (true, cuts) => format!("they agree,\n{:33}as far as {cuts} cut answers allow", ""),
@@ -247,8 +247,8 @@ impl fmt::Display for DemoReport {
         )?;
         writeln!(
             f,
-            "agents read       {:>12}   {told} bytes by theirs: {agree}",
-            mebibytes(told)
+            "agents read       {:>12}   {reported} bytes by theirs: {agree}",
+            mebibytes(reported)
         )?;
         writeln!(
             f,
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_is_wrong_is_said() {
+    fn every_failed_check_is_reported() {
         assert!(problems(|_| {}).is_empty());
         assert_eq!(problems(|report| report.registry_bytes = 305).len(), 1);
         // 307 / 300 exceeds the bound and also differs from the agents' count.
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_may_differ_by_what_was_cut_and_only_one_way() {
+    fn only_aborted_responses_may_raise_the_registry_count() {
         let with = |registry_bytes, registry_cuts| {
             DemoReport {
                 registry_bytes,
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn the_object_has_the_keys_of_the_contract_and_no_others() {
+    fn the_json_has_exactly_the_stable_keys() {
         let json = report().json();
         assert!(!json.contains('\n'));
         let value: serde_json::Value = serde_json::from_str(&json).unwrap();
@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn no_agents_and_no_image_divide_by_nothing() {
+    fn an_empty_report_does_not_divide_by_zero() {
         let report = DemoReport::default();
         assert_eq!(report.registry_over_image(), 0.0);
         assert!(!report.to_string().is_empty());

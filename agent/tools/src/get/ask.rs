@@ -14,25 +14,25 @@ use tokio::time::timeout;
 
 use super::options::GetOptions;
 use super::output::OutputError;
-use crate::client::ask_proxy;
+use crate::client::send_to_proxy;
 
 /// The timeout for the agent's response headers. The agent first contacts the source, which may be
 /// far away.
-const AGENT_HEAD_MAX: Duration = Duration::from_secs(10);
+const AGENT_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The timeout for a stalled agent. Without peers, an agent falls back to the source in under a
 /// second.
-const AGENT_PAUSE_MAX: Duration = Duration::from_secs(5);
+const AGENT_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The timeout for a stalled source. It is longer, because there is no further fallback.
-const SOURCE_PAUSE_MAX: Duration = Duration::from_secs(30);
+const SOURCE_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The end of an agent's error for a host that it refuses to dial, although its users may
 /// (`proxy::respond`).
-const NO_WAY: &[u8] = b" did not answer\n";
+const DIAL_REFUSED_SUFFIX: &[u8] = b" did not answer\n";
 
 /// An upper bound for a host name plus that text.
-const NO_WAY_BYTES_MAX: usize = 1024;
+const DIAL_REFUSED_BYTES_MAX: usize = 1024;
 
 /// The target of a request.
 #[derive(Clone, Copy)]
@@ -66,7 +66,7 @@ pub(super) enum AttemptError {
 }
 
 impl AttemptError {
-    pub(super) fn paused(who: &str, after: Duration) -> Self {
+    pub(super) fn stalled(who: &str, after: Duration) -> Self {
         Self::Broken(format!("{who} sent nothing for {} s", after.as_secs()))
     }
 }
@@ -81,9 +81,9 @@ impl FetchRoute<'_> {
     }
 
     /// Converts an error response.
-    pub(super) async fn refusal(self, url: &Uri, answer: Response<Incoming>) -> AttemptError {
-        let status = answer.status();
-        let by_source = matches!(self, Self::Source(_)) || is_passed_on(answer).await;
+    pub(super) async fn refusal(self, url: &Uri, response: Response<Incoming>) -> AttemptError {
+        let status = response.status();
+        let by_source = matches!(self, Self::Source(_)) || is_from_source(response).await;
         AttemptError::Status {
             who: if by_source {
                 source(url)
@@ -96,15 +96,15 @@ impl FetchRoute<'_> {
     }
 
     /// Returns the timeout for a stalled response.
-    pub(super) fn pause_max(self) -> Duration {
+    pub(super) fn stall_timeout(self) -> Duration {
         match self {
-            Self::Agent(_) => AGENT_PAUSE_MAX,
-            Self::Source(_) => SOURCE_PAUSE_MAX,
+            Self::Agent(_) => AGENT_STALL_TIMEOUT,
+            Self::Source(_) => SOURCE_STALL_TIMEOUT,
         }
     }
 
     /// Requests the file.
-    pub(super) async fn ask(
+    pub(super) async fn request(
         self,
         url: &Uri,
         mut headers: HeaderMap,
@@ -113,8 +113,8 @@ impl FetchRoute<'_> {
         let address = match self {
             Self::Agent(address) => address,
             Self::Source(upstream) => {
-                let asked = upstream.get(&Method::GET, url, headers).await;
-                return Ok(asked
+                let result = upstream.get(&Method::GET, url, headers).await;
+                return Ok(result
                     .map_err(|error| AttemptError::Broken(explain(&error)))?
                     .response);
             }
@@ -123,10 +123,10 @@ impl FetchRoute<'_> {
         let mut request = Request::new(Empty::new());
         *request.uri_mut() = url.clone();
         *request.headers_mut() = headers;
-        match timeout(AGENT_HEAD_MAX, ask_proxy(address, request)).await {
-            Ok(answer) => answer
+        match timeout(AGENT_HEAD_TIMEOUT, send_to_proxy(address, request)).await {
+            Ok(response) => response
                 .map_err(|error| AttemptError::Broken(format!("there is no agent: {error:#}"))),
-            Err(_) => Err(AttemptError::paused(&self.who(url), AGENT_HEAD_MAX)),
+            Err(_) => Err(AttemptError::stalled(&self.who(url), AGENT_HEAD_TIMEOUT)),
         }
     }
 }
@@ -141,17 +141,17 @@ fn source(url: &Uri) -> String {
 ///
 /// Other refusals may be the agent's own, or come from a host that only the agent resolves that
 /// way. Retrying those is harmless.
-async fn is_passed_on(answer: Response<Incoming>) -> bool {
-    match answer.status() {
+async fn is_from_source(response: Response<Incoming>) -> bool {
+    match response.status() {
         StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS => true,
         StatusCode::FORBIDDEN => {
-            let said = Limited::new(answer.into_body(), NO_WAY_BYTES_MAX).collect();
-            let said = timeout(AGENT_PAUSE_MAX, said)
+            let body = Limited::new(response.into_body(), DIAL_REFUSED_BYTES_MAX).collect();
+            let body = timeout(AGENT_STALL_TIMEOUT, body)
                 .await
                 .ok()
                 .and_then(Result::ok)
                 .map(Collected::to_bytes);
-            !said.is_some_and(|said| said.ends_with(NO_WAY))
+            !body.is_some_and(|body| body.ends_with(DIAL_REFUSED_SUFFIX))
         }
         _ => false,
     }

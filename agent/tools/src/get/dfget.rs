@@ -211,8 +211,8 @@ impl DfgetCode {
 }
 
 /// Returns v1's code for the reason that the source was used.
-fn reason(straight: Option<BypassReason>) -> u32 {
-    match straight {
+fn reason(bypass: Option<BypassReason>) -> u32 {
+    match bypass {
         None => 0,
         Some(BypassReason::Unreached) => 1,
         Some(BypassReason::Wrong) => 2,
@@ -233,8 +233,8 @@ impl From<&TransferError> for DfgetError {
             TransferError::Output(OutputError::Room { .. }) => 4 + FORBIDDEN,
             TransferError::Output(OutputError::Wrong(_)) => 2,
             TransferError::Output(_) => 6,
-            TransferError::Source { straight, .. } => reason(Some(*straight)),
-            TransferError::Forbidden { straight, .. } => reason(Some(*straight)) + FORBIDDEN,
+            TransferError::Source { bypass, .. } => reason(Some(*bypass)),
+            TransferError::Forbidden { bypass, .. } => reason(Some(*bypass)) + FORBIDDEN,
         };
         Self(DfgetCode::Download, reason, chain(failure))
     }
@@ -308,10 +308,10 @@ impl Dfget {
             );
 
             let (started, meter) = (Instant::now(), Meter::default());
-            say(format_args!("--{}--  {}", log::now(19), source.url));
-            say(format_args!("dfget version:{}", env!("CARGO_PKG_VERSION")));
-            say(format_args!("workspace:{}", home.display()));
-            say(format_args!("sign:{sign}"));
+            print_line(format_args!("--{}--  {}", log::now(19), source.url));
+            print_line(format_args!("dfget version:{}", env!("CARGO_PKG_VERSION")));
+            print_line(format_args!("workspace:{}", home.display()));
+            print_line(format_args!("sign:{sign}"));
             let done = self.download(&source, &target, &log, &meter).await;
             let seconds = started.elapsed().as_secs_f64();
             let (line, code) = match done {
@@ -332,7 +332,7 @@ impl Dfget {
                 }
             };
             log.line(Level::Info, &line);
-            say(format_args!("{line}"));
+            print_line(format_args!("{line}"));
             code
         })
     }
@@ -358,7 +358,7 @@ impl Dfget {
         let mut call =
             call.map_err(|error| DfgetError(DfgetCode::Prepare, 0, format!("{error:#}")))?;
         if self.pattern == Pattern::Source {
-            call.go_straight();
+            call.bypass_agent();
         }
         let style = if self.showbar {
             DisplayMode::choose(false)
@@ -371,34 +371,34 @@ impl Dfget {
             .file_name()
             .unwrap_or_default()
             .to_string_lossy();
-        let tell = |event: &TransferEvent<'_>| {
+        let on_event = |event: &TransferEvent<'_>| {
             log.line(Level::Debug, &format!("{event:?}"));
             match event {
                 TransferEvent::Agent(address) => {
-                    say(format_args!(
+                    print_line(format_args!(
                         "client:{} connected to node:{address}",
                         self.ip()
                     ));
-                    say(format_args!("start download by dragonfly..."));
+                    print_line(format_args!("start download by dragonfly..."));
                 }
-                TransferEvent::Left(BypassReason::Broken | BypassReason::Wrong, trouble) => {
-                    say(format_args!(
-                        "failed to download by dragonfly: {trouble}, and start try to download from \
+                TransferEvent::Left(BypassReason::Broken | BypassReason::Wrong, cause) => {
+                    print_line(format_args!(
+                        "failed to download by dragonfly: {cause}, and start try to download from \
                      source"
                     ))
                 }
-                TransferEvent::Source => say(format_args!(
+                TransferEvent::Source => print_line(format_args!(
                     "start download {name} from the source station"
                 )),
-                TransferEvent::Left(_, trouble) | TransferEvent::Again(trouble) => {
-                    log.line(Level::Warn, &trouble.to_string())
+                TransferEvent::Left(_, cause) | TransferEvent::Again(cause) => {
+                    log.line(Level::Warn, &cause.to_string())
                 }
                 TransferEvent::Anew | TransferEvent::GoneOn(_) => {}
             }
         };
-        let fetch = progress.during(call.fetch(&source.url, target, meter, &tell));
+        let fetch = progress.during(call.fetch(&source.url, target, meter, &on_event));
         match bounded(fetch, self.options.timeout).await {
-            Ok(Ok(got)) => Ok((got.bytes, reason(got.straight))),
+            Ok(Ok(fetched)) => Ok((fetched.bytes, reason(fetched.bypass))),
             Ok(Err(failure)) => Err(DfgetError::from(&failure)),
             Err(ended @ (Interruption::Late | Interruption::Stopped)) => {
                 Err(DfgetError(DfgetCode::Download, 0, ended.to_string()))
@@ -415,7 +415,7 @@ impl Dfget {
 }
 
 /// Prints a line immediately, because scripts read stdout as it grows.
-fn say(line: fmt::Arguments<'_>) {
+fn print_line(line: fmt::Arguments<'_>) {
     let _ = terminal::print(&line.to_string());
 }
 
@@ -434,7 +434,7 @@ fn sign() -> String {
 
 /// Returns whether the program was invoked as `dfget`.
 #[must_use]
-pub fn is_called(program: Option<&OsString>) -> bool {
+pub fn is_invoked(program: Option<&OsString>) -> bool {
     program
         .and_then(|program| Path::new(program).file_name())
         .is_some_and(|name| name == NAME)

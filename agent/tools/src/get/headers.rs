@@ -12,7 +12,7 @@ use http::header::{
 pub(super) type Header = (HeaderName, HeaderValue);
 
 /// Headers that the transfer controls, because it always downloads the whole file.
-const OWN: [HeaderName; 5] = [
+const RESERVED: [HeaderName; 5] = [
     RANGE,
     IF_RANGE,
     CONTENT_LENGTH,
@@ -34,7 +34,7 @@ pub(super) fn given(text: &str) -> Result<Vec<Header>, String> {
 }
 
 /// Reads an environment variable with one header per line.
-pub(super) fn of_variable(name: &str) -> Result<Vec<Header>, String> {
+pub(super) fn from_variable(name: &str) -> Result<Vec<Header>, String> {
     lines(&std::env::var(name).map_err(|_| "there is no such variable, or it is not UTF-8")?)
 }
 
@@ -54,7 +54,7 @@ fn header(text: &str) -> Result<Header, String> {
         .split_once(':')
         .ok_or("expected a header such as 'Accept: text/plain'")?;
     let name: HeaderName = name.trim().parse().map_err(|_| "invalid header name")?;
-    if OWN.contains(&name) {
+    if RESERVED.contains(&name) {
         return Err(format!(
             "{name} cannot be set: darter always fetches the whole file and resumes by itself"
         ));
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_has_one_header_a_line() {
+    fn a_file_has_one_header_per_line() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("h");
         let read = |text: &str| {

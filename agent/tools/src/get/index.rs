@@ -23,7 +23,7 @@ use url::Url;
 use super::ask::explain;
 use super::output::OutputPath;
 use super::progress::Meter;
-use super::{EXIT_STOPPED, GetContext, Interruption, bounded, name, show};
+use super::{EXIT_STOPPED, GetContext, Interruption, bounded, name, fetch_with_progress};
 use crate::demo::progress::DisplayMode;
 
 /// The most files and directories per call. Exceeding it fails the call.
@@ -57,7 +57,7 @@ struct IndexLink {
 pub(super) struct FileCounts {
     pub(super) fetched: usize,
     /// Files that were already present.
-    pub(super) same: usize,
+    pub(super) skipped: usize,
     pub(super) failed: usize,
 }
 
@@ -75,29 +75,29 @@ pub(super) async fn run(mut call: GetContext<'_>, url: &Url, style: DisplayMode)
         .or_else(|| name::of(&root).map(PathBuf::from));
     let folder = folder.unwrap_or_else(|| PathBuf::from("."));
     let (timeout, mut count) = (call.options.timeout, FileCounts::default());
-    let ended = bounded(walk(&mut call, root, &folder, style, &mut count), timeout).await;
-    tell(&folder, ended, &count, style)
+    let outcome = bounded(walk(&mut call, root, &folder, style, &mut count), timeout).await;
+    print_summary(&folder, outcome, &count, style)
 }
 
 /// Prints the summary of a multi-file call.
-pub(super) fn tell(
+pub(super) fn print_summary(
     folder: &Path,
-    ended: Result<anyhow::Result<()>, Interruption>,
+    outcome: Result<anyhow::Result<()>, Interruption>,
     count: &FileCounts,
     style: DisplayMode,
 ) -> ExitCode {
     let FileCounts {
         fetched,
-        same,
+        skipped,
         failed,
     } = *count;
     let mut line = format!("{}: {fetched} files fetched", folder.display());
-    for (number, what) in [(same, "already present"), (failed, "failed")] {
+    for (number, what) in [(skipped, "already present"), (failed, "failed")] {
         if number > 0 {
             line += &format!(", {number} {what}");
         }
     }
-    match ended {
+    match outcome {
         Ok(Ok(())) if failed == 0 && style == DisplayMode::Silent => ExitCode::SUCCESS,
         Ok(Ok(())) if failed == 0 => terminal::print(&line),
         Ok(Ok(())) => terminal::fail(&line),
@@ -149,10 +149,10 @@ async fn file(
     style: DisplayMode,
     count: &mut FileCounts,
 ) -> anyhow::Result<()> {
-    let asked = ask(call, &Method::HEAD, url).await.ok();
-    let refused = asked
+    let probe = request(call, &Method::HEAD, url).await.ok();
+    let refused = probe
         .as_ref()
-        .is_some_and(|asked| asked.response.status() == StatusCode::UNAUTHORIZED);
+        .is_some_and(|probe| probe.response.status() == StatusCode::UNAUTHORIZED);
     if refused && call.headers.contains_key(AUTHORIZATION) {
         count.failed += 1;
         bail!(
@@ -160,13 +160,13 @@ async fn file(
             StatusCode::UNAUTHORIZED
         );
     }
-    let there = asked.and_then(|asked| look(&asked));
-    if there.is_some_and(|there| Some(there) == here(path)) {
-        count.same += 1;
+    let remote = probe.and_then(|probe| remote_version(&probe));
+    if remote.is_some_and(|remote| Some(remote) == local_version(path)) {
+        count.skipped += 1;
         return Ok(());
     }
     if get(call, url, path, style, count).await
-        && let Some((_, modified)) = there
+        && let Some((_, modified)) = remote
     {
         // If this fails, the next call just fetches the file again.
         let _ = File::options()
@@ -186,7 +186,7 @@ pub(super) async fn get(
     count: &mut FileCounts,
 ) -> bool {
     let result = match OutputPath::new(path) {
-        Ok(target) => show(call, url, &target, style, &Meter::default())
+        Ok(target) => fetch_with_progress(call, url, &target, style, &Meter::default())
             .await
             .map_err(|error| chain(&error)),
         Err(error) => Err(chain(&error)),
@@ -207,16 +207,16 @@ pub(super) async fn get(
 }
 
 /// Returns a file's length and date at the source.
-fn look(asked: &ProbeResponse) -> Option<(u64, SystemTime)> {
-    let modified = asked.response.headers().get(LAST_MODIFIED)?.to_str().ok()?;
+fn remote_version(probe: &ProbeResponse) -> Option<(u64, SystemTime)> {
+    let modified = probe.response.headers().get(LAST_MODIFIED)?.to_str().ok()?;
     Some((
-        asked.blob_length()?,
+        probe.blob_length()?,
         httpdate::parse_http_date(modified).ok()?,
     ))
 }
 
 /// Returns a local file's length and date, in whole seconds.
-fn here(path: &Path) -> Option<(u64, SystemTime)> {
+fn local_version(path: &Path) -> Option<(u64, SystemTime)> {
     let metadata = fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
     let seconds = metadata
         .modified()
@@ -227,7 +227,7 @@ fn here(path: &Path) -> Option<(u64, SystemTime)> {
     Some((metadata.len(), UNIX_EPOCH + Duration::from_secs(seconds)))
 }
 
-async fn ask(
+async fn request(
     call: &GetContext<'_>,
     method: &Method,
     url: &Url,
@@ -242,10 +242,10 @@ async fn ask(
 
 /// Fetches an index, always from the source, because the agent cannot share it.
 async fn index(call: &GetContext<'_>, url: &Url) -> anyhow::Result<String> {
-    let asked = ask(call, &Method::GET, url)
+    let probe = request(call, &Method::GET, url)
         .await
         .map_err(|error| anyhow!(explain(&error)))?;
-    let (head, body) = asked.response.into_parts();
+    let (head, body) = probe.response.into_parts();
     if !head.status.is_success() {
         bail!("{url} answered {}", head.status);
     }

@@ -13,10 +13,10 @@ use darter_common::rate::RateLimit;
 use tokio::time::Instant;
 
 /// How often the calls of one home are counted.
-const COUNT_EVERY: Duration = Duration::from_secs(1);
+const RECOUNT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The number of slots per home. A call without a slot counts itself as one more.
-const PLACES: usize = 64;
+const SLOTS: usize = 64;
 
 /// The subdirectory with one lock file per slot.
 const FOLDER: &str = "limits";
@@ -43,7 +43,7 @@ impl GetLimits {
     }
 
     /// Accounts for received `bytes` and waits until they are within the limits.
-    pub(super) async fn pass(&mut self, bytes: usize) {
+    pub(super) async fn throttle(&mut self, bytes: usize) {
         let all = self.share.as_mut().map(RateShare::rate);
         let rate = [self.local, all.unwrap_or(0)]
             .into_iter()
@@ -71,15 +71,15 @@ impl RateShare {
         let folder = home.join(FOLDER);
         std::fs::create_dir_all(&folder)?;
         let mut own = None;
-        for place in 0..PLACES {
+        for slot in 0..SLOTS {
             let file = File::options()
                 .create(true)
                 .truncate(false)
                 .write(true)
-                .open(folder.join(place.to_string()))?;
+                .open(folder.join(slot.to_string()))?;
             match file.try_lock() {
                 Ok(()) => {
-                    own = Some((place, file));
+                    own = Some((slot, file));
                     break;
                 }
                 Err(TryLockError::WouldBlock) => {}
@@ -99,18 +99,18 @@ impl RateShare {
 
     /// Returns this call's rate, given the current number of calls.
     pub(super) fn rate(&mut self) -> u64 {
-        if self.counted.elapsed() >= COUNT_EVERY {
+        if self.counted.elapsed() >= RECOUNT_INTERVAL {
             self.count();
         }
         self.rate
     }
 
     fn count(&mut self) {
-        let own = self.own.as_ref().map(|(place, _)| *place);
+        let own = self.own.as_ref().map(|(slot, _)| *slot);
         let mut others = 0;
-        for place in (0..PLACES).filter(|place| Some(*place) != own) {
+        for slot in (0..SLOTS).filter(|slot| Some(*slot) != own) {
             // Slots are taken in order and their files are never removed.
-            let Ok(file) = File::open(self.folder.join(place.to_string())) else {
+            let Ok(file) = File::open(self.folder.join(slot.to_string())) else {
                 break;
             };
             // Use a shared lock, so that concurrent counts do not count each other.
@@ -130,17 +130,17 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn calls_of_one_home_share_and_whoever_ends_leaves_his_part() {
+    async fn calls_share_the_rate_and_release_it_on_exit() {
         let home = tempfile::tempdir().unwrap();
         let mut first = RateShare::join(home.path(), 12).unwrap();
         assert_eq!(first.rate(), 12);
         let mut second = RateShare::join(home.path(), 12).unwrap();
         let third = RateShare::join(home.path(), 12).unwrap();
         assert_eq!((third.rate, second.rate), (4, 6));
-        tokio::time::advance(COUNT_EVERY).await;
+        tokio::time::advance(RECOUNT_INTERVAL).await;
         assert_eq!((first.rate(), second.rate()), (4, 4));
         drop(first);
-        tokio::time::advance(COUNT_EVERY).await;
+        tokio::time::advance(RECOUNT_INTERVAL).await;
         assert_eq!(second.rate(), 6);
         drop((second, third));
         let elsewhere = tempfile::tempdir().unwrap();

@@ -54,18 +54,18 @@ pub(super) fn hub() -> String {
 
 /// `darter get hf://ORG/MODEL`.
 pub(super) async fn run(mut call: GetContext<'_>, model: &Model, style: DisplayMode) -> ExitCode {
-    let called = model.to_string();
+    let name = model.to_string();
     let folder = call
         .options
         .output
         .clone()
-        .unwrap_or_else(|| PathBuf::from(called.rsplit('/').next().unwrap_or(".")));
+        .unwrap_or_else(|| PathBuf::from(name.rsplit('/').next().unwrap_or(".")));
     let (timeout, mut count) = (call.options.timeout, FileCounts::default());
-    let ended = bounded(all(&mut call, model, &folder, style, &mut count), timeout).await;
-    index::tell(&folder, ended, &count, style)
+    let outcome = bounded(fetch_all(&mut call, model, &folder, style, &mut count), timeout).await;
+    index::print_summary(&folder, outcome, &count, style)
 }
 
-async fn all(
+async fn fetch_all(
     call: &mut GetContext<'_>,
     model: &Model,
     folder: &Path,
@@ -89,9 +89,9 @@ async fn all(
             .transpose()
             .map_err(|e| anyhow!(e))?;
         if let Some(ExpectedChecksum::Digest(Digest::Sha256(wanted))) = digest
-            && is_here(&path, file.size, wanted).await
+            && is_downloaded(&path, file.size, wanted).await
         {
-            count.same += 1;
+            count.skipped += 1;
             continue;
         }
         call.expected = digest.into_iter().collect();
@@ -101,11 +101,11 @@ async fn all(
 }
 
 /// Returns whether a file exists with the right contents.
-async fn is_here(path: &Path, size: Option<u64>, sha256: [u8; 32]) -> bool {
+async fn is_downloaded(path: &Path, size: Option<u64>, sha256: [u8; 32]) -> bool {
     let path = path.to_owned();
     let hash = move || {
         let mut file = File::open(path).ok()?;
-        if size.is_some_and(|size| file.metadata().is_ok_and(|here| here.len() != size)) {
+        if size.is_some_and(|size| file.metadata().is_ok_and(|metadata| metadata.len() != size)) {
             return None;
         }
         let (mut hasher, mut bytes) = (Sha256::new(), vec![0; READ_BYTES]);
@@ -126,11 +126,11 @@ async fn is_here(path: &Path, size: Option<u64>, sha256: [u8; 32]) -> bool {
 
 async fn list(call: &GetContext<'_>, model: &Model, hub: &str) -> anyhow::Result<ModelListing> {
     let url = model.list(hub).context("invalid hub URL")?;
-    let asked = call
+    let result = call
         .upstream
         .get(&Method::GET, &url, call.headers.clone())
         .await;
-    let (head, body) = asked
+    let (head, body) = result
         .map_err(|error| anyhow!(explain(&error)))?
         .response
         .into_parts();

@@ -42,7 +42,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_file_is_called_as_the_last_part_of_its_url() {
+    fn a_file_is_named_after_the_last_url_segment() {
         for (url, name) in [
             ("http://h/a/b.tar.gz", Some("b.tar.gz")),
             ("http://h/a/b.tar.gz?x=/c#d", Some("b.tar.gz")),

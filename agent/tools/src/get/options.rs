@@ -58,7 +58,7 @@ pub struct GetOptions {
     #[arg(short = 'H', long = "header", value_name = "NAME: VALUE", value_parser = headers::given)]
     pub headers: Vec<Headers>,
     /// A variable with headers to send, one per line.
-    #[arg(long, value_name = "VARIABLE", value_parser = headers::of_variable)]
+    #[arg(long, value_name = "VARIABLE", value_parser = headers::from_variable)]
     pub header_env: Vec<Headers>,
     /// Read the user and password from ~/.netrc, like curl.
     ///
@@ -225,7 +225,7 @@ impl FromStr for SourceUrl {
 
     fn from_str(text: &str) -> Result<Self, String> {
         if text.trim().starts_with(model::SCHEME) {
-            return Self::of_model(text.trim().parse()?);
+            return Self::from_model(text.trim().parse()?);
         }
         let wrong = || "expected a URL such as https://example.org/file".to_owned();
         let mut url = Url::parse(text.trim()).map_err(|_| wrong())?;
@@ -255,7 +255,7 @@ impl FromStr for SourceUrl {
 
 impl SourceUrl {
     /// Creates a source for a model or one of its files, with the token from the environment.
-    fn of_model(model: Model) -> Result<Self, String> {
+    fn from_model(model: Model) -> Result<Self, String> {
         let hub = hub();
         let url = model
             .file
@@ -317,7 +317,7 @@ impl GetOptions {
         );
         headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         let authorization = self
-            .looked_up(source)?
+            .netrc_authorization(source)?
             .or_else(|| source.authorization.clone());
         headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
         // The user's headers replace those above, and repeated ones are all kept.
@@ -331,7 +331,7 @@ impl GetOptions {
     }
 
     /// Returns the netrc credentials for the source's host.
-    fn looked_up(&self, source: &SourceUrl) -> anyhow::Result<Option<HeaderValue>> {
+    fn netrc_authorization(&self, source: &SourceUrl) -> anyhow::Result<Option<HeaderValue>> {
         let usual = || {
             let named = std::env::var_os("NETRC").map(PathBuf::from);
             named.or_else(|| std::env::home_dir().map(|home| home.join(".netrc")))

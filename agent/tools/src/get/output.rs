@@ -20,7 +20,7 @@ use super::check::{ChecksumMismatch, ChecksumVerifier, ExpectedChecksum};
 use part::{PartialFile, ResumePoint};
 
 /// The most chunks queued for the disk, about 64 KiB each. A full queue blocks the sender.
-const WAITING_MAX: usize = 16;
+const QUEUED_CHUNKS_MAX: usize = 16;
 
 /// The file could not be written. Nothing new exists under its final name.
 #[derive(Debug, thiserror::Error)]
@@ -76,11 +76,11 @@ impl OutputPath {
                  for a file named -"
                     .to_owned()
             }
-            Ok(there) if there.is_dir() => {
+            Ok(metadata) if metadata.is_dir() => {
                 format!("{text} is a folder: name the file, as in -o {text}/NAME")
             }
             // A device, for example, would be replaced.
-            Ok(there) if !there.is_file() => format!("{text} is not a regular file"),
+            Ok(metadata) if !metadata.is_file() => format!("{text} is not a regular file"),
             _ if path.file_name().is_none() || text.ends_with('/') => {
                 format!("{text:?} has no file name")
             }
@@ -117,7 +117,7 @@ enum WriteCommand {
 
 /// Accepts a file's bytes.
 pub(super) struct FileSink {
-    orders: mpsc::Sender<WriteCommand>,
+    commands: mpsc::Sender<WriteCommand>,
     writer: JoinHandle<Result<(), OutputError>>,
     held: ResumePoint,
 }
@@ -130,11 +130,11 @@ impl FileSink {
         expected: &[ExpectedChecksum],
     ) -> Result<Self, OutputError> {
         let (part, held) = PartialFile::open(target, url)?;
-        let (orders, next) = mpsc::channel(WAITING_MAX);
+        let (commands, next) = mpsc::channel(QUEUED_CHUNKS_MAX);
         let check = ChecksumVerifier::new(expected.iter().copied());
         let writer = tokio::task::spawn_blocking(move || write(part, check, next));
         Ok(Self {
-            orders,
+            commands,
             writer,
             held,
         })
@@ -181,39 +181,39 @@ impl FileSink {
             length,
             version: version.clone(),
         };
-        self.order(WriteCommand::Begin(version, length)).await
+        self.send(WriteCommand::Begin(version, length)).await
     }
 
     /// Resumes after the first `position` bytes, which must be held.
-    pub(super) async fn go_on(&mut self, position: u64) -> Result<(), OutputError> {
+    pub(super) async fn resume(&mut self, position: u64) -> Result<(), OutputError> {
         self.held.bytes = position;
-        self.order(WriteCommand::GoOn(position)).await
+        self.send(WriteCommand::GoOn(position)).await
     }
 
     /// Writes the next bytes, waiting while the disk is behind.
     pub(super) async fn write(&mut self, bytes: Bytes) -> Result<(), OutputError> {
         self.held.bytes += bytes.len() as u64;
-        self.order(WriteCommand::Write(bytes)).await
+        self.send(WriteCommand::Write(bytes)).await
     }
 
     /// Verifies and syncs the file, then renames it to its final name.
     pub(super) async fn publish(mut self) -> Result<u64, OutputError> {
-        self.order(WriteCommand::Publish).await?;
-        drop(self.orders);
-        ended(self.writer.await)?;
+        self.send(WriteCommand::Publish).await?;
+        drop(self.commands);
+        writer_result(self.writer.await)?;
         Ok(self.held.bytes)
     }
 
-    async fn order(&mut self, order: WriteCommand) -> Result<(), OutputError> {
-        if self.orders.send(order).await.is_ok() {
+    async fn send(&mut self, command: WriteCommand) -> Result<(), OutputError> {
+        if self.commands.send(command).await.is_ok() {
             return Ok(());
         }
         // The writer only exits early on an error.
-        ended((&mut self.writer).await)
+        writer_result((&mut self.writer).await)
     }
 }
 
-fn ended(
+fn writer_result(
     writer: Result<Result<(), OutputError>, tokio::task::JoinError>,
 ) -> Result<(), OutputError> {
     writer.unwrap_or_else(|error| {
@@ -228,16 +228,16 @@ fn ended(
 fn write(
     mut part: PartialFile,
     mut check: ChecksumVerifier,
-    mut orders: mpsc::Receiver<WriteCommand>,
+    mut commands: mpsc::Receiver<WriteCommand>,
 ) -> Result<(), OutputError> {
-    while let Some(order) = orders.blocking_recv() {
-        match order {
+    while let Some(command) = commands.blocking_recv() {
+        match command {
             WriteCommand::Begin(version, length) => {
                 check.restart();
                 part.begin(version.as_ref(), length)?;
             }
             WriteCommand::GoOn(position) => {
-                part.go_on(position)?;
+                part.resume(position)?;
                 if !check.is_at(position) {
                     check.restart();
                     part.read(position, |bytes| check.update(bytes))?;

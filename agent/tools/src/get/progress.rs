@@ -13,17 +13,17 @@ use indicatif::{ProgressBar, ProgressStyle};
 use crate::demo::progress::{DisplayMode, during};
 
 /// The delay before the first line without a terminal. Each interval doubles, to keep logs short.
-const FIRST_LINE: Duration = Duration::from_secs(10);
+const FIRST_LINE_DELAY: Duration = Duration::from_secs(10);
 
 /// The longest interval between lines.
-const LINE_EVERY_MAX: Duration = Duration::from_secs(300);
+const LINE_INTERVAL_MAX: Duration = Duration::from_secs(300);
 
 /// The template for a known length. The bar fills the remaining width.
-const KNOWN: &str =
+const BAR_TEMPLATE: &str =
     "[{wide_bar}] {percent:>3} % of {total_bytes}  {binary_bytes_per_sec}  {eta} left  {msg}";
 
 /// The template for an unknown length.
-const UNKNOWN: &str = "{spinner} {bytes}  {binary_bytes_per_sec}  {msg}";
+const SPINNER_TEMPLATE: &str = "{spinner} {bytes}  {binary_bytes_per_sec}  {msg}";
 
 /// A download's progress, shared between the transfer and the display.
 #[derive(Debug, Default)]
@@ -33,7 +33,7 @@ pub(super) struct Meter {
     /// The number of times that `done` was set rather than advanced.
     jumps: AtomicU32,
     /// Whether another call could resume the download.
-    kept: AtomicBool,
+    resumable: AtomicBool,
     received: Mutex<Option<SourceBytes>>,
 }
 
@@ -56,9 +56,9 @@ impl SourceBytes {
 }
 
 impl Meter {
-    /// Sets the position and the total (0 if unknown). `kept` means that the download is resumable.
-    pub(super) fn place(&self, done: u64, total: u64, kept: bool) {
-        self.kept.store(kept, Relaxed);
+    /// Sets the position, the total (0 if unknown) and whether the download is resumable.
+    pub(super) fn reset(&self, done: u64, total: u64, resumable: bool) {
+        self.resumable.store(resumable, Relaxed);
         self.done.store(done, Relaxed);
         self.total.store(total, Relaxed);
         self.jumps.fetch_add(1, Relaxed);
@@ -74,8 +74,8 @@ impl Meter {
     }
 
     /// Returns the bytes that another call could resume from.
-    pub(super) fn kept(&self) -> u64 {
-        if self.kept.load(Relaxed) {
+    pub(super) fn resumable_bytes(&self) -> u64 {
+        if self.resumable.load(Relaxed) {
             self.done.load(Relaxed)
         } else {
             0
@@ -98,7 +98,7 @@ impl Meter {
 /// Shows a meter.
 pub(super) struct ProgressReporter<'a> {
     meter: &'a Meter,
-    shown: Mutex<MeterDisplay>,
+    display: Mutex<MeterDisplay>,
 }
 
 enum MeterDisplay {
@@ -109,7 +109,7 @@ enum MeterDisplay {
 
 impl<'a> ProgressReporter<'a> {
     pub(super) fn new(style: DisplayMode, meter: &'a Meter) -> Self {
-        let shown = match style {
+        let display = match style {
             DisplayMode::Bars => MeterDisplay::Bar {
                 bar: ProgressBar::new(0),
                 jumps: 0,
@@ -119,34 +119,34 @@ impl<'a> ProgressReporter<'a> {
         };
         Self {
             meter,
-            shown: Mutex::new(shown),
+            display: Mutex::new(display),
         }
     }
 
     /// Runs `work` while showing the meter.
     pub(super) async fn during<T>(&self, work: impl Future<Output = T>) -> T {
         let done = during(work, || self.draw()).await;
-        if let MeterDisplay::Bar { bar, .. } = &*self.shown() {
+        if let MeterDisplay::Bar { bar, .. } = &*self.display() {
             bar.finish_and_clear();
         }
         done
     }
 
     /// Prints a message, above the bar if there is one.
-    pub(super) fn say(&self, line: &str) {
+    pub(super) fn println(&self, line: &str) {
         let write = || {
             // A closed stderr must not stop the download.
             let _ = writeln!(std::io::stderr(), "{line}");
         };
-        match &*self.shown() {
+        match &*self.display() {
             MeterDisplay::Bar { bar, .. } => bar.suspend(write),
             MeterDisplay::Lines(_) => write(),
             MeterDisplay::Silent => {}
         }
     }
 
-    fn shown(&self) -> std::sync::MutexGuard<'_, MeterDisplay> {
-        lock(&self.shown)
+    fn display(&self) -> std::sync::MutexGuard<'_, MeterDisplay> {
+        lock(&self.display)
     }
 
     fn draw(&self) {
@@ -154,7 +154,7 @@ impl<'a> ProgressReporter<'a> {
             self.meter.done.load(Relaxed),
             self.meter.total.load(Relaxed),
         );
-        match &mut *self.shown() {
+        match &mut *self.display() {
             MeterDisplay::Bar { bar, jumps } => {
                 let now = self.meter.jumps.load(Relaxed);
                 if now == 0 {
@@ -165,7 +165,7 @@ impl<'a> ProgressReporter<'a> {
                     *jumps = now;
                     // The templates are constants, so the fallback is only a safeguard.
                     let style =
-                        ProgressStyle::with_template(if total > 0 { KNOWN } else { UNKNOWN });
+                        ProgressStyle::with_template(if total > 0 { BAR_TEMPLATE } else { SPINNER_TEMPLATE });
                     bar.set_style(
                         style
                             .unwrap_or_else(|_| ProgressStyle::default_bar())
@@ -201,20 +201,20 @@ impl ProgressLines {
     fn new(now: Instant) -> Self {
         Self {
             last: (now, 0),
-            wait: FIRST_LINE,
+            wait: FIRST_LINE_DELAY,
         }
     }
 
     /// Returns a line if one is due.
     fn due(&mut self, now: Instant, done: u64, total: u64, share: Option<u64>) -> Option<String> {
         let (since, before) = self.last;
-        let passed = now.duration_since(since);
-        if passed < self.wait {
+        let elapsed = now.duration_since(since);
+        if elapsed < self.wait {
             return None;
         }
-        let rate = (done.saturating_sub(before) as f64 / passed.as_secs_f64()) as u64;
+        let rate = (done.saturating_sub(before) as f64 / elapsed.as_secs_f64()) as u64;
         self.last = (now, done);
-        self.wait = (self.wait * 2).min(LINE_EVERY_MAX);
+        self.wait = (self.wait * 2).min(LINE_INTERVAL_MAX);
         let mut line = match total {
             0 => ByteSize(done).to_string(),
             _ => format!(
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_have_a_share_of_what_came_from_elsewhere() {
+    fn the_peer_share_is_relative_to_downloaded_bytes() {
         let share = |from_peers, from_source| {
             SourceBytes {
                 from_peers,

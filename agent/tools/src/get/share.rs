@@ -16,10 +16,10 @@ use crate::client::RegistryClient;
 const PATH: &str = "/api/v1/tasks/";
 
 /// The polling interval.
-const EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The timeout, which is short because the agent is local.
-const ANSWER_MAX: Duration = Duration::from_millis(500);
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The agent's progress URL for one file.
 pub(super) struct SourcePoller {
@@ -30,8 +30,8 @@ pub(super) struct SourcePoller {
 impl SourcePoller {
     /// Reads the URL from a response of the agent at `agent`. Returns `None` if it is missing or
     /// points to another machine.
-    pub(super) fn of(agent: &str, answer: &HeaderMap) -> Option<Self> {
-        let url: Uri = answer.get(FILE_PROGRESS)?.to_str().ok()?.parse().ok()?;
+    pub(super) fn of(agent: &str, headers: &HeaderMap) -> Option<Self> {
+        let url: Uri = headers.get(FILE_PROGRESS)?.to_str().ok()?.parse().ok()?;
         let address: SocketAddr = url.authority()?.as_str().parse().ok()?;
         let same = agent
             .parse::<SocketAddr>()
@@ -46,27 +46,27 @@ impl SourcePoller {
     /// Polls forever.
     pub(super) async fn watch(this: Option<&Self>, meter: &Meter) -> Infallible {
         loop {
-            sleep(EVERY).await;
-            Self::look(this, meter).await;
+            sleep(POLL_INTERVAL).await;
+            Self::poll_once(this, meter).await;
         }
     }
 
     /// Polls once.
-    pub(super) async fn look(this: Option<&Self>, meter: &Meter) {
+    pub(super) async fn poll_once(this: Option<&Self>, meter: &Meter) {
         let Some(Self { client, path }) = this else {
             return;
         };
-        let answer = timeout(
-            ANSWER_MAX,
+        let response = timeout(
+            POLL_TIMEOUT,
             client.request(Method::GET, path, HeaderMap::new()),
         )
         .await;
-        let answer = answer
+        let response = response
             .ok()
             .and_then(Result::ok)
-            .filter(|answer| answer.status() == StatusCode::OK);
+            .filter(|response| response.status() == StatusCode::OK);
         let received: Option<SourceBytes> =
-            answer.and_then(|answer| serde_json::from_slice(answer.body()).ok());
+            response.and_then(|response| serde_json::from_slice(response.body()).ok());
         if received.is_some() {
             meter.receive(received);
         }
@@ -81,10 +81,10 @@ mod tests {
     #[test]
     fn only_an_agent_on_this_machine_or_at_its_address_is_asked() {
         let known = |agent: &str, url: &str| {
-            let answer = [(FILE_PROGRESS, url.parse().unwrap())]
+            let response = [(FILE_PROGRESS, url.parse().unwrap())]
                 .into_iter()
                 .collect();
-            SourcePoller::of(agent, &answer).is_some()
+            SourcePoller::of(agent, &response).is_some()
         };
         assert!(known(
             "127.0.0.1:65001",

@@ -42,10 +42,10 @@ fn options(line: &str) -> GetOptions {
 async fn fetch(url: &str, path: &Path, line: &str) -> CallResult {
     let (options, meter, events) = (options(line), Meter::default(), Mutex::new(Vec::new()));
     let source: SourceUrl = url.parse().unwrap();
-    let tell = |event: &TransferEvent<'_>| events.lock().unwrap().push(format!("{event:?}"));
+    let on_event = |event: &TransferEvent<'_>| events.lock().unwrap().push(format!("{event:?}"));
     let mut call = GetContext::new(&source, &options, "").unwrap();
     let got = call
-        .fetch(&source.url, &OutputPath::new(path).unwrap(), &meter, &tell)
+        .fetch(&source.url, &OutputPath::new(path).unwrap(), &meter, &on_event)
         .await;
     CallResult {
         got,
@@ -120,7 +120,7 @@ async fn files_of_any_size_come_with_the_callers_headers() {
         assert!(matches!(
             refused.got,
             Err(TransferError::Source {
-                straight: BypassReason::NoAgent,
+                bypass: BypassReason::NoAgent,
                 ..
             })
         ));
@@ -187,7 +187,7 @@ async fn interrupted(
 }
 
 #[tokio::test]
-async fn the_next_call_goes_on_and_never_mixes_versions() {
+async fn the_next_call_resumes_and_never_mixes_versions() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("f");
     let (old, new) = (file(1_000_000), file(999_999));
@@ -241,7 +241,7 @@ async fn a_wrong_digest_is_a_failure_and_leaves_no_file() {
 }
 
 #[tokio::test]
-async fn credentials_stay_with_the_host_that_they_are_for() {
+async fn credentials_are_only_sent_to_their_host() {
     let folder = tempfile::tempdir().unwrap();
     let storage = source(file(1000)).await;
     let there = storage.url("/stored?sig=1");
@@ -281,7 +281,7 @@ async fn credentials_stay_with_the_host_that_they_are_for() {
 }
 
 #[tokio::test]
-async fn a_private_ca_or_none_at_all_is_the_callers_choice() {
+async fn the_caller_can_trust_a_private_ca_or_skip_verification() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("f");
     let authority =
@@ -308,7 +308,7 @@ async fn a_private_ca_or_none_at_all_is_the_callers_choice() {
         )
         .await;
         assert_eq!(
-            ran.got.unwrap().straight,
+            ran.got.unwrap().bypass,
             Some(BypassReason::Asked),
             "{line}"
         );
@@ -318,7 +318,7 @@ async fn a_private_ca_or_none_at_all_is_the_callers_choice() {
 }
 
 #[tokio::test]
-async fn an_index_is_fetched_with_all_below_it_and_once() {
+async fn an_index_is_fetched_recursively_and_only_once() {
     let folder = tempfile::tempdir().unwrap();
     let origin = ScriptedServer::start(|seen| {
         let html = [("content-type", "text/html; charset=utf-8")];
@@ -381,7 +381,7 @@ async fn an_index_is_fetched_with_all_below_it_and_once() {
 }
 
 #[tokio::test]
-async fn a_folder_is_left_at_the_first_password_that_is_wrong() {
+async fn a_wrong_password_aborts_a_directory_download() {
     let folder = tempfile::tempdir().unwrap();
     let origin = ScriptedServer::start(|seen| {
         let html = [("content-type", "text/html")];

@@ -18,13 +18,13 @@ use super::progress::Meter;
 use super::share::SourcePoller;
 
 /// The most consecutive retries without progress. A busy or restarting source gets half a minute.
-const TRIES_MAX: u32 = 5;
+const RETRIES_MAX: u32 = 5;
 
 /// The backoff after the first failure. It doubles each time.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The window for measuring `--minrate`. Time spent on the disk or rate limits does not count.
-const SLOW_AFTER: Duration = Duration::from_secs(5);
+const RATE_WINDOW: Duration = Duration::from_secs(5);
 
 /// The reason that a file did not come through the agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +65,7 @@ pub(super) enum TransferEvent<'a> {
 pub(super) struct FetchedFile {
     pub(super) bytes: u64,
     /// The reason for using the source, or `None` if the agent served everything.
-    pub(super) straight: Option<BypassReason>,
+    pub(super) bypass: Option<BypassReason>,
 }
 
 /// The reason that a download failed.
@@ -74,14 +74,14 @@ pub(super) enum TransferError {
     #[error(transparent)]
     Output(#[from] OutputError),
     /// The source failed.
-    #[error("{trouble}")]
+    #[error("{cause}")]
     Source {
-        straight: BypassReason,
-        trouble: AttemptError,
+        bypass: BypassReason,
+        cause: AttemptError,
     },
     /// The agent failed, and falling back to the source is not allowed.
     #[error("{why}, and --notbs forbids falling back to the source")]
-    Forbidden { straight: BypassReason, why: String },
+    Forbidden { bypass: BypassReason, why: String },
 }
 
 /// The inputs of a transfer.
@@ -99,7 +99,7 @@ pub(super) struct Transfer<'a> {
     pub(super) upstream: &'a Upstream,
     pub(super) limits: &'a mut GetLimits,
     pub(super) meter: &'a Meter,
-    pub(super) tell: &'a (dyn Fn(&TransferEvent<'_>) + Sync),
+    pub(super) on_event: &'a (dyn Fn(&TransferEvent<'_>) + Sync),
 }
 
 impl Transfer<'_> {
@@ -107,20 +107,20 @@ impl Transfer<'_> {
     pub(super) async fn run(mut self) -> Result<FetchedFile, TransferError> {
         let expected = self.expected;
         let mut sink = FileSink::open(self.target, &self.identity, expected)?;
-        let (straight, why) = match self.agent {
-            Err(straight) => (straight, "the agent is not used".to_owned()),
-            Ok(address) => match self.through_agent(address, &mut sink).await {
+        let (bypass, why) = match self.agent {
+            Err(bypass) => (bypass, "the agent is not used".to_owned()),
+            Ok(address) => match self.fetch_through_agent(address, &mut sink).await {
                 Ok(()) => match sink.publish().await {
                     Ok(bytes) => {
                         return Ok(FetchedFile {
                             bytes,
-                            straight: None,
+                            bypass: None,
                         });
                     }
                     Err(OutputError::Wrong(wrong)) if !self.options.notbs => {
                         // The agent's copy may be stale, or the expected hash may be wrong.
-                        let trouble = AttemptError::Output(wrong.into());
-                        (self.tell)(&TransferEvent::Left(BypassReason::Wrong, &trouble));
+                        let cause = AttemptError::Output(wrong.into());
+                        (self.on_event)(&TransferEvent::Left(BypassReason::Wrong, &cause));
                         sink = FileSink::open(self.target, &self.identity, expected)?;
                         (BypassReason::Wrong, String::new())
                     }
@@ -128,88 +128,88 @@ impl Transfer<'_> {
                 },
                 Err((_, AttemptError::Output(error))) => return Err(error.into()),
                 Err((
-                    straight,
-                    trouble @ AttemptError::Status {
+                    bypass,
+                    cause @ AttemptError::Status {
                         by_source: true, ..
                     },
                 )) if !self.options.notbs && !is_signed(&self.headers) => {
-                    return Err(TransferError::Source { straight, trouble });
+                    return Err(TransferError::Source { bypass, cause });
                 }
-                Err((straight, trouble)) => {
-                    (self.tell)(&TransferEvent::Left(straight, &trouble));
-                    (straight, trouble.to_string())
+                Err((bypass, cause)) => {
+                    (self.on_event)(&TransferEvent::Left(bypass, &cause));
+                    (bypass, cause.to_string())
                 }
             },
         };
         if self.options.notbs {
-            return Err(TransferError::Forbidden { straight, why });
+            return Err(TransferError::Forbidden { bypass, why });
         }
-        (self.tell)(&TransferEvent::Source);
-        match self.past_agent(&mut sink).await {
+        (self.on_event)(&TransferEvent::Source);
+        match self.fetch_from_source(&mut sink).await {
             Ok(()) => Ok(FetchedFile {
                 bytes: sink.publish().await?,
-                straight: Some(straight),
+                bypass: Some(bypass),
             }),
             Err(AttemptError::Output(error)) => Err(error.into()),
-            Err(trouble) => Err(TransferError::Source { straight, trouble }),
+            Err(cause) => Err(TransferError::Source { bypass, cause }),
         }
     }
 
-    async fn through_agent(
+    async fn fetch_through_agent(
         &mut self,
         address: &str,
         sink: &mut FileSink,
     ) -> Result<(), (BypassReason, AttemptError)> {
-        let way = FetchRoute::Agent(address);
-        let mut answer = self.begin(way, sink).await;
-        if let Err(AttemptError::Changed) = answer {
-            answer = self.begin(way, sink).await;
+        let route = FetchRoute::Agent(address);
+        let mut response = self.begin(route, sink).await;
+        if let Err(AttemptError::Changed) = response {
+            response = self.begin(route, sink).await;
         }
-        let answer = answer.map_err(|trouble| match trouble {
-            AttemptError::Status { .. } => (BypassReason::Refused, trouble),
-            trouble => (BypassReason::Unreached, trouble),
+        let response = response.map_err(|cause| match cause {
+            AttemptError::Status { .. } => (BypassReason::Refused, cause),
+            cause => (BypassReason::Unreached, cause),
         })?;
-        (self.tell)(&TransferEvent::Agent(address));
-        let (shares, meter) = (SourcePoller::of(address, answer.headers()), self.meter);
+        (self.on_event)(&TransferEvent::Agent(address));
+        let (poller, meter) = (SourcePoller::of(address, response.headers()), self.meter);
         let read = tokio::select! {
-            read = self.read(way, answer, sink) => read,
-            never = SourcePoller::watch(shares.as_ref(), meter) => match never {},
+            read = self.read(route, response, sink) => read,
+            never = SourcePoller::watch(poller.as_ref(), meter) => match never {},
         };
-        SourcePoller::look(shares.as_ref(), meter).await;
-        read.map_err(|trouble| (BypassReason::Broken, trouble))
+        SourcePoller::poll_once(poller.as_ref(), meter).await;
+        read.map_err(|cause| (BypassReason::Broken, cause))
     }
 
-    async fn past_agent(&mut self, sink: &mut FileSink) -> Result<(), AttemptError> {
-        let way = FetchRoute::Source(self.upstream);
+    async fn fetch_from_source(&mut self, sink: &mut FileSink) -> Result<(), AttemptError> {
+        let route = FetchRoute::Source(self.upstream);
         let (mut tries, mut furthest, mut answered) = (0, sink.position(), false);
         loop {
-            let trouble = match self.begin(way, sink).await {
-                Ok(answer) => {
+            let cause = match self.begin(route, sink).await {
+                Ok(response) => {
                     answered = true;
-                    match self.read(way, answer, sink).await {
+                    match self.read(route, response, sink).await {
                         Ok(()) => return Ok(()),
-                        Err(trouble) => trouble,
+                        Err(cause) => cause,
                     }
                 }
-                Err(trouble) => trouble,
+                Err(cause) => cause,
             };
             if sink.position() > furthest {
                 (tries, furthest) = (0, sink.position());
             }
             tries += 1;
             // Do not retry a source that has never responded.
-            let hopeless = match &trouble {
+            let is_fatal = match &cause {
                 AttemptError::Output(_) => true,
                 AttemptError::Changed => false,
-                AttemptError::Status { status, .. } => !is_passing(*status) || !answered,
+                AttemptError::Status { status, .. } => !is_transient(*status) || !answered,
                 _ => !answered,
             };
-            if hopeless || tries > TRIES_MAX {
-                return Err(trouble);
+            if is_fatal || tries > RETRIES_MAX {
+                return Err(cause);
             }
-            if !matches!(trouble, AttemptError::Changed) {
-                (self.tell)(&TransferEvent::Again(&trouble));
-                sleep(RETRY_PAUSE * 2_u32.pow(tries - 1)).await;
+            if !matches!(cause, AttemptError::Changed) {
+                (self.on_event)(&TransferEvent::Again(&cause));
+                sleep(INITIAL_BACKOFF * 2_u32.pow(tries - 1)).await;
             }
         }
     }
@@ -217,7 +217,7 @@ impl Transfer<'_> {
     /// Requests the missing bytes and prepares the file for the response.
     async fn begin(
         &mut self,
-        way: FetchRoute<'_>,
+        route: FetchRoute<'_>,
         sink: &mut FileSink,
     ) -> Result<Response<Incoming>, AttemptError> {
         let held = sink
@@ -232,15 +232,15 @@ impl Transfer<'_> {
             );
             headers.insert(IF_RANGE, version.value().clone());
         }
-        let answer = way.ask(self.url, headers, self.options).await?;
-        let said = answer.headers();
-        match (answer.status(), held) {
+        let response = route.request(self.url, headers, self.options).await?;
+        let response_headers = response.headers();
+        match (response.status(), held) {
             (StatusCode::PARTIAL_CONTENT, Some((position, version)))
-                if continues(said, position, &version, sink) =>
+                if continues(response_headers, position, &version, sink) =>
             {
-                sink.go_on(position).await?;
-                self.meter.place(position, sink.length().unwrap_or(0), true);
-                (self.tell)(&TransferEvent::GoneOn(position));
+                sink.resume(position).await?;
+                self.meter.reset(position, sink.length().unwrap_or(0), true);
+                (self.on_event)(&TransferEvent::GoneOn(position));
             }
             (StatusCode::PARTIAL_CONTENT | StatusCode::RANGE_NOT_SATISFIABLE, Some(_)) => {
                 sink.forget();
@@ -248,33 +248,33 @@ impl Transfer<'_> {
             }
             (StatusCode::OK | StatusCode::NON_AUTHORITATIVE_INFORMATION, _) => {
                 if sink.position() > 0 {
-                    (self.tell)(&TransferEvent::Anew);
+                    (self.on_event)(&TransferEvent::Anew);
                 }
-                let length = content_length(said).ok().flatten();
-                let version = FileVersion::of(said);
-                let kept = version.is_some();
+                let length = content_length(response_headers).ok().flatten();
+                let version = FileVersion::of(response_headers);
+                let resumable = version.is_some();
                 sink.begin(version, length).await?;
-                self.meter.place(0, length.unwrap_or(0), kept);
+                self.meter.reset(0, length.unwrap_or(0), resumable);
             }
-            _ => return Err(way.refusal(self.url, answer).await),
+            _ => return Err(route.refusal(self.url, response).await),
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Streams the response body to the file.
     async fn read(
         &mut self,
-        way: FetchRoute<'_>,
-        mut answer: Response<Incoming>,
+        route: FetchRoute<'_>,
+        mut response: Response<Incoming>,
         sink: &mut FileSink,
     ) -> Result<(), AttemptError> {
-        let who = || way.who(self.url);
+        let who = || route.who(self.url);
         let (mut bytes, mut waited) = (0, Duration::ZERO);
         loop {
-            let asked = Instant::now();
-            let frame = timeout(way.pause_max(), answer.body_mut().frame()).await;
+            let read_started = Instant::now();
+            let frame = timeout(route.stall_timeout(), response.body_mut().frame()).await;
             let frame = match frame {
-                Err(_) => return Err(AttemptError::paused(&who(), way.pause_max())),
+                Err(_) => return Err(AttemptError::stalled(&who(), route.stall_timeout())),
                 Ok(None) => return Ok(()),
                 Ok(Some(Err(_))) => {
                     return Err(AttemptError::Broken(format!(
@@ -285,15 +285,15 @@ impl Transfer<'_> {
                 // Trailers are not part of the file.
                 Ok(Some(Ok(frame))) => frame.into_data().unwrap_or_default(),
             };
-            waited += asked.elapsed();
+            waited += read_started.elapsed();
             bytes += frame.len() as u64;
             self.meter.add(frame.len());
             let length = frame.len();
             sink.write(frame).await?;
-            self.limits.pass(length).await;
-            if waited >= SLOW_AFTER {
+            self.limits.throttle(length).await;
+            if waited >= RATE_WINDOW {
                 let wanted = self.options.minrate.unwrap_or(0) as f64 * waited.as_secs_f64();
-                if matches!(way, FetchRoute::Agent(_)) && (bytes as f64) < wanted {
+                if matches!(route, FetchRoute::Agent(_)) && (bytes as f64) < wanted {
                     return Err(AttemptError::Broken(format!(
                         "{} was slower than --minrate",
                         who()
@@ -306,15 +306,15 @@ impl Transfer<'_> {
 }
 
 /// Returns whether a partial response continues the held bytes.
-fn continues(said: &HeaderMap, position: u64, version: &FileVersion, sink: &FileSink) -> bool {
-    let Some((range, total)) = content_range(said) else {
+fn continues(headers: &HeaderMap, position: u64, version: &FileVersion, sink: &FileSink) -> bool {
+    let Some((range, total)) = content_range(headers) else {
         return false;
     };
     // A 206 response need not repeat the date (RFC 9110, 15.3.7).
     let same = match version {
-        FileVersion::Tag(_) | FileVersion::Fixed(_) => version.is_of(said),
+        FileVersion::Tag(_) | FileVersion::Fixed(_) => version.is_of(headers),
         FileVersion::Modified(_) => {
-            version.is_of(said) || !said.contains_key(http::header::LAST_MODIFIED)
+            version.is_of(headers) || !headers.contains_key(http::header::LAST_MODIFIED)
         }
     };
     same && range == (position..total) && sink.length().is_none_or(|length| length == total)
@@ -330,7 +330,7 @@ fn is_signed(headers: &HeaderMap) -> bool {
 }
 
 /// Returns whether a status is transient.
-fn is_passing(status: StatusCode) -> bool {
+fn is_transient(status: StatusCode) -> bool {
     status.is_server_error()
         || matches!(
             status,

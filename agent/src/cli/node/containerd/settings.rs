@@ -73,7 +73,7 @@ impl ContainerdSettings {
 
     /// Applies containerd 1's rule: the last file that configures a plugin replaces all earlier
     /// settings for it.
-    pub(super) fn of_last_file(self) -> Self {
+    pub(super) fn last_file_only(self) -> Self {
         let last = self
             .files
             .iter()
@@ -93,22 +93,22 @@ impl ContainerdSettings {
 
     /// Returns the effective `config_path` and the file that sets it.
     pub(super) fn config_path(&self) -> Option<(&Path, &str)> {
-        let mut said = self
+        let mut paths = self
             .registries()
             .filter_map(|(file, registry)| Some((file, registry.get("config_path")?.as_str()?)));
-        said.rfind(|(_, path)| !path.is_empty())
+        paths.rfind(|(_, path)| !path.is_empty())
     }
 
     /// Returns whether a containerd 2 file sets an empty `config_path`.
-    pub(super) fn is_told_none(&self) -> bool {
-        let told = |file: &ConfigFile| {
+    pub(super) fn has_empty_config_path(&self) -> bool {
+        let is_empty = |file: &ConfigFile| {
             Some(file.registry()?.get("config_path")?.as_str()?.is_empty() && file.version() >= 3)
         };
-        self.files.iter().any(|file| told(file) == Some(true))
+        self.files.iter().any(|file| is_empty(file) == Some(true))
     }
 
     /// Returns the file that disables the CRI plugin, which Kubernetes pulls images with.
-    pub(super) fn switched_off(&self) -> Option<&Path> {
+    pub(super) fn cri_disabled_in(&self) -> Option<&Path> {
         let off = |file: &&ConfigFile| {
             let plugins = file
                 .document
@@ -128,19 +128,19 @@ impl ContainerdSettings {
     ///
     /// # Errors
     /// Fails on such a setting. The message explains the fix.
-    pub(super) fn allow_hosts(&self, config_path_to_be_set: bool) -> anyhow::Result<()> {
+    pub(super) fn check_hosts_allowed(&self, config_path_to_be_set: bool) -> anyhow::Result<()> {
         for (file, registry) in self.registries() {
             let tables = |key: &str| registry.get(key).and_then(Item::as_table_like);
             let mirrors = tables("mirrors").is_some_and(|mirrors| !mirrors.is_empty());
             let tls = tables("configs")
                 .is_some_and(|configs| configs.iter().any(|(_, it)| it.get("tls").is_some()));
-            let there = match (mirrors, tls && config_path_to_be_set) {
+            let conflict = match (mirrors, tls && config_path_to_be_set) {
                 (true, _) => "registry.mirrors",
                 (_, true) => "tls in registry.configs",
                 _ => continue,
             };
             bail!(
-                "{} has {there}, which stops containerd from reading {FILE}. Move each entry to \
+                "{} has {conflict}, which stops containerd from reading {FILE}. Move each entry to \
                  {CERTS}/REGISTRY/{FILE}, set config_path = \"{CERTS}\" instead, restart \
                  containerd, and run this again",
                 file.display()
@@ -149,9 +149,9 @@ impl ContainerdSettings {
         Ok(())
     }
 
-    /// Returns the edit that makes containerd read `folder` after its next start. `unwritten` is
+    /// Returns the edit that makes containerd read `folder` after its next start. `default_file` is
     /// the file to create if none exists.
-    pub(super) fn change(&self, unwritten: &Path, folder: &str) -> ConfigChange {
+    pub(super) fn change(&self, default_file: &Path, folder: &str) -> ConfigChange {
         let file = self
             .files
             .iter()
@@ -163,16 +163,16 @@ impl ContainerdSettings {
                 PLUGINS[1]
             );
             return ConfigChange {
-                told: format!("write these lines into {}:\n{lines}", unwritten.display()),
+                instructions: format!("write these lines into {}:\n{lines}", default_file.display()),
                 text: lines,
             };
         };
         let changes = [
-            file.other_value(folder),
-            file.one_line_more(folder),
-            Some(file.table_more(folder)),
+            file.replace_value(folder),
+            file.insert_line(folder),
+            Some(file.append_table(folder)),
         ];
-        let works = |change: &ConfigChange| {
+        let is_effective = |change: &ConfigChange| {
             let after = Document::parse(change.text.clone()).ok();
             let after = after.map(|document| ConfigFile {
                 document,
@@ -185,9 +185,9 @@ impl ContainerdSettings {
         changes
             .into_iter()
             .flatten()
-            .find(works)
+            .find(is_effective)
             .unwrap_or_else(|| ConfigChange {
-                told: format!(
+                instructions: format!(
                     "set config_path = \"{folder}\" for registry of the CRI plugin in {}",
                     file.path.display()
                 ),
@@ -205,7 +205,7 @@ impl ContainerdSettings {
 /// An edit of a file: its instructions and its result.
 #[derive(Debug)]
 pub(super) struct ConfigChange {
-    pub(super) told: String,
+    pub(super) instructions: String,
     /// The whole file after the edit.
     pub(super) text: String,
 }
@@ -247,19 +247,19 @@ impl ConfigFile {
     }
 
     /// Replaces the value of an existing setting.
-    fn other_value(&self, folder: &str) -> Option<ConfigChange> {
-        let there = self.registry()?.get("config_path")?.span()?;
-        let (line, mut text) = (self.line(there.start), self.text.clone());
-        text.replace_range(there, &format!("\"{folder}\""));
-        let told = format!(
+    fn replace_value(&self, folder: &str) -> Option<ConfigChange> {
+        let existing = self.registry()?.get("config_path")?.span()?;
+        let (line, mut text) = (self.line(existing.start), self.text.clone());
+        text.replace_range(existing, &format!("\"{folder}\""));
+        let instructions = format!(
             "write config_path = \"{folder}\" in line {line} of {}",
             self.path.display()
         );
-        Some(ConfigChange { told, text })
+        Some(ConfigChange { instructions, text })
     }
 
     /// Adds the setting below its table's header.
-    fn one_line_more(&self, folder: &str) -> Option<ConfigChange> {
+    fn insert_line(&self, folder: &str) -> Option<ConfigChange> {
         let (plugin, head) = (self.plugin(), self.settings()?.get("registry")?);
         let head = head
             .as_table()
@@ -268,27 +268,27 @@ impl ConfigFile {
         let (line, setting) = (self.line(head.start), format!("config_path = \"{folder}\""));
         let mut lines: Vec<&str> = self.text.lines().collect();
         lines.insert(line, &setting);
-        let told = format!(
+        let instructions = format!(
             "add the line {setting} below line {line} of {}, which is \
              [plugins.\"{plugin}\".registry]",
             self.path.display()
         );
         Some(ConfigChange {
-            told,
+            instructions,
             text: lines.join("\n") + "\n",
         })
     }
 
     /// Appends the setting in a new table.
-    fn table_more(&self, folder: &str) -> ConfigChange {
+    fn append_table(&self, folder: &str) -> ConfigChange {
         let plugin = self.plugin();
         let lines = format!("[plugins.\"{plugin}\".registry]\nconfig_path = \"{folder}\"\n");
-        let told = format!(
+        let instructions = format!(
             "add these lines at the end of {}:\n{lines}",
             self.path.display()
         );
         ConfigChange {
-            told,
+            instructions,
             text: format!("{}\n{lines}", self.text),
         }
     }

@@ -8,21 +8,21 @@ use super::{CERTS, CONFIG, HostsLookup, folders};
 use crate::cli::node::hosts::FILE;
 use crate::cli::node::record::FsRoot;
 
-/// The default `config_path` from [`LOOKS_UNASKED`] on.
-const UNASKED: &str = "/etc/containerd/certs.d:/etc/docker/certs.d";
+/// The default `config_path` from [`DEFAULT_PATH_SINCE`] on.
+const DEFAULT_CONFIG_PATH: &str = "/etc/containerd/certs.d:/etc/docker/certs.d";
 
-/// The first version that reads [`UNASKED`].
-const LOOKS_UNASKED: ContainerdVersion = (2, 2, 0);
+/// The first version that reads [`DEFAULT_CONFIG_PATH`].
+const DEFAULT_PATH_SINCE: ContainerdVersion = (2, 2, 0);
 
 /// The first version that also does so if a containerd 2.0 or 2.1 file has an empty `config_path`.
-const LOOKS_THOUGH_TOLD_NONE: ContainerdVersion = (2, 2, 2);
+const DEFAULT_PATH_IF_EMPTY_SINCE: ContainerdVersion = (2, 2, 2);
 
 /// The first version whose pulls read a directory list as one path (containerd issue 12808). The
 /// bug still exists in 2.4.
-const TAKES_LIST_FOR_ONE: ContainerdVersion = (2, 1, 0);
+const LIST_AS_PATH_SINCE: ContainerdVersion = (2, 1, 0);
 
 /// The first version that merges a plugin's settings from several files.
-const MERGES: ContainerdVersion = (2, 0, 0);
+const MERGES_SINCE: ContainerdVersion = (2, 0, 0);
 
 type ContainerdVersion = (u32, u32, u32);
 
@@ -32,8 +32,8 @@ pub(super) fn lookup(root: &FsRoot) -> anyhow::Result<HostsLookup> {
         version(root),
         ContainerdSettings::read(root, &[CONFIG.into()])?,
     );
-    let settings = if version.is_some_and(|version| version < MERGES) {
-        settings.of_last_file()
+    let settings = if version.is_some_and(|version| version < MERGES_SINCE) {
+        settings.last_file_only()
     } else {
         settings
     };
@@ -44,25 +44,25 @@ fn lookup_of(
     version: Option<ContainerdVersion>,
     settings: &ContainerdSettings,
 ) -> anyhow::Result<HostsLookup> {
-    let taken_for_one = |paths: &str| {
+    let list_as_path = |paths: &str| {
         let several =
-            paths.contains(':') && version.is_none_or(|version| version >= TAKES_LIST_FOR_ONE);
+            paths.contains(':') && version.is_none_or(|version| version >= LIST_AS_PATH_SINCE);
         several.then(|| PathBuf::from(paths))
     };
     if let Some((file, paths)) = settings.config_path() {
         let folders = folders(file, paths)?;
         return Ok(HostsLookup {
             folders,
-            taken_for_one: taken_for_one(paths),
-            effect: None,
+            list_as_path: list_as_path(paths),
+            next_steps: None,
         });
     }
     let mut lookup = HostsLookup {
-        folders: folders(Path::new(CONFIG), UNASKED)?,
+        folders: folders(Path::new(CONFIG), DEFAULT_CONFIG_PATH)?,
         ..HostsLookup::default()
     };
-    if let Some(file) = settings.switched_off() {
-        lookup.effect = Some(format!(
+    if let Some(file) = settings.cri_disabled_in() {
+        lookup.next_steps = Some(format!(
             "{} disables containerd's CRI plugin, so Kubernetes pulls nothing with it. nerdctl \
              reads {FILE} at every pull, and so does ctr with --hosts-dir {CERTS}: nothing has to \
              be restarted",
@@ -70,27 +70,27 @@ fn lookup_of(
         ));
         return Ok(lookup);
     }
-    let looks = if settings.is_told_none() {
-        LOOKS_THOUGH_TOLD_NONE
+    let default_since = if settings.has_empty_config_path() {
+        DEFAULT_PATH_IF_EMPTY_SINCE
     } else {
-        LOOKS_UNASKED
+        DEFAULT_PATH_SINCE
     };
-    settings.allow_hosts(version.is_none_or(|version| version < looks))?;
-    if version.is_none_or(|version| version >= looks) {
-        lookup.taken_for_one = taken_for_one(UNASKED);
+    settings.check_hosts_allowed(version.is_none_or(|version| version < default_since))?;
+    if version.is_none_or(|version| version >= default_since) {
+        lookup.list_as_path = list_as_path(DEFAULT_CONFIG_PATH);
     }
-    if version.is_none_or(|version| version < looks) {
-        let (major, minor, _) = looks;
-        let whose = match version {
+    if version.is_none_or(|version| version < default_since) {
+        let (major, minor, _) = default_since;
+        let reason = match version {
             Some(_) => "containerd does not read these files yet".to_owned(),
             None => format!(
                 "if containerd is older than version {major}.{minor}, it does not read these files \
                  yet"
             ),
         };
-        let change = settings.change(Path::new(CONFIG), CERTS).told;
-        lookup.effect = Some(format!(
-            "{whose}. To have it read them, once: {change}{}systemctl restart containerd \
+        let change = settings.change(Path::new(CONFIG), CERTS).instructions;
+        lookup.next_steps = Some(format!(
+            "{reason}. To have it read them, once: {change}{}systemctl restart containerd \
              (containers keep running)",
             if change.ends_with('\n') {
                 "then "
@@ -104,15 +104,15 @@ fn lookup_of(
 
 /// Returns the version of this host's containerd, or `None` if it is unknown or `--root` is set.
 fn version(root: &FsRoot) -> Option<ContainerdVersion> {
-    let told = root
+    let output = root
         .is_host()
         .then(|| Command::new("containerd").arg("--version").output().ok())??;
-    parse_version(&String::from_utf8_lossy(&told.stdout))
+    parse_version(&String::from_utf8_lossy(&output.stdout))
 }
 
 /// Parses `containerd PACKAGE VERSION REVISION`. The version may start with a v.
-fn parse_version(told: &str) -> Option<ContainerdVersion> {
-    let mut numbers = told
+fn parse_version(output: &str) -> Option<ContainerdVersion> {
+    let mut numbers = output
         .split_whitespace()
         .nth(2)?
         .trim_start_matches('v')

@@ -27,7 +27,7 @@ pub(super) fn of<'a>(
     let entries = files
         .iter()
         .flat_map(|(file, document)| tables(document, "registry").map(move |it| (file, it)));
-    let fitting = entries.filter_map(|(file, entry)| {
+    let matching = entries.filter_map(|(file, entry)| {
         let prefix = name(entry)?;
         let rest = rest(&prefix, registry)?;
         let location =
@@ -41,7 +41,7 @@ pub(super) fn of<'a>(
         })
     });
     // For equal prefixes, the later file wins.
-    fitting.max_by_key(|rule| rule.prefix.len())
+    matching.max_by_key(|rule| rule.prefix.len())
 }
 
 /// Returns the rest of a registry's name after a matching prefix. As in podman, a port may follow.
@@ -58,14 +58,14 @@ fn rest<'a>(prefix: &str, registry: &'a str) -> Option<&'a str> {
 
 impl RegistryRule<'_> {
     /// Returns the hosts in the order in which they are tried.
-    pub(super) fn asked(&self) -> Vec<String> {
+    pub(super) fn hosts_in_order(&self) -> Vec<String> {
         let mirrors = tables(self.entry, "mirror").filter_map(|mirror| text(mirror, "location"));
         mirrors.chain([self.location.clone()]).collect()
     }
 
     /// Explains why the registry is skipped and how to route it through the agent. `mirror` is the
-    /// agent's entry, and `around` describes any further changes.
-    pub(super) fn told(&self, mirror: &str, around: &str) -> String {
+    /// agent's entry, and `via_advice` describes any further changes.
+    pub(super) fn instructions(&self, mirror: &str, via_advice: &str) -> String {
         let Self {
             prefix,
             entry,
@@ -86,7 +86,7 @@ impl RegistryRule<'_> {
             "left out: {registry}. {file} has a rule for it (prefix = \"{prefix}\"), which a \
              separate entry would override. To pull it through the agent, add this equivalent \
              entry there, which lists the agent first, and run this again:\n[[registry]]\nprefix = \
-             \"{registry}\"\nlocation = \"{location}\"\n{}\n{mirror}{}{around}",
+             \"{registry}\"\nlocation = \"{location}\"\n{}\n{mirror}{}{via_advice}",
             settings(entry, &["prefix", "location"]),
             theirs.collect::<String>(),
         )

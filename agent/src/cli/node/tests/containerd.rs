@@ -31,7 +31,7 @@ fn containerd_asks_the_agent_and_then_the_registry() {
 
 /// Another host's containerd may read a directory list as one path.
 #[test]
-fn hosts_are_found_below_the_list_of_folders_as_well() {
+fn hosts_are_also_found_below_the_misread_list_path() {
     let (stage, registry) = (NodeFixture::new(), &["registry.example.org"]);
     let one = "/etc/containerd/certs.d:/etc/docker/certs.d/registry.example.org";
     let before = stage.everything();
@@ -78,7 +78,7 @@ fn hosts_are_found_below_the_list_of_folders_as_well() {
 }
 
 #[test]
-fn the_folder_that_containerd_is_told_is_used() {
+fn the_configured_directory_is_used() {
     let main = "/etc/containerd/config.toml";
     let images = "[plugins.'io.containerd.cri.v1.images'.registry]";
     for (text, imported, folder) in [
@@ -118,12 +118,12 @@ fn the_folder_that_containerd_is_told_is_used() {
             Path::new(folder).join("r.example/hosts.toml"),
             "{text}"
         );
-        assert_eq!(plan.effect, None, "{text}");
+        assert_eq!(plan.next_steps, None, "{text}");
     }
 }
 
 #[test]
-fn somebody_s_hosts_stay_as_they_are_behind_the_agent() {
+fn existing_hosts_are_kept_after_the_agent() {
     let stage = NodeFixture::new();
     stage.write(HOSTS, OTHERS);
     stage
@@ -158,7 +158,7 @@ fn somebody_s_hosts_stay_as_they_are_behind_the_agent() {
 }
 
 #[test]
-fn a_mirror_is_never_gone_around() {
+fn a_mirror_is_never_bypassed() {
     let stage = NodeFixture::new();
     let with = |host: &str| format!("server = \"https://registry-1.docker.io\"\n[host.\"{host}\n");
     let file = "/etc/containerd/certs.d/docker.io/hosts.toml";
@@ -262,7 +262,7 @@ fn a_mirror_is_never_gone_around() {
 }
 
 #[test]
-fn the_folder_that_counts_is_the_one_that_is_written_to() {
+fn the_effective_directory_is_written() {
     let (certs, agent) = (
         "/etc/containerd/certs.d",
         "[host.\"http://127.0.0.1:65001\"]",
@@ -351,7 +351,7 @@ fn the_folder_that_counts_is_the_one_that_is_written_to() {
 }
 
 #[test]
-fn the_containerd_that_a_host_has_is_found() {
+fn the_installed_containerd_is_detected() {
     let registry = &["registry.example.org"];
     for (mark, file) in [
         (
@@ -405,7 +405,7 @@ fn the_containerd_that_a_host_has_is_found() {
         .plan(RuntimeKind::Containerd, CONFIG, registry)
         .unwrap();
     assert!(
-        plan.effect
+        plan.next_steps
             .unwrap()
             .contains("config_path = \"/etc/k0s/containerd.d/certs.d\"")
     );
@@ -417,7 +417,7 @@ fn the_containerd_that_a_host_has_is_found() {
         .plan(RuntimeKind::Containerd, CONFIG, registry)
         .unwrap();
     assert_eq!(
-        (plan.files[0].path.as_path(), plan.effect),
+        (plan.files[0].path.as_path(), plan.next_steps),
         (Path::new("/c/registry.example.org/hosts.toml"), None)
     );
     let stage = NodeFixture::new();

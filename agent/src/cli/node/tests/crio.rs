@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn crio_gets_a_mirror_of_the_one_registry_that_is_meant() {
+fn crio_gets_a_mirror_of_the_configured_registry() {
     let stage = NodeFixture::new();
     assert_eq!(
         stage.run(RuntimeKind::Crio, CONFIG, &[]).unwrap(),
@@ -101,7 +101,7 @@ fn each_registry_has_a_port_of_its_own() {
 }
 
 #[test]
-fn settings_of_others_are_added_to_by_hand() {
+fn foreign_settings_must_be_edited_by_hand() {
     let (stage, main) = (NodeFixture::new(), "/etc/containers/registries.conf");
     let theirs =
         "[[registry]]\nprefix = \"registry.example.org\"\nlocation = \"harbor.example/hub\"\n";
@@ -161,7 +161,7 @@ fn rules_for_many_registries_stay_in_force() {
         assert_refused(stage.plan(RuntimeKind::Crio, CONFIG, &[]), says);
         // The others are configured, and this one's entry from an earlier run is removed.
         let plan = stage.plan(RuntimeKind::Crio, &both, &[]).unwrap();
-        assert_eq!(plan.left_out, hosts(&["registry.example.org"]));
+        assert_eq!(plan.skipped, hosts(&["registry.example.org"]));
         assert!(
             plan.notes[0].starts_with("left out: registry.example.org. ")
                 && plan.notes[0].contains(says),
@@ -186,7 +186,7 @@ fn rules_for_many_registries_stay_in_force() {
 }
 
 #[test]
-fn what_is_printed_for_a_rule_is_all_that_it_takes() {
+fn the_printed_entry_for_a_rule_is_sufficient() {
     let stage = NodeFixture::new();
     let rule = "[[registry]]\nprefix = \"*.org\"\ninsecure = true\n";
     stage.write(MAIN, rule);
@@ -205,7 +205,7 @@ fn what_is_printed_for_a_rule_is_all_that_it_takes() {
 }
 
 #[test]
-fn rules_fit_as_podman_has_it() {
+fn rules_match_as_in_podman() {
     let stage = NodeFixture::new();
     for (prefix, fits) in [
         ("*.example.org", true),
@@ -240,7 +240,7 @@ fn rules_fit_as_podman_has_it() {
 
 /// podman reads these files from version 6 on.
 #[test]
-fn settings_of_a_distribution_count_until_the_operator_s_take_their_place() {
+fn distribution_settings_apply_until_overridden() {
     let stage = NodeFixture::new();
     let blocked = "[[registry]]\nprefix = \"*.example.org\"\nblocked = true\n";
     for (theirs, ours) in [

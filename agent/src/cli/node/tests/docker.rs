@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn docker_gets_the_proxy_and_the_ca_and_keeps_what_it_has() {
+fn docker_gets_the_proxy_and_the_ca_and_keeps_its_settings() {
     let drop_in = "/etc/systemd/system/docker.service.d/darter.conf";
     let other = "/etc/systemd/system/docker.service.d/http-proxy.conf";
     let stage = NodeFixture::new();
@@ -81,7 +81,7 @@ fn docker_gets_the_proxy_and_the_ca_and_keeps_what_it_has() {
 }
 
 #[test]
-fn docker_s_hub_takes_containerd_s_image_store() {
+fn docker_hub_requires_the_containerd_image_store() {
     let stage = NodeFixture::new();
     let hub = stage.hijack("registry-1.docker.io");
     let certificate = "/etc/docker/certs.d/docker.io/darter.crt";
@@ -106,7 +106,7 @@ fn docker_s_hub_takes_containerd_s_image_store() {
 }
 
 #[test]
-fn the_ca_is_named_where_certificates_beside_it_are_not_read() {
+fn the_ca_is_listed_in_an_existing_hosts_file() {
     let (folder, cert) = ("/etc/docker/certs.d/registry.example.org", "darter.crt");
     let stage = NodeFixture::new();
     let yaml = stage.hijack("registry.example.org");
@@ -178,7 +178,7 @@ fn the_ca_is_named_where_certificates_beside_it_are_not_read() {
 }
 
 #[test]
-fn what_is_asked_past_the_agent_stays_so() {
+fn no_proxy_hosts_are_preserved() {
     let drop_in = "/etc/systemd/system/docker.service.d/darter.conf";
     let stage = NodeFixture::new();
     let yaml = stage.hijack("registry.example.org");
@@ -215,9 +215,9 @@ fn what_is_asked_past_the_agent_stays_so() {
 }
 
 #[test]
-fn what_a_restart_of_docker_ends_is_said() {
+fn the_effect_of_a_docker_restart_is_explained() {
     let stage = NodeFixture::new();
-    let told = || restart::told(&stage.root, RuntimeKind::Docker, &[]).unwrap();
+    let told = || restart::instructions(&stage.root, RuntimeKind::Docker, &[]).unwrap();
     assert!(told().contains("STOPS EVERY CONTAINER"));
     stage.write("/etc/docker/daemon.json", r#"{"live-restore": true}"#);
     assert!(told().contains("Containers keep running"));

@@ -14,7 +14,7 @@ fn stage(text: Option<&str>) -> NodeFixture {
 }
 
 #[test]
-fn lines_are_added_to_what_k3s_is_told() {
+fn lines_are_added_to_the_k3s_registries_file() {
     let agent = "\"http://127.0.0.1:65001\"";
     for (there, expected) in [
         (
@@ -65,7 +65,7 @@ fn lines_are_added_to_what_k3s_is_told() {
 }
 
 #[test]
-fn a_registry_that_k3s_is_told_nothing_of_needs_no_restart() {
+fn a_registry_unknown_to_k3s_needs_no_restart() {
     let stage = stage(Some("configs: {harbor.example: {auth: {username: a}}}\n"));
     stage.write(
         "/var/lib/rancher/k3s/agent/etc/containerd/config.toml",
@@ -98,7 +98,7 @@ fn a_registry_that_k3s_is_told_nothing_of_needs_no_restart() {
 }
 
 #[test]
-fn what_k3s_asks_instead_of_a_registry_is_kept() {
+fn existing_k3s_mirrors_are_kept() {
     let all = "mirrors:\n  \"*\":\n    endpoint: [\"https://harbor.example\"]\n    rewrite: {\"^(.*)$\": \
          \"hub/$1\"}\nconfigs:\n  harbor.example: {tls: {ca_file: /h.crt}}\n";
     let stage = stage(Some(all));
@@ -143,7 +143,7 @@ fn what_k3s_asks_instead_of_a_registry_is_kept() {
 fn a_restart_is_named_where_one_is_needed() {
     let stage = stage(None);
     let told =
-        |runtime, file: &str| restart::told(&stage.root, runtime, &[Path::new(file)]).unwrap();
+        |runtime, file: &str| restart::instructions(&stage.root, runtime, &[Path::new(file)]).unwrap();
     assert!(told(RuntimeKind::Containerd, FILE).contains("systemctl restart k3s "));
     assert!(
         told(RuntimeKind::Containerd, "/etc/rancher/rke2/registries.yaml").contains("rke2-agent")

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn everybody_fits_on_one_address() {
+    fn all_agents_fit_on_one_address() {
         let subnet = Subnet {
             network: None,
             _claim: None,

@@ -19,7 +19,7 @@ use super::Addresses;
 use crate::client::RegistryClient;
 
 /// The time allowed for an agent to exit after SIGTERM. A running pull gets a few seconds.
-const LEAVE_MAX: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How much of its log is shown when an agent fails.
 const LOG_TAIL_BYTES: u64 = 4096;
@@ -158,7 +158,7 @@ impl AgentProcess {
             // This only fails if the process has just exited.
             let _ = kill_process(id, Signal::TERM);
         }
-        if tokio::time::timeout(LEAVE_MAX, child.wait()).await.is_err() {
+        if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
             tracing::warn!(
                 agent = self.name,
                 "killing an agent that did not exit in time"
@@ -176,7 +176,7 @@ impl AgentProcess {
     }
 
     /// Fails if the process has exited.
-    pub(super) fn running(&mut self) -> anyhow::Result<()> {
+    pub(super) fn ensure_running(&mut self) -> anyhow::Result<()> {
         let exited = self
             .child
             .as_mut()
@@ -192,7 +192,7 @@ impl AgentProcess {
     }
 
     /// Checks that the agent is ready and knows `members` members, including itself.
-    pub(super) async fn joined(&self, members: u64) -> anyhow::Result<()> {
+    pub(super) async fn ensure_joined(&self, members: u64) -> anyhow::Result<()> {
         self.admin("/readyz").await?;
         match self.metric("darter_members").await? {
             count if count == members => Ok(()),
@@ -208,7 +208,7 @@ impl AgentProcess {
         const PATH: &str = "/metrics";
         let body = self.admin(PATH).await?;
         let value = sample(&String::from_utf8_lossy(&body), name);
-        value.ok_or_else(|| self.unanswered(PATH, format!("{name} is missing")))
+        value.ok_or_else(|| self.request_error(PATH, format!("{name} is missing")))
     }
 
     /// Returns the sources of the agent's blob bytes.
@@ -218,7 +218,7 @@ impl AgentProcess {
     pub async fn sources(&self) -> anyhow::Result<AgentSources> {
         const PATH: &str = "/api/v1/sources";
         let body = self.admin(PATH).await?;
-        serde_json::from_slice(&body).map_err(|error| self.unanswered(PATH, error))
+        serde_json::from_slice(&body).map_err(|error| self.request_error(PATH, error))
     }
 
     /// Returns the last lines of the log.
@@ -230,14 +230,14 @@ impl AgentProcess {
     async fn admin(&self, path: &str) -> anyhow::Result<Bytes> {
         let client = RegistryClient::direct(self.addresses.admin, None);
         let reply = client.request(Method::GET, path, HeaderMap::new()).await;
-        let reply = reply.map_err(|error| self.unanswered(path, error))?;
+        let reply = reply.map_err(|error| self.request_error(path, error))?;
         match reply.status() {
             StatusCode::OK => Ok(reply.into_body()),
-            status => Err(self.unanswered(path, status)),
+            status => Err(self.request_error(path, status)),
         }
     }
 
-    fn unanswered(&self, path: &str, reason: impl std::fmt::Display) -> anyhow::Error {
+    fn request_error(&self, path: &str, reason: impl std::fmt::Display) -> anyhow::Error {
         anyhow!("{} does not answer {path}: {reason}", self.name)
     }
 }

@@ -57,19 +57,19 @@ impl AgentConfig<'_> {
             },
             "registries": {self.registry.to_string(): policy},
         });
-        lay_over(&mut value, self.overrides);
+        merge(&mut value, self.overrides);
         value
     }
 }
 
 /// Merges `over` into `base`. Mappings merge recursively, null is ignored, and other values
 /// replace.
-fn lay_over(base: &mut Value, over: &Value) {
+fn merge(base: &mut Value, over: &Value) {
     match (base, over) {
         (_, Value::Null) => {}
         (Value::Object(base), Value::Object(over)) => {
             for (key, over) in over {
-                lay_over(base.entry(key.clone()).or_insert(Value::Null), over);
+                merge(base.entry(key.clone()).or_insert(Value::Null), over);
             }
         }
         (base, over) => *base = over.clone(),
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_says_what_the_contract_names() {
+    fn the_file_has_the_expected_keys() {
         let all = [addresses(2), addresses(3), addresses(4)];
         let value = rendered(&all, Some(Path::new("/demo/ca.crt")), &Value::Null);
         assert_eq!(
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn one_agent_discovers_nobody_and_plain_http_is_said() {
+    fn a_single_agent_has_no_discovery_and_plain_http_is_marked() {
         let value = rendered(&[addresses(2)], None, &Value::Null);
         assert_eq!(value["discovery"], json!([]));
         assert_eq!(

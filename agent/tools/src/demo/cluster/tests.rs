@@ -48,7 +48,7 @@ fn start(program: PathBuf) -> anyhow::Result<LocalCluster> {
 }
 
 #[tokio::test]
-async fn an_agent_that_ends_is_reported_with_its_last_words() {
+async fn an_agent_that_exits_is_reported_with_its_log_tail() {
     let (_directory, program) = program("echo \"cannot do $1 $2\" >&2; exit 2");
     let mut cluster = cluster(program).unwrap();
     let failed = cluster.ready(PATIENCE).await.unwrap_err();
@@ -103,12 +103,12 @@ async fn a_killed_agent_can_be_started_again() {
     assert_eq!(agent.process_id(), None);
     agent.start().unwrap();
     assert_ne!(agent.process_id().unwrap(), first);
-    agent.running().unwrap();
+    agent.ensure_running().unwrap();
     cluster.stop().await.unwrap();
 }
 
 #[tokio::test]
-async fn what_cannot_be_run_is_said() {
+async fn startup_failures_are_reported() {
     let failed = cluster(PathBuf::from("/nowhere/darter")).unwrap_err();
     assert_eq!(failed.to_string(), "cannot run /nowhere/darter");
     let subnet = Subnet::claim().unwrap();

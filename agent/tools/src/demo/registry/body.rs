@@ -26,7 +26,7 @@ const CHUNKS_PER_SECOND: u64 = 50;
 #[derive(Debug)]
 pub(super) struct Chunk {
     bytes: Bytes,
-    taken: Option<Arc<AtomicU64>>,
+    sent_bytes: Option<Arc<AtomicU64>>,
 }
 
 impl Buf for Chunk {
@@ -40,8 +40,8 @@ impl Buf for Chunk {
 
     fn advance(&mut self, count: usize) {
         self.bytes.advance(count);
-        if let Some(taken) = &self.taken {
-            taken.fetch_add(count as u64, Ordering::Relaxed);
+        if let Some(sent_bytes) = &self.sent_bytes {
+            sent_bytes.fetch_add(count as u64, Ordering::Relaxed);
         }
     }
 }
@@ -50,23 +50,23 @@ impl Buf for Chunk {
 #[derive(Debug)]
 pub(super) struct Pace {
     bytes_per_second: NonZeroU64,
-    free: Mutex<Instant>,
+    next_free: Mutex<Instant>,
 }
 
 impl Pace {
     pub(super) fn new(bytes_per_second: NonZeroU64) -> Self {
         Self {
             bytes_per_second,
-            free: Mutex::new(Instant::now()),
+            next_free: Mutex::new(Instant::now()),
         }
     }
 
     /// Reserves the time for `bytes` and returns when they may be sent.
-    fn book(&self, bytes: u64) -> Instant {
-        let mut free = lock(&self.free);
-        let start = (*free).max(Instant::now());
-        *free = start + Duration::from_secs_f64(bytes as f64 / self.bytes_per_second.get() as f64);
-        *free
+    fn reserve(&self, bytes: u64) -> Instant {
+        let mut next_free = lock(&self.next_free);
+        let start = (*next_free).max(Instant::now());
+        *next_free = start + Duration::from_secs_f64(bytes as f64 / self.bytes_per_second.get() as f64);
+        *next_free
     }
 
     fn chunk_bytes(&self) -> u64 {
@@ -86,15 +86,15 @@ pub(super) enum ResponseBody {
 pub(super) struct RangeStream {
     pub(super) blob: DemoBlob,
     /// The range that is still to be generated.
-    pub(super) left: Range<u64>,
+    pub(super) remaining: Range<u64>,
     /// The offset of the byte to corrupt.
-    pub(super) wrong: Option<u64>,
+    pub(super) corrupt_offset: Option<u64>,
     pub(super) pace: Option<Arc<Pace>>,
     /// The timer for the next chunk under a rate limit.
     pub(super) due: Option<Pin<Box<Sleep>>>,
     /// A flag to set after the last byte, if this is the whole blob.
     pub(super) warms: Option<Arc<AtomicBool>>,
-    pub(super) taken: Arc<AtomicU64>,
+    pub(super) sent_bytes: Arc<AtomicU64>,
     /// Counts this response as open until the body is dropped.
     pub(super) _open: OpenResponseGuard,
 }
@@ -107,39 +107,39 @@ impl ResponseBody {
 
 impl RangeStream {
     fn poll_chunk(&mut self, context: &mut Context<'_>) -> Poll<Option<Chunk>> {
-        if self.left.is_empty() {
+        if self.remaining.is_empty() {
             return Poll::Ready(None);
         }
-        let most = self
+        let chunk_bytes_max = self
             .pace
             .as_ref()
             .map_or(CHUNK_BYTES, |pace| pace.chunk_bytes());
-        let range = self.left.start..self.left.end.min(self.left.start + most);
+        let range = self.remaining.start..self.remaining.end.min(self.remaining.start + chunk_bytes_max);
         if let Some(pace) = &self.pace {
             let due = self.due.get_or_insert_with(|| {
-                Box::pin(tokio::time::sleep_until(pace.book(range.end - range.start)))
+                Box::pin(tokio::time::sleep_until(pace.reserve(range.end - range.start)))
             });
             ready!(due.as_mut().poll(context));
             self.due = None;
         }
-        self.left.start = range.end;
-        if let Some(warm) = self.warms.as_ref().filter(|_| self.left.is_empty()) {
+        self.remaining.start = range.end;
+        if let Some(warm) = self.warms.as_ref().filter(|_| self.remaining.is_empty()) {
             warm.store(true, Ordering::Release);
         }
         Poll::Ready(Some(Chunk {
             bytes: self.bytes(&range),
-            taken: Some(Arc::clone(&self.taken)),
+            sent_bytes: Some(Arc::clone(&self.sent_bytes)),
         }))
     }
 
     fn bytes(&self, range: &Range<u64>) -> Bytes {
         let bytes = self.blob.read(range.clone());
-        let Some(wrong) = self.wrong.filter(|wrong| range.contains(wrong)) else {
+        let Some(corrupt_offset) = self.corrupt_offset.filter(|corrupt_offset| range.contains(corrupt_offset)) else {
             return bytes;
         };
         let mut bytes = Vec::from(bytes);
         // The byte is inside this chunk, which is at most CHUNK_BYTES long.
-        bytes[(wrong - range.start) as usize] ^= 1;
+        bytes[(corrupt_offset - range.start) as usize] ^= 1;
         bytes.into()
     }
 }
@@ -153,7 +153,7 @@ impl Body for ResponseBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
         let chunk = match self.get_mut() {
-            Self::Held(bytes) => bytes.take().map(|bytes| Chunk { bytes, taken: None }),
+            Self::Held(bytes) => bytes.take().map(|bytes| Chunk { bytes, sent_bytes: None }),
             Self::Blob(part) => ready!(part.poll_chunk(context)),
         };
         Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk))))
@@ -166,7 +166,7 @@ impl Body for ResponseBody {
     fn size_hint(&self) -> SizeHint {
         SizeHint::with_exact(match self {
             Self::Held(bytes) => bytes.as_ref().map_or(0, |bytes| bytes.len() as u64),
-            Self::Blob(part) => part.left.end - part.left.start,
+            Self::Blob(part) => part.remaining.end - part.remaining.start,
         })
     }
 }

@@ -74,7 +74,7 @@ enum BodyMode {
 
 /// Handles one request.
 pub(super) fn respond<B>(shared: &RegistryState, request: &Request<B>) -> Response<ResponseBody> {
-    let want = match *request.method() {
+    let mode = match *request.method() {
         Method::GET => BodyMode::Body,
         Method::HEAD => BodyMode::Head,
         _ => {
@@ -85,62 +85,62 @@ pub(super) fn respond<B>(shared: &RegistryState, request: &Request<B>) -> Respon
             );
         }
     };
-    let given = request
+    let authorization = request
         .headers()
         .get(AUTHORIZATION)
-        .and_then(|given| given.to_str().ok());
+        .and_then(|authorization| authorization.to_str().ok());
     let by_password = shared
         .authorization
         .as_deref()
-        .is_none_or(|expected| given == Some(expected));
-    let let_in = match shared.options.token_life {
+        .is_none_or(|expected| authorization == Some(expected));
+    let authorized = match shared.options.token_life {
         Some(life) if request.uri().path() != token::PATH => {
-            token::is_good(given, life, shared.started)
+            token::is_valid(authorization, life, shared.started)
         }
         _ => by_password,
     };
-    if !let_in {
+    if !authorized {
         shared.totals.unauthorized.fetch_add(1, Ordering::Relaxed);
         let head = Response::builder().header(WWW_AUTHENTICATE, token::challenge(shared, request));
-        return refuse(head, UNAUTHORIZED, want);
+        return refuse(head, UNAUTHORIZED, mode);
     }
     if let Some(life) = shared
         .options
         .token_life
         .filter(|_| request.uri().path() == token::PATH)
     {
-        return held(
+        return in_memory(
             Response::builder(),
             "application/json",
             token::make(shared.started, life).into(),
-            want,
+            mode,
         );
     }
     let Some(path) = request.uri().path().strip_prefix("/v2") else {
-        return refuse(Response::builder(), NAME_UNKNOWN, want);
+        return refuse(Response::builder(), NAME_UNKNOWN, mode);
     };
     if path.is_empty() || path == "/" {
-        return held(Response::builder(), "application/json", "{}".into(), want);
+        return in_memory(Response::builder(), "application/json", "{}".into(), mode);
     }
     // Only the repository name can contain slashes.
     let mut parts = path.rsplitn(3, '/');
     let (last, kind, name) = (parts.next(), parts.next(), parts.next());
     let repository = name.and_then(|name| shared.repositories.get(name.trim_start_matches('/')));
     let (Some(last), Some(kind), Some(repository)) = (last, kind, repository) else {
-        return refuse(Response::builder(), NAME_UNKNOWN, want);
+        return refuse(Response::builder(), NAME_UNKNOWN, mode);
     };
     match kind {
-        "manifests" => manifest(shared, repository, last, want),
+        "manifests" => manifest(shared, repository, last, mode),
         "blobs" => match &shared.options.storage {
-            Some(storage) => moved(storage, request.uri().path()),
-            None => blob(shared, repository, last, request.headers(), want),
+            Some(storage) => redirect(storage, request.uri().path()),
+            None => blob(shared, repository, last, request.headers(), mode),
         },
         "tags" if last == "list" => tags(
             repository,
             name.unwrap_or_default().trim_start_matches('/'),
-            want,
+            mode,
         ),
-        _ => refuse(Response::builder(), NAME_UNKNOWN, want),
+        _ => refuse(Response::builder(), NAME_UNKNOWN, mode),
     }
 }
 
@@ -148,22 +148,22 @@ fn manifest(
     shared: &RegistryState,
     repository: &DemoRepository,
     reference: &str,
-    want: BodyMode,
+    mode: BodyMode,
 ) -> Response<ResponseBody> {
     let digest = if reference.contains(':') {
         match reference.parse() {
             Ok(digest) => Some(digest),
-            Err(_) => return refuse(Response::builder(), DIGEST_INVALID, want),
+            Err(_) => return refuse(Response::builder(), DIGEST_INVALID, mode),
         }
     } else {
         repository.tags.get(reference).copied()
     };
     let found = digest.and_then(|digest| Some((digest, repository.manifests.get(&digest)?)));
     let Some((digest, manifest)) = found else {
-        return refuse(Response::builder(), MANIFEST_UNKNOWN, want);
+        return refuse(Response::builder(), MANIFEST_UNKNOWN, mode);
     };
     shared.totals.manifests.fetch_add(1, Ordering::Relaxed);
-    held(identified(&digest), MANIFEST_TYPE, manifest.clone(), want)
+    in_memory(identified(&digest), MANIFEST_TYPE, manifest.clone(), mode)
 }
 
 /// Returns the additional delay for a blob GET.
@@ -176,21 +176,21 @@ pub(super) fn blob_delay<B>(shared: &RegistryState, request: &Request<B>) -> Dur
     }
 }
 
-fn moved(storage: &str, path: &str) -> Response<ResponseBody> {
+fn redirect(storage: &str, path: &str) -> Response<ResponseBody> {
     let head = Response::builder()
         .status(StatusCode::TEMPORARY_REDIRECT)
         .header(LOCATION, format!("{storage}{path}"));
     finish(head.header(CONTENT_LENGTH, 0), ResponseBody::empty())
 }
 
-fn tags(repository: &DemoRepository, name: &str, want: BodyMode) -> Response<ResponseBody> {
+fn tags(repository: &DemoRepository, name: &str, mode: BodyMode) -> Response<ResponseBody> {
     let tags: Vec<&String> = repository.tags.keys().collect();
     let list = serde_json::json!({"name": name, "tags": tags});
-    held(
+    in_memory(
         Response::builder(),
         "application/json",
         list.to_string().into(),
-        want,
+        mode,
     )
 }
 
@@ -198,39 +198,39 @@ fn blob(
     shared: &RegistryState,
     repository: &DemoRepository,
     digest: &str,
-    asked: &HeaderMap,
-    want: BodyMode,
+    request_headers: &HeaderMap,
+    mode: BodyMode,
 ) -> Response<ResponseBody> {
     let Ok(digest) = digest.parse::<Digest>() else {
-        return refuse(Response::builder(), DIGEST_INVALID, want);
+        return refuse(Response::builder(), DIGEST_INVALID, mode);
     };
     let served = shared
         .blobs
         .get(&digest)
         .filter(|_| repository.blobs.contains(&digest));
     let Some(served) = served else {
-        return refuse(Response::builder(), BLOB_UNKNOWN, want);
+        return refuse(Response::builder(), BLOB_UNKNOWN, mode);
     };
     let length = served.blob.length();
     let mut head = identified(&digest).header(CONTENT_TYPE, "application/octet-stream");
     if shared.options.ranges {
         head = head.header(ACCEPT_RANGES, "bytes");
     }
-    if want == BodyMode::Head {
+    if mode == BodyMode::Head {
         served.count.head();
         return finish(head.header(CONTENT_LENGTH, length), ResponseBody::empty());
     }
-    if let Some(left) = lock(&shared.rest).left(Instant::now()) {
-        let seconds = left.as_secs() + u64::from(left.subsec_nanos() > 0);
+    if let Some(remaining) = lock(&shared.rest).remaining(Instant::now()) {
+        let seconds = remaining.as_secs() + u64::from(remaining.subsec_nanos() > 0);
         return refuse(
             Response::builder().header(RETRY_AFTER, seconds),
             TOO_MANY_REQUESTS,
-            want,
+            mode,
         );
     }
     let cold = shared.options.cold && !served.warm.load(Ordering::Acquire);
     let range = if shared.options.ranges && !cold {
-        asked_range(asked, &digest, length)
+        requested_range(request_headers, &digest, length)
     } else {
         RequestedRange::Whole
     };
@@ -246,7 +246,7 @@ fn blob(
         }
         RequestedRange::Nothing => {
             let head = Response::builder().header(CONTENT_RANGE, format!("bytes */{length}"));
-            return refuse(head, RANGE_INVALID, want);
+            return refuse(head, RANGE_INVALID, mode);
         }
     };
     let head = head.header(CONTENT_LENGTH, range.end - range.start);
@@ -261,13 +261,13 @@ fn part(shared: &RegistryState, served: &Arc<ServedBlob>, range: Range<u64>) -> 
     let corrupt = lock(&shared.corrupt).contains(&digest);
     RangeStream {
         blob: served.blob.clone(),
-        wrong: corrupt.then_some(served.blob.length() / 2),
+        corrupt_offset: corrupt.then_some(served.blob.length() / 2),
         pace: served.pace.clone(),
         due: None,
         warms: (range == (0..served.blob.length())).then(|| Arc::clone(&served.warm)),
-        taken: served.count.answer(range.clone()),
-        _open: shared.totals.on_its_way(),
-        left: range,
+        sent_bytes: served.count.record_get(range.clone()),
+        _open: shared.totals.open_response(),
+        remaining: range,
     }
 }
 
@@ -282,7 +282,7 @@ enum RequestedRange {
     Nothing,
 }
 
-fn asked_range(headers: &HeaderMap, digest: &Digest, length: u64) -> RequestedRange {
+fn requested_range(headers: &HeaderMap, digest: &Digest, length: u64) -> RequestedRange {
     if headers
         .get(IF_RANGE)
         .is_some_and(|tag| tag.as_bytes() != etag(digest).as_bytes())
@@ -335,29 +335,29 @@ fn identified(digest: &Digest) -> Builder {
 fn refuse(
     head: Builder,
     (status, code, message): ErrorResponse,
-    want: BodyMode,
+    mode: BodyMode,
 ) -> Response<ResponseBody> {
     let body = serde_json::json!({"errors": [{"code": code, "message": message, "detail": null}]});
-    held(
+    in_memory(
         head.status(status),
         "application/json",
         body.to_string().into(),
-        want,
+        mode,
     )
 }
 
-fn held(
+fn in_memory(
     head: Builder,
     content_type: &'static str,
     bytes: bytes::Bytes,
-    want: BodyMode,
+    mode: BodyMode,
 ) -> Response<ResponseBody> {
     let head = head
         .header(CONTENT_TYPE, content_type)
         .header(CONTENT_LENGTH, bytes.len());
     finish(
         head,
-        if want == BodyMode::Body {
+        if mode == BodyMode::Body {
             ResponseBody::Held(Some(bytes))
         } else {
             ResponseBody::empty()

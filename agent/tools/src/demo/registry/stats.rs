@@ -121,8 +121,8 @@ pub(super) struct Totals {
 /// The current and peak numbers of open blob responses.
 #[derive(Debug, Default)]
 struct OpenResponses {
-    now: AtomicU64,
-    most: AtomicU64,
+    current: AtomicU64,
+    peak: AtomicU64,
 }
 
 /// A guard that counts one open response.
@@ -131,15 +131,15 @@ pub(super) struct OpenResponseGuard(Arc<OpenResponses>);
 
 impl Drop for OpenResponseGuard {
     fn drop(&mut self) {
-        self.0.now.fetch_sub(1, Ordering::Relaxed);
+        self.0.current.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 impl Totals {
     /// Counts a response as open until the guard is dropped.
-    pub(super) fn on_its_way(&self) -> OpenResponseGuard {
-        let now = self.open.now.fetch_add(1, Ordering::Relaxed) + 1;
-        self.open.most.fetch_max(now, Ordering::Relaxed);
+    pub(super) fn open_response(&self) -> OpenResponseGuard {
+        let current = self.open.current.fetch_add(1, Ordering::Relaxed) + 1;
+        self.open.peak.fetch_max(current, Ordering::Relaxed);
         OpenResponseGuard(Arc::clone(&self.open))
     }
 
@@ -148,7 +148,7 @@ impl Totals {
             blobs,
             manifests: self.manifests.load(Ordering::Relaxed),
             unauthorized: self.unauthorized.load(Ordering::Relaxed),
-            blob_gets_at_once: self.open.most.load(Ordering::Relaxed),
+            blob_gets_at_once: self.open.peak.load(Ordering::Relaxed),
         }
     }
 }
@@ -163,9 +163,9 @@ pub(super) struct BlobCount {
 #[derive(Debug, Default)]
 struct GetLog {
     count: u64,
-    /// The bytes sent by responses that are not in `answers`.
+    /// The bytes sent by responses that are not in `responses`.
     unlisted: Arc<AtomicU64>,
-    answers: Vec<(Range<u64>, Arc<AtomicU64>)>,
+    responses: Vec<(Range<u64>, Arc<AtomicU64>)>,
 }
 
 impl BlobCount {
@@ -174,20 +174,20 @@ impl BlobCount {
     }
 
     /// Records a response and returns its counter of sent bytes.
-    pub(super) fn answer(&self, range: Range<u64>) -> Arc<AtomicU64> {
+    pub(super) fn record_get(&self, range: Range<u64>) -> Arc<AtomicU64> {
         let mut gets = lock(&self.gets);
         gets.count += 1;
-        if gets.answers.len() >= REQUESTS_MAX {
+        if gets.responses.len() >= REQUESTS_MAX {
             return Arc::clone(&gets.unlisted);
         }
         let sent = Arc::new(AtomicU64::new(0));
-        gets.answers.push((range, Arc::clone(&sent)));
+        gets.responses.push((range, Arc::clone(&sent)));
         sent
     }
 
     pub(super) fn read(&self) -> BlobStats {
         let gets = lock(&self.gets);
-        let served = gets.answers.iter().map(|(range, sent)| ServedGet {
+        let served = gets.responses.iter().map(|(range, sent)| ServedGet {
             range: range.clone(),
             sent_bytes: sent.load(Ordering::Relaxed),
         });
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_byte_that_was_asked_but_not_sent_is_not_counted() {
+    fn requested_but_unsent_bytes_are_not_counted() {
         let blob = blob(&[0..10, 5..20]);
         assert_eq!(blob.times_sent(&(0..5)), 1);
         assert_eq!(blob.times_sent(&(5..6)), 2);
@@ -240,7 +240,7 @@ mod tests {
     fn sums_include_what_is_no_longer_listed() {
         let count = BlobCount::default();
         for _ in 0..REQUESTS_MAX + 3 {
-            count.answer(0..2).fetch_add(2, Ordering::Relaxed);
+            count.record_get(0..2).fetch_add(2, Ordering::Relaxed);
         }
         let stats = count.read();
         assert_eq!(stats.served.len(), REQUESTS_MAX);

@@ -98,7 +98,7 @@ async fn a_pull_over_https_is_counted_to_the_byte() {
 }
 
 #[tokio::test]
-async fn a_certificate_counts_if_the_clients_authority_vouches_for_the_host() {
+async fn a_certificate_needs_a_trusted_ca_for_its_host() {
     let authority = |hosts: &[&str]| CertificateAuthority::new("registry test", hosts).unwrap();
     let (own, elsewhere) = (
         authority(&["127.0.0.1"]),
@@ -210,7 +210,7 @@ async fn blobs_come_whole_and_in_ranges() {
 }
 
 #[tokio::test]
-async fn a_condition_on_another_version_gets_the_whole() {
+async fn a_stale_if_range_gets_the_whole_blob() {
     let (_registry, client, image) = registry(RegistryOptions::default()).await;
     let blob = &image.layers()[0];
     let path = format!("/v2/demo/app/blobs/{}", blob.digest());
@@ -272,7 +272,7 @@ async fn manifests_come_by_tag_and_by_digest() {
 }
 
 #[tokio::test]
-async fn what_is_not_there_is_said_as_the_specification_does() {
+async fn not_found_errors_follow_the_specification() {
     let (registry, client, image) = registry(RegistryOptions::default()).await;
     let layer = image.layers()[0].digest();
     let other = format!("sha256:{}", "0".repeat(64));
@@ -339,7 +339,7 @@ async fn what_is_not_there_is_said_as_the_specification_does() {
 }
 
 #[tokio::test]
-async fn nothing_leaves_without_the_password() {
+async fn nothing_is_served_without_the_password() {
     let credentials = BasicCredentials {
         user: "demo".to_owned(),
         password: "s3cret:".to_owned(),
@@ -417,7 +417,7 @@ async fn a_corrupt_blob_has_its_length_and_another_hash() {
 }
 
 #[tokio::test]
-async fn a_rate_is_shared_by_all_who_read_the_blob() {
+async fn readers_of_a_blob_share_its_rate() {
     let rate = NonZeroU64::new(1 << 20);
     let (_registry, client, image) = registry(RegistryOptions {
         blob_rate: rate,

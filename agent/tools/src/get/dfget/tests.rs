@@ -19,7 +19,7 @@ fn the_definition_is_sound() {
 }
 
 #[test]
-fn v1_s_flags_are_taken() {
+fn v1_flags_are_accepted() {
     for line in [
         "-u http://h/f -o /x/f -s 20M --minrate 64KB --totallimit 40MB -e 5m -i id \
          -p cdn -f a&b -b --console --verbose",
@@ -56,7 +56,7 @@ fn v1_s_flags_are_taken() {
 }
 
 #[test]
-fn flags_win_over_the_file_and_the_file_over_v1_s_defaults() {
+fn flags_override_the_file_which_overrides_v1_defaults() {
     let file = DfgetConfig {
         local_limit: Some(1),
         min_rate: None,
@@ -90,7 +90,7 @@ fn flags_win_over_the_file_and_the_file_over_v1_s_defaults() {
 }
 
 #[test]
-fn codes_are_v1_s() {
+fn codes_match_v1() {
     for (code, exit) in [
         (DfgetCode::Server, 76),
         (DfgetCode::Prepare, 77),
@@ -114,10 +114,10 @@ fn codes_are_v1_s() {
     assert!(
         reasons
             .iter()
-            .all(|(straight, number)| reason(*straight) == *number)
+            .all(|(bypass, number)| reason(*bypass) == *number)
     );
     let forbidden = TransferError::Forbidden {
-        straight: BypassReason::Unreached,
+        bypass: BypassReason::Unreached,
         why: String::new(),
     };
     assert_eq!(DfgetError::from(&forbidden).1, 1001);
@@ -137,13 +137,13 @@ fn the_program_is_known_by_its_name() {
         ("darter", false),
         ("/dfget/darter", false),
     ] {
-        assert_eq!(is_called(Some(&program.into())), known, "{program}");
+        assert_eq!(is_invoked(Some(&program.into())), known, "{program}");
     }
-    assert!(!is_called(None));
+    assert!(!is_invoked(None));
 }
 
 #[test]
-fn a_log_has_v1_s_lines() {
+fn the_log_has_the_v1_format() {
     let home = tempfile::tempdir().unwrap();
     DfgetLog::open(home.path(), "1-2.345", false, false).line(Level::Info, "a\nb");
     DfgetLog::open(home.path(), "1-2.345", false, false).line(Level::Debug, "only with --verbose");

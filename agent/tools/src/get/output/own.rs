@@ -24,7 +24,7 @@ pub(super) enum ExistingFile {
 }
 
 /// Opens a path with the given `access` if it is the user's own file.
-pub(super) fn look(path: &Path, access: OFlags) -> io::Result<ExistingFile> {
+pub(super) fn open_existing(path: &Path, access: OFlags) -> io::Result<ExistingFile> {
     let file = match rustix::fs::open(path, access | FLAGS, Mode::empty()) {
         Ok(file) => File::from(file),
         Err(Errno::NOENT) => return Ok(ExistingFile::Nothing),
@@ -34,9 +34,9 @@ pub(super) fn look(path: &Path, access: OFlags) -> io::Result<ExistingFile> {
         }
         Err(errno) => return Err(errno.into()),
     };
-    let there = file.metadata()?;
+    let metadata = file.metadata()?;
     // A hard link could be to any of the user's files.
-    let own = there.is_file() && there.nlink() <= 1 && is_us(there.uid(), path);
+    let own = metadata.is_file() && metadata.nlink() <= 1 && is_current_user(metadata.uid(), path);
     Ok(if own {
         ExistingFile::Own(file)
     } else {
@@ -45,14 +45,14 @@ pub(super) fn look(path: &Path, access: OFlags) -> io::Result<ExistingFile> {
 }
 
 /// Creates a new file, failing if the path exists.
-pub(super) fn make(path: &Path) -> io::Result<File> {
+pub(super) fn create_new(path: &Path) -> io::Result<File> {
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | FLAGS;
     Ok(rustix::fs::open(path, flags, Mode::from_raw_mode(0o666))?.into())
 }
 
 /// Returns whether `owner` is this user on the file system. Some network file systems map all users
 /// or root to another ID, so a test file is created to find out.
-fn is_us(owner: u32, path: &Path) -> bool {
+fn is_current_user(owner: u32, path: &Path) -> bool {
     let made = || tempfile::tempfile_in(super::folder(path))?.metadata();
     owner == rustix::process::geteuid().as_raw() || made().is_ok_and(|made| made.uid() == owner)
 }

@@ -16,7 +16,7 @@ use crate::get::check::ChecksumVerifier;
 
 /// The number of names that a partial file can have. Concurrent calls for the same file each use
 /// their own, and the last to finish wins. Names that other users own are skipped.
-const PLACES_MAX: usize = 16;
+const SLOTS_MAX: usize = 16;
 
 /// The longest file name that file systems accept. A longer part name is replaced by a hash.
 const NAME_BYTES_MAX: usize = 255;
@@ -55,18 +55,18 @@ pub(super) struct PartialFile {
     file: File,
     url: String,
     /// Whether to keep the files on drop, because they are resumable or already renamed.
-    stays: bool,
+    keep_on_drop: bool,
 }
 
 impl PartialFile {
     pub(super) fn open(target: &OutputPath, url: &str) -> Result<(Self, ResumePoint), OutputError> {
         let url = blake3::hash(url.as_bytes()).to_hex().to_string();
-        for place in 1..=PLACES_MAX {
+        for slot in 1..=SLOTS_MAX {
             let (path, state) = (
-                beside(target, place, "part"),
-                beside(target, place, "state"),
+                sibling_path(target, slot, "part"),
+                sibling_path(target, slot, "state"),
             );
-            let known = own::look(&state, OFlags::RDONLY)
+            let known = own::open_existing(&state, OFlags::RDONLY)
                 .map_err(|source| OutputError::write(&state, source))?;
             if matches!(known, ExistingFile::Foreign) {
                 continue;
@@ -74,7 +74,7 @@ impl PartialFile {
             if let Some(file) = lock(&path).map_err(|source| OutputError::write(&path, source))? {
                 let held = held(&file, &state, &url).unwrap_or_default();
                 // Keep an earlier call's data until a response arrives.
-                let stays = file.metadata().is_ok_and(|part| part.len() > 0);
+                let keep_on_drop = file.metadata().is_ok_and(|part| part.len() > 0);
                 return Ok((
                     Self {
                         target: target.path().to_owned(),
@@ -82,18 +82,18 @@ impl PartialFile {
                         state,
                         file,
                         url,
-                        stays,
+                        keep_on_drop,
                     },
                     held,
                 ));
             }
         }
-        let first = beside(target, 1, "part");
+        let first = sibling_path(target, 1, "part");
         let source = io::Error::other(format!(
             "{} and {} more names for the partial file are taken by running calls or by files that \
              are not yours: write to another directory, or have them removed",
             first.display(),
-            PLACES_MAX - 1
+            SLOTS_MAX - 1
         ));
         Err(OutputError::write(target.path(), source))
     }
@@ -104,13 +104,13 @@ impl PartialFile {
         length: Option<u64>,
     ) -> Result<(), OutputError> {
         // This order never pairs old bytes with a new state or the reverse, even after a crash.
-        self.stays = false;
+        self.keep_on_drop = false;
         let _ = fs::remove_file(&self.state);
         self.file
             .set_len(0)
             .and_then(|()| self.file.rewind())
             .map_err(|error| self.failed(error))?;
-        self.make_room(length.unwrap_or(0))?;
+        self.check_free_space(length.unwrap_or(0))?;
         let Some(version) = version.and_then(|version| version.value().to_str().ok()) else {
             return Ok(());
         };
@@ -121,13 +121,13 @@ impl PartialFile {
             boot: boot(),
         };
         let text = serde_json::to_vec(&state).map_err(|error| self.failed(error.into()))?;
-        let written = own::make(&self.state).and_then(|mut state| state.write_all(&text));
+        let written = own::create_new(&self.state).and_then(|mut state| state.write_all(&text));
         written.map_err(|source| OutputError::write(&self.state, source))?;
-        self.stays = true;
+        self.keep_on_drop = true;
         Ok(())
     }
 
-    pub(super) fn go_on(&mut self, position: u64) -> Result<(), OutputError> {
+    pub(super) fn resume(&mut self, position: u64) -> Result<(), OutputError> {
         let cut = self
             .file
             .set_len(position)
@@ -161,13 +161,13 @@ impl PartialFile {
     pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), OutputError> {
         self.file.write_all(bytes).map_err(|error| {
             // Delete the part, because a full disk affects other programs too.
-            self.stays = false;
+            self.keep_on_drop = false;
             self.failed(error)
         })
     }
 
     pub(super) fn publish(mut self, check: &mut ChecksumVerifier) -> Result<(), OutputError> {
-        self.stays = false;
+        self.keep_on_drop = false;
         check.verify()?;
         let named = self.file.sync_all().and_then(|()| {
             // Remove this first: once the part's name is free, another call may write its own
@@ -181,13 +181,13 @@ impl PartialFile {
             fs::rename(&self.path, &self.target)
         });
         named.map_err(|source| OutputError::write(&self.target, source))?;
-        self.stays = true;
+        self.keep_on_drop = true;
         // The rename is only durable once the directory is synced.
         let kept = File::open(folder(&self.target)).and_then(|folder| folder.sync_all());
         kept.map_err(|source| OutputError::write(&self.target, source))
     }
 
-    fn make_room(&self, wanted: u64) -> Result<(), OutputError> {
+    fn check_free_space(&self, wanted: u64) -> Result<(), OutputError> {
         let space = rustix::fs::fstatvfs(&self.file).map_err(|error| self.failed(error.into()))?;
         let free = space.f_bavail.saturating_mul(space.f_frsize);
         if wanted <= free {
@@ -207,7 +207,7 @@ impl PartialFile {
 
 impl Drop for PartialFile {
     fn drop(&mut self) {
-        if !self.stays {
+        if !self.keep_on_drop {
             let _ = fs::remove_file(&self.path);
             let _ = fs::remove_file(&self.state);
         }
@@ -215,11 +215,11 @@ impl Drop for PartialFile {
 }
 
 /// Returns a path next to the target. A name that would be too long is replaced by a hash.
-fn beside(target: &OutputPath, place: usize, what: &str) -> PathBuf {
-    let number = if place == 1 {
+fn sibling_path(target: &OutputPath, slot: usize, what: &str) -> PathBuf {
+    let number = if slot == 1 {
         String::new()
     } else {
-        format!(".{place}")
+        format!(".{slot}")
     };
     let suffix = format!("{number}.darter-{what}");
     let mut name = target.path().file_name().unwrap_or_default().to_owned();
@@ -236,10 +236,10 @@ fn beside(target: &OutputPath, place: usize, what: &str) -> PathBuf {
 /// Opens and locks a partial file. Returns `None` if another call holds it or the name is foreign.
 fn lock(path: &Path) -> io::Result<Option<File>> {
     loop {
-        let file = match own::look(path, OFlags::RDWR)? {
+        let file = match own::open_existing(path, OFlags::RDWR)? {
             ExistingFile::Own(file) => file,
             ExistingFile::Foreign => return Ok(None),
-            ExistingFile::Nothing => match own::make(path) {
+            ExistingFile::Nothing => match own::create_new(path) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
                 made => made?,
             },
@@ -267,7 +267,7 @@ fn is_at(file: &File, path: &Path) -> io::Result<bool> {
 /// Returns the contents of a partial file, if its state is valid.
 fn held(file: &File, state: &Path, url: &str) -> Option<ResumePoint> {
     let mut text = Vec::new();
-    let ExistingFile::Own(state) = own::look(state, OFlags::RDONLY).ok()? else {
+    let ExistingFile::Own(state) = own::open_existing(state, OFlags::RDONLY).ok()? else {
         return None;
     };
     state.take(STATE_BYTES_MAX).read_to_end(&mut text).ok()?;

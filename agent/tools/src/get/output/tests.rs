@@ -21,12 +21,12 @@ fn names(folder: &Path) -> Vec<String> {
 
 /// Ends a call early, after its queued writes have reached the disk.
 async fn leave(sink: FileSink) {
-    drop(sink.orders);
+    drop(sink.commands);
     sink.writer.await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn a_file_has_its_name_when_it_is_whole_and_right() {
+async fn a_file_is_renamed_once_complete_and_verified() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("new/file");
     let target = OutputPath::new(&path).unwrap();
@@ -62,7 +62,7 @@ async fn a_file_has_its_name_when_it_is_whole_and_right() {
 }
 
 #[tokio::test]
-async fn a_part_is_found_again_by_who_wants_the_same() {
+async fn a_partial_file_is_resumed_for_the_same_url() {
     let folder = tempfile::tempdir().unwrap();
     let target = OutputPath::new(&folder.path().join("f")).unwrap();
     let md5 = ExpectedChecksum::md5("900150983cd24fb0d6963f7d28e17f72").unwrap();
@@ -79,14 +79,14 @@ async fn a_part_is_found_again_by_who_wants_the_same() {
     leave(other).await;
     let mut sink = FileSink::open(&target, "u", &[md5]).unwrap();
     assert_eq!(sink.held().map(|(position, _)| position), Some(2));
-    sink.go_on(2).await.unwrap();
+    sink.resume(2).await.unwrap();
     sink.write("c".into()).await.unwrap();
     // The bytes of the first call are hashed, too.
     assert_eq!(sink.publish().await.unwrap(), 3);
 }
 
 #[tokio::test]
-async fn calls_for_one_file_do_not_write_into_each_others_parts() {
+async fn concurrent_calls_use_separate_partial_files() {
     let folder = tempfile::tempdir().unwrap();
     let target = OutputPath::new(&folder.path().join("f")).unwrap();
     let mut sinks: Vec<FileSink> = (0..3)
@@ -108,7 +108,7 @@ async fn calls_for_one_file_do_not_write_into_each_others_parts() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_gone_on_with_does_not_stay() {
+async fn unresumable_partial_files_are_deleted() {
     let folder = tempfile::tempdir().unwrap();
     let target = OutputPath::new(&folder.path().join("f")).unwrap();
     let mut sink = FileSink::open(&target, "u", &[]).unwrap();
@@ -128,7 +128,7 @@ async fn what_cannot_be_gone_on_with_does_not_stay() {
 
 /// In a shared directory, another user may already own these names.
 #[tokio::test]
-async fn what_is_somebody_elses_is_neither_written_nor_believed() {
+async fn foreign_files_are_neither_written_nor_trusted() {
     let top = tempfile::tempdir().unwrap();
     let victim = top.path().join("victim");
     // Replaces a resumable file with a foreign entry.
@@ -207,7 +207,7 @@ fn fifo(path: &Path) {
 }
 
 #[test]
-fn where_all_names_of_parts_are_taken_the_caller_is_told() {
+fn running_out_of_partial_file_names_is_an_error() {
     let folder = tempfile::tempdir().unwrap();
     let target = OutputPath::new(&folder.path().join("f")).unwrap();
     for place in 1..=16 {
@@ -231,7 +231,7 @@ fn where_all_names_of_parts_are_taken_the_caller_is_told() {
 }
 
 #[test]
-fn names_that_are_no_files_are_refused_at_once() {
+fn non_file_paths_are_refused_at_once() {
     let folder = tempfile::tempdir().unwrap();
     for (path, wrong) in [
         (folder.path(), "is a folder"),

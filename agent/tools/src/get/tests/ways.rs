@@ -13,7 +13,7 @@ async fn both(
 }
 
 #[tokio::test]
-async fn the_agent_is_told_what_the_file_is_and_gives_it() {
+async fn the_agent_receives_the_file_mark_and_serves_the_file() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("f");
     let body = file(300_000);
@@ -44,7 +44,7 @@ async fn the_agent_is_told_what_the_file_is_and_gives_it() {
         ran.got.unwrap(),
         FetchedFile {
             bytes: 300_000,
-            straight: None
+            bypass: None
         }
     );
     assert!(std::fs::read(&path).unwrap() == *body);
@@ -65,7 +65,7 @@ async fn the_agent_is_told_what_the_file_is_and_gives_it() {
 }
 
 #[tokio::test]
-async fn whatever_goes_wrong_with_the_agent_the_source_goes_on_from_there() {
+async fn any_agent_failure_resumes_from_the_source() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("f");
     let body = file(1_000_000);
@@ -112,7 +112,7 @@ async fn whatever_goes_wrong_with_the_agent_the_source_goes_on_from_there() {
             Some(500_000),
         ),
     ];
-    for (what, by_agent, straight, from_byte) in cases {
+    for (what, by_agent, bypass, from_byte) in cases {
         let (origin, _agent, line) = both(body.clone(), move |_| by_agent()).await;
         let started = Instant::now();
         let ran = fetch(&origin.url("/f"), &path, &line).await;
@@ -124,7 +124,7 @@ async fn whatever_goes_wrong_with_the_agent_the_source_goes_on_from_there() {
             ran.got.unwrap(),
             FetchedFile {
                 bytes: 1_000_000,
-                straight: Some(straight)
+                bypass: Some(bypass)
             },
             "{what}: {:?}",
             ran.events
@@ -151,7 +151,7 @@ async fn whatever_goes_wrong_with_the_agent_the_source_goes_on_from_there() {
 
 /// A wrong password is not retried, because that may lock an account.
 #[tokio::test]
-async fn what_the_source_refuses_through_the_agent_is_not_asked_again() {
+async fn a_relayed_refusal_is_not_retried_at_the_source() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("f");
     let own = [
@@ -188,7 +188,7 @@ async fn what_the_source_refuses_through_the_agent_is_not_asked_again() {
         if asked == 0 {
             let Err(
                 error @ TransferError::Source {
-                    straight: BypassReason::Refused,
+                    bypass: BypassReason::Refused,
                     ..
                 },
             ) = ran.got
@@ -217,7 +217,7 @@ async fn what_the_source_refuses_through_the_agent_is_not_asked_again() {
 }
 
 #[tokio::test]
-async fn wrong_bytes_of_the_agent_are_not_the_last_word() {
+async fn corrupt_data_from_the_agent_falls_back_to_the_source() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("f");
     let (origin, _agent, line) = both(b"abc"[..].into(), |_| {
@@ -234,14 +234,14 @@ async fn wrong_bytes_of_the_agent_are_not_the_last_word() {
         ran.got.unwrap(),
         FetchedFile {
             bytes: 3,
-            straight: Some(BypassReason::Wrong)
+            bypass: Some(BypassReason::Wrong)
         }
     );
     assert_eq!(std::fs::read(&path).unwrap(), b"abc");
 }
 
 #[tokio::test]
-async fn an_agent_below_the_least_rate_is_left() {
+async fn an_agent_below_the_minimum_rate_is_abandoned() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("f");
     let (origin, _agent, line) = both(file(1_000_000), |_| ScriptedReply::Dribble {
@@ -251,7 +251,7 @@ async fn an_agent_below_the_least_rate_is_left() {
     })
     .await;
     let ran = fetch(&origin.url("/f"), &path, &format!("{line} --minrate 64K")).await;
-    assert_eq!(ran.got.unwrap().straight, Some(BypassReason::Broken));
+    assert_eq!(ran.got.unwrap().bypass, Some(BypassReason::Broken));
     assert!(
         ran.events
             .iter()
@@ -262,7 +262,7 @@ async fn an_agent_below_the_least_rate_is_left() {
 }
 
 #[tokio::test]
-async fn a_file_takes_as_long_as_its_limit_says() {
+async fn the_rate_limit_is_enforced() {
     let folder = tempfile::tempdir().unwrap();
     let origin = source(file(2 << 20)).await;
     for limit in [

@@ -29,14 +29,14 @@ fn settings(text: Option<&str>) -> ContainerdSettings {
 }
 
 /// Returns the required steps and the misread directory list.
-fn told(version: Option<ContainerdVersion>, text: Option<&str>) -> (String, Option<PathBuf>) {
+fn instructions(version: Option<ContainerdVersion>, text: Option<&str>) -> (String, Option<PathBuf>) {
     let lookup = lookup_of(version, &settings(text)).unwrap();
     assert_eq!(lookup.folders[0], Path::new(CERTS));
-    (lookup.effect.unwrap_or_default(), lookup.taken_for_one)
+    (lookup.next_steps.unwrap_or_default(), lookup.list_as_path)
 }
 
 #[test]
-fn a_default_file_is_good_or_one_line_makes_it_so() {
+fn a_default_file_needs_at_most_one_more_line() {
     let line = |at: usize| {
         format!(
             "write config_path = \"{CERTS}\" in line {at} of {CONFIG}, then systemctl restart \
@@ -44,16 +44,16 @@ fn a_default_file_is_good_or_one_line_makes_it_so() {
         )
     };
     for version in [(1, 6, 20), (1, 7, 36)] {
-        let (effect, one) = told(Some(version), Some(V1));
+        let (next_steps, one) = instructions(Some(version), Some(V1));
         assert!(
-            effect.contains("does not read these files yet") && effect.contains(&line(11)),
-            "{effect}"
+            next_steps.contains("does not read these files yet") && next_steps.contains(&line(11)),
+            "{next_steps}"
         );
         assert_eq!(one, None);
     }
     for version in [(2, 0, 14), (2, 1, 9), (2, 2, 1)] {
         assert!(
-            told(Some(version), Some(V2)).0.contains(&line(8)),
+            instructions(Some(version), Some(V2)).0.contains(&line(8)),
             "{version:?}"
         );
     }
@@ -66,30 +66,30 @@ fn a_default_file_is_good_or_one_line_makes_it_so() {
         ((2, 2, 0), None),
     ] {
         assert_eq!(
-            told(Some(version), text),
-            (String::new(), Some(UNASKED.into())),
+            instructions(Some(version), text),
+            (String::new(), Some(DEFAULT_CONFIG_PATH.into())),
             "{version:?}"
         );
     }
     // The file that this version writes itself.
-    let own = V2.replace("''", &format!("'{UNASKED}'"));
+    let own = V2.replace("''", &format!("'{DEFAULT_CONFIG_PATH}'"));
     assert_eq!(
-        told(Some((2, 3, 0)), Some(&own)),
-        (String::new(), Some(UNASKED.into()))
+        instructions(Some((2, 3, 0)), Some(&own)),
+        (String::new(), Some(DEFAULT_CONFIG_PATH.into()))
     );
-    assert_eq!(told(Some((2, 0, 0)), Some(&own)), (String::new(), None));
+    assert_eq!(instructions(Some((2, 0, 0)), Some(&own)), (String::new(), None));
     // Another host's version is unknown.
-    let (effect, one) = told(None, Some(V1));
+    let (next_steps, one) = instructions(None, Some(V1));
     assert!(
-        effect.starts_with("if containerd is older than version 2.2"),
-        "{effect}"
+        next_steps.starts_with("if containerd is older than version 2.2"),
+        "{next_steps}"
     );
-    assert_eq!(one, Some(UNASKED.into()));
+    assert_eq!(one, Some(DEFAULT_CONFIG_PATH.into()));
 }
 
 /// For any file, the suggested edit makes containerd read the directory and changes nothing else.
 #[test]
-fn what_is_said_leaves_a_file_that_holds() {
+fn the_suggested_edit_yields_a_valid_file() {
     let cri = "[plugins.\"io.containerd.grpc.v1.cri\"";
     for (text, said) in [
         (V1.to_owned(), "in line 11 of"),
@@ -122,7 +122,7 @@ fn what_is_said_leaves_a_file_that_holds() {
         (String::new(), "version = 2\n"),
     ] {
         let change = settings(Some(&text)).change(Path::new(CONFIG), CERTS);
-        assert!(change.told.contains(said), "{text}\n{}", change.told);
+        assert!(change.instructions.contains(said), "{text}\n{}", change.instructions);
         let after = settings(Some(&change.text));
         assert_eq!(
             after.config_path().map(|(_, path)| path),
@@ -137,12 +137,12 @@ fn what_is_said_leaves_a_file_that_holds() {
                 change.text
             );
         }
-        assert_eq!(lookup_of(Some((1, 6, 0)), &after).unwrap().effect, None);
+        assert_eq!(lookup_of(Some((1, 6, 0)), &after).unwrap().next_steps, None);
     }
 }
 
 #[test]
-fn an_imported_file_may_hide_what_the_first_says() {
+fn an_import_can_override_the_main_file() {
     let folder = tempfile::tempdir().unwrap();
     let cri = "version = 2\nimports = ['b.toml']\n[plugins.\"io.containerd.grpc.v1.cri\"";
     fs::create_dir_all(folder.path().join("etc/containerd")).unwrap();
@@ -158,18 +158,18 @@ fn an_imported_file_may_hide_what_the_first_says() {
     .unwrap();
     let read = || ContainerdSettings::read(&FsRoot::new(folder.path()), &[CONFIG.into()]).unwrap();
     assert_eq!(read().config_path(), Some((Path::new(CONFIG), "/c")));
-    let settings = read().of_last_file();
+    let settings = read().last_file_only();
     assert_eq!(settings.config_path(), None);
     assert!(
         settings
             .change(Path::new(CONFIG), CERTS)
-            .told
+            .instructions
             .contains("/etc/containerd/b.toml")
     );
 }
 
 #[test]
-fn what_cannot_stand_beside_config_path_is_named() {
+fn settings_that_conflict_with_config_path_are_named() {
     let with = |more: &str| {
         format!("version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".registry.{more}\n")
     };
@@ -189,20 +189,20 @@ fn what_cannot_stand_beside_config_path_is_named() {
 #[test]
 fn a_containerd_without_its_cri_plugin_needs_nothing() {
     for plugin in ["cri", "io.containerd.grpc.v1.cri"] {
-        let (effect, _) = told(
+        let (next_steps, _) = instructions(
             Some((1, 7, 0)),
             Some(&format!("disabled_plugins = [\"{plugin}\"]\n")),
         );
         assert!(
-            effect.contains("Kubernetes pulls nothing with it")
-                && effect.ends_with("nothing has to be restarted")
+            next_steps.contains("Kubernetes pulls nothing with it")
+                && next_steps.ends_with("nothing has to be restarted")
         );
     }
 }
 
 #[test]
-fn versions_are_read_as_containerd_tells_them() {
-    for (told, version) in [
+fn containerd_versions_are_parsed() {
+    for (output, version) in [
         (
             "containerd github.com/containerd/containerd 1.6.20~ds1 1.6.20~ds1-1+deb12u3",
             Some((1, 6, 20)),
@@ -218,6 +218,6 @@ fn versions_are_read_as_containerd_tells_them() {
         ),
         ("", None),
     ] {
-        assert_eq!(parse_version(told), version, "{told}");
+        assert_eq!(parse_version(output), version, "{output}");
     }
 }
