@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_are_parsed_and_printed_alike() {
+    fn hosts_round_trip_through_text() {
         for (text, host, port) in [
             ("registry.example.org", "registry.example.org", None),
             (
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_match_what_they_say() {
+    fn patterns_match_hosts_subdomains_and_ports() {
         for (pattern, host, port, expected) in [
             ("registry.example.org", "Registry.Example.org", 443, true),
             ("registry.example.org", "registry.example.org.", 8443, true),

@@ -25,7 +25,7 @@ where
         // The caller receives the same error.
         let _ = connection.with_upgrades().await;
     }));
-    let mut answer = sender.send_request(request).await?;
-    answer.extensions_mut().insert(Arc::new(driver));
-    Ok(answer)
+    let mut response = sender.send_request(request).await?;
+    response.extensions_mut().insert(Arc::new(driver));
+    Ok(response)
 }

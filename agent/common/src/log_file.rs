@@ -31,18 +31,18 @@ impl LogFile {
             bytes,
         };
         if log.bytes > BYTES_MAX {
-            log.begin_anew()?;
+            log.rotate()?;
         }
         Ok(log)
     }
 
-    fn begin_anew(&mut self) -> io::Result<()> {
+    fn rotate(&mut self) -> io::Result<()> {
         if self.is_in_place() {
             let mut old = OsString::from(&self.path);
             old.push(".1");
             fs::rename(&self.path, old)?;
         }
-        self.follow()
+        self.reopen()
     }
 
     /// Returns whether the path still refers to the open file. Another process, such as logrotate,
@@ -53,7 +53,7 @@ impl LogFile {
     }
 
     /// Reopens the path.
-    fn follow(&mut self) -> io::Result<()> {
+    fn reopen(&mut self) -> io::Result<()> {
         self.file = File::options().create(true).append(true).open(&self.path)?;
         self.bytes = self.file.metadata()?.len();
         Ok(())
@@ -64,9 +64,9 @@ impl Write for LogFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if !self.is_in_place() {
             // If no new file can be created, keep writing to the moved one.
-            let _ = self.follow();
+            let _ = self.reopen();
         }
-        if self.bytes > BYTES_MAX && self.begin_anew().is_err() {
+        if self.bytes > BYTES_MAX && self.rotate().is_err() {
             // An oversized log is better than none. Retry the rotation after another full log.
             self.bytes = 0;
         }
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_that_was_moved_away_is_begun_anew() {
+    fn a_moved_log_is_reopened() {
         let dir = tempfile::tempdir().unwrap();
         let (path, moved) = (dir.path().join("a.log"), dir.path().join("a.log-20261223"));
         let mut log = LogFile::open(&path).unwrap();
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_log_becomes_the_old_one_and_an_older_one_goes() {
+    fn rotation_keeps_one_old_file() {
         let dir = tempfile::tempdir().unwrap();
         let (path, old) = (
             dir.path().join("logs/a.log"),

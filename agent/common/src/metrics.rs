@@ -272,18 +272,18 @@ impl Metrics {
     }
 
     /// Counts a verified piece from a peer.
-    pub fn received(&self, way: TransportKind, bytes: u64) {
+    pub fn received(&self, transport: TransportKind, bytes: u64) {
         self.peer_received_bytes.inc_by(bytes);
         self.received_over
-            .get_or_create(&TransportLabel { transport: way })
+            .get_or_create(&TransportLabel { transport })
             .inc_by(bytes);
     }
 
     /// Counts a piece that was sent to a peer.
-    pub fn sent(&self, way: TransportKind, bytes: u64) {
+    pub fn sent(&self, transport: TransportKind, bytes: u64) {
         self.peer_sent_bytes.inc_by(bytes);
         self.sent_over
-            .get_or_create(&TransportLabel { transport: way })
+            .get_or_create(&TransportLabel { transport })
             .inc_by(bytes);
     }
 

@@ -15,7 +15,7 @@ pub const SCHEME: &str = "hf://";
 pub const HUB: &str = "https://huggingface.co";
 
 /// The characters that are escaped in a path segment.
-const PART: &AsciiSet = &NON_ALPHANUMERIC
+const SEGMENT_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
@@ -117,7 +117,7 @@ impl Model {
             revision,
             ..
         } = self;
-        let revision = utf8_percent_encode(revision, PART);
+        let revision = utf8_percent_encode(revision, SEGMENT_ESCAPES);
         format!(
             "{}/api/{kind}/{repository}/revision/{revision}?blobs=true",
             hub.trim_end_matches('/')
@@ -134,10 +134,10 @@ impl Model {
         } else {
             format!("{}/", self.kind)
         };
-        let revision = utf8_percent_encode(commit.unwrap_or(&self.revision), PART);
+        let revision = utf8_percent_encode(commit.unwrap_or(&self.revision), SEGMENT_ESCAPES);
         let parts: Vec<String> = file
             .split('/')
-            .map(|part| utf8_percent_encode(part, PART).to_string())
+            .map(|part| utf8_percent_encode(part, SEGMENT_ESCAPES).to_string())
             .collect();
         let (hub, repository) = (hub.trim_end_matches('/'), &self.repository);
         format!(
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn models_are_named_as_the_hubs_own_programs_name_them() {
+    fn model_names_follow_the_hub_format() {
         for (name, url) in [
             (
                 "hf://org/model/a/b c.bin",

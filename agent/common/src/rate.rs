@@ -16,18 +16,18 @@ use crate::lock::lock;
 
 /// A transfer may start this long before the previous bytes fit the limit. Timers can be this late,
 /// and at high rates a chunk takes less time.
-const AHEAD: Duration = Duration::from_millis(50);
+const TIMER_SLACK: Duration = Duration::from_millis(50);
 
 /// A changed limit reaches existing waiters within this time.
-const LOOK: Duration = Duration::from_secs(1);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One limit, in bytes per second; 0 means unlimited.
 #[derive(Debug)]
 pub struct RateLimit {
     rate: Arc<AtomicU64>,
-    owed: Mutex<RateDebt>,
+    debt: Mutex<RateDebt>,
     /// Serves waiters in order of arrival.
-    turn: tokio::sync::Mutex<()>,
+    queue: tokio::sync::Mutex<()>,
 }
 
 /// The bytes in excess of the limit at time `at`.
@@ -42,18 +42,18 @@ impl RateLimit {
     pub fn following(rate: Arc<AtomicU64>) -> Self {
         Self {
             rate,
-            owed: Mutex::new(RateDebt {
+            debt: Mutex::new(RateDebt {
                 bytes: 0.0,
                 at: Instant::now(),
             }),
-            turn: tokio::sync::Mutex::default(),
+            queue: tokio::sync::Mutex::default(),
         }
     }
 
     /// Counts transferred bytes.
     pub fn count(&self, bytes: u64) {
         if let Some(rate) = self.rate() {
-            self.settle(rate, bytes);
+            self.update_debt(rate, bytes);
         }
     }
 
@@ -62,13 +62,13 @@ impl RateLimit {
         if self.rate().is_none() {
             return;
         }
-        let _turn = self.turn.lock().await;
+        let _guard = self.queue.lock().await;
         while let Some(rate) = self.rate() {
-            let left = Duration::from_secs_f64(self.settle(rate, 0) / rate);
-            if left <= AHEAD {
+            let delay = Duration::from_secs_f64(self.update_debt(rate, 0) / rate);
+            if delay <= TIMER_SLACK {
                 return;
             }
-            sleep((left - AHEAD).min(LOOK)).await;
+            sleep((delay - TIMER_SLACK).min(RECHECK_INTERVAL)).await;
         }
     }
 
@@ -77,15 +77,15 @@ impl RateLimit {
     }
 
     /// Adds `bytes` and returns the current excess.
-    fn settle(&self, rate: f64, bytes: u64) -> f64 {
-        let mut owed = lock(&self.owed);
+    fn update_debt(&self, rate: f64, bytes: u64) -> f64 {
+        let mut debt = lock(&self.debt);
         let now = Instant::now();
-        let paid = now.saturating_duration_since(owed.at).as_secs_f64() * rate;
-        *owed = RateDebt {
-            bytes: (owed.bytes - paid).max(0.0) + bytes as f64,
+        let paid = now.saturating_duration_since(debt.at).as_secs_f64() * rate;
+        *debt = RateDebt {
+            bytes: (debt.bytes - paid).max(0.0) + bytes as f64,
             at: now,
         };
-        owed.bytes
+        debt.bytes
     }
 }
 
@@ -168,7 +168,7 @@ mod tests {
     const CHUNK: u64 = 64 << 10;
 
     /// Transfers chunks for ten seconds and returns the number of bytes.
-    async fn moved(limit: &TaskLimit) -> u64 {
+    async fn transfer(limit: &TaskLimit) -> u64 {
         let until = Instant::now() + Duration::from_secs(10);
         let mut bytes = 0;
         while Instant::now() < until {
@@ -192,7 +192,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
         #[test]
-        fn ten_seconds_bring_what_the_limits_say(
+        fn throughput_matches_the_limits(
             node in 1u64..2000,
             own in 1u64..2000,
             tasks in 1usize..6
@@ -202,8 +202,8 @@ mod tests {
                 let limits = RateLimits::new(node, 0, own);
                 let tasks: Vec<TaskLimit> =
                     std::iter::repeat_with(|| limits.task()).take(tasks).collect();
-                let came = join_all(tasks.iter().map(moved)).await;
-                let all: u64 = came.iter().sum();
+                let transferred = join_all(tasks.iter().map(transfer)).await;
+                let all: u64 = transferred.iter().sum();
                 let expected = 10 * node.min(own * tasks.len() as u64);
                 // Within 5 %, plus one chunk in flight per task.
                 prop_assert!(
@@ -214,7 +214,7 @@ mod tests {
                 );
                 // No task gets more than its fair share while others are waiting.
                 let fair = 10 * own.min(node / tasks.len() as u64);
-                for bytes in came {
+                for bytes in transferred {
                     prop_assert!(bytes.abs_diff(fair) <= fair / 4 + CHUNK, "{} of {}", bytes, fair);
                 }
                 Ok(())
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_changes_while_somebody_waits() {
+    fn a_changed_limit_reaches_waiters() {
         runtime().block_on(async {
             let limits = RateLimits::new(1 << 20, 1 << 20, 0);
             let (task, begin) = (limits.task(), Instant::now());

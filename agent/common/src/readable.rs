@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 
 /// Maximum number of list items shown. The rest are only counted.
-const NAMED_MAX: usize = 8;
+const ITEMS_MAX: usize = 8;
 
 /// A number of bytes.
 pub struct ByteSize(pub u64);
@@ -25,8 +25,8 @@ pub fn named<T: fmt::Display>(
     all: impl IntoIterator<Item = T, IntoIter: ExactSizeIterator>,
 ) -> String {
     let all = all.into_iter();
-    let more = all.len().saturating_sub(NAMED_MAX);
-    let named: Vec<_> = all.take(NAMED_MAX).map(|one| one.to_string()).collect();
+    let more = all.len().saturating_sub(ITEMS_MAX);
+    let named: Vec<_> = all.take(ITEMS_MAX).map(|one| one.to_string()).collect();
     let named = named.join(", ");
     if more > 0 {
         format!("{named} and {more} more")
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_seen_does_nothing_to_a_terminal() {
+    fn hidden_characters_are_replaced() {
         for (text, shown) in [
             ("library/größe 層", "library/größe 層"),
             (

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 /// Destinations that stand for other networks. They are documentation addresses (RFC 5737, RFC
 /// 3849), so even a stray packet reaches no host.
-const ELSEWHERE: [IpAddr; 2] = [
+const REMOTE_PROBES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
@@ -27,25 +27,25 @@ pub fn source(destination: IpAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// Returns this host's address on the network of `place`, if other hosts can reply to it.
+/// Returns this host's address on the network of `target`, if other hosts can reply to it.
 ///
-/// If `place` is a local address, the routes to adjacent addresses are used instead. A floating or
+/// If `target` is a local address, the routes to adjacent addresses are used instead. A floating or
 /// service address is not the source for those.
 #[must_use]
-pub fn known_by(place: IpAddr) -> Option<IpAddr> {
-    let own = source(place)?;
-    let own = if own == place {
-        let beside = |neighbour| source(neighbour).filter(|source| *source != neighbour);
-        neighbours(place).into_iter().find_map(beside)?
+pub fn known_by(target: IpAddr) -> Option<IpAddr> {
+    let own = source(target)?;
+    let own = if own == target {
+        let adjacent = |neighbour| source(neighbour).filter(|source| *source != neighbour);
+        neighbours(target).into_iter().find_map(adjacent)?
     } else {
         own
     };
-    is_for_others(own).then_some(own)
+    is_routable(own).then_some(own)
 }
 
 /// Returns whether other hosts can use a local address to reach this host.
 #[must_use]
-pub fn is_for_others(ip: IpAddr) -> bool {
+pub fn is_routable(ip: IpAddr) -> bool {
     let link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
     !ip.is_loopback() && !ip.is_unspecified() && !link_local
 }
@@ -55,34 +55,34 @@ pub fn is_for_others(ip: IpAddr) -> bool {
 #[must_use]
 pub fn outward(v4: bool, v6: bool) -> Option<IpAddr> {
     let wanted = |ip: &IpAddr| if ip.is_ipv4() { v4 } else { v6 };
-    let mut sources = ELSEWHERE
+    let mut sources = REMOTE_PROBES
         .into_iter()
-        .chain(attached())
+        .chain(attached_networks())
         .filter(wanted)
         .filter_map(source);
-    sources.find(|ip| is_for_others(*ip))
+    sources.find(|ip| is_routable(*ip))
 }
 
 /// Returns whether this host has a route to other networks, for IPv4 and for IPv6.
 #[must_use]
 pub fn leads_out() -> [bool; 2] {
-    ELSEWHERE.map(|place| source(place).is_some_and(is_for_others))
+    REMOTE_PROBES.map(|target| source(target).is_some_and(is_routable))
 }
 
 /// Returns an address on each directly attached network, for hosts without a default route.
-fn attached() -> Vec<IpAddr> {
+fn attached_networks() -> Vec<IpAddr> {
     let v4 = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
     let v6 = std::fs::read_to_string("/proc/net/if_inet6").unwrap_or_default();
     v4.lines()
-        .filter_map(network_v4)
+        .filter_map(parse_network_v4)
         .map(IpAddr::V4)
-        .chain(v6.lines().filter_map(own_v6).map(IpAddr::V6))
+        .chain(v6.lines().filter_map(parse_address_v6).map(IpAddr::V6))
         .collect()
 }
 
 /// Parses a line of the kernel's routing table (see proc(5)) and returns its network's first
 /// address.
-fn network_v4(line: &str) -> Option<Ipv4Addr> {
+fn parse_network_v4(line: &str) -> Option<Ipv4Addr> {
     let destination = u32::from_str_radix(line.split_whitespace().nth(1)?, 16).ok()?;
     // The kernel prints the network-order bytes as a native integer.
     let destination = u32::from_be_bytes(destination.to_ne_bytes());
@@ -90,7 +90,7 @@ fn network_v4(line: &str) -> Option<Ipv4Addr> {
 }
 
 /// Parses a line of the kernel's table of IPv6 addresses.
-fn own_v6(line: &str) -> Option<Ipv6Addr> {
+fn parse_address_v6(line: &str) -> Option<Ipv6Addr> {
     u128::from_str_radix(line.split_whitespace().next()?, 16)
         .ok()
         .map(Ipv6Addr::from)
@@ -109,19 +109,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn loopback_is_its_own_source_and_nobody_else_s() {
+    fn loopback_is_its_own_source_and_not_routable() {
         let here = IpAddr::from([127, 0, 0, 1]);
         assert_eq!(source(here), Some(here));
         assert_eq!(known_by(here), None);
-        assert!(!is_for_others(here) && is_for_others([10, 0, 0, 1].into()));
+        assert!(!is_routable(here) && is_routable([10, 0, 0, 1].into()));
     }
 
     #[test]
-    fn a_neighbour_is_an_address_of_a_host() {
+    fn one_adjacent_address_is_a_host_address() {
         for last in [1, 2, 253, 254] {
-            let beside = neighbours([10, 0, 0, last].into());
+            let adjacent = neighbours([10, 0, 0, last].into());
             assert!(
-                beside
+                adjacent
                     .iter()
                     .any(|ip| ![IpAddr::from([10, 0, 0, 0]), [10, 0, 0, 255].into()].contains(ip)),
                 "{last}"
@@ -135,11 +135,11 @@ mod tests {
             "eth0\t{:08X}\t00000000\t0001",
             u32::from_ne_bytes([10, 77, 3, 0])
         );
-        assert_eq!(network_v4(&route), Some(Ipv4Addr::new(10, 77, 3, 1)));
-        assert_eq!(network_v4("Iface\tDestination\tGateway"), None);
-        assert_eq!(network_v4("eth0\t00000000\t0102000A\t0003"), None);
+        assert_eq!(parse_network_v4(&route), Some(Ipv4Addr::new(10, 77, 3, 1)));
+        assert_eq!(parse_network_v4("Iface\tDestination\tGateway"), None);
+        assert_eq!(parse_network_v4("eth0\t00000000\t0102000A\t0003"), None);
         assert_eq!(
-            own_v6("fd000000000000000000000000000002 02 40 00 80 eth0"),
+            parse_address_v6("fd000000000000000000000000000002 02 40 00 80 eth0"),
             Some("fd00::2".parse().unwrap_or(Ipv6Addr::UNSPECIFIED))
         );
     }

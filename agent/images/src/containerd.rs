@@ -21,7 +21,7 @@ use crate::image::{ImageName, ImagePart};
 use crate::manifest;
 
 /// Maximum size of a response. It equals containerd's default limit and fits about 50,000 names.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// A gRPC message begins with a flag for compression and its length.
 const PREFIX_BYTES: usize = 5;
@@ -70,7 +70,7 @@ async fn list<T: Message + Default>(
         .await
         .map_err(io::Error::other)?
         .into_parts();
-    let body = Limited::new(body, ANSWER_BYTES_MAX)
+    let body = Limited::new(body, RESPONSE_BYTES_MAX)
         .collect()
         .await
         .map_err(io::Error::other)?;
@@ -93,7 +93,7 @@ fn record(image: ImageMessage) -> Option<ImageRecord> {
     let (target, time) = image.target.zip(image.updated_at)?;
     let since_epoch =
         Duration::from_secs(time.seconds).checked_add(Duration::from_nanos(time.nanos.into()))?;
-    let manifest = Some(manifest::named(&target.media_type)?);
+    let manifest = Some(manifest::type_from_name(&target.media_type)?);
     Some(ImageRecord {
         name: image.name.parse().ok()?,
         named_at: SystemTime::UNIX_EPOCH.checked_add(since_epoch)?,

@@ -134,7 +134,7 @@ fn platforms(index: &[u8]) -> impl Iterator<Item = ImagePart> + use<> {
         .into_iter()
         .filter(|entry| entry.urls.is_empty())
         .filter_map(|entry| {
-            let manifest = Some(manifest::named(&entry.media_type?)?);
+            let manifest = Some(manifest::type_from_name(&entry.media_type?)?);
             Some(ImagePart {
                 digest: entry.digest.parse().ok()?,
                 length: entry.size,
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_image_has_the_platforms_that_are_whole_and_in_its_repository() {
+    async fn an_image_lists_only_complete_platforms_in_its_repository() {
         let folder = tempfile::tempdir().unwrap();
         let content = content(folder.path());
         let file = |digest: Digest| folder.path().join("sha256").join(digest.hex());

@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_counts_in_its_own_repository_only() {
+    fn a_digest_matches_only_in_its_repository() {
         let parts = [1, 2].map(|byte| ImagePart {
             digest: Digest::Sha256([byte; 32]),
             length: 1,

@@ -48,7 +48,7 @@ impl Inventory {
         }
     }
 
-    pub(crate) fn note_pulled(&self, name: ImageName, root: ImagePart) {
+    pub(crate) fn record_pulled(&self, name: ImageName, root: ImagePart) {
         lock(&self.pulled).put(
             name.clone(),
             ImageRecord {
@@ -61,7 +61,7 @@ impl Inventory {
 
     /// Records an image that a client pulls from other nodes. The name keeps its original
     /// timestamp.
-    pub(crate) fn note_found(&self, image: &Image) {
+    pub(crate) fn record_found(&self, image: &Image) {
         let manifests = image.parts.iter().filter(|part| part.manifest.is_some());
         let by_digest = manifests.map(|part| (image.name.with_digest(part.digest), *part));
         let mut pulled = lock(&self.pulled);
@@ -184,13 +184,13 @@ impl Inventory {
         let Some(socket) = &self.socket else {
             return Vec::new();
         };
-        let (asked, records) = &mut *self.runtime.lock().await;
-        if asked.is_none_or(|asked| asked.elapsed() >= RUNTIME_INTERVAL) {
-            let answer = timeout(RUNTIME_INTERVAL, containerd::images(socket))
+        let (queried_at, records) = &mut *self.runtime.lock().await;
+        if queried_at.is_none_or(|queried_at| queried_at.elapsed() >= RUNTIME_INTERVAL) {
+            let result = timeout(RUNTIME_INTERVAL, containerd::images(socket))
                 .await
                 .unwrap_or_else(|late| Err(late.into()));
-            *asked = Some(Instant::now());
-            let problem = answer.map(|listed| *records = listed).err().map(|error| {
+            *queried_at = Some(Instant::now());
+            let problem = result.map(|listed| *records = listed).err().map(|error| {
                 format!(
                     "containerd does not list its images at {}: {error}. cache.runtime_socket has \
                      to name its socket, and the agent's user has to be in the socket's group",

@@ -32,10 +32,10 @@ use ledger::KeepLedger;
 const FILE: &str = "kept";
 
 /// How often a node checks for new images and membership changes.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How often orders are confirmed while the members stay the same.
-const CONFIRM_EVERY: Duration = Duration::from_secs(60);
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The number of nodes that may refuse an order before it is deferred to the next round.
 const REFUSALS_MAX: usize = 16;
@@ -94,7 +94,7 @@ impl Keeper {
         let file = config.cache.dir.join(FILE);
         let repositories = config.repositories.clone();
         let mut ledger = KeepLedger::read(&file);
-        ledger.follow_rules(|name| repositories.policy(name.repository()).keep);
+        ledger.apply_rules(|name| repositories.policy(name.repository()).keep);
         store.pin(ledger.blobs().into_keys().collect());
         inventory.set_kept(ledger.images());
         Self {
@@ -145,9 +145,9 @@ impl Keeper {
             is_by_rule: false,
         };
         tokio::join!(
-            self.obey(order.clone()),
+            self.execute(order.clone()),
             self.members
-                .ask_all(times::STALE, |member| self.members.keep(member, &order))
+                .query_all(times::STALE, |member| self.members.keep(member, &order))
         );
     }
 
@@ -156,10 +156,10 @@ impl Keeper {
         let mut unplaced: Vec<KeepOrder> = Vec::new();
         let mut confirmed = (Instant::now(), None);
         loop {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
             let mut orders = self.new_orders(&mut offered).await;
             let roster = self.members.roster();
-            let is_round = roster != confirmed.1 || confirmed.0.elapsed() >= CONFIRM_EVERY;
+            let is_round = roster != confirmed.1 || confirmed.0.elapsed() >= CONFIRM_INTERVAL;
             if is_round {
                 confirmed = (Instant::now(), roster);
                 orders.extend(
@@ -227,21 +227,21 @@ impl Keeper {
             .take(copies + REFUSALS_MAX);
         let mut keepers = Vec::new();
         while keepers.len() < copies {
-            let asked: Vec<_> = candidates.by_ref().take(copies - keepers.len()).collect();
-            if asked.is_empty() {
+            let batch: Vec<_> = candidates.by_ref().take(copies - keepers.len()).collect();
+            if batch.is_empty() {
                 return Err(KeepError::TooFewNodes {
                     name,
                     kept: keepers.len(),
                     copies: order.copies,
                 });
             }
-            let replies = join_all(asked.iter().map(|node| self.give(*node, order))).await;
+            let replies = join_all(batch.iter().map(|node| self.send_order(*node, order))).await;
             if replies.contains(&KeepReply::Superseded) {
                 self.drop_order(order).await;
                 return Err(KeepError::Superseded(name));
             }
             keepers.extend(
-                asked
+                batch
                     .into_iter()
                     .zip(replies)
                     .filter(|(_, reply)| *reply == KeepReply::Done),
@@ -268,20 +268,20 @@ impl Keeper {
             .collect()
     }
 
-    async fn give(&self, node: Option<Member>, order: &KeepOrder) -> KeepReply {
+    async fn send_order(&self, node: Option<Member>, order: &KeepOrder) -> KeepReply {
         match node {
             Some(member) => self
                 .members
                 .keep(member, order)
                 .await
                 .unwrap_or(KeepReply::Failed),
-            None => self.obey(order.clone()).await,
+            None => self.execute(order.clone()).await,
         }
     }
 
     /// Fetches the blobs of an order and records it. The orders that it replaces stay in force
     /// until then.
-    pub(crate) async fn obey(&self, order: KeepOrder) -> KeepReply {
+    pub(crate) async fn execute(&self, order: KeepOrder) -> KeepReply {
         // Otherwise nodes would keep passing around the orders of a rule that the operator has
         // removed.
         if order.is_by_rule && order.copies != self.copies_by_rule(&order.image.name) {

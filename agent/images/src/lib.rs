@@ -48,7 +48,7 @@ pub use search::{ImageListing, ListedImage};
 
 /// How long a client waits for a newly imported blob, which its node must read once before offering
 /// it. containerd waits 30 s.
-const OFFER_PATIENCE: Duration = Duration::from_secs(20);
+const OFFER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The images of one cluster, as one agent sees them.
 pub struct Images {
@@ -88,8 +88,8 @@ impl Images {
     }
 
     /// Records that a registry served this manifest to a client under this name.
-    pub fn note_pulled(&self, name: ImageName, manifest: ImagePart) {
-        self.inventory.note_pulled(name, manifest);
+    pub fn record_pulled(&self, name: ImageName, manifest: ImagePart) {
+        self.inventory.record_pulled(name, manifest);
     }
 
     /// Searches all nodes for the manifest or blob that a tag or digest refers to.
@@ -105,8 +105,8 @@ impl Images {
 
     /// Looks up a digest in the images found within the last minute, without querying any node.
     #[must_use]
-    pub fn found_lately(&self, name: &ImageName) -> Option<ImagePart> {
-        self.search.found_lately(name)
+    pub fn find_recent(&self, name: &ImageName) -> Option<ImagePart> {
+        self.search.find_recent(name)
     }
 
     /// Opens a part of an image without its registry, and waits for the first bytes.
@@ -114,7 +114,7 @@ impl Images {
     /// # Errors
     /// If no node serves the part, or the cache has no space for it.
     pub async fn open(&self, part: ImagePart, range: Range<u64>) -> Result<BlobStream, PullError> {
-        let deadline = Instant::now() + OFFER_PATIENCE;
+        let deadline = Instant::now() + OFFER_TIMEOUT;
         loop {
             let mut bytes = self
                 .pulls
@@ -182,7 +182,7 @@ impl Images {
                     members::send_list(stream, self.inventory.list().await).await
                 }
                 Some(ImageRequest::Keep(order)) => {
-                    members::send_when_done(stream, self.keeper.obey(order)).await
+                    members::send_when_done(stream, self.keeper.execute(order)).await
                 }
             }
         })

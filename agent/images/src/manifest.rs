@@ -25,7 +25,7 @@ pub const MANIFEST_TYPES: [(&str, ManifestType); 4] = [
 ];
 
 /// Returns the manifest type for a media type.
-pub fn named(media_type: &str) -> Option<ManifestType> {
+pub fn type_from_name(media_type: &str) -> Option<ManifestType> {
     MANIFEST_TYPES
         .into_iter()
         .find(|(name, _)| *name == media_type)
@@ -86,7 +86,7 @@ impl ImageManifest {
         let image: RawManifest<'_> = serde_json::from_slice(body).ok()?;
         image
             .media_type
-            .is_none_or(|own| own == content_type)
+            .is_none_or(|declared| declared == content_type)
             .then(|| Self {
                 config: image
                     .config
@@ -127,7 +127,7 @@ struct RawDescriptor<'a> {
 }
 
 /// Returns the media type that a manifest declares, if it declares exactly one.
-pub fn own_type(body: &[u8]) -> Option<&str> {
+pub fn declared_type(body: &[u8]) -> Option<&str> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
     struct MediaTypeProbe<'a> {
@@ -164,7 +164,7 @@ impl RawDescriptor<'_> {
         let foreign = self
             .media_type
             .as_ref()
-            .is_some_and(|own| own.contains("nondistributable") || own.contains("foreign"));
+            .is_some_and(|declared| declared.contains("nondistributable") || declared.contains("foreign"));
         !elsewhere && !foreign
     }
 }
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn layers_that_are_kept_elsewhere_do_not_count() {
+    fn foreign_layers_are_ignored() {
         let foreign = "application/vnd.docker.image.rootfs.foreign.diff.tar.gzip";
         let body = format!(
             r#"{{"layers":[{{"digest":"{}","size":1,"urls":["https://x/"]}},{{"digest":"{}","size":1,"urls":[]}},
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_ambiguous_or_malformed_counts_for_nothing() {
+    fn ambiguous_or_malformed_manifests_are_rejected() {
         let ambiguous = format!(r#"{{"mediaType":"{INDEX}","layers":[{}]}}"#, entry('a', 1));
         let twice = format!(r#"{{"layers":[],"layers":[{}]}}"#, entry('a', 1));
         let negative = format!(r#"{{"layers":[{{"digest":"{}","size":-1}}]}}"#, digest('a'));
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_counts_up_to_a_bound() {
+    fn manifest_entries_are_limited() {
         let listed: Vec<String> = (0..2000)
             .map(|n| format!(r#"{{"digest":"sha256:{n:064x}","size":1}}"#))
             .collect();

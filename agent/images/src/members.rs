@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use crate::image::{Image, ImageName, ImageSummary, KeepOrder};
 
 /// Maximum number of members queried at once.
-const MEMBERS_AT_ONCE: usize = 64;
+const CONCURRENT_QUERIES_MAX: usize = 64;
 
 /// Maximum number of images read from one member. The rest of its list is ignored.
 const LISTED_MAX: usize = 16384;
@@ -68,20 +68,20 @@ impl MemberClient {
             .unwrap_or_default()
     }
 
-    /// Queries all other members, and returns the replies that arrive within `patience`.
-    pub(crate) async fn ask_all<T, F>(
+    /// Queries all other members, and returns the replies that arrive within `wait_max`.
+    pub(crate) async fn query_all<T, F>(
         &self,
-        patience: Duration,
+        wait_max: Duration,
         ask: impl Fn(Member) -> F,
     ) -> Vec<T>
     where
         F: Future<Output = Option<T>>,
     {
-        let questions: Vec<F> = self.others().into_iter().map(ask).collect();
-        let answers = stream::iter(questions)
-            .buffer_unordered(MEMBERS_AT_ONCE)
-            .take_until(sleep(patience));
-        answers
+        let queries: Vec<F> = self.others().into_iter().map(ask).collect();
+        let replies = stream::iter(queries)
+            .buffer_unordered(CONCURRENT_QUERIES_MAX)
+            .take_until(sleep(wait_max));
+        replies
             .collect::<Vec<_>>()
             .await
             .into_iter()

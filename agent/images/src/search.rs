@@ -22,7 +22,7 @@ use crate::inventory::Inventory;
 use crate::members::{ImageRequest, MemberClient};
 
 /// How long a home waits for the members.
-const SURVEY_PATIENCE: Duration = Duration::from_secs(3);
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a home reuses the result of a survey.
 const SURVEY_LIFETIME: Duration = Duration::from_secs(2);
@@ -31,7 +31,7 @@ const SURVEY_LIFETIME: Duration = Duration::from_secs(2);
 const FOUND_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The number of cached surveys and found images. The oldest is evicted and searched for again.
-const REMEMBERED_MAX: NonZeroUsize = NonZeroUsize::new(128).unwrap();
+const CACHED_MAX: NonZeroUsize = NonZeroUsize::new(128).unwrap();
 
 /// The last survey for a name: when it ended, and its result. The lock is held while the members
 /// are asked.
@@ -69,28 +69,28 @@ pub(crate) struct ImageSearch {
 
 impl ImageSearch {
     pub(crate) fn new(inventory: Arc<Inventory>, members: MemberClient) -> Self {
-        let surveys = Mutex::new(LruCache::new(REMEMBERED_MAX));
+        let surveys = Mutex::new(LruCache::new(CACHED_MAX));
         Self {
             inventory,
             members,
             surveys,
-            found: Mutex::new(LruCache::new(REMEMBERED_MAX)),
+            found: Mutex::new(LruCache::new(CACHED_MAX)),
         }
     }
 
     /// Returns the latest image with this tag or part. If the home does not reply, this node runs
     /// the survey.
     pub(crate) async fn find(&self, name: &ImageName) -> Option<Image> {
-        let image = match self.ask_home(name).await {
+        let image = match self.query_home(name).await {
             Some(answer) => answer.filter(|image| image.part(name).is_some())?,
             None => self.survey(name).await?,
         };
-        self.inventory.note_found(&image);
+        self.inventory.record_found(&image);
         lock(&self.found).put(name.clone(), (Instant::now(), image.clone()));
         Some(image)
     }
 
-    pub(crate) fn found_lately(&self, name: &ImageName) -> Option<ImagePart> {
+    pub(crate) fn find_recent(&self, name: &ImageName) -> Option<ImagePart> {
         name.digest()?;
         let found = lock(&self.found);
         found
@@ -114,7 +114,7 @@ impl ImageSearch {
         let ask = |member| self.members.image(member, ImageRequest::Has(name.clone()));
         let (own, others) = tokio::join!(
             self.inventory.find(name),
-            self.members.ask_all(SURVEY_PATIENCE, ask)
+            self.members.query_all(SURVEY_TIMEOUT, ask)
         );
         let images = others
             .into_iter()
@@ -131,7 +131,7 @@ impl ImageSearch {
             |member: Member| async move { Some((member.peer, self.members.list(member).await?)) };
         let (own, others) = tokio::join!(
             self.inventory.list(),
-            self.members.ask_all(times::STALE, ask)
+            self.members.query_all(times::STALE, ask)
         );
         let others: BTreeMap<_, _> = others.into_iter().collect();
         let addresses = self.members.others().into_iter().map(|member| member.peer);
@@ -164,7 +164,7 @@ impl ImageSearch {
     }
 
     /// Queries the name's home. Returns `None` if it does not reply or is this node.
-    async fn ask_home(&self, name: &ImageName) -> Option<Option<Image>> {
+    async fn query_home(&self, name: &ImageName) -> Option<Option<Image>> {
         let roster = self.members.roster()?;
         let key = TaskId::blob(Digest::Sha256(
             blake3::hash(name.to_string().as_bytes()).into(),
@@ -176,7 +176,7 @@ impl ImageSearch {
             .map(|member| (member.id, member.role));
         let home = *roster.members.get(rendezvous::order(&key, all).first()?)?;
         timeout(
-            SURVEY_PATIENCE + times::PAUSE,
+            SURVEY_TIMEOUT + times::PAUSE,
             self.members.image(home, ImageRequest::Find(name.clone())),
         )
         .await

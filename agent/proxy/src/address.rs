@@ -12,7 +12,7 @@ use darter_common::host::{HostPattern, HostPort};
 const HOST_BYTES_MAX: usize = 253;
 
 /// Returns `host`, followed by the other names of the same registry.
-pub fn names_of(host: &str) -> impl Iterator<Item = &str> {
+pub fn host_aliases(host: &str) -> impl Iterator<Item = &str> {
     let is_hub = HUB.contains(&host);
     let others = HUB.into_iter().filter(move |name| is_hub && *name != host);
     std::iter::once(host).chain(others)
@@ -20,7 +20,7 @@ pub fn names_of(host: &str) -> impl Iterator<Item = &str> {
 
 /// The default ports of HTTPS and HTTP. In access checks, a pattern without a port allows only
 /// these.
-const IMPLIED_PORTS: [u16; 2] = [443, 80];
+const DEFAULT_PORTS: [u16; 2] = [443, 80];
 
 /// A host and a port. The host is lower-case; an IPv6 address is in its canonical form, without
 /// brackets.
@@ -48,10 +48,10 @@ impl Endpoint {
     /// Parses `host`, `host:port`, `[v6]` or `[v6]:port`.
     ///
     /// # Errors
-    /// If the text is none of these, or has no port and there is no `implied_port`.
-    pub fn parse(text: &str, implied_port: Option<u16>) -> Result<Self, EndpointError> {
+    /// If the text is none of these, or has no port and there is no `default_port`.
+    pub fn parse(text: &str, default_port: Option<u16>) -> Result<Self, EndpointError> {
         let (host, port) = split(text)?;
-        let port = port.or(implied_port).ok_or(EndpointError::NoPort)?;
+        let port = port.or(default_port).ok_or(EndpointError::NoPort)?;
         Ok(Self {
             host: parse_host(host)?,
             port,
@@ -72,17 +72,17 @@ impl Endpoint {
 
     /// Returns whether `pattern` matches this endpoint.
     #[must_use]
-    pub fn is_meant_by(&self, pattern: &HostPattern) -> bool {
+    pub fn matches_pattern(&self, pattern: &HostPattern) -> bool {
         pattern.matches(&self.host, self.port)
     }
 
-    /// Returns whether `pattern` allows access to this endpoint. Unlike in [`Self::is_meant_by`], a
-    /// pattern without a port covers only 443 and 80, so naming a registry does not open its SSH
-    /// port.
+    /// Returns whether `pattern` allows access to this endpoint. Unlike in
+    /// [`Self::matches_pattern`], a pattern without a port covers only 443 and 80, so naming a
+    /// registry does not open its SSH port.
     #[must_use]
-    pub fn is_opened_by(&self, pattern: &HostPattern) -> bool {
-        self.is_meant_by(pattern)
-            && (pattern.host.port.is_some() || IMPLIED_PORTS.contains(&self.port))
+    pub fn is_allowed_by(&self, pattern: &HostPattern) -> bool {
+        self.matches_pattern(pattern)
+            && (pattern.host.port.is_some() || DEFAULT_PORTS.contains(&self.port))
     }
 
     /// Returns a pattern that matches only this endpoint.
@@ -98,12 +98,12 @@ impl Endpoint {
     /// Returns the authority for a URL or `Host` header, omitting the default port of `scheme`.
     #[must_use]
     pub fn authority(&self, scheme: &http::uri::Scheme) -> String {
-        let implied = if *scheme == http::uri::Scheme::HTTPS {
+        let default_port = if *scheme == http::uri::Scheme::HTTPS {
             443
         } else {
             80
         };
-        if self.port == implied {
+        if self.port == default_port {
             bracketed(&self.host)
         } else {
             self.to_string()
@@ -154,9 +154,9 @@ fn parse_host(text: &str) -> Result<String, EndpointError> {
             .map(|address| address.to_string())
             .map_err(|_| EndpointError::Host);
     }
-    let good = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
-    let dots = text.starts_with('.') || text.contains("..");
-    if text.is_empty() || text.len() > HOST_BYTES_MAX || dots || !text.bytes().all(good) {
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
+    let has_empty_label = text.starts_with('.') || text.contains("..");
+    if text.is_empty() || text.len() > HOST_BYTES_MAX || has_empty_label || !text.bytes().all(is_valid) {
         return Err(EndpointError::Host);
     }
     Ok(text.to_ascii_lowercase())
@@ -167,12 +167,12 @@ fn parse_host(text: &str) -> Result<String, EndpointError> {
 mod tests {
     use super::*;
 
-    fn at(text: &str) -> Endpoint {
+    fn endpoint(text: &str) -> Endpoint {
         Endpoint::parse(text, None).unwrap()
     }
 
     #[test]
-    fn addresses_are_parsed_and_written_in_one_form() {
+    fn endpoints_have_one_canonical_form() {
         for (text, host, port, https) in [
             (
                 "Registry.Example.ORG:443",
@@ -184,7 +184,7 @@ mod tests {
             ("[0:0::1]:5000", "::1", 5000, "[::1]:5000"),
             ("[::1]:443", "::1", 443, "[::1]"),
         ] {
-            let address = at(text);
+            let address = endpoint(text);
             assert_eq!((address.host(), address.port()), (host, port), "{text}");
             assert_eq!(
                 address.authority(&http::uri::Scheme::HTTPS),
@@ -214,8 +214,8 @@ mod tests {
     }
 
     #[test]
-    fn patterns_mean_hosts_ports_and_suffixes() {
-        for (pattern, address, matches, opens) in [
+    fn patterns_match_hosts_ports_and_suffixes() {
+        for (pattern, address, matches, allows) in [
             (
                 "registry.example.org",
                 "registry.example.org:443",
@@ -255,13 +255,13 @@ mod tests {
         ] {
             let pattern: HostPattern = pattern.parse().unwrap();
             assert_eq!(
-                at(address).is_meant_by(&pattern),
+                endpoint(address).matches_pattern(&pattern),
                 matches,
                 "{pattern:?} {address}"
             );
             assert_eq!(
-                at(address).is_opened_by(&pattern),
-                opens,
+                endpoint(address).is_allowed_by(&pattern),
+                allows,
                 "{pattern:?} {address}"
             );
         }

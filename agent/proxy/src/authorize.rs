@@ -33,7 +33,7 @@ use tokio::time::{Instant, timeout};
 use super::join::{JoinOutcome, SingleFlight};
 use super::route::{self, Route};
 use asker::Principal;
-use memory::{SEEN, VerdictCache};
+use memory::{SEEN_TTL, VerdictCache};
 
 /// The digest of the content, according to the registry.
 pub(super) const DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
@@ -44,7 +44,7 @@ pub(super) const API_VERSION: HeaderName =
 
 /// Timeout for authorizing a known blob for a client that the registry has accepted before. Some
 /// pull-through caches, such as Nexus, fetch the whole layer before they answer even a HEAD.
-const LET_IN_PATIENCE: Duration = Duration::from_secs(5);
+const KNOWN_CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A repository of one registry.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -91,7 +91,7 @@ impl fmt::Debug for AccessVerdict {
                 .debug_struct("Unmeasured")
                 .field("headers", &RedactedHeaders(headers))
                 .finish(),
-            Self::Refused(answer) => f.debug_tuple("Refused").field(&answer.status()).finish(),
+            Self::Refused(response) => f.debug_tuple("Refused").field(&response.status()).finish(),
             Self::PassThrough => f.write_str("PassThrough"),
             Self::Unavailable(error) => f.debug_tuple("Unavailable").field(error).finish(),
         }
@@ -102,7 +102,7 @@ impl fmt::Debug for AccessVerdict {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct AccessQuery {
     repository: Repository,
-    asker: Principal,
+    principal: Principal,
     digest: Digest,
     /// Whether the request is for a manifest. A registry need not serve its manifests as blobs.
     manifest: bool,
@@ -112,7 +112,7 @@ impl AccessQuery {
     fn of(origin: &BlobOrigin, repository: &Repository, digest: &Digest) -> Self {
         Self {
             repository: repository.clone(),
-            asker: Principal::of(&origin.headers).with_query(origin.url.query()),
+            principal: Principal::of(&origin.headers).with_query(origin.url.query()),
             digest: *digest,
             manifest: matches!(route::route(origin.url.path()), Route::Manifest { .. }),
         }
@@ -122,20 +122,20 @@ impl AccessQuery {
 /// Authorizes clients with registries and caches the results briefly. An agent has one instance.
 pub struct Authorizer {
     upstream: Arc<Upstream>,
-    when_down: WhenRegistryDown,
-    memory: Mutex<VerdictCache>,
-    asking: SingleFlight<AccessQuery, AccessVerdict>,
+    outage_policy: WhenRegistryDown,
+    cache: Mutex<VerdictCache>,
+    in_flight: SingleFlight<AccessQuery, AccessVerdict>,
 }
 
 impl Authorizer {
     /// Creates an authorizer with an empty cache.
     #[must_use]
-    pub fn new(upstream: Arc<Upstream>, when_down: WhenRegistryDown) -> Self {
+    pub fn new(upstream: Arc<Upstream>, outage_policy: WhenRegistryDown) -> Self {
         Self {
             upstream,
-            when_down,
-            memory: Mutex::new(VerdictCache::new()),
-            asking: SingleFlight::new(Duration::MAX),
+            outage_policy,
+            cache: Mutex::new(VerdictCache::new()),
+            in_flight: SingleFlight::new(Duration::MAX),
         }
     }
 
@@ -149,86 +149,86 @@ impl Authorizer {
         repository: &Repository,
         digest: &Digest,
     ) -> AccessVerdict {
-        let question = AccessQuery::of(origin, repository, digest);
-        if let Some(verdict) = self.memory().verdict(&question, Instant::now()) {
+        let query = AccessQuery::of(origin, repository, digest);
+        if let Some(verdict) = self.cache().verdict(&query, Instant::now()) {
             return verdict;
         }
-        let ask = async { JoinOutcome::<_, AccessVerdict>::All(self.ask(origin, &question).await) };
-        match self.asking.join(question.clone(), ask).await {
+        let request = async { JoinOutcome::<_, AccessVerdict>::All(self.query_registry(origin, &query).await) };
+        match self.in_flight.join(query.clone(), request).await {
             JoinOutcome::All(verdict) | JoinOutcome::One(verdict) => verdict,
         }
     }
 
-    async fn ask(&self, origin: &BlobOrigin, question: &AccessQuery) -> AccessVerdict {
-        let asked = Instant::now();
-        let asking = ask::blob(&self.upstream, origin, question);
-        let let_in = self
-            .memory()
-            .when_down(WhenRegistryDown::Seen, question, asked)
+    async fn query_registry(&self, origin: &BlobOrigin, query: &AccessQuery) -> AccessVerdict {
+        let requested_at = Instant::now();
+        let request = ask::blob(&self.upstream, origin, query);
+        let is_known = self
+            .cache()
+            .length_during_outage(WhenRegistryDown::Seen, query, requested_at)
             .is_some();
-        let answer = if let_in {
-            timeout(LET_IN_PATIENCE, asking).await.ok()
+        let response = if is_known {
+            timeout(KNOWN_CLIENT_TIMEOUT, request).await.ok()
         } else {
-            Some(asking.await)
+            Some(request.await)
         };
         let now = Instant::now();
-        let mut memory = self.memory();
-        if answer
+        let mut cache = self.cache();
+        if response
             .as_ref()
             .is_none_or(|verdict| matches!(verdict, AccessVerdict::Unavailable(_)))
-            && let Some(verdict) = self.decide(&mut memory, question, now)
+            && let Some(verdict) = self.grant_by_policy(&mut cache, query, now)
         {
             return verdict;
         }
         // After a timeout, the registry authorizes the client's own request instead.
-        let verdict = answer.unwrap_or(AccessVerdict::PassThrough);
-        memory.heard(question, &verdict, asked);
-        memory.answered(question.clone(), verdict.clone(), asked, now);
+        let verdict = response.unwrap_or(AccessVerdict::PassThrough);
+        cache.update_outage_state(query, &verdict, requested_at);
+        cache.insert_response(query.clone(), verdict.clone(), requested_at, now);
         verdict
     }
 
     /// Grants access without the registry, if the policy allows. The grant expires as quickly as a
     /// refusal.
-    fn decide(
+    fn grant_by_policy(
         &self,
-        memory: &mut VerdictCache,
-        question: &AccessQuery,
+        cache: &mut VerdictCache,
+        query: &AccessQuery,
         now: Instant,
     ) -> Option<AccessVerdict> {
-        let length = memory.when_down(self.when_down, question, now)?;
-        let mut headers = described(&question.digest);
-        if question.manifest {
-            // The manifest itself has to say.
+        let length = cache.length_during_outage(self.outage_policy, query, now)?;
+        let mut headers = default_blob_headers(&query.digest);
+        if query.manifest {
+            // The media type comes from the manifest itself.
             headers.remove(CONTENT_TYPE);
         }
         let verdict = AccessVerdict::Granted { length, headers };
-        memory.decided(question.clone(), verdict.clone(), now);
+        cache.insert_offline(query.clone(), verdict.clone(), now);
         Some(verdict)
     }
 
     /// Like [`Self::blob`], but for a registry known to be down. The cluster reports that the
-    /// repository contains `said`.
-    pub(super) fn without_registry(
+    /// repository contains `descriptor`.
+    pub(super) fn authorize_offline(
         &self,
         origin: &BlobOrigin,
         repository: &Repository,
-        said: Descriptor,
+        descriptor: Descriptor,
     ) -> Option<AccessVerdict> {
-        let (question, now) = (
-            AccessQuery::of(origin, repository, &said.digest),
+        let (query, now) = (
+            AccessQuery::of(origin, repository, &descriptor.digest),
             Instant::now(),
         );
-        let mut memory = self.memory();
-        memory.named(repository, said);
-        memory
-            .verdict(&question, now)
-            .or_else(|| self.decide(&mut memory, &question, now))
+        let mut cache = self.cache();
+        cache.record_length(repository, descriptor);
+        cache
+            .verdict(&query, now)
+            .or_else(|| self.grant_by_policy(&mut cache, &query, now))
     }
 
     /// Returns whether `when_registry_down` lets the client read the repository during an outage.
-    pub(super) fn lets_in(&self, repository: &Repository, client: &HeaderMap) -> bool {
-        self.memory().lets_in(
-            self.when_down,
+    pub(super) fn allows_during_outage(&self, repository: &Repository, client: &HeaderMap) -> bool {
+        self.cache().allows_during_outage(
+            self.outage_policy,
             repository,
             Principal::of(client),
             Instant::now(),
@@ -236,41 +236,41 @@ impl Authorizer {
     }
 
     /// Records another member's report that the registry accepted an anonymous client `age` ago.
-    pub(super) fn let_anybody_in(&self, repository: &Repository, age: Duration) {
-        self.memory().saw(
+    pub(super) fn record_anonymous_access(&self, repository: &Repository, age: Duration) {
+        self.cache().mark_seen(
             repository,
-            Principal::anybody(),
-            Instant::now() + SEEN.saturating_sub(age),
+            Principal::anonymous(),
+            Instant::now() + SEEN_TTL.saturating_sub(age),
         );
     }
 
     /// Returns whether the client is anonymous.
-    pub(super) fn is_anybody(client: &HeaderMap) -> bool {
-        Principal::of(client).known_as == Principal::anybody()
+    pub(super) fn is_anonymous(client: &HeaderMap) -> bool {
+        Principal::of(client).identity == Principal::anonymous()
     }
 
     /// Records a refusal, if the response to a manifest request is one. Returns whether the
     /// repository has just stopped accepting anonymous clients.
-    pub(super) fn saw_refusal<B>(
+    pub(super) fn record_refusal<B>(
         &self,
         repository: &Repository,
         client: &HeaderMap,
-        answer: &Response<B>,
+        response: &Response<B>,
     ) -> bool {
-        let asker = Principal::of(client);
-        asker.is_refused_by(answer)
-            && self.memory().refused(repository, asker)
-            && Self::is_anybody(client)
+        let principal = Principal::of(client);
+        principal.is_refused_by(response)
+            && self.cache().unmark_seen(repository, principal)
+            && Self::is_anonymous(client)
     }
 
     /// Returns whether the client's grant came from the registry rather than the outage policy.
-    pub(super) fn is_vouched_for(
+    pub(super) fn is_granted_by_registry(
         &self,
         origin: &BlobOrigin,
         repository: &Repository,
         digest: &Digest,
     ) -> bool {
-        self.memory()
+        self.cache()
             .granted_at(&AccessQuery::of(origin, repository, digest))
             .is_some()
     }
@@ -285,7 +285,7 @@ impl Authorizer {
     ///
     /// Call this only for the registry's own 200 response to a GET whose URL has no query. A query
     /// may contain credentials.
-    pub fn saw_manifest(
+    pub fn record_manifest(
         &self,
         repository: &Repository,
         headers: &HeaderMap,
@@ -293,7 +293,7 @@ impl Authorizer {
         body: &[u8],
     ) -> ImageManifest {
         let manifest = ImageManifest::parse(content_type, body).unwrap_or_default();
-        self.memory().listed(
+        self.cache().grant_blobs(
             repository,
             Principal::of(headers),
             &manifest,
@@ -305,53 +305,53 @@ impl Authorizer {
     /// Records the registry's response to a HEAD of a manifest, and grants the client that manifest
     /// for a minute.
     ///
-    /// As with [`Self::saw_manifest`], call this only for the registry's own 200 response to a URL
-    /// without a query.
-    pub fn saw_manifest_head(
+    /// As with [`Self::record_manifest`], call this only for the registry's own 200 response to a
+    /// URL without a query.
+    pub fn record_manifest_head(
         &self,
         repository: &Repository,
         client: &HeaderMap,
-        answer: &HeaderMap,
+        response: &HeaderMap,
     ) {
-        let digest = answer
+        let digest = response
             .get(DIGEST)
             .and_then(|value| value.to_str().ok()?.parse().ok());
-        let length = answer
+        let length = response
             .get(CONTENT_LENGTH)
             .and_then(|value| value.to_str().ok()?.parse().ok());
         let (Some(digest), Some(length @ 1..)) = (digest, length) else {
             return;
         };
-        if answer.contains_key(CONTENT_ENCODING) {
+        if response.contains_key(CONTENT_ENCODING) {
             return;
         }
-        let question = AccessQuery {
+        let query = AccessQuery {
             repository: repository.clone(),
-            asker: Principal::of(client),
+            principal: Principal::of(client),
             digest,
             manifest: true,
         };
         let verdict = AccessVerdict::Granted {
             length,
-            headers: ask::said_again(answer),
+            headers: ask::forwarded_headers(response),
         };
         let now = Instant::now();
-        let mut memory = self.memory();
-        memory.heard(&question, &verdict, now);
-        memory.answered(question, verdict, now, now);
+        let mut cache = self.cache();
+        cache.update_outage_state(&query, &verdict, now);
+        cache.insert_response(query, verdict, now, now);
     }
 
     /// Removes the cached results for a blob or manifest, for all clients.
     pub fn forget(&self, repository: &Repository, digest: &Digest) {
-        self.memory().forget(repository, digest);
+        self.cache().forget(repository, digest);
     }
 
-    /// Like [`Self::saw_manifest`], for a verified manifest that the swarm served.
+    /// Like [`Self::record_manifest`], for a verified manifest that the swarm served.
     ///
     /// The grants for its blobs date from the registry's grant for the manifest, so a revocation
     /// takes effect in time. If the manifest was granted without the registry, each blob needs its
     /// own check.
-    pub fn note_held_manifest(
+    pub fn record_cached_manifest(
         &self,
         origin: &BlobOrigin,
         repository: &Repository,
@@ -360,26 +360,26 @@ impl Authorizer {
         body: &[u8],
     ) -> ImageManifest {
         let manifest = ImageManifest::parse(content_type, body).unwrap_or_default();
-        let question = AccessQuery::of(origin, repository, digest);
-        let mut memory = self.memory();
-        match memory.granted_at(&question) {
-            Some(asked) => memory.listed(repository, question.asker, &manifest, asked),
+        let query = AccessQuery::of(origin, repository, digest);
+        let mut cache = self.cache();
+        match cache.granted_at(&query) {
+            Some(requested_at) => cache.grant_blobs(repository, query.principal, &manifest, requested_at),
             None => manifest
                 .blobs
                 .iter()
-                .for_each(|blob| _ = memory.named(repository, *blob)),
+                .for_each(|blob| _ = cache.record_length(repository, *blob)),
         }
-        drop(memory);
+        drop(cache);
         manifest
     }
 
-    fn memory(&self) -> MutexGuard<'_, VerdictCache> {
-        lock(&self.memory)
+    fn cache(&self) -> MutexGuard<'_, VerdictCache> {
+        lock(&self.cache)
     }
 }
 
 /// Returns typical registry headers for a blob, for use when the registry was not asked about it.
-pub(super) fn described(digest: &Digest) -> HeaderMap {
+pub(super) fn default_blob_headers(digest: &Digest) -> HeaderMap {
     let text = digest.to_string();
     let mut headers = HeaderMap::new();
     headers.insert(

@@ -27,13 +27,13 @@ use tokio::time::timeout;
 use super::Proxy;
 use super::authorize::{AccessVerdict, Repository};
 use super::body::{self, AnswerBody, BlobBody, CutError};
-use super::missed::marked;
+use super::missed::mark_miss;
 use super::range::{self, RangeRequest};
 use super::respond::{self, Refusal};
 
 /// How long the headers wait for the first bytes, so that a failure can still fall back to the
 /// registry. The wait is short because some clients give up on a server that sends nothing.
-pub(super) const FIRST_BYTES_WAIT: Duration = Duration::from_secs(1);
+pub(super) const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Headers that make a request conditional. Such requests go to the registry, which knows its own
 /// validators.
@@ -124,42 +124,42 @@ impl Proxy {
         repository: Repository,
         digest: Digest,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let wanted = wanted(&head.headers);
-        if wanted == RangeRequest::TooMany {
+        let requested = requested_ranges(&head.headers);
+        if requested == RangeRequest::TooMany {
             return Err(Refusal::Ranges);
         }
-        let several = matches!(wanted, RangeRequest::Several(_));
-        if wanted == RangeRequest::Registrys
+        let is_multi_range = matches!(requested, RangeRequest::Several(_));
+        if requested == RangeRequest::Registrys
             || CONDITIONS
                 .iter()
                 .any(|name| head.headers.contains_key(name))
         {
             return self
-                .leave(head, digest, several, (MissReason::Unusual, ""))
+                .fall_back(head, digest, is_multi_range, (MissReason::Unusual, ""))
                 .await;
         }
         let origin = BlobOrigin::of(&head);
         let (length, headers) = match self.authorizer.blob(&origin, &repository, &digest).await {
             AccessVerdict::Granted { length, headers } => (length, headers),
-            AccessVerdict::Refused(answer) => return Ok(respond::pass_on(answer)),
+            AccessVerdict::Refused(response) => return Ok(respond::pass_on(response)),
             AccessVerdict::PassThrough | AccessVerdict::Unmeasured { .. } => {
                 return self
-                    .leave(head, digest, several, (MissReason::Unsuited, ""))
+                    .fall_back(head, digest, is_multi_range, (MissReason::Unsuited, ""))
                     .await;
             }
             AccessVerdict::Unavailable(error) => return Err(Refusal::Unavailable(error)),
         };
         let Some(task) = self.blob_task(&repository, digest) else {
             return self
-                .leave(head, digest, several, (MissReason::Unsuited, ""))
+                .fall_back(head, digest, is_multi_range, (MissReason::Unsuited, ""))
                 .await;
         };
-        let parts = parts(&wanted, length)?;
+        let parts = resolve_ranges(&requested, length)?;
         // A query may contain credentials, which `ClientIdentity` does not take into account.
         let client = ClientIdentity::new(&repository.registry, &repository.name, &origin.headers);
         let client = Some(client).filter(|_| head.uri.query().is_none());
         let range = parts.first().cloned().unwrap_or(0..length);
-        let single = range.clone();
+        let first_range = range.clone();
         let request = BlobRequest {
             task,
             length,
@@ -167,7 +167,7 @@ impl Proxy {
             range,
             client,
         };
-        let delivered = if parts.len() > 1 {
+        let result = if parts.len() > 1 {
             self.deliver_parts(request, headers, parts).await
         } else {
             let part = parts.into_iter().next();
@@ -179,12 +179,12 @@ impl Proxy {
             };
             self.open(request)
                 .await
-                .map(|(first, rest)| self.delivered(delivery, first, rest))
+                .map(|(first, rest)| self.blob_response(delivery, first, rest))
         };
-        match delivered {
+        match result {
             // A preheat passes this task ID on to other members.
-            Ok(answer) if task != TaskId::blob(digest) => Ok(self.with_progress(answer, task)),
-            Ok(answer) => Ok(answer),
+            Ok(response) if task != TaskId::blob(digest) => Ok(self.with_progress(response, task)),
+            Ok(response) => Ok(response),
             // Falling back to the registry would send the client the wrong bytes unchecked.
             Err(error @ PullError::Poisoned) => Err(Refusal::Wrong(error.into())),
             Err(error) => {
@@ -193,13 +193,13 @@ impl Proxy {
                 self.metrics.fallback(FallbackReason::NoCache);
                 // A client that reads ranges may have learned that the blob is here, and stopped
                 // following redirects.
-                if wanted != RangeRequest::Whole
-                    && !several
-                    && let Some(answer) = self.pass_part(&head, &single).await
+                if requested != RangeRequest::Whole
+                    && !is_multi_range
+                    && let Some(response) = self.pass_part(&head, &first_range).await
                 {
-                    return Ok(marked(answer, MissReason::Uncached, &error));
+                    return Ok(mark_miss(response, MissReason::Uncached, &error));
                 }
-                self.leave(head, digest, several, (MissReason::Uncached, &error))
+                self.fall_back(head, digest, is_multi_range, (MissReason::Uncached, &error))
                     .await
             }
         }
@@ -207,35 +207,35 @@ impl Proxy {
 
     /// Passes a blob request to the registry. Multi-range requests are refused instead, so that the
     /// client retries one range at a time: such clients do not follow the registry's redirects.
-    async fn leave(
+    async fn fall_back(
         &self,
         head: Parts,
         digest: Digest,
-        several: bool,
+        is_multi_range: bool,
         (miss, detail): (MissReason, &str),
     ) -> Result<Response<AnswerBody>, Refusal> {
-        if several {
+        if is_multi_range {
             return Err(Refusal::Ranges);
         }
-        Ok(marked(self.pass_blob(head, digest).await?, miss, detail))
+        Ok(mark_miss(self.pass_blob(head, digest).await?, miss, detail))
     }
 
     /// Fetches a range from the registry, following redirects. Returns `None` on failure, so that
     /// the client gets the registry's own error.
     async fn pass_part(&self, head: &Parts, part: &Range<u64>) -> Option<Response<AnswerBody>> {
-        let mut answer = self
+        let mut response = self
             .upstream
             .part(&BlobOrigin::of(head), part)
             .await
             .ok()?
             .response;
-        strip_hop_by_hop(answer.headers_mut());
+        strip_hop_by_hop(response.headers_mut());
         // An HTTP/1.0 body may end with its connection, so a truncated one would look complete.
-        *answer.version_mut() = Version::HTTP_11;
-        answer
+        *response.version_mut() = Version::HTTP_11;
+        response
             .status()
             .is_success()
-            .then(|| answer.map(|answer| self.counted(answer)))
+            .then(|| response.map(|response| self.count_passed_bytes(response)))
     }
 
     /// Opens a blob and waits briefly for its first bytes.
@@ -243,11 +243,11 @@ impl Proxy {
         &self,
         request: BlobRequest,
     ) -> Result<(Option<Bytes>, BlobStream), PullError> {
-        let missing = request.range.end - request.range.start;
-        first_bytes(self.blobs.clone().open(request), missing).await
+        let remaining_bytes = request.range.end - request.range.start;
+        first_bytes(self.blobs.clone().open(request), remaining_bytes).await
     }
 
-    pub(super) fn delivered(
+    pub(super) fn blob_response(
         &self,
         delivery: BlobDelivery,
         first: Option<Bytes>,
@@ -261,10 +261,10 @@ impl Proxy {
         } = delivery;
         let count = part.as_ref().map_or(length, |part| part.end - part.start);
         let stream = BlobBody::new(first, rest, count, task, self.metrics.client_bytes.clone());
-        let mut answer = Response::new(body::streamed(stream));
+        let mut response = Response::new(body::streamed(stream));
         headers.remove(CONTENT_RANGE);
         if let Some(part) = part {
-            *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
+            *response.status_mut() = StatusCode::PARTIAL_CONTENT;
             let text = format!("bytes {}-{}/{length}", part.start, part.end - 1);
             // Digits and punctuation are always a valid header value.
             if let Ok(value) = HeaderValue::try_from(text) {
@@ -276,19 +276,19 @@ impl Proxy {
         headers
             .entry(CONTENT_TYPE)
             .or_insert(HeaderValue::from_static("application/octet-stream"));
-        *answer.headers_mut() = headers;
-        answer
+        *response.headers_mut() = headers;
+        response
     }
 }
 
 /// Opens a blob or file and waits briefly for the first of the `missing` bytes that the client
 /// needs.
 pub(super) async fn first_bytes(
-    opened: BoxFuture<'static, Result<BlobStream, PullError>>,
+    opening: BoxFuture<'static, Result<BlobStream, PullError>>,
     missing: u64,
 ) -> Result<(Option<Bytes>, BlobStream), PullError> {
-    let mut stream = opened.await?;
-    match timeout(FIRST_BYTES_WAIT, stream.next()).await {
+    let mut stream = opening.await?;
+    match timeout(FIRST_BYTES_TIMEOUT, stream.next()).await {
         Ok(Some(first)) => Ok((Some(first?), stream)),
         Ok(None) => Err(PullError::Unavailable {
             reason: CutError::Short { missing }.to_string(),
@@ -299,9 +299,9 @@ pub(super) async fn first_bytes(
 }
 
 /// Resolves the requested ranges. An empty list means the whole blob.
-pub(super) fn parts(wanted: &RangeRequest, length: u64) -> Result<Vec<Range<u64>>, Refusal> {
+pub(super) fn resolve_ranges(requested: &RangeRequest, length: u64) -> Result<Vec<Range<u64>>, Refusal> {
     let past_end = Refusal::RangePastEnd { length };
-    match wanted {
+    match requested {
         RangeRequest::One(spec) => spec.within(length).map(|part| vec![part]).ok_or(past_end),
         RangeRequest::Several(specs) => range::parts(specs, length).ok_or(past_end),
         RangeRequest::Invalid => Err(Refusal::RangeSyntax),
@@ -310,7 +310,7 @@ pub(super) fn parts(wanted: &RangeRequest, length: u64) -> Result<Vec<Range<u64>
 }
 
 /// Parses the request's `Range` header. A request with several of them is left to the registry.
-pub(super) fn wanted(headers: &HeaderMap) -> RangeRequest {
+pub(super) fn requested_ranges(headers: &HeaderMap) -> RangeRequest {
     let mut values = headers.get_all(RANGE).iter();
     match (values.next(), values.next()) {
         (None, _) => RangeRequest::Whole,

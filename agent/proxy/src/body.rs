@@ -29,30 +29,30 @@ pub(super) type ByteCounter = Counter<u64, AtomicU64>;
 
 /// Timeout for a client that stalls in its request body while the registry is ready for more. It
 /// equals the idle timeout between requests.
-pub(super) const SILENT_BODY: Duration = Duration::from_secs(60);
+pub(super) const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A client stalled in the middle of its request.
 #[derive(Debug, thiserror::Error)]
-#[error("the client's request stalled for {} s", SILENT_BODY.as_secs())]
+#[error("the client's request stalled for {} s", BODY_IDLE_TIMEOUT.as_secs())]
 pub(super) struct SilentError;
 
 impl SilentError {
     /// Returns whether a stalled client caused the upstream error.
-    pub(super) fn is_behind(error: &(dyn std::error::Error + 'static)) -> bool {
+    pub(super) fn is_cause_of(error: &(dyn std::error::Error + 'static)) -> bool {
         std::iter::successors(Some(error), |error| error.source()).any(|error| error.is::<Self>())
     }
 }
 
 /// Wraps a request body for streaming upstream.
-pub(super) fn sent(body: Incoming) -> ProxyBody {
-    ProxyBody::new(SentBody { body, silent: None })
+pub(super) fn request_body(body: Incoming) -> ProxyBody {
+    ProxyBody::new(SentBody { body, idle_timer: None })
 }
 
 /// A request body that fails if the client stalls.
 struct SentBody {
     body: Incoming,
     /// Runs while the body waits for the client.
-    silent: Option<Pin<Box<Sleep>>>,
+    idle_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl Body for SentBody {
@@ -65,13 +65,13 @@ impl Body for SentBody {
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let this = self.get_mut();
         if let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) {
-            this.silent = None;
+            this.idle_timer = None;
             return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
         }
-        let silent = this
-            .silent
-            .get_or_insert_with(|| Box::pin(tokio::time::sleep(SILENT_BODY)));
-        ready!(silent.as_mut().poll(cx));
+        let idle_timer = this
+            .idle_timer
+            .get_or_insert_with(|| Box::pin(tokio::time::sleep(BODY_IDLE_TIMEOUT)));
+        ready!(idle_timer.as_mut().poll(cx));
         Poll::Ready(Some(Err(SilentError.into())))
     }
 
@@ -125,7 +125,7 @@ pub(super) struct BlobBody {
     /// Read before the headers were sent, to detect early failures.
     first: Option<Bytes>,
     rest: BlobStream,
-    left: u64,
+    remaining: u64,
     task: TaskId,
     sent: ByteCounter,
 }
@@ -142,15 +142,15 @@ impl BlobBody {
         Self {
             first,
             rest,
-            left: length,
+            remaining: length,
             task,
             sent,
         }
     }
 
-    fn give(&mut self, bytes: Bytes) -> Result<Frame<Bytes>, CutError> {
+    fn emit(&mut self, bytes: Bytes) -> Result<Frame<Bytes>, CutError> {
         let count = bytes.len() as u64;
-        self.left = self.left.checked_sub(count).ok_or(CutError::Long)?;
+        self.remaining = self.remaining.checked_sub(count).ok_or(CutError::Long)?;
         self.sent.inc_by(count);
         Ok(Frame::data(bytes))
     }
@@ -166,29 +166,29 @@ impl Body for BlobBody {
     ) -> Poll<Option<Result<Frame<Bytes>, CutError>>> {
         let this = self.get_mut();
         if let Some(first) = this.first.take() {
-            return Poll::Ready(Some(this.give(first)));
+            return Poll::Ready(Some(this.emit(first)));
         }
-        if this.left == 0 {
+        if this.remaining == 0 {
             return Poll::Ready(None);
         }
         let frame = match ready!(this.rest.poll_next_unpin(cx)) {
-            Some(Ok(bytes)) => this.give(bytes),
+            Some(Ok(bytes)) => this.emit(bytes),
             Some(Err(error)) => Err(CutError::Source(error.into())),
-            None => Err(CutError::Short { missing: this.left }),
+            None => Err(CutError::Short { missing: this.remaining }),
         };
         if let Err(error) = &frame {
-            let (task, left, error) = (&this.task, this.left, chain(error));
+            let (task, left, error) = (&this.task, this.remaining, chain(error));
             tracing::warn!(%task, left, error, "a response was aborted; the client must retry");
         }
         Poll::Ready(Some(frame))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.left == 0
+        self.remaining == 0
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.left)
+        SizeHint::with_exact(self.remaining)
     }
 }
 
@@ -223,7 +223,7 @@ where
 {
     /// Reads the first chunk that may be sent, so that an early mismatch gets an error response
     /// rather than a dropped connection. This is cancel-safe: polling the body continues the read.
-    pub(super) async fn begin(&mut self) -> Result<(), CutError> {
+    pub(super) async fn prefetch(&mut self) -> Result<(), CutError> {
         if let Some(frame) = self.frame().await {
             self.first = frame?.into_data().ok();
         }
@@ -251,16 +251,16 @@ where
                 Some(Ok(frame)) => frame,
                 Some(Err(error)) => return Poll::Ready(Some(Err(CutError::Source(error.into())))),
                 None => {
-                    let right = this
+                    let is_valid = this
                         .hasher
                         .take()
                         .is_some_and(|hasher| hasher.matches(&this.digest));
                     let last = this
                         .withheld
                         .take()
-                        .filter(|_| right)
+                        .filter(|_| is_valid)
                         .map(|bytes| Ok(Frame::data(bytes)));
-                    return Poll::Ready(if right {
+                    return Poll::Ready(if is_valid {
                         last
                     } else {
                         Some(Err(CutError::Wrong))
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blob_has_its_promised_length_or_is_cut() {
+    fn a_blob_of_the_wrong_length_is_aborted() {
         let ok = |text: &'static str| Ok(Bytes::from(text));
         let (whole, sent) = blob(Some("ab"), vec![ok("c"), ok(""), ok("de")], 5);
         assert_eq!((whole.unwrap(), sent), (Bytes::from("abcde"), 5));
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_passed_blob_is_cut_before_its_end_if_it_is_another() {
+    fn a_digest_mismatch_withholds_the_last_chunk() {
         let digest: Digest =
             "sha256:88d4266fd4e6338d13b845fcf289579d209c897823b9217da3e161936f031589"
                 .parse()
@@ -359,18 +359,18 @@ mod tests {
         let read = |last| {
             let frames = frames(last).map(|bytes| Ok::<_, BoxError>(Frame::data(bytes)));
             let mut body = CheckedBody::new(StreamBody::new(stream::iter(frames)), digest);
-            let mut given = Vec::new();
+            let mut received = Vec::new();
             while let Some(frame) = body.frame().now_or_never().unwrap() {
                 match frame {
-                    Ok(frame) => given.extend_from_slice(&frame.into_data().unwrap()),
-                    Err(error) => return (given, Some(error)),
+                    Ok(frame) => received.extend_from_slice(&frame.into_data().unwrap()),
+                    Err(error) => return (received, Some(error)),
                 }
             }
             assert!(body.is_end_stream());
-            (given, None)
+            (received, None)
         };
-        assert!(matches!(read("cd"), (given, None) if given == b"abcd"));
-        assert!(matches!(read("cx"), (given, Some(CutError::Wrong)) if given == b"ab"));
+        assert!(matches!(read("cd"), (received, None) if received == b"abcd"));
+        assert!(matches!(read("cx"), (received, Some(CutError::Wrong)) if received == b"ab"));
         let whole = CheckedBody::new(Full::new(Bytes::from("abcd")), digest);
         assert_eq!(whole.size_hint().exact(), Some(4));
     }

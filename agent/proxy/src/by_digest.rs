@@ -19,7 +19,7 @@ use http::{Response, StatusCode};
 use super::Proxy;
 use super::authorize::{AccessVerdict, Repository};
 use super::body::{self, AnswerBody};
-use super::pass::{can_be_held, is_usual, known_type};
+use super::pass::{is_cacheable_manifest, is_plain_request, known_type};
 use super::respond::{self, Refusal};
 use super::tags::TagQuery;
 
@@ -31,36 +31,36 @@ impl Proxy {
         repository: Repository,
         digest: Digest,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let asked = head.clone();
-        let answer = self.ask_for_manifest(head, &repository, digest).await;
-        self.or_remembered(
-            &asked,
+        let request_head = head.clone();
+        let response = self.fetch_manifest(head, &repository, digest).await;
+        self.or_outage_copy(
+            &request_head,
             &repository,
             &TagQuery::plain(&repository, &digest.to_string()),
-            answer,
+            response,
         )
         .await
     }
 
-    async fn ask_for_manifest(
+    async fn fetch_manifest(
         &self,
         head: Parts,
         repository: &Repository,
         digest: Digest,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        if is_usual(&head.headers) {
+        if is_plain_request(&head.headers) {
             let origin = BlobOrigin::of(&head);
             match self.authorizer.blob(&origin, repository, &digest).await {
-                AccessVerdict::Granted { length, headers } if can_be_held(length, &headers) => {
-                    if let Some(answer) = self
-                        .held_manifest(&origin, repository, digest, length, headers)
+                AccessVerdict::Granted { length, headers } if is_cacheable_manifest(length, &headers) => {
+                    if let Some(response) = self
+                        .serve_cached_manifest(&origin, repository, digest, length, headers)
                         .await?
                     {
-                        if self.authorizer.is_vouched_for(&origin, repository, &digest)
+                        if self.authorizer.is_granted_by_registry(&origin, repository, &digest)
                             && let Some(media_type) =
-                                known_type(answer.headers()).and_then(manifest::named)
+                                known_type(response.headers()).and_then(manifest::type_from_name)
                         {
-                            self.remember(
+                            self.record_for_outage(
                                 repository,
                                 &head.headers,
                                 TagMeaning {
@@ -70,7 +70,7 @@ impl Proxy {
                                 },
                             );
                         }
-                        return Ok(answer);
+                        return Ok(response);
                     }
                 }
                 // A registry that answered with a failure is asked again below, so the client sees
@@ -80,8 +80,8 @@ impl Proxy {
                 }
                 // A challenge needs no body. Other refusals pass through to get the registry's
                 // body.
-                AccessVerdict::Refused(answer) if answer.status() == StatusCode::UNAUTHORIZED => {
-                    return Ok(respond::pass_on(answer));
+                AccessVerdict::Refused(response) if response.status() == StatusCode::UNAUTHORIZED => {
+                    return Ok(respond::pass_on(response));
                 }
                 _ => {}
             }
@@ -98,19 +98,19 @@ impl Proxy {
         repository: Repository,
         digest: Digest,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let asked = head.clone();
-        let answer = self.pass_manifest(head, &repository, |_| {}).await;
-        self.or_remembered(
-            &asked,
+        let request_head = head.clone();
+        let response = self.pass_manifest(head, &repository, |_| {}).await;
+        self.or_outage_copy(
+            &request_head,
             &repository,
             &TagQuery::plain(&repository, &digest.to_string()),
-            answer,
+            response,
         )
         .await
     }
 
     /// Serves a manifest from the swarm. Returns `None` if the registry must answer instead.
-    pub(super) async fn held_manifest(
+    pub(super) async fn serve_cached_manifest(
         &self,
         origin: &BlobOrigin,
         repository: &Repository,
@@ -129,8 +129,8 @@ impl Proxy {
             range: 0..length,
             client: None,
         };
-        let whole = match self.whole(request, length).await {
-            Ok(whole) if whole.len() as u64 == length => whole,
+        let content = match self.read_to_bytes(request, length).await {
+            Ok(content) if content.len() as u64 == length => content,
             Ok(_) => return Ok(None),
             Err(error @ PullError::Poisoned) => return Err(Refusal::Wrong(error.into())),
             Err(error) => {
@@ -142,38 +142,38 @@ impl Proxy {
                 return Ok(None);
             }
         };
-        let said = known_type(&headers);
+        let reported_type = known_type(&headers);
         let Some(content_type) =
-            said.or_else(|| manifest::own_type(&whole).and_then(super::pass::known))
+            reported_type.or_else(|| manifest::declared_type(&content).and_then(super::pass::known_media_type))
         else {
             return Ok(None);
         };
         let manifest =
             self.authorizer
-                .note_held_manifest(origin, repository, &digest, content_type, &whole);
-        self.expect(repository, &origin.headers, &manifest);
-        self.name_parts(digest, &whole);
+                .record_cached_manifest(origin, repository, &digest, content_type, &content);
+        self.announce_layers(repository, &origin.headers, &manifest);
+        self.record_manifest_parts(digest, &content);
         self.metrics.client_bytes.inc_by(length);
-        if said.is_none() {
+        if reported_type.is_none() {
             headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
         }
         headers.remove(ACCEPT_RANGES);
         headers.insert(CONTENT_LENGTH, length.into());
-        let mut answer = Response::new(body::full(whole));
-        *answer.headers_mut() = headers;
-        Ok(Some(answer))
+        let mut response = Response::new(body::full(content));
+        *response.headers_mut() = headers;
+        Ok(Some(response))
     }
 
     /// Reads a small blob into memory. The bytes are verified.
-    async fn whole(&self, request: BlobRequest, length: u64) -> Result<Bytes, PullError> {
+    async fn read_to_bytes(&self, request: BlobRequest, length: u64) -> Result<Bytes, PullError> {
         let (first, mut rest) = self.open(request).await?;
-        let mut whole = BytesMut::from(first.unwrap_or_default());
-        while (whole.len() as u64) < length {
+        let mut content = BytesMut::from(first.unwrap_or_default());
+        while (content.len() as u64) < length {
             let Some(bytes) = rest.next().await else {
                 break;
             };
-            whole.extend_from_slice(&bytes?);
+            content.extend_from_slice(&bytes?);
         }
-        Ok(whole.freeze())
+        Ok(content.freeze())
     }
 }

@@ -38,13 +38,13 @@ struct LastChallenge {
 /// The stored challenges of all registries.
 pub(super) struct Challenges {
     policy: WhenRegistryDown,
-    said: Mutex<LruCache<String, LastChallenge>>,
+    last: Mutex<LruCache<String, LastChallenge>>,
 }
 
 /// A client's initial request, which has no credentials yet.
 pub(super) struct AnonymousRequest {
     registry: String,
-    root: bool,
+    is_root: bool,
 }
 
 impl AnonymousRequest {
@@ -55,11 +55,11 @@ impl AnonymousRequest {
         registry: &str,
         path: &str,
     ) -> Option<Self> {
-        let reads = *method == Method::GET || *method == Method::HEAD;
-        let first = reads && !headers.contains_key(AUTHORIZATION);
-        first.then(|| Self {
+        let is_read = *method == Method::GET || *method == Method::HEAD;
+        let is_anonymous_read = is_read && !headers.contains_key(AUTHORIZATION);
+        is_anonymous_read.then(|| Self {
             registry: registry.to_owned(),
-            root: path.ends_with("/v2/"),
+            is_root: path.ends_with("/v2/"),
         })
     }
 }
@@ -68,65 +68,65 @@ impl Challenges {
     pub(super) fn new(policy: WhenRegistryDown) -> Self {
         Self {
             policy,
-            said: Mutex::new(LruCache::new(REGISTRIES_MAX)),
+            last: Mutex::new(LruCache::new(REGISTRIES_MAX)),
         }
     }
 
     /// Records the registry's response, or replays an earlier one if the registry is down.
-    pub(super) fn answer(
+    pub(super) fn record_or_replay(
         &self,
-        first: &AnonymousRequest,
-        came: Result<Response<AnswerBody>, Refusal>,
+        anonymous: &AnonymousRequest,
+        result: Result<Response<AnswerBody>, Refusal>,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        if is_down(&came) {
-            return self.again(first).map_or(came, Ok);
+        if is_down(&result) {
+            return self.replay(anonymous).map_or(result, Ok);
         }
-        let Ok(answer) = &came else { return came };
-        let challenges: Vec<HeaderValue> = answer
+        let Ok(response) = &result else { return result };
+        let challenges: Vec<HeaderValue> = response
             .headers()
             .get_all(WWW_AUTHENTICATE)
             .iter()
             .filter_map(without_scope)
             .collect();
-        let asks = answer.status() == StatusCode::UNAUTHORIZED && !challenges.is_empty();
-        let open = first.root && answer.status() == StatusCode::OK;
-        if asks || open {
-            let mut said = lock(&self.said);
-            let said = said.get_or_insert_mut(first.registry.clone(), LastChallenge::default);
-            if asks {
-                said.challenges = challenges;
+        let is_challenge = response.status() == StatusCode::UNAUTHORIZED && !challenges.is_empty();
+        let open = anonymous.is_root && response.status() == StatusCode::OK;
+        if is_challenge || open {
+            let mut last = lock(&self.last);
+            let last = last.get_or_insert_mut(anonymous.registry.clone(), LastChallenge::default);
+            if is_challenge {
+                last.challenges = challenges;
             }
-            if first.root {
-                said.open = open;
+            if anonymous.is_root {
+                last.open = open;
             }
         }
-        came
+        result
     }
 
-    fn again(&self, first: &AnonymousRequest) -> Option<Response<AnswerBody>> {
+    fn replay(&self, anonymous: &AnonymousRequest) -> Option<Response<AnswerBody>> {
         if self.policy == WhenRegistryDown::Deny {
             return None;
         }
-        let said = lock(&self.said).get(&first.registry).cloned()?;
+        let last = lock(&self.last).get(&anonymous.registry).cloned()?;
         // A client that is served regardless needs no token, and the token server may be down too.
-        let anybody = self.policy == WhenRegistryDown::Allow;
-        let open = first.root && (said.open || anybody);
-        if !open && (said.challenges.is_empty() || anybody) {
+        let allows_all = self.policy == WhenRegistryDown::Allow;
+        let open = anonymous.is_root && (last.open || allows_all);
+        if !open && (last.challenges.is_empty() || allows_all) {
             return None;
         }
-        let mut answer = Response::new(body::full("{}"));
-        answer
+        let mut response = Response::new(body::full("{}"));
+        response
             .headers_mut()
             .insert(API_VERSION, HeaderValue::from_static("registry/2.0"));
         if !open {
-            *answer.status_mut() = StatusCode::UNAUTHORIZED;
-            answer.headers_mut().extend(
-                said.challenges
+            *response.status_mut() = StatusCode::UNAUTHORIZED;
+            response.headers_mut().extend(
+                last.challenges
                     .into_iter()
                     .map(|challenge| (WWW_AUTHENTICATE, challenge)),
             );
         }
-        Some(answer)
+        Some(response)
     }
 }
 
@@ -139,9 +139,9 @@ fn without_scope(challenge: &HeaderValue) -> Option<HeaderValue> {
 }
 
 /// Returns whether the registry is unreachable, or it or its gateway reports an outage.
-pub(super) fn is_down<B>(came: &Result<Response<B>, Refusal>) -> bool {
-    match came {
-        Ok(answer) => is_out(answer.status()),
+pub(super) fn is_down<B>(result: &Result<Response<B>, Refusal>) -> bool {
+    match result {
+        Ok(response) => is_outage_status(response.status()),
         Err(Refusal::Upstream { fault, .. }) => {
             matches!(
                 fault,
@@ -154,6 +154,6 @@ pub(super) fn is_down<B>(came: &Result<Response<B>, Refusal>) -> bool {
 
 /// Returns whether the status reports a rate limit, overload or server failure rather than a
 /// result.
-pub(super) fn is_out(status: StatusCode) -> bool {
+pub(super) fn is_outage_status(status: StatusCode) -> bool {
     matches!(status.as_u16(), 429 | 500 | 502..=504)
 }

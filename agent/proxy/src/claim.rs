@@ -20,7 +20,7 @@ impl Proxy {
     /// Returns the task for a repository's blob, or `None` if the swarm cannot isolate it from
     /// other sources.
     pub(super) fn blob_task(&self, repository: &Repository, digest: Digest) -> Option<TaskId> {
-        if self.is_named(&repository.registry) {
+        if self.is_trusted_registry(&repository.registry) {
             return Some(TaskId::blob(digest));
         }
         let mut hasher = blake3::Hasher::new_derive_key(CONTEXT);
@@ -28,21 +28,21 @@ impl Proxy {
             .update(repository.registry.as_bytes())
             .update(b"/")
             .update(repository.name.as_bytes());
-        claimed(digest, &hasher)
+        claimed_task(digest, &hasher)
     }
 
     /// Returns whether the operator named `registry`, given as `scheme://host:port`.
-    pub(super) fn is_named(&self, registry: &str) -> bool {
+    pub(super) fn is_trusted_registry(&self, registry: &str) -> bool {
         let address = registry
             .split_once("://")
             .and_then(|(_, address)| Endpoint::parse(address, None).ok());
-        address.is_some_and(|address| self.names(&address))
+        address.is_some_and(|address| self.is_configured_host(&address))
     }
 }
 
 /// Returns the task for a digest at one source. The hasher `source` must contain everything that
 /// identifies that source.
-pub(super) fn claimed(digest: Digest, source: &blake3::Hasher) -> Option<TaskId> {
+pub(super) fn claimed_task(digest: Digest, source: &blake3::Hasher) -> Option<TaskId> {
     let mut name = [0; 16];
     source.finalize_xof().fill(&mut name);
     match digest {

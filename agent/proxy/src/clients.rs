@@ -21,34 +21,36 @@ use self::pulse::WatchedConnection;
 /// connections end.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Spawns the future from `begin` for each client of a port, until `stop`. Returns the connections
-/// that are still open.
+/// Spawns the future from `handler` for each client of a port, until `stop`. Returns the
+/// connections that are still open.
 pub async fn serve<F>(
     listener: &TcpListener,
-    rules: ConnectionLimits,
+    limits: ConnectionLimits,
     stop: &CancellationToken,
-    begin: impl Fn(WatchedConnection<TcpStream>, SocketAddr) -> F,
+    handler: impl Fn(WatchedConnection<TcpStream>, SocketAddr) -> F,
 ) -> JoinSet<()>
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let mut places = ConnectionSlots::new(rules);
+    let mut slots = ConnectionSlots::new(limits);
     let mut connections = JoinSet::new();
     loop {
-        while let Some((client, stream)) = places.next() {
-            let stream = WatchedConnection::new(stream, rules.give_up);
-            let pulse = stream.pulse();
-            places.take(client.ip(), pulse, connections.spawn(begin(stream, client)));
+        while let Some((client, stream)) = slots.next() {
+            let stream = WatchedConnection::new(stream, limits.give_up);
+            let activity = stream.activity();
+            slots.occupy(client.ip(), activity, connections.spawn(handler(stream, client)));
         }
-        let look_again = places.make_room(Instant::now());
+        let next_check = slots.evict_idle(Instant::now());
         tokio::select! {
             () = stop.cancelled() => return connections,
-            Some(ended) = connections.join_next_with_id() => places.leave(match ended {
+            Some(result) = connections.join_next_with_id() => slots.release(match result {
                 Ok((id, ())) => id,
-                Err(error) => { report(&error); error.id() }
+                Err(error) => { log_panic(&error); error.id() }
             }),
-            (stream, client) = accept(listener), if places.is_open() => places.come(client, stream),
-            () = sleep_until(look_again.unwrap_or_else(Instant::now)), if look_again.is_some() => {}
+            (stream, client) = accept(listener), if slots.can_enqueue() => {
+                slots.enqueue(client, stream);
+            }
+            () = sleep_until(next_check.unwrap_or_else(Instant::now)), if next_check.is_some() => {}
         }
     }
 }
@@ -66,9 +68,9 @@ async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
 }
 
 /// Logs a connection task that panicked. Evictions are logged elsewhere.
-pub(crate) fn report(ended: &JoinError) {
-    if !ended.is_cancelled() {
-        tracing::error!(error = %ended, "a client's connection ended in a defect");
+pub(crate) fn log_panic(error: &JoinError) {
+    if !error.is_cancelled() {
+        tracing::error!(%error, "a client's connection ended in a defect");
     }
 }
 
@@ -85,10 +87,10 @@ mod tests {
     use super::*;
     use crate::clients::pulse::Activity;
 
-    const RULES: ConnectionLimits = ConnectionLimits {
+    const LIMITS: ConnectionLimits = ConnectionLimits {
         places: 3,
         per_address: 2,
-        idle: Activity::refuses,
+        idle: Activity::stalled_since,
         patience: Duration::from_secs(90),
         give_up: Duration::from_secs(1800),
     };
@@ -97,7 +99,7 @@ mod tests {
     const ANSWER: &[u8] = &[0; 32 << 20];
 
     #[tokio::test(start_paused = true)]
-    async fn when_nobody_reads_the_next_one_is_served_within_two_minutes() {
+    async fn stalled_clients_free_a_slot_within_two_minutes() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
@@ -105,11 +107,11 @@ mod tests {
             let _ = stream.write_all(ANSWER).await;
         };
         let clients = async {
-            let mut still = Vec::new();
-            for _ in 0..RULES.places {
+            let mut stalled = Vec::new();
+            for _ in 0..LIMITS.places {
                 let mut client = TcpStream::connect(address).await.unwrap();
                 client.read_u8().await.unwrap();
-                still.push(client);
+                stalled.push(client);
             }
             let start = Instant::now();
             for _ in 0..2 {
@@ -124,10 +126,10 @@ mod tests {
                 start.elapsed()
             );
             stop.cancel();
-            still
+            stalled
         };
-        let (mut left, _still) = tokio::join!(serve(&listener, RULES, &stop, answer), clients);
-        assert_eq!(left.len(), RULES.places - 1, "nobody else had to go");
+        let (mut left, _stalled) = tokio::join!(serve(&listener, LIMITS, &stop, answer), clients);
+        assert_eq!(left.len(), LIMITS.places - 1, "nobody else had to go");
         left.shutdown().await;
     }
 }

@@ -23,7 +23,7 @@ use super::body::AnswerBody;
 use super::hijack::HijackError;
 use super::listener::ConnectionInfo;
 use super::respond::{self, Refusal, UpstreamFault};
-use super::tls::speaks_http2;
+use super::tls::negotiated_http2;
 
 /// Timeout for connecting to a tunnel's target, as in Dragonfly v1.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,13 +33,13 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 const TUNNEL_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Idle timeout during shutdown, so that an unused tunnel does not delay it.
-const IDLE_AT_STOP: Duration = Duration::from_secs(1);
+const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Ports that local clients may tunnel to only on named hosts: remote shells, mail, plain HTTP
 /// (which needs no tunnel) and Kubernetes control (etcd, API server, kubelet). Registries do not
 /// use them, and the agent runs as another user, so a tunnel could bypass per-user firewall rules.
 /// Local clients can reach all other ports directly anyway.
-const PORTS_CLOSED: [u16; 10] = [22, 23, 25, 80, 465, 587, 2379, 2380, 6443, 10250];
+const RESTRICTED_PORTS: [u16; 10] = [22, 23, 25, 80, 465, 587, 2379, 2380, 6443, 10250];
 
 /// The use of a client's connection after a CONNECT.
 pub(super) enum Upgrade {
@@ -55,9 +55,9 @@ impl Proxy {
     pub(super) async fn connect(
         &self,
         mut request: Request<Incoming>,
-        arrival: &ConnectionInfo,
+        conn: &ConnectionInfo,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let Some(slot) = &arrival.upgrade else {
+        let Some(slot) = &conn.upgrade else {
             return Err(Refusal::Malformed("tunnels cannot be nested"));
         };
         let address = target(request.uri())?;
@@ -67,18 +67,18 @@ impl Proxy {
             .as_ref()
             .is_some_and(|hijack| hijack.covers(&address))
         {
-            slot.leave(upgrade, Upgrade::Hijack(address));
+            slot.set(upgrade, Upgrade::Hijack(address));
             return Ok(respond::connected());
         }
-        let from_here = arrival.trusted && !PORTS_CLOSED.contains(&address.port());
-        if !from_here && !self.names(&address) {
+        let is_local = conn.trusted && !RESTRICTED_PORTS.contains(&address.port());
+        if !is_local && !self.is_configured_host(&address) {
             return Err(Refusal::Forbidden {
                 host: address.to_string(),
             });
         }
-        let far = self.dial(&address).await?;
-        let passed = self.metrics.tunnel(&address.authority(&Scheme::HTTPS));
-        slot.leave(upgrade, Upgrade::Tunnel(far, passed));
+        let server = self.dial(&address).await?;
+        let guard = self.metrics.tunnel(&address.authority(&Scheme::HTTPS));
+        slot.set(upgrade, Upgrade::Tunnel(server, guard));
         Ok(respond::connected())
     }
 
@@ -101,10 +101,10 @@ impl Proxy {
     }
 
     /// Takes over a connection once the response to its CONNECT has been sent.
-    pub(super) async fn upgraded(
+    pub(super) async fn handle_upgrade(
         self: &Arc<Self>,
         (client, upgrade): (OnUpgrade, Upgrade),
-        arrival: ConnectionInfo,
+        conn: ConnectionInfo,
         stop: &CancellationToken,
     ) {
         let client = match client.await {
@@ -115,16 +115,16 @@ impl Proxy {
             }
         };
         match upgrade {
-            Upgrade::Tunnel(far, passed) => tunnel(client, far, &passed, stop).await,
-            Upgrade::Hijack(host) => self.hijacked(client, host, arrival, stop).await,
+            Upgrade::Tunnel(server, guard) => tunnel(client, server, &guard, stop).await,
+            Upgrade::Hijack(host) => self.serve_hijacked(client, host, conn, stop).await,
         }
     }
 
-    async fn hijacked<I>(
+    async fn serve_hijacked<I>(
         self: &Arc<Self>,
         client: I,
         host: Endpoint,
-        arrival: ConnectionInfo,
+        conn: ConnectionInfo,
         stop: &CancellationToken,
     ) where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -133,27 +133,27 @@ impl Proxy {
         let Some(hijack) = &self.hijack else { return };
         match hijack.accept(client, &host).await {
             Ok(client) => {
-                let arrival = ConnectionInfo {
+                let conn = ConnectionInfo {
                     remote: None,
                     hijacked: Some(host),
                     upgrade: None,
-                    ..arrival
+                    ..conn
                 };
-                if speaks_http2(&client) {
-                    self.streams(client, arrival, stop).await;
+                if negotiated_http2(&client) {
+                    self.serve_http2(client, conn, stop).await;
                 } else {
-                    self.requests(client, arrival, stop).await;
+                    self.serve_http1(client, conn, stop).await;
                 }
             }
             Err(error) => {
                 self.metrics.client_refusals.inc();
-                if matches!(&error, HijackError::Tls(error) if error.is_distrust()) {
-                    let asked = RequestedItem {
+                if matches!(&error, HijackError::Tls(error) if error.is_certificate_rejected()) {
+                    let item = RequestedItem {
                         host: host.authority(&Scheme::HTTPS),
                         name: String::new(),
                         is_image: true,
                     };
-                    self.metrics.misses.note(&asked, MissReason::Distrusted, "");
+                    self.metrics.misses.note(&item, MissReason::Distrusted, "");
                 }
                 tracing::info!(%host, error = %chain(&error), "cannot terminate a client's TLS");
             }
@@ -188,30 +188,35 @@ impl Proxy {
     /// Wraps a client's stream in the head watcher. The closure returns whether a head had both a
     /// length and a transfer coding.
     pub fn watch<I: AsyncRead>(io: I) -> (impl AsyncRead, impl Fn() -> bool) {
-        let (io, twice) = super::framing::heads::watch(io);
-        (io, move || twice.was_seen())
+        let (io, ambiguous) = super::framing::heads::watch(io);
+        (io, move || ambiguous.was_seen())
     }
 }
 
 /// Copies both ways until both ends have closed or the tunnel is idle. Half-closes are propagated.
-async fn tunnel<I>(client: I, far: UpstreamStream, passed: &TunnelGuard, stop: &CancellationToken)
+async fn tunnel<I>(client: I, server: UpstreamStream, guard: &TunnelGuard, stop: &CancellationToken)
 where
     I: AsyncRead + AsyncWrite + Unpin,
 {
-    let moved = TunnelActivity::new();
-    let mut client = InspectReader::new(client, |_: &[u8]| moved.note());
-    let mut far = InspectReader::new(far, |bytes: &[u8]| {
-        moved.note();
-        passed.received(bytes.len() as u64);
+    let activity = TunnelActivity::new();
+    let mut client = InspectReader::new(client, |_: &[u8]| activity.touch());
+    let mut server = InspectReader::new(server, |bytes: &[u8]| {
+        activity.touch();
+        guard.received(bytes.len() as u64);
     });
     tokio::select! {
-        ended = copy_bidirectional(&mut client, &mut far) => {
-            if let Err(error) = ended {
+        result = copy_bidirectional(&mut client, &mut server) => {
+            if let Err(error) = result {
                 tracing::debug!(%error, "a tunnel broke");
             }
         }
-        () = moved.idle(TUNNEL_IDLE_TIMEOUT) => tracing::debug!("a tunnel was idle for too long"),
-        () = async { stop.cancelled().await; moved.idle(IDLE_AT_STOP).await } => {}
+        () = activity.wait_for_idle(TUNNEL_IDLE_TIMEOUT) => {
+            tracing::debug!("a tunnel was idle for too long");
+        }
+        () = async {
+            stop.cancelled().await;
+            activity.wait_for_idle(SHUTDOWN_IDLE_TIMEOUT).await
+        } => {}
     }
 }
 
@@ -219,27 +224,27 @@ where
 struct TunnelActivity {
     start: Instant,
     /// Milliseconds after `start`.
-    last: AtomicU64,
+    last_millis: AtomicU64,
 }
 
 impl TunnelActivity {
     fn new() -> Self {
         Self {
             start: Instant::now(),
-            last: AtomicU64::new(0),
+            last_millis: AtomicU64::new(0),
         }
     }
 
-    fn note(&self) {
+    fn touch(&self) {
         let millis = u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.last.store(millis, Ordering::Relaxed);
+        self.last_millis.store(millis, Ordering::Relaxed);
     }
 
-    /// Completes once the tunnel has been idle for `patience`.
-    async fn idle(&self, patience: Duration) {
+    /// Completes once the tunnel has been idle for `idle_timeout`.
+    async fn wait_for_idle(&self, idle_timeout: Duration) {
         loop {
-            let last = Duration::from_millis(self.last.load(Ordering::Relaxed));
-            let deadline = self.start + last + patience;
+            let last_millis = Duration::from_millis(self.last_millis.load(Ordering::Relaxed));
+            let deadline = self.start + last_millis + idle_timeout;
             if deadline <= Instant::now() {
                 return;
             }

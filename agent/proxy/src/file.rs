@@ -33,7 +33,7 @@ pub(super) use call::FileCall;
 
 use super::Proxy;
 use super::authorize::AccessVerdict;
-use super::blob::{BlobDelivery, first_bytes, parts, wanted};
+use super::blob::{BlobDelivery, first_bytes, resolve_ranges, requested_ranges};
 use super::body::{self, AnswerBody};
 use super::range::RangeRequest;
 use super::respond::{self, Refusal};
@@ -77,25 +77,25 @@ impl FileHints {
         let Some(form) = headers.remove(&FILE_MARK) else {
             return Ok(None);
         };
-        let mut said = Self::default();
+        let mut hints = Self::default();
         for (name, value) in form_urlencoded::parse(form.as_bytes()) {
             match &*name {
-                "filter" => said.filter = parameters(&value),
-                "identifier" => said.identifier = value.into_owned(),
+                "filter" => hints.filter = split_filter(&value),
+                "identifier" => hints.identifier = value.into_owned(),
                 "digest" => {
                     let digest = value.parse().ok().filter(is_content);
-                    said.digest = Some(digest.ok_or(Refusal::Digest)?);
+                    hints.digest = Some(digest.ok_or(Refusal::Digest)?);
                 }
                 // Ignore fields from newer clients.
                 _ => {}
             }
         }
-        Ok(Some(said))
+        Ok(Some(hints))
     }
 }
 
 /// Splits a filter into parameter names.
-fn parameters(filter: &str) -> Vec<String> {
+fn split_filter(filter: &str) -> Vec<String> {
     filter
         .split('&')
         .filter(|name| !name.is_empty())
@@ -104,23 +104,23 @@ fn parameters(filter: &str) -> Vec<String> {
 }
 
 impl Proxy {
-    /// Handles a bodiless GET of a file at `source`. `said` comes from the client's marker header,
+    /// Handles a bodiless GET of a file at `source`. `hints` comes from the client's marker header,
     /// and `filter` from the matching rule.
     pub(super) async fn deliver_file(
         &self,
         head: Parts,
         source: &str,
-        said: Option<FileHints>,
+        hints: Option<FileHints>,
         filter: Option<&str>,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let wanted = wanted(&head.headers);
-        let usual = matches!(wanted, RangeRequest::Whole | RangeRequest::One(_));
-        if !usual
+        let requested = requested_ranges(&head.headers);
+        let is_supported = matches!(requested, RangeRequest::Whole | RangeRequest::One(_));
+        if !is_supported
             || CONDITIONS
                 .iter()
                 .any(|name| head.headers.contains_key(name))
         {
-            return self.pass_by(head, MissReason::Unusual).await;
+            return self.pass_as_miss(head, MissReason::Unusual).await;
         }
         let mut origin = BlobOrigin::of(&head);
         let (length, headers) = match self.authorizer.file(&origin, source).await {
@@ -128,40 +128,40 @@ impl Proxy {
             AccessVerdict::Unmeasured { headers } => (None, headers),
             // The credentials may be valid only for the client's exact request: some sign its
             // method and range.
-            AccessVerdict::Refused(answer) if answer.status() == StatusCode::FORBIDDEN => {
-                return self.pass_bare(head).await;
+            AccessVerdict::Refused(response) if response.status() == StatusCode::FORBIDDEN => {
+                return self.pass_bodiless(head).await;
             }
-            AccessVerdict::Refused(answer) => return Ok(respond::pass_on(answer)),
-            AccessVerdict::PassThrough => return self.pass_by(head, MissReason::Unsuited).await,
+            AccessVerdict::Refused(response) => return Ok(respond::pass_on(response)),
+            AccessVerdict::PassThrough => return self.pass_as_miss(head, MissReason::Unsuited).await,
             AccessVerdict::Unavailable(error) => return Err(Refusal::Unavailable(error)),
         };
-        if is_page(&headers) || !is_matched(&head.headers, &headers) {
-            return self.pass_bare(head).await;
+        if is_html(&headers) || !if_match_holds(&head.headers, &headers) {
+            return self.pass_bodiless(head).await;
         }
-        if said.is_none()
+        if hints.is_none()
             && length.is_some_and(|length| length <= TEXT_BYTES_MAX)
             && is_compressed_for(&head.headers, &headers)
         {
-            return self.pass_by(head, MissReason::Unsuited).await;
+            return self.pass_as_miss(head, MissReason::Unsuited).await;
         }
-        let marked = said.is_some();
-        let ruled = parameters(filter.unwrap_or_default());
-        let mut said = said.unwrap_or_else(|| FileHints {
-            filter: ruled.clone(),
+        let is_marked = hints.is_some();
+        let rule_filter = split_filter(filter.unwrap_or_default());
+        let mut hints = hints.unwrap_or_else(|| FileHints {
+            filter: rule_filter.clone(),
             ..FileHints::default()
         });
-        said.is_by_rule = said.filter == ruled;
+        hints.is_by_rule = hints.filter == rule_filter;
         origin.version = FileVersion::of(&headers);
         let Some(length) = length else {
             let name =
-                name::of(&origin, &said, &headers, None).filter(|_| wanted == RangeRequest::Whole);
+                name::of(&origin, &hints, &headers, None).filter(|_| requested == RangeRequest::Whole);
             let Some(name) = name else {
-                return self.pass_by(head, MissReason::Unsuited).await;
+                return self.pass_as_miss(head, MissReason::Unsuited).await;
             };
             return self.deliver_unmeasured(head, name, origin, headers).await;
         };
-        let Some(task) = name::of(&origin, &said, &headers, Some(length)) else {
-            return self.pass_by(head, MissReason::Unsuited).await;
+        let Some(task) = name::of(&origin, &hints, &headers, Some(length)) else {
+            return self.pass_as_miss(head, MissReason::Unsuited).await;
         };
         if task.content().is_some() {
             // The digest is stronger than a validator, which some sources send only in response to
@@ -180,9 +180,9 @@ impl Proxy {
             )
             .await?
         {
-            Ok(answer) if marked => Ok(self.with_progress(answer, task)),
-            Ok(answer) => Ok(answer),
-            Err(miss) => self.pass_by(head, miss).await,
+            Ok(response) if is_marked => Ok(self.with_progress(response, task)),
+            Ok(response) => Ok(response),
+            Err(miss) => self.pass_as_miss(head, miss).await,
         }
     }
 
@@ -198,21 +198,21 @@ impl Proxy {
             origin,
         }: SourceFile,
     ) -> Result<Result<Response<AnswerBody>, MissReason>, Refusal> {
-        let wanted = wanted(client);
+        let requested = requested_ranges(client);
         if length < LENGTH_MIN {
             return Ok(Err(MissReason::Small));
         }
-        if !matches!(wanted, RangeRequest::Whole | RangeRequest::One(_)) {
+        if !matches!(requested, RangeRequest::Whole | RangeRequest::One(_)) {
             return Ok(Err(MissReason::Unusual));
         }
-        let wanted = if is_of_this_version(client, &headers) {
-            wanted
+        let requested = if if_range_holds(client, &headers) {
+            requested
         } else {
             RangeRequest::Whole
         };
-        let part = parts(&wanted, length)?.into_iter().next();
+        let part = resolve_ranges(&requested, length)?.into_iter().next();
         let range = part.clone().unwrap_or(0..length);
-        let missing = range.end - range.start;
+        let remaining_bytes = range.end - range.start;
         let request = BlobRequest {
             task,
             length,
@@ -220,8 +220,8 @@ impl Proxy {
             range,
             client: None,
         };
-        match first_bytes(self.blobs.clone().open_file(request), missing).await {
-            Ok((first, rest)) => Ok(Ok(self.delivered(
+        match first_bytes(self.blobs.clone().open_file(request), remaining_bytes).await {
+            Ok((first, rest)) => Ok(Ok(self.blob_response(
                 BlobDelivery {
                     task,
                     length,
@@ -233,7 +233,7 @@ impl Proxy {
             ))),
             Err(error @ PullError::Poisoned) => Err(Refusal::Wrong(error.into())),
             Err(error) => {
-                self.left_to_source(&task, &error);
+                self.record_fallback(&task, &error);
                 Ok(Err(MissReason::Uncached))
             }
         }
@@ -252,8 +252,8 @@ impl Proxy {
         // possible.
         let first = match bytes.next().await {
             Some(Err(error)) => {
-                self.left_to_source(&name, &error);
-                return self.pass_by(head, MissReason::Uncached).await;
+                self.record_fallback(&name, &error);
+                return self.pass_as_miss(head, MissReason::Uncached).await;
             }
             first => first,
         };
@@ -273,28 +273,28 @@ impl Proxy {
             }
             bytes.map(Frame::data)
         });
-        let mut answer = Response::new(body::streamed(StreamBody::new(frames)));
+        let mut response = Response::new(body::streamed(StreamBody::new(frames)));
         strip_hop_by_hop(&mut headers);
         headers.remove(ACCEPT_RANGES);
-        *answer.headers_mut() = headers;
-        Ok(answer)
+        *response.headers_mut() = headers;
+        Ok(response)
     }
 
     /// Adds a header with the URL of the task's progress.
     pub(super) fn with_progress(
         &self,
-        mut answer: Response<AnswerBody>,
+        mut response: Response<AnswerBody>,
         task: TaskId,
     ) -> Response<AnswerBody> {
-        let progress = self.admin.and_then(|admin| progress(admin, task));
-        answer
+        let progress = self.admin.and_then(|admin| progress_url(admin, task));
+        response
             .headers_mut()
             .extend(progress.map(|progress| (FILE_PROGRESS, progress)));
-        answer
+        response
     }
 
     /// Logs and counts a fallback to the source.
-    fn left_to_source(&self, task: &TaskId, error: &PullError) {
+    fn record_fallback(&self, task: &TaskId, error: &PullError) {
         tracing::warn!(%task, error = %chain(error), "falling back to the source for a file");
         self.metrics.fallback(FallbackReason::NoCache);
     }
@@ -315,7 +315,7 @@ pub(super) fn name(origin: &BlobOrigin, headers: &HeaderMap, length: u64) -> Opt
 
 /// Returns whether the response is a web page. Its relative links need the client to follow the
 /// source's redirects itself. It is also smaller compressed than it would be in the swarm.
-fn is_page(headers: &HeaderMap) -> bool {
+fn is_html(headers: &HeaderMap) -> bool {
     headers.get(CONTENT_TYPE).is_some_and(|kind| {
         kind.as_bytes()
             .to_ascii_lowercase()
@@ -337,30 +337,30 @@ fn is_compressed_for(client: &HeaderMap, headers: &HeaderMap) -> bool {
 
 /// Returns whether the client's `If-Match` is absent or holds (RFC 9110, 13.1.1). The source
 /// reports a mismatch itself.
-fn is_matched(client: &HeaderMap, headers: &HeaderMap) -> bool {
+fn if_match_holds(client: &HeaderMap, headers: &HeaderMap) -> bool {
     let tag = headers
         .get(ETAG)
         .and_then(|tag| tag.to_str().ok())
         .filter(|tag| tag.starts_with('"'));
-    let names = |wanted: &HeaderValue| {
-        wanted
+    let names = |condition: &HeaderValue| {
+        condition
             .to_str()
-            .is_ok_and(|wanted| wanted.split(',').any(|one| Some(one.trim()) == tag))
+            .is_ok_and(|condition| condition.split(',').any(|one| Some(one.trim()) == tag))
     };
-    let mut wanted = client.get_all(IF_MATCH).iter().peekable();
-    wanted.peek().is_none() || wanted.any(names)
+    let mut condition = client.get_all(IF_MATCH).iter().peekable();
+    condition.peek().is_none() || condition.any(names)
 }
 
 /// Returns whether the client's `If-Range` is absent or matches the current version (RFC 9110,
 /// 13.1.5).
-fn is_of_this_version(client: &HeaderMap, headers: &HeaderMap) -> bool {
-    client.get(IF_RANGE).is_none_or(|wanted| {
-        let is_tag = wanted.as_bytes().starts_with(b"\"");
-        headers.get(if is_tag { ETAG } else { LAST_MODIFIED }) == Some(wanted)
+fn if_range_holds(client: &HeaderMap, headers: &HeaderMap) -> bool {
+    client.get(IF_RANGE).is_none_or(|validator| {
+        let is_tag = validator.as_bytes().starts_with(b"\"");
+        headers.get(if is_tag { ETAG } else { LAST_MODIFIED }) == Some(validator)
     })
 }
 
-fn progress(admin: SocketAddr, task: TaskId) -> Option<HeaderValue> {
+fn progress_url(admin: SocketAddr, task: TaskId) -> Option<HeaderValue> {
     // The client is on this host.
     let ip = if !admin.ip().is_unspecified() {
         admin.ip()
@@ -381,7 +381,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_is_left_to_a_source_that_compresses_it_for_this_client() {
+    fn compressed_text_comes_from_the_source() {
         for (accepted, kind, varies, expected) in [
             (
                 "br, gzip",
@@ -407,17 +407,17 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_is_read_and_goes_no_further() {
+    fn the_marker_header_is_parsed_and_removed() {
         let hex = "ab".repeat(32);
         let form = format!(
             "filter=Expires%26Signature&identifier=a%26b+%C3%A9&digest=sha256%3A{hex}&later=1"
         );
         let mut headers: HeaderMap = [(FILE_MARK, form.parse().unwrap())].into_iter().collect();
-        let said = FileHints::take(&mut headers).unwrap().unwrap();
+        let hints = FileHints::take(&mut headers).unwrap().unwrap();
         let digest = Some(format!("sha256:{hex}").parse().unwrap());
         let filter = vec!["Expires".to_owned(), "Signature".to_owned()];
         assert_eq!(
-            said,
+            hints,
             FileHints {
                 filter,
                 is_by_rule: false,
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_shown_to_who_is_on_this_host() {
+    fn the_progress_url_is_reachable_locally() {
         let task = TaskId::file([1; 32]);
         for (admin, host) in [
             ("127.0.0.1:15003", "127.0.0.1:15003"),
@@ -445,7 +445,7 @@ mod tests {
             ("[::]:15003", "[::1]:15003"),
             ("10.0.0.1:1", "10.0.0.1:1"),
         ] {
-            let url = progress(admin.parse().unwrap(), task).unwrap();
+            let url = progress_url(admin.parse().unwrap(), task).unwrap();
             assert_eq!(
                 url.to_str().unwrap(),
                 format!("http://{host}/api/v1/tasks/{task}")

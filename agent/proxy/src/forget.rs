@@ -6,9 +6,9 @@ use futures_util::future::join_all;
 use http::{HeaderMap, Uri};
 
 use super::Proxy;
-use super::address::{Endpoint, names_of};
+use super::address::{Endpoint, host_aliases};
 use super::authorize::Repository;
-use super::mirror::implied_port;
+use super::mirror::default_port;
 use super::route::{self, Route};
 
 impl Proxy {
@@ -17,17 +17,17 @@ impl Proxy {
     ///
     /// This covers HTTP and HTTPS, the registry's other names, and any registry in front of it.
     pub async fn forget_tag(&self, image: &str) -> bool {
-        let named = image
+        let parsed = image
             .split_once('/')
             .and_then(|(host, rest)| Some((host, rest.rsplit_once(':')?)));
-        let Some((host, (name, tag))) = named else {
+        let Some((host, (name, tag))) = parsed else {
             return false;
         };
         let path = format!("/v2/{name}/manifests/{tag}");
         let mirrored = format!("{path}?ns={host}").parse().ok();
         let mirrored =
-            mirrored.and_then(|asked| self.mirror.meant(&asked, &HeaderMap::new(), None).ok());
-        let direct = names_of(host)
+            mirrored.and_then(|uri| self.mirror.resolve(&uri, &HeaderMap::new(), None).ok());
+        let direct = host_aliases(host)
             .flat_map(|host| ["https", "http"].map(|scheme| format!("{scheme}://{host}{path}")));
         let urls = direct
             .filter_map(|url| url.parse().ok())
@@ -49,7 +49,7 @@ fn repository(url: &Uri) -> Option<Repository> {
         return None;
     };
     let scheme = url.scheme()?;
-    let address = Endpoint::parse(url.authority()?.as_str(), Some(implied_port(scheme))).ok()?;
+    let address = Endpoint::parse(url.authority()?.as_str(), Some(default_port(scheme))).ok()?;
     Some(Repository {
         registry: format!("{scheme}://{address}"),
         name,

@@ -24,7 +24,7 @@ pub(super) const HEADER_BYTES_MAX: usize = 32 * 1024;
 /// Returns whether the connection must close after this request, because its body is chunked or it
 /// asks for an upgrade. Upgrades are not supported, and clients continue without them (RFC 9110,
 /// 7.8).
-pub(super) fn is_last<B>(request: &Request<B>) -> bool {
+pub(super) fn closes_connection<B>(request: &Request<B>) -> bool {
     request.headers().contains_key(TRANSFER_ENCODING) || request.headers().contains_key(UPGRADE)
 }
 
@@ -39,8 +39,8 @@ pub(super) fn join_cookies(headers: &mut HeaderMap) {
         return;
     }
     // Valid header values stay valid when joined with this separator.
-    if let Ok(whole) = HeaderValue::from_bytes(&crumbs.join(&b"; "[..])) {
-        headers.insert(COOKIE, whole);
+    if let Ok(joined) = HeaderValue::from_bytes(&crumbs.join(&b"; "[..])) {
+        headers.insert(COOKIE, joined);
     }
 }
 
@@ -50,7 +50,7 @@ pub(super) fn check<B: Body>(request: &Request<B>) -> Result<(), Refusal> {
     if request.headers().len() > HEADERS_MAX {
         return Err(Refusal::TooManyHeaders);
     }
-    host(request.version(), request.headers())?;
+    check_host(request.version(), request.headers())?;
     // The HTTP/1.1 library merges equal lengths, but the HTTP/2 library just uses the first.
     if request
         .headers()
@@ -64,10 +64,10 @@ pub(super) fn check<B: Body>(request: &Request<B>) -> Result<(), Refusal> {
         ));
     }
     let mut codings = request.headers().get_all(TRANSFER_ENCODING).iter();
-    let chunks = codings
+    let is_chunked_or_absent = codings
         .next()
         .is_none_or(|coding| coding.as_bytes().eq_ignore_ascii_case(b"chunked"));
-    if !chunks || codings.next().is_some() {
+    if !is_chunked_or_absent || codings.next().is_some() {
         // The header is not forwarded, so any other coding would become part of the body.
         return Err(Refusal::Malformed(
             "chunked is the only supported transfer coding",
@@ -81,9 +81,9 @@ pub(super) fn check<B: Body>(request: &Request<B>) -> Result<(), Refusal> {
 
 /// Requires one valid or empty `Host` header (RFC 9112, section 3.2). Versions other than HTTP/1.1
 /// may omit it.
-fn host(version: Version, headers: &HeaderMap) -> Result<(), Refusal> {
+fn check_host(version: Version, headers: &HeaderMap) -> Result<(), Refusal> {
     let mut hosts = headers.get_all(HOST).iter();
-    let good = match (hosts.next(), hosts.next()) {
+    let is_valid = match (hosts.next(), hosts.next()) {
         (None, _) => version != Version::HTTP_11,
         (Some(host), None) => {
             host.is_empty()
@@ -93,7 +93,7 @@ fn host(version: Version, headers: &HeaderMap) -> Result<(), Refusal> {
         }
         (Some(_), Some(_)) => false,
     };
-    if good {
+    if is_valid {
         Ok(())
     } else {
         Err(Refusal::Malformed(

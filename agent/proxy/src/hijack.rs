@@ -40,7 +40,7 @@ pub enum HijackError {
 /// The hijacked hosts and their certificates.
 pub(super) struct Hijacker {
     hosts: Vec<HostPattern>,
-    shown: CertificateSource,
+    certificates: CertificateSource,
     distrust: DistrustWarnings,
 }
 
@@ -54,13 +54,13 @@ enum CertificateSource {
 impl Hijacker {
     /// Treats the certificate as a CA if it may issue other certificates.
     pub(super) fn new(settings: &HijackSettings) -> Result<Self, HijackError> {
-        let shown = match LeafIssuer::new(&settings.pair)? {
+        let certificates = match LeafIssuer::new(&settings.pair)? {
             Some(authority) => CertificateSource::Leaves(Box::new(authority)),
-            None => CertificateSource::Certificate(ServerIdentity::inside(settings.pair.clone())?),
+            None => CertificateSource::Certificate(ServerIdentity::for_tunnel(settings.pair.clone())?),
         };
         Ok(Self {
             hosts: settings.hosts.clone(),
-            shown,
+            certificates,
             distrust: DistrustWarnings::new(),
         })
     }
@@ -69,7 +69,7 @@ impl Hijacker {
     pub(super) fn covers(&self, address: &Endpoint) -> bool {
         self.hosts
             .iter()
-            .any(|pattern| address.is_meant_by(pattern))
+            .any(|pattern| address.matches_pattern(pattern))
     }
 
     /// Accepts the handshake of a client whose tunnel leads to `host`. Logs a warning if the client
@@ -82,15 +82,15 @@ impl Hijacker {
     where
         I: AsyncRead + AsyncWrite + Unpin,
     {
-        let identity = match &self.shown {
+        let identity = match &self.certificates {
             CertificateSource::Certificate(identity) => identity.clone(),
             CertificateSource::Leaves(authority) => {
                 authority.leaf(host.host(), SystemTime::now())?
             }
         };
         let accepted = identity.accept(io, Some(host.host())).await;
-        if accepted.as_ref().is_err_and(TlsError::is_distrust) {
-            self.distrust.note(host, Instant::now());
+        if accepted.as_ref().is_err_and(TlsError::is_certificate_rejected) {
+            self.distrust.warn_once(host, Instant::now());
         }
         Ok(accepted?)
     }

@@ -52,7 +52,7 @@ const HINTS: [HeaderName; 3] = [
 ];
 
 /// Clients refuse larger files over plain HTTP, so those keep their hints.
-const BYTES_MAX: u64 = 50_000_000_000;
+const HTTP_FILE_BYTES_MAX: u64 = 50_000_000_000;
 
 /// Maximum number of redirects within the hub. A renamed repository needs one, as does a file
 /// without separate storage.
@@ -65,8 +65,8 @@ const CONTEXT: &str = "darter: a repository of a hub of models";
 #[derive(Debug)]
 pub(super) struct Hub {
     url: Uri,
-    seen: HubFileCache,
-    when_down: WhenRegistryDown,
+    cache: HubFileCache,
+    outage_policy: WhenRegistryDown,
 }
 
 /// A file as the hub describes it to one client.
@@ -77,7 +77,7 @@ struct HubFile {
     length: u64,
     digest: Option<Digest>,
     /// Whether the URL is pinned to a commit.
-    is_fixed: bool,
+    is_pinned: bool,
     /// The response headers for the client.
     headers: HeaderMap,
 }
@@ -85,7 +85,7 @@ struct HubFile {
 impl HubFile {
     /// Returns the file's version, for use when the hub reports no SHA-256.
     fn version(&self) -> Option<FileVersion> {
-        let tag = self.headers.get(ETAG).filter(|_| self.is_fixed);
+        let tag = self.headers.get(ETAG).filter(|_| self.is_pinned);
         tag.cloned()
             .map(FileVersion::Fixed)
             .or_else(|| FileVersion::of(&self.headers))
@@ -94,12 +94,12 @@ impl HubFile {
 
 impl Hub {
     /// Validates the URL. Its path is prepended to the hub's paths.
-    pub(super) fn new(url: &Uri, when_down: WhenRegistryDown) -> Result<Self, MirrorError> {
+    pub(super) fn new(url: &Uri, outage_policy: WhenRegistryDown) -> Result<Self, MirrorError> {
         RemoteRegistry::of(url)?;
         Ok(Self {
             url: url.clone(),
-            seen: HubFileCache::new(),
-            when_down,
+            cache: HubFileCache::new(),
+            outage_policy,
         })
     }
 
@@ -110,12 +110,12 @@ impl Hub {
         source
             .update(self.url.to_string().as_bytes())
             .update(repository(file.path()).as_bytes());
-        claim::claimed(digest, &source)
+        claim::claimed_task(digest, &source)
     }
 
     /// Returns whether `url` is a file on this hub, as requested by clients that use the agent as a
     /// proxy.
-    pub(super) fn has(&self, url: &Uri) -> bool {
+    pub(super) fn serves_file(&self, url: &Uri) -> bool {
         let same = url.scheme() == self.url.scheme() && url.authority() == self.url.authority();
         same && self.is_file(url)
     }
@@ -143,27 +143,27 @@ impl Hub {
             .path()
             .strip_prefix(PREFIX)
             .filter(|rest| rest.is_empty() || rest.starts_with('/'))?;
-        let folder = self.url.path().trim_end_matches('/');
+        let base_path = self.url.path().trim_end_matches('/');
         let query = uri
             .query()
             .map(|query| format!("?{query}"))
             .unwrap_or_default();
         let mut parts = self.url.clone().into_parts();
         parts.path_and_query = PathAndQuery::try_from(format!(
-            "{folder}{}{query}",
+            "{base_path}{}{query}",
             if rest.is_empty() { "/" } else { rest }
         ))
         .ok();
         let url = Uri::from_parts(parts).map_err(|_| Refusal::Malformed("the path is invalid"));
         // Clients request the next page of a listing by its absolute URL.
-        let here = request
+        let agent_host = request
             .headers()
             .get(HOST)
             .and_then(|host| host.to_str().ok())
             .unwrap_or_default();
         Some(
             url.map(|url| {
-                MirroredRequest::below(format!("{scheme}://{here}{PREFIX}"), url, folder)
+                MirroredRequest::under_prefix(format!("{scheme}://{agent_host}{PREFIX}"), url, base_path)
             }),
         )
     }
@@ -176,57 +176,57 @@ fn repository(path: &str) -> &str {
 
 impl Proxy {
     /// Handles a request for `url` on the hub.
-    pub(super) async fn ask_hub(
+    pub(super) async fn handle_hub(
         &self,
         hub: &Hub,
         request: Request<Incoming>,
         url: Uri,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let bare = request.body().is_end_stream();
+        let is_bodiless = request.body().is_end_stream();
         let (mut head, body) = request.into_parts();
         head.uri = url;
-        if bare && hub.is_file(&head.uri) && matches!(head.method, Method::GET | Method::HEAD) {
-            return self.hub_file(hub, head, false).await;
+        if is_bodiless && hub.is_file(&head.uri) && matches!(head.method, Method::GET | Method::HEAD) {
+            return self.serve_hub_file(hub, head, false).await;
         }
-        let is_listing = listing::is(hub.path(&head.uri));
+        let is_listing = listing::is_listing(hub.path(&head.uri));
         if is_listing {
             head.headers
                 .insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         }
         let request = upstream_request(head, body);
         if is_listing {
-            self.hub_listing(request).await
+            self.serve_hub_listing(request).await
         } else {
             self.pass(request).await
         }
     }
 
-    /// Handles a request for a file. If `marked`, the response includes the progress URL.
-    pub(super) async fn hub_file(
+    /// Handles a request for a file. If `is_marked`, the response includes the progress URL.
+    pub(super) async fn serve_hub_file(
         &self,
         hub: &Hub,
         head: Parts,
-        marked: bool,
+        is_marked: bool,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let gets = head.method == Method::GET;
-        let known = if gets { hub.seen.lately(&head) } else { None };
-        let file = match known {
+        let is_get = head.method == Method::GET;
+        let cached = if is_get { hub.cache.get_fresh(&head) } else { None };
+        let file = match cached {
             Some(file) => file,
             None => match self.describe(hub, &head).await? {
                 HubReply::File(file) => *file,
-                HubReply::Answer(answer) => return Ok(answer),
+                HubReply::Answer(response) => return Ok(response),
             },
         };
-        if !gets {
-            let mut answer = Response::new(body::full(""));
-            *answer.headers_mut() = file.headers;
-            answer
+        if !is_get {
+            let mut response = Response::new(body::full(""));
+            *response.headers_mut() = file.headers;
+            response
                 .headers_mut()
                 .insert(CONTENT_LENGTH, file.length.into());
-            return Ok(answer);
+            return Ok(response);
         }
         let mut headers = head.headers.clone();
-        ask_for_the_file(&mut headers);
+        request_raw_file(&mut headers);
         // The digest is stronger than a validator.
         let version = if file.digest.is_some() {
             None
@@ -252,14 +252,14 @@ impl Proxy {
                     origin: origin.clone(),
                 };
                 match self.try_swarm(&head.headers, found).await? {
-                    Ok(answer) if marked => return Ok(self.with_progress(answer, task)),
-                    Ok(answer) => return Ok(answer),
+                    Ok(response) if is_marked => return Ok(self.with_progress(response, task)),
+                    Ok(response) => return Ok(response),
                     Err(miss) => miss,
                 }
             }
             None => MissReason::Unsuited,
         };
-        Ok(missed::marked(
+        Ok(missed::mark_miss(
             self.read_from_hub(&head, &origin, file).await?,
             miss,
             "",
@@ -277,7 +277,7 @@ impl Proxy {
         let ranges = [RANGE, IF_RANGE]
             .map(|name| head.headers.get(&name).map(|value| (name, value.clone())));
         origin.headers.extend(ranges.into_iter().flatten());
-        let unread = |error: OriginError| Refusal::Upstream {
+        let to_refusal = |error: OriginError| Refusal::Upstream {
             host: origin.url.host().unwrap_or_default().to_owned(),
             fault: if error.is_down() {
                 UpstreamFault::Unreachable
@@ -286,60 +286,60 @@ impl Proxy {
             },
             source: error.into(),
         };
-        let asked = self
+        let upstream_response = self
             .upstream
             .get(&Method::GET, &origin.url, origin.headers.clone())
             .await
-            .map_err(unread)?;
-        let mut answer = asked.response;
-        strip_hop_by_hop(answer.headers_mut());
-        if answer.status().is_success() {
+            .map_err(to_refusal)?;
+        let mut response = upstream_response.response;
+        strip_hop_by_hop(response.headers_mut());
+        if response.status().is_success() {
             for (name, value) in &file.headers {
-                answer.headers_mut().insert(name, value.clone());
+                response.headers_mut().insert(name, value.clone());
             }
         }
         // An HTTP/1.0 body may end with its connection, so a truncated one would look complete.
-        *answer.version_mut() = Version::HTTP_11;
-        let digest = file.digest.filter(|_| answer.status() == StatusCode::OK);
-        let answer = answer.map(|answer| self.counted(answer));
+        *response.version_mut() = Version::HTTP_11;
+        let digest = file.digest.filter(|_| response.status() == StatusCode::OK);
+        let response = response.map(|response| self.count_passed_bytes(response));
         Ok(match digest {
-            Some(digest) => answer.map(|whole| body::streamed(CheckedBody::new(whole, digest))),
-            None => answer,
+            Some(digest) => response.map(|whole| body::streamed(CheckedBody::new(whole, digest))),
+            None => response,
         })
     }
 
     /// Requests a file's metadata from the hub, with the client's headers.
     async fn describe(&self, hub: &Hub, head: &Parts) -> Result<HubReply, Refusal> {
-        let mut question = head.clone();
-        question.method = Method::HEAD;
-        question.headers.remove(RANGE);
-        question.headers.remove(IF_RANGE);
-        ask_for_the_file(&mut question.headers);
+        let mut probe = head.clone();
+        probe.method = Method::HEAD;
+        probe.headers.remove(RANGE);
+        probe.headers.remove(IF_RANGE);
+        request_raw_file(&mut probe.headers);
         for _ in 0..=REDIRECTS_MAX {
-            let request = Request::from_parts(question.clone(), ProxyBody::empty());
-            let answer = self.exchange(request).await;
+            let request = Request::from_parts(probe.clone(), ProxyBody::empty());
+            let response = self.exchange(request).await;
             // Clients that the hub authorized earlier can still read the cluster's copy.
-            if is_down(&answer)
-                && hub.when_down != WhenRegistryDown::Deny
-                && let Some(file) = hub.seen.while_down(head)
+            if is_down(&response)
+                && hub.outage_policy != WhenRegistryDown::Deny
+                && let Some(file) = hub.cache.get_during_outage(head)
             {
                 return Ok(HubReply::File(Box::new(file)));
             }
-            let answer = answer?;
-            hub.seen.forget_refused(head, answer.status());
-            let (status, headers) = (answer.status(), answer.headers());
+            let response = response?;
+            hub.cache.forget_refused(head, response.status());
+            let (status, headers) = (response.status(), response.headers());
             if (status.is_success() || status.is_redirection())
-                && let Some(file) = file_of(&question.uri, headers)
+                && let Some(file) = parse_file(&probe.uri, headers)
             {
-                hub.seen.note(head, file.clone());
+                hub.cache.insert(head, file.clone());
                 return Ok(HubReply::File(Box::new(file)));
             }
             let next = headers.get(LOCATION).filter(|_| status.is_redirection());
             let next =
-                next.and_then(|location| resolve(&question.uri, location.to_str().ok()?).ok());
+                next.and_then(|location| resolve(&probe.uri, location.to_str().ok()?).ok());
             match next {
-                Some(next) if self.is_same_origin(&next, &question.uri) => question.uri = next,
-                _ => return self.leave_to_hub(head, answer).await.map(HubReply::Answer),
+                Some(next) if self.is_same_origin(&next, &probe.uri) => probe.uri = next,
+                _ => return self.pass_to_hub(head, response).await.map(HubReply::Answer),
             }
         }
         let host = head.uri.host().unwrap_or_default().to_owned();
@@ -358,29 +358,29 @@ impl Proxy {
     }
 
     /// Returns the hub's own response for a file that the swarm cannot serve.
-    async fn leave_to_hub(
+    async fn pass_to_hub(
         &self,
         head: &Parts,
-        told: Response<Incoming>,
+        head_response: Response<Incoming>,
     ) -> Result<Response<AnswerBody>, Refusal> {
         // Do not repeat these: the hub counts both bad tokens and requests.
         let is_final = matches!(
-            told.status(),
+            head_response.status(),
             StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS
         );
-        let mut answer = if head.method == Method::HEAD || is_final {
-            told.map(|answer| self.counted(answer))
+        let mut response = if head.method == Method::HEAD || is_final {
+            head_response.map(|response| self.count_passed_bytes(response))
         } else {
-            self.pass_bare(head.clone()).await?
+            self.pass_bodiless(head.clone()).await?
         };
-        if answer.status() == StatusCode::UNAUTHORIZED {
+        if response.status() == StatusCode::UNAUTHORIZED {
             // Clients detect a missing repository by the public hub's URL, or else by this header.
-            answer
+            response
                 .headers_mut()
                 .entry(ERROR_CODE)
                 .or_insert(HeaderValue::from_static("RepoNotFound"));
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 
@@ -391,16 +391,16 @@ enum HubReply {
 }
 
 /// Sets headers that request the raw file rather than a compressed form or its metadata.
-fn ask_for_the_file(headers: &mut HeaderMap) {
+fn request_raw_file(headers: &mut HeaderMap) {
     headers.insert(ACCEPT, HeaderValue::from_static("*/*"));
     headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
 }
 
 /// Returns the file that a response describes, if it has a length and an entity tag.
-fn file_of(url: &Uri, answer: &HeaderMap) -> Option<HubFile> {
-    let linked = answer.get(LINKED_TAG);
-    let tag = linked.or_else(|| answer.get(ETAG).filter(|_| !answer.contains_key(LOCATION)))?;
-    let size = answer.get(if linked.is_some() {
+fn parse_file(url: &Uri, response: &HeaderMap) -> Option<HubFile> {
+    let linked = response.get(LINKED_TAG);
+    let tag = linked.or_else(|| response.get(ETAG).filter(|_| !response.contains_key(LOCATION)))?;
+    let size = response.get(if linked.is_some() {
         LINKED_SIZE
     } else {
         CONTENT_LENGTH
@@ -414,12 +414,12 @@ fn file_of(url: &Uri, answer: &HeaderMap) -> Option<HubFile> {
     let digest = (plain.len() == 64)
         .then(|| format!("sha256:{plain}").parse().ok())
         .flatten();
-    let mut headers = answer.clone();
+    let mut headers = response.clone();
     strip_hop_by_hop(&mut headers);
     for name in [LOCATION, CONTENT_LENGTH, CONTENT_ENCODING, SET_COOKIE] {
         headers.remove(name);
     }
-    if length <= BYTES_MAX {
+    if length <= HTTP_FILE_BYTES_MAX {
         HINTS.iter().for_each(|name| drop(headers.remove(name)));
     }
     if linked.is_some() {
@@ -431,11 +431,11 @@ fn file_of(url: &Uri, answer: &HeaderMap) -> Option<HubFile> {
     }
     headers.insert(ETAG, HeaderValue::try_from(format!("\"{plain}\"")).ok()?);
     headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-    let commit = answer
+    let commit = response
         .get(COMMIT)
         .and_then(|commit| at_commit(url, commit.to_str().ok()?));
     Some(HubFile {
-        is_fixed: commit.is_some(),
+        is_pinned: commit.is_some(),
         url: commit.unwrap_or_else(|| url.clone()),
         length,
         digest,
@@ -468,7 +468,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_told_from_what_the_hub_says_of_them_wherever_it_stands() {
+    fn files_and_listings_are_recognised_under_any_base_path() {
         for base in [
             "https://hub.example",
             "https://hub.example/artifactory/api/huggingfaceml/models",
@@ -483,7 +483,7 @@ mod tests {
             ] {
                 let url: Uri = format!("{base}{path}").parse().unwrap();
                 assert_eq!(
-                    (hub.has(&url), listing::is(hub.path(&url))),
+                    (hub.serves_file(&url), listing::is_listing(hub.path(&url))),
                     (is_file, is_list),
                     "{url}"
                 );
@@ -492,12 +492,12 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_known_by_what_its_hub_says_and_leads_nowhere_else() {
+    fn file_metadata_is_parsed_and_hints_are_removed() {
         let url: Uri = "https://hub.example/org/model/resolve/main/a"
             .parse()
             .unwrap();
         let (sha256, commit) = ("ab".repeat(32), "cd".repeat(20));
-        let answer = |length: &str| -> HeaderMap {
+        let response = |length: &str| -> HeaderMap {
             let (tag, hint) = (format!("\"{sha256}\""), "another way".to_owned());
             let headers = [
                 ("x-linked-etag", &tag),
@@ -511,7 +511,7 @@ mod tests {
                 .into_iter()
                 .collect()
         };
-        let file = file_of(&url, &answer("5")).unwrap();
+        let file = parse_file(&url, &response("5")).unwrap();
         assert_eq!(
             (file.length, file.digest.unwrap().to_string()),
             (5, format!("sha256:{sha256}"))
@@ -519,10 +519,10 @@ mod tests {
         assert_eq!(file.url.path(), format!("/org/model/resolve/{commit}/a"));
         assert!(!file.headers.contains_key(LOCATION) && !file.headers.contains_key("x-xet-hash"));
         // Clients need the other protocol for files this large.
-        let giant = file_of(&url, &answer("50000000001")).unwrap();
+        let giant = parse_file(&url, &response("50000000001")).unwrap();
         assert!(giant.headers.contains_key("x-xet-hash"));
         assert!(
-            file_of(&url, &answer("many")).is_none() && file_of(&url, &HeaderMap::new()).is_none()
+            parse_file(&url, &response("many")).is_none() && parse_file(&url, &HeaderMap::new()).is_none()
         );
     }
 }

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 /// How long a client waits for another client's manifest or token request; longer than a healthy
 /// registry takes. It then sends its own, so that a slow client or stalled response cannot block
 /// others.
-pub(super) const PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The coalescing key of a request. It is a hash, so no credentials are stored in clear.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -27,13 +27,13 @@ pub(super) struct RequestKey([u8; 32]);
 impl RequestKey {
     /// Returns the key of a manifest request: its URL, method, accepted types and encodings, and
     /// credentials.
-    pub(super) fn question(head: &Parts) -> Self {
-        let mut hasher = started(b"question", head);
+    pub(super) fn manifest(head: &Parts) -> Self {
+        let mut hasher = request_hasher(b"question", head);
         for name in [ACCEPT, ACCEPT_ENCODING] {
             head.headers
                 .get_all(&name)
                 .iter()
-                .for_each(|value| add(&mut hasher, &name, value));
+                .for_each(|value| hash_header(&mut hasher, &name, value));
         }
         Self(
             *hasher
@@ -44,17 +44,17 @@ impl RequestKey {
     }
 
     /// Returns a key over the whole request, ignoring hop-by-hop headers and header order.
-    pub(super) fn bytes(head: &Parts) -> Self {
+    pub(super) fn exact(head: &Parts) -> Self {
         let mut headers: HeaderMap = head.headers.clone();
         strip_hop_by_hop(&mut headers);
         let mut names: Vec<&HeaderName> = headers.keys().collect();
         names.sort_by_key(|name| name.as_str());
-        let mut hasher = started(b"bytes", head);
+        let mut hasher = request_hasher(b"bytes", head);
         for name in names {
             headers
                 .get_all(name)
                 .iter()
-                .for_each(|value| add(&mut hasher, name, value));
+                .for_each(|value| hash_header(&mut hasher, name, value));
         }
         Self(*hasher.finalize().as_bytes())
     }
@@ -63,31 +63,31 @@ impl RequestKey {
     pub(super) fn tag(tag: &TagId, accepts: &AcceptHash) -> Self {
         let mut hasher = blake3::Hasher::new();
         for part in [b"tag", &tag.as_bytes()[..], accepts.as_bytes()] {
-            part_of(&mut hasher, part);
+            hash_part(&mut hasher, part);
         }
         Self(*hasher.finalize().as_bytes())
     }
 }
 
-fn started(kind: &[u8], head: &Parts) -> blake3::Hasher {
+fn request_hasher(kind: &[u8], head: &Parts) -> blake3::Hasher {
     let mut hasher = blake3::Hasher::new();
     for part in [
         kind,
         head.method.as_str().as_bytes(),
         head.uri.to_string().as_bytes(),
     ] {
-        part_of(&mut hasher, part);
+        hash_part(&mut hasher, part);
     }
     hasher
 }
 
-fn add(hasher: &mut blake3::Hasher, name: &HeaderName, value: &HeaderValue) {
-    part_of(hasher, name.as_str().as_bytes());
-    part_of(hasher, value.as_bytes());
+fn hash_header(hasher: &mut blake3::Hasher, name: &HeaderName, value: &HeaderValue) {
+    hash_part(hasher, name.as_str().as_bytes());
+    hash_part(hasher, value.as_bytes());
 }
 
 /// Adds a length-prefixed part, so that different requests never hash alike.
-fn part_of(hasher: &mut blake3::Hasher, part: &[u8]) {
+fn hash_part(hasher: &mut blake3::Hasher, part: &[u8]) {
     hasher
         .update(&(part.len() as u64).to_le_bytes())
         .update(part);
@@ -104,7 +104,7 @@ pub(super) enum JoinOutcome<T, R> {
 /// The pending requests. There is at most one per waiting client.
 pub(super) struct SingleFlight<K, T> {
     requests: Mutex<HashMap<K, Arc<SharedRequest<T>>>>,
-    patience: Duration,
+    wait_max: Duration,
 }
 
 /// A pending request. The lock holder sends it and stores the result.
@@ -122,11 +122,11 @@ enum SharedState<T> {
 }
 
 impl<K: Clone + Eq + Hash, T: Clone> SingleFlight<K, T> {
-    /// Creates an empty set. A waiter sends its own request after `patience`.
-    pub(super) fn new(patience: Duration) -> Self {
+    /// Creates an empty set. A waiter sends its own request after `wait_max`.
+    pub(super) fn new(wait_max: Duration) -> Self {
         Self {
             requests: Mutex::default(),
-            patience,
+            wait_max,
         }
     }
 
@@ -135,30 +135,30 @@ impl<K: Clone + Eq + Hash, T: Clone> SingleFlight<K, T> {
         lock(&self.requests).is_empty()
     }
 
-    /// Runs `ask`, or waits for the result of an identical pending request. If that request is
+    /// Runs `send`, or waits for the result of an identical pending request. If that request is
     /// cancelled, the next waiter takes over.
     pub(super) async fn join<R>(
         &self,
         key: K,
-        ask: impl Future<Output = JoinOutcome<T, R>>,
+        send: impl Future<Output = JoinOutcome<T, R>>,
     ) -> JoinOutcome<T, R> {
         let guard = self.guard(key);
-        let Ok(mut state) = timeout(self.patience, guard.shared.lock()).await else {
-            return ask.await;
+        let Ok(mut state) = timeout(self.wait_max, guard.shared.lock()).await else {
+            return send.await;
         };
         match &*state {
-            SharedState::Shared(answer) => return JoinOutcome::All(answer.clone()),
+            SharedState::Shared(response) => return JoinOutcome::All(response.clone()),
             SharedState::Private => {
                 drop(state);
-                return ask.await;
+                return send.await;
             }
             SharedState::Pending => {}
         }
-        let outcome = ask.await;
+        let outcome = send.await;
         // Later arrivals send a new request.
-        guard.end();
+        guard.finish();
         *state = match &outcome {
-            JoinOutcome::All(answer) => SharedState::Shared(answer.clone()),
+            JoinOutcome::All(response) => SharedState::Shared(response.clone()),
             JoinOutcome::One(_) => SharedState::Private,
         };
         outcome
@@ -183,7 +183,7 @@ struct JoinGuard<'a, K: Eq + Hash, T> {
 }
 
 impl<K: Eq + Hash, T> JoinGuard<'_, K, T> {
-    fn end(&self) {
+    fn finish(&self) {
         self.remove_if(|_| true);
     }
 
@@ -225,20 +225,20 @@ mod tests {
     }
 
     #[test]
-    fn what_could_have_another_answer_is_another_request() {
+    fn requests_that_may_differ_have_different_keys() {
         let url = "https://r/v2/a/manifests/latest";
         let alice = [
             ("authorization", "Basic a"),
             ("accept", "x"),
             ("user-agent", "docker"),
         ];
-        let key = RequestKey::question(&head("GET", url, &alice));
+        let key = RequestKey::manifest(&head("GET", url, &alice));
         let agent = [
             ("user-agent", "skopeo"),
             ("accept", "x"),
             ("authorization", "Basic a"),
         ];
-        assert!(RequestKey::question(&head("GET", url, &agent)) == key);
+        assert!(RequestKey::manifest(&head("GET", url, &agent)) == key);
         for other in [
             head("HEAD", url, &alice),
             head("GET", "https://r/v2/a/manifests/1", &alice),
@@ -264,65 +264,65 @@ mod tests {
                 ],
             ),
         ] {
-            assert!(RequestKey::question(&other) != key, "{other:?}");
+            assert!(RequestKey::manifest(&other) != key, "{other:?}");
         }
         // The exact key ignores only hop-by-hop headers and header order.
-        let key = RequestKey::bytes(&head("GET", url, &alice));
-        let mut turned = alice.to_vec();
-        turned.reverse();
-        turned.push(("connection", "keep-alive"));
-        assert!(RequestKey::bytes(&head("GET", url, &turned)) == key);
-        assert!(RequestKey::bytes(&head("GET", url, &agent)) != key);
+        let key = RequestKey::exact(&head("GET", url, &alice));
+        let mut reversed = alice.to_vec();
+        reversed.reverse();
+        reversed.push(("connection", "keep-alive"));
+        assert!(RequestKey::exact(&head("GET", url, &reversed)) == key);
+        assert!(RequestKey::exact(&head("GET", url, &agent)) != key);
         assert!(
-            RequestKey::bytes(&head("GET", url, &alice))
-                != RequestKey::question(&head("GET", url, &alice))
+            RequestKey::exact(&head("GET", url, &alice))
+                != RequestKey::manifest(&head("GET", url, &alice))
         );
     }
 
     fn key(name: &str) -> RequestKey {
-        RequestKey::bytes(&head("GET", name, &[]))
+        RequestKey::exact(&head("GET", name, &[]))
     }
 
     async fn joined(
         joins: &SingleFlight<RequestKey, usize>,
         name: &str,
         outcome: JoinOutcome<usize, usize>,
-        asked: &AtomicUsize,
+        sent: &AtomicUsize,
     ) -> usize {
-        let ask = async {
-            asked.fetch_add(1, Ordering::Relaxed);
+        let send = async {
+            sent.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_secs(1)).await;
             outcome
         };
-        match joins.join(key(name), ask).await {
-            JoinOutcome::All(answer) | JoinOutcome::One(answer) => answer,
+        match joins.join(key(name), send).await {
+            JoinOutcome::All(response) | JoinOutcome::One(response) => response,
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_hundred_equal_requests_are_one_and_nothing_is_kept() {
-        let (joins, asked) = (SingleFlight::new(PATIENCE), AtomicUsize::new(0));
+    async fn identical_requests_are_coalesced_but_not_cached() {
+        let (joins, sent) = (SingleFlight::new(JOIN_TIMEOUT), AtomicUsize::new(0));
         for round in 1..=2 {
             let outcome =
-                join_all((0..100).map(|n| joined(&joins, "/a", JoinOutcome::All(n), &asked))).await;
+                join_all((0..100).map(|n| joined(&joins, "/a", JoinOutcome::All(n), &sent))).await;
             assert_eq!(
-                (outcome, asked.load(Ordering::Relaxed)),
+                (outcome, sent.load(Ordering::Relaxed)),
                 (vec![0; 100], round)
             );
             assert!(joins.is_empty());
         }
-        join_all(["/a", "/b"].map(|name| joined(&joins, name, JoinOutcome::All(0), &asked))).await;
-        assert_eq!(asked.load(Ordering::Relaxed), 4);
+        join_all(["/a", "/b"].map(|name| joined(&joins, name, JoinOutcome::All(0), &sent))).await;
+        assert_eq!(sent.load(Ordering::Relaxed), 4);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_for_one_is_asked_by_all_at_once() {
-        let (joins, asked) = (SingleFlight::new(PATIENCE), AtomicUsize::new(0));
+    async fn a_private_response_releases_all_waiters_at_once() {
+        let (joins, sent) = (SingleFlight::new(JOIN_TIMEOUT), AtomicUsize::new(0));
         let begin = tokio::time::Instant::now();
         let outcome =
-            join_all((0..10).map(|n| joined(&joins, "/a", JoinOutcome::One(n), &asked))).await;
+            join_all((0..10).map(|n| joined(&joins, "/a", JoinOutcome::One(n), &sent))).await;
         assert_eq!(
-            (outcome, asked.load(Ordering::Relaxed)),
+            (outcome, sent.load(Ordering::Relaxed)),
             ((0..10).collect(), 10)
         );
         assert_eq!(
@@ -333,27 +333,27 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_that_is_given_up_is_made_by_the_next() {
-        let (joins, asked) = (SingleFlight::new(PATIENCE), AtomicUsize::new(0));
+    async fn the_next_waiter_takes_over_a_cancelled_request() {
+        let (joins, sent) = (SingleFlight::new(JOIN_TIMEOUT), AtomicUsize::new(0));
         let never = async { std::future::pending::<JoinOutcome<usize, usize>>().await };
         tokio::select! {
             biased;
             _ = joins.join(key("/a"), never) => panic!("it never ends"),
-            answer = async {
+            response = async {
                 tokio::select! {
-                    answer = joined(&joins, "/a", JoinOutcome::All(7), &asked) => answer,
+                    response = joined(&joins, "/a", JoinOutcome::All(7), &sent) => response,
                     () = tokio::time::sleep(Duration::from_secs(1)) => 0,
                 }
-            } => assert_eq!(answer, 0, "it waits for the first"),
+            } => assert_eq!(response, 0, "it waits for the first"),
         }
-        assert_eq!(joined(&joins, "/a", JoinOutcome::All(7), &asked).await, 7);
+        assert_eq!(joined(&joins, "/a", JoinOutcome::All(7), &sent).await, 7);
         assert!(joins.is_empty());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_waits_for_ever_for_another() {
-        let (joins, asked, stop) = (
-            SingleFlight::new(PATIENCE),
+    async fn waiting_for_another_request_times_out() {
+        let (joins, sent, stop) = (
+            SingleFlight::new(JOIN_TIMEOUT),
             AtomicUsize::new(0),
             Notify::new(),
         );
@@ -362,9 +362,9 @@ mod tests {
             JoinOutcome::<usize, usize>::All(1)
         };
         let (first, second) = tokio::join!(joins.join(key("/a"), stalled), async {
-            let answer = joined(&joins, "/a", JoinOutcome::All(2), &asked).await;
+            let response = joined(&joins, "/a", JoinOutcome::All(2), &sent).await;
             stop.notify_one();
-            answer
+            response
         });
         assert!(matches!(first, JoinOutcome::All(1)) && second == 2);
     }

@@ -80,7 +80,7 @@ use join::{RequestKey, SingleFlight};
 pub use listener::ListenerKind;
 
 use listener::ConnectionInfo;
-use mirror::{Mirror, MirrorError, MirrorSettings, MirroredRequest, implied_port};
+use mirror::{Mirror, MirrorError, MirrorSettings, MirroredRequest, default_port};
 use missed::MissSubject;
 use packages::PackageIndex;
 use pass::SharedResponse;
@@ -144,7 +144,7 @@ pub struct Proxy {
     rules: Rules,
     hijack: Option<Hijacker>,
     /// Hosts that clients may reach from anywhere.
-    named: Vec<HostPattern>,
+    allowed_hosts: Vec<HostPattern>,
     /// Limits the number of concurrent HTTP/2 requests.
     streams: Arc<Semaphore>,
     upstream: Arc<Upstream>,
@@ -204,7 +204,7 @@ impl Proxy {
         let tls = settings
             .tls
             .clone()
-            .map(ServerIdentity::of_listener)
+            .map(ServerIdentity::for_listener)
             .transpose()?;
         let mirror = Mirror::new(&settings.mirror)?;
         let hub = settings
@@ -216,10 +216,10 @@ impl Proxy {
             .hijack
             .as_ref()
             .filter(|hijack| !hijack.hosts.is_empty());
-        let mut named = settings.registries.clone();
-        named.extend(mirror.patterns());
-        named.extend(rules.redirect_hosts());
-        named.extend(
+        let mut allowed_hosts = settings.registries.clone();
+        allowed_hosts.extend(mirror.patterns());
+        allowed_hosts.extend(rules.redirect_hosts());
+        allowed_hosts.extend(
             hijack
                 .iter()
                 .flat_map(|hijack| hijack.hosts.iter().cloned()),
@@ -238,12 +238,12 @@ impl Proxy {
                 .map_err(ProxyError::Endpoint)?,
             rules,
             hijack,
-            named,
+            allowed_hosts,
             streams,
             authorizer: Authorizer::new(upstream.clone(), settings.when_registry_down),
             upstream,
             blobs,
-            joins: SingleFlight::new(join::PATIENCE),
+            joins: SingleFlight::new(join::JOIN_TIMEOUT),
             challenges: Challenges::new(settings.when_registry_down),
             tags: TagResolver::new(settings.when_registry_down != WhenRegistryDown::Deny),
             images: None,
@@ -276,97 +276,97 @@ impl Proxy {
     async fn handle(
         &self,
         request: Request<Incoming>,
-        arrival: &ConnectionInfo,
+        conn: &ConnectionInfo,
     ) -> Response<AnswerBody> {
-        if !arrival.is_own() {
-            self.metrics.misses.ask();
+        if !conn.is_in_process() {
+            self.metrics.misses.record_request();
         }
         let mut subject = MissSubject::of(&request);
-        match self.answer(request, arrival, &mut subject).await {
-            Ok(answer) => self.note_answer(&subject, answer),
+        match self.dispatch(request, conn, &mut subject).await {
+            Ok(response) => self.record_response(&subject, response),
             Err(refusal) => {
-                self.note_refusal(&subject, &refusal);
+                self.record_failure(&subject, &refusal);
                 respond::refuse(&refusal, &self.metrics)
             }
         }
     }
 
-    async fn answer(
+    async fn dispatch(
         &self,
         mut request: Request<Incoming>,
-        arrival: &ConnectionInfo,
+        conn: &ConnectionInfo,
         subject: &mut MissSubject,
     ) -> Result<Response<AnswerBody>, Refusal> {
         framing::check(&request)?;
-        let said = FileHints::take(request.headers_mut())?;
-        let call = said.as_ref().map(|_| FileCall::begin(&self.metrics));
-        if request.method() == Method::CONNECT && !arrival.endpoints_alone {
-            return self.connect(request, arrival).await;
+        let hints = FileHints::take(request.headers_mut())?;
+        let call = hints.as_ref().map(|_| FileCall::begin(&self.metrics));
+        if request.method() == Method::CONNECT && !conn.endpoints_only {
+            return self.connect(request, conn).await;
         }
-        let asked = self.asked(&request, arrival)?;
-        if matches!(asked, RequestTarget::Hub(_) | RequestTarget::Index(_))
-            && let Ok(source) = self.upstream.origin_of(asked.url())
+        let target = self.request_target(&request, conn)?;
+        if matches!(target, RequestTarget::Hub(_) | RequestTarget::Index(_))
+            && let Ok(source) = self.upstream.origin_of(target.url())
         {
-            self.tell_host(subject, &source, asked.url().path());
+            self.describe_subject(subject, &source, target.url().path());
         }
-        if let (RequestTarget::Hub(asked), Some(hub)) = (&asked, &self.hub) {
-            let mut answer = self.ask_hub(hub, request, asked.url.clone()).await?;
-            references::translate(answer.headers_mut(), asked, &self.upstream);
-            return Ok(answer);
+        if let (RequestTarget::Hub(target), Some(hub)) = (&target, &self.hub) {
+            let mut response = self.handle_hub(hub, request, target.url.clone()).await?;
+            references::translate(response.headers_mut(), target, &self.upstream);
+            return Ok(response);
         }
-        if let (RequestTarget::Index(asked), Some(index)) = (&asked, &self.index) {
-            let mut answer = self.ask_index(index, request, asked).await?;
-            references::translate(answer.headers_mut(), asked, &self.upstream);
-            return Ok(answer);
+        if let (RequestTarget::Index(target), Some(index)) = (&target, &self.index) {
+            let mut response = self.handle_index(index, request, target).await?;
+            references::translate(response.headers_mut(), target, &self.upstream);
+            return Ok(response);
         }
-        let mut decision = self.decide(request.method(), &asked);
+        let mut decision = self.decide(request.method(), &target);
         if request.method() == Method::HEAD {
             // Rules match only GETs, but a HEAD may see whatever the GET would.
-            decision.blobs = self.decide(&Method::GET, &asked).blobs;
+            decision.blobs = self.decide(&Method::GET, &target).blobs;
         }
-        if said.is_some() {
+        if hints.is_some() {
             (decision.blobs, decision.files) = (true, true);
         }
-        let url = asked.url().clone();
+        let url = target.url().clone();
         let url = decision
             .rewrite(url)
             .map_err(|_| Refusal::Malformed("the URL cannot be rewritten"))?;
-        let registry = self.reachable(&url, arrival)?;
-        self.tell_host(subject, &registry, url.path());
-        let first =
+        let registry = self.check_reachable(&url, conn)?;
+        self.describe_subject(subject, &registry, url.path());
+        let anonymous =
             AnonymousRequest::of(request.method(), request.headers(), &registry, url.path());
         let path = url.path().to_owned();
         // Only a registry that the operator named is trusted about its images. A query may change
         // its response.
-        let meant = asked
+        let intended = target
             .registry()
-            .filter(|_| self.is_named(&registry) && url.query().is_none());
-        let part = meant
+            .filter(|_| self.is_trusted_registry(&registry) && url.query().is_none());
+        let part = intended
             .as_ref()
             .filter(|_| decision.blobs)
-            .and_then(|meant| PartRequest::of(&request, meant));
+            .and_then(|intended| PartRequest::of(&request, intended));
         let is_root = request.uri().path() == "/v2/";
-        let mut answer = self
+        let mut response = self
             .or_shared(
                 part,
-                Box::pin(self.fetch(request, url, registry, (&decision, said))),
+                Box::pin(self.fetch(request, url, registry, (&decision, hints))),
             )
             .await;
-        if let Ok(answer) = &answer {
-            self.name_manifest(subject, &path, answer);
+        if let Ok(response) = &response {
+            self.record_manifest_name(subject, &path, response);
         }
-        if let Some(first) = first {
-            answer = self.challenges.answer(&first, answer);
+        if let Some(anonymous) = anonymous {
+            response = self.challenges.record_or_replay(&anonymous, response);
         }
-        if let Some(meant) = meant.filter(|_| is_root) {
-            answer = self.or_shared_root(&meant, answer);
+        if let Some(intended) = intended.filter(|_| is_root) {
+            response = self.or_shared_root(&intended, response);
         }
-        if let (Ok(answer), RequestTarget::Mirrored(mirrored)) = (&mut answer, &asked) {
-            references::translate(answer.headers_mut(), mirrored, &self.upstream);
+        if let (Ok(response), RequestTarget::Mirrored(mirrored)) = (&mut response, &target) {
+            references::translate(response.headers_mut(), mirrored, &self.upstream);
         }
         match call {
-            Some(call) => answer.map(|answer| call.answered(answer)),
-            None => answer,
+            Some(call) => response.map(|response| call.track(response)),
+            None => response,
         }
     }
 
@@ -376,64 +376,64 @@ impl Proxy {
         request: Request<Incoming>,
         url: Uri,
         registry: String,
-        (decision, said): (&RuleDecision<'_>, Option<FileHints>),
+        (decision, hints): (&RuleDecision<'_>, Option<FileHints>),
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let bare = request.body().is_end_stream();
-        let swarm = decision.blobs && bare;
+        let is_bodiless = request.body().is_end_stream();
+        let swarm = decision.blobs && is_bodiless;
         let (mut head, body) = request.into_parts();
         head.uri = url;
-        let (gets, heads) = (head.method == Method::GET, head.method == Method::HEAD);
-        let reads = gets || heads;
+        let (is_get, is_head) = (head.method == Method::GET, head.method == Method::HEAD);
+        let is_read = is_get || is_head;
         let route = route::route(head.uri.path());
         match route {
-            Route::MalformedDigest if reads => Err(Refusal::Digest),
-            Route::Blob { name, digest } if swarm && gets => {
+            Route::MalformedDigest if is_read => Err(Refusal::Digest),
+            Route::Blob { name, digest } if swarm && is_get => {
                 self.deliver(head, Repository { registry, name }, digest)
                     .await
             }
-            Route::Blob { .. } if gets && bare => self.pass_by(head, decision.miss()).await,
+            Route::Blob { .. } if is_get && is_bodiless => self.pass_as_miss(head, decision.miss()).await,
             // A query may contain credentials that the authorizer would miss.
             Route::Manifest {
                 name,
                 digest: Some(digest),
-            } if swarm && gets && head.uri.query().is_none() => {
+            } if swarm && is_get && head.uri.query().is_none() => {
                 self.deliver_manifest(head, Repository { registry, name }, digest)
                     .await
             }
             Route::Manifest {
                 name,
                 digest: Some(digest),
-            } if swarm && heads && head.uri.query().is_none() => {
+            } if swarm && is_head && head.uri.query().is_none() => {
                 self.describe_manifest(head, Repository { registry, name }, digest)
                     .await
             }
-            Route::Manifest { name, .. } if reads && bare && head.uri.query().is_none() => {
+            Route::Manifest { name, .. } if is_read && is_bodiless && head.uri.query().is_none() => {
                 self.manifest_by_name(head, Repository { registry, name }, swarm)
                     .await
             }
-            Route::Other if bare && pass::is_token_request(&head) => self.pass_token(head).await,
-            Route::Other if decision.files && gets && bare && !route::is_api(head.uri.path()) => {
-                match self.hub.as_ref().filter(|hub| hub.has(&head.uri)) {
-                    Some(hub) => self.hub_file(hub, head, said.is_some()).await,
+            Route::Other if is_bodiless && pass::is_token_request(&head) => self.pass_token(head).await,
+            Route::Other if decision.files && is_get && is_bodiless && !route::is_api(head.uri.path()) => {
+                match self.hub.as_ref().filter(|hub| hub.serves_file(&head.uri)) {
+                    Some(hub) => self.serve_hub_file(hub, head, hints.is_some()).await,
                     None => {
-                        self.deliver_file(head, &registry, said, decision.filter)
+                        self.deliver_file(head, &registry, hints, decision.filter)
                             .await
                     }
                 }
             }
-            Route::Other if gets && bare && !route::is_api(head.uri.path()) => {
-                self.pass_by(head, decision.miss()).await
+            Route::Other if is_get && is_bodiless && !route::is_api(head.uri.path()) => {
+                self.pass_as_miss(head, decision.miss()).await
             }
             Route::Blob { name, digest }
             | Route::Manifest {
                 name,
                 digest: Some(digest),
             } if head.method == Method::DELETE => {
-                let answer = self.pass(upstream_request(head, body)).await;
+                let response = self.pass(upstream_request(head, body)).await;
                 // Invalidate the cached grants whether or not the deletion succeeded.
                 self.authorizer
                     .forget(&Repository { registry, name }, &digest);
-                answer
+                response
             }
             Route::Manifest { name, digest: None }
                 if head.method == Method::PUT || head.method == Method::DELETE =>
@@ -452,8 +452,8 @@ impl Proxy {
         swarm: bool,
     ) -> Result<Response<AnswerBody>, Refusal> {
         let tag = route::tag(head.uri.path()).filter(|_| swarm);
-        match tag.and_then(|tag| self.tags.question(&head, &repository, tag)) {
-            Some(question) => self.deliver_tag(head, repository, question).await,
+        match tag.and_then(|tag| self.tags.query_for(&head, &repository, tag)) {
+            Some(query) => self.deliver_tag(head, repository, query).await,
             None => self.pass_manifest(head, &repository, |_| {}).await,
         }
     }
@@ -471,44 +471,44 @@ impl Proxy {
         if let Some(tag) = &tag {
             self.tags.forget(&repository, tag).await;
         }
-        let answer = self.pass(upstream_request(head, body)).await;
+        let response = self.pass(upstream_request(head, body)).await;
         if let Some(tag) = &tag {
             self.tags.forget(&repository, tag).await;
         }
-        answer
+        response
     }
 
-    fn asked(
+    fn request_target(
         &self,
         request: &Request<Incoming>,
-        arrival: &ConnectionInfo,
+        conn: &ConnectionInfo,
     ) -> Result<RequestTarget, Refusal> {
         let uri = request.uri();
-        if let Some(tunnel) = &arrival.hijacked {
-            return Ok(RequestTarget::Url(inside_tunnel(request, tunnel)?));
+        if let Some(tunnel) = &conn.hijacked {
+            return Ok(RequestTarget::Url(tunnel_url(request, tunnel)?));
         }
         match uri.scheme() {
-            Some(_) if arrival.endpoints_alone => Err(Refusal::EndpointsAlone),
+            Some(_) if conn.endpoints_only => Err(Refusal::EndpointsAlone),
             Some(scheme) if *scheme == Scheme::HTTP || *scheme == Scheme::HTTPS => {
                 Ok(RequestTarget::Url(uri.clone()))
             }
             Some(_) => Err(Refusal::Malformed("only http and https are proxied")),
             None if uri.path().starts_with('/') && uri.authority().is_none() => {
-                if let Some(asked) = self.endpoint(request, arrival) {
-                    self.mirror.check_name(request.headers(), arrival)?;
-                    return if arrival.may_ask_endpoints() {
-                        asked
+                if let Some(target) = self.endpoint(request, conn) {
+                    self.mirror.check_host_header(request.headers(), conn)?;
+                    return if conn.may_use_endpoints() {
+                        target
                     } else {
                         Err(Refusal::EndpointsElsewhere)
                     };
                 }
-                if arrival.endpoints_alone {
+                if conn.endpoints_only {
                     return Err(Refusal::EndpointsAlone);
                 }
                 Ok(RequestTarget::Mirrored(self.mirror.request(
                     uri,
                     request.headers(),
-                    arrival,
+                    conn,
                 )?))
             }
             None => Err(Refusal::Malformed(
@@ -521,7 +521,7 @@ impl Proxy {
     fn endpoint(
         &self,
         request: &Request<Incoming>,
-        arrival: &ConnectionInfo,
+        conn: &ConnectionInfo,
     ) -> Option<Result<RequestTarget, Refusal>> {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         let hub = self
@@ -531,14 +531,14 @@ impl Proxy {
         let index = || {
             self.index
                 .as_ref()
-                .and_then(|index| index.request(request, scheme, arrival))
+                .and_then(|index| index.request(request, scheme, conn))
         };
-        hub.map(|asked| asked.map(RequestTarget::Hub))
-            .or_else(|| index().map(|asked| asked.map(RequestTarget::Index)))
+        hub.map(|target| target.map(RequestTarget::Hub))
+            .or_else(|| index().map(|target| target.map(RequestTarget::Index)))
     }
 
-    fn decide(&self, method: &Method, asked: &RequestTarget) -> RuleDecision<'_> {
-        match asked {
+    fn decide(&self, method: &Method, target: &RequestTarget) -> RuleDecision<'_> {
+        match target {
             RequestTarget::Mirrored(_) if self.mirror.direct => RuleDecision {
                 direct: true,
                 ..RuleDecision::DIRECT
@@ -553,14 +553,14 @@ impl Proxy {
     ///
     /// Returns the registry's name as `scheme://host:port`. The scheme is included because a
     /// response over HTTP proves nothing about the HTTPS server.
-    fn reachable(&self, url: &Uri, arrival: &ConnectionInfo) -> Result<String, Refusal> {
+    fn check_reachable(&self, url: &Uri, conn: &ConnectionInfo) -> Result<String, Refusal> {
         let (Some(scheme), Some(authority)) = (url.scheme(), url.authority()) else {
             return Err(Refusal::Malformed("the URL names no host"));
         };
-        let address = Endpoint::parse(authority.as_str(), Some(implied_port(scheme)))
+        let address = Endpoint::parse(authority.as_str(), Some(default_port(scheme)))
             .map_err(|_| Refusal::Malformed("the URL's host is invalid"))?;
-        let tunnelled = arrival.hijacked.as_ref() == Some(&address);
-        if arrival.trusted || tunnelled || self.names(&address) {
+        let tunnelled = conn.hijacked.as_ref() == Some(&address);
+        if conn.trusted || tunnelled || self.is_configured_host(&address) {
             return Ok(format!("{scheme}://{address}"));
         }
         Err(Refusal::Forbidden {
@@ -569,25 +569,25 @@ impl Proxy {
     }
 
     /// Returns whether the operator named the address.
-    fn names(&self, address: &Endpoint) -> bool {
-        self.named
+    fn is_configured_host(&self, address: &Endpoint) -> bool {
+        self.allowed_hosts
             .iter()
-            .any(|pattern| address.is_opened_by(pattern))
+            .any(|pattern| address.is_allowed_by(pattern))
     }
 }
 
 /// Returns the URL of a request inside a hijacked tunnel. The request must be for the tunnel's
 /// host, because the certificate and the access check cover only that host.
-fn inside_tunnel(request: &Request<Incoming>, tunnel: &Endpoint) -> Result<Uri, Refusal> {
-    let same = |text: &str| {
-        Endpoint::parse(text, Some(implied_port(&Scheme::HTTPS))).is_ok_and(|it| it == *tunnel)
+fn tunnel_url(request: &Request<Incoming>, tunnel: &Endpoint) -> Result<Uri, Refusal> {
+    let is_tunnel_host = |text: &str| {
+        Endpoint::parse(text, Some(default_port(&Scheme::HTTPS))).is_ok_and(|it| it == *tunnel)
     };
     // HTTP/1.1 requires a `Host` and allows a URL; HTTP/2 is the reverse. Each one present must
     // match the tunnel (RFC 9113, 8.3.1).
     let mut hosts = request.headers().get_all(HOST).iter();
     let mut parts = request.uri().clone().into_parts();
-    let named = match (hosts.next(), hosts.next()) {
-        (Some(host), None) => host.to_str().is_ok_and(same),
+    let host_matches = match (hosts.next(), hosts.next()) {
+        (Some(host), None) => host.to_str().is_ok_and(is_tunnel_host),
         (None, _) if request.version() == Version::HTTP_2 && parts.authority.is_some() => true,
         _ => {
             return Err(Refusal::Malformed(
@@ -595,16 +595,16 @@ fn inside_tunnel(request: &Request<Incoming>, tunnel: &Endpoint) -> Result<Uri, 
             ));
         }
     };
-    let as_url = parts
+    let is_https = parts
         .scheme
         .as_ref()
         .is_none_or(|scheme| *scheme == Scheme::HTTPS);
-    if !named
-        || !as_url
+    if !host_matches
+        || !is_https
         || !parts
             .authority
             .as_ref()
-            .is_none_or(|authority| same(authority.as_str()))
+            .is_none_or(|authority| is_tunnel_host(authority.as_str()))
     {
         return Err(Refusal::Misdirected {
             host: tunnel.to_string(),
@@ -628,5 +628,5 @@ fn inside_tunnel(request: &Request<Incoming>, tunnel: &Endpoint) -> Result<Uri, 
 
 /// Converts a client's request for forwarding to its URL.
 fn upstream_request(head: Parts, body: Incoming) -> Request<ProxyBody> {
-    Request::from_parts(head, body::sent(body))
+    Request::from_parts(head, body::request_body(body))
 }

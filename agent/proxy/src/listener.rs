@@ -29,7 +29,7 @@ use super::Proxy;
 use super::address::Endpoint;
 use super::connect::Upgrade;
 use super::framing::heads::watch;
-use super::framing::{HEADER_BYTES_MAX, HEADERS_MAX, is_last};
+use super::framing::{HEADER_BYTES_MAX, HEADERS_MAX, closes_connection};
 use super::mirror::RemoteRegistry;
 use super::respond::{self, Refusal};
 use crate::clients::places::ConnectionLimits;
@@ -43,11 +43,11 @@ pub(super) const CONNECTIONS_MAX: usize = 1024;
 /// The proxy's connection limits. A client that stops reading keeps its slot while no other client
 /// needs it: runtimes pause one layer while they unpack others, sometimes for a minute. None pauses
 /// for half an hour.
-const PLACES: ConnectionLimits = ConnectionLimits {
+const CONNECTION_LIMITS: ConnectionLimits = ConnectionLimits {
     places: CONNECTIONS_MAX,
     // Many machines may share one address, so it may use most of the slots.
     per_address: CONNECTIONS_MAX / 4 * 3,
-    idle: Activity::refuses,
+    idle: Activity::stalled_since,
     patience: Duration::from_secs(90),
     give_up: Duration::from_secs(30 * 60),
 };
@@ -74,11 +74,11 @@ pub(super) struct ConnectionInfo {
     /// Whether the client connected over loopback. A hostile web page can do that too.
     pub(super) local: bool,
     /// Tracks whether the client is reading.
-    pub(super) pulse: Activity,
+    pub(super) activity: Activity,
     /// The registry that this listener mirrors, or `None` for the one in [`super::ProxySettings`].
     pub(super) remote: Option<Arc<RemoteRegistry>>,
     /// Whether the listener serves only models and packages.
-    pub(super) endpoints_alone: bool,
+    pub(super) endpoints_only: bool,
     /// The target of the hijacked tunnel that carried the request.
     pub(super) hijacked: Option<Endpoint>,
     /// The slot for a CONNECT upgrade. `None` inside a tunnel, because tunnels cannot be nested.
@@ -88,12 +88,12 @@ pub(super) struct ConnectionInfo {
 impl ConnectionInfo {
     /// Returns whether the client may request models and packages. Remote clients need the listener
     /// that the operator opened for this.
-    pub(super) fn may_ask_endpoints(&self) -> bool {
-        self.trusted || self.endpoints_alone
+    pub(super) fn may_use_endpoints(&self) -> bool {
+        self.trusted || self.endpoints_only
     }
 
     /// Returns whether the client is this process.
-    pub(super) fn is_own(&self) -> bool {
+    pub(super) fn is_in_process(&self) -> bool {
         self.trusted && !self.local
     }
 }
@@ -113,7 +113,7 @@ pub enum ListenerKind {
 pub(super) struct UpgradeSlot(Arc<Mutex<Option<(OnUpgrade, Upgrade)>>>);
 
 impl UpgradeSlot {
-    pub(super) fn leave(&self, client: OnUpgrade, upgrade: Upgrade) {
+    pub(super) fn set(&self, client: OnUpgrade, upgrade: Upgrade) {
         *lock(&self.0) = Some((client, upgrade));
     }
 
@@ -132,7 +132,7 @@ impl Proxy {
         stop: CancellationToken,
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let endpoints_alone = matches!(port, ListenerKind::Endpoints);
+            let endpoints_only = matches!(port, ListenerKind::Endpoints);
             let remote = if let ListenerKind::Mirror(remote) = port {
                 Some(Arc::new(remote))
             } else {
@@ -141,27 +141,27 @@ impl Proxy {
             let on_loopback = listener
                 .local_addr()
                 .is_ok_and(|address| is_loopback(address.ip()));
-            let mut connections = clients::serve(&listener, PLACES, &stop, |stream, client| {
+            let mut connections = clients::serve(&listener, CONNECTION_LIMITS, &stop, |stream, client| {
                 let local = is_loopback(client.ip());
-                let (trusted, pulse, remote) =
-                    (on_loopback && local, stream.pulse(), remote.clone());
-                let arrival = ConnectionInfo {
+                let (trusted, activity, remote) =
+                    (on_loopback && local, stream.activity(), remote.clone());
+                let conn = ConnectionInfo {
                     trusted,
                     local,
-                    pulse,
+                    activity,
                     remote,
-                    endpoints_alone,
+                    endpoints_only,
                     hijacked: None,
                     upgrade: None,
                 };
                 let (proxy, stop) = (Arc::clone(&self), stop.clone());
-                async move { proxy.connection(stream, arrival, &stop).await }
+                async move { proxy.handle_connection(stream, conn, &stop).await }
             })
             .await;
             drop(listener);
             let drained = timeout(self.drain, async {
-                while let Some(ended) = connections.join_next().await {
-                    ended.unwrap_or_else(|error| clients::report(&error));
+                while let Some(result) = connections.join_next().await {
+                    result.unwrap_or_else(|error| clients::log_panic(&error));
                 }
             });
             if drained.await.is_err() {
@@ -182,85 +182,85 @@ impl Proxy {
         stop: CancellationToken,
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let pulse = Activity::new();
-            let arrival = ConnectionInfo {
+            let activity = Activity::new();
+            let conn = ConnectionInfo {
                 trusted: true,
                 local: false,
-                pulse,
+                activity,
                 remote: None,
-                endpoints_alone: false,
+                endpoints_only: false,
                 hijacked: None,
                 upgrade: None,
             };
-            self.requests(client, arrival, &stop).await;
+            self.serve_http1(client, conn, &stop).await;
         })
     }
 
-    async fn connection(
+    async fn handle_connection(
         self: &Arc<Self>,
         stream: WatchedConnection<TcpStream>,
-        arrival: ConnectionInfo,
+        conn: ConnectionInfo,
         stop: &CancellationToken,
     ) {
         // Nagle's algorithm would delay the first byte of a blob.
         let _ = stream.get_ref().set_nodelay(true);
         match &self.tls {
-            None => self.client(stream, arrival, stop).await,
+            None => self.serve_client(stream, conn, stop).await,
             Some(identity) => match identity.accept(stream, None).await {
-                Ok(stream) => self.client(stream, arrival, stop).await,
+                Ok(stream) => self.serve_client(stream, conn, stop).await,
                 Err(error) => tracing::debug!(%error, "a client's TLS connection failed"),
             },
         }
     }
 
-    async fn client<I>(self: &Arc<Self>, io: I, arrival: ConnectionInfo, stop: &CancellationToken)
+    async fn serve_client<I>(self: &Arc<Self>, io: I, conn: ConnectionInfo, stop: &CancellationToken)
     where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let slot = UpgradeSlot::default();
-        self.requests(
+        self.serve_http1(
             io,
             ConnectionInfo {
                 upgrade: Some(slot.clone()),
-                ..arrival.clone()
+                ..conn.clone()
             },
             stop,
         )
         .await;
         if let Some(upgrade) = slot.take() {
-            self.upgraded(upgrade, arrival, stop).await;
+            self.handle_upgrade(upgrade, conn, stop).await;
         }
     }
 
     /// Serves HTTP/1 requests until the connection ends or is upgraded. After `stop`, the current
     /// request may finish.
-    pub(super) async fn requests<I>(
+    pub(super) async fn serve_http1<I>(
         self: &Arc<Self>,
         io: I,
-        arrival: ConnectionInfo,
+        conn: ConnectionInfo,
         stop: &CancellationToken,
     ) where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let arrival = Arc::new(arrival);
-        let (io, twice) = watch(io);
+        let conn = Arc::new(conn);
+        let (io, ambiguous) = watch(io);
         let service = service_fn(|request| {
-            let (proxy, arrival, twice) =
-                (Arc::clone(self), Arc::clone(&arrival), twice.was_seen());
+            let (proxy, conn, ambiguous) =
+                (Arc::clone(self), Arc::clone(&conn), ambiguous.was_seen());
             async move {
-                if twice {
+                if ambiguous {
                     let refusal =
                         Refusal::Malformed("a request must not have both a length and chunks");
                     return Ok(respond::refuse(&refusal, &proxy.metrics));
                 }
-                let is_last = is_last(&request);
-                let mut answer = proxy.handle(request, &arrival).await;
-                if is_last {
-                    answer
+                let closes_connection = closes_connection(&request);
+                let mut response = proxy.handle(request, &conn).await;
+                if closes_connection {
+                    response
                         .headers_mut()
                         .insert(CONNECTION, HeaderValue::from_static("close"));
                 }
-                Ok::<_, Infallible>(answer)
+                Ok::<_, Infallible>(response)
             }
         });
         let connection = http1::Builder::new()
@@ -272,14 +272,14 @@ impl Proxy {
             .serve_connection(TokioIo::new(io), service)
             .with_upgrades();
         let mut connection = pin!(connection);
-        let ended = tokio::select! {
-            ended = connection.as_mut() => ended,
+        let result = tokio::select! {
+            result = connection.as_mut() => result,
             () = stop.cancelled() => {
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }
         };
-        if let Err(error) = ended {
+        if let Err(error) = result {
             tracing::debug!(%error, "a client's connection broke");
         }
     }
@@ -297,13 +297,13 @@ impl Timer for HeaderTimer {
     }
 
     fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Sleep>> {
-        let again = self.0.swap(true, Ordering::Relaxed);
-        let more = if again {
+        let is_subsequent = self.0.swap(true, Ordering::Relaxed);
+        let extension = if is_subsequent {
             IDLE_TIMEOUT.saturating_sub(HEADERS_TIMEOUT)
         } else {
             Duration::ZERO
         };
-        TokioTimer::new().sleep_until(deadline + more)
+        TokioTimer::new().sleep_until(deadline + extension)
     }
 
     fn now(&self) -> Instant {

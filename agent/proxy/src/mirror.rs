@@ -30,7 +30,7 @@ pub struct MirrorSettings {
     /// Whether the operator set `remote`. The default applies only to Docker, which uses mirrors
     /// only for Docker Hub. Other clients may mean any registry, and would leak its credentials to
     /// Docker Hub.
-    pub chosen: bool,
+    pub is_explicit: bool,
     /// Keeps mirrored blobs out of the swarm.
     pub direct: bool,
     /// Registries in front of others, keyed by each name of the one behind. The URL's path replaces
@@ -86,7 +86,7 @@ impl RemoteRegistry {
         if authority.as_str().contains('@') {
             return Err(MirrorError::More);
         }
-        let host = Endpoint::parse(authority.as_str(), Some(implied_port(scheme)))?;
+        let host = Endpoint::parse(authority.as_str(), Some(default_port(scheme)))?;
         if host.host() == HUB[0] {
             // Users write the name from image references, which is not the API host.
             return Self::hub(host.port());
@@ -118,17 +118,17 @@ impl RemoteRegistry {
 /// A registry in front of another.
 #[derive(Debug)]
 struct ViaRegistry {
-    of: HostPattern,
+    fronts: HostPattern,
     remote: RemoteRegistry,
     /// The path that replaces [`API`].
-    folder: String,
+    base_path: String,
 }
 
 /// Maps bare paths to registry URLs.
 #[derive(Debug)]
 pub(super) struct Mirror {
     remote: Option<RemoteRegistry>,
-    chosen: bool,
+    is_explicit: bool,
     via: Vec<ViaRegistry>,
     names: HostNames,
     /// Whether mirrored blobs stay out of the swarm.
@@ -142,28 +142,28 @@ pub(super) struct MirroredRequest {
     pub(super) url: Uri,
     /// The registry that the client means, before `via` is applied.
     pub(super) registry: Option<String>,
-    /// The client's path prefix that maps to `folder`.
+    /// The client's path prefix that maps to `base_path`.
     prefix: String,
-    folder: String,
+    base_path: String,
     /// The registry as the client named it.
     namespace: Option<String>,
 }
 
 impl MirroredRequest {
-    /// Creates a request under the upstream path `folder`, which clients see as `prefix`.
-    pub(super) fn below(prefix: String, url: Uri, folder: &str) -> Self {
+    /// Creates a request under the upstream path `base_path`, which clients see as `prefix`.
+    pub(super) fn under_prefix(prefix: String, url: Uri, base_path: &str) -> Self {
         Self {
             url,
             registry: None,
             prefix,
-            folder: folder.to_owned(),
+            base_path: base_path.to_owned(),
             namespace: None,
         }
     }
 
     /// Returns the agent's scheme and host as the client sees them, if the prefix is an absolute
     /// URL.
-    pub(super) fn here(&self) -> &str {
+    pub(super) fn agent_origin(&self) -> &str {
         let host = self.prefix.find("://").map_or(0, |at| at + 3);
         let end = self.prefix[host..]
             .find('/')
@@ -173,7 +173,7 @@ impl MirroredRequest {
 
     /// Maps `url` on the same registry back to a URL on this agent, if possible. A URL with its own
     /// `ns` parameter cannot be mapped, because the agent would read it as another registry.
-    pub(super) fn back(&self, url: &Uri) -> Option<String> {
+    pub(super) fn to_agent_url(&self, url: &Uri) -> Option<String> {
         if url.query().is_some_and(|query| {
             query
                 .split('&')
@@ -183,7 +183,7 @@ impl MirroredRequest {
         }
         let rest = url
             .path()
-            .strip_prefix(&self.folder)
+            .strip_prefix(&self.base_path)
             .filter(|rest| rest.is_empty() || rest.starts_with('/'))?;
         let namespace = self
             .namespace
@@ -202,17 +202,17 @@ impl MirroredRequest {
 impl Mirror {
     /// Validates the settings.
     pub(super) fn new(settings: &MirrorSettings) -> Result<Self, MirrorError> {
-        let via = settings.via.iter().map(|(of, url)| {
-            let folder = url.path().trim_end_matches('/').to_owned();
+        let via = settings.via.iter().map(|(fronts, url)| {
+            let base_path = url.path().trim_end_matches('/').to_owned();
             Ok(ViaRegistry {
-                of: of.clone(),
+                fronts: fronts.clone(),
                 remote: RemoteRegistry::of(url)?,
-                folder,
+                base_path,
             })
         });
         Ok(Self {
             remote: settings.remote.as_deref().map(str::parse).transpose()?,
-            chosen: settings.chosen,
+            is_explicit: settings.is_explicit,
             via: via.collect::<Result<_, MirrorError>>()?,
             names: settings.names.clone(),
             direct: settings.direct,
@@ -233,20 +233,20 @@ impl Mirror {
         &self,
         uri: &Uri,
         headers: &HeaderMap,
-        arrival: &ConnectionInfo,
+        conn: &ConnectionInfo,
     ) -> Result<MirroredRequest, Refusal> {
-        self.check_name(headers, arrival)?;
-        self.meant(uri, headers, arrival.remote.as_deref())
+        self.check_host_header(headers, conn)?;
+        self.resolve(uri, headers, conn.remote.as_deref())
     }
 
     /// Checks that a loopback client uses a known name for this machine. Remote clients are exempt,
     /// because they get nothing here that they could not request from the registry.
-    pub(super) fn check_name(
+    pub(super) fn check_host_header(
         &self,
         headers: &HeaderMap,
-        arrival: &ConnectionInfo,
+        conn: &ConnectionInfo,
     ) -> Result<(), Refusal> {
-        if arrival.local && !self.names.are_in(headers) {
+        if conn.local && !self.names.are_in(headers) {
             Err(Refusal::Renamed)
         } else {
             Ok(())
@@ -255,7 +255,7 @@ impl Mirror {
 
     /// Maps a path to its registry. `listener` is the registry of the request's port, if that has
     /// its own.
-    pub(super) fn meant(
+    pub(super) fn resolve(
         &self,
         uri: &Uri,
         headers: &HeaderMap,
@@ -265,22 +265,22 @@ impl Mirror {
         let client = headers
             .get(USER_AGENT)
             .map_or(&[][..], HeaderValue::as_bytes);
-        let docker = client.starts_with(b"docker/");
+        let is_docker = client.starts_with(b"docker/");
         let registry = match &namespace {
             // `docker build` sends only the builder's name.
-            Some(namespace) => self.named(namespace, docker || client.starts_with(b"buildkit/"))?,
+            Some(namespace) => self.registry_for_namespace(namespace, is_docker || client.starts_with(b"buildkit/"))?,
             None => {
-                let remote = self.remote.as_ref().filter(|_| self.chosen || docker);
+                let remote = self.remote.as_ref().filter(|_| self.is_explicit || is_docker);
                 listener.or(remote).cloned().ok_or(Refusal::Unnamed)?
             }
         };
         let via = self
             .via
             .iter()
-            .find(|via| registry.host.is_meant_by(&via.of));
-        let (remote, folder) =
-            via.map_or((&registry, API), |via| (&via.remote, via.folder.as_str()));
-        let mut path = placed(uri.path(), folder);
+            .find(|via| registry.host.matches_pattern(&via.fronts));
+        let (remote, base_path) =
+            via.map_or((&registry, API), |via| (&via.remote, via.base_path.as_str()));
+        let mut path = rebase_path(uri.path(), base_path);
         if !query.is_empty() {
             path = format!("{path}?{query}");
         }
@@ -298,15 +298,15 @@ impl Mirror {
             url,
             registry,
             prefix: API.to_owned(),
-            folder: folder.to_owned(),
+            base_path: base_path.to_owned(),
             namespace,
         })
     }
 
-    fn named(&self, namespace: &str, docker: bool) -> Result<RemoteRegistry, Refusal> {
+    fn registry_for_namespace(&self, namespace: &str, is_docker: bool) -> Result<RemoteRegistry, Refusal> {
         let unknown = || Refusal::Malformed("ns is not the name of a registry");
         let namespace = unescape(namespace).ok_or_else(unknown)?;
-        let host = Endpoint::parse(&namespace, Some(implied_port(&Scheme::HTTPS)))
+        let host = Endpoint::parse(&namespace, Some(default_port(&Scheme::HTTPS)))
             .map_err(|_| unknown())?;
         if let Some(remote) = self.remote.as_ref().filter(|remote| remote.host == host) {
             return Ok(remote.clone());
@@ -319,12 +319,12 @@ impl Mirror {
         }
         // Docker treats its mirror as a replacement for Docker Hub, whether or not it sends `ns`
         // (since version 29).
-        let stands_in =
-            docker && self.chosen && !self.via.iter().any(|via| host.is_meant_by(&via.of));
+        let replaces_hub =
+            is_docker && self.is_explicit && !self.via.iter().any(|via| host.matches_pattern(&via.fronts));
         match self
             .remote
             .as_ref()
-            .filter(|remote| stands_in || remote.is_hub())
+            .filter(|remote| replaces_hub || remote.is_hub())
         {
             Some(remote) => Ok(remote.clone()),
             None => RemoteRegistry::hub(host.port()).map_err(|_| unknown()),
@@ -332,23 +332,23 @@ impl Mirror {
     }
 }
 
-/// Moves a path from [`API`] to `folder`. The API root maps to the registry's own root, ignoring
-/// the rest of `folder`.
-fn placed(path: &str, folder: &str) -> String {
+/// Moves a path from [`API`] to `base_path`. The API root maps to the registry's own root, ignoring
+/// the rest of `base_path`.
+fn rebase_path(path: &str, base_path: &str) -> String {
     match path.strip_prefix(API) {
-        Some("" | "/") if folder != API => {
-            let root = format!("{folder}/")
+        Some("" | "/") if base_path != API => {
+            let root = format!("{base_path}/")
                 .find("/v2/")
-                .map_or(folder, |at| &folder[..at + API.len()]);
+                .map_or(base_path, |at| &base_path[..at + API.len()]);
             format!("{root}/")
         }
-        Some(rest) if rest.starts_with('/') => format!("{folder}{rest}"),
+        Some(rest) if rest.starts_with('/') => format!("{base_path}{rest}"),
         _ => path.to_owned(),
     }
 }
 
 /// Returns the default port of a scheme.
-pub(super) fn implied_port(scheme: &Scheme) -> u16 {
+pub(super) fn default_port(scheme: &Scheme) -> u16 {
     if *scheme == Scheme::HTTPS { 443 } else { 80 }
 }
 
@@ -383,22 +383,22 @@ fn unescape(text: &str) -> Option<String> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::address::names_of;
+    use crate::address::host_aliases;
 
     const CONTAINERD: &str = "containerd/v2.1.4";
     const DOCKER: &str = "docker/29.1.0 go/go1.25.1 os/linux arch/amd64 containerd-client/2.1.4";
     /// The user agent of all BuildKit builders, including Docker's.
     const BUILDER: &str = "buildkit/v0.32";
 
-    fn mirror(remote: &str, chosen: bool, via: &[(&str, &str)]) -> Mirror {
-        let names = |of| names_of(of).map(|name| name.parse().unwrap());
+    fn mirror(remote: &str, is_explicit: bool, via: &[(&str, &str)]) -> Mirror {
+        let names = |of| host_aliases(of).map(|name| name.parse().unwrap());
         let via = via
             .iter()
             .flat_map(|(of, url)| names(of).map(|name| (name, url.parse().unwrap())))
             .collect();
         Mirror::new(&MirrorSettings {
             remote: Some(remote.into()),
-            chosen,
+            is_explicit,
             direct: false,
             via,
             names: HostNames::default(),
@@ -408,7 +408,7 @@ mod tests {
 
     fn ask(mirror: &Mirror, client: &str, asked: &str) -> Result<MirroredRequest, Refusal> {
         let headers = HeaderMap::from_iter([(USER_AGENT, client.parse().unwrap())]);
-        mirror.meant(&asked.parse().unwrap(), &headers, None)
+        mirror.resolve(&asked.parse().unwrap(), &headers, None)
     }
 
     #[test]
@@ -488,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn who_names_no_registry_gets_the_hub_only_if_it_is_docker() {
+    fn only_docker_defaults_to_docker_hub() {
         let default = mirror("https://index.docker.io", false, &[]);
         for client in [
             DOCKER,
@@ -514,7 +514,7 @@ mod tests {
             );
             let listener: RemoteRegistry = "https://quay.io".parse().unwrap();
             let asked = default
-                .meant(
+                .resolve(
                     &"/v2/a".parse().unwrap(),
                     &HeaderMap::new(),
                     Some(&listener),
@@ -525,8 +525,8 @@ mod tests {
     }
 
     #[test]
-    fn docker_finds_what_stands_in_for_its_hub() {
-        let chosen = mirror("https://harbor.example", true, &[]);
+    fn docker_uses_the_configured_hub_replacement() {
+        let explicit = mirror("https://harbor.example", true, &[]);
         for (client, name) in [
             (DOCKER, "docker.io"),
             (BUILDER, "docker.io"),
@@ -539,11 +539,11 @@ mod tests {
             );
             let url = |mirror, asked| ask(mirror, client, asked).unwrap().url.to_string();
             assert_eq!(
-                url(&chosen, "/v2/a?ns=docker.io"),
+                url(&explicit, "/v2/a?ns=docker.io"),
                 "https://harbor.example/v2/a"
             );
-            assert_eq!(url(&chosen, "/v2/a"), "https://harbor.example/v2/a");
-            assert_eq!(url(&chosen, "/v2/a?ns=ghcr.io"), "https://ghcr.io/v2/a");
+            assert_eq!(url(&explicit, "/v2/a"), "https://harbor.example/v2/a");
+            assert_eq!(url(&explicit, "/v2/a?ns=ghcr.io"), "https://ghcr.io/v2/a");
             assert_eq!(
                 url(&hub, "/v2/a?ns=docker.io"),
                 "https://cache.example/v2/hub/a"
@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn a_registry_may_stand_before_another_and_is_translated_back() {
+    fn via_urls_are_mapped_in_both_directions() {
         let via = [
             ("docker.io", "https://harbor.example/v2/hub"),
             ("quay.io", "http://art.example:8081/api/docker/quay/v2"),
@@ -593,7 +593,7 @@ mod tests {
         ] {
             let mirrored = ask(&mirror, client, asked).unwrap();
             assert_eq!(mirrored.url.to_string(), url);
-            assert_eq!(mirrored.back(&mirrored.url).as_deref(), Some(asked));
+            assert_eq!(mirrored.to_agent_url(&mirrored.url).as_deref(), Some(asked));
         }
         for (asked, url) in [
             ("/v2/?ns=docker.io", "https://harbor.example/v2/"),
@@ -610,7 +610,7 @@ mod tests {
         }
         let mirrored = ask(&mirror, CONTAINERD, "/v2/a/b?ns=docker.io").unwrap();
         assert_eq!(
-            mirrored.back(&"https://harbor.example/v2/hubble/a".parse().unwrap()),
+            mirrored.to_agent_url(&"https://harbor.example/v2/hubble/a".parse().unwrap()),
             None
         );
     }

@@ -31,12 +31,12 @@ struct MissMarker(MissReason, Arc<str>);
 
 /// The description of a request in a miss record.
 pub(super) struct MissSubject {
-    asked: RequestedItem,
+    item: RequestedItem,
     /// Whether an error from the source may explain a failed pull. A HEAD of a blob before its push
     /// does not.
     is_pull: bool,
     /// Whether the client sent credentials. Without them, a 401 is only a challenge.
-    is_known: bool,
+    has_credentials: bool,
 }
 
 impl MissSubject {
@@ -49,46 +49,46 @@ impl MissSubject {
             .to_owned();
         let path = request.uri().path();
         let blob = matches!(route::route(path), Route::Blob { .. });
-        let (gets, heads) = (
+        let (is_get, is_head) = (
             request.method() == Method::GET,
             request.method() == Method::HEAD,
         );
         Self {
-            asked: RequestedItem {
+            item: RequestedItem {
                 host,
                 name: String::new(),
                 is_image: route::is_api(path),
             },
-            is_pull: gets || heads && !blob,
-            is_known: request.headers().contains_key(AUTHORIZATION),
+            is_pull: is_get || is_head && !blob,
+            has_credentials: request.headers().contains_key(AUTHORIZATION),
         }
     }
 }
 
 /// Marks a response with the reason for the miss.
-pub(super) fn marked(
-    mut answer: Response<AnswerBody>,
+pub(super) fn mark_miss(
+    mut response: Response<AnswerBody>,
     miss: MissReason,
     detail: &str,
 ) -> Response<AnswerBody> {
-    answer
+    response
         .extensions_mut()
         .insert(MissMarker(miss, detail.into()));
-    answer
+    response
 }
 
 impl Proxy {
     /// Forwards a bodiless GET to its source and marks it as a miss.
-    pub(super) async fn pass_by(
+    pub(super) async fn pass_as_miss(
         &self,
         head: Parts,
         miss: MissReason,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        Ok(marked(self.pass_bare(head).await?, miss, ""))
+        Ok(mark_miss(self.pass_bodiless(head).await?, miss, ""))
     }
 
     /// Fills in the request's host and name. `registry` is `scheme://host:port`.
-    pub(super) fn tell_host(&self, subject: &mut MissSubject, registry: &str, path: &str) {
+    pub(super) fn describe_subject(&self, subject: &mut MissSubject, registry: &str, path: &str) {
         let Some((scheme, address)) = registry.split_once("://") else {
             return;
         };
@@ -99,14 +99,14 @@ impl Proxy {
         };
         let host = Endpoint::parse(address, None)
             .map_or_else(|_| address.to_owned(), |it| it.authority(&scheme));
-        let named = |digest| self.blobs.names()?.of(&digest);
+        let known_name = |digest| self.blobs.names()?.of(&digest);
         let (name, is_image) = match route::route(path) {
             Route::Blob { name, digest }
             | Route::Manifest {
                 name,
                 digest: Some(digest),
             } => (
-                named(digest).unwrap_or_else(|| format!("{host}/{name}")),
+                known_name(digest).unwrap_or_else(|| format!("{host}/{name}")),
                 true,
             ),
             Route::Manifest { name, digest: None } => (
@@ -117,7 +117,7 @@ impl Proxy {
             Route::Other if route::is_api(path) => (String::new(), true),
             Route::Other => (format!("{host}{path}"), false),
         };
-        subject.asked = RequestedItem {
+        subject.item = RequestedItem {
             host,
             name,
             is_image,
@@ -126,32 +126,32 @@ impl Proxy {
 
     /// Records the client's name for a served manifest: its tag, or its digest if no other name is
     /// known.
-    pub(super) fn name_manifest(
+    pub(super) fn record_manifest_name(
         &self,
         subject: &MissSubject,
         path: &str,
-        answer: &Response<AnswerBody>,
+        response: &Response<AnswerBody>,
     ) {
-        let Route::Manifest { digest: asked, .. } = route::route(path) else {
+        let Route::Manifest { digest: requested, .. } = route::route(path) else {
             return;
         };
-        let Some(names) = self.blobs.names().filter(|_| answer.status().is_success()) else {
+        let Some(names) = self.blobs.names().filter(|_| response.status().is_success()) else {
             return;
         };
-        let said = || answer.headers().get(DIGEST)?.to_str().ok()?.parse().ok();
-        match asked {
+        let reported = || response.headers().get(DIGEST)?.to_str().ok()?.parse().ok();
+        match requested {
             Some(digest) if names.of(&digest).is_none() => {
-                names.name(digest, &format!("{}@{digest}", subject.asked.name))
+                names.name(digest, &format!("{}@{digest}", subject.item.name))
             }
             Some(_) => {}
-            None => said()
+            None => reported()
                 .into_iter()
-                .for_each(|digest| names.name(digest, &subject.asked.name)),
+                .for_each(|digest| names.name(digest, &subject.item.name)),
         }
     }
 
     /// Records the blobs of a manifest, or the manifests of an index.
-    pub(super) fn name_parts(&self, digest: Digest, manifest: &[u8]) {
+    pub(super) fn record_manifest_parts(&self, digest: Digest, manifest: &[u8]) {
         let Some(names) = self.blobs.names() else {
             return;
         };
@@ -167,34 +167,34 @@ impl Proxy {
     }
 
     /// Records a response that bypassed the swarm, or a refusal from the source.
-    pub(super) fn note_answer(
+    pub(super) fn record_response(
         &self,
         subject: &MissSubject,
-        mut answer: Response<AnswerBody>,
+        mut response: Response<AnswerBody>,
     ) -> Response<AnswerBody> {
-        let status = answer.status();
-        let mark = answer.extensions_mut().remove::<MissMarker>();
+        let status = response.status();
+        let mark = response.extensions_mut().remove::<MissMarker>();
         if status.is_client_error() || status.is_server_error() {
-            let is_challenge = status == StatusCode::UNAUTHORIZED && !subject.is_known;
+            let is_challenge = status == StatusCode::UNAUTHORIZED && !subject.has_credentials;
             if subject.is_pull
                 && !is_challenge
-                && subject.asked.is_image
-                && !subject.asked.name.is_empty()
+                && subject.item.is_image
+                && !subject.item.name.is_empty()
             {
                 self.metrics.misses.note(
-                    &subject.asked,
+                    &subject.item,
                     MissReason::Denied,
                     &format!("the registry answered {status}"),
                 );
             }
-            return answer;
+            return response;
         }
         let Some(MissMarker(miss, detail)) = mark else {
-            return answer;
+            return response;
         };
-        let bytes = self.metrics.misses.note(&subject.asked, miss, &detail);
-        answer.map(|answer| {
-            body::streamed(answer.map_frame(move |frame| {
+        let bytes = self.metrics.misses.note(&subject.item, miss, &detail);
+        response.map(|response| {
+            body::streamed(response.map_frame(move |frame| {
                 bytes.add(frame.data_ref().map_or(0, |data| data.len() as u64));
                 frame
             }))
@@ -202,7 +202,7 @@ impl Proxy {
     }
 
     /// Records a request that failed here, unless only the client can fix it.
-    pub(super) fn note_refusal(&self, subject: &MissSubject, refusal: &Refusal) {
+    pub(super) fn record_failure(&self, subject: &MissSubject, refusal: &Refusal) {
         let (miss, detail) = match refusal {
             Refusal::Unnamed | Refusal::Renamed => (MissReason::Refused, refusal.to_string()),
             Refusal::Forbidden { .. } => (
@@ -217,6 +217,6 @@ impl Proxy {
             }
             _ => return,
         };
-        self.metrics.misses.note(&subject.asked, miss, &detail);
+        self.metrics.misses.note(&subject.item, miss, &detail);
     }
 }

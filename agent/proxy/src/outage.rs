@@ -20,9 +20,9 @@ use super::Proxy;
 use super::authorize::{AccessVerdict, Authorizer, Repository};
 use super::body::{self, AnswerBody};
 use super::challenge::is_down;
-use super::pass::is_usual;
+use super::pass::is_plain_request;
 use super::respond::Refusal;
-use super::tags::{TagQuery, url_of};
+use super::tags::{TagQuery, digest_url};
 
 /// Marks a response that did not come from the registry.
 #[derive(Clone)]
@@ -30,54 +30,54 @@ pub(super) struct OutageMarker;
 
 impl Proxy {
     /// Records a manifest that the registry served to a client.
-    pub(super) fn remember(
+    pub(super) fn record_for_outage(
         &self,
         repository: &Repository,
         client: &HeaderMap,
         meaning: TagMeaning,
     ) {
-        self.tags.note(
+        self.tags.record(
             &TagQuery::plain(repository, &meaning.digest.to_string()),
             meaning,
         );
-        if Authorizer::is_anybody(client) {
-            self.tags.note(&TagQuery::open(repository), meaning);
+        if Authorizer::is_anonymous(client) {
+            self.tags.record(&TagQuery::open(repository), meaning);
         }
     }
 
-    /// Returns `came`, or the cluster's copy of the manifest if the registry is down.
-    pub(super) async fn or_remembered(
+    /// Returns `result`, or the cluster's copy of the manifest if the registry is down.
+    pub(super) async fn or_outage_copy(
         &self,
         head: &Parts,
         repository: &Repository,
-        question: &TagQuery,
-        came: Result<Response<AnswerBody>, Refusal>,
+        query: &TagQuery,
+        result: Result<Response<AnswerBody>, Refusal>,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        if !self.tags.remembers || !is_down(&came) || !is_usual(&head.headers) || question.anew {
-            return came;
+        if !self.tags.outage_cache || !is_down(&result) || !is_plain_request(&head.headers) || query.no_cache {
+            return result;
         }
-        match self.remembered(head, repository, question).await? {
-            Some(mut held) => {
-                held.extensions_mut().insert(OutageMarker);
-                Ok(held)
+        match self.outage_copy(head, repository, query).await? {
+            Some(mut cached) => {
+                cached.extensions_mut().insert(OutageMarker);
+                Ok(cached)
             }
-            None => came,
+            None => result,
         }
     }
 
-    async fn remembered(
+    async fn outage_copy(
         &self,
         head: &Parts,
         repository: &Repository,
-        question: &TagQuery,
+        query: &TagQuery,
     ) -> Result<Option<Response<AnswerBody>>, Refusal> {
-        if !self.is_let_in(repository, &head.headers).await {
+        if !self.may_read_during_outage(repository, &head.headers).await {
             return Ok(None);
         }
-        let Some((meaning, _)) = self.tags.recall(question).await else {
+        let Some((meaning, _)) = self.tags.latest(query).await else {
             return Ok(None);
         };
-        let Some(url) = url_of(&head.uri, &meaning) else {
+        let Some(url) = digest_url(&head.uri, &meaning) else {
             return Ok(None);
         };
         let origin = BlobOrigin {
@@ -86,36 +86,36 @@ impl Proxy {
             version: None,
             part: None,
         };
-        let said = Descriptor {
+        let descriptor = Descriptor {
             digest: meaning.digest,
             size: meaning.length,
         };
         let Some(AccessVerdict::Granted { length, headers }) =
-            self.authorizer.without_registry(&origin, repository, said)
+            self.authorizer.authorize_offline(&origin, repository, descriptor)
         else {
             return Ok(None);
         };
-        let held = self
-            .held_manifest(&origin, repository, meaning.digest, length, headers)
+        let cached = self
+            .serve_cached_manifest(&origin, repository, meaning.digest, length, headers)
             .await?;
         let is_head = head.method == Method::HEAD;
-        Ok(held.map(|held| {
+        Ok(cached.map(|cached| {
             if is_head {
-                held.map(|_| body::full(Bytes::new()))
+                cached.map(|_| body::full(Bytes::new()))
             } else {
-                held
+                cached
             }
         }))
     }
 
-    async fn is_let_in(&self, repository: &Repository, client: &HeaderMap) -> bool {
-        if self.authorizer.lets_in(repository, client) {
+    async fn may_read_during_outage(&self, repository: &Repository, client: &HeaderMap) -> bool {
+        if self.authorizer.allows_during_outage(repository, client) {
             return true;
         }
-        let Some((_, age)) = self.tags.recall(&TagQuery::open(repository)).await else {
+        let Some((_, age)) = self.tags.latest(&TagQuery::open(repository)).await else {
             return false;
         };
-        self.authorizer.let_anybody_in(repository, age);
-        self.authorizer.lets_in(repository, client)
+        self.authorizer.record_anonymous_access(repository, age);
+        self.authorizer.allows_during_outage(repository, client)
     }
 }

@@ -35,7 +35,7 @@ use super::{Proxy, upstream_request};
 const PREFIX: &str = "/pypi";
 
 /// The path prefix of packages. An optional digest, the host and the path follow it.
-const FILES: &str = "/pypi/files/";
+const FILES_PREFIX: &str = "/pypi/files/";
 
 /// Maximum size of an index page. The package with the most releases has a page of a few MiB.
 const PAGE_BYTES_MAX: usize = 64 << 20;
@@ -52,7 +52,7 @@ static LINK: LazyLock<Option<Regex>> = LazyLock::new(|| {
 });
 
 /// The suffix of a package's metadata URL (PEP 658). The package's digest does not apply to it.
-const METADATA: &str = ".metadata";
+const METADATA_SUFFIX: &str = ".metadata";
 
 /// The upstream package index.
 #[derive(Debug)]
@@ -78,7 +78,7 @@ impl PackageIndex {
         &self,
         request: &Request<Incoming>,
         scheme: &str,
-        arrival: &ConnectionInfo,
+        conn: &ConnectionInfo,
     ) -> Option<Result<MirroredRequest, Refusal>> {
         let uri = request.uri();
         let rest = uri
@@ -98,7 +98,7 @@ impl PackageIndex {
         if let Some(PackagePath { server, path, .. }) = PackagePath::of(uri.path()) {
             // Local clients may reach any host. Remote clients may reach only hosts that the index
             // links to.
-            if !arrival.trusted && !lock(&self.hosts).contains(server) {
+            if !conn.trusted && !lock(&self.hosts).contains(server) {
                 return Some(Err(Refusal::Forbidden {
                     host: server.to_owned(),
                 }));
@@ -107,22 +107,22 @@ impl PackageIndex {
                 .parse()
                 .map_err(|_| malformed());
             return Some(url.map(|url| {
-                MirroredRequest::below(format!("{scheme}://{host}{FILES}{server}"), url, "")
+                MirroredRequest::under_prefix(format!("{scheme}://{host}{FILES_PREFIX}{server}"), url, "")
             }));
         }
-        let folder = self.url.path().trim_end_matches('/');
+        let base_path = self.url.path().trim_end_matches('/');
         let mut parts = self.url.clone().into_parts();
-        parts.path_and_query = PathAndQuery::try_from(format!("{folder}{rest}{query}")).ok();
+        parts.path_and_query = PathAndQuery::try_from(format!("{base_path}{rest}{query}")).ok();
         let url = Uri::from_parts(parts).map_err(|_| malformed());
         Some(
             url.map(|url| {
-                MirroredRequest::below(format!("{scheme}://{host}{PREFIX}"), url, folder)
+                MirroredRequest::under_prefix(format!("{scheme}://{host}{PREFIX}"), url, base_path)
             }),
         )
     }
 
     /// Rewrites the links of an HTML or JSON (PEP 691) page to point at the agent.
-    fn lead_back(&self, page: &str, here: &str) -> Option<String> {
+    fn rewrite_links(&self, page: &str, agent_origin: &str) -> Option<String> {
         let Ok(mut list) = serde_json::from_str::<Value>(page) else {
             let link = |found: &Captures<'_>| {
                 let fragment = found.get(3).map_or("", |fragment| fragment.as_str());
@@ -130,7 +130,7 @@ impl PackageIndex {
                 format!(
                     "{}{}{fragment}",
                     &found[0][.."href=\"".len()],
-                    self.link(here, digest, &found[1], &found[2])
+                    self.link(agent_origin, digest, &found[1], &found[2])
                 )
             };
             return Some(LINK.as_ref()?.replace_all(page, link).into_owned());
@@ -140,22 +140,22 @@ impl PackageIndex {
             let url = file["url"]
                 .as_str()
                 .and_then(|url| url.strip_prefix("https://"));
-            let place = url.and_then(|url| url.find('/').map(|at| url.split_at(at)));
-            if let Some(led) =
-                place.map(|(server, path)| self.link(here, digest.as_deref(), server, path))
+            let location = url.and_then(|url| url.find('/').map(|at| url.split_at(at)));
+            if let Some(rewritten) =
+                location.map(|(server, path)| self.link(agent_origin, digest.as_deref(), server, path))
             {
-                file["url"] = led.into();
+                file["url"] = rewritten.into();
             }
         }
         Some(list.to_string())
     }
 
-    fn link(&self, here: &str, digest: Option<&str>, server: &str, path: &str) -> String {
+    fn link(&self, agent_origin: &str, digest: Option<&str>, server: &str, path: &str) -> String {
         lock(&self.hosts).put(server.to_owned(), ());
         let digest = digest
             .map(|digest| format!("{digest}/"))
             .unwrap_or_default();
-        format!("{here}{FILES}{digest}{server}{path}")
+        format!("{agent_origin}{FILES_PREFIX}{digest}{server}{path}")
     }
 }
 
@@ -168,7 +168,7 @@ struct PackagePath<'a> {
 
 impl<'a> PackagePath<'a> {
     fn of(path: &'a str) -> Option<Self> {
-        let rest = path.strip_prefix(FILES)?;
+        let rest = path.strip_prefix(FILES_PREFIX)?;
         let (digest, rest) = match rest.split_once('/') {
             Some((digest, rest)) if digest.len() == 64 => {
                 (format!("sha256:{digest}").parse().ok(), rest)
@@ -177,7 +177,7 @@ impl<'a> PackagePath<'a> {
         };
         let (server, path) = rest.split_at(rest.find('/')?);
         Some(Self {
-            digest: digest.filter(|_| !path.ends_with(METADATA)),
+            digest: digest.filter(|_| !path.ends_with(METADATA_SUFFIX)),
             server,
             path,
         })
@@ -186,17 +186,17 @@ impl<'a> PackagePath<'a> {
 
 impl Proxy {
     /// Handles a request for the index or one of its packages.
-    pub(super) async fn ask_index(
+    pub(super) async fn handle_index(
         &self,
         index: &PackageIndex,
         request: Request<Incoming>,
-        asked: &MirroredRequest,
+        mirrored: &MirroredRequest,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let bare = request.body().is_end_stream();
+        let is_bodiless = request.body().is_end_stream();
         let package = PackagePath::of(request.uri().path()).map(|package| package.digest);
         let (mut head, body) = request.into_parts();
-        head.uri = asked.url.clone();
-        if head.method != Method::GET || !bare {
+        head.uri = mirrored.url.clone();
+        if head.method != Method::GET || !is_bodiless {
             return self.pass(upstream_request(head, body)).await;
         }
         if package.is_some() || !head.uri.path().contains("/simple/") {
@@ -210,11 +210,11 @@ impl Proxy {
                 .upstream
                 .origin_of(&head.uri)
                 .map_err(|_| Refusal::Malformed("the URL names no host"))?;
-            let said = package.flatten().map(FileHints::digest);
-            let mut answer = self.deliver_file(head, &source, said, None).await?;
+            let hints = package.flatten().map(FileHints::digest);
+            let mut response = self.deliver_file(head, &source, hints, None).await?;
             // Package clients do not follow the progress.
-            answer.headers_mut().remove(FILE_PROGRESS);
-            return Ok(answer);
+            response.headers_mut().remove(FILE_PROGRESS);
+            return Ok(response);
         }
         head.headers
             .insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
@@ -222,27 +222,27 @@ impl Proxy {
         [IF_NONE_MATCH, IF_MODIFIED_SINCE]
             .iter()
             .for_each(|name| drop(head.headers.remove(name)));
-        let here = asked.here().to_owned();
-        let mut answer = match self
+        let agent_origin = mirrored.agent_origin().to_owned();
+        let mut response = match self
             .read(upstream_request(head, body), PAGE_BYTES_MAX)
             .await?
         {
-            BufferedResponse::Whole(answer) => answer,
-            BufferedResponse::More(answer) => return Ok(answer),
+            BufferedResponse::Whole(response) => response,
+            BufferedResponse::More(response) => return Ok(response),
         };
-        let page = std::str::from_utf8(answer.body())
+        let page = std::str::from_utf8(response.body())
             .ok()
-            .and_then(|page| index.lead_back(page, &here));
+            .and_then(|page| index.rewrite_links(page, &agent_origin));
         if let Some(page) = page {
-            let headers = answer.headers_mut();
+            let headers = response.headers_mut();
             [ETAG, LAST_MODIFIED]
                 .iter()
                 .for_each(|name| drop(headers.remove(name)));
             headers.insert(CONTENT_LENGTH, page.len().into());
-            *answer.body_mut() = page.into();
+            *response.body_mut() = page.into();
         }
-        self.metrics.passed_bytes.inc_by(answer.body().len() as u64);
-        Ok(answer.map(body::full))
+        self.metrics.passed_bytes.inc_by(response.body().len() as u64);
+        Ok(response.map(body::full))
     }
 }
 
@@ -252,9 +252,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_to_packages_lead_to_the_agent() {
+    fn package_links_point_at_the_agent() {
         let index = PackageIndex::new(&"https://pypi.org".parse().unwrap()).unwrap();
-        for (page, led) in [
+        for (page, rewritten) in [
             (
                 r#"<a href="https://f.example/p/a.whl#sha256=DIGEST" data-x="https://f.example/">a</a>"#,
                 r#"<a href="http://h:1/pypi/files/DIGEST/f.example/p/a.whl#sha256=DIGEST" data-x="https://f.example/">a</a>"#,
@@ -268,8 +268,8 @@ mod tests {
                 r#"<a href="../../p/a.whl">a</a>"#,
             ),
         ] {
-            let [page, led] = [page, led].map(|text| text.replace("DIGEST", &"ab".repeat(32)));
-            assert_eq!(index.lead_back(&page, "http://h:1").unwrap(), led);
+            let [page, rewritten] = [page, rewritten].map(|text| text.replace("DIGEST", &"ab".repeat(32)));
+            assert_eq!(index.rewrite_links(&page, "http://h:1").unwrap(), rewritten);
         }
         assert_eq!(index.hosts.lock().unwrap().len(), 2);
         let path = format!("/pypi/files/{}/f.example/p/a.whl", "ab".repeat(32));

@@ -28,7 +28,7 @@ struct MultipartFraming {
 }
 
 impl MultipartFraming {
-    fn before(&self, part: &Range<u64>, is_first: bool) -> Bytes {
+    fn part_header(&self, part: &Range<u64>, is_first: bool) -> Bytes {
         let Self {
             boundary,
             content_type,
@@ -42,7 +42,7 @@ impl MultipartFraming {
         .into()
     }
 
-    fn end(&self) -> Bytes {
+    fn trailer(&self) -> Bytes {
         format!("\r\n--{}--\r\n", self.boundary).into()
     }
 }
@@ -70,10 +70,10 @@ impl Proxy {
         let before: Vec<Bytes> = parts
             .iter()
             .enumerate()
-            .map(|(at, part)| frames.before(part, at == 0))
+            .map(|(at, part)| frames.part_header(part, at == 0))
             .collect();
         let framing =
-            before.iter().map(|bytes| bytes.len() as u64).sum::<u64>() + frames.end().len() as u64;
+            before.iter().map(|bytes| bytes.len() as u64).sum::<u64>() + frames.trailer().len() as u64;
         let bytes = framing + parts.iter().map(|part| part.end - part.start).sum::<u64>();
 
         let (first, rest) = self.open(request.clone()).await?;
@@ -104,7 +104,7 @@ impl Proxy {
                     .boxed(),
                 Err(error) => stream::once(ready(Err(error))).boxed(),
             });
-        let all = framed.chain(stream::once(ready(Ok(Frame::data(frames.end())))));
+        let all = framed.chain(stream::once(ready(Ok(Frame::data(frames.trailer())))));
 
         headers.remove(CONTENT_RANGE);
         headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
@@ -116,9 +116,9 @@ impl Proxy {
         )) {
             headers.insert(CONTENT_TYPE, value);
         }
-        let mut answer = Response::new(body::streamed(StreamBody::new(all)));
-        *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
-        *answer.headers_mut() = headers;
-        Ok(answer)
+        let mut response = Response::new(body::streamed(StreamBody::new(all)));
+        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+        *response.headers_mut() = headers;
+        Ok(response)
     }
 }

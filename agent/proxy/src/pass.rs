@@ -28,7 +28,7 @@ use tokio::time::timeout;
 
 use super::Proxy;
 use super::authorize::{DIGEST, Repository};
-use super::blob::{CONDITIONS, FIRST_BYTES_WAIT};
+use super::blob::{CONDITIONS, FIRST_BYTES_TIMEOUT};
 use super::body::{self, AnswerBody, BoxError, CheckedBody, CutError, SilentError};
 use super::join::{JoinOutcome, RequestKey};
 use super::respond::{Refusal, UpstreamFault};
@@ -45,15 +45,15 @@ pub(super) type SharedResponse = Result<Response<Bytes>, UpstreamFailure>;
 pub(super) struct UpstreamFailure {
     host: String,
     pub(super) fault: UpstreamFault,
-    said: Arc<str>,
+    message: Arc<str>,
 }
 
 impl From<UpstreamFailure> for Refusal {
-    fn from(failed: UpstreamFailure) -> Self {
+    fn from(failure: UpstreamFailure) -> Self {
         Self::Upstream {
-            host: failed.host,
-            fault: failed.fault,
-            source: failed.said.to_string().into(),
+            host: failure.host,
+            fault: failure.fault,
+            source: failure.message.to_string().into(),
         }
     }
 }
@@ -64,12 +64,12 @@ impl Proxy {
         &self,
         request: Request<ProxyBody>,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let answer = self.exchange(request).await?;
-        Ok(answer.map(|answer| self.counted(answer)))
+        let response = self.exchange(request).await?;
+        Ok(response.map(|response| self.count_passed_bytes(response)))
     }
 
     /// Forwards a request without a body.
-    pub(super) async fn pass_bare(&self, head: Parts) -> Result<Response<AnswerBody>, Refusal> {
+    pub(super) async fn pass_bodiless(&self, head: Parts) -> Result<Response<AnswerBody>, Refusal> {
         self.pass(Request::from_parts(head, ProxyBody::empty()))
             .await
     }
@@ -81,22 +81,22 @@ impl Proxy {
         head: Parts,
         digest: Digest,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let asked_whole = !head.headers.contains_key(RANGE);
+        let wants_whole = !head.headers.contains_key(RANGE);
         let host = head.uri.host().unwrap_or_default().to_owned();
-        let answer = self
+        let response = self
             .exchange(Request::from_parts(head, ProxyBody::empty()))
             .await?;
-        let whole = asked_whole
-            && answer.status() == StatusCode::OK
-            && !answer.headers().contains_key(CONTENT_ENCODING);
-        let answer = answer.map(|answer| self.counted(answer));
+        let whole = wants_whole
+            && response.status() == StatusCode::OK
+            && !response.headers().contains_key(CONTENT_ENCODING);
+        let response = response.map(|response| self.count_passed_bytes(response));
         if !whole {
-            return Ok(answer);
+            return Ok(response);
         }
-        let mut answer = answer.map(|counted| CheckedBody::new(counted, digest));
-        match timeout(FIRST_BYTES_WAIT, answer.body_mut().begin()).await {
+        let mut response = response.map(|counted| CheckedBody::new(counted, digest));
+        match timeout(FIRST_BYTES_TIMEOUT, response.body_mut().prefetch()).await {
             // After a timeout, the body keeps waiting.
-            Ok(Ok(())) | Err(_) => Ok(answer.map(body::streamed)),
+            Ok(Ok(())) | Err(_) => Ok(response.map(body::streamed)),
             Ok(Err(CutError::Source(source))) => Err(Refusal::Upstream {
                 host,
                 fault: UpstreamFault::Broken,
@@ -106,31 +106,31 @@ impl Proxy {
         }
     }
 
-    /// Forwards a GET or HEAD of a manifest. The authorizer and `see` inspect each upstream
+    /// Forwards a GET or HEAD of a manifest. The authorizer and `inspect` see each upstream
     /// response before the client receives it.
     pub(super) async fn pass_manifest(
         &self,
         head: Parts,
         repository: &Repository,
-        see: impl FnOnce(&Response<Bytes>),
+        inspect: impl FnOnce(&Response<Bytes>),
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let same = is_usual(&head.headers).then(|| RequestKey::question(&head));
+        let key = is_plain_request(&head.headers).then(|| RequestKey::manifest(&head));
         let (client, method) = (head.headers.clone(), head.method.clone());
         let request = Request::from_parts(head, ProxyBody::empty());
-        let see = |answer: &Response<Bytes>| {
-            self.saw_manifest(repository, &client, &method, answer);
-            see(answer);
+        let inspect = |response: &Response<Bytes>| {
+            self.record_manifest(repository, &client, &method, response);
+            inspect(response);
         };
-        self.pass_joined(same, request, MANIFEST_BYTES_MAX, see)
+        self.pass_coalesced(key, request, MANIFEST_BYTES_MAX, inspect)
             .await
     }
 
     /// Forwards a GET of a token. Only concurrent identical requests share the response; the agent
     /// never caches tokens.
     pub(super) async fn pass_token(&self, head: Parts) -> Result<Response<AnswerBody>, Refusal> {
-        let same = Some(RequestKey::bytes(&head));
-        self.pass_joined(
-            same,
+        let key = Some(RequestKey::exact(&head));
+        self.pass_coalesced(
+            key,
             Request::from_parts(head, ProxyBody::empty()),
             TOKEN_BYTES_MAX,
             |_| {},
@@ -139,39 +139,39 @@ impl Proxy {
     }
 
     /// Forwards a bodiless request, or shares the response to an identical pending one.
-    async fn pass_joined(
+    async fn pass_coalesced(
         &self,
-        same: Option<RequestKey>,
+        key: Option<RequestKey>,
         request: Request<ProxyBody>,
         bytes_max: usize,
-        see: impl FnOnce(&Response<Bytes>),
+        inspect: impl FnOnce(&Response<Bytes>),
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let ask = async {
+        let send = async {
             match self.read(request, bytes_max).await {
-                Ok(BufferedResponse::Whole(answer)) => {
-                    see(&answer);
+                Ok(BufferedResponse::Whole(response)) => {
+                    inspect(&response);
                     // A cookie is private to one client.
-                    if answer.headers().contains_key(SET_COOKIE) {
-                        JoinOutcome::One(Ok(answer))
+                    if response.headers().contains_key(SET_COOKIE) {
+                        JoinOutcome::One(Ok(response))
                     } else {
-                        JoinOutcome::All(Ok(answer))
+                        JoinOutcome::All(Ok(response))
                     }
                 }
-                Ok(BufferedResponse::More(answer)) => JoinOutcome::One(Err(answer)),
-                Err(failed) => JoinOutcome::All(Err(failed)),
+                Ok(BufferedResponse::More(response)) => JoinOutcome::One(Err(response)),
+                Err(failure) => JoinOutcome::All(Err(failure)),
             }
         };
-        let came = match same {
-            Some(same) => self.joins.join(same, ask).await,
-            None => ask.await,
+        let result = match key {
+            Some(key) => self.joins.join(key, send).await,
+            None => send.await,
         };
-        let answer = match came {
-            JoinOutcome::All(answered) => answered?,
+        let response = match result {
+            JoinOutcome::All(shared) => shared?,
             JoinOutcome::One(Ok(whole)) => whole,
             JoinOutcome::One(Err(streamed)) => return Ok(streamed),
         };
-        self.metrics.passed_bytes.inc_by(answer.body().len() as u64);
-        Ok(answer.map(body::full))
+        self.metrics.passed_bytes.inc_by(response.body().len() as u64);
+        Ok(response.map(body::full))
     }
 
     /// Sends a request and buffers the response if it is small enough.
@@ -181,7 +181,7 @@ impl Proxy {
         bytes_max: usize,
     ) -> Result<BufferedResponse, UpstreamFailure> {
         let host = request.uri().host().unwrap_or_default().to_owned();
-        let answer = self
+        let response = self
             .exchange(request)
             .await
             .map_err(|refusal| match refusal {
@@ -192,91 +192,91 @@ impl Proxy {
                 } => UpstreamFailure {
                     host,
                     fault,
-                    said: chain(&*source).into(),
+                    message: chain(&*source).into(),
                 },
                 other => UpstreamFailure {
                     host: host.clone(),
                     fault: UpstreamFault::Broken,
-                    said: chain(&other).into(),
+                    message: chain(&other).into(),
                 },
             })?;
-        self.collected(answer, bytes_max)
+        self.buffer_response(response, bytes_max)
             .await
             .map_err(|error| UpstreamFailure {
                 host,
                 fault: UpstreamFault::Broken,
-                said: chain(&error).into(),
+                message: chain(&error).into(),
             })
     }
 
-    async fn collected(
+    async fn buffer_response(
         &self,
-        answer: Response<Incoming>,
+        response: Response<Incoming>,
         bytes_max: usize,
     ) -> Result<BufferedResponse, hyper::Error> {
-        let (head, mut body) = answer.into_parts();
-        let mut kept = BytesMut::new();
+        let (head, mut body) = response.into_parts();
+        let mut buffer = BytesMut::new();
         let large = body.size_hint().lower() > bytes_max as u64;
-        while !large && kept.len() <= bytes_max {
+        while !large && buffer.len() <= bytes_max {
             let Some(frame) = body.frame().await else {
                 return Ok(BufferedResponse::Whole(Response::from_parts(
                     head,
-                    kept.freeze(),
+                    buffer.freeze(),
                 )));
             };
             // Clients do not use trailers.
             if let Ok(bytes) = frame?.into_data() {
-                kept.extend_from_slice(&bytes);
+                buffer.extend_from_slice(&bytes);
             }
         }
-        let first = stream::once(future::ready(Ok(Frame::data(kept.freeze()))));
+        let first = stream::once(future::ready(Ok(Frame::data(buffer.freeze()))));
         let all = StreamBody::new(first.chain(BodyStream::new(body)));
         Ok(BufferedResponse::More(Response::from_parts(
             head,
-            self.counted(all),
+            self.count_passed_bytes(all),
         )))
     }
 
     /// Records the registry's response to a client's manifest request.
-    pub(super) fn saw_manifest(
+    pub(super) fn record_manifest(
         &self,
         repository: &Repository,
         client: &HeaderMap,
         method: &Method,
-        answer: &Response<Bytes>,
+        response: &Response<Bytes>,
     ) {
-        let Some(content_type) = manifest_type(answer) else {
-            if self.authorizer.saw_refusal(repository, client, answer) {
+        let Some(content_type) = manifest_type(response) else {
+            if self.authorizer.record_refusal(repository, client, response) {
                 self.tags.close(repository);
             }
             return;
         };
-        if let Some(meaning) = meaning_of(method, answer) {
-            self.remember(repository, client, meaning);
+        if let Some(meaning) = tag_meaning(method, response) {
+            self.record_for_outage(repository, client, meaning);
         }
         if *method == Method::HEAD {
             return self
                 .authorizer
-                .saw_manifest_head(repository, client, answer.headers());
+                .record_manifest_head(repository, client, response.headers());
         }
         let manifest =
             self.authorizer
-                .saw_manifest(repository, client, content_type, answer.body());
-        self.expect(repository, client, &manifest);
-        if let Some(digest) = digest_of(answer) {
-            self.name_parts(digest, answer.body());
-            let mut headers = answer.headers().clone();
-            headers.insert(CONTENT_LENGTH, answer.body().len().into());
+                .record_manifest(repository, client, content_type, response.body());
+        self.announce_layers(repository, client, &manifest);
+        if let Some(digest) = digest_of(response) {
+            self.record_manifest_parts(digest, response.body());
+            let mut headers = response.headers().clone();
+            headers.insert(CONTENT_LENGTH, response.body().len().into());
             if let Ok(value) = HeaderValue::try_from(digest.to_string()) {
                 headers.insert(DIGEST, value);
             }
             self.authorizer
-                .saw_manifest_head(repository, client, &headers);
+                .record_manifest_head(repository, client, &headers);
         }
     }
 
     /// Notifies the swarm that the client has this manifest and may request its layers soon.
-    pub(super) fn expect(
+    pub(super) fn announce_layers(
         &self,
         repository: &Repository,
         client: &HeaderMap,
@@ -292,7 +292,7 @@ impl Proxy {
     }
 
     /// Wraps an upstream body to count its bytes.
-    pub(super) fn counted<B>(&self, body: B) -> AnswerBody
+    pub(super) fn count_passed_bytes<B>(&self, body: B) -> AnswerBody
     where
         B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
     {
@@ -310,9 +310,9 @@ impl Proxy {
     ) -> Result<Response<Incoming>, Refusal> {
         *request.version_mut() = Version::HTTP_11;
         let host = request.uri().host().unwrap_or_default().to_owned();
-        let answer = self.upstream.send(request).await;
-        let mut answer = answer.map_err(|error| match UpstreamFault::of(&error) {
-            _ if SilentError::is_behind(&error) => Refusal::Silent(SilentError),
+        let response = self.upstream.send(request).await;
+        let mut response = response.map_err(|error| match UpstreamFault::of(&error) {
+            _ if SilentError::is_cause_of(&error) => Refusal::Silent(SilentError),
             fault => Refusal::Upstream {
                 host,
                 fault,
@@ -320,8 +320,8 @@ impl Proxy {
             },
         })?;
         // An HTTP/1.0 body may end with its connection, so a truncated one would look complete.
-        *answer.version_mut() = Version::HTTP_11;
-        Ok(answer)
+        *response.version_mut() = Version::HTTP_11;
+        Ok(response)
     }
 }
 
@@ -334,7 +334,7 @@ pub(super) enum BufferedResponse {
 }
 
 /// Returns whether a request has neither a range nor a condition.
-pub(super) fn is_usual(headers: &HeaderMap) -> bool {
+pub(super) fn is_plain_request(headers: &HeaderMap) -> bool {
     !headers.contains_key(RANGE) && !CONDITIONS.iter().any(|name| headers.contains_key(name))
 }
 
@@ -342,48 +342,48 @@ pub(super) fn is_usual(headers: &HeaderMap) -> bool {
 /// `service` or `scope`, for neither a blob nor a manifest.
 pub(super) fn is_token_request(head: &Parts) -> bool {
     let query = head.uri.query().unwrap_or_default();
-    let names = |wanted: &str| {
+    let has_parameter = |wanted: &str| {
         query
             .split('&')
             .any(|pair| pair.split_once('=').is_some_and(|(name, _)| name == wanted))
     };
     head.method == Method::GET
-        && is_usual(&head.headers)
+        && is_plain_request(&head.headers)
         && route(head.uri.path()) == Route::Other
-        && (names("service") || names("scope"))
+        && (has_parameter("service") || has_parameter("scope"))
 }
 
 /// Returns the media type if the response is a manifest that can be parsed.
-pub(super) fn manifest_type(answer: &Response<Bytes>) -> Option<&'static str> {
-    let plain = !answer.headers().contains_key(CONTENT_ENCODING);
-    (answer.status() == StatusCode::OK && plain)
-        .then(|| known_type(answer.headers()))
+pub(super) fn manifest_type(response: &Response<Bytes>) -> Option<&'static str> {
+    let plain = !response.headers().contains_key(CONTENT_ENCODING);
+    (response.status() == StatusCode::OK && plain)
+        .then(|| known_type(response.headers()))
         .flatten()
 }
 
 /// Returns the digest of the body: the registry's digest if it matches, or the SHA-256 if the
 /// registry sent none.
-pub(super) fn digest_of(answer: &Response<Bytes>) -> Option<Digest> {
-    let Some(named) = answer.headers().get(DIGEST) else {
-        return Some(Digest::Sha256(Sha256::digest(answer.body()).into()));
+pub(super) fn digest_of(response: &Response<Bytes>) -> Option<Digest> {
+    let Some(header) = response.headers().get(DIGEST) else {
+        return Some(Digest::Sha256(Sha256::digest(response.body()).into()));
     };
-    let digest = named.to_str().ok()?.parse().ok()?;
-    let mut whole = BlobHasher::new(&digest);
-    whole.update(answer.body());
-    whole.matches(&digest).then_some(digest)
+    let digest = header.to_str().ok()?.parse().ok()?;
+    let mut hasher = BlobHasher::new(&digest);
+    hasher.update(response.body());
+    hasher.matches(&digest).then_some(digest)
 }
 
 /// Returns the manifest that a 200 response identifies. For a GET, the body is verified.
-pub(super) fn meaning_of(method: &Method, answer: &Response<Bytes>) -> Option<TagMeaning> {
-    let media_type = manifest::named(manifest_type(answer)?)?;
-    let named = |name| answer.headers().get(name)?.to_str().ok();
+pub(super) fn tag_meaning(method: &Method, response: &Response<Bytes>) -> Option<TagMeaning> {
+    let media_type = manifest::type_from_name(manifest_type(response)?)?;
+    let header = |name| response.headers().get(name)?.to_str().ok();
     let (digest, length) = if *method == Method::HEAD {
         (
-            named(DIGEST)?.parse().ok()?,
-            named(CONTENT_LENGTH)?.parse().ok()?,
+            header(DIGEST)?.parse().ok()?,
+            header(CONTENT_LENGTH)?.parse().ok()?,
         )
     } else {
-        (digest_of(answer)?, answer.body().len() as u64)
+        (digest_of(response)?, response.body().len() as u64)
     };
     let usable = (1..=MANIFEST_BYTES_MAX as u64).contains(&length);
     usable.then_some(TagMeaning {
@@ -395,18 +395,18 @@ pub(super) fn meaning_of(method: &Method, answer: &Response<Bytes>) -> Option<Ta
 
 /// Returns whether the swarm can serve a manifest: it must be small, and its type must be known or,
 /// during an outage, absent.
-pub(super) fn can_be_held(length: u64, headers: &HeaderMap) -> bool {
+pub(super) fn is_cacheable_manifest(length: u64, headers: &HeaderMap) -> bool {
     length <= MANIFEST_BYTES_MAX as u64
         && (!headers.contains_key(CONTENT_TYPE) || known_type(headers).is_some())
 }
 
 pub(super) fn known_type(headers: &HeaderMap) -> Option<&'static str> {
     let value = headers.get(CONTENT_TYPE)?.to_str().ok()?;
-    known(value.split(';').next()?.trim())
+    known_media_type(value.split(';').next()?.trim())
 }
 
 /// Looks up a manifest media type by name.
-pub(super) fn known(essence: &str) -> Option<&'static str> {
+pub(super) fn known_media_type(essence: &str) -> Option<&'static str> {
     MANIFEST_TYPES
         .into_iter()
         .map(|(name, _)| name)

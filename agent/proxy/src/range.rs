@@ -46,21 +46,21 @@ pub(super) fn parse(header: &str) -> RangeRequest {
         .split(',')
         .map(str::trim)
         .filter(|spec| !spec.is_empty());
-    let mut wanted: Vec<RangeRequest> = specs.take(RANGES_MAX + 1).map(one).collect();
-    if wanted.len() > RANGES_MAX {
+    let mut requests: Vec<RangeRequest> = specs.take(RANGES_MAX + 1).map(parse_spec).collect();
+    if requests.len() > RANGES_MAX {
         return RangeRequest::TooMany;
     }
-    if wanted.len() <= 1 {
-        return wanted.pop().unwrap_or(RangeRequest::Whole);
+    if requests.len() <= 1 {
+        return requests.pop().unwrap_or(RangeRequest::Whole);
     }
-    if wanted.contains(&RangeRequest::Invalid) {
+    if requests.contains(&RangeRequest::Invalid) {
         return RangeRequest::Invalid;
     }
     RangeRequest::Several(
-        wanted
+        requests
             .into_iter()
-            .filter_map(|one| {
-                if let RangeRequest::One(spec) = one {
+            .filter_map(|request| {
+                if let RangeRequest::One(spec) = request {
                     Some(spec)
                 } else {
                     None
@@ -91,22 +91,22 @@ pub(super) fn parts(specs: &[RangeSpec], length: u64) -> Option<Vec<Range<u64>>>
     })
 }
 
-fn one(spec: &str) -> RangeRequest {
+fn parse_spec(spec: &str) -> RangeRequest {
     let Some((first, last)) = spec.split_once('-') else {
         return RangeRequest::Invalid;
     };
     let (first, last) = (first.trim(), last.trim());
     match (first.is_empty(), last.is_empty()) {
         (true, true) => RangeRequest::Invalid,
-        (true, false) => match number(last) {
+        (true, false) => match parse_number(last) {
             None => RangeRequest::Invalid,
             Some(0) => RangeRequest::Registrys,
             Some(count) => RangeRequest::One(RangeSpec::Last(count)),
         },
-        (false, true) => number(first).map_or(RangeRequest::Invalid, |first| {
+        (false, true) => parse_number(first).map_or(RangeRequest::Invalid, |first| {
             RangeRequest::One(RangeSpec::From(first, None))
         }),
-        (false, false) => match (number(first), number(last)) {
+        (false, false) => match (parse_number(first), parse_number(last)) {
             (Some(first), Some(last)) if first <= last => {
                 RangeRequest::One(RangeSpec::From(first, Some(last)))
             }
@@ -116,7 +116,7 @@ fn one(spec: &str) -> RangeRequest {
 }
 
 /// Accepts only digits; `parse` would also accept a sign. Overflow is an error, as in the registry.
-fn number(text: &str) -> Option<u64> {
+fn parse_number(text: &str) -> Option<u64> {
     text.bytes()
         .all(|digit| digit.is_ascii_digit())
         .then(|| text.parse().ok())
@@ -220,7 +220,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_part_is_never_empty_nor_outside(
+        fn a_part_is_never_empty_or_out_of_bounds(
             first: u64,
             last: u64,
             length in 1u64..,

@@ -13,9 +13,9 @@ use super::mirror::MirroredRequest;
 
 /// Rewrites the response headers that contain URLs.
 pub(super) fn translate(headers: &mut HeaderMap, mirrored: &MirroredRequest, upstream: &Upstream) {
-    let named = |text: &str| named(text, mirrored, upstream);
-    rewrite(headers, &LOCATION, named);
-    rewrite(headers, &LINK, |text| link(text, named));
+    let client_url = |text: &str| client_url(text, mirrored, upstream);
+    rewrite(headers, &LOCATION, client_url);
+    rewrite(headers, &LINK, |text| rewrite_link(text, client_url));
 }
 
 fn rewrite(
@@ -38,14 +38,14 @@ fn rewrite(
 }
 
 /// Returns the URL that the client must request, or `None` if `text` is invalid.
-fn named(text: &str, mirrored: &MirroredRequest, upstream: &Upstream) -> Option<String> {
+fn client_url(text: &str, mirrored: &MirroredRequest, upstream: &Upstream) -> Option<String> {
     let url: Uri = resolve(&mirrored.url, text).ok()?;
     let same = matches!(
         (upstream.origin_of(&url), upstream.origin_of(&mirrored.url)),
         (Ok(one), Ok(other)) if one == other
     );
     Some(
-        same.then(|| mirrored.back(&url))
+        same.then(|| mirrored.to_agent_url(&url))
             .flatten()
             .unwrap_or_else(|| url.to_string()),
     )
@@ -53,12 +53,12 @@ fn named(text: &str, mirrored: &MirroredRequest, upstream: &Upstream) -> Option<
 
 /// Rewrites the URLs in angle brackets of a `Link` header (RFC 8288). Returns `None` if any is
 /// invalid.
-fn link(text: &str, named: impl Fn(&str) -> Option<String>) -> Option<String> {
-    let (mut told, mut rest) = (String::new(), text);
+fn rewrite_link(text: &str, client_url: impl Fn(&str) -> Option<String>) -> Option<String> {
+    let (mut rewritten, mut rest) = (String::new(), text);
     while let Some((before, after)) = rest.split_once('<') {
         let (url, after) = after.split_once('>')?;
-        told.push_str(&format!("{before}<{}>", named(url)?));
+        rewritten.push_str(&format!("{before}<{}>", client_url(url)?));
         rest = after;
     }
-    Some(told + rest)
+    Some(rewritten + rest)
 }

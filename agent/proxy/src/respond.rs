@@ -16,8 +16,8 @@ use super::body::{self, AnswerBody, BoxError, SilentError};
 
 /// Whether a missing registry name or an unknown host name has been logged. Each is logged once,
 /// because such clients retry constantly.
-static UNNAMED_TOLD: AtomicBool = AtomicBool::new(false);
-static RENAMED_TOLD: AtomicBool = AtomicBool::new(false);
+static UNNAMED_LOGGED: AtomicBool = AtomicBool::new(false);
+static RENAMED_LOGGED: AtomicBool = AtomicBool::new(false);
 
 /// The reason a request failed. None of these changes any state.
 #[derive(Debug, thiserror::Error)]
@@ -211,52 +211,52 @@ pub(super) fn refuse(refusal: &Refusal, metrics: &Metrics) -> Response<AnswerBod
     let status = refusal.status();
     if status.is_client_error() {
         metrics.client_refusals.inc();
-        let told = match refusal {
-            Refusal::Unnamed => Some(&UNNAMED_TOLD),
-            Refusal::Renamed => Some(&RENAMED_TOLD),
+        let logged = match refusal {
+            Refusal::Unnamed => Some(&UNNAMED_LOGGED),
+            Refusal::Renamed => Some(&RENAMED_LOGGED),
             _ => None,
         };
-        if told.is_some_and(|told| !told.swap(true, Ordering::Relaxed)) {
+        if logged.is_some_and(|logged| !logged.swap(true, Ordering::Relaxed)) {
             tracing::warn!("refused a client's request: {refusal}");
         }
         tracing::debug!(%status, refusal = %refusal, "refused a client's request");
     } else {
         tracing::warn!(%status, error = %chain(refusal), "a request failed");
     }
-    let mut answer = match refusal {
+    let mut response = match refusal {
         Refusal::Digest => digest_invalid(),
         Refusal::Unavailable(error) => match &**error {
             OriginError::Busy {
-                answer: Some(answer),
+                answer: Some(response),
                 ..
-            } => return pass_on(Response::clone(answer)),
+            } => return pass_on(Response::clone(response)),
             _ => text(status, refusal),
         },
         _ => text(status, refusal),
     };
     if let Some(wait) = refusal.retry_after() {
         // Round up, so that the client never retries early.
-        answer
+        response
             .headers_mut()
             .insert(RETRY_AFTER, wait.as_secs().saturating_add(1).into());
     }
     if matches!(refusal, Refusal::Malformed(_) | Refusal::Silent(_)) {
         // After one malformed request, the rest of the connection cannot be trusted.
-        answer
+        response
             .headers_mut()
             .insert(CONNECTION, HeaderValue::from_static("close"));
     }
     if let Refusal::RangePastEnd { length } = refusal
         && let Ok(value) = HeaderValue::try_from(format!("bytes */{length}"))
     {
-        answer.headers_mut().insert(CONTENT_RANGE, value);
+        response.headers_mut().insert(CONTENT_RANGE, value);
     }
-    answer
+    response
 }
 
 /// Passes on the registry's own response.
-pub(super) fn pass_on(answer: Response<Bytes>) -> Response<AnswerBody> {
-    answer.map(body::full)
+pub(super) fn pass_on(response: Response<Bytes>) -> Response<AnswerBody> {
+    response.map(body::full)
 }
 
 /// Returns the response that turns a CONNECT into a tunnel.
@@ -267,9 +267,9 @@ pub(super) fn connected() -> Response<AnswerBody> {
 /// Builds a plain-text error like Go's `http.Error`, which registries use for errors outside the
 /// API.
 fn text(status: StatusCode, message: &Refusal) -> Response<AnswerBody> {
-    let mut answer = Response::new(body::full(format!("{message}\n")));
-    *answer.status_mut() = status;
-    let headers = answer.headers_mut();
+    let mut response = Response::new(body::full(format!("{message}\n")));
+    *response.status_mut() = status;
+    let headers = response.headers_mut();
     headers.insert(
         CONTENT_TYPE,
         HeaderValue::from_static("text/plain; charset=utf-8"),
@@ -278,7 +278,7 @@ fn text(status: StatusCode, message: &Refusal) -> Response<AnswerBody> {
         HeaderName::from_static("x-content-type-options"),
         HeaderValue::from_static("nosniff"),
     );
-    answer
+    response
 }
 
 /// Builds the distribution specification's error for a malformed digest.
@@ -286,10 +286,10 @@ fn digest_invalid() -> Response<AnswerBody> {
     let document = serde_json::json!({
         "errors": [{"code": "DIGEST_INVALID", "message": "provided digest is malformed"}]
     });
-    let mut answer = Response::new(body::full(document.to_string()));
-    *answer.status_mut() = StatusCode::BAD_REQUEST;
-    answer
+    let mut response = Response::new(body::full(document.to_string()));
+    *response.status_mut() = StatusCode::BAD_REQUEST;
+    response
         .headers_mut()
         .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    answer
+    response
 }

@@ -37,18 +37,18 @@ pub(super) enum Route {
 
 /// Classifies a request path.
 pub(super) fn route(path: &str) -> Route {
-    let Some((folder, rest)) = path
+    let Some((prefix, rest)) = path
         .split_once("/v2/")
-        .filter(|(folder, _)| is_folder(folder))
+        .filter(|(prefix, _)| is_path_prefix(prefix))
     else {
         return Route::Other;
     };
     // Different prefixes on one host are different registries.
-    let named = |name: &str| {
-        if folder.is_empty() {
+    let full_name = |name: &str| {
+        if prefix.is_empty() {
             name.to_owned()
         } else {
-            format!("{folder}/v2/{name}")
+            format!("{prefix}/v2/{name}")
         }
     };
     if let Some((name, digest)) = rest
@@ -57,34 +57,34 @@ pub(super) fn route(path: &str) -> Route {
     {
         return match blob(digest) {
             BlobSegment::Is(digest) => Route::Blob {
-                name: named(name),
+                name: full_name(name),
                 digest,
             },
             // A path under a prefix need not belong to a registry.
-            BlobSegment::Malformed if folder.is_empty() => Route::MalformedDigest,
+            BlobSegment::Malformed if prefix.is_empty() => Route::MalformedDigest,
             BlobSegment::Malformed | BlobSegment::Other => Route::Other,
         };
     }
     match rest.rsplit_once("/manifests/") {
         Some((name, reference)) if is_name(name) && is_reference(reference) => Route::Manifest {
-            name: named(name),
+            name: full_name(name),
             digest: reference.parse().ok(),
         },
         _ => Route::Other,
     }
 }
 
-/// Returns whether `folder` is empty or a plain path prefix, such as repository managers use for
+/// Returns whether `prefix` is empty or a plain path prefix, such as repository managers use for
 /// their registries.
-fn is_folder(folder: &str) -> bool {
+fn is_path_prefix(prefix: &str) -> bool {
     let character =
         |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'~');
     let segment =
         |segment: &str| !segment.trim_matches('.').is_empty() && segment.bytes().all(character);
-    folder.is_empty()
-        || folder
+    prefix.is_empty()
+        || prefix
             .strip_prefix('/')
-            .is_some_and(|folder| folder.split('/').all(segment))
+            .is_some_and(|prefix| prefix.split('/').all(segment))
 }
 
 /// Returns the tag that a path names, if any.

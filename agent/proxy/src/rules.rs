@@ -17,7 +17,7 @@ const ANY_BLOB: &str = "sha256:0000000000000000000000000000000000000000000000000
 
 /// Suffixes of packages, which a mirror shares without a rule. Indexes and checksums pass through,
 /// because they are small or compressed in transit.
-const PACKAGES: [&str; 14] = [
+const PACKAGE_SUFFIXES: [&str; 14] = [
     ".aar", ".apk", ".conda", ".crate", ".deb", ".gem", ".jar", ".nupkg", ".rpm", ".tar.bz2",
     ".tar.gz", ".tgz", ".whl", ".zip",
 ];
@@ -136,7 +136,7 @@ impl Rules {
             filter,
             ..
         } = self.decide(method, &url.to_string());
-        let is_package = PACKAGES.iter().any(|ending| url.path().ends_with(ending));
+        let is_package = PACKAGE_SUFFIXES.iter().any(|ending| url.path().ends_with(ending));
         RuleDecision {
             files: files || is_package && !direct,
             direct,
@@ -149,10 +149,10 @@ impl Rules {
     /// another rule matches them. Users who write rules for blobs mean whole images.
     pub(super) fn decide_image(&self, method: &Method, url: &Uri) -> RuleDecision<'_> {
         let text = url.to_string();
-        let named = self.0.iter().any(|rule| rule.regex.is_match(&text));
+        let has_rule = self.0.iter().any(|rule| rule.regex.is_match(&text));
         match text.rsplit_once("/manifests/") {
             Some((repository, _))
-                if !named && matches!(route(url.path()), Route::Manifest { .. }) =>
+                if !has_rule && matches!(route(url.path()), Route::Manifest { .. }) =>
             {
                 let blob = format!("{repository}/blobs/{ANY_BLOB}");
                 RuleDecision {

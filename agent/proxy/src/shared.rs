@@ -19,15 +19,15 @@ use http::header::{
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 
 use super::Proxy;
-use super::authorize::{API_VERSION, DIGEST, described};
-use super::blob::{BlobDelivery, parts, wanted};
+use super::authorize::{API_VERSION, DIGEST, default_blob_headers};
+use super::blob::{BlobDelivery, resolve_ranges, requested_ranges};
 use super::body::{self, AnswerBody};
 use super::challenge::is_down;
 use super::outage::OutageMarker;
 use super::pass::known_type;
 use super::respond::Refusal;
 use super::route::{self, Route};
-use super::tags::is_anew;
+use super::tags::is_no_cache;
 
 /// User agents that start a pull with a HEAD, and whose pushes can be told apart from pulls.
 const RUNTIMES: [&str; 3] = ["containerd/", "docker/", "buildkit/"];
@@ -82,21 +82,21 @@ impl PartRequest {
 
     /// Returns whether the registry has definitely not served the part. Many answer 401 or 403 for
     /// a missing repository.
-    fn is_unmet_by(&self, came: &ProxyResult) -> bool {
-        let Ok(answer) = came else {
-            return is_down(came);
+    fn is_missing_from(&self, result: &ProxyResult) -> bool {
+        let Ok(response) = result else {
+            return is_down(result);
         };
-        let challenge = answer
+        let challenge = response
             .headers()
             .get(WWW_AUTHENTICATE)
             .and_then(|value| value.to_str().ok())
             .unwrap_or_default();
-        match answer.status() {
+        match response.status() {
             StatusCode::NOT_FOUND | StatusCode::FORBIDDEN => true,
             StatusCode::UNAUTHORIZED => {
                 self.headers.contains_key(AUTHORIZATION) && !challenge.contains("invalid_token")
             }
-            _ => is_down(came) || answer.extensions().get::<OutageMarker>().is_some(),
+            _ => is_down(result) || response.extensions().get::<OutageMarker>().is_some(),
         }
     }
 }
@@ -116,48 +116,48 @@ impl Proxy {
             .policy(request.name.repository())
             .shared
             && request.is_pull()
-            && !is_anew(&request.headers);
+            && !is_no_cache(&request.headers);
         // An unreachable registry may take seconds to fail for each layer.
-        let found_lately = images.found_lately(&request.name).filter(|_| is_shared);
-        if let Some(part) = found_lately
-            && let Some(answer) = self.deliver_part(images, &request, part).await?
+        let find_recent = images.find_recent(&request.name).filter(|_| is_shared);
+        if let Some(part) = find_recent
+            && let Some(response) = self.deliver_part(images, &request, part).await?
         {
-            return Ok(answer);
+            return Ok(response);
         }
-        let came = from_registry.await;
-        if let Some(manifest) = came
+        let result = from_registry.await;
+        if let Some(manifest) = result
             .as_ref()
             .ok()
             .filter(|_| request.is_manifest)
             .and_then(|it| manifest_in(&request.name, it))
         {
-            images.note_pulled(request.name.clone(), manifest);
+            images.record_pulled(request.name.clone(), manifest);
         }
         if is_shared
-            && found_lately.is_none()
-            && request.is_unmet_by(&came)
+            && find_recent.is_none()
+            && request.is_missing_from(&result)
             && let Some(part) = images.find(&request.name).await
-            && let Some(answer) = self.deliver_part(images, &request, part).await?
+            && let Some(response) = self.deliver_part(images, &request, part).await?
         {
-            return Ok(answer);
+            return Ok(response);
         }
-        came
+        result
     }
 
     /// Answers `/v2/` for an unreachable registry with shared repositories. Docker and Podman
     /// request nothing else until it succeeds.
-    pub(super) fn or_shared_root(&self, registry: &str, came: ProxyResult) -> ProxyResult {
+    pub(super) fn or_shared_root(&self, registry: &str, result: ProxyResult) -> ProxyResult {
         let shared = self.images.as_ref().zip(registry.parse::<HostPort>().ok());
-        if !is_down(&came)
+        if !is_down(&result)
             || !shared.is_some_and(|(images, registry)| images.repositories().shares_any(&registry))
         {
-            return came;
+            return result;
         }
-        let mut answer = Response::new(body::full("{}"));
-        answer
+        let mut response = Response::new(body::full("{}"));
+        response
             .headers_mut()
             .insert(API_VERSION, HeaderValue::from_static("registry/2.0"));
-        Ok(answer)
+        Ok(response)
     }
 
     /// Serves the part from a node. Returns `None` if no node delivers it.
@@ -167,7 +167,7 @@ impl Proxy {
         request: &PartRequest,
         part: ImagePart,
     ) -> Result<Option<Response<AnswerBody>>, Refusal> {
-        let mut headers = described(&part.digest);
+        let mut headers = default_blob_headers(&part.digest);
         if request.is_manifest {
             let Some(kind) = part.manifest else {
                 return Ok(None);
@@ -180,11 +180,11 @@ impl Proxy {
         }
         if request.is_head {
             headers.insert(CONTENT_LENGTH, part.length.into());
-            let mut answer = Response::new(body::full(Bytes::new()));
-            *answer.headers_mut() = headers;
-            return Ok(Some(answer));
+            let mut response = Response::new(body::full(Bytes::new()));
+            *response.headers_mut() = headers;
+            return Ok(Some(response));
         }
-        let mut ranges = parts(&wanted(&request.headers), part.length)?;
+        let mut ranges = resolve_ranges(&requested_ranges(&request.headers), part.length)?;
         if ranges.len() > 1 {
             return Err(Refusal::Ranges);
         }
@@ -198,7 +198,7 @@ impl Proxy {
             .open(part, delivery.part.clone().unwrap_or(0..part.length))
             .await
         {
-            Ok(bytes) => Ok(Some(self.delivered(delivery, None, bytes))),
+            Ok(bytes) => Ok(Some(self.blob_response(delivery, None, bytes))),
             Err(error) => {
                 tracing::warn!(
                     part = %request.name,
@@ -212,16 +212,16 @@ impl Proxy {
 }
 
 /// Returns the manifest that the registry served for `name`.
-fn manifest_in(name: &ImageName, answer: &Response<AnswerBody>) -> Option<ImagePart> {
-    if answer.status() != StatusCode::OK || answer.extensions().get::<OutageMarker>().is_some() {
+fn manifest_in(name: &ImageName, response: &Response<AnswerBody>) -> Option<ImagePart> {
+    if response.status() != StatusCode::OK || response.extensions().get::<OutageMarker>().is_some() {
         return None;
     }
-    let headers = answer.headers();
+    let headers = response.headers();
     Some(ImagePart {
         digest: name
             .digest()
             .or_else(|| headers.get(DIGEST)?.to_str().ok()?.parse().ok())?,
         length: content_length(headers).ok()??,
-        manifest: Some(manifest::named(known_type(headers)?)?),
+        manifest: Some(manifest::type_from_name(known_type(headers)?)?),
     })
 }

@@ -39,9 +39,9 @@ use super::Proxy;
 use super::address::Endpoint;
 use super::authorize::{AccessVerdict, DIGEST, Repository};
 use super::body::{self, AnswerBody};
-use super::challenge::is_out;
-use super::join::{JoinOutcome, PATIENCE, RequestKey, SingleFlight};
-use super::pass::{BufferedResponse, UpstreamFailure, can_be_held, is_usual, meaning_of};
+use super::challenge::is_outage_status;
+use super::join::{JoinOutcome, JOIN_TIMEOUT, RequestKey, SingleFlight};
+use super::pass::{BufferedResponse, UpstreamFailure, is_cacheable_manifest, is_plain_request, tag_meaning};
 use super::respond::{self, Refusal};
 
 /// The member ID for the local cache, whose only user is this agent.
@@ -49,10 +49,10 @@ const SELF: NodeId = NodeId::from_bytes([0; 16]);
 
 /// Minimum interval between identical reports to the homes. A new home learns the entry with the
 /// next report.
-const TOLD_AGAIN: Duration = Duration::from_secs(600);
+const REPORT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Maximum number of background reports. Further ones are dropped until the tag is reported again.
-const TELLING_MAX: usize = 64;
+const REPORTS_MAX: usize = 64;
 
 /// How long a resolved tag may be reused, by registry.
 #[derive(Clone, Debug, Default)]
@@ -75,12 +75,12 @@ impl TagTtls {
         let address = registry
             .split_once("://")
             .and_then(|(_, address)| Endpoint::parse(address, None).ok());
-        let named = address.and_then(|address| {
+        let matching = address.and_then(|address| {
             self.registries
                 .iter()
-                .find(|(pattern, _)| address.is_meant_by(pattern))
+                .find(|(pattern, _)| address.matches_pattern(pattern))
         });
-        named.map_or(self.default, |(_, ttl)| *ttl)
+        matching.map_or(self.default, |(_, ttl)| *ttl)
     }
 }
 
@@ -91,7 +91,7 @@ pub trait TagHomes: Send + Sync {
         &self,
         tag: TagId,
         accepts: AcceptHash,
-        fresh: Duration,
+        age_max: Duration,
     ) -> BoxFuture<'_, Option<(TagMeaning, Duration)>>;
 
     /// See [`tracker::tags::TagHomeClient::tell`].
@@ -103,9 +103,9 @@ impl TagHomes for tracker::tags::TagHomeClient {
         &self,
         tag: TagId,
         accepts: AcceptHash,
-        fresh: Duration,
+        age_max: Duration,
     ) -> BoxFuture<'_, Option<(TagMeaning, Duration)>> {
-        Self::ask(self, tag, accepts, fresh).boxed()
+        Self::ask(self, tag, accepts, age_max).boxed()
     }
 
     fn tell(&self, tag: TagId, news: TagNews) -> BoxFuture<'_, ()> {
@@ -135,13 +135,13 @@ impl TagHomes for NoTagHomes {
 pub(super) struct TagResolver {
     ttls: TagTtls,
     /// Whether tags are recorded for outages.
-    pub(super) remembers: bool,
-    held: Mutex<HeldTags>,
+    pub(super) outage_cache: bool,
+    cache: Mutex<HeldTags>,
     homes: Arc<dyn TagHomes>,
     /// Coalesces identical lookups by this agent's clients.
-    asking: SingleFlight<RequestKey, Result<TagMeaning, UpstreamFailure>>,
+    in_flight: SingleFlight<RequestKey, Result<TagMeaning, UpstreamFailure>>,
     /// Background reports to the homes.
-    telling: Mutex<JoinSet<()>>,
+    reports: Mutex<JoinSet<()>>,
 }
 
 /// A tag lookup.
@@ -150,9 +150,9 @@ pub(super) struct TagQuery {
     tag: TagId,
     accepts: AcceptHash,
     /// The maximum age of the result, unless the registry is down.
-    fresh: Duration,
+    age_max: Duration,
     /// Whether the client insists on a response from the registry.
-    pub(super) anew: bool,
+    pub(super) no_cache: bool,
 }
 
 impl TagQuery {
@@ -162,8 +162,8 @@ impl TagQuery {
         Self {
             tag,
             accepts: AcceptHash::new([]),
-            fresh: Duration::ZERO,
-            anew: false,
+            age_max: Duration::ZERO,
+            no_cache: false,
         }
     }
 
@@ -175,15 +175,15 @@ impl TagQuery {
 }
 
 impl TagResolver {
-    /// Creates a cache without a cluster. It records tags for outages if `remembers` is set.
-    pub(super) fn new(remembers: bool) -> Self {
+    /// Creates a cache without a cluster. It records tags for outages if `outage_cache` is set.
+    pub(super) fn new(outage_cache: bool) -> Self {
         Self {
             ttls: TagTtls::default(),
-            remembers,
-            held: Mutex::default(),
+            outage_cache,
+            cache: Mutex::default(),
             homes: Arc::new(NoTagHomes),
-            asking: SingleFlight::new(PATIENCE),
-            telling: Mutex::default(),
+            in_flight: SingleFlight::new(JOIN_TIMEOUT),
+            reports: Mutex::default(),
         }
     }
 
@@ -197,14 +197,14 @@ impl TagResolver {
     }
 
     /// Returns the lookup for a tag request, or `None` if only the registry can answer it.
-    pub(super) fn question(
+    pub(super) fn query_for(
         &self,
         head: &Parts,
         repository: &Repository,
         tag: &str,
     ) -> Option<TagQuery> {
-        let fresh = self.ttls.of(&repository.registry);
-        if (fresh.is_zero() && !self.remembers) || !is_usual(&head.headers) {
+        let age_max = self.ttls.of(&repository.registry);
+        if (age_max.is_zero() && !self.outage_cache) || !is_plain_request(&head.headers) {
             return None;
         }
         let values = head
@@ -221,34 +221,34 @@ impl TagResolver {
         Some(TagQuery {
             tag,
             accepts: AcceptHash::new(values),
-            fresh,
-            anew: is_anew(&head.headers),
+            age_max,
+            no_cache: is_no_cache(&head.headers),
         })
     }
 
     /// Invalidates a tag, here and at its homes.
     pub(super) async fn forget(&self, repository: &Repository, tag: &str) {
-        if self.ttls.of(&repository.registry).is_zero() && !self.remembers {
+        if self.ttls.of(&repository.registry).is_zero() && !self.outage_cache {
             return;
         }
         let tag = TagId::new(&repository.registry, &repository.name, tag);
-        self.held().tell(SELF, tag, TagNews::Forget, now());
+        self.cache().tell(SELF, tag, TagNews::Forget, now());
         self.homes.tell(tag, TagNews::Forget).await;
     }
 
     /// Looks a tag up at its home and caches the result.
-    async fn ask_home(&self, question: &TagQuery) -> Option<TagMeaning> {
+    async fn query_home(&self, query: &TagQuery) -> Option<TagMeaning> {
         // Read the clock first, so that the result's age is never underestimated.
         let now = now();
         let (meaning, age) = self
             .homes
-            .ask(question.tag, question.accepts, question.fresh)
+            .ask(query.tag, query.accepts, query.age_max)
             .await?;
-        self.held().tell(
+        self.cache().tell(
             SELF,
-            question.tag,
+            query.tag,
             TagNews::Means {
-                accepts: question.accepts,
+                accepts: query.accepts,
                 meaning,
                 age,
             },
@@ -257,26 +257,26 @@ impl TagResolver {
         Some(meaning)
     }
 
-    /// Caches the result of a registry request sent at `asked`, and reports it to the homes.
-    async fn learn(&self, question: &TagQuery, meaning: TagMeaning, asked: Instant) {
-        if question.fresh.is_zero() {
-            return self.note(question, meaning);
+    /// Caches the result of a registry request sent at `requested_at`, and reports it to the homes.
+    async fn learn(&self, query: &TagQuery, meaning: TagMeaning, requested_at: Instant) {
+        if query.age_max.is_zero() {
+            return self.record(query, meaning);
         }
         let now = Instant::now();
         let news = TagNews::Means {
-            accepts: question.accepts,
+            accepts: query.accepts,
             meaning,
-            age: now.saturating_duration_since(asked),
+            age: now.saturating_duration_since(requested_at),
         };
-        self.held().tell(SELF, question.tag, news, now.into_std());
-        self.homes.tell(question.tag, news).await;
+        self.cache().tell(SELF, query.tag, news, now.into_std());
+        self.homes.tell(query.tag, news).await;
     }
 
     /// Records a fresh result for outages, and reports it to the homes in the background.
-    pub(super) fn note(&self, question: &TagQuery, meaning: TagMeaning) {
-        let (now, accepts) = (now(), question.accepts);
-        let known = self.held().meaning(question.tag, accepts, TOLD_AGAIN, now);
-        if !self.remembers || known.is_some_and(|(known, _)| known == meaning) {
+    pub(super) fn record(&self, query: &TagQuery, meaning: TagMeaning) {
+        let (now, accepts) = (now(), query.accepts);
+        let known = self.cache().meaning(query.tag, accepts, REPORT_INTERVAL, now);
+        if !self.outage_cache || known.is_some_and(|(known, _)| known == meaning) {
             return;
         }
         let news = TagNews::Means {
@@ -284,60 +284,60 @@ impl TagResolver {
             meaning,
             age: Duration::ZERO,
         };
-        self.held().tell(SELF, question.tag, news, now);
-        self.tell_meanwhile(question.tag, news);
+        self.cache().tell(SELF, query.tag, news, now);
+        self.report_in_background(query.tag, news);
     }
 
     /// Returns the latest result that the cluster has for a name, and its age.
-    pub(super) async fn recall(&self, question: &TagQuery) -> Option<(TagMeaning, Duration)> {
-        let TagQuery { tag, accepts, .. } = *question;
-        let own = self.held().meaning(tag, accepts, TTL_MAX, now());
-        let younger = self
+    pub(super) async fn latest(&self, query: &TagQuery) -> Option<(TagMeaning, Duration)> {
+        let TagQuery { tag, accepts, .. } = *query;
+        let own = self.cache().meaning(tag, accepts, TTL_MAX, now());
+        let newer = self
             .homes
             .ask(tag, accepts, own.map_or(TTL_MAX, |(_, age)| age))
             .await;
-        if younger.is_none() {
+        if newer.is_none() {
             // The home may be holding other members until this agent reports a result.
             let known = own.map(|(meaning, age)| TagNews::Means {
                 accepts,
                 meaning,
                 age,
             });
-            self.tell_meanwhile(tag, known.unwrap_or(TagNews::Failed { accepts }));
+            self.report_in_background(tag, known.unwrap_or(TagNews::Failed { accepts }));
         }
-        younger.or(own)
+        newer.or(own)
     }
 
     /// Records that a repository is no longer open, here and at its homes.
     pub(super) fn close(&self, repository: &Repository) {
         let tag = TagQuery::open(repository).tag;
-        self.held().tell(SELF, tag, TagNews::Forget, now());
-        self.tell_meanwhile(tag, TagNews::Forget);
+        self.cache().tell(SELF, tag, TagNews::Forget, now());
+        self.report_in_background(tag, TagNews::Forget);
     }
 
-    fn tell_meanwhile(&self, tag: TagId, news: TagNews) {
+    fn report_in_background(&self, tag: TagId, news: TagNews) {
         let homes = self.homes.clone();
-        let mut telling = lock(&self.telling);
-        while telling.try_join_next().is_some() {}
-        if telling.len() < TELLING_MAX {
-            telling.spawn(async move { homes.tell(tag, news).await });
+        let mut reports = lock(&self.reports);
+        while reports.try_join_next().is_some() {}
+        if reports.len() < REPORTS_MAX {
+            reports.spawn(async move { homes.tell(tag, news).await });
         }
     }
 
     /// Reports a failed lookup, so that the home lets another member try.
-    async fn failed(&self, question: &TagQuery) {
+    async fn report_failure(&self, query: &TagQuery) {
         self.homes
             .tell(
-                question.tag,
+                query.tag,
                 TagNews::Failed {
-                    accepts: question.accepts,
+                    accepts: query.accepts,
                 },
             )
             .await;
     }
 
-    fn held(&self) -> MutexGuard<'_, HeldTags> {
-        lock(&self.held)
+    fn cache(&self) -> MutexGuard<'_, HeldTags> {
+        lock(&self.cache)
     }
 }
 
@@ -347,7 +347,7 @@ fn now() -> std::time::Instant {
 }
 
 /// Returns whether the client refuses cached responses (RFC 9111, section 5.2.1.4).
-pub(super) fn is_anew(headers: &HeaderMap) -> bool {
+pub(super) fn is_no_cache(headers: &HeaderMap) -> bool {
     let values = headers
         .get_all(CACHE_CONTROL)
         .iter()
@@ -367,25 +367,25 @@ impl Proxy {
         &self,
         head: Parts,
         repository: Repository,
-        question: TagQuery,
+        query: TagQuery,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let asked = head.clone();
-        let answer = self.ask_for_tag(head, &repository, &question).await;
-        self.or_remembered(&asked, &repository, &question, answer)
+        let request_head = head.clone();
+        let response = self.fetch_tag(head, &repository, &query).await;
+        self.or_outage_copy(&request_head, &repository, &query, response)
             .await
     }
 
-    async fn ask_for_tag(
+    async fn fetch_tag(
         &self,
         head: Parts,
         repository: &Repository,
-        question: &TagQuery,
+        query: &TagQuery,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        if !question.fresh.is_zero() && !question.anew {
-            match self.resolve(&head, repository, question).await {
+        if !query.age_max.is_zero() && !query.no_cache {
+            match self.resolve(&head, repository, query).await {
                 JoinOutcome::All(Ok(meaning)) => {
-                    if let Some(answer) = self.meant(&head, repository, meaning).await? {
-                        return Ok(answer);
+                    if let Some(response) = self.serve_resolved(&head, repository, meaning).await? {
+                        return Ok(response);
                     }
                 }
                 JoinOutcome::All(Err(failed)) => return Err(failed.into()),
@@ -393,21 +393,21 @@ impl Proxy {
                 JoinOutcome::One(None) => {}
             }
         }
-        let (asked, mut seen) = (Instant::now(), None);
+        let (requested_at, mut seen) = (Instant::now(), None);
         let method = head.method.clone();
-        let see = |answer: &Response<Bytes>| {
-            seen = meaning_of(&method, answer);
-            if let Some(meaning) = seen.filter(|_| method == Method::GET && self.tags.remembers)
+        let inspect = |response: &Response<Bytes>| {
+            seen = tag_meaning(&method, response);
+            if let Some(meaning) = seen.filter(|_| method == Method::GET && self.tags.outage_cache)
                 && let Some(task) = self.blob_task(repository, meaning.digest)
             {
-                self.blobs.clone().keep(task, answer.body().clone());
+                self.blobs.clone().keep(task, response.body().clone());
             }
         };
-        let answer = self.pass_manifest(head, repository, see).await;
+        let response = self.pass_manifest(head, repository, inspect).await;
         if let Some(meaning) = seen {
-            self.tags.learn(question, meaning, asked).await;
+            self.tags.learn(query, meaning, requested_at).await;
         }
-        answer
+        response
     }
 
     /// Resolves a tag. Concurrent clients share the result regardless of credentials, because it
@@ -416,52 +416,52 @@ impl Proxy {
         &self,
         head: &Parts,
         repository: &Repository,
-        question: &TagQuery,
+        query: &TagQuery,
     ) -> TagResolution {
         let ask = async {
-            match self.tags.ask_home(question).await {
+            match self.tags.query_home(query).await {
                 Some(meaning) => {
                     self.metrics.tags_known.inc();
                     JoinOutcome::All(Ok(meaning))
                 }
-                None => self.ask_registry(head, repository, question).await,
+                None => self.query_registry(head, repository, query).await,
             }
         };
         self.tags
-            .asking
-            .join(RequestKey::tag(&question.tag, &question.accepts), ask)
+            .in_flight
+            .join(RequestKey::tag(&query.tag, &query.accepts), ask)
             .await
     }
 
-    async fn ask_registry(
+    async fn query_registry(
         &self,
         head: &Parts,
         repository: &Repository,
-        question: &TagQuery,
+        query: &TagQuery,
     ) -> TagResolution {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let mut request = Request::from_parts(head.clone(), ProxyBody::empty());
         *request.method_mut() = Method::HEAD;
-        let came = self.read(request, MANIFEST_BYTES_MAX).await;
-        if let Ok(BufferedResponse::Whole(answer)) = &came {
-            self.saw_manifest(repository, &head.headers, &Method::HEAD, answer);
-            if let Some(meaning) = meaning_of(&Method::HEAD, answer) {
-                self.tags.learn(question, meaning, asked).await;
+        let result = self.read(request, MANIFEST_BYTES_MAX).await;
+        if let Ok(BufferedResponse::Whole(response)) = &result {
+            self.record_manifest(repository, &head.headers, &Method::HEAD, response);
+            if let Some(meaning) = tag_meaning(&Method::HEAD, response) {
+                self.tags.learn(query, meaning, requested_at).await;
                 return JoinOutcome::All(Ok(meaning));
             }
         }
-        self.tags.failed(question).await;
-        match came {
+        self.tags.report_failure(query).await;
+        match result {
             Err(failed) => JoinOutcome::All(Err(failed)),
             // A challenge needs no body, and an overloaded or rate-limiting registry is not
             // retried. Other refusals pass through to get the registry's body.
-            Ok(BufferedResponse::Whole(mut answer))
-                if answer.status() == StatusCode::UNAUTHORIZED || is_out(answer.status()) =>
+            Ok(BufferedResponse::Whole(mut response))
+                if response.status() == StatusCode::UNAUTHORIZED || is_outage_status(response.status()) =>
             {
                 if head.method != Method::HEAD {
-                    answer.headers_mut().remove(CONTENT_LENGTH);
+                    response.headers_mut().remove(CONTENT_LENGTH);
                 }
-                JoinOutcome::One(Some(respond::pass_on(answer)))
+                JoinOutcome::One(Some(respond::pass_on(response)))
             }
             Ok(_) => JoinOutcome::One(None),
         }
@@ -469,13 +469,13 @@ impl Proxy {
 
     /// Authorizes the client and serves the manifest of a resolved tag. Returns `None` if the
     /// registry must answer instead.
-    async fn meant(
+    async fn serve_resolved(
         &self,
         head: &Parts,
         repository: &Repository,
         meaning: TagMeaning,
     ) -> Result<Option<Response<AnswerBody>>, Refusal> {
-        let Some(url) = url_of(&head.uri, &meaning) else {
+        let Some(url) = digest_url(&head.uri, &meaning) else {
             return Ok(None);
         };
         let origin = BlobOrigin {
@@ -492,19 +492,19 @@ impl Proxy {
             AccessVerdict::Granted {
                 length,
                 mut headers,
-            } if length == meaning.length && can_be_held(length, &headers) => {
+            } if length == meaning.length && is_cacheable_manifest(length, &headers) => {
                 // The client requested a tag, so it needs the digest.
                 if let Ok(digest) = HeaderValue::try_from(meaning.digest.to_string()) {
                     headers.insert(DIGEST, digest);
                 }
                 if head.method == Method::HEAD {
-                    return Ok(Some(described(meaning, headers)));
+                    return Ok(Some(head_response(meaning, headers)));
                 }
-                self.held_manifest(&origin, repository, meaning.digest, length, headers)
+                self.serve_cached_manifest(&origin, repository, meaning.digest, length, headers)
                     .await
             }
-            AccessVerdict::Refused(answer) if answer.status() == StatusCode::UNAUTHORIZED => {
-                Ok(Some(respond::pass_on(answer)))
+            AccessVerdict::Refused(response) if response.status() == StatusCode::UNAUTHORIZED => {
+                Ok(Some(respond::pass_on(response)))
             }
             _ => Ok(None),
         }
@@ -512,19 +512,19 @@ impl Proxy {
 }
 
 /// Builds the response to a HEAD.
-fn described(meaning: TagMeaning, mut headers: HeaderMap) -> Response<AnswerBody> {
+fn head_response(meaning: TagMeaning, mut headers: HeaderMap) -> Response<AnswerBody> {
     headers.remove(ACCEPT_RANGES);
     headers.insert(CONTENT_LENGTH, meaning.length.into());
     headers
         .entry(CONTENT_TYPE)
         .or_insert(HeaderValue::from_static(media_type(meaning.media_type)));
-    let mut answer = Response::new(body::full(Bytes::new()));
-    *answer.headers_mut() = headers;
-    answer
+    let mut response = Response::new(body::full(Bytes::new()));
+    *response.headers_mut() = headers;
+    response
 }
 
 /// Returns the manifest's URL by digest.
-pub(super) fn url_of(url: &Uri, meaning: &TagMeaning) -> Option<Uri> {
+pub(super) fn digest_url(url: &Uri, meaning: &TagMeaning) -> Option<Uri> {
     let (repository, _) = url.path().rsplit_once("/manifests/")?;
     let mut parts = url.clone().into_parts();
     parts.path_and_query =

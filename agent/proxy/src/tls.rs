@@ -17,11 +17,11 @@ pub(super) use tokio_rustls::server::TlsStream;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The protocols offered inside a tunnel, in order of preference.
-const INSIDE: &[&[u8]] = &[HTTP_2, b"http/1.1"];
+const TUNNEL_PROTOCOLS: &[&[u8]] = &[HTTP_2, b"http/1.1"];
 
 /// The protocols that the listener offers. HTTP/2 is excluded: Go clients negotiate it with a TLS
 /// proxy but still send CONNECT as HTTP/1.1.
-const LISTENER: &[&[u8]] = &[b"http/1.1"];
+const LISTENER_PROTOCOLS: &[&[u8]] = &[b"http/1.1"];
 
 const HTTP_2: &[u8] = b"h2";
 
@@ -62,7 +62,7 @@ pub enum TlsError {
 impl TlsError {
     /// Returns whether the client rejected the certificate. Go reports a bad certificate, and
     /// OpenSSL an unknown CA.
-    pub(super) fn is_distrust(&self) -> bool {
+    pub(super) fn is_certificate_rejected(&self) -> bool {
         use rustls::AlertDescription::{BadCertificate, CertificateUnknown, UnknownCA};
         let Self::Handshake(error) = self else {
             return false;
@@ -83,13 +83,13 @@ pub(super) struct ServerIdentity(Arc<ServerConfig>);
 
 impl ServerIdentity {
     /// Creates the listener's identity.
-    pub(super) fn of_listener(pair: CertificatePair) -> Result<Self, TlsError> {
-        Self::new(pair, LISTENER)
+    pub(super) fn for_listener(pair: CertificatePair) -> Result<Self, TlsError> {
+        Self::new(pair, LISTENER_PROTOCOLS)
     }
 
     /// Creates an identity for hijacked tunnels.
-    pub(super) fn inside(pair: CertificatePair) -> Result<Self, TlsError> {
-        Self::new(pair, INSIDE)
+    pub(super) fn for_tunnel(pair: CertificatePair) -> Result<Self, TlsError> {
+        Self::new(pair, TUNNEL_PROTOCOLS)
     }
 
     fn new(
@@ -135,12 +135,12 @@ impl ServerIdentity {
     }
 
     #[cfg(test)]
-    pub(super) fn is(&self, other: &Self) -> bool {
+    pub(super) fn ptr_eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
 /// Returns whether the connection negotiated HTTP/2.
-pub(super) fn speaks_http2<I>(stream: &TlsStream<I>) -> bool {
+pub(super) fn negotiated_http2<I>(stream: &TlsStream<I>) -> bool {
     stream.get_ref().1.alpn_protocol() == Some(HTTP_2)
 }

@@ -7,7 +7,7 @@ use darter_config::{Config, HostNames, HostPattern, HostPort, RegistryConfig, Tl
 use darter_upstream::{ConnectionPolicy, UpstreamSettings};
 
 use crate::ProxySettings;
-use crate::address::names_of;
+use crate::address::host_aliases;
 use crate::hijack::HijackSettings;
 use crate::mirror::{MirrorSettings, RemoteRegistry};
 use crate::tags::TagTtls;
@@ -18,7 +18,7 @@ use crate::tls::CertificatePair;
 fn registries(config: &Config) -> Vec<(HostPort, &RegistryConfig)> {
     let mut named = Vec::new();
     for (host, registry) in &config.registries {
-        let names = names_of(&host.host);
+        let names = host_aliases(&host.host);
         named.extend(names.map(|name| {
             (
                 HostPort {
@@ -163,7 +163,7 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
                 .remote
                 .as_ref()
                 .map(ToString::to_string),
-            chosen: config.is_given("registry_mirror.remote"),
+            is_explicit: config.is_given("registry_mirror.remote"),
             direct: config.registry_mirror.direct,
             names: names(config),
             via: registries(config)
@@ -205,94 +205,94 @@ mod tests {
     /// The printed defaults must not count as a choice, because a chosen remote receives
     /// credentials.
     #[test]
-    fn the_default_mirror_is_for_docker_until_it_is_given() {
+    fn the_default_remote_is_not_an_explicit_choice() {
         let given = "registry_mirror: {remote: 'https://index.docker.io'}";
-        for (text, chosen) in [
+        for (text, is_explicit) in [
             ("", false),
             (defaults::yaml().as_str(), false),
             (given, true),
         ] {
             let mirror = proxy(&parse(text).unwrap()).unwrap().mirror;
             assert_eq!(
-                (mirror.chosen, mirror.remote.as_deref()),
-                (chosen, Some("https://index.docker.io/")),
+                (mirror.is_explicit, mirror.remote.as_deref()),
+                (is_explicit, Some("https://index.docker.io/")),
                 "{text}"
             );
         }
     }
 
     #[test]
-    fn tags_of_a_registry_that_is_asked_through_another_keep_their_lifetime() {
+    fn tag_ttl_applies_through_via() {
         let config = parse(
             "registries: {docker.io: {via: 'https://cache.example.org:5000', tag_ttl: 1h}}\n",
         )
         .unwrap();
         let ttls = tag_ttls(&config).unwrap();
-        let asked = Endpoint::parse("cache.example.org:5000", None).unwrap();
-        assert!(asked.is_meant_by(&ttls.registries[0].0));
+        let endpoint = Endpoint::parse("cache.example.org:5000", None).unwrap();
+        assert!(endpoint.matches_pattern(&ttls.registries[0].0));
         assert_eq!(ttls.registries[0].1, Duration::from_secs(3600));
     }
 
     /// Image references use the first name, and requests use the others.
     #[test]
-    fn what_is_said_of_the_hub_holds_for_each_of_its_names() {
-        for said in HUB {
-            let other = if said == HUB[0] { HUB[1] } else { HUB[0] };
+    fn docker_hub_settings_apply_to_all_its_names() {
+        for configured in HUB {
+            let other = if configured == HUB[0] { HUB[1] } else { HUB[0] };
             let text = format!(
-                "registries: {{{said}: {{tag_ttl: 1h, insecure_http: true}}, {other}: {{via: \
+                "registries: {{{configured}: {{tag_ttl: 1h, insecure_http: true}}, {other}: {{via: \
                  'https://a.org/v2/b'}}}}"
             );
             let config = parse(&text).unwrap();
-            let (ttls, front) = (tag_ttls(&config).unwrap(), proxy(&config).unwrap());
+            let (ttls, settings) = (tag_ttls(&config).unwrap(), proxy(&config).unwrap());
             let policies = upstream(&config).policies;
             for name in HUB {
-                let asked = Endpoint::parse(name, Some(443)).unwrap();
+                let endpoint = Endpoint::parse(name, Some(443)).unwrap();
                 let ttl = ttls
                     .registries
                     .iter()
-                    .find(|(host, _)| asked.is_meant_by(host));
-                assert_eq!(ttl.unwrap().1, Duration::from_secs(3600), "{said} {name}");
+                    .find(|(host, _)| endpoint.matches_pattern(host));
+                assert_eq!(ttl.unwrap().1, Duration::from_secs(3600), "{configured} {name}");
                 assert!(
-                    front.registries.iter().any(|host| asked.is_opened_by(host)),
-                    "{said} {name}"
+                    settings.registries.iter().any(|host| endpoint.is_allowed_by(host)),
+                    "{configured} {name}"
                 );
                 assert!(
-                    front
+                    settings
                         .mirror
                         .via
                         .iter()
-                        .any(|(host, _)| asked.is_meant_by(host)),
-                    "{said} {name}"
+                        .any(|(host, _)| endpoint.matches_pattern(host)),
+                    "{configured} {name}"
                 );
                 assert!(
                     policies[&name.parse().unwrap()].insecure_http,
-                    "{said} {name}"
+                    "{configured} {name}"
                 );
             }
         }
     }
 
     #[test]
-    fn the_registries_of_further_ports_are_named() {
+    fn registries_of_extra_listeners_are_allowed() {
         let text = "registry_mirror: {listeners: [{listen: '127.0.0.1:65002', remote: 'https://quay.io'}, \
              {listen: '127.0.0.1:65003', remote: 'http://10.0.0.1:5000'}, {listen: \
              '127.0.0.1:65004', remote: 'https://docker.io'}]}";
         let named = proxy(&parse(text).unwrap()).unwrap().registries;
-        let opens = |address| {
+        let allows = |address| {
             named
                 .iter()
-                .any(|host| Endpoint::parse(address, None).unwrap().is_opened_by(host))
+                .any(|host| Endpoint::parse(address, None).unwrap().is_allowed_by(host))
         };
         assert!(
             ["quay.io:443", "10.0.0.1:5000", "registry-1.docker.io:443"]
                 .into_iter()
-                .all(opens),
+                .all(allows),
             "{named:?}"
         );
         assert!(
             !["quay.io:80", "10.0.0.1:443", "ghcr.io:443"]
                 .into_iter()
-                .any(opens),
+                .any(allows),
             "{named:?}"
         );
     }
@@ -305,7 +305,7 @@ mod tests {
 
     /// Row 86 and row 95.
     #[test]
-    fn wikimedia_s_file_sends_two_images_through_the_swarm_and_nothing_else() {
+    fn wikimedia_config_sends_only_two_images_through_the_swarm() {
         let text = r#"
     registry_mirror:
       remote: "https://docker-registry.discovery.wmnet"
@@ -359,7 +359,7 @@ mod tests {
             "proxies: []",
             "registry_mirror: {remote: 'http://10.0.0.1:5000'}",
         ] {
-            let (rules, said) = (
+            let (rules, expected) = (
                 rules_of(text),
                 RuleDecision {
                     direct: true,
@@ -368,7 +368,7 @@ mod tests {
             );
             assert_eq!(
                 rules.decide(&Method::GET, "https://r/v2/a/blobs/sha256:ab"),
-                said,
+                expected,
                 "{text}"
             );
         }

@@ -19,7 +19,7 @@ pub type BodyError = Box<dyn Error + Send + Sync>;
 /// unresponsive registry.
 pub struct ProxyBody {
     inner: BoxBody<Bytes, BodyError>,
-    moved: Arc<watch::Sender<Instant>>,
+    last_activity: Arc<watch::Sender<Instant>>,
 }
 
 impl ProxyBody {
@@ -36,13 +36,13 @@ impl ProxyBody {
     {
         Self {
             inner: body.map_err(Into::into).boxed(),
-            moved: Arc::new(watch::Sender::new(Instant::now())),
+            last_activity: Arc::new(watch::Sender::new(Instant::now())),
         }
     }
 
     /// Subscribes to the time of the body's last activity.
-    pub(super) fn moved(&self) -> watch::Receiver<Instant> {
-        self.moved.subscribe()
+    pub(super) fn last_activity(&self) -> watch::Receiver<Instant> {
+        self.last_activity.subscribe()
     }
 }
 
@@ -56,7 +56,7 @@ impl Body for ProxyBody {
     ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
         let frame = Pin::new(&mut self.inner).poll_frame(cx);
         if frame.is_ready() {
-            self.moved.send_replace(Instant::now());
+            self.last_activity.send_replace(Instant::now());
         }
         frame
     }

@@ -91,7 +91,7 @@ pub enum DialError {
     #[error(
         "{host} shows a certificate of no trusted CA; name the CA's file in \
          registries.\"{}\".ca_file",
-        key(host, *port)
+        config_key(host, *port)
     )]
     Untrusted {
         /// The name.
@@ -106,7 +106,7 @@ pub enum DialError {
     /// fix the configuration.
     #[error(
         "{host} speaks HTTP, not HTTPS: set insecure_http in registries.\"{}\"",
-        key(host, *port)
+        config_key(host, *port)
     )]
     Plain {
         /// The name.
@@ -159,7 +159,7 @@ impl DialError {
 }
 
 /// Returns a registry's key in the configuration.
-fn key(host: &str, port: u16) -> String {
+fn config_key(host: &str, port: u16) -> String {
     if port == 443 {
         host.to_owned()
     } else {
@@ -191,7 +191,7 @@ pub fn canonical(host: &str) -> String {
 
 /// Returns whether a URL uses HTTPS, its canonical host and its port. A missing host is returned as
 /// empty.
-fn place(url: &Uri) -> (bool, String, u16) {
+fn split_url(url: &Uri) -> (bool, String, u16) {
     let https = url.scheme_str() == Some("https");
     let port = url.port_u16().unwrap_or(if https { 443 } else { 80 });
     (https, canonical(url.host().unwrap_or_default()), port)
@@ -220,7 +220,7 @@ impl Dialer {
     }
 
     /// Connects to a name or address, with TCP_NODELAY set. The first address to accept wins.
-    /// `receive_bytes` limits the socket's receive buffer; `None` leaves it to the kernel.
+    /// `recv_buffer_bytes` limits the socket's receive buffer; `None` leaves it to the kernel.
     ///
     /// # Errors
     /// See [`DialError`]. This function never returns the TLS variants.
@@ -228,31 +228,31 @@ impl Dialer {
         &self,
         host: &str,
         port: u16,
-        receive_bytes: Option<u32>,
+        recv_buffer_bytes: Option<u32>,
     ) -> Result<TcpStream, DialError> {
         let host = canonical(host);
-        self.dial_judged(&host, port, receive_bytes, self.is_local(&host, port))
+        self.dial_checked(&host, port, recv_buffer_bytes, self.is_local(&host, port))
             .await
     }
 
     /// Connects to a canonical host. If `local` is set, it may be on this machine.
-    async fn dial_judged(
+    async fn dial_checked(
         &self,
         host: &str,
         port: u16,
-        receive_bytes: Option<u32>,
+        recv_buffer_bytes: Option<u32>,
         local: bool,
     ) -> Result<TcpStream, DialError> {
         let addresses = self.allowed(host, local, resolve(host, port).await?)?;
-        let patience = self.silent.patience(host, port);
-        let connected = race(addresses, patience, |address| {
-            connect(address, receive_bytes)
+        let connect_timeout = self.silent.connect_timeout(host, port);
+        let connected = race(addresses, connect_timeout, |address| {
+            connect(address, recv_buffer_bytes)
         })
         .await;
         let silent = connected
             .as_ref()
             .is_err_and(|error| error.kind() == io::ErrorKind::TimedOut);
-        self.silent.note(host, port, silent);
+        self.silent.record(host, port, silent);
         connected.map_err(|source| DialError::Connect {
             host: host.to_owned(),
             source: Arc::new(source),
@@ -260,14 +260,14 @@ impl Dialer {
     }
 
     /// Checks a canonical host that a proxy will resolve, as far as its text allows.
-    fn judge_unresolved(&self, host: &str, port: u16) -> Result<(), DialError> {
+    fn check_unresolved(&self, host: &str, port: u16) -> Result<(), DialError> {
         match host.parse() {
             Ok(address) => {
                 let local = self.is_local(host, port);
                 self.allowed(host, local, vec![SocketAddr::new(address, port)])
                     .map(|_| ())
             }
-            Err(_) => filter::judge_name(host).map_err(|reason| DialError::Refused {
+            Err(_) => filter::check_name(host).map_err(|reason| DialError::Refused {
                 host: host.to_owned(),
                 reason,
             }),
@@ -292,13 +292,13 @@ impl Dialer {
         let mut refused = None;
         let mut allowed = Vec::with_capacity(addresses.len());
         for address in addresses {
-            match filter::judge(address, local, &self.listeners) {
+            match filter::check_address(address, local, &self.listeners) {
                 Ok(()) => allowed.push(address),
                 Err(reason) => refused = Some(reason),
             }
         }
         match refused {
-            _ if !allowed.is_empty() => Ok(in_turns(allowed)),
+            _ if !allowed.is_empty() => Ok(interleave_families(allowed)),
             Some(reason) => Err(DialError::Refused {
                 host: host.to_owned(),
                 reason,
@@ -327,7 +327,7 @@ async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, DialError> {
 
 /// Returns the first [`ADDRESSES_MAX`] addresses in the resolver's order, alternating between the
 /// families (RFC 8305, section 4).
-fn in_turns(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
+fn interleave_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let first_is_v4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
     let (first, second): (Vec<_>, Vec<_>) = addresses
         .into_iter()
@@ -341,10 +341,10 @@ fn in_turns(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
 
 /// Races connection attempts and returns the first to succeed, cancelling the rest. Each starts
 /// [`ATTEMPT_DELAY`] after the previous one, or as soon as one fails, and times out after
-/// `patience`.
+/// `connect_timeout`.
 async fn race<C, F>(
     addresses: Vec<SocketAddr>,
-    patience: Duration,
+    connect_timeout: Duration,
     connect: impl Fn(SocketAddr) -> F,
 ) -> io::Result<C>
 where
@@ -352,11 +352,11 @@ where
     F: Future<Output = io::Result<C>> + Send + 'static,
 {
     let mut attempts = JoinSet::new();
-    let mut last = io::Error::from(io::ErrorKind::TimedOut);
+    let mut last_error = io::Error::from(io::ErrorKind::TimedOut);
     let mut waiting = addresses.into_iter().peekable();
     loop {
         if let Some(address) = waiting.next() {
-            attempts.spawn(timeout(patience, connect(address)));
+            attempts.spawn(timeout(connect_timeout, connect(address)));
         }
         let next_in = if waiting.peek().is_some() {
             ATTEMPT_DELAY
@@ -365,22 +365,22 @@ where
         };
         match timeout(next_in, attempts.join_next()).await {
             Ok(Some(Ok(Ok(Ok(connection))))) => return Ok(connection),
-            Ok(Some(Ok(Ok(Err(error))))) => last = error,
-            Ok(Some(Ok(Err(_)))) => last = io::ErrorKind::TimedOut.into(),
-            Ok(Some(Err(panic))) => last = io::Error::other(panic),
-            Ok(None) => return Err(last),
+            Ok(Some(Ok(Ok(Err(error))))) => last_error = error,
+            Ok(Some(Ok(Err(_)))) => last_error = io::ErrorKind::TimedOut.into(),
+            Ok(Some(Err(panic))) => last_error = io::Error::other(panic),
+            Ok(None) => return Err(last_error),
             Err(_) => {}
         }
     }
 }
 
-async fn connect(address: SocketAddr, receive_bytes: Option<u32>) -> io::Result<TcpStream> {
+async fn connect(address: SocketAddr, recv_buffer_bytes: Option<u32>) -> io::Result<TcpStream> {
     let socket = if address.is_ipv4() {
         TcpSocket::new_v4()?
     } else {
         TcpSocket::new_v6()?
     };
-    if let Some(bytes) = receive_bytes {
+    if let Some(bytes) = recv_buffer_bytes {
         // Set this before connecting, because the handshake fixes the window scale.
         socket.set_recv_buffer_size(bytes)?;
     }
@@ -446,7 +446,7 @@ mod tests {
 
     // S2: any name is judged by its addresses, and may have both allowed and refused ones.
     #[test]
-    fn what_a_name_resolves_to_is_judged_address_by_address() {
+    fn each_resolved_address_is_checked() {
         let dialer = dialer(&[], &["named.example.org"]);
         let allowed = |host: &str, addresses: &[&str]| {
             let addresses = addresses
@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn families_take_turns() {
+    fn address_families_alternate() {
         let addresses = |list: &[&str]| {
             list.iter()
                 .map(|address| address.parse().unwrap())
@@ -516,15 +516,15 @@ mod tests {
         ];
         let [x, y] = ["192.0.2.1:1", "192.0.2.2:1"];
         assert_eq!(
-            in_turns(addresses(&[a, b, c, d, x])),
+            interleave_families(addresses(&[a, b, c, d, x])),
             addresses(&[a, x, b, c])
         );
-        assert_eq!(in_turns(addresses(&[x, y, a])), addresses(&[x, a, y]));
-        assert_eq!(in_turns(addresses(&[x])), addresses(&[x]));
+        assert_eq!(interleave_families(addresses(&[x, y, a])), addresses(&[x, a, y]));
+        assert_eq!(interleave_families(addresses(&[x])), addresses(&[x]));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_address_that_swallows_packets_costs_a_quarter_of_a_second() {
+    async fn an_unresponsive_address_costs_one_attempt_delay() {
         let addresses = |count: u16| {
             (1..=count)
                 .map(|port| SocketAddr::from(([192, 0, 2, 1], port)))
@@ -567,7 +567,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn where_the_agent_listens_is_refused_even_where_the_host_is_configured() {
+    async fn own_listeners_are_refused_even_if_configured() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let own = listener.local_addr().unwrap();
         let error = dialer(&[own], &["127.0.0.1"])

@@ -24,7 +24,7 @@ use super::{Upstream, UpstreamError};
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a source may stall if it generates the file while sending it.
-const MAKING_TIMEOUT: Duration = Duration::from_secs(600);
+const GENERATED_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Maximum size of a refusal's body to pass on. A registry's error document has a few hundred
 /// bytes.
@@ -187,8 +187,8 @@ impl Upstream {
         bytes: Range<u64>,
         length: u64,
     ) -> Result<RangeBody, OriginError> {
-        let permit = self.turn(origin).await?;
-        self.fetch_in_turn(origin, bytes, length, permit).await
+        let permit = self.acquire_permit(origin).await?;
+        self.fetch_with_permit(origin, bytes, length, permit).await
     }
 
     /// Fetches bytes that a reader is waiting for, without waiting for a slot: the other fetches
@@ -199,17 +199,17 @@ impl Upstream {
         bytes: Range<u64>,
         length: u64,
     ) -> Result<RangeBody, OriginError> {
-        self.fetch_in_turn(origin, bytes, length, None).await
+        self.fetch_with_permit(origin, bytes, length, None).await
     }
 
-    async fn turn(&self, origin: &BlobOrigin) -> Result<Option<OwnedSemaphorePermit>, OriginError> {
+    async fn acquire_permit(&self, origin: &BlobOrigin) -> Result<Option<OwnedSemaphorePermit>, OriginError> {
         let registry = self
             .origin_of(&origin.url)
             .map_err(OriginError::Unreachable)?;
-        Ok(self.limits.fetch(&registry).await)
+        Ok(self.limits.acquire_fetch(&registry).await)
     }
 
-    async fn fetch_in_turn(
+    async fn fetch_with_permit(
         &self,
         origin: &BlobOrigin,
         bytes: Range<u64>,
@@ -226,9 +226,9 @@ impl Upstream {
             None => (bytes, length),
         };
         let response = self
-            .success(origin, self.part_in_place(origin, &bytes))
+            .require_success(origin, self.part_from_cached_target(origin, &bytes))
             .await?;
-        check(&response, &bytes, length)?;
+        check_range_response(&response, &bytes, length)?;
         Ok(self.body(
             response,
             Some(bytes.end - bytes.start),
@@ -240,9 +240,9 @@ impl Upstream {
     /// Fetches a whole file of unknown length, in the version that `origin` names. Waits for a slot
     /// like [`Self::fetch`].
     pub async fn fetch_all(&self, origin: &BlobOrigin) -> Result<RangeBody, OriginError> {
-        let permit = self.turn(origin).await?;
+        let permit = self.acquire_permit(origin).await?;
         let response = self
-            .success(origin, self.follow(&Method::GET, origin, None))
+            .require_success(origin, self.follow(&Method::GET, origin, None))
             .await?;
         let headers = response.headers();
         if response.status() != StatusCode::OK || is_encoded(headers) {
@@ -254,42 +254,42 @@ impl Upstream {
                 "it has no length or chunking, so truncation would go unnoticed",
             ));
         }
-        Ok(self.body(response, length, MAKING_TIMEOUT, permit))
+        Ok(self.body(response, length, GENERATED_IDLE_TIMEOUT, permit))
     }
 
     /// Returns the response if it is successful and has the required version.
-    async fn success(
+    async fn require_success(
         &self,
         origin: &BlobOrigin,
-        asked: impl Future<Output = Result<ProbeResponse, OriginError>>,
+        probe: impl Future<Output = Result<ProbeResponse, OriginError>>,
     ) -> Result<Response<Incoming>, OriginError> {
-        let asked = asked.await?;
-        if !asked.response.status().is_success() {
-            return Err(asked.refusal().await);
+        let probe = probe.await?;
+        if !probe.response.status().is_success() {
+            return Err(probe.refusal().await);
         }
         if origin
             .version
             .as_ref()
-            .is_some_and(|version| !version.is_of(asked.response.headers()))
+            .is_some_and(|version| !version.is_of(probe.response.headers()))
         {
             return Err(OriginError::Changed);
         }
-        Ok(asked.response)
+        Ok(probe.response)
     }
 
     fn body(
         &self,
         response: Response<Incoming>,
         remaining: Option<u64>,
-        patience: Duration,
+        idle_timeout: Duration,
         permit: Option<OwnedSemaphorePermit>,
     ) -> RangeBody {
         let counter = self.metrics.registry_bytes.clone();
         RangeBody {
             body: response.into_body(),
-            left: Bytes::new(),
+            buffered: Bytes::new(),
             remaining,
-            patience,
+            idle_timeout,
             counter,
             _permit: permit,
         }
@@ -303,7 +303,7 @@ impl ProbeResponse {
         let status = self.response.status();
         if is_busy(status) {
             let retry_after = retry_after(self.response.headers(), SystemTime::now());
-            let answer = Some(Box::new(collected(self.response).await));
+            let answer = Some(Box::new(buffer_response(self.response).await));
             return OriginError::Busy {
                 status,
                 retry_after,
@@ -315,7 +315,7 @@ impl ProbeResponse {
             StatusCode::RANGE_NOT_SATISFIABLE => OriginError::NoRange,
             status if status.is_client_error() => OriginError::Refused {
                 by_registry: self.by_registry,
-                answer: Box::new(collected(self.response).await),
+                answer: Box::new(buffer_response(self.response).await),
             },
             status if status.is_server_error() => OriginError::Failed(status),
             _ => OriginError::Broken("its status is neither a success nor an error"),
@@ -324,31 +324,31 @@ impl ProbeResponse {
 }
 
 /// Buffers a small response for the client.
-async fn collected(response: Response<Incoming>) -> Response<Bytes> {
+async fn buffer_response(response: Response<Incoming>) -> Response<Bytes> {
     let (mut head, mut body) = response.into_parts();
     strip_hop_by_hop(&mut head.headers);
     // The body may be truncated, so its length is set when it is passed on.
     head.headers.remove(CONTENT_LENGTH);
     let mut bytes = Vec::new();
-    let whole = async {
+    let read_body = async {
         while let Some(Ok(frame)) = body.frame().await {
             let Ok(data) = frame.into_data() else {
                 continue;
             };
-            let room = REFUSAL_BYTES_MAX - bytes.len();
-            bytes.extend_from_slice(&data[..data.len().min(room)]);
-            if data.len() >= room {
+            let free_bytes = REFUSAL_BYTES_MAX - bytes.len();
+            bytes.extend_from_slice(&data[..data.len().min(free_bytes)]);
+            if data.len() >= free_bytes {
                 break;
             }
         }
     };
     // After a timeout, pass on the bytes received so far.
-    let _ = timeout(REFUSAL_TIMEOUT, whole).await;
+    let _ = timeout(REFUSAL_TIMEOUT, read_body).await;
     Response::from_parts(head, bytes.into())
 }
 
 /// Checks that a successful response contains exactly the requested range.
-fn check(
+fn check_range_response(
     response: &Response<Incoming>,
     bytes: &Range<u64>,
     length: u64,
@@ -439,11 +439,11 @@ fn decimal(text: &str) -> Option<u64> {
 /// The body of a range response. It is read on demand, and dropping it early closes the connection.
 pub struct RangeBody {
     body: Incoming,
-    left: Bytes,
+    buffered: Bytes,
     /// The number of bytes remaining, if known.
     remaining: Option<u64>,
     /// The idle timeout.
-    patience: Duration,
+    idle_timeout: Duration,
     counter: Counter<u64, std::sync::atomic::AtomicU64>,
     _permit: Option<OwnedSemaphorePermit>,
 }
@@ -463,8 +463,8 @@ impl RangeBody {
     /// [`OriginError::Broken`] if the body is too short or too long, [`OriginError::Stalled`] after
     /// the idle timeout, and [`OriginError::Cut`] if the connection breaks.
     pub async fn read(&mut self, buf_len: usize) -> Result<Option<Bytes>, OriginError> {
-        while self.left.is_empty() {
-            match timeout(self.patience, self.body.frame()).await {
+        while self.buffered.is_empty() {
+            match timeout(self.idle_timeout, self.body.frame()).await {
                 Err(_) => return Err(OriginError::Stalled),
                 Ok(Some(Err(error))) => return Err(OriginError::Cut(error)),
                 Ok(None) if self.remaining.is_none_or(|remaining| remaining == 0) => {
@@ -472,19 +472,19 @@ impl RangeBody {
                 }
                 Ok(None) => return Err(OriginError::Broken("it sent fewer bytes than promised")),
                 // Trailers are irrelevant for a blob.
-                Ok(Some(Ok(frame))) => self.left = frame.into_data().unwrap_or_default(),
+                Ok(Some(Ok(frame))) => self.buffered = frame.into_data().unwrap_or_default(),
             }
-            self.counter.inc_by(self.left.len() as u64);
+            self.counter.inc_by(self.buffered.len() as u64);
             if self
                 .remaining
-                .is_some_and(|remaining| self.left.len() as u64 > remaining)
+                .is_some_and(|remaining| self.buffered.len() as u64 > remaining)
             {
                 return Err(OriginError::Broken(
                     "it sent more bytes than were requested",
                 ));
             }
         }
-        let part = self.left.split_to(self.left.len().min(buf_len.max(1)));
+        let part = self.buffered.split_to(self.buffered.len().min(buf_len.max(1)));
         self.remaining = self
             .remaining
             .map(|remaining| remaining - part.len() as u64);

@@ -25,7 +25,7 @@ const HOP_BY_HOP: [HeaderName; 9] = [
 
 /// Client headers about ranges, conditions, encoding or a body, which do not apply to the agent's
 /// own request. The host comes only from the URL, so it is always the one that was checked.
-const ABOUT_THE_REQUEST: [HeaderName; 11] = [
+const REQUEST_SPECIFIC: [HeaderName; 11] = [
     ACCEPT_ENCODING,
     CONTENT_LENGTH,
     CONTENT_TYPE,
@@ -41,7 +41,7 @@ const ABOUT_THE_REQUEST: [HeaderName; 11] = [
 
 /// The only headers sent to another host after a redirect. This is an allowlist, because registries
 /// accept credentials in more than `Authorization` and `Cookie`.
-const FOR_STRANGERS: [HeaderName; 6] = [
+const CROSS_ORIGIN: [HeaderName; 6] = [
     ACCEPT,
     ACCEPT_LANGUAGE,
     CACHE_CONTROL,
@@ -106,7 +106,7 @@ pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
 pub(super) fn for_blob(client: &HeaderMap) -> HeaderMap {
     let mut headers = client.clone();
     strip_hop_by_hop(&mut headers);
-    for name in &ABOUT_THE_REQUEST {
+    for name in &REQUEST_SPECIFIC {
         headers.remove(name);
     }
     // Pieces are ranges of the blob itself, not of a compressed form.
@@ -115,8 +115,8 @@ pub(super) fn for_blob(client: &HeaderMap) -> HeaderMap {
 }
 
 /// Returns the headers that another host may see (S25).
-pub(super) fn for_stranger(headers: &HeaderMap) -> HeaderMap {
-    let mut kept: HeaderMap = FOR_STRANGERS
+pub(super) fn for_cross_origin(headers: &HeaderMap) -> HeaderMap {
+    let mut kept: HeaderMap = CROSS_ORIGIN
         .iter()
         .flat_map(|name| {
             headers
@@ -139,7 +139,7 @@ impl Credential {
     ///
     /// Use this for cached authorizations.
     pub fn of(headers: &HeaderMap) -> Self {
-        Self::over(headers, |_| true)
+        Self::hash_matching(headers, |_| true)
     }
 
     /// Hashes only the headers whose names suggest a credential. Clients put request IDs in other
@@ -147,22 +147,22 @@ impl Credential {
     ///
     /// Use this when every request is checked with the source.
     pub fn named(headers: &HeaderMap) -> Self {
-        Self::over(headers, |name| {
+        Self::hash_matching(headers, |name| {
             CREDENTIAL_WORDS
                 .iter()
                 .any(|word| name.as_str().contains(word))
         })
     }
 
-    fn over(headers: &HeaderMap, counts: impl Fn(&HeaderName) -> bool) -> Self {
+    fn hash_matching(headers: &HeaderMap, include: impl Fn(&HeaderName) -> bool) -> Self {
         let harmless = |name: &HeaderName| {
-            [&HOP_BY_HOP[..], &ABOUT_THE_REQUEST, &ANONYMOUS]
+            [&HOP_BY_HOP[..], &REQUEST_SPECIFIC, &ANONYMOUS]
                 .iter()
                 .any(|list| list.contains(name))
         };
         let mut names: Vec<&HeaderName> = headers
             .keys()
-            .filter(|name| !harmless(name) && counts(name))
+            .filter(|name| !harmless(name) && include(name))
             .collect();
         names.sort_by_key(|name| name.as_str());
         let mut hasher = blake3::Hasher::new();
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn hop_by_hop_headers_stay() {
+    fn hop_by_hop_headers_are_removed() {
         let mut map = headers(&[
             ("connection", "close, X-One"),
             ("connection", "x-two"),
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blob_is_asked_for_whole_and_unconditionally_and_strangers_see_little() {
+    fn blob_and_cross_origin_requests_drop_headers() {
         let client = headers(&[
             ("host", "elsewhere"),
             ("range", "bytes=1-"),
@@ -292,13 +292,13 @@ mod tests {
         );
         assert_eq!(own[ACCEPT_ENCODING], "identity");
         assert_eq!(
-            names(&for_stranger(&own)),
+            names(&for_cross_origin(&own)),
             ["accept-encoding", "user-agent"]
         );
     }
 
     #[test]
-    fn a_credential_is_what_could_tell_two_askers_apart() {
+    fn a_credential_covers_all_identifying_headers() {
         let of = |pairs: &[(&str, &str)]| Credential::of(&headers(pairs));
         let anonymous = of(&[]);
         assert_eq!(
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_that_clients_number_have_one_named_credential() {
+    fn request_ids_do_not_change_a_named_credential() {
         let of = |pairs: &[(&str, &str)]| Credential::named(&headers(pairs));
         let hub = |number: &'static str| {
             [

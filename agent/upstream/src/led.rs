@@ -15,7 +15,7 @@ use super::target::UpstreamTarget;
 
 /// How long a target is reused. Signed URLs usually last longer; if one is refused, the source is
 /// asked again.
-const TIME: Duration = Duration::from_secs(600);
+const TARGET_TTL: Duration = Duration::from_secs(600);
 
 /// Maximum number of cached targets.
 const FILES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
@@ -33,22 +33,22 @@ impl RedirectCache {
     }
 
     /// Returns the target that this client was recently redirected to for this URL.
-    pub(super) fn place(&self, origin: &BlobOrigin) -> Option<UpstreamTarget> {
-        let mut places = lock(&self.0);
-        let (place, since) = places.get(&question(origin))?;
-        (since.elapsed() < TIME).then(|| place.clone())
+    pub(super) fn get(&self, origin: &BlobOrigin) -> Option<UpstreamTarget> {
+        let mut targets = lock(&self.0);
+        let (target, cached_at) = targets.get(&cache_key(origin))?;
+        (cached_at.elapsed() < TARGET_TTL).then(|| target.clone())
     }
 
-    pub(super) fn note(&self, origin: &BlobOrigin, place: UpstreamTarget) {
-        lock(&self.0).put(question(origin), (place, Instant::now()));
+    pub(super) fn insert(&self, origin: &BlobOrigin, target: UpstreamTarget) {
+        lock(&self.0).put(cache_key(origin), (target, Instant::now()));
     }
 
     pub(super) fn forget(&self, origin: &BlobOrigin) {
-        lock(&self.0).pop(&question(origin));
+        lock(&self.0).pop(&cache_key(origin));
     }
 }
 
-fn question(origin: &BlobOrigin) -> RedirectKey {
+fn cache_key(origin: &BlobOrigin) -> RedirectKey {
     (
         origin.url.to_string(),
         Credential::named(&origin.headers),

@@ -61,7 +61,7 @@ use target::UpstreamTarget;
 
 /// Timeout for a HEAD, or a GET of anything but a blob. It covers almost 30 s to connect
 /// ([`crate::dial`]), plus the 30 s that containerd waits for a response.
-const QUESTION_TIMEOUT: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout for any other request, counted from its body's last activity. Committing a large upload
 /// to an object store takes minutes.
@@ -167,7 +167,7 @@ pub struct Upstream {
     insecure: Vec<HostPattern>,
     pool: ClientPool,
     limits: HostLimits,
-    led: RedirectCache,
+    redirects: RedirectCache,
     logins: Vec<Login>,
     metrics: Arc<Metrics>,
 }
@@ -226,7 +226,7 @@ impl Upstream {
             insecure,
             pool,
             limits: HostLimits::new(),
-            led: RedirectCache::new(),
+            redirects: RedirectCache::new(),
             logins: Vec::new(),
             metrics,
         }
@@ -250,7 +250,7 @@ impl Upstream {
         headers::strip_hop_by_hop(&mut head.headers);
         let mut response =
             if body.is_end_stream() && matches!(head.method, Method::GET | Method::HEAD) {
-                self.ask(Purpose::Pass, &target, &head.method, &head.headers)
+                self.send_read(Purpose::Pass, &target, &head.method, &head.headers)
                     .await?
             } else {
                 self.exchange(Purpose::Upload, &target, &head.method, head.headers, body)
@@ -272,8 +272,8 @@ impl Upstream {
 
     /// Waits for a slot for a small request to a registry. Dropping the permit frees the slot.
     /// Returns `None` only if the agent is shutting down.
-    pub async fn question(&self, registry: &str) -> Option<OwnedSemaphorePermit> {
-        self.limits.question(registry).await
+    pub async fn acquire_probe_permit(&self, registry: &str) -> Option<OwnedSemaphorePermit> {
+        self.limits.acquire_probe(registry).await
     }
 
     fn target(&self, url: &Uri) -> Result<UpstreamTarget, TargetError> {
@@ -282,7 +282,7 @@ impl Upstream {
 
     /// Sends a bodiless request, with the agent's own credentials if a login covers it. The login
     /// with the longest path wins.
-    async fn ask(
+    async fn send_read(
         &self,
         purpose: Purpose,
         target: &UpstreamTarget,
@@ -295,9 +295,9 @@ impl Upstream {
             .filter_map(|login| Some((login, login.repository(target)?)));
         match covering.min_by_key(|(_, repository)| repository.len()) {
             Some(login) => {
-                Box::pin(self.ask_logged_in(login, purpose, target, method, headers.clone())).await
+                Box::pin(self.send_with_login(login, purpose, target, method, headers.clone())).await
             }
-            None => self.ask_as_given(purpose, target, method, headers).await,
+            None => self.send_bodiless(purpose, target, method, headers).await,
         }
     }
 
@@ -306,7 +306,7 @@ impl Upstream {
     /// The request is retried once if the connection closes or dies before the response begins. A
     /// registry may close an idle connection just as it is reused, and a firewall may drop its
     /// state.
-    async fn ask_as_given(
+    async fn send_bodiless(
         &self,
         purpose: Purpose,
         target: &UpstreamTarget,
@@ -325,7 +325,7 @@ impl Upstream {
         if purpose == Purpose::Blob && *method == Method::GET {
             self.metrics.registry_requests.inc();
         }
-        let answer = match self
+        let response = match self
             .exchange(purpose, target, method, headers.clone(), ProxyBody::empty())
             .await
         {
@@ -333,10 +333,10 @@ impl Upstream {
                 self.exchange(purpose, target, method, headers.clone(), ProxyBody::empty())
                     .await
             }
-            answer => answer,
+            response => response,
         }?;
-        self.limits.heed(&origin, credential, &answer);
-        Ok(answer)
+        self.limits.record_backoff(&origin, credential, &response);
+        Ok(response)
     }
 
     async fn exchange(
@@ -348,8 +348,8 @@ impl Upstream {
         body: ProxyBody,
     ) -> Result<Response<Incoming>, UpstreamError> {
         let credential = Credential::named(&headers);
-        let moved = body.moved();
-        let patience = patience(purpose, method, target);
+        let last_activity = body.last_activity();
+        let response_timeout = response_timeout(purpose, method, target);
         let mut request = Request::new(body);
         *request.method_mut() = method.clone();
         *request.uri_mut() = target.uri.clone();
@@ -365,7 +365,7 @@ impl Upstream {
                 .headers_mut()
                 .insert(PROXY_AUTHORIZATION, credentials);
         }
-        let answer = self
+        let response = self
             .pool
             .client(PoolKey {
                 credential,
@@ -373,16 +373,16 @@ impl Upstream {
                 ca: target.ca,
             })
             .request(request);
-        let answered = match patience {
-            Some(patience) => timeout(patience, answer).await.ok(),
+        let result = match response_timeout {
+            Some(response_timeout) => timeout(response_timeout, response).await.ok(),
             None => tokio::select! {
-                answer = answer => Some(answer),
-                () = quiet(moved) => None,
+                response = response => Some(response),
+                () = wait_for_idle(last_activity) => None,
             },
         };
-        match answered {
+        match result {
             Some(Ok(response)) => Ok(response),
-            Some(Err(error)) => Err(failed(&target.host, error)),
+            Some(Err(error)) => Err(to_upstream_error(&target.host, error)),
             None => Err(UpstreamError::TimedOut {
                 host: target.host.clone(),
             }),
@@ -392,21 +392,21 @@ impl Upstream {
 
 /// Returns the response timeout, or `None` for a request that modifies the registry. Those can be
 /// slow even without a body, as when an upload is committed.
-fn patience(purpose: Purpose, method: &Method, target: &UpstreamTarget) -> Option<Duration> {
+fn response_timeout(purpose: Purpose, method: &Method, target: &UpstreamTarget) -> Option<Duration> {
     match *method {
         // A pull-through cache such as Nexus sends nothing until it has the whole layer.
         Method::GET if purpose == Purpose::Blob || target.uri.path().contains("/blobs/") => {
             Some(times::WORK_MAX)
         }
-        Method::GET | Method::HEAD => Some(QUESTION_TIMEOUT),
+        Method::GET | Method::HEAD => Some(RESPONSE_TIMEOUT),
         _ => None,
     }
 }
 
 /// Completes once a body has been idle for [`UPLOAD_RESPONSE_TIMEOUT`].
-async fn quiet(moved: tokio::sync::watch::Receiver<Instant>) {
+async fn wait_for_idle(last_activity: tokio::sync::watch::Receiver<Instant>) {
     loop {
-        let deadline = *moved.borrow() + UPLOAD_RESPONSE_TIMEOUT;
+        let deadline = *last_activity.borrow() + UPLOAD_RESPONSE_TIMEOUT;
         if deadline <= Instant::now() {
             return;
         }
@@ -415,7 +415,7 @@ async fn quiet(moved: tokio::sync::watch::Receiver<Instant>) {
 }
 
 /// Converts the HTTP client's error, which usually wraps a dial error.
-fn failed(host: &str, error: hyper_util::client::legacy::Error) -> UpstreamError {
+fn to_upstream_error(host: &str, error: hyper_util::client::legacy::Error) -> UpstreamError {
     match cause::<DialError>(&error) {
         Some(dial) => UpstreamError::Dial(dial.clone()),
         None => UpstreamError::Exchange {

@@ -21,7 +21,7 @@ pub const FETCHES_MAX: usize = 16;
 
 /// Maximum number of concurrent HEAD requests per registry; further ones wait. They are small, but
 /// scanning a list of images must not overload a registry.
-const QUESTIONS_MAX: usize = 32;
+const PROBES_MAX: usize = 32;
 
 /// The number of registries tracked. The least recently used is evicted, and may then see twice the
 /// limit until its old requests end.
@@ -33,11 +33,11 @@ const PAUSES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 struct HostPermits {
     fetches: Arc<Semaphore>,
-    questions: Arc<Semaphore>,
+    probes: Arc<Semaphore>,
 }
 
 pub(super) struct HostLimits {
-    gates: Mutex<LruCache<String, HostPermits>>,
+    permits: Mutex<LruCache<String, HostPermits>>,
     pauses: Mutex<LruCache<(String, Option<Credential>), HostPause>>,
 }
 
@@ -52,39 +52,39 @@ pub(super) struct HostPause {
 impl HostLimits {
     pub(super) fn new() -> Self {
         Self {
-            gates: Mutex::new(LruCache::new(REGISTRIES_MAX)),
+            permits: Mutex::new(LruCache::new(REGISTRIES_MAX)),
             pauses: Mutex::new(LruCache::new(PAUSES_MAX)),
         }
     }
 
     /// Waits for a fetch slot. Dropping the permit frees it.
-    pub(super) async fn fetch(&self, registry: &str) -> Option<OwnedSemaphorePermit> {
-        let gate = self.gate(registry, |gate| gate.fetches.clone());
+    pub(super) async fn acquire_fetch(&self, registry: &str) -> Option<OwnedSemaphorePermit> {
+        let semaphore = self.semaphore(registry, |semaphore| semaphore.fetches.clone());
         // The semaphore is never closed, so this cannot fail.
-        gate.acquire_owned().await.ok()
+        semaphore.acquire_owned().await.ok()
     }
 
-    pub(super) async fn question(&self, registry: &str) -> Option<OwnedSemaphorePermit> {
-        let gate = self.gate(registry, |gate| gate.questions.clone());
-        gate.acquire_owned().await.ok()
+    pub(super) async fn acquire_probe(&self, registry: &str) -> Option<OwnedSemaphorePermit> {
+        let semaphore = self.semaphore(registry, |semaphore| semaphore.probes.clone());
+        semaphore.acquire_owned().await.ok()
     }
 
-    fn gate(
+    fn semaphore(
         &self,
         registry: &str,
-        which: impl Fn(&HostPermits) -> Arc<Semaphore>,
+        select: impl Fn(&HostPermits) -> Arc<Semaphore>,
     ) -> Arc<Semaphore> {
-        let mut gates = lock(&self.gates);
-        which(gates.get_or_insert_ref(registry, || HostPermits {
+        let mut permits = lock(&self.permits);
+        select(permits.get_or_insert_ref(registry, || HostPermits {
             fetches: Arc::new(Semaphore::new(FETCHES_MAX)),
-            questions: Arc::new(Semaphore::new(QUESTIONS_MAX)),
+            probes: Arc::new(Semaphore::new(PROBES_MAX)),
         }))
     }
 
     /// Records any backoff that a response requests. A 503 applies to all clients, and a 429 only
     /// to these credentials. Without `Retry-After` there is no backoff.
-    pub(super) fn heed(&self, host: &str, credential: Credential, answer: &Response<Incoming>) {
-        let (status, headers) = (answer.status(), answer.headers());
+    pub(super) fn record_backoff(&self, host: &str, credential: Credential, response: &Response<Incoming>) {
+        let (status, headers) = (response.status(), response.headers());
         if is_busy(status) && headers.contains_key(RETRY_AFTER) {
             let until = Instant::now() + retry_after(headers, SystemTime::now());
             self.pause(host, credential, HostPause { status, until });
@@ -92,15 +92,15 @@ impl HostLimits {
     }
 
     fn pause(&self, host: &str, credential: Credential, pause: HostPause) {
-        let whose = Some(credential).filter(|_| pause.status == StatusCode::TOO_MANY_REQUESTS);
-        lock(&self.pauses).put((host.to_owned(), whose), pause);
+        let scope = Some(credential).filter(|_| pause.status == StatusCode::TOO_MANY_REQUESTS);
+        lock(&self.pauses).put((host.to_owned(), scope), pause);
     }
 
     /// Returns the host's active backoff for these credentials, if any.
     pub(super) fn paused(&self, host: &str, credential: Credential) -> Option<HostPause> {
         let mut pauses = lock(&self.pauses);
-        [None, Some(credential)].into_iter().find_map(|whose| {
-            let key = (host.to_owned(), whose);
+        [None, Some(credential)].into_iter().find_map(|scope| {
+            let key = (host.to_owned(), scope);
             let pause = *pauses.get(&key)?;
             if Instant::now() < pause.until {
                 return Some(pause);
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pause_holds_for_whom_it_is_meant_and_ends() {
+    async fn a_backoff_is_scoped_and_expires() {
         let who = Credential::of(&HeaderMap::new());
         for (status, for_others) in [
             (StatusCode::TOO_MANY_REQUESTS, false),
@@ -198,12 +198,12 @@ mod tests {
         let limits = HostLimits::new();
         let mut held = Vec::new();
         for _ in 0..FETCHES_MAX {
-            held.push(limits.fetch("a").await.unwrap());
+            held.push(limits.acquire_fetch("a").await.unwrap());
         }
-        assert!(futures_util::FutureExt::now_or_never(limits.fetch("a")).is_none());
-        assert!(futures_util::FutureExt::now_or_never(limits.fetch("b")).is_some());
-        assert!(futures_util::FutureExt::now_or_never(limits.question("a")).is_some());
+        assert!(futures_util::FutureExt::now_or_never(limits.acquire_fetch("a")).is_none());
+        assert!(futures_util::FutureExt::now_or_never(limits.acquire_fetch("b")).is_some());
+        assert!(futures_util::FutureExt::now_or_never(limits.acquire_probe("a")).is_some());
         held.pop();
-        assert!(futures_util::FutureExt::now_or_never(limits.fetch("a")).is_some());
+        assert!(futures_util::FutureExt::now_or_never(limits.acquire_fetch("a")).is_some());
     }
 }

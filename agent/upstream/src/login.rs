@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 use super::pool::Purpose;
 use super::target::UpstreamTarget;
-use super::{QUESTION_TIMEOUT, Upstream, UpstreamError, token};
+use super::{RESPONSE_TIMEOUT, Upstream, UpstreamError, token};
 
 /// Maximum size of a credentials file or a token server's response.
 pub const CREDENTIALS_BYTES_MAX: u64 = 1 << 20;
@@ -54,16 +54,16 @@ impl Login {
             return None;
         }
         let path = target.uri.path();
-        let folder = format!("{}/", self.via.uri.path().trim_end_matches('/'));
-        if path.ends_with("/v2/") && folder.starts_with(path) {
+        let prefix = format!("{}/", self.via.uri.path().trim_end_matches('/'));
+        if path.ends_with("/v2/") && prefix.starts_with(path) {
             return Some("");
         }
         // The registry may resolve dots and escapes to a path outside the prefix.
-        let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte);
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte);
         let is_plain =
-            |segment: &str| !segment.trim_matches('.').is_empty() && segment.bytes().all(is_letter);
+            |segment: &str| !segment.trim_matches('.').is_empty() && segment.bytes().all(is_allowed);
         let below = path
-            .strip_prefix(&folder)
+            .strip_prefix(&prefix)
             .filter(|below| below.split('/').all(is_plain))?;
         let (repository, kind) = below.rsplit_once('/')?.0.rsplit_once('/')?;
         ["manifests", "blobs", "tags", "referrers"]
@@ -74,7 +74,7 @@ impl Login {
 
 impl Upstream {
     /// Sends a request with the login's credentials, logging in again on a challenge.
-    pub(super) async fn ask_logged_in(
+    pub(super) async fn send_with_login(
         &self,
         (login, repository): (&Login, &str),
         purpose: Purpose,
@@ -88,20 +88,20 @@ impl Upstream {
                 .get(repository)
                 .map(|value| (AUTHORIZATION, value.clone())),
         );
-        let answer = self.ask_as_given(purpose, target, method, &headers).await?;
-        if answer.status() != StatusCode::UNAUTHORIZED {
-            return Ok(answer);
+        let response = self.send_bodiless(purpose, target, method, &headers).await?;
+        if response.status() != StatusCode::UNAUTHORIZED {
+            return Ok(response);
         }
-        let challenge = answer
+        let challenge = response
             .headers()
             .get(WWW_AUTHENTICATE)
             .and_then(|value| value.to_str().ok());
         let authorization = self.log_in(login, challenge.unwrap_or_default()).await?;
         headers.insert(AUTHORIZATION, authorization.clone());
-        let answer = self.ask_as_given(purpose, target, method, &headers).await?;
+        let response = self.send_bodiless(purpose, target, method, &headers).await?;
         // Do not pass the challenge on: the client would send its own password to this registry's
         // token server.
-        if answer.status() == StatusCode::UNAUTHORIZED {
+        if response.status() == StatusCode::UNAUTHORIZED {
             lock(&login.accepted).pop(repository);
             return Err(failure(
                 login,
@@ -109,7 +109,7 @@ impl Upstream {
             ));
         }
         lock(&login.accepted).put(repository.to_owned(), authorization);
-        Ok(answer)
+        Ok(response)
     }
 
     /// Returns the `Authorization` that answers a challenge.
@@ -130,10 +130,10 @@ impl Upstream {
             return Err(failure(login, "its token server has no TLS"));
         }
         let headers = HeaderMap::from_iter([(AUTHORIZATION, basic)]);
-        let answer = self
-            .ask_as_given(Purpose::Pass, &server, &Method::GET, &headers)
+        let response = self
+            .send_bodiless(Purpose::Pass, &server, &Method::GET, &headers)
             .await?;
-        let status = answer.status();
+        let status = response.status();
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
             let status = StatusCode::SERVICE_UNAVAILABLE;
             return Err(UpstreamError::Busy {
@@ -143,8 +143,8 @@ impl Upstream {
             });
         }
         let body = timeout(
-            QUESTION_TIMEOUT,
-            Limited::new(answer.into_body(), CREDENTIALS_BYTES_MAX as usize).collect(),
+            RESPONSE_TIMEOUT,
+            Limited::new(response.into_body(), CREDENTIALS_BYTES_MAX as usize).collect(),
         )
         .await;
         let bearer = body
@@ -209,19 +209,19 @@ fn docker_login(text: &str, registry: &Uri) -> Option<String> {
         )
     };
     let config: Value = serde_json::from_str(text).ok()?;
-    let is_meant = |key: &str| key.parse().is_ok_and(|key| host(&key) == host(registry));
+    let matches_registry = |key: &str| key.parse().is_ok_and(|key| host(&key) == host(registry));
     let (_, entry) = config["auths"]
         .as_object()?
         .iter()
-        .find(|(key, _)| is_meant(key))?;
-    let apart = || {
+        .find(|(key, _)| matches_registry(key))?;
+    let from_fields = || {
         Some(STANDARD.encode(format!(
             "{}:{}",
             entry["username"].as_str()?,
             entry["password"].as_str()?
         )))
     };
-    entry["auth"].as_str().map(str::to_owned).or_else(apart)
+    entry["auth"].as_str().map(str::to_owned).or_else(from_fields)
 }
 
 #[cfg(test)]
@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_login_covers_reading_below_its_path_and_nothing_else() {
+    fn a_login_covers_only_reads_under_its_path() {
         let target = |url: &str| UpstreamTarget::new(&url.parse().unwrap(), &[]).unwrap();
         let login = Login::new(target("https://cache.example/v2/hub"), PathBuf::new());
         for (url, repository) in [
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_read_as_people_and_programs_write_them() {
+    fn credentials_are_read_in_both_formats() {
         let read = |text| basic_credentials(text, &"https://cache.example/v2/hub".parse().unwrap());
         for text in [
             "a:b",

@@ -29,7 +29,7 @@ use crate::dial::{BLOB_RECEIVE_BYTES, DialError};
 /// How long a registry may acknowledge nothing during a forwarded response. The client loses the
 /// response after that, so this allows for a switch failover. Fetches for the swarm can resume
 /// elsewhere and give up sooner.
-const UNHEARD_MAX: Duration = Duration::from_secs(30);
+const ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum number of pools. The least recently used is evicted, which closes its idle connections.
 const CLIENTS_MAX: NonZeroUsize = NonZeroUsize::new(64).unwrap();
@@ -150,13 +150,13 @@ impl tower_service::Service<Uri> for Connector {
             ca,
         } = self.clone();
         Box::pin(async move {
-            let (receive_bytes, unheard_max) = match purpose {
-                Purpose::Pass => (None, Some(UNHEARD_MAX)),
+            let (recv_buffer_bytes, ack_timeout) = match purpose {
+                Purpose::Pass => (None, Some(ACK_TIMEOUT)),
                 Purpose::Upload => (None, None),
                 Purpose::Blob => (Some(BLOB_RECEIVE_BYTES), Some(times::TIMEOUT)),
             };
-            let link = egress.connect(&uri, receive_bytes, ca).await?;
-            if let Some(Err(error)) = unheard_max.map(|max| link.end_when_unheard(max)) {
+            let link = egress.connect(&uri, recv_buffer_bytes, ca).await?;
+            if let Some(Err(error)) = ack_timeout.map(|max| link.set_ack_timeout(max)) {
                 // The response's own timeout still applies.
                 tracing::debug!(
                     %error,

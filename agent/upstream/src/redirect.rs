@@ -43,25 +43,25 @@ impl Upstream {
         origin: &BlobOrigin,
         range: &Range<u64>,
     ) -> Result<ProbeResponse, OriginError> {
-        let asked = self.led_part(origin, range).await?;
-        let status = asked.response.status();
-        if asked.by_registry || !status.is_client_error() || is_busy(status) {
-            return Ok(asked);
+        let probe = self.part_from_registry(origin, range).await?;
+        let status = probe.response.status();
+        if probe.by_registry || !status.is_client_error() || is_busy(status) {
+            return Ok(probe);
         }
-        self.led_part(origin, range).await
+        self.part_from_registry(origin, range).await
     }
 
     /// Requests a range from the client's cached redirect target, if there is one. A success
     /// therefore does not authorize the client.
-    pub(super) async fn part_in_place(
+    pub(super) async fn part_from_cached_target(
         &self,
         origin: &BlobOrigin,
         range: &Range<u64>,
     ) -> Result<ProbeResponse, OriginError> {
-        let Some(target) = self.led.place(origin) else {
+        let Some(target) = self.redirects.get(origin) else {
             return self.part(origin, range).await;
         };
-        let headers = headers::for_stranger(&with_range(
+        let headers = headers::for_cross_origin(&with_range(
             &headers::for_blob(&origin.headers),
             Some(range),
         ));
@@ -70,7 +70,7 @@ impl Upstream {
             by_registry: false,
         };
         match self
-            .chase(
+            .follow_redirects(
                 Purpose::Blob,
                 origin.version.is_none(),
                 &Method::GET,
@@ -79,26 +79,26 @@ impl Upstream {
             )
             .await
         {
-            Ok((asked, _)) if is_of_version(origin, &asked) || is_busy(asked.response.status()) => {
-                Ok(asked)
+            Ok((probe, _)) if has_version(origin, &probe) || is_busy(probe.response.status()) => {
+                Ok(probe)
             }
             _ => {
-                self.led.forget(origin);
+                self.redirects.forget(origin);
                 self.part(origin, range).await
             }
         }
     }
 
     /// Requests a range from the registry and caches the redirect target.
-    async fn led_part(
+    async fn part_from_registry(
         &self,
         origin: &BlobOrigin,
         range: &Range<u64>,
     ) -> Result<ProbeResponse, OriginError> {
         let headers = with_range(&headers::for_blob(&origin.headers), Some(range));
-        let start = self.start(&origin.url)?;
-        let (asked, place) = self
-            .chase(
+        let start = self.first_hop(&origin.url)?;
+        let (probe, final_target) = self
+            .follow_redirects(
                 Purpose::Blob,
                 origin.version.is_none(),
                 &Method::GET,
@@ -106,10 +106,10 @@ impl Upstream {
                 headers,
             )
             .await?;
-        if !asked.by_registry && asked.response.status().is_success() {
-            self.led.note(origin, place);
+        if !probe.by_registry && probe.response.status().is_success() {
+            self.redirects.insert(origin, final_target);
         }
-        Ok(asked)
+        Ok(probe)
     }
 
     /// Requests a blob or a range of it with the client's headers, following redirects.
@@ -128,9 +128,9 @@ impl Upstream {
         range: Option<&Range<u64>>,
     ) -> Result<ProbeResponse, OriginError> {
         let headers = with_range(&headers::for_blob(&origin.headers), range);
-        let start = self.start(&origin.url)?;
+        let start = self.first_hop(&origin.url)?;
         Ok(self
-            .chase(
+            .follow_redirects(
                 Purpose::Blob,
                 origin.version.is_none(),
                 method,
@@ -150,12 +150,12 @@ impl Upstream {
         headers: HeaderMap,
     ) -> Result<ProbeResponse, OriginError> {
         Ok(self
-            .chase(Purpose::Pass, false, method, self.start(url)?, headers)
+            .follow_redirects(Purpose::Pass, false, method, self.first_hop(url)?, headers)
             .await?
             .0)
     }
 
-    fn start(&self, url: &Uri) -> Result<FirstHop, OriginError> {
+    fn first_hop(&self, url: &Uri) -> Result<FirstHop, OriginError> {
         let target = self
             .target(url)
             .map_err(|error| OriginError::Unreachable(error.into()))?;
@@ -167,7 +167,7 @@ impl Upstream {
 
     /// Follows redirects, and returns the final response and its target. `has_digest` means that
     /// the bytes will be verified, whatever their route.
-    async fn chase(
+    async fn follow_redirects(
         &self,
         purpose: Purpose,
         has_digest: bool,
@@ -183,7 +183,7 @@ impl Upstream {
             .ca
             .or_else(|| self.egress.private_ca(&target.host, target.port));
         for _ in 0..=REDIRECTS_MAX {
-            let response = self.ask(purpose, &target, method, &headers).await?;
+            let response = self.send_read(purpose, &target, method, &headers).await?;
             if !is_redirect(response.status()) {
                 return Ok((
                     ProbeResponse {
@@ -205,7 +205,7 @@ impl Upstream {
                 return Err(OriginError::Unprotected);
             }
             if next.origin() != target.origin() {
-                headers = headers::for_stranger(&headers);
+                headers = headers::for_cross_origin(&headers);
                 by_registry = false;
             }
             target = UpstreamTarget {
@@ -225,9 +225,9 @@ struct FirstHop {
 }
 
 /// Returns whether a response is successful and has the required version.
-fn is_of_version(origin: &BlobOrigin, asked: &ProbeResponse) -> bool {
-    let headers = asked.response.headers();
-    asked.response.status().is_success()
+fn has_version(origin: &BlobOrigin, probe: &ProbeResponse) -> bool {
+    let headers = probe.response.headers();
+    probe.response.status().is_success()
         && origin
             .version
             .as_ref()

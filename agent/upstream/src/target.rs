@@ -58,11 +58,11 @@ impl UpstreamTarget {
         if host.is_empty() || (authority.port().is_some() && explicit.is_none()) {
             return Err(TargetError::NoHost);
         }
-        let asked = explicit.unwrap_or(if https { 443 } else { 80 });
+        let requested_port = explicit.unwrap_or(if https { 443 } else { 80 });
         let pattern = insecure
             .iter()
-            .find(|pattern| pattern.matches(&host, asked));
-        let mut port = asked;
+            .find(|pattern| pattern.matches(&host, requested_port));
+        let mut port = requested_port;
         if let (true, Some(pattern)) = (https, pattern) {
             https = false;
             port = explicit.or(pattern.host.port).unwrap_or(80);
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_location_is_resolved_against_where_it_was_said() {
+    fn a_location_is_resolved_against_its_base() {
         let base: Uri = "https://a:5000/v2/x/blobs/y?q=1".parse().unwrap();
         for (location, url) in [
             ("http://b/z?s=1#f", "http://b/z?s=1"),

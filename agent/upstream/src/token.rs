@@ -8,26 +8,26 @@ use serde_json::Value;
 /// Returns the token URL of a Bearer challenge, or `None` for any other challenge.
 #[must_use]
 pub fn server(challenge: &str) -> Option<Uri> {
-    let said = parameters(challenge)?;
-    let realm = said.get("realm")?;
-    let between = if realm.contains('?') { '&' } else { '?' };
+    let params = parameters(challenge)?;
+    let realm = params.get("realm")?;
+    let separator = if realm.contains('?') { '&' } else { '?' };
     let pairs = ["service", "scope"]
         .into_iter()
-        .filter_map(|name| Some((name, said.get(name)?)));
+        .filter_map(|name| Some((name, params.get(name)?)));
     let query = form_urlencoded::Serializer::new(String::new())
         .extend_pairs(pairs)
         .finish();
-    format!("{realm}{between}{query}").parse().ok()
+    format!("{realm}{separator}{query}").parse().ok()
 }
 
 /// Returns the `Authorization` for a token server's response, which may use either or both of two
 /// field names.
 #[must_use]
-pub fn bearer(answer: &[u8]) -> Option<HeaderValue> {
-    let answer: Value = serde_json::from_slice(answer).ok()?;
+pub fn bearer(response: &[u8]) -> Option<HeaderValue> {
+    let response: Value = serde_json::from_slice(response).ok()?;
     let token = ["token", "access_token"]
         .into_iter()
-        .filter_map(|name| answer[name].as_str())
+        .filter_map(|name| response[name].as_str())
         .find(|token| !token.is_empty())?;
     let mut value = HeaderValue::try_from(format!("Bearer {token}")).ok()?;
     value.set_sensitive(true);
@@ -62,12 +62,12 @@ mod tests {
 
     #[test]
     fn a_token_is_read_under_either_name_or_both() {
-        for answer in [
+        for response in [
             r#"{"token": "t"}"#,
             r#"{"token": "", "access_token": "t"}"#,
             r#"{"token": "t", "access_token": "t"}"#,
         ] {
-            assert_eq!(bearer(answer.as_bytes()).unwrap(), "Bearer t", "{answer}");
+            assert_eq!(bearer(response.as_bytes()).unwrap(), "Bearer t", "{response}");
         }
         assert_eq!(bearer(b"{}"), None);
     }

@@ -20,21 +20,21 @@ pub enum FileVersion {
 
 impl FileVersion {
     /// Returns the response's version, or `None` if it has no strong validator.
-    pub fn of(answer: &HeaderMap) -> Option<Self> {
-        let tag = answer
+    pub fn of(response: &HeaderMap) -> Option<Self> {
+        let tag = response
             .get(ETAG)
             .filter(|tag| tag.as_bytes().starts_with(b"\""));
-        let modified = || answer.get(LAST_MODIFIED).filter(|_| is_settled(answer));
+        let modified = || response.get(LAST_MODIFIED).filter(|_| is_settled(response));
         tag.cloned()
             .map(Self::Tag)
             .or_else(|| modified().cloned().map(Self::Modified))
     }
 
     /// Returns whether a response has this version.
-    pub fn is_of(&self, answer: &HeaderMap) -> bool {
+    pub fn is_of(&self, response: &HeaderMap) -> bool {
         match self {
-            Self::Tag(tag) => answer.get(ETAG) == Some(tag),
-            Self::Modified(modified) => answer.get(LAST_MODIFIED) == Some(modified),
+            Self::Tag(tag) => response.get(ETAG) == Some(tag),
+            Self::Modified(modified) => response.get(LAST_MODIFIED) == Some(modified),
             Self::Fixed(_) => true,
         }
     }
@@ -47,12 +47,12 @@ impl FileVersion {
     }
 }
 
-fn is_settled(answer: &HeaderMap) -> bool {
-    let time = |name| httpdate::parse_http_date(answer.get(name)?.to_str().ok()?).ok();
-    let ago = time(DATE)
+fn is_settled(response: &HeaderMap) -> bool {
+    let time = |name| httpdate::parse_http_date(response.get(name)?.to_str().ok()?).ok();
+    let age = time(DATE)
         .zip(time(LAST_MODIFIED))
         .and_then(|(now, then)| now.duration_since(then).ok());
-    ago.is_some_and(|ago| ago.as_secs() >= SETTLED_SECONDS)
+    age.is_some_and(|age| age.as_secs() >= SETTLED_SECONDS)
 }
 
 #[cfg(test)]
@@ -63,7 +63,7 @@ mod tests {
     const NOON: &str = "Mon, 21 Dec 2026 12:00:00 GMT";
     const LATER: &str = "Mon, 21 Dec 2026 12:00:01 GMT";
 
-    fn answer(headers: &[(&'static str, &str)]) -> HeaderMap {
+    fn response(headers: &[(&'static str, &str)]) -> HeaderMap {
         headers
             .iter()
             .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
@@ -71,13 +71,13 @@ mod tests {
     }
 
     #[test]
-    fn only_what_tells_versions_apart_to_the_byte_counts() {
-        let strong = answer(&[("etag", "\"a\""), ("last-modified", NOON), ("date", NOON)]);
+    fn only_strong_validators_identify_a_version() {
+        let strong = response(&[("etag", "\"a\""), ("last-modified", NOON), ("date", NOON)]);
         assert_eq!(
             FileVersion::of(&strong),
             Some(FileVersion::Tag("\"a\"".parse().unwrap()))
         );
-        let dated = answer(&[
+        let dated = response(&[
             ("etag", "W/\"a\""),
             ("last-modified", NOON),
             ("date", LATER),
@@ -94,7 +94,7 @@ mod tests {
             &[("last-modified", "yesterday"), ("date", LATER)],
             &[],
         ] {
-            assert_eq!(FileVersion::of(&answer(vague)), None, "{vague:?}");
+            assert_eq!(FileVersion::of(&response(vague)), None, "{vague:?}");
         }
         let version = FileVersion::of(&strong).unwrap();
         assert!(

@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use crate::lock::lock;
 
 /// Maximum number of addresses, which is enough for a diagnosis. Further ones are not reported.
-const KEPT_MAX: usize = 1024;
+const ADDRESSES_MAX: usize = 1024;
 
 /// The peer addresses of these members.
 #[derive(Debug, Default)]
@@ -19,7 +19,7 @@ impl ClosedPorts {
         let mut closed = lock(&self.0);
         if is_open {
             closed.remove(&peer);
-        } else if closed.len() < KEPT_MAX {
+        } else if closed.len() < ADDRESSES_MAX {
             closed.insert(peer);
         }
     }

@@ -10,7 +10,7 @@ use crate::lock::lock;
 
 /// Maximum number of entries, each for one host and reason. Clients choose the hosts, so the least
 /// recently used entry is evicted.
-const KEPT_MAX: usize = 128;
+const RECORDS_MAX: usize = 128;
 
 /// The number of recent image or file names stored per entry.
 const NAMES_MAX: usize = 16;
@@ -136,7 +136,7 @@ impl MissRecord {
 /// All misses since startup.
 #[derive(Debug, Default)]
 pub struct MissLog {
-    kept: Mutex<VecDeque<MissRecord>>,
+    records: Mutex<VecDeque<MissRecord>>,
     bytes: Arc<AtomicU64>,
     is_asked: AtomicBool,
     is_evaded: AtomicBool,
@@ -159,18 +159,18 @@ impl MissLog {
     /// Records a miss, with any `detail` beyond the reason. A request that bypasses the swarm is
     /// logged once per host and reason.
     pub fn note(&self, asked: &RequestedItem, miss: MissReason, detail: &str) -> PassedBytes {
-        let mut kept = lock(&self.kept);
+        let mut records = lock(&self.records);
         let is_same = |it: &MissRecord| {
             it.miss == miss && it.asked.host == asked.host && it.asked.is_image == asked.is_image
         };
-        let known = kept.iter().position(is_same).and_then(|at| kept.remove(at));
-        let mut missed = known.unwrap_or_else(|| {
+        let known = records.iter().position(is_same).and_then(|at| records.remove(at));
+        let mut record = known.unwrap_or_else(|| {
             if miss.is_passed() {
                 let what = if asked.is_image { "blobs" } else { "files" };
                 tracing::info!(
                     "{what} of {} come past the swarm: {}",
                     asked.host,
-                    said(miss, detail)
+                    miss_text(miss, detail)
                 );
             }
             MissRecord {
@@ -183,23 +183,23 @@ impl MissLog {
                 bytes: Arc::default(),
             }
         });
-        missed.says = said(miss, detail);
-        missed.requests += 1;
-        missed.last = SystemTime::now();
+        record.says = miss_text(miss, detail);
+        record.requests += 1;
+        record.last = SystemTime::now();
         if !asked.name.is_empty() {
-            missed.names.retain(|name| *name != asked.name);
-            push(&mut missed.names, asked.name.clone(), NAMES_MAX);
+            record.names.retain(|name| *name != asked.name);
+            push_bounded(&mut record.names, asked.name.clone(), NAMES_MAX);
         }
-        missed.asked = asked.clone();
-        let bytes = PassedBytes([Arc::clone(&missed.bytes), Arc::clone(&self.bytes)]);
-        push(&mut kept, missed, KEPT_MAX);
+        record.asked = asked.clone();
+        let bytes = PassedBytes([Arc::clone(&record.bytes), Arc::clone(&self.bytes)]);
+        push_bounded(&mut records, record, RECORDS_MAX);
         bytes
     }
 
     /// Returns all entries, most recent first.
     #[must_use]
     pub fn all(&self) -> Vec<MissRecord> {
-        lock(&self.kept).iter().rev().cloned().collect()
+        lock(&self.records).iter().rev().cloned().collect()
     }
 
     /// Returns the bytes that bypassed the swarm, excluding tunnels.
@@ -209,7 +209,7 @@ impl MissLog {
     }
 
     /// Records that a client has sent this agent a request.
-    pub fn ask(&self) {
+    pub fn record_request(&self) {
         self.is_asked.store(true, Ordering::Relaxed);
     }
 
@@ -232,7 +232,7 @@ impl MissLog {
 }
 
 /// Returns the text for a miss, preferring the specific error to the general reason.
-fn said(miss: MissReason, detail: &str) -> String {
+fn miss_text(miss: MissReason, detail: &str) -> String {
     match miss {
         _ if detail.is_empty() => miss.to_string(),
         MissReason::Uncached => format!("{miss}: {detail}"),
@@ -241,7 +241,7 @@ fn said(miss: MissReason, detail: &str) -> String {
 }
 
 /// Appends to a queue, dropping the oldest item at `max`.
-fn push<T>(queue: &mut VecDeque<T>, item: T, max: usize) {
+fn push_bounded<T>(queue: &mut VecDeque<T>, item: T, max: usize) {
     if queue.len() >= max {
         queue.pop_front();
     }
@@ -291,7 +291,7 @@ mod tests {
             (&*all[1].says, &*all[0].asked.name, misses.bytes()),
             ("a cannot be reached", "a/x:2", 12)
         );
-        for at in 0..10 * KEPT_MAX {
+        for at in 0..10 * RECORDS_MAX {
             misses
                 .note(&image(&at.to_string(), "x"), MissReason::Direct, "")
                 .add(1);
@@ -300,18 +300,18 @@ mod tests {
         let all = misses.all();
         assert_eq!(
             (all.len(), all[0].requests, all[0].names.len()),
-            (KEPT_MAX, 2 + 10 * KEPT_MAX as u64, NAMES_MAX)
+            (RECORDS_MAX, 2 + 10 * RECORDS_MAX as u64, NAMES_MAX)
         );
-        assert_eq!(misses.bytes(), 12 + 10 * KEPT_MAX as u64);
+        assert_eq!(misses.bytes(), 12 + 10 * RECORDS_MAX as u64);
     }
 
     #[test]
-    fn a_runtime_that_gets_images_elsewhere_is_told_until_somebody_asks() {
+    fn a_bypassing_runtime_is_reported_until_the_first_request() {
         let misses = MissLog::default();
         assert!(!misses.is_evaded());
         misses.evade();
         assert!(misses.is_evaded());
-        misses.ask();
+        misses.record_request();
         assert!(!misses.is_evaded());
     }
 }

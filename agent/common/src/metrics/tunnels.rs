@@ -44,13 +44,13 @@ impl TunnelMetrics {
     /// Records a tunnel. The first one to each host is logged.
     pub fn begin(&self, host: &str, passed: &Counter) -> TunnelGuard {
         let mut hosts = lock(&self.hosts);
-        let kept = if hosts.contains_key(host) || hosts.len() < HOSTS_MAX {
+        let name = if hosts.contains_key(host) || hosts.len() < HOSTS_MAX {
             host
         } else {
             OTHERS
         };
-        let bytes = hosts.entry(kept.to_owned()).or_insert_with(|| {
-            tracing::info!("{kept} is tunnelled unread, past the swarm: it is not in hijack.hosts");
+        let bytes = hosts.entry(name.to_owned()).or_insert_with(|| {
+            tracing::info!("{name} is tunnelled unread, past the swarm: it is not in hijack.hosts");
             Arc::default()
         });
         TunnelGuard {
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_are_counted_one_by_one_up_to_a_bound() {
+    fn hosts_are_counted_separately_up_to_a_limit() {
         let (tunnels, passed) = (TunnelMetrics::new(Counter::default()), Counter::default());
         let begin = |host: &str| tunnels.begin(host, &passed);
         let (first, second) = (begin("a.example"), begin("b.example:5000"));

@@ -50,7 +50,7 @@ impl KeepLedger {
     }
 
     /// Updates rule-based orders to the number of `copies` that the rules now require.
-    pub(super) fn follow_rules(&mut self, copies: impl Fn(&ImageName) -> u8) {
+    pub(super) fn apply_rules(&mut self, copies: impl Fn(&ImageName) -> u8) {
         self.0
             .retain(|name, order| !order.is_by_rule || copies(name) > 0);
         for order in self.0.values_mut().filter(|order| order.is_by_rule) {
@@ -62,7 +62,7 @@ impl KeepLedger {
     pub(super) fn insert(&mut self, order: KeepOrder) -> KeepReply {
         let name = order.image.name.clone();
         let order = match self.0.remove(&name) {
-            Some(held) => merge(held, order),
+            Some(existing) => merge(existing, order),
             None => Some(order),
         };
         let Some(order) = order else {
@@ -123,26 +123,26 @@ impl KeepLedger {
     }
 }
 
-/// Merges `new` into `held`. Returns `None` if `held` supersedes `new`.
-fn merge(mut held: KeepOrder, new: KeepOrder) -> Option<KeepOrder> {
-    let is_same_image = held.image.root() == new.image.root();
-    if is_same_image && held.is_by_rule != new.is_by_rule {
+/// Merges `new` into `existing`. Returns `None` if `existing` supersedes `new`.
+fn merge(mut existing: KeepOrder, new: KeepOrder) -> Option<KeepOrder> {
+    let is_same_image = existing.image.root() == new.image.root();
+    if is_same_image && existing.is_by_rule != new.is_by_rule {
         // A command outranks a rule.
-        return held.is_by_rule.then_some(new);
+        return existing.is_by_rule.then_some(new);
     }
-    if !is_same_image || held.copies != new.copies {
-        return (new.image.named_at >= held.image.named_at).then_some(new);
+    if !is_same_image || existing.copies != new.copies {
+        return (new.image.named_at >= existing.image.named_at).then_some(new);
     }
-    held.image.named_at = held.image.named_at.max(new.image.named_at);
+    existing.image.named_at = existing.image.named_at.max(new.image.named_at);
     // Nodes with other architectures add other platforms of the same index.
     let more: Vec<_> = new
         .image
         .parts
         .into_iter()
-        .filter(|part| !held.image.parts.contains(part))
+        .filter(|part| !existing.image.parts.contains(part))
         .collect();
-    held.image.parts.extend(more);
-    Some(held)
+    existing.image.parts.extend(more);
+    Some(existing)
 }
 
 #[cfg(test)]
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn the_later_order_for_a_name_counts() {
+    fn the_later_order_for_a_name_wins() {
         let by_command = |second, copies, parts| KeepOrder {
             copies,
             is_by_rule: false,
@@ -245,7 +245,7 @@ mod tests {
         }
         assert_eq!(ledger.clone().insert(by_rule("r/a:1", 1, &[1])), Superseded);
         assert_eq!(blobs(&ledger), [0, 3, 4, 5, 6, 7]);
-        ledger.follow_rules(|name| if name.repository() == "r/other" { 4 } else { 0 });
+        ledger.apply_rules(|name| if name.repository() == "r/other" { 4 } else { 0 });
         assert_eq!(
             ledger
                 .active()

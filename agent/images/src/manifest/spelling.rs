@@ -28,7 +28,7 @@ impl<'de> Visitor<'de> for OwnSpelling {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self, A::Error> {
         while let Some(name) = map.next_key::<Cow<'_, str>>()? {
-            if is_in_other_letters(&name) {
+            if has_wrong_case(&name) {
                 return Err(A::Error::custom("a key has the wrong case"));
             }
             map.next_value::<Self>()?;
@@ -66,7 +66,7 @@ impl<'de> Visitor<'de> for OwnSpelling {
     }
 }
 
-fn is_in_other_letters(name: &str) -> bool {
+fn has_wrong_case(name: &str) -> bool {
     !NAMES.contains(&name) && NAMES.iter().any(|own| folded(name).eq(folded(own)))
 }
 
@@ -92,7 +92,7 @@ mod tests {
             "Digest",
             "\u{17f}ize",
         ] {
-            assert!(is_in_other_letters(name), "{name}");
+            assert!(has_wrong_case(name), "{name}");
         }
         for name in [
             "urls",
@@ -103,7 +103,7 @@ mod tests {
             "org.example.size",
             "",
         ] {
-            assert!(!is_in_other_letters(name), "{name}");
+            assert!(!has_wrong_case(name), "{name}");
         }
     }
 }

@@ -16,7 +16,7 @@ use super::{API_VERSION, AccessQuery, AccessVerdict, DIGEST};
 
 /// The registry's headers that are passed on to clients. All others, including cookies, are
 /// dropped.
-const SAID_AGAIN: [HeaderName; 9] = [
+const FORWARDED_HEADERS: [HeaderName; 9] = [
     ACCEPT_RANGES,
     CACHE_CONTROL,
     CONTENT_TYPE,
@@ -33,42 +33,43 @@ const SAID_AGAIN: [HeaderName; 9] = [
 pub(super) async fn blob(
     upstream: &Upstream,
     origin: &BlobOrigin,
-    question: &AccessQuery,
+    query: &AccessQuery,
 ) -> AccessVerdict {
-    let Some(_turn) = upstream.question(&question.repository.registry).await else {
+    let Some(_permit) = upstream.acquire_probe_permit(&query.repository.registry).await else {
         return AccessVerdict::PassThrough;
     };
     match head_or_first_byte(upstream, origin, &[]).await {
-        Ok(asked) => verdict(asked, question).await,
-        Err(error) => unanswered(error),
+        Ok(probe) => verdict(probe, query).await,
+        Err(error) => error_verdict(error),
     }
 }
 
 /// Checks access to a file with its source.
 pub(super) async fn file(upstream: &Upstream, origin: &BlobOrigin, source: &str) -> AccessVerdict {
-    let Some(_turn) = upstream.question(source).await else {
+    let Some(_permit) = upstream.acquire_probe_permit(source).await else {
         return AccessVerdict::PassThrough;
     };
     // A wrong password must cost only one failed login: some servers lock an account after a few.
-    let asked = match head_or_first_byte(upstream, origin, &[StatusCode::UNAUTHORIZED]).await {
-        Ok(asked) => asked,
-        Err(error) => return unanswered(error),
+    let probe = match head_or_first_byte(upstream, origin, &[StatusCode::UNAUTHORIZED]).await {
+        Ok(probe) => probe,
+        Err(error) => return error_verdict(error),
     };
-    if !asked.response.status().is_success() {
-        return refused(asked).await;
+    if !probe.response.status().is_success() {
+        return refusal_verdict(probe).await;
     }
-    let (length, mut headers) = (asked.blob_length(), asked.response.headers().clone());
+    let (length, mut headers) = (probe.blob_length(), probe.response.headers().clone());
     // The client's response has its own framing.
     strip_hop_by_hop(&mut headers);
     match length {
         _ if is_encoded(&headers) => AccessVerdict::PassThrough,
         Some(length) if length > 0 => AccessVerdict::Granted { length, headers },
-        None if asked.response.status() == StatusCode::OK => AccessVerdict::Unmeasured { headers },
+        None if probe.response.status() == StatusCode::OK => AccessVerdict::Unmeasured { headers },
         _ => AccessVerdict::PassThrough,
     }
 }
 
-/// Sends a HEAD, and falls back to a GET of the first byte unless the status is in `final_to_head`.
+/// Sends a HEAD, and falls back to a GET of the first byte unless the status is in
+/// `final_statuses`.
 ///
 /// A HEAD is not always enough:
 /// - Some registries do not support it, or redirect it to a URL that is signed for GET.
@@ -77,56 +78,56 @@ pub(super) async fn file(upstream: &Upstream, origin: &BlobOrigin, source: &str)
 async fn head_or_first_byte(
     upstream: &Upstream,
     origin: &BlobOrigin,
-    final_to_head: &[StatusCode],
+    final_statuses: &[StatusCode],
 ) -> Result<ProbeResponse, OriginError> {
-    let asked = upstream.follow(&Method::HEAD, origin, None).await?;
-    let status = asked.response.status();
+    let probe = upstream.follow(&Method::HEAD, origin, None).await?;
+    let status = probe.response.status();
     // Do not retry when the registry is rate limiting.
-    let limited = asked.by_registry && status == StatusCode::TOO_MANY_REQUESTS;
+    let is_rate_limited = probe.by_registry && status == StatusCode::TOO_MANY_REQUESTS;
     let hides_length = status.is_success()
-        && asked.blob_length().is_none()
-        && asked
+        && probe.blob_length().is_none()
+        && probe
             .response
             .headers()
             .get(ACCEPT_RANGES)
             .is_some_and(|unit| unit == "bytes");
-    if (status.is_client_error() && !limited && !final_to_head.contains(&status))
+    if (status.is_client_error() && !is_rate_limited && !final_statuses.contains(&status))
         || status == StatusCode::NOT_IMPLEMENTED
         || hides_length
     {
         return upstream.part(origin, &(0..1)).await;
     }
-    Ok(asked)
+    Ok(probe)
 }
 
-async fn verdict(asked: ProbeResponse, question: &AccessQuery) -> AccessVerdict {
-    if !asked.response.status().is_success() {
-        return refused(asked).await;
+async fn verdict(probe: ProbeResponse, query: &AccessQuery) -> AccessVerdict {
+    if !probe.response.status().is_success() {
+        return refusal_verdict(probe).await;
     }
-    let headers = asked.response.headers();
-    let another = headers
+    let headers = probe.response.headers();
+    let digest_differs = headers
         .get(DIGEST)
-        .is_some_and(|said| said.as_bytes() != question.digest.to_string().as_bytes());
-    match asked.blob_length() {
-        Some(length) if length > 0 && !is_encoded(headers) && !another => AccessVerdict::Granted {
+        .is_some_and(|reported| reported.as_bytes() != query.digest.to_string().as_bytes());
+    match probe.blob_length() {
+        Some(length) if length > 0 && !is_encoded(headers) && !digest_differs => AccessVerdict::Granted {
             length,
-            headers: said_again(headers),
+            headers: forwarded_headers(headers),
         },
         _ => AccessVerdict::PassThrough,
     }
 }
 
-async fn refused(asked: ProbeResponse) -> AccessVerdict {
-    match asked.refusal().await {
-        OriginError::Refused { answer, .. } => AccessVerdict::Refused(*answer),
+async fn refusal_verdict(probe: ProbeResponse) -> AccessVerdict {
+    match probe.refusal().await {
+        OriginError::Refused { answer: response, .. } => AccessVerdict::Refused(*response),
         // For example, an empty blob has no first byte.
-        error => unanswered(error),
+        error => error_verdict(error),
     }
 }
 
 /// Maps an error to a verdict. Unless the registry is unavailable, the request passes through so
 /// that the client sees the real error.
-fn unanswered(error: OriginError) -> AccessVerdict {
+fn error_verdict(error: OriginError) -> AccessVerdict {
     // A rate-limiting or overloaded registry has neither granted nor refused access.
     let undecided = error.is_down() || matches!(error, OriginError::Busy { .. });
     if undecided {
@@ -136,15 +137,15 @@ fn unanswered(error: OriginError) -> AccessVerdict {
     }
 }
 
-pub(super) fn said_again(headers: &HeaderMap) -> HeaderMap {
+pub(super) fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
     let all = |name| {
         headers
             .get_all(name)
             .iter()
             .map(move |value| (HeaderName::clone(name), value.clone()))
     };
-    let mut said: HeaderMap = SAID_AGAIN.iter().flat_map(all).collect();
+    let mut forwarded: HeaderMap = FORWARDED_HEADERS.iter().flat_map(all).collect();
     // The agent serves ranges even if the registry does not.
-    said.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-    said
+    forwarded.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+    forwarded
 }

@@ -14,7 +14,7 @@ pub(super) struct Principal {
     pub(super) credential: Credential,
     /// Its identity while the registry is down. All clients without credentials or with an
     /// anonymous token share one identity.
-    pub(super) known_as: Credential,
+    pub(super) identity: Credential,
 }
 
 impl Principal {
@@ -23,8 +23,8 @@ impl Principal {
         let credential = Credential::of(headers);
         Self {
             credential,
-            known_as: if has_open_token(headers) {
-                Self::anybody()
+            identity: if has_anonymous_token(headers) {
+                Self::anonymous()
             } else {
                 credential
             },
@@ -36,27 +36,27 @@ impl Principal {
         let with = |credential: Credential| credential.with_query(query);
         Self {
             credential: with(self.credential),
-            known_as: with(self.known_as),
+            identity: with(self.identity),
         }
     }
 
     /// Returns the identity of anonymous clients.
-    pub(super) fn anybody() -> Credential {
+    pub(super) fn anonymous() -> Credential {
         Credential::of(&HeaderMap::new())
     }
 
-    /// Returns whether `answer` refuses this client. A bearer challenge to a client without
+    /// Returns whether `response` refuses this client. A bearer challenge to a client without
     /// credentials is not a refusal.
-    pub(super) fn is_refused_by<B>(&self, answer: &Response<B>) -> bool {
-        let challenge = answer
+    pub(super) fn is_refused_by<B>(&self, response: &Response<B>) -> bool {
+        let challenge = response
             .headers()
             .get(WWW_AUTHENTICATE)
             .map_or(&[][..], |value| value.as_bytes());
-        let sent_for_token = challenge
+        let is_bearer = challenge
             .get(..6)
             .is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"bearer"));
-        match answer.status() {
-            StatusCode::UNAUTHORIZED => !(sent_for_token && self.credential == Self::anybody()),
+        match response.status() {
+            StatusCode::UNAUTHORIZED => !(is_bearer && self.credential == Self::anonymous()),
             status => status == StatusCode::FORBIDDEN,
         }
     }
@@ -76,7 +76,7 @@ struct TokenClaims {
 /// Token servers mark anonymous tokens in many ways, and some tokens without a subject do belong to
 /// a user. Only two forms are known to be safe: Docker Hub's, by the token specification, and
 /// Quay's, whose subject is not a valid user name.
-fn has_open_token(headers: &HeaderMap) -> bool {
+fn has_anonymous_token(headers: &HeaderMap) -> bool {
     let mut others = headers.clone();
     let Some(token) = others.remove(AUTHORIZATION) else {
         return false;
@@ -93,7 +93,7 @@ fn has_open_token(headers: &HeaderMap) -> bool {
     claims.is_some_and(|TokenClaims { iss, sub }| {
         sub == "(anonymous)" || (sub.is_empty() && iss == "auth.docker.io")
     }) && headers.get_all(AUTHORIZATION).iter().count() == 1
-        && Credential::of(&others) == Principal::anybody()
+        && Credential::of(&others) == Principal::anonymous()
 }
 
 #[cfg(test)]
@@ -106,24 +106,24 @@ mod tests {
     }
 
     #[test]
-    fn a_token_for_anybody_is_known_and_no_other_is_taken_for_one() {
-        let is_anybody = |headers: &[(&'static str, &str)]| {
+    fn only_known_token_forms_are_anonymous() {
+        let is_anonymous = |headers: &[(&'static str, &str)]| {
             let headers = headers
                 .iter()
                 .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
             let mut map = HeaderMap::new();
             headers.for_each(|(name, value): (http::HeaderName, _)| _ = map.append(name, value));
-            Principal::of(&map).known_as == Principal::anybody()
+            Principal::of(&map).identity == Principal::anonymous()
         };
         let hub = bearer(r#"{"iss":"auth.docker.io","sub":"","access":[]}"#);
         assert!(
-            is_anybody(&[]) && is_anybody(&[("user-agent", "docker"), ("authorization", &hub)])
+            is_anonymous(&[]) && is_anonymous(&[("user-agent", "docker"), ("authorization", &hub)])
         );
-        assert!(is_anybody(&[(
+        assert!(is_anonymous(&[(
             "authorization",
             &bearer(r#"{"iss":"quay","sub":"(anonymous)"}"#)
         )]));
-        for somebody in [
+        for named_user in [
             bearer(r#"{"iss":"auth.docker.io","sub":"alice"}"#),
             bearer(r#"{"iss":"auth.docker.io"}"#),
             bearer(r#"{"iss":"git.example.org","sub":""}"#),
@@ -132,31 +132,31 @@ mod tests {
             "Bearer opaque".to_owned(),
             "Bearer a.b.c".to_owned(),
         ] {
-            assert!(!is_anybody(&[("authorization", &somebody)]), "{somebody}");
+            assert!(!is_anonymous(&[("authorization", &named_user)]), "{named_user}");
         }
-        assert!(!is_anybody(&[
+        assert!(!is_anonymous(&[
             ("authorization", &hub),
             ("cookie", "session=1")
         ]));
-        assert!(!is_anybody(&[
+        assert!(!is_anonymous(&[
             ("authorization", &hub),
             ("authorization", "Basic alice")
         ]));
     }
 
     #[test]
-    fn to_be_sent_for_a_token_is_no_refusal() {
-        let refuses = |with: &[(&'static str, &str)], status: u16, challenge: &str| {
-            let headers = with
+    fn a_bearer_challenge_is_not_a_refusal() {
+        let refuses = |credentials: &[(&'static str, &str)], status: u16, challenge: &str| {
+            let headers = credentials
                 .iter()
                 .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
                 .collect();
-            let answer = Response::builder()
+            let response = Response::builder()
                 .status(status)
                 .header(WWW_AUTHENTICATE, challenge)
                 .body(())
                 .unwrap();
-            Principal::of(&headers).is_refused_by(&answer)
+            Principal::of(&headers).is_refused_by(&response)
         };
         let alice = [("authorization", "Basic alice")];
         assert!(!refuses(&[], 401, "Bearer realm=\"https://a/\""));

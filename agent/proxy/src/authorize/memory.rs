@@ -11,21 +11,21 @@ use lru::LruCache;
 use tokio::time::Instant;
 
 use super::asker::Principal;
-use super::{AccessQuery, AccessVerdict, Repository, described};
+use super::{AccessQuery, AccessVerdict, Repository, default_blob_headers};
 
 /// Lifetime of a grant, counted from the request to the registry. A revocation takes effect within
 /// this time.
-pub(super) const YES: Duration = Duration::from_secs(60);
+pub(super) const GRANT_TTL: Duration = Duration::from_secs(60);
 
 /// Lifetime of a refusal. It keeps a client that retries at once from hammering the registry.
-pub(super) const NO: Duration = Duration::from_secs(5);
+pub(super) const REFUSAL_TTL: Duration = Duration::from_secs(5);
 
 /// How long credentials count as seen after a repository accepted them.
-pub(super) const SEEN: Duration = Duration::from_secs(24 * 60 * 60);
+pub(super) const SEEN_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Cached results: enough for 1000 images of 8 blobs within a minute, in about 8 MiB. The least
 /// recently used is evicted and checked again.
-const ANSWERS_MAX: NonZeroUsize = NonZeroUsize::new(8192).unwrap();
+const VERDICTS_MAX: NonZeroUsize = NonZeroUsize::new(8192).unwrap();
 
 /// Pairs of repository and credentials that count as seen. The least recently used is evicted, and
 /// that client is not served during an outage.
@@ -39,7 +39,7 @@ const LENGTHS_MAX: NonZeroUsize = NonZeroUsize::new(16384).unwrap();
 struct CachedVerdict {
     verdict: AccessVerdict,
     /// When the registry was asked, or `None` if the result was decided without it.
-    asked: Option<Instant>,
+    requested_at: Option<Instant>,
     expires: Instant,
 }
 
@@ -54,7 +54,7 @@ enum LengthSource {
 
 /// Cached results, and the state needed during an outage.
 pub(super) struct VerdictCache {
-    answers: LruCache<AccessQuery, CachedVerdict>,
+    verdicts: LruCache<AccessQuery, CachedVerdict>,
     /// The time until which each client counts as seen.
     seen: LruCache<(Repository, Credential), Instant>,
     /// Keyed by repository too: access to one repository must not expose another's blobs.
@@ -64,7 +64,7 @@ pub(super) struct VerdictCache {
 impl VerdictCache {
     pub(super) fn new() -> Self {
         Self {
-            answers: LruCache::new(ANSWERS_MAX),
+            verdicts: LruCache::new(VERDICTS_MAX),
             seen: LruCache::new(SEEN_MAX),
             lengths: LruCache::new(LENGTHS_MAX),
         }
@@ -73,73 +73,73 @@ impl VerdictCache {
     /// Returns the cached result, unless it has expired.
     pub(super) fn verdict(
         &mut self,
-        question: &AccessQuery,
+        query: &AccessQuery,
         now: Instant,
     ) -> Option<AccessVerdict> {
-        let answer = self.answers.get(question)?;
-        if now < answer.expires {
-            return Some(answer.verdict.clone());
+        let entry = self.verdicts.get(query)?;
+        if now < entry.expires {
+            return Some(entry.verdict.clone());
         }
-        self.answers.pop(question);
+        self.verdicts.pop(query);
         None
     }
 
-    /// Caches the registry's result for a request sent at `asked` and answered at `now`.
-    pub(super) fn answered(
+    /// Caches the registry's result for a request sent at `requested_at` and answered at `now`.
+    pub(super) fn insert_response(
         &mut self,
-        question: AccessQuery,
+        query: AccessQuery,
         verdict: AccessVerdict,
-        asked: Instant,
+        requested_at: Instant,
         now: Instant,
     ) {
         let expires = match &verdict {
-            AccessVerdict::Granted { .. } => asked + YES,
+            AccessVerdict::Granted { .. } => requested_at + GRANT_TTL,
             // This includes a missing blob. If it is pushed right afterwards, its manifest grants
             // it.
-            AccessVerdict::Refused(_) => now + NO,
+            AccessVerdict::Refused(_) => now + REFUSAL_TTL,
             AccessVerdict::PassThrough
             | AccessVerdict::Unmeasured { .. }
             | AccessVerdict::Unavailable(_) => now,
         };
-        self.answers.put(
-            question,
+        self.verdicts.put(
+            query,
             CachedVerdict {
                 verdict,
-                asked: Some(asked),
+                requested_at: Some(requested_at),
                 expires,
             },
         );
     }
 
     /// Caches a result decided at `now` without the registry. It expires as quickly as a refusal.
-    pub(super) fn decided(&mut self, question: AccessQuery, verdict: AccessVerdict, now: Instant) {
-        self.answers.put(
-            question,
+    pub(super) fn insert_offline(&mut self, query: AccessQuery, verdict: AccessVerdict, now: Instant) {
+        self.verdicts.put(
+            query,
             CachedVerdict {
                 verdict,
-                asked: None,
-                expires: now + NO,
+                requested_at: None,
+                expires: now + REFUSAL_TTL,
             },
         );
     }
 
     /// Updates the outage state from the registry's result.
-    pub(super) fn heard(
+    pub(super) fn update_outage_state(
         &mut self,
-        question: &AccessQuery,
+        query: &AccessQuery,
         verdict: &AccessVerdict,
-        asked: Instant,
+        requested_at: Instant,
     ) {
         match verdict {
             AccessVerdict::Granted { length, .. } => {
-                self.saw(&question.repository, question.asker.known_as, asked + SEEN);
+                self.mark_seen(&query.repository, query.principal.identity, requested_at + SEEN_TTL);
                 self.lengths.put(
-                    (question.repository.clone(), question.digest),
+                    (query.repository.clone(), query.digest),
                     LengthSource::Said(*length),
                 );
             }
-            AccessVerdict::Refused(answer) if question.asker.is_refused_by(answer) => {
-                self.refused(&question.repository, question.asker);
+            AccessVerdict::Refused(response) if query.principal.is_refused_by(response) => {
+                self.unmark_seen(&query.repository, query.principal);
             }
             AccessVerdict::Refused(_)
             | AccessVerdict::PassThrough
@@ -149,82 +149,82 @@ impl VerdictCache {
     }
 
     /// Marks a client as seen until `until`.
-    pub(super) fn saw(&mut self, repository: &Repository, who: Credential, until: Instant) {
+    pub(super) fn mark_seen(&mut self, repository: &Repository, identity: Credential, until: Instant) {
         let known = self
             .seen
-            .get_or_insert_mut((repository.clone(), who), || until);
+            .get_or_insert_mut((repository.clone(), identity), || until);
         *known = until.max(*known);
     }
 
     /// Marks a client as no longer seen. Returns whether it had an entry.
-    pub(super) fn refused(&mut self, repository: &Repository, asker: Principal) -> bool {
+    pub(super) fn unmark_seen(&mut self, repository: &Repository, principal: Principal) -> bool {
         self.seen
-            .pop(&(repository.clone(), asker.known_as))
+            .pop(&(repository.clone(), principal.identity))
             .is_some()
     }
 
     /// Removes all results for a digest in a repository. This scans the whole cache, but runs only
     /// on deletions.
     pub(super) fn forget(&mut self, repository: &Repository, digest: &Digest) {
-        let about = |question: &AccessQuery| {
-            question.repository == *repository && question.digest == *digest
+        let is_stale = |query: &AccessQuery| {
+            query.repository == *repository && query.digest == *digest
         };
         let stale: Vec<AccessQuery> = self
-            .answers
+            .verdicts
             .iter()
-            .map(|(question, _)| question)
-            .filter(|question| about(question))
+            .map(|(query, _)| query)
+            .filter(|query| is_stale(query))
             .cloned()
             .collect();
-        for question in stale {
-            self.answers.pop(&question);
+        for query in stale {
+            self.verdicts.pop(&query);
         }
         self.lengths.pop(&(repository.clone(), *digest));
     }
 
     /// Returns when the registry was asked, if the cached result is a grant from the registry.
-    pub(super) fn granted_at(&self, question: &AccessQuery) -> Option<Instant> {
-        let answer = self.answers.peek(question)?;
-        answer
-            .asked
-            .filter(|_| matches!(answer.verdict, AccessVerdict::Granted { .. }))
+    pub(super) fn granted_at(&self, query: &AccessQuery) -> Option<Instant> {
+        let entry = self.verdicts.peek(query)?;
+        entry
+            .requested_at
+            .filter(|_| matches!(entry.verdict, AccessVerdict::Granted { .. }))
     }
 
-    /// Grants all blobs of a manifest that the registry granted at `asked`.
-    pub(super) fn listed(
+    /// Grants all blobs of a manifest that the registry granted at `requested_at`.
+    pub(super) fn grant_blobs(
         &mut self,
-        of: &Repository,
-        to: Principal,
+        repository: &Repository,
+        principal: Principal,
         manifest: &ImageManifest,
-        asked: Instant,
+        requested_at: Instant,
     ) {
         for descriptor in manifest.blobs.iter().copied() {
-            let length = self.named(of, descriptor);
-            self.saw(of, to.known_as, asked + SEEN);
-            let question = AccessQuery {
-                repository: of.clone(),
-                asker: to,
+            let length = self.record_length(repository, descriptor);
+            self.mark_seen(repository, principal.identity, requested_at + SEEN_TTL);
+            let query = AccessQuery {
+                repository: repository.clone(),
+                principal,
                 digest: descriptor.digest,
                 manifest: false,
             };
-            let headers = described(&descriptor.digest);
-            self.answered(
-                question,
+            let headers = default_blob_headers(&descriptor.digest);
+            self.insert_response(
+                query,
                 AccessVerdict::Granted { length, headers },
-                asked,
-                asked,
+                requested_at,
+                requested_at,
             );
         }
     }
 
     /// Records that a repository contains a blob, without granting access, and returns its length.
     /// A length from the registry takes precedence.
-    pub(super) fn named(
+    pub(super) fn record_length(
         &mut self,
-        of: &Repository,
+        repository: &Repository,
         Descriptor { digest, size }: Descriptor,
     ) -> u64 {
-        let blob = (of.clone(), digest);
+        let blob = (repository.clone(), digest);
         match self.lengths.get(&blob) {
             Some(LengthSource::Said(length)) => *length,
             Some(LengthSource::Claimed(_)) | None => {
@@ -235,11 +235,11 @@ impl VerdictCache {
     }
 
     /// Returns whether the client may read the repository while its registry is down.
-    pub(super) fn lets_in(
+    pub(super) fn allows_during_outage(
         &mut self,
         policy: WhenRegistryDown,
         repository: &Repository,
-        asker: Principal,
+        principal: Principal,
         now: Instant,
     ) -> bool {
         match policy {
@@ -247,11 +247,11 @@ impl VerdictCache {
             WhenRegistryDown::Allow => true,
             // Any client could also come without credentials.
             WhenRegistryDown::Seen => {
-                [asker.known_as, Principal::anybody()]
+                [principal.identity, Principal::anonymous()]
                     .into_iter()
-                    .any(|who| {
+                    .any(|identity| {
                         self.seen
-                            .get(&(repository.clone(), who))
+                            .get(&(repository.clone(), identity))
                             .is_some_and(|until| now < *until)
                     })
             }
@@ -259,16 +259,16 @@ impl VerdictCache {
     }
 
     /// Returns the blob's length if it may be served while its registry is down.
-    pub(super) fn when_down(
+    pub(super) fn length_during_outage(
         &mut self,
         policy: WhenRegistryDown,
-        question: &AccessQuery,
+        query: &AccessQuery,
         now: Instant,
     ) -> Option<u64> {
-        let allowed = self.lets_in(policy, &question.repository, question.asker, now);
+        let allowed = self.allows_during_outage(policy, &query.repository, query.principal, now);
         let length = self
             .lengths
-            .get(&(question.repository.clone(), question.digest))
+            .get(&(query.repository.clone(), query.digest))
             .copied();
         length
             .filter(|_| allowed)

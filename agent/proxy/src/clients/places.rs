@@ -34,48 +34,48 @@ pub struct ConnectionLimits {
 /// The slots of a port. `C` is the connection type.
 #[derive(Debug)]
 pub(crate) struct ConnectionSlots<C> {
-    rules: ConnectionLimits,
-    taken: HashMap<Id, ConnectionSlot>,
+    limits: ConnectionLimits,
+    occupied: HashMap<Id, ConnectionSlot>,
     /// The number of occupied slots per address.
-    shares: HashMap<IpAddr, usize>,
+    slots_per_address: HashMap<IpAddr, usize>,
     waiting: VecDeque<(SocketAddr, C)>,
     /// Whether an eviction has been logged. Logging each one would flood the log under load.
-    told: bool,
+    eviction_logged: bool,
 }
 
 #[derive(Debug)]
 struct ConnectionSlot {
     client: IpAddr,
-    pulse: Activity,
+    activity: Activity,
     task: AbortHandle,
     /// Whether the task has been aborted.
-    goes: bool,
+    evicted: bool,
 }
 
 impl<C> ConnectionSlots<C> {
-    pub(crate) fn new(rules: ConnectionLimits) -> Self {
+    pub(crate) fn new(limits: ConnectionLimits) -> Self {
         Self {
-            rules,
-            taken: HashMap::new(),
-            shares: HashMap::new(),
+            limits,
+            occupied: HashMap::new(),
+            slots_per_address: HashMap::new(),
             waiting: VecDeque::new(),
-            told: false,
+            eviction_logged: false,
         }
     }
 
     /// Returns whether the queue can take another client.
-    pub(crate) fn is_open(&self) -> bool {
-        self.waiting.len() < self.rules.places
+    pub(crate) fn can_enqueue(&self) -> bool {
+        self.waiting.len() < self.limits.places
     }
 
     /// Queues a client, or drops it if its address has too many queued already.
-    pub(crate) fn come(&mut self, client: SocketAddr, connection: C) {
+    pub(crate) fn enqueue(&mut self, client: SocketAddr, connection: C) {
         let waiting = self
             .waiting
             .iter()
             .filter(|(other, _)| other.ip() == client.ip())
             .count();
-        if waiting < self.rules.per_address || is_loopback(client.ip()) {
+        if waiting < self.limits.per_address || is_loopback(client.ip()) {
             self.waiting.push_back((client, connection));
         } else {
             tracing::debug!(
@@ -85,38 +85,38 @@ impl<C> ConnectionSlots<C> {
         }
     }
 
-    /// Dequeues the oldest client that can have a slot. The caller must then [take](Self::take) the
-    /// slot.
+    /// Dequeues the oldest client that can have a slot. The caller must then [occupy](Self::occupy)
+    /// the slot.
     pub(crate) fn next(&mut self) -> Option<(SocketAddr, C)> {
-        if self.taken.len() >= self.rules.places || self.waiting.is_empty() {
+        if self.occupied.len() >= self.limits.places || self.waiting.is_empty() {
             return None;
         }
         let next = self
             .waiting
             .iter()
-            .position(|(client, _)| self.has_share(client.ip()))?;
+            .position(|(client, _)| self.is_below_limit(client.ip()))?;
         self.waiting.remove(next)
     }
 
-    pub(crate) fn take(&mut self, client: IpAddr, pulse: Activity, task: AbortHandle) {
-        *self.shares.entry(client).or_default() += 1;
-        self.taken.insert(
+    pub(crate) fn occupy(&mut self, client: IpAddr, activity: Activity, task: AbortHandle) {
+        *self.slots_per_address.entry(client).or_default() += 1;
+        self.occupied.insert(
             task.id(),
             ConnectionSlot {
                 client,
-                pulse,
+                activity,
                 task,
-                goes: false,
+                evicted: false,
             },
         );
     }
 
     /// Frees the slot of a finished task.
-    pub(crate) fn leave(&mut self, task: Id) {
-        let Some(place) = self.taken.remove(&task) else {
+    pub(crate) fn release(&mut self, task: Id) {
+        let Some(slot) = self.occupied.remove(&task) else {
             return;
         };
-        if let Entry::Occupied(mut share) = self.shares.entry(place.client) {
+        if let Entry::Occupied(mut share) = self.slots_per_address.entry(slot.client) {
             *share.get_mut() -= 1;
             if *share.get() == 0 {
                 share.remove();
@@ -126,32 +126,32 @@ impl<C> ConnectionSlots<C> {
 
     /// Evicts the longest-idle client if another is waiting for its slot. Returns when to call this
     /// again if nothing else happens.
-    pub(crate) fn make_room(&mut self, now: Instant) -> Option<Instant> {
+    pub(crate) fn evict_idle(&mut self, now: Instant) -> Option<Instant> {
         // Evict one client at a time. The loop calls this again once its task has ended.
-        if self.waiting.is_empty() || self.taken.values().any(|place| place.goes) {
+        if self.waiting.is_empty() || self.occupied.values().any(|slot| slot.evicted) {
             return None;
         }
         // A client at its per-address limit gains nothing from another address's slot.
-        let any = self
+        let any_eligible = self
             .waiting
             .iter()
-            .any(|(client, _)| self.has_share(client.ip()));
-        let places = self
-            .taken
+            .any(|(client, _)| self.is_below_limit(client.ip()));
+        let candidates = self
+            .occupied
             .values()
-            .filter(|place| any || !self.has_share(place.client));
+            .filter(|slot| any_eligible || !self.is_below_limit(slot.client));
         let idle =
-            places.filter_map(|place| Some(((self.rules.idle)(&place.pulse)?, place.task.id())));
+            candidates.filter_map(|slot| Some(((self.limits.idle)(&slot.activity)?, slot.task.id())));
         let Some((since, task)) = idle.min_by_key(|(since, _)| *since) else {
             // A client that becomes idle later cannot be due before this.
-            return Some(now + self.rules.patience);
+            return Some(now + self.limits.patience);
         };
-        if now < since + self.rules.patience {
-            return Some(since + self.rules.patience);
+        if now < since + self.limits.patience {
+            return Some(since + self.limits.patience);
         }
-        if let Some(place) = self.taken.get_mut(&task) {
-            let (client, idle) = (place.client, now - since);
-            if !std::mem::replace(&mut self.told, true) {
+        if let Some(slot) = self.occupied.get_mut(&task) {
+            let (client, idle) = (slot.client, now - since);
+            if !std::mem::replace(&mut self.eviction_logged, true) {
                 tracing::info!(
                     %client,
                     ?idle,
@@ -159,19 +159,19 @@ impl<C> ConnectionSlots<C> {
                 );
             }
             tracing::debug!(%client, ?idle, "evicting an idle client");
-            place.goes = true;
-            place.task.abort();
+            slot.evicted = true;
+            slot.task.abort();
         }
         None
     }
 
     /// Returns whether an address is below its limit of slots.
-    fn has_share(&self, client: IpAddr) -> bool {
+    fn is_below_limit(&self, client: IpAddr) -> bool {
         is_loopback(client)
             || self
-                .shares
+                .slots_per_address
                 .get(&client)
-                .is_none_or(|share| *share < self.rules.per_address)
+                .is_none_or(|share| *share < self.limits.per_address)
     }
 }
 
@@ -186,10 +186,10 @@ mod tests {
     use super::*;
     use crate::clients::pulse::WatchedConnection;
 
-    const RULES: ConnectionLimits = ConnectionLimits {
+    const LIMITS: ConnectionLimits = ConnectionLimits {
         places: 8,
         per_address: 6,
-        idle: Activity::refuses,
+        idle: Activity::stalled_since,
         patience: Duration::from_secs(90),
         give_up: Duration::from_secs(1800),
     };
@@ -203,35 +203,35 @@ mod tests {
     }
 
     impl TestPort {
-        fn new(rules: ConnectionLimits) -> Self {
+        fn new(limits: ConnectionLimits) -> Self {
             Self {
-                places: ConnectionSlots::new(rules),
+                places: ConnectionSlots::new(limits),
                 tasks: JoinSet::new(),
                 served: Vec::new(),
             }
         }
 
         /// Connects the numbered clients and admits as many as possible.
-        fn come(&mut self, address: &str, clients: std::ops::Range<u32>) {
+        fn enqueue(&mut self, address: &str, clients: std::ops::Range<u32>) {
             for client in clients {
                 self.places
-                    .come(SocketAddr::new(address.parse().unwrap(), 9), client);
-                self.let_in();
+                    .enqueue(SocketAddr::new(address.parse().unwrap(), 9), client);
+                self.admit();
             }
         }
 
-        fn let_in(&mut self) {
+        fn admit(&mut self) {
             while let Some((address, client)) = self.places.next() {
-                let pulse = WatchedConnection::new((), RULES.give_up).pulse();
+                let activity = WatchedConnection::new((), LIMITS.give_up).activity();
                 let task = self.tasks.spawn(pending());
-                self.served.push((client, task.id(), pulse.clone()));
-                self.places.take(address.ip(), pulse, task);
+                self.served.push((client, task.id(), activity.clone()));
+                self.places.occupy(address.ip(), activity, task);
             }
         }
 
         /// Waits for an eviction and admits the next client. Returns the evicted one.
-        async fn next_goes(&mut self) -> u32 {
-            while let Some(later) = self.places.make_room(Instant::now()) {
+        async fn next_eviction(&mut self) -> u32 {
+            while let Some(later) = self.places.evict_idle(Instant::now()) {
                 sleep_until(later).await;
             }
             let id = self
@@ -241,15 +241,15 @@ mod tests {
                 .unwrap()
                 .unwrap_err()
                 .id();
-            self.places.leave(id);
+            self.places.release(id);
             let at = self
                 .served
                 .iter()
                 .position(|(_, served, _)| *served == id)
                 .unwrap();
-            let gone = self.served.remove(at).0;
-            self.let_in();
-            gone
+            let evicted_client = self.served.remove(at).0;
+            self.admit();
+            evicted_client
         }
 
         fn served(&self) -> Vec<u32> {
@@ -258,26 +258,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_has_read_nothing_for_longest_goes_when_others_wait() {
-        let mut port = TestPort::new(RULES);
-        port.come("127.0.0.1", 0..8);
+    async fn the_longest_idle_client_is_evicted_when_others_wait() {
+        let mut port = TestPort::new(LIMITS);
+        port.enqueue("127.0.0.1", 0..8);
         let start = Instant::now();
         for at in [5, 2] {
-            port.served[at].2.refuse();
+            port.served[at].2.record_stall();
             advance(Duration::from_secs(10)).await;
         }
         // No client needs their slots for an hour.
         advance(Duration::from_secs(3600)).await;
-        assert_eq!(port.places.make_room(Instant::now()), None);
-        port.come("127.0.0.1", 8..10);
-        assert_eq!((port.next_goes().await, port.next_goes().await), (5, 2));
+        assert_eq!(port.places.evict_idle(Instant::now()), None);
+        port.enqueue("127.0.0.1", 8..10);
+        assert_eq!((port.next_eviction().await, port.next_eviction().await), (5, 2));
         assert_eq!(start.elapsed().as_secs(), 3620, "at once");
         assert_eq!(port.served(), [0, 1, 3, 4, 6, 7, 8, 9]);
         // All other clients are reading, or waiting for data.
-        port.come("127.0.0.1", 10..11);
+        port.enqueue("127.0.0.1", 10..11);
         advance(Duration::from_secs(3600)).await;
-        port.served[0].2.refuse();
-        assert_eq!(port.next_goes().await, 0);
+        port.served[0].2.record_stall();
+        assert_eq!(port.next_eviction().await, 0);
         assert_eq!(
             start.elapsed().as_secs(),
             3620 + 3600 + 90,
@@ -287,40 +287,40 @@ mod tests {
 
     // S30
     #[tokio::test(start_paused = true)]
-    async fn one_address_keeps_no_other_out() {
-        let mut port = TestPort::new(RULES);
-        port.come("10.0.0.1", 0..20);
+    async fn one_address_cannot_starve_others() {
+        let mut port = TestPort::new(LIMITS);
+        port.enqueue("10.0.0.1", 0..20);
         assert_eq!(
             port.served(),
             [0, 1, 2, 3, 4, 5],
             "six are served, six wait, the others are closed"
         );
-        port.come("10.0.0.2", 20..21);
-        port.come("::ffff:127.0.0.1", 21..22);
+        port.enqueue("10.0.0.2", 20..21);
+        port.enqueue("::ffff:127.0.0.1", 21..22);
         assert_eq!(port.served()[6..], [20, 21]);
         // A client at its per-address limit does not evict a client of another address.
-        port.served[6].2.refuse();
+        port.served[6].2.record_stall();
         advance(Duration::from_secs(600)).await;
-        port.served[3].2.refuse();
-        assert_eq!((port.next_goes().await, port.served()[7]), (3, 6));
+        port.served[3].2.record_stall();
+        assert_eq!((port.next_eviction().await, port.served()[7]), (3, 6));
         // A client from a new address evicts the longest-idle client of any address.
-        port.come("10.0.0.3", 30..31);
-        assert_eq!((port.next_goes().await, port.served()[7]), (20, 30));
+        port.enqueue("10.0.0.3", 30..31);
+        assert_eq!((port.next_eviction().await, port.served()[7]), (20, 30));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn without_patience_who_comes_is_served_at_once() {
+    async fn zero_idle_timeout_admits_new_clients_at_once() {
         let mut port = TestPort::new(ConnectionLimits {
             idle: Activity::silent,
             patience: Duration::ZERO,
-            ..RULES
+            ..LIMITS
         });
-        port.come("127.0.0.1", 0..8);
+        port.enqueue("127.0.0.1", 0..8);
         advance(Duration::from_secs(1)).await;
-        port.served[0].2.takes();
+        port.served[0].2.record_write();
         let start = Instant::now();
-        port.come("127.0.0.1", 8..9);
-        let gone = port.next_goes().await;
-        assert!(gone != 0 && port.served().contains(&8) && start.elapsed().is_zero());
+        port.enqueue("127.0.0.1", 8..9);
+        let evicted_client = port.next_eviction().await;
+        assert!(evicted_client != 0 && port.served().contains(&8) && start.elapsed().is_zero());
     }
 }

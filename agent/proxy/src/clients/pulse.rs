@@ -16,59 +16,59 @@ pub struct Activity(Arc<Mutex<ActivityState>>);
 
 #[derive(Clone, Copy, Debug)]
 struct ActivityState {
-    moved: Instant,
+    last_io: Instant,
     /// Since when writes have been blocked.
-    refuses: Option<Instant>,
+    stalled_since: Option<Instant>,
     /// Since when all streams have been blocked by their own flow control.
-    leaves_all: Option<Instant>,
+    streams_stalled_since: Option<Instant>,
 }
 
 impl Activity {
     pub(crate) fn new() -> Self {
         Self(Arc::new(Mutex::new(ActivityState {
-            moved: Instant::now(),
-            refuses: None,
-            leaves_all: None,
+            last_io: Instant::now(),
+            stalled_since: None,
+            streams_stalled_since: None,
         })))
     }
 
     /// Returns the time of the last read or write.
     pub fn silent(&self) -> Option<Instant> {
-        Some(lock(&self.0).moved)
+        Some(lock(&self.0).last_io)
     }
 
     /// Returns since when the client has left pending data unread, or `None` if it is keeping up.
-    pub(crate) fn refuses(&self) -> Option<Instant> {
+    pub(crate) fn stalled_since(&self) -> Option<Instant> {
         let ActivityState {
-            refuses,
-            leaves_all,
+            stalled_since,
+            streams_stalled_since,
             ..
         } = *lock(&self.0);
-        refuses.into_iter().chain(leaves_all).min()
+        stalled_since.into_iter().chain(streams_stalled_since).min()
     }
 
     /// Records whether the client has stopped reading all its responses, for protocols where the
     /// socket does not show this.
-    pub(crate) fn leaves_all(&self, leaves: bool) {
-        let since = &mut lock(&self.0).leaves_all;
-        *since = if leaves {
+    pub(crate) fn set_streams_stalled(&self, stalled: bool) {
+        let since = &mut lock(&self.0).streams_stalled_since;
+        *since = if stalled {
             since.or_else(|| Some(Instant::now()))
         } else {
             None
         };
     }
 
-    fn moves(&self) {
-        lock(&self.0).moved = Instant::now();
+    fn record_read(&self) {
+        lock(&self.0).last_io = Instant::now();
     }
 
-    pub(super) fn takes(&self) {
-        let mut beat = lock(&self.0);
-        (beat.moved, beat.refuses) = (Instant::now(), None);
+    pub(super) fn record_write(&self) {
+        let mut state = lock(&self.0);
+        (state.last_io, state.stalled_since) = (Instant::now(), None);
     }
 
-    pub(super) fn refuse(&self) -> Instant {
-        *lock(&self.0).refuses.get_or_insert_with(Instant::now)
+    pub(super) fn record_stall(&self) -> Instant {
+        *lock(&self.0).stalled_since.get_or_insert_with(Instant::now)
     }
 }
 
@@ -77,24 +77,24 @@ impl Activity {
 #[derive(Debug)]
 pub struct WatchedConnection<I> {
     io: I,
-    pulse: Activity,
-    give_up: Duration,
+    activity: Activity,
+    stall_timeout: Duration,
     /// Set at the first blocked write, and postponed if the client has read since.
-    alarm: Option<Pin<Box<Sleep>>>,
+    stall_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl<I> WatchedConnection<I> {
-    pub(crate) fn new(io: I, give_up: Duration) -> Self {
+    pub(crate) fn new(io: I, stall_timeout: Duration) -> Self {
         Self {
             io,
-            pulse: Activity::new(),
-            give_up,
-            alarm: None,
+            activity: Activity::new(),
+            stall_timeout,
+            stall_timer: None,
         }
     }
 
-    pub(crate) fn pulse(&self) -> Activity {
-        self.pulse.clone()
+    pub(crate) fn activity(&self) -> Activity {
+        self.activity.clone()
     }
 
     /// Returns the underlying connection.
@@ -102,26 +102,26 @@ impl<I> WatchedConnection<I> {
         &self.io
     }
 
-    fn wrote(
+    fn track_write(
         &mut self,
         written: Poll<io::Result<usize>>,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
         if written.is_ready() {
-            self.pulse.takes();
+            self.activity.record_write();
             return written;
         }
-        let end = self.pulse.refuse() + self.give_up;
-        let alarm = self.alarm.get_or_insert_with(|| Box::pin(sleep_until(end)));
+        let deadline = self.activity.record_stall() + self.stall_timeout;
+        let stall_timer = self.stall_timer.get_or_insert_with(|| Box::pin(sleep_until(deadline)));
         loop {
-            ready!(alarm.as_mut().poll(cx));
-            if end <= Instant::now() {
+            ready!(stall_timer.as_mut().poll(cx));
+            if deadline <= Instant::now() {
                 return Poll::Ready(Err(io::Error::new(
                     io::ErrorKind::TimedOut,
                     "the client has stopped reading",
                 )));
             }
-            alarm.as_mut().reset(end);
+            stall_timer.as_mut().reset(deadline);
         }
     }
 }
@@ -134,7 +134,7 @@ impl<I: AsyncRead + Unpin> AsyncRead for WatchedConnection<I> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         ready!(Pin::new(&mut this.io).poll_read(cx, buffer))?;
-        this.pulse.moves();
+        this.activity.record_read();
         Poll::Ready(Ok(()))
     }
 }
@@ -147,7 +147,7 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for WatchedConnection<I> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let written = Pin::new(&mut this.io).poll_write(cx, bytes);
-        this.wrote(written, cx)
+        this.track_write(written, cx)
     }
 
     fn poll_write_vectored(
@@ -157,7 +157,7 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for WatchedConnection<I> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let written = Pin::new(&mut this.io).poll_write_vectored(cx, bytes);
-        this.wrote(written, cx)
+        this.track_write(written, cx)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -181,19 +181,19 @@ mod tests {
 
     use super::*;
 
-    const GIVE_UP: Duration = Duration::from_secs(60);
+    const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
     #[tokio::test(start_paused = true)]
-    async fn who_reads_nothing_is_given_up_and_who_reads_a_little_is_not() {
+    async fn stalled_readers_time_out_but_slow_ones_do_not() {
         let (near, mut far) = duplex(10);
-        let mut watched = WatchedConnection::new(near, GIVE_UP);
-        let (pulse, start) = (watched.pulse(), Instant::now());
+        let mut watched = WatchedConnection::new(near, STALL_TIMEOUT);
+        let (activity, start) = (watched.activity(), Instant::now());
         watched.write_all(&[0; 10]).await.unwrap();
-        assert_eq!(pulse.refuses(), None);
+        assert_eq!(activity.stalled_since(), None);
         // One byte every 30 seconds.
         let reads = async {
             for _ in 0..10 {
-                sleep(GIVE_UP / 2).await;
+                sleep(STALL_TIMEOUT / 2).await;
                 far.read_u8().await.unwrap();
             }
         };
@@ -201,19 +201,19 @@ mod tests {
         assert_eq!(written.unwrap_err().kind(), io::ErrorKind::TimedOut);
         assert_eq!(start.elapsed().as_secs(), 6 * 60);
         assert_eq!(
-            pulse.refuses().unwrap().duration_since(start).as_secs(),
+            activity.stalled_since().unwrap().duration_since(start).as_secs(),
             5 * 60
         );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silence_without_anything_to_send_is_no_refusal() {
+    async fn an_idle_connection_is_not_stalled() {
         let (near, _far) = duplex(10);
-        let mut watched = WatchedConnection::new(near, GIVE_UP);
+        let mut watched = WatchedConnection::new(near, STALL_TIMEOUT);
         let start = Instant::now();
-        assert!(timeout(10 * GIVE_UP, watched.read_u8()).await.is_err());
+        assert!(timeout(10 * STALL_TIMEOUT, watched.read_u8()).await.is_err());
         assert_eq!(
-            (watched.pulse().refuses(), watched.pulse().silent()),
+            (watched.activity().stalled_since(), watched.activity().silent()),
             (None, Some(start))
         );
     }

@@ -15,7 +15,7 @@ use crate::body::{self, AnswerBody, BoxError};
 /// One file request.
 pub(crate) struct FileCall {
     metrics: Arc<Metrics>,
-    began: Instant,
+    started_at: Instant,
     /// The failure to count if the request ends now, or `None` once the file has been sent.
     failure: Option<FileFailure>,
 }
@@ -26,32 +26,32 @@ impl FileCall {
         metrics.files.asked.inc();
         Self {
             metrics: Arc::clone(metrics),
-            began: Instant::now(),
+            started_at: Instant::now(),
             failure: Some(FileFailure::Refused),
         }
     }
 
     /// Wraps the response body to track the outcome.
-    pub(crate) fn answered(mut self, answer: Response<AnswerBody>) -> Response<AnswerBody> {
-        if !answer.status().is_success() {
+    pub(crate) fn track(mut self, response: Response<AnswerBody>) -> Response<AnswerBody> {
+        if !response.status().is_success() {
             self.failure = Some(FileFailure::Source);
-            return answer;
+            return response;
         }
         self.failure = Some(FileFailure::Left);
-        if answer.body().is_end_stream() {
+        if response.body().is_end_stream() {
             // An empty body is never polled.
-            self.sent();
-            return answer;
+            self.finish();
+            return response;
         }
-        answer.map(|body| body::streamed(FileCallBody { body, call: self }))
+        response.map(|body| body::streamed(FileCallBody { body, call: self }))
     }
 
-    fn sent(&mut self) {
+    fn finish(&mut self) {
         if self.failure.take().is_some() {
             self.metrics
                 .files
                 .seconds
-                .observe(self.began.elapsed().as_secs_f64());
+                .observe(self.started_at.elapsed().as_secs_f64());
         }
     }
 }
@@ -92,7 +92,7 @@ impl Body for FileCallBody {
         }
         // A body that reports its end is not polled again.
         if frame.is_none() || this.body.is_end_stream() {
-            this.call.sent();
+            this.call.finish();
         }
         Poll::Ready(frame)
     }

@@ -16,36 +16,36 @@ use crate::claim;
 /// Domain separator for these task names.
 const CONTEXT: &str = "darter: one version of a file";
 
-/// Returns the task for a file with the response headers `answer`, or `None` if the file must not
+/// Returns the task for a file with the response headers `response`, or `None` if the file must not
 /// be shared or could change undetected. A file of unknown length is split into segments, so its
 /// digest is ignored.
 pub(super) fn of(
     origin: &BlobOrigin,
-    said: &FileHints,
-    answer: &HeaderMap,
+    hints: &FileHints,
+    response: &HeaderMap,
     length: Option<u64>,
 ) -> Option<TaskId> {
-    let directives = CacheDirectives::of(answer);
+    let directives = CacheDirectives::of(response);
     if directives.any(&["no-store", "private"]) {
         return None;
     }
-    let digest = said.digest.filter(|_| length.is_some());
+    let digest = hints.digest.filter(|_| length.is_some());
     let version = origin.version.as_ref().map(FileVersion::value);
     // The digest detects changes that a weak validator misses.
     let version = match (version, digest) {
         (None, None) => return None,
-        (None, Some(_)) => answer
+        (None, Some(_)) => response
             .get(ETAG)
-            .or(answer.get(LAST_MODIFIED))
+            .or(response.get(LAST_MODIFIED))
             .map_or(b"".as_slice(), HeaderValue::as_bytes),
         (Some(version), _) => version.as_bytes(),
     };
     let mut name = NameHasher(blake3::Hasher::new_derive_key(CONTEXT));
-    name.part(filtered(&origin.url.to_string(), &said.filter).as_bytes());
-    name.part(said.identifier.as_bytes());
+    name.part(strip_parameters(&origin.url.to_string(), &hints.filter).as_bytes());
+    name.part(hints.identifier.as_bytes());
     name.part(version);
     name.part(&length.unwrap_or_default().to_le_bytes());
-    for header in list(answer, &VARY) {
+    for header in list(response, &VARY) {
         // The agent always requests the file unencoded, whatever the client accepts.
         if header == ACCEPT_ENCODING.as_str() {
             continue;
@@ -61,19 +61,19 @@ pub(super) fn of(
         name.part(b"");
     }
     let credential = Credential::named(&origin.headers);
-    let is_for_all = directives.any(&["public", "s-maxage", "must-revalidate"]);
-    if credential != Credential::named(&HeaderMap::new()) && !is_for_all {
+    let is_public = directives.any(&["public", "s-maxage", "must-revalidate"]);
+    if credential != Credential::named(&HeaderMap::new()) && !is_public {
         // Share only among clients with the same credentials.
         name.part(credential.as_bytes());
     }
-    if !said.is_by_rule && !said.filter.is_empty() {
-        let mut filter = said.filter.clone();
+    if !hints.is_by_rule && !hints.filter.is_empty() {
+        let mut filter = hints.filter.clone();
         filter.sort_unstable();
         name.part(filter.join("&").as_bytes());
     }
     if let Some(digest) = digest {
-        if let Some(claimed) = claim::claimed(digest, &name.0) {
-            return Some(claimed);
+        if let Some(claimed_task) = claim::claimed_task(digest, &name.0) {
+            return Some(claimed_task);
         }
         name.part(digest.as_bytes());
     }
@@ -95,7 +95,7 @@ impl NameHasher {
 struct CacheDirectives(Vec<String>);
 
 impl CacheDirectives {
-    fn of(answer: &HeaderMap) -> Self {
+    fn of(response: &HeaderMap) -> Self {
         let name = |directive: String| {
             directive
                 .split('=')
@@ -104,7 +104,7 @@ impl CacheDirectives {
                 .trim()
                 .to_owned()
         };
-        Self(list(answer, &CACHE_CONTROL).map(name).collect())
+        Self(list(response, &CACHE_CONTROL).map(name).collect())
     }
 
     fn any(&self, names: &[&str]) -> bool {
@@ -132,34 +132,34 @@ pub(super) fn list(headers: &HeaderMap, name: &HeaderName) -> impl Iterator<Item
 }
 
 /// Returns the name in `name=value`.
-fn parameter(pair: &str) -> &str {
+fn parameter_name(pair: &str) -> &str {
     pair.split('=').next().unwrap_or_default()
 }
 
 /// Removes the query parameters that do not identify the file.
-fn filtered(url: &str, filter: &[String]) -> String {
+fn strip_parameters(url: &str, filter: &[String]) -> String {
     let Some((path, query)) = url.split_once('?') else {
         return url.to_owned();
     };
-    let names = query.split('&').map(parameter);
-    let is_told = |pair: &&str| !filter.iter().any(|name| name == parameter(pair));
-    let told: Vec<&str> = query.split('&').filter(is_told).collect();
-    let left: Vec<&str> = told
+    let names = query.split('&').map(parameter_name);
+    let is_kept = |pair: &&str| !filter.iter().any(|name| name == parameter_name(pair));
+    let retained: Vec<&str> = query.split('&').filter(is_kept).collect();
+    let unsigned: Vec<&str> = retained
         .iter()
         .copied()
-        .filter(|pair| !is_signature(names.clone(), parameter(pair)))
+        .filter(|pair| !is_signature(names.clone(), parameter_name(pair)))
         .collect();
     // A client can make any URL look signed, so the name must differ from the plain URL's. A URL
     // cannot contain a space.
-    let signed = if left.len() < told.len() {
+    let signed = if unsigned.len() < retained.len() {
         "signed "
     } else {
         ""
     };
-    if left.is_empty() {
+    if unsigned.is_empty() {
         format!("{signed}{path}")
     } else {
-        format!("{signed}{path}?{}", left.join("&"))
+        format!("{signed}{path}?{}", unsigned.join("&"))
     }
 }
 
@@ -181,51 +181,51 @@ mod tests {
             .collect()
     }
 
-    fn named(
+    fn task_with_rule(
         url: &str,
         client: &[(&'static str, &'static str)],
-        answer: &[(&'static str, &'static str)],
+        response: &[(&'static str, &'static str)],
     ) -> Option<TaskId> {
-        let mut answer = headers(answer);
-        answer.entry("etag").or_insert("\"1\"".parse().unwrap());
-        let said = FileHints {
+        let mut response = headers(response);
+        response.entry("etag").or_insert("\"1\"".parse().unwrap());
+        let hints = FileHints {
             filter: signed(),
             is_by_rule: true,
             ..FileHints::default()
         };
-        said_of(&said, url, client, &answer)
+        task_for(&hints, url, client, &response)
     }
 
     fn signed() -> Vec<String> {
         vec!["Expires".into(), "Signature".into()]
     }
 
-    fn said_of(
-        said: &FileHints,
+    fn task_for(
+        hints: &FileHints,
         url: &str,
         client: &[(&'static str, &'static str)],
-        answer: &HeaderMap,
+        response: &HeaderMap,
     ) -> Option<TaskId> {
-        let version = FileVersion::of(answer);
+        let version = FileVersion::of(response);
         let origin = BlobOrigin {
             url: url.parse().unwrap(),
             headers: headers(client),
             version,
             part: None,
         };
-        of(&origin, said, answer, Some(1 << 20))
+        of(&origin, hints, response, Some(1 << 20))
     }
 
     #[test]
-    fn a_digest_is_of_its_source_and_opens_nothing_elsewhere() {
+    fn a_digest_is_scoped_to_its_source() {
         let digest = Digest::Sha256([7; 32]);
-        let said = |digest| FileHints {
+        let hints = |digest| FileHints {
             digest: Some(digest),
             ..FileHints::default()
         };
         let strong = headers(&[("etag", "\"1\"")]);
-        let name = |url: &str, client: &[_], answer: &HeaderMap| {
-            said_of(&said(digest), url, client, answer)
+        let name = |url: &str, client: &[_], response: &HeaderMap| {
+            task_for(&hints(digest), url, client, response)
         };
         let usual = name(URL, &[], &strong).unwrap();
         assert_eq!(usual.content(), Some(digest));
@@ -237,7 +237,7 @@ mod tests {
             name(URL, &[("authorization", "Bearer a")], &strong),
             name(URL, &[("authorization", "Bearer b")], &strong),
             name(URL, &[], &HeaderMap::new()),
-            said_of(&said(Digest::Sha256([8; 32])), URL, &[], &strong),
+            task_for(&hints(Digest::Sha256([8; 32])), URL, &[], &strong),
         ];
         let all: BTreeSet<TaskId> = others
             .into_iter()
@@ -246,15 +246,15 @@ mod tests {
             .collect();
         assert_eq!(all.len(), 8);
         for kept in ["private", "no-store"] {
-            let answer = headers(&[("etag", "\"1\""), ("cache-control", kept)]);
-            assert_eq!(name(URL, &[], &answer), None, "{kept}");
+            let response = headers(&[("etag", "\"1\""), ("cache-control", kept)]);
+            assert_eq!(name(URL, &[], &response), None, "{kept}");
         }
     }
 
     #[test]
-    fn a_url_that_looks_signed_is_no_plain_one() {
-        let answer = headers(&[("etag", "\"1\"")]);
-        let name = |url: &str| said_of(&FileHints::default(), url, &[], &answer).unwrap();
+    fn signed_and_plain_urls_have_different_tasks() {
+        let response = headers(&[("etag", "\"1\"")]);
+        let name = |url: &str| task_for(&FileHints::default(), url, &[], &response).unwrap();
         let signed = name("https://files.example/get?sv=1&sr=public&sig=1");
         assert_ne!(signed, name("https://files.example/get"));
         assert_eq!(
@@ -264,47 +264,47 @@ mod tests {
     }
 
     #[test]
-    fn what_a_client_says_of_its_url_counts_for_those_who_say_the_same() {
-        let answer = headers(&[("etag", "\"1\"")]);
-        let said = |filter: &[&str], is_by_rule| {
+    fn a_client_filter_is_part_of_the_task_name() {
+        let response = headers(&[("etag", "\"1\"")]);
+        let hints = |filter: &[&str], is_by_rule| {
             let filter = filter.iter().map(|name| (*name).to_owned()).collect();
-            let said = FileHints {
+            let hints = FileHints {
                 filter,
                 is_by_rule,
                 ..FileHints::default()
             };
-            said_of(
-                &said,
+            task_for(
+                &hints,
                 "https://files.example/get?file=private&File=public",
                 &[],
-                &answer,
+                &response,
             )
         };
-        let plain = said_of(
+        let plain = task_for(
             &FileHints::default(),
             "https://files.example/get?file=private",
             &[],
-            &answer,
+            &response,
         );
         assert_ne!(
-            said(&["File"], false),
+            hints(&["File"], false),
             plain,
             "a server may have read the other one"
         );
-        assert_eq!(said(&["File"], true), plain, "the operator knows");
-        assert_eq!(said(&["File", "a"], false), said(&["a", "File"], false));
+        assert_eq!(hints(&["File"], true), plain, "the operator knows");
+        assert_eq!(hints(&["File", "a"], false), hints(&["a", "File"], false));
     }
 
     #[test]
-    fn what_may_differ_has_another_name() {
-        let usual = named(URL, &[], &[]).unwrap();
+    fn files_that_may_differ_have_different_tasks() {
+        let usual = task_with_rule(URL, &[], &[]).unwrap();
         for same in [
-            named(
+            task_with_rule(
                 "https://models.example/weights?Signature=b&v=2&Expires=2",
                 &[],
                 &[],
             ),
-            named(
+            task_with_rule(
                 URL,
                 &[
                     ("user-agent", "pip"),
@@ -313,7 +313,7 @@ mod tests {
                 ],
                 &[],
             ),
-            named(
+            task_with_rule(
                 URL,
                 &[],
                 &[
@@ -321,7 +321,7 @@ mod tests {
                     ("cache-control", "max-age=0, no-cache"),
                 ],
             ),
-            named(
+            task_with_rule(
                 URL,
                 &[("authorization", "Bearer a")],
                 &[("cache-control", "Public, max-age=60")],
@@ -330,15 +330,15 @@ mod tests {
             assert_eq!(same, Some(usual));
         }
         let others = [
-            named("http://models.example/weights?v=2", &[], &[]),
-            named("https://models.example/weights?v=3", &[], &[]),
-            named("https://models.example/weights", &[], &[]),
-            named(URL, &[], &[("etag", "\"2\"")]),
-            named(URL, &[("authorization", "Bearer a")], &[]),
-            named(URL, &[("authorization", "Bearer b")], &[]),
-            named(URL, &[("cookie", "a=b")], &[]),
-            named(URL, &[], &[("vary", "Accept, X-Flavour")]),
-            named(
+            task_with_rule("http://models.example/weights?v=2", &[], &[]),
+            task_with_rule("https://models.example/weights?v=3", &[], &[]),
+            task_with_rule("https://models.example/weights", &[], &[]),
+            task_with_rule(URL, &[], &[("etag", "\"2\"")]),
+            task_with_rule(URL, &[("authorization", "Bearer a")], &[]),
+            task_with_rule(URL, &[("authorization", "Bearer b")], &[]),
+            task_with_rule(URL, &[("cookie", "a=b")], &[]),
+            task_with_rule(URL, &[], &[("vary", "Accept, X-Flavour")]),
+            task_with_rule(
                 URL,
                 &[("accept", "text/html")],
                 &[("vary", "Accept, X-Flavour")],
@@ -355,15 +355,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_for_one_or_may_change_unnoticed_is_not_shared() {
-        for answer in [
+    fn private_or_unversioned_files_are_not_shared() {
+        for response in [
             ("cache-control", "private"),
             ("cache-control", "max-age=5, NO-STORE"),
             ("cache-control", "private=\"x-user\""),
             ("vary", "Accept, *"),
             ("etag", "W/\"1\""),
         ] {
-            assert_eq!(named(URL, &[], &[answer]), None, "{answer:?}");
+            assert_eq!(task_with_rule(URL, &[], &[response]), None, "{response:?}");
         }
     }
 }

@@ -7,7 +7,7 @@
 /// A URL signing scheme.
 struct SigningScheme {
     /// A URL uses this scheme if it has all of these parameters.
-    marks: &'static [&'static str],
+    required: &'static [&'static str],
     /// Parameters that belong to the signature.
     names: &'static [&'static str],
     /// Parameters with this prefix also belong to the signature.
@@ -18,17 +18,17 @@ struct SigningScheme {
 /// access signatures, in lower case.
 const SCHEMES: [SigningScheme; 5] = [
     SigningScheme {
-        marks: &["x-amz-signature", "x-amz-date"],
+        required: &["x-amz-signature", "x-amz-date"],
         names: &[],
         prefix: Some("x-amz-"),
     },
     SigningScheme {
-        marks: &["x-goog-signature", "x-goog-date"],
+        required: &["x-goog-signature", "x-goog-date"],
         names: &[],
         prefix: Some("x-goog-"),
     },
     SigningScheme {
-        marks: &["signature", "expires"],
+        required: &["signature", "expires"],
         names: &[
             "signature",
             "expires",
@@ -39,12 +39,12 @@ const SCHEMES: [SigningScheme; 5] = [
         prefix: None,
     },
     SigningScheme {
-        marks: &["signature", "policy", "key-pair-id"],
+        required: &["signature", "policy", "key-pair-id"],
         names: &["signature", "policy", "key-pair-id", "expires"],
         prefix: None,
     },
     SigningScheme {
-        marks: &["sig", "sv", "sr"],
+        required: &["sig", "sv", "sr"],
         names: &[
             "sig", "sv", "sr", "sp", "st", "se", "sip", "spr", "si", "sdd", "skoid", "sktid",
             "skt", "ske", "sks", "skv", "saoid", "suoid", "scid",
@@ -55,11 +55,11 @@ const SCHEMES: [SigningScheme; 5] = [
 
 /// Returns whether `name` belongs to the signature of a URL with the parameters `all`.
 pub(super) fn is_signature<'a>(all: impl Iterator<Item = &'a str> + Clone, name: &str) -> bool {
-    let has = |mark: &&str| all.clone().any(|name| name.eq_ignore_ascii_case(mark));
+    let has = |parameter: &&str| all.clone().any(|name| name.eq_ignore_ascii_case(parameter));
     let name = name.to_ascii_lowercase();
     SCHEMES
         .iter()
-        .filter(|scheme| scheme.marks.iter().all(has))
+        .filter(|scheme| scheme.required.iter().all(has))
         .any(|scheme| {
             scheme.names.contains(&name.as_str())
                 || scheme.prefix.is_some_and(|prefix| name.starts_with(prefix))
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_signs_a_url_is_left_out() {
+    fn only_signature_parameters_are_removed() {
         for (query, left) in [
             (
                 "X-Amz-Algorithm=a&X-Amz-Credential=b&X-Amz-Date=c&X-Amz-Signature=d&versionId=1",

@@ -30,17 +30,17 @@ impl FramedTwice {
 
 /// Wraps a connection to inspect its request heads.
 pub(crate) fn watch<I: AsyncRead>(io: I) -> (InspectReader<I, impl FnMut(&[u8])>, FramedTwice) {
-    let mut watcher = HeadScanner::new();
-    let twice = watcher.twice.clone();
+    let mut scanner = HeadScanner::new();
+    let ambiguous = scanner.ambiguous.clone();
     (
-        InspectReader::new(io, move |bytes: &[u8]| watcher.see(bytes)),
-        twice,
+        InspectReader::new(io, move |bytes: &[u8]| scanner.feed(bytes)),
+        ambiguous,
     )
 }
 
 struct HeadScanner {
     next: ScanState,
-    twice: FramedTwice,
+    ambiguous: FramedTwice,
 }
 
 /// The role of the next byte.
@@ -58,21 +58,21 @@ impl HeadScanner {
     fn new() -> Self {
         Self {
             next: ScanState::Head(Vec::new()),
-            twice: FramedTwice::default(),
+            ambiguous: FramedTwice::default(),
         }
     }
 
-    fn see(&mut self, mut bytes: &[u8]) {
+    fn feed(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             match &mut self.next {
                 ScanState::Unwatched => return,
-                ScanState::Body(left) => {
-                    let here = usize::try_from(*left)
+                ScanState::Body(remaining) => {
+                    let consumed = usize::try_from(*remaining)
                         .unwrap_or(usize::MAX)
                         .min(bytes.len());
-                    *left -= here as u64;
-                    bytes = &bytes[here..];
-                    if *left == 0 {
+                    *remaining -= consumed as u64;
+                    bytes = &bytes[consumed..];
+                    if *remaining == 0 {
                         self.next = ScanState::Head(Vec::new());
                     }
                 }
@@ -81,12 +81,12 @@ impl HeadScanner {
                     let fits = bytes.len().min(HEADER_BYTES_MAX - before);
                     head.extend_from_slice(&bytes[..fits]);
                     // A head can only end at a newline.
-                    let read = if bytes[..fits].contains(&b'\n') {
-                        read(head)
+                    let parsed = if bytes[..fits].contains(&b'\n') {
+                        parse_head(head)
                     } else {
                         ParsedHead::Partial
                     };
-                    match read {
+                    match parsed {
                         ParsedHead::Partial if head.len() < HEADER_BYTES_MAX => return,
                         // The library rejects longer heads.
                         ParsedHead::Partial => self.next = ScanState::Unwatched,
@@ -97,7 +97,7 @@ impl HeadScanner {
                             self.next = next;
                         }
                         ParsedHead::Twice => {
-                            self.twice.0.store(true, Ordering::Relaxed);
+                            self.ambiguous.0.store(true, Ordering::Relaxed);
                             self.next = ScanState::Unwatched;
                         }
                     }
@@ -120,7 +120,7 @@ enum ParsedHead {
 }
 
 /// Parses a head with the same parser that the library uses.
-fn read(bytes: &[u8]) -> ParsedHead {
+fn parse_head(bytes: &[u8]) -> ParsedHead {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut request = httparse::Request::new(&mut headers);
     let length = match request.parse(bytes) {
@@ -133,7 +133,7 @@ fn read(bytes: &[u8]) -> ParsedHead {
             };
         }
     };
-    let coded = request
+    let has_coding = request
         .headers
         .iter()
         .any(|header| header.name.eq_ignore_ascii_case(TRANSFER_ENCODING.as_str()));
@@ -141,18 +141,18 @@ fn read(bytes: &[u8]) -> ParsedHead {
         .headers
         .iter()
         .filter(|header| header.name.eq_ignore_ascii_case(CONTENT_LENGTH.as_str()));
-    let next = match (coded, lengths.next()) {
+    let next = match (has_coding, lengths.next()) {
         (true, Some(_)) => return ParsedHead::Twice,
         (true, None) => ScanState::Unwatched,
         (false, None) => ScanState::Head(Vec::new()),
         // The library rejects conflicting and non-numeric lengths.
-        (false, Some(length)) => number(length.value).map_or(ScanState::Unwatched, ScanState::Body),
+        (false, Some(length)) => parse_length(length.value).map_or(ScanState::Unwatched, ScanState::Body),
     };
     ParsedHead::Whole { length, next }
 }
 
 /// Accepts only digits; `parse` would also accept a sign.
-fn number(value: &[u8]) -> Option<u64> {
+fn parse_length(value: &[u8]) -> Option<u64> {
     let digits = value.iter().all(u8::is_ascii_digit);
     str::from_utf8(value).ok().filter(|_| digits)?.parse().ok()
 }
@@ -167,15 +167,15 @@ mod tests {
 
     /// Feeds `text` to a watcher in chunks of `step` bytes and returns its flag.
     fn seen(text: &str, step: usize) -> bool {
-        let mut watcher = HeadScanner::new();
+        let mut scanner = HeadScanner::new();
         text.as_bytes()
             .chunks(step)
-            .for_each(|part| watcher.see(part));
-        watcher.twice.was_seen()
+            .for_each(|part| scanner.feed(part));
+        scanner.ambiguous.was_seen()
     }
 
     #[test]
-    fn a_head_that_is_framed_twice_is_found_wherever_a_head_may_be() {
+    fn ambiguous_framing_is_detected_in_any_head() {
         let body = format!(
             "POST / HTTP/1.1\r\ncontent-length: {}\r\n\r\n{TWICE}",
             TWICE.len()
@@ -215,14 +215,14 @@ mod tests {
     }
 
     #[test]
-    fn a_body_is_not_kept() {
-        let mut watcher = HeadScanner::new();
-        watcher.see(b"POST / HTTP/1.1\r\ncontent-length: 10000000000\r\n\r\n");
+    fn bodies_are_not_buffered() {
+        let mut scanner = HeadScanner::new();
+        scanner.feed(b"POST / HTTP/1.1\r\ncontent-length: 10000000000\r\n\r\n");
         for _ in 0..1000 {
-            watcher.see(&[b'x'; 1 << 16]);
+            scanner.feed(&[b'x'; 1 << 16]);
         }
         assert!(
-            matches!(watcher.next, ScanState::Body(left) if left == 10_000_000_000 - (1000 << 16))
+            matches!(scanner.next, ScanState::Body(remaining) if remaining == 10_000_000_000 - (1000 << 16))
         );
     }
 }

@@ -12,7 +12,7 @@ use lru::LruCache;
 use crate::address::Endpoint;
 
 /// Minimum interval between warnings for one host, because Docker retries repeatedly.
-const LOG_EVERY: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Number of hosts tracked. The least recently seen is evicted and may then be logged again.
 const HOSTS_MAX: NonZeroUsize = NonZeroUsize::new(100).unwrap();
@@ -26,15 +26,15 @@ impl DistrustWarnings {
     }
 
     /// Logs the fix, unless it was logged recently for this host. Returns whether it logged.
-    pub(super) fn note(&self, host: &Endpoint, now: Instant) -> bool {
-        let mut said = lock(&self.0);
-        if said
+    pub(super) fn warn_once(&self, host: &Endpoint, now: Instant) -> bool {
+        let mut last_warned = lock(&self.0);
+        if last_warned
             .get(host)
-            .is_some_and(|last| now.duration_since(*last) < LOG_EVERY)
+            .is_some_and(|last| now.duration_since(*last) < LOG_INTERVAL)
         {
             return false;
         }
-        said.put(host.clone(), now);
+        last_warned.put(host.clone(), now);
         let registry = host.authority(&Scheme::HTTPS);
         tracing::warn!(
             %registry,
@@ -51,14 +51,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_said_once_a_minute_for_each_host() {
+    fn warns_once_a_minute_per_host() {
         let distrust = DistrustWarnings::new();
         let [first, second] =
             ["a.example:443", "b.example:5000"].map(|host| Endpoint::parse(host, None).unwrap());
         let start = Instant::now();
-        assert!(distrust.note(&first, start));
-        assert!(!distrust.note(&first, start + LOG_EVERY / 2));
-        assert!(distrust.note(&second, start + LOG_EVERY / 2));
-        assert!(distrust.note(&first, start + LOG_EVERY));
+        assert!(distrust.warn_once(&first, start));
+        assert!(!distrust.warn_once(&first, start + LOG_INTERVAL / 2));
+        assert!(distrust.warn_once(&second, start + LOG_INTERVAL / 2));
+        assert!(distrust.warn_once(&first, start + LOG_INTERVAL));
     }
 }

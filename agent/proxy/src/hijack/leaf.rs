@@ -19,10 +19,10 @@ use crate::tls::{CertificatePair, ServerIdentity, TlsError};
 const LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How far a leaf is backdated, for clients (containers, virtual machines) whose clocks are behind.
-const BACKDATED: Duration = Duration::from_secs(60 * 60);
+const BACKDATE: Duration = Duration::from_secs(60 * 60);
 
 /// A leaf is replaced this long before it expires, so that it outlasts a handshake or session.
-const REPLACED_BEFORE: Duration = Duration::from_secs(60 * 60);
+const RENEWAL_MARGIN: Duration = Duration::from_secs(60 * 60);
 
 /// Number of cached leaves. The least recently used is evicted; minting takes well under a
 /// millisecond.
@@ -95,7 +95,7 @@ impl LeafIssuer {
         let mut leaves = lock(&self.leaves);
         if let Some(leaf) = leaves
             .get(host)
-            .filter(|leaf| now + REPLACED_BEFORE < leaf.expires)
+            .filter(|leaf| now + RENEWAL_MARGIN < leaf.expires)
         {
             return Ok(leaf.identity.clone());
         }
@@ -125,7 +125,7 @@ impl LeafIssuer {
         params
             .distinguished_name
             .push(DnType::OrganizationName, "darter");
-        params.not_before = (now - BACKDATED).into();
+        params.not_before = (now - BACKDATE).into();
         params.not_after = expires.into();
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -137,7 +137,7 @@ impl LeafIssuer {
         let mut chain = vec![leaf.der().clone()];
         chain.extend(self.chain.iter().cloned());
         let key = PrivatePkcs8KeyDer::from(self.leaf_key.serialize_der()).into();
-        ServerIdentity::inside(CertificatePair { chain, key }).map_err(LeafError::Unusable)
+        ServerIdentity::for_tunnel(CertificatePair { chain, key }).map_err(LeafError::Unusable)
     }
 }
 
@@ -157,20 +157,20 @@ mod tests {
     }
 
     #[test]
-    fn a_leaf_is_used_again_until_it_is_about_to_expire() {
+    fn a_leaf_is_reused_until_it_nearly_expires() {
         let authority = LeafIssuer::new(&ca(&KeyPair::generate().unwrap()))
             .unwrap()
             .unwrap();
         let now = SystemTime::now();
         let first = authority.leaf("a.example", now).unwrap();
         assert!(
-            first.is(&authority
+            first.ptr_eq(&authority
                 .leaf("a.example", now + Duration::from_secs(22 * 3600))
                 .unwrap())
         );
-        assert!(!first.is(&authority.leaf("b.example", now).unwrap()));
+        assert!(!first.ptr_eq(&authority.leaf("b.example", now).unwrap()));
         assert!(
-            !first.is(&authority
+            !first.ptr_eq(&authority
                 .leaf("a.example", now + Duration::from_secs(23 * 3600))
                 .unwrap())
         );
@@ -209,11 +209,11 @@ mod tests {
             authority.leaf(&format!("h{host}.example"), now).unwrap();
         }
         assert_eq!(authority.leaves.lock().unwrap().len(), LEAVES_MAX.get());
-        assert!(!first.is(&authority.leaf("h.example", now).unwrap()));
+        assert!(!first.ptr_eq(&authority.leaf("h.example", now).unwrap()));
     }
 
     #[test]
-    fn what_is_no_ca_is_told_apart_from_what_is_no_pair() {
+    fn a_non_ca_is_distinguished_from_an_invalid_pair() {
         let key = KeyPair::generate().unwrap();
         let plain = CertificateParams::new(["a.example".to_owned()])
             .unwrap()

@@ -7,7 +7,7 @@ use http::header::{CONTENT_LENGTH, ETAG};
 use http::{Request, Response};
 use serde_json::Value;
 
-use super::BYTES_MAX;
+use super::HTTP_FILE_BYTES_MAX;
 use crate::Proxy;
 use crate::body::{self, AnswerBody};
 use crate::pass::BufferedResponse;
@@ -20,29 +20,29 @@ const HINT: &str = "xetHash";
 const LISTING_BYTES_MAX: usize = 16 << 20;
 
 /// Returns whether a hub path is a listing.
-pub(super) fn is(path: &str) -> bool {
+pub(super) fn is_listing(path: &str) -> bool {
     path.starts_with("/api/") && (path.contains("/tree/") || path.contains("/paths-info/"))
 }
 
 impl Proxy {
     /// Forwards a listing without its hints.
-    pub(super) async fn hub_listing(
+    pub(super) async fn serve_hub_listing(
         &self,
         request: Request<ProxyBody>,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let mut answer = match self.read(request, LISTING_BYTES_MAX).await? {
-            BufferedResponse::Whole(answer) => answer,
-            BufferedResponse::More(answer) => return Ok(answer),
+        let mut response = match self.read(request, LISTING_BYTES_MAX).await? {
+            BufferedResponse::Whole(response) => response,
+            BufferedResponse::More(response) => return Ok(response),
         };
-        if let Some(plain) = without_hints(answer.body()) {
-            answer.headers_mut().remove(ETAG);
-            answer
+        if let Some(plain) = without_hints(response.body()) {
+            response.headers_mut().remove(ETAG);
+            response
                 .headers_mut()
                 .insert(CONTENT_LENGTH, plain.len().into());
-            *answer.body_mut() = plain;
+            *response.body_mut() = plain;
         }
-        self.metrics.passed_bytes.inc_by(answer.body().len() as u64);
-        Ok(answer.map(body::full))
+        self.metrics.passed_bytes.inc_by(response.body().len() as u64);
+        Ok(response.map(body::full))
     }
 }
 
@@ -55,7 +55,7 @@ fn without_hints(list: &[u8]) -> Option<Bytes> {
         let is_small = entry
             .get("size")
             .and_then(Value::as_u64)
-            .is_none_or(|size| size <= BYTES_MAX);
+            .is_none_or(|size| size <= HTTP_FILE_BYTES_MAX);
         if let Some(entry) = entry.as_object_mut().filter(|_| is_small) {
             any |= entry.remove(HINT).is_some();
         }
@@ -71,10 +71,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hints_go_but_for_files_that_clients_take_no_other_way() {
+    fn hints_are_removed_except_for_huge_files() {
         let list = json!([
             {"path": "a", "size": 5, "xetHash": "1", "lfs": {"oid": "2"}},
-            {"path": "b", "size": BYTES_MAX + 1, "xetHash": "3"},
+            {"path": "b", "size": HTTP_FILE_BYTES_MAX + 1, "xetHash": "3"},
             {"path": "c", "type": "directory"},
         ]);
         let plain: Value =
@@ -83,7 +83,7 @@ mod tests {
             plain,
             json!([
                 {"path": "a", "size": 5, "lfs": {"oid": "2"}},
-                {"path": "b", "size": BYTES_MAX + 1, "xetHash": "3"},
+                {"path": "b", "size": HTTP_FILE_BYTES_MAX + 1, "xetHash": "3"},
                 {"path": "c", "type": "directory"},
             ])
         );

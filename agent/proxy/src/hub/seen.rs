@@ -15,10 +15,10 @@ use tokio::time::Instant;
 use super::{HubFile, repository};
 
 /// Lifetime of a grant, the same as for blobs.
-const YES_TIME: Duration = Duration::from_secs(60);
+const GRANT_TTL: Duration = Duration::from_secs(60);
 
 /// Lifetime of a grant while the hub is down.
-const OUTAGE_TIME: Duration = Duration::from_secs(24 * 3600);
+const OUTAGE_TTL: Duration = Duration::from_secs(24 * 3600);
 
 /// Number of cached files: enough for several models.
 const FILES_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
@@ -35,23 +35,23 @@ impl HubFileCache {
     }
 
     /// Returns the metadata that the hub sent for this client within the last minute.
-    pub(super) fn lately(&self, head: &Parts) -> Option<HubFile> {
-        self.within(head, YES_TIME)
+    pub(super) fn get_fresh(&self, head: &Parts) -> Option<HubFile> {
+        self.get_within(head, GRANT_TTL)
     }
 
     /// Returns the metadata that the hub sent for this client within the last day.
-    pub(super) fn while_down(&self, head: &Parts) -> Option<HubFile> {
-        self.within(head, OUTAGE_TIME)
+    pub(super) fn get_during_outage(&self, head: &Parts) -> Option<HubFile> {
+        self.get_within(head, OUTAGE_TTL)
     }
 
-    pub(super) fn note(&self, head: &Parts, file: HubFile) {
-        lock(&self.0).put(question(head), (file, Instant::now()));
+    pub(super) fn insert(&self, head: &Parts, file: HubFile) {
+        lock(&self.0).put(cache_key(head), (file, Instant::now()));
     }
 
     /// Forgets the files that a response with this status denies to the client. A refusal covers
     /// the whole repository.
     pub(super) fn forget_refused(&self, head: &Parts, status: StatusCode) {
-        let refused = question(head);
+        let refused = cache_key(head);
         let mut seen = lock(&self.0);
         match status {
             StatusCode::NOT_FOUND => {
@@ -61,22 +61,22 @@ impl HubFileCache {
                 let is_covered = |(url, credential): &&HubFileKey| {
                     *credential == refused.1 && repository(url) == repository(&refused.0)
                 };
-                let known = seen.iter().map(|(question, _)| question);
-                for question in known.filter(is_covered).cloned().collect::<Vec<_>>() {
-                    seen.pop(&question);
+                let known = seen.iter().map(|(cache_key, _)| cache_key);
+                for cache_key in known.filter(is_covered).cloned().collect::<Vec<_>>() {
+                    seen.pop(&cache_key);
                 }
             }
             _ => {}
         }
     }
 
-    fn within(&self, head: &Parts, time: Duration) -> Option<HubFile> {
+    fn get_within(&self, head: &Parts, age_max: Duration) -> Option<HubFile> {
         let mut seen = lock(&self.0);
-        let (file, since) = seen.get(&question(head))?;
-        (since.elapsed() < time).then(|| file.clone())
+        let (file, cached_at) = seen.get(&cache_key(head))?;
+        (cached_at.elapsed() < age_max).then(|| file.clone())
     }
 }
 
-fn question(head: &Parts) -> HubFileKey {
+fn cache_key(head: &Parts) -> HubFileKey {
     (head.uri.to_string(), Credential::named(&head.headers))
 }

@@ -39,36 +39,36 @@ const CONNECTION_WINDOW_BYTES: u32 = 256 * 1024;
 
 /// Maximum number of streams that a client resets before they are accepted. Legitimate clients stay
 /// below it, so more close the connection (CVE-2023-44487).
-const TAKEN_BACK_MAX: usize = 20;
+const PENDING_RESETS_MAX: usize = 20;
 
 /// Maximum number of malformed streams that the agent has reset. More close the connection
 /// (CVE-2025-8671).
-const MALFORMED_MAX: usize = 20;
+const LOCAL_RESETS_MAX: usize = 20;
 
 impl Proxy {
     /// Serves HTTP/2 requests until the connection ends or is idle for too long. After `stop`, open
     /// requests may finish.
-    pub(crate) async fn streams<I>(
+    pub(crate) async fn serve_http2<I>(
         self: &Arc<Self>,
         io: I,
-        arrival: ConnectionInfo,
+        conn: ConnectionInfo,
         stop: &CancellationToken,
     ) where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let answers = ResponseTracker::new(arrival.pulse.clone());
-        let arrival = Arc::new(arrival);
+        let responses = ResponseTracker::new(conn.activity.clone());
+        let conn = Arc::new(conn);
         let service = service_fn(|mut request: Request<Incoming>| {
-            let (proxy, arrival, answers) =
-                (Arc::clone(self), Arc::clone(&arrival), answers.clone());
+            let (proxy, conn, responses) =
+                (Arc::clone(self), Arc::clone(&conn), responses.clone());
             async move {
-                let answer = answers.begin();
+                let guard = responses.begin();
                 join_cookies(request.headers_mut());
                 Ok::<_, Infallible>(
                     proxy
-                        .handle(request, &arrival)
+                        .handle(request, &conn)
                         .await
-                        .map(|body| answer.of(body)),
+                        .map(|body| guard.track(body)),
                 )
             }
         });
@@ -78,7 +78,7 @@ impl Proxy {
         let spawner = Spawner {
             tasks: Arc::downgrade(&tasks),
             open: open.clone(),
-            turns: self.streams.clone(),
+            permits: self.streams.clone(),
         };
         let mut open = open.subscribe();
         let header_bytes_max = u32::try_from(HEADER_BYTES_MAX).unwrap_or(u32::MAX);
@@ -88,27 +88,27 @@ impl Proxy {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_send_buf_size(BUFFER_BYTES_MAX)
             .max_header_list_size(header_bytes_max)
-            .max_pending_accept_reset_streams(TAKEN_BACK_MAX)
-            .max_local_error_reset_streams(MALFORMED_MAX)
+            .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
+            .max_local_error_reset_streams(LOCAL_RESETS_MAX)
             .serve_connection(TokioIo::new(io), service);
         let mut connection = pin!(connection);
-        let ended = tokio::select! {
-            ended = connection.as_mut() => ended,
+        let result = tokio::select! {
+            result = connection.as_mut() => result,
             () = stop.cancelled() => {
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }
-            () = answers.given_up(&self.streams) => {
+            () = responses.wait_for_stall(&self.streams) => {
                 tracing::info!("disconnecting a client that reads none of its responses");
                 return;
             }
-            () = idle(&mut open) => {
+            () = wait_for_idle(&mut open) => {
                 connection.as_mut().graceful_shutdown();
                 // Do not wait for a client that ignores the shutdown.
                 timeout(CLOSE_TIMEOUT, connection).await.unwrap_or(Ok(()))
             }
         };
-        if let Err(error) = ended {
+        if let Err(error) = result {
             tracing::debug!(%error, "a client's connection broke");
         }
     }
@@ -116,16 +116,16 @@ impl Proxy {
 
 /// Completes once the connection has had no requests for too long. The first request has the
 /// shorter header timeout.
-async fn idle(open: &mut watch::Receiver<usize>) {
-    let mut patience = HEADERS_TIMEOUT;
+async fn wait_for_idle(open: &mut watch::Receiver<usize>) {
+    let mut idle_timeout = HEADERS_TIMEOUT;
     loop {
         let changed = if *open.borrow_and_update() > 0 {
             open.changed().await
         } else {
-            let Ok(changed) = timeout(patience, open.changed()).await else {
+            let Ok(changed) = timeout(idle_timeout, open.changed()).await else {
                 return;
             };
-            patience = IDLE_TIMEOUT;
+            idle_timeout = IDLE_TIMEOUT;
             changed
         };
         // The sender is dropped with the connection.
@@ -143,7 +143,7 @@ struct Spawner {
     /// The number of open requests.
     open: Arc<watch::Sender<usize>>,
     /// Request permits, shared by all connections.
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl<F> Executor<F> for Spawner
@@ -158,11 +158,11 @@ where
         let mut tasks = lock(&tasks);
         while tasks.try_join_next().is_some() {}
         let open = OpenRequestGuard::new(self.open.clone());
-        let turns = self.turns.clone();
+        let permits = self.permits.clone();
         tasks.spawn(async move {
             let _open = open;
             // The semaphore is never closed.
-            let _turn = turns.acquire_owned().await;
+            let _permit = permits.acquire_owned().await;
             stream.await;
         });
     }

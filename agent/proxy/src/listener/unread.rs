@@ -10,14 +10,14 @@ use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 
-use super::PLACES;
+use super::CONNECTION_LIMITS;
 use crate::clients::pulse::Activity;
 
 /// The responses of one connection.
 #[derive(Clone)]
 pub(super) struct ResponseTracker {
     count: Arc<Mutex<ResponseCounts>>,
-    pulse: Activity,
+    activity: Activity,
 }
 
 #[derive(Default)]
@@ -28,57 +28,57 @@ struct ResponseCounts {
 }
 
 impl ResponseTracker {
-    pub(super) fn new(pulse: Activity) -> Self {
+    pub(super) fn new(activity: Activity) -> Self {
         Self {
             count: Arc::default(),
-            pulse,
+            activity,
         }
     }
 
     /// Counts a response until the returned value is dropped.
     pub(super) fn begin(&self) -> ResponseGuard {
-        self.change(|count| count.open += 1);
+        self.update(|count| count.open += 1);
         ResponseGuard {
-            of: self.clone(),
+            tracker: self.clone(),
             unread: false,
         }
     }
 
-    fn change(&self, change: impl FnOnce(&mut ResponseCounts)) {
+    fn update(&self, update: impl FnOnce(&mut ResponseCounts)) {
         let mut count = lock(&self.count);
-        change(&mut count);
-        self.pulse
-            .leaves_all(count.open > 0 && count.unread == count.open);
+        update(&mut count);
+        self.activity
+            .set_streams_stalled(count.open > 0 && count.unread == count.open);
     }
 
-    /// Completes once the client has read nothing for too long. The timeout is shorter when `turns`
-    /// is exhausted.
-    pub(super) async fn given_up(&self, turns: &Semaphore) {
+    /// Completes once the client has read nothing for too long. The timeout is shorter when
+    /// `permits` is exhausted.
+    pub(super) async fn wait_for_stall(&self, permits: &Semaphore) {
         loop {
             let now = Instant::now();
-            let needed = turns.available_permits() == 0;
-            let look_again = match self.pulse.refuses() {
-                Some(since) if now >= since + PLACES.give_up => return,
-                Some(since) if now >= since + PLACES.patience && needed => return,
-                Some(since) if now < since + PLACES.patience => since + PLACES.patience,
-                _ => now + PLACES.patience,
+            let is_contended = permits.available_permits() == 0;
+            let next_check = match self.activity.stalled_since() {
+                Some(since) if now >= since + CONNECTION_LIMITS.give_up => return,
+                Some(since) if now >= since + CONNECTION_LIMITS.patience && is_contended => return,
+                Some(since) if now < since + CONNECTION_LIMITS.patience => since + CONNECTION_LIMITS.patience,
+                _ => now + CONNECTION_LIMITS.patience,
             };
-            sleep_until(look_again).await;
+            sleep_until(next_check).await;
         }
     }
 }
 
 /// One open response.
 pub(super) struct ResponseGuard {
-    of: ResponseTracker,
+    tracker: ResponseTracker,
     unread: bool,
 }
 
 impl ResponseGuard {
-    fn is_unread(&mut self, unread: bool) {
+    fn set_unread(&mut self, unread: bool) {
         if unread != self.unread {
             self.unread = unread;
-            self.of.change(|count| {
+            self.tracker.update(|count| {
                 if unread {
                     count.unread += 1
                 } else {
@@ -89,22 +89,22 @@ impl ResponseGuard {
     }
 
     /// Wraps the response body to track reads.
-    pub(super) fn of<B>(self, body: B) -> TrackedBody<B> {
-        TrackedBody { body, answer: self }
+    pub(super) fn track<B>(self, body: B) -> TrackedBody<B> {
+        TrackedBody { body, response: self }
     }
 }
 
 impl Drop for ResponseGuard {
     fn drop(&mut self) {
-        self.is_unread(false);
-        self.of.change(|count| count.open -= 1);
+        self.set_unread(false);
+        self.tracker.update(|count| count.open -= 1);
     }
 }
 
 /// A tracked body. It is polled only when the client can accept more data.
 pub(super) struct TrackedBody<B> {
     body: B,
-    answer: ResponseGuard,
+    response: ResponseGuard,
 }
 
 impl<B: Body + Unpin> Body for TrackedBody<B> {
@@ -116,9 +116,9 @@ impl<B: Body + Unpin> Body for TrackedBody<B> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
         let this = self.get_mut();
-        this.answer.is_unread(false);
+        this.response.set_unread(false);
         let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
-        this.answer.is_unread(frame.is_some());
+        this.response.set_unread(frame.is_some());
         Poll::Ready(frame)
     }
 
@@ -143,49 +143,49 @@ mod tests {
 
     use super::*;
 
-    fn body(answers: &ResponseTracker) -> TrackedBody<Full<Bytes>> {
-        answers.begin().of(Full::new(Bytes::from("a")))
+    fn body(responses: &ResponseTracker) -> TrackedBody<Full<Bytes>> {
+        responses.begin().track(Full::new(Bytes::from("a")))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_reads_one_of_its_answers_is_no_idler() {
-        let answers = ResponseTracker::new(Activity::new());
-        let (mut one, mut other) = (body(&answers), body(&answers));
+    async fn a_client_reading_any_response_is_not_stalled() {
+        let responses = ResponseTracker::new(Activity::new());
+        let (mut one, mut other) = (body(&responses), body(&responses));
         // There is nothing to read yet.
-        assert_eq!(answers.pulse.refuses(), None);
+        assert_eq!(responses.activity.stalled_since(), None);
         one.frame().await.unwrap().unwrap();
-        assert_eq!(answers.pulse.refuses(), None);
+        assert_eq!(responses.activity.stalled_since(), None);
         other.frame().await.unwrap().unwrap();
-        assert_eq!(answers.pulse.refuses(), Some(Instant::now()));
+        assert_eq!(responses.activity.stalled_since(), Some(Instant::now()));
         assert!(one.frame().now_or_never().unwrap().is_none());
-        assert_eq!(answers.pulse.refuses(), None);
+        assert_eq!(responses.activity.stalled_since(), None);
         drop(one);
-        assert!(answers.pulse.refuses().is_some());
+        assert!(responses.activity.stalled_since().is_some());
         drop(other);
-        assert_eq!(answers.pulse.refuses(), None);
+        assert_eq!(responses.activity.stalled_since(), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_reads_nothing_is_given_up_where_others_wait() {
-        for (turns, seconds) in [(0, 90), (1, 30 * 60)] {
-            let answers = ResponseTracker::new(Activity::new());
-            let mut unread = body(&answers);
+    async fn a_stalled_client_is_dropped_sooner_when_others_wait() {
+        for (permits, seconds) in [(0, 90), (1, 30 * 60)] {
+            let responses = ResponseTracker::new(Activity::new());
+            let mut unread = body(&responses);
             unread.frame().await.unwrap().unwrap();
             let start = Instant::now();
-            answers.given_up(&Semaphore::new(turns)).await;
+            responses.wait_for_stall(&Semaphore::new(permits)).await;
             assert!(
                 start.elapsed().as_secs().abs_diff(seconds) <= 90,
                 "{:?}",
                 start.elapsed()
             );
         }
-        let answers = ResponseTracker::new(Activity::new());
-        let reads = answers.given_up(&Semaphore::new(0)).now_or_never();
+        let responses = ResponseTracker::new(Activity::new());
+        let reads = responses.wait_for_stall(&Semaphore::new(0)).now_or_never();
         advance(Duration::from_secs(3600)).await;
         assert!(
             reads.is_none()
-                && answers
-                    .given_up(&Semaphore::new(0))
+                && responses
+                    .wait_for_stall(&Semaphore::new(0))
                     .now_or_never()
                     .is_none()
         );

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::support::{
-    BLOB, HELLO, PATIENCE, ProxySetup, RecordingRegistry, SwarmBehaviour, answer, blob_bytes,
+    BLOB, HELLO, TIMEOUT, ProxySetup, RecordingRegistry, SwarmBehaviour, answer, blob_bytes,
     blob_path, hello, mirrored, request,
 };
 
@@ -104,7 +104,7 @@ async fn a_blob_is_answered_as_the_registry_would() {
 }
 
 #[tokio::test]
-async fn what_the_registry_knows_better_it_answers_itself() {
+async fn conditional_and_unusual_requests_pass_through() {
     let (registry, proxy) = mirrored().await;
     for headers in [
         [("range", "bytes=-0"), ("x-a", "b")],
@@ -124,7 +124,7 @@ async fn what_the_registry_knows_better_it_answers_itself() {
 }
 
 #[tokio::test]
-async fn several_ranges_come_in_one_answer_or_are_to_be_asked_for_singly() {
+async fn multiple_ranges_are_served_together_or_refused() {
     let (registry, proxy) = mirrored().await;
     let (head, body) = proxy
         .get(&blob_path(), &[("range", "bytes=0-1,500-1099,-3")])
@@ -213,7 +213,7 @@ async fn several_ranges_come_in_one_answer_or_are_to_be_asked_for_singly() {
 
 // S20: the swarm is not queried if the registry refuses the client.
 #[tokio::test]
-async fn a_refused_client_gets_the_registrys_own_words() {
+async fn a_refused_client_gets_the_registry_response() {
     const BEARER: &str = "Bearer realm=\"https://auth.example/token\"";
     let registry = RecordingRegistry::start(None, |seen| {
         let headers = [
@@ -258,12 +258,12 @@ async fn a_refused_client_gets_the_registrys_own_words() {
 
 #[tokio::test]
 async fn blobs_without_length_or_bytes_pass_through() {
-    for said in [
+    for head_headers in [
         &[("content-length", "0")][..],
         &[("content-length", "17"), ("content-encoding", "gzip")],
     ] {
         let registry = RecordingRegistry::start(None, move |seen| match seen.method.as_str() {
-            "HEAD" => ScriptedReply::Say(reply(200, said, b"")),
+            "HEAD" => ScriptedReply::Say(reply(200, head_headers, b"")),
             _ => hello(seen),
         })
         .await;
@@ -290,7 +290,7 @@ async fn blobs_without_length_or_bytes_pass_through() {
 }
 
 #[tokio::test]
-async fn the_registry_delivers_when_the_swarm_does_not_begin() {
+async fn an_early_swarm_failure_falls_back_to_the_registry() {
     let registry = RecordingRegistry::start(None, hello).await;
     for swarm in [
         SwarmBehaviour::FailsToOpen,
@@ -321,7 +321,7 @@ async fn the_registry_delivers_when_the_swarm_does_not_begin() {
 
 /// stargz takes a 206 to mean that this URL has the blob, and fails on a later redirect.
 #[tokio::test]
-async fn a_part_comes_without_a_redirect_also_from_the_registry() {
+async fn a_range_fallback_follows_redirects() {
     let storage = RecordingRegistry::start(None, |seen| {
         assert!(seen.range().is_some());
         ScriptedReply::Say(reply(206, &[], b"ab"))
@@ -351,17 +351,17 @@ async fn a_part_comes_without_a_redirect_also_from_the_registry() {
             "{range:?}"
         );
     }
-    let asked: Vec<_> = storage
+    let ranges: Vec<_> = storage
         .take()
         .iter()
         .map(|seen| seen.headers["range"].clone())
         .collect();
-    assert_eq!(asked, ["bytes=0-1", "bytes=1498-1499"]);
+    assert_eq!(ranges, ["bytes=0-1", "bytes=1498-1499"]);
 }
 
 // A fallback to the registry would send the wrong bytes unchecked.
 #[tokio::test]
-async fn the_registry_does_not_deliver_what_is_known_to_be_wrong() {
+async fn a_poisoned_blob_does_not_fall_back() {
     let registry = RecordingRegistry::start(None, hello).await;
     let proxy = ProxySetup {
         swarm: SwarmBehaviour::IsWrong,
@@ -384,7 +384,7 @@ async fn a_failure_midway_cuts_the_connection() {
         None,
         Some(Ok(Bytes::from(vec![2; 1001]))),
     ] {
-        let (proxy, give) = ProxySetup::of(&registry).start_slow().await;
+        let (proxy, sender) = ProxySetup::of(&registry).start_slow().await;
         let answer = proxy.send(request("GET", &blob_path(), &[])).await;
         assert_eq!(
             (
@@ -394,16 +394,16 @@ async fn a_failure_midway_cuts_the_connection() {
             (StatusCode::OK, "1500")
         );
         let mut body = answer.into_body();
-        timeout(PATIENCE, body.frame())
+        timeout(TIMEOUT, body.frame())
             .await
             .unwrap()
             .unwrap()
             .unwrap();
         if let Some(failure) = failure {
-            give.send(failure).await.unwrap();
+            sender.send(failure).await.unwrap();
         }
-        drop(give);
-        let rest = timeout(PATIENCE, body.collect()).await.unwrap();
+        drop(sender);
+        let rest = timeout(TIMEOUT, body.collect()).await.unwrap();
         assert!(rest.is_err(), "a short body must not look whole");
     }
     assert!(registry.take().is_empty());
@@ -412,20 +412,20 @@ async fn a_failure_midway_cuts_the_connection() {
 #[tokio::test]
 async fn bytes_reach_the_client_while_others_are_awaited() {
     let registry = RecordingRegistry::start(None, hello).await;
-    let (proxy, give) = ProxySetup::of(&registry).start_slow().await;
+    let (proxy, chunk_tx) = ProxySetup::of(&registry).start_slow().await;
     let mut body = proxy
         .send(request("GET", &blob_path(), &[]))
         .await
         .into_body();
-    let first = timeout(PATIENCE, body.frame())
+    let first = timeout(TIMEOUT, body.frame())
         .await
         .unwrap()
         .unwrap()
         .unwrap();
     assert_eq!(first.into_data().unwrap().len(), 500);
-    give.send(Ok(Bytes::from(vec![2; 1000]))).await.unwrap();
+    chunk_tx.send(Ok(Bytes::from(vec![2; 1000]))).await.unwrap();
     assert_eq!(
-        timeout(PATIENCE, body.collect())
+        timeout(TIMEOUT, body.collect())
             .await
             .unwrap()
             .unwrap()
@@ -438,16 +438,16 @@ async fn bytes_reach_the_client_while_others_are_awaited() {
 #[tokio::test(start_paused = true)]
 async fn headers_do_not_wait_for_bytes_for_ever() {
     let registry = RecordingRegistry::start(None, hello).await;
-    let (give, given) = mpsc::channel(2);
+    let (chunk_tx, chunk_rx) = mpsc::channel(2);
     let proxy = ProxySetup {
-        swarm: SwarmBehaviour::Waits(Mutex::new(Some(given))),
+        swarm: SwarmBehaviour::Waits(Mutex::new(Some(chunk_rx))),
         ..ProxySetup::of(&registry)
     }
     .start()
     .await;
     let answer = proxy.send(request("GET", &blob_path(), &[])).await;
     assert_eq!(answer.status(), 200);
-    give.send(Ok(Bytes::from(blob_bytes()))).await.unwrap();
+    chunk_tx.send(Ok(Bytes::from(blob_bytes()))).await.unwrap();
     assert_eq!(
         answer.into_body().collect().await.unwrap().to_bytes(),
         blob_bytes()

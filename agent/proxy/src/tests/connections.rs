@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use super::support::{
-    PATIENCE, ProxySetup, RecordingRegistry, TestCa, answer, blob_path, exchange, hello, mirror_of,
+    TIMEOUT, ProxySetup, RecordingRegistry, TestCa, answer, blob_path, exchange, hello, mirror_of,
     mirrored, request, server_name, tls_client, trusting,
 };
 use crate::{Proxy, ProxyError, ProxySettings};
@@ -18,12 +18,12 @@ use crate::{Proxy, ProxyError, ProxySettings};
 /// Sends raw bytes and reads until the proxy closes the connection.
 async fn raw(stream: &mut TcpStream, bytes: &[u8]) -> String {
     stream.write_all(bytes).await.unwrap();
-    let mut heard = Vec::new();
+    let mut received = Vec::new();
     // Treat a reset as the end. Only the data before it matters.
-    let _ = timeout(PATIENCE, stream.read_to_end(&mut heard))
+    let _ = timeout(TIMEOUT, stream.read_to_end(&mut received))
         .await
         .unwrap();
-    String::from_utf8_lossy(&heard).into_owned()
+    String::from_utf8_lossy(&received).into_owned()
 }
 
 // S26, S29.
@@ -54,12 +54,12 @@ async fn oversized_and_ambiguous_requests_are_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silent_clients_are_let_go() {
+async fn silent_clients_are_disconnected() {
     let (_registry, proxy) = mirrored().await;
     let start = Instant::now();
     let mut silent = proxy.dial().await;
-    let mut heard = Vec::new();
-    silent.read_to_end(&mut heard).await.unwrap();
+    let mut received = Vec::new();
+    silent.read_to_end(&mut received).await.unwrap();
     assert!(
         (10..60).contains(&start.elapsed().as_secs()),
         "{:?}",
@@ -71,60 +71,60 @@ async fn silent_clients_are_let_go() {
         .await
         .unwrap();
     let start = Instant::now();
-    idle.read_to_end(&mut heard).await.unwrap();
+    idle.read_to_end(&mut received).await.unwrap();
     assert!(
         (60..120).contains(&start.elapsed().as_secs()),
         "{:?}",
         start.elapsed()
     );
-    assert!(heard.starts_with(b"HTTP/1.1 400 "));
+    assert!(received.starts_with(b"HTTP/1.1 400 "));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_stops_in_its_request_is_given_up() {
+async fn a_stalled_request_body_times_out() {
     let (_registry, proxy) = mirrored().await;
-    let mut stops = proxy.dial().await;
+    let mut stalled = proxy.dial().await;
     let (start, authority) = (Instant::now(), "registry.example");
     let head = format!(
         "POST http://{authority}/v2/a/blobs/uploads/ HTTP/1.1\r\nhost: \
          {authority}\r\ncontent-length: 10\r\n\r\n12345"
     );
-    stops.write_all(head.as_bytes()).await.unwrap();
-    let mut heard = Vec::new();
-    stops.read_to_end(&mut heard).await.unwrap();
+    stalled.write_all(head.as_bytes()).await.unwrap();
+    let mut received = Vec::new();
+    stalled.read_to_end(&mut received).await.unwrap();
     assert!(
         (60..120).contains(&start.elapsed().as_secs()),
         "{:?}",
         start.elapsed()
     );
     assert!(
-        heard.starts_with(b"HTTP/1.1 408 "),
+        received.starts_with(b"HTTP/1.1 408 "),
         "{}",
-        String::from_utf8_lossy(&heard)
+        String::from_utf8_lossy(&received)
     );
 }
 
 /// The connection to the registry closes too.
 #[tokio::test(start_paused = true)]
-async fn a_client_that_reads_nothing_is_given_up_at_last() {
+async fn a_client_that_stops_reading_is_disconnected() {
     const LENGTH: usize = 64 << 20;
     let registry = RecordingRegistry::start(None, |seen| {
         ScriptedReply::Say(answer(seen, 200, &[], &vec![0; LENGTH]))
     })
     .await;
     let proxy = ProxySetup::of(&registry).start().await;
-    let mut stops = proxy.dial().await;
-    stops
+    let mut stalled = proxy.dial().await;
+    stalled
         .write_all(b"GET http://registry.example/x HTTP/1.1\r\nhost: registry.example\r\n\r\n")
         .await
         .unwrap();
     tokio::time::sleep(Duration::from_secs(20 * 60)).await;
     // Container runtimes may pause a layer for minutes.
     let mut some = vec![0; LENGTH / 4];
-    stops.read_exact(&mut some).await.unwrap();
+    stalled.read_exact(&mut some).await.unwrap();
     tokio::time::sleep(Duration::from_secs(31 * 60)).await;
     let mut rest = Vec::new();
-    let _ = stops.read_to_end(&mut rest).await;
+    let _ = stalled.read_to_end(&mut rest).await;
     assert!(
         some.len() + rest.len() < LENGTH,
         "{} bytes came",
@@ -133,7 +133,7 @@ async fn a_client_that_reads_nothing_is_given_up_at_last() {
 }
 
 #[tokio::test]
-async fn a_tls_listener_speaks_nothing_else() {
+async fn a_tls_listener_rejects_plain_http() {
     let ca = TestCa::new();
     let registry = RecordingRegistry::start(None, hello).await;
     let mut setup = ProxySetup::of(&registry);
@@ -161,7 +161,7 @@ async fn a_tls_listener_speaks_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_key_of_another_certificate_is_refused_at_start() {
+async fn a_mismatched_key_is_rejected_at_startup() {
     let ca = TestCa::new();
     let mut pair = ca.certificate(&["localhost"]);
     pair.key = ca.certificate(&["localhost"]).key;
@@ -182,23 +182,23 @@ async fn a_key_of_another_certificate_is_refused_at_start() {
 }
 
 #[tokio::test]
-async fn a_stop_lets_answers_finish_and_takes_no_new_clients() {
+async fn shutdown_drains_responses_and_refuses_new_clients() {
     let registry = RecordingRegistry::start(None, hello).await;
-    let (mut proxy, give) = ProxySetup::of(&registry).start_slow().await;
+    let (mut proxy, chunk_tx) = ProxySetup::of(&registry).start_slow().await;
     let mut body = proxy
         .send(request("GET", &blob_path(), &[]))
         .await
         .into_body();
     body.frame().await.unwrap().unwrap();
     proxy.stop.cancel();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while TcpStream::connect(proxy.address).await.is_ok() {
         assert!(Instant::now() < deadline, "the listener is still open");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    give.send(Ok(Bytes::from(vec![2; 1000]))).await.unwrap();
+    chunk_tx.send(Ok(Bytes::from(vec![2; 1000]))).await.unwrap();
     assert_eq!(
-        timeout(PATIENCE, body.collect())
+        timeout(TIMEOUT, body.collect())
             .await
             .unwrap()
             .unwrap()
@@ -206,16 +206,16 @@ async fn a_stop_lets_answers_finish_and_takes_no_new_clients() {
             .len(),
         1000
     );
-    timeout(PATIENCE, proxy.task.take().unwrap())
+    timeout(TIMEOUT, proxy.task.take().unwrap())
         .await
         .unwrap()
         .unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_cuts_what_does_not_finish() {
+async fn shutdown_aborts_unfinished_responses() {
     let registry = RecordingRegistry::start(None, hello).await;
-    let (mut proxy, _give) = ProxySetup::of(&registry).start_slow().await;
+    let (mut proxy, _chunk_tx) = ProxySetup::of(&registry).start_slow().await;
     let answer = proxy.send(request("GET", &blob_path(), &[])).await;
     proxy.stop.cancel();
     let start = Instant::now();

@@ -15,7 +15,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::support::{
-    PATIENCE, ProxySetup, RecordingRegistry, RunningProxy, TestCa, blob_path, hello, server_name,
+    TIMEOUT, ProxySetup, RecordingRegistry, RunningProxy, TestCa, blob_path, hello, server_name,
     tls_client, trusting,
 };
 use crate::hijack::HijackSettings;
@@ -64,9 +64,9 @@ fn get(path: &str) -> http::Request<Empty<Bytes>> {
 }
 
 #[tokio::test]
-async fn a_stop_lets_answers_finish_and_takes_no_more_requests() {
+async fn shutdown_drains_responses_and_refuses_new_requests() {
     let (registry, ca) = (RecordingRegistry::start(None, hello).await, TestCa::new());
-    let (mut proxy, give) = hijacking(&registry, &ca).start_slow().await;
+    let (mut proxy, chunk_tx) = hijacking(&registry, &ca).start_slow().await;
     let (mut sender, ended) = client(&proxy, &ca).await;
     let mut body = sender
         .send_request(get(&blob_path()))
@@ -81,10 +81,10 @@ async fn a_stop_lets_answers_finish_and_takes_no_more_requests() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(PATIENCE, refused).await.unwrap();
-    give.send(Ok(Bytes::from(vec![2; 1000]))).await.unwrap();
+    timeout(TIMEOUT, refused).await.unwrap();
+    chunk_tx.send(Ok(Bytes::from(vec![2; 1000]))).await.unwrap();
     assert_eq!(
-        timeout(PATIENCE, body.collect())
+        timeout(TIMEOUT, body.collect())
             .await
             .unwrap()
             .unwrap()
@@ -92,17 +92,17 @@ async fn a_stop_lets_answers_finish_and_takes_no_more_requests() {
             .len(),
         1000
     );
-    timeout(PATIENCE, proxy.task.take().unwrap())
+    timeout(TIMEOUT, proxy.task.take().unwrap())
         .await
         .unwrap()
         .unwrap();
-    timeout(PATIENCE, ended).await.unwrap().unwrap().unwrap();
+    timeout(TIMEOUT, ended).await.unwrap().unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_cuts_what_does_not_finish() {
+async fn shutdown_aborts_unfinished_responses() {
     let (registry, ca) = (RecordingRegistry::start(None, hello).await, TestCa::new());
-    let (mut proxy, give) = hijacking(&registry, &ca).start_slow().await;
+    let (mut proxy, chunk_tx) = hijacking(&registry, &ca).start_slow().await;
     let (mut sender, _ended) = client(&proxy, &ca).await;
     let answer = sender.send_request(get(&blob_path())).await.unwrap();
     proxy.stop.cancel();
@@ -115,11 +115,11 @@ async fn a_stop_cuts_what_does_not_finish() {
     );
     assert!(answer.into_body().collect().await.is_err());
     // The body's receiver has been dropped.
-    timeout(PATIENCE, give.closed()).await.unwrap();
+    timeout(TIMEOUT, chunk_tx.closed()).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn silent_clients_are_let_go() {
+async fn silent_clients_are_disconnected() {
     let (registry, ca) = (RecordingRegistry::start(None, hello).await, TestCa::new());
     let proxy = hijacking(&registry, &ca).start().await;
     let start = Instant::now();

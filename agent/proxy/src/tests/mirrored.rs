@@ -43,16 +43,16 @@ fn redirecting(seen: &SeenRequest) -> ScriptedReply {
 
 /// Starts the registries a.example and b.example. The latter also serves another port of the
 /// former.
-async fn two() -> (RecordingRegistry, RecordingRegistry) {
+async fn two_registries() -> (RecordingRegistry, RecordingRegistry) {
     (
         RecordingRegistry::start(None, redirecting).await,
         RecordingRegistry::start(None, redirecting).await,
     )
 }
 
-/// Starts an agent whose default remote is b.example. `chosen` means that the operator set it
+/// Starts an agent whose default remote is b.example. `explicit` means that the operator set it
 /// explicitly.
-async fn agent(a: &RecordingRegistry, b: &RecordingRegistry, chosen: bool) -> RunningProxy {
+async fn agent(a: &RecordingRegistry, b: &RecordingRegistry, explicit: bool) -> RunningProxy {
     let mut setup = ProxySetup::of(b);
     let via = ["a.example", "b.example"].map(|host| {
         (
@@ -63,7 +63,7 @@ async fn agent(a: &RecordingRegistry, b: &RecordingRegistry, chosen: bool) -> Ru
     let remote = Some("http://b.example".to_owned());
     setup.settings.mirror = MirrorSettings {
         remote,
-        chosen,
+        is_explicit: explicit,
         via: via.into(),
         ..setup.settings.mirror
     };
@@ -78,10 +78,10 @@ async fn agent(a: &RecordingRegistry, b: &RecordingRegistry, chosen: bool) -> Ru
 }
 
 #[tokio::test]
-async fn what_a_registry_names_keeps_its_name() {
-    let (a, b) = two().await;
+async fn rewritten_urls_keep_their_registry() {
+    let (a, b) = two_registries().await;
     let proxy = agent(&a, &b, false).await;
-    for (location, told) in [
+    for (location, expected) in [
         (
             "/v2/p/library/x/manifests/1",
             "/v2/p/library/x/manifests/1?ns=a.example",
@@ -106,7 +106,7 @@ async fn what_a_registry_names_keeps_its_name() {
             .await;
         assert_eq!(
             (head.status, &head.headers[LOCATION]),
-            (StatusCode::TEMPORARY_REDIRECT, &told.parse().unwrap())
+            (StatusCode::TEMPORARY_REDIRECT, &expected.parse().unwrap())
         );
         assert_eq!(
             head.headers["link"],
@@ -133,29 +133,29 @@ async fn follow(
     mut hops: Vec<String>,
 ) -> usize {
     let agent = "http://agent.example";
-    let (mut path, mut asked) = (path, 0);
+    let (mut path, mut requests) = (path, 0);
     loop {
-        let told = hops.join("|");
+        let script = hops.join("|");
         let mut headers = vec![
             (AUTHORIZATION.as_str(), secret),
             (USER_AGENT.as_str(), client),
         ];
-        headers.extend((!told.is_empty()).then_some((HOPS, told.as_str())));
+        headers.extend((!script.is_empty()).then_some((HOPS, script.as_str())));
         let (head, _) = proxy.get(&path, &headers).await;
-        asked += 1;
+        requests += 1;
         let location = head
             .headers
             .get(LOCATION)
             .filter(|_| head.status.is_redirection());
         let Some(location) = location.and_then(|location| location.to_str().ok()) else {
-            return asked;
+            return requests;
         };
         let url = resolve(&format!("{agent}{path}").parse().unwrap(), location)
             .unwrap()
             .to_string();
         match url.strip_prefix(agent) {
             Some(next) => path = next.to_owned(),
-            None => return asked,
+            None => return requests,
         }
         hops.remove(0);
     }
@@ -196,8 +196,8 @@ async fn no_registry_sees_credentials_of_another() {
         "buildkit/v0.32",
         "docker/29.1.0 go/go1.25.1",
     ];
-    let (a, b) = two().await;
-    let (default, chosen) = (agent(&a, &b, false).await, agent(&a, &b, true).await);
+    let (a, b) = two_registries().await;
+    let (default, explicit) = (agent(&a, &b, false).await, agent(&a, &b, true).await);
     let mirror_of_a = default.mirror_of("http://a.example").await;
     let mut random = StdRng::seed_from_u64(SEED);
     let mut pick = |among: &[&'static str]| among[random.random_range(0..among.len())];
@@ -216,10 +216,10 @@ async fn no_registry_sees_credentials_of_another() {
         let (proxy, host, path) =
             match pick(&["a.example", "b.example", "its port", "chosen", "default"]) {
                 "its port" => (&mirror_of_a, "a.example", path),
-                "chosen" => (&chosen, "b.example", path),
+                "chosen" => (&explicit, "b.example", path),
                 "default" if client.starts_with("docker/") => (&default, "b.example", path),
                 "default" => {
-                    let (head, told) = default
+                    let (head, body) = default
                         .get(
                             &path,
                             &[("authorization", "anybody"), ("user-agent", client)],
@@ -227,16 +227,16 @@ async fn no_registry_sees_credentials_of_another() {
                         .await;
                     assert_eq!(head.status, StatusCode::BAD_REQUEST);
                     assert!(
-                        String::from_utf8_lossy(&told).contains("registry_mirror.remote"),
-                        "{told:?}"
+                        String::from_utf8_lossy(&body).contains("registry_mirror.remote"),
+                        "{body:?}"
                     );
                     continue;
                 }
                 host => (&default, host, format!("{path}?ns={host}")),
             };
-        let asked = follow(proxy, path, host, client, hops).await;
-        exchanges += asked;
-        followed += asked - 1;
+        let requests = follow(proxy, path, host, client, hops).await;
+        exchanges += requests;
+        followed += requests - 1;
     }
     assert!(
         followed > EXCHANGES / 10,
@@ -256,7 +256,7 @@ async fn no_registry_sees_credentials_of_another() {
 }
 
 /// Requires a password for every request.
-fn locked(seen: &SeenRequest) -> ScriptedReply {
+fn password_protected(seen: &SeenRequest) -> ScriptedReply {
     ScriptedReply::Say(match seen.header("authorization") {
         Some(_) => reply(200, &[], b""),
         None => reply(401, &[("www-authenticate", "Basic realm=\"r\"")], b""),
@@ -276,19 +276,19 @@ fn open(_: &SeenRequest) -> ScriptedReply {
 }
 
 #[tokio::test]
-async fn while_a_registry_is_down_clients_are_asked_as_it_asked_them() {
+async fn challenges_are_replayed_during_an_outage() {
     use StatusCode as Status;
     let basic = Some("Basic realm=\"r\"");
     let cases = [
         (
-            locked as fn(&SeenRequest) -> _,
+            password_protected as fn(&SeenRequest) -> _,
             WhenRegistryDown::Seen,
             Status::UNAUTHORIZED,
             Status::UNAUTHORIZED,
             basic,
         ),
         (
-            locked,
+            password_protected,
             WhenRegistryDown::Deny,
             Status::SERVICE_UNAVAILABLE,
             Status::SERVICE_UNAVAILABLE,
@@ -329,12 +329,12 @@ async fn while_a_registry_is_down_clients_are_asked_as_it_asked_them() {
         proxy.get("/v2/", &[]).await;
         registry.server.stop().await;
         let (again, _) = proxy.get("/v2/", &[]).await;
-        let said = again
+        let replayed = again
             .headers
             .get("www-authenticate")
-            .map(|said| said.to_str().unwrap());
+            .map(|replayed| replayed.to_str().unwrap());
         assert_eq!(
-            (again.status, said),
+            (again.status, replayed),
             (root, challenge),
             "{when_registry_down:?}"
         );

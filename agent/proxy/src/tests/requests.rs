@@ -60,7 +60,7 @@ async fn absolute_urls_are_proxied() {
 
 /// Two rounds of ten identical clients, plus one with other credentials.
 #[tokio::test]
-async fn equal_questions_for_tags_and_tokens_are_asked_once() {
+async fn identical_tag_and_token_requests_are_coalesced() {
     let (registry, proxy) = mirrored().await;
     let token = "http://registry.example/token?service=registry.example&scope=repository:a/b:pull";
     for (method, uri, questions) in [
@@ -96,7 +96,7 @@ async fn equal_questions_for_tags_and_tokens_are_asked_once() {
 
 /// The backoff applies to all clients and paths.
 #[tokio::test]
-async fn a_registry_that_asks_for_patience_is_left_alone() {
+async fn retry_after_is_honoured() {
     let registry = RecordingRegistry::start(None, |_| {
         ScriptedReply::Say(reply(503, &[("retry-after", "30")], b""))
     })
@@ -193,7 +193,7 @@ async fn a_mirror_asks_its_remote_or_the_namespace() {
 }
 
 #[tokio::test]
-async fn rules_hold_for_proxied_gets_and_not_for_the_mirror() {
+async fn rules_apply_to_proxied_gets_but_not_the_mirror() {
     let registry = RecordingRegistry::start(None, hello).await;
     let new = RecordingRegistry::start(None, hello).await;
     let rule = |regex: &str, direct, redirect: Option<&str>| RuleConfig {
@@ -255,7 +255,7 @@ async fn rules_hold_for_proxied_gets_and_not_for_the_mirror() {
 }
 
 #[tokio::test]
-async fn a_direct_mirror_leaves_the_swarm_alone() {
+async fn a_direct_mirror_bypasses_the_swarm() {
     let registry = RecordingRegistry::start(None, hello).await;
     let mut setup = ProxySetup::of(&registry);
     setup.settings.mirror = MirrorSettings {
@@ -342,8 +342,8 @@ async fn a_push_streams_through() {
     .start()
     .await;
 
-    let (give, mut given) = mpsc::channel::<Bytes>(1);
-    let chunks = stream::poll_fn(move |cx| given.poll_recv(cx));
+    let (chunk_tx, mut chunk_rx) = mpsc::channel::<Bytes>(1);
+    let chunks = stream::poll_fn(move |cx| chunk_rx.poll_recv(cx));
     let chunks =
         futures_util::StreamExt::map(chunks, |chunk| Ok::<_, BoxError>(Frame::data(chunk)));
     let body = BodyExt::boxed(StreamBody::new(chunks));
@@ -360,9 +360,9 @@ async fn a_push_streams_through() {
         for byte in 0..200_u8 {
             let chunk = Bytes::from(vec![byte; 7001]);
             sent.extend_from_slice(&chunk);
-            give.send(chunk).await.unwrap();
+            chunk_tx.send(chunk).await.unwrap();
         }
-        drop(give);
+        drop(chunk_tx);
         sent
     };
     let (answer, sent) = tokio::join!(answer, sending);

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use darter_testing::{ScriptedReply, reply, serve};
 use http::StatusCode;
 
-use super::support::{ProxySetup, RecordingRegistry, blob_bytes, blob_path, pass};
+use super::support::{ProxySetup, RecordingRegistry, blob_bytes, blob_path, advance_clock};
 
 /// Lifetime of a grant.
 const MINUTE: Duration = Duration::from_secs(60);
 
 #[tokio::test]
-async fn who_was_revoked_gets_nothing_after_a_minute() {
+async fn a_revoked_client_gets_nothing_after_a_minute() {
     let revoked = Arc::new(AtomicBool::new(false));
     let ended = revoked.clone();
     let registry = RecordingRegistry::start(None, move |seen| match seen.header("authorization") {
@@ -41,13 +41,13 @@ async fn who_was_revoked_gets_nothing_after_a_minute() {
         (StatusCode::OK, blob_bytes().into())
     );
     revoked.store(true, Ordering::SeqCst);
-    pass(MINUTE - Duration::from_secs(1)).await;
+    advance_clock(MINUTE - Duration::from_secs(1)).await;
     assert_eq!(
         get("Basic alice", Some("bytes=0-0")).await.0,
         StatusCode::PARTIAL_CONTENT,
         "it was allowed to"
     );
-    pass(Duration::from_secs(1)).await;
+    advance_clock(Duration::from_secs(1)).await;
     let opened = proxy.opened();
     for range in [
         None,

@@ -11,7 +11,7 @@ use rustls_pki_types::CertificateDer;
 use tempfile::TempDir;
 
 use super::support::{ProxySetup, RecordingRegistry, TestCa, hello};
-use super::tunnels::through;
+use super::tunnels::connect_tls;
 use crate::wiring;
 
 fn pem(label: &str, der: &[u8]) -> String {
@@ -49,7 +49,7 @@ fn config(dir: &TempDir, certificate: &[u8], key: &[u8]) -> Config {
 }
 
 #[tokio::test]
-async fn certificates_and_keys_are_shown_however_they_were_saved() {
+async fn certificates_and_keys_work_in_all_common_formats() {
     let registry = RecordingRegistry::start(None, hello).await;
     let ca = TestCa::new();
     let certificate = pem("CERTIFICATE", &ca.pair.chain[0]);
@@ -84,7 +84,7 @@ async fn certificates_and_keys_are_shown_however_they_were_saved() {
         let mut setup = ProxySetup::of(&registry);
         setup.settings.hijack = wired.hijack.clone();
         let proxy = setup.start().await;
-        let inside = through(
+        let inside = connect_tls(
             &proxy,
             "registry.example:443",
             "registry.example",

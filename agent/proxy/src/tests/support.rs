@@ -44,10 +44,10 @@ use crate::tls::CertificatePair;
 use crate::{ListenerKind, Proxy, ProxySettings};
 
 /// The timeout for every wait in a test.
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Advances the clock. It is paused only for that moment, because the sockets are real.
-pub(super) async fn pass(time: Duration) {
+pub(super) async fn advance_clock(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;
     tokio::time::resume();
@@ -62,7 +62,7 @@ pub(super) fn mirror_of(registry: String) -> ProxySettings {
         tls: None,
         mirror: MirrorSettings {
             remote: Some(registry),
-            chosen: true,
+            is_explicit: true,
             direct: false,
             via: Vec::new(),
             names: HostNames::default(),
@@ -93,7 +93,7 @@ pub(super) fn manifest() -> String {
 /// A registry that reports the requests received since the last call.
 pub(super) struct RecordingRegistry {
     pub(super) server: ScriptedServer,
-    told: AtomicUsize,
+    taken: AtomicUsize,
 }
 
 /// A request with this header is answered after a second.
@@ -148,15 +148,15 @@ impl RecordingRegistry {
         });
         Self {
             server: ScriptedServer::start_at("127.0.0.1:0", acceptor, answer).await,
-            told: AtomicUsize::new(0),
+            taken: AtomicUsize::new(0),
         }
     }
 
     pub(super) fn take(&self) -> Vec<SeenRequest> {
         let seen = self.server.seen();
-        let told = self.told.swap(seen.len(), Ordering::SeqCst);
+        let taken = self.taken.swap(seen.len(), Ordering::SeqCst);
         seen.into_iter()
-            .skip(told)
+            .skip(taken)
             .map(|seen| SeenRequest {
                 path: path(&seen.path),
                 ..seen
@@ -173,38 +173,38 @@ impl RecordingRegistry {
 }
 
 /// Extracts the path. A proxied request has an absolute URL in its request line.
-fn path(asked: &str) -> String {
-    let path = asked
+fn path(target: &str) -> String {
+    let path = target
         .strip_prefix("http://")
         .and_then(|rest| Some(&rest[rest.find('/')?..]));
-    path.unwrap_or(asked).to_owned()
+    path.unwrap_or(target).to_owned()
 }
 
 /// Runs the agent's forward proxy, which maps external host names to local addresses.
-async fn outside(listener: TcpListener, hosts: BTreeMap<String, SocketAddr>) {
+async fn forward_proxy(listener: TcpListener, hosts: BTreeMap<String, SocketAddr>) {
     let hosts = Arc::new(hosts);
     let mut connections = JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {
-        connections.spawn(lead(stream, hosts.clone()));
+        connections.spawn(forward(stream, hosts.clone()));
     }
 }
 
 /// Connects a client to the host of its first request, or drops it if that is unavailable.
-async fn lead(mut near: TcpStream, hosts: Arc<BTreeMap<String, SocketAddr>>) -> Option<()> {
+async fn forward(mut client: TcpStream, hosts: Arc<BTreeMap<String, SocketAddr>>) -> Option<()> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
-        head.push(near.read_u8().await.ok()?);
+        head.push(client.read_u8().await.ok()?);
     }
     let text = String::from_utf8_lossy(&head);
     let url: Uri = text.split(' ').nth(1)?.parse().ok()?;
     let host = hosts.get(&format!("{}:{}", url.host()?, url.port_u16().unwrap_or(80)))?;
     let mut far = TcpStream::connect(host).await.ok()?;
     if text.starts_with("CONNECT ") {
-        near.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.ok()?;
+        client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.ok()?;
     } else {
         far.write_all(&head).await.ok()?;
     }
-    tokio::io::copy_bidirectional(&mut near, &mut far)
+    tokio::io::copy_bidirectional(&mut client, &mut far)
         .await
         .ok()?;
     Some(())
@@ -333,9 +333,9 @@ impl TestBlobs {
             SwarmBehaviour::FailsToOpen | SwarmBehaviour::Images(..) => {
                 return Err(PullError::Stopping);
             }
-            SwarmBehaviour::Waits(given) => {
-                let mut given = given.lock().unwrap().take().unwrap();
-                return Ok(stream::poll_fn(move |cx| given.poll_recv(cx)).boxed());
+            SwarmBehaviour::Waits(chunk_rx) => {
+                let mut chunk_rx = chunk_rx.lock().unwrap().take().unwrap();
+                return Ok(stream::poll_fn(move |cx| chunk_rx.poll_recv(cx)).boxed());
             }
             SwarmBehaviour::Gives => bytes
                 .chunks(400)
@@ -381,7 +381,7 @@ pub(super) struct RunningProxy {
     pub(super) blobs: Arc<TestBlobs>,
     pub(super) stop: CancellationToken,
     pub(super) task: Option<JoinHandle<()>>,
-    outside: Arc<AbortOnDropHandle<()>>,
+    forward_proxy: Arc<AbortOnDropHandle<()>>,
 }
 
 /// A proxy's setup, which tests adjust before starting it.
@@ -417,17 +417,17 @@ impl ProxySetup {
     pub(super) async fn start_slow(
         mut self,
     ) -> (RunningProxy, mpsc::Sender<Result<Bytes, PullError>>) {
-        let (give, given) = mpsc::channel(1);
-        give.send(Ok(Bytes::from(vec![1; 500]))).await.unwrap();
-        self.swarm = SwarmBehaviour::Waits(Mutex::new(Some(given)));
-        (self.start().await, give)
+        let (chunk_tx, chunk_rx) = mpsc::channel(1);
+        chunk_tx.send(Ok(Bytes::from(vec![1; 500]))).await.unwrap();
+        self.swarm = SwarmBehaviour::Waits(Mutex::new(Some(chunk_rx)));
+        (self.start().await, chunk_tx)
     }
 
     pub(super) async fn start(self) -> RunningProxy {
         let proxies = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let variable = format!("http://{}", proxies.local_addr().unwrap());
         let proxied = Proxies::read(|name| (name == "all_proxy").then(|| variable.clone()), &[]);
-        let outside = Arc::new(AbortOnDropHandle::new(tokio::spawn(outside(
+        let forward_proxy = Arc::new(AbortOnDropHandle::new(tokio::spawn(forward_proxy(
             proxies, self.hosts,
         ))));
         let (upstream, metrics) = testing::upstream_through(proxied, &self.policies);
@@ -456,7 +456,7 @@ impl ProxySetup {
             blobs,
             stop,
             task,
-            outside,
+            forward_proxy,
         };
         if self.granted {
             for registry in [
@@ -488,7 +488,7 @@ impl RunningProxy {
         let client = testing::origin("http://client/", client).headers;
         self.proxy
             .authorizer
-            .saw_manifest(&repository, &client, IMAGE, manifest().as_bytes());
+            .record_manifest(&repository, &client, IMAGE, manifest().as_bytes());
     }
 
     /// Serves the same proxy on another port, as the mirror of one registry.
@@ -502,10 +502,10 @@ impl RunningProxy {
         );
         let (proxy, metrics, blobs) =
             (self.proxy.clone(), self.metrics.clone(), self.blobs.clone());
-        let (stop, task, outside) = (
+        let (stop, task, forward_proxy) = (
             self.stop.clone(),
             Some(tokio::spawn(serving)),
-            self.outside.clone(),
+            self.forward_proxy.clone(),
         );
         Self {
             address,
@@ -514,7 +514,7 @@ impl RunningProxy {
             blobs,
             stop,
             task,
-            outside,
+            forward_proxy,
         }
     }
 
@@ -527,7 +527,7 @@ impl RunningProxy {
         &self,
         request: Request<BoxBody<Bytes, BoxError>>,
     ) -> Response<Incoming> {
-        timeout(PATIENCE, exchange(self.dial().await, request))
+        timeout(TIMEOUT, exchange(self.dial().await, request))
             .await
             .unwrap()
             .unwrap()
@@ -542,7 +542,7 @@ impl RunningProxy {
         let (head, body) = self.send(request("GET", uri, headers)).await.into_parts();
         (
             head,
-            timeout(PATIENCE, body.collect())
+            timeout(TIMEOUT, body.collect())
                 .await
                 .unwrap()
                 .unwrap()
@@ -559,7 +559,7 @@ impl RunningProxy {
             .unwrap();
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
-            head.push(timeout(PATIENCE, stream.read_u8()).await.unwrap().unwrap());
+            head.push(timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap());
         }
         let status = std::str::from_utf8(&head)
             .unwrap()

@@ -23,7 +23,7 @@ use http_body_util::BodyExt as _;
 use sha2::{Digest as _, Sha256};
 
 use super::support::{
-    IMAGE, ProxySetup, RecordingRegistry, RunningProxy, SwarmBehaviour, mirror_of, pass, request,
+    IMAGE, ProxySetup, RecordingRegistry, RunningProxy, SwarmBehaviour, mirror_of, advance_clock, request,
 };
 use crate::ProxySettings;
 use crate::tags::{TagHomes, TagTtls};
@@ -48,9 +48,9 @@ struct RegistryBehaviour {
     image: AtomicUsize,
     down: AtomicBool,
     /// Whether it rejects a HEAD of a tag.
-    headless: AtomicBool,
+    rejects_head: AtomicBool,
     /// Whether it reports the wrong digest for its manifest.
-    wrong: AtomicBool,
+    wrong_digest: AtomicBool,
 }
 
 impl RegistryBehaviour {
@@ -86,7 +86,7 @@ impl RegistryBehaviour {
                 self.image.store(usize::from(image) + 1, Ordering::SeqCst);
                 return ScriptedReply::Say(reply(201, &[], b""));
             }
-            "HEAD" if path == TAG && self.headless.load(Ordering::SeqCst) => {
+            "HEAD" if path == TAG && self.rejects_head.load(Ordering::SeqCst) => {
                 return ScriptedReply::Say(reply(405, &[], b""));
             }
             _ => {}
@@ -97,7 +97,7 @@ impl RegistryBehaviour {
         let Some(number) = by_digest.or_else(|| (path == TAG).then_some(image)) else {
             return ScriptedReply::Say(reply(404, &[], b""));
         };
-        let named = if self.wrong.load(Ordering::SeqCst) {
+        let named = if self.wrong_digest.load(Ordering::SeqCst) {
             digest(99)
         } else {
             digest(number)
@@ -121,7 +121,7 @@ impl RegistryBehaviour {
 #[derive(Default)]
 struct FakeTagHome {
     tags: Mutex<HeldTags>,
-    deaf: AtomicBool,
+    unresponsive: AtomicBool,
 }
 
 /// One agent's link to the home.
@@ -139,16 +139,16 @@ impl TagHomes for HomeConnection {
         &self,
         tag: TagId,
         accepts: AcceptHash,
-        fresh: Duration,
+        age_max: Duration,
     ) -> BoxFuture<'_, Option<(TagMeaning, Duration)>> {
         async move {
-            while !self.home.deaf.load(Ordering::SeqCst) {
+            while !self.home.unresponsive.load(Ordering::SeqCst) {
                 let answer =
                     self.home
                         .tags
                         .lock()
                         .unwrap()
-                        .ask(self.agent, tag, accepts, fresh, now());
+                        .ask(self.agent, tag, accepts, age_max, now());
                 match answer {
                     TagAnswer::Means { meaning, age } => return Some((meaning, age)),
                     TagAnswer::Ask => return None,
@@ -161,7 +161,7 @@ impl TagHomes for HomeConnection {
     }
 
     fn tell(&self, tag: TagId, news: TagNews) -> BoxFuture<'_, ()> {
-        if !self.home.deaf.load(Ordering::SeqCst) {
+        if !self.home.unresponsive.load(Ordering::SeqCst) {
             self.home
                 .tags
                 .lock()
@@ -184,14 +184,14 @@ impl RunningProxy {
         )
     }
 
-    async fn get_tag(&self, who: &str) -> TagResponse {
-        self.ask("GET", TAG, &[("authorization", who), ("accept", IMAGE)])
+    async fn get_tag(&self, client: &str) -> TagResponse {
+        self.ask("GET", TAG, &[("authorization", client), ("accept", IMAGE)])
             .await
     }
 
     /// Asserts that a client receives this image.
-    async fn gets(&self, who: &str, number: u8) {
-        let (status, headers, body) = self.get_tag(who).await;
+    async fn assert_gets(&self, client: &str, number: u8) {
+        let (status, headers, body) = self.get_tag(client).await;
         assert_eq!((status, &body), (StatusCode::OK, &manifest(number)));
         assert_eq!(headers["docker-content-digest"], digest(number).to_string());
         assert_eq!(headers["content-type"], IMAGE);
@@ -218,7 +218,7 @@ impl TagCluster {
         let home = Arc::new(FakeTagHome::default());
         let mut agents = Vec::new();
         for number in 1..=count {
-            let way = HomeConnection {
+            let link = HomeConnection {
                 agent: NodeId::from_bytes([number; 16]),
                 home: home.clone(),
             };
@@ -232,7 +232,7 @@ impl TagCluster {
                 },
                 policies: vec![("127.0.0.1", ConnectionPolicy::default())],
                 swarm: SwarmBehaviour::Images(images, AtomicBool::new(false)),
-                tags: Some((ttls(&registry.server), Arc::new(way))),
+                tags: Some((ttls(&registry.server), Arc::new(link))),
                 ..ProxySetup::of(&registry)
             };
             agents.push(setup.start().await);
@@ -254,7 +254,7 @@ impl TagCluster {
     }
 
     /// Returns the number of registry requests for the tag, and for manifests by digest.
-    fn asked(&self) -> (usize, usize) {
+    fn request_counts(&self) -> (usize, usize) {
         let seen = self.registry.server.seen();
         let reads = seen
             .iter()
@@ -268,11 +268,11 @@ impl TagCluster {
 async fn without_a_ttl_every_tag_is_asked_for() {
     let cluster = TagCluster::start(1, WhenRegistryDown::Seen, |_| TagTtls::default()).await;
     for asked in 1..4 {
-        cluster.agents[0].gets("Basic alice", 0).await;
-        assert_eq!(cluster.asked(), (asked, 0));
+        cluster.agents[0].assert_gets("Basic alice", 0).await;
+        assert_eq!(cluster.request_counts(), (asked, 0));
     }
     cluster.behaviour.image.store(1, Ordering::SeqCst);
-    cluster.agents[0].gets("Basic alice", 1).await;
+    cluster.agents[0].assert_gets("Basic alice", 1).await;
 }
 
 /// Responses are recorded as they pass, without extra requests.
@@ -282,37 +282,37 @@ async fn without_a_ttl_tags_are_known_while_the_registry_is_down() {
     let [first, second] = &cluster.agents[..] else {
         unreachable!()
     };
-    first.gets("Basic alice", 0).await;
-    second.gets("Basic carol", 0).await;
+    first.assert_gets("Basic alice", 0).await;
+    second.assert_gets("Basic carol", 0).await;
     cluster.behaviour.image.store(1, Ordering::SeqCst);
-    second.gets("Basic carol", 1).await;
-    assert_eq!(cluster.asked(), (3, 0));
+    second.assert_gets("Basic carol", 1).await;
+    assert_eq!(cluster.request_counts(), (3, 0));
     cluster.behaviour.down.store(true, Ordering::SeqCst);
     // The more recent of the two agents' results wins.
-    first.gets("Basic alice", 1).await;
-    second.gets("Basic carol", 1).await;
-    for (agent, who) in [
+    first.assert_gets("Basic alice", 1).await;
+    second.assert_gets("Basic carol", 1).await;
+    for (agent, client) in [
         (first, "Basic carol"),
         (second, "Basic alice"),
         (first, "Basic bob"),
     ] {
         assert_eq!(
-            agent.get_tag(who).await.0,
+            agent.get_tag(client).await.0,
             StatusCode::SERVICE_UNAVAILABLE,
-            "{who} was not let in there"
+            "{client} was not let in there"
         );
     }
-    let anew = [
+    let no_cache = [
         ("authorization", "Basic alice"),
         ("accept", IMAGE),
         ("cache-control", "max-age=0, no-cache"),
     ];
     assert_eq!(
-        first.ask("GET", TAG, &anew).await.0,
+        first.ask("GET", TAG, &no_cache).await.0,
         StatusCode::SERVICE_UNAVAILABLE
     );
     // The entry expires after a day.
-    pass(TTL_MAX).await;
+    advance_clock(TTL_MAX).await;
     assert_eq!(
         first.get_tag("Basic alice").await.0,
         StatusCode::SERVICE_UNAVAILABLE
@@ -320,27 +320,27 @@ async fn without_a_ttl_tags_are_known_while_the_registry_is_down() {
 }
 
 #[tokio::test]
-async fn who_wants_to_know_anew_has_the_registry_asked_for_all() {
+async fn no_cache_refreshes_the_tag_for_all_agents() {
     let cluster = TagCluster::of(2, WhenRegistryDown::Seen).await;
-    let anew = [
+    let no_cache = [
         ("authorization", "Basic alice"),
         ("accept", IMAGE),
         ("cache-control", "no-cache"),
     ];
-    cluster.agents[0].gets("Basic alice", 0).await;
+    cluster.agents[0].assert_gets("Basic alice", 0).await;
     cluster.behaviour.image.store(1, Ordering::SeqCst);
-    cluster.agents[1].gets("Basic alice", 0).await;
-    pass(SECOND).await;
+    cluster.agents[1].assert_gets("Basic alice", 0).await;
+    advance_clock(SECOND).await;
     assert_eq!(
-        cluster.agents[1].ask("GET", TAG, &anew).await.2,
+        cluster.agents[1].ask("GET", TAG, &no_cache).await.2,
         manifest(1)
     );
     for agent in &cluster.agents {
-        agent.gets("Basic alice", 1).await;
+        agent.assert_gets("Basic alice", 1).await;
     }
     // An operator can invalidate the tag too, without credentials.
     cluster.behaviour.image.store(2, Ordering::SeqCst);
-    cluster.agents[1].gets("Basic alice", 1).await;
+    cluster.agents[1].assert_gets("Basic alice", 1).await;
     let address = cluster.registry.server.address;
     for (image, is_tag) in [
         ("a/b:latest", true),
@@ -358,20 +358,20 @@ async fn who_wants_to_know_anew_has_the_registry_asked_for_all() {
         );
     }
     for agent in &cluster.agents {
-        agent.gets("Basic alice", 2).await;
+        agent.assert_gets("Basic alice", 2).await;
     }
 }
 
 #[tokio::test]
-async fn a_cluster_asks_once_and_each_agent_whether_its_client_may() {
+async fn a_cluster_resolves_once_and_each_agent_authorizes() {
     let cluster = TagCluster::of(3, WhenRegistryDown::Seen).await;
     for _ in 0..2 {
         for agent in &cluster.agents {
-            agent.gets("Basic alice", 0).await;
+            agent.assert_gets("Basic alice", 0).await;
         }
     }
     // The tag lookup authorized the first agent's client. The other two needed a check each.
-    assert_eq!(cluster.asked(), (1, 2));
+    assert_eq!(cluster.request_counts(), (1, 2));
     // A HEAD gets the same headers and starts no pull.
     let pulls = || {
         cluster
@@ -389,7 +389,7 @@ async fn a_cluster_asks_once_and_each_agent_whether_its_client_may() {
         assert_eq!(headers["content-type"], IMAGE);
         assert_eq!(headers["content-length"], manifest(0).len().to_string());
     }
-    assert_eq!((cluster.asked(), pulls()), ((1, 2), before));
+    assert_eq!((cluster.request_counts(), pulls()), ((1, 2), before));
     // Conditional requests and requests with a query go to the registry.
     let conditional = [&headers[..], &[("if-none-match", "\"x\"")]].concat();
     assert_eq!(
@@ -404,14 +404,14 @@ async fn a_cluster_asks_once_and_each_agent_whether_its_client_may() {
         StatusCode::OK
     );
     assert_eq!(
-        cluster.asked(),
+        cluster.request_counts(),
         (2, 3),
         "of which the one with a query is counted with the others"
     );
 }
 
 #[tokio::test]
-async fn a_head_that_is_asked_first_is_asked_once_too() {
+async fn an_initial_head_is_also_resolved_once() {
     let cluster = TagCluster::of(2, WhenRegistryDown::Seen).await;
     let headers = [("authorization", "Basic alice"), ("accept", IMAGE)];
     for agent in &cluster.agents {
@@ -421,14 +421,14 @@ async fn a_head_that_is_asked_first_is_asked_once_too() {
             (StatusCode::OK, &digest(0).to_string().parse().unwrap())
         );
     }
-    cluster.agents[0].gets("Basic alice", 0).await;
-    assert_eq!(cluster.asked(), (1, 1));
+    cluster.agents[0].assert_gets("Basic alice", 0).await;
+    assert_eq!(cluster.request_counts(), (1, 1));
 }
 
 #[tokio::test]
-async fn who_may_not_read_it_gets_the_registrys_refusal() {
+async fn unauthorized_clients_get_the_registry_refusal() {
     let cluster = TagCluster::of(2, WhenRegistryDown::Seen).await;
-    cluster.agents[0].gets("Basic alice", 0).await;
+    cluster.agents[0].assert_gets("Basic alice", 0).await;
     for agent in &cluster.agents {
         let opened = agent.opened();
         let (status, _, body) = agent.get_tag("Basic bob").await;
@@ -457,24 +457,24 @@ async fn who_may_not_read_it_gets_the_registrys_refusal() {
             .0,
         StatusCode::UNAUTHORIZED
     );
-    cluster.agents[0].gets("Basic alice", 0).await;
+    cluster.agents[0].assert_gets("Basic alice", 0).await;
 }
 
 #[tokio::test]
-async fn an_answer_ends_with_its_ttl() {
+async fn a_resolved_tag_expires_after_its_ttl() {
     let cluster = TagCluster::of(2, WhenRegistryDown::Seen).await;
-    cluster.agents[0].gets("Basic alice", 0).await;
+    cluster.agents[0].assert_gets("Basic alice", 0).await;
     cluster.behaviour.image.store(1, Ordering::SeqCst);
-    pass(TTL - SECOND).await;
-    cluster.agents[1].gets("Basic alice", 0).await;
-    pass(SECOND).await;
-    cluster.agents[1].gets("Basic alice", 1).await;
-    cluster.agents[0].gets("Basic alice", 1).await;
-    assert_eq!(cluster.asked().0, 2);
+    advance_clock(TTL - SECOND).await;
+    cluster.agents[1].assert_gets("Basic alice", 0).await;
+    advance_clock(SECOND).await;
+    cluster.agents[1].assert_gets("Basic alice", 1).await;
+    cluster.agents[0].assert_gets("Basic alice", 1).await;
+    assert_eq!(cluster.request_counts().0, 2);
 }
 
 #[tokio::test]
-async fn who_accepts_something_else_gets_an_answer_of_his_own() {
+async fn tags_are_cached_per_accept_header() {
     let cluster = TagCluster::of(1, WhenRegistryDown::Seen).await;
     let mut asked = 0;
     for (accept, is_new) in [
@@ -494,7 +494,7 @@ async fn who_accepts_something_else_gets_an_answer_of_his_own() {
             manifest(0)
         );
         asked += usize::from(is_new);
-        assert_eq!(cluster.asked().0, asked, "{accept}");
+        assert_eq!(cluster.request_counts().0, asked, "{accept}");
     }
     assert_eq!(
         cluster.agents[0]
@@ -503,7 +503,7 @@ async fn who_accepts_something_else_gets_an_answer_of_his_own() {
             .2,
         manifest(0)
     );
-    assert_eq!(cluster.asked().0, asked + 1);
+    assert_eq!(cluster.request_counts().0, asked + 1);
 }
 
 #[tokio::test]
@@ -512,28 +512,28 @@ async fn a_push_through_any_agent_is_seen_at_once() {
     for (number, method) in ["PUT", "DELETE"].into_iter().enumerate() {
         let number = number as u8;
         for agent in &cluster.agents {
-            agent.gets("Basic alice", number).await;
+            agent.assert_gets("Basic alice", number).await;
         }
         let (status, _, _) = cluster.agents[0]
             .ask(method, TAG, &[("authorization", "Basic alice")])
             .await;
         assert_eq!(status, StatusCode::CREATED);
         for agent in &cluster.agents {
-            agent.gets("Basic alice", number + 1).await;
+            agent.assert_gets("Basic alice", number + 1).await;
         }
     }
     // A push to another tag has no effect.
-    let asked = cluster.asked().0;
+    let asked = cluster.request_counts().0;
     let other = "/v2/a/b/manifests/other";
     cluster.agents[0]
         .ask("PUT", other, &[("authorization", "Basic bob")])
         .await;
-    cluster.agents[0].gets("Basic alice", 2).await;
-    assert_eq!(cluster.asked().0, asked);
+    cluster.agents[0].assert_gets("Basic alice", 2).await;
+    assert_eq!(cluster.request_counts().0, asked);
 }
 
 #[tokio::test]
-async fn while_the_registry_is_down_a_young_answer_serves_whom_the_policy_names() {
+async fn outage_policy_decides_who_gets_a_cached_tag() {
     for (policy, alice, bob) in [
         (WhenRegistryDown::Seen, true, false),
         (WhenRegistryDown::Allow, true, true),
@@ -542,28 +542,28 @@ async fn while_the_registry_is_down_a_young_answer_serves_whom_the_policy_names(
         for knows_home in [true, false] {
             let cluster = TagCluster::of(1, policy).await;
             let agent = &cluster.agents[0];
-            agent.gets("Basic alice", 0).await;
+            agent.assert_gets("Basic alice", 0).await;
             cluster.behaviour.down.store(true, Ordering::SeqCst);
             // The home has died, and its successor is either empty or unresponsive.
             if !knows_home {
                 *cluster.home.tags.lock().unwrap() = HeldTags::default();
             }
             // Let the registry's one-minute grant expire.
-            pass(Duration::from_secs(60)).await;
-            for (who, may) in [("Basic alice", alice), ("Basic bob", bob)] {
-                for deaf in [false, true] {
+            advance_clock(Duration::from_secs(60)).await;
+            for (client, allowed) in [("Basic alice", alice), ("Basic bob", bob)] {
+                for unresponsive in [false, true] {
                     cluster
                         .home
-                        .deaf
-                        .store(deaf && !knows_home, Ordering::SeqCst);
-                    let (status, headers, body) = agent.get_tag(who).await;
-                    if may {
+                        .unresponsive
+                        .store(unresponsive && !knows_home, Ordering::SeqCst);
+                    let (status, headers, body) = agent.get_tag(client).await;
+                    if allowed {
                         assert_eq!(
                             (status, body),
                             (StatusCode::OK, manifest(0)),
-                            "{policy:?} {who} {knows_home}"
+                            "{policy:?} {client} {knows_home}"
                         );
-                        let asked = [("authorization", who), ("accept", IMAGE)];
+                        let asked = [("authorization", client), ("accept", IMAGE)];
                         let (status, described, _) = agent.ask("HEAD", TAG, &asked).await;
                         assert_eq!(status, StatusCode::OK);
                         for name in ["content-type", "content-length", "docker-content-digest"] {
@@ -573,14 +573,14 @@ async fn while_the_registry_is_down_a_young_answer_serves_whom_the_policy_names(
                         assert_eq!(
                             status,
                             StatusCode::SERVICE_UNAVAILABLE,
-                            "{policy:?} {who} {knows_home}"
+                            "{policy:?} {client} {knows_home}"
                         );
                     }
                 }
             }
             // Entries expire after a day, and a tag that was never resolved is not served.
-            cluster.home.deaf.store(false, Ordering::SeqCst);
-            pass(TTL_MAX - Duration::from_secs(60)).await;
+            cluster.home.unresponsive.store(false, Ordering::SeqCst);
+            advance_clock(TTL_MAX - Duration::from_secs(60)).await;
             assert_eq!(
                 agent.get_tag("Basic alice").await.0,
                 StatusCode::SERVICE_UNAVAILABLE
@@ -599,15 +599,15 @@ async fn while_the_registry_is_down_a_young_answer_serves_whom_the_policy_names(
 
 /// If the swarm lacks the manifest or the registry does not know it, the request passes through.
 #[tokio::test]
-async fn where_an_answer_is_of_no_use_the_registry_answers() {
+async fn an_unusable_entry_falls_back_to_the_registry() {
     let cluster = TagCluster::of(1, WhenRegistryDown::Seen).await;
     let agent = &cluster.agents[0];
     let SwarmBehaviour::Images(_, gone) = &agent.blobs.swarm else {
         unreachable!()
     };
     gone.store(true, Ordering::SeqCst);
-    agent.gets("Basic alice", 0).await;
-    assert_eq!(cluster.asked(), (2, 0));
+    agent.assert_gets("Basic alice", 0).await;
+    assert_eq!(cluster.request_counts(), (2, 0));
     gone.store(false, Ordering::SeqCst);
 
     // A member reports a manifest from outside this repository, or a wrong length.
@@ -627,7 +627,7 @@ async fn where_an_answer_is_of_no_use_the_registry_answers() {
             length: length + 1,
         },
     ] {
-        pass(SECOND).await;
+        advance_clock(SECOND).await;
         let liar = HomeConnection {
             agent: NodeId::from_bytes([66; 16]),
             home: cluster.home.clone(),
@@ -646,10 +646,10 @@ async fn where_an_answer_is_of_no_use_the_registry_answers() {
             meaning,
             "it is believed so far"
         );
-        agent.gets("Basic alice", 0).await;
+        agent.assert_gets("Basic alice", 0).await;
     }
     // The manifest type that a member reports is ignored.
-    pass(SECOND).await;
+    advance_clock(SECOND).await;
     let liar = HomeConnection {
         agent: NodeId::from_bytes([66; 16]),
         home: cluster.home.clone(),
@@ -668,53 +668,53 @@ async fn where_an_answer_is_of_no_use_the_registry_answers() {
         },
     )
     .await;
-    agent.gets("Basic alice", 0).await;
+    agent.assert_gets("Basic alice", 0).await;
 }
 
 #[tokio::test]
-async fn a_registry_that_knows_no_head_is_asked_with_get_and_believed_if_its_bytes_are_right() {
+async fn without_head_a_tag_is_resolved_by_a_verified_get() {
     let cluster = TagCluster::of(1, WhenRegistryDown::Seen).await;
     let agent = &cluster.agents[0];
-    cluster.behaviour.headless.store(true, Ordering::SeqCst);
-    cluster.behaviour.wrong.store(true, Ordering::SeqCst);
+    cluster.behaviour.rejects_head.store(true, Ordering::SeqCst);
+    cluster.behaviour.wrong_digest.store(true, Ordering::SeqCst);
     for asked in [2, 4] {
         assert_eq!(agent.get_tag("Basic alice").await.2, manifest(0));
         assert_eq!(
-            cluster.asked().0,
+            cluster.request_counts().0,
             asked,
             "what it says is wrong, so nothing is kept of it"
         );
     }
-    cluster.behaviour.wrong.store(false, Ordering::SeqCst);
+    cluster.behaviour.wrong_digest.store(false, Ordering::SeqCst);
     for _ in 0..2 {
-        agent.gets("Basic alice", 0).await;
-        assert_eq!(cluster.asked().0, 6);
+        agent.assert_gets("Basic alice", 0).await;
+        assert_eq!(cluster.request_counts().0, 6);
     }
 }
 
 #[tokio::test]
-async fn those_who_come_at_once_ask_once_whoever_they_are() {
+async fn concurrent_clients_share_one_lookup() {
     let cluster = TagCluster::of(2, WhenRegistryDown::Seen).await;
     let clients = cluster
         .agents
         .iter()
-        .flat_map(|agent| ["Basic alice", "Basic carol"].map(|who| (agent, who)));
+        .flat_map(|agent| ["Basic alice", "Basic carol"].map(|client| (agent, client)));
     join_all(
         clients
             .cycle()
             .take(40)
-            .map(|(agent, who)| agent.gets(who, 0)),
+            .map(|(agent, client)| agent.assert_gets(client, 0)),
     )
     .await;
-    assert_eq!(cluster.asked().0, 1);
+    assert_eq!(cluster.request_counts().0, 1);
     assert!(
-        cluster.asked().1 <= 3,
+        cluster.request_counts().1 <= 3,
         "whether they may, once for each but the one who asked"
     );
 }
 
 #[tokio::test]
-async fn registries_have_a_ttl_each() {
+async fn each_registry_has_its_own_ttl() {
     for (default, named, once) in [(TTL, Duration::ZERO, false), (Duration::ZERO, TTL, true)] {
         let ttls = |registry: &ScriptedServer| TagTtls {
             default,
@@ -728,8 +728,8 @@ async fn registries_have_a_ttl_each() {
         };
         let cluster = TagCluster::start(1, WhenRegistryDown::Seen, ttls).await;
         for _ in 0..2 {
-            cluster.agents[0].gets("Basic alice", 0).await;
+            cluster.agents[0].assert_gets("Basic alice", 0).await;
         }
-        assert_eq!(cluster.asked().0, if once { 1 } else { 2 });
+        assert_eq!(cluster.request_counts().0, if once { 1 } else { 2 });
     }
 }

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 
 use super::support::{
-    HELLO, PATIENCE, ProxySetup, RecordingRegistry, RunningProxy, TestCa, blob_path, exchange,
+    HELLO, TIMEOUT, ProxySetup, RecordingRegistry, RunningProxy, TestCa, blob_path, exchange,
     hello, request, server_name, tls_client, trusting,
 };
 use crate::hijack::HijackSettings;
@@ -25,7 +25,7 @@ fn certificate(stream: &TlsStream<TcpStream>) -> CertificateDer<'static> {
 }
 
 /// Opens TLS through a tunnel, as a client that trusts `ca` and requests `name`.
-pub(super) async fn through(
+pub(super) async fn connect_tls(
     proxy: &RunningProxy,
     to: &str,
     name: &str,
@@ -34,7 +34,7 @@ pub(super) async fn through(
     let (stream, status) = proxy.connect(to).await;
     assert_eq!(status, 200, "{to}");
     timeout(
-        PATIENCE,
+        TIMEOUT,
         tls_client(&trusting(&[ca])).connect(server_name(name), stream),
     )
     .await
@@ -59,7 +59,7 @@ async fn a_tunnel_shows_the_origins_own_certificate() {
         &["other.example", "registry.example:5000"],
     );
     let proxy = setup.start().await;
-    let stream = through(
+    let stream = connect_tls(
         &proxy,
         "registry.example:443",
         "registry.example",
@@ -92,31 +92,31 @@ async fn each_end_of_a_tunnel_closes_as_the_other_does() {
     let (mut far, _) = far.accept().await.unwrap();
     near.write_all(b"ping").await.unwrap();
     near.shutdown().await.unwrap();
-    let mut heard = Vec::new();
-    timeout(PATIENCE, far.read_to_end(&mut heard))
+    let mut received = Vec::new();
+    timeout(TIMEOUT, far.read_to_end(&mut received))
         .await
         .unwrap()
         .unwrap();
     assert_eq!(
-        heard, b"ping",
+        received, b"ping",
         "the far end sees the end and can still answer"
     );
     far.write_all(b"pong!").await.unwrap();
     drop(far);
-    heard.clear();
-    timeout(PATIENCE, near.read_to_end(&mut heard))
+    received.clear();
+    timeout(TIMEOUT, near.read_to_end(&mut received))
         .await
         .unwrap()
         .unwrap();
     assert_eq!(
-        (&heard[..], proxy.metrics.passed_bytes.get()),
+        (&received[..], proxy.metrics.passed_bytes.get()),
         (&b"pong!"[..], 5)
     );
 }
 
 // S31.
 #[tokio::test]
-async fn tunnels_lead_only_where_they_may() {
+async fn tunnels_reach_only_allowed_targets() {
     let registry = RecordingRegistry::start(None, hello).await;
     let closed = TcpListener::bind("127.0.0.1:0")
         .await
@@ -216,7 +216,7 @@ async fn a_hijacked_host_is_served_with_the_operators_certificate() {
     let proxy = setup.start().await;
     proxy.grant("https://registry.example:443", "library/busybox", &[]);
     for (path, length) in [(blob_path(), 1500), ("/v2/".into(), HELLO.len())] {
-        let stream = through(
+        let stream = connect_tls(
             &proxy,
             "registry.example:443",
             "registry.example",
@@ -249,7 +249,7 @@ async fn a_ca_mints_a_leaf_for_every_host_once() {
     let proxy = setup.start().await;
     let mut leaves = Vec::new();
     for host in ["a.example", "b.example", "a.example", "127.0.0.7"] {
-        let stream = through(&proxy, &format!("{host}:443"), host, &ca.pair.chain[0])
+        let stream = connect_tls(&proxy, &format!("{host}:443"), host, &ca.pair.chain[0])
             .await
             .unwrap();
         assert_eq!(
@@ -261,7 +261,7 @@ async fn a_ca_mints_a_leaf_for_every_host_once() {
     }
     assert!(leaves[0] != leaves[1] && leaves[0] == leaves[2] && leaves[3] != leaves[0]);
     assert!(
-        through(
+        connect_tls(
             &proxy,
             "a.example:443",
             "a.example",
@@ -273,12 +273,12 @@ async fn a_ca_mints_a_leaf_for_every_host_once() {
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_trust_the_certificate_is_told_from_one_that_leaves() {
-    let shown = ServerIdentity::inside(TestCa::new().certificate(&["a.example"])).unwrap();
+async fn a_rejected_certificate_is_distinguished_from_a_disconnect() {
+    let shown = ServerIdentity::for_tunnel(TestCa::new().certificate(&["a.example"])).unwrap();
     let (near, far) = tokio::io::duplex(BUFFER);
     let client = tls_client(&trusting(&[])).connect(server_name("a.example"), near);
     let (client, accepted) = tokio::join!(client, shown.accept(far, Some("a.example")));
-    assert!(client.is_err() && accepted.unwrap_err().is_distrust());
+    assert!(client.is_err() && accepted.unwrap_err().is_certificate_rejected());
     let (near, far) = tokio::io::duplex(BUFFER);
     drop(near);
     assert!(
@@ -286,7 +286,7 @@ async fn a_client_that_does_not_trust_the_certificate_is_told_from_one_that_leav
             .accept(far, Some("a.example"))
             .await
             .unwrap_err()
-            .is_distrust()
+            .is_certificate_rejected()
     );
 }
 
@@ -299,7 +299,7 @@ async fn a_hijacked_tunnel_is_for_its_host_alone() {
     setup.settings.hijack = hijack(&ca.pair, &["*.example"]);
     let proxy = setup.start().await;
     let inside = async |method: &str, uri: &str, headers: &[(&str, &str)]| {
-        let stream = through(&proxy, "a.example:443", "a.example", &ca.pair.chain[0])
+        let stream = connect_tls(&proxy, "a.example:443", "a.example", &ca.pair.chain[0])
             .await
             .unwrap();
         exchange(stream, request(method, uri, headers))
@@ -309,7 +309,7 @@ async fn a_hijacked_tunnel_is_for_its_host_alone() {
             .as_u16()
     };
     assert!(
-        through(&proxy, "a.example:443", "b.example", &ca.pair.chain[0])
+        connect_tls(&proxy, "a.example:443", "b.example", &ca.pair.chain[0])
             .await
             .is_err(),
         "another name"

@@ -10,7 +10,7 @@ use super::link::UpstreamStream;
 use super::proxies::Proxies;
 use super::tls::{PrivateCa, RegistryTls, server_name};
 use super::tunnel::{self, TunnelError};
-use super::{DialError, Dialer, authority, place};
+use super::{DialError, Dialer, authority, split_url};
 
 /// The dialler, proxies and TLS settings for registry connections. An agent has one instance.
 pub struct Egress {
@@ -36,37 +36,37 @@ impl Egress {
 
     /// Returns the `Proxy-Authorization` for plain HTTP requests to `host`.
     pub fn credentials(&self, host: &str, port: u16) -> Option<HeaderValue> {
-        self.proxies.to(false, host, port)?.basic_auth().cloned()
+        self.proxies.select(false, host, port)?.basic_auth().cloned()
     }
 
     /// Connects to the host of `url`. For HTTPS, it verifies the host's certificate.
     pub async fn connect(
         &self,
         url: &Uri,
-        receive_bytes: Option<u32>,
-        also: Option<PrivateCa>,
+        recv_buffer_bytes: Option<u32>,
+        extra_ca: Option<PrivateCa>,
     ) -> Result<UpstreamStream, DialError> {
-        let (https, host, port) = place(url);
+        let (https, host, port) = split_url(url);
         if https {
             let name = server_name(&host)?;
             return self
                 .tls
                 .secure(
-                    self.open(&host, port, receive_bytes).await?,
+                    self.open(&host, port, recv_buffer_bytes).await?,
                     name,
                     port,
-                    also,
+                    extra_ca,
                 )
                 .await;
         }
-        let Some(proxy) = self.proxies.to(false, &host, port) else {
+        let Some(proxy) = self.proxies.select(false, &host, port) else {
             return Ok(UpstreamStream::Plain(
-                self.dialer.dial(&host, port, receive_bytes).await?,
+                self.dialer.dial(&host, port, recv_buffer_bytes).await?,
             ));
         };
-        self.dialer.judge_unresolved(&host, port)?;
+        self.dialer.check_unresolved(&host, port)?;
         Ok(UpstreamStream::Proxy(Box::new(
-            self.reach(&proxy, &host, receive_bytes).await?,
+            self.connect_to_proxy(&proxy, &host, recv_buffer_bytes).await?,
         )))
     }
 
@@ -75,31 +75,31 @@ impl Egress {
         &self,
         host: &str,
         port: u16,
-        receive_bytes: Option<u32>,
+        recv_buffer_bytes: Option<u32>,
     ) -> Result<UpstreamStream, DialError> {
-        let Some(proxy) = self.proxies.to(true, host, port) else {
+        let Some(proxy) = self.proxies.select(true, host, port) else {
             return Ok(UpstreamStream::Plain(
-                self.dialer.dial(host, port, receive_bytes).await?,
+                self.dialer.dial(host, port, recv_buffer_bytes).await?,
             ));
         };
-        self.dialer.judge_unresolved(host, port)?;
-        let mut link = self.reach(&proxy, host, receive_bytes).await?;
-        let asked = tunnel::ask(&mut link, &authority(host, port), proxy.basic_auth()).await;
-        asked.map_err(|reason| failed(&proxy, host, reason))?;
+        self.dialer.check_unresolved(host, port)?;
+        let mut link = self.connect_to_proxy(&proxy, host, recv_buffer_bytes).await?;
+        let result = tunnel::request_tunnel(&mut link, &authority(host, port), proxy.basic_auth()).await;
+        result.map_err(|reason| proxy_error(&proxy, host, reason))?;
         Ok(link)
     }
 
-    async fn reach(
+    async fn connect_to_proxy(
         &self,
         proxy: &Intercept,
         host: &str,
-        receive_bytes: Option<u32>,
+        recv_buffer_bytes: Option<u32>,
     ) -> Result<UpstreamStream, DialError> {
-        let (https, name, port) = place(proxy.uri());
-        let reached = async {
+        let (https, name, port) = split_url(proxy.uri());
+        let connecting = async {
             let link = UpstreamStream::Plain(
                 self.dialer
-                    .dial_judged(&name, port, receive_bytes, true)
+                    .dial_checked(&name, port, recv_buffer_bytes, true)
                     .await?,
             );
             if https {
@@ -108,18 +108,18 @@ impl Egress {
                 Ok(link)
             }
         };
-        reached.await.map_err(|error| match error {
+        connecting.await.map_err(|error| match error {
             DialError::Refused {
                 reason: RefusedAddress::Own,
                 ..
-            } => failed(proxy, host, TunnelError::Own),
-            error => failed(proxy, host, TunnelError::Unreachable(Box::new(error))),
+            } => proxy_error(proxy, host, TunnelError::Own),
+            error => proxy_error(proxy, host, TunnelError::Unreachable(Box::new(error))),
         })
     }
 }
 
-fn failed(proxy: &Intercept, host: &str, reason: TunnelError) -> DialError {
-    let (_, name, port) = place(proxy.uri());
+fn proxy_error(proxy: &Intercept, host: &str, reason: TunnelError) -> DialError {
+    let (_, name, port) = split_url(proxy.uri());
     DialError::Proxy {
         host: host.to_owned(),
         proxy: authority(&name, port),

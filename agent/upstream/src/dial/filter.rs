@@ -63,7 +63,7 @@ const METADATA_NAMES: [&str; 7] = [
 ];
 
 /// Checks a canonical name that a proxy will resolve to an unknown address.
-pub(super) fn judge_name(name: &str) -> Result<(), RefusedAddress> {
+pub(super) fn check_name(name: &str) -> Result<(), RefusedAddress> {
     let last = name.rsplit('.').next().unwrap_or_default();
     if METADATA_NAMES.contains(&name) {
         Err(RefusedAddress::Metadata)
@@ -77,14 +77,14 @@ pub(super) fn judge_name(name: &str) -> Result<(), RefusedAddress> {
 
 /// Checks one address. `local` means that its host is named in the configuration, and `listeners`
 /// are this agent's own addresses.
-pub fn judge(
+pub fn check_address(
     address: SocketAddr,
     local: bool,
     listeners: &[SocketAddr],
 ) -> Result<(), RefusedAddress> {
     let kind = match address.ip() {
-        IpAddr::V4(ip) => v4(ip),
-        IpAddr::V6(ip) => v6(ip),
+        IpAddr::V4(ip) => classify_v4(ip),
+        IpAddr::V6(ip) => classify_v6(ip),
     };
     match kind {
         Some(RefusedAddress::Loopback | RefusedAddress::LinkLocal) if local => {}
@@ -103,7 +103,7 @@ pub fn judge(
     }
 }
 
-fn v4(ip: Ipv4Addr) -> Option<RefusedAddress> {
+fn classify_v4(ip: Ipv4Addr) -> Option<RefusedAddress> {
     if METADATA_V4.contains(&ip) {
         Some(RefusedAddress::Metadata)
     } else if ip.octets()[0] == 0 {
@@ -119,7 +119,7 @@ fn v4(ip: Ipv4Addr) -> Option<RefusedAddress> {
     }
 }
 
-fn v6(ip: Ipv6Addr) -> Option<RefusedAddress> {
+fn classify_v6(ip: Ipv6Addr) -> Option<RefusedAddress> {
     if METADATA_V6.contains(&ip) {
         Some(RefusedAddress::Metadata)
     } else if ip.is_unspecified() {
@@ -131,14 +131,14 @@ fn v6(ip: Ipv6Addr) -> Option<RefusedAddress> {
     } else if ip.is_multicast() {
         Some(RefusedAddress::NotUnicast)
     } else {
-        embedded(ip).and_then(v4)
+        embedded_v4(ip).and_then(classify_v4)
     }
 }
 
 /// Returns the IPv4 address embedded in an IPv6 address: mapped, compatible, translated (RFC 2765),
 /// NAT64 (RFC 6052, and RFC 8215 at its full length), 6to4 (RFC 3056), Teredo (RFC 4380,
 /// obfuscated) or ISATAP (RFC 5214).
-fn embedded(ip: Ipv6Addr) -> Option<Ipv4Addr> {
+fn embedded_v4(ip: Ipv6Addr) -> Option<Ipv4Addr> {
     let [a, b, c, d, e, f, g, h] = ip.segments();
     let from = |high: u16, low: u16| {
         let ([w, x], [y, z]) = (high.to_be_bytes(), low.to_be_bytes());
@@ -166,11 +166,11 @@ mod tests {
     use super::*;
 
     fn verdict(ip: &str, local: bool) -> Result<(), RefusedAddress> {
-        judge(SocketAddr::new(ip.parse().unwrap(), 443), local, &[])
+        check_address(SocketAddr::new(ip.parse().unwrap(), 443), local, &[])
     }
 
     #[test]
-    fn refuses_what_turns_the_agent_against_its_network() {
+    fn refuses_dangerous_addresses() {
         use RefusedAddress::*;
         for (ip, reason) in [
             ("127.0.0.1", Loopback),
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_others_resolve_is_judged_by_its_text() {
+    fn unresolved_names_are_checked_by_their_text() {
         for (name, verdict) in [
             ("registry.example.org", Ok(())),
             ("registry", Ok(())),
@@ -238,14 +238,14 @@ mod tests {
             ("0xa9fea9fe", Err(RefusedAddress::Unclear)),
             ("0251.0376.0251.0376", Err(RefusedAddress::Unclear)),
         ] {
-            assert_eq!(judge_name(name), verdict, "{name}");
+            assert_eq!(check_name(name), verdict, "{name}");
         }
     }
 
     #[test]
-    fn the_agent_is_refused_where_it_listens_and_others_are_not() {
+    fn only_own_listeners_are_refused() {
         let at = |text: &str| {
-            judge(
+            check_address(
                 text.parse().unwrap(),
                 true,
                 &["127.0.0.1:65001", "[::]:65002"].map(|own| own.parse().unwrap()),

@@ -38,7 +38,7 @@ impl UpstreamStream {
 
     /// Makes the kernel close the connection when data or probes go unacknowledged for `max`. A
     /// host that is merely slow to respond still acknowledges them.
-    pub(crate) fn end_when_unheard(&self, max: Duration) -> io::Result<()> {
+    pub(crate) fn set_ack_timeout(&self, max: Duration) -> io::Result<()> {
         let socket = self.socket();
         sockopt::set_tcp_user_timeout(socket, u32::try_from(max.as_millis()).unwrap_or(u32::MAX))?;
         sockopt::set_tcp_keepidle(socket, max)?;
@@ -97,13 +97,13 @@ mod tests {
     use tokio::net::TcpListener;
 
     #[tokio::test]
-    async fn the_kernel_is_told_how_long_a_host_may_be_unheard() {
+    async fn the_ack_timeout_is_set_on_the_socket() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();
         let link = UpstreamStream::Proxy(Box::new(UpstreamStream::Plain(stream)));
-        link.end_when_unheard(Duration::from_secs(5)).unwrap();
+        link.set_ack_timeout(Duration::from_secs(5)).unwrap();
         assert_eq!(sockopt::tcp_user_timeout(link.socket()).unwrap(), 5000);
         assert!(sockopt::socket_keepalive(link.socket()).unwrap());
     }

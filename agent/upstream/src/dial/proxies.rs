@@ -12,7 +12,7 @@ use http::Uri;
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 
 use super::filter::{self, RefusedAddress};
-use super::{authority, place};
+use super::{authority, split_url};
 
 /// Names that always resolve to the local machine.
 const LOOPBACK_NAMES: [&str; 4] = [
@@ -64,7 +64,7 @@ impl Proxies {
         let proxy = |names: &[&'static str]| {
             // An empty value disables the proxy, even if `all_proxy` is set.
             let (name, value) = value(names).or_else(|| value(&["all_proxy", "ALL_PROXY"]))?;
-            match usable(&value, listeners) {
+            match parse_proxy(&value, listeners) {
                 Ok(None) => None,
                 Ok(Some(proxy)) => {
                     tracing::info!(
@@ -114,7 +114,7 @@ impl Proxies {
 
     /// Returns the proxy for a canonical `host` over HTTP or HTTPS. Loopback hosts are never
     /// proxied.
-    pub(super) fn to(&self, https: bool, host: &str, port: u16) -> Option<Intercept> {
+    pub(super) fn select(&self, https: bool, host: &str, port: u16) -> Option<Intercept> {
         if is_loopback(host)
             || self
                 .direct
@@ -140,7 +140,7 @@ fn is_loopback(host: &str) -> bool {
 }
 
 /// Parses a proxy variable. Returns `None` if it is empty.
-fn usable(value: &str, listeners: &[SocketAddr]) -> Result<Option<Intercept>, UnusableProxy> {
+fn parse_proxy(value: &str, listeners: &[SocketAddr]) -> Result<Option<Intercept>, UnusableProxy> {
     if value.trim().is_empty() {
         return Ok(None);
     }
@@ -150,7 +150,7 @@ fn usable(value: &str, listeners: &[SocketAddr]) -> Result<Option<Intercept>, Un
         .build()
         .intercept(&any)
         .ok_or(UnusableProxy::Url)?;
-    let (https, host, port) = place(proxy.uri());
+    let (https, host, port) = split_url(proxy.uri());
     if !https && proxy.uri().scheme_str() != Some("http") {
         return Err(UnusableProxy::Url);
     }
@@ -160,7 +160,7 @@ fn usable(value: &str, listeners: &[SocketAddr]) -> Result<Option<Intercept>, Un
         .ok()
         .filter(|address| *address != IpAddr::from(Ipv6Addr::LOCALHOST));
     let address = address.or_else(|| is_loopback(&host).then_some(Ipv4Addr::LOCALHOST.into()));
-    match address.map(|address| filter::judge(SocketAddr::new(address, port), true, listeners)) {
+    match address.map(|address| filter::check_address(SocketAddr::new(address, port), true, listeners)) {
         Some(Err(RefusedAddress::Own)) => Err(UnusableProxy::Own),
         _ => Ok(Some(proxy)),
     }
@@ -182,11 +182,11 @@ mod tests {
     }
 
     /// Returns the proxies for a host over HTTPS and over HTTP.
-    fn to(variables: &[(&str, &str)], host: &str, port: u16) -> [Option<String>; 2] {
+    fn select(variables: &[(&str, &str)], host: &str, port: u16) -> [Option<String>; 2] {
         let proxies = proxies(variables);
         [true, false].map(|https| {
             proxies
-                .to(https, host, port)
+                .select(https, host, port)
                 .map(|proxy| proxy.uri().to_string())
         })
     }
@@ -220,7 +220,7 @@ mod tests {
             (&[("ALL_PROXY", "http://")], [None, None]),
         ] {
             assert_eq!(
-                to(variables, "registry.example.org", 443),
+                select(variables, "registry.example.org", 443),
                 expected,
                 "{variables:?}"
             );
@@ -253,7 +253,7 @@ mod tests {
             ("", "localhost", 5000, false),
             ("", "a.localhost", 5000, false),
         ] {
-            let [https, _] = to(
+            let [https, _] = select(
                 &[("HTTPS_PROXY", "http://a:3128"), ("NO_PROXY", exceptions)],
                 host,
                 port,
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn the_agent_itself_is_no_proxy_and_others_on_loopback_are() {
+    fn any_loopback_proxy_but_the_agent_is_usable() {
         for (value, expected) in [
             ("http://127.0.0.1:65001", Err(UnusableProxy::Own)),
             ("localhost:65001", Err(UnusableProxy::Own)),
@@ -272,21 +272,21 @@ mod tests {
             ("http://192.0.2.1:65001", Ok(())),
         ] {
             assert_eq!(
-                usable(value, &["[::]:65001".parse().unwrap()])
+                parse_proxy(value, &["[::]:65001".parse().unwrap()])
                     .map(|proxy| assert!(proxy.is_some())),
                 expected,
                 "{value}"
             );
         }
         assert!(
-            to(
+            select(
                 &[("HTTPS_PROXY", "http://127.0.0.1:65001")],
                 "registry.example.org",
                 443
             )[0]
             .is_none()
         );
-        let is_own = |value| usable(value, &["127.0.0.2:65001".parse().unwrap()]).is_err();
+        let is_own = |value| parse_proxy(value, &["127.0.0.2:65001".parse().unwrap()]).is_err();
         assert!(is_own("127.0.0.2:65001") && !is_own("127.0.0.3:65001"));
     }
 
@@ -294,7 +294,7 @@ mod tests {
     #[test]
     fn a_password_is_used_and_not_printed() {
         let proxies = proxies(&[("HTTPS_PROXY", "http://user:s3cr%65t@a:3128")]);
-        let proxy = proxies.to(true, "registry.example.org", 443).unwrap();
+        let proxy = proxies.select(true, "registry.example.org", 443).unwrap();
         assert_eq!(proxy.basic_auth().unwrap(), "Basic dXNlcjpzM2NyZXQ=");
         let text = format!("{proxies:?} {proxy:?} {}", proxy.uri());
         assert!(!text.contains("s3c") && text.contains("a:3128"), "{text}");

@@ -29,7 +29,7 @@ impl SilentHosts {
     }
 
     /// Returns the connect timeout per address of a host.
-    pub(super) fn patience(&self, host: &str, port: u16) -> Duration {
+    pub(super) fn connect_timeout(&self, host: &str, port: u16) -> Duration {
         let silent = lock(&self.0)
             .get(&(host.to_owned(), port))
             .is_some_and(|at| at.elapsed() < times::MEMORY);
@@ -41,12 +41,12 @@ impl SilentHosts {
     }
 
     /// Records whether a dial timed out.
-    pub(super) fn note(&self, host: &str, port: u16, silent: bool) {
-        let place = (host.to_owned(), port);
+    pub(super) fn record(&self, host: &str, port: u16, silent: bool) {
+        let key = (host.to_owned(), port);
         if silent {
-            lock(&self.0).put(place, Instant::now());
+            lock(&self.0).put(key, Instant::now());
         } else {
-            lock(&self.0).pop(&place);
+            lock(&self.0).pop(&key);
         }
     }
 }
@@ -56,19 +56,19 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_host_that_was_silent_is_waited_for_less_until_it_answers_or_a_while_is_over() {
+    async fn a_silent_host_temporarily_gets_a_shorter_timeout() {
         let silent = SilentHosts::new();
-        let patience = || silent.patience("registry.example.org", 443);
-        assert_eq!(patience(), ATTEMPT_TIMEOUT);
-        silent.note("registry.example.org", 443, true);
+        let connect_timeout = || silent.connect_timeout("registry.example.org", 443);
+        assert_eq!(connect_timeout(), ATTEMPT_TIMEOUT);
+        silent.record("registry.example.org", 443, true);
         assert_eq!(
-            (patience(), silent.patience("registry.example.org", 80)),
+            (connect_timeout(), silent.connect_timeout("registry.example.org", 80)),
             (SHORT_TIMEOUT, ATTEMPT_TIMEOUT)
         );
-        silent.note("registry.example.org", 443, false);
-        assert_eq!(patience(), ATTEMPT_TIMEOUT);
-        silent.note("registry.example.org", 443, true);
+        silent.record("registry.example.org", 443, false);
+        assert_eq!(connect_timeout(), ATTEMPT_TIMEOUT);
+        silent.record("registry.example.org", 443, true);
         tokio::time::advance(times::MEMORY).await;
-        assert_eq!(patience(), ATTEMPT_TIMEOUT);
+        assert_eq!(connect_timeout(), ATTEMPT_TIMEOUT);
     }
 }

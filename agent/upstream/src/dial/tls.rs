@@ -89,18 +89,18 @@ impl RegistryTls {
     }
 
     /// Starts TLS on `link` and verifies that the server is `name`. If the server has no configured
-    /// CA, `also` is trusted in addition to the system roots.
+    /// CA, `extra_ca` is trusted in addition to the system roots.
     pub(super) async fn secure(
         &self,
         link: UpstreamStream,
         name: ServerName<'static>,
         port: u16,
-        also: Option<PrivateCa>,
+        extra_ca: Option<PrivateCa>,
     ) -> Result<UpstreamStream, DialError> {
         let host = name.to_str().into_owned();
         let private = self
             .private_ca(&host, port)
-            .or(also)
+            .or(extra_ca)
             .and_then(|PrivateCa(at)| self.private.get(at));
         let config = private.map_or(&self.plain, |(_, config)| config);
         // Read all available data at once rather than one record at a time.
@@ -124,7 +124,7 @@ impl RegistryTls {
                 port,
                 source: Arc::new(error),
             }),
-            Ok(Err(error)) if is_no_tls(&error) => Err(DialError::Plain { host, port }),
+            Ok(Err(error)) if is_not_tls(&error) => Err(DialError::Plain { host, port }),
             Ok(Err(error)) => Err(DialError::Tls {
                 host,
                 source: Arc::new(error),
@@ -138,7 +138,7 @@ impl RegistryTls {
 }
 
 /// Returns whether the server replied with something other than TLS.
-fn is_no_tls(error: &io::Error) -> bool {
+fn is_not_tls(error: &io::Error) -> bool {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
     matches!(
         cause,
@@ -168,7 +168,7 @@ fn trusting(trusted: [Arc<[CertificateDer<'static>]>; 2]) -> Result<Arc<ClientCo
             .iter()
             .flat_map(|certificates| certificates.iter().cloned()),
     );
-    let usual = if roots.is_empty() {
+    let webpki = if roots.is_empty() {
         tracing::warn!(
             "this host has no trusted root certificates: only registries with a ca_file are \
              reachable"
@@ -180,7 +180,7 @@ fn trusting(trusted: [Arc<[CertificateDer<'static>]>; 2]) -> Result<Arc<ClientCo
     let algorithms = provider().signature_verification_algorithms;
     config(Arc::new(TrustedCertVerifier {
         trusted,
-        usual,
+        webpki,
         algorithms,
     }))
 }

@@ -21,14 +21,14 @@ pub(super) struct TrustedCertVerifier {
     /// The system certificates, shared by all registries, and those in the registry's CA file.
     pub(super) trusted: [Arc<[CertificateDer<'static>]>; 2],
     /// The standard verifier with all of them as roots, or `None` if there are none.
-    pub(super) usual: Option<Arc<WebPkiServerVerifier>>,
+    pub(super) webpki: Option<Arc<WebPkiServerVerifier>>,
     pub(super) algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl ServerCertVerifier for TrustedCertVerifier {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
@@ -37,32 +37,32 @@ impl ServerCertVerifier for TrustedCertVerifier {
         if !self
             .trusted
             .iter()
-            .any(|certificates| certificates.contains(shown))
+            .any(|certificates| certificates.contains(end_entity))
         {
-            let usual = self.usual.as_ref().ok_or(CertificateError::UnknownIssuer)?;
-            return usual.verify_server_cert(shown, intermediates, name, ocsp, now);
+            let webpki = self.webpki.as_ref().ok_or(CertificateError::UnknownIssuer)?;
+            return webpki.verify_server_cert(end_entity, intermediates, name, ocsp, now);
         }
-        verify_server_name(&ParsedCertificate::try_from(shown)?, name)?;
-        verify_dates(shown, now)?;
+        verify_server_name(&ParsedCertificate::try_from(end_entity)?, name)?;
+        verify_dates(end_entity, now)?;
         Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, shown, signed, &self.algorithms)
+        verify_tls12_signature(message, end_entity, signed, &self.algorithms)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, shown, signed, &self.algorithms)
+        verify_tls13_signature(message, end_entity, signed, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -70,9 +70,9 @@ impl ServerCertVerifier for TrustedCertVerifier {
     }
 }
 
-fn verify_dates(shown: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
+fn verify_dates(end_entity: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
     let (_, certificate) =
-        X509Certificate::from_der(shown).map_err(|_| CertificateError::BadEncoding)?;
+        X509Certificate::from_der(end_entity).map_err(|_| CertificateError::BadEncoding)?;
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     if now < certificate.validity.not_before.timestamp() {
         return Err(CertificateError::NotValidYet.into());

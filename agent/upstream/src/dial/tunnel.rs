@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use super::DialError;
 
 /// How long a proxy may take to reach the target. The agent's own tunnels have the same timeout.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum size of a proxy's response head. A refusal's head has a few hundred bytes, and its body
 /// is only for browsers.
@@ -35,7 +35,7 @@ pub enum TunnelError {
     #[error("it answered {0}")]
     Answered(StatusCode),
     /// The proxy did not respond in time.
-    #[error("it did not answer within {} s", ANSWER_TIMEOUT.as_secs())]
+    #[error("it did not answer within {} s", RESPONSE_TIMEOUT.as_secs())]
     Silent,
     /// The proxy sent something other than HTTP, or closed the connection.
     #[error("it sent no valid HTTP response")]
@@ -44,7 +44,7 @@ pub enum TunnelError {
 
 /// Turns `link`, a connection to a proxy, into a tunnel to `authority`. No early data from the
 /// target is lost.
-pub(super) async fn ask(
+pub(super) async fn request_tunnel(
     link: &mut (impl AsyncRead + AsyncWrite + Unpin),
     authority: &str,
     credentials: Option<&HeaderValue>,
@@ -63,14 +63,14 @@ pub(super) async fn ask(
             head.push(link.read_u8().await.ok()?);
         }
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
-        let mut answer = httparse::Response::new(&mut headers);
-        answer
+        let mut response = httparse::Response::new(&mut headers);
+        response
             .parse(&head)
             .ok()?
             .is_complete()
-            .then_some(answer.code?)
+            .then_some(response.code?)
     };
-    let code = timeout(ANSWER_TIMEOUT, exchange)
+    let code = timeout(RESPONSE_TIMEOUT, exchange)
         .await
         .map_err(|_| TunnelError::Silent)?;
     match code

@@ -94,8 +94,8 @@ fn self_signed(
 
 // S3
 #[tokio::test]
-async fn a_certificate_of_the_ca_file_is_taken_as_the_servers_own_if_name_and_dates_are_right() {
-    for (name, change, taken) in [
+async fn a_trusted_self_signed_certificate_needs_a_valid_name_and_dates() {
+    for (name, change, accepted) in [
         ("localhost", (|_| {}) as fn(&mut CertificateParams), true),
         ("other.example.org", |_| {}, false),
         (
@@ -115,9 +115,9 @@ async fn a_certificate_of_the_ca_file_is_taken_as_the_servers_own_if_name_and_da
         let registry =
             ScriptedServer::start_at("127.0.0.1:0", Some(tls), |seen| serve(seen, BLOB, &[])).await;
         match fetch(&[("localhost", with_file.clone())], &registry).await {
-            Ok(bytes) => assert!(taken && bytes == BLOB[..9], "{name}"),
+            Ok(bytes) => assert!(accepted && bytes == BLOB[..9], "{name}"),
             Err(error) => assert!(
-                !taken && matches!(dial_error(&error), DialError::Tls { .. }),
+                !accepted && matches!(dial_error(&error), DialError::Tls { .. }),
                 "{name}: {error}"
             ),
         }
@@ -144,7 +144,7 @@ async fn a_certificate_of_the_ca_file_is_taken_as_the_servers_own_if_name_and_da
 }
 
 #[tokio::test]
-async fn a_registrys_ca_counts_for_the_storage_that_it_redirects_to_and_for_nobody_else() {
+async fn a_private_ca_extends_only_to_its_redirect_targets() {
     let (ca, other) = (TestAuthority::new(), TestAuthority::new());
     let storage = ScriptedServer::start_at("127.0.0.1:0", Some(ca.server("localhost")), |seen| {
         serve(seen, BLOB, &[])
@@ -163,12 +163,12 @@ async fn a_registrys_ca_counts_for_the_storage_that_it_redirects_to_and_for_nobo
         })
         .await;
     let at = |origin: &ScriptedServer| format!("localhost:{}", origin.address.port());
-    let (registrys, strangers, storages) = (at(&registry), at(&stranger), at(&storage));
+    let (registry_host, stranger_host, storage_host) = (at(&registry), at(&stranger), at(&storage));
     let (upstream, _) = upstream_with(&[
-        (&registrys, ca.policy()),
-        (&strangers, other.policy()),
+        (&registry_host, ca.policy()),
+        (&stranger_host, other.policy()),
         // This allows loopback but configures no CA.
-        (&storages, ConnectionPolicy::default()),
+        (&storage_host, ConnectionPolicy::default()),
     ]);
     let fetch =
         async |url: &str| read_all(upstream.fetch(&origin(url, &[]), 0..9, LENGTH).await?).await;

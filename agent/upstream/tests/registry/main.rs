@@ -90,7 +90,7 @@ async fn parts_are_fetched_with_the_clients_own_headers_and_counted() {
 
 // S25
 #[tokio::test]
-async fn credentials_stay_at_the_origin_and_are_not_given_back() {
+async fn credentials_are_not_sent_to_other_origins() {
     let back = ScriptedServer::start(|seen| serve(seen, BLOB, &[])).await;
     let home = back.url("/blob");
     let cdn = ScriptedServer::start(move |_| redirect(&home)).await;
@@ -190,7 +190,7 @@ async fn redirects_pass_the_dial_filter_and_end() {
 
 #[tokio::test]
 async fn an_expired_target_is_renewed_once() {
-    for (lifetimes, works) in [(1, true), (2, false)] {
+    for (lifetimes, succeeds) in [(1, true), (2, false)] {
         let cdn = ScriptedServer::start(move |seen| {
             match seen
                 .path
@@ -220,8 +220,8 @@ async fn an_expired_target_is_renewed_once() {
             .fetch(&origin(&registry.url("/b"), &[]), 0..9, LENGTH)
             .await
         {
-            Ok(body) => assert_eq!((works, read_all(body).await.unwrap().len()), (true, 9)),
-            Err(OriginError::Refused { by_registry, .. }) => assert!(!works && !by_registry),
+            Ok(body) => assert_eq!((succeeds, read_all(body).await.unwrap().len()), (true, 9)),
+            Err(OriginError::Refused { by_registry, .. }) => assert!(!succeeds && !by_registry),
             Err(error) => panic!("{error}"),
         }
         assert_eq!(registry.seen().len(), 2);
@@ -229,7 +229,7 @@ async fn an_expired_target_is_renewed_once() {
 }
 
 #[tokio::test]
-async fn a_request_is_passed_on_and_its_answer_back() {
+async fn requests_and_responses_are_forwarded() {
     let registry = ScriptedServer::start(|seen: &SeenRequest| match seen.method.as_str() {
         "PUT" => ScriptedReply::Say(reply(201, &[("location", "/done")], &seen.body)),
         _ => ScriptedReply::Say(reply(
@@ -300,7 +300,7 @@ async fn a_request_is_passed_on_and_its_answer_back() {
 }
 
 /// Measures how long `ask` waits for a response that never comes.
-async fn patience<T>(registry: &ScriptedServer, ask: impl Future<Output = T>) -> Duration {
+async fn time_until_timeout<T>(registry: &ScriptedServer, ask: impl Future<Output = T>) -> Duration {
     let mut ask = std::pin::pin!(ask);
     let asked = registry.seen().len() + 1;
     while registry.seen().len() < asked {
@@ -329,20 +329,20 @@ async fn a_registry_that_fetches_before_it_answers_is_waited_for() {
     };
     let minutes = |waited: Duration| (waited.as_secs() + 30) / 60;
     assert_eq!(
-        minutes(patience(&registry, upstream.fetch(&from, 0..9, LENGTH)).await),
+        minutes(time_until_timeout(&registry, upstream.fetch(&from, 0..9, LENGTH)).await),
         10
     );
     assert_eq!(
-        minutes(patience(&registry, pass("/v2/a/blobs/b")).await),
+        minutes(time_until_timeout(&registry, pass("/v2/a/blobs/b")).await),
         10
     );
     // The registry can answer these without fetching a layer.
     assert_eq!(
-        minutes(patience(&registry, upstream.follow(&Method::HEAD, &from, None)).await),
+        minutes(time_until_timeout(&registry, upstream.follow(&Method::HEAD, &from, None)).await),
         1
     );
     assert_eq!(
-        minutes(patience(&registry, pass("/v2/a/manifests/1")).await),
+        minutes(time_until_timeout(&registry, pass("/v2/a/manifests/1")).await),
         1
     );
 }
@@ -376,7 +376,7 @@ async fn connections_are_not_shared_between_credentials() {
 }
 
 #[tokio::test]
-async fn an_urgent_fetch_does_not_wait_for_those_that_are_held_back() {
+async fn an_urgent_fetch_skips_the_queue() {
     let registry = ScriptedServer::start(|seen| serve(seen, BLOB, &[])).await;
     let (upstream, _) = upstream();
     let from = origin(&registry.url("/b"), &[]);
@@ -397,7 +397,7 @@ async fn an_urgent_fetch_does_not_wait_for_those_that_are_held_back() {
 }
 
 #[tokio::test]
-async fn a_connection_that_was_closed_while_idle_costs_no_error() {
+async fn a_closed_idle_connection_is_retried() {
     let registry = ScriptedServer::start(|seen| match seen.connection {
         0 if seen.path == "/second" => ScriptedReply::Close(Vec::new()),
         _ => serve(seen, BLOB, &[]),
@@ -460,7 +460,7 @@ async fn a_private_ca_is_trusted_where_it_is_configured_and_nowhere_else() {
 
 /// Other clients follow such redirects too. The credentials stay with the registry.
 #[tokio::test]
-async fn storage_may_be_without_tls() {
+async fn storage_may_use_plain_http() {
     let ca = TestAuthority::new();
     let storage = ScriptedServer::start(|seen| serve(seen, BLOB, &[])).await;
     let to = storage.url("/b");
@@ -522,7 +522,7 @@ async fn an_insecure_registry_is_asked_over_plain_http_under_any_scheme() {
 
 /// Model hubs count requests. Authorization checks must still reach the source.
 #[tokio::test]
-async fn a_source_that_redirects_is_asked_once_for_many_parts_until_its_storage_refuses() {
+async fn a_redirect_target_is_reused_until_it_refuses() {
     let refuses = Arc::new(AtomicBool::new(false));
     let refusing = refuses.clone();
     let storage = ScriptedServer::start(move |seen| match refusing.swap(false, Ordering::SeqCst) {

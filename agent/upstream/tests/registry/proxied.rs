@@ -30,7 +30,7 @@ async fn fetch(upstream: &Upstream, url: &str) -> Result<Vec<u8>, OriginError> {
     read_all(upstream.fetch(&origin(url, SECRETS), 0..9, LENGTH).await?).await
 }
 
-fn asked(proxy: &ScriptedServer) -> Vec<String> {
+fn request_lines(proxy: &ScriptedServer) -> Vec<String> {
     proxy
         .seen()
         .iter()
@@ -89,7 +89,7 @@ async fn registries_and_their_storage_are_reached_through_the_proxy() {
             &BLOB[..9]
         );
         assert_eq!(
-            asked(proxy),
+            request_lines(proxy),
             [
                 "CONNECT registry.example.org:443",
                 "CONNECT minio.example.org:9000"
@@ -110,7 +110,7 @@ async fn registries_and_their_storage_are_reached_through_the_proxy() {
 }
 
 #[tokio::test]
-async fn plain_http_is_asked_of_the_proxy_itself() {
+async fn plain_http_is_sent_to_the_proxy_without_a_tunnel() {
     let proxy = ScriptedServer::start(|seen| serve(seen, BLOB, &[])).await;
     let url = format!("http://user:pass@{}", proxy.address);
     let policy = ConnectionPolicy {
@@ -124,7 +124,7 @@ async fn plain_http_is_asked_of_the_proxy_itself() {
             .unwrap(),
         &BLOB[..9]
     );
-    assert_eq!(asked(&proxy), ["GET http://registry.example.org:5000/b"]);
+    assert_eq!(request_lines(&proxy), ["GET http://registry.example.org:5000/b"]);
     let seen = proxy.seen().remove(0);
     assert_eq!(
         seen.header("proxy-authorization"),
@@ -134,7 +134,7 @@ async fn plain_http_is_asked_of_the_proxy_itself() {
 }
 
 #[tokio::test]
-async fn blind_tunnels_lead_through_the_proxy_and_lose_nothing() {
+async fn blind_tunnels_use_the_proxy_and_lose_no_data() {
     let far = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = far.local_addr().unwrap();
     let ca = TestAuthority::new();
@@ -147,7 +147,7 @@ async fn blind_tunnels_lead_through_the_proxy_and_lose_nothing() {
             &[("localhost", ca.policy())],
         );
         greet(&upstream, &far).await;
-        assert_eq!(asked(&proxy), ["CONNECT any.example.org:5001"]);
+        assert_eq!(request_lines(&proxy), ["CONNECT any.example.org:5001"]);
     }
 }
 
@@ -155,18 +155,18 @@ async fn blind_tunnels_lead_through_the_proxy_and_lose_nothing() {
 async fn greet(upstream: &Upstream, far: &tokio::net::TcpListener) {
     let near = async {
         let mut near = upstream.dial("any.example.org", 5001).await.unwrap();
-        let mut heard = [0; 5];
-        near.read_exact(&mut heard).await.unwrap();
-        near.write_all(&heard).await.unwrap();
+        let mut received = [0; 5];
+        near.read_exact(&mut received).await.unwrap();
+        near.write_all(&received).await.unwrap();
         near.flush().await.unwrap();
-        heard
+        received
     };
     let far = async {
         let (mut far, _) = far.accept().await.unwrap();
         far.write_all(b"hello").await.unwrap();
-        let mut heard = [0; 5];
-        far.read_exact(&mut heard).await.unwrap();
-        heard
+        let mut received = [0; 5];
+        far.read_exact(&mut received).await.unwrap();
+        received
     };
     assert_eq!(
         futures_util::future::join(near, far).await,
@@ -176,7 +176,7 @@ async fn greet(upstream: &Upstream, far: &tokio::net::TcpListener) {
 
 // S2
 #[tokio::test]
-async fn what_the_agent_does_not_connect_to_is_not_asked_of_a_proxy_either() {
+async fn the_dial_filter_also_applies_through_a_proxy() {
     let proxy = ScriptedServer::start(|seen| panic!("{seen:?}")).await;
     let here = ScriptedServer::start(|seen| serve(seen, BLOB, &[])).await;
     let (upstream, _) = upstream_through(
@@ -210,7 +210,7 @@ async fn what_the_agent_does_not_connect_to_is_not_asked_of_a_proxy_either() {
 }
 
 #[tokio::test]
-async fn a_proxy_that_does_not_help_is_named_with_the_reason() {
+async fn proxy_errors_name_the_proxy_and_the_reason() {
     let mut closed = ScriptedServer::start(|_| ScriptedReply::Close(Vec::new())).await;
     closed.stop().await;
     for (answer, reason) in [
@@ -234,10 +234,10 @@ async fn a_proxy_that_does_not_help_is_named_with_the_reason() {
             .await
             .unwrap_err();
         assert!(error.is_down(), "{error}");
-        let DialError::Proxy { reason: said, .. } = dial_error(&error) else {
+        let DialError::Proxy { reason: actual, .. } = dial_error(&error) else {
             panic!("{error}")
         };
-        assert!(said.to_string().contains(reason), "{said}");
+        assert!(actual.to_string().contains(reason), "{actual}");
         assert!(
             dial_error(&error)
                 .to_string()

@@ -20,7 +20,7 @@ const RANGE: (&str, &str) = ("content-range", "bytes 5-9/36");
 const CHUNKED: (&str, &str) = ("transfer-encoding", "chunked");
 
 #[tokio::test]
-async fn a_reply_is_taken_if_it_is_exactly_what_was_asked_for() {
+async fn an_exact_range_reply_is_accepted() {
     for right in [
         reply(206, &[RANGE], b"56789"),
         reply(206, &[RANGE, ("content-encoding", "Identity")], b"56789"),
@@ -31,7 +31,7 @@ async fn a_reply_is_taken_if_it_is_exactly_what_was_asked_for() {
 }
 
 #[tokio::test]
-async fn a_reply_that_is_something_else_is_told_apart() {
+async fn wrong_replies_are_classified() {
     const BROKEN: &str = "the registry's reply is wrong";
     const NO_RANGE: &str = "the registry does not serve ranges";
     for (wrong, meaning) in [
@@ -93,7 +93,7 @@ async fn a_reply_that_is_something_else_is_told_apart() {
 }
 
 #[tokio::test]
-async fn a_reply_that_breaks_off_is_cut() {
+async fn a_truncated_reply_is_an_error() {
     for short in [
         reply(206, &[RANGE, ("content-length", "5")], b"567"),
         reply(206, &[RANGE, CHUNKED], b"2\r\n56\r\n3\r\n7"),
@@ -126,9 +126,9 @@ async fn a_reply_that_breaks_off_is_cut() {
 }
 
 #[tokio::test]
-async fn the_whole_blob_is_taken_only_where_it_was_asked_for() {
+async fn a_whole_blob_is_accepted_only_if_requested() {
     let (upstream, _) = upstream();
-    for (reply, works) in [
+    for (reply, succeeds) in [
         (reply(200, &[], BLOB), true),
         (reply(200, &[], &BLOB[1..]), false),
         (
@@ -147,11 +147,11 @@ async fn the_whole_blob_is_taken_only_where_it_was_asked_for() {
             .fetch(&origin(&registry.url("/b"), &[]), 0..LENGTH, LENGTH)
             .await
         {
-            Ok(body) if works => assert_eq!(&read_all(body).await.unwrap()[..], BLOB),
+            Ok(body) if succeeds => assert_eq!(&read_all(body).await.unwrap()[..], BLOB),
             Ok(body) => assert!(matches!(read_all(body).await, Err(OriginError::Broken(_)))),
             Err(error) => {
                 assert!(
-                    !works
+                    !succeeds
                         && matches!(
                             error,
                             OriginError::Broken(_)
@@ -212,7 +212,7 @@ async fn a_refusal_is_the_registrys_own_answer() {
 }
 
 #[tokio::test]
-async fn a_busy_registry_is_left_alone_by_those_it_said_so_to() {
+async fn a_rate_limit_pauses_only_the_limited_credentials() {
     let registry = ScriptedServer::start(|seen| match seen.header("authorization") {
         Some(_) => serve(seen, BLOB, &[]),
         None => ScriptedReply::Say(reply(429, &[("retry-after", "20")], b"slow down")),
@@ -249,7 +249,7 @@ async fn a_busy_registry_is_left_alone_by_those_it_said_so_to() {
 }
 
 #[tokio::test]
-async fn a_registry_that_stops_sending_is_given_up() {
+async fn a_stalled_body_times_out() {
     let registry = ScriptedServer::start(|_| {
         ScriptedReply::Hang(reply(206, &[RANGE, ("content-length", "5")], b"567"))
     })

@@ -5,30 +5,30 @@ use super::*;
 const IMAGE: &str = "application/vnd.oci.image.manifest.v1+json";
 
 impl AuthorizerFixture {
-    fn manifest(&self, who: &[(&str, &str)], letter: char) -> BlobOrigin {
+    fn manifest(&self, client: &[(&str, &str)], letter: char) -> BlobOrigin {
         origin(
             &format!("{}/v2/a/manifests/{}", self.base, digest(letter)),
-            who,
+            client,
         )
     }
 
-    async fn ask_manifest(&self, who: &[(&str, &str)], letter: char) -> AccessVerdict {
+    async fn ask_manifest(&self, client: &[(&str, &str)], letter: char) -> AccessVerdict {
         self.authorizer
             .blob(
-                &self.manifest(who, letter),
+                &self.manifest(client, letter),
                 &self.repository("a"),
                 &digest(letter),
             )
             .await
     }
 
-    fn hold_manifest(&self, who: &[(&str, &str)], letter: char, listed: char) {
+    fn hold_manifest(&self, client: &[(&str, &str)], letter: char, listed: char) {
         let body = format!(
             r#"{{"layers":[{{"digest":"{}","size":5}}]}}"#,
             digest(listed)
         );
-        let (origin, repository) = (self.manifest(who, letter), self.repository("a"));
-        self.authorizer.note_held_manifest(
+        let (origin, repository) = (self.manifest(client, letter), self.repository("a"));
+        self.authorizer.record_cached_manifest(
             &origin,
             &repository,
             &digest(letter),
@@ -40,58 +40,58 @@ impl AuthorizerFixture {
 
 /// Reading the manifest at the last moment must not extend the grant by a minute.
 #[tokio::test]
-async fn a_held_manifest_speaks_no_longer_than_the_registry_did() {
-    let (front, status) = moody().await;
-    granted(&front.ask_manifest(ALICE, 'd').await);
+async fn a_cached_manifest_does_not_extend_its_grant() {
+    let (fixture, status) = switchable_registry().await;
+    granted(&fixture.ask_manifest(ALICE, 'd').await);
     status.store(403, Ordering::SeqCst);
-    pass(YES - Duration::from_secs(1)).await;
-    front.hold_manifest(ALICE, 'd', 'e');
-    granted(&front.ask(ALICE, "a", 'e').await);
+    advance_clock(GRANT_TTL - Duration::from_secs(1)).await;
+    fixture.hold_manifest(ALICE, 'd', 'e');
+    granted(&fixture.ask(ALICE, "a", 'e').await);
     // A manifest that the client was not granted grants nothing.
-    front.hold_manifest(BOB, 'd', 'f');
-    assert_eq!(refused(front.ask(BOB, "a", 'f').await).status(), 403);
-    pass(Duration::from_secs(1)).await;
-    assert_eq!(refused(front.ask(ALICE, "a", 'e').await).status(), 403);
+    fixture.hold_manifest(BOB, 'd', 'f');
+    assert_eq!(refused(fixture.ask(BOB, "a", 'f').await).status(), 403);
+    advance_clock(Duration::from_secs(1)).await;
+    assert_eq!(refused(fixture.ask(ALICE, "a", 'e').await).status(), 403);
 }
 
 /// A runtime resolves a tag with HEAD and then requests that manifest, which the HEAD has already
 /// authorized.
 #[tokio::test]
-async fn what_a_tag_was_said_to_mean_may_be_had_by_him_who_was_told() {
-    let front = AuthorizerFixture::start(WhenRegistryDown::Seen, alices).await;
-    let mut said = HeaderMap::new();
-    said.insert(
+async fn resolving_a_tag_grants_its_manifest() {
+    let fixture = AuthorizerFixture::start(WhenRegistryDown::Seen, alice_only).await;
+    let mut response_headers = HeaderMap::new();
+    response_headers.insert(
         "docker-content-digest",
         digest('d').to_string().parse().unwrap(),
     );
-    said.insert("content-length", LENGTH.into());
-    said.insert("content-type", IMAGE.parse().unwrap());
-    let alice = front.manifest(ALICE, 'd').headers;
-    front
+    response_headers.insert("content-length", LENGTH.into());
+    response_headers.insert("content-type", IMAGE.parse().unwrap());
+    let alice = fixture.manifest(ALICE, 'd').headers;
+    fixture
         .authorizer
-        .saw_manifest_head(&front.repository("a"), &alice, &said);
-    match front.ask_manifest(ALICE, 'd').await {
+        .record_manifest_head(&fixture.repository("a"), &alice, &response_headers);
+    match fixture.ask_manifest(ALICE, 'd').await {
         AccessVerdict::Granted { length, headers } => {
             assert!(length == LENGTH && headers[CONTENT_TYPE] == IMAGE);
         }
         other => panic!("{other:?}"),
     }
-    assert_eq!(front.questions(), 0);
+    assert_eq!(fixture.request_count(), 0);
     assert!(
         !matches!(
-            front.ask_manifest(BOB, 'd').await,
+            fixture.ask_manifest(BOB, 'd').await,
             AccessVerdict::Granted { .. }
         ),
         "it was not said to him"
     );
-    granted(&front.ask(ALICE, "a", 'd').await);
-    assert!(front.questions() >= 2, "nor of the blob of that digest");
+    granted(&fixture.ask(ALICE, "a", 'd').await);
+    assert!(fixture.request_count() >= 2, "nor of the blob of that digest");
 }
 
 #[tokio::test]
-async fn every_warning_of_the_registry_is_said_again() {
+async fn all_registry_warnings_are_forwarded() {
     let warnings = ["299 - \"a\"", "299 - \"b\""];
-    let front = AuthorizerFixture::start(WhenRegistryDown::Seen, move |_| {
+    let fixture = AuthorizerFixture::start(WhenRegistryDown::Seen, move |_| {
         let headers = [
             ("content-length", "5"),
             ("warning", warnings[0]),
@@ -100,7 +100,7 @@ async fn every_warning_of_the_registry_is_said_again() {
         ScriptedReply::Say(reply(200, &headers, b""))
     })
     .await;
-    let AccessVerdict::Granted { headers, .. } = front.ask(ALICE, "a", 'd').await else {
+    let AccessVerdict::Granted { headers, .. } = fixture.ask(ALICE, "a", 'd').await else {
         panic!("not granted")
     };
     assert!(
@@ -111,48 +111,48 @@ async fn every_warning_of_the_registry_is_said_again() {
 
 /// A registry need not serve a manifest as a blob, so one grant does not imply the other.
 #[tokio::test]
-async fn a_manifest_and_a_blob_of_one_digest_are_two_questions() {
-    let front = AuthorizerFixture::start(WhenRegistryDown::Seen, alices).await;
-    granted(&front.ask_manifest(ALICE, 'd').await);
-    granted(&front.ask(ALICE, "a", 'd').await);
-    assert_eq!(front.questions(), 2);
+async fn manifest_and_blob_grants_are_separate() {
+    let fixture = AuthorizerFixture::start(WhenRegistryDown::Seen, alice_only).await;
+    granted(&fixture.ask_manifest(ALICE, 'd').await);
+    granted(&fixture.ask(ALICE, "a", 'd').await);
+    assert_eq!(fixture.request_count(), 2);
 }
 
 #[tokio::test]
-async fn while_the_registry_is_down_a_manifest_has_no_type_and_names_its_blobs_to_whom_is_let_in() {
+async fn outage_policy_covers_manifests_and_their_blobs() {
     for (policy, alice, bob) in [
         (WhenRegistryDown::Seen, true, false),
         (WhenRegistryDown::Allow, true, true),
         (WhenRegistryDown::Deny, false, false),
     ] {
-        let mut front = AuthorizerFixture::start(policy, alices).await;
-        granted(&front.ask_manifest(ALICE, 'd').await);
-        front.registry.stop().await;
-        pass(YES).await;
-        for (who, may) in [(ALICE, alice), (BOB, bob)] {
-            match front.ask_manifest(who, 'd').await {
+        let mut fixture = AuthorizerFixture::start(policy, alice_only).await;
+        granted(&fixture.ask_manifest(ALICE, 'd').await);
+        fixture.registry.stop().await;
+        advance_clock(GRANT_TTL).await;
+        for (client, allowed) in [(ALICE, alice), (BOB, bob)] {
+            match fixture.ask_manifest(client, 'd').await {
                 AccessVerdict::Granted { length, headers } => {
-                    assert!(may && length == LENGTH, "{policy:?} {who:?}");
+                    assert!(allowed && length == LENGTH, "{policy:?} {client:?}");
                     assert!(!headers.contains_key(CONTENT_TYPE));
                 }
                 other => assert!(
-                    !may && matches!(other, AccessVerdict::Unavailable(_)),
-                    "{policy:?} {who:?} {other:?}"
+                    !allowed && matches!(other, AccessVerdict::Unavailable(_)),
+                    "{policy:?} {client:?} {other:?}"
                 ),
             }
-            front.hold_manifest(who, 'd', 'e');
-            let verdict = front.ask(who, "a", 'e').await;
+            fixture.hold_manifest(client, 'd', 'e');
+            let verdict = fixture.ask(client, "a", 'e').await;
             assert_eq!(
                 matches!(verdict, AccessVerdict::Granted { length: 5, .. }),
-                may,
-                "{policy:?} {who:?} {verdict:?}"
+                allowed,
+                "{policy:?} {client:?} {verdict:?}"
             );
             assert!(
                 matches!(
-                    front.ask(who, "b", 'e').await,
+                    fixture.ask(client, "b", 'e').await,
                     AccessVerdict::Unavailable(_)
                 ),
-                "{policy:?} {who:?}"
+                "{policy:?} {client:?}"
             );
         }
     }
