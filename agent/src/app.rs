@@ -63,7 +63,14 @@ const STOP_RESERVE: Duration = Duration::from_millis(500);
 // Leaving the cluster overlaps with draining clients. All other steps are sequential.
 const _: () = {
     assert!(LEAVE_TIMEOUT.as_millis() <= DRAIN.as_millis());
-    let steps = [DRAIN, PULL_STOP_TIMEOUT, DISCONNECT_TIMEOUT, UPLOAD_DRAIN, CLOSE_MAX, STOP_RESERVE];
+    let steps = [
+        DRAIN,
+        PULL_STOP_TIMEOUT,
+        DISCONNECT_TIMEOUT,
+        UPLOAD_DRAIN,
+        CLOSE_MAX,
+        STOP_RESERVE,
+    ];
     let (mut at, mut sum_ms) = (0, 0);
     while at < steps.len() {
         sum_ms += steps[at].as_millis();

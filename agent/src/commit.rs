@@ -53,7 +53,11 @@ mod tests {
             ("-\n", "            "),
             ("", "            "),
         ] {
-            assert_eq!(last_commit(lines.as_bytes()), digits.as_bytes(), "{lines:?}");
+            assert_eq!(
+                last_commit(lines.as_bytes()),
+                digits.as_bytes(),
+                "{lines:?}"
+            );
         }
     }
 }

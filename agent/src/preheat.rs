@@ -268,7 +268,10 @@ impl Preheats {
             let work = tokio::time::timeout(PREHEAT_TIMEOUT, job.run(&progress));
             let ended = match stop.run_until_cancelled(work).await {
                 Some(Ok(ended)) => ended.map_err(|failure| failure.to_string()),
-                Some(Err(_)) => Err(format!("timed out after {} h", PREHEAT_TIMEOUT.as_secs() / 3600)),
+                Some(Err(_)) => Err(format!(
+                    "timed out after {} h",
+                    PREHEAT_TIMEOUT.as_secs() / 3600
+                )),
                 None => Err("it was stopped".to_owned()),
             };
             match &ended {
@@ -413,7 +416,8 @@ impl PreheatJob {
                     .map_or_else(|| Ok(PlatformFilter::own()), str::parse);
                 PreheatSource::Image(
                     url,
-                    platform.map_err(|_| invalid("platform must be all or look like linux/amd64"))?,
+                    platform
+                        .map_err(|_| invalid("platform must be all or look like linux/amd64"))?,
                 )
             }
             PreheatKind::File => PreheatSource::File(url()?),
@@ -451,7 +455,10 @@ impl PreheatJob {
             (Some(_), None) => return Err(invalid("this agent has no peers: it has no secret")),
             (nodes, commander) => commander.zip(nodes),
         };
-        let keep = request.keep.map(|copies| source.keep_order(copies)).transpose()?;
+        let keep = request
+            .keep
+            .map(|copies| source.keep_order(copies))
+            .transpose()?;
         let client = PreheatClient::new(preheats.connect.clone(), headers);
         Ok(Self {
             client,
@@ -486,7 +493,10 @@ impl PreheatJob {
             self.images.keep(name, *copies).await?;
         }
         match &self.others {
-            Some((commander, nodes)) => self.fetch_on_others(commander, nodes, &tasks, progress).await,
+            Some((commander, nodes)) => {
+                self.fetch_on_others(commander, nodes, &tasks, progress)
+                    .await
+            }
             None => Ok(()),
         }
     }

@@ -61,7 +61,9 @@ fn parse(text: &str) -> SeedFile {
                         .flat_map(char::escape_debug)
                         .collect()
                 };
-                parsed.first_invalid.get_or_insert_with(|| (at + 1, quoted()));
+                parsed
+                    .first_invalid
+                    .get_or_insert_with(|| (at + 1, quoted()));
             }
         }
     }

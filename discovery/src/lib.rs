@@ -258,7 +258,9 @@ impl SeedCollector {
         let silent = seeds.is_empty() && !self.optional_sources.contains(&update.source);
         let own = drop_own(&mut seeds, &self.wildcard_ports);
         let union = self.index.apply(update.source, seeds);
-        let found = self.index.found(|source| !self.optional_sources.contains(source));
+        let found = self
+            .index
+            .found(|source| !self.optional_sources.contains(source));
         let changed = self.findings.send_if_modified(|findings| {
             let moved = if silent {
                 findings.silent.insert(update.source)

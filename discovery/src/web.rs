@@ -88,10 +88,8 @@ fn client() -> Result<WebClient, String> {
     let connector = HttpsConnectorBuilder::new().with_provider_and_native_roots(provider);
     let connector = connector
         .map_err(|error| format!("the system's certificate authorities cannot be read: {error}"))?;
-    Ok(
-        Client::builder(TokioExecutor::new())
-            .build(connector.https_or_http().enable_http1().build()),
-    )
+    Ok(Client::builder(TokioExecutor::new())
+        .build(connector.https_or_http().enable_http1().build()))
 }
 
 #[cfg(test)]

@@ -63,7 +63,7 @@ pub fn ranges(header: &str, length: u64) -> Option<Vec<Range<u64>>> {
         range::RangeRequest::One(spec) => spec.within(length).map(|range| vec![range]),
         range::RangeRequest::Several(specs) => range::parts(&specs, length),
         range::RangeRequest::TooMany
-        | range::RangeRequest::Registrys
+        | range::RangeRequest::Unsupported
         | range::RangeRequest::Invalid => None,
     }
 }

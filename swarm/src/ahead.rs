@@ -188,7 +188,10 @@ impl<C: PartialEq, T: Clone> AheadPlanner<C, T> {
             .position(same)
             .and_then(|at| self.images.remove(at))
         {
-            Some(image) => ListedManifest { last_used: now, ..image },
+            Some(image) => ListedManifest {
+                last_used: now,
+                ..image
+            },
             // Too few layers to prefetch any.
             None if layers.len() <= CONSECUTIVE_MIN => return,
             None => {
@@ -382,7 +385,11 @@ impl<C: PartialEq, T: Clone> AheadPlanner<C, T> {
                 .chain(idle)
                 .min()
         };
-        self.images.iter().filter_map(image_deadline).chain(self.recheck_at).min()
+        self.images
+            .iter()
+            .filter_map(image_deadline)
+            .chain(self.recheck_at)
+            .min()
     }
 
     fn running(&self) -> usize {

@@ -303,7 +303,7 @@ impl Home {
     }
 
     /// Postpones the next pulse while no member is watched.
-    pub fn rest_until(&mut self, next: Instant) {
+    pub fn pause_until(&mut self, next: Instant) {
         self.next_pulse_at = Some(next);
     }
 

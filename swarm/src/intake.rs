@@ -71,7 +71,7 @@ impl<W: PartialEq> Intake<W> {
         available
     }
 
-    /// Queues `pull`, whose pieces have at most `bytes`, until [`Self::poll_room`] returns
+    /// Queues `pull`, whose pieces have at most `bytes`, until [`Self::poll_capacity`] returns
     /// it. A pull that is already queued keeps its position.
     pub fn wait(&mut self, pull: W, bytes: u32) {
         if !self.waiting.iter().any(|(other, _)| *other == pull) {
@@ -91,7 +91,7 @@ impl<W: PartialEq> Intake<W> {
     ///
     /// If the first pull needs more bytes than are free, the others wait too. Otherwise it would
     /// starve.
-    pub fn poll_room(&mut self) -> Option<W> {
+    pub fn poll_capacity(&mut self) -> Option<W> {
         let promised_bytes = self.promised_bytes;
         let fits = |bytes: u32| {
             promised_bytes == 0 && self.fits(bytes)
@@ -103,11 +103,12 @@ impl<W: PartialEq> Intake<W> {
             self.promised_bytes += u64::from(bytes);
             return Some(pull);
         }
-        (self.promised_bytes, self.unoffered_slots) = (0, self.unoffered_slots.min(self.free_slots()));
+        (self.promised_bytes, self.unoffered_slots) =
+            (0, self.unoffered_slots.min(self.free_slots()));
         None
     }
 
-    /// Offers a slot to the next pull, because the one that [`Self::poll_room`] returned does not
+    /// Offers a slot to the next pull, because the one that [`Self::poll_capacity`] returned does not
     /// need it.
     pub fn pass_on(&mut self) {
         self.unoffered_slots += 1;
@@ -152,7 +153,8 @@ impl<W: PartialEq> Intake<W> {
     pub fn widen(&mut self, response_time: Duration, now: Instant) {
         let before = self.free_slots();
         self.extra_slots = self.sample_span(now).map_or(0, |span| {
-            lag::extra_pieces(response_time, span / (SAMPLES as u32 - 1)).min(self.tuning.more_in_flight)
+            lag::extra_pieces(response_time, span / (SAMPLES as u32 - 1))
+                .min(self.tuning.more_in_flight)
         });
         self.unoffered_slots += self.free_slots().saturating_sub(before);
     }
@@ -203,7 +205,11 @@ mod tests {
                 intake.came(1, now);
             }
             intake.widen(response_time, now);
-            assert_eq!(intake.free_slots(), Tuning::DEFAULT.downloads + extra_slots, "{interval}");
+            assert_eq!(
+                intake.free_slots(),
+                Tuning::DEFAULT.downloads + extra_slots,
+                "{interval}"
+            );
         }
         intake.widen(response_time, now + times::STALE);
         assert_eq!(intake.free_slots(), Tuning::DEFAULT.downloads);
@@ -229,14 +235,16 @@ mod tests {
 
     /// Returns the pulls that may request a piece now.
     fn woken(intake: &mut Intake<u8>) -> Vec<u8> {
-        std::iter::from_fn(|| intake.poll_room()).collect()
+        std::iter::from_fn(|| intake.poll_capacity()).collect()
     }
 
     /// Returns an intake whose slots are all taken for pieces of `bytes`, with `waiting` queued.
     fn crowded(bytes: u32, waiting: impl IntoIterator<Item = u8>) -> Intake<u8> {
         let mut intake = Intake::default();
         assert!(taken(&mut intake, bytes) > 0);
-        waiting.into_iter().for_each(|pull| intake.wait(pull, bytes));
+        waiting
+            .into_iter()
+            .for_each(|pull| intake.wait(pull, bytes));
         assert_eq!(woken(&mut intake), []);
         intake
     }

@@ -69,7 +69,8 @@ impl LagEstimator {
     pub(crate) fn extra_turns(&self) -> usize {
         // Add one as soon as a response takes a quarter of the piece interval, since it may be
         // late.
-        ((pieces_per_response(self.response_time(), self.interval) + 0.25).round() as usize).min(self.extra_pieces())
+        ((pieces_per_response(self.response_time(), self.interval) + 0.25).round() as usize)
+            .min(self.extra_pieces())
     }
 
     /// The response time of the median peer, or zero if unknown. The median keeps one very near or
@@ -118,7 +119,10 @@ mod tests {
                 "nothing is known yet"
             );
             let index = number % responses_us.len();
-            lag.record_response(peer(index as u8), Duration::from_micros(responses_us[index]));
+            lag.record_response(
+                peer(index as u8),
+                Duration::from_micros(responses_us[index]),
+            );
             lag.record_upload(Duration::from_micros(interval_us * 4), 4);
         }
         lag
@@ -130,10 +134,18 @@ mod tests {
             let lag = lag(&[response_time], interval);
             (lag.extra_pieces(), lag.extra_turns())
         };
-        assert_eq!(extra_pieces(1_000, 21_000), (0, 0), "a millisecond at 100 Mb/s");
+        assert_eq!(
+            extra_pieces(1_000, 21_000),
+            (0, 0),
+            "a millisecond at 100 Mb/s"
+        );
         assert_eq!(extra_pieces(10_000, 21_000), (1, 1));
         assert_eq!(extra_pieces(20_000, 21_000), (2, 1));
-        assert_eq!(extra_pieces(1_000, 210), (10, 5), "a millisecond at 10 Gb/s");
+        assert_eq!(
+            extra_pieces(1_000, 210),
+            (10, 5),
+            "a millisecond at 10 Gb/s"
+        );
         assert_eq!(extra_pieces(1_000_000, 210), (EXTRA_MAX, EXTRA_MAX));
     }
 

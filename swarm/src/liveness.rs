@@ -126,7 +126,7 @@ impl WakeMonitor {
 
     /// Whether this node has just stalled.
     #[must_use]
-    pub fn stood_still(&self, now: Instant) -> bool {
+    pub fn was_suspended(&self, now: Instant) -> bool {
         self.stalled_until.is_some_and(|until| now < until)
     }
 }
@@ -184,7 +184,7 @@ mod tests {
             awake.sleep(now + Duration::from_millis(100));
             (
                 awake.grace(now).map(|until| until - now),
-                awake.stood_still(now),
+                awake.was_suspended(now),
             )
         };
         for _ in 0..100 {

@@ -237,7 +237,8 @@ impl Membership {
 
     /// Replaces the seed addresses. A member that is alone contacts them immediately.
     pub fn set_seeds(&mut self, seeds: BTreeSet<SocketAddr>, now: Instant) {
-        self.schedule.set_seeds(seeds, self.joined, now, &mut self.rng);
+        self.schedule
+            .set_seeds(seeds, self.joined, now, &mut self.rng);
     }
 
     /// Announces this member to the gossip `address` in order to join its cluster.
@@ -358,7 +359,8 @@ impl Membership {
         self.accepted.set_congested(congested);
         let mut rest = plaintext;
         let header: Header<SwimIdentity> = PostcardCodec.decode_header(&mut rest).ok()?;
-        self.paths.record_source(foca::Identity::addr(&header.src), from);
+        self.paths
+            .record_source(foca::Identity::addr(&header.src), from);
         let reachable = |member: &SwimIdentity| self.paths.can_reach(foca::Identity::addr(member));
         if !reachable(&header.src) {
             return Some(());
@@ -458,8 +460,7 @@ impl Membership {
         };
         let known = self.foca.iter_membership_state().find(at_address);
         let ignored = |known: &&foca::Member<SwimIdentity>| {
-            known.id().node != sender.node
-                && foca::Identity::win_addr_conflict(known.id(), sender)
+            known.id().node != sender.node && foca::Identity::win_addr_conflict(known.id(), sender)
         };
         if let Some(list) = known.filter(ignored).and_then(compare::singleton) {
             self.send_comparison(to, &list);
@@ -692,7 +693,10 @@ impl Membership {
             let digest = compare::digest(&self.all_members(), false);
             self.send_comparison(partner, &digest);
         }
-        let Some(mut targets) = self.schedule.targets(self.joined, &live, now, &mut self.rng) else {
+        let Some(mut targets) = self
+            .schedule
+            .targets(self.joined, &live, now, &mut self.rng)
+        else {
             return;
         };
         if !self.joined {

@@ -244,7 +244,9 @@ impl Node {
                     self.send(from, id, NodeMessage::Reply(number, Box::new(reply)));
                 }
             }
-            (NodeMessage::Reply(number, reply), _) => self.handle_reply(from, pull, number, *reply, now),
+            (NodeMessage::Reply(number, reply), _) => {
+                self.handle_reply(from, pull, number, *reply, now)
+            }
             (NodeMessage::Offer(number, theirs), _) => {
                 let ours = self.offer(id);
                 if let Some(pull) = pull {
@@ -273,7 +275,7 @@ impl Node {
                 });
             }
             (NodeMessage::Leave, _) => self.end_turn_of(id, from, None, now),
-            (NodeMessage::Pass(ticket), _) => self.handle_lapsed(ticket, now),
+            (NodeMessage::Pass(ticket), _) => self.handle_turn_expired(ticket, now),
             (NodeMessage::Take(ticket, piece), _) => self.handle_take(id, from, ticket, piece, now),
             (NodeMessage::Cancel(piece), _) => self.end_turn_of(id, from, Some(piece), now),
             (NodeMessage::NoPiece(piece, kind), _) => {
@@ -310,9 +312,9 @@ impl Node {
     }
 
     /// Handles the loss of the connection to `peer`.
-    pub fn handle_parted(&mut self, peer: NodeId, now: Instant) {
+    pub fn handle_disconnected(&mut self, peer: NodeId, now: Instant) {
         for pull in 0..self.pulls.len() {
-            self.with_pull(pull, now, |pull| pull.handle_parted(peer, now));
+            self.with_pull(pull, now, |pull| pull.handle_disconnected(peer, now));
         }
     }
 
@@ -435,9 +437,9 @@ impl Node {
 
     /// Offers free download slots to waiting pulls.
     fn offer_free_slots(&mut self, now: Instant) {
-        while let Some(pull) = self.intake.poll_room() {
+        while let Some(pull) = self.intake.poll_capacity() {
             let mut used = false;
-            self.with_pull(pull, now, |pull| used = pull.task.handle_room(now));
+            self.with_pull(pull, now, |pull| used = pull.task.handle_capacity(now));
             if !used {
                 self.intake.pass_on();
             }
@@ -565,7 +567,11 @@ impl Node {
 
     /// Returns a task's piece layout and the pieces held.
     fn held(&self, id: &TaskId) -> Option<(Geometry, &Bitmap)> {
-        let stored = || self.stored.get(id).map(|(geometry, have)| (*geometry, have));
+        let stored = || {
+            self.stored
+                .get(id)
+                .map(|(geometry, have)| (*geometry, have))
+        };
         self.task(id)
             .map(|task| (task.geometry(), task.have()))
             .or_else(stored)

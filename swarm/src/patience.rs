@@ -36,7 +36,9 @@ impl SilenceEstimator {
     /// Records a sign of life from `peer` after it was overdue for `gap`. Returns whether the state
     /// changed.
     pub(crate) fn record_gap(&mut self, peer: NodeId, gap: Duration, now: Instant) -> bool {
-        let rotated = self.window_start.is_some_and(|window_start| now >= window_start + times::MEMORY);
+        let rotated = self
+            .window_start
+            .is_some_and(|window_start| now >= window_start + times::MEMORY);
         if rotated {
             self.previous = std::mem::take(&mut self.recent);
             self.window_start = (!self.previous.is_empty()).then_some(now);

@@ -196,7 +196,7 @@ impl Pull {
     }
 
     /// Handles the loss of the connection to `peer`, which ends all its sessions.
-    pub fn handle_parted(&mut self, peer: NodeId, now: Instant) {
+    pub fn handle_disconnected(&mut self, peer: NodeId, now: Instant) {
         if self.sessions.remove(&peer).is_some() {
             self.task.handle_neighbour_gone(peer, false, now);
         }

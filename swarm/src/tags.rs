@@ -218,7 +218,11 @@ impl TagCache {
             .get_or_insert_with(tag, TagEntry::new)
             .accepts
             .get_or_insert_with(accepts, TagVariant::default);
-        if let Some((meaning, age)) = variant.cached.as_ref().and_then(|cached| cached.if_fresh(fresh, now)) {
+        if let Some((meaning, age)) = variant
+            .cached
+            .as_ref()
+            .and_then(|cached| cached.if_fresh(fresh, now))
+        {
             return TagAnswer::Means { meaning, age };
         }
         match &mut variant.fetcher {
@@ -275,7 +279,10 @@ impl TagCache {
                     .invalidated_at
                     .is_some_and(|at| now.saturating_duration_since(at) <= age);
                 let variant = tag.accepts.get_or_insert_with(accepts, TagVariant::default);
-                let younger = variant.cached.as_ref().is_none_or(|cached| age < cached.age(now));
+                let younger = variant
+                    .cached
+                    .as_ref()
+                    .is_none_or(|cached| age < cached.age(now));
                 if younger && !outdated {
                     variant.cached = Some(CachedMeaning {
                         meaning,

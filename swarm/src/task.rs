@@ -290,7 +290,8 @@ impl Downloader {
             .get_mut(&peer)
             .and_then(|neighbour| neighbour.delivered(piece))
         {
-            self.stalled.record_piece_time(now.saturating_duration_since(since));
+            self.stalled
+                .record_piece_time(now.saturating_duration_since(since));
         }
         self.arrived(piece, now);
         self.advance(now);
@@ -389,14 +390,14 @@ impl Downloader {
 
     /// Records that the registry has not started to respond to a run's request. Call this again
     /// within [`origin::FIRST_BYTE_TIMEOUT`].
-    pub fn handle_origin_works(&mut self, run: RunId, now: Instant) {
+    pub fn handle_origin_preparing(&mut self, run: RunId, now: Instant) {
         self.origin.record_preparing(run, now);
         self.advance(now);
     }
 
     /// Whether a registry is still preparing a response, for this node or another member.
     #[must_use]
-    pub fn registry_works(&self, now: Instant) -> bool {
+    pub fn is_registry_preparing(&self, now: Instant) -> bool {
         self.origin.waits_for_registry(now)
     }
 

@@ -125,7 +125,12 @@ impl Uploads {
             return None;
         }
         // A peer holds at least the pieces that this node has served it, whatever it claims.
-        let holds = holds.max(self.served_pieces.get(&(task, peer)).copied().unwrap_or_default());
+        let holds = holds.max(
+            self.served_pieces
+                .get(&(task, peer))
+                .copied()
+                .unwrap_or_default(),
+        );
         self.next_ticket += 1;
         let ticket = Ticket(self.next_ticket);
         self.requests.insert(
@@ -167,7 +172,9 @@ impl Uploads {
                 }
                 self.lag.record_response(request.peer, delay);
                 let key = (request.task, request.peer);
-                if self.served_pieces.len() >= COUNTERS_MAX && !self.served_pieces.contains_key(&key) {
+                if self.served_pieces.len() >= COUNTERS_MAX
+                    && !self.served_pieces.contains_key(&key)
+                {
                     self.served_pieces.clear();
                 }
                 let share = self.served_pieces.entry(key).or_default();
@@ -182,16 +189,24 @@ impl Uploads {
     /// piece in `have` is suggested once before any is repeated.
     pub fn name(&mut self, ticket: Ticket, have: &Bitmap) -> Option<PieceIndex> {
         let task = self.requests.get(&ticket)?.task;
-        let in_flight: BTreeSet<PieceIndex> =
-            self.requests_for(&task).filter_map(|request| request.piece).collect();
-        let suggestion = self.suggestions.entry(task).or_insert_with(|| UnnamedPieces {
-            remaining: have.clone(),
-            all_served: false,
-        });
+        let in_flight: BTreeSet<PieceIndex> = self
+            .requests_for(&task)
+            .filter_map(|request| request.piece)
+            .collect();
+        let suggestion = self
+            .suggestions
+            .entry(task)
+            .or_insert_with(|| UnnamedPieces {
+                remaining: have.clone(),
+                all_served: false,
+            });
         if suggestion.remaining.is_empty() {
             suggestion.remaining = have.clone();
         }
-        let piece = suggestion.remaining.iter().find(|piece| !in_flight.contains(piece));
+        let piece = suggestion
+            .remaining
+            .iter()
+            .find(|piece| !in_flight.contains(piece));
         self.requests.get_mut(&ticket)?.piece = piece;
         piece
     }
@@ -213,8 +228,12 @@ impl Uploads {
         let active = self.active();
         self.lag.record_upload(duration, active);
         // For one response time, nothing was being sent and the acknowledgement was in transit.
-        self.slots
-            .record_upload(bytes, duration.saturating_sub(self.lag.response_time()), active, download_rate);
+        self.slots.record_upload(
+            bytes,
+            duration.saturating_sub(self.lag.response_time()),
+            active,
+            download_rate,
+        );
     }
 
     /// The current number of upload slots.
@@ -233,7 +252,9 @@ impl Uploads {
             .max()
             .unwrap_or_default();
         let fit = usize::try_from(BYTES_MAX / u64::from(bytes_max.max(1))).unwrap_or(usize::MAX);
-        self.lag.extra_pieces().min(fit.saturating_sub(self.slots.max()))
+        self.lag
+            .extra_pieces()
+            .min(fit.saturating_sub(self.slots.max()))
     }
 
     /// The peers' response time, or zero if unknown. Pass it to [`crate::intake::Intake::widen`].
@@ -261,7 +282,10 @@ impl Uploads {
     fn schedule(&mut self) -> Vec<UploadStep> {
         let mut steps = Vec::new();
         // The loops below change neither value.
-        let (slots, turns) = (self.slots(), AHEAD + self.lag.extra_turns().min(self.extra_slots()));
+        let (slots, turns) = (
+            self.slots(),
+            AHEAD + self.lag.extra_turns().min(self.extra_slots()),
+        );
         while self.active() < slots
             && let Some(ticket) = self.next_in_state(UploadState::Ready)
         {
@@ -308,8 +332,16 @@ impl Uploads {
                 .suggestions
                 .get(&request.task)
                 .is_some_and(|suggestion| suggestion.all_served);
-            let penalty = if all_served { u64::from(PIECES_BEFORE) } else { 0 };
-            self.last_turn.get(&request.task).copied().unwrap_or_default() + penalty
+            let penalty = if all_served {
+                u64::from(PIECES_BEFORE)
+            } else {
+                0
+            };
+            self.last_turn
+                .get(&request.task)
+                .copied()
+                .unwrap_or_default()
+                + penalty
         };
         candidates
             .min_by_key(|(ticket, request)| (last(request), request.holds, **ticket))
@@ -339,13 +371,21 @@ impl UnsharedPieces {
         if self.suggested.keys().copied().eq(pieces.clone()) {
             return;
         }
-        let suggested = |piece| (piece, self.suggested.get(&piece).copied().unwrap_or_default());
+        let suggested = |piece| {
+            (
+                piece,
+                self.suggested.get(&piece).copied().unwrap_or_default(),
+            )
+        };
         self.suggested = pieces.map(suggested).collect();
     }
 
     /// Returns the piece that was suggested least often.
     pub fn name(&mut self) -> Option<PieceIndex> {
-        let (piece, suggested) = self.suggested.iter_mut().min_by_key(|(_, suggested)| **suggested)?;
+        let (piece, suggested) = self
+            .suggested
+            .iter_mut()
+            .min_by_key(|(_, suggested)| **suggested)?;
         *suggested += 1;
         Some(*piece)
     }
@@ -399,7 +439,10 @@ mod tests {
             "a peer that skips a suggested piece already has it"
         );
         uploads.finish(waits);
-        assert!(uploads.suggestions.is_empty(), "unrequested tasks are dropped");
+        assert!(
+            uploads.suggestions.is_empty(),
+            "unrequested tasks are dropped"
+        );
     }
 
     #[test]
@@ -486,9 +529,13 @@ mod tests {
         assert_eq!(served.into_values().collect::<Vec<_>>(), [5, 5]);
         assert_eq!(uploads.last_turn.len(), 2);
         let remaining: Vec<Ticket> = uploads.requests.keys().copied().collect();
-        remaining.into_iter()
+        remaining
+            .into_iter()
             .for_each(|ticket| drop(uploads.finish(ticket)));
-        assert!(uploads.last_turn.is_empty(), "unrequested tasks are dropped");
+        assert!(
+            uploads.last_turn.is_empty(),
+            "unrequested tasks are dropped"
+        );
     }
 
     #[test]
@@ -592,7 +639,8 @@ mod tests {
             steps.extend(uploads.request(task(1), peer, 0).unwrap().1);
         }
         let remaining: Vec<Ticket> = uploads.requests.keys().copied().collect();
-        remaining.into_iter()
+        remaining
+            .into_iter()
             .for_each(|ticket| drop(uploads.finish(ticket)));
         peak
     }

@@ -97,7 +97,9 @@ impl MemoryTask {
 
     fn source(&self, requester: NodeId, piece: PieceIndex) -> Option<NodeId> {
         let holds = |(node, held): &(&NodeId, &BTreeSet<PieceIndex>)| {
-            **node != requester && held.contains(&piece) && !self.blamed.contains(&(requester, **node))
+            **node != requester
+                && held.contains(&piece)
+                && !self.blamed.contains(&(requester, **node))
         };
         self.members.iter().find(holds).map(|(node, _)| *node)
     }

@@ -32,7 +32,7 @@ pub fn source(destination: IpAddr) -> Option<IpAddr> {
 /// If `target` is a local address, the routes to adjacent addresses are used instead. A floating or
 /// service address is not the source for those.
 #[must_use]
-pub fn known_by(target: IpAddr) -> Option<IpAddr> {
+pub fn source_address_for(target: IpAddr) -> Option<IpAddr> {
     let own = source(target)?;
     let own = if own == target {
         let adjacent = |neighbour| source(neighbour).filter(|source| *source != neighbour);
@@ -65,7 +65,7 @@ pub fn outward(v4: bool, v6: bool) -> Option<IpAddr> {
 
 /// Returns whether this host has a route to other networks, for IPv4 and for IPv6.
 #[must_use]
-pub fn leads_out() -> [bool; 2] {
+pub fn has_route_out() -> [bool; 2] {
     REMOTE_PROBES.map(|target| source(target).is_some_and(is_routable))
 }
 
@@ -112,7 +112,7 @@ mod tests {
     fn loopback_is_its_own_source_and_not_routable() {
         let here = IpAddr::from([127, 0, 0, 1]);
         assert_eq!(source(here), Some(here));
-        assert_eq!(known_by(here), None);
+        assert_eq!(source_address_for(here), None);
         assert!(!is_routable(here) && is_routable([10, 0, 0, 1].into()));
     }
 

@@ -211,7 +211,11 @@ fn admin_token(reader: &mut TreeReader<'_>) -> Option<Arc<Redacted<String>>> {
         .map(Arc::new)
 }
 
-fn node(reader: &mut TreeReader<'_>, listeners: &ListenAddresses, has_peers: bool) -> Option<ThisNode> {
+fn node(
+    reader: &mut TreeReader<'_>,
+    listeners: &ListenAddresses,
+    has_peers: bool,
+) -> Option<ThisNode> {
     const HOST_NAMES: &str = "node.host_names";
     let name = reader.nullable("node.name", scalar::name);
     let host_names = reader.scalars(reader.node(HOST_NAMES), HOST_NAMES, parsed::<HostPattern>);

@@ -62,7 +62,10 @@ impl ListenAddresses {
 
 /// Reads a listen address for members. The default switches to IPv6 if peers reach this host only
 /// that way.
-pub(super) fn member_listen_address(reader: &mut TreeReader<'_>, key: &'static str) -> Option<SocketAddr> {
+pub(super) fn member_listen_address(
+    reader: &mut TreeReader<'_>,
+    key: &'static str,
+) -> Option<SocketAddr> {
     let listen = reader.value(key, scalar::listen)?;
     let v6 = match reader.node(ADVERTISE).map(|node| &node.value) {
         Some(YamlValue::Scalar(advertised)) => {
@@ -80,7 +83,7 @@ pub(super) fn member_listen_address(reader: &mut TreeReader<'_>, key: &'static s
 /// Returns whether this host reaches other networks only over IPv6. It may still have IPv4 for its
 /// containers.
 fn is_ipv6_only() -> bool {
-    route::leads_out() == [false, true]
+    route::has_route_out() == [false, true]
 }
 
 /// Checks that the listeners use this host's addresses and do not conflict.
@@ -211,7 +214,10 @@ fn default_advertise(
     }
     if ip.is_none() && is_ipv6_only() {
         // At least one was set explicitly; the other may have its default.
-        for (key, listen) in member_listeners.into_iter().filter(|(_, listen)| listen.is_ipv4()) {
+        for (key, listen) in member_listeners
+            .into_iter()
+            .filter(|(_, listen)| listen.is_ipv4())
+        {
             let port = listen.port();
             reader.problem(
                 key,

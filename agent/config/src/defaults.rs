@@ -19,7 +19,11 @@ pub(super) struct DefaultKey {
     pub(super) plain: bool,
 }
 
-const fn scalar(path: &'static str, default: &'static str, description: &'static str) -> DefaultKey {
+const fn scalar(
+    path: &'static str,
+    default: &'static str,
+    description: &'static str,
+) -> DefaultKey {
     DefaultKey {
         path,
         default,
@@ -46,7 +50,11 @@ const fn nested(
     }
 }
 
-const fn commented_out(path: &'static str, default: &'static str, description: &'static str) -> DefaultKey {
+const fn commented_out(
+    path: &'static str,
+    default: &'static str,
+    description: &'static str,
+) -> DefaultKey {
     DefaultKey {
         plain: false,
         ..scalar(path, default, description)

@@ -21,7 +21,7 @@ use serde_json::{Value as Json, json};
 use super::problems::{ConfigLocation, Problem, Problems};
 use super::read::{TreeReader, join};
 use super::tree::{self, YamlEntry, YamlNode, YamlValue};
-use super::{defaults, scalar, read_text};
+use super::{defaults, read_text, scalar};
 
 /// The header of the output.
 const HEADER: &str = "# Imported from a dfdaemon.yml of Dragonfly v1. `darter config default` prints all keys with \
@@ -170,8 +170,11 @@ impl Importer<'_> {
         self.copy(map, "", "ratelimit", "limits.download");
         self.copy(map, "", "ratelimit", "limits.upload");
         let mut rules = Vec::new();
-        for YamlEntry { key, location, node } in
-            map.entries().iter().filter(|entry| !is_empty(&entry.node))
+        for YamlEntry {
+            key,
+            location,
+            node,
+        } in map.entries().iter().filter(|entry| !is_empty(&entry.node))
         {
             match key.as_str() {
                 "port" | "hostIp" | "peerPort" | "localIP" | "certpem" | "keypem" | "ratelimit" => {
@@ -181,7 +184,11 @@ impl Importer<'_> {
                 "hijack_https" => self.hijack(node),
                 "registry_mirror" => self.mirror(node),
                 "dfget_flags" => self.dfget_flags(node),
-                _ => self.note(location, key, keys::unsupported_note(key).unwrap_or(keys::UNKNOWN)),
+                _ => self.note(
+                    location,
+                    key,
+                    keys::unsupported_note(key).unwrap_or(keys::UNKNOWN),
+                ),
             }
         }
         if rules.is_empty() {
@@ -255,7 +262,8 @@ impl Importer<'_> {
                     rule[key] = true.into();
                 }
             }
-            if let Some(host) = self.field(map, &path, "redirect", &join(&target, "redirect"), text) {
+            if let Some(host) = self.field(map, &path, "redirect", &join(&target, "redirect"), text)
+            {
                 rule["redirect"] = host.into();
             }
             rules.push(rule);
@@ -422,7 +430,8 @@ impl Importer<'_> {
     }
 
     fn note(&mut self, location: &ConfigLocation, key: &str, message: impl Into<String>) {
-        self.notes.push(Problem::new(location.clone(), key, message));
+        self.notes
+            .push(Problem::new(location.clone(), key, message));
     }
 }
 

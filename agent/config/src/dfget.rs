@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use super::problems::Problems;
 use super::read::TreeReader;
 use super::tree::{self, YamlNode};
-use super::{scalar, read_text};
+use super::{read_text, scalar};
 
 /// The path of v1's file.
 const YAML_PATH: &str = "/etc/dragonfly/dfget.yml";

@@ -36,7 +36,9 @@ const GROUP_WRITE: u32 = 0o020;
 /// Reads a file's secrets, one per line in base64, or returns all of its problems.
 pub(super) fn secrets(path: &Path) -> Result<Vec<Redacted<Vec<u8>>>, Vec<String>> {
     let (bytes, mode) = read(path, SECRET_FILE_BYTES_MAX).map_err(|message| vec![message])?;
-    let mut problems: Vec<String> = permission_problem(path, mode, WORLD_READ_WRITE).into_iter().collect();
+    let mut problems: Vec<String> = permission_problem(path, mode, WORLD_READ_WRITE)
+        .into_iter()
+        .collect();
     let mut secrets = Vec::new();
     let text = match text::decode(&bytes) {
         Ok(text) => text,

@@ -73,10 +73,14 @@ pub fn parse(text: &str) -> Result<EnvFilter, FilterError> {
         .filter(|word| !word.is_empty());
     let words = words.map(directive).collect::<Result<Vec<_>, _>>()?;
     let has_global_level = words.iter().any(|word| level(word).is_some());
-    let words: Vec<&str> = if has_global_level { Vec::new() } else { vec![DEFAULT] }
-        .into_iter()
-        .chain(words.iter().map(String::as_str))
-        .collect();
+    let words: Vec<&str> = if has_global_level {
+        Vec::new()
+    } else {
+        vec![DEFAULT]
+    }
+    .into_iter()
+    .chain(words.iter().map(String::as_str))
+    .collect();
     EnvFilter::try_new(words.join(",")).map_err(|_| FilterError::Unreadable {
         word: text.to_owned(),
     })
@@ -258,7 +262,10 @@ mod tests {
             parts(&format!("{DEFAULT},verbose=trace"))
         );
         let suspects = |text| modules(text).collect::<Vec<_>>();
-        assert_eq!(suspects("verbose, warn;info,debug"), ["verbose", "warn;info"]);
+        assert_eq!(
+            suspects("verbose, warn;info,debug"),
+            ["verbose", "warn;info"]
+        );
         assert!(suspects("warning,darter_store,some::module,foca=debug,[pull],").is_empty());
     }
 

@@ -34,7 +34,11 @@ pub struct Problem {
 impl Problem {
     /// Creates a problem for `key`.
     #[must_use]
-    pub fn new(location: ConfigLocation, key: impl Into<String>, message: impl Into<String>) -> Self {
+    pub fn new(
+        location: ConfigLocation,
+        key: impl Into<String>,
+        message: impl Into<String>,
+    ) -> Self {
         Self {
             location,
             key: key.into(),

@@ -176,7 +176,11 @@ impl<'a> TreeReader<'a> {
         key: &str,
         message: impl Into<String>,
     ) {
-        self.problem_at(&map.at(key).unwrap_or(map).location, join(path, key), message);
+        self.problem_at(
+            &map.at(key).unwrap_or(map).location,
+            join(path, key),
+            message,
+        );
     }
 
     /// Returns the items of a list. Null counts as empty.
@@ -303,12 +307,7 @@ pub(super) fn join(path: &str, key: &str) -> String {
 /// Returns the name that was probably intended.
 pub(super) fn nearest<S: AsRef<str>>(input: &str, names: impl Iterator<Item = S>) -> Option<S> {
     let input = input.to_ascii_lowercase();
-    let measured = names.map(|name| {
-        (
-            distance(&input, &name.as_ref().to_ascii_lowercase()),
-            name,
-        )
-    });
+    let measured = names.map(|name| (distance(&input, &name.as_ref().to_ascii_lowercase()), name));
     // Do not suggest one short word for an unrelated one.
     let near =
         measured.filter(|(distance, name)| *distance <= DISTANCE_MAX.min(name.as_ref().len() / 2));

@@ -25,7 +25,10 @@ impl Config {
             }
             current = section;
             let indent = if section.is_some() { "  " } else { "" };
-            let line = format!("{indent}{name}: {}", self.effective_value(key.path, key.default));
+            let line = format!(
+                "{indent}{name}: {}",
+                self.effective_value(key.path, key.default)
+            );
             let given = match self.location(key.path) {
                 ConfigLocation::File { line, column } => {
                     format!("{}:{line}:{column}", self.origin.file)

@@ -118,7 +118,8 @@ mod tests {
         ] {
             let result = decode(&bytes);
             assert!(
-                result.as_ref()
+                result
+                    .as_ref()
                     .is_err_and(|message| message.contains(expected)),
                 "{expected}: {result:?}"
             );

@@ -99,7 +99,9 @@ pub(super) fn parse(text: &str) -> Result<YamlNode, Problem> {
         Ok(raw) => Ok(node(raw, text)),
         Err(error) => {
             let error = error.without_snippet();
-            let location = error.location().map_or(ConfigLocation::Whole, convert_location);
+            let location = error
+                .location()
+                .map_or(ConfigLocation::Whole, convert_location);
             if let Error::MultipleDocuments { .. } = error {
                 let message = "a second document begins after ---: a configuration is a single document, so \
                      remove the other";
@@ -359,7 +361,8 @@ mod tests {
         ));
         let problem = parse("a: 1\n---\n# old\nb: 1\n").unwrap_err();
         assert!(
-            problem.message
+            problem
+                .message
                 .starts_with("a second document begins after ---"),
             "{problem:?}"
         );

@@ -220,7 +220,11 @@ impl Gossip {
     /// queued one on the same subject. Events that wait too long are dropped and counted. No
     /// download depends on them.
     pub fn publish(&self, body: EventBody) {
-        if self.commands.try_send(GossipCommand::Publish(body)).is_err() {
+        if self
+            .commands
+            .try_send(GossipCommand::Publish(body))
+            .is_err()
+        {
             self.metrics.gossip_events_dropped.inc();
         }
     }

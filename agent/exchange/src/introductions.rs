@@ -99,7 +99,8 @@ impl MemberNames {
         let roster = self.roster.borrow().clone();
         let mut responses = lock(&self.responses);
         responses.retain(|node, (since, response)| {
-            roster.members.contains_key(node) && (response.is_some() || since.elapsed() < RETRY_DELAY)
+            roster.members.contains_key(node)
+                && (response.is_some() || since.elapsed() < RETRY_DELAY)
         });
         roster
             .members
@@ -123,7 +124,9 @@ impl MemberNames {
             stream.receive::<Introduction>().await
         };
         let response: Result<_, NetError> = exchange.await;
-        let fits = |response: &Introduction| response.name.len().max(response.zone.len()) <= NAME_BYTES_MAX;
+        let fits = |response: &Introduction| {
+            response.name.len().max(response.zone.len()) <= NAME_BYTES_MAX
+        };
         if let Some(response) = response.ok().flatten().filter(fits) {
             lock(&self.responses).insert(member.id, (Instant::now(), Some(response)));
         }

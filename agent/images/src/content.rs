@@ -166,7 +166,7 @@ mod tests {
             idle: Duration::ZERO,
             verify_before_stream: false,
             memory_bytes: 0,
-            put_off: Duration::ZERO,
+            write_delay: Duration::ZERO,
         };
         ContentStore::new(
             Store::open(settings, Arc::default()).unwrap(),

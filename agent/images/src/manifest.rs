@@ -161,10 +161,9 @@ impl RawDescriptor<'_> {
     /// name another repository's private blob and read it from the cache.
     fn is_in_repository(&self) -> bool {
         let elsewhere = self.urls.as_ref().is_some_and(|urls| !urls.is_empty());
-        let foreign = self
-            .media_type
-            .as_ref()
-            .is_some_and(|declared| declared.contains("nondistributable") || declared.contains("foreign"));
+        let foreign = self.media_type.as_ref().is_some_and(|declared| {
+            declared.contains("nondistributable") || declared.contains("foreign")
+        });
         !elsewhere && !foreign
     }
 }

@@ -156,7 +156,11 @@ fn parse_host(text: &str) -> Result<String, EndpointError> {
     }
     let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
     let has_empty_label = text.starts_with('.') || text.contains("..");
-    if text.is_empty() || text.len() > HOST_BYTES_MAX || has_empty_label || !text.bytes().all(is_valid) {
+    if text.is_empty()
+        || text.len() > HOST_BYTES_MAX
+        || has_empty_label
+        || !text.bytes().all(is_valid)
+    {
         return Err(EndpointError::Host);
     }
     Ok(text.to_ascii_lowercase())

@@ -153,7 +153,9 @@ impl Authorizer {
         if let Some(verdict) = self.cache().verdict(&query, Instant::now()) {
             return verdict;
         }
-        let request = async { JoinOutcome::<_, AccessVerdict>::All(self.query_registry(origin, &query).await) };
+        let request = async {
+            JoinOutcome::<_, AccessVerdict>::All(self.query_registry(origin, &query).await)
+        };
         match self.in_flight.join(query.clone(), request).await {
             JoinOutcome::All(verdict) | JoinOutcome::One(verdict) => verdict,
         }
@@ -363,7 +365,9 @@ impl Authorizer {
         let query = AccessQuery::of(origin, repository, digest);
         let mut cache = self.cache();
         match cache.granted_at(&query) {
-            Some(requested_at) => cache.grant_blobs(repository, query.principal, &manifest, requested_at),
+            Some(requested_at) => {
+                cache.grant_blobs(repository, query.principal, &manifest, requested_at)
+            }
             None => manifest
                 .blobs
                 .iter()

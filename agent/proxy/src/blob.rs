@@ -129,7 +129,7 @@ impl Proxy {
             return Err(Refusal::Ranges);
         }
         let is_multi_range = matches!(requested, RangeRequest::Several(_));
-        if requested == RangeRequest::Registrys
+        if requested == RangeRequest::Unsupported
             || CONDITIONS
                 .iter()
                 .any(|name| head.headers.contains_key(name))
@@ -299,13 +299,16 @@ pub(super) async fn first_bytes(
 }
 
 /// Resolves the requested ranges. An empty list means the whole blob.
-pub(super) fn resolve_ranges(requested: &RangeRequest, length: u64) -> Result<Vec<Range<u64>>, Refusal> {
+pub(super) fn resolve_ranges(
+    requested: &RangeRequest,
+    length: u64,
+) -> Result<Vec<Range<u64>>, Refusal> {
     let past_end = Refusal::RangePastEnd { length };
     match requested {
         RangeRequest::One(spec) => spec.within(length).map(|part| vec![part]).ok_or(past_end),
         RangeRequest::Several(specs) => range::parts(specs, length).ok_or(past_end),
         RangeRequest::Invalid => Err(Refusal::RangeSyntax),
-        RangeRequest::Whole | RangeRequest::Registrys | RangeRequest::TooMany => Ok(Vec::new()),
+        RangeRequest::Whole | RangeRequest::Unsupported | RangeRequest::TooMany => Ok(Vec::new()),
     }
 }
 
@@ -315,6 +318,6 @@ pub(super) fn requested_ranges(headers: &HeaderMap) -> RangeRequest {
     match (values.next(), values.next()) {
         (None, _) => RangeRequest::Whole,
         (Some(value), None) => value.to_str().map_or(RangeRequest::Invalid, range::parse),
-        (Some(_), Some(_)) => RangeRequest::Registrys,
+        (Some(_), Some(_)) => RangeRequest::Unsupported,
     }
 }

@@ -45,7 +45,10 @@ impl SilentError {
 
 /// Wraps a request body for streaming upstream.
 pub(super) fn request_body(body: Incoming) -> ProxyBody {
-    ProxyBody::new(SentBody { body, idle_timer: None })
+    ProxyBody::new(SentBody {
+        body,
+        idle_timer: None,
+    })
 }
 
 /// A request body that fails if the client stalls.
@@ -174,7 +177,9 @@ impl Body for BlobBody {
         let frame = match ready!(this.rest.poll_next_unpin(cx)) {
             Some(Ok(bytes)) => this.emit(bytes),
             Some(Err(error)) => Err(CutError::Source(error.into())),
-            None => Err(CutError::Short { missing: this.remaining }),
+            None => Err(CutError::Short {
+                missing: this.remaining,
+            }),
         };
         if let Err(error) = &frame {
             let (task, left, error) = (&this.task, this.remaining, chain(error));

@@ -51,12 +51,16 @@ impl Proxy {
         if is_plain_request(&head.headers) {
             let origin = BlobOrigin::of(&head);
             match self.authorizer.blob(&origin, repository, &digest).await {
-                AccessVerdict::Granted { length, headers } if is_cacheable_manifest(length, &headers) => {
+                AccessVerdict::Granted { length, headers }
+                    if is_cacheable_manifest(length, &headers) =>
+                {
                     if let Some(response) = self
                         .serve_cached_manifest(&origin, repository, digest, length, headers)
                         .await?
                     {
-                        if self.authorizer.is_granted_by_registry(&origin, repository, &digest)
+                        if self
+                            .authorizer
+                            .is_granted_by_registry(&origin, repository, &digest)
                             && let Some(media_type) =
                                 known_type(response.headers()).and_then(manifest::type_from_name)
                         {
@@ -80,7 +84,9 @@ impl Proxy {
                 }
                 // A challenge needs no body. Other refusals pass through to get the registry's
                 // body.
-                AccessVerdict::Refused(response) if response.status() == StatusCode::UNAUTHORIZED => {
+                AccessVerdict::Refused(response)
+                    if response.status() == StatusCode::UNAUTHORIZED =>
+                {
                     return Ok(respond::pass_on(response));
                 }
                 _ => {}
@@ -143,14 +149,18 @@ impl Proxy {
             }
         };
         let reported_type = known_type(&headers);
-        let Some(content_type) =
-            reported_type.or_else(|| manifest::declared_type(&content).and_then(super::pass::known_media_type))
+        let Some(content_type) = reported_type
+            .or_else(|| manifest::declared_type(&content).and_then(super::pass::known_media_type))
         else {
             return Ok(None);
         };
-        let manifest =
-            self.authorizer
-                .record_cached_manifest(origin, repository, &digest, content_type, &content);
+        let manifest = self.authorizer.record_cached_manifest(
+            origin,
+            repository,
+            &digest,
+            content_type,
+            &content,
+        );
         self.announce_layers(repository, &origin.headers, &manifest);
         self.record_manifest_parts(digest, &content);
         self.metrics.client_bytes.inc_by(length);

@@ -38,7 +38,11 @@ where
         while let Some((client, stream)) = slots.next() {
             let stream = WatchedConnection::new(stream, limits.give_up);
             let activity = stream.activity();
-            slots.occupy(client.ip(), activity, connections.spawn(handler(stream, client)));
+            slots.occupy(
+                client.ip(),
+                activity,
+                connections.spawn(handler(stream, client)),
+            );
         }
         let next_check = slots.evict_idle(Instant::now());
         tokio::select! {

@@ -33,7 +33,7 @@ pub(super) use call::FileCall;
 
 use super::Proxy;
 use super::authorize::AccessVerdict;
-use super::blob::{BlobDelivery, first_bytes, resolve_ranges, requested_ranges};
+use super::blob::{BlobDelivery, first_bytes, requested_ranges, resolve_ranges};
 use super::body::{self, AnswerBody};
 use super::range::RangeRequest;
 use super::respond::{self, Refusal};
@@ -132,7 +132,9 @@ impl Proxy {
                 return self.pass_bodiless(head).await;
             }
             AccessVerdict::Refused(response) => return Ok(respond::pass_on(response)),
-            AccessVerdict::PassThrough => return self.pass_as_miss(head, MissReason::Unsuited).await,
+            AccessVerdict::PassThrough => {
+                return self.pass_as_miss(head, MissReason::Unsuited).await;
+            }
             AccessVerdict::Unavailable(error) => return Err(Refusal::Unavailable(error)),
         };
         if is_html(&headers) || !if_match_holds(&head.headers, &headers) {
@@ -153,8 +155,8 @@ impl Proxy {
         hints.is_by_rule = hints.filter == rule_filter;
         origin.version = FileVersion::of(&headers);
         let Some(length) = length else {
-            let name =
-                name::of(&origin, &hints, &headers, None).filter(|_| requested == RangeRequest::Whole);
+            let name = name::of(&origin, &hints, &headers, None)
+                .filter(|_| requested == RangeRequest::Whole);
             let Some(name) = name else {
                 return self.pass_as_miss(head, MissReason::Unsuited).await;
             };

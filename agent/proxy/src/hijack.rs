@@ -56,7 +56,9 @@ impl Hijacker {
     pub(super) fn new(settings: &HijackSettings) -> Result<Self, HijackError> {
         let certificates = match LeafIssuer::new(&settings.pair)? {
             Some(authority) => CertificateSource::Leaves(Box::new(authority)),
-            None => CertificateSource::Certificate(ServerIdentity::for_tunnel(settings.pair.clone())?),
+            None => {
+                CertificateSource::Certificate(ServerIdentity::for_tunnel(settings.pair.clone())?)
+            }
         };
         Ok(Self {
             hosts: settings.hosts.clone(),
@@ -89,7 +91,10 @@ impl Hijacker {
             }
         };
         let accepted = identity.accept(io, Some(host.host())).await;
-        if accepted.as_ref().is_err_and(TlsError::is_certificate_rejected) {
+        if accepted
+            .as_ref()
+            .is_err_and(TlsError::is_certificate_rejected)
+        {
             self.distrust.warn_once(host, Instant::now());
         }
         Ok(accepted?)

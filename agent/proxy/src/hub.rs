@@ -161,11 +161,13 @@ impl Hub {
             .get(HOST)
             .and_then(|host| host.to_str().ok())
             .unwrap_or_default();
-        Some(
-            url.map(|url| {
-                MirroredRequest::under_prefix(format!("{scheme}://{agent_host}{PREFIX}"), url, base_path)
-            }),
-        )
+        Some(url.map(|url| {
+            MirroredRequest::under_prefix(
+                format!("{scheme}://{agent_host}{PREFIX}"),
+                url,
+                base_path,
+            )
+        }))
     }
 }
 
@@ -185,7 +187,10 @@ impl Proxy {
         let is_bodiless = request.body().is_end_stream();
         let (mut head, body) = request.into_parts();
         head.uri = url;
-        if is_bodiless && hub.is_file(&head.uri) && matches!(head.method, Method::GET | Method::HEAD) {
+        if is_bodiless
+            && hub.is_file(&head.uri)
+            && matches!(head.method, Method::GET | Method::HEAD)
+        {
             return self.serve_hub_file(hub, head, false).await;
         }
         let is_listing = listing::is_listing(hub.path(&head.uri));
@@ -209,7 +214,11 @@ impl Proxy {
         is_marked: bool,
     ) -> Result<Response<AnswerBody>, Refusal> {
         let is_get = head.method == Method::GET;
-        let cached = if is_get { hub.cache.get_fresh(&head) } else { None };
+        let cached = if is_get {
+            hub.cache.get_fresh(&head)
+        } else {
+            None
+        };
         let file = match cached {
             Some(file) => file,
             None => match self.describe(hub, &head).await? {
@@ -335,8 +344,7 @@ impl Proxy {
                 return Ok(HubReply::File(Box::new(file)));
             }
             let next = headers.get(LOCATION).filter(|_| status.is_redirection());
-            let next =
-                next.and_then(|location| resolve(&probe.uri, location.to_str().ok()?).ok());
+            let next = next.and_then(|location| resolve(&probe.uri, location.to_str().ok()?).ok());
             match next {
                 Some(next) if self.is_same_origin(&next, &probe.uri) => probe.uri = next,
                 _ => return self.pass_to_hub(head, response).await.map(HubReply::Answer),
@@ -399,7 +407,11 @@ fn request_raw_file(headers: &mut HeaderMap) {
 /// Returns the file that a response describes, if it has a length and an entity tag.
 fn parse_file(url: &Uri, response: &HeaderMap) -> Option<HubFile> {
     let linked = response.get(LINKED_TAG);
-    let tag = linked.or_else(|| response.get(ETAG).filter(|_| !response.contains_key(LOCATION)))?;
+    let tag = linked.or_else(|| {
+        response
+            .get(ETAG)
+            .filter(|_| !response.contains_key(LOCATION))
+    })?;
     let size = response.get(if linked.is_some() {
         LINKED_SIZE
     } else {
@@ -522,7 +534,8 @@ mod tests {
         let giant = parse_file(&url, &response("50000000001")).unwrap();
         assert!(giant.headers.contains_key("x-xet-hash"));
         assert!(
-            parse_file(&url, &response("many")).is_none() && parse_file(&url, &HeaderMap::new()).is_none()
+            parse_file(&url, &response("many")).is_none()
+                && parse_file(&url, &HeaderMap::new()).is_none()
         );
     }
 }

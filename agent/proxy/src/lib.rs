@@ -391,7 +391,9 @@ impl Proxy {
                 self.deliver(head, Repository { registry, name }, digest)
                     .await
             }
-            Route::Blob { .. } if is_get && is_bodiless => self.pass_as_miss(head, decision.miss()).await,
+            Route::Blob { .. } if is_get && is_bodiless => {
+                self.pass_as_miss(head, decision.miss()).await
+            }
             // A query may contain credentials that the authorizer would miss.
             Route::Manifest {
                 name,
@@ -407,12 +409,18 @@ impl Proxy {
                 self.describe_manifest(head, Repository { registry, name }, digest)
                     .await
             }
-            Route::Manifest { name, .. } if is_read && is_bodiless && head.uri.query().is_none() => {
+            Route::Manifest { name, .. }
+                if is_read && is_bodiless && head.uri.query().is_none() =>
+            {
                 self.manifest_by_name(head, Repository { registry, name }, swarm)
                     .await
             }
-            Route::Other if is_bodiless && pass::is_token_request(&head) => self.pass_token(head).await,
-            Route::Other if decision.files && is_get && is_bodiless && !route::is_api(head.uri.path()) => {
+            Route::Other if is_bodiless && pass::is_token_request(&head) => {
+                self.pass_token(head).await
+            }
+            Route::Other
+                if decision.files && is_get && is_bodiless && !route::is_api(head.uri.path()) =>
+            {
                 match self.hub.as_ref().filter(|hub| hub.serves_file(&head.uri)) {
                     Some(hub) => self.serve_hub_file(hub, head, hints.is_some()).await,
                     None => {

@@ -141,23 +141,24 @@ impl Proxy {
             let on_loopback = listener
                 .local_addr()
                 .is_ok_and(|address| is_loopback(address.ip()));
-            let mut connections = clients::serve(&listener, CONNECTION_LIMITS, &stop, |stream, client| {
-                let local = is_loopback(client.ip());
-                let (trusted, activity, remote) =
-                    (on_loopback && local, stream.activity(), remote.clone());
-                let conn = ConnectionInfo {
-                    trusted,
-                    local,
-                    activity,
-                    remote,
-                    endpoints_only,
-                    hijacked: None,
-                    upgrade: None,
-                };
-                let (proxy, stop) = (Arc::clone(&self), stop.clone());
-                async move { proxy.handle_connection(stream, conn, &stop).await }
-            })
-            .await;
+            let mut connections =
+                clients::serve(&listener, CONNECTION_LIMITS, &stop, |stream, client| {
+                    let local = is_loopback(client.ip());
+                    let (trusted, activity, remote) =
+                        (on_loopback && local, stream.activity(), remote.clone());
+                    let conn = ConnectionInfo {
+                        trusted,
+                        local,
+                        activity,
+                        remote,
+                        endpoints_only,
+                        hijacked: None,
+                        upgrade: None,
+                    };
+                    let (proxy, stop) = (Arc::clone(&self), stop.clone());
+                    async move { proxy.handle_connection(stream, conn, &stop).await }
+                })
+                .await;
             drop(listener);
             let drained = timeout(self.drain, async {
                 while let Some(result) = connections.join_next().await {
@@ -213,8 +214,12 @@ impl Proxy {
         }
     }
 
-    async fn serve_client<I>(self: &Arc<Self>, io: I, conn: ConnectionInfo, stop: &CancellationToken)
-    where
+    async fn serve_client<I>(
+        self: &Arc<Self>,
+        io: I,
+        conn: ConnectionInfo,
+        stop: &CancellationToken,
+    ) where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let slot = UpgradeSlot::default();

@@ -268,9 +268,13 @@ impl Mirror {
         let is_docker = client.starts_with(b"docker/");
         let registry = match &namespace {
             // `docker build` sends only the builder's name.
-            Some(namespace) => self.registry_for_namespace(namespace, is_docker || client.starts_with(b"buildkit/"))?,
+            Some(namespace) => self
+                .registry_for_namespace(namespace, is_docker || client.starts_with(b"buildkit/"))?,
             None => {
-                let remote = self.remote.as_ref().filter(|_| self.is_explicit || is_docker);
+                let remote = self
+                    .remote
+                    .as_ref()
+                    .filter(|_| self.is_explicit || is_docker);
                 listener.or(remote).cloned().ok_or(Refusal::Unnamed)?
             }
         };
@@ -278,8 +282,9 @@ impl Mirror {
             .via
             .iter()
             .find(|via| registry.host.matches_pattern(&via.fronts));
-        let (remote, base_path) =
-            via.map_or((&registry, API), |via| (&via.remote, via.base_path.as_str()));
+        let (remote, base_path) = via.map_or((&registry, API), |via| {
+            (&via.remote, via.base_path.as_str())
+        });
         let mut path = rebase_path(uri.path(), base_path);
         if !query.is_empty() {
             path = format!("{path}?{query}");
@@ -303,7 +308,11 @@ impl Mirror {
         })
     }
 
-    fn registry_for_namespace(&self, namespace: &str, is_docker: bool) -> Result<RemoteRegistry, Refusal> {
+    fn registry_for_namespace(
+        &self,
+        namespace: &str,
+        is_docker: bool,
+    ) -> Result<RemoteRegistry, Refusal> {
         let unknown = || Refusal::Malformed("ns is not the name of a registry");
         let namespace = unescape(namespace).ok_or_else(unknown)?;
         let host = Endpoint::parse(&namespace, Some(default_port(&Scheme::HTTPS)))
@@ -319,8 +328,9 @@ impl Mirror {
         }
         // Docker treats its mirror as a replacement for Docker Hub, whether or not it sends `ns`
         // (since version 29).
-        let replaces_hub =
-            is_docker && self.is_explicit && !self.via.iter().any(|via| host.matches_pattern(&via.fronts));
+        let replaces_hub = is_docker
+            && self.is_explicit
+            && !self.via.iter().any(|via| host.matches_pattern(&via.fronts));
         match self
             .remote
             .as_ref()

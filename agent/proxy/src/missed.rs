@@ -132,10 +132,17 @@ impl Proxy {
         path: &str,
         response: &Response<AnswerBody>,
     ) {
-        let Route::Manifest { digest: requested, .. } = route::route(path) else {
+        let Route::Manifest {
+            digest: requested, ..
+        } = route::route(path)
+        else {
             return;
         };
-        let Some(names) = self.blobs.names().filter(|_| response.status().is_success()) else {
+        let Some(names) = self
+            .blobs
+            .names()
+            .filter(|_| response.status().is_success())
+        else {
             return;
         };
         let reported = || response.headers().get(DIGEST)?.to_str().ok()?.parse().ok();

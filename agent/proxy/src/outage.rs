@@ -53,7 +53,11 @@ impl Proxy {
         query: &TagQuery,
         result: Result<Response<AnswerBody>, Refusal>,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        if !self.tags.outage_cache || !is_down(&result) || !is_plain_request(&head.headers) || query.no_cache {
+        if !self.tags.outage_cache
+            || !is_down(&result)
+            || !is_plain_request(&head.headers)
+            || query.no_cache
+        {
             return result;
         }
         match self.outage_copy(head, repository, query).await? {
@@ -90,8 +94,9 @@ impl Proxy {
             digest: meaning.digest,
             size: meaning.length,
         };
-        let Some(AccessVerdict::Granted { length, headers }) =
-            self.authorizer.authorize_offline(&origin, repository, descriptor)
+        let Some(AccessVerdict::Granted { length, headers }) = self
+            .authorizer
+            .authorize_offline(&origin, repository, descriptor)
         else {
             return Ok(None);
         };

@@ -107,18 +107,20 @@ impl PackageIndex {
                 .parse()
                 .map_err(|_| malformed());
             return Some(url.map(|url| {
-                MirroredRequest::under_prefix(format!("{scheme}://{host}{FILES_PREFIX}{server}"), url, "")
+                MirroredRequest::under_prefix(
+                    format!("{scheme}://{host}{FILES_PREFIX}{server}"),
+                    url,
+                    "",
+                )
             }));
         }
         let base_path = self.url.path().trim_end_matches('/');
         let mut parts = self.url.clone().into_parts();
         parts.path_and_query = PathAndQuery::try_from(format!("{base_path}{rest}{query}")).ok();
         let url = Uri::from_parts(parts).map_err(|_| malformed());
-        Some(
-            url.map(|url| {
-                MirroredRequest::under_prefix(format!("{scheme}://{host}{PREFIX}"), url, base_path)
-            }),
-        )
+        Some(url.map(|url| {
+            MirroredRequest::under_prefix(format!("{scheme}://{host}{PREFIX}"), url, base_path)
+        }))
     }
 
     /// Rewrites the links of an HTML or JSON (PEP 691) page to point at the agent.
@@ -141,8 +143,8 @@ impl PackageIndex {
                 .as_str()
                 .and_then(|url| url.strip_prefix("https://"));
             let location = url.and_then(|url| url.find('/').map(|at| url.split_at(at)));
-            if let Some(rewritten) =
-                location.map(|(server, path)| self.link(agent_origin, digest.as_deref(), server, path))
+            if let Some(rewritten) = location
+                .map(|(server, path)| self.link(agent_origin, digest.as_deref(), server, path))
             {
                 file["url"] = rewritten.into();
             }
@@ -241,7 +243,9 @@ impl Proxy {
             headers.insert(CONTENT_LENGTH, page.len().into());
             *response.body_mut() = page.into();
         }
-        self.metrics.passed_bytes.inc_by(response.body().len() as u64);
+        self.metrics
+            .passed_bytes
+            .inc_by(response.body().len() as u64);
         Ok(response.map(body::full))
     }
 }
@@ -268,7 +272,8 @@ mod tests {
                 r#"<a href="../../p/a.whl">a</a>"#,
             ),
         ] {
-            let [page, rewritten] = [page, rewritten].map(|text| text.replace("DIGEST", &"ab".repeat(32)));
+            let [page, rewritten] =
+                [page, rewritten].map(|text| text.replace("DIGEST", &"ab".repeat(32)));
             assert_eq!(index.rewrite_links(&page, "http://h:1").unwrap(), rewritten);
         }
         assert_eq!(index.hosts.lock().unwrap().len(), 2);

@@ -72,8 +72,8 @@ impl Proxy {
             .enumerate()
             .map(|(at, part)| frames.part_header(part, at == 0))
             .collect();
-        let framing =
-            before.iter().map(|bytes| bytes.len() as u64).sum::<u64>() + frames.trailer().len() as u64;
+        let framing = before.iter().map(|bytes| bytes.len() as u64).sum::<u64>()
+            + frames.trailer().len() as u64;
         let bytes = framing + parts.iter().map(|part| part.end - part.start).sum::<u64>();
 
         let (first, rest) = self.open(request.clone()).await?;

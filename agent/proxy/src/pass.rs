@@ -170,7 +170,9 @@ impl Proxy {
             JoinOutcome::One(Ok(whole)) => whole,
             JoinOutcome::One(Err(streamed)) => return Ok(streamed),
         };
-        self.metrics.passed_bytes.inc_by(response.body().len() as u64);
+        self.metrics
+            .passed_bytes
+            .inc_by(response.body().len() as u64);
         Ok(response.map(body::full))
     }
 

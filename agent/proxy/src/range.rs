@@ -23,7 +23,7 @@ pub(super) enum RangeRequest {
     /// More ranges than the limit.
     TooMany,
     /// A header that is left to the registry.
-    Registrys,
+    Unsupported,
     /// Not a byte range at all.
     Invalid,
 }
@@ -100,7 +100,7 @@ fn parse_spec(spec: &str) -> RangeRequest {
         (true, true) => RangeRequest::Invalid,
         (true, false) => match parse_number(last) {
             None => RangeRequest::Invalid,
-            Some(0) => RangeRequest::Registrys,
+            Some(0) => RangeRequest::Unsupported,
             Some(count) => RangeRequest::One(RangeSpec::Last(count)),
         },
         (false, true) => parse_number(first).map_or(RangeRequest::Invalid, |first| {
@@ -170,7 +170,7 @@ mod tests {
                 Err(RangeRequest::Several(vec![RangeSpec::From(0, Some(1))])),
             ),
             ("bytes=0-1,5-4", Err(RangeRequest::Invalid)),
-            ("bytes=-0", Err(RangeRequest::Registrys)),
+            ("bytes=-0", Err(RangeRequest::Unsupported)),
             ("bytes=500-0", Err(RangeRequest::Invalid)),
             ("bytes=-", Err(RangeRequest::Invalid)),
             ("bytes=5", Err(RangeRequest::Invalid)),

@@ -136,7 +136,9 @@ impl Rules {
             filter,
             ..
         } = self.decide(method, &url.to_string());
-        let is_package = PACKAGE_SUFFIXES.iter().any(|ending| url.path().ends_with(ending));
+        let is_package = PACKAGE_SUFFIXES
+            .iter()
+            .any(|ending| url.path().ends_with(ending));
         RuleDecision {
             files: files || is_package && !direct,
             direct,

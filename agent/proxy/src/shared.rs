@@ -20,7 +20,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 
 use super::Proxy;
 use super::authorize::{API_VERSION, DIGEST, default_blob_headers};
-use super::blob::{BlobDelivery, resolve_ranges, requested_ranges};
+use super::blob::{BlobDelivery, requested_ranges, resolve_ranges};
 use super::body::{self, AnswerBody};
 use super::challenge::is_down;
 use super::outage::OutageMarker;
@@ -213,7 +213,8 @@ impl Proxy {
 
 /// Returns the manifest that the registry served for `name`.
 fn manifest_in(name: &ImageName, response: &Response<AnswerBody>) -> Option<ImagePart> {
-    if response.status() != StatusCode::OK || response.extensions().get::<OutageMarker>().is_some() {
+    if response.status() != StatusCode::OK || response.extensions().get::<OutageMarker>().is_some()
+    {
         return None;
     }
     let headers = response.headers();

@@ -40,8 +40,10 @@ use super::address::Endpoint;
 use super::authorize::{AccessVerdict, DIGEST, Repository};
 use super::body::{self, AnswerBody};
 use super::challenge::is_outage_status;
-use super::join::{JoinOutcome, JOIN_TIMEOUT, RequestKey, SingleFlight};
-use super::pass::{BufferedResponse, UpstreamFailure, is_cacheable_manifest, is_plain_request, tag_meaning};
+use super::join::{JOIN_TIMEOUT, JoinOutcome, RequestKey, SingleFlight};
+use super::pass::{
+    BufferedResponse, UpstreamFailure, is_cacheable_manifest, is_plain_request, tag_meaning,
+};
 use super::respond::{self, Refusal};
 
 /// The member ID for the local cache, whose only user is this agent.
@@ -275,7 +277,9 @@ impl TagResolver {
     /// Records a fresh result for outages, and reports it to the homes in the background.
     pub(super) fn record(&self, query: &TagQuery, meaning: TagMeaning) {
         let (now, accepts) = (now(), query.accepts);
-        let known = self.cache().meaning(query.tag, accepts, REPORT_INTERVAL, now);
+        let known = self
+            .cache()
+            .meaning(query.tag, accepts, REPORT_INTERVAL, now);
         if !self.outage_cache || known.is_some_and(|(known, _)| known == meaning) {
             return;
         }
@@ -456,7 +460,8 @@ impl Proxy {
             // A challenge needs no body, and an overloaded or rate-limiting registry is not
             // retried. Other refusals pass through to get the registry's body.
             Ok(BufferedResponse::Whole(mut response))
-                if response.status() == StatusCode::UNAUTHORIZED || is_outage_status(response.status()) =>
+                if response.status() == StatusCode::UNAUTHORIZED
+                    || is_outage_status(response.status()) =>
             {
                 if head.method != Method::HEAD {
                     response.headers_mut().remove(CONTENT_LENGTH);

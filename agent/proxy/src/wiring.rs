@@ -251,9 +251,16 @@ mod tests {
                     .registries
                     .iter()
                     .find(|(host, _)| endpoint.matches_pattern(host));
-                assert_eq!(ttl.unwrap().1, Duration::from_secs(3600), "{configured} {name}");
+                assert_eq!(
+                    ttl.unwrap().1,
+                    Duration::from_secs(3600),
+                    "{configured} {name}"
+                );
                 assert!(
-                    settings.registries.iter().any(|host| endpoint.is_allowed_by(host)),
+                    settings
+                        .registries
+                        .iter()
+                        .any(|host| endpoint.is_allowed_by(host)),
                     "{configured} {name}"
                 );
                 assert!(

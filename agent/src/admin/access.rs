@@ -95,7 +95,8 @@ impl AdminAccess {
         client: AdminClient,
     ) -> Result<(), AccessDenied> {
         let is_loopback_client = is_loopback(client.address.ip());
-        let is_same_host = is_loopback_client || client.address.ip().to_canonical() == client.local_ip.to_canonical();
+        let is_same_host = is_loopback_client
+            || client.address.ip().to_canonical() == client.local_ip.to_canonical();
         let is_rebound = is_same_host && !self.names.are_in(headers);
         if path == METRICS && self.public_metrics && !(is_loopback_client && is_rebound) {
             return Ok(());
@@ -119,7 +120,9 @@ fn has_token(headers: &HeaderMap, token: &str) -> bool {
     let presented = headers
         .get(AUTHORIZATION)
         .and_then(|value| extract_token(value.to_str().ok()?));
-    presented.is_some_and(|presented| verify_slices_are_equal(presented.as_bytes(), token.as_bytes()).is_ok())
+    presented.is_some_and(|presented| {
+        verify_slices_are_equal(presented.as_bytes(), token.as_bytes()).is_ok()
+    })
 }
 
 /// Extracts the token from an `Authorization` header: a Bearer token, or the password of any user.
@@ -203,7 +206,11 @@ mod tests {
                 (page, [403, 401]),
                 (page_there, [403, 401]),
             ] {
-                assert_eq!(statuses(true, path, client, ""), expected, "{path} {client:?}");
+                assert_eq!(
+                    statuses(true, path, client, ""),
+                    expected,
+                    "{path} {client:?}"
+                );
             }
         }
         for (client, expected) in [
@@ -212,7 +219,11 @@ mod tests {
             (named, [200; 2]),
             (page, [403, 401]),
         ] {
-            assert_eq!(statuses(true, "/metrics", client, ""), expected, "{client:?}");
+            assert_eq!(
+                statuses(true, "/metrics", client, ""),
+                expected,
+                "{client:?}"
+            );
         }
         assert_eq!(
             (
@@ -223,7 +234,10 @@ mod tests {
         );
         for path in PUBLIC_PATHS {
             assert_eq!(
-                (statuses(true, path, page, ""), statuses(false, path, named, "")),
+                (
+                    statuses(true, path, page, ""),
+                    statuses(false, path, named, "")
+                ),
                 ([200; 2], [200; 2]),
                 "{path}"
             );

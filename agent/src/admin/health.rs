@@ -105,11 +105,11 @@ impl NodeHealth {
             tunnels: admin.metrics.tunnels.hosts(),
             images: admin.images.problem(),
             asked: misses.is_asked(),
-            bypassed_by_runtime: misses.is_evaded(),
+            bypassed_by_runtime: misses.is_bypassed(),
             missed: misses
                 .all()
                 .into_iter()
-                .filter(|missed| missed.is_amiss() && !is_stale(missed))
+                .filter(|missed| missed.is_problem() && !is_stale(missed))
                 .collect(),
         }
     }
@@ -397,7 +397,9 @@ mod tests {
             ("quay.example.org", GIB),
             ("auth.example.org", 9),
         ];
-        let bypassed = bypassed.map(|(host, bytes)| (host.to_owned(), bytes)).into();
+        let bypassed = bypassed
+            .map(|(host, bytes)| (host.to_owned(), bytes))
+            .into();
         for (health, advice) in [
             (cut_off, "15001/tcp and 15001/udp"),
             (

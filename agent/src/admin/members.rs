@@ -97,7 +97,9 @@ fn known(state: MemberStatus, member: &Member, introduction: Option<Introduction
         role,
         zone,
     } = *member;
-    let (name, zone_name) = introduction.map(|introduction| (introduction.name, introduction.zone)).unzip();
+    let (name, zone_name) = introduction
+        .map(|introduction| (introduction.name, introduction.zone))
+        .unzip();
     let zone_name = zone_name.filter(|zone| !zone.is_empty());
     MemberView {
         state,

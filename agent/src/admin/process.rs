@@ -139,7 +139,10 @@ mod tests {
             "PATH=/bin:/sbin",
             "TZ=UTC\\nPATH=/forged",
         ] {
-            assert!(text.lines().any(|redacted| redacted == line), "{line} in {text}");
+            assert!(
+                text.lines().any(|redacted| redacted == line),
+                "{line} in {text}"
+            );
         }
         assert_eq!(text.lines().count(), given.len());
     }

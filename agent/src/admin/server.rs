@@ -181,8 +181,13 @@ impl AdminState {
             page::handle(&request, self)
         } else if preheats::handles(path) {
             preheats::handle(request, &self.preheats).await
-        } else if let (&Method::DELETE, Some(task)) = (request.method(), tasks::task_in_path(path)) {
-            match self.commander.as_ref().filter(|_| is_cluster_wide(&request)) {
+        } else if let (&Method::DELETE, Some(task)) = (request.method(), tasks::task_in_path(path))
+        {
+            match self
+                .commander
+                .as_ref()
+                .filter(|_| is_cluster_wide(&request))
+            {
                 Some(commander) => tasks::remove_everywhere(task, &self.store, commander).await,
                 None => tasks::remove(task, &self.store).await,
             }
@@ -244,7 +249,7 @@ impl AdminState {
         let alone = self.gossip.as_ref().and_then(|gossip| gossip.alone());
         self.metrics
             .alone
-            .set(i64::from(alone.is_some_and(|alone| alone.is_amiss())));
+            .set(i64::from(alone.is_some_and(|alone| alone.is_problem())));
         self.metrics
             .isolated
             .set(i64::from(self.tracker.is_isolated()));

@@ -118,11 +118,7 @@ pub(super) async fn remove_everywhere(
 
 /// Lists all tasks that this node holds at least partly.
 pub(super) fn all(store: &Store, pulls: &Pulls) -> Vec<TaskView> {
-    store
-        .tasks()
-        .iter()
-        .map(|task| view(task, pulls))
-        .collect()
+    store.tasks().iter().map(|task| view(task, pulls)).collect()
 }
 
 /// Lists the cluster's tasks as far as this node knows them. Only the first few members that pull a

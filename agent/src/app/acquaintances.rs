@@ -70,7 +70,8 @@ pub(super) async fn run(dir: PathBuf, mut roster: watch::Receiver<Arc<Roster>>) 
                 saved = members;
             }
         }
-        let next = async { tokio::join!(roster.changed(), tokio::time::sleep(SAVE_INTERVAL_MIN)).0 };
+        let next =
+            async { tokio::join!(roster.changed(), tokio::time::sleep(SAVE_INTERVAL_MIN)).0 };
         tokio::select! {
             changed = next => if changed.is_err() { return },
             () = tokio::time::sleep(CHECK_INTERVAL) => {}

@@ -79,10 +79,7 @@ impl Informer {
             }
             let mut over = std::pin::pin!(self.tracker.isolation_over());
             loop {
-                let next = queries
-                    .iter()
-                    .map(|query: &HolderQuery| query.due)
-                    .min();
+                let next = queries.iter().map(|query: &HolderQuery| query.due).min();
                 tokio::select! {
                     changed = roster.changed() => match changed {
                         Ok(()) => break,
@@ -118,7 +115,7 @@ impl Informer {
             // A running pull has already registered and keeps its home.
             if is_selected(home) && !self.pulls.active().contains(&task) {
                 self.pulls
-                    .make_known(home, (task, geometry, have), true)
+                    .announce_stored(home, (task, geometry, have), true)
                     .await;
                 tokio::time::sleep(REREGISTER_PAUSE).await;
             }
@@ -133,7 +130,7 @@ impl Informer {
             let home = self.tracker.homes(&task).first().copied();
             if let Some((home, (geometry, have))) = home.zip(self.store.look(&task)) {
                 self.pulls
-                    .make_known(home, (task, geometry, have), true)
+                    .announce_stored(home, (task, geometry, have), true)
                     .await;
             }
         }
@@ -167,7 +164,7 @@ impl Informer {
         };
         if !self.pulls.active().contains(&task) {
             self.pulls
-                .make_known(home, (task, *blob.geometry(), blob.held()), true)
+                .announce_stored(home, (task, *blob.geometry(), blob.held()), true)
                 .await;
         }
     }

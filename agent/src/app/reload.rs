@@ -238,7 +238,9 @@ mod tests {
         .map(|path| Some(Path::new(path)));
         assert!(is_systemd_credential(secret, credentials));
         assert!(
-            !is_systemd_credential(own, credentials) && !is_systemd_credential(secret, None) && !is_systemd_credential(None, credentials)
+            !is_systemd_credential(own, credentials)
+                && !is_systemd_credential(secret, None)
+                && !is_systemd_credential(None, credentials)
         );
     }
 }

@@ -254,7 +254,9 @@ async fn join(
     )
     .context("peer.listen")?;
     let mut zone = Box::pin(zone::find(config, zone.clone()));
-    let known_zone = tokio::time::timeout(zone::LOOKUP_TIMEOUT, &mut zone).await.ok();
+    let known_zone = tokio::time::timeout(zone::LOOKUP_TIMEOUT, &mut zone)
+        .await
+        .ok();
     // Include the listen address: a wildcard covers every local address that discovery may list.
     let own = vec![
         SocketAddr::new(config.node.advertise, config.gossip.listen.port()),
@@ -301,7 +303,9 @@ fn traces(config: &Config, node: &NodeKey, upstream: &Arc<Upstream>, tasks: &Age
         instance: node.id().to_string(),
     };
     let (traces, collector) = TraceExporter::new(upstream.clone(), url.clone(), origin);
-    tasks.peer_tasks.spawn(collector.run(tasks.stop_peers.clone()));
+    tasks
+        .peer_tasks
+        .spawn(collector.run(tasks.stop_peers.clone()));
     traces
 }
 
@@ -312,12 +316,16 @@ impl RunningAgent {
         listener: TcpListener,
         extra: Vec<(TcpListener, ListenerKind)>,
     ) {
-        let AgentTasks { stop_clients, client_tasks, .. } = &self.tasks;
-        client_tasks.spawn(
-            proxy
-                .clone()
-                .serve(listener, ListenerKind::Proxy, stop_clients.clone()),
-        );
+        let AgentTasks {
+            stop_clients,
+            client_tasks,
+            ..
+        } = &self.tasks;
+        client_tasks.spawn(proxy.clone().serve(
+            listener,
+            ListenerKind::Proxy,
+            stop_clients.clone(),
+        ));
         for (listener, port) in extra {
             client_tasks.spawn(proxy.clone().serve(listener, port, stop_clients.clone()));
         }
@@ -378,7 +386,11 @@ impl RunningAgent {
         let Some(((_, transport), introductions)) = self.peers.as_ref().zip(introductions) else {
             return;
         };
-        let AgentTasks { stop_peers, peer_tasks, .. } = &self.tasks;
+        let AgentTasks {
+            stop_peers,
+            peer_tasks,
+            ..
+        } = &self.tasks;
         let images = self.images.clone();
         let images: ServeImages = Box::new(move |stream| images.clone().serve(stream));
         let uploader = Uploader::new(
@@ -438,7 +450,11 @@ impl RunningAgent {
 
 /// Returns a connector from in-process clients to the proxy.
 fn in_process_connector(proxy: &Arc<Proxy>, tasks: &AgentTasks) -> ProxyConnector {
-    let (proxy, served, stop) = (proxy.clone(), tasks.client_tasks.clone(), tasks.stop_clients.clone());
+    let (proxy, served, stop) = (
+        proxy.clone(),
+        tasks.client_tasks.clone(),
+        tasks.stop_clients.clone(),
+    );
     Arc::new(move || {
         let (near, far) = tokio::io::duplex(IN_PROCESS_BUFFER_BYTES);
         served.spawn(proxy.clone().serve_own(far, stop.clone()));

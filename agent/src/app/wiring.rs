@@ -21,7 +21,7 @@ pub fn store(config: &Config) -> store::StoreSettings {
         idle: config.cache.idle,
         verify_before_stream: config.verify == VerifyMode::BeforeStream,
         memory_bytes: store::MEMORY_BYTES,
-        put_off: store::PUT_OFF,
+        write_delay: store::WRITE_DELAY,
     }
 }
 

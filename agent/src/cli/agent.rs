@@ -42,7 +42,9 @@ pub struct AdminArgs {
 impl AdminArgs {
     /// Fetches a route as JSON.
     pub(super) async fn get(&self, path: &str) -> anyhow::Result<Value> {
-        let (status, response) = self.send_with_token(Method::GET, path, &Value::Null).await?;
+        let (status, response) = self
+            .send_with_token(Method::GET, path, &Value::Null)
+            .await?;
         if status == StatusCode::FORBIDDEN {
             bail!(
                 "the agent at {} refused the request: {}",
@@ -78,7 +80,9 @@ impl AdminArgs {
 
     /// Fetches a route as text.
     pub(super) async fn text(&self, path: &str) -> anyhow::Result<String> {
-        let (_, response) = self.send_with_token(Method::GET, path, &Value::Null).await?;
+        let (_, response) = self
+            .send_with_token(Method::GET, path, &Value::Null)
+            .await?;
         Ok(String::from_utf8_lossy(&response).into_owned())
     }
 

@@ -42,7 +42,10 @@ fn check(file: &Path, show: bool) -> ExitCode {
 
 fn check_offline(file: &Path) -> ExitCode {
     match Config::check_offline(file, variables()) {
-        Ok(OfflineReport { warnings, unchecked }) => {
+        Ok(OfflineReport {
+            warnings,
+            unchecked,
+        }) => {
             if !unchecked.is_empty() {
                 complain(&format!("not checked: {}", unchecked.join(", ")));
             }

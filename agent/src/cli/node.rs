@@ -195,9 +195,7 @@ pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
 /// Plans the files and compares them with the disk. Removes skipped registries from `setup`.
 fn prepare(setup: &mut RuntimeSetup<'_>) -> anyhow::Result<(RuntimePlan, ChangeRecord)> {
     let mut plan = plan(setup)?;
-    setup
-        .registries
-        .retain(|host| !plan.skipped.contains(host));
+    setup.registries.retain(|host| !plan.skipped.contains(host));
     let mut record = ChangeRecord::load(&setup.root, setup.args.runtime)?;
     record.compare(&setup.root, &mut plan.files)?;
     Ok((plan, record))
@@ -235,7 +233,8 @@ fn report(
         let _ = print(&format!("{done} {}", path.display()));
     }
     let files: Vec<&Path> = done.iter().map(|(path, _)| path.as_path()).collect();
-    let instructions = next_steps.map_or_else(|| restart::instructions(root, runtime, &files), Ok)?;
+    let instructions =
+        next_steps.map_or_else(|| restart::instructions(root, runtime, &files), Ok)?;
     let before = done.iter().all(|(_, done)| *done == "unchanged");
     let instructions = match instructions.strip_prefix(restart::ACTION_PREFIX) {
         Some(how) if before => format!("if you have not done so already: {how}"),

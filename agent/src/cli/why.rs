@@ -62,7 +62,12 @@ pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Returns the explanation for a name without pulls or missed requests.
-fn explain_no_pulls(what: &str, wanted: &ItemName<'_>, tasks: &Value, tunnels: &Value) -> Vec<String> {
+fn explain_no_pulls(
+    what: &str,
+    wanted: &ItemName<'_>,
+    tasks: &Value,
+    tunnels: &Value,
+) -> Vec<String> {
     let what = plain(what);
     let held = tasks
         .as_array()
@@ -243,7 +248,9 @@ mod tests {
                 "{wanted} {name}"
             );
         }
-        assert!(ItemName::of(digest).matches_entry(&json!({"task": "sha256:0123456789", "what": "b"})));
+        assert!(
+            ItemName::of(digest).matches_entry(&json!({"task": "sha256:0123456789", "what": "b"}))
+        );
     }
 
     #[test]
@@ -276,6 +283,8 @@ mod tests {
             .ends_with("1.0 MiB of it are in its cache.")
         );
         let tunnels = json!({"r.example": 5, "auth.example": 1});
-        assert!(explain(json!([]), tunnels).ends_with("hijack.hosts does not name them: r.example"));
+        assert!(
+            explain(json!([]), tunnels).ends_with("hijack.hosts does not name them: r.example")
+        );
     }
 }

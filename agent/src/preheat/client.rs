@@ -183,7 +183,10 @@ impl PreheatClient {
         let token = self.token(url, challenge).await?;
         headers.insert(AUTHORIZATION, token.clone());
         *lock(&self.token) = Some(token);
-        self.send_request(url, headers).await?.error_for_status(url).await
+        self.send_request(url, headers)
+            .await?
+            .error_for_status(url)
+            .await
     }
 
     /// Requests a token from the registry's token server with the given credentials (distribution
@@ -212,7 +215,11 @@ impl PreheatClient {
         token::bearer(&reply).ok_or_else(|| token_error("the token server returned no token"))
     }
 
-    async fn send_request(&self, url: &Uri, mut headers: HeaderMap) -> Result<PreheatResponse, FetchError> {
+    async fn send_request(
+        &self,
+        url: &Uri,
+        mut headers: HeaderMap,
+    ) -> Result<PreheatResponse, FetchError> {
         let host = url
             .authority()
             .and_then(|host| HeaderValue::from_str(host.as_str()).ok())

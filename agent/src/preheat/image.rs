@@ -100,7 +100,8 @@ pub(super) async fn fetch(
     while let Some(next) = manifests.get(at).cloned() {
         at += 1;
         let manifest = client.read(&next, accept()).await?;
-        let manifest: Manifest = serde_json::from_slice(&manifest).map_err(|_| invalid_manifest())?;
+        let manifest: Manifest =
+            serde_json::from_slice(&manifest).map_err(|_| invalid_manifest())?;
         let before = manifests.len();
         for entry in manifest
             .manifests
@@ -131,7 +132,10 @@ pub(super) async fn fetch(
             ));
         }
         for layer in &manifest.fs_layers {
-            blobs.insert((layer.blob_sum.parse().map_err(|_| invalid_manifest())?, None));
+            blobs.insert((
+                layer.blob_sum.parse().map_err(|_| invalid_manifest())?,
+                None,
+            ));
         }
     }
     progress.wanted.fetch_add(
@@ -184,7 +188,11 @@ mod tests {
             ("linux/amd64/v2", [false, false]),
         ] {
             let wanted: PlatformFilter = wanted.parse().unwrap();
-            assert_eq!([wanted.matches(&arm), wanted.matches(&amd)], matches, "{wanted}");
+            assert_eq!(
+                [wanted.matches(&arm), wanted.matches(&amd)],
+                matches,
+                "{wanted}"
+            );
             assert!(wanted.matches(&entry("")));
         }
         for wrong in ["", "linux", "linux/", "a/b/c/d"] {

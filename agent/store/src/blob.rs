@@ -209,7 +209,10 @@ impl Blob {
     }
 
     /// Reads a piece from disk on a blocking thread.
-    async fn read_from_disk(self: &Arc<Self>, piece: PieceIndex) -> Result<VerifiedPiece, StoreError> {
+    async fn read_from_disk(
+        self: &Arc<Self>,
+        piece: PieceIndex,
+    ) -> Result<VerifiedPiece, StoreError> {
         let blob = Arc::clone(self);
         let stored = self.context.blocking(move || {
             let files = blob.files().map_err(|error| match error {
@@ -254,12 +257,19 @@ impl Blob {
             if let Some(files) = files.upgrade() {
                 return Ok(files);
             }
-            let (area, always_verify) =
-                self.with_state(|state| state.ensure_usable().map(|()| (state.area, state.always_verify)))?;
+            let (area, always_verify) = self.with_state(|state| {
+                state
+                    .ensure_usable()
+                    .map(|()| (state.area, state.always_verify))
+            })?;
             match self.context.directory.open_pair(area, self.task.digest()) {
                 Ok(pair) => {
-                    let opened =
-                        Arc::new(BlobFiles::new(self.task, self.geometry, pair, &self.check_memo));
+                    let opened = Arc::new(BlobFiles::new(
+                        self.task,
+                        self.geometry,
+                        pair,
+                        &self.check_memo,
+                    ));
                     if always_verify {
                         opened.set_always_verify();
                     }

@@ -124,7 +124,9 @@ impl Store {
                 Ok((hasher, PieceDigest::of(&bytes)))
             });
             let digest;
-            (hasher, digest) = read.await?.map_err(|error| self.runtime_read_error(error))?;
+            (hasher, digest) = read
+                .await?
+                .map_err(|error| self.runtime_read_error(error))?;
             proofs.push((piece, sign(piece, digest)));
             limit.count(u64::from(geometry.piece_length(piece)));
         }
@@ -223,7 +225,8 @@ impl Store {
                     return Err(StoreError::Stopped);
                 }
                 copy.write(
-                    &verify::read_piece(&original, piece).map_err(|_| StoreError::NotHeld { piece })?,
+                    &verify::read_piece(&original, piece)
+                        .map_err(|_| StoreError::NotHeld { piece })?,
                 )
                 .map_err(write_error)
             });
@@ -283,7 +286,10 @@ pub(super) fn recover(context: &Arc<StoreContext>, index: &mut BTreeMap<TaskId, 
         };
         match BlobFiles::open_existing(directory, CacheArea::Borrowed, digest) {
             Ok(Some(files)) if !index.contains_key(&task) && has_full_length(&files) => {
-                index.insert(task, Arc::new(new_borrowed_blob(context, task, files.geometry)));
+                index.insert(
+                    task,
+                    Arc::new(new_borrowed_blob(context, task, files.geometry)),
+                );
             }
             _ => {
                 if let Err(error) = directory.remove(CacheArea::Borrowed, &digest) {

@@ -138,7 +138,8 @@ impl CacheDirectory {
                     _ => StoreError::from_write(path, "making the directory", 0, error),
                 }
             })?;
-        let root = require_private_dir(rustix::fs::open(path, DIRECTORY_FLAGS, Mode::empty()), path)?;
+        let root =
+            require_private_dir(rustix::fs::open(path, DIRECTORY_FLAGS, Mode::empty()), path)?;
         match rustix::fs::flock(&root, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => return Err(refused(path, IN_USE)),
             // The cache is still usable on a file system without locks.
@@ -171,7 +172,8 @@ impl CacheDirectory {
         let root = self.root().map_err(failed)?;
         self.create_subdirs(root.as_fd())?;
         let flags = OFlags::RDWR | OFlags::CREATE | FILE_FLAGS;
-        let file = require_regular_file(rustix::fs::openat(&root, PROBE, flags, FILE_MODE)).map_err(failed)?;
+        let file = require_regular_file(rustix::fs::openat(&root, PROBE, flags, FILE_MODE))
+            .map_err(failed)?;
         let written = file.write_all_at(b"\n", 0);
         let removed = rustix::fs::unlinkat(&root, PROBE, AtFlags::empty());
         written
@@ -341,7 +343,8 @@ impl CacheDirectory {
         let mut changed = Vec::new();
         let source = self.dir(from, digest, None)?;
         let target = self.dir(to, digest, Some(&mut changed))?;
-        let ([bytes, journal], [new_bytes, new_journal]) = (file_names(from, digest), file_names(to, digest));
+        let ([bytes, journal], [new_bytes, new_journal]) =
+            (file_names(from, digest), file_names(to, digest));
         for (old, new) in [(&journal, &new_journal), (&bytes, &new_bytes)] {
             match rustix::fs::renameat(&source, old, &target, new) {
                 Ok(()) => {}
@@ -410,7 +413,10 @@ pub(super) fn check(path: &Path) -> Result<(), StoreError> {
 }
 
 /// Rejects a directory that is a link, belongs to another user, or is writable by others.
-fn require_private_dir(opened: rustix::io::Result<OwnedFd>, path: &Path) -> Result<OwnedFd, StoreError> {
+fn require_private_dir(
+    opened: rustix::io::Result<OwnedFd>,
+    path: &Path,
+) -> Result<OwnedFd, StoreError> {
     let unusable = |errno: Errno| StoreError::unreadable(path, errno.into());
     let dir = match opened {
         Err(Errno::LOOP | Errno::NOTDIR) => return Err(refused(path, NOT_A_DIRECTORY)),

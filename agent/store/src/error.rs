@@ -113,7 +113,12 @@ impl StoreError {
 
     /// Converts a write error: a full disk or quota becomes [`Self::Full`], anything else
     /// [`Self::Unwritable`].
-    pub(super) fn from_write(path: &Path, operation: &'static str, bytes: u64, error: io::Error) -> Self {
+    pub(super) fn from_write(
+        path: &Path,
+        operation: &'static str,
+        bytes: u64,
+        error: io::Error,
+    ) -> Self {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 let reason = format!(

@@ -92,7 +92,11 @@ pub(super) fn select_for_space(
     let relayed = size_total(&candidates)
         .saturating_add(needed_bytes)
         .saturating_sub(relay_allowance(limits, &candidates, free_bytes));
-    let excess_bytes = if excess_bytes <= evictable { excess_bytes } else { relayed };
+    let excess_bytes = if excess_bytes <= evictable {
+        excess_bytes
+    } else {
+        relayed
+    };
     (excess_bytes <= evictable).then(|| select_lru(candidates, excess_bytes))
 }
 
@@ -103,9 +107,9 @@ pub(super) fn select_for_sweep(
     limits: &CacheLimits,
     free_bytes: u64,
 ) -> Vec<TaskId> {
-    let (expired, rest): (Vec<_>, Vec<_>) = candidates
-        .into_iter()
-        .partition(|blob| !blob.in_use && (blob.poisoned || !blob.pinned && blob.idle > limits.idle));
+    let (expired, rest): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|blob| {
+        !blob.in_use && (blob.poisoned || !blob.pinned && blob.idle > limits.idle)
+    });
     let freed: u64 = expired.iter().map(|blob| blob.bytes).sum();
     let free_bytes = free_bytes.saturating_add(freed);
     let excess_bytes = excess(0, &rest, limits, free_bytes);
@@ -232,7 +236,10 @@ mod tests {
             ]
         };
         assert!(select_for_sweep(cache(), &LIMITS, 1000).is_empty());
-        assert_eq!(select_for_space(60, cache(), &LIMITS, 1000).map(ids), Some(vec![2]));
+        assert_eq!(
+            select_for_space(60, cache(), &LIMITS, 1000).map(ids),
+            Some(vec![2])
+        );
         assert_eq!(select_for_space(61, cache(), &LIMITS, 1000), None);
         let pressured = CacheLimits {
             min_free_bytes: 100,
@@ -331,7 +338,11 @@ mod tests {
             ..blob(1, 0, 0, false)
         };
         assert_eq!(
-            ids(select_for_sweep(vec![poisoned, blob(2, 30, 0, false)], &LIMITS, 1000)),
+            ids(select_for_sweep(
+                vec![poisoned, blob(2, 30, 0, false)],
+                &LIMITS,
+                1000
+            )),
             [1]
         );
         assert_eq!(

@@ -87,7 +87,7 @@ pub const MEMORY_BYTES: u64 = 32 * 1024 * 1024;
 /// How long the sync of a complete blob may be deferred while other blobs are being fetched. It
 /// matches the kernel's own writeback delay. After that the blob is synced even if the disk is
 /// busy. An earlier power cut loses the pieces that had not reached the disk.
-pub const PUT_OFF: Duration = Duration::from_secs(30);
+pub const WRITE_DELAY: Duration = Duration::from_secs(30);
 
 /// The files of a blob that was used this recently are assumed to exist.
 const EXISTENCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -114,7 +114,7 @@ pub struct StoreSettings {
     /// Bytes of recently received pieces to keep in memory.
     pub memory_bytes: u64,
     /// How long the sync of a complete blob may be deferred while other blobs are being fetched.
-    pub put_off: Duration,
+    pub write_delay: Duration,
 }
 
 impl StoreSettings {
@@ -238,7 +238,9 @@ impl Store {
     #[must_use]
     pub fn find(&self, task: &TaskId) -> Option<Arc<Blob>> {
         let blob = lock(&self.index).get(task).map(Arc::clone)?;
-        if blob.with_state(|state| state.idle(Instant::now())) > EXISTENCE_CHECK_INTERVAL && !blob.exists_on_disk() {
+        if blob.with_state(|state| state.idle(Instant::now())) > EXISTENCE_CHECK_INTERVAL
+            && !blob.exists_on_disk()
+        {
             return None;
         }
         self.mark_used(&blob);
@@ -452,7 +454,8 @@ impl Store {
         let mut fits = true;
         self.evict(
             |candidates| {
-                let evicted = evict::select_for_space(needed_bytes, candidates, &limits, free_bytes);
+                let evicted =
+                    evict::select_for_space(needed_bytes, candidates, &limits, free_bytes);
                 fits = evicted.is_some();
                 evicted.unwrap_or_default()
             },

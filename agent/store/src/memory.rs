@@ -113,8 +113,14 @@ impl PieceCache {
     /// Drops the pieces that have expired.
     pub(super) fn sweep(&self, now: Instant) {
         let mut cache = lock(&self.cache);
-        let is_expired = |entry: &CachedPiece| now.saturating_duration_since(entry.last_used) >= IDLE_TIMEOUT;
-        while cache.pieces.peek_lru().is_some_and(|(_, entry)| is_expired(entry)) && cache.remove_oldest() {}
+        let is_expired =
+            |entry: &CachedPiece| now.saturating_duration_since(entry.last_used) >= IDLE_TIMEOUT;
+        while cache
+            .pieces
+            .peek_lru()
+            .is_some_and(|(_, entry)| is_expired(entry))
+            && cache.remove_oldest()
+        {}
     }
 }
 

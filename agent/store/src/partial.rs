@@ -298,7 +298,8 @@ impl CheckMemo {
             file: previous,
             checked_at,
         } = lock(&self.0).take()?;
-        (checked_at.elapsed() < CHECK_MEMO_TTL && stamp(file) == Some(previous)).then_some((pieces, checked_at))
+        (checked_at.elapsed() < CHECK_MEMO_TTL && stamp(file) == Some(previous))
+            .then_some((pieces, checked_at))
     }
 }
 

@@ -36,7 +36,7 @@ pub(super) fn complete(blob: &Arc<Blob>, files: &Arc<BlobFiles>, generation: u64
         return false;
     }
     blob.context.memory.remove_blob(blob.id);
-    if blob.context.settings.put_off.is_zero() {
+    if blob.context.settings.write_delay.is_zero() {
         publish(blob, files);
     } else {
         // The store's tracker owns the job.
@@ -54,7 +54,7 @@ pub(super) fn complete(blob: &Arc<Blob>, files: &Arc<BlobFiles>, generation: u64
 ///
 /// The files stay open until then, so the next reader finds the pieces already verified.
 async fn publish_later(context: Arc<StoreContext>, blob: Weak<Blob>, files: Arc<BlobFiles>) {
-    let deadline = Instant::now() + context.settings.put_off;
+    let deadline = Instant::now() + context.settings.write_delay;
     while Instant::now() < deadline && !context.stopping.load(Ordering::Relaxed) {
         tokio::time::sleep(POLL_INTERVAL).await;
         let is_fetching = context

@@ -72,7 +72,9 @@ impl BlobReader {
         if self.offset >= self.end {
             return Ok(None);
         }
-        let chunk = self.read_stored(self.position(), self.offset, self.end).await?;
+        let chunk = self
+            .read_stored(self.position(), self.offset, self.end)
+            .await?;
         self.offset += chunk.len() as u64;
         Ok(Some(chunk))
     }
@@ -80,7 +82,8 @@ impl BlobReader {
     /// Waits until the bytes that were streamed early are stored, and compares the two.
     async fn verify_streamed(&mut self) -> Result<(), StoreError> {
         while !self.unverified.is_empty() {
-            let unverified_bytes: u64 = self.unverified.iter().map(|bytes| bytes.len() as u64).sum();
+            let unverified_bytes: u64 =
+                self.unverified.iter().map(|bytes| bytes.len() as u64).sum();
             let start = self.offset - unverified_bytes;
             let stored = self
                 .read_stored(self.blob.geometry().piece_at(start), start, self.offset)
@@ -153,7 +156,10 @@ impl BlobReader {
             };
             let chunk = match cached.or_else(read_inline) {
                 Some(range) => range.into_bytes(),
-                None => self.read_blocking(&files, piece, start, end - start).await?,
+                None => {
+                    self.read_blocking(&files, piece, start, end - start)
+                        .await?
+                }
             };
             // A piece that was dropped and rewritten during the read may be a mix of both versions.
             if self.admit(piece)? == Some(lost) {

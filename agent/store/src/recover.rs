@@ -47,7 +47,9 @@ fn classify(found: &DiskEntry) -> RecoveryVerdict {
     match found {
         DiskEntry { blobs: BOTH, .. } => RecoveryVerdict::Published,
         DiskEntry { partial: BOTH, .. } => RecoveryVerdict::Partial,
-        DiskEntry { partial, blobs } if *partial == complement(*blobs) => RecoveryVerdict::HalfMoved,
+        DiskEntry { partial, blobs } if *partial == complement(*blobs) => {
+            RecoveryVerdict::HalfMoved
+        }
         DiskEntry { .. } => RecoveryVerdict::Rubbish,
     }
 }
@@ -146,7 +148,10 @@ fn inspect(
     Ok(recovered)
 }
 
-fn recover_published(directory: &CacheDirectory, digest: Digest) -> io::Result<Option<RecoveredBlob>> {
+fn recover_published(
+    directory: &CacheDirectory,
+    digest: Digest,
+) -> io::Result<Option<RecoveredBlob>> {
     let Some(files) = BlobFiles::open_existing(directory, CacheArea::Blobs, digest)? else {
         return Ok(None);
     };

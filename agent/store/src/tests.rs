@@ -131,7 +131,7 @@ fn settings(dir: &Path) -> StoreSettings {
         verify_before_stream: false,
         // Disable the memory cache so that disk corruption is visible. It has its own tests.
         memory_bytes: 0,
-        put_off: Duration::ZERO,
+        write_delay: Duration::ZERO,
     }
 }
 
@@ -285,7 +285,7 @@ async fn complete_and_fetching_blobs(
 ) -> (Arc<Store>, Arc<Blob>, Arc<Blob>) {
     let store = Store::open(
         StoreSettings {
-            put_off: TEST_TIMEOUT * 2,
+            write_delay: TEST_TIMEOUT * 2,
             ..settings
         },
         Arc::default(),

@@ -109,7 +109,11 @@ impl Store {
             return;
         }
         let pressure = self.health().fault;
-        if self.disk_pressure_logged.swap(pressure.is_some(), Ordering::Relaxed) == pressure.is_some() {
+        if self
+            .disk_pressure_logged
+            .swap(pressure.is_some(), Ordering::Relaxed)
+            == pressure.is_some()
+        {
             return;
         }
         match pressure {
@@ -144,7 +148,10 @@ impl Store {
                 .map(Arc::clone)
                 .collect()
         };
-        let missing: Vec<Arc<Blob>> = idle.into_iter().filter(|blob| !blob.exists_on_disk()).collect();
+        let missing: Vec<Arc<Blob>> = idle
+            .into_iter()
+            .filter(|blob| !blob.exists_on_disk())
+            .collect();
         // A container runtime is free to delete its own blobs.
         let removed = missing.iter().filter(|blob| !blob.is_borrowed()).count();
         if removed > 0 {

@@ -147,7 +147,10 @@ pub(super) fn check_received(
 
 /// Reads a whole piece for a peer. Skips verification if the piece was verified recently, since the
 /// peer checks it too.
-pub(super) fn read_piece(files: &BlobFiles, piece: PieceIndex) -> Result<VerifiedPiece, CorruptPiece> {
+pub(super) fn read_piece(
+    files: &BlobFiles,
+    piece: PieceIndex,
+) -> Result<VerifiedPiece, CorruptPiece> {
     let proof = files.proof(piece)?.ok_or(CorruptPiece)?;
     let mut bytes = Vec::new();
     files.read(
@@ -188,8 +191,13 @@ fn check_piece(
             bytes,
         });
     }
-    let verified = check_received(&files.geometry, piece, &proof, HashedBytes::hash_inline(bytes))
-        .map_err(|_| CorruptPiece)?;
+    let verified = check_received(
+        &files.geometry,
+        piece,
+        &proof,
+        HashedBytes::hash_inline(bytes),
+    )
+    .map_err(|_| CorruptPiece)?;
     files.set_checked(piece);
     Ok(verified)
 }
@@ -338,7 +346,8 @@ impl BlobHasher {
 /// Does nothing outside a tokio runtime. The next operation on the blob runs inside one and calls
 /// this again.
 pub(super) fn resume_hashing(blob: &Arc<Blob>) {
-    if !blob.with_state(|state| state.can_hash()) || tokio::runtime::Handle::try_current().is_err() {
+    if !blob.with_state(|state| state.can_hash()) || tokio::runtime::Handle::try_current().is_err()
+    {
         return;
     }
     let hashed = Arc::clone(blob);

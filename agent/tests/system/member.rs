@@ -97,7 +97,7 @@ impl TestMember {
             idle: wait::PATIENCE,
             verify_before_stream: false,
             memory_bytes: 0,
-            put_off: std::time::Duration::ZERO,
+            write_delay: std::time::Duration::ZERO,
         };
         let store = Store::open(settings, metrics.clone()).unwrap();
         let peers = Some((gossip.clone(), transport.clone()));

@@ -261,7 +261,9 @@ impl RegistryClient {
         transfer: &TransferProgress,
     ) -> anyhow::Result<()> {
         let path = format!("/v2/{repository}/blobs/{}", wanted.digest);
-        let mut response = self.send_request(Method::GET, &path, HeaderMap::new()).await?;
+        let mut response = self
+            .send_request(Method::GET, &path, HeaderMap::new())
+            .await?;
         if response.status() != StatusCode::OK {
             bail!("{path} was answered {}", response.status());
         }
@@ -300,7 +302,10 @@ impl RegistryClient {
         } else {
             path.to_owned()
         };
-        let mut request = Request::builder().method(method).uri(uri).header(HOST, &authority);
+        let mut request = Request::builder()
+            .method(method)
+            .uri(uri)
+            .header(HOST, &authority);
         if let Some(credentials) = &self.credentials {
             request = request.header(AUTHORIZATION, credentials.authorization());
         }
@@ -317,7 +322,10 @@ impl RegistryClient {
 }
 
 /// Returns the next chunk of a body, or `None` at its end.
-async fn next_bytes(response: &mut Response<Incoming>, path: &str) -> anyhow::Result<Option<Bytes>> {
+async fn next_bytes(
+    response: &mut Response<Incoming>,
+    path: &str,
+) -> anyhow::Result<Option<Bytes>> {
     loop {
         let Ok(frame) = timeout(STALL_TIMEOUT, response.body_mut().frame()).await else {
             bail!("nothing came for {STALL_TIMEOUT:?} from {path}");

@@ -262,7 +262,10 @@ async fn pull_through_all(
     let pulls: Vec<_> = pulls.collect();
     let names = agents.iter().map(|agent| agent.name().to_owned());
     let progress = DemoProgress::new(style, names.zip(transfers));
-    progress.during(try_join_all(pulls)).await.context(TASK_PANICKED)
+    progress
+        .during(try_join_all(pulls))
+        .await
+        .context(TASK_PANICKED)
 }
 
 /// Returns the counters of the agents and the registry, once they agree or the deadline passes.

@@ -245,14 +245,22 @@ async fn run_single(mut call: GetContext<'_>, url: &Url, style: DisplayMode) -> 
     };
     let timeout = call.options.timeout;
     let meter = Meter::default();
-    match bounded(fetch_with_progress(&mut call, url, &target, style, &meter), timeout).await {
+    match bounded(
+        fetch_with_progress(&mut call, url, &target, style, &meter),
+        timeout,
+    )
+    .await
+    {
         Ok(Ok(line)) if style != DisplayMode::Silent => terminal::print(&line),
         Ok(Ok(_)) => ExitCode::SUCCESS,
         // No partial file remains after a mismatch or a write error.
         Ok(Err(error @ TransferError::Output(_))) => terminal::fail(&chain(&error)),
         Ok(Err(error)) => terminal::fail(&with_resume_hint(&chain(&error), &meter)),
         Err(Interruption::Stopped) => {
-            terminal::complain(&with_resume_hint(&Interruption::Stopped.to_string(), &meter));
+            terminal::complain(&with_resume_hint(
+                &Interruption::Stopped.to_string(),
+                &meter,
+            ));
             ExitCode::from(EXIT_STOPPED)
         }
         Err(Interruption::Late) => {
@@ -307,7 +315,12 @@ fn event_message(event: &TransferEvent<'_>) -> Option<String> {
     })
 }
 
-fn result_line(target: &OutputPath, fetched: FetchedFile, elapsed: Duration, meter: &Meter) -> String {
+fn result_line(
+    target: &OutputPath,
+    fetched: FetchedFile,
+    elapsed: Duration,
+    meter: &Meter,
+) -> String {
     let route = match (
         fetched.bypass,
         meter.received().and_then(progress::SourceBytes::share),
@@ -319,7 +332,11 @@ fn result_line(target: &OutputPath, fetched: FetchedFile, elapsed: Duration, met
         (None, Some(share)) => format!("{share} % from peers"),
         (None, None) => "through the agent".to_owned(),
     };
-    let (path, size, seconds) = (target.path().display(), size(fetched.bytes), elapsed.as_secs_f64());
+    let (path, size, seconds) = (
+        target.path().display(),
+        size(fetched.bytes),
+        elapsed.as_secs_f64(),
+    );
     format!("{path}: {size} in {seconds:.1} s, {route}")
 }
 

@@ -142,8 +142,7 @@ impl QuicPool {
         }
         let dialling = self.dials.count(|other| other.id == peer.id) > 0;
         if !dialling
-            && (self.dials.len() >= DIALS_MAX
-                || (self.is_full() && self.oldest_idle().is_none()))
+            && (self.dials.len() >= DIALS_MAX || (self.is_full() && self.oldest_idle().is_none()))
         {
             let _ = reply.send(Err(NetError::Full));
             return;
@@ -191,7 +190,10 @@ impl QuicPool {
     }
 
     fn handle_accepted(&mut self, remote: IpAddr, connection: Connection) {
-        match self.tls.peer_identity(&tasks::peer_certificates(&connection)) {
+        match self
+            .tls
+            .peer_identity(&tasks::peer_certificates(&connection))
+        {
             Ok(peer) => {
                 // The dialling side closes an idle connection first, because it knows whether it is
                 // about to use it.
@@ -212,9 +214,18 @@ impl QuicPool {
         }
     }
 
-    fn handle_dial(&mut self, peer: Peer, dialled: Result<Result<Connection, NetError>, JoinError>) {
+    fn handle_dial(
+        &mut self,
+        peer: Peer,
+        dialled: Result<Result<Connection, NetError>, JoinError>,
+    ) {
         let fallback_error = match dialled.unwrap_or(Err(NetError::Unreachable)) {
-            Ok(connection) if self.tls.peer_identity(&tasks::peer_certificates(&connection)) == Ok(peer.id) => {
+            Ok(connection)
+                if self
+                    .tls
+                    .peer_identity(&tasks::peer_certificates(&connection))
+                    == Ok(peer.id) =>
+            {
                 self.admit(peer.id, connection, self.timing.unused);
                 NetError::Full
             }
@@ -227,7 +238,8 @@ impl QuicPool {
             Err(error) => error,
         };
         if let NetError::Refused(_) | NetError::RefusedByPeer = &fallback_error {
-            self.refusals.record(peer.addr.ip(), &ErrorChain(&fallback_error));
+            self.refusals
+                .record(peer.addr.ip(), &ErrorChain(&fallback_error));
         }
         self.reply_to_waiters(peer.id, &fallback_error);
     }

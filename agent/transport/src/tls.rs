@@ -111,7 +111,9 @@ impl TlsConfigs {
         &self,
         peer_certificates: &[CertificateDer<'_>],
     ) -> Result<NodeId, CertificateRefusal> {
-        let (certificate, others) = peer_certificates.split_first().ok_or(CertificateRefusal::Unreadable)?;
+        let (certificate, others) = peer_certificates
+            .split_first()
+            .ok_or(CertificateRefusal::Unreadable)?;
         Ok(identity::member(&self.keys, certificate, others)?.node())
     }
 
@@ -194,7 +196,8 @@ impl ServerCertVerifier for MemberVerifier {
         if signature.scheme != SignatureScheme::ED25519 {
             return Err(CertificateError::BadEncoding.into());
         }
-        let signer = identity::parse_claim(certificate).map_err(|_| CertificateError::BadEncoding)?;
+        let signer =
+            identity::parse_claim(certificate).map_err(|_| CertificateError::BadEncoding)?;
         let spki = rustls::sign::public_key_to_spki(&alg_id::ED25519, signer.public_key);
         verify_tls13_signature_with_raw_key(
             message,

@@ -519,7 +519,10 @@ mod tests {
             interleave_families(addresses(&[a, b, c, d, x])),
             addresses(&[a, x, b, c])
         );
-        assert_eq!(interleave_families(addresses(&[x, y, a])), addresses(&[x, a, y]));
+        assert_eq!(
+            interleave_families(addresses(&[x, y, a])),
+            addresses(&[x, a, y])
+        );
         assert_eq!(interleave_families(addresses(&[x])), addresses(&[x]));
     }
 

@@ -202,7 +202,10 @@ impl Upstream {
         self.fetch_with_permit(origin, bytes, length, None).await
     }
 
-    async fn acquire_permit(&self, origin: &BlobOrigin) -> Result<Option<OwnedSemaphorePermit>, OriginError> {
+    async fn acquire_permit(
+        &self,
+        origin: &BlobOrigin,
+    ) -> Result<Option<OwnedSemaphorePermit>, OriginError> {
         let registry = self
             .origin_of(&origin.url)
             .map_err(OriginError::Unreachable)?;
@@ -484,7 +487,9 @@ impl RangeBody {
                 ));
             }
         }
-        let part = self.buffered.split_to(self.buffered.len().min(buf_len.max(1)));
+        let part = self
+            .buffered
+            .split_to(self.buffered.len().min(buf_len.max(1)));
         self.remaining = self
             .remaining
             .map(|remaining| remaining - part.len() as u64);

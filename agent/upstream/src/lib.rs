@@ -295,7 +295,8 @@ impl Upstream {
             .filter_map(|login| Some((login, login.repository(target)?)));
         match covering.min_by_key(|(_, repository)| repository.len()) {
             Some(login) => {
-                Box::pin(self.send_with_login(login, purpose, target, method, headers.clone())).await
+                Box::pin(self.send_with_login(login, purpose, target, method, headers.clone()))
+                    .await
             }
             None => self.send_bodiless(purpose, target, method, headers).await,
         }
@@ -392,7 +393,11 @@ impl Upstream {
 
 /// Returns the response timeout, or `None` for a request that modifies the registry. Those can be
 /// slow even without a body, as when an upload is committed.
-fn response_timeout(purpose: Purpose, method: &Method, target: &UpstreamTarget) -> Option<Duration> {
+fn response_timeout(
+    purpose: Purpose,
+    method: &Method,
+    target: &UpstreamTarget,
+) -> Option<Duration> {
     match *method {
         // A pull-through cache such as Nexus sends nothing until it has the whole layer.
         Method::GET if purpose == Purpose::Blob || target.uri.path().contains("/blobs/") => {

@@ -83,7 +83,12 @@ impl HostLimits {
 
     /// Records any backoff that a response requests. A 503 applies to all clients, and a 429 only
     /// to these credentials. Without `Retry-After` there is no backoff.
-    pub(super) fn record_backoff(&self, host: &str, credential: Credential, response: &Response<Incoming>) {
+    pub(super) fn record_backoff(
+        &self,
+        host: &str,
+        credential: Credential,
+        response: &Response<Incoming>,
+    ) {
         let (status, headers) = (response.status(), response.headers());
         if is_busy(status) && headers.contains_key(RETRY_AFTER) {
             let until = Instant::now() + retry_after(headers, SystemTime::now());

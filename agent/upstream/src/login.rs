@@ -60,8 +60,9 @@ impl Login {
         }
         // The registry may resolve dots and escapes to a path outside the prefix.
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte);
-        let is_plain =
-            |segment: &str| !segment.trim_matches('.').is_empty() && segment.bytes().all(is_allowed);
+        let is_plain = |segment: &str| {
+            !segment.trim_matches('.').is_empty() && segment.bytes().all(is_allowed)
+        };
         let below = path
             .strip_prefix(&prefix)
             .filter(|below| below.split('/').all(is_plain))?;
@@ -88,7 +89,9 @@ impl Upstream {
                 .get(repository)
                 .map(|value| (AUTHORIZATION, value.clone())),
         );
-        let response = self.send_bodiless(purpose, target, method, &headers).await?;
+        let response = self
+            .send_bodiless(purpose, target, method, &headers)
+            .await?;
         if response.status() != StatusCode::UNAUTHORIZED {
             return Ok(response);
         }
@@ -98,7 +101,9 @@ impl Upstream {
             .and_then(|value| value.to_str().ok());
         let authorization = self.log_in(login, challenge.unwrap_or_default()).await?;
         headers.insert(AUTHORIZATION, authorization.clone());
-        let response = self.send_bodiless(purpose, target, method, &headers).await?;
+        let response = self
+            .send_bodiless(purpose, target, method, &headers)
+            .await?;
         // Do not pass the challenge on: the client would send its own password to this registry's
         // token server.
         if response.status() == StatusCode::UNAUTHORIZED {
@@ -221,7 +226,10 @@ fn docker_login(text: &str, registry: &Uri) -> Option<String> {
             entry["password"].as_str()?
         )))
     };
-    entry["auth"].as_str().map(str::to_owned).or_else(from_fields)
+    entry["auth"]
+        .as_str()
+        .map(str::to_owned)
+        .or_else(from_fields)
 }
 
 #[cfg(test)]

@@ -67,7 +67,11 @@ mod tests {
             r#"{"token": "", "access_token": "t"}"#,
             r#"{"token": "t", "access_token": "t"}"#,
         ] {
-            assert_eq!(bearer(response.as_bytes()).unwrap(), "Bearer t", "{response}");
+            assert_eq!(
+                bearer(response.as_bytes()).unwrap(),
+                "Bearer t",
+                "{response}"
+            );
         }
         assert_eq!(bearer(b"{}"), None);
     }

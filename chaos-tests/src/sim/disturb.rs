@@ -95,7 +95,7 @@ impl SimWorld {
         let (now, instant, nodes) = (self.now, self.instant(), &self.nodes);
         let since = |peer| nodes[plan::number(peer) as usize].still_since;
         let silent = |peer| since(peer).is_some_and(|since| now >= since + SILENT_RECEIVER);
-        self.cores[node as usize].forsake(silent, instant);
+        self.cores[node as usize].abandon(silent, instant);
         self.with(node, |_| ());
     }
 

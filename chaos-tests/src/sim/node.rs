@@ -56,14 +56,14 @@ impl SimWorld {
             SimEvent::Parted(node, peer) => {
                 if !self.nodes[peer as usize].shows_life() {
                     let peer = self.nodes[peer as usize].id;
-                    self.with(node, |core| core.handle_parted(peer, now));
+                    self.with(node, |core| core.handle_disconnected(peer, now));
                 }
             }
             SimEvent::HaveLate(node, from, layer, pieces) => {
                 self.have_one(node, from, layer, &pieces)
             }
             SimEvent::Lapsed(node, ticket) => {
-                self.with(node, |core| core.handle_lapsed(ticket, now))
+                self.with(node, |core| core.handle_turn_expired(ticket, now))
             }
             SimEvent::ChunkArrived(node, flow, bytes) => self.chunk_arrived(node, flow, bytes),
             SimEvent::Acknowledged(node, ticket) => self.acknowledged(node, ticket),

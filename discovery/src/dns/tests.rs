@@ -78,7 +78,10 @@ fn delays_follow_the_ttl_and_incomplete_rounds_retry_sooner() {
 
 #[test]
 fn records_are_refreshed_when_they_expire() {
-    assert_eq!(refresh_delay(Duration::from_secs(5), 0.0), Duration::from_secs(5));
+    assert_eq!(
+        refresh_delay(Duration::from_secs(5), 0.0),
+        Duration::from_secs(5)
+    );
     assert_eq!(
         refresh_delay(Duration::from_secs(5), 1.0),
         Duration::from_millis(5250)

@@ -394,8 +394,11 @@ mod tests {
             },
         );
         let mut outage = Outage::default();
-        let mut warns =
-            |failure: &WatchError| (0..5).map(|_| outage.record_failure(failure)).collect::<Vec<_>>();
+        let mut warns = |failure: &WatchError| {
+            (0..5)
+                .map(|_| outage.record_failure(failure))
+                .collect::<Vec<_>>()
+        };
         assert_eq!(warns(&away), [false, false, true, false, false]);
         assert_eq!(warns(&forbidden), [false, false, true, false, false]);
         assert!(outage.end() && !outage.end());

@@ -110,8 +110,7 @@ where
             Err(failure) => failure,
         };
         refusals += u32::from(
-            failure.needs_operator()
-                || matches!(failure, WatchError::Refused { code: 404, .. }),
+            failure.needs_operator() || matches!(failure, WatchError::Refused { code: 404, .. }),
         );
         if refusals == WARN_THRESHOLD {
             tracing::warn!(node, %failure, "{failed}");

@@ -224,11 +224,18 @@ fn docker_reads_every_prefetched_layer() {
         shell.pull(&(first..10).collect::<Vec<_>>(), 3);
         assert_eq!(shell.unread(), 0, "{first}");
         assert!(
-            shell.started.iter().all(|layer| *layer >= first + CONSECUTIVE_MIN),
+            shell
+                .started
+                .iter()
+                .all(|layer| *layer >= first + CONSECUTIVE_MIN),
             "{first}: {:?}",
             shell.started
         );
-        assert_eq!(shell.started.is_empty(), first + CONSECUTIVE_MIN >= 10, "{first}");
+        assert_eq!(
+            shell.started.is_empty(),
+            first + CONSECUTIVE_MIN >= 10,
+            "{first}"
+        );
     }
 }
 

@@ -134,7 +134,8 @@ impl Introductions {
         let wanted = cross_zone_target
             .saturating_sub(cross_zone)
             .min(DEGREE.saturating_sub(known.len() + chosen.len()));
-        let eligible = |other: &NodeId| !ineligible(other) && self.cross_zone(*other) < CROSS_ZONE_MAX;
+        let eligible =
+            |other: &NodeId| !ineligible(other) && self.cross_zone(*other) < CROSS_ZONE_MAX;
         let mut others = BTreeSet::new();
         for (_, open) in elsewhere() {
             sample(open, others.len() + wanted, eligible, &mut others, rng);
@@ -249,11 +250,7 @@ mod tests {
                 .iter()
                 .all(|(_, other)| other == node || known.contains(other));
             let min = if alone { DEGREE * 4 / 5 } else { DEGREE };
-            assert!(
-                (min..=DEGREE_MAX).contains(&known.len()),
-                "{}",
-                known.len()
-            );
+            assert!((min..=DEGREE_MAX).contains(&known.len()), "{}", known.len());
             assert!(
                 known
                     .iter()

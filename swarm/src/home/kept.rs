@@ -12,7 +12,12 @@ impl Swarm {
     ///
     /// One complaint is filed for `requester` and one for this home. Two are enough: the fetcher is
     /// no longer offered as a source, and pieces that only it holds are leased again.
-    pub(super) fn detect_withholding(&mut self, requester: NodeId, request: &PullPieceRequest, now: Instant) {
+    pub(super) fn detect_withholding(
+        &mut self,
+        requester: NodeId,
+        request: &PullPieceRequest,
+        now: Instant,
+    ) {
         let lacking = |piece: &PieceIndex| request.lacking.iter().any(|run| run.contains(*piece));
         let Some(piece) = request.urgent.filter(lacking) else {
             return;

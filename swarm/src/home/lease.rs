@@ -77,7 +77,8 @@ impl Leases {
             let silent = since(held.last_seen) >= self.silence.timeout(held.holder, times::SILENCE);
             let alive = since(held.renewed_at) < times::TIMEOUT && !silent;
             if silent {
-                self.silence.record_timeout(held.holder, held.last_seen, now);
+                self.silence
+                    .record_timeout(held.holder, held.last_seen, now);
             }
             if !alive {
                 tracing::debug!(to = %held.holder, open = held.open.count(), "lease expired");
@@ -98,7 +99,12 @@ impl Leases {
     /// for. A lease that has been renewed for [`times::MEMORY`] without a completed piece does not
     /// count.
     #[must_use]
-    pub fn will_deliver(&self, piece: PieceIndex, excluded: &BTreeSet<NodeId>, now: Instant) -> bool {
+    pub fn will_deliver(
+        &self,
+        piece: PieceIndex,
+        excluded: &BTreeSet<NodeId>,
+        now: Instant,
+    ) -> bool {
         let productive =
             |held: &&ActiveLease| now.saturating_duration_since(held.last_piece_at) < times::MEMORY;
         self.active
@@ -313,11 +319,17 @@ impl Leases {
 pub fn run_length(tuning: &Tuning, geometry: &Geometry, free: u32, cluster_size: usize) -> u32 {
     let length_max = (RUN_BYTES_MAX / u64::from(geometry.piece_size().bytes())).max(1);
     if cluster_size <= 1 {
-        return geometry.pieces().div_ceil(RUNS_PER_BLOB_ALONE).max(length_max as u32);
+        return geometry
+            .pieces()
+            .div_ceil(RUNS_PER_BLOB_ALONE)
+            .max(length_max as u32);
     }
     let requests = REQUESTS_BASE + geometry.length() / RUN_BYTES_MAX;
     let length_min = u64::from(geometry.pieces()).div_ceil(requests);
     let shares = 2 * tuning.fetchers as u64;
     // Bounded by the piece count, which is a u32.
-    u64::from(free).div_ceil(shares).min(length_max).max(length_min) as u32
+    u64::from(free)
+        .div_ceil(shares)
+        .min(length_max)
+        .max(length_min) as u32
 }

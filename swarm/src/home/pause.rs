@@ -57,7 +57,11 @@ impl PauseReport {
             until.sort_unstable();
             until.into_iter().rev().nth(others)
         };
-        TRUST_PERIODS.into_iter().enumerate().filter_map(together).max()
+        TRUST_PERIODS
+            .into_iter()
+            .enumerate()
+            .filter_map(together)
+            .max()
     }
 }
 
@@ -65,7 +69,8 @@ impl Pauses {
     /// Records a fetcher's report that its registry has asked for a backoff.
     pub fn record_pause(&mut self, from: NodeId, pause: Pause, now: Instant) {
         for reports in self.registries.values_mut() {
-            reports.retain(|_, report| now < report.until || now < report.first_at + times::WORK_MAX);
+            reports
+                .retain(|_, report| now < report.until || now < report.first_at + times::WORK_MAX);
         }
         self.registries.retain(|_, reports| !reports.is_empty());
         if !self.registries.contains_key(&pause.registry) && self.registries.len() >= REGISTRIES_MAX
@@ -77,9 +82,10 @@ impl Pauses {
             return;
         }
         let until = now + pause.left.min(times::PAUSE_MAX);
-        let report = reports
-            .entry(from)
-            .or_insert(PauseReport { first_at: now, until });
+        let report = reports.entry(from).or_insert(PauseReport {
+            first_at: now,
+            until,
+        });
         let first_at = if now < report.first_at + times::WORK_MAX {
             report.first_at
         } else {
@@ -100,7 +106,8 @@ impl Pauses {
             since: now,
             until,
         });
-        (pending.registry, pending.until) = (pause.registry, until.min(pending.since + times::WORK_MAX));
+        (pending.registry, pending.until) =
+            (pause.registry, until.min(pending.since + times::WORK_MAX));
     }
 
     /// Records that a member's registry has started to respond, or that the member has stopped

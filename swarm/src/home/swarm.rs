@@ -199,7 +199,11 @@ impl Swarm {
         self.introductions.insert(from, zone, sort_key);
         self.suspects.remove(&from);
         let member = self.members.entry(from).or_default();
-        (member.registered, member.neighbours_sent_at, member.last_seen) = (true, None, Some(now));
+        (
+            member.registered,
+            member.neighbours_sent_at,
+            member.last_seen,
+        ) = (true, None, Some(now));
         member.registered_at.get_or_insert(now);
         member.blamed_by.clear();
         self.merge(from, request.have.as_ref(), now);
@@ -496,8 +500,7 @@ impl Swarm {
                 .fetched_at(piece)
                 .filter(|_| self.holders[piece.0 as usize] == 2)
             {
-                self.spread_time =
-                    (self.spread_time * 7 + now.saturating_duration_since(at)) / 8;
+                self.spread_time = (self.spread_time * 7 + now.saturating_duration_since(at)) / 8;
             }
             self.leases.record_piece(piece, node, now);
         }
@@ -545,7 +548,8 @@ impl Swarm {
         let large = self.members.len() > DEGREE_MAX;
         let spreading = |piece: PieceIndex| {
             let since = self.fetched_at(piece);
-            large && self.leases.run_count() > 0
+            large
+                && self.leases.run_count() > 0
                 && since.is_some_and(|since| {
                     now.saturating_duration_since(since) < self.tuning.spreading
                 })

@@ -140,7 +140,8 @@ pub(super) fn differing(
         lists.last_mut()?.extend(encoded);
     }
     Some(
-        lists.into_iter()
+        lists
+            .into_iter()
             .filter(|list| !list.is_empty())
             .map(Comparison::Told)
             .collect(),
@@ -172,7 +173,7 @@ mod tests {
     use rand::SeedableRng;
     use rand::rngs::StdRng;
 
-    use super::super::{MESSAGE_BYTES_MAX, Member, LIST_OVERHEAD_BYTES};
+    use super::super::{LIST_OVERHEAD_BYTES, MESSAGE_BYTES_MAX, Member};
     use super::*;
 
     const BYTES: usize = MESSAGE_BYTES_MAX - LIST_OVERHEAD_BYTES;

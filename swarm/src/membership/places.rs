@@ -24,7 +24,8 @@ impl Membership {
     pub(super) fn is_full(&mut self, now: Instant) -> bool {
         while self.foca.iter_membership_state().len() >= MEMBERS_MAX {
             let can_evict = self.foca.updates_backlog() < MEMBERS_MAX;
-            let dead = |member: &&foca::Member<SwimIdentity>| can_evict && member.state() == State::Down;
+            let dead =
+                |member: &&foca::Member<SwimIdentity>| can_evict && member.state() == State::Down;
             let Some(dead) = self
                 .foca
                 .iter_membership_state()

@@ -46,7 +46,12 @@ impl Rejoin {
 
     /// Records a change and returns an epoch above both `current` and any `conflicting` one for
     /// this address.
-    pub(super) fn next_epoch(&mut self, now: Instant, current: u64, conflicting: Option<u64>) -> u64 {
+    pub(super) fn next_epoch(
+        &mut self,
+        now: Instant,
+        current: u64,
+        conflicting: Option<u64>,
+    ) -> u64 {
         let continues = self
             .last
             .is_some_and(|last| now.saturating_duration_since(last) < STREAK_TIMEOUT);
@@ -61,7 +66,9 @@ impl Rejoin {
             .streak
             .saturating_sub(DOUBLING_THRESHOLD)
             .min(STEP_BITS_MAX);
-        current.max(conflicting.unwrap_or(0)).saturating_add(1 << bits)
+        current
+            .max(conflicting.unwrap_or(0))
+            .saturating_add(1 << bits)
     }
 }
 

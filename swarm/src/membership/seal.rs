@@ -338,7 +338,8 @@ impl Opener {
         rng: &mut impl RngExt,
     ) -> OpenOutcome {
         let source = header.source;
-        let expired = |pending: &PendingSender| now.duration_since(pending.since) >= PENDING_TIMEOUT;
+        let expired =
+            |pending: &PendingSender| now.duration_since(pending.since) >= PENDING_TIMEOUT;
         let key = match new_key {
             Some(key) => Some(key),
             None if self.pending.peek(&source).is_some_and(expired) => {
@@ -391,7 +392,8 @@ impl Opener {
     /// than any recording.
     fn prove(&mut self, now: Instant, header: &DatagramHeader, plaintext: &[u8]) -> OpenOutcome {
         let expected = self.pending.peek(&header.source).is_some_and(|pending| {
-            pending.nonce.as_slice() == plaintext && now.duration_since(pending.since) < PENDING_TIMEOUT
+            pending.nonce.as_slice() == plaintext
+                && now.duration_since(pending.since) < PENDING_TIMEOUT
         });
         if !expected {
             return OpenOutcome::Drop(DropReason::Replayed);

@@ -124,11 +124,17 @@ impl SeedSchedule {
     ) -> Option<Vec<SocketAddr>> {
         self.due.filter(|due| *due <= now)?;
         let (delay, targets) = if joined {
-            (JOINED_INTERVAL, pick(self.seeds.difference(live).copied(), 1, rng))
+            (
+                JOINED_INTERVAL,
+                pick(self.seeds.difference(live).copied(), 1, rng),
+            )
         } else {
             let delay = self.delay;
             self.delay = delay.mul_f64(ALONE_GROWTH).min(ALONE_DELAY_MAX);
-            (delay, pick(self.seeds.iter().copied(), SEEDS_PER_ATTEMPT, rng))
+            (
+                delay,
+                pick(self.seeds.iter().copied(), SEEDS_PER_ATTEMPT, rng),
+            )
         };
         self.due = Some(now + jitter(delay, rng));
         Some(targets)

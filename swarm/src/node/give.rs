@@ -65,7 +65,10 @@ impl Node {
 
     /// Returns the piece to suggest with a turn.
     fn suggest_piece(&mut self, id: &TaskId, ticket: Ticket) -> Option<PieceIndex> {
-        if let Some(pull) = self.find(id).filter(|pull| !self.downloader(*pull).is_complete()) {
+        if let Some(pull) = self
+            .find(id)
+            .filter(|pull| !self.downloader(*pull).is_complete())
+        {
             let active = &mut self.pulls[pull];
             active.unshared.set(active.pull.task.unshared());
             return active.unshared.name();
@@ -117,8 +120,11 @@ impl Node {
         let Some((geometry, _)) = self.held(&id) else {
             return;
         };
-        self.uploads
-            .gave(geometry.piece_length(piece), duration, self.intake.rate(now));
+        self.uploads.gave(
+            geometry.piece_length(piece),
+            duration,
+            self.intake.rate(now),
+        );
         self.intake.widen(self.uploads.answer(), now);
         self.offer_free_slots(now);
         self.end_turn(ticket, now);
@@ -127,7 +133,7 @@ impl Node {
 
     /// Call this [`crate::times::GONE`] after offering a turn. An unanswered turn goes to another
     /// peer.
-    pub fn handle_lapsed(&mut self, ticket: Ticket, now: Instant) {
+    pub fn handle_turn_expired(&mut self, ticket: Ticket, now: Instant) {
         if self
             .turns
             .get(&ticket)
@@ -138,7 +144,7 @@ impl Node {
     }
 
     /// Ends the turns of silent peers.
-    pub fn forsake(&mut self, silent: impl Fn(NodeId) -> bool, now: Instant) {
+    pub fn abandon(&mut self, silent: impl Fn(NodeId) -> bool, now: Instant) {
         let tickets: Vec<Ticket> = self
             .turns
             .iter()
@@ -157,7 +163,8 @@ impl Node {
         piece: Option<PieceIndex>,
         now: Instant,
     ) {
-        let is_match = |turn: &UploadTurn| turn.to == peer && turn.task == id && turn.piece == piece;
+        let is_match =
+            |turn: &UploadTurn| turn.to == peer && turn.task == id && turn.piece == piece;
         if let Some(ticket) = self
             .turns
             .iter()

@@ -70,7 +70,8 @@ impl Concurrency {
         let rate = *sum as f64 / elapsed.as_secs_f64();
         self.window = None;
         if rate < self.baseline_rate * GAIN_MIN {
-            (self.runs, self.baseline_rate, self.retry_at) = (self.runs / 2, 0.0, Some(now + times::STALE));
+            (self.runs, self.baseline_rate, self.retry_at) =
+                (self.runs / 2, 0.0, Some(now + times::STALE));
             return false;
         }
         if self.runs >= RUNS_ALONE_MAX {

@@ -25,7 +25,10 @@ pub(super) struct StalledPieces {
 impl StalledPieces {
     /// Records the transfer time of a piece.
     pub(super) fn record_piece_time(&mut self, duration: Duration) {
-        self.piece_time = Some(self.piece_time.map_or(duration, |average| (average * 7 + duration) / 8));
+        self.piece_time = Some(
+            self.piece_time
+                .map_or(duration, |average| (average * 7 + duration) / 8),
+        );
     }
 
     /// The longest that a reader waits for such a piece.
@@ -107,11 +110,11 @@ impl Downloader {
     pub(super) fn urgent(&self, now: Instant) -> Option<PieceIndex> {
         let urgent = |waiting: &&WaitingReader| {
             self.need(waiting, now) == ReaderNeed::Urgent
-                && !(self
-                    .link
-                    .pulls
-                    .has_recent_sources(waiting.piece, self.tuning.named_pause, now)
-                    && self.has_usable_offer(waiting.piece, now))
+                && !(self.link.pulls.has_recent_sources(
+                    waiting.piece,
+                    self.tuning.named_pause,
+                    now,
+                ) && self.has_usable_offer(waiting.piece, now))
         };
         self.awaited_pieces()
             .iter()
@@ -170,7 +173,10 @@ impl Downloader {
             .map(|waiting| waiting.piece)
             .collect();
         awaited.retain(|piece| self.pieces.offers(*piece) > 0);
-        for piece in self.stalled.take_overdue(awaited.into_iter(), &self.tuning, now) {
+        for piece in self
+            .stalled
+            .take_overdue(awaited.into_iter(), &self.tuning, now)
+        {
             self.drop_stalled_peers(piece, now);
         }
     }

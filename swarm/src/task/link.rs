@@ -94,7 +94,8 @@ impl HomeLink {
     pub(super) fn set_order(&mut self, order: Vec<NodeId>, now: Instant) {
         let current = self.home();
         self.order = order;
-        self.register_states.retain(|node, _| self.order.contains(node));
+        self.register_states
+            .retain(|node, _| self.order.contains(node));
         match self.order.iter().position(|node| Some(*node) == current) {
             Some(at) => self.current = at,
             None => self.fail_over(0, now),
@@ -127,7 +128,12 @@ impl HomeLink {
             return false;
         }
         if at < self.current {
-            (self.current, self.last_seen, self.pulls.sent, self.reports.sent) = (at, None, None, None);
+            (
+                self.current,
+                self.last_seen,
+                self.pulls.sent,
+                self.reports.sent,
+            ) = (at, None, None, None);
             // The request is old, so the home's copy of the bitmap is stale.
             self.reports.pieces = have.iter().collect();
             self.reports.due = true;
@@ -218,8 +224,10 @@ impl HomeLink {
 
     /// The start of the current home's silence, if a response is pending.
     fn silent_since(&self) -> Option<Instant> {
-        self.pending_since()
-            .map(|pending| self.last_seen.map_or(pending, |last_seen| last_seen.max(pending)))
+        self.pending_since().map(|pending| {
+            self.last_seen
+                .map_or(pending, |last_seen| last_seen.max(pending))
+        })
     }
 
     /// When the oldest unanswered call to the current home was sent.
@@ -243,10 +251,9 @@ impl HomeLink {
     /// [`times::TIMEOUT`].
     fn waiting_since(&self) -> Option<Instant> {
         let pending = self.pending_since()?;
-        Some(
-            self.last_seen
-                .map_or(pending, |last_seen| last_seen.clamp(pending, pending + times::TIMEOUT)),
-        )
+        Some(self.last_seen.map_or(pending, |last_seen| {
+            last_seen.clamp(pending, pending + times::TIMEOUT)
+        }))
     }
 
     /// When to fail over unless the home shows a sign of life. Failover is cheap: runs move along,
@@ -270,9 +277,9 @@ impl HomeLink {
     }
 
     fn silent_at(&self, timeouts: &SilenceEstimator) -> Option<Instant> {
-        let silence = self
-            .home()
-            .map_or(times::SILENCE, |home| timeouts.timeout(home, times::SILENCE));
+        let silence = self.home().map_or(times::SILENCE, |home| {
+            timeouts.timeout(home, times::SILENCE)
+        });
         Some(self.unanswered_since()? + silence)
     }
 
@@ -299,7 +306,10 @@ impl HomeLink {
         let candidates = self.order.iter().take(current + 1).enumerate();
         let due = candidates.filter(|(at, node)| {
             (*at < current || !registered)
-                && self.register_states.get(node).is_none_or(|state| state.is_ready(now))
+                && self
+                    .register_states
+                    .get(node)
+                    .is_none_or(|state| state.is_ready(now))
         });
         let due: Vec<NodeId> = due.map(|(_, node)| *node).collect();
         for node in &due {
@@ -432,7 +442,8 @@ impl Downloader {
     /// The number of this task's open runs, plus one if it has requested a lease.
     #[must_use]
     pub fn fetching(&self) -> usize {
-        self.origin.open() + usize::from(self.link.pulls.sent.is_some() && self.link.pulls.may_lease)
+        self.origin.open()
+            + usize::from(self.link.pulls.sent.is_some() && self.link.pulls.may_lease)
     }
 
     /// Sets the sum of [`Self::fetching`] over this node's other tasks.

@@ -236,7 +236,8 @@ impl Neighbour {
 
     /// The start of the silence for a request sent at `since`.
     fn silence_start(&self, since: Instant) -> Instant {
-        self.last_seen.map_or(since, |last_seen| last_seen.max(since))
+        self.last_seen
+            .map_or(since, |last_seen| last_seen.max(since))
     }
 
     /// Records a piece request and returns its silence deadline.

@@ -529,7 +529,10 @@ impl OriginRuns {
         // keep arriving.
         let runs = self.runs.values().flat_map(|run| {
             let renew = run.lease.map(|_| run.reported_at + times::SIGN_OF_LIFE);
-            [renew, (run.credit > 0).then(|| run.last_active + run.timeout())]
+            [
+                renew,
+                (run.credit > 0).then(|| run.last_active + run.timeout()),
+            ]
         });
         let upload_deadline = self
             .awaiting_upload

@@ -38,7 +38,7 @@ impl Downloader {
     /// with [`Self::handle_piece`] or [`Self::handle_piece_failed`].
     ///
     /// `has_slot` is whether [`crate::intake`] has a free slot. If it has none, no turns are
-    /// requested until [`Self::handle_room`]. `suggested` is the peer's suggestion of a piece that
+    /// requested until [`Self::handle_capacity`]. `suggested` is the peer's suggestion of a piece that
     /// only it has. Execute all pending actions first, since one of them may cancel the same piece.
     #[must_use]
     pub fn handle_turn(
@@ -58,7 +58,7 @@ impl Downloader {
         piece
     }
 
-    /// Whether the task is waiting for [`Self::handle_room`].
+    /// Whether the task is waiting for [`Self::handle_capacity`].
     #[must_use]
     pub fn is_starved(&self) -> bool {
         self.turn_requests.starved
@@ -66,7 +66,7 @@ impl Downloader {
 
     /// Handles a free download slot and returns whether the task requested a turn for it. If it did
     /// not, the caller offers the slot to the next waiting pull.
-    pub fn handle_room(&mut self, now: Instant) -> bool {
+    pub fn handle_capacity(&mut self, now: Instant) -> bool {
         self.is_starved() && self.ask_for_slot(ASKS_PER_SLOT, now)
     }
 
@@ -185,8 +185,10 @@ impl Downloader {
                 .get(peer)
                 .is_some_and(|peer| peer.offers_unrequested(&awaited))
         };
-        let (mut order, mut others): (Vec<_>, Vec<_>) =
-            self.eligible_peers(&wanted, now).into_iter().partition(has_awaited);
+        let (mut order, mut others): (Vec<_>, Vec<_>) = self
+            .eligible_peers(&wanted, now)
+            .into_iter()
+            .partition(has_awaited);
         order.shuffle(&mut self.rng);
         others.shuffle(&mut self.rng);
         order.append(&mut others);
@@ -198,7 +200,8 @@ impl Downloader {
         if self.readers.background && self.in_flight() >= PIPELINE {
             return Vec::new();
         }
-        let useful = |neighbour: &Neighbour| neighbour.is_ready(now) && neighbour.offers_any(wanted);
+        let useful =
+            |neighbour: &Neighbour| neighbour.is_ready(now) && neighbour.offers_any(wanted);
         self.neighbours
             .iter()
             .filter(|(_, neighbour)| useful(neighbour))
@@ -247,10 +250,11 @@ impl Downloader {
             return None;
         }
         let piece = self.choose(peer, suggested, now)?;
-        let deadline =
-            self.neighbours
-                .get_mut(&peer)?
-                .request_piece(piece, self.geometry.piece_length(piece), now);
+        let deadline = self.neighbours.get_mut(&peer)?.request_piece(
+            piece,
+            self.geometry.piece_length(piece),
+            now,
+        );
         self.pieces.mark_requested(piece);
         self.alarm.wake_by(deadline);
         Some(piece)

@@ -78,7 +78,13 @@ impl UploadSlots {
 
     /// Records one of `concurrent` simultaneous uploads. `download_rate` is in bytes per second, or
     /// `None` if unknown.
-    pub(super) fn record_upload(&mut self, bytes: u32, duration: Duration, concurrent: usize, download_rate: Option<u64>) {
+    pub(super) fn record_upload(
+        &mut self,
+        bytes: u32,
+        duration: Duration,
+        concurrent: usize,
+        download_rate: Option<u64>,
+    ) {
         let Some(download_rate) = download_rate else {
             *self = Self::with_bounds(self.min, self.max);
             return;
@@ -102,7 +108,8 @@ impl UploadSlots {
             self.samples.clear();
             // The upload rate with all slots busy. With idle slots the real rate is lower, which is
             // harmless.
-            let upload_rate = self.allowed as f64 * bytes as f64 / duration.as_secs_f64().max(f64::EPSILON);
+            let upload_rate =
+                self.allowed as f64 * bytes as f64 / duration.as_secs_f64().max(f64::EPSILON);
             let before = self.allowed;
             self.evaluate(upload_rate, upload_rate / download_rate.max(1) as f64);
             if self.allowed != before {
@@ -117,7 +124,8 @@ impl UploadSlots {
         if let Some((baseline_slots, baseline_rate)) = self.baseline.take() {
             // Halfway between the rates expected if both numbers saturate the link and if neither
             // does.
-            let threshold = baseline_rate * (1.0 + self.allowed as f64 / baseline_slots as f64) / 2.0;
+            let threshold =
+                baseline_rate * (1.0 + self.allowed as f64 / baseline_slots as f64) / 2.0;
             // Keep the direction after an improvement, and reverse it otherwise.
             self.probe_up = (self.allowed > baseline_slots) == (upload_rate >= threshold);
             if upload_rate < threshold {
@@ -170,7 +178,13 @@ mod tests {
     /// Uploads `pieces` over an uplink of `uplink_rate` pieces per second, to receivers that each
     /// take `receiver_rate`, while downloading `download_rate`. Returns the number of slots after
     /// each piece.
-    fn simulate(slots: &mut UploadSlots, pieces: usize, uplink_rate: f64, receiver_rate: f64, download_rate: f64) -> Vec<usize> {
+    fn simulate(
+        slots: &mut UploadSlots,
+        pieces: usize,
+        uplink_rate: f64,
+        receiver_rate: f64,
+        download_rate: f64,
+    ) -> Vec<usize> {
         let one = |slots: &mut UploadSlots| {
             let rate = receiver_rate.min(uplink_rate / slots.allowed() as f64);
             slots.record_upload(

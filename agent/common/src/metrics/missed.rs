@@ -52,7 +52,7 @@ impl MissReason {
 
     /// Returns whether the operator needs to fix something. Errors from a source go to the client
     /// instead.
-    fn is_amiss(self) -> bool {
+    fn is_problem(self) -> bool {
         matches!(
             self,
             Self::Unruled | Self::Uncached | Self::Failed | Self::Refused | Self::Distrusted
@@ -128,8 +128,8 @@ impl MissRecord {
     /// Returns whether the operator needs to fix something. Files never count, because they bypass
     /// the swarm unless a rule matches.
     #[must_use]
-    pub fn is_amiss(&self) -> bool {
-        self.miss.is_amiss() && self.asked.is_image
+    pub fn is_problem(&self) -> bool {
+        self.miss.is_problem() && self.asked.is_image
     }
 }
 
@@ -139,7 +139,7 @@ pub struct MissLog {
     records: Mutex<VecDeque<MissRecord>>,
     bytes: Arc<AtomicU64>,
     is_asked: AtomicBool,
-    is_evaded: AtomicBool,
+    is_bypassed: AtomicBool,
 }
 
 /// Counts the bytes of one response that bypasses the swarm.
@@ -163,7 +163,10 @@ impl MissLog {
         let is_same = |it: &MissRecord| {
             it.miss == miss && it.asked.host == asked.host && it.asked.is_image == asked.is_image
         };
-        let known = records.iter().position(is_same).and_then(|at| records.remove(at));
+        let known = records
+            .iter()
+            .position(is_same)
+            .and_then(|at| records.remove(at));
         let mut record = known.unwrap_or_else(|| {
             if miss.is_passed() {
                 let what = if asked.is_image { "blobs" } else { "files" };
@@ -220,14 +223,14 @@ impl MissLog {
     }
 
     /// Records that the container runtime has content that this agent has not seen.
-    pub fn evade(&self) {
-        self.is_evaded.store(true, Ordering::Relaxed);
+    pub fn record_bypass(&self) {
+        self.is_bypassed.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether the runtime pulls images although no client has ever used this agent.
     #[must_use]
-    pub fn is_evaded(&self) -> bool {
-        self.is_evaded.load(Ordering::Relaxed) && !self.is_asked()
+    pub fn is_bypassed(&self) -> bool {
+        self.is_bypassed.load(Ordering::Relaxed) && !self.is_asked()
     }
 }
 
@@ -308,10 +311,10 @@ mod tests {
     #[test]
     fn a_bypassing_runtime_is_reported_until_the_first_request() {
         let misses = MissLog::default();
-        assert!(!misses.is_evaded());
-        misses.evade();
-        assert!(misses.is_evaded());
+        assert!(!misses.is_bypassed());
+        misses.record_bypass();
+        assert!(misses.is_bypassed());
         misses.record_request();
-        assert!(!misses.is_evaded());
+        assert!(!misses.is_bypassed());
     }
 }

@@ -405,7 +405,9 @@ fn simple_expressions_become_host_patterns() {
         ("a.*.example.org", None),
     ] {
         assert_eq!(
-            host_pattern(regex).map(|pattern| pattern.to_string()).as_deref(),
+            host_pattern(regex)
+                .map(|pattern| pattern.to_string())
+                .as_deref(),
             expected,
             "{regex}"
         );

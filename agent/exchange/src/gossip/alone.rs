@@ -43,7 +43,7 @@ impl AloneStatus {
     /// Returns whether this node expected to find members. The first node of a cluster may have no
     /// seeds and simply waits.
     #[must_use]
-    pub fn is_amiss(&self) -> bool {
+    pub fn is_problem(&self) -> bool {
         !self.asked.is_empty() || !self.silent.is_empty()
     }
 }
@@ -174,7 +174,9 @@ mod tests {
         let mut warned = Vec::new();
         for _ in 0..5 {
             let now = alone_warning.due().unwrap();
-            assert!(alone_warning.is_due(now) && !alone_warning.is_due(now - Duration::from_millis(1)));
+            assert!(
+                alone_warning.is_due(now) && !alone_warning.is_due(now - Duration::from_millis(1))
+            );
             alone_warning.record_check(now, true);
             warned.push((now - begin).as_secs() / 60);
         }
@@ -194,9 +196,15 @@ mod tests {
         alone_warning.record_alone(now);
         assert_eq!(alone_warning.due(), Some(now + WARN_AFTER));
         alone_warning.record_check(now + WARN_AFTER, true);
-        assert_eq!(alone_warning.record_joined(now + 2 * WARN_AFTER), Some(2 * WARN_AFTER));
+        assert_eq!(
+            alone_warning.record_joined(now + 2 * WARN_AFTER),
+            Some(2 * WARN_AFTER)
+        );
         alone_warning.record_alone(now + 3 * WARN_AFTER);
-        assert_eq!(alone_warning.due(), Some(now + WARN_AFTER + REPEAT_INTERVAL_MIN));
+        assert_eq!(
+            alone_warning.due(),
+            Some(now + WARN_AFTER + REPEAT_INTERVAL_MIN)
+        );
         assert_eq!(alone_warning.record_joined(now + 5 * WARN_AFTER), None);
     }
 
@@ -256,13 +264,13 @@ mod tests {
         let text = "no other member is known; discovery gets no address from the file \
             /etc/darter/peers; this node pulls alone";
         assert_eq!(alone.to_string(), text);
-        assert!(alone.is_amiss());
+        assert!(alone.is_problem());
         assert!(
             !AloneStatus {
                 silent: Vec::new(),
                 ..alone
             }
-            .is_amiss()
+            .is_problem()
         );
     }
 }

@@ -208,7 +208,7 @@ impl GossipLoop {
         }
         self.families_checked_at = Some(now);
         let own = self.parts.membership.me().gossip.ip();
-        let [v4, v6] = route::leads_out();
+        let [v4, v6] = route::has_route_out();
         let (v4, v6) = (
             v4 || own.is_ipv4(),
             self.parts.listen.is_ipv6() && (v6 || own.is_ipv6()),
@@ -232,7 +232,9 @@ impl GossipLoop {
             .filter(|ip| ip.is_ipv4() || self.parts.listen.is_ipv6())
             .take(ROUTE_LOOKUPS_MAX);
         let current = self.parts.membership.me().gossip.ip();
-        if let Some(ip) = alone::better_address(current, reachable.filter_map(route::known_by)) {
+        if let Some(ip) =
+            alone::better_address(current, reachable.filter_map(route::source_address_for))
+        {
             tracing::info!(
                 %ip,
                 instead_of = %current,
@@ -396,14 +398,18 @@ impl GossipLoop {
     /// Warns that no member responds, if members were expected and the warning is due.
     fn warn_if_alone(&mut self) {
         let now = now();
-        let Some(since) = self.alone_warning.since().filter(|_| self.alone_warning.is_due(now)) else {
+        let Some(since) = self
+            .alone_warning
+            .since()
+            .filter(|_| self.alone_warning.is_due(now))
+        else {
             return;
         };
         self.choose_address();
         let alone = AloneStatus::new(since, &self.parts.seeds, self.parts.membership.me().gossip);
-        if alone.is_amiss() {
+        if alone.is_problem() {
             tracing::warn!("{alone}");
         }
-        self.alone_warning.record_check(now, alone.is_amiss());
+        self.alone_warning.record_check(now, alone.is_problem());
     }
 }

@@ -172,7 +172,7 @@ async fn run_home(
                 bridge.iter_mut().for_each(|bridge| bridge.send_news(&mut home));
                 // A timer costs two wake-ups, and most agents are idle most of the time.
                 next = now + if is_idle { times::PAUSE } else { times::PULSE };
-                home.rest_until(next);
+                home.pause_until(next);
                 lock(&stall_detector).beat(now, next);
             }
             Some(roster) = roster_change(&mut roster) => {
@@ -208,7 +208,7 @@ impl StallDetector {
     /// Any task may be the first to run after a stall, so this check counts as a beat.
     fn recently_stalled(&mut self, now: Instant) -> bool {
         self.beat(now, self.next.unwrap_or(now).max(now + times::PULSE));
-        self.awake.stood_still(now)
+        self.awake.was_suspended(now)
     }
 }
 
@@ -283,9 +283,9 @@ impl TaskLookup<'_> {
         let others = holders.iter().filter(|(node, _)| *node != me);
         let others = others.filter_map(|(node, quarters)| Some((*node, *quarters, layout?)));
         home.teach(task, own.into_iter().chain(others), now);
-        let recovering = self
-            .member_lost_at
-            .is_some_and(|member_lost_at| now.saturating_duration_since(member_lost_at) < RECOVERY_WINDOW);
+        let recovering = self.member_lost_at.is_some_and(|member_lost_at| {
+            now.saturating_duration_since(member_lost_at) < RECOVERY_WINDOW
+        });
         let has_complete_holder = holders
             .iter()
             .any(|(_, quarters)| *quarters == QUARTERS_ALL);

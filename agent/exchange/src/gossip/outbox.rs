@@ -62,7 +62,10 @@ impl Outbox {
 
     /// Returns the next event if the rate limit allows it.
     pub(super) fn pop(&mut self, now: Instant) -> Option<EventBody> {
-        let gained = now.saturating_duration_since(self.refilled_at).as_secs_f64() * EVENTS_PER_SECOND;
+        let gained = now
+            .saturating_duration_since(self.refilled_at)
+            .as_secs_f64()
+            * EVENTS_PER_SECOND;
         self.tokens = (self.tokens + gained).min(BURST);
         self.refilled_at = now;
         if self.tokens < 1.0 {

@@ -266,6 +266,6 @@ async fn node_without_seeds_does_not_warn() {
     let _captured = log.capture();
     let node = start("lab", 1, BTreeSet::new());
     tokio::time::sleep(Duration::from_secs(3600)).await;
-    assert!(!node.gossip.alone().unwrap().is_amiss());
+    assert!(!node.gossip.alone().unwrap().is_problem());
     assert_eq!(log.lines_with("WARN"), [""; 0]);
 }

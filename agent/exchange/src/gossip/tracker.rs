@@ -89,11 +89,13 @@ impl GossipTracker {
     pub fn homes_ignoring_isolation(&self, task: &TaskId) -> Vec<NodeId> {
         let mut members = Vec::new();
         if let Some((_, roster)) = &self.peers {
-            let (roster, silent_members, now) = (roster.borrow(), lock(&self.silent_members), Instant::now());
+            let (roster, silent_members, now) =
+                (roster.borrow(), lock(&self.silent_members), Instant::now());
             members.push((self.me, roster.me.role));
             let others = roster.members.values();
-            let others = others
-                .filter(|member| !silent_members.has(member.id, |member| self.received(member), now));
+            let others = others.filter(|member| {
+                !silent_members.has(member.id, |member| self.received(member), now)
+            });
             members.extend(others.map(|member| (member.id, member.role)));
         }
         rendezvous::homes(self.me, rendezvous::order(task, members))

@@ -115,7 +115,8 @@ mod tests {
                 URL_SAFE_NO_PAD.encode(claims)
             ))
         };
-        let remaining = |headers: &HeaderMap| expires_in(headers, now).map(|remaining| remaining.as_secs());
+        let remaining =
+            |headers: &HeaderMap| expires_in(headers, now).map(|remaining| remaining.as_secs());
         assert_eq!(remaining(&token(r#"{"exp":1300,"sub":"x"}"#)), Some(300));
         assert_eq!(remaining(&token(r#"{"exp":900}"#)), Some(0));
         for opaque in [

@@ -104,9 +104,9 @@ impl PieceArrival<'_> {
         partial.unnotified_bytes += bytes.len();
         let now = Instant::now();
         if partial.unnotified_bytes >= NOTIFY_BYTES
-            || partial
-                .notified_at
-                .is_none_or(|notified_at| now.saturating_duration_since(notified_at) >= NOTIFY_INTERVAL)
+            || partial.notified_at.is_none_or(|notified_at| {
+                now.saturating_duration_since(notified_at) >= NOTIFY_INTERVAL
+            })
         {
             (partial.unnotified_bytes, partial.notified_at) = (0, Some(now));
             drop(pieces);

@@ -86,7 +86,7 @@ impl BlobBorrower {
         }
         self.last_error = message;
         if found.iter().any(|blob| blob.changed > self.started_at) {
-            self.pulls.context.metrics.misses.evade();
+            self.pulls.context.metrics.misses.record_bypass();
         }
         self.pending = found;
         // Forget the blobs that the runtime has deleted.

@@ -230,14 +230,25 @@ impl Pulls {
             .stream());
         }
         for _ in 0..JOIN_ATTEMPTS {
-            let (wanted, pull_client) = ((request.task, request.length), PullClient::from_request(&request));
+            let (wanted, pull_client) = (
+                (request.task, request.length),
+                PullClient::from_request(&request),
+            );
             let handle = self
-                .join(wanted, &request.range, Some(pull_client), file.clone(), PULLS_MAX)
+                .join(
+                    wanted,
+                    &request.range,
+                    Some(pull_client),
+                    file.clone(),
+                    PULLS_MAX,
+                )
                 .await?;
             let id = ReaderId(self.next_reader.fetch_add(1, Ordering::Relaxed));
             if handle
                 .events
-                .send(PullEvent::Client(Box::new(PullClient::from_request(&request))))
+                .send(PullEvent::Client(Box::new(PullClient::from_request(
+                    &request,
+                ))))
                 .await
                 .is_ok()
             {
@@ -518,14 +529,17 @@ impl Pulls {
         let snapshots = pulls.iter().map(|handle| async {
             let (reply, snapshot) = oneshot::channel();
             handle.events.try_send(PullEvent::Look(reply)).ok()?;
-            tokio::time::timeout(times::PULSE, snapshot).await.ok()?.ok()
+            tokio::time::timeout(times::PULSE, snapshot)
+                .await
+                .ok()?
+                .ok()
         });
         join_all(snapshots).await.into_iter().flatten().collect()
     }
 
     /// Returns the final snapshots of recent pulls, newest first.
     #[must_use]
-    pub fn last_looks(&self) -> Vec<PullSnapshot> {
+    pub fn recent_checks(&self) -> Vec<PullSnapshot> {
         self.past.snapshots()
     }
 
@@ -547,7 +561,8 @@ impl Pulls {
         self.context
             .traces
             .record_pull(task, self.context.node.id(), || summary.to_span(outcome));
-        self.past.record(summary.to_record(task, name, outcome), None);
+        self.past
+            .record(summary.to_record(task, name, outcome), None);
     }
 
     /// Returns the tasks that are being pulled.
@@ -570,7 +585,8 @@ impl Pulls {
             .is_some_and(|current| Arc::ptr_eq(current, handle))
         {
             pulls.remove(task);
-            self.past.record_bytes(*task, handle.inflow.account.received());
+            self.past
+                .record_bytes(*task, handle.inflow.account.received());
         }
     }
 

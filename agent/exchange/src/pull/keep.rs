@@ -54,7 +54,7 @@ impl Pulls {
         if outcome.is_ok_and(|progress| progress.outcome == BlobStatus::Complete)
             && let Some(home) = self.context.tracker.homes(&task).first().copied()
         {
-            self.make_known(home, (task, geometry, blob.held()), true)
+            self.announce_stored(home, (task, geometry, blob.held()), true)
                 .await;
         }
         Ok(())

@@ -8,7 +8,7 @@ use super::Pulls;
 impl Pulls {
     /// Registers a blob with `home`. Also announces it to the cluster if `announce` is set and the
     /// home requests it. Returns whether the home received the call.
-    pub async fn make_known(
+    pub async fn announce_stored(
         &self,
         home: NodeId,
         (task, geometry, have): (TaskId, Geometry, Bitmap),

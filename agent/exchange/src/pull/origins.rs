@@ -152,7 +152,9 @@ impl PullClients {
         if any {
             self.stale.clear();
         }
-        renewed.into_iter().for_each(|pull_client| self.offer(pull_client));
+        renewed
+            .into_iter()
+            .for_each(|pull_client| self.offer(pull_client));
         any
     }
 

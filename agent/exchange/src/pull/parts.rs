@@ -235,7 +235,8 @@ impl PartsReader {
             let mut reading = reading?;
             match reading.next_verified().await {
                 Ok(Some(bytes)) => {
-                    reading.remaining_bytes = reading.remaining_bytes.saturating_sub(bytes.len() as u64);
+                    reading.remaining_bytes =
+                        reading.remaining_bytes.saturating_sub(bytes.len() as u64);
                     Some((Ok(bytes), Some(reading)))
                 }
                 Ok(None) => None,
@@ -312,9 +313,10 @@ impl Drop for PartsReader {
             ..
         } = &**request;
         let name = origins::file(origin);
-        let summary = inflow
-            .account
-            .summarize(name.clone(), end - start, self.started_at.elapsed(), None);
+        let summary =
+            inflow
+                .account
+                .summarize(name.clone(), end - start, self.started_at.elapsed(), None);
         let outcome = match self.failed.take() {
             Some(error) => Err(error),
             None if self.remaining_bytes > 0 => Err(PullError::Resting),

@@ -75,7 +75,7 @@ impl DownloadQueue {
     fn update<T>(&self, f: impl FnOnce(&mut Intake<PermitSignal>) -> T) -> T {
         let mut intake = lock(&self.intake);
         let outcome = f(&mut intake);
-        while let Some(PermitSignal(signal)) = intake.poll_room() {
+        while let Some(PermitSignal(signal)) = intake.poll_capacity() {
             signal.notify_one();
         }
         outcome
@@ -152,7 +152,12 @@ mod tests {
         let mut taken: Vec<DownloadPermit> = (0..).map_while(|_| download_queue.take(1)).collect();
         assert_eq!(taken.len(), Tuning::DEFAULT.downloads);
         let [mut first, mut second, mut third] = [0; 3].map(|_| download_queue.waiter(1));
-        assert!(!is_notified(&mut first) && !is_notified(&mut second) && !is_notified(&mut first) && !is_notified(&mut third));
+        assert!(
+            !is_notified(&mut first)
+                && !is_notified(&mut second)
+                && !is_notified(&mut first)
+                && !is_notified(&mut third)
+        );
         taken.pop();
         assert!(!is_notified(&mut second) && is_notified(&mut first));
         first.pass_on();

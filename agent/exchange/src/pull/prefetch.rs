@@ -111,7 +111,10 @@ impl Pulls {
     }
 
     /// Records a request for a blob, which may be a layer of a manifest that the client received.
-    pub(super) fn record_request(self: &Arc<Self>, request: &BlobRequest) -> Option<LayerRequestGuard> {
+    pub(super) fn record_request(
+        self: &Arc<Self>,
+        request: &BlobRequest,
+    ) -> Option<LayerRequestGuard> {
         let client = request.client.as_ref()?;
         let whole = request.range == (0..request.length);
         let template = RequestTemplate {
@@ -274,7 +277,9 @@ async fn fetch(
             // A pull that was started without a client has no credentials.
             let _ = handle
                 .events
-                .send(PullEvent::Client(Box::new(PullClient::from_request(&request))))
+                .send(PullEvent::Client(Box::new(PullClient::from_request(
+                    &request,
+                ))))
                 .await;
             BackgroundGuard::new(handle)
         }

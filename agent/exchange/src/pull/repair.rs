@@ -71,6 +71,7 @@ impl Pulls {
         let handle = self
             .join((task, length), &(0..length), None, file, PULLS_AHEAD_MAX)
             .await?;
-        Ok(BackgroundGuard::new(handle).end().await.is_none() && self.find_complete(&task).is_some())
+        Ok(BackgroundGuard::new(handle).end().await.is_none()
+            && self.find_complete(&task).is_some())
     }
 }

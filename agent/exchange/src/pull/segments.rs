@@ -99,10 +99,10 @@ impl SegmentedFile {
         let length = *ended.as_ref().unwrap_or(&0);
         let outcome = ended.map(|_| ());
         let name = origins::file(&self.origin);
-        let summary = self
-            .inflow
-            .account
-            .summarize(name.clone(), length, started_at.elapsed(), None);
+        let summary =
+            self.inflow
+                .account
+                .summarize(name.clone(), length, started_at.elapsed(), None);
         pulls.report_file(&self.name, name, &summary, &outcome);
         if let Err(error) = outcome {
             // The client may be gone.

@@ -128,7 +128,9 @@ impl PullLoop {
         let now = Instant::now();
         let mut origins = PullClients::default();
         let repository_names = pull_client.as_ref().map(PullClient::names);
-        pull_client.into_iter().for_each(|pull_client| origins.offer(pull_client));
+        pull_client
+            .into_iter()
+            .for_each(|pull_client| origins.offer(pull_client));
         let blob = &handle.blob;
         // Without a home, the pull uses only the registry.
         let homes = if alone {
@@ -257,7 +259,9 @@ impl PullLoop {
         self.record_reachability(&event);
         match event {
             PullEvent::Client(pull_client) => {
-                self.status.repository_names.get_or_insert_with(|| pull_client.names());
+                self.status
+                    .repository_names
+                    .get_or_insert_with(|| pull_client.names());
                 self.origins.offer(*pull_client);
                 self.readers.expect(now);
                 self.pull.task.handle_origin_offered(now);
@@ -307,7 +311,7 @@ impl PullLoop {
                 self.pull.task.handle_origin_piece(run, piece, now)
             }
             PullEvent::OriginProgress(run) => self.pull.task.handle_origin_progress(run, now),
-            PullEvent::OriginWorks(run) => self.pull.task.handle_origin_works(run, now),
+            PullEvent::OriginWorks(run) => self.pull.task.handle_origin_preparing(run, now),
             PullEvent::OriginFailed(run, failure, error) => {
                 self.origin_failed(run, failure, &error, now)?
             }
@@ -320,7 +324,13 @@ impl PullLoop {
         Ok(())
     }
 
-    fn handle_reply(&mut self, home: NodeId, lease: Option<LeaseId>, mut reply: Reply, now: Instant) {
+    fn handle_reply(
+        &mut self,
+        home: NodeId,
+        lease: Option<LeaseId>,
+        mut reply: Reply,
+        now: Instant,
+    ) {
         match &mut reply {
             Reply::Pulled(PullPieceResponse::Lease(lease))
                 if self.pull.task.is_offered(lease.pieces.first) =>

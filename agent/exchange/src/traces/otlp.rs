@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{Span, SpanKind, Traces, SPAN_QUEUE_MAX};
+use super::{SPAN_QUEUE_MAX, Span, SpanKind, Traces};
 
 /// Spans per request.
 const SPANS_MAX: usize = 512;

@@ -455,9 +455,12 @@ impl Uploader {
                         self.queue(|queue| queue.mark_offered(slot.ticket));
                         granted
                     };
-                    if !wait_for_turn(turn, (&mut sender, &mut receiver), &mut earlier_turns, || {
-                        transport.sent(peer)
-                    })
+                    if !wait_for_turn(
+                        turn,
+                        (&mut sender, &mut receiver),
+                        &mut earlier_turns,
+                        || transport.sent(peer),
+                    )
                     .await?
                     {
                         return Ok(());
@@ -605,7 +608,9 @@ fn release_expired(earlier_turns: &mut VecDeque<(UploadPermit, Instant)>) {
 }
 
 /// Limits a send to the lifetime of a turn, so that a peer that does not read loses its turns.
-async fn with_send_timeout(send_future: impl Future<Output = Result<(), NetError>>) -> Result<(), NetError> {
+async fn with_send_timeout(
+    send_future: impl Future<Output = Result<(), NetError>>,
+) -> Result<(), NetError> {
     tokio::time::timeout(times::GONE, send_future)
         .await
         .unwrap_or(Err(NetError::Silent))

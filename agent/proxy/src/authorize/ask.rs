@@ -35,7 +35,10 @@ pub(super) async fn blob(
     origin: &BlobOrigin,
     query: &AccessQuery,
 ) -> AccessVerdict {
-    let Some(_permit) = upstream.acquire_probe_permit(&query.repository.registry).await else {
+    let Some(_permit) = upstream
+        .acquire_probe_permit(&query.repository.registry)
+        .await
+    else {
         return AccessVerdict::PassThrough;
     };
     match head_or_first_byte(upstream, origin, &[]).await {
@@ -109,17 +112,21 @@ async fn verdict(probe: ProbeResponse, query: &AccessQuery) -> AccessVerdict {
         .get(DIGEST)
         .is_some_and(|reported| reported.as_bytes() != query.digest.to_string().as_bytes());
     match probe.blob_length() {
-        Some(length) if length > 0 && !is_encoded(headers) && !digest_differs => AccessVerdict::Granted {
-            length,
-            headers: forwarded_headers(headers),
-        },
+        Some(length) if length > 0 && !is_encoded(headers) && !digest_differs => {
+            AccessVerdict::Granted {
+                length,
+                headers: forwarded_headers(headers),
+            }
+        }
         _ => AccessVerdict::PassThrough,
     }
 }
 
 async fn refusal_verdict(probe: ProbeResponse) -> AccessVerdict {
     match probe.refusal().await {
-        OriginError::Refused { answer: response, .. } => AccessVerdict::Refused(*response),
+        OriginError::Refused {
+            answer: response, ..
+        } => AccessVerdict::Refused(*response),
         // For example, an empty blob has no first byte.
         error => error_verdict(error),
     }

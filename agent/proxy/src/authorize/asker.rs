@@ -132,7 +132,10 @@ mod tests {
             "Bearer opaque".to_owned(),
             "Bearer a.b.c".to_owned(),
         ] {
-            assert!(!is_anonymous(&[("authorization", &named_user)]), "{named_user}");
+            assert!(
+                !is_anonymous(&[("authorization", &named_user)]),
+                "{named_user}"
+            );
         }
         assert!(!is_anonymous(&[
             ("authorization", &hub),

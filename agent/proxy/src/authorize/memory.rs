@@ -71,11 +71,7 @@ impl VerdictCache {
     }
 
     /// Returns the cached result, unless it has expired.
-    pub(super) fn verdict(
-        &mut self,
-        query: &AccessQuery,
-        now: Instant,
-    ) -> Option<AccessVerdict> {
+    pub(super) fn verdict(&mut self, query: &AccessQuery, now: Instant) -> Option<AccessVerdict> {
         let entry = self.verdicts.get(query)?;
         if now < entry.expires {
             return Some(entry.verdict.clone());
@@ -112,7 +108,12 @@ impl VerdictCache {
     }
 
     /// Caches a result decided at `now` without the registry. It expires as quickly as a refusal.
-    pub(super) fn insert_offline(&mut self, query: AccessQuery, verdict: AccessVerdict, now: Instant) {
+    pub(super) fn insert_offline(
+        &mut self,
+        query: AccessQuery,
+        verdict: AccessVerdict,
+        now: Instant,
+    ) {
         self.verdicts.put(
             query,
             CachedVerdict {
@@ -132,7 +133,11 @@ impl VerdictCache {
     ) {
         match verdict {
             AccessVerdict::Granted { length, .. } => {
-                self.mark_seen(&query.repository, query.principal.identity, requested_at + SEEN_TTL);
+                self.mark_seen(
+                    &query.repository,
+                    query.principal.identity,
+                    requested_at + SEEN_TTL,
+                );
                 self.lengths.put(
                     (query.repository.clone(), query.digest),
                     LengthSource::Said(*length),
@@ -149,7 +154,12 @@ impl VerdictCache {
     }
 
     /// Marks a client as seen until `until`.
-    pub(super) fn mark_seen(&mut self, repository: &Repository, identity: Credential, until: Instant) {
+    pub(super) fn mark_seen(
+        &mut self,
+        repository: &Repository,
+        identity: Credential,
+        until: Instant,
+    ) {
         let known = self
             .seen
             .get_or_insert_mut((repository.clone(), identity), || until);
@@ -166,9 +176,8 @@ impl VerdictCache {
     /// Removes all results for a digest in a repository. This scans the whole cache, but runs only
     /// on deletions.
     pub(super) fn forget(&mut self, repository: &Repository, digest: &Digest) {
-        let is_stale = |query: &AccessQuery| {
-            query.repository == *repository && query.digest == *digest
-        };
+        let is_stale =
+            |query: &AccessQuery| query.repository == *repository && query.digest == *digest;
         let stale: Vec<AccessQuery> = self
             .verdicts
             .iter()
@@ -246,15 +255,13 @@ impl VerdictCache {
             WhenRegistryDown::Deny => false,
             WhenRegistryDown::Allow => true,
             // Any client could also come without credentials.
-            WhenRegistryDown::Seen => {
-                [principal.identity, Principal::anonymous()]
-                    .into_iter()
-                    .any(|identity| {
-                        self.seen
-                            .get(&(repository.clone(), identity))
-                            .is_some_and(|until| now < *until)
-                    })
-            }
+            WhenRegistryDown::Seen => [principal.identity, Principal::anonymous()]
+                .into_iter()
+                .any(|identity| {
+                    self.seen
+                        .get(&(repository.clone(), identity))
+                        .is_some_and(|until| now < *until)
+                }),
         }
     }
 

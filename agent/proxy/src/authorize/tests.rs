@@ -14,7 +14,7 @@ use darter_testing::{
 };
 use futures_util::future::join_all;
 
-use super::memory::{REFUSAL_TTL, SEEN_TTL, GRANT_TTL};
+use super::memory::{GRANT_TTL, REFUSAL_TTL, SEEN_TTL};
 use super::*;
 
 const BLOB: &[u8] = b"0123456789";
@@ -62,7 +62,11 @@ impl AuthorizerFixture {
     async fn ask(&self, client: &[(&str, &str)], name: &str, letter: char) -> AccessVerdict {
         let url = format!("{}/v2/{name}/blobs/{}", self.base, digest(letter));
         self.authorizer
-            .blob(&origin(&url, client), &self.repository(name), &digest(letter))
+            .blob(
+                &origin(&url, client),
+                &self.repository(name),
+                &digest(letter),
+            )
             .await
     }
 
@@ -484,7 +488,10 @@ async fn unsupported_head_falls_back_to_a_one_byte_get() {
         })
         .await;
         assert_eq!(granted(&fixture.ask(ALICE, "a", 'd').await), LENGTH);
-        assert_eq!(fixture.registry.seen()[1].header("range"), Some("bytes=0-0"));
+        assert_eq!(
+            fixture.registry.seen()[1].header("range"),
+            Some("bytes=0-0")
+        );
     }
     // A URL that is signed for GET. The credentials stay with the registry.
     let store = ScriptedServer::start(|seen| match seen.method.as_str() {
@@ -507,7 +514,10 @@ async fn unsupported_head_falls_back_to_a_one_byte_get() {
             .iter()
             .all(|seen| seen.header("authorization").is_none())
     );
-    assert_eq!(refused(fixture.ask(ANONYMOUS, "a", 'd').await).status(), 401);
+    assert_eq!(
+        refused(fixture.ask(ANONYMOUS, "a", 'd').await).status(),
+        401
+    );
 }
 
 #[tokio::test]

@@ -140,8 +140,8 @@ impl<C> ConnectionSlots<C> {
             .occupied
             .values()
             .filter(|slot| any_eligible || !self.is_below_limit(slot.client));
-        let idle =
-            candidates.filter_map(|slot| Some(((self.limits.idle)(&slot.activity)?, slot.task.id())));
+        let idle = candidates
+            .filter_map(|slot| Some(((self.limits.idle)(&slot.activity)?, slot.task.id())));
         let Some((since, task)) = idle.min_by_key(|(since, _)| *since) else {
             // A client that becomes idle later cannot be due before this.
             return Some(now + self.limits.patience);
@@ -270,7 +270,10 @@ mod tests {
         advance(Duration::from_secs(3600)).await;
         assert_eq!(port.places.evict_idle(Instant::now()), None);
         port.enqueue("127.0.0.1", 8..10);
-        assert_eq!((port.next_eviction().await, port.next_eviction().await), (5, 2));
+        assert_eq!(
+            (port.next_eviction().await, port.next_eviction().await),
+            (5, 2)
+        );
         assert_eq!(start.elapsed().as_secs(), 3620, "at once");
         assert_eq!(port.served(), [0, 1, 3, 4, 6, 7, 8, 9]);
         // All other clients are reading, or waiting for data.

@@ -112,7 +112,9 @@ impl<I> WatchedConnection<I> {
             return written;
         }
         let deadline = self.activity.record_stall() + self.stall_timeout;
-        let stall_timer = self.stall_timer.get_or_insert_with(|| Box::pin(sleep_until(deadline)));
+        let stall_timer = self
+            .stall_timer
+            .get_or_insert_with(|| Box::pin(sleep_until(deadline)));
         loop {
             ready!(stall_timer.as_mut().poll(cx));
             if deadline <= Instant::now() {
@@ -201,7 +203,11 @@ mod tests {
         assert_eq!(written.unwrap_err().kind(), io::ErrorKind::TimedOut);
         assert_eq!(start.elapsed().as_secs(), 6 * 60);
         assert_eq!(
-            activity.stalled_since().unwrap().duration_since(start).as_secs(),
+            activity
+                .stalled_since()
+                .unwrap()
+                .duration_since(start)
+                .as_secs(),
             5 * 60
         );
     }
@@ -211,9 +217,16 @@ mod tests {
         let (near, _far) = duplex(10);
         let mut watched = WatchedConnection::new(near, STALL_TIMEOUT);
         let start = Instant::now();
-        assert!(timeout(10 * STALL_TIMEOUT, watched.read_u8()).await.is_err());
+        assert!(
+            timeout(10 * STALL_TIMEOUT, watched.read_u8())
+                .await
+                .is_err()
+        );
         assert_eq!(
-            (watched.activity().stalled_since(), watched.activity().silent()),
+            (
+                watched.activity().stalled_since(),
+                watched.activity().silent()
+            ),
             (None, Some(start))
         );
     }

@@ -146,7 +146,9 @@ fn parse_head(bytes: &[u8]) -> ParsedHead {
         (true, None) => ScanState::Unwatched,
         (false, None) => ScanState::Head(Vec::new()),
         // The library rejects conflicting and non-numeric lengths.
-        (false, Some(length)) => parse_length(length.value).map_or(ScanState::Unwatched, ScanState::Body),
+        (false, Some(length)) => {
+            parse_length(length.value).map_or(ScanState::Unwatched, ScanState::Body)
+        }
     };
     ParsedHead::Whole { length, next }
 }

@@ -164,15 +164,19 @@ mod tests {
         let now = SystemTime::now();
         let first = authority.leaf("a.example", now).unwrap();
         assert!(
-            first.ptr_eq(&authority
-                .leaf("a.example", now + Duration::from_secs(22 * 3600))
-                .unwrap())
+            first.ptr_eq(
+                &authority
+                    .leaf("a.example", now + Duration::from_secs(22 * 3600))
+                    .unwrap()
+            )
         );
         assert!(!first.ptr_eq(&authority.leaf("b.example", now).unwrap()));
         assert!(
-            !first.ptr_eq(&authority
-                .leaf("a.example", now + Duration::from_secs(23 * 3600))
-                .unwrap())
+            !first.ptr_eq(
+                &authority
+                    .leaf("a.example", now + Duration::from_secs(23 * 3600))
+                    .unwrap()
+            )
         );
     }
 

@@ -41,7 +41,9 @@ impl Proxy {
                 .insert(CONTENT_LENGTH, plain.len().into());
             *response.body_mut() = plain;
         }
-        self.metrics.passed_bytes.inc_by(response.body().len() as u64);
+        self.metrics
+            .passed_bytes
+            .inc_by(response.body().len() as u64);
         Ok(response.map(body::full))
     }
 }

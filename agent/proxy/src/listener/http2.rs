@@ -59,8 +59,7 @@ impl Proxy {
         let responses = ResponseTracker::new(conn.activity.clone());
         let conn = Arc::new(conn);
         let service = service_fn(|mut request: Request<Incoming>| {
-            let (proxy, conn, responses) =
-                (Arc::clone(self), Arc::clone(&conn), responses.clone());
+            let (proxy, conn, responses) = (Arc::clone(self), Arc::clone(&conn), responses.clone());
             async move {
                 let guard = responses.begin();
                 join_cookies(request.headers_mut());

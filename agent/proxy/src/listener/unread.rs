@@ -60,7 +60,9 @@ impl ResponseTracker {
             let next_check = match self.activity.stalled_since() {
                 Some(since) if now >= since + CONNECTION_LIMITS.give_up => return,
                 Some(since) if now >= since + CONNECTION_LIMITS.patience && is_contended => return,
-                Some(since) if now < since + CONNECTION_LIMITS.patience => since + CONNECTION_LIMITS.patience,
+                Some(since) if now < since + CONNECTION_LIMITS.patience => {
+                    since + CONNECTION_LIMITS.patience
+                }
                 _ => now + CONNECTION_LIMITS.patience,
             };
             sleep_until(next_check).await;
@@ -90,7 +92,10 @@ impl ResponseGuard {
 
     /// Wraps the response body to track reads.
     pub(super) fn track<B>(self, body: B) -> TrackedBody<B> {
-        TrackedBody { body, response: self }
+        TrackedBody {
+            body,
+            response: self,
+        }
     }
 }
 

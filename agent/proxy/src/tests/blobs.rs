@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::support::{
-    BLOB, HELLO, TIMEOUT, ProxySetup, RecordingRegistry, SwarmBehaviour, answer, blob_bytes,
+    BLOB, HELLO, ProxySetup, RecordingRegistry, SwarmBehaviour, TIMEOUT, answer, blob_bytes,
     blob_path, hello, mirrored, request,
 };
 

@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use super::support::{
-    TIMEOUT, ProxySetup, RecordingRegistry, TestCa, answer, blob_path, exchange, hello, mirror_of,
+    ProxySetup, RecordingRegistry, TIMEOUT, TestCa, answer, blob_path, exchange, hello, mirror_of,
     mirrored, request, server_name, tls_client, trusting,
 };
 use crate::{Proxy, ProxyError, ProxySettings};

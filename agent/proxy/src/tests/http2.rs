@@ -15,7 +15,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::support::{
-    TIMEOUT, ProxySetup, RecordingRegistry, RunningProxy, TestCa, blob_path, hello, server_name,
+    ProxySetup, RecordingRegistry, RunningProxy, TIMEOUT, TestCa, blob_path, hello, server_name,
     tls_client, trusting,
 };
 use crate::hijack::HijackSettings;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use darter_testing::{ScriptedReply, reply, serve};
 use http::StatusCode;
 
-use super::support::{ProxySetup, RecordingRegistry, blob_bytes, blob_path, advance_clock};
+use super::support::{ProxySetup, RecordingRegistry, advance_clock, blob_bytes, blob_path};
 
 /// Lifetime of a grant.
 const MINUTE: Duration = Duration::from_secs(60);

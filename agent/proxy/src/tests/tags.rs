@@ -23,7 +23,8 @@ use http_body_util::BodyExt as _;
 use sha2::{Digest as _, Sha256};
 
 use super::support::{
-    IMAGE, ProxySetup, RecordingRegistry, RunningProxy, SwarmBehaviour, mirror_of, advance_clock, request,
+    IMAGE, ProxySetup, RecordingRegistry, RunningProxy, SwarmBehaviour, advance_clock, mirror_of,
+    request,
 };
 use crate::ProxySettings;
 use crate::tags::{TagHomes, TagTtls};
@@ -685,7 +686,10 @@ async fn without_head_a_tag_is_resolved_by_a_verified_get() {
             "what it says is wrong, so nothing is kept of it"
         );
     }
-    cluster.behaviour.wrong_digest.store(false, Ordering::SeqCst);
+    cluster
+        .behaviour
+        .wrong_digest
+        .store(false, Ordering::SeqCst);
     for _ in 0..2 {
         agent.assert_gets("Basic alice", 0).await;
         assert_eq!(cluster.request_counts().0, 6);

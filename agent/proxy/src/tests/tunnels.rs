@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 
 use super::support::{
-    HELLO, TIMEOUT, ProxySetup, RecordingRegistry, RunningProxy, TestCa, blob_path, exchange,
+    HELLO, ProxySetup, RecordingRegistry, RunningProxy, TIMEOUT, TestCa, blob_path, exchange,
     hello, request, server_name, tls_client, trusting,
 };
 use crate::hijack::HijackSettings;

@@ -91,7 +91,7 @@ impl PageFeed {
         let mut ended = self.admin.pulls.ended();
         ended.truncate(PULLS_MAX);
         self.push_if_changed(&mut text, "pulls", &ended);
-        self.push_if_changed(&mut text, "ended", &self.admin.pulls.last_looks());
+        self.push_if_changed(&mut text, "ended", &self.admin.pulls.recent_checks());
         self.last_sent.remove("live");
         let live = self.admin.pulls.live().await;
         self.push_if_changed(&mut text, "live", &live);
@@ -99,7 +99,12 @@ impl PageFeed {
     }
 
     /// Appends an event if the subject has changed.
-    fn push_if_changed(&mut self, text: &mut String, subject: &'static str, value: &impl Serialize) {
+    fn push_if_changed(
+        &mut self,
+        text: &mut String,
+        subject: &'static str,
+        value: &impl Serialize,
+    ) {
         // Numbers, strings and lists always serialize.
         let Ok(json) = serde_json::to_string(value) else {
             return;

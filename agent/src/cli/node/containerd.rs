@@ -96,8 +96,13 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
         plan.files
             .push(with_agent(setup, hosts, host, &mut plan.notes)?);
         if let Some(list_path) = &lookup.list_as_path {
-            plan.files
-                .extend(link_below_list_path(setup, list_path, &own, host, &mut plan.notes)?);
+            plan.files.extend(link_below_list_path(
+                setup,
+                list_path,
+                &own,
+                host,
+                &mut plan.notes,
+            )?);
         }
     }
     plan.next_steps = lookup.next_steps;

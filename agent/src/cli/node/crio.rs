@@ -86,8 +86,8 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
         let mirror = available
             .iter()
             .find(|mirror| same_registry(&mirror.registry, host));
-        let mirror =
-            mirror.with_context(|| missing_mirror_advice(&setup.config, std::slice::from_ref(host)))?;
+        let mirror = mirror
+            .with_context(|| missing_mirror_advice(&setup.config, std::slice::from_ref(host)))?;
         let (name, at) = (reference(host), mirror.at.to_string());
         let mut done = false;
         for (file, document) in &files {
@@ -111,7 +111,8 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
             Some(rule) if rule.hosts_in_order().contains(&at) => {}
             Some(rule) => {
                 let via_advice = via_advice(setup, mirror, rule.hosts_in_order().first());
-                plan.notes.push(rule.instructions(&entry(setup, mirror), &via_advice));
+                plan.notes
+                    .push(rule.instructions(&entry(setup, mirror), &via_advice));
                 plan.skipped.push(host.clone());
                 continue;
             }

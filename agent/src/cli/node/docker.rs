@@ -122,7 +122,10 @@ pub(super) fn plain(
             || it.starts_with("::1")
             || it.starts_with("[::1]");
         let bypassed = |host: HostPort| {
-            is_hijacked(config, &host) || no_proxy.iter().any(|bypassed| same_registry(bypassed, &host))
+            is_hijacked(config, &host)
+                || no_proxy
+                    .iter()
+                    .any(|bypassed| same_registry(bypassed, &host))
         };
         !is_local && !it.parse().is_ok_and(bypassed)
     });
@@ -247,7 +250,10 @@ fn trust(
     }
     let others = document.get_mut("host").and_then(Item::as_table_mut);
     for (url, other) in others.into_iter().flat_map(Table::iter_mut) {
-        if let Some(other) = other.as_table_mut().filter(|_| is_served_by_agent(url.get())) {
+        if let Some(other) = other
+            .as_table_mut()
+            .filter(|_| is_served_by_agent(url.get()))
+        {
             add_ca(other, &cert);
         }
     }
@@ -294,7 +300,10 @@ fn drop_in(
     let bypassed: Vec<String> = no_proxy.iter().map(HostPort::to_string).collect();
     let no_proxy = if let Some((at, existing)) = set(["NO_PROXY", "no_proxy"]) {
         let existing: Vec<&str> = existing.split(',').map(str::trim).collect();
-        if let Some(missing) = bypassed.iter().find(|host| !existing.contains(&host.as_str())) {
+        if let Some(missing) = bypassed
+            .iter()
+            .find(|host| !existing.contains(&host.as_str()))
+        {
             let at = at.display();
             bail!("{at} sets NO_PROXY already: add {missing} there, and leave out --no-proxy");
         }

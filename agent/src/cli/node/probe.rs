@@ -101,7 +101,8 @@ fn manifest(image: &str) -> Option<String> {
                 .bytes()
                 .all(|b| b.is_ascii_alphanumeric() || b"/._-:".contains(&b))
     };
-    (is_valid(repository) && is_valid(reference)).then(|| format!("/v2/{repository}/manifests/{reference}"))
+    (is_valid(repository) && is_valid(reference))
+        .then(|| format!("/v2/{repository}/manifests/{reference}"))
 }
 
 /// Returns the path that a runtime requests from the agent.
@@ -174,7 +175,11 @@ fn tls_config(identity: &TlsIdentity) -> anyhow::Result<Arc<rustls::ClientConfig
     Ok(Arc::new(tls))
 }
 
-async fn get_status(client: &RegistryClient, path: &str, target: &str) -> anyhow::Result<StatusCode> {
+async fn get_status(
+    client: &RegistryClient,
+    path: &str,
+    target: &str,
+) -> anyhow::Result<StatusCode> {
     let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(MANIFESTS))]);
     let response = client.request(Method::GET, path, headers).await;
     Ok(response.with_context(|| target.to_owned())?.status())

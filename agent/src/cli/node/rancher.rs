@@ -146,7 +146,10 @@ fn plan_hosts_file(
     hosts.insert(&setup.url(), Item::Table(agent));
     document.insert("host", Item::Table(hosts));
     let text = document.to_string();
-    let other = setup.root.read(&path)?.is_some_and(|existing| existing != text);
+    let other = setup
+        .root
+        .read(&path)?
+        .is_some_and(|existing| existing != text);
     Ok((!other).then(|| DesiredFile::own(path, text)))
 }
 
@@ -230,7 +233,10 @@ fn lines(indent: &str, name: &str, entry: &Map<String, Value>) -> String {
 /// Inserts a registry at the start of `mirrors`.
 fn with_mirror(text: &str, name: &str, entry: &Map<String, Value>) -> Option<String> {
     let mut existing: Vec<&str> = text.split_inclusive('\n').collect();
-    let Some(mirrors) = existing.iter().position(|line| line.starts_with("mirrors:")) else {
+    let Some(mirrors) = existing
+        .iter()
+        .position(|line| line.starts_with("mirrors:"))
+    else {
         let end = if text.is_empty() || text.ends_with('\n') {
             ""
         } else {
@@ -238,7 +244,10 @@ fn with_mirror(text: &str, name: &str, entry: &Map<String, Value>) -> Option<Str
         };
         return Some(format!("{text}{end}mirrors:\n{}", lines("  ", name, entry)));
     };
-    let first = existing.iter().skip(mirrors + 1).find(|line| has_content(line));
+    let first = existing
+        .iter()
+        .skip(mirrors + 1)
+        .find(|line| has_content(line));
     let indent = match first.map_or("", |line| indent(line)) {
         "" => "  ",
         indent => indent,
@@ -257,9 +266,17 @@ fn with_endpoint(text: &str, name: &str, url: &str) -> Option<String> {
             .is_some_and(|it| it.trim_matches(['"', '\'']) == key)
     };
     let after = |from: usize, key: &str| {
-        Some(from + 1 + existing.iter().skip(from + 1).position(|line| is(line, key))?)
+        Some(
+            from + 1
+                + existing
+                    .iter()
+                    .skip(from + 1)
+                    .position(|line| is(line, key))?,
+        )
     };
-    let mirrors = existing.iter().position(|line| line.starts_with("mirrors:"))?;
+    let mirrors = existing
+        .iter()
+        .position(|line| line.starts_with("mirrors:"))?;
     let endpoints = after(after(mirrors, name)?, "endpoint")?;
     let first = endpoints
         + 1

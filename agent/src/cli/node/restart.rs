@@ -11,7 +11,11 @@ use super::{docker, rancher};
 pub(super) const ACTION_PREFIX: &str = "to take effect: ";
 
 /// Returns the steps that remain after a runtime's files were written.
-pub(super) fn instructions(root: &FsRoot, runtime: RuntimeKind, files: &[&Path]) -> anyhow::Result<String> {
+pub(super) fn instructions(
+    root: &FsRoot,
+    runtime: RuntimeKind,
+    files: &[&Path],
+) -> anyhow::Result<String> {
     let rancher = [ContainerdFlavour::K3s, ContainerdFlavour::Rke2]
         .into_iter()
         .find(|kind| files.contains(&&*rancher::file(*kind)));

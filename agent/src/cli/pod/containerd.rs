@@ -148,7 +148,9 @@ fn configure(root: &Path, options: &[&str]) -> Result<String, String> {
         String::from_utf8_lossy(&output.stderr),
         String::from_utf8_lossy(&output.stdout),
     );
-    let notes = notes.lines().filter(|line| !line.starts_with(FORCE_WARNING));
+    let notes = notes
+        .lines()
+        .filter(|line| !line.starts_with(FORCE_WARNING));
     match output.status.success() {
         true => Ok(notes.chain(done.lines()).collect::<Vec<_>>().join("\n")),
         false => Err(notes.collect::<Vec<_>>().join("\n")),

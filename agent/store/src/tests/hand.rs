@@ -69,7 +69,9 @@ async fn inline_read_rejects_a_corrupt_piece() {
     flip(&path(dir.path(), &content, CacheArea::Blobs), PIECE + 1);
     let files = blob.files().unwrap();
     // Far from the flipped bit, but in the same piece.
-    assert!(verify::try_read_range(&files, &Arc::default(), PieceIndex(1), 2 * PIECE - 8, 8).is_none());
+    assert!(
+        verify::try_read_range(&files, &Arc::default(), PieceIndex(1), 2 * PIECE - 8, 8).is_none()
+    );
     assert!(!files.is_checked(PieceIndex(1)));
     assert!(verify::read_range(&files, PieceIndex(1), 2 * PIECE - 8, 8).is_err());
     // The reader gets the same error whichever path detects the corruption.

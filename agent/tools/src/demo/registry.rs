@@ -329,7 +329,10 @@ async fn serve(stream: TcpStream, shared: Arc<RegistryState>) {
     }
 }
 
-async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send, shared: Arc<RegistryState>) {
+async fn serve_http(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send,
+    shared: Arc<RegistryState>,
+) {
     let service = hyper::service::service_fn(|request| {
         let shared = Arc::clone(&shared);
         async move {

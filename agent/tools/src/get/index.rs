@@ -23,7 +23,7 @@ use url::Url;
 use super::ask::explain;
 use super::output::OutputPath;
 use super::progress::Meter;
-use super::{EXIT_STOPPED, GetContext, Interruption, bounded, name, fetch_with_progress};
+use super::{EXIT_STOPPED, GetContext, Interruption, bounded, fetch_with_progress, name};
 use crate::demo::progress::DisplayMode;
 
 /// The most files and directories per call. Exceeding it fails the call.

@@ -61,7 +61,11 @@ pub(super) async fn run(mut call: GetContext<'_>, model: &Model, style: DisplayM
         .clone()
         .unwrap_or_else(|| PathBuf::from(name.rsplit('/').next().unwrap_or(".")));
     let (timeout, mut count) = (call.options.timeout, FileCounts::default());
-    let outcome = bounded(fetch_all(&mut call, model, &folder, style, &mut count), timeout).await;
+    let outcome = bounded(
+        fetch_all(&mut call, model, &folder, style, &mut count),
+        timeout,
+    )
+    .await;
     index::print_summary(&folder, outcome, &count, style)
 }
 

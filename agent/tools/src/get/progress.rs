@@ -164,8 +164,11 @@ impl<'a> ProgressReporter<'a> {
                 if now != *jumps {
                     *jumps = now;
                     // The templates are constants, so the fallback is only a safeguard.
-                    let style =
-                        ProgressStyle::with_template(if total > 0 { BAR_TEMPLATE } else { SPINNER_TEMPLATE });
+                    let style = ProgressStyle::with_template(if total > 0 {
+                        BAR_TEMPLATE
+                    } else {
+                        SPINNER_TEMPLATE
+                    });
                     bar.set_style(
                         style
                             .unwrap_or_else(|_| ProgressStyle::default_bar())

@@ -45,7 +45,12 @@ async fn fetch(url: &str, path: &Path, line: &str) -> CallResult {
     let on_event = |event: &TransferEvent<'_>| events.lock().unwrap().push(format!("{event:?}"));
     let mut call = GetContext::new(&source, &options, "").unwrap();
     let got = call
-        .fetch(&source.url, &OutputPath::new(path).unwrap(), &meter, &on_event)
+        .fetch(
+            &source.url,
+            &OutputPath::new(path).unwrap(),
+            &meter,
+            &on_event,
+        )
         .await;
     CallResult {
         got,
@@ -307,11 +312,7 @@ async fn the_caller_can_trust_a_private_ca_or_skip_verification() {
             &format!("{line} --agent {}", agent.address),
         )
         .await;
-        assert_eq!(
-            ran.got.unwrap().bypass,
-            Some(BypassReason::Asked),
-            "{line}"
-        );
+        assert_eq!(ran.got.unwrap().bypass, Some(BypassReason::Asked), "{line}");
         std::fs::remove_file(&path).unwrap();
     }
     assert_eq!(agent.connections(), 0);

@@ -405,7 +405,12 @@ impl Conn {
     /// Sends a keep-alive if one is due, and checks that the peer is alive. The peer sends one
     /// every `keep_alive`, so silence for `idle` means that it is dead, frozen or unreachable.
     /// Before its first bytes, the limit is `first_byte_timeout`.
-    pub(super) fn keep_alive_tick(&mut self, keep_alive: Duration, idle: Duration, first_byte_timeout: Duration) {
+    pub(super) fn keep_alive_tick(
+        &mut self,
+        keep_alive: Duration,
+        idle: Duration,
+        first_byte_timeout: Duration,
+    ) {
         if self.last_write_at.elapsed() >= keep_alive && self.send_queue.is_empty() {
             self.send_control(ChunkKind::Alive);
         }
@@ -485,7 +490,9 @@ impl Conn {
     }
 
     fn fail(&mut self, error: &io::Error) -> NetError {
-        self.failure.get_or_insert_with(|| map_io_error(error)).clone()
+        self.failure
+            .get_or_insert_with(|| map_io_error(error))
+            .clone()
     }
 
     fn check_failure(&self) -> Result<(), NetError> {
@@ -529,7 +536,10 @@ mod tests {
         ] {
             let header = kind.header(CHUNK_BYTES_MAX).get_u32_le();
             assert_eq!(
-                (ChunkKind::from_header(header), header as usize & ((1 << KIND_SHIFT) - 1)),
+                (
+                    ChunkKind::from_header(header),
+                    header as usize & ((1 << KIND_SHIFT) - 1)
+                ),
                 (Some(kind), CHUNK_BYTES_MAX)
             );
         }

@@ -150,7 +150,8 @@ impl TcpPool {
     /// Serves `requests` until the transport closes or all senders are dropped. Then closes all
     /// connections.
     pub(crate) async fn run(mut self, mut requests: mpsc::Receiver<TcpOpenRequest>) {
-        let mut sweep = tokio::time::interval(self.timing.unused / IDLE_TIMEOUT_DIVISOR / SWEEPS_PER_TIMEOUT);
+        let mut sweep =
+            tokio::time::interval(self.timing.unused / IDLE_TIMEOUT_DIVISOR / SWEEPS_PER_TIMEOUT);
         sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -219,7 +220,9 @@ impl TcpPool {
         let dial_count = self.dial_count(peer.id);
         let entry = self.peers.entry(peer.id).or_default();
         while let Some((since, mut conn)) = entry.idle.pop() {
-            if now.duration_since(since) < self.timing.unused / IDLE_TIMEOUT_DIVISOR && conn.is_usable() {
+            if now.duration_since(since) < self.timing.unused / IDLE_TIMEOUT_DIVISOR
+                && conn.is_usable()
+            {
                 return self.lend(peer.id, conn, reply);
             }
         }
@@ -247,7 +250,8 @@ impl TcpPool {
     }
 
     fn dial(&mut self, peer: Peer, now: Instant) -> Result<(), TcpOpenError> {
-        let has_capacity = self.outgoing_count(peer.id) < LINKS_PER_PEER_MAX && self.dials.len() < DIALS_MAX;
+        let has_capacity =
+            self.outgoing_count(peer.id) < LINKS_PER_PEER_MAX && self.dials.len() < DIALS_MAX;
         if !has_capacity || (self.is_full() && !self.close_oldest_idle()) {
             return Err(TcpOpenError::Full);
         }
@@ -293,7 +297,11 @@ impl TcpPool {
         self.remove_if_empty(peer.id);
     }
 
-    fn handle_returned(&mut self, peer: NodeId, returned: Result<Result<Conn, NetError>, JoinError>) {
+    fn handle_returned(
+        &mut self,
+        peer: NodeId,
+        returned: Result<Result<Conn, NetError>, JoinError>,
+    ) {
         match returned {
             Ok(Ok(conn)) => return self.release(peer, conn),
             Ok(Err(NetError::Silent)) => {
@@ -322,7 +330,12 @@ impl TcpPool {
         let (send, receive, lent) = open_halves(conn);
         self.lent.spawn(
             peer,
-            tasks::supervise(lent, self.timing, self.first_byte_timeout, self.closing.clone()),
+            tasks::supervise(
+                lent,
+                self.timing,
+                self.first_byte_timeout,
+                self.closing.clone(),
+            ),
         );
         // If the caller is gone, dropping the stream returns the connection.
         let _ = reply.send(Ok(PeerStream::tcp(send, receive)));
@@ -435,7 +448,9 @@ impl TcpPool {
                 .retain_mut(|(since, conn)| since.elapsed() < idle_timeout && conn.is_usable());
         }
         let peers: Vec<NodeId> = self.peers.keys().copied().collect();
-        peers.into_iter().for_each(|peer| self.remove_if_empty(peer));
+        peers
+            .into_iter()
+            .for_each(|peer| self.remove_if_empty(peer));
     }
 
     /// Removes a peer that has no connection. Its read counter is kept as long as it has one.

@@ -159,7 +159,9 @@ pub(super) async fn supervise(
 ) -> Result<Conn, NetError> {
     // Silence between two streams does not count.
     lent.with(Conn::begin_stream);
-    let period = timing.keep_alive.min(first_byte_timeout / CHECKS_PER_TIMEOUT);
+    let period = timing
+        .keep_alive
+        .min(first_byte_timeout / CHECKS_PER_TIMEOUT);
     let mut ticker = tokio::time::interval_at(Instant::now() + period, period);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut conn = loop {

@@ -141,7 +141,10 @@ async fn slow_reader_sends_keep_alives() {
     for _ in 0..8 {
         tokio::time::sleep(Duration::from_millis(150)).await;
         near.receive_bytes(length / 8).await.unwrap();
-        until("a sign of life", || b.transport.received(a.id) > received_count).await;
+        until("a sign of life", || {
+            b.transport.received(a.id) > received_count
+        })
+        .await;
         received_count = b.transport.received(a.id);
     }
     drop(near);
@@ -224,7 +227,11 @@ async fn silent_tcp_port_falls_back_to_quic_quickly() {
     // The dial continues, and later callers do not wait for it.
     let begin = std::time::Instant::now();
     let stream = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
-    assert!(begin.elapsed() < way::TCP_DIAL_WAIT, "{:?}", begin.elapsed());
+    assert!(
+        begin.elapsed() < way::TCP_DIAL_WAIT,
+        "{:?}",
+        begin.elapsed()
+    );
     assert_eq!(
         (stream.way(), fallbacks(&metrics, TcpFallback::Slow)),
         (TransportKind::Quic, 2)

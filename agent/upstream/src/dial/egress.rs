@@ -36,7 +36,10 @@ impl Egress {
 
     /// Returns the `Proxy-Authorization` for plain HTTP requests to `host`.
     pub fn credentials(&self, host: &str, port: u16) -> Option<HeaderValue> {
-        self.proxies.select(false, host, port)?.basic_auth().cloned()
+        self.proxies
+            .select(false, host, port)?
+            .basic_auth()
+            .cloned()
     }
 
     /// Connects to the host of `url`. For HTTPS, it verifies the host's certificate.
@@ -66,7 +69,8 @@ impl Egress {
         };
         self.dialer.check_unresolved(&host, port)?;
         Ok(UpstreamStream::Proxy(Box::new(
-            self.connect_to_proxy(&proxy, &host, recv_buffer_bytes).await?,
+            self.connect_to_proxy(&proxy, &host, recv_buffer_bytes)
+                .await?,
         )))
     }
 
@@ -83,8 +87,11 @@ impl Egress {
             ));
         };
         self.dialer.check_unresolved(host, port)?;
-        let mut link = self.connect_to_proxy(&proxy, host, recv_buffer_bytes).await?;
-        let result = tunnel::request_tunnel(&mut link, &authority(host, port), proxy.basic_auth()).await;
+        let mut link = self
+            .connect_to_proxy(&proxy, host, recv_buffer_bytes)
+            .await?;
+        let result =
+            tunnel::request_tunnel(&mut link, &authority(host, port), proxy.basic_auth()).await;
         result.map_err(|reason| proxy_error(&proxy, host, reason))?;
         Ok(link)
     }

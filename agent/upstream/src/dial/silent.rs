@@ -62,7 +62,10 @@ mod tests {
         assert_eq!(connect_timeout(), ATTEMPT_TIMEOUT);
         silent.record("registry.example.org", 443, true);
         assert_eq!(
-            (connect_timeout(), silent.connect_timeout("registry.example.org", 80)),
+            (
+                connect_timeout(),
+                silent.connect_timeout("registry.example.org", 80)
+            ),
             (SHORT_TIMEOUT, ATTEMPT_TIMEOUT)
         );
         silent.record("registry.example.org", 443, false);

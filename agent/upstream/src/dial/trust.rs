@@ -39,7 +39,10 @@ impl ServerCertVerifier for TrustedCertVerifier {
             .iter()
             .any(|certificates| certificates.contains(end_entity))
         {
-            let webpki = self.webpki.as_ref().ok_or(CertificateError::UnknownIssuer)?;
+            let webpki = self
+                .webpki
+                .as_ref()
+                .ok_or(CertificateError::UnknownIssuer)?;
             return webpki.verify_server_cert(end_entity, intermediates, name, ocsp, now);
         }
         verify_server_name(&ParsedCertificate::try_from(end_entity)?, name)?;

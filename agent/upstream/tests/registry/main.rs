@@ -300,7 +300,10 @@ async fn requests_and_responses_are_forwarded() {
 }
 
 /// Measures how long `ask` waits for a response that never comes.
-async fn time_until_timeout<T>(registry: &ScriptedServer, ask: impl Future<Output = T>) -> Duration {
+async fn time_until_timeout<T>(
+    registry: &ScriptedServer,
+    ask: impl Future<Output = T>,
+) -> Duration {
     let mut ask = std::pin::pin!(ask);
     let asked = registry.seen().len() + 1;
     while registry.seen().len() < asked {

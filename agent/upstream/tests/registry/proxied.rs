@@ -124,7 +124,10 @@ async fn plain_http_is_sent_to_the_proxy_without_a_tunnel() {
             .unwrap(),
         &BLOB[..9]
     );
-    assert_eq!(request_lines(&proxy), ["GET http://registry.example.org:5000/b"]);
+    assert_eq!(
+        request_lines(&proxy),
+        ["GET http://registry.example.org:5000/b"]
+    );
     let seen = proxy.seen().remove(0);
     assert_eq!(
         seen.header("proxy-authorization"),

@@ -84,14 +84,22 @@ impl Bridge {
 
     /// Returns members of other homes to introduce to `node`, the same ones each time. They are
     /// added to its neighbours, so fabricated ids displace no real member.
-    pub(super) fn foreign_members(&self, node: NodeId, eligible: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
+    pub(super) fn foreign_members(
+        &self,
+        node: NodeId,
+        eligible: impl Fn(&NodeId) -> bool,
+    ) -> Vec<NodeId> {
         let mut foreign_members = Vec::new();
         for rival in self.rivals.values() {
             let ring = rival
                 .members
                 .range(node..)
                 .chain(rival.members.range(..node));
-            foreign_members.extend(ring.filter(|other| eligible(other)).take(CROSS_ZONE).copied());
+            foreign_members.extend(
+                ring.filter(|other| eligible(other))
+                    .take(CROSS_ZONE)
+                    .copied(),
+            );
         }
         foreign_members.truncate(CROSS_ZONE_MAX);
         foreign_members

@@ -62,7 +62,9 @@ impl Swarm {
             let single =
                 deferring || self.leases.has(from) || banned.contains(&from) || !(only || last);
             let length_max = if single { 1 } else { length(geometry.pieces()) };
-            let rest = (first.0 + 1..).take(length_max as usize - 1).map(PieceIndex);
+            let rest = (first.0 + 1..)
+                .take(length_max as usize - 1)
+                .map(PieceIndex);
             let rest = rest
                 .take_while(|piece| free(*piece, distrusted) && (!only || lacking.contains(piece)));
             return Some(PieceRange {

@@ -21,8 +21,12 @@ impl Swarm {
     ) -> Vec<NodeId> {
         let distrusted = self.distrusted(from, now);
         // Members that start at the same time register shortly and fill the remaining slots.
-        let registered_at = self.members.get(&from).and_then(|member| member.registered_at);
-        let new = registered_at.is_some_and(|at| now.saturating_duration_since(at) < times::SILENCE)
+        let registered_at = self
+            .members
+            .get(&from)
+            .and_then(|member| member.registered_at);
+        let new = registered_at
+            .is_some_and(|at| now.saturating_duration_since(at) < times::SILENCE)
             && self.members.len() > DEGREE_MAX;
         let degree = if new { DEGREE_NEW } else { DEGREE };
         let mut neighbours = self.introductions.introduce(from, degree, &distrusted, rng);

@@ -11,9 +11,11 @@ const LIAR: usize = 9;
 
 fn member_list(members: &[foca::Member<SwimIdentity>]) -> Comparison {
     let mut member_list = Vec::new();
-    members
-        .iter()
-        .for_each(|member| PostcardCodec.encode_member(member, &mut member_list).unwrap());
+    members.iter().for_each(|member| {
+        PostcardCodec
+            .encode_member(member, &mut member_list)
+            .unwrap()
+    });
     Comparison::Told(member_list)
 }
 

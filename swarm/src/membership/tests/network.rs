@@ -184,7 +184,8 @@ impl VirtualNetwork {
 
     /// Sends a comparison message, which need not be true.
     pub(super) fn send_comparison(&mut self, from: usize, to: usize, comparison: &Comparison) {
-        self.member(from).send_comparison(address(to, 8002), comparison);
+        self.member(from)
+            .send_comparison(address(to, 8002), comparison);
         self.flush(from);
     }
 

@@ -15,7 +15,12 @@ const NEIGHBOURS_FEW: usize = 1;
 
 impl Downloader {
     /// Starts the run of a new lease and returns when to request the next.
-    pub(in crate::task) fn start_lease(&mut self, home: NodeId, lease: Lease, now: Instant) -> Instant {
+    pub(in crate::task) fn start_lease(
+        &mut self,
+        home: NodeId,
+        lease: Lease,
+        now: Instant,
+    ) -> Instant {
         let granted = Some((home, lease.id));
         if self.origin.whole_only() {
             // The previous reader of the whole blob has stopped.

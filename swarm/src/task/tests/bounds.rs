@@ -238,7 +238,7 @@ fn a_free_slot_triggers_two_turn_requests() {
     assert!(task.is_starved() && asked(&mut task).is_empty());
     let mut ever = std::collections::BTreeSet::new();
     let mut now = start + Tuning::DEFAULT.reader_patience;
-    assert!(task.handle_room(now));
+    assert!(task.handle_capacity(now));
     let two = asked(&mut task);
     assert!(two.len() == 2 && two.contains(&node(8)), "{two:?}");
     ever.extend(two.clone());

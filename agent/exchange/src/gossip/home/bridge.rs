@@ -54,9 +54,10 @@ impl HomeBridge {
                 },
             );
             self.in_flight.spawn(async move {
-                let reply = tokio::time::timeout(times::GONE, exchange_news(&transport, peer, news))
-                    .await
-                    .ok()??;
+                let reply =
+                    tokio::time::timeout(times::GONE, exchange_news(&transport, peer, news))
+                        .await
+                        .ok()??;
                 Some((to, reply))
             });
         }

@@ -69,7 +69,11 @@ impl TagHomeClient {
 
     /// Sends news about a tag to its homes.
     pub async fn tell(&self, tag: TagId, news: TagNews) {
-        let homes = self.tracker.homes(&tag.task()).into_iter().take(NOTIFIED_HOMES);
+        let homes = self
+            .tracker
+            .homes(&tag.task())
+            .into_iter()
+            .take(NOTIFIED_HOMES);
         join_all(homes.map(|home| self.call(home, Call::TellTag { tag, news }))).await;
     }
 

@@ -312,7 +312,11 @@ impl SegmentedFile {
 
     /// Returns the stored copy of a segment, if any, after comparing it with `bytes`. A source may
     /// serve different content under the same version.
-    async fn find_identical(&self, offset: u64, bytes: &Bytes) -> Result<Option<Arc<Blob>>, PullError> {
+    async fn find_identical(
+        &self,
+        offset: u64,
+        bytes: &Bytes,
+    ) -> Result<Option<Arc<Blob>>, PullError> {
         let Some(blob) = self.pulls.find_complete(&self.segment(offset)) else {
             return Ok(None);
         };
@@ -381,14 +385,16 @@ impl SegmentedFile {
                 .filter(|home| before != Some(*home));
             if let Some((home, (geometry, have))) = home.zip(pulls.context.store.look(&segment))
                 && pulls
-                    .make_known(home, (segment, geometry, have), false)
+                    .announce_stored(home, (segment, geometry, have), false)
                     .await
             {
                 registered.push((segment, home));
             }
         }
         for recent in &mut *lock(&pulls.sources.recent) {
-            let home = registered.iter().find(|(segment, _)| *segment == recent.segment);
+            let home = registered
+                .iter()
+                .find(|(segment, _)| *segment == recent.segment);
             recent.registered_home = home.map(|(_, home)| *home).or(recent.registered_home);
         }
     }

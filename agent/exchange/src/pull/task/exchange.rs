@@ -70,13 +70,18 @@ impl PullLoop {
 
     /// Uses a free download permit to request a piece, or passes it on to the next pull.
     pub(super) fn handle_permit(&mut self) {
-        if !self.pull.task.handle_room(Instant::now()) {
+        if !self.pull.task.handle_capacity(Instant::now()) {
             self.waiter.pass_on();
         }
     }
 
     /// Uses a neighbour's turn at once, or declines it.
-    pub(super) fn handle_turn(&mut self, peer: NodeId, turn: OfferedTurn, permit: Option<DownloadPermit>) {
+    pub(super) fn handle_turn(
+        &mut self,
+        peer: NodeId,
+        turn: OfferedTurn,
+        permit: Option<DownloadPermit>,
+    ) {
         self.turns.request_finished(peer);
         self.run_actions();
         let now = Instant::now();
@@ -110,10 +115,9 @@ impl PullLoop {
         let target = (address, turn.ticket);
         self.turns.keep_stream(peer, turn.turn_stream, now);
         let (pulls, handle) = (self.pulls.clone(), self.handle.clone());
-        let job =
-            self.spawn(
-                async move { execute::fetch_piece(&pulls.context, &handle, target, permit, piece).await },
-            );
+        let job = self.spawn(async move {
+            execute::fetch_piece(&pulls.context, &handle, target, permit, piece).await
+        });
         self.turns.track_piece(peer, piece, job);
     }
 

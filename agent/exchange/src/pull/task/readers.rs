@@ -95,7 +95,8 @@ impl PullReaders {
         now: Instant,
     ) -> BTreeMap<ReaderId, PieceIndex> {
         let before = std::mem::replace(&mut self.at, at);
-        let prefetch_cancelled = std::mem::replace(&mut self.prefetching, prefetching) && !prefetching;
+        let prefetch_cancelled =
+            std::mem::replace(&mut self.prefetching, prefetching) && !prefetching;
         // The client of a cancelled prefetch may be about to request the blob.
         let since = if prefetch_cancelled {
             now.checked_sub(times::TIMEOUT - times::PAUSE)
@@ -103,7 +104,8 @@ impl PullReaders {
         } else {
             now
         };
-        self.idle_since = (self.at.is_empty() && !prefetching).then(|| self.idle_since.unwrap_or(since));
+        self.idle_since =
+            (self.at.is_empty() && !prefetching).then(|| self.idle_since.unwrap_or(since));
         before
     }
 }

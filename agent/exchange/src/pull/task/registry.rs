@@ -106,7 +106,8 @@ impl PullLoop {
         if failure == OriginFailure::Refused {
             // Another client's credentials may work: those of a later client, or of one that reads
             // another blob.
-            let has_other_client = open_run.is_none_or(|open_run| self.origins.refused(&open_run.origin));
+            let has_other_client =
+                open_run.is_none_or(|open_run| self.origins.refused(&open_run.origin));
             if has_other_client || self.origins.renew(&self.pulls.admitted, now) {
                 failure = OriginFailure::Transient;
             }
@@ -127,7 +128,12 @@ impl PullLoop {
     /// Adds the facts that the core lacks to a request: the registry in use, and whether the
     /// credentials expire soon.
     pub(super) fn fill_request(&self, request: &mut PullPieceRequest) {
-        request.registry = Added(self.origins.has_foreign_pause.then(|| self.registry()).flatten());
+        request.registry = Added(
+            self.origins
+                .has_foreign_pause
+                .then(|| self.registry())
+                .flatten(),
+        );
         if request.can_fetch && self.origins.credentials_expire_soon(SystemTime::now()) {
             Mark::Last.put(&mut request.lacking);
         }

@@ -55,7 +55,11 @@ impl Sessions {
 
     /// Announces pieces to the neighbours that `is_recipient` selects. A neighbour that does not
     /// read its frames is disconnected.
-    pub(super) fn announce(&mut self, pieces: &[PieceRange], is_recipient: impl Fn(&NodeId) -> bool) {
+    pub(super) fn announce(
+        &mut self,
+        pieces: &[PieceRange],
+        is_recipient: impl Fn(&NodeId) -> bool,
+    ) {
         self.open.retain(|(peer, _), frames| {
             !is_recipient(peer) || frames.try_send(SessionFrame::Have(pieces.to_vec())).is_ok()
         });

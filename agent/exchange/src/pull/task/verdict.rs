@@ -125,7 +125,7 @@ impl PullLoop {
         }
         let held = self.pull.task.have().count();
         let (registry_busy, idle) = (
-            self.pull.task.registry_works(now),
+            self.pull.task.is_registry_preparing(now),
             self.pull.task.is_satisfied(),
         );
         self.status.record_progress(held, registry_busy, idle, now);
@@ -134,8 +134,9 @@ impl PullLoop {
         if self.pull.task.is_complete() {
             return None;
         }
-        let no_alternative =
-            held == 0 && self.sessions.is_empty() && !self.handle.streamed_early.load(Ordering::Acquire);
+        let no_alternative = held == 0
+            && self.sessions.is_empty()
+            && !self.handle.streamed_early.load(Ordering::Acquire);
         // Peers may still deliver, and new clients may bring other credentials. Some clients cannot
         // resume a download, so the wait grows with the work at stake: it is as long as the
         // progress so far took.

@@ -85,7 +85,10 @@ async fn resolving_a_tag_grants_its_manifest() {
         "it was not said to him"
     );
     granted(&fixture.ask(ALICE, "a", 'd').await);
-    assert!(fixture.request_count() >= 2, "nor of the blob of that digest");
+    assert!(
+        fixture.request_count() >= 2,
+        "nor of the blob of that digest"
+    );
 }
 
 #[tokio::test]

@@ -163,7 +163,10 @@ impl ContainerdSettings {
                 PLUGINS[1]
             );
             return ConfigChange {
-                instructions: format!("write these lines into {}:\n{lines}", default_file.display()),
+                instructions: format!(
+                    "write these lines into {}:\n{lines}",
+                    default_file.display()
+                ),
                 text: lines,
             };
         };

@@ -158,7 +158,10 @@ impl AgentProcess {
             // This only fails if the process has just exited.
             let _ = kill_process(id, Signal::TERM);
         }
-        if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
+        if tokio::time::timeout(STOP_TIMEOUT, child.wait())
+            .await
+            .is_err()
+        {
             tracing::warn!(
                 agent = self.name,
                 "killing an agent that did not exit in time"

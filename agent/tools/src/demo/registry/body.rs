@@ -65,7 +65,8 @@ impl Pace {
     fn reserve(&self, bytes: u64) -> Instant {
         let mut next_free = lock(&self.next_free);
         let start = (*next_free).max(Instant::now());
-        *next_free = start + Duration::from_secs_f64(bytes as f64 / self.bytes_per_second.get() as f64);
+        *next_free =
+            start + Duration::from_secs_f64(bytes as f64 / self.bytes_per_second.get() as f64);
         *next_free
     }
 
@@ -114,10 +115,16 @@ impl RangeStream {
             .pace
             .as_ref()
             .map_or(CHUNK_BYTES, |pace| pace.chunk_bytes());
-        let range = self.remaining.start..self.remaining.end.min(self.remaining.start + chunk_bytes_max);
+        let range = self.remaining.start
+            ..self
+                .remaining
+                .end
+                .min(self.remaining.start + chunk_bytes_max);
         if let Some(pace) = &self.pace {
             let due = self.due.get_or_insert_with(|| {
-                Box::pin(tokio::time::sleep_until(pace.reserve(range.end - range.start)))
+                Box::pin(tokio::time::sleep_until(
+                    pace.reserve(range.end - range.start),
+                ))
             });
             ready!(due.as_mut().poll(context));
             self.due = None;
@@ -134,7 +141,10 @@ impl RangeStream {
 
     fn bytes(&self, range: &Range<u64>) -> Bytes {
         let bytes = self.blob.read(range.clone());
-        let Some(corrupt_offset) = self.corrupt_offset.filter(|corrupt_offset| range.contains(corrupt_offset)) else {
+        let Some(corrupt_offset) = self
+            .corrupt_offset
+            .filter(|corrupt_offset| range.contains(corrupt_offset))
+        else {
             return bytes;
         };
         let mut bytes = Vec::from(bytes);
@@ -153,7 +163,10 @@ impl Body for ResponseBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
         let chunk = match self.get_mut() {
-            Self::Held(bytes) => bytes.take().map(|bytes| Chunk { bytes, sent_bytes: None }),
+            Self::Held(bytes) => bytes.take().map(|bytes| Chunk {
+                bytes,
+                sent_bytes: None,
+            }),
             Self::Blob(part) => ready!(part.poll_chunk(context)),
         };
         Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk))))

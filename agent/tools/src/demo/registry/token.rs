@@ -36,7 +36,8 @@ pub(super) fn make(started: Instant, life: Duration) -> String {
 
 /// Returns whether an `Authorization` header has an unexpired token.
 pub(super) fn is_valid(authorization: Option<&str>, life: Duration, started: Instant) -> bool {
-    let claims = authorization.and_then(|authorization| authorization.strip_prefix("Bearer ")?.split('.').nth(1));
+    let claims = authorization
+        .and_then(|authorization| authorization.strip_prefix("Bearer ")?.split('.').nth(1));
     let claims = claims.and_then(|claims| URL_SAFE_NO_PAD.decode(claims).ok());
     let claims = claims.and_then(|claims| serde_json::from_slice::<DemoClaims>(&claims).ok());
     claims.is_some_and(|claims| {

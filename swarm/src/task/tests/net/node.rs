@@ -32,7 +32,7 @@ impl Net {
             }
             NetEvent::SessionEnds(peer) if !self.reaches(node, peer) => {
                 let peer = self.nodes[peer].id;
-                self.nodes[node].core.handle_parted(peer, now);
+                self.nodes[node].core.handle_disconnected(peer, now);
             }
             NetEvent::Have(from, pieces) if self.reaches(from, node) => {
                 let from = self.nodes[from].id;
@@ -49,13 +49,13 @@ impl Net {
                 });
             }
             NetEvent::OriginWorks(run) if self.preparing_until.is_some_and(|until| now < until) => {
-                self.tell(node, |task| task.handle_origin_works(run, now));
+                self.tell(node, |task| task.handle_origin_preparing(run, now));
                 self.push(times::PULSE, node, NetEvent::OriginWorks(run));
             }
             NetEvent::OriginPiece(run, piece) => {
                 self.tell(node, |task| task.handle_origin_piece(run, piece, now))
             }
-            NetEvent::Lapse(ticket) => self.nodes[node].core.handle_lapsed(ticket, now),
+            NetEvent::Lapse(ticket) => self.nodes[node].core.handle_turn_expired(ticket, now),
             NetEvent::Left(ticket) => self.nodes[node].core.handle_given(ticket, TRANSFER, now),
             NetEvent::Came(peer, piece) if self.reaches(peer, node) => {
                 let NetNode { id: from, bad, .. } = self.nodes[peer];

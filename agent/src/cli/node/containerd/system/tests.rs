@@ -29,7 +29,10 @@ fn settings(text: Option<&str>) -> ContainerdSettings {
 }
 
 /// Returns the required steps and the misread directory list.
-fn instructions(version: Option<ContainerdVersion>, text: Option<&str>) -> (String, Option<PathBuf>) {
+fn instructions(
+    version: Option<ContainerdVersion>,
+    text: Option<&str>,
+) -> (String, Option<PathBuf>) {
     let lookup = lookup_of(version, &settings(text)).unwrap();
     assert_eq!(lookup.folders[0], Path::new(CERTS));
     (lookup.next_steps.unwrap_or_default(), lookup.list_as_path)
@@ -77,7 +80,10 @@ fn a_default_file_needs_at_most_one_more_line() {
         instructions(Some((2, 3, 0)), Some(&own)),
         (String::new(), Some(DEFAULT_CONFIG_PATH.into()))
     );
-    assert_eq!(instructions(Some((2, 0, 0)), Some(&own)), (String::new(), None));
+    assert_eq!(
+        instructions(Some((2, 0, 0)), Some(&own)),
+        (String::new(), None)
+    );
     // Another host's version is unknown.
     let (next_steps, one) = instructions(None, Some(V1));
     assert!(
@@ -122,7 +128,11 @@ fn the_suggested_edit_yields_a_valid_file() {
         (String::new(), "version = 2\n"),
     ] {
         let change = settings(Some(&text)).change(Path::new(CONFIG), CERTS);
-        assert!(change.instructions.contains(said), "{text}\n{}", change.instructions);
+        assert!(
+            change.instructions.contains(said),
+            "{text}\n{}",
+            change.instructions
+        );
         let after = settings(Some(&change.text));
         assert_eq!(
             after.config_path().map(|(_, path)| path),
