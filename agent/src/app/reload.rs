@@ -97,7 +97,7 @@ fn changed(running: &Config, reloaded: &Config) -> Vec<&'static str> {
 
 /// Returns each top-level key with a value that is only for comparison. Secrets and keys appear as
 /// digests.
-fn values(config: &Config) -> [(&'static str, String); 22] {
+fn values(config: &Config) -> [(&'static str, String); 23] {
     let identity = |identity: Option<&TlsIdentity>| {
         identity.map(|identity| {
             let key = blake3::hash(identity.key.expose().secret_der());
@@ -155,6 +155,7 @@ fn values(config: &Config) -> [(&'static str, String); 22] {
             ),
         ),
         ("registries", format!("{:?}", config.registries)),
+        ("repositories", format!("{:?}", config.repositories)),
         (
             "when_registry_down",
             format!("{:?}", config.when_registry_down),
