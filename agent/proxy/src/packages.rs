@@ -10,6 +10,7 @@ use std::num::NonZeroUsize;
 use std::sync::{LazyLock, Mutex};
 
 use darter_common::headers::FILE_PROGRESS;
+use darter_common::host::HostPort;
 use darter_common::lock::lock;
 use darter_tracker::Digest;
 use http::header::{
@@ -43,13 +44,9 @@ const PAGE_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of package hosts tracked.
 const HOSTS_MAX: NonZeroUsize = NonZeroUsize::new(64).unwrap();
 
-/// Matches an absolute link in an HTML page (PEP 503), and the optional digest in its fragment.
-static LINK: LazyLock<Option<Regex>> = LazyLock::new(|| {
-    Regex::new(
-        r#"href=["']https://([A-Za-z0-9.-]+(?::[0-9]+)?)(/[^"'#]*)(#sha256=([0-9a-f]{64}))?"#,
-    )
-    .ok()
-});
+/// Matches a link in an HTML page (PEP 503), and the optional digest in its fragment.
+static LINK: LazyLock<Option<Regex>> =
+    LazyLock::new(|| Regex::new(r#"(href=["'])([^"'#]*)(#sha256=([0-9a-f]{64}))?"#).ok());
 
 /// The suffix of a package's metadata URL (PEP 658). The package's digest does not apply to it.
 const METADATA_SUFFIX: &str = ".metadata";
@@ -103,7 +100,7 @@ impl PackageIndex {
                     host: server.to_owned(),
                 }));
             }
-            let url = format!("https://{server}{path}{query}")
+            let url = format!("{}://{server}{path}{query}", self.scheme_of(server))
                 .parse()
                 .map_err(|_| malformed());
             return Some(url.map(|url| {
@@ -129,35 +126,49 @@ impl PackageIndex {
             let link = |found: &Captures<'_>| {
                 let fragment = found.get(3).map_or("", |fragment| fragment.as_str());
                 let digest = found.get(4).map(|digest| digest.as_str());
+                let url = self.link(agent_origin, digest, &found[2]);
                 format!(
                     "{}{}{fragment}",
-                    &found[0][.."href=\"".len()],
-                    self.link(agent_origin, digest, &found[1], &found[2])
+                    &found[1],
+                    url.as_deref().unwrap_or(&found[2])
                 )
             };
             return Some(LINK.as_ref()?.replace_all(page, link).into_owned());
         };
         for file in list.get_mut("files")?.as_array_mut()? {
             let digest = file["hashes"]["sha256"].as_str().map(str::to_owned);
-            let url = file["url"]
-                .as_str()
-                .and_then(|url| url.strip_prefix("https://"));
-            let location = url.and_then(|url| url.find('/').map(|at| url.split_at(at)));
-            if let Some(rewritten) = location
-                .map(|(server, path)| self.link(agent_origin, digest.as_deref(), server, path))
-            {
+            let url = file["url"].as_str().unwrap_or_default();
+            if let Some(rewritten) = self.link(agent_origin, digest.as_deref(), url) {
                 file["url"] = rewritten.into();
             }
         }
         Some(list.to_string())
     }
 
-    fn link(&self, agent_origin: &str, digest: Option<&str>, server: &str, path: &str) -> String {
+    /// Returns the agent's URL for a link. A link relative to its page already points at the agent,
+    /// and another host without TLS is left to the client.
+    fn link(&self, agent_origin: &str, digest: Option<&str>, url: &str) -> Option<String> {
+        let (server, path) = if url.starts_with('/') && !url.starts_with("//") {
+            (self.url.authority()?.as_str(), url)
+        } else {
+            let (scheme, rest) = url.split_once("://")?;
+            let (server, path) = rest.split_at(rest.find('/')?);
+            let is_host = server.parse::<HostPort>().is_ok();
+            (is_host && scheme == self.scheme_of(server)).then_some((server, path))?
+        };
         lock(&self.hosts).put(server.to_owned(), ());
         let digest = digest
             .map(|digest| format!("{digest}/"))
             .unwrap_or_default();
-        format!("{agent_origin}{FILES_PREFIX}{digest}{server}{path}")
+        Some(format!(
+            "{agent_origin}{FILES_PREFIX}{digest}{server}{path}"
+        ))
+    }
+
+    /// Only the index's own server may be reached without TLS.
+    fn scheme_of(&self, server: &str) -> &str {
+        let is_own = self.url.authority().is_some_and(|own| own == server);
+        self.url.scheme_str().filter(|_| is_own).unwrap_or("https")
     }
 }
 
@@ -254,6 +265,30 @@ impl Proxy {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn links_to_the_server_of_a_private_index_point_at_the_agent() {
+        let index = PackageIndex::new(&"http://idx:8080/pip".parse().unwrap()).unwrap();
+        let own = Some("http://h:1/pypi/files/idx:8080/p/a.whl");
+        for (url, expected) in [
+            ("/p/a.whl", own),
+            ("http://idx:8080/p/a.whl", own),
+            ("http://other/p/a.whl", None),
+            ("https://user@other/p/a.whl", None),
+            ("//other/p/a.whl", None),
+            ("p/a.whl", None),
+        ] {
+            assert_eq!(
+                index.link("http://h:1", None, url).as_deref(),
+                expected,
+                "{url}"
+            );
+        }
+        assert_eq!(
+            ["idx:8080", "idx"].map(|it| index.scheme_of(it)),
+            ["http", "https"]
+        );
+    }
 
     #[test]
     fn package_links_point_at_the_agent() {
