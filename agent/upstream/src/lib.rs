@@ -250,7 +250,8 @@ impl Upstream {
         headers::strip_hop_by_hop(&mut head.headers);
         let mut response =
             if body.is_end_stream() && matches!(head.method, Method::GET | Method::HEAD) {
-                self.send_read(Purpose::Pass, &target, &head.method, &head.headers)
+                let purpose = Purpose::of_read(head.uri.path());
+                self.send_read(purpose, &target, &head.method, &head.headers)
                     .await?
             } else {
                 self.exchange(Purpose::Upload, &target, &head.method, head.headers, body)

@@ -52,11 +52,26 @@ const HEADERS_MAX: usize = 100;
 pub(super) enum Purpose {
     /// A forwarded client request.
     Pass,
+    /// A forwarded request for a manifest or the API root. The cluster can answer these during an
+    /// outage, so the agent must notice one before the client gives up; containerd waits 30 s.
+    Manifest,
     /// A forwarded request with a body. It has no TCP timeout, because the kernel would treat a
     /// registry that pauses reading, as when it writes to an object store, as dead.
     Upload,
     /// Pieces of a blob, read as fast as the swarm takes them.
     Blob,
+}
+
+impl Purpose {
+    /// Returns the purpose of a forwarded `GET` or `HEAD`.
+    pub(super) fn of_read(path: &str) -> Self {
+        let is_manifest = path.contains("/v2/") && path.rsplit('/').nth(1) == Some("manifests");
+        if is_manifest || path.ends_with("/v2/") {
+            Self::Manifest
+        } else {
+            Self::Pass
+        }
+    }
 }
 
 /// The key that separates pools.
@@ -152,6 +167,7 @@ impl tower_service::Service<Uri> for Connector {
         Box::pin(async move {
             let (recv_buffer_bytes, ack_timeout) = match purpose {
                 Purpose::Pass => (None, Some(ACK_TIMEOUT)),
+                Purpose::Manifest => (None, Some(times::TIMEOUT)),
                 Purpose::Upload => (None, None),
                 Purpose::Blob => (Some(BLOB_RECEIVE_BYTES), Some(times::TIMEOUT)),
             };
@@ -165,5 +181,22 @@ impl tower_service::Service<Uri> for Connector {
             }
             Ok(TokioIo::new(link))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Purpose;
+
+    #[test]
+    fn only_requests_that_the_cluster_can_answer_give_up_early() {
+        for (path, purpose) in [
+            ("/v2/", Purpose::Manifest),
+            ("/v2/team/app/manifests/1.2", Purpose::Manifest),
+            ("/v2/manifests/blobs/sha256:ab", Purpose::Pass),
+            ("/manifests/large.tar", Purpose::Pass),
+        ] {
+            assert_eq!(Purpose::of_read(path), purpose, "{path}");
+        }
     }
 }
