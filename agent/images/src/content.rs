@@ -107,6 +107,19 @@ impl ContentStore {
         hasher.matches(&part.digest).then_some(bytes)
     }
 
+    /// Has the parts that only the runtime holds offered to peers next. Returns whether all are
+    /// offered already.
+    pub(crate) async fn offer(&self, parts: &[ImagePart]) -> bool {
+        let mut is_offered = true;
+        for part in parts {
+            if !self.is_cached(*part) && self.runtime_file(*part).await.is_some() {
+                self.store.mark_needed(part.task());
+                is_offered = false;
+            }
+        }
+        is_offered
+    }
+
     fn is_cached(&self, part: ImagePart) -> bool {
         // The task IDs of files look like digests, but an image must not list them.
         part.task().content() == Some(part.digest)

@@ -10,8 +10,9 @@ use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
 use darter_common::lock::lock;
+use darter_swarm::times;
 use lru::LruCache;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::containerd::{self, ImageRecord};
 use crate::content::ContentStore;
@@ -24,6 +25,9 @@ const PULLED_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 /// The minimum interval between queries to containerd, and their timeout. Its last response is used
 /// in between.
 const RUNTIME_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long an order to keep a fresh import waits for its blobs to be read: enough for 4 GiB.
+const OFFER_WAIT: Duration = Duration::from_secs(60);
 
 /// The images of this node.
 pub(crate) struct Inventory {
@@ -97,7 +101,20 @@ impl Inventory {
         let images = self
             .images(|known| known == name || by_digest && known.repository() == name.repository())
             .await;
-        images.into_iter().find(|image| image.part(name).is_some())
+        let image = images
+            .into_iter()
+            .find(|image| image.part(name).is_some())?;
+        // A pull of the image follows.
+        self.content.offer(&image.parts).await;
+        Some(image)
+    }
+
+    /// Waits up to [`OFFER_WAIT`] until peers can get all parts of the image that are here.
+    pub(crate) async fn offer(&self, image: &Image) {
+        let deadline = Instant::now() + OFFER_WAIT;
+        while !self.content.offer(&image.parts).await && Instant::now() < deadline {
+            sleep(times::PAUSE).await;
+        }
     }
 
     pub(crate) async fn list(&self) -> Vec<ImageSummary> {

@@ -219,6 +219,7 @@ impl Keeper {
 
     /// Orders the highest-ranked nodes to keep an image, moving down the ranking when one fails.
     async fn place(&self, order: &KeepOrder) -> Result<(), KeepError> {
+        self.inventory.offer(&order.image).await;
         let name = order.image.name.clone();
         let copies = usize::from(order.copies);
         let mut candidates = self

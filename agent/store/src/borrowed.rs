@@ -16,6 +16,7 @@ use darter_common::lock::lock;
 use darter_common::rate::RateLimit;
 
 use darter_tracker::{Bitmap, Geometry, PieceDigest, PieceIndex, PieceProof, TaskId};
+use tokio::sync::broadcast;
 
 use super::blob::Blob;
 use super::directory::CacheArea;
@@ -27,6 +28,10 @@ use super::{Store, StoreContext, in_use, journal, listing};
 /// Runtime blobs that are offered, enough for a few hundred images. The newest come first, and the
 /// rest are not shared.
 const BORROWED_MAX: usize = 4096;
+
+/// Needed blobs that await their reader: all parts of the largest image. Earlier ones lose their
+/// priority.
+pub(super) const NEEDED_BACKLOG: usize = 1024;
 
 /// A blob that the runtime has and the cache does not.
 #[derive(Clone, Copy, Debug)]
@@ -43,6 +48,18 @@ impl Store {
     /// Returns whether a runtime is configured whose blobs may be served.
     pub fn has_runtime(&self) -> bool {
         self.context.directory.runtime().is_some()
+    }
+
+    /// Asks for a runtime blob to be offered before all others.
+    pub fn mark_needed(&self, task: TaskId) {
+        // Without a runtime there is no receiver.
+        let _ = self.needed.send(task);
+    }
+
+    /// Subscribes to the tasks of [`Self::mark_needed`].
+    #[must_use]
+    pub fn needed(&self) -> broadcast::Receiver<TaskId> {
+        self.needed.subscribe()
     }
 
     /// Returns the runtime's blobs that are not offered yet, newest last. The list is empty while

@@ -147,6 +147,8 @@ pub struct Store {
     context: Arc<StoreContext>,
     index: Mutex<BTreeMap<TaskId, Arc<Blob>>>,
     removed: broadcast::Sender<TaskId>,
+    /// The runtime blobs that peers are about to request.
+    needed: broadcast::Sender<TaskId>,
     /// The reason the cache is unwritable.
     fault: Mutex<Option<String>>,
     /// Whether the warning that other data has filled the disk was logged.
@@ -216,6 +218,7 @@ impl Store {
             Self {
                 context: Arc::new(context),
                 index: Mutex::default(),
+                needed: broadcast::Sender::new(borrowed::NEEDED_BACKLOG),
                 removed: broadcast::Sender::new(REMOVED_BACKLOG),
                 fault: Mutex::default(),
                 disk_pressure_logged: AtomicBool::new(false),

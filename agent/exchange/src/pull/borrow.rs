@@ -9,7 +9,8 @@ use std::time::{Duration, SystemTime};
 use darter_common::rate::RateLimit;
 use darter_store::{RuntimeBlob, StoreError};
 use darter_tracker::TaskId;
-use tokio::time::sleep;
+use tokio::sync::broadcast;
+use tokio::time::timeout;
 
 use super::Pulls;
 
@@ -18,7 +19,7 @@ use super::Pulls;
 const READ_RATE: u64 = 64 << 20;
 
 /// How often to scan the runtime's blobs, and to check whether pulls have finished. Pulls have
-/// priority for the disk and the CPU.
+/// priority for the disk and the CPU, except over blobs that peers need.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Iterates over the runtime's blobs.
@@ -27,6 +28,9 @@ pub struct BlobBorrower {
     limit: RateLimit,
     /// The blobs still to read, in reverse order.
     pending: Vec<RuntimeBlob>,
+    /// The blobs that peers need. They are read first, even during pulls.
+    needed: BTreeSet<TaskId>,
+    newly_needed: broadcast::Receiver<TaskId>,
     /// The blobs that must not be read again.
     rejected: BTreeSet<TaskId>,
     /// A blob that the runtime obtained after this time did not come from this agent.
@@ -40,6 +44,8 @@ impl BlobBorrower {
     pub fn new(pulls: Arc<Pulls>) -> Self {
         let limit = RateLimit::following(Arc::new(AtomicU64::new(READ_RATE)));
         Self {
+            needed: BTreeSet::new(),
+            newly_needed: pulls.context.store.needed(),
             pulls,
             limit,
             pending: Vec::new(),
@@ -54,20 +60,30 @@ impl BlobBorrower {
         if !self.pulls.context.store.has_runtime() {
             return std::future::pending().await;
         }
+        let store = self.pulls.context.store.clone();
         loop {
-            while let Some(blob) = self.pending.pop() {
+            if self.pending.is_empty() || !self.newly_needed.is_empty() {
+                self.scan().await;
+            }
+            while let Some(blob) = self
+                .pending
+                .pop_if(|blob| self.needed.contains(&blob.task) || !store.is_fetching())
+            {
                 if self.borrow_blob(blob).await {
                     return blob.task;
                 }
             }
-            self.scan().await;
-            if self.pending.is_empty() {
-                sleep(POLL_INTERVAL).await;
+            self.pending.clear();
+            if let Ok(Ok(task)) = timeout(POLL_INTERVAL, self.newly_needed.recv()).await {
+                self.needed.insert(task);
             }
         }
     }
 
     async fn scan(&mut self) {
+        while !self.newly_needed.is_empty() {
+            self.needed.extend(self.newly_needed.try_recv());
+        }
         let store = self.pulls.context.store.clone();
         // This fails only when tokio is shutting down.
         let Ok((found, unreadable)) = tokio::task::spawn_blocking(move || store.lent()).await
@@ -93,13 +109,14 @@ impl BlobBorrower {
         let rejected = std::mem::take(&mut self.rejected);
         self.pending
             .retain(|blob| !(rejected.contains(&blob.task) && self.rejected.insert(blob.task)));
+        let tasks = self.pending.iter().map(|blob| blob.task);
+        self.needed = tasks.filter(|task| self.needed.contains(task)).collect();
+        self.pending
+            .sort_by_key(|blob| self.needed.contains(&blob.task));
     }
 
     async fn borrow_blob(&mut self, RuntimeBlob { task, length, .. }: RuntimeBlob) -> bool {
         let context = &self.pulls.context;
-        while context.store.is_fetching() {
-            sleep(POLL_INTERVAL).await;
-        }
         let Ok(geometry) = self.pulls.geometry(&task, length) else {
             // The blob is empty or too large.
             self.rejected.insert(task);
