@@ -138,7 +138,7 @@ pub(super) fn advertise(
     let ip = reader.value(ADVERTISE, |text| match scalar::ip(text)? {
         // A common mistake: a member that dials 0.0.0.0 connects to itself.
         ip if ip.is_unspecified() || ip.is_multicast() || ip == Ipv4Addr::BROADCAST => {
-            Err(format!("{ip} is an address that nobody can be reached at"))
+            Err(format!("{ip} is not a reachable address"))
         }
         ip => Ok(ip),
     })?;

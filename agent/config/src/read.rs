@@ -130,10 +130,7 @@ impl<'a> TreeReader<'a> {
     ) -> Option<T> {
         let parsed = match &node.value {
             YamlValue::Scalar(text) => parse(text.trim()),
-            other => Err(format!(
-                "a single value is wanted here, not {}",
-                other.kind()
-            )),
+            other => Err(format!("a single value is expected, not {}", other.kind())),
         };
         parsed
             .map_err(|message| self.problem_at(&node.location, path, message))
@@ -193,7 +190,7 @@ impl<'a> TreeReader<'a> {
                 self.problem_at(
                     &node.location,
                     path,
-                    format!("a list is wanted here, not {}{example_hint}", other.kind()),
+                    format!("a list is expected, not {}{example_hint}", other.kind()),
                 );
             }
         }
@@ -260,7 +257,7 @@ impl<'a> TreeReader<'a> {
             self.problem_at(
                 &node.location,
                 path,
-                format!("a mapping is wanted here, not {kind}{example_hint}"),
+                format!("a mapping is expected, not {kind}{example_hint}"),
             );
             return None;
         }

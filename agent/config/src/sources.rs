@@ -62,7 +62,7 @@ fn source(
         reader.problem_at(
             &node.location,
             path,
-            "one of static, file, http, dns or kubernetes is wanted here",
+            "one of static, file, http, dns or kubernetes is expected",
         );
         return None;
     };
@@ -214,7 +214,7 @@ fn kubernetes_source(
         (None, false) => reader.problem_at(
             &entry.location,
             path,
-            "a service, or nodes: true, is wanted here",
+            "a service, or nodes: true, is expected",
         ),
         (Some(_), true) => {
             let message = "a service and nodes: true are two sources, each with its own entry";

@@ -262,22 +262,22 @@ fn unreachable_addresses_are_found() {
         (
             "node: {advertise: 0.0.0.0}",
             "1:19: node.advertise",
-            "nobody can be reached at",
+            "is not a reachable address",
         ),
         (
             "node: {advertise: \"::\"}",
             "1:19: node.advertise",
-            "nobody can be reached at",
+            "is not a reachable address",
         ),
         (
             "node: {advertise: 224.0.0.1}",
             "1:19: node.advertise",
-            "nobody can be reached at",
+            "is not a reachable address",
         ),
         (
             "node: {advertise: 255.255.255.255}",
             "1:19: node.advertise",
-            "nobody can be reached at",
+            "is not a reachable address",
         ),
         (
             "node: {advertise: 203.0.113.7}",

@@ -136,7 +136,7 @@ pub enum PullError {
     #[error("the registry does not serve ranges")]
     NoRange,
     /// Neither the registry nor a peer has delivered for a long time. A later retry may succeed.
-    #[error("no source delivers: {reason}")]
+    #[error("no source is available: {reason}")]
     Unavailable {
         /// The most recent failure.
         reason: String,

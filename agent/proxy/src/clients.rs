@@ -74,7 +74,7 @@ async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
 /// Logs a connection task that panicked. Evictions are logged elsewhere.
 pub(crate) fn log_panic(error: &JoinError) {
     if !error.is_cancelled() {
-        tracing::error!(%error, "a client's connection ended in a defect");
+        tracing::error!(%error, "a client's connection ended with an internal error");
     }
 }
 

@@ -185,9 +185,9 @@ impl PeerHealth {
     fn members(&self) -> CheckResult {
         match &self.alone {
             Some(alone) => Err(alone.to_string()),
-            None if self.silent.is_empty() => Ok(format!("{} beside this one", self.members)),
+            None if self.silent.is_empty() => Ok(format!("{} besides this node", self.members)),
             None => Ok(format!(
-                "{} beside this one; no answer from {}",
+                "{} besides this node; no answer from {}",
                 self.members,
                 named(&self.silent)
             )),
@@ -208,7 +208,7 @@ impl PeerHealth {
     fn tcp(&self) -> CheckResult {
         let Self { port, closed, .. } = self;
         if closed.is_empty() {
-            return Ok("open wherever it was tried".to_owned());
+            return Ok("open on all members tried".to_owned());
         }
         Err(format!(
             "pieces of {} come over QUIC, which takes three times the CPU time: open {port}/tcp \
@@ -242,31 +242,30 @@ impl NodeHealth {
     }
 
     fn clients(&self) -> CheckResult {
-        const TEST_COMMAND: &str = "`darter node configure --pull IMAGE`";
+        const ADVICE: &str = "the runtime bypasses the agent, as containerd before 2.2 does \
+             without config_path. `darter node configure --pull IMAGE` names the fix; in \
+             Kubernetes, the log of this pod's container `containerd` does";
         if self.bypassed_by_runtime {
             return Err(format!(
-                "this node's container runtime pulls images but has never used this agent: \
-                 configure it with {TEST_COMMAND}"
+                "this node's container runtime has new images but has never used this agent. \
+                 Unless they were imported or built here, {ADVICE}"
             ));
         }
         Ok(if self.asked {
-            "this agent is asked".to_owned()
+            "clients are using this agent".to_owned()
         } else {
-            format!(
-                "nobody has asked this agent yet; {TEST_COMMAND} tests whether the container \
-                 runtime uses it"
-            )
+            format!("no client has used this agent yet. If this node has pulled images, {ADVICE}")
         })
     }
 
     fn requests(&self) -> CheckResult {
         if self.missed.is_empty() {
-            return Ok("no image failed or came past the swarm lately".to_owned());
+            return Ok("no image failed or bypassed the swarm recently".to_owned());
         }
         let line = |missed: &MissRecord| {
             let what = missed.names.back().unwrap_or(&missed.asked.host);
             let outcome = if missed.miss.is_passed() {
-                "came past the swarm"
+                "bypassed the swarm"
             } else {
                 "failed"
             };
@@ -287,7 +286,7 @@ impl NodeHealth {
             .collect();
         if bypassed.is_empty() {
             return Ok(format!(
-                "{} hosts, with little from each",
+                "{} hosts, each with little traffic",
                 self.tunnels.len()
             ));
         }
@@ -297,7 +296,7 @@ impl NodeHealth {
             .map(|(host, bytes)| format!("{host} ({})", ByteSize(*bytes)))
             .collect();
         Err(format!(
-            "unread, past the swarm: {}. Add any registries among them to hijack.hosts",
+            "these hosts bypass the swarm through tunnels: {}. Add any registries among them to hijack.hosts",
             named(&bypassed)
         ))
     }
@@ -352,13 +351,13 @@ mod tests {
     fn a_healthy_node_has_a_line_per_check() {
         let expected = "[+]proxy ok: listens on 127.0.0.1:65001\n\
                         [+]secret ok: cluster \"dc1\"\n\
-                        [+]members ok: 3 beside this one\n\
+                        [+]members ok: 3 besides this node\n\
                         [+]isolation ok: none\n\
-                        [+]tcp ok: open wherever it was tried\n\
+                        [+]tcp ok: open on all members tried\n\
                         [+]cache ok: 1.2 GiB of 20.0 GiB, 55.0 GiB free on the disk\n\
-                        [+]clients ok: this agent is asked\n\
-                        [+]requests ok: no image failed or came past the swarm lately\n\
-                        [+]tunnels ok: 1 hosts, with little from each\n\
+                        [+]clients ok: clients are using this agent\n\
+                        [+]requests ok: no image failed or bypassed the swarm recently\n\
+                        [+]tunnels ok: 1 hosts, each with little traffic\n\
                         readyz check passed\n";
         assert_eq!(well().to_string(), expected);
     }
@@ -422,7 +421,7 @@ mod tests {
                     missed: misses.all(),
                     ..well()
                 },
-                "registry.example.org/app:1.2 came past the swarm: none of the `rules`",
+                "registry.example.org/app:1.2 bypassed the swarm: none of the `rules`",
             ),
             (
                 NodeHealth {

@@ -261,14 +261,14 @@ fn overview(health: &str, sources: &Value, pulls: &Value, missed: &Value) -> Str
         let passed = ByteSize(passed);
         writeln!(
             text,
-            "\nreceived {peers} from members, {registry} from registries, and {passed} past the \
-             swarm: {saved_percent} % spared"
+            "\nreceived {peers} from members, {registry} from registries, and {passed} outside the \
+             swarm: {saved_percent} % saved"
         )
     } else {
         writeln!(
             text,
             "\nreceived {peers} from members and {registry} from registries: \
-             {saved_percent} % spared"
+             {saved_percent} % saved"
         )
     };
     let pulls = pulls.as_array().into_iter().flatten().map(line);
@@ -300,7 +300,7 @@ pub(super) fn missed_line(missed: &Value) -> String {
         "requests"
     };
     let outcome = if missed["passed"] == true {
-        format!("came past the swarm with {}", ByteSize(number("bytes")))
+        format!("bypassed the swarm with {}", ByteSize(number("bytes")))
     } else {
         "failed".to_owned()
     };
@@ -341,7 +341,7 @@ pub(super) fn line(pull: &Value) -> String {
         },
     );
     if let Some(reason) = text("reason") {
-        let _ = write!(line, "; the registry was asked, since {reason}");
+        let _ = write!(line, "; the registry was used because {reason}");
     }
     if let Some(error) = text("error") {
         let _ = write!(line, "; unfinished, since {error}");
@@ -430,8 +430,8 @@ mod tests {
         }]);
         assert_eq!(
             overview("", &sources, &json!([]), &missed),
-            "\nreceived 512.0 KiB from members, 0.0 KiB from registries, and 54.0 MiB past the \
-             swarm: 1 % spared\n2026-12-21T12:00:00Z r.example: 2 requests came past the swarm \
+            "\nreceived 512.0 KiB from members, 0.0 KiB from registries, and 54.0 MiB outside the \
+             swarm: 1 % saved\n2026-12-21T12:00:00Z r.example: 2 requests bypassed the swarm \
              with 54.0 MiB, the last for r.example/b:1: no pull could begin\n"
         );
         assert_eq!(
@@ -458,8 +458,8 @@ mod tests {
         assert_eq!(
             text,
             "[+]proxy ok: x\n\nreceived 30.0 MiB from members and 10.0 MiB from registries: 75 % \
-             spared\n2026-12-21T12:00:00Z app/b sha256:0123456789ab 40.0 MiB in 0.9 s: 75 % from 2 \
-             peers; the registry was asked, since peers were slow\n"
+             saved\n2026-12-21T12:00:00Z app/b sha256:0123456789ab 40.0 MiB in 0.9 s: 75 % from 2 \
+             peers; the registry was used because peers were slow\n"
         );
         let pull = json!({"what": "a\u{9b}2Jb\u{202e}c\n[+]cache ok", "error": "\u{1b}]0;x\u{7}"});
         let text = overview(

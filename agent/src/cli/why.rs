@@ -77,12 +77,12 @@ fn explain_no_pulls(
     let held: u64 = held.filter_map(|task| task["held"].as_u64()).sum();
     let mut lines = vec![if held > 0 {
         format!(
-            "This agent has fetched nothing of {what} lately: {} of it are in its cache.",
+            "This agent has not fetched {what} recently: {} of it are in its cache.",
             ByteSize(held)
         )
     } else {
         format!(
-            "This agent has fetched nothing of {what} lately: the container runtime already had it \
+            "This agent has not fetched {what} recently: the container runtime already had it \
              or did not use the agent. `darter node configure --pull IMAGE` tests whether the \
              runtime uses the agent."
         )

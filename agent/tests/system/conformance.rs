@@ -116,7 +116,7 @@ async fn every_route_matches_the_registry_in_each_case() {
         let after = stage.sum("darter_client_sent_bytes_total").await;
         assert!(
             after > before + (1 << 20),
-            "{way}: blobs went past the swarm"
+            "{way}: blobs bypassed the swarm"
         );
     }
     for agent in stage.agents() {

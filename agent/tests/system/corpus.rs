@@ -542,7 +542,7 @@ impl CorpusWorld {
         assert_eq!(admin(agent, "/readyz").await.unwrap().0, 200);
         let log = log(agent);
         assert!(log.contains("TRACE") && log.contains("DEBUG"), "{log}");
-        for sign in ["panicked", "ended in a defect"] {
+        for sign in ["panicked", "ended with an internal error"] {
             assert!(!log.contains(sign), "{sign} in {log}");
         }
         assert!(

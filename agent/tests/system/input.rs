@@ -147,13 +147,13 @@ async fn each_mistake_is_reported_with_its_location() {
             "18: cache.maxsize: ",
             "did you mean max_size?",
         ),
-        ("proxy: 5", "8: proxy: ", "a mapping is wanted here"),
+        ("proxy: 5", "8: proxy: ", "a mapping is expected"),
         ("piece_size: [1]", "13: piece_size: ", "wanted here"),
         ("verify: never", "9: verify: ", ""),
         (
             "node: {advertise: 0.0.0.0}",
             "19: node.advertise: ",
-            "nobody can be reached at",
+            "is not a reachable address",
         ),
         (
             "node: {advertise: 203.0.113.7}",

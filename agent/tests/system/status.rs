@@ -37,8 +37,8 @@ async fn commands_show_health_and_why_the_registry_was_used() {
     let status = said(&stage, 1, &["status"]).await;
     for expected in [
         "[+]proxy ok: ",
-        "[+]members ok: 2 beside this one",
-        "100 % spared",
+        "[+]members ok: 2 besides this node",
+        "100 % saved",
         "100 % from 1 peer\n",
     ] {
         assert!(status.contains(expected), "{expected} in {status}");
@@ -78,7 +78,7 @@ async fn commands_show_health_and_why_the_registry_was_used() {
     assert!(other.contains("has fetched nothing of"), "{other}");
     let nothing = said(&stage, 0, &["why", "elsewhere/b"]).await;
     assert!(
-        nothing.contains("has fetched nothing of elsewhere/b lately"),
+        nothing.contains("has not fetched elsewhere/b recently"),
         "{nothing}"
     );
 
@@ -180,7 +180,7 @@ async fn commands_explain_why_a_pull_saved_nothing() {
     );
     let status = said(&stage, 0, &["status"]).await;
     assert!(
-        status.contains("[+]clients ok: nobody has asked this agent yet"),
+        status.contains("[+]clients ok: no client has used this agent yet"),
         "{status}"
     );
     stage.pull_all().await;
@@ -189,14 +189,14 @@ async fn commands_explain_why_a_pull_saved_nothing() {
         said(&stage, 0, &["why", &image]).await,
     );
     for expected in [
-        "MiB past the swarm: 0 % spared",
-        &format!("[-]requests {image} came past the swarm"),
+        "MiB outside the swarm: 0 % saved",
+        &format!("[-]requests {image} bypassed the swarm"),
         "{regex: /blobs/sha256}",
     ] {
         assert!(status.contains(expected), "{expected} in {status}");
     }
     assert!(
-        why.contains("came past the swarm with 4.") && why.contains("none of the `rules` matches"),
+        why.contains("bypassed the swarm with 4.") && why.contains("none of the `rules` matches"),
         "{why}"
     );
 

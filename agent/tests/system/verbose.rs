@@ -126,7 +126,7 @@ async fn blobs_without_a_swarm_rule_are_reported_once() {
     .await;
     stage.pull_all().await;
     let told = log(stage.agent(0));
-    let line = format!("blobs of {} come past the swarm", stage.registry.address());
+    let line = format!("blobs of {} bypass the swarm", stage.registry.address());
     assert_eq!(
         (
             told.matches(&line).count(),
@@ -156,7 +156,7 @@ async fn a_runtime_that_bypasses_the_agent_is_reported() {
     assert!(
         line(&stage, "clients")
             .await
-            .starts_with("[+]clients ok: nobody has asked this agent yet")
+            .starts_with("[+]clients ok: no client has used this agent yet")
     );
     for blob in stage.image.blobs() {
         std::fs::write(
@@ -177,7 +177,7 @@ async fn a_runtime_that_bypasses_the_agent_is_reported() {
     stage.pull_all().await;
     assert_eq!(
         line(&stage, "clients").await,
-        "[+]clients ok: this agent is asked"
+        "[+]clients ok: clients are using this agent"
     );
 }
 
@@ -230,7 +230,7 @@ async fn a_registry_that_is_not_hijacked_is_reported_once() {
         told.starts_with("[-]tunnels ") && told.contains(&host) && told.contains("hijack.hosts"),
         "{told}"
     );
-    let line = format!("{host} is tunnelled unread, past the swarm: it is not in hijack.hosts");
+    let line = format!("{host} is tunnelled and bypasses the swarm: it is not in hijack.hosts");
     assert_eq!(log(stage.agent(0)).matches(&line).count(), 1);
     // The TLS shutdown may follow the last byte of the image.
     wait::until("both counts agree", async || {

@@ -171,7 +171,7 @@ impl MissLog {
             if miss.is_passed() {
                 let what = if asked.is_image { "blobs" } else { "files" };
                 tracing::info!(
-                    "{what} of {} come past the swarm: {}",
+                    "{what} of {} bypass the swarm: {}",
                     asked.host,
                     miss_text(miss, detail)
                 );

@@ -50,7 +50,7 @@ impl TunnelMetrics {
             OTHERS
         };
         let bytes = hosts.entry(name.to_owned()).or_insert_with(|| {
-            tracing::info!("{name} is tunnelled unread, past the swarm: it is not in hijack.hosts");
+            tracing::info!("{name} is tunnelled and bypasses the swarm: it is not in hijack.hosts");
             Arc::default()
         });
         TunnelGuard {

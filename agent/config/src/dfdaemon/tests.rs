@@ -376,7 +376,7 @@ fn invalid_results_are_reported_at_the_v1_key() {
         );
     }
     assert!(lines(&import("d.yml", "a: [").unwrap_err())[0].contains("not valid YAML"));
-    assert!(lines(&import("d.yml", "- a").unwrap_err())[0].contains("a mapping is wanted here"));
+    assert!(lines(&import("d.yml", "- a").unwrap_err())[0].contains("a mapping is expected"));
 }
 
 #[test]

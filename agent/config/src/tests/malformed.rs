@@ -65,26 +65,22 @@ fn unknown_keys_are_found_at_every_level() {
 #[test]
 fn wrong_kinds_are_found() {
     for (text, begins, contains) in [
-        ("- a", "1:1", "a mapping is wanted here, not a list"),
-        (
-            "hello",
-            "1:1",
-            "a mapping is wanted here, not a single value",
-        ),
+        ("- a", "1:1", "a mapping is expected, not a list"),
+        ("hello", "1:1", "a mapping is expected, not a single value"),
         (
             "proxy: 5",
             "1:8: proxy",
-            "a mapping is wanted here, not a single value",
+            "a mapping is expected, not a single value",
         ),
         (
             "node: [a]",
             "1:7: node",
-            "a mapping is wanted here, not a list",
+            "a mapping is expected, not a list",
         ),
         (
             "cache: {max_size: [1]}",
             "1:19: cache.max_size",
-            "a single value is wanted here, not a list",
+            "a single value is expected, not a list",
         ),
         (
             "proxy: {listen: {a: 1}}",
@@ -94,24 +90,24 @@ fn wrong_kinds_are_found() {
         (
             "proxy:\n  listen:\n",
             "2:",
-            "a single value is wanted here, not nothing",
+            "a single value is expected, not nothing",
         ),
         (
             "discovery: {static: {}}",
             "1:12: discovery",
-            "a list is wanted here, not a mapping",
+            "a list is expected, not a mapping",
         ),
         (
             "discovery: [a]",
             "1:13: discovery[0]",
-            "a mapping is wanted here",
+            "a mapping is expected",
         ),
         (
             "discovery: [{static: {addresses: a}}]",
             "1:34: discovery[0].static.addresses",
-            "a list is wanted here",
+            "a list is expected",
         ),
-        ("rules: [a]", "1:9: rules[0]", "a mapping is wanted here"),
+        ("rules: [a]", "1:9: rules[0]", "a mapping is expected"),
         (
             "rules: [{regex: a, direct: perhaps}]",
             "1:28: rules[0].direct",
@@ -120,12 +116,12 @@ fn wrong_kinds_are_found() {
         (
             "hijack: {hosts: a}",
             "1:17: hijack.hosts",
-            "a list is wanted here",
+            "a list is expected",
         ),
         (
             "registries: [a]",
             "1:13: registries",
-            "a mapping is wanted here",
+            "a mapping is expected",
         ),
         (
             "node: {role: leader}",
@@ -214,7 +210,7 @@ fn mistakes_in_sources_are_found() {
         (
             "{dns: {name: a.b, servers: 10.0.0.1}}",
             "1:40: discovery[0].dns.servers",
-            "a list is wanted here",
+            "a list is expected",
         ),
         (
             "{dns: {name: a.b, servers: [a]}}",
@@ -224,7 +220,7 @@ fn mistakes_in_sources_are_found() {
         (
             "{kubernetes: {}}",
             "1:14: discovery[0].kubernetes",
-            "a service, or nodes: true, is wanted here",
+            "a service, or nodes: true, is expected",
         ),
         (
             "{kubernetes: {nodes: false}}",

@@ -166,7 +166,7 @@ fn sources_may_be_written_without_their_only_key() {
         (
             "discovery: consul",
             "1:12: discovery",
-            "a list is wanted here, not a single value, as in - static: {addresses:",
+            "a list is expected, not a single value, as in - static: {addresses:",
         ),
         (
             "discovery: [10.77.0.1:8002]",

@@ -58,7 +58,7 @@ impl PullStatus {
     /// Returns the readable name of the repository.
     pub(super) fn repository_name(&self) -> String {
         self.repository_names.as_ref().map_or_else(
-            || "for no client yet".to_owned(),
+            || "background pull".to_owned(),
             |[repository, _]| repository.clone(),
         )
     }
