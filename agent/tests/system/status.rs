@@ -75,7 +75,7 @@ async fn commands_show_health_and_why_the_registry_was_used() {
         "{json}"
     );
     let other = said(&stage, 0, &["why", &format!("{repository}:older")]).await;
-    assert!(other.contains("has fetched nothing of"), "{other}");
+    assert!(other.contains("has not fetched"), "{other}");
     let nothing = said(&stage, 0, &["why", "elsewhere/b"]).await;
     assert!(
         nothing.contains("has not fetched elsewhere/b recently"),
