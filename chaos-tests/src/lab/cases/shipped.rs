@@ -44,8 +44,8 @@ const BUILDERS: [(&str, &str); 3] = [
     ("rustup", "#!/bin/sh\n"),
     (
         "cargo",
-        "#!/bin/sh\nfor target; do :; done\nmkdir -p target/$target/release && cp /darter \
-         target/$target/release/\n",
+        "#!/bin/sh\nfor target; do :; done\nmkdir -p target/$target/shipped && cp /darter \
+         target/$target/shipped/\n",
     ),
 ];
 
