@@ -2,11 +2,12 @@
 //! Model hubs count requests.
 
 use std::num::NonZeroUsize;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use darter_common::lock::lock;
 use lru::LruCache;
+use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use super::fetch::BlobOrigin;
@@ -25,26 +26,49 @@ const FILES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 type RedirectKey = (String, Credential, bool);
 
 /// The cached redirect targets.
-pub(super) struct RedirectCache(Mutex<LruCache<RedirectKey, (UpstreamTarget, Instant)>>);
+pub(super) struct RedirectCache {
+    targets: Mutex<LruCache<RedirectKey, (UpstreamTarget, Instant)>>,
+    first_requests: Mutex<LruCache<RedirectKey, Arc<OnceCell<()>>>>,
+}
 
 impl RedirectCache {
     pub(super) fn new() -> Self {
-        Self(Mutex::new(LruCache::new(FILES_MAX)))
+        Self {
+            targets: Mutex::new(LruCache::new(FILES_MAX)),
+            first_requests: Mutex::new(LruCache::new(FILES_MAX)),
+        }
+    }
+
+    /// Runs `request` if it is this client's first for this URL. Otherwise waits for the first to
+    /// finish, and returns `None`.
+    pub(super) async fn if_first<T>(
+        &self,
+        origin: &BlobOrigin,
+        request: impl Future<Output = T>,
+    ) -> Option<T> {
+        let first = lock(&self.first_requests)
+            .get_or_insert(cache_key(origin), Arc::default)
+            .clone();
+        let mut response = None;
+        first
+            .get_or_init(|| async { response = Some(request.await) })
+            .await;
+        response
     }
 
     /// Returns the target that this client was recently redirected to for this URL.
     pub(super) fn get(&self, origin: &BlobOrigin) -> Option<UpstreamTarget> {
-        let mut targets = lock(&self.0);
+        let mut targets = lock(&self.targets);
         let (target, cached_at) = targets.get(&cache_key(origin))?;
         (cached_at.elapsed() < TARGET_TTL).then(|| target.clone())
     }
 
     pub(super) fn insert(&self, origin: &BlobOrigin, target: UpstreamTarget) {
-        lock(&self.0).put(cache_key(origin), (target, Instant::now()));
+        lock(&self.targets).put(cache_key(origin), (target, Instant::now()));
     }
 
     pub(super) fn forget(&self, origin: &BlobOrigin) {
-        lock(&self.0).pop(&cache_key(origin));
+        lock(&self.targets).pop(&cache_key(origin));
     }
 }
 

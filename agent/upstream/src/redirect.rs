@@ -58,6 +58,15 @@ impl Upstream {
         origin: &BlobOrigin,
         range: &Range<u64>,
     ) -> Result<ProbeResponse, OriginError> {
+        // The parts of a large file start together, and one request finds the target for all.
+        if origin.part.is_some()
+            && let Some(first) = self
+                .redirects
+                .if_first(origin, Box::pin(self.part(origin, range)))
+                .await
+        {
+            return first;
+        }
         let Some(target) = self.redirects.get(origin) else {
             return self.part(origin, range).await;
         };

@@ -523,6 +523,27 @@ async fn an_insecure_registry_is_asked_over_plain_http_under_any_scheme() {
     );
 }
 
+#[tokio::test]
+async fn parts_that_start_together_cost_the_source_one_request() {
+    let storage = ScriptedServer::start(|seen| serve(seen, BLOB, &[])).await;
+    let to = storage.url("/b?signature=1");
+    let source = ScriptedServer::start(move |_| redirect(&to)).await;
+    let (upstream, _) = upstream();
+    let read = async |start| {
+        let part = Some(FilePart { start, of: LENGTH });
+        let from = BlobOrigin {
+            part,
+            ..origin(&source.url("/b"), SECRETS)
+        };
+        read_all(upstream.fetch(&from, 0..9, 9).await.unwrap())
+            .await
+            .unwrap()
+    };
+    let (first, second) = tokio::join!(read(0), read(9));
+    assert_eq!([first, second].concat(), &BLOB[..18]);
+    assert_eq!(source.seen().len(), 1);
+}
+
 /// Model hubs count requests. Authorization checks must still reach the source.
 #[tokio::test]
 async fn a_redirect_target_is_reused_until_it_refuses() {
