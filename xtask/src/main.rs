@@ -1,5 +1,5 @@
-//! The project's `cargo xtask` commands. CI runs `ci`, `deploy`, `package` and `lab`, but not
-//! `bench`, `fuzz` or `release`.
+//! The project's `cargo xtask` commands. CI runs `ci`, `deploy` and `lab`, but not `bench`,
+//! `fuzz`, `package` or `release`.
 //!
 //! This crate is deliberately thin. Custom checks are in [`tidy`] and [`fence`], and the lab and
 //! the benchmark are in the `chaos-tests` crate.

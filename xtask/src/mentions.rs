@@ -42,7 +42,7 @@ impl Mentions {
                 .is_some_and(|rest| rest.is_empty() || rest.ends_with('/'))
         };
         let mut meant = self.code.iter().filter(|(path, _)| is_meant(path));
-        meant.any(|(_, text)| name.is_none_or(|name| text.contains(&format!("fn {name}"))))
+        meant.any(|(_, text)| name.is_none_or(|name| defines(text, name)))
     }
 }
 
@@ -57,6 +57,13 @@ fn named(quoted: &str) -> Option<(String, Option<String>)> {
         .map_or((quoted, None), |(file, name)| (file, Some(name)));
     (file.contains('/') && file.ends_with(".rs") && is_plain(file))
         .then(|| (file.to_owned(), name.map(str::to_owned)))
+}
+
+/// Whether `text` defines a function with exactly this name.
+fn defines(text: &str, name: &str) -> bool {
+    ["(", "<"]
+        .iter()
+        .any(|next| text.contains(&format!("fn {name}{next}")))
 }
 
 #[cfg(test)]
@@ -75,7 +82,7 @@ mod tests {
         assert_eq!(mentions.dead(), [""; 0]);
         mentions.note(
             "docs/b.md",
-            "See `task/tests.rs::it_fails` and `task/link.rs`.",
+            "See `task/tests.rs::it_work` and `task/link.rs`.",
         );
         assert_eq!(mentions.dead().len(), 2);
     }

@@ -116,7 +116,11 @@ fn path(runtime: RuntimeKind, registry: &str, path: &str) -> String {
 /// Returns a client that connects as the runtime will, with the same trusted CAs.
 fn client(setup: &RuntimeSetup<'_>, host: &HostPort) -> anyhow::Result<RegistryClient> {
     let (runtime, config, proxy) = (setup.args.runtime, &setup.config, setup.proxy());
-    if runtime != RuntimeKind::Docker {
+    let uses_mirror = match runtime {
+        RuntimeKind::Containerd | RuntimeKind::Crio => true,
+        RuntimeKind::Docker => false,
+    };
+    if uses_mirror {
         let tls = config.proxy.tls.as_deref().map(tls_config).transpose()?;
         let mirrors = if runtime == RuntimeKind::Crio {
             crio::mirrors(config)
