@@ -211,7 +211,7 @@ fn a_mirror_is_never_bypassed() {
     stage.write(file, server);
     assert_refused(
         stage.run(RuntimeKind::Containerd, CONFIG, &["docker.io"]),
-        "https://harbor.example asked",
+        "uses https://harbor.example for",
     );
     // Some mirror settings are unsupported.
     stage.write(
