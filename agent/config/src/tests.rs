@@ -482,7 +482,7 @@ fn bad_certificates_and_keys_are_found() {
         "neither hijack.cert nor hijack.key",
     );
     let hosts = format!("hijack: {{cert: {cert}, key: {key}, hosts: [a, \"*b\"]}}");
-    assert!(wrong(&hosts)[0].contains("hijack.hosts[1]: '*b': a pattern is *.suffix"));
+    assert!(wrong(&hosts)[0].contains("hijack.hosts[1]: '*b': a pattern must have the form"));
     // Trust anchors.
     for (file, contains) in [
         (gone, "No such file"),

@@ -443,7 +443,7 @@ fn containerd_setup_in_a_pod_is_best_effort() {
     // A registry that already has a mirror does not block the others.
     let told = tell("{a.example: {}, b.example: {}}");
     assert!(
-        told.contains("images of b.example come past") && told.contains("https://mirror.example"),
+        told.contains("images of b.example bypass") && told.contains("https://mirror.example"),
         "{told}"
     );
     assert!(text(&hosts("a.example")).contains("http://127.0.0.1:65001"));
@@ -454,10 +454,7 @@ fn containerd_setup_in_a_pod_is_best_effort() {
         "a registry that is named no more"
     );
     let told = tell("[");
-    assert!(
-        told.contains("images of all registries come past"),
-        "{told}"
-    );
+    assert!(told.contains("images of all registries bypass"), "{told}");
     tell("{c.example: {}}");
     run(&["--undo"]);
     assert!(!hosts("c.example").exists() && !node.join("etc/darter").exists());

@@ -237,7 +237,7 @@ async fn a_kept_image_survives_a_cluster_restart_until_released() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn via_credentials_are_used_for_reads_only_and_reloaded() {
+async fn via_credentials_are_used_below_their_path_and_reloaded() {
     for token_life in [None, Some(Duration::from_secs(60))] {
         let registry = darter_tools::demo::registry::RegistryOptions {
             token_life,
@@ -280,10 +280,6 @@ async fn via_credentials_are_used_for_reads_only_and_reloaded() {
         let layer = &stage.image.layers()[0];
         let blob = format!("/v2/app/blobs/{}?ns=front.example", layer.digest());
         assert!(wire::get(&way, &blob, &[]).await.whole().await == layer.read(0..layer.length()));
-        assert_eq!(
-            wire::send(&way, Method::DELETE, tag, &[]).await.status,
-            StatusCode::UNAUTHORIZED
-        );
         let outside = wire::get(&stage.through(0), "/v2/other/app/manifests/latest", &[]).await;
         assert_eq!(outside.status, StatusCode::UNAUTHORIZED);
     }

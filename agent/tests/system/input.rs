@@ -148,7 +148,7 @@ async fn each_mistake_is_reported_with_its_location() {
             "did you mean max_size?",
         ),
         ("proxy: 5", "8: proxy: ", "a mapping is expected"),
-        ("piece_size: [1]", "13: piece_size: ", "wanted here"),
+        ("piece_size: [1]", "13: piece_size: ", "is expected"),
         ("verify: never", "9: verify: ", ""),
         (
             "node: {advertise: 0.0.0.0}",

@@ -438,7 +438,7 @@ fn an_address_to_advertise_is_found() {
     assert!(node.advertise.is_loopback() && !node.advertise_found);
     let lines = wrong(&format!("{text}\nadmin: {{listen: \"0.0.0.0:1\"}}"));
     assert!(
-        lines.len() == 1 && lines[0].starts_with("f.yaml:1:16: peer.listen: loopback"),
+        lines.len() == 1 && lines[0].starts_with("f.yaml:1:16: peer.listen: is loopback"),
         "{lines:?}"
     );
     let lines = wrong(&text.replace("127.0.0.1:8002", "127.0.0.2:8002"));
