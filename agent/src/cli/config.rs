@@ -3,7 +3,9 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use darter_config::{Config, OfflineReport, defaults, dfdaemon};
+use darter_common::readable::ByteSize;
+use darter_config::{CacheConfig, Config, OfflineReport, defaults, dfdaemon};
+use darter_store::DiskSpace;
 
 use super::args::ConfigCommand;
 use super::{complain, fail, file, print, refuse};
@@ -33,11 +35,35 @@ pub fn run(command: &ConfigCommand) -> ExitCode {
 }
 
 fn check(file: &Path, show: bool) -> ExitCode {
-    match Config::load(file, variables()) {
-        Ok(config) if show => accept(&config.warnings, config.show().trim_end()),
-        Ok(config) => accept(&config.warnings, OK),
-        Err(problems) => refuse(&problems.to_string()),
+    let mut config = match Config::load(file, variables()) {
+        Ok(config) => config,
+        Err(problems) => return refuse(&problems.to_string()),
+    };
+    let CacheConfig { dir, min_free, .. } = &config.cache;
+    config.warnings.extend(full_disk_warning(dir, *min_free));
+    if show {
+        accept(&config.warnings, config.show().trim_end())
+    } else {
+        accept(&config.warnings, OK)
     }
+}
+
+/// Warns if the disk of the cache, which may not exist yet, has less than `min_free`.
+fn full_disk_warning(dir: &Path, min_free: DiskSpace) -> Option<String> {
+    let disk = dir
+        .ancestors()
+        .find_map(|dir| rustix::fs::statvfs(dir).ok())?;
+    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+    let reserved = min_free.bytes(disk.f_blocks.saturating_mul(disk.f_frsize));
+    (free < reserved).then(|| {
+        format!(
+            "the disk of {} has {} free, less than cache.min_free ({}): this agent will share \
+             running pulls but keep nothing",
+            dir.display(),
+            ByteSize(free),
+            ByteSize(reserved)
+        )
+    })
 }
 
 fn check_offline(file: &Path) -> ExitCode {
@@ -168,5 +194,14 @@ mod tests {
                 "{refused}"
             );
         }
+    }
+
+    #[test]
+    fn a_disk_below_min_free_is_a_warning() {
+        let dir = tempfile::tempdir().unwrap();
+        let cache = dir.path().join("not/yet");
+        assert_eq!(full_disk_warning(&cache, DiskSpace::Bytes(0)), None);
+        let warning = full_disk_warning(&cache, DiskSpace::Bytes(1 << 60)).unwrap();
+        assert!(warning.contains("less than cache.min_free"), "{warning}");
     }
 }

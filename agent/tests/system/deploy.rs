@@ -234,6 +234,8 @@ fn the_agent_accepts_the_shipped_configurations() {
             let checked = darter(&["config", "check"])
                 .arg(&file)
                 .envs(&variables)
+                // This machine's disk may be fuller than the manifests allow.
+                .env("DARTER_CACHE_MIN_FREE", "0%")
                 .output()
                 .unwrap();
             let told = String::from_utf8_lossy(&checked.stderr);
