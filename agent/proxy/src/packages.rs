@@ -21,6 +21,7 @@ use http::uri::{PathAndQuery, Uri};
 use http::{Method, Request, Response};
 use hyper::body::{Body as _, Incoming};
 use lru::LruCache;
+use percent_encoding::percent_decode_str;
 use regex::{Captures, Regex};
 use serde_json::Value;
 
@@ -95,12 +96,10 @@ impl PackageIndex {
         if let Some(PackagePath { server, path, .. }) = PackagePath::of(uri.path()) {
             // Local clients may reach any host. Remote clients may reach only hosts that the index
             // links to.
-            if !conn.trusted && !lock(&self.hosts).contains(server) {
-                return Some(Err(Refusal::Forbidden {
-                    host: server.to_owned(),
-                }));
+            if !conn.trusted && !lock(&self.hosts).contains(&server) {
+                return Some(Err(Refusal::Forbidden { host: server }));
             }
-            let url = format!("{}://{server}{path}{query}", self.scheme_of(server))
+            let url = format!("{}://{server}{path}{query}", self.scheme_of(&server))
                 .parse()
                 .map_err(|_| malformed());
             return Some(url.map(|url| {
@@ -175,7 +174,7 @@ impl PackageIndex {
 /// A parsed package path.
 struct PackagePath<'a> {
     digest: Option<Digest>,
-    server: &'a str,
+    server: String,
     path: &'a str,
 }
 
@@ -189,6 +188,9 @@ impl<'a> PackagePath<'a> {
             _ => (None, rest),
         };
         let (server, path) = rest.split_at(rest.find('/')?);
+        // pip escapes the colon before a port.
+        let server = percent_decode_str(server).decode_utf8().ok()?.into_owned();
+        server.parse::<HostPort>().ok()?;
         Some(Self {
             digest: digest.filter(|_| !path.ends_with(METADATA_SUFFIX)),
             server,
@@ -269,6 +271,9 @@ mod tests {
     #[test]
     fn links_to_the_server_of_a_private_index_point_at_the_agent() {
         let index = PackageIndex::new(&"http://idx:8080/pip".parse().unwrap()).unwrap();
+        let server = |path| PackagePath::of(path).map(|package| package.server);
+        assert_eq!(server("/pypi/files/idx%3A8080/a.whl").unwrap(), "idx:8080");
+        assert_eq!(server("/pypi/files/a%40idx/a.whl"), None);
         let own = Some("http://h:1/pypi/files/idx:8080/p/a.whl");
         for (url, expected) in [
             ("/p/a.whl", own),
@@ -315,7 +320,11 @@ mod tests {
         let path = format!("/pypi/files/{}/f.example/p/a.whl", "ab".repeat(32));
         let package = PackagePath::of(&path).unwrap();
         assert_eq!(
-            (package.server, package.path, package.digest.is_some()),
+            (
+                package.server.as_str(),
+                package.path,
+                package.digest.is_some()
+            ),
             ("f.example", "/p/a.whl", true)
         );
         assert!(
