@@ -61,16 +61,17 @@ async fn absolute_urls_are_proxied() {
 /// Two rounds of ten identical clients, plus one with other credentials.
 #[tokio::test]
 async fn identical_tag_and_token_requests_are_coalesced() {
-    let (registry, proxy) = mirrored().await;
     let token = "http://registry.example/token?service=registry.example&scope=repository:a/b:pull";
-    for (method, uri, questions) in [
+    let cases = [
         ("GET", "http://registry.example/v2/a/b/manifests/latest", 2),
         ("HEAD", "http://registry.example/v2/a/b/manifests/latest", 2),
         ("GET", token, 2),
         // Other requests may have side effects, or differ in ways that the agent cannot see.
         ("GET", "http://registry.example/v2/a/b/tags/list", 11),
         ("POST", token, 11),
-    ] {
+    ];
+    let check = |(method, uri, questions): (&'static str, &'static str, usize)| async move {
+        let (registry, proxy) = mirrored().await;
         for _ in 0..2 {
             let proxy = &proxy;
             let asked = |credential: &'static str| async move {
@@ -91,7 +92,8 @@ async fn identical_tag_and_token_requests_are_coalesced() {
             assert!(same.iter().chain([&other]).all(|body| body == whole));
             assert_eq!(registry.take().len(), questions, "{method} {uri}");
         }
-    }
+    };
+    join_all(cases.map(check)).await;
 }
 
 /// The backoff applies to all clients and paths.
