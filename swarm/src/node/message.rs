@@ -40,7 +40,7 @@ pub enum NodeMessage {
 pub enum NodeOutput {
     /// Send a message. If it expects a response ([`NodeMessage::awaited`]) and none arrives, call
     /// [`super::Node::handle_unanswered`]. An unanswered turn expires
-    /// ([`super::Node::handle_lapsed`]).
+    /// ([`super::Node::handle_turn_expired`]).
     Send {
         /// The recipient.
         to: NodeId,
