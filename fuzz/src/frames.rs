@@ -83,7 +83,8 @@ impl Listener {
                 Some(Open::Call(call)) => Some(NodeMessage::Call(0, Box::new(call))),
                 Some(Open::Session(offer)) => Some(NodeMessage::Offer(0, Box::new(offer))),
                 Some(Open::Ask { holds, .. }) => Some(NodeMessage::Ask(holds)),
-                Some(Open::Piece { .. } | Open::Command(_)) | None => None,
+                Some(Open::Piece { .. } | Open::Command(_) | Open::Introduce | Open::Images)
+                | None => None,
             },
             1 => read(body).map(|reply| NodeMessage::Reply(asked, Box::new(reply))),
             2 => match read(body) {
