@@ -82,15 +82,15 @@ async fn play(world: &mut World, nodes: &mut Vec<KubeletNode>) -> Result<String>
         .args(["config", "default"])
         .output()
         .await?;
-    let config = with(
-        &config,
-        "sandbox_image",
-        &format!("{:?}", registry.image("pause")),
-    )?;
+    // containerd 2 has other keys for the pause image and, from 2.1 on, for the plugins.
+    let pause_name = format!("{:?}", registry.image("pause"));
+    let config = with(&config, "sandbox_image", &pause_name)
+        .or_else(|_| with(&config, "sandbox", &pause_name))?;
     // Only the machine's init process may lower the OOM score.
     let config = with(&config, "restrict_oom_score_adj", "true")?;
     // Debian's directory for CNI plugins.
-    let config = with(&config, "bin_dir", "\"/usr/lib/cni\"")?;
+    let config = with(&config, "bin_dirs", "['/usr/lib/cni']")
+        .or_else(|_| with(&config, "bin_dir", "'/usr/lib/cni'"))?;
     for name in ["n1", "n2"] {
         nodes.push(KubeletNode::new(world, name, &config, &ca).await?);
         let node = nodes.last_mut().context("no node")?;
