@@ -41,7 +41,12 @@ impl Debian {
 
     /// Builds a command that runs in the chroot.
     pub(crate) fn run(&self, program: &str) -> Invocation {
-        Invocation::new("chroot").arg(&self.root).arg(program)
+        // The demo finds its own executable in /proc.
+        let enter = r#"mount -t proc proc "$0/proc" && exec chroot "$0" "$@""#;
+        Invocation::new("unshare")
+            .args(["--mount", "--propagation", "private", "sh", "-c", enter])
+            .arg(&self.root)
+            .arg(program)
     }
 
     /// Installs packages over any installed versions.
