@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use darter_common::image::accept;
 use darter_config::{HostPort, TlsIdentity};
 use darter_tools::client::RegistryClient;
 use http::header::ACCEPT;
@@ -19,11 +20,6 @@ use super::{HUB, RuntimeSetup, crio, docker, local, reference, same_registry};
 /// The time allowed for a new agent to become ready. It looks for members for up to three seconds.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// The manifest types that image clients accept.
-const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
-     application/vnd.docker.distribution.manifest.list.v2+json, \
-     application/vnd.docker.distribution.manifest.v2+json";
 
 /// Checks that the agent is ready, that every registry responds through it, and that the `--probe`
 /// manifest is available. Returns the configured hosts that turn out not to be registries, each
@@ -184,7 +180,7 @@ async fn get_status(
     path: &str,
     target: &str,
 ) -> anyhow::Result<StatusCode> {
-    let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(MANIFESTS))]);
+    let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::try_from(accept())?)]);
     let response = client.request(Method::GET, path, headers).await;
     Ok(response.with_context(|| target.to_owned())?.status())
 }
