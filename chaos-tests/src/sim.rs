@@ -7,7 +7,7 @@
 //! - [`scenario`] has the parameters, and [`plan`] the random choices from the seed.
 //! - [`agenda`] is the clock, [`links`] the network and [`event`] the event types.
 //! - [`world`] holds the state. [`node`] handles messages, [`client`] reads, [`transfer`] moves
-//!   pieces and [`disturb`] injects faults.
+//!   pieces and [`disturb`] injects faults. `view` is what a node can look up.
 //! - [`report`] is the result, [`trace`] records every event, and [`sweep`] tabulates and plots
 //!   many runs.
 //!
@@ -31,6 +31,7 @@ pub mod scenario;
 pub mod sweep;
 pub mod trace;
 pub mod transfer;
+mod view;
 pub mod world;
 
 pub use report::SimReport;

@@ -4,7 +4,9 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 use crate::parsers::{frame, framed};
-use darter_swarm::node::{Node, NodeMessage, NodeOutput};
+use darter_swarm::node::{
+    Node, NodeMessage, NodeOutput, NodeView, PullStart, RequestNumber, SessionAnswer, StoredBlob,
+};
 use darter_swarm::tags::{AcceptHash, TagId, TagNews};
 use darter_swarm::tuning::Tuning;
 use darter_swarm::wire::{
@@ -52,25 +54,56 @@ fn read<T: Serialize + DeserializeOwned + PartialEq + Debug>(body: &[u8]) -> Opt
 struct Listener {
     node: Node,
     now: Instant,
+    view: FuzzView,
     /// The number of its last request, which a reply refers to.
-    asked: u64,
+    asked: RequestNumber,
+}
+
+/// A cluster of three, in which only the second member sends packets.
+struct FuzzView(Duration);
+
+impl NodeView for FuzzView {
+    fn members(&self) -> usize {
+        3
+    }
+
+    fn is_member(&self, node: NodeId) -> bool {
+        self.ranked(&task()).contains(&node)
+    }
+
+    fn ranked(&self, _: &TaskId) -> Vec<NodeId> {
+        vec![peer(1), peer(2), peer(0)]
+    }
+
+    fn received(&self, node: NodeId) -> u64 {
+        u64::from(node == peer(1)) * self.0.as_millis() as u64
+    }
+
+    fn holders(&self, _: &TaskId) -> Vec<(NodeId, u8)> {
+        Vec::new()
+    }
+
+    fn announced_geometry(&self, _: &TaskId) -> Option<Geometry> {
+        None
+    }
+
+    fn stored(&self, _: &TaskId) -> Option<StoredBlob> {
+        None
+    }
 }
 
 impl Listener {
     fn new() -> Self {
         let now = Instant::now();
-        let mut node = Node::new(peer(0), Tuning::DEFAULT, 1);
-        node.begin(
-            (task(), geometry()),
-            Bitmap::new(geometry().pieces()),
-            [peer(1), peer(2)],
-            1,
-            now,
-        );
+        let view = FuzzView(Duration::ZERO);
+        let mut node = Node::new(peer(0), Tuning::DEFAULT, 1, now);
+        let have = Bitmap::new(geometry().pieces());
+        node.begin(PullStart::whole(task(), geometry(), have, 1), &view, now);
         let mut listener = Self {
             node,
             now,
-            asked: 0,
+            view,
+            asked: RequestNumber(0),
         };
         listener.settle();
         listener
@@ -80,17 +113,18 @@ impl Listener {
         let (from, asked) = (peer(1 + kind / 16 % 4), self.asked);
         let message = match kind % 16 {
             0 => match read(body) {
-                Some(Open::Call(call)) => Some(NodeMessage::Call(0, Box::new(call))),
-                Some(Open::Session(offer)) => Some(NodeMessage::Offer(0, Box::new(offer))),
+                Some(Open::Call(call)) => Some(NodeMessage::Call(asked, Box::new(call))),
+                Some(Open::Session(offer)) => Some(NodeMessage::Offer(asked, Box::new(offer))),
                 Some(Open::Ask { holds, .. }) => Some(NodeMessage::Ask(holds)),
                 Some(Open::Piece { .. } | Open::Command(_) | Open::Introduce | Open::Images)
                 | None => None,
             },
             1 => read(body).map(|reply| NodeMessage::Reply(asked, Box::new(reply))),
             2 => match read(body) {
-                Some(SessionFrame::Offer(offer)) => {
-                    Some(NodeMessage::Offered(asked, Box::new(offer)))
-                }
+                Some(SessionFrame::Offer(offer)) => Some(NodeMessage::Offered(
+                    asked,
+                    Box::new(SessionAnswer::Open(offer)),
+                )),
                 Some(SessionFrame::Have(runs)) => {
                     self.node.handle_have(from, &task(), &runs, self.now);
                     None
@@ -115,31 +149,39 @@ impl Listener {
                 None
             }
             _ => {
-                self.now += Duration::from_millis(u64::from(kind) * 10);
-                self.node.handle_timeout(self.now);
-                self.node.handle_pulse(|node| node == peer(1), self.now);
+                let step = Duration::from_millis(u64::from(kind) * 10);
+                self.now += step;
+                self.view.0 += step;
+                self.node.handle_timeout(&self.view, self.now);
                 None
             }
         };
         if let Some(message) = message {
-            self.node.handle_message(from, task(), message, self.now);
+            self.node
+                .handle_message(from, task(), message, &self.view, self.now);
         }
         self.settle();
     }
 
     /// Drains the node's outputs and checks that each fits into a frame.
     fn settle(&mut self) {
-        while let Some(output) = self.node.poll_output() {
+        while let Some(output) = self.node.poll_output(&self.view) {
             let NodeOutput::Send { message, .. } = output else {
                 continue;
             };
-            self.asked = message.awaited().unwrap_or(self.asked);
+            if let NodeMessage::Call(number, _) | NodeMessage::Offer(number, _) = message {
+                self.asked = number;
+            }
             let fits = match message {
                 NodeMessage::Call(_, call) => framed(&Open::Call(*call)),
                 NodeMessage::Reply(_, reply) => framed(&*reply),
-                NodeMessage::Offer(_, offer) | NodeMessage::Offered(_, offer) => {
-                    framed(&Open::Session(*offer))
-                }
+                NodeMessage::Offer(_, offer) => framed(&Open::Session(*offer)),
+                NodeMessage::Offered(_, answer) => match *answer {
+                    SessionAnswer::Open(offer) | SessionAnswer::Final(offer) => {
+                        framed(&SessionFrame::Offer(offer))
+                    }
+                    SessionAnswer::Declined => continue,
+                },
                 _ => continue,
             };
             assert!(fits.is_some(), "an answer is too long");

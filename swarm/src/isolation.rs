@@ -24,7 +24,7 @@ pub const THRESHOLD_MAX: usize = 5;
 const THRESHOLD_MIN: usize = 2;
 
 /// A node's isolation state.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Isolation {
     /// Members that have failed since the last response.
     failed: BTreeSet<NodeId>,

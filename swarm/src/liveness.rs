@@ -8,12 +8,12 @@ use darter_tracker::NodeId;
 use crate::times;
 
 /// The members that recently failed to answer a call. Bounded by the cluster size.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SilentMembers {
     members: BTreeMap<NodeId, SilentMember>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct SilentMember {
     until: Instant,
     /// The member's packet count, if no packet arrived after the call.

@@ -1,13 +1,13 @@
 //! One pull: the [`Downloader`], its sessions with neighbours, and the progress that it
 //! gossips.
 //!
-//! [`crate::node::Node`] has one per task, as does an agent. Events that concern only the registry,
+//! [`crate::node::Node`] has one per task. Events that concern only the registry,
 //! clients, pieces or time go directly to [`Pull::task`].
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use darter_tracker::{Bitmap, LeaseId, NodeId};
+use darter_tracker::{Bitmap, Geometry, LeaseId, NodeId};
 
 use crate::holdings::{QUARTERS_ALL, quarters};
 use crate::task::Downloader;
@@ -46,7 +46,7 @@ impl Pull {
     /// Creates a pull without sessions. `alone` is for a blob that has already failed its digest
     /// check. Such a pull uses no homes or peers.
     #[must_use]
-    pub fn new(task: Downloader, alone: bool) -> Self {
+    pub(crate) fn new(task: Downloader, alone: bool) -> Self {
         Self {
             task,
             alone,
@@ -58,8 +58,14 @@ impl Pull {
 
     /// Whether peers are excluded.
     #[must_use]
-    pub fn is_alone(&self) -> bool {
+    pub(crate) fn is_alone(&self) -> bool {
         self.alone
+    }
+
+    /// Whether pieces can be exchanged with a member that uses this layout, or has none yet.
+    #[must_use]
+    pub fn fits(&self, layout: Option<Geometry>) -> bool {
+        layout.is_none_or(|theirs| theirs == self.task.geometry())
     }
 
     // === homes ===
@@ -68,7 +74,7 @@ impl Pull {
     ///
     /// If the home uses a different piece layout, the pull continues without peers, since pieces of
     /// different sizes cannot be exchanged.
-    pub fn handle_reply(
+    pub(crate) fn handle_reply(
         &mut self,
         home: NodeId,
         lease: Option<LeaseId>,
@@ -76,11 +82,7 @@ impl Pull {
         now: Instant,
     ) {
         match reply {
-            Reply::Registered(response)
-                if response
-                    .geometry
-                    .is_some_and(|theirs| theirs != self.task.geometry()) =>
-            {
+            Reply::Registered(response) if !self.fits(response.geometry) => {
                 tracing::warn!(
                     task = %self.task.id(),
                     %home,
@@ -104,7 +106,7 @@ impl Pull {
     }
 
     /// Handles a membership change. `homes` is the new list of homes.
-    pub fn handle_members(
+    pub(crate) fn handle_members(
         &mut self,
         homes: Vec<NodeId>,
         is_member: impl FnOnce(NodeId) -> bool,
@@ -118,7 +120,7 @@ impl Pull {
 
     /// Collects signs of life. `alive` receives the peers with a pending response and returns those
     /// that have shown one.
-    pub fn handle_pulse<I>(&mut self, alive: impl FnOnce(Vec<NodeId>) -> I, now: Instant)
+    pub(crate) fn handle_pulse<I>(&mut self, alive: impl FnOnce(Vec<NodeId>) -> I, now: Instant)
     where
         I: IntoIterator<Item = NodeId>,
     {
@@ -129,7 +131,7 @@ impl Pull {
 
     /// Returns the next progress update, if any. The last quarter counts only once the blob is
     /// `whole`: complete and matching its digest.
-    pub fn poll_progress(&mut self, whole: bool) -> Option<Advertisement> {
+    pub(crate) fn poll_progress(&mut self, whole: bool) -> Option<Advertisement> {
         let quarters = if whole {
             QUARTERS_ALL
         } else {
@@ -144,15 +146,28 @@ impl Pull {
 
     // === neighbours ===
 
+    /// Returns this node's first message of a session.
+    pub(crate) fn offer(&self) -> Offer {
+        Offer {
+            task: self.task.id(),
+            geometry: Some(self.task.geometry()),
+            have: Some(self.task.have().clone()).filter(|have| !have.is_empty()),
+            home: None,
+        }
+    }
+
+    /// The peer of each open session, in ascending order.
+    pub(crate) fn sessions(&self) -> impl Iterator<Item = NodeId> {
+        let sessions = self.sessions.iter();
+        sessions.flat_map(|(peer, count)| std::iter::repeat_n(*peer, *count))
+    }
+
     /// Handles a session opened by a peer and returns whether it is accepted.
-    pub fn handle_offer(&mut self, peer: NodeId, offer: Offer, now: Instant) -> bool {
+    pub(crate) fn handle_offer(&mut self, peer: NodeId, offer: Offer, now: Instant) -> bool {
         let known = self.sessions.get(&peer).copied().unwrap_or_default();
-        let fits = offer
-            .geometry
-            .is_none_or(|theirs| theirs == self.task.geometry());
         let full =
             known >= SESSIONS_PER_PEER || self.sessions.values().sum::<usize>() >= NEIGHBOURS_MAX;
-        if self.alone || !fits || full {
+        if self.alone || !self.fits(offer.geometry) || full {
             if known == 0 {
                 self.task.handle_neighbour_gone(peer, false, now);
             }
@@ -167,7 +182,7 @@ impl Pull {
     }
 
     /// Handles a peer's response to our offer and returns whether the session is established.
-    pub fn handle_offered(&mut self, peer: NodeId, offer: Offer, now: Instant) -> bool {
+    pub(crate) fn handle_offered(&mut self, peer: NodeId, offer: Offer, now: Instant) -> bool {
         if offer.geometry.is_none() {
             self.task.handle_unknown_task(peer, now);
             return false;
@@ -177,7 +192,7 @@ impl Pull {
 
     /// Handles a peer's refusal of a session. A session that the peer has opened in the meantime
     /// continues.
-    pub fn handle_declined(&mut self, peer: NodeId, now: Instant) {
+    pub(crate) fn handle_declined(&mut self, peer: NodeId, now: Instant) {
         if !self.sessions.contains_key(&peer) {
             self.task.handle_neighbour_gone(peer, true, now);
         }
@@ -185,7 +200,7 @@ impl Pull {
 
     /// Handles the end of a session. `serving` means that the peer still serves the pieces it
     /// offered.
-    pub fn handle_session_ended(&mut self, peer: NodeId, serving: bool, now: Instant) {
+    pub(crate) fn handle_session_ended(&mut self, peer: NodeId, serving: bool, now: Instant) {
         match self.sessions.get_mut(&peer) {
             Some(sessions) if *sessions > 1 => *sessions -= 1,
             _ => {
@@ -196,7 +211,7 @@ impl Pull {
     }
 
     /// Handles the loss of the connection to `peer`, which ends all its sessions.
-    pub fn handle_disconnected(&mut self, peer: NodeId, now: Instant) {
+    pub(crate) fn handle_disconnected(&mut self, peer: NodeId, now: Instant) {
         if self.sessions.remove(&peer).is_some() {
             self.task.handle_neighbour_gone(peer, false, now);
         }
@@ -208,9 +223,7 @@ mod tests {
     #![allow(clippy::disallowed_methods, reason = "tests need a starting instant")]
     #![allow(clippy::unwrap_used)]
 
-    use darter_tracker::{
-        Digest, Geometry, LeaseState, PieceIndex, PieceSize, ReportPieceResponse, TaskId,
-    };
+    use darter_tracker::{Digest, LeaseState, PieceIndex, PieceSize, ReportPieceResponse, TaskId};
 
     use super::*;
 

@@ -3,13 +3,13 @@
 
 use darter_swarm::ahead::AheadAction;
 use darter_swarm::holdings::quarters;
-use darter_swarm::task::{Downloader, ReaderId};
+use darter_swarm::node::PullStart;
+use darter_swarm::task::ReaderId;
 use darter_tracker::{Bitmap, PieceIndex, RegisterRequest, TaskId};
 use rand::RngExt as _;
 
 use super::agenda::Nanos;
 use super::event::{LayerNumber, NodeNumber, SimEvent};
-use super::node::PULSE;
 use super::plan;
 use super::world::{LayerContent, SimNode, SimPull, SimWorld};
 
@@ -30,7 +30,6 @@ impl SimWorld {
             .collect();
         self.nodes[node as usize].ahead.listed((), &manifest, now);
         self.read_on(node);
-        self.after(PULSE, SimEvent::Pulse(node));
     }
 
     /// Sets up a node that already holds the image or a prefix of each layer, and registers it with
@@ -41,7 +40,7 @@ impl SimWorld {
             let mut have = Bitmap::new(geometry.pieces());
             let count = (f64::from(geometry.pieces()) * self.scenario.held).ceil() as u32;
             (0..count).for_each(|piece| _ = have.insert(PieceIndex(piece)));
-            self.cores[node as usize].keep((id, geometry), have.clone());
+            self.nodes[node as usize].stored.insert(layer, have.clone());
             self.gossip[layer as usize].push((self.now, node, quarters(&have)));
             let this = &self.nodes[node as usize];
             if let Some(home) = this.ranked(&self.ranks, layer).next() {
@@ -51,7 +50,6 @@ impl SimWorld {
                     .register(this.id, request, now);
             }
         }
-        self.after(PULSE, SimEvent::Pulse(node));
     }
 
     /// Requests the next layers, up to the client's concurrency.
@@ -75,7 +73,7 @@ impl SimWorld {
             pull.asked = this
                 .ahead
                 .asked(&(), self.layers[layer as usize].id, true, (), instant);
-            let Some(have) = self.task(node, layer).map(Downloader::have) else {
+            let Some(have) = self.held(node, layer) else {
                 return;
             };
             let (piece, complete) = (have.prefix(), have.is_full());
@@ -137,7 +135,7 @@ impl SimWorld {
             );
             let place = |task: &TaskId| layers.iter().position(|layer| layer.id == *task);
             let lacks = |task: &TaskId| {
-                let task = core.task(task)?;
+                let task = &core.pull(task)?.task;
                 let pieces = task.have().pieces() - task.have().count();
                 (pieces > 0)
                     .then(|| u64::from(pieces) * u64::from(task.geometry().piece_size().bytes()))
@@ -177,7 +175,7 @@ impl SimWorld {
     /// Finishes a prefetch if its layer is complete.
     pub(super) fn end_ahead(&mut self, node: NodeNumber, layer: LayerNumber) {
         let now = self.instant();
-        let complete = self.task(node, layer).is_some_and(Downloader::is_complete);
+        let complete = self.held(node, layer).is_some_and(Bitmap::is_full);
         let SimNode { pulls, ahead, .. } = &mut self.nodes[node as usize];
         if complete && let Some(id) = pulls[layer as usize].ahead.take() {
             ahead.ended(id, true, self.layers[layer as usize].geometry.length(), now);
@@ -196,21 +194,17 @@ impl SimWorld {
         if usize::from(layer) < self.nodes[node as usize].pulls.len() {
             return;
         }
-        let (now, seed, ranks) = (self.instant(), self.rng.random(), &self.ranks);
         let LayerContent { id, geometry } = self.layers[layer as usize];
-        let (have, this) = (
-            Bitmap::new(geometry.pieces()),
-            &mut self.nodes[node as usize],
-        );
-        self.cores[node as usize].begin((id, geometry), have, this.ranked(ranks, layer), seed, now);
-        this.pulls.push(SimPull::default());
-        self.with(node, |_| ());
+        let (have, now) = (Bitmap::new(geometry.pieces()), self.instant());
+        let start = PullStart::whole(id, geometry, have, self.rng.random());
+        self.nodes[node as usize].pulls.push(SimPull::default());
+        self.with(node, |core, view| core.begin(start, view, now));
     }
 
     /// Delivers the available pieces to the client.
     pub(super) fn client_reads(&mut self, node: NodeNumber, layer: LayerNumber) {
         let now = self.now;
-        let Some(have) = self.task(node, layer).map(Downloader::have) else {
+        let Some(have) = self.held(node, layer) else {
             return;
         };
         let (next, complete) = (have.prefix(), have.is_full());
@@ -225,9 +219,8 @@ impl SimWorld {
             this.first_piece.get_or_insert(now);
         }
         let instant = self.instant();
-        self.tell(node, layer, |task| match complete {
-            true => task.handle_reader_gone(READER, instant),
-            false => task.handle_reader(READER, PieceIndex(next), instant),
+        self.tell(node, layer, |task| {
+            task.handle_reader(READER, PieceIndex(next), instant)
         });
         self.given(node, layer);
         if complete {

@@ -4,7 +4,6 @@ use rand::RngExt as _;
 
 use super::agenda::{MILLISECOND, Nanos, SECOND};
 use super::event::{NodeNumber, SimEvent};
-use super::plan;
 use super::world::SimWorld;
 
 /// The time for gossip to reach all members.
@@ -16,9 +15,6 @@ const DETECTED: std::ops::Range<Nanos> = 6 * SECOND..8 * SECOND;
 /// The idle timeout of a connection.
 const IDLE: Nanos = 5 * SECOND;
 
-/// The agent's timeout for an upload to a silent receiver.
-const SILENT_RECEIVER: Nanos = 500 * MILLISECOND;
-
 /// The duration of a freeze.
 const FROZEN_FOR: Nanos = 20 * SECOND;
 
@@ -28,9 +24,9 @@ impl SimWorld {
         if self.disturbed || self.plan.killed.is_empty() && self.plan.frozen.is_empty() {
             return;
         }
-        let held: u64 = self.cores[node as usize]
-            .tasks()
-            .map(|task| u64::from(task.have().count()))
+        let held: u64 = (0..self.scenario.layers)
+            .filter_map(|layer| self.held(node, layer))
+            .map(|have| u64::from(have.count()))
             .sum();
         let all: u64 = self
             .layers
@@ -90,33 +86,13 @@ impl SimWorld {
         }
     }
 
-    /// Cancels the turns of peers that have been silent for too long.
-    pub(super) fn forsake_the_silent(&mut self, node: NodeNumber) {
-        let (now, instant, nodes) = (self.now, self.instant(), &self.nodes);
-        let since = |peer| nodes[plan::number(peer) as usize].still_since;
-        let silent = |peer| since(peer).is_some_and(|since| now >= since + SILENT_RECEIVER);
-        self.cores[node as usize].abandon(silent, instant);
-        self.with(node, |_| ());
-    }
-
     /// Handles gossip that another node is down.
     pub(super) fn gone(&mut self, node: NodeNumber, other: NodeNumber) {
         let (name, now) = (self.nodes[other as usize].id, self.instant());
         self.nodes[node as usize].gone.insert(other);
-        let (core, this, ranks) = (
-            &mut self.cores[node as usize],
-            &self.nodes[node as usize],
-            &self.ranks,
-        );
-        core.home().member_down(name);
-        for (layer, content) in (0..).zip(&self.layers) {
-            core.handle_members(
-                &content.id,
-                this.ranked(ranks, layer),
-                |home| this.knows(ranks, home),
-                now,
-            );
-        }
-        self.with(node, |_| ());
+        self.with(node, |core, view| {
+            core.handle_member_down(name, now);
+            core.handle_members(view, now);
+        });
     }
 }

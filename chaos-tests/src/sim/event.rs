@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use darter_swarm::node::NodeMessage;
+use darter_swarm::node::{NodeMessage, RequestNumber};
 use darter_swarm::task::RunId;
 use darter_swarm::upload::Ticket;
 use darter_tracker::PieceRange;
@@ -23,22 +23,18 @@ pub enum SimEvent {
     Join(NodeNumber),
     /// A node's timer fires.
     Wake(NodeNumber, Nanos),
-    /// The periodic liveness check is due.
-    Pulse(NodeNumber),
     /// The prefetch timer fires.
     LookAhead(NodeNumber, Nanos),
     /// A message about a layer arrives from another node.
     Said(NodeNumber, NodeNumber, LayerNumber, NodeMessage),
-    /// Another node has not responded to the message with this number.
-    Unanswered(NodeNumber, NodeNumber, LayerNumber, u64),
+    /// The handshake for an offer fails, unless the offer has been answered.
+    NoHandshake(NodeNumber, RequestNumber),
     /// The connection to another node has died.
     Parted(NodeNumber, NodeNumber),
     /// A node's announcement of new pieces reaches its neighbours.
     Have(NodeNumber, LayerNumber, Rc<[NodeNumber]>, Rc<[PieceRange]>),
     /// The same announcement reaches one neighbour late.
     HaveLate(NodeNumber, NodeNumber, LayerNumber, Rc<[PieceRange]>),
-    /// An offered turn expires, unless the peer has responded.
-    Lapsed(NodeNumber, Ticket),
     /// A chunk has left a node or the registry.
     ChunkLeft(NodeNumber),
     /// A chunk has arrived.
@@ -62,13 +58,11 @@ impl SimEvent {
         match self {
             Self::Join(node)
             | Self::Wake(node, ..)
-            | Self::Pulse(node)
             | Self::LookAhead(node, _)
             | Self::Said(node, ..)
-            | Self::Unanswered(node, ..)
+            | Self::NoHandshake(node, ..)
             | Self::Parted(node, _)
             | Self::HaveLate(node, ..)
-            | Self::Lapsed(node, _)
             | Self::ChunkArrived(node, ..)
             | Self::Acknowledged(node, _)
             | Self::RegistryAnswers(node, ..)

@@ -2,11 +2,11 @@
 
 use std::rc::Rc;
 
-use darter_swarm::node::{Node as Core, NodeMessage, NodeOutput};
+use darter_swarm::node::{Node as Core, NodeView, PullEnding};
+use darter_swarm::node::{NodeMessage, NodeOutput, SessionAnswer};
 use darter_swarm::task::{Action, Downloader};
-use darter_swarm::times;
-use darter_swarm::wire::Call;
-use darter_tracker::{ErrorKind, PieceIndex, PieceRange, TaskId};
+use darter_swarm::wire::{Call, Reply};
+use darter_tracker::{ErrorKind, PieceIndex, PieceRange};
 use rand::RngExt as _;
 use serde::Serialize;
 
@@ -15,12 +15,6 @@ use super::disturb::GOSSIP;
 use super::event::{LayerNumber, NodeNumber, SimEvent};
 use super::plan::{self, Character};
 use super::world::{PACKET_BYTES, SimRun, SimWorld};
-
-/// The interval of liveness checks, as in an agent.
-pub(super) const PULSE: Nanos = times::PULSE.as_nanos() as Nanos;
-
-/// The timeout for a call to a silent member, as in an agent.
-const CALL_FAILS: Nanos = times::GONE.as_nanos() as Nanos;
 
 /// The timeout for an unanswered handshake.
 const HANDSHAKE_FAILS: Nanos = 3 * SECOND;
@@ -43,27 +37,22 @@ impl SimWorld {
                 if *wake == at {
                     // Clear the timer, so that the next one is scheduled even for the same time.
                     *wake = Nanos::MAX;
-                    self.with(node, |core| core.handle_timeout(now));
+                    self.with(node, |core, view| core.handle_timeout(view, now));
                 }
             }
-            SimEvent::Pulse(node) => self.pulse(node),
             SimEvent::LookAhead(node, at) => self.look_ahead(node, at),
             SimEvent::Said(node, from, layer, message) => self.said(node, from, layer, message),
-            SimEvent::Unanswered(node, by, layer, number) => {
-                let (by, task) = (self.nodes[by as usize].id, self.layers[layer as usize].id);
-                self.with(node, |core| core.handle_unanswered(by, &task, number, now));
-            }
+            SimEvent::NoHandshake(node, number) => self.with(node, |core, view| {
+                core.handle_unanswered(number, String::new(), view, now);
+            }),
             SimEvent::Parted(node, peer) => {
                 if !self.nodes[peer as usize].shows_life() {
                     let peer = self.nodes[peer as usize].id;
-                    self.with(node, |core| core.handle_disconnected(peer, now));
+                    self.with(node, |core, view| core.handle_disconnected(peer, view, now));
                 }
             }
             SimEvent::HaveLate(node, from, layer, pieces) => {
                 self.have_one(node, from, layer, &pieces)
-            }
-            SimEvent::Lapsed(node, ticket) => {
-                self.with(node, |core| core.handle_turn_expired(ticket, now))
             }
             SimEvent::ChunkArrived(node, flow, bytes) => self.chunk_arrived(node, flow, bytes),
             SimEvent::Acknowledged(node, ticket) => self.acknowledged(node, ticket),
@@ -77,14 +66,12 @@ impl SimWorld {
     }
 
     /// Applies an input to a node and carries out the resulting outputs.
-    pub(super) fn with(&mut self, node: NodeNumber, tell: impl FnOnce(&mut Core)) {
-        tell(&mut self.cores[node as usize]);
-        while let Some(output) = self.cores[node as usize].poll_output() {
+    pub(super) fn with(&mut self, node: NodeNumber, tell: impl FnOnce(&mut Core, &dyn NodeView)) {
+        self.call(node, tell);
+        while let Some(output) = self.call(node, |core, view| core.poll_output(view)) {
             self.carry_out(node, output);
         }
-        let wake = self.cores[node as usize]
-            .wake()
-            .map_or(Nanos::MAX, |wake| self.nanos(wake).max(self.now));
+        let wake = self.nanos(self.cores[node as usize].wake()).max(self.now);
         if std::mem::replace(&mut self.nodes[node as usize].wake, wake) != wake {
             self.agenda.put(wake, SimEvent::Wake(node, wake));
         }
@@ -98,36 +85,7 @@ impl SimWorld {
         tell: impl FnOnce(&mut Downloader),
     ) {
         let (task, now) = (self.layers[layer as usize].id, self.instant());
-        self.with(node, |core| core.tell(&task, now, tell));
-    }
-
-    fn pulse(&mut self, node: NodeNumber) {
-        let (now, nodes) = (self.instant(), &self.nodes);
-        let core = &mut self.cores[node as usize];
-        core.handle_pulse(|peer| nodes[plan::number(peer) as usize].shows_life(), now);
-        self.compare_homes(node);
-        self.forsake_the_silent(node);
-        self.after(PULSE, SimEvent::Pulse(node));
-    }
-
-    /// Lets a node's home compare its state with other homes.
-    fn compare_homes(&mut self, node: NodeNumber) {
-        let (now, layers, ranks, this) = (
-            self.instant(),
-            &self.layers,
-            &self.ranks,
-            &self.nodes[node as usize],
-        );
-        let rank = |task: &TaskId| {
-            let layer = layers
-                .iter()
-                .position(|layer| layer.id == *task)
-                .unwrap_or_default();
-            this.ranked(ranks, layer as LayerNumber)
-                .filter(|other| *other != this.id)
-                .collect()
-        };
-        self.cores[node as usize].compare_homes(rank, now);
+        self.with(node, |core, _| core.tell(&task, now, tell));
     }
 
     fn said(
@@ -142,39 +100,14 @@ impl SimWorld {
         {
             return;
         }
-        let called = matches!(message, NodeMessage::Call(..));
-        if matches!(&message, NodeMessage::Call(_, call) if matches!(**call, Call::Register(_))) {
-            self.teach(node, layer);
-        }
         let (peer, task, now) = (
             self.nodes[from as usize].id,
             self.layers[layer as usize].id,
             self.instant(),
         );
-        self.cores[node as usize].handle_message(peer, task, message, now);
-        if called {
-            self.compare_homes(node);
-        }
-        self.with(node, |_| ());
-    }
-
-    /// Passes gossip about a layer to a node's home.
-    fn teach(&mut self, node: NodeNumber, layer: LayerNumber) {
-        let (content, now, seed) = (
-            &self.layers[layer as usize],
-            self.instant(),
-            self.scenario.seed,
-        );
-        // A home learns of its own earlier holdings from its store.
-        let counts = |other: NodeNumber| other != node || node < self.scenario.holders;
-        let heard = self.gossip[layer as usize]
-            .iter()
-            .filter(|(heard, other, _)| *heard <= self.now && counts(*other));
-        let known = heard
-            .map(|(_, other, quarters)| (plan::name(*other, seed), *quarters, content.geometry));
-        self.cores[node as usize]
-            .home()
-            .teach(content.id, known, now);
+        self.with(node, |core, view| {
+            core.handle_message(peer, task, message, view, now)
+        });
     }
 
     pub(super) fn have(
@@ -211,26 +144,20 @@ impl SimWorld {
             self.nodes[from as usize].id,
             self.layers[layer as usize].id,
         );
-        self.with(node, |core| core.handle_have(from, &task, pieces, now));
+        self.with(node, |core, _| core.handle_have(from, &task, pieces, now));
     }
 
     fn carry_out(&mut self, node: NodeNumber, output: NodeOutput) {
-        let layer_of = |task: &TaskId| {
-            self.layers
-                .iter()
-                .position(|layer| layer.id == *task)
-                .unwrap_or_default() as LayerNumber
-        };
         match output {
             NodeOutput::Send { to, task, message } => {
-                self.say(node, plan::number(to), layer_of(&task), message)
+                self.say(node, plan::number(to), self.layer_of(&task), message)
             }
             NodeOutput::Have {
                 peers,
                 task,
                 pieces,
             } => {
-                let (layer, count) = (layer_of(&task), peers.len() as u64);
+                let (layer, count) = (self.layer_of(&task), peers.len() as u64);
                 self.tally.news += count;
                 self.tally.control_bytes += count * (bytes_of(&pieces) + PACKET_BYTES);
                 let (latency, peers) = (
@@ -242,12 +169,12 @@ impl SimWorld {
                     SimEvent::Have(node, layer, peers.collect(), pieces.into()),
                 );
             }
-            NodeOutput::Announce(task, quarters) => {
-                let layer = layer_of(&task);
-                self.gossip[layer as usize].push((self.now + GOSSIP, node, quarters));
+            NodeOutput::Announce(task, _, progress) => {
+                let layer = self.layer_of(&task);
+                self.gossip[layer as usize].push((self.now + GOSSIP, node, progress.quarters));
             }
             NodeOutput::Registry(task, action) => {
-                let layer = layer_of(&task);
+                let layer = self.layer_of(&task);
                 match action {
                     Action::Fetch { run, pieces } => {
                         let fetched = SimRun {
@@ -270,10 +197,12 @@ impl SimWorld {
                 task,
                 piece,
             } => {
-                let layer = layer_of(&task);
+                let layer = self.layer_of(&task);
                 self.serve(node, ticket, (plan::number(to), layer, piece));
             }
             NodeOutput::Stop(ticket) => self.stop_serving(node, ticket),
+            // Gossip loses nothing here, so a search finds no more, and only pulls make calls.
+            NodeOutput::Search(_) | NodeOutput::Replied(..) => {}
         }
     }
 
@@ -285,15 +214,24 @@ impl SimWorld {
                 (bytes_of(call), &both[..])
             }
             NodeMessage::Call(_, call) => (bytes_of(call), &both[1..]),
-            NodeMessage::Reply(_, reply) => (bytes_of(reply), &both[..1]),
-            NodeMessage::Offer(_, offer) | NodeMessage::Offered(_, offer) => {
-                (bytes_of(offer), &[][..])
+            NodeMessage::Reply(_, reply) if matches!(**reply, Reply::Compared(_)) => {
+                (bytes_of(reply), &both[..])
             }
+            NodeMessage::Reply(_, reply) => (bytes_of(reply), &both[..1]),
+            NodeMessage::Offer(_, offer) => (bytes_of(offer), &[][..]),
+            NodeMessage::Offered(_, answer) => match &**answer {
+                SessionAnswer::Open(offer) | SessionAnswer::Final(offer) => {
+                    (bytes_of(offer), &[][..])
+                }
+                SessionAnswer::Declined => (0, &[][..]),
+            },
             NodeMessage::Ask(holds) => {
                 (bytes_of(&(self.layers[layer as usize].id, holds)), &[][..])
             }
             NodeMessage::Turn(..) | NodeMessage::Take(..) => (TURN_BYTES, &[][..]),
-            NodeMessage::NoTurn(_) | NodeMessage::NoPiece(..) => (1, &[][..]),
+            NodeMessage::NoTurn(_)
+            | NodeMessage::NoPiece(..)
+            | NodeMessage::SessionEnded { .. } => (1, &[][..]),
             NodeMessage::Leave | NodeMessage::Pass(_) | NodeMessage::Cancel(_) => (0, &[][..]),
         };
         for home in homes {
@@ -306,19 +244,10 @@ impl SimWorld {
             NodeMessage::Ask(_) => self.tally.asked += 1,
             NodeMessage::Pass(_) => self.tally.declined += 1,
             NodeMessage::NoTurn(None) => self.tally.busy += 1,
-            NodeMessage::Turn(ticket, _) => self.after(
-                times::GONE.as_nanos() as Nanos,
-                SimEvent::Lapsed(node, *ticket),
-            ),
+            NodeMessage::Offer(number, _) => {
+                self.after(HANDSHAKE_FAILS, SimEvent::NoHandshake(node, *number));
+            }
             _ => {}
-        }
-        if let Some(number) = message.awaited() {
-            let fails = if matches!(message, NodeMessage::Offer(..)) {
-                HANDSHAKE_FAILS
-            } else {
-                CALL_FAILS
-            };
-            self.after(fails, SimEvent::Unanswered(node, to, layer, number));
         }
         self.send(bytes, SimEvent::Said(to, node, layer, message));
     }
@@ -339,24 +268,36 @@ impl SimWorld {
         );
         if character == Character::Lying {
             self.tally.wasted_bytes += bytes;
-            return self.with(node, |core| {
-                core.handle_piece_failed(peer, &task, piece, Some(ErrorKind::Mismatch), now)
+            return self.with(node, |core, view| {
+                core.handle_piece_failed(peer, &task, piece, Some(ErrorKind::Mismatch), view, now)
             });
         }
         self.tally.peer_bytes += bytes;
         self.tally.peer_pieces += 1;
-        let mut wanted = false;
-        self.with(node, |core| {
-            wanted = core.handle_piece(peer, &task, piece, now)
-        });
-        if !wanted {
+        if self.cores[node as usize].awaits_piece(peer, &task, piece) {
+            self.with(node, |core, _| core.handle_piece(peer, &task, piece, now));
+        } else {
             self.tally.wasted_bytes += bytes;
         }
         self.came(node, layer);
     }
 
+    /// Moves a layer to the cache once all its pieces have arrived.
+    fn end_if_whole(&mut self, node: NodeNumber, layer: LayerNumber) {
+        let (task, now) = (self.layers[layer as usize].id, self.instant());
+        let pull = self.cores[node as usize].pull(&task);
+        let Some(pull) = pull.filter(|pull| pull.task.is_complete()) else {
+            return;
+        };
+        let stored = &mut self.nodes[node as usize].stored;
+        stored.insert(layer, pull.task.have().clone());
+        let whole = PullEnding::Whole(Vec::new());
+        self.with(node, |core, view| core.end(&task, whole, view, now));
+    }
+
     /// Advances the client after a layer has gained pieces.
     pub(super) fn came(&mut self, node: NodeNumber, layer: LayerNumber) {
+        self.end_if_whole(node, layer);
         self.client_reads(node, layer);
         self.end_ahead(node, layer);
         // Count the bytes that the node holds behind a gap and cannot deliver yet.

@@ -63,7 +63,9 @@ impl SimWorld {
             return;
         };
         let (took, now) = (Duration::from_nanos(self.now - since), self.instant());
-        self.with(node, |core| core.handle_given(ticket, took, now));
+        self.with(node, |core, view| {
+            core.handle_uploaded(ticket, took, view, now)
+        });
     }
 
     // === links ===
@@ -201,8 +203,8 @@ impl SimWorld {
                 self.stop_run(node, layer, run);
             }
             if self
-                .task(node, layer)
-                .is_some_and(|task| task.have().contains(piece))
+                .held(node, layer)
+                .is_some_and(|have| have.contains(piece))
             {
                 self.tally.wasted_bytes += u64::from(geometry.piece_length(piece));
             }

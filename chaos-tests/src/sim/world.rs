@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use darter_swarm::ahead::{AheadId, AheadPlanner, LayerRequest};
 use darter_swarm::node::Node as Core;
 use darter_swarm::rendezvous::{self, HOMES};
-use darter_swarm::task::{Downloader, RunId};
+use darter_swarm::task::RunId;
 use darter_swarm::tuning::Tuning;
 use darter_swarm::upload::Ticket;
-use darter_tracker::{Geometry, NodeId, PieceRange, Role, TaskId};
+use darter_tracker::{Bitmap, Geometry, NodeId, PieceRange, Role, TaskId};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -51,6 +51,8 @@ pub struct SimNode {
     pub(super) serving: BTreeMap<Ticket, (FlowId, Nanos)>,
     /// Its pulls of the started layers, in layer order.
     pub pulls: Vec<SimPull>,
+    /// The layers in its cache that it is not pulling.
+    pub(super) stored: BTreeMap<LayerNumber, Bitmap>,
     /// The number of layers that its client has requested.
     pub(super) asked: usize,
     /// The prefetch state.
@@ -176,23 +178,25 @@ impl SimWorld {
             / (8 * u128::from(super::agenda::SECOND));
         let mut links = Links::new(u64::from(geometry.piece_size().bytes()), wire as u64);
         let mut agenda = Agenda::default();
+        // Only offsets from this instant matter, and those are virtual.
+        let start = Instant::now();
         let (mut cores, mut nodes) = (
             Vec::with_capacity(names.len()),
             Vec::with_capacity(names.len()),
         );
         for (number, (id, planned)) in (0..).zip(names.iter().zip(&plan.nodes)) {
             links.add(planned.out, scenario.rate);
-            let mut core = Core::new(*id, tuning, rng.random());
+            let mut core = Core::new(*id, tuning, rng.random(), start);
             core.home().set_cluster_size(names.len());
             cores.push(core);
             nodes.push(SimNode::new(*id, *planned));
+            agenda.put(0, SimEvent::Wake(number, 0));
             agenda.put(planned.begins, SimEvent::Join(number));
         }
         let registry = links.add(scenario.registry_rate, scenario.registry_rate);
         Self {
             now: 0,
-            // Only offsets from this instant matter, and those are virtual.
-            start: Instant::now(),
+            start,
             agenda,
             ranks: ranks(scenario, &layers, &names),
             gossip: vec![Vec::new(); layers.len()],
@@ -237,9 +241,11 @@ impl SimWorld {
         instant.saturating_duration_since(self.start).as_nanos() as Nanos
     }
 
-    /// Returns a node's task for a started layer.
-    pub(super) fn task(&self, node: NodeNumber, layer: LayerNumber) -> Option<&Downloader> {
-        self.cores[node as usize].tasks().nth(layer.into())
+    /// Returns the pieces that a node holds of a started layer.
+    pub(super) fn held(&self, node: NodeNumber, layer: LayerNumber) -> Option<&Bitmap> {
+        let pull = self.cores[node as usize].pull(&self.layers[layer as usize].id);
+        let pulled = pull.map(|pull| pull.task.have());
+        pulled.or_else(|| self.nodes[node as usize].stored.get(&layer))
     }
 
     /// Returns the client and registry state of a node's layer.
@@ -327,11 +333,12 @@ impl SimNode {
             plan,
             serving: BTreeMap::new(),
             pulls: Vec::new(),
+            stored: BTreeMap::new(),
             asked: 0,
             ahead: AheadPlanner::default(),
             looks_ahead: None,
             gone: BTreeSet::new(),
-            wake: Nanos::MAX,
+            wake: 0,
             alive: true,
             frozen: None,
             still_since: None,

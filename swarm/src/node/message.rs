@@ -1,28 +1,42 @@
 //! Messages between nodes, and a node's outputs.
 
-use darter_tracker::{ErrorKind, NodeId, PieceIndex, PieceRange, TaskId};
+use std::time::Instant;
 
+use darter_tracker::{ErrorKind, Geometry, NodeId, PieceIndex, PieceRange, TaskId};
+
+use super::upload::UploadTurn;
+use super::{Node, NodeView, RequestNumber, SessionAnswer};
+use crate::pull::Advertisement;
 use crate::task::Action;
 use crate::upload::Ticket;
 use crate::wire::{Call, Offer, Reply};
 
-/// A message from one node to another about a task.
+/// The reason a peer gives no turn or no piece. `None` means that it is busy and not to blame.
+pub type Refusal = Option<ErrorKind>;
+
+/// A message from one node to another about a task. [`crate::wire`] has the frames that carry it
+/// between agents, where the end of a stream stands for some of these.
 #[derive(Clone, Debug)]
 pub enum NodeMessage {
-    /// A call to a home, with the caller's sequence number.
-    Call(u64, Box<Call>),
+    /// A call to a home.
+    Call(RequestNumber, Box<Call>),
     /// The response to a call.
-    Reply(u64, Box<Reply>),
+    Reply(RequestNumber, Box<Reply>),
     /// Opens a session.
-    Offer(u64, Box<Offer>),
+    Offer(RequestNumber, Box<Offer>),
     /// The response to an offer.
-    Offered(u64, Box<Offer>),
+    Offered(RequestNumber, Box<SessionAnswer>),
+    /// Ends a session.
+    SessionEnded {
+        /// Whether the sender still serves the pieces that it offered.
+        serving: bool,
+    },
     /// Requests a turn. Carries the number of pieces that the sender holds.
     Ask(u32),
     /// Offers a turn. May suggest a piece that only the sender has.
     Turn(Ticket, Option<PieceIndex>),
-    /// Refuses a turn. `None` means that the sender is busy.
-    NoTurn(Option<ErrorKind>),
+    /// Refuses a turn.
+    NoTurn(Refusal),
     /// Withdraws a request for a turn.
     Leave,
     /// Passes up a turn.
@@ -31,25 +45,23 @@ pub enum NodeMessage {
     Take(Ticket, PieceIndex),
     /// Cancels the request for a piece.
     Cancel(PieceIndex),
-    /// Refuses a piece. `None` means that the sender is busy.
-    NoPiece(PieceIndex, Option<ErrorKind>),
+    /// Refuses a piece.
+    NoPiece(PieceIndex, Refusal),
 }
 
 /// An action for the caller.
 #[derive(Debug)]
 pub enum NodeOutput {
-    /// Send a message. If it expects a response ([`NodeMessage::awaited`]) and none arrives, call
-    /// [`super::Node::handle_unanswered`]. An unanswered turn expires
-    /// ([`super::Node::handle_turn_expired`]).
+    /// Send a message. Call [`Node::handle_unanswered`] if a call or an offer cannot be delivered.
     Send {
-        /// The recipient.
+        /// The recipient, which for a call may be this node.
         to: NodeId,
         /// The task.
         task: TaskId,
         /// The message.
         message: NodeMessage,
     },
-    /// Announce new pieces to neighbours ([`super::Node::handle_have`]).
+    /// Announce new pieces to neighbours ([`Node::handle_have`]).
     Have {
         /// The recipients.
         peers: Vec<NodeId>,
@@ -58,11 +70,13 @@ pub enum NodeOutput {
         /// The new pieces.
         pieces: Vec<PieceRange>,
     },
-    /// Gossip the number of quarters held of a task.
-    Announce(TaskId, u8),
-    /// A registry action. Report its result to the task with [`super::Node::tell`].
+    /// Gossip this node's progress with a task.
+    Announce(TaskId, Geometry, Advertisement),
+    /// Ask the cluster for the holders of a task.
+    Search(TaskId),
+    /// A registry action. Report its result to the task with [`Node::tell`].
     Registry(TaskId, Action),
-    /// Send a piece ([`super::Node::handle_piece`]), then call [`super::Node::handle_given`].
+    /// Send a piece, then call [`Node::handle_uploaded`] or [`Node::handle_upload_failed`].
     Serve {
         /// Identifies the upload.
         ticket: Ticket,
@@ -73,22 +87,74 @@ pub enum NodeOutput {
         /// The piece.
         piece: PieceIndex,
     },
-    /// Abort an upload.
+    /// A turn is over. Abort its upload, if it has one.
     Stop(Ticket),
+    /// The result of a call that [`Node::expect_reply`] tracks.
+    Replied(RequestNumber, Box<Reply>),
 }
 
-impl NodeMessage {
-    /// The sequence number, if the message expects a response.
-    #[must_use]
-    pub fn awaited(&self) -> Option<u64> {
-        match self {
-            Self::Call(number, call)
-                if !matches!(**call, Call::ReportError(_) | Call::Compare(_)) =>
-            {
-                Some(*number)
+impl Node {
+    /// Passes a message to its handler, and sends the handler's response. An agent calls the
+    /// handlers itself, because it writes each response to the stream of its request.
+    pub fn handle_message(
+        &mut self,
+        from: NodeId,
+        task: TaskId,
+        message: NodeMessage,
+        view: &dyn NodeView,
+        now: Instant,
+    ) {
+        let is_theirs =
+            |turn: &UploadTurn, piece| (turn.to, turn.task, turn.piece) == (from, task, piece);
+        match message {
+            NodeMessage::Call(number, call) => {
+                let reply = self.answer_call(from, *call, view, now);
+                self.send(from, task, NodeMessage::Reply(number, Box::new(reply)));
             }
-            Self::Offer(number, _) => Some(*number),
-            _ => None,
+            NodeMessage::Reply(number, reply) => self.handle_reply(number, *reply, now),
+            NodeMessage::Offer(number, theirs) => {
+                let answer = self.answer_offer(from, *theirs, view, now);
+                self.send(from, task, NodeMessage::Offered(number, Box::new(answer)));
+            }
+            NodeMessage::Offered(number, answer) => match *answer {
+                SessionAnswer::Open(theirs) => {
+                    if !self.handle_offered(number, theirs, now) {
+                        self.send(from, task, NodeMessage::SessionEnded { serving: false });
+                    }
+                }
+                SessionAnswer::Final(theirs) => {
+                    let serving = theirs.have.is_some();
+                    if self.handle_offered(number, theirs, now) {
+                        self.handle_session_ended(from, &task, serving, now);
+                    }
+                }
+                SessionAnswer::Declined => self.handle_declined(number, now),
+            },
+            NodeMessage::SessionEnded { serving } => {
+                self.handle_session_ended(from, &task, serving, now);
+            }
+            NodeMessage::Ask(holds) => {
+                if let Err(refusal) = self.answer_ask(from, task, holds, view, now) {
+                    self.send(from, task, NodeMessage::NoTurn(refusal));
+                }
+            }
+            NodeMessage::Turn(ticket, suggested) => {
+                self.handle_turn(from, &task, ticket, suggested, now);
+            }
+            NodeMessage::NoTurn(refusal) => self.handle_no_turn(from, &task, refusal, view, now),
+            NodeMessage::Leave => self.end_turns(|turn| is_theirs(turn, None), view, now),
+            NodeMessage::Pass(ticket) => self.handle_pass(ticket, view, now),
+            NodeMessage::Take(ticket, piece) => {
+                if let Err(refusal) = self.answer_take(from, task, ticket, piece, view, now) {
+                    self.send(from, task, NodeMessage::NoPiece(piece, refusal));
+                }
+            }
+            NodeMessage::Cancel(piece) => {
+                self.end_turns(|turn| is_theirs(turn, Some(piece)), view, now);
+            }
+            NodeMessage::NoPiece(piece, refusal) => {
+                self.handle_piece_failed(from, &task, piece, refusal, view, now);
+            }
         }
     }
 }

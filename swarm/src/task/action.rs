@@ -104,6 +104,8 @@ pub enum Fallback {
     HomeSilent,
     /// Neighbours do not deliver within a reader's budget.
     PeersSlow,
+    /// No member responds to this node.
+    Isolated,
 }
 
 /// Why a ranged response ended early.

@@ -446,13 +446,16 @@ impl Downloader {
             + usize::from(self.link.pulls.sent.is_some() && self.link.pulls.may_lease)
     }
 
-    /// Sets the sum of [`Self::fetching`] over this node's other tasks.
-    pub fn handle_fetching_elsewhere(&mut self, runs: usize, now: Instant) {
+    /// Sets the sum of [`Self::fetching`] over this node's other tasks. Returns whether this task
+    /// had been waiting for that.
+    pub(crate) fn handle_fetching_elsewhere(&mut self, runs: usize, now: Instant) -> bool {
         self.origin.fetching_elsewhere = runs;
-        if self.link.pulls.throttled && self.may_fetch_more() {
+        let resumes = self.link.pulls.throttled && self.may_fetch_more();
+        if resumes {
             self.link.pull_at(now);
             self.advance(now);
         }
+        resumes
     }
 
     pub(super) fn may_fetch_more(&self) -> bool {

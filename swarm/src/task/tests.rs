@@ -1,5 +1,4 @@
-//! Seeded pulls in virtual time, with real homes, downloaders and upload queues on the toy network
-//! of [`net`].
+//! Seeded pulls in virtual time, with real nodes on the toy network of [`net`].
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -127,16 +126,14 @@ fn a_departed_node_is_not_a_source() {
     let gone = net.nodes[0].id;
     let id = net.id;
     for node in 0..3 {
-        net.nodes[node]
-            .core
+        net.cores[node]
             .home()
             .service_down(gone, ServiceDownRequest { task: id });
     }
     let at = net.index(net.homes(1)[0]);
     let now = net.now;
     let request = darter_tracker::RegisterRequest::new(id, Some(net.geometry), None);
-    let response = net.nodes[at]
-        .core
+    let response = net.cores[at]
         .home()
         .register(NodeId::from_bytes([77; 16]), request, now)
         .unwrap();

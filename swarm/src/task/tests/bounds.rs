@@ -147,13 +147,13 @@ fn requests_per_peer_are_bounded() {
         let (mut peer_most, mut all_most, mut uploads_most) = (0, 0, 0);
         while net.nodes.iter().any(|node| node.done_at.is_none()) {
             net.step();
-            for node in &net.nodes {
-                let neighbours = node.core.tasks().flat_map(|task| task.neighbours.values());
+            for core in &net.cores {
+                let neighbours = core.tasks().flat_map(|task| task.neighbours.values());
                 let in_flight = neighbours.map(|neighbour| neighbour.requested().count());
                 let in_flight: Vec<usize> = in_flight.collect();
                 peer_most = in_flight.iter().copied().max().unwrap_or(0).max(peer_most);
                 all_most = in_flight.iter().sum::<usize>().max(all_most);
-                uploads_most = node.core.uploads().active().max(uploads_most);
+                uploads_most = core.uploads().active().max(uploads_most);
             }
         }
         assert!(

@@ -1,5 +1,11 @@
 //! Ten nodes pull a 64 MiB blob while nodes die, freeze, get partitioned or restart. The lab runs
 //! the same scenarios with real agents.
+//!
+//! A failure names a seed. This plays it alone and prints every event:
+//!
+//! ```text
+//! DARTER_SEED=17 cargo test -p darter-swarm the_home_dies -- --nocapture
+//! ```
 
 use super::net::{Net, NetEvent};
 use super::*;
@@ -7,6 +13,9 @@ use super::*;
 /// Seeds per scenario, unless the environment overrides it.
 const SEEDS: u64 = 500;
 const SEEDS_VARIABLE: &str = "DARTER_SEEDS";
+
+/// Selects a single seed, whose events are printed.
+const SEED_VARIABLE: &str = "DARTER_SEED";
 
 const NODES: usize = 10;
 const PIECES: u32 = 256;
@@ -20,73 +29,76 @@ const ONE_SECOND: Duration = Duration::from_secs(1);
 
 /// The results of one scenario over all seeds.
 struct LossStats {
-    /// Copies fetched from the registry per seed, sorted.
-    copies: Vec<f64>,
-    /// The longest stall of each client on an undisturbed node, sorted.
-    stalls: Vec<Duration>,
+    /// Copies fetched from the registry, with the seed, sorted.
+    copies: Vec<(f64, u64)>,
+    /// The longest stall of each client on an undisturbed node, with the seed, sorted.
+    stalls: Vec<(Duration, u64)>,
+}
+
+/// Returns the value at a percentile, with its seed.
+fn percentile<T: Copy>(sorted: &[(T, u64)], percent: usize) -> (T, u64) {
+    sorted[(sorted.len() * percent).div_ceil(100) - 1]
 }
 
 impl LossStats {
-    fn stall(&self, percent: usize) -> Duration {
-        self.stalls[(self.stalls.len() * percent).div_ceil(100) - 1]
-    }
-
-    fn copies(&self, percent: usize) -> f64 {
-        self.copies[(self.copies.len() * percent).div_ceil(100) - 1]
-    }
-
     /// Checks the copies at p50, p99 and the maximum, and the stalls at p99.
-    fn check(&self, scene: &str, [half, most, all]: [f64; 3], stall_max: Duration) {
-        let copies = [50, 99, 100].map(|percent| self.copies(percent));
-        let figures = format!(
+    fn check(&self, scene: &str, copies_max: [f64; 3], stall_max: Duration) {
+        let copies = [50, 99, 100].map(|percent| percentile(&self.copies, percent));
+        let stalls = [50, 99, 100].map(|percent| percentile(&self.stalls, percent));
+        println!(
             "{scene}: copies p50 {:.3} p99 {:.3} max {:.3}; stalls p50 {:?} p99 {:?} max {:?}",
-            copies[0],
-            copies[1],
-            copies[2],
-            self.stall(50),
-            self.stall(99),
-            self.stall(100)
+            copies[0].0, copies[1].0, copies[2].0, stalls[0].0, stalls[1].0, stalls[2].0,
         );
-        println!("{figures}");
+        for ((copies, seed), most) in copies.into_iter().zip(copies_max).rev() {
+            assert!(
+                copies <= most,
+                "{scene}: {copies:.3} copies exceed {most}; replay with {SEED_VARIABLE}={seed}"
+            );
+        }
+        let (stall, seed) = stalls[1];
         assert!(
-            copies[0] <= half && copies[1] <= most && copies[2] <= all,
-            "{figures}"
+            stall <= stall_max,
+            "{scene}: a stall of {stall:?} exceeds {stall_max:?}; replay with {SEED_VARIABLE}={seed}"
         );
-        assert!(self.stall(99) <= stall_max, "{figures}");
     }
+}
+
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the core reads no environment; its tests may be asked for other seeds"
+)]
+fn number_from(variable: &str) -> Option<u64> {
+    let text = std::env::var(variable).ok()?;
+    Some(text.parse().expect("the variable is a number"))
 }
 
 /// Runs a scenario with every seed. `disturb` gets the swarm in mid-pull and returns the nodes
 /// whose clients are not counted.
-#[allow(
-    clippy::disallowed_methods,
-    reason = "the core reads no environment; its tests may be asked for more seeds"
-)]
 fn play(disturb: impl Fn(&mut Net) -> Vec<usize>) -> LossStats {
     let mut shown = LossStats {
         copies: Vec::new(),
         stalls: Vec::new(),
     };
-    let seeds = std::env::var(SEEDS_VARIABLE)
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(SEEDS);
-    for seed in 0..seeds {
+    let only = number_from(SEED_VARIABLE);
+    let all = 0..number_from(SEEDS_VARIABLE).unwrap_or(SEEDS);
+    for seed in only.map_or(all, |seed| seed..seed + 1) {
         let mut net = Net::new(NODES, PIECES, seed);
+        net.is_traced = only.is_some();
         let middle = net.rng.random_range(PIECES / 10..PIECES * 2 / 3);
         net.run_until(middle);
         let disturbed = disturb(&mut net);
         net.run();
         let copies = f64::from(net.fetched()) / f64::from(PIECES);
-        shown.copies.push(copies);
+        shown.copies.push((copies, seed));
         let others = net
             .nodes
             .iter()
             .enumerate()
             .filter(|(node, _)| !disturbed.contains(node));
-        shown.stalls.extend(others.map(|(_, node)| node.stall));
+        let stalls = others.map(|(_, node)| (node.stall, seed));
+        shown.stalls.extend(stalls);
     }
-    shown.copies.sort_by(f64::total_cmp);
+    shown.copies.sort_by(|one, other| one.0.total_cmp(&other.0));
     shown.stalls.sort_unstable();
     shown
 }
@@ -173,6 +185,6 @@ fn all_restart_one_after_the_other() {
         (0..2 * NODES).collect()
     };
     let mut shown = play(scene);
-    shown.stalls.push(Duration::ZERO);
+    shown.stalls.push((Duration::ZERO, 0));
     shown.check("restarted", [1.10, 1.50, 1.75], Duration::ZERO);
 }

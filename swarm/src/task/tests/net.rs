@@ -1,14 +1,15 @@
 //! A toy network with a virtual clock, fixed delays, few concurrent uploads per node and a registry
-//! that counts. Nodes can die, freeze, be partitioned and return. The real homes, downloaders and
-//! upload queues make all decisions.
+//! that counts. Nodes can die, freeze, be partitioned and return. Each is a real [`Core`], which
+//! makes all decisions.
 
 // A simulation needs a starting instant. Its own clock takes over from there.
 #![allow(clippy::disallowed_methods)]
 
 mod node;
+mod view;
 
 use super::*;
-use crate::node::{Node as Core, NodeMessage};
+use crate::node::{Node as Core, NodeMessage, RequestNumber};
 use crate::rendezvous;
 use crate::upload::Ticket;
 use darter_tracker::{Digest, PieceSize, Role};
@@ -21,8 +22,6 @@ const TRANSFER: Duration = Duration::from_millis(4);
 pub(super) const ORIGIN: Duration = Duration::from_millis(3);
 /// How far in advance the expiry of credentials is known.
 pub(super) const WARNING: Duration = Duration::from_millis(300);
-/// Timeout of a call to a silent member.
-const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of an unanswered handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Idle timeout of a connection.
@@ -36,13 +35,11 @@ const GOSSIP_DELAY_MS: std::ops::Range<u64> = 50..500;
 pub(super) enum NetEvent {
     Start,
     Wake,
-    Pulse,
     Said(usize, NodeMessage),
-    Unanswered(usize, u64),
+    NoHandshake(RequestNumber),
     SessionEnds(usize),
     Have(usize, Vec<PieceRange>),
     OriginPiece(RunId, PieceIndex),
-    Lapse(Ticket),
     /// A piece has arrived from this node.
     Came(usize, PieceIndex),
     /// An upload has completed.
@@ -69,9 +66,12 @@ pub(super) enum Misbehaviour {
 
 pub(super) struct NetNode {
     pub(super) id: NodeId,
-    pub(super) core: Core,
-    /// The pieces kept across a restart.
-    kept: Bitmap,
+    /// The pieces that it holds outside a pull.
+    stored: Bitmap,
+    /// Whether its pull has a home.
+    is_registered: bool,
+    /// The time at which it died or froze.
+    silent_since: Option<Instant>,
     pub(super) bad: Option<Misbehaviour>,
     runs: BTreeMap<RunId, (PieceRange, Instant)>,
     /// Its gossip view of the members.
@@ -97,6 +97,10 @@ pub(super) struct Net {
     /// The one-way latency.
     pub(super) wire: Duration,
     pub(super) nodes: Vec<NetNode>,
+    pub(super) cores: Vec<Core>,
+    seed: u64,
+    /// Whether to print every event.
+    pub(super) is_traced: bool,
     events: BTreeMap<(Instant, u64), (usize, NetEvent)>,
     sequence: u64,
     start: Instant,
@@ -129,6 +133,7 @@ pub(super) struct Net {
     pub(super) presumed_holders: BTreeSet<usize>,
     /// Nodes below this number are partitioned from the rest.
     parted: Option<usize>,
+    parted_at: Instant,
     tuning: Tuning,
     pub(super) rng: StdRng,
 }
@@ -155,6 +160,9 @@ impl Net {
         let mut net = Self {
             wire: WIRE,
             nodes: Vec::new(),
+            cores: Vec::new(),
+            seed,
+            is_traced: false,
             events: BTreeMap::new(),
             sequence: 0,
             start,
@@ -178,6 +186,7 @@ impl Net {
             loses_news: false,
             presumed_holders: BTreeSet::new(),
             parted: None,
+            parted_at: start,
             tuning: tuning(),
             rng: StdRng::seed_from_u64(seed),
         };
@@ -196,10 +205,14 @@ impl Net {
     pub(super) fn join(&mut self) -> usize {
         let number = self.nodes.len();
         let id = NodeId::from_bytes(self.rng.random());
+        let core = Core::new(id, self.tuning, self.rng.random(), self.now);
+        self.cores.push(core);
+        self.push(Duration::ZERO, number, NetEvent::Wake);
         self.nodes.push(NetNode {
             id,
-            core: Core::new(id, self.tuning, self.rng.random()),
-            kept: Bitmap::new(self.geometry.pieces()),
+            stored: Bitmap::new(self.geometry.pieces()),
+            is_registered: false,
+            silent_since: None,
             bad: None,
             runs: BTreeMap::new(),
             view: BTreeSet::new(),
@@ -213,8 +226,8 @@ impl Net {
             done_at: None,
             uploads: 0,
         });
-        for node in &mut self.nodes {
-            node.core.home().set_cluster_size(number + 1);
+        for core in &mut self.cores {
+            core.home().set_cluster_size(number + 1);
         }
         number
     }
@@ -223,7 +236,7 @@ impl Net {
     pub(super) fn hold(&mut self, node: usize) {
         let have = Bitmap::full(self.geometry.pieces());
         let holder = &mut self.nodes[node];
-        holder.core.keep((self.id, self.geometry), have);
+        holder.stored = have;
         (holder.absent, holder.done_at) = (true, Some(Duration::ZERO));
     }
 
@@ -253,16 +266,19 @@ impl Net {
         rendezvous::homes(self.nodes[node].id, self.ranked(node))
     }
 
-    /// A node's task, if it takes part in the pull.
-    pub(super) fn task(&self, node: usize) -> Option<&Downloader> {
-        self.nodes[node].core.task(&self.id)
+    /// The pieces that a node holds.
+    fn have(&self, node: usize) -> &Bitmap {
+        let pull = self.cores[node].pull(&self.id);
+        pull.map_or(&self.nodes[node].stored, |pull| pull.task.have())
+    }
+
+    fn is_apart(&self, one: usize, other: usize) -> bool {
+        self.parted
+            .is_some_and(|first| (one < first) != (other < first))
     }
 
     fn reaches(&self, from: usize, to: usize) -> bool {
-        let apart = self
-            .parted
-            .is_some_and(|first| (from < first) != (to < first));
-        self.nodes[from].alive && self.nodes[to].alive && !apart
+        self.nodes[from].alive && self.nodes[to].alive && !self.is_apart(from, to)
     }
 
     /// Runs until every live node's client is done. Panics after a minute of virtual time.
@@ -279,7 +295,7 @@ impl Net {
     /// Runs until some node holds `pieces` pieces, and returns that node.
     pub(super) fn run_until(&mut self, pieces: u32) -> usize {
         loop {
-            let held = |node: &usize| self.task(*node).map_or(0, |task| task.have().count());
+            let held = |node: &usize| self.have(*node).count();
             if let Some(node) = (0..self.nodes.len()).find(|node| held(node) >= pieces) {
                 return node;
             }
@@ -295,6 +311,12 @@ impl Net {
             self.state()
         );
         self.now = at;
+        if self.is_traced {
+            println!(
+                "{:10.6} node {node}: {event:?}",
+                (at - self.start).as_secs_f64()
+            );
+        }
         let alive = self.nodes[node].alive;
         match (event, &mut self.nodes[node].frozen) {
             (NetEvent::Freeze(frozen), _) => self.freeze(node, frozen),
@@ -312,12 +334,13 @@ impl Net {
 
     fn state(&self) -> Vec<String> {
         (0..self.nodes.len())
-            .map(|node| format!("{:?}", self.task(node).map(Downloader::have)))
+            .map(|node| format!("{:?}", self.have(node)))
             .collect()
     }
 
     pub(super) fn kill(&mut self, node: usize, known: std::ops::Range<u64>) {
         self.nodes[node].alive = false;
+        self.nodes[node].silent_since.get_or_insert(self.now);
         for other in 0..self.nodes.len() {
             if self.nodes[other].alive {
                 let noticed = Duration::from_millis(self.rng.random_range(known.clone()));
@@ -328,6 +351,7 @@ impl Net {
     }
 
     fn freeze(&mut self, node: usize, frozen: bool) {
+        self.nodes[node].silent_since = frozen.then_some(self.now);
         if frozen {
             self.nodes[node].frozen = Some(Vec::new());
         } else {
@@ -338,7 +362,7 @@ impl Net {
     }
 
     fn part(&mut self, first: Option<usize>) {
-        self.parted = first;
+        (self.parted, self.parted_at) = (first, self.now);
         let count = self.nodes.len();
         if let Some(first) = first {
             for (one, other) in
@@ -353,11 +377,8 @@ impl Net {
     /// Simulates an upgrade: the node leaves and returns with a new identity and the same pieces.
     fn restart(&mut self, node: usize) {
         self.kill(node, GOSSIP_DELAY_MS);
-        let kept = self.task(node).map(|task| task.have().clone());
         let new = self.join();
-        if let Some(kept) = kept {
-            self.nodes[new].kept = kept;
-        }
+        self.nodes[new].stored = self.have(node).clone();
         self.announce_member(new);
         // The node becomes ready, and gets a client, once the views have converged.
         self.push(Duration::from_secs(1), new, NetEvent::Start);
@@ -376,5 +397,13 @@ impl Net {
 
     pub(super) fn fetched(&self) -> u32 {
         self.registry.iter().sum()
+    }
+}
+
+impl Drop for Net {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            println!("the network's seed is {}", self.seed);
+        }
     }
 }

@@ -1,9 +1,7 @@
 //! Delivers events to the toy network's nodes and executes their outputs.
 
 use super::*;
-use crate::holdings::QUARTERS_ALL;
-use crate::home::swarm::ADVERTISERS;
-use crate::node::NodeOutput;
+use crate::node::{NodeOutput, PullEnding, PullStart};
 use crate::wire::Call;
 use darter_tracker::Mark;
 
@@ -18,25 +16,25 @@ impl Net {
             NetEvent::Wake => {
                 // Clear the wake-up, so that the next one is scheduled even for the same instant.
                 self.nodes[node].wake = now + Duration::from_secs(3600);
-                self.nodes[node].core.handle_timeout(now);
+                self.with(node, |core, view| core.handle_timeout(view, now));
             }
-            NetEvent::Pulse => self.pulse(node),
             NetEvent::Said(from, message) if self.reaches(from, node) => {
-                self.deliver(node, from, message)
+                let from = self.nodes[from].id;
+                self.with(node, |core, view| {
+                    core.handle_message(from, id, message, view, now)
+                });
             }
-            NetEvent::Unanswered(by, number) => {
-                let by = self.nodes[by].id;
-                self.nodes[node]
-                    .core
-                    .handle_unanswered(by, &id, number, now);
+            NetEvent::NoHandshake(number) => {
+                self.with(node, |core, view| {
+                    core.handle_unanswered(number, String::new(), view, now)
+                });
             }
             NetEvent::SessionEnds(peer) if !self.reaches(node, peer) => {
                 let peer = self.nodes[peer].id;
-                self.nodes[node].core.handle_disconnected(peer, now);
+                self.with(node, |core, view| core.handle_disconnected(peer, view, now));
             }
             NetEvent::Have(from, pieces) if self.reaches(from, node) => {
-                let from = self.nodes[from].id;
-                self.nodes[node].core.handle_have(from, &id, &pieces, now);
+                self.cores[node].handle_have(self.nodes[from].id, &id, &pieces, now);
             }
             NetEvent::OriginBusy(run, left) => {
                 self.tell(node, |task| {
@@ -55,26 +53,30 @@ impl Net {
             NetEvent::OriginPiece(run, piece) => {
                 self.tell(node, |task| task.handle_origin_piece(run, piece, now))
             }
-            NetEvent::Lapse(ticket) => self.nodes[node].core.handle_turn_expired(ticket, now),
-            NetEvent::Left(ticket) => self.nodes[node].core.handle_given(ticket, TRANSFER, now),
+            NetEvent::Left(ticket) => {
+                self.with(node, |core, view| {
+                    core.handle_uploaded(ticket, TRANSFER, view, now)
+                });
+            }
             NetEvent::Came(peer, piece) if self.reaches(peer, node) => {
                 let NetNode { id: from, bad, .. } = self.nodes[peer];
-                let core = &mut self.nodes[node].core;
-                if bad == Some(Misbehaviour::Lies) {
-                    core.handle_piece_failed(from, &id, piece, Some(ErrorKind::Mismatch), now);
-                } else {
-                    core.handle_piece(from, &id, piece, now);
-                }
+                self.with(node, |core, view| {
+                    if bad == Some(Misbehaviour::Lies) {
+                        let wrong = Some(ErrorKind::Mismatch);
+                        core.handle_piece_failed(from, &id, piece, wrong, view, now);
+                    } else if core.awaits_piece(from, &id, piece) {
+                        core.handle_piece(from, &id, piece, now);
+                    }
+                });
             }
             NetEvent::Gone(other) => {
                 self.nodes[node].view.remove(&other);
-                let gone = self.nodes[other].id;
-                self.nodes[node].core.home().member_down(gone);
-                self.reconsider_homes(node);
+                self.cores[node].handle_member_down(self.nodes[other].id, now);
+                self.with(node, |core, view| core.handle_members(view, now));
             }
             NetEvent::Come(other) => {
                 self.nodes[node].view.insert(other);
-                self.reconsider_homes(node);
+                self.with(node, |core, view| core.handle_members(view, now));
             }
             // The event was lost in transit or is obsolete.
             _ => {}
@@ -82,119 +84,40 @@ impl Net {
     }
 
     fn tell(&mut self, node: usize, tell: impl FnOnce(&mut Downloader)) {
-        self.nodes[node].core.tell(&self.id, self.now, tell);
+        self.cores[node].tell(&self.id, self.now, tell);
     }
 
     fn begin(&mut self, node: usize) {
         if self.nodes[node].absent {
             return;
         }
-        let (ranked, have, seed) = (
-            self.ranked(node),
-            self.nodes[node].kept.clone(),
-            self.rng.random(),
-        );
-        self.nodes[node]
-            .core
-            .begin((self.id, self.geometry), have, ranked, seed, self.now);
-        self.nodes[node].read_at = self.now;
-        self.push(times::PULSE, node, NetEvent::Pulse);
-    }
-
-    fn pulse(&mut self, node: usize) {
-        let alive =
-            |other: &usize| self.reaches(node, *other) && self.nodes[*other].frozen.is_none();
-        let alive: BTreeSet<NodeId> = (0..self.nodes.len())
-            .filter(alive)
-            .map(|other| self.nodes[other].id)
-            .collect();
-        self.nodes[node]
-            .core
-            .handle_pulse(|peer| alive.contains(&peer), self.now);
-        self.compare_homes(node);
-        self.push(times::PULSE, node, NetEvent::Pulse);
-    }
-
-    fn compare_homes(&mut self, node: usize) {
-        let (mut others, me) = (self.ranked(node), self.nodes[node].id);
-        others.retain(|other| *other != me);
-        self.nodes[node]
-            .core
-            .compare_homes(|_| others.clone(), self.now);
-    }
-
-    fn deliver(&mut self, node: usize, from: usize, message: NodeMessage) {
-        let called = matches!(message, NodeMessage::Call(..));
-        if matches!(&message, NodeMessage::Call(_, call) if matches!(**call, Call::Register(_))) {
-            self.learn(node);
-        }
-        let from = self.nodes[from].id;
-        self.nodes[node]
-            .core
-            .handle_message(from, self.id, message, self.now);
-        if called {
-            self.compare_homes(node);
-        }
-    }
-
-    /// Gives a home the holders known from gossip.
-    fn learn(&mut self, node: usize) {
-        let known = |other: &usize| self.nodes[*other].alive && self.reaches(node, *other);
-        let everybody: Vec<usize> = (0..self.nodes.len()).filter(known).collect();
-        let done = |other: &usize| self.nodes[*other].done_at.is_some();
-        let registered = |other: &usize| {
-            self.task(*other)
-                .is_some_and(|task| task.registered_home().is_some())
-        };
-        let whole = everybody
-            .iter()
-            .filter(|other| done(other))
-            .take(ADVERTISERS)
-            .chain(&self.presumed_holders);
-        let getting = everybody
-            .iter()
-            .filter(|other| registered(other) && !done(other))
-            .take(ADVERTISERS);
-        let known = whole
-            .map(|other| (other, QUARTERS_ALL))
-            .chain(getting.map(|other| (other, 1)));
-        let known: Vec<_> = known
-            .map(|(other, quarters)| (self.nodes[*other].id, quarters, self.geometry))
-            .collect();
-        self.nodes[node].core.home().teach(self.id, known, self.now);
-    }
-
-    fn reconsider_homes(&mut self, node: usize) {
-        let (ranked, members) = (self.ranked(node), self.ranked(node));
-        self.nodes[node].core.handle_members(
-            &self.id,
-            ranked,
-            |home| members.contains(&home),
-            self.now,
-        );
+        let (have, now) = (self.nodes[node].stored.clone(), self.now);
+        let start = PullStart::whole(self.id, self.geometry, have, self.rng.random());
+        self.with(node, |core, view| core.begin(start, view, now));
+        self.nodes[node].read_at = now;
     }
 
     /// Advances a node's client and executes the node's outputs.
     pub(super) fn follow(&mut self, node: usize) {
         self.read(node);
-        while let Some(output) = self.nodes[node].core.poll_output() {
+        while let Some(output) = self.with(node, |core, view| core.poll_output(view)) {
             self.execute(node, output);
         }
         // Only the latest wake-up counts. Earlier ones are ignored.
-        let Some(wake) = self.nodes[node].core.wake().map(|wake| wake.max(self.now)) else {
-            return;
-        };
+        let wake = self.cores[node].wake().max(self.now);
         if std::mem::replace(&mut self.nodes[node].wake, wake) != wake {
             self.push(wake - self.now, node, NetEvent::Wake);
         }
     }
 
     fn read(&mut self, node: usize) {
-        let (now, Some(have)) = (self.now, self.task(node).map(Downloader::have)) else {
+        let (now, id) = (self.now, self.id);
+        let Some(task) = self.cores[node].tasks().next() else {
             return;
         };
-        let (next, complete) = (have.prefix(), have.is_full());
+        let (next, complete) = (task.have().prefix(), task.is_complete());
         let this = &mut self.nodes[node];
+        this.is_registered = task.registered_home().is_some();
         if this.reader.replace(next) == Some(next) {
             return;
         }
@@ -203,7 +126,9 @@ impl Net {
             .max(now - std::mem::replace(&mut this.read_at, now));
         if complete {
             this.done_at.get_or_insert(now - self.start);
-            self.tell(node, |task| task.handle_reader_gone(READER, now));
+            this.stored = task.have().clone();
+            let whole = PullEnding::Whole(Vec::new());
+            self.with(node, |core, view| core.end(&id, whole, view, now));
         } else {
             self.tell(node, |task| {
                 task.handle_reader(READER, PieceIndex(next), now)
@@ -250,7 +175,8 @@ impl Net {
                 self.push(TRANSFER, node, NetEvent::Left(ticket));
             }
             // Homes learn of finished nodes directly.
-            NodeOutput::Announce(..) | NodeOutput::Stop(_) => {}
+            NodeOutput::Announce(..) | NodeOutput::Search(_) => {}
+            NodeOutput::Stop(_) | NodeOutput::Replied(..) => {}
         }
     }
 
@@ -264,16 +190,8 @@ impl Net {
         {
             Mark::Last.put(&mut request.lacking);
         }
-        if let Some(number) = message.awaited() {
-            let fails = if matches!(message, NodeMessage::Offer(..)) {
-                CONNECT_TIMEOUT
-            } else {
-                CALL_TIMEOUT
-            };
-            self.push(fails, node, NetEvent::Unanswered(to, number));
-        }
-        if let NodeMessage::Turn(ticket, _) = message {
-            self.push(times::GONE, node, NetEvent::Lapse(ticket));
+        if let NodeMessage::Offer(number, _) = message {
+            self.push(CONNECT_TIMEOUT, node, NetEvent::NoHandshake(number));
         }
         self.push(self.wire, to, NetEvent::Said(node, message));
     }

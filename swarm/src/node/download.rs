@@ -1,0 +1,222 @@
+//! The receiving side of a node: sessions with neighbours, their turns and their pieces.
+
+use std::time::Instant;
+
+use darter_tracker::{ErrorKind, NodeId, PieceIndex, PieceRange, TaskId};
+
+use super::{Node, NodeMessage, NodeOutput, NodeView, Refusal, RequestNumber};
+use crate::upload::Ticket;
+use crate::wire::Offer;
+
+/// The response to a peer's offer of a session.
+#[derive(Clone, Debug)]
+pub enum SessionAnswer {
+    /// The session is open, and this is its first message.
+    Open(Offer),
+    /// This node is not pulling the task, so no update follows this offer of its stored pieces.
+    Final(Offer),
+    /// The pull has enough sessions, or uses no peers.
+    Declined,
+}
+
+impl Node {
+    /// Answers a peer's offer of a session.
+    pub fn answer_offer(
+        &mut self,
+        from: NodeId,
+        theirs: Offer,
+        view: &dyn NodeView,
+        now: Instant,
+    ) -> SessionAnswer {
+        let task = theirs.task;
+        let Some(at) = self.find(&task) else {
+            let stored = view.stored(&task);
+            return SessionAnswer::Final(Offer {
+                task,
+                geometry: stored.as_ref().map(|blob| blob.geometry),
+                have: stored.map(|blob| blob.have).filter(|have| !have.is_empty()),
+                home: None,
+            });
+        };
+        self.member_responded(from);
+        let pull = &mut self.pulls[at].pull;
+        let answer = if pull.handle_offer(from, theirs, now) {
+            SessionAnswer::Open(pull.offer())
+        } else {
+            SessionAnswer::Declined
+        };
+        self.settle([at], now);
+        answer
+    }
+
+    /// Handles the response to this node's offer, and returns whether the session is open.
+    pub fn handle_offered(&mut self, number: RequestNumber, theirs: Offer, now: Instant) -> bool {
+        let Some((peer, task)) = self.close_offer(number) else {
+            return false;
+        };
+        self.member_responded(peer);
+        let Some(at) = self.find(&task) else {
+            return false;
+        };
+        let pull = &mut self.pulls[at].pull;
+        let is_open = pull.handle_offered(peer, theirs, now);
+        // Pieces that arrived after the offer was sent were announced only to older sessions.
+        if is_open && !pull.task.have().is_empty() {
+            self.outputs.push_back(NodeOutput::Have {
+                peers: vec![peer],
+                task,
+                pieces: PieceRange::gather(pull.task.have().iter()),
+            });
+        }
+        self.settle([at], now);
+        is_open
+    }
+
+    /// Handles a peer's refusal of this node's offer.
+    pub fn handle_declined(&mut self, number: RequestNumber, now: Instant) {
+        if let Some((peer, task)) = self.close_offer(number) {
+            self.with_task(&task, now, |pull| pull.handle_declined(peer, now));
+        }
+    }
+
+    /// Handles a neighbour's announcement of new pieces.
+    pub fn handle_have(&mut self, from: NodeId, task: &TaskId, new: &[PieceRange], now: Instant) {
+        self.tell(task, now, |task| task.handle_have(from, new, now));
+    }
+
+    /// Handles the end of a session. `serving` means that the peer still serves the pieces that it
+    /// offered.
+    pub fn handle_session_ended(
+        &mut self,
+        peer: NodeId,
+        task: &TaskId,
+        serving: bool,
+        now: Instant,
+    ) {
+        self.with_task(task, now, |pull| {
+            pull.handle_session_ended(peer, serving, now);
+        });
+    }
+
+    /// Takes a neighbour's turn if a download slot is free, and passes it up otherwise.
+    pub fn handle_turn(
+        &mut self,
+        from: NodeId,
+        task: &TaskId,
+        ticket: Ticket,
+        suggested: Option<PieceIndex>,
+        now: Instant,
+    ) {
+        self.member_responded(from);
+        let Some(at) = self.find(task) else {
+            return self.send(from, *task, NodeMessage::Pass(ticket));
+        };
+        let active = &mut self.pulls[at];
+        let has_slot = self.intake.take(active.piece_bytes());
+        let piece = active.pull.task.handle_turn(from, suggested, has_slot, now);
+        let keeps_slot = piece.is_some_and(|piece| active.in_flight.insert((from, piece)));
+        if has_slot && !keeps_slot {
+            self.intake.release(active.piece_bytes());
+        }
+        let response = piece.map_or(NodeMessage::Pass(ticket), |piece| {
+            NodeMessage::Take(ticket, piece)
+        });
+        self.send(from, *task, response);
+        self.settle([at], now);
+    }
+
+    /// Handles a neighbour that offers no turn.
+    pub fn handle_no_turn(
+        &mut self,
+        from: NodeId,
+        task: &TaskId,
+        refusal: Refusal,
+        view: &dyn NodeView,
+        now: Instant,
+    ) {
+        if refusal == Some(ErrorKind::Unreachable) {
+            self.member_failed(from, view, now);
+        }
+        self.tell(task, now, |task| {
+            task.handle_turn_failed(from, refusal, now)
+        });
+    }
+
+    /// Whether a piece has been requested from `peer` and not cancelled.
+    #[must_use]
+    pub fn awaits_piece(&self, peer: NodeId, task: &TaskId, piece: PieceIndex) -> bool {
+        self.find(task)
+            .is_some_and(|at| self.pulls[at].in_flight.contains(&(peer, piece)))
+    }
+
+    /// Handles a piece from a peer, after it has been stored.
+    pub fn handle_piece(&mut self, from: NodeId, task: &TaskId, piece: PieceIndex, now: Instant) {
+        self.handle_throttled_piece(from, task, piece, now);
+        self.handle_throttle_over(from, task, piece, now);
+    }
+
+    /// Handles a stored piece that keeps its download slot until [`Self::handle_throttle_over`].
+    /// This enforces a rate limit.
+    pub fn handle_throttled_piece(
+        &mut self,
+        from: NodeId,
+        task: &TaskId,
+        piece: PieceIndex,
+        now: Instant,
+    ) {
+        self.member_responded(from);
+        let Some(at) = self.find(task) else { return };
+        let length = self.pulls[at].pull.task.geometry().piece_length(piece);
+        self.intake.came(length, now);
+        self.with_pull(at, now, |pull| pull.task.handle_piece(from, piece, now));
+    }
+
+    /// Releases the download slot of a piece that has arrived.
+    pub fn handle_throttle_over(
+        &mut self,
+        from: NodeId,
+        task: &TaskId,
+        piece: PieceIndex,
+        now: Instant,
+    ) {
+        if let Some(at) = self.find(task) {
+            self.release_slot(at, from, piece);
+            self.settle([], now);
+        }
+    }
+
+    /// Handles a piece that a peer did not deliver, or delivered corrupt.
+    pub fn handle_piece_failed(
+        &mut self,
+        from: NodeId,
+        task: &TaskId,
+        piece: PieceIndex,
+        refusal: Refusal,
+        view: &dyn NodeView,
+        now: Instant,
+    ) {
+        if refusal == Some(ErrorKind::Unreachable) {
+            self.member_failed(from, view, now);
+        }
+        let Some(at) = self.find(task) else { return };
+        self.release_slot(at, from, piece);
+        self.with_pull(at, now, |pull| {
+            pull.task.handle_piece_failed(from, piece, refusal, now);
+        });
+    }
+
+    /// Handles the loss of the connection to `peer`, which ends its sessions and its turns.
+    pub fn handle_disconnected(&mut self, peer: NodeId, view: &dyn NodeView, now: Instant) {
+        for at in 0..self.pulls.len() {
+            self.with_pull(at, now, |pull| pull.handle_disconnected(peer, now));
+        }
+        self.end_turns(|turn| turn.to == peer, view, now);
+    }
+
+    pub(super) fn release_slot(&mut self, at: usize, peer: NodeId, piece: PieceIndex) {
+        let active = &mut self.pulls[at];
+        if active.in_flight.remove(&(peer, piece)) {
+            self.intake.release(active.piece_bytes());
+        }
+    }
+}

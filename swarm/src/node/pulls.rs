@@ -1,0 +1,366 @@
+//! Starts and ends pulls, shares the node's limits between them, and turns their actions into
+//! outputs.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Instant;
+
+use darter_tracker::{
+    Added, Bitmap, ClientErrorRequest, Geometry, NodeId, PieceIndex, PieceRange, RegisterRequest,
+    ReportPieceRequest, ServiceDownRequest, TaskId,
+};
+
+use super::requests::RequestKind;
+use super::{Node, NodeMessage, NodeOutput, NodeView};
+use crate::liveness::PacketCounts;
+use crate::pull::{Advertisement, Pull};
+use crate::task::{Action, Downloader, Fallback};
+use crate::upload::UnsharedPieces;
+use crate::wire::Call;
+
+/// The parameters of a new pull.
+#[derive(Debug)]
+pub struct PullStart {
+    /// The task.
+    pub task: TaskId,
+    /// Its piece layout.
+    pub geometry: Geometry,
+    /// The pieces that the node already holds.
+    pub have: Bitmap,
+    /// The pieces that clients read, or `None` for all.
+    pub parts: Option<Bitmap>,
+    /// Whether to use only the registry, because the blob has failed its digest check before.
+    pub alone: bool,
+    /// Seeds the tie-breaks.
+    pub seed: u64,
+}
+
+impl PullStart {
+    /// Describes a pull of a whole blob.
+    #[must_use]
+    pub fn whole(task: TaskId, geometry: Geometry, have: Bitmap, seed: u64) -> Self {
+        Self {
+            task,
+            geometry,
+            have,
+            parts: None,
+            alone: false,
+            seed,
+        }
+    }
+}
+
+/// The outcome of a pull.
+#[derive(Debug)]
+pub enum PullEnding {
+    /// The blob is complete and matches its digest. The complaints name the members that signed
+    /// wrong pieces in an earlier attempt.
+    Whole(Vec<ClientErrorRequest>),
+    /// The pull has failed, or has no reader any more.
+    Incomplete,
+}
+
+/// A pull and its share of the node's state.
+#[derive(Debug)]
+pub(super) struct ActivePull {
+    pub(super) pull: Pull,
+    /// The pieces that occupy a download slot, with their senders.
+    pub(super) in_flight: BTreeSet<(NodeId, PieceIndex)>,
+    pub(super) unshared: UnsharedPieces,
+    pub(super) wake: Instant,
+    /// Packet counts of the members that owe a response.
+    packets: PacketCounts,
+    /// The run count that the other pulls know.
+    runs: usize,
+    /// Whether the pull has no homes because the node is isolated. It still accepts sessions.
+    isolated: bool,
+}
+
+impl ActivePull {
+    /// The size of the pull's largest piece.
+    pub(super) fn piece_bytes(&self) -> u32 {
+        self.pull.task.geometry().piece_size().bytes()
+    }
+}
+
+impl Node {
+    /// Returns the pull of a task.
+    #[must_use]
+    pub fn pull(&self, task: &TaskId) -> Option<&Pull> {
+        Some(&self.pulls[self.find(task)?].pull)
+    }
+
+    /// The downloaders of all pulls, in start order.
+    pub fn tasks(&self) -> impl Iterator<Item = &Downloader> {
+        self.pulls.iter().map(|active| &active.pull.task)
+    }
+
+    /// Starts a pull, unless the task has one.
+    pub fn begin(&mut self, start: PullStart, view: &dyn NodeView, now: Instant) {
+        if self.find(&start.task).is_some() {
+            return;
+        }
+        self.mark_active(now);
+        let isolated = !start.alone && self.reach.isolation.is_isolated(now);
+        let homes = if start.alone {
+            Vec::new()
+        } else {
+            self.reach.homes(self.id, &start.task, view, now)
+        };
+        let mut task = Downloader::new(
+            start.task,
+            start.geometry,
+            start.have,
+            homes,
+            start.seed,
+            now,
+        );
+        task.set_tuning(self.tuning);
+        task.handle_parts(start.parts, now);
+        task.handle_fetching_elsewhere(self.pulls.iter().map(|other| other.runs).sum(), now);
+        self.pulls.push(ActivePull {
+            pull: Pull::new(task, start.alone),
+            in_flight: BTreeSet::new(),
+            unshared: UnsharedPieces::default(),
+            wake: now,
+            packets: PacketCounts::default(),
+            runs: 0,
+            isolated,
+        });
+        if isolated {
+            self.count_isolation(start.task);
+        }
+        self.settle([self.pulls.len() - 1], now);
+    }
+
+    /// Delivers an event from the registry or from a reader to the downloader of `task`.
+    pub fn tell(&mut self, task: &TaskId, now: Instant, f: impl FnOnce(&mut Downloader)) {
+        self.with_task(task, now, |pull| f(&mut pull.task));
+    }
+
+    /// Ends a pull, and informs its neighbours and its home. Peers are then served from the cache.
+    pub fn end(&mut self, task: &TaskId, ending: PullEnding, view: &dyn NodeView, now: Instant) {
+        let Some(at) = self.find(task) else { return };
+        let mut ended = self.pulls.remove(at);
+        self.detach_requests(task);
+        self.intake.leave(task);
+        for (peer, piece) in &ended.in_flight {
+            self.intake.release(ended.piece_bytes());
+            self.send(*peer, *task, NodeMessage::Cancel(*piece));
+        }
+        // The pull may have been offered a slot that it will not use.
+        self.intake.pass_on();
+        match (ending, ended.pull.task.home()) {
+            (PullEnding::Whole(complaints), _) => {
+                self.report_whole(&mut ended.pull, complaints, view, now);
+            }
+            (PullEnding::Incomplete, Some(home)) => {
+                let call = Call::ServiceDown(ServiceDownRequest { task: *task });
+                self.call(home, *task, RequestKind::Notice(Vec::new()), call, now);
+            }
+            (PullEnding::Incomplete, None) => {}
+        }
+        for peer in ended.pull.sessions() {
+            self.send(peer, *task, NodeMessage::SessionEnded { serving: true });
+        }
+        let resumed = self.share_run_counts(now);
+        self.settle(resumed, now);
+    }
+
+    /// Tells neighbours, the home and the cluster that this node holds the whole blob.
+    fn report_whole(
+        &mut self,
+        pull: &mut Pull,
+        complaints: Vec<ClientErrorRequest>,
+        view: &dyn NodeView,
+        now: Instant,
+    ) {
+        let (task, geometry) = (pull.task.id(), pull.task.geometry());
+        // The digest may match before the downloader has heard of the last pieces.
+        let pieces = vec![PieceRange {
+            first: PieceIndex(0),
+            count: geometry.pieces(),
+        }];
+        let mut peers: Vec<NodeId> = pull.sessions().collect();
+        peers.dedup();
+        self.outputs.push_back(NodeOutput::Have {
+            peers,
+            task,
+            pieces: pieces.clone(),
+        });
+        let (home, call) = if let Some(home) = pull.task.home() {
+            let request = ReportPieceRequest {
+                task,
+                lease: None,
+                pieces,
+                release: false,
+                pause: Added::default(),
+            };
+            (home, Call::ReportPiece(request))
+        } else {
+            // The pull used only the registry, so no home knows this node. An isolated node also
+            // tries to register.
+            let have = Bitmap::full(geometry.pieces());
+            let request = RegisterRequest::new(task, Some(geometry), Some(have));
+            let homes = self.reach.responsive_homes(self.id, &task, view, now);
+            (homes[0], Call::Register(request))
+        };
+        self.call(home, task, RequestKind::Notice(complaints), call, now);
+        self.announce(task, geometry, pull.poll_progress(true));
+    }
+
+    /// Supplies the pulls with signs of life, and with the start or end of an isolation.
+    pub(super) fn pulse_pulls(&mut self, view: &dyn NodeView, now: Instant) {
+        let isolated = self.reach.isolation.is_isolated(now);
+        for at in 0..self.pulls.len() {
+            let active = &mut self.pulls[at];
+            let packets = &mut active.packets;
+            let alive = |members| packets.since(members, |node| view.received(node));
+            active.pull.handle_pulse(alive, now);
+            if active.isolated != isolated && !active.pull.is_alone() {
+                active.isolated = isolated;
+                if isolated {
+                    let task = active.pull.task.id();
+                    self.count_isolation(task);
+                }
+                self.update_homes(at, view, now);
+            }
+            self.with_pull(at, now, |pull| pull.task.handle_timeout(now));
+        }
+    }
+
+    fn count_isolation(&mut self, task: TaskId) {
+        let action = Action::CountFallback(Fallback::Isolated);
+        self.outputs.push_back(NodeOutput::Registry(task, action));
+    }
+
+    pub(super) fn update_homes(&mut self, at: usize, view: &dyn NodeView, now: Instant) {
+        let (task, isolated) = (self.pulls[at].pull.task.id(), self.pulls[at].isolated);
+        let homes = if isolated {
+            Vec::new()
+        } else {
+            self.reach.responsive_homes(self.id, &task, view, now)
+        };
+        let may_stay = |home| !isolated && view.is_member(home);
+        self.with_pull(at, now, |pull| pull.handle_members(homes, may_stay, now));
+    }
+
+    pub(super) fn find(&self, task: &TaskId) -> Option<usize> {
+        self.pulls
+            .iter()
+            .position(|active| active.pull.task.id() == *task)
+    }
+
+    pub(super) fn with_task(&mut self, task: &TaskId, now: Instant, f: impl FnOnce(&mut Pull)) {
+        if let Some(at) = self.find(task) {
+            self.with_pull(at, now, f);
+        }
+    }
+
+    pub(super) fn with_pull(&mut self, at: usize, now: Instant, f: impl FnOnce(&mut Pull)) {
+        f(&mut self.pulls[at].pull);
+        self.settle([at], now);
+    }
+
+    /// Executes the actions of the `changed` pulls, and of the pulls that may continue as a result.
+    pub(super) fn settle(&mut self, changed: impl IntoIterator<Item = usize>, now: Instant) {
+        let (mut changed, mut resumed) = (changed.into_iter(), VecDeque::new());
+        while let Some(at) = changed
+            .next()
+            .or_else(|| resumed.pop_front())
+            .or_else(|| self.offer_free_slot(now))
+        {
+            while let Some(action) = self.pulls[at].pull.task.poll_action() {
+                self.execute(at, action, now);
+            }
+            let active = &mut self.pulls[at];
+            let (task, geometry) = (active.pull.task.id(), active.pull.task.geometry());
+            active.wake = active.pull.task.poll_timeout(now);
+            if active.pull.task.is_starved() {
+                self.intake.wait(task, active.piece_bytes());
+            } else {
+                self.intake.leave(&task);
+            }
+            let runs = active.pull.task.fetching();
+            let runs_changed = std::mem::replace(&mut active.runs, runs) != runs;
+            let progress = active.pull.poll_progress(false);
+            self.announce(task, geometry, progress);
+            if runs_changed {
+                resumed.extend(self.share_run_counts(now));
+            }
+        }
+    }
+
+    /// Offers a free download slot to the pull that has waited longest, and returns that pull.
+    fn offer_free_slot(&mut self, now: Instant) -> Option<usize> {
+        let task = self.intake.poll_capacity()?;
+        let at = self.find(&task)?;
+        if !self.pulls[at].pull.task.handle_capacity(now) {
+            self.intake.pass_on();
+        }
+        Some(at)
+    }
+
+    /// Tells each pull how many registry runs the others have, and returns the pulls that continue
+    /// as a result. The oldest pull gets a free run.
+    fn share_run_counts(&mut self, now: Instant) -> Vec<usize> {
+        let mut total: usize = self.pulls.iter().map(|active| active.runs).sum();
+        let mut resumed = Vec::new();
+        for (at, active) in self.pulls.iter_mut().enumerate() {
+            let (task, others) = (&mut active.pull.task, total - active.runs);
+            if task.handle_fetching_elsewhere(others, now) {
+                total = total.max(others + task.fetching());
+                resumed.push(at);
+            }
+        }
+        resumed
+    }
+
+    fn announce(&mut self, task: TaskId, geometry: Geometry, progress: Option<Advertisement>) {
+        let announcement = progress.map(|progress| NodeOutput::Announce(task, geometry, progress));
+        self.outputs.extend(announcement);
+    }
+
+    fn execute(&mut self, at: usize, action: Action, now: Instant) {
+        let active = &mut self.pulls[at];
+        let task = active.pull.task.id();
+        let own = |lease| RequestKind::Pull(task, lease);
+        match action {
+            Action::Register { home, request } => {
+                self.call(home, task, own(None), Call::Register(request), now);
+            }
+            Action::Pull { home, request } => {
+                self.call(home, task, own(None), Call::PullPiece(request), now);
+            }
+            Action::Report { home, request } => {
+                let kind = own(request.lease);
+                self.call(home, task, kind, Call::ReportPiece(request), now);
+            }
+            Action::Blame { home, request } => self.complain(home, request, now),
+            Action::Connect { peer } => {
+                let offer = Box::new(active.pull.offer());
+                let number = self.open_request(peer, RequestKind::Session(task), now);
+                self.send(peer, task, NodeMessage::Offer(number, offer));
+            }
+            Action::Ask { peer } => {
+                let holds = active.pull.task.have().count();
+                self.send(peer, task, NodeMessage::Ask(holds));
+            }
+            Action::Decline { peer } => self.send(peer, task, NodeMessage::Leave),
+            Action::Cancel { peer, piece } => {
+                self.release_slot(at, peer, piece);
+                self.send(peer, task, NodeMessage::Cancel(piece));
+            }
+            Action::Have { peers, pieces } => self.outputs.push_back(NodeOutput::Have {
+                peers,
+                task,
+                pieces,
+            }),
+            Action::Fetch { .. }
+            | Action::ReadOn { .. }
+            | Action::Stop { .. }
+            | Action::CountFallback(_) => {
+                self.outputs.push_back(NodeOutput::Registry(task, action));
+            }
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! This node's unanswered calls and offers, and their timeouts.
+
+use std::time::Instant;
+
+use darter_tracker::{ClientErrorRequest, LeaseId, NodeId, TaskId, TrackerError};
+
+use super::{Node, NodeMessage, NodeOutput, NodeView};
+use crate::times;
+use crate::wire::{Call, Reply};
+
+/// Identifies a call or an offer, and its response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RequestNumber(pub u64);
+
+/// A request without a response.
+#[derive(Debug)]
+pub(super) struct OpenRequest {
+    to: NodeId,
+    pub(super) kind: RequestKind,
+    sent: Instant,
+    /// The recipient's packet count when the request was sent.
+    received: u64,
+    /// The next check for signs of life, and the packet count at the previous one.
+    check: (Instant, u64),
+}
+
+/// The recipient of a response.
+#[derive(Debug)]
+pub(super) enum RequestKind {
+    /// A pull's call, with the lease that it reports on.
+    Pull(TaskId, Option<LeaseId>),
+    /// A pull's offer of a session.
+    Session(TaskId),
+    /// The home's news for another home.
+    News,
+    /// A call whose reply is ignored. The complaints follow it if it succeeds.
+    Notice(Vec<ClientErrorRequest>),
+    /// A call that the node's caller sends.
+    External,
+}
+
+impl Node {
+    /// Tracks a call that the caller sends to `home` for a purpose other than a pull. Its result
+    /// is a [`NodeOutput::Replied`].
+    pub fn expect_reply(
+        &mut self,
+        home: NodeId,
+        view: &dyn NodeView,
+        now: Instant,
+    ) -> RequestNumber {
+        let number = self.open_request(home, RequestKind::External, now);
+        self.record_sent(number, view);
+        number
+    }
+
+    /// Records that a call or an offer is leaving this node.
+    pub(super) fn record_sent(&mut self, number: RequestNumber, view: &dyn NodeView) {
+        if let Some(request) = self.requests.get_mut(&number) {
+            request.received = view.received(request.to);
+            request.check.1 = request.received;
+        }
+    }
+
+    /// Handles the reply to a call.
+    pub fn handle_reply(&mut self, number: RequestNumber, reply: Reply, now: Instant) {
+        let Some(OpenRequest { to, kind, .. }) = self.requests.remove(&number) else {
+            return;
+        };
+        if !matches!(kind, RequestKind::News) {
+            self.home_responded(to);
+        }
+        self.deliver_reply(number, to, kind, reply, now);
+    }
+
+    /// Handles a call or an offer that the transport could not complete.
+    pub fn handle_unanswered(
+        &mut self,
+        number: RequestNumber,
+        reason: String,
+        view: &dyn NodeView,
+        now: Instant,
+    ) {
+        let Some(request) = self.requests.remove(&number) else {
+            return;
+        };
+        match request.kind {
+            RequestKind::News => {}
+            RequestKind::Session(_) => self.member_failed(request.to, view, now),
+            _ => self.home_failed(request.to, request.received, view, now),
+        }
+        let failure = Reply::Failed(TrackerError::Unreachable { reason });
+        self.deliver_reply(number, request.to, request.kind, failure, now);
+    }
+
+    /// Handles a caller that no longer waits for its reply. A home that has been silent until now
+    /// counts as failed, so that the next caller does not wait for it too.
+    pub fn handle_abandoned(&mut self, number: RequestNumber, view: &dyn NodeView, now: Instant) {
+        if let Some(request) = self.requests.remove(&number)
+            && now >= request.sent + times::SILENCE
+            && view.received(request.to) == request.received
+        {
+            self.home_failed(request.to, request.received, view, now);
+        }
+    }
+
+    fn deliver_reply(
+        &mut self,
+        number: RequestNumber,
+        from: NodeId,
+        kind: RequestKind,
+        reply: Reply,
+        now: Instant,
+    ) {
+        match (kind, reply) {
+            (RequestKind::Pull(task, lease), reply) => {
+                self.with_task(&task, now, |pull| {
+                    pull.handle_reply(from, lease, reply, now)
+                });
+            }
+            (RequestKind::Session(task), _) => {
+                self.with_task(&task, now, |pull| pull.task.handle_unreachable(from, now));
+            }
+            (RequestKind::News, Reply::Compared(Some(news))) => {
+                self.home().handle_news(from, news, now);
+            }
+            (RequestKind::News, _) => {}
+            (RequestKind::Notice(_), Reply::Failed(error)) => {
+                tracing::debug!(home = %from, %error, "a report to a home failed");
+            }
+            (RequestKind::Notice(complaints), _) => {
+                for complaint in complaints {
+                    self.complain(from, complaint, now);
+                }
+            }
+            (RequestKind::External, reply) => {
+                let output = NodeOutput::Replied(number, Box::new(reply));
+                self.outputs.push_back(output);
+            }
+        }
+    }
+
+    /// Fails the requests that have timed out. A call lasts longer while its home sends packets.
+    pub(super) fn expire_requests(&mut self, view: &dyn NodeView, now: Instant) {
+        let mut expired = Vec::new();
+        for (number, request) in &mut self.requests {
+            let (due, before) = request.check;
+            if now < due {
+                continue;
+            }
+            let received = view.received(request.to);
+            request.check = (now + times::GONE, received);
+            if received == before || now >= request.sent + times::TIMEOUT {
+                expired.push(*number);
+            }
+        }
+        for number in expired {
+            self.handle_unanswered(number, "no answer in time".to_owned(), view, now);
+        }
+    }
+
+    /// Reports a peer's failure to a home.
+    pub(super) fn complain(&mut self, home: NodeId, complaint: ClientErrorRequest, now: Instant) {
+        let (task, kind) = (complaint.task, RequestKind::Notice(Vec::new()));
+        self.call(home, task, kind, Call::ReportError(complaint), now);
+    }
+
+    pub(super) fn call(
+        &mut self,
+        home: NodeId,
+        task: TaskId,
+        kind: RequestKind,
+        call: Call,
+        now: Instant,
+    ) {
+        let number = self.open_request(home, kind, now);
+        self.send(home, task, NodeMessage::Call(number, Box::new(call)));
+    }
+
+    pub(super) fn open_request(
+        &mut self,
+        to: NodeId,
+        kind: RequestKind,
+        now: Instant,
+    ) -> RequestNumber {
+        self.mark_active(now);
+        self.last_request.0 += 1;
+        // A session may need two handshakes.
+        let patience = match kind {
+            RequestKind::Session(_) => times::TIMEOUT,
+            _ => times::GONE,
+        };
+        let request = OpenRequest {
+            to,
+            kind,
+            sent: now,
+            received: 0,
+            check: (now + patience, 0),
+        };
+        self.requests.insert(self.last_request, request);
+        self.last_request
+    }
+
+    /// Takes the offer `number`, and returns its recipient and task.
+    pub(super) fn close_offer(&mut self, number: RequestNumber) -> Option<(NodeId, TaskId)> {
+        let request = self.requests.get(&number)?;
+        let (peer, &RequestKind::Session(task)) = (request.to, &request.kind) else {
+            return None;
+        };
+        self.requests.remove(&number);
+        Some((peer, task))
+    }
+
+    /// Detaches the requests of a pull that has ended. Its calls still show whether homes respond.
+    pub(super) fn detach_requests(&mut self, ended: &TaskId) {
+        self.requests.retain(|_, request| {
+            if matches!(&request.kind, RequestKind::Pull(task, _) if task == ended) {
+                request.kind = RequestKind::Notice(Vec::new());
+            }
+            !matches!(&request.kind, RequestKind::Session(task) if task == ended)
+        });
+    }
+}

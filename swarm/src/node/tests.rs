@@ -1,0 +1,353 @@
+//! Rules that span the parts of a node.
+
+#![allow(clippy::disallowed_methods, reason = "tests need a starting instant")]
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use darter_tracker::{
+    Bitmap, Digest, Geometry, PieceIndex, PieceSize, RegisterRequest, TrackerError,
+};
+
+use super::upload::{LINGERING_MAX, UNUSED_TURNS_MAX};
+use super::*;
+use crate::task::{Action, Fallback};
+use crate::upload::AHEAD;
+use crate::wire::{Call, Offer, Reply};
+
+const PIECES: u32 = 64;
+
+/// The task that the node has in its cache.
+const CACHED: u8 = 200;
+
+fn member(number: u8) -> NodeId {
+    NodeId::from_bytes([number; 16])
+}
+
+fn task(number: u8) -> TaskId {
+    TaskId::blob(Digest::Sha256([number; 32]))
+}
+
+fn geometry() -> Geometry {
+    Geometry::new(u64::from(PIECES) << 18, PieceSize::new(1 << 18).unwrap()).unwrap()
+}
+
+/// A cluster in which the node under test, member 0, ranks last.
+struct FixedView {
+    others: u8,
+    /// The packet count of every member.
+    packets: u64,
+}
+
+impl NodeView for FixedView {
+    fn members(&self) -> usize {
+        usize::from(self.others) + 1
+    }
+
+    fn is_member(&self, node: NodeId) -> bool {
+        node <= member(self.others)
+    }
+
+    fn ranked(&self, _: &TaskId) -> Vec<NodeId> {
+        (1..=self.others).chain([0]).map(member).collect()
+    }
+
+    fn received(&self, _: NodeId) -> u64 {
+        self.packets
+    }
+
+    fn holders(&self, _: &TaskId) -> Vec<(NodeId, u8)> {
+        Vec::new()
+    }
+
+    fn announced_geometry(&self, _: &TaskId) -> Option<Geometry> {
+        None
+    }
+
+    fn stored(&self, id: &TaskId) -> Option<StoredBlob> {
+        (*id == task(CACHED)).then(|| StoredBlob {
+            geometry: geometry(),
+            have: Bitmap::full(PIECES),
+            is_whole: true,
+        })
+    }
+}
+
+struct NodeBench {
+    node: Node,
+    view: FixedView,
+    now: Instant,
+}
+
+impl NodeBench {
+    fn new(others: u8) -> Self {
+        let now = Instant::now();
+        Self {
+            node: Node::new(member(0), Tuning::DEFAULT, 1, now),
+            view: FixedView { others, packets: 0 },
+            now,
+        }
+    }
+
+    fn outputs(&mut self) -> Vec<NodeOutput> {
+        std::iter::from_fn(|| self.node.poll_output(&self.view)).collect()
+    }
+
+    /// Lets time pass and returns the outputs. The members send packets if they are `alive`.
+    fn wait(&mut self, time: Duration, alive: bool) -> Vec<NodeOutput> {
+        let (end, mut outputs) = (self.now + time, self.outputs());
+        while self.node.wake() <= end {
+            self.now = self.node.wake();
+            self.view.packets += u64::from(alive);
+            self.node.handle_timeout(&self.view, self.now);
+            outputs.extend(self.outputs());
+        }
+        self.now = end;
+        outputs
+    }
+
+    fn ask(&mut self, peer: u8) -> Ticket {
+        let (view, now) = (&self.view, self.now);
+        let ticket = self
+            .node
+            .answer_ask(member(peer), task(CACHED), 0, view, now);
+        ticket.unwrap()
+    }
+
+    fn take(&mut self, peer: u8, ticket: Ticket) -> Result<(), Refusal> {
+        let (view, now) = (&self.view, self.now);
+        self.node
+            .answer_take(member(peer), task(CACHED), ticket, PieceIndex(1), view, now)
+    }
+
+    fn upload(&mut self, peer: u8) -> Ticket {
+        let ticket = self.ask(peer);
+        self.take(peer, ticket).unwrap();
+        ticket
+    }
+
+    fn begin(&mut self, number: u8) {
+        let start = PullStart::whole(task(number), geometry(), Bitmap::new(PIECES), 1);
+        self.node.begin(start, &self.view, self.now);
+    }
+
+    /// Opens a session from a peer that has every piece.
+    fn meet(&mut self, peer: u8, number: u8) -> SessionAnswer {
+        let offer = Offer {
+            task: task(number),
+            geometry: Some(geometry()),
+            have: Some(Bitmap::full(PIECES)),
+            home: None,
+        };
+        self.node
+            .answer_offer(member(peer), offer, &self.view, self.now)
+    }
+
+    fn homes(&self) -> Vec<NodeId> {
+        let reach = self.node.reachability();
+        reach.homes(member(0), &task(1), &self.view, self.now)
+    }
+}
+
+fn stopped(outputs: &[NodeOutput]) -> BTreeSet<Ticket> {
+    let stopped = outputs.iter().filter_map(|output| match output {
+        NodeOutput::Stop(ticket) => Some(*ticket),
+        _ => None,
+    });
+    stopped.collect()
+}
+
+#[test]
+fn a_silent_peer_loses_its_slot_but_not_its_upload() {
+    let mut bench = NodeBench::new(1);
+    let ticket = bench.upload(1);
+    bench.wait(times::GONE, true);
+    assert_eq!(bench.node.uploads().active(), 1);
+    let outputs = bench.wait(times::SILENCE + times::PULSE, false);
+    assert_eq!(bench.node.uploads().active(), 0);
+    assert!(stopped(&outputs).is_empty());
+    let outputs = bench.wait(times::MEMORY, false);
+    assert_eq!(stopped(&outputs), BTreeSet::from([ticket]));
+}
+
+#[test]
+fn lingering_uploads_are_bounded() {
+    let mut bench = NodeBench::new(1);
+    for count in 1..=LINGERING_MAX + 1 {
+        bench.upload(1);
+        let outputs = bench.wait(times::SILENCE + times::PULSE, false);
+        assert_eq!(stopped(&outputs).len(), usize::from(count > LINGERING_MAX));
+    }
+}
+
+#[test]
+fn an_unused_turn_expires_sooner_if_its_peer_is_silent() {
+    for (alive, lifetime) in [(true, times::GONE), (false, times::SILENCE)] {
+        let mut bench = NodeBench::new(1);
+        let ticket = bench.ask(1);
+        assert!(stopped(&bench.wait(lifetime - times::PULSE, alive)).is_empty());
+        assert!(stopped(&bench.wait(times::PULSE, alive)).contains(&ticket));
+        assert_eq!(bench.take(1, ticket), Err(None));
+    }
+}
+
+#[test]
+fn a_turn_that_waits_for_the_rate_limit_does_not_expire() {
+    let mut bench = NodeBench::new(1);
+    let ticket = bench.ask(1);
+    for _ in 0..50 {
+        bench.wait(times::PULSE, false);
+        bench.node.handle_turn_delayed(ticket, bench.now);
+    }
+    assert_eq!(bench.take(1, ticket), Ok(()));
+}
+
+#[test]
+fn a_peer_can_neither_hoard_turns_nor_use_those_of_others() {
+    const { assert!(UNUSED_TURNS_MAX < Tuning::DEFAULT.uploads + AHEAD) };
+    let mut bench = NodeBench::new(2);
+    let tickets: Vec<Ticket> = (0..=UNUSED_TURNS_MAX).map(|_| bench.ask(1)).collect();
+    assert_eq!(stopped(&bench.outputs()), BTreeSet::from([tickets[0]]));
+    assert_eq!(bench.take(2, tickets[1]), Err(None));
+    assert_eq!(bench.take(1, tickets[1]), Ok(()));
+    assert_eq!(bench.take(1, tickets[1]), Err(None), "a turn is one piece");
+}
+
+#[test]
+fn a_cached_task_is_offered_without_a_pull() {
+    let mut bench = NodeBench::new(1);
+    let have = |answer| match answer {
+        SessionAnswer::Final(offer) => offer.have,
+        answer => unreachable!("{answer:?}"),
+    };
+    assert_eq!(have(bench.meet(1, CACHED)), Some(Bitmap::full(PIECES)));
+    assert_eq!(have(bench.meet(1, 1)), None);
+}
+
+#[test]
+fn a_node_that_reaches_no_home_isolates_its_pulls_until_a_member_appears() {
+    let mut bench = NodeBench::new(2);
+    bench.begin(1);
+    let outputs = bench.wait(times::GONE * 2, false);
+    let is_isolation = |output: &&NodeOutput| {
+        matches!(
+            output,
+            NodeOutput::Registry(_, Action::CountFallback(Fallback::Isolated))
+        )
+    };
+    assert_eq!(outputs.iter().filter(is_isolation).count(), 1);
+    assert_eq!(bench.homes(), []);
+    assert!(matches!(bench.meet(1, 1), SessionAnswer::Open(_)));
+    bench.view.packets += 1;
+    assert_eq!(bench.homes(), [1, 2, 0].map(member));
+}
+
+#[test]
+fn a_node_that_has_stalled_blames_no_home() {
+    let mut bench = NodeBench::new(2);
+    for home in [1, 2] {
+        bench
+            .node
+            .expect_reply(member(home), &bench.view, bench.now);
+    }
+    bench.wait(times::PULSE, false);
+    bench.now += times::STALE;
+    bench.node.handle_timeout(&bench.view, bench.now);
+    assert_eq!(bench.outputs().len(), 2, "both calls have failed");
+    assert_eq!(bench.homes(), [1, 2, 0].map(member));
+}
+
+#[test]
+fn a_call_lasts_longer_while_its_home_sends_packets() {
+    for (alive, lifetime) in [(false, times::GONE), (true, times::GONE * 3)] {
+        let mut bench = NodeBench::new(2);
+        bench.node.expect_reply(member(1), &bench.view, bench.now);
+        assert!(bench.wait(lifetime - times::PULSE, alive).is_empty());
+        let outputs = bench.wait(times::PULSE, alive);
+        assert!(matches!(
+            &outputs[..],
+            [NodeOutput::Replied(_, reply)]
+                if matches!(**reply, Reply::Failed(TrackerError::Unreachable { .. }))
+        ));
+        assert_eq!(bench.homes(), [2, 0].map(member));
+    }
+}
+
+#[test]
+fn an_abandoned_call_counts_only_against_a_silent_home() {
+    for (waited, alive, first) in [
+        (times::PULSE, false, 1),
+        (times::SILENCE, true, 1),
+        (times::SILENCE, false, 2),
+    ] {
+        let mut bench = NodeBench::new(2);
+        let number = bench.node.expect_reply(member(1), &bench.view, bench.now);
+        bench.wait(waited, alive);
+        bench.node.handle_abandoned(number, &bench.view, bench.now);
+        assert_eq!(bench.homes()[0], member(first));
+    }
+}
+
+#[test]
+fn the_download_slots_of_an_ended_pull_go_to_a_waiting_one() {
+    let mut bench = NodeBench::new(9);
+    let turn = |bench: &mut NodeBench, peer, number| {
+        bench.meet(peer, number);
+        let (id, ticket) = (task(number), Ticket(1));
+        bench
+            .node
+            .handle_turn(member(peer), &id, ticket, None, bench.now);
+        let is_take = |output: &NodeOutput| {
+            matches!(
+                output,
+                NodeOutput::Send {
+                    message: NodeMessage::Take(..),
+                    ..
+                }
+            )
+        };
+        bench.outputs().iter().any(is_take)
+    };
+    bench.begin(1);
+    bench.begin(2);
+    for peer in 1..=Tuning::DEFAULT.downloads as u8 {
+        assert!(turn(&mut bench, peer, 1));
+    }
+    assert!(!turn(&mut bench, 9, 2));
+    let (view, now) = (&bench.view, bench.now);
+    bench.node.end(&task(1), PullEnding::Incomplete, view, now);
+    assert!(bench.outputs().iter().any(|output| matches!(
+        output,
+        NodeOutput::Send { task: id, message: NodeMessage::Ask(_), .. } if *id == task(2)
+    )));
+    assert!(turn(&mut bench, 9, 2));
+}
+
+#[test]
+fn a_home_searches_for_holders_only_after_a_member_was_lost() {
+    let mut bench = NodeBench::new(2);
+    let searches = |bench: &mut NodeBench, number| {
+        let call = Call::Register(RegisterRequest::new(task(number), Some(geometry()), None));
+        bench
+            .node
+            .answer_call(member(1), call, &bench.view, bench.now);
+        let is_search = |output: &NodeOutput| matches!(output, NodeOutput::Search(_));
+        bench.outputs().iter().any(is_search)
+    };
+    assert!(!searches(&mut bench, 1));
+    bench.node.handle_member_down(member(2), bench.now);
+    assert!(searches(&mut bench, 2));
+    assert!(!searches(&mut bench, 2), "it has just searched");
+    assert!(!searches(&mut bench, CACHED));
+}
+
+#[test]
+fn an_idle_node_wakes_once_a_second() {
+    let mut bench = NodeBench::new(2);
+    let ticket = bench.ask(1);
+    assert_eq!(bench.node.wake(), bench.now + times::PULSE);
+    bench.node.handle_pass(ticket, &bench.view, bench.now);
+    bench.wait(times::PULSE * 2, true);
+    assert_eq!(bench.node.wake(), bench.now + times::PAUSE);
+}

@@ -1,0 +1,39 @@
+//! The facts that a node looks up instead of keeping them: gossip, packet counts and the cache.
+
+use darter_tracker::{Bitmap, Geometry, NodeId, TaskId};
+
+/// A node's view of its cluster and its cache. No method waits or decides anything.
+pub trait NodeView {
+    /// The number of live members, including this node.
+    fn members(&self) -> usize;
+
+    /// Whether `node` is this node or a live member.
+    fn is_member(&self, node: NodeId) -> bool;
+
+    /// The live members in their order as homes of `task` ([`crate::rendezvous::order`]). The list
+    /// may end after the members that can matter.
+    fn ranked(&self, task: &TaskId) -> Vec<NodeId>;
+
+    /// The number of packets received from `node`, including acknowledgements.
+    fn received(&self, node: NodeId) -> u64;
+
+    /// The members that have announced `task`, with the quarters that each holds.
+    fn holders(&self, task: &TaskId) -> Vec<(NodeId, u8)>;
+
+    /// The piece layout that a member has announced for `task`.
+    fn announced_geometry(&self, task: &TaskId) -> Option<Geometry>;
+
+    /// The cache's copy of `task`, if it can be served.
+    fn stored(&self, task: &TaskId) -> Option<StoredBlob>;
+}
+
+/// A blob in the cache.
+#[derive(Clone, Debug)]
+pub struct StoredBlob {
+    /// Its piece layout.
+    pub geometry: Geometry,
+    /// The pieces that are present.
+    pub have: Bitmap,
+    /// Whether all pieces are present and match the blob's digest.
+    pub is_whole: bool,
+}

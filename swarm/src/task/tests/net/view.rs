@@ -1,0 +1,74 @@
+//! What a node of the toy network knows of its cluster and its cache.
+
+use super::*;
+use crate::holdings::QUARTERS_ALL;
+use crate::home::swarm::ADVERTISERS;
+use crate::node::{NodeView, StoredBlob};
+
+struct NetView<'a> {
+    net: &'a Net,
+    node: usize,
+}
+
+impl Net {
+    /// Calls a node with its view.
+    pub(super) fn with<T>(
+        &mut self,
+        node: usize,
+        call: impl FnOnce(&mut Core, &dyn NodeView) -> T,
+    ) -> T {
+        let mut cores = std::mem::take(&mut self.cores);
+        let result = call(&mut cores[node], &NetView { net: self, node });
+        self.cores = cores;
+        result
+    }
+}
+
+impl NodeView for NetView<'_> {
+    fn members(&self) -> usize {
+        self.net.nodes[self.node].view.len()
+    }
+
+    fn is_member(&self, node: NodeId) -> bool {
+        let view = &self.net.nodes[self.node].view;
+        view.contains(&self.net.index(node))
+    }
+
+    fn ranked(&self, _: &TaskId) -> Vec<NodeId> {
+        self.net.ranked(self.node)
+    }
+
+    /// A member that can be heard sends a packet every microsecond.
+    fn received(&self, node: NodeId) -> u64 {
+        let (net, other) = (self.net, self.net.index(node));
+        let parted_at = net.is_apart(self.node, other).then_some(net.parted_at);
+        let silences = [net.nodes[other].silent_since, parted_at];
+        let last = silences.into_iter().flatten().fold(net.now, Instant::min);
+        (last - net.start).as_micros() as u64
+    }
+
+    fn holders(&self, _: &TaskId) -> Vec<(NodeId, u8)> {
+        let Net { nodes, .. } = self.net;
+        let heard = || (0..nodes.len()).filter(|other| self.net.reaches(self.node, *other));
+        let done = |other: &usize| nodes[*other].done_at.is_some();
+        let whole = heard().filter(done).take(ADVERTISERS);
+        let whole = whole.chain(self.net.presumed_holders.iter().copied());
+        let pulling = heard().filter(|other| nodes[*other].is_registered && !done(other));
+        let whole = whole.map(|other| (nodes[other].id, QUARTERS_ALL));
+        let pulling = pulling.take(ADVERTISERS).map(|other| (nodes[other].id, 1));
+        whole.chain(pulling).collect()
+    }
+
+    fn announced_geometry(&self, _: &TaskId) -> Option<Geometry> {
+        Some(self.net.geometry)
+    }
+
+    fn stored(&self, _: &TaskId) -> Option<StoredBlob> {
+        let have = &self.net.nodes[self.node].stored;
+        (!have.is_empty()).then(|| StoredBlob {
+            geometry: self.net.geometry,
+            have: have.clone(),
+            is_whole: have.is_full(),
+        })
+    }
+}
