@@ -95,7 +95,7 @@ struct RunningAgent {
     pulls: Arc<Pulls>,
     images: Arc<Images>,
     store: Arc<Store>,
-    home: JoinHandle<()>,
+    node_loop: JoinHandle<()>,
     tasks: AgentTasks,
 }
 
@@ -194,8 +194,8 @@ impl RunningAgent {
         if let Some(discovery) = self.discovery {
             discovery.shutdown().await;
         }
-        self.home.abort();
-        let _ = self.home.await;
+        self.node_loop.abort();
+        let _ = self.node_loop.await;
         self.store.close().await;
         tracing::info!("stopped");
     }

@@ -50,6 +50,11 @@ impl RateLimit {
         }
     }
 
+    /// Returns whether the limit applies.
+    pub fn is_set(&self) -> bool {
+        self.rate().is_some()
+    }
+
     /// Counts transferred bytes.
     pub fn count(&self, bytes: u64) {
         if let Some(rate) = self.rate() {
@@ -142,7 +147,7 @@ impl RateLimits {
 impl TaskLimit {
     /// Returns whether any limit applies.
     pub fn is_set(&self) -> bool {
-        self.own.rate().or(self.node.download.rate()).is_some()
+        self.own.is_set() || self.node.download.is_set()
     }
 
     /// Counts received bytes.

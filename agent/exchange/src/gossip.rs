@@ -27,8 +27,8 @@ use rand::rngs::{StdRng, SysRng};
 use tokio::sync::{Mutex, broadcast, mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-pub mod home;
 pub mod tracker;
+pub(crate) mod view;
 
 mod alone;
 mod drive;
@@ -200,6 +200,11 @@ impl Gossip {
     #[must_use]
     pub fn roster(&self) -> watch::Receiver<Arc<Roster>> {
         self.roster.clone()
+    }
+
+    /// Returns the current live members.
+    pub(crate) fn current_roster(&self) -> Arc<Roster> {
+        self.roster.borrow().clone()
     }
 
     /// Returns how long this node has been alone, the addresses that it tries, and the discovery

@@ -1,8 +1,8 @@
 //! Moves pieces between nodes. [`pull`] downloads blobs and files for this node's clients,
-//! [`upload`] serves pieces to other members, and [`gossip`] tracks membership and owns this node's
-//! home.
+//! [`upload`] serves pieces to other members, and [`gossip`] tracks membership. [`node`] is the loop
+//! that owns their decisions.
 //!
-//! Start with `pull`. It calls homes through [`gossip::tracker`], fetches from members through
+//! Start with `node`, then `pull`. A pull fetches from members through
 //! [`peer`] and from registries through the `upstream` crate, and stores the bytes with the `store`
 //! crate. [`command`] forwards operator commands to other members, [`traces`] exports spans to a
 //! collector, [`tally`] counts bytes per source, and [`introductions`] caches the members' names.
@@ -12,6 +12,7 @@
 pub mod command;
 pub mod gossip;
 pub mod introductions;
+pub mod node;
 pub mod peer;
 pub mod pull;
 pub mod tally;

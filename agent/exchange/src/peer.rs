@@ -1,8 +1,11 @@
-//! The client side of piece requests and sessions with another member.
+//! The client side of calls, sessions and piece requests with another member.
 
 use darter_store::HashedBytes;
 use darter_swarm::identity::{ClusterKeys, verify_piece};
-use darter_swarm::wire::{Offer, Open, PieceReply, SessionFrame, TurnFrame, TurnReply};
+use darter_swarm::upload::Ticket;
+use darter_swarm::wire::{
+    Call, Offer, Open, PieceReply, Reply, SessionFrame, TurnFrame, TurnReply,
+};
 use darter_tracker::{ErrorKind, Geometry, PieceIndex, PieceProof, TaskId};
 use darter_transport::{
     FrameReceiver, FrameSender, NetError, Peer, PeerStream, Transport, TransportKind,
@@ -59,7 +62,7 @@ impl TurnStream {
 #[derive(Debug)]
 pub struct OfferedTurn {
     /// Identifies the turn in the piece request.
-    pub ticket: u64,
+    pub ticket: Ticket,
     /// The piece that the peer prefers to send.
     pub preferred: Option<PieceIndex>,
     /// The stream on which to request the next turn.
@@ -99,7 +102,7 @@ async fn receive_turn(mut stream: PeerStream) -> Result<OfferedTurn, PeerError> 
         match stream.receive::<TurnReply>().await? {
             Some(TurnReply::Turn { ticket, preferred }) => {
                 return Ok(OfferedTurn {
-                    ticket,
+                    ticket: Ticket(ticket),
                     preferred: preferred.0,
                     turn_stream: TurnStream(stream),
                 });
@@ -122,7 +125,7 @@ pub async fn piece(
     transport: &Transport,
     keys: &ClusterKeys,
     peer: Peer,
-    ticket: u64,
+    Ticket(ticket): Ticket,
     task: TaskId,
     geometry: Geometry,
     piece: PieceIndex,
@@ -162,6 +165,16 @@ pub async fn piece(
         return Err(PeerError::Wrong("the bytes do not match their digest"));
     }
     Ok((proof, bytes, kind))
+}
+
+/// Calls the home of `peer`. The home's own errors are replies.
+///
+/// # Errors
+/// Fails if no reply arrives.
+pub async fn call(transport: &Transport, peer: Peer, call: Call) -> Result<Reply, NetError> {
+    let mut stream = transport.open(peer).await?;
+    stream.send_last(&Open::Call(call)).await?;
+    stream.receive().await?.ok_or(NetError::Abandoned)
 }
 
 /// Opens a session for a task and exchanges offers with the peer.

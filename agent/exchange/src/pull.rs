@@ -2,16 +2,14 @@
 //! however many clients request it.
 //!
 //! - [`handle`] finds or starts the pull and lets clients read from it.
-//! - [`task`] is the pull's loop, the sole owner of the [`darter_swarm::pull::Pull`] that makes the
-//!   decisions.
-//! - `execute` runs the core's actions, one future per action.
+//! - [`task`] holds the pull's streams and jobs for the node's loop, which makes the decisions.
+//! - `execute` has those jobs, one future per piece, run or session.
 //! - `arriving` streams the registry's bytes to clients as they arrive.
 //! - `origins` chooses the URL and headers to fetch with. `admitted` supplies newer headers when
 //!   the client's are rejected.
 //! - `account` produces the log line at the end of a pull.
 //! - `live` is the view of a pull for the status pages, `past` is the history of finished pulls,
 //!   and `names` maps blobs to images.
-//! - `permit` limits the pieces in transit from peers, across all pulls.
 //! - `prefetch` starts layers before a client requests them, as [`darter_swarm::ahead`] decides.
 //! - `repair` replaces corrupted pieces from peers.
 //! - `parts` handles large files, and `segments` files of unknown length.
@@ -29,7 +27,6 @@ mod admitted;
 mod arriving;
 mod borrow;
 mod execute;
-mod fetching;
 mod keep;
 mod known;
 mod live;
@@ -37,7 +34,6 @@ mod names;
 mod origins;
 mod parts;
 mod past;
-mod permit;
 mod prefetch;
 pub mod repair;
 mod segments;
@@ -50,7 +46,6 @@ use http::HeaderMap;
 
 pub use self::account::{EndedPull, ReceivedBytes};
 pub use self::borrow::BlobBorrower;
-pub(crate) use self::execute::own_offer;
 pub use self::handle::{BlobStream, PullContext, Pulls};
 pub use self::live::{PieceHolder, PullSnapshot};
 pub use self::names::TaskNames;

@@ -10,21 +10,20 @@ use darter_common::metrics::Metrics;
 use darter_config::{Config, DRAIN};
 use darter_discovery::Discovery;
 use darter_exchange::command::Commander;
-use darter_exchange::gossip::home::HomeHandle;
-use darter_exchange::gossip::tracker::GossipTracker;
 use darter_exchange::gossip::tracker::tags::TagHomeClient;
 use darter_exchange::gossip::{Gossip, GossipSettings, Roster};
 use darter_exchange::introductions::MemberNames;
+use darter_exchange::node::NodeHandle;
 use darter_exchange::pull::{PullContext, Pulls, repair};
 use darter_exchange::tally::SourceTally;
 use darter_exchange::traces::{self, TraceExporter, Traces};
+use darter_exchange::upload::requests::PeerRequests;
 use darter_exchange::upload::{ServeImages, Uploader};
 use darter_images::Images;
 use darter_proxy::ListenerKind;
 use darter_proxy::Proxy;
 use darter_proxy::wiring as front;
 use darter_store::Store;
-use darter_swarm::home::Home;
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_tracker::Role;
 use darter_transport::Transport;
@@ -73,20 +72,12 @@ pub(super) async fn start(
         .await?
         .unzip();
 
-    let (home, home_loop) = HomeHandle::start(
-        Home::new(node.id(), rand::rng().random()),
-        store.clone(),
-        peers.clone(),
-    );
+    let (handle, node_loop) =
+        NodeHandle::start(node.id(), store.clone(), peers.clone(), metrics.clone());
+    let tracker = handle.tracker;
     let members = peers
         .as_ref()
         .map(|(gossip, transport)| (transport.clone(), gossip.roster()));
-    let tracker = Arc::new(GossipTracker::new(
-        node.id(),
-        home.clone(),
-        members.clone(),
-        metrics.clone(),
-    ));
     let introductions = members
         .clone()
         .map(|members| Arc::new(MemberNames::new(members, config.node.name.clone(), zone)));
@@ -95,6 +86,7 @@ pub(super) async fn start(
     let pulls = Pulls::new(PullContext {
         store: store.clone(),
         upstream: upstream.clone(),
+        queue: handle.pulls,
         tracker: tracker.clone(),
         transport,
         gossip,
@@ -129,7 +121,7 @@ pub(super) async fn start(
         pulls,
         images,
         store,
-        home: home_loop,
+        node_loop,
         tasks,
     };
     running.serve_clients(&proxy, listeners.proxy, listeners.extra);
@@ -140,7 +132,7 @@ pub(super) async fn start(
         listeners.admin,
         (readiness.clone(), introductions.clone()),
     );
-    running.serve_peers(home, introductions);
+    running.serve_peers(handle.peers, introductions);
     running.start_maintenance(config, readiness);
     tracing::info!(
         name = config.node.name, node = %node.id(), cluster = config.node.cluster,
@@ -382,7 +374,7 @@ impl RunningAgent {
         peer_tasks.spawn(admin.run(listener, stop_peers.clone()));
     }
 
-    fn serve_peers(&self, home: HomeHandle, introductions: Option<Arc<MemberNames>>) {
+    fn serve_peers(&self, node: PeerRequests, introductions: Option<Arc<MemberNames>>) {
         let Some(((_, transport), introductions)) = self.peers.as_ref().zip(introductions) else {
             return;
         };
@@ -396,7 +388,7 @@ impl RunningAgent {
         let uploader = Uploader::new(
             self.store.clone(),
             self.pulls.clone(),
-            home,
+            node,
             introductions,
             images,
             self.metrics.clone(),

@@ -8,11 +8,10 @@ use std::sync::{Arc, Mutex};
 use base64::Engine as _;
 use bytes::Bytes;
 use darter_common::metrics::Metrics;
-use darter_exchange::gossip::home::HomeHandle;
 use darter_exchange::gossip::tracker::GossipTracker;
 use darter_exchange::gossip::{Gossip, GossipSettings};
+use darter_exchange::node::NodeHandle;
 use darter_store::{self as store, Store};
-use darter_swarm::home::Home;
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_swarm::tags::TagId;
 use darter_swarm::wire::{Call, Offer, Open, PieceReply, Reply, SessionFrame, TurnReply};
@@ -51,12 +50,12 @@ pub(crate) struct TestMember {
     pub(crate) keys: Arc<ClusterKeys>,
     pub(crate) key: Arc<NodeKey>,
     pub(crate) gossip: Arc<Gossip>,
-    pub(crate) home: HomeHandle,
+    pub(crate) node: NodeHandle,
     /// Stays empty. The member serves pieces from elsewhere.
     pub(crate) store: Arc<Store>,
     pub(crate) metrics: Arc<Metrics>,
     tracker: GossipTracker,
-    home_loop: JoinHandle<()>,
+    node_loop: JoinHandle<()>,
     _seeds: watch::Sender<BTreeSet<SocketAddr>>,
     _cache: TempDir,
 }
@@ -101,9 +100,8 @@ impl TestMember {
         };
         let store = Store::open(settings, metrics.clone()).unwrap();
         let peers = Some((gossip.clone(), transport.clone()));
-        let (home, home_loop) = HomeHandle::start(Home::new(key.id(), 1), store.clone(), peers);
-        let peers = Some((transport.clone(), gossip.roster()));
-        let tracker = GossipTracker::new(key.id(), home.clone(), peers, metrics.clone());
+        let (node, node_loop) = NodeHandle::start(key.id(), store.clone(), peers, metrics.clone());
+        let tracker = GossipTracker::clone(&node.tracker);
         let (id, _seeds, _cache) = (key.id(), sender, cache);
         Self {
             id,
@@ -111,11 +109,11 @@ impl TestMember {
             keys,
             key,
             gossip,
-            home,
+            node,
             store,
             metrics,
             tracker,
-            home_loop,
+            node_loop,
             _seeds,
             _cache,
         }
@@ -163,8 +161,7 @@ impl TestMember {
 
     /// Returns another tracker for the same homes.
     pub(crate) fn tracker(&self) -> GossipTracker {
-        let peers = Some((self.transport.clone(), self.gossip.roster()));
-        GossipTracker::new(self.id, self.home.clone(), peers, self.metrics.clone())
+        self.tracker.clone()
     }
 
     /// Runs `answer` on each incoming stream until the handle is dropped.
@@ -255,7 +252,7 @@ impl TestMember {
 
     /// Handles a call as a home.
     pub(crate) async fn answer(&self, peer: NodeId, call: Call) -> Reply {
-        self.home.call(peer, call).await
+        self.node.peers.call(peer, call).await
     }
 
     /// Requests a turn from a peer and returns the stream, which can request more turns.
@@ -309,7 +306,7 @@ impl TestMember {
     pub(crate) async fn leave(self) {
         self.gossip.leave().await;
         self.transport.close().await;
-        self.home_loop.abort();
+        self.node_loop.abort();
     }
 }
 
@@ -394,7 +391,7 @@ impl Liar {
             None | Some(Open::Command(_) | Open::Introduce | Open::Images) => {}
             Some(Open::Call(call)) => {
                 stream
-                    .send(&self.member.home.call(peer, call).await)
+                    .send(&self.member.node.peers.call(peer, call).await)
                     .await?
             }
             Some(Open::Session(Offer { task, .. })) => {

@@ -40,7 +40,8 @@ impl TrackerNode {
         let pulls = Pulls::new(PullContext {
             store: member.store.clone(),
             upstream: Arc::new(Upstream::new(upstream, member.metrics.clone()).unwrap()),
-            tracker: Arc::new(member.tracker()),
+            queue: member.node.pulls.clone(),
+            tracker: member.node.tracker.clone(),
             transport: Some(member.transport.clone()),
             gossip: Some(member.gossip.clone()),
             keys: member.keys.clone(),
@@ -58,11 +59,11 @@ impl TrackerNode {
             "subject".to_owned(),
             Arc::default(),
         ));
-        let (store, home) = (member.store.clone(), member.home.clone());
+        let (store, node) = (member.store.clone(), member.node.peers.clone());
         let uploader = Uploader::new(
             store,
             pulls,
-            home,
+            node,
             introductions,
             Box::new(|_| Box::pin(async { Ok(()) })),
             member.metrics.clone(),

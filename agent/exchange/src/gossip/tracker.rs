@@ -1,75 +1,58 @@
-//! A tracker without a tracker server. Each call goes to the task's home: over an authenticated
-//! stream, or directly if the home is this node. [`tags`] resolves tags at their homes.
+//! A tracker without a tracker server. Each call goes through the node's loop to the task's home,
+//! which may be this node. [`tags`] resolves tags at their homes.
 
 pub mod tags;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
-use darter_common::lock::lock;
 use darter_common::metrics::Metrics;
-use darter_swarm::isolation::Isolation;
-use darter_swarm::liveness::SilentMembers;
-use darter_swarm::membership::Member;
-use darter_swarm::rendezvous;
-use darter_swarm::times;
-use darter_swarm::wire::{Call, Open, Reply};
+use darter_swarm::node::{NodeView as _, Reachability};
+use darter_swarm::wire::{Call, Reply};
 use darter_tracker::{
     ClientErrorRequest, NodeId, PullPieceRequest, PullPieceResponse, RegisterRequest,
     RegisterResponse, ReportPieceRequest, ReportPieceResponse, ServiceDownRequest, TaskId, Tracker,
     TrackerError,
 };
-use darter_transport::{Peer, Transport};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 
-use super::Roster;
-use super::home::HomeHandle;
+use super::view::AgentView;
 
 /// Blobs per manifest whose homes are dialled before a client requests any. This is more than a
 /// client requests at once, but a list of a thousand layers does not cause a thousand handshakes.
 const PREPARED_MAX: usize = 16;
 
+/// An input to the node's loop.
+pub(crate) enum TrackerEvent {
+    /// A call to a home, with the channel for its reply.
+    Call(NodeId, Box<Call>, oneshot::Sender<Reply>),
+    /// A caller has closed that channel.
+    Abandoned,
+}
+
 /// The [`Tracker`] over gossip membership.
+#[derive(Clone)]
 pub struct GossipTracker {
-    me: NodeId,
-    home: HomeHandle,
-    /// `None` for an agent without a secret: it has no peers and is its own home.
-    peers: Option<(Transport, watch::Receiver<Arc<Roster>>)>,
-    silent_members: Mutex<SilentMembers>,
-    isolation: watch::Sender<Isolation>,
+    view: Arc<AgentView>,
+    events: mpsc::Sender<TrackerEvent>,
+    reach: watch::Receiver<Reachability>,
     metrics: Arc<Metrics>,
 }
 
 impl GossipTracker {
-    /// Creates a tracker for the node `me`.
-    #[must_use]
-    pub fn new(
-        me: NodeId,
-        home: HomeHandle,
-        peers: Option<(Transport, watch::Receiver<Arc<Roster>>)>,
+    pub(crate) fn new(
+        view: Arc<AgentView>,
+        events: mpsc::Sender<TrackerEvent>,
+        reach: watch::Receiver<Reachability>,
         metrics: Arc<Metrics>,
     ) -> Self {
         Self {
-            me,
-            home,
-            peers,
-            silent_members: Mutex::default(),
-            isolation: watch::Sender::default(),
+            view,
+            events,
+            reach,
             metrics,
         }
-    }
-
-    /// Returns the address at which a member serves pieces, or `None` if gossip does not know the
-    /// member.
-    #[must_use]
-    pub fn peer(&self, node: NodeId) -> Option<Peer> {
-        let (_, roster) = self.peers.as_ref()?;
-        let roster = roster.borrow();
-        roster.members.get(&node).map(|member: &Member| Peer {
-            id: node,
-            addr: member.peer,
-        })
     }
 
     /// Returns the homes to try for a task, best first. This node is always included as a last
@@ -77,47 +60,24 @@ impl GossipTracker {
     /// node is isolated.
     #[must_use]
     pub fn homes(&self, task: &TaskId) -> Vec<NodeId> {
-        if self.is_isolated() {
-            Vec::new()
-        } else {
-            self.homes_ignoring_isolation(task)
-        }
-    }
-
-    /// Returns the homes to try for a task, even while this node is isolated.
-    #[must_use]
-    pub fn homes_ignoring_isolation(&self, task: &TaskId) -> Vec<NodeId> {
-        let mut members = Vec::new();
-        if let Some((_, roster)) = &self.peers {
-            let (roster, silent_members, now) =
-                (roster.borrow(), lock(&self.silent_members), Instant::now());
-            members.push((self.me, roster.me.role));
-            let others = roster.members.values();
-            let others = others.filter(|member| {
-                !silent_members.has(member.id, |member| self.received(member), now)
-            });
-            members.extend(others.map(|member| (member.id, member.role)));
-        }
-        rendezvous::homes(self.me, rendezvous::order(task, members))
+        let reach = self.reach.borrow().clone();
+        reach.homes(self.view.me(), task, &*self.view, Instant::now())
     }
 
     /// Connects to the homes of tasks that may be requested soon, so that the first call needs no
     /// handshake. Nothing is sent about the tasks. Later calls detect an unresponsive home.
     pub async fn prepare(&self, tasks: &[TaskId]) {
-        let Some((transport, _)) = &self.peers else {
-            return;
-        };
         let homes = tasks
             .iter()
             .take(PREPARED_MAX)
             .filter_map(|task| self.homes(task).first().copied());
         let unknown: BTreeSet<NodeId> = homes
-            .filter(|home| *home != self.me && self.received(*home) == 0)
+            .filter(|home| self.view.received(*home) == 0)
             .collect();
         let dials = unknown
             .into_iter()
-            .filter_map(|home| self.peer(home))
-            .map(|peer| transport.open(peer));
+            .filter_map(|home| self.view.route(home))
+            .map(|(transport, peer)| transport.open(peer));
         for dialled in futures_util::future::join_all(dials).await {
             if let Err(error) = dialled {
                 tracing::debug!(%error, "no connection to a home yet");
@@ -125,60 +85,11 @@ impl GossipTracker {
         }
     }
 
-    /// Returns a receiver that signals membership changes.
-    #[must_use]
-    pub fn roster(&self) -> Option<watch::Receiver<Arc<Roster>>> {
-        self.peers.as_ref().map(|(_, roster)| roster.clone())
-    }
-
     /// Returns whether this node has failed to reach every member that it tried, and uses only the
     /// registry for a while.
     #[must_use]
     pub fn is_isolated(&self) -> bool {
-        self.isolation.borrow().is_isolated(Instant::now())
-    }
-
-    /// Records that a member was unreachable or silent.
-    pub fn member_failed(&self, node: NodeId) {
-        if self.home.recently_stalled() {
-            return;
-        }
-        // A member that has left, or never joined, is not expected to respond.
-        let (others, port) = match self.peers.as_ref().map(|(_, roster)| roster.borrow()) {
-            Some(roster) if roster.members.contains_key(&node) => {
-                (roster.members.len(), roster.me.peer.port())
-            }
-            _ => return,
-        };
-        if self
-            .isolation
-            .send_if_modified(|isolation| isolation.failed(node, others, Instant::now()))
-        {
-            self.metrics.isolations.inc();
-            tracing::warn!(
-                others,
-                "isolated: no member answers this node, so only the registry is used for a while; \
-                 check that firewalls let port {port} through, tcp and udp"
-            );
-        }
-    }
-
-    /// Records that a member did not answer a call. `before` is its count of received packets at
-    /// the start of the call.
-    fn member_silent(&self, node: NodeId, before: u64) {
-        if self.home.recently_stalled() {
-            return;
-        }
-        let received = Some(before).filter(|before| self.received(node) == *before);
-        lock(&self.silent_members).begin(node, received, Instant::now());
-        self.member_failed(node);
-    }
-
-    /// Records that a member has responded or has contacted this node.
-    pub fn member_answered(&self) {
-        if self.isolation.send_if_modified(Isolation::answered) {
-            tracing::info!("no longer isolated: a member answers");
-        }
+        self.reach.borrow().isolation.is_isolated(Instant::now())
     }
 
     /// Returns how many times this node has isolated itself.
@@ -190,15 +101,18 @@ impl GossipTracker {
     /// Waits for an isolation to start and then to end. It ends when a member responds or a retry
     /// is due.
     pub async fn isolation_over(&self) {
-        let mut isolation = self.isolation.subscribe();
-        let isolated = |isolation: &Isolation| isolation.is_isolated(Instant::now());
-        // This tracker owns the sender.
-        while let Ok(Some(until)) = isolation
-            .wait_for(isolated)
-            .await
-            .map(|isolation| isolation.until())
-        {
-            let answered = isolation.wait_for(|isolation| isolation.until() != Some(until));
+        let mut reach = self.reach.clone();
+        let isolated = |reach: &Reachability| reach.isolation.is_isolated(Instant::now());
+        loop {
+            let until = reach
+                .wait_for(isolated)
+                .await
+                .map(|it| it.isolation.until());
+            let Ok(Some(until)) = until else {
+                // The node has stopped.
+                return std::future::pending().await;
+            };
+            let answered = reach.wait_for(|reach| reach.isolation.until() != Some(until));
             // A second isolation may have started in the meantime.
             let _ = tokio::time::timeout_at(until.into(), answered).await;
             if !self.is_isolated() {
@@ -207,101 +121,37 @@ impl GossipTracker {
         }
     }
 
-    async fn call(&self, node: NodeId, call: Call) -> Result<Reply, TrackerError> {
-        let reply = if node == self.me {
-            self.home.call(self.me, call).await
-        } else {
-            self.home.record_outgoing_call();
-            let mut guard = TimeoutGuard::pending(self, node);
-            let outcome = self.while_alive(node, self.call_peer(node, call)).await;
-            guard.completed = true;
-            match outcome {
-                Ok(reply) => {
-                    lock(&self.silent_members).end(node);
-                    self.member_answered();
-                    reply
-                }
-                Err(reason) => {
-                    self.member_silent(node, guard.received);
-                    return Err(TrackerError::Unreachable { reason });
-                }
-            }
-        };
-        match reply {
-            Reply::Failed(error) => Err(error),
-            reply => Ok(reply),
-        }
-    }
-
-    /// Returns the number of packets received from a member.
-    fn received(&self, node: NodeId) -> u64 {
-        self.peers
-            .as_ref()
-            .map_or(0, |(transport, _)| transport.received(node))
-    }
-
-    /// Waits for a member's response as long as its packets keep arriving.
-    async fn while_alive<T>(
-        &self,
-        node: NodeId,
-        response: impl Future<Output = Result<T, String>>,
-    ) -> Result<T, String> {
-        let received = || self.received(node);
-        let (begin, mut before) = (Instant::now(), received());
-        tokio::pin!(response);
-        loop {
-            match tokio::time::timeout(times::GONE, &mut response).await {
-                Ok(outcome) => return outcome,
-                Err(_) if begin.elapsed() < times::TIMEOUT && received() != before => {
-                    before = received()
-                }
-                Err(_) => return Err("no answer in time".to_owned()),
-            }
-        }
-    }
-
-    async fn call_peer(&self, node: NodeId, call: Call) -> Result<Reply, String> {
-        let (transport, _) = self.peers.as_ref().ok_or("this agent has no peers")?;
-        let peer = self.peer(node).ok_or("it is not a known member")?;
-        let exchange = async {
-            let mut stream = transport.open(peer).await?;
-            stream.send_last(&Open::Call(call)).await?;
-            stream.receive::<Reply>().await
-        };
-        exchange
-            .await
-            .map_err(|error: darter_transport::NetError| error.to_string())?
-            .ok_or_else(|| "no answer".to_owned())
-    }
-}
-
-/// Records a timeout even if the caller is cancelled. Otherwise every new pull would wait for the
-/// same dead member.
-struct TimeoutGuard<'a> {
-    tracker: &'a GossipTracker,
-    node: NodeId,
-    since: Instant,
-    received: u64,
-    completed: bool,
-}
-
-impl<'a> TimeoutGuard<'a> {
-    fn pending(tracker: &'a GossipTracker, node: NodeId) -> Self {
-        Self {
-            tracker,
-            node,
-            since: Instant::now(),
-            received: tracker.received(node),
-            completed: false,
+    async fn call(&self, home: NodeId, call: Call) -> Result<Reply, TrackerError> {
+        let (caller, reply) = oneshot::channel();
+        let event = TrackerEvent::Call(home, Box::new(call), caller);
+        // If the loop has ended, the channel for the reply is closed.
+        let _ = self.events.send(event).await;
+        let mut pending = PendingReply(reply, &self.events);
+        match (&mut pending.0).await {
+            Ok(Reply::Failed(error)) => Err(error),
+            Ok(reply) => Ok(reply),
+            Err(_) => Err(TrackerError::Unreachable {
+                reason: "the agent is stopping".to_owned(),
+            }),
         }
     }
 }
 
-impl Drop for TimeoutGuard<'_> {
+impl std::fmt::Debug for GossipTracker {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("GossipTracker").finish_non_exhaustive()
+    }
+}
+
+/// Tells the node when a caller stops waiting for a reply.
+struct PendingReply<'a>(oneshot::Receiver<Reply>, &'a mpsc::Sender<TrackerEvent>);
+
+impl Drop for PendingReply<'_> {
     fn drop(&mut self) {
-        let waited = self.since.elapsed() >= times::SILENCE;
-        if !self.completed && waited && self.tracker.received(self.node) == self.received {
-            self.tracker.member_silent(self.node, self.received);
+        if !self.0.is_terminated() {
+            self.0.close();
+            // If the queue is full, the call times out a little later.
+            let _ = self.1.try_send(TrackerEvent::Abandoned);
         }
     }
 }

@@ -1,17 +1,18 @@
-//! Runs the core's actions. Each action is one future that ends in an event for the loop.
+//! The jobs of a pull. Each moves bytes, and reports to the node's loop in events.
 
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use darter_common::metrics::PieceOrigin;
-use darter_store::{Blob, HashedBytes, StoreError};
+use darter_store::HashedBytes;
+use darter_swarm::node::RequestNumber;
 use darter_swarm::task::{OriginFailure, RunId};
 use darter_swarm::times;
+use darter_swarm::upload::Ticket;
 use darter_swarm::wire::{Offer, SessionFrame};
 use darter_tracker::{NodeId, PieceIndex, PieceRange, TaskId};
-use darter_transport::{FrameReceiver, FrameSender, NetError, Peer};
+use darter_transport::{FrameReceiver, FrameSender, NetError, Peer, Transport};
 use darter_upstream::{BlobOrigin, OriginError, RangeBody};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
@@ -19,48 +20,22 @@ use tokio::sync::mpsc;
 
 use super::arriving::PieceArrival;
 use super::handle::{PullContext, PullHandle};
-use super::permit::{DownloadPermit, DownloadQueue};
-use super::task::PullEvent;
-use crate::peer::{self, PeerError, TurnStream};
+use super::task::{PullEvent, PullSender};
+use crate::peer::{self, PeerError};
 use crate::traces::{FinishedSpan, SpanKind};
 
 /// The size of one read from the registry. It keeps progress reports frequent and a fetcher's
 /// buffer small.
 pub(super) const READ_BYTES: usize = 64 * 1024;
 
-/// Waits for a turn at a peer, reusing the previous turn stream if there is one. Then takes a
-/// download permit if one is free.
-pub(super) async fn request_turn(
-    context: &PullContext,
-    download_queue: &Arc<DownloadQueue>,
-    task: TaskId,
-    (peer, turn_stream): (Peer, Option<TurnStream>),
-    (holds, bytes): (u32, u32),
-) -> PullEvent {
-    let Some(transport) = &context.transport else {
-        return PullEvent::NoTurn(peer.id, Some(darter_tracker::ErrorKind::Unreachable));
-    };
-    match peer::turn(transport, peer, turn_stream, task, holds).await {
-        Ok(turn) => PullEvent::Turn(peer.id, Box::new(turn), download_queue.take(bytes)),
-        Err(error) => PullEvent::NoTurn(peer.id, error.kind()),
-    }
-}
-
 /// Fetches one piece from a peer on the turn `ticket` and stores it.
 pub(super) async fn fetch_piece(
     context: &PullContext,
     handle: &PullHandle,
-    (peer, ticket): (Peer, u64),
-    permit: DownloadPermit,
+    (transport, peer): (&Transport, Peer),
+    ticket: Ticket,
     piece: PieceIndex,
 ) -> PullEvent {
-    let Some(transport) = &context.transport else {
-        return PullEvent::PieceFailed(
-            peer.id,
-            piece,
-            Some(darter_tracker::ErrorKind::Unreachable),
-        );
-    };
     let blob = &handle.blob;
     let (task, geometry) = (*blob.task(), *blob.geometry());
     let started_at = Instant::now();
@@ -86,11 +61,9 @@ pub(super) async fn fetch_piece(
             ],
             error: result.as_ref().err().map(ToString::to_string),
         });
-    // The permit is held until the piece is stored or has failed.
     match result {
         Ok((proof, bytes, way)) => {
             let length = bytes.length();
-            permit.record_arrival(length as u32);
             // Count before writing: the write that completes the blob ends the pull, and this job
             // with it.
             context.metrics.received(way, length);
@@ -108,15 +81,16 @@ pub(super) async fn fetch_piece(
                         "downloading piece"
                     );
                     if handle.inflow.limit.is_set() {
-                        // Report the piece now, but hold its permit until the rate limit allows
-                        // more.
-                        let _ = handle.events.send(PullEvent::Piece(peer.id, piece)).await;
+                        let _ = handle
+                            .events
+                            .send(PullEvent::ThrottledPiece(peer.id, piece))
+                            .await;
                         handle.inflow.limit.clear().await;
-                        return PullEvent::Nothing;
+                        return PullEvent::ThrottleOver(peer.id, piece);
                     }
                     PullEvent::Piece(peer.id, piece)
                 }
-                Err(error) => PullEvent::Store(error),
+                Err(error) => PullEvent::Store(Box::new(error)),
             }
         }
         Err(error) => {
@@ -139,36 +113,22 @@ pub(super) async fn fetch_piece(
 }
 
 /// Opens a session with a peer.
-pub(super) async fn connect(context: &PullContext, offer: Offer, peer: Peer) -> PullEvent {
-    let Some(transport) = &context.transport else {
-        return PullEvent::Unreachable(peer.id);
-    };
-    let session = peer::session(transport, peer, offer);
-    match tokio::time::timeout(times::TIMEOUT, session).await {
-        Ok(Ok((sender, receiver, offer))) => {
-            PullEvent::Connected(Box::new((peer.id, offer, sender, receiver)))
+pub(super) async fn connect(
+    (transport, peer): (&Transport, Peer),
+    number: RequestNumber,
+    offer: Offer,
+) -> PullEvent {
+    // The node gives up earlier. This only frees the stream.
+    let session = tokio::time::timeout(times::STALE, peer::session(transport, peer, offer));
+    match session.await.unwrap_or(Err(NetError::Silent.into())) {
+        Ok(session) => PullEvent::Connected(peer.id, number, Box::new(session)),
+        Err(PeerError::Declined | PeerError::Unreachable(NetError::Full)) => {
+            PullEvent::Declined(number)
         }
-        Ok(Err(PeerError::Declined | PeerError::Unreachable(NetError::Full))) => {
-            PullEvent::Declined(peer.id)
-        }
-        Ok(Err(error)) => {
+        Err(error) => {
             tracing::debug!(peer = %peer.addr, %error, "no session");
-            PullEvent::Unreachable(peer.id)
+            PullEvent::Unreachable(number)
         }
-        Err(_) => {
-            tracing::debug!(peer = %peer.addr, "opening a session timed out");
-            PullEvent::Unreachable(peer.id)
-        }
-    }
-}
-
-/// Returns an offer of the pieces that this node holds.
-pub(crate) fn own_offer(blob: &Blob) -> Offer {
-    Offer {
-        task: *blob.task(),
-        geometry: Some(*blob.geometry()),
-        have: Some(blob.held()).filter(|have| !have.is_empty()),
-        home: None,
     }
 }
 
@@ -189,7 +149,7 @@ pub(super) async fn send_frames(mut sender: FrameSender, mut frames: mpsc::Recei
 pub(super) async fn receive_frames(
     mut receiver: FrameReceiver,
     peer: NodeId,
-    events: &mpsc::Sender<PullEvent>,
+    events: &PullSender,
 ) -> bool {
     loop {
         match receiver.receive::<SessionFrame>().await {
@@ -224,13 +184,13 @@ pub(super) async fn fetch(
     handle: &PullHandle,
     request: RunRequest,
     credits: mpsc::Receiver<()>,
-) -> PullEvent {
+) -> Option<PullEvent> {
     let (started_at, pieces) = (Instant::now(), request.pieces);
     let server = request.origin.url.authority().cloned();
     let event = read_run(context, handle, request, credits)
         .await
         .err()
-        .unwrap_or(PullEvent::Nothing);
+        .flatten();
     context
         .traces
         .record_step(handle.blob.task(), context.node.id(), || FinishedSpan {
@@ -248,7 +208,7 @@ pub(super) async fn fetch(
                         .into(),
                 ),
             ],
-            error: if let PullEvent::OriginFailed(_, _, error) = &event {
+            error: if let Some(PullEvent::OriginFailed(_, _, error)) = &event {
                 Some(error.to_string())
             } else {
                 None
@@ -257,13 +217,13 @@ pub(super) async fn fetch(
     event
 }
 
-/// Reads and stores a run. Ends early with `PullEvent::Nothing` if the rest is no longer wanted.
+/// Reads and stores a run. Ends early without an event if the rest is no longer wanted.
 async fn read_run(
     context: &PullContext,
     handle: &PullHandle,
     request: RunRequest,
     mut credits: mpsc::Receiver<()>,
-) -> Result<(), PullEvent> {
+) -> Result<(), Option<PullEvent>> {
     let RunRequest {
         origin,
         run,
@@ -274,10 +234,9 @@ async fn read_run(
     let last = PieceIndex(pieces.end() - 1);
     let range = geometry.offset(pieces.first)
         ..geometry.offset(last) + u64::from(geometry.piece_length(last));
-    let cancelled = || PullEvent::Nothing;
     // Send the request only with the first credit, so that a delayed run does not keep the registry
     // waiting.
-    credits.recv().await.ok_or_else(cancelled)?;
+    credits.recv().await.ok_or(None)?;
     let fetched = async {
         // Bytes that a client is waiting for must not queue behind prefetches.
         if awaited {
@@ -292,7 +251,7 @@ async fn read_run(
                 .await
         }
     };
-    let to_event = |error| origin_failed(run, handle.blob.task(), error);
+    let to_event = |error| Some(origin_failed(run, handle.blob.task(), error));
     let mut body = await_headers(fetched, run, &handle.events)
         .await
         .map_err(to_event)?;
@@ -300,7 +259,7 @@ async fn read_run(
     for (index, piece) in pieces.iter().enumerate() {
         let read = async {
             if index > 0 {
-                credits.recv().await.ok_or_else(cancelled)?;
+                credits.recv().await.ok_or(None)?;
             }
             // Kept until the piece is stored, so that readers never see a gap.
             let arrival = handle.arriving.begin(piece);
@@ -329,9 +288,9 @@ async fn read_run(
 
 /// Polls the futures in `pending` while waiting for `next`.
 async fn poll_alongside<T>(
-    pending: &mut FuturesOrdered<impl Future<Output = Result<(), PullEvent>>>,
-    next: impl Future<Output = Result<T, PullEvent>>,
-) -> Result<T, PullEvent> {
+    pending: &mut FuturesOrdered<impl Future<Output = Result<(), Option<PullEvent>>>>,
+    next: impl Future<Output = Result<T, Option<PullEvent>>>,
+) -> Result<T, Option<PullEvent>> {
     let mut next = pin!(next);
     loop {
         tokio::select! {
@@ -349,9 +308,10 @@ async fn store(
     piece: PieceIndex,
     bytes: Bytes,
     _arrival: PieceArrival<'_>,
-) -> Result<(), PullEvent> {
+) -> Result<(), Option<PullEvent>> {
     let blob = &handle.blob;
-    let bytes = HashedBytes::of(bytes).await.map_err(PullEvent::Store)?;
+    let to_event = |error| Some(PullEvent::Store(Box::new(error)));
+    let bytes = HashedBytes::of(bytes).await.map_err(to_event)?;
     handle.inflow.account.add_registry(bytes.length());
     handle.piece_log.record_arrival(piece, context.node.id());
     let proof = context
@@ -359,28 +319,24 @@ async fn store(
         .sign_piece(blob.task(), blob.geometry(), piece, bytes.digest());
     blob.write(piece, &proof, bytes, PieceOrigin::Registry)
         .await
-        .map_err(PullEvent::Store)?;
+        .map_err(to_event)?;
     tracing::debug!(task = %blob.task(), piece = piece.0, peer = "registry", "downloading piece");
     handle
         .events
         .send(PullEvent::OriginPiece(run, piece))
         .await
-        .map_err(|_| PullEvent::Nothing)
+        .map_err(|_| None)
 }
 
 /// Waits for the response headers, and periodically reports that the registry is still working.
-async fn await_headers<T>(
-    response: impl Future<Output = T>,
-    run: RunId,
-    events: &mpsc::Sender<PullEvent>,
-) -> T {
+async fn await_headers<T>(response: impl Future<Output = T>, run: RunId, events: &PullSender) -> T {
     let mut response = pin!(response);
     let mut wait = times::SILENCE;
     loop {
         match tokio::time::timeout(wait, &mut response).await {
             Ok(response) => return response,
             // A dropped event is repeated soon.
-            Err(_) => drop(events.try_send(PullEvent::OriginWorks(run))),
+            Err(_) => events.send_if_room(PullEvent::OriginWorks(run)),
         }
         wait = times::PULSE;
     }
@@ -409,7 +365,7 @@ async fn read_piece(
         if reported_at.elapsed() >= times::PULSE {
             reported_at = tokio::time::Instant::now();
             // This only reports progress, which the next piece does as well.
-            let _ = handle.events.try_send(PullEvent::OriginProgress(run));
+            handle.events.send_if_room(PullEvent::OriginProgress(run));
         }
     }
     Ok(bytes.freeze())
@@ -426,12 +382,5 @@ fn origin_failed(run: RunId, task: &TaskId, error: OriginError) -> PullEvent {
         OriginError::Busy { retry_after, .. } => OriginFailure::Busy(*retry_after),
         _ => OriginFailure::Transient,
     };
-    PullEvent::OriginFailed(run, failure, error)
-}
-
-/// Converts a failed write into the error that ends the pull.
-pub(super) fn store_failed(error: &StoreError) -> super::PullError {
-    super::PullError::Store {
-        reason: error.to_string(),
-    }
+    PullEvent::OriginFailed(run, failure, Box::new(error))
 }

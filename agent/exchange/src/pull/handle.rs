@@ -15,39 +15,32 @@ use darter_store::{Blob, BlobReader, BlobStatus, Store, StoreError};
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_swarm::task::ReaderId;
 use darter_swarm::times;
-use darter_swarm::upload::UnsharedPieces;
-use darter_swarm::wire::Offer;
 use darter_tracker::{Geometry, NodeId, PieceIndex, PieceProof, PieceRange, PieceSizeRule, TaskId};
-use darter_transport::{FrameReceiver, FrameSender, Transport};
+use darter_transport::Transport;
 use darter_upstream::Upstream;
 use futures_util::future::join_all;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::account::{EndedPull, Inflow, PullSummary, ReceivedBytes};
 use super::admitted::AdmittedClients;
 use super::arriving::ArrivingPieces;
-use super::fetching::RunCounter;
 use super::live::{PieceLog, PullSnapshot};
 use super::names::TaskNames;
 use super::origins::PullClient;
 use super::parts::RecentFiles;
 use super::past::PullHistory;
-use super::permit::DownloadQueue;
 use super::prefetch::{LayerRequestGuard, Prefetcher};
 use super::segments::SourceReaders;
-use super::task::{PullEvent, PullLoop, readers};
+use super::task::{PullEvent, PullId, PullIo, PullQueue, PullSender, readers};
 use super::{BlobRequest, PullError};
 use crate::gossip::Gossip;
 use crate::gossip::tracker::GossipTracker;
 use crate::tally::SourceTally;
 use crate::traces::Traces;
-
-/// Events queued for a pull's loop. Further senders wait. Each piece is one event, which the loop
-/// handles in microseconds.
-const EVENTS_MAX: usize = 256;
 
 /// Concurrent pulls on one node, at roughly 100 KiB each. Further clients are passed through to the
 /// registry.
@@ -68,6 +61,8 @@ pub struct PullContext {
     pub store: Arc<Store>,
     /// The client for registries.
     pub upstream: Arc<Upstream>,
+    /// The queue to the node's loop.
+    pub queue: PullQueue,
     /// The client for homes.
     pub tracker: Arc<GossipTracker>,
     /// Connections to peers; `None` without a secret.
@@ -93,9 +88,6 @@ pub struct PullContext {
 /// The pulls of this node.
 pub struct Pulls {
     pub(super) context: PullContext,
-    /// Permits for pieces in transit from peers.
-    pub(super) download_queue: Arc<DownloadQueue>,
-    pub(super) fetching: RunCounter,
     pulls: Mutex<BTreeMap<TaskId, Arc<PullHandle>>>,
     start_lock: tokio::sync::Mutex<()>,
     /// Blobs that failed verification, with the proofs of their pieces.
@@ -104,7 +96,8 @@ pub struct Pulls {
     pub(super) admitted: AdmittedClients,
     pub(super) loops: TaskTracker,
     pub(super) stopping: CancellationToken,
-    next_reader: AtomicU64,
+    /// Numbers readers and pulls.
+    next_serial: AtomicU64,
     /// Layers that are fetched before a client requests them.
     pub(super) prefetch: Prefetcher,
     pub(super) past: PullHistory,
@@ -140,10 +133,22 @@ pub(super) struct PullHandle {
     pub(super) streamed_early: AtomicBool,
     /// The number of clients for which the blob is being prefetched.
     pub(super) prefetchers: AtomicUsize,
-    /// The pieces that only this node has.
-    pub(super) unshared: Mutex<UnsharedPieces>,
-    pub(super) events: mpsc::Sender<PullEvent>,
-    failed: watch::Receiver<Option<PullError>>,
+    pub(super) events: PullSender,
+}
+
+/// A pull's entry among the pulls of this node. Dropping it removes the pull.
+pub(super) struct PullEntry {
+    pub(super) pulls: Arc<Pulls>,
+    pub(super) handle: Arc<PullHandle>,
+    /// Makes [`Pulls::stop`] wait.
+    _running: TaskTrackerToken,
+}
+
+impl Drop for PullEntry {
+    fn drop(&mut self) {
+        self.pulls.unregister(self.handle.blob.task(), &self.handle);
+        self.pulls.context.metrics.active_tasks.dec();
+    }
 }
 
 impl PullHandle {
@@ -153,12 +158,7 @@ impl PullHandle {
 
     /// Waits for the pull to end. Returns its error if it failed.
     pub(super) async fn end(&self) -> Option<PullError> {
-        let mut failed = self.failed.clone();
-        failed
-            .wait_for(Option::is_some)
-            .await
-            .ok()
-            .and_then(|error| error.clone())
+        self.events.closed().await
     }
 }
 
@@ -168,15 +168,13 @@ impl Pulls {
     pub fn new(context: PullContext) -> Arc<Self> {
         Arc::new(Self {
             context,
-            download_queue: Arc::default(),
-            fetching: RunCounter::default(),
             pulls: Mutex::default(),
             start_lock: tokio::sync::Mutex::default(),
             distrusted: Mutex::default(),
             admitted: AdmittedClients::default(),
             loops: TaskTracker::new(),
             stopping: CancellationToken::new(),
-            next_reader: AtomicU64::new(1),
+            next_serial: AtomicU64::new(1),
             prefetch: Prefetcher::default(),
             past: PullHistory::default(),
             files: RecentFiles::default(),
@@ -243,7 +241,7 @@ impl Pulls {
                     PULLS_MAX,
                 )
                 .await?;
-            let id = ReaderId(self.next_reader.fetch_add(1, Ordering::Relaxed));
+            let id = ReaderId(self.next_serial.fetch_add(1, Ordering::Relaxed));
             if handle
                 .events
                 .send(PullEvent::Client(Box::new(PullClient::from_request(
@@ -292,7 +290,7 @@ impl Pulls {
         let handle = self
             .join((task, length), &range, None, None, PULLS_MAX)
             .await?;
-        let id = ReaderId(self.next_reader.fetch_add(1, Ordering::Relaxed));
+        let id = ReaderId(self.next_serial.fetch_add(1, Ordering::Relaxed));
         let reader = handle.blob.reader(range.clone());
         Ok(PullReader {
             reader,
@@ -336,7 +334,8 @@ impl Pulls {
         }
         let geometry = self.geometry(&task, length)?;
         let blob = self.create(task, geometry).await?;
-        let (events, receiver) = mpsc::channel(EVENTS_MAX);
+        let room = self.context.queue.reserve().await?;
+        let serial = self.next_serial.fetch_add(1, Ordering::Relaxed);
         let (failed, failure) = watch::channel(None);
         let handle = Arc::new(PullHandle {
             blob,
@@ -348,26 +347,17 @@ impl Pulls {
             piece_log: PieceLog::default(),
             streamed_early: AtomicBool::new(false),
             prefetchers: AtomicUsize::new(0),
-            unshared: Mutex::default(),
-            events,
-            failed: failure,
+            events: self.context.queue.sender(PullId { task, serial }, failure),
         });
         let alone = lock(&self.distrusted).contains_key(&task);
-        let pull_loop = PullLoop::new(
-            self.clone(),
-            handle.clone(),
-            (range, pull_client),
-            receiver,
-            failed,
-            alone,
-        );
-        let stopping = self.stopping.clone();
-        let (owner, ended) = (self.clone(), handle.clone());
         lock(&self.pulls).insert(task, handle.clone());
-        self.loops.spawn(async move {
-            pull_loop.run(stopping).await;
-            owner.unregister(&task, &ended);
-        });
+        self.context.metrics.active_tasks.inc();
+        let entry = PullEntry {
+            pulls: self.clone(),
+            handle: handle.clone(),
+            _running: self.loops.token(),
+        };
+        room.send(PullIo::start(entry, (range, pull_client), failed, alone));
         Ok(handle)
     }
 
@@ -418,54 +408,13 @@ impl Pulls {
         })
     }
 
-    /// Hands an incoming session to the pull of its task. Returns the stream if there is no such
-    /// pull.
-    pub(crate) async fn session(
-        &self,
-        peer: NodeId,
-        offer: Offer,
-        sender: FrameSender,
-        receiver: FrameReceiver,
-    ) -> Result<(), (FrameSender, FrameReceiver)> {
-        let Some(handle) = lock(&self.pulls).get(&offer.task).cloned() else {
-            return Err((sender, receiver));
-        };
-        let event = PullEvent::Session(Box::new((peer, offer, sender, receiver)));
-        match handle.events.send(event).await {
-            Ok(()) => Ok(()),
-            Err(mpsc::error::SendError(PullEvent::Session(session))) => {
-                let (_, _, sender, receiver) = *session;
-                Err((sender, receiver))
-            }
-            Err(_) => Ok(()),
-        }
-    }
-
-    /// Records that a piece was uploaded to `peer`, so that its fetcher may request more.
+    /// Records that a piece was uploaded to `peer`, for the map of pieces.
     pub(crate) fn uploaded(&self, task: &TaskId, peer: NodeId, piece: PieceIndex) {
         if let Some(handle) = lock(&self.pulls).get(task) {
             handle
                 .piece_log
                 .record_upload(peer, piece, handle.blob.geometry().pieces());
-            // If the queue is full, the piece counts as uploaded some time later.
-            let _ = handle.events.try_send(PullEvent::Uploaded(piece));
         }
-    }
-
-    /// Returns the piece to suggest with the next turn. During a pull, this is a piece that no
-    /// other member has. Otherwise `stored` chooses.
-    pub(crate) fn preferred_piece(
-        &self,
-        task: &TaskId,
-        stored: impl FnOnce() -> Option<PieceIndex>,
-    ) -> Option<PieceIndex> {
-        let handle = lock(&self.pulls).get(task).cloned();
-        handle.map_or_else(stored, |handle| lock(&handle.unshared).name())
-    }
-
-    /// Returns the download rate from peers in bytes per second, if known.
-    pub(crate) fn rate(&self) -> Option<u64> {
-        self.download_queue.rate()
     }
 
     /// Returns the missing bytes of a blob, rounded to whole pieces, or `None` if it is not being
@@ -474,11 +423,6 @@ impl Pulls {
         let handle = lock(&self.pulls).get(task).cloned()?;
         let (geometry, held) = (handle.blob.geometry(), handle.blob.held());
         Some(u64::from(geometry.pieces() - held.count()) * u64::from(geometry.piece_size().bytes()))
-    }
-
-    /// Allows more pieces in transit when peers are slow to respond.
-    pub(crate) fn set_response_time(&self, response_time: Duration) {
-        self.download_queue.set_response_time(response_time);
     }
 
     /// Returns the bytes by source of a task's current or last pull.
@@ -528,7 +472,7 @@ impl Pulls {
             .collect();
         let snapshots = pulls.iter().map(|handle| async {
             let (reply, snapshot) = oneshot::channel();
-            handle.events.try_send(PullEvent::Look(reply)).ok()?;
+            handle.events.send_if_room(PullEvent::Look(reply));
             tokio::time::timeout(times::PULSE, snapshot)
                 .await
                 .ok()?
@@ -571,7 +515,7 @@ impl Pulls {
         lock(&self.pulls).keys().copied().collect()
     }
 
-    /// Stops every pull and waits for the loops. Responses to clients are aborted.
+    /// Stops every pull and waits for their ends. Responses to clients are aborted.
     pub async fn stop(&self) {
         self.stopping.cancel();
         self.loops.close();
@@ -731,11 +675,11 @@ impl PullReader {
         };
         match ended {
             Some(error) => Err(error),
-            // The loop ended without an error, and everything is stored.
+            // The pull ended without an error, and everything is stored.
             None if self.reader.blob().state().borrow().outcome == BlobStatus::Complete => {
                 Ok(self.reader.next().await?)
             }
-            // The loop failed unexpectedly, so no more bytes will arrive.
+            // The node failed unexpectedly, so no more bytes will arrive.
             None => Err(PullError::Unavailable {
                 reason: "the pull ended unexpectedly".to_owned(),
             }),

@@ -21,7 +21,7 @@ const EXPIRY_MARGIN: Duration = Duration::from_secs(20);
 
 /// A client of a pull.
 #[derive(Clone, Debug)]
-pub(super) struct PullClient {
+pub(crate) struct PullClient {
     /// The client's URL and headers.
     pub(super) origin: BlobOrigin,
     client: Option<ClientIdentity>,

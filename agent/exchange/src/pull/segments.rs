@@ -299,13 +299,8 @@ impl SegmentDelivery {
         }
         let claim = SourceClaim::acquire(&self.file).await;
         if claim.is_none() {
-            let members = self
-                .file
-                .pulls
-                .context
-                .tracker
-                .roster()
-                .map_or(0, |roster| roster.borrow().members.len());
+            let gossip = self.file.pulls.context.gossip.as_ref();
+            let members = gossip.map_or(0, |it| it.current_roster().members.len());
             sleep(times::MOMENT.max(times::PER_MEMBER * members as u32)).await;
         }
         claim

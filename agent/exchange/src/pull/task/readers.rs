@@ -9,11 +9,11 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use darter_swarm::task::ReaderId;
+use darter_swarm::task::{Downloader, ReaderId};
 use darter_swarm::times;
 use darter_tracker::{Bitmap, Geometry, PieceIndex, PieceRange};
 
-use super::PullLoop;
+use super::PullIo;
 
 /// A longer range that extends to the end of a blob counts as a request for the whole blob. It is
 /// either a resumed download or one of several parallel requests for a layer (containerd). Tables
@@ -110,32 +110,31 @@ impl PullReaders {
     }
 }
 
-impl PullLoop {
-    /// Passes the current readers and their positions to the core.
-    pub(super) fn sync_readers(&mut self) {
-        let now = Instant::now();
-        let reading = self.handle.read_positions();
+impl PullIo {
+    /// Passes the current readers and their positions to the downloader.
+    pub(super) fn sync_readers(&mut self, task: &mut Downloader, now: Instant) {
+        let reading = self.shared().read_positions();
         for gone in self
             .readers
             .at
             .keys()
             .filter(|id| !reading.contains_key(id))
         {
-            self.pull.task.handle_reader_gone(*gone, now);
+            task.handle_reader_gone(*gone, now);
         }
-        let prefetching = self.handle.prefetchers.load(Ordering::Acquire) > 0;
-        let pieces = self.pull.task.geometry().pieces();
+        let prefetching = self.shared().prefetchers.load(Ordering::Acquire) > 0;
+        let pieces = task.geometry().pieces();
         if prefetching {
-            self.pull.task.handle_parts(None, now);
+            task.handle_parts(None, now);
         } else if !reading.is_empty() {
-            self.pull.task.handle_parts(
+            task.handle_parts(
                 union(pieces, reading.values().map(|reader| reader.part)),
                 now,
             );
-        } else if !self.readers.at.is_empty() && self.pull.task.wants_parts() {
+        } else if !self.readers.at.is_empty() && task.wants_parts() {
             // A client that reads ranges will request different ones next. A client that wants the
             // whole blob will return for the rest, so that fetch continues for a while.
-            self.pull.task.handle_parts(Some(Bitmap::new(pieces)), now);
+            task.handle_parts(Some(Bitmap::new(pieces)), now);
         }
         let reading = reading
             .into_iter()
@@ -144,12 +143,10 @@ impl PullLoop {
         let before = self.readers.replace_all(reading, prefetching, now);
         for (id, piece) in &self.readers.at {
             if before.get(id) != Some(piece) {
-                self.pull.task.handle_reader(*id, *piece, now);
+                task.handle_reader(*id, *piece, now);
             }
         }
-        self.pull
-            .task
-            .handle_background(prefetching && self.readers.at.is_empty(), now);
+        task.handle_background(prefetching && self.readers.at.is_empty(), now);
     }
 }
 

@@ -1,17 +1,21 @@
 //! A pull's requests to the registry: the choice of headers, and the handling of failures.
 
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
-use darter_swarm::task::{OriginFailure, RunId};
+use darter_common::metrics::FallbackReason;
+use darter_swarm::node::Node;
+use darter_swarm::task::{Action, Fallback, OriginFailure, RunId};
 use darter_swarm::times;
-use darter_tracker::{Added, Mark, PieceRange, PullPieceRequest};
+use darter_swarm::wire::{Call, Reply};
+use darter_tracker::{Added, Mark, PieceRange, PullPieceResponse, RegistryTag};
 use darter_upstream::{BlobOrigin, OriginError};
 use http::StatusCode;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
 use super::verdict::FAILURES_MAX;
-use super::{PullError, PullLoop};
+use super::{NodeStep, PullError, PullIo};
+use crate::pull::account::RegistryReason;
 use crate::pull::execute;
 
 /// The capacity of a run's credit queue. The core issues two credits.
@@ -19,22 +23,51 @@ const CREDITS_MAX: usize = 4;
 
 /// A response that is being read.
 pub(super) struct OpenRun {
-    pub(super) credits: mpsc::Sender<()>,
+    credits: mpsc::Sender<()>,
     pub(super) job: AbortHandle,
     /// The URL and headers of the request.
     origin: BlobOrigin,
     pieces: PieceRange,
 }
 
-impl PullLoop {
-    pub(super) fn fetch(&mut self, run: RunId, pieces: PieceRange) {
+impl PullIo {
+    /// Carries out an action that concerns the registry.
+    pub(crate) fn use_registry(&mut self, action: Action, step: NodeStep<'_>) {
+        match action {
+            Action::Fetch { run, pieces } => self.fetch(run, pieces, step),
+            Action::ReadOn { run } => {
+                if let Some(open) = self.runs.get(&run) {
+                    // The downloader never has more credits outstanding than the queue holds.
+                    let _ = open.credits.try_send(());
+                }
+            }
+            Action::Stop { run } => {
+                if let Some(open) = self.runs.remove(&run) {
+                    open.job.abort();
+                }
+            }
+            Action::CountFallback(why) => {
+                let (counted, reported) = match why {
+                    Fallback::HomeSilent => {
+                        (FallbackReason::HomeSilent, RegistryReason::HomeSilent)
+                    }
+                    Fallback::PeersSlow => (FallbackReason::PeersSlow, RegistryReason::PeersSlow),
+                    Fallback::Isolated => (FallbackReason::Isolated, RegistryReason::Isolated),
+                };
+                self.context().metrics.fallback(counted);
+                self.status.record_reason(reported);
+            }
+            // The node turns all other actions into messages.
+            _ => {}
+        }
+    }
+
+    fn fetch(&mut self, run: RunId, pieces: PieceRange, NodeStep { node, now, .. }: NodeStep<'_>) {
         let Some(origin) = self.origins.best().cloned() else {
             // No client has supplied credentials, or all were rejected.
-            return self.pull.task.handle_origin_failed(
-                run,
-                OriginFailure::Refused,
-                Instant::now(),
-            );
+            return node.tell(&self.id().task, now, |task| {
+                task.handle_origin_failed(run, OriginFailure::Refused, now);
+            });
         };
         let request = execute::RunRequest {
             origin: origin.clone(),
@@ -43,9 +76,9 @@ impl PullLoop {
             awaited: self.readers.awaits_any(pieces),
         };
         let (credits, granted) = mpsc::channel(CREDITS_MAX);
-        let (pulls, handle) = (self.pulls.clone(), self.handle.clone());
-        let job = self
-            .spawn(async move { execute::fetch(&pulls.context, &handle, request, granted).await });
+        let job = self.spawn(|pulls, handle| async move {
+            execute::fetch(&pulls.context, &handle, request, granted).await
+        });
         self.runs.insert(
             run,
             OpenRun {
@@ -57,38 +90,31 @@ impl PullLoop {
         );
     }
 
+    /// Records a failed run, and returns the failure to report to the downloader.
     pub(super) fn origin_failed(
         &mut self,
         run: RunId,
         mut failure: OriginFailure,
         error: &OriginError,
         now: Instant,
-    ) -> Result<(), PullError> {
+    ) -> Option<OriginFailure> {
         let open_run = self.runs.remove(&run);
         self.status.last_error = error.to_string();
         self.status.limited_since = matches!(error, OriginError::Busy { .. })
             .then(|| self.status.limited_since.unwrap_or_else(Instant::now));
         if matches!(error, OriginError::NoRange) {
-            let whole = PieceRange {
-                first: darter_tracker::PieceIndex(0),
-                count: self.pull.task.geometry().pieces(),
-            };
-            match open_run {
-                Some(open_run) if open_run.pieces == whole => return Err(PullError::NoRange),
-                Some(_) => {}
-                // The run was cancelled before it failed.
-                None => return Ok(()),
+            // The run may have been cancelled before it failed.
+            if open_run?.pieces.count == self.shared().blob.geometry().pieces() {
+                self.status.fail(PullError::NoRange);
+                return None;
             }
             // Most likely a cache that does not have the blob yet and only serves it whole.
-            self.pull
-                .task
-                .handle_origin_failed(run, OriginFailure::WholeOnly, now);
-            return Ok(());
+            return Some(OriginFailure::WholeOnly);
         }
         if error.is_for_client() {
-            return Err(PullError::Unsuited {
-                reason: error.to_string(),
-            });
+            let reason = error.to_string();
+            self.status.fail(PullError::Unsuited { reason });
+            return None;
         }
         self.status.failures += match error {
             // The registry is up but cannot serve. If that persists, the client should see it.
@@ -108,34 +134,77 @@ impl PullLoop {
             // another blob.
             let has_other_client =
                 open_run.is_none_or(|open_run| self.origins.refused(&open_run.origin));
-            if has_other_client || self.origins.renew(&self.pulls.admitted, now) {
+            if has_other_client || self.origins.renew(&self.entry.pulls.admitted, now) {
                 failure = OriginFailure::Transient;
             }
         }
-        self.pull.task.handle_origin_failed(run, failure, now);
-        Ok(())
+        Some(failure)
     }
 
     /// Resumes fetching if the registry has authorized a client for the repository since it
     /// rejected this pull's clients.
-    pub(super) fn renew_credentials(&mut self) {
-        let now = Instant::now();
-        if self.pull.task.origin_refused() && self.origins.renew(&self.pulls.admitted, now) {
-            self.pull.task.handle_origin_offered(now);
+    pub(super) fn renew_credentials(&mut self, node: &mut Node, now: Instant) {
+        let task = self.id().task;
+        let is_refused = node.pull(&task).is_some_and(|it| it.task.origin_refused());
+        if is_refused && self.origins.renew(&self.entry.pulls.admitted, now) {
+            node.tell(&task, now, |task| task.handle_origin_offered(now));
         }
     }
 
-    /// Adds the facts that the core lacks to a request: the registry in use, and whether the
+    /// Adds the facts that the node lacks to a call: the registry in use, and whether the
     /// credentials expire soon.
-    pub(super) fn fill_request(&self, request: &mut PullPieceRequest) {
-        request.registry = Added(
-            self.origins
-                .has_foreign_pause
-                .then(|| self.registry())
-                .flatten(),
-        );
-        if request.can_fetch && self.origins.credentials_expire_soon(SystemTime::now()) {
-            Mark::Last.put(&mut request.lacking);
+    pub(crate) fn complete_call(&self, call: &mut Call) {
+        match call {
+            Call::PullPiece(request) => {
+                let registry = self.origins.has_foreign_pause.then(|| self.registry());
+                request.registry = Added(registry.flatten());
+                if request.can_fetch && self.origins.credentials_expire_soon(SystemTime::now()) {
+                    Mark::Last.put(&mut request.lacking);
+                }
+            }
+            Call::ReportPiece(request) => {
+                if let Some(pause) = &mut request.pause.0 {
+                    pause.registry = self.registry().unwrap_or(pause.registry);
+                }
+            }
+            _ => {}
         }
+    }
+
+    /// Notes why a home's reply leads to the registry, and removes a pause that applies to a
+    /// different registry than this pull's.
+    pub(crate) fn inspect_reply(&mut self, reply: &mut Reply, node: &Node) {
+        let Some(pull) = node.pull(&self.id().task) else {
+            return;
+        };
+        match reply {
+            Reply::Registered(response) if !pull.fits(response.geometry) => {
+                self.status.record_reason(RegistryReason::CutDifferently);
+            }
+            Reply::Pulled(PullPieceResponse::Lease(lease))
+                if pull.task.is_offered(lease.pieces.first) =>
+            {
+                self.status.record_reason(RegistryReason::PeersSlow);
+            }
+            Reply::Pulled(PullPieceResponse::Wait {
+                retry_after,
+                paused,
+                ..
+            }) => {
+                let is_foreign = |theirs| self.registry().is_some_and(|ours| ours != theirs);
+                if paused.0.is_some_and(|pause| is_foreign(pause.registry)) {
+                    self.origins.has_foreign_pause = true;
+                    // Retry as soon as possible. The next call names the registry.
+                    (*paused, *retry_after) = (Added::default(), Duration::ZERO);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns the registry that this pull would use now.
+    fn registry(&self) -> Option<RegistryTag> {
+        let origin = self.context().upstream.origin_of(&self.origins.best()?.url);
+        Some(RegistryTag::of(&origin.ok()?))
     }
 }

@@ -16,7 +16,7 @@ const FRAME_QUEUE_MAX: usize = 64;
 /// Identifies one session of a pull, so that the end of an old session is not mistaken for the end
 /// of its successor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::pull) struct SessionId(u64);
+pub(crate) struct SessionId(u64);
 
 /// The open sessions.
 #[derive(Default)]
@@ -33,14 +33,15 @@ impl Sessions {
         &mut self,
         peer: NodeId,
         sender: FrameSender,
-        first: SessionFrame,
+        first: Option<SessionFrame>,
     ) -> SessionId {
         let (frames, queue) = mpsc::channel(FRAME_QUEUE_MAX);
         // The queue is new and empty.
-        let _ = frames.try_send(first);
+        let _ = first.map(|first| frames.try_send(first));
         let session = SessionId(self.next);
         self.next += 1;
         self.open.insert((peer, session), frames);
+        while self.senders.try_join_next().is_some() {}
         self.senders.spawn(execute::send_frames(sender, queue));
         session
     }
@@ -63,13 +64,6 @@ impl Sessions {
         self.open.retain(|(peer, _), frames| {
             !is_recipient(peer) || frames.try_send(SessionFrame::Have(pieces.to_vec())).is_ok()
         });
-    }
-
-    /// Waits until a sending task ends. Never resolves while there is none.
-    pub(super) async fn sender_finished(&mut self) {
-        if self.senders.join_next().await.is_none() {
-            std::future::pending().await
-        }
     }
 
     /// Closes all sessions after their queued frames are sent.

@@ -87,9 +87,10 @@ impl PendingTurns {
             .retain(|_, (_, since)| since.elapsed() < times::PAUSE);
     }
 
-    /// Cancels the pieces in transit and releases unused turns.
+    /// Cancels the requests for turns and pieces, and releases unused turns.
     pub(super) fn close(&mut self) {
-        self.pieces.values().for_each(AbortHandle::abort);
+        let jobs = self.requests.values().chain(self.pieces.values());
+        jobs.for_each(AbortHandle::abort);
         self.streams.clear();
     }
 }

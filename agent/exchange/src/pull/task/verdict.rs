@@ -4,10 +4,10 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use darter_store::{BlobProgress, BlobStatus};
+use darter_swarm::node::Node;
 use darter_swarm::times;
-use tokio::sync::watch;
 
-use super::{PullError, PullLoop};
+use super::{PullError, PullIo};
 use crate::pull::account::RegistryReason;
 
 /// Clients get an error after this long without a piece from the registry or a peer.
@@ -24,8 +24,8 @@ pub(super) struct PullStatus {
     pub(super) repository_names: Option<[String; 2]>,
     /// The reason the registry is used although peers may have the blob.
     pub(super) reason: Option<RegistryReason>,
-    /// Whether this node is isolated. It then contacts no member, but accepts incoming sessions.
-    pub(super) isolated: bool,
+    /// An error that ends the pull at once.
+    fatal: Option<PullError>,
     pub(super) started_at: Instant,
     /// The piece count at the last progress, and the time of that progress.
     held: u32,
@@ -44,7 +44,7 @@ impl PullStatus {
         Self {
             repository_names,
             reason: None,
-            isolated: false,
+            fatal: None,
             started_at: now,
             held,
             last_progress_at: now,
@@ -66,6 +66,11 @@ impl PullStatus {
     /// Records a reason for using the registry. The highest-ordered reason is reported.
     pub(super) fn record_reason(&mut self, reason: RegistryReason) {
         self.reason = self.reason.max(Some(reason));
+    }
+
+    /// Ends the pull with `error`.
+    pub(super) fn fail(&mut self, error: PullError) {
+        self.fatal.get_or_insert(error);
     }
 
     /// Records the piece count. Time also counts as progress while the registry is preparing its
@@ -91,23 +96,28 @@ impl PullStatus {
     }
 }
 
-impl PullLoop {
-    /// Returns the outcome if the pull is over.
-    pub(super) fn outcome(
+impl PullIo {
+    /// Returns the outcome if the pull is over. A pull without readers goes on while it
+    /// `has_queued_events`, since one of them may be a client.
+    pub(crate) fn outcome(
         &mut self,
-        state: &mut watch::Receiver<BlobProgress>,
+        node: &Node,
+        has_queued_events: bool,
+        now: Instant,
     ) -> Option<Result<(), PullError>> {
-        let now = Instant::now();
-        let BlobProgress { outcome, lost, .. } = *state.borrow_and_update();
+        if self.entry.pulls.stopping.is_cancelled() {
+            return Some(Err(PullError::Stopping));
+        }
+        if let Some(error) = self.status.fatal.take() {
+            return Some(Err(error));
+        }
+        let task = &node.pull(&self.id().task)?.task;
+        let BlobProgress { outcome, lost } = *self.progress.borrow();
         // Pieces that were corrupt before this pull started are simply missing.
         let lost = lost - *self.status.lost_before.get_or_insert(lost);
         match outcome {
             BlobStatus::Poisoned => return Some(Err(PullError::Poisoned)),
-            BlobStatus::Complete => {
-                // Announce the last pieces before the loop ends.
-                self.run_actions();
-                return Some(Ok(()));
-            }
+            BlobStatus::Complete => return Some(Ok(())),
             BlobStatus::Gone => {
                 return Some(Err(PullError::Store {
                     reason: "the blob was removed from the cache".to_owned(),
@@ -120,23 +130,20 @@ impl PullLoop {
                 reason: "a piece is corrupt on disk".to_owned(),
             }));
         }
-        if self.events.is_empty() && self.readers.idle_deadline().is_some_and(|end| now >= end) {
+        if !has_queued_events && self.readers.idle_deadline().is_some_and(|end| now >= end) {
             return Some(Err(PullError::Resting));
         }
-        let held = self.pull.task.have().count();
-        let (registry_busy, idle) = (
-            self.pull.task.is_registry_preparing(now),
-            self.pull.task.is_satisfied(),
-        );
+        let held = task.have().count();
+        let (registry_busy, idle) = (task.is_registry_preparing(now), task.is_satisfied());
         self.status.record_progress(held, registry_busy, idle, now);
         let stalled = now.saturating_duration_since(self.status.last_progress_at);
         // All pieces are present, and only the digest of the whole blob is pending.
-        if self.pull.task.is_complete() {
+        if task.is_complete() {
             return None;
         }
         let no_alternative = held == 0
             && self.sessions.is_empty()
-            && !self.handle.streamed_early.load(Ordering::Acquire);
+            && !self.shared().streamed_early.load(Ordering::Acquire);
         // Peers may still deliver, and new clients may bring other credentials. Some clients cannot
         // resume a download, so the wait grows with the work at stake: it is as long as the
         // progress so far took.
@@ -144,7 +151,7 @@ impl PullLoop {
             .status
             .last_progress_at
             .saturating_duration_since(self.status.started_at);
-        if self.pull.task.origin_refused()
+        if task.origin_refused()
             && (no_alternative || stalled >= invested.clamp(times::TIMEOUT, STALL_TIMEOUT))
         {
             return Some(Err(if self.origins.is_empty() {
@@ -168,17 +175,5 @@ impl PullLoop {
             return Some(Err(self.status.unavailable()));
         }
         None
-    }
-
-    /// Returns the loop's next deadline.
-    pub(super) fn next_deadline(&mut self) -> Instant {
-        let now = Instant::now();
-        let own = [
-            self.readers.idle_deadline(),
-            Some(self.status.last_progress_at + times::TIMEOUT),
-        ];
-        let own = own.into_iter().flatten().filter(|at| *at > now).min();
-        let core = self.pull.task.poll_timeout(now);
-        own.map_or(core, |own| own.min(core))
     }
 }

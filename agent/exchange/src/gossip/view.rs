@@ -1,0 +1,98 @@
+//! What this agent's node can look up: the members, their packets and holdings, and the cache.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use darter_store::{BlobStatus, Store};
+use darter_swarm::node::{NodeView, StoredBlob};
+use darter_swarm::rendezvous;
+use darter_tracker::{Geometry, NodeId, TaskId};
+use darter_transport::{Peer, Transport};
+
+use super::Gossip;
+
+/// The [`NodeView`] of an agent.
+pub(crate) struct AgentView {
+    me: NodeId,
+    store: Arc<Store>,
+    /// `None` for an agent without a secret: it has no peers and is its own home.
+    peers: Option<(Arc<Gossip>, Transport)>,
+}
+
+impl AgentView {
+    pub(crate) fn new(
+        me: NodeId,
+        store: Arc<Store>,
+        peers: Option<(Arc<Gossip>, Transport)>,
+    ) -> Self {
+        Self { me, store, peers }
+    }
+
+    pub(crate) fn me(&self) -> NodeId {
+        self.me
+    }
+
+    pub(crate) fn gossip(&self) -> Option<&Gossip> {
+        self.peers.as_ref().map(|(gossip, _)| &**gossip)
+    }
+
+    /// Returns the way to another member, or `None` if gossip does not know it.
+    pub(crate) fn route(&self, id: NodeId) -> Option<(&Transport, Peer)> {
+        let (gossip, transport) = self.peers.as_ref()?;
+        let addr = gossip.roster.borrow().members.get(&id)?.peer;
+        Some((transport, Peer { id, addr }))
+    }
+
+    /// Returns the zone of each member that has one.
+    pub(crate) fn zones(&self) -> BTreeMap<NodeId, u16> {
+        let roster = self.gossip().map(Gossip::current_roster);
+        let all = roster
+            .iter()
+            .flat_map(|it| it.members.values().chain([&it.me]));
+        all.filter(|member| member.zone != 0)
+            .map(|member| (member.id, member.zone))
+            .collect()
+    }
+}
+
+impl NodeView for AgentView {
+    fn members(&self) -> usize {
+        let gossip = self.gossip();
+        gossip.map_or(0, |gossip| gossip.roster.borrow().members.len()) + 1
+    }
+
+    fn is_member(&self, node: NodeId) -> bool {
+        node == self.me || self.route(node).is_some()
+    }
+
+    fn ranked(&self, task: &TaskId) -> Vec<NodeId> {
+        let roster = self.gossip().map(Gossip::current_roster);
+        let all = roster
+            .iter()
+            .flat_map(|it| it.members.values().chain([&it.me]));
+        rendezvous::order(task, all.map(|member| (member.id, member.role)))
+    }
+
+    fn received(&self, node: NodeId) -> u64 {
+        let peers = self.peers.as_ref();
+        peers.map_or(0, |(_, transport)| transport.received(node))
+    }
+
+    fn holders(&self, task: &TaskId) -> Vec<(NodeId, u8)> {
+        self.gossip().map_or_else(Vec::new, |it| it.holders(task))
+    }
+
+    fn announced_geometry(&self, task: &TaskId) -> Option<Geometry> {
+        self.gossip()?.geometry(task)
+    }
+
+    fn stored(&self, task: &TaskId) -> Option<StoredBlob> {
+        let blob = self.store.find(task)?;
+        let status = blob.state().borrow().outcome;
+        matches!(status, BlobStatus::Complete | BlobStatus::Incomplete).then(|| StoredBlob {
+            geometry: *blob.geometry(),
+            have: blob.held(),
+            is_whole: status == BlobStatus::Complete,
+        })
+    }
+}

@@ -1,0 +1,341 @@
+//! The loop that owns this agent's [`Node`]. The node makes all decisions about pulls, uploads and
+//! the home. The loop feeds it events and carries out its outputs.
+//!
+//! Streams, the disk and registries are handled by other tokio tasks, which keep no state that
+//! decides anything. Their events arrive through three queues: from pulls, from peers' streams, and
+//! from the tracker. `calls` sends calls to homes, and `uploads` signals the streams of peers.
+
+mod calls;
+mod uploads;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Instant;
+
+use darter_common::metrics::Metrics;
+use darter_store::Store;
+use darter_swarm::membership::MembershipEvent;
+use darter_swarm::node::{Node, NodeMessage, NodeOutput, Reachability};
+use darter_swarm::times;
+use darter_swarm::tuning::Tuning;
+use darter_tracker::{EventBody, NodeId, ServiceDownRequest, TaskId};
+use darter_transport::Transport;
+use futures_util::FutureExt as _;
+use tokio::sync::{broadcast, mpsc, watch};
+use tokio::task::JoinHandle;
+
+use self::calls::OpenCalls;
+use self::uploads::UploadSignals;
+use crate::gossip::tracker::{GossipTracker, TrackerEvent};
+use crate::gossip::view::AgentView;
+use crate::gossip::{Gossip, Roster};
+use crate::pull::task::{NodeStep, PullInput, PullIo, PullQueue};
+use crate::upload::requests::{PeerRequest, PeerRequests};
+
+/// Events in each of the loop's queues. The loop handles one in microseconds. Further senders wait.
+const QUEUE_MAX: usize = 1024;
+
+/// Events of pulls that are handled before the loop turns to its other queues.
+const BATCH_MAX: usize = 32;
+
+/// The ways into the node's loop.
+#[derive(Debug)]
+pub struct NodeHandle {
+    /// Calls homes.
+    pub tracker: Arc<GossipTracker>,
+    /// Starts pulls and delivers their events.
+    pub pulls: PullQueue,
+    /// Delivers the requests of peers.
+    pub peers: PeerRequests,
+}
+
+impl NodeHandle {
+    /// Starts the loop of the node `id`. It runs until it is aborted. An agent without a secret has
+    /// no `peers`.
+    #[must_use]
+    pub fn start(
+        id: NodeId,
+        store: Arc<Store>,
+        peers: Option<(Arc<Gossip>, Transport)>,
+        metrics: Arc<Metrics>,
+    ) -> (Self, JoinHandle<()>) {
+        let view = Arc::new(AgentView::new(id, store, peers));
+        let (pull_sender, pulls) = mpsc::channel(QUEUE_MAX);
+        let (peer_sender, peers) = mpsc::channel(QUEUE_MAX);
+        let (tracker_sender, tracker) = mpsc::channel(QUEUE_MAX);
+        let (reach, reach_receiver) = watch::channel(Reachability::default());
+        let handle = Self {
+            tracker: Arc::new(GossipTracker::new(
+                view.clone(),
+                tracker_sender,
+                reach_receiver,
+                metrics.clone(),
+            )),
+            pulls: PullQueue::new(pull_sender),
+            peers: PeerRequests::new(peer_sender),
+        };
+        let mut inputs = NodeInputs {
+            pulls,
+            peers,
+            tracker,
+            gossip: view.gossip().map(|gossip| gossip.events()),
+            roster: view.gossip().map(|gossip| gossip.roster()),
+        };
+        let task = tokio::spawn(async move {
+            // All state of a node is soft, so a bug costs only the pulls in progress.
+            loop {
+                let node = NodeLoop::new(view.clone(), reach.clone(), metrics.clone());
+                let _ = AssertUnwindSafe(node.run(&mut inputs)).catch_unwind().await;
+                tracing::error!("the node failed and starts anew; please report this as a bug");
+                tokio::time::sleep(times::PULSE).await;
+            }
+        });
+        (handle, task)
+    }
+}
+
+/// The sources of the loop's events.
+struct NodeInputs {
+    pulls: mpsc::Receiver<PullInput>,
+    peers: mpsc::Receiver<PeerRequest>,
+    tracker: mpsc::Receiver<TrackerEvent>,
+    gossip: Option<broadcast::Receiver<MembershipEvent>>,
+    roster: Option<watch::Receiver<Arc<Roster>>>,
+}
+
+/// The node, and the ends of the streams and jobs that its outputs refer to.
+struct NodeLoop {
+    node: Node,
+    view: Arc<AgentView>,
+    pulls: BTreeMap<TaskId, PullIo>,
+    /// The pulls that have had an event, and may be over.
+    changed: BTreeSet<TaskId>,
+    /// The time at which all pulls are checked for timeouts next.
+    next_review: Instant,
+    calls: OpenCalls,
+    uploads: UploadSignals,
+    /// A copy of the node's reachability, from which other tasks compute homes.
+    reach: watch::Sender<Reachability>,
+    metrics: Arc<Metrics>,
+}
+
+impl NodeLoop {
+    fn new(
+        view: Arc<AgentView>,
+        reach: watch::Sender<Reachability>,
+        metrics: Arc<Metrics>,
+    ) -> Self {
+        let now = Instant::now();
+        Self {
+            node: Node::new(view.me(), Tuning::DEFAULT, rand::random(), now),
+            view,
+            pulls: BTreeMap::new(),
+            changed: BTreeSet::new(),
+            next_review: now,
+            calls: OpenCalls::default(),
+            uploads: UploadSignals::default(),
+            reach,
+            metrics,
+        }
+    }
+
+    async fn run(mut self, inputs: &mut NodeInputs) {
+        self.handle_roster();
+        self.update_slots_metric();
+        let mut timer = std::pin::pin!(tokio::time::sleep_until(self.node.wake().into()));
+        loop {
+            tokio::select! {
+                Some(input) = inputs.pulls.recv() => {
+                    let queued = std::iter::from_fn(|| inputs.pulls.try_recv().ok());
+                    for input in std::iter::once(input).chain(queued).take(BATCH_MAX) {
+                        self.handle_pull_input(input);
+                        self.carry_out();
+                    }
+                }
+                Some(request) = inputs.peers.recv() => self.handle_peer_request(request),
+                Some(event) = inputs.tracker.recv() => self.handle_tracker_event(event),
+                Some(outcome) = self.calls.next_outcome() => self.handle_call_outcome(outcome),
+                Some(event) = next_event(&mut inputs.gossip) => self.handle_gossip(event),
+                Some(()) = roster_change(&mut inputs.roster) => self.handle_roster(),
+                () = &mut timer => self.handle_timeout(),
+            }
+            self.carry_out();
+            // A client may be joining an idle pull.
+            self.end_pulls(!inputs.pulls.is_empty());
+            self.publish_reachability();
+            let wake = self.node.wake().into();
+            if timer.is_elapsed() || timer.deadline() != wake {
+                timer.as_mut().reset(wake);
+            }
+        }
+    }
+
+    /// Returns a pull's streams together with the node.
+    fn pull(&mut self, task: &TaskId) -> Option<(&mut PullIo, NodeStep<'_>)> {
+        let step = NodeStep {
+            node: &mut self.node,
+            view: &self.view,
+            now: Instant::now(),
+        };
+        Some((self.pulls.get_mut(task)?, step))
+    }
+
+    fn handle_pull_input(&mut self, input: PullInput) {
+        match input {
+            PullInput::Start(start, mut pull) => {
+                let task = start.task;
+                pull.watch();
+                self.pulls.insert(task, *pull);
+                self.node.begin(*start, &*self.view, Instant::now());
+                self.changed.insert(task);
+            }
+            PullInput::Event(id, event) => {
+                // An earlier pull of the same task may have left events in the queue.
+                if let Some((pull, step)) = self.pull(&id.task).filter(|(pull, _)| pull.id() == id)
+                {
+                    pull.handle(event, step);
+                    self.changed.insert(id.task);
+                }
+            }
+        }
+    }
+
+    fn handle_timeout(&mut self) {
+        let now = Instant::now();
+        self.node.handle_timeout(&*self.view, now);
+        if now >= self.next_review {
+            self.next_review = now + times::PULSE / 2;
+            for (task, pull) in &mut self.pulls {
+                pull.maintain(&mut self.node, now);
+                self.changed.insert(*task);
+            }
+        }
+    }
+
+    fn handle_gossip(&mut self, event: MembershipEvent) {
+        match event {
+            MembershipEvent::Down(member) => self.node.handle_member_down(member, Instant::now()),
+            // A member that has removed a blob is no longer a source for it.
+            MembershipEvent::Event(signed) => {
+                if let EventBody::Remove { task } = signed.event.body {
+                    let request = ServiceDownRequest { task };
+                    self.node.home().service_down(signed.event.author, request);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn handle_roster(&mut self) {
+        self.node.home().set_zones(self.view.zones());
+        self.node.handle_members(&*self.view, Instant::now());
+    }
+
+    fn carry_out(&mut self) {
+        while let Some(output) = self.node.poll_output(&*self.view) {
+            match output {
+                NodeOutput::Send { to, task, message } => match message {
+                    NodeMessage::Call(number, call) => self.send_own_call(to, task, number, *call),
+                    NodeMessage::Turn(ticket, suggested) => self.uploads.offer(ticket, suggested),
+                    message => {
+                        if let Some((pull, step)) = self.pull(&task) {
+                            pull.send(to, message, step);
+                        }
+                    }
+                },
+                NodeOutput::Have {
+                    peers,
+                    task,
+                    pieces,
+                } => {
+                    if let Some(pull) = self.pulls.get_mut(&task) {
+                        pull.send_have(&peers, &pieces);
+                    }
+                }
+                NodeOutput::Announce(task, geometry, progress) => {
+                    if let Some(pull) = self.pulls.get(&task) {
+                        pull.announce(geometry, progress);
+                    }
+                }
+                NodeOutput::Search(task) => {
+                    tracing::debug!(%task, "querying the cluster for holders");
+                    if let Some(gossip) = self.view.gossip() {
+                        gossip.publish(EventBody::Recover { task: Some(task) });
+                    }
+                }
+                NodeOutput::Registry(task, action) => {
+                    if let Some((pull, step)) = self.pull(&task) {
+                        pull.use_registry(action, step);
+                    }
+                }
+                NodeOutput::Serve { ticket, .. } => self.uploads.start(ticket),
+                NodeOutput::Stop(ticket) => self.uploads.stop(ticket),
+                NodeOutput::Replied(number, reply) => self.calls.answer_caller(number, *reply),
+            }
+        }
+    }
+
+    /// Ends the changed pulls that are over.
+    fn end_pulls(&mut self, has_queued_events: bool) {
+        while let Some(task) = self.changed.pop_first() {
+            let Some((pull, step)) = self.pull(&task) else {
+                continue;
+            };
+            let Some(outcome) = pull.outcome(step.node, has_queued_events, step.now) else {
+                continue;
+            };
+            pull.report(&outcome, step);
+            self.carry_out();
+            if let Some(pull) = self.pulls.remove(&task) {
+                pull.close(outcome);
+            }
+        }
+    }
+
+    fn publish_reachability(&self) {
+        let current = self.node.reachability();
+        if *self.reach.borrow() == *current {
+            return;
+        }
+        let before = self.reach.borrow().isolation.until();
+        match (before, current.isolation.until()) {
+            (Some(_), None) => tracing::info!("no longer isolated: a member answers"),
+            (before, until) if before != until => {
+                self.metrics.isolations.inc();
+                let (others, port) = self.view.gossip().map_or((0, 0), |gossip| {
+                    let roster = gossip.current_roster();
+                    (roster.members.len(), roster.me.peer.port())
+                });
+                tracing::warn!(
+                    others,
+                    "isolated: no member answers this node, so only the registry is used for a \
+                     while; check that firewalls let port {port} through, tcp and udp"
+                );
+            }
+            _ => {}
+        }
+        self.reach.send_replace(current.clone());
+    }
+}
+
+/// Returns the next membership event, or `None` without gossip. Events lost to a queue overflow are
+/// harmless: leases expire, and callers report dead members.
+async fn next_event(
+    events: &mut Option<broadcast::Receiver<MembershipEvent>>,
+) -> Option<MembershipEvent> {
+    loop {
+        match events.as_mut()?.recv().await {
+            Ok(event) => return Some(event),
+            Err(broadcast::error::RecvError::Lagged(missed)) => {
+                tracing::debug!(missed, "membership events were missed");
+            }
+            Err(broadcast::error::RecvError::Closed) => return None,
+        }
+    }
+}
+
+/// Waits for a change of the members. Returns `None` without gossip.
+async fn roster_change(roster: &mut Option<watch::Receiver<Arc<Roster>>>) -> Option<()> {
+    roster.as_mut()?.changed().await.ok()
+}

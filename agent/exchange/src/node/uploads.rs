@@ -1,0 +1,117 @@
+//! Passes the requests of peers to the node, and its decisions to their streams.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Instant;
+
+use darter_swarm::node::SessionAnswer;
+use darter_swarm::upload::Ticket;
+use darter_swarm::wire::Offer;
+use darter_tracker::{NodeId, PieceIndex};
+use darter_transport::PeerStream;
+use tokio::sync::oneshot;
+
+use super::NodeLoop;
+use crate::upload::requests::{PeerRequest, QueuedTurn, UploadGrant};
+
+/// The streams that wait for a decision of the node. Dropping a sender cancels its turn.
+#[derive(Default)]
+pub(super) struct UploadSignals {
+    offers: BTreeMap<Ticket, oneshot::Sender<Option<PieceIndex>>>,
+    starts: BTreeMap<Ticket, oneshot::Sender<()>>,
+    stops: BTreeMap<Ticket, oneshot::Sender<Infallible>>,
+}
+
+// A stream that has ended reports that itself, so failed sends are ignored.
+impl UploadSignals {
+    pub(super) fn offer(&mut self, ticket: Ticket, suggested: Option<PieceIndex>) {
+        if let Some(offer) = self.offers.remove(&ticket) {
+            let _ = offer.send(suggested);
+        }
+    }
+
+    pub(super) fn start(&mut self, ticket: Ticket) {
+        if let Some(start) = self.starts.remove(&ticket) {
+            let _ = start.send(());
+        }
+    }
+
+    pub(super) fn stop(&mut self, ticket: Ticket) {
+        self.offers.remove(&ticket);
+        self.starts.remove(&ticket);
+        self.stops.remove(&ticket);
+    }
+
+    fn queue(&mut self, ticket: Ticket) -> QueuedTurn {
+        let (offer, offered) = oneshot::channel();
+        self.offers.insert(ticket, offer);
+        QueuedTurn { ticket, offered }
+    }
+
+    fn grant(&mut self, ticket: Ticket) -> UploadGrant {
+        let (start, started) = oneshot::channel();
+        let (stop, stopped) = oneshot::channel();
+        self.starts.insert(ticket, start);
+        self.stops.insert(ticket, stop);
+        UploadGrant { started, stopped }
+    }
+}
+
+impl NodeLoop {
+    pub(super) fn handle_peer_request(&mut self, request: PeerRequest) {
+        let (node, view, now) = (&mut self.node, &*self.view, Instant::now());
+        match request {
+            PeerRequest::Call(peer, call, reply) => {
+                drop(reply.send(node.answer_call(peer, *call, view, now)));
+            }
+            PeerRequest::Session(peer, session, reply) => {
+                let (offer, stream) = *session;
+                drop(reply.send(self.open_session(peer, offer, stream)));
+            }
+            PeerRequest::Ask(peer, task, holds, reply) => {
+                let ticket = node.answer_ask(peer, task, holds, view, now);
+                drop(reply.send(ticket.map(|ticket| self.uploads.queue(ticket))));
+            }
+            PeerRequest::Delayed(ticket) => node.handle_turn_delayed(ticket, now),
+            PeerRequest::Pass(ticket) => node.handle_pass(ticket, view, now),
+            PeerRequest::Take(peer, task, ticket, piece, reply) => {
+                let taken = node.answer_take(peer, task, ticket, piece, view, now);
+                drop(reply.send(taken.map(|()| self.uploads.grant(ticket))));
+            }
+            PeerRequest::Uploaded(ticket, duration) => {
+                node.handle_uploaded(ticket, duration, view, now);
+                self.uploads.stop(ticket);
+                self.update_slots_metric();
+            }
+            PeerRequest::UploadFailed(ticket) => node.handle_upload_failed(ticket, view, now),
+        }
+    }
+
+    /// Hands a session to the pull of its task. Without a pull, returns the stream and the final
+    /// offer for it.
+    fn open_session(
+        &mut self,
+        peer: NodeId,
+        theirs: Offer,
+        stream: PeerStream,
+    ) -> Option<(Offer, PeerStream)> {
+        let task = theirs.task;
+        match self
+            .node
+            .answer_offer(peer, theirs, &*self.view, Instant::now())
+        {
+            SessionAnswer::Open(ours) => {
+                let pull = self.pulls.get_mut(&task)?;
+                pull.start_session(peer, stream.split(), Some(ours));
+                None
+            }
+            SessionAnswer::Final(ours) => Some((ours, stream)),
+            SessionAnswer::Declined => None,
+        }
+    }
+
+    pub(super) fn update_slots_metric(&self) {
+        let slots = i64::try_from(self.node.uploads().slots()).unwrap_or(i64::MAX);
+        self.metrics.upload_slots.set(slots);
+    }
+}

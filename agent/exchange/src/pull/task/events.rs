@@ -1,0 +1,137 @@
+//! The events of pulls, and the queue that carries them to the node's loop.
+
+use darter_store::StoreError;
+use darter_swarm::node::{PullStart, Refusal, RequestNumber};
+use darter_swarm::task::{OriginFailure, RunId};
+use darter_swarm::wire::Offer;
+use darter_tracker::{NodeId, PieceIndex, PieceRange, TaskId};
+use darter_transport::{FrameReceiver, FrameSender};
+use darter_upstream::OriginError;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use super::PullIo;
+use super::sessions::SessionId;
+use crate::peer::OfferedTurn;
+use crate::pull::PullError;
+use crate::pull::live::PullSnapshot;
+use crate::pull::origins::PullClient;
+
+/// Something that has happened to a pull.
+pub(crate) enum PullEvent {
+    /// A client has joined, with a URL and headers to fetch with.
+    Client(Box<PullClient>),
+    /// Readers have come, moved or gone.
+    Readers,
+    /// A peer has answered this node's offer with its own.
+    Connected(
+        NodeId,
+        RequestNumber,
+        Box<(FrameSender, FrameReceiver, Offer)>,
+    ),
+    /// The peer declined the session.
+    Declined(RequestNumber),
+    /// A session could not be opened.
+    Unreachable(RequestNumber),
+    Have(NodeId, Vec<PieceRange>),
+    /// A session has ended. The flag is whether the peer keeps serving pieces.
+    SessionEnded(NodeId, SessionId, bool),
+    Turn(NodeId, Box<OfferedTurn>),
+    NoTurn(NodeId, Refusal),
+    Piece(NodeId, PieceIndex),
+    /// A piece has arrived, and `ThrottleOver` follows when the rate limit allows another.
+    ThrottledPiece(NodeId, PieceIndex),
+    ThrottleOver(NodeId, PieceIndex),
+    PieceFailed(NodeId, PieceIndex, Refusal),
+    OriginPiece(RunId, PieceIndex),
+    OriginProgress(RunId),
+    /// The registry has not yet responded to the request for a run.
+    OriginWorks(RunId),
+    OriginFailed(RunId, OriginFailure, Box<OriginError>),
+    /// A request for a snapshot.
+    Look(oneshot::Sender<PullSnapshot>),
+    /// A write has failed.
+    Store(Box<StoreError>),
+    /// The blob's status has changed, or the agent is stopping.
+    Changed,
+}
+
+/// Tells a pull from earlier pulls of its task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PullId {
+    pub(crate) task: TaskId,
+    pub(in crate::pull) serial: u64,
+}
+
+/// An input to the node's loop.
+pub(crate) enum PullInput {
+    Start(Box<PullStart>, Box<PullIo>),
+    Event(PullId, PullEvent),
+}
+
+/// The queue from all pulls to the node's loop.
+#[derive(Clone, Debug)]
+pub struct PullQueue(mpsc::Sender<PullInput>);
+
+/// The pull has ended, and takes no more events.
+#[derive(Debug)]
+pub(in crate::pull) struct PullOver;
+
+impl PullQueue {
+    pub(crate) fn new(sender: mpsc::Sender<PullInput>) -> Self {
+        Self(sender)
+    }
+
+    /// Waits for room in the queue. The input can then be sent without waiting.
+    pub(in crate::pull) async fn reserve(&self) -> Result<mpsc::Permit<'_, PullInput>, PullError> {
+        self.0.reserve().await.map_err(|_| PullError::Stopping)
+    }
+
+    /// Returns the sender for one pull. The pull is over when the sender of `failed` is dropped.
+    pub(in crate::pull) fn sender(
+        &self,
+        id: PullId,
+        failed: watch::Receiver<Option<PullError>>,
+    ) -> PullSender {
+        let queue = self.0.clone();
+        PullSender { queue, id, failed }
+    }
+}
+
+/// The way from one pull's clients and jobs to the node's loop.
+pub(in crate::pull) struct PullSender {
+    queue: mpsc::Sender<PullInput>,
+    id: PullId,
+    failed: watch::Receiver<Option<PullError>>,
+}
+
+impl PullSender {
+    pub(super) fn id(&self) -> PullId {
+        self.id
+    }
+
+    /// Whether the pull has ended.
+    pub(in crate::pull) fn is_closed(&self) -> bool {
+        self.failed.has_changed().is_err() || self.failed.borrow().is_some()
+    }
+
+    /// Waits for the pull to end. Returns its error if it failed.
+    pub(in crate::pull) async fn closed(&self) -> Option<PullError> {
+        let mut failed = self.failed.clone();
+        let error = failed.wait_for(Option::is_some).await;
+        error.ok().and_then(|error| error.clone())
+    }
+
+    pub(in crate::pull) async fn send(&self, event: PullEvent) -> Result<(), PullOver> {
+        let room = self.queue.reserve().await.map_err(|_| PullOver)?;
+        if self.is_closed() {
+            return Err(PullOver);
+        }
+        room.send(PullInput::Event(self.id, event));
+        Ok(())
+    }
+
+    /// Sends an event unless the queue is full.
+    pub(in crate::pull) fn send_if_room(&self, event: PullEvent) {
+        let _ = self.queue.try_send(PullInput::Event(self.id, event));
+    }
+}

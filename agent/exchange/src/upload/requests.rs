@@ -1,0 +1,94 @@
+//! The requests that peers' streams make of the node.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use darter_swarm::node::Refusal;
+use darter_swarm::upload::Ticket;
+use darter_swarm::wire::{Call, Offer, Reply};
+use darter_tracker::{NodeId, PieceIndex, TaskId, TrackerError};
+use darter_transport::PeerStream;
+use tokio::sync::{mpsc, oneshot};
+
+/// An input to the node's loop, with the channel for its response.
+pub(crate) enum PeerRequest {
+    /// A call to this node's home.
+    Call(NodeId, Box<Call>, oneshot::Sender<Reply>),
+    /// An offer of a session. The stream comes back with a final offer if there is no pull.
+    Session(
+        NodeId,
+        Box<(Offer, PeerStream)>,
+        oneshot::Sender<Option<(Offer, PeerStream)>>,
+    ),
+    /// A request for a turn from a peer that holds this many pieces.
+    Ask(
+        NodeId,
+        TaskId,
+        u32,
+        oneshot::Sender<Result<QueuedTurn, Refusal>>,
+    ),
+    /// The offer of a turn waits for the rate limit.
+    Delayed(Ticket),
+    /// The peer does not use a turn.
+    Pass(Ticket),
+    /// The peer uses a turn for a piece.
+    Take(
+        NodeId,
+        TaskId,
+        Ticket,
+        PieceIndex,
+        oneshot::Sender<Result<UploadGrant, Refusal>>,
+    ),
+    /// A piece was delivered in this time.
+    Uploaded(Ticket, Duration),
+    UploadFailed(Ticket),
+}
+
+/// A place in the queue for turns.
+pub(crate) struct QueuedTurn {
+    pub(crate) ticket: Ticket,
+    /// Fires when it is the peer's turn, with the piece to suggest.
+    pub(crate) offered: oneshot::Receiver<Option<PieceIndex>>,
+}
+
+/// The permission to send a piece.
+pub(crate) struct UploadGrant {
+    /// Fires when a slot is free.
+    pub(crate) started: oneshot::Receiver<()>,
+    /// Closes when the upload must stop.
+    pub(crate) stopped: oneshot::Receiver<Infallible>,
+}
+
+/// The queue from peers' streams to the node's loop.
+#[derive(Clone, Debug)]
+pub struct PeerRequests(mpsc::Sender<PeerRequest>);
+
+impl PeerRequests {
+    pub(crate) fn new(sender: mpsc::Sender<PeerRequest>) -> Self {
+        Self(sender)
+    }
+
+    /// Has this node's home answer a call from the member `from`.
+    pub async fn call(&self, from: NodeId, call: Call) -> Reply {
+        let reply = self.ask(|reply| PeerRequest::Call(from, Box::new(call), reply));
+        reply.await.unwrap_or_else(|| {
+            let reason = "the agent is stopping".to_owned();
+            Reply::Failed(TrackerError::Unreachable { reason })
+        })
+    }
+
+    /// Sends a request and returns the response, or `None` if the loop has ended.
+    pub(super) async fn ask<T>(
+        &self,
+        request: impl FnOnce(oneshot::Sender<T>) -> PeerRequest,
+    ) -> Option<T> {
+        let (reply, response) = oneshot::channel();
+        self.tell(request(reply)).await;
+        response.await.ok()
+    }
+
+    pub(super) async fn tell(&self, request: PeerRequest) {
+        // An error means that the loop has ended.
+        let _ = self.0.send(request).await;
+    }
+}

@@ -1,0 +1,147 @@
+//! Offers turns to a peer, one at a time, for as long as it requests them.
+
+use std::collections::VecDeque;
+
+use darter_swarm::times;
+use darter_swarm::upload::Ticket;
+use darter_swarm::wire::{TurnFrame, TurnReply};
+use darter_tracker::{Added, NodeId, PieceIndex, TaskId};
+use darter_transport::{FrameReceiver, FrameSender, NetError, PeerStream, Transport};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Uploader;
+use super::requests::{PeerRequest, QueuedTurn};
+
+/// The latest turns of a stream, which are released when it ends. Older ones are used or expired.
+const RECENT_TURNS: usize = 5;
+
+/// A stream on which a peer requests turns for one task.
+struct TurnServer<'a> {
+    uploader: &'a Uploader,
+    transport: &'a Transport,
+    peer: NodeId,
+    task: TaskId,
+    sender: FrameSender,
+    receiver: FrameReceiver,
+    recent: VecDeque<Ticket>,
+}
+
+impl Uploader {
+    pub(super) async fn serve_turns(
+        &self,
+        (peer, task): (NodeId, TaskId),
+        holds: u32,
+        stream: PeerStream,
+        transport: &Transport,
+    ) -> Result<(), NetError> {
+        let (sender, receiver) = stream.split();
+        let mut server = TurnServer {
+            uploader: self,
+            transport,
+            peer,
+            task,
+            sender,
+            receiver,
+            recent: VecDeque::new(),
+        };
+        let outcome = server.run(holds).await;
+        for ticket in server.recent.drain(..) {
+            self.node.tell(PeerRequest::Pass(ticket)).await;
+        }
+        outcome
+    }
+}
+
+impl TurnServer<'_> {
+    async fn run(&mut self, mut holds: u32) -> Result<(), NetError> {
+        let node = &self.uploader.node;
+        loop {
+            let asked = node.ask(|reply| PeerRequest::Ask(self.peer, self.task, holds, reply));
+            let turn = match asked.await.unwrap_or(Err(None)) {
+                Ok(turn) => turn,
+                Err(refusal) => {
+                    // Earlier offers remain valid until they expire.
+                    self.recent.clear();
+                    let reply = refusal.map_or(TurnReply::Busy, |_| TurnReply::NotHeld);
+                    return with_send_timeout(self.sender.send_last(&reply)).await;
+                }
+            };
+            let ticket = turn.ticket;
+            if self.recent.len() == RECENT_TURNS {
+                self.recent.pop_front();
+            }
+            self.recent.push_back(ticket);
+            let Some(offer) = self.wait_for_turn(turn).await? else {
+                return Ok(());
+            };
+            with_send_timeout(self.sender.send(&offer)).await?;
+            holds = loop {
+                // Close the stream if the peer sends no further frame in time.
+                match timeout(times::GONE, self.receiver.receive()).await {
+                    Ok(Ok(Some(TurnFrame::Again { holds }))) => break holds,
+                    Ok(Ok(Some(TurnFrame::Pass))) => {
+                        if let Some(ticket) = self.recent.pop_back() {
+                            node.tell(PeerRequest::Pass(ticket)).await;
+                        }
+                    }
+                    Ok(Ok(None)) | Err(_) => return Ok(()),
+                    Ok(Err(error)) => return Err(error),
+                }
+            };
+        }
+    }
+
+    /// Waits for the peer's turn, sending `Queued` periodically. Returns the reply to send, or
+    /// `None` if the peer stops waiting.
+    async fn wait_for_turn(&mut self, turn: QueuedTurn) -> Result<Option<TurnReply>, NetError> {
+        let ticket = turn.ticket.0;
+        let mut cleared = std::pin::pin!(clear_turn(self.uploader, turn));
+        let mut sent = None;
+        loop {
+            tokio::select! {
+                biased;
+                // A waiting peer sends nothing, so any input means that it has left.
+                _ = self.receiver.receive::<TurnFrame>() => return Ok(None),
+                suggested = &mut cleared => {
+                    let offer = |preferred| TurnReply::Turn { ticket, preferred: Added(preferred) };
+                    return Ok(Some(suggested.map_or(TurnReply::Busy, offer)));
+                }
+                () = sleep(times::PULSE) => {}
+            }
+            // Any traffic to the peer shows that this node is alive, so one message covers all its
+            // requests.
+            let (count, now) = (self.transport.sent(self.peer), Instant::now());
+            let (before, since) = sent.get_or_insert((count, now - times::PULSE));
+            if std::mem::replace(before, count) < count {
+                *since = now;
+            } else if now >= *since + times::SIGN_OF_LIFE {
+                with_send_timeout(self.sender.send(&TurnReply::Queued)).await?;
+                *since = now;
+            }
+        }
+    }
+}
+
+/// Waits for a turn and returns the piece to suggest, or `None` if the node has cancelled the turn.
+///
+/// At the rate limit, the turn is delayed instead of the piece. The peer can then use other members
+/// in the meantime.
+async fn clear_turn(uploader: &Uploader, turn: QueuedTurn) -> Option<Option<PieceIndex>> {
+    let suggested = turn.offered.await.ok()?;
+    let limit = &uploader.limits.upload;
+    let mut cleared = std::pin::pin!(limit.clear());
+    let mut is_waiting = limit.is_set();
+    while is_waiting {
+        is_waiting = timeout(times::PULSE, &mut cleared).await.is_err();
+        uploader.node.tell(PeerRequest::Delayed(turn.ticket)).await;
+    }
+    Some(suggested)
+}
+
+/// Limits a send to the lifetime of a turn, so that a peer that does not read loses its stream.
+async fn with_send_timeout(
+    send: impl Future<Output = Result<(), NetError>>,
+) -> Result<(), NetError> {
+    let sent = timeout(times::GONE, send).await;
+    sent.unwrap_or(Err(NetError::Silent))
+}
