@@ -39,6 +39,8 @@ pub struct Metrics {
     received_over: Family<TransportLabel, Counter>,
     sent_over: Family<TransportLabel, Counter>,
     pub upload_slots: Gauge,
+    pub node_events: Counter,
+    pub node_busy_seconds: Counter<f64>,
     pub tcp_connections: Gauge,
     pub tcp_fallbacks: Family<TcpFallbackLabel, Counter>,
     pub closed_ports: ClosedPorts,
@@ -121,6 +123,16 @@ impl Default for Metrics {
                 all,
                 "upload_slots",
                 "Maximum number of concurrent piece uploads",
+            ),
+            node_events: plain(
+                all,
+                "node_events",
+                "Events that the node's loop has handled",
+            ),
+            node_busy_seconds: plain(
+                all,
+                "node_busy_seconds",
+                "Time that the node's loop spent on its events",
             ),
             // In both directions.
             tcp_connections: plain(all, "tcp_connections", "Open TCP connections with peers"),

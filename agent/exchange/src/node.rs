@@ -25,7 +25,7 @@ use futures_util::FutureExt as _;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::task::JoinHandle;
 
-use self::calls::OpenCalls;
+use self::calls::{CallOutcome, OpenCalls};
 use self::uploads::UploadSignals;
 use crate::gossip::tracker::{GossipTracker, TrackerEvent};
 use crate::gossip::view::AgentView;
@@ -35,9 +35,6 @@ use crate::upload::requests::{PeerRequest, PeerRequests};
 
 /// Events in each of the loop's queues. The loop handles one in microseconds. Further senders wait.
 const QUEUE_MAX: usize = 1024;
-
-/// Events of pulls that are handled before the loop turns to its other queues.
-const BATCH_MAX: usize = 32;
 
 /// The ways into the node's loop.
 #[derive(Debug)]
@@ -104,6 +101,17 @@ struct NodeInputs {
     roster: Option<watch::Receiver<Arc<Roster>>>,
 }
 
+/// The next thing for the loop to do.
+enum LoopEvent {
+    Pull(PullInput),
+    Peer(PeerRequest),
+    Tracker(TrackerEvent),
+    Call(CallOutcome),
+    Gossip(MembershipEvent),
+    Roster,
+    Timeout,
+}
+
 /// The node, and the ends of the streams and jobs that its outputs refer to.
 struct NodeLoop {
     node: Node,
@@ -145,21 +153,17 @@ impl NodeLoop {
         self.update_slots_metric();
         let mut timer = std::pin::pin!(tokio::time::sleep_until(self.node.wake().into()));
         loop {
-            tokio::select! {
-                Some(input) = inputs.pulls.recv() => {
-                    let queued = std::iter::from_fn(|| inputs.pulls.try_recv().ok());
-                    for input in std::iter::once(input).chain(queued).take(BATCH_MAX) {
-                        self.handle_pull_input(input);
-                        self.carry_out();
-                    }
-                }
-                Some(request) = inputs.peers.recv() => self.handle_peer_request(request),
-                Some(event) = inputs.tracker.recv() => self.handle_tracker_event(event),
-                Some(outcome) = self.calls.next_outcome() => self.handle_call_outcome(outcome),
-                Some(event) = next_event(&mut inputs.gossip) => self.handle_gossip(event),
-                Some(()) = roster_change(&mut inputs.roster) => self.handle_roster(),
-                () = &mut timer => self.handle_timeout(),
-            }
+            let event = tokio::select! {
+                Some(input) = inputs.pulls.recv() => LoopEvent::Pull(input),
+                Some(request) = inputs.peers.recv() => LoopEvent::Peer(request),
+                Some(event) = inputs.tracker.recv() => LoopEvent::Tracker(event),
+                Some(outcome) = self.calls.next_outcome() => LoopEvent::Call(outcome),
+                Some(event) = next_event(&mut inputs.gossip) => LoopEvent::Gossip(event),
+                Some(()) = roster_change(&mut inputs.roster) => LoopEvent::Roster,
+                () = &mut timer => LoopEvent::Timeout,
+            };
+            let began = Instant::now();
+            self.handle(event);
             self.carry_out();
             // A client may be joining an idle pull.
             self.end_pulls(!inputs.pulls.is_empty());
@@ -168,6 +172,22 @@ impl NodeLoop {
             if timer.is_elapsed() || timer.deadline() != wake {
                 timer.as_mut().reset(wake);
             }
+            self.metrics.node_events.inc();
+            self.metrics
+                .node_busy_seconds
+                .inc_by(began.elapsed().as_secs_f64());
+        }
+    }
+
+    fn handle(&mut self, event: LoopEvent) {
+        match event {
+            LoopEvent::Pull(input) => self.handle_pull_input(input),
+            LoopEvent::Peer(request) => self.handle_peer_request(request),
+            LoopEvent::Tracker(event) => self.handle_tracker_event(event),
+            LoopEvent::Call(outcome) => self.handle_call_outcome(outcome),
+            LoopEvent::Gossip(event) => self.handle_gossip(event),
+            LoopEvent::Roster => self.handle_roster(),
+            LoopEvent::Timeout => self.handle_timeout(),
         }
     }
 
