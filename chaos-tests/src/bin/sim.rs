@@ -134,8 +134,8 @@ fn print(report: &SimReport) {
             format!("{:.4}", report.egress),
         ),
         (
-            "busiest holder's, likewise",
-            format!("{:.4}", report.holder),
+            "busiest holder's, all holders'",
+            format!("{:.4}, {:.4}", report.holder, report.holders),
         ),
         (
             "registry requests, refused",

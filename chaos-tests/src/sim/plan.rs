@@ -74,7 +74,10 @@ impl SimPlan {
             nodes[node as usize].out /= SLOW_PART;
         }
         for holder in &mut nodes[..scenario.holders as usize] {
-            (holder.begins, holder.out) = (0, scenario.holder_rate.unwrap_or(holder.out));
+            holder.begins = 0;
+        }
+        for holder in &mut nodes[..scenario.slow_holders.unwrap_or(scenario.holders) as usize] {
+            holder.out = scenario.holder_rate.unwrap_or(holder.out);
         }
         let lying = (scenario.lying * count as f64).round() as usize;
         for (at, node) in unfit.into_iter().enumerate() {

@@ -77,6 +77,8 @@ pub struct SimReport {
     pub egress: f64,
     /// Bytes sent by the busiest initial holder, in copies of the image.
     pub holder: f64,
+    /// Bytes sent by all initial holders together, in copies of the image.
+    pub holders: f64,
     /// Requests to the registry.
     pub registry_requests: u64,
     /// Requests that the registry refused.
@@ -149,6 +151,7 @@ impl SimReport {
                 .iter()
                 .max()
                 .map_or(0.0, |most| *most as f64 / image),
+            holders: tally.held_bytes.iter().sum::<u64>() as f64 / image,
             registry_requests: tally.registry_requests,
             registry_refusals: tally.registry_refusals,
             control: tally.control_bytes as f64

@@ -26,6 +26,9 @@ pub struct Scenario {
     /// Uplink rate of the holders, if it differs from --rate
     #[arg(long, value_parser = size)]
     pub holder_rate: Option<u64>,
+    /// Number of holders that --holder-rate applies to, if not all
+    #[arg(long, requires = "holder_rate")]
+    pub slow_holders: Option<u32>,
     /// Size of the image
     #[arg(long, default_value = "1GiB", value_parser = size)]
     pub image: u64,
@@ -123,6 +126,10 @@ impl Scenario {
         expect(
             self.holder_rate.is_none_or(|rate| rate >= 100_000),
             "--holder-rate: at least 100k",
+        );
+        expect(
+            self.slow_holders.is_none_or(|slow| slow <= self.holders),
+            "--slow-holders: no more than holders",
         );
         expect(
             self.layers >= 1 && u64::from(self.layers) <= self.image,
