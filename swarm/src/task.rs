@@ -15,6 +15,7 @@
 //! - [`link`] talks to the current home.
 //! - `acquaint` connects to neighbours and records their offers.
 //! - [`neighbour`] holds the state of one peer, and [`pick`] chooses the piece to request from it.
+//! - `stripes` divides the blob among the neighbours that have all of it.
 //! - [`origin`] paces the runs from the registry, and `concurrency` limits their number.
 //! - `pieces` tracks held and wanted pieces, and `news` announces new ones to neighbours.
 //! - `whole` handles registries that serve no ranges.
@@ -34,6 +35,7 @@ mod news;
 pub mod origin;
 pub mod pick;
 mod pieces;
+mod stripes;
 mod whole;
 
 use std::collections::{BTreeMap, VecDeque};

@@ -67,6 +67,9 @@ pub struct Tuning {
     pub uploads: usize,
     /// The lower limit on upload slots when the uplink is slower than the downlink.
     pub uploads_min: usize,
+    /// Concurrent uploads of a blob's first piece. Every client waits for it, and its first
+    /// receivers can pass it on sooner if they share the link with fewer others.
+    pub first_uploads: usize,
     /// Concurrent downloads. This is one more than a sender's uploads, so the link stays full even
     /// if some are slow. At the limit, a turn is passed up, because holding it would idle one of
     /// the sender's slots.
@@ -91,6 +94,7 @@ impl Tuning {
         news_batch: Duration::from_millis(5),
         uploads: 4,
         uploads_min: 1,
+        first_uploads: 2,
         downloads: 5,
         more_in_flight: 12,
     };
@@ -127,6 +131,7 @@ type RuleSwitch = (&'static str, fn(&mut Tuning));
 /// The rules that can be disabled to measure their effect.
 pub const RULES: &[RuleSwitch] = &[
     ("first-alone", |it| it.first_alone = Duration::ZERO),
+    ("first-uploads", |it| it.first_uploads = usize::MAX),
     ("homes-told", |it| it.homes_told = 0),
     ("more-in-flight", |it| it.more_in_flight = 0),
     ("named-pause", |it| it.named_pause = Duration::ZERO),

@@ -63,6 +63,7 @@ pub struct Uploads {
     suggestions: BTreeMap<TaskId, UnnamedPieces>,
     slots: UploadSlots,
     lag: LagEstimator,
+    first_uploads: usize,
 }
 
 #[derive(Debug)]
@@ -106,6 +107,7 @@ impl Uploads {
             suggestions: BTreeMap::new(),
             slots: UploadSlots::new(tuning),
             lag: LagEstimator::new(tuning.more_in_flight),
+            first_uploads: tuning.first_uploads,
         }
     }
 
@@ -162,13 +164,7 @@ impl Uploads {
                 (request.state, request.bytes) = (UploadState::Ready, bytes);
                 let suggested = request.piece.replace(piece);
                 if let Some(suggestion) = self.suggestions.get_mut(&request.task) {
-                    suggestion.remaining.remove(piece);
-                    // A peer that skips the suggested piece already has it, unless it chose the
-                    // first piece instead.
-                    if let Some(suggested) = suggested.filter(|_| piece.0 > 0) {
-                        suggestion.remaining.remove(suggested);
-                    }
-                    suggestion.all_served |= suggestion.remaining.is_empty();
+                    suggestion.record_choice(suggested, piece);
                 }
                 self.lag.record_response(request.peer, delay);
                 let key = (request.task, request.peer);
@@ -319,6 +315,15 @@ impl Uploads {
         }
     }
 
+    /// Whether `request` is for a first piece that enough other peers are receiving.
+    fn is_held_back(&self, request: &UploadRequest) -> bool {
+        let same = |other: &&UploadRequest| {
+            other.state == UploadState::Active && other.piece == request.piece
+        };
+        request.piece == Some(PieceIndex(0))
+            && self.requests_for(&request.task).filter(same).count() >= self.first_uploads
+    }
+
     /// Returns the neediest peer of the task that has waited longest for a turn. A task whose
     /// pieces have all been served once is delayed by a few turns, since its receivers can spread
     /// it.
@@ -326,7 +331,7 @@ impl Uploads {
         let candidates = self
             .requests
             .iter()
-            .filter(|(_, request)| request.state == state);
+            .filter(|(_, request)| request.state == state && !self.is_held_back(request));
         let last = |request: &UploadRequest| {
             let all_served = self
                 .suggestions
@@ -400,292 +405,20 @@ struct UnnamedPieces {
     all_served: bool,
 }
 
-#[cfg(test)]
-mod tests {
-    use std::collections::VecDeque;
-
-    use super::*;
-    use darter_tracker::Digest;
-
-    fn task(byte: u8) -> TaskId {
-        TaskId::blob(Digest::Sha256([byte; 32]))
-    }
-
-    fn peer(byte: u8) -> NodeId {
-        NodeId::from_bytes([byte; 16])
-    }
-
-    /// The peer immediately chooses a small piece.
-    fn take(uploads: &mut Uploads, ticket: Ticket) -> Vec<UploadStep> {
-        uploads.take(ticket, PieceIndex(0), 1, Duration::ZERO)
-    }
-
-    #[test]
-    fn stored_pieces_are_suggested_once_per_round() {
-        let (mut uploads, have) = (Uploads::default(), Bitmap::full(4));
-        let (waits, _) = uploads.request(task(1), peer(2), 0).unwrap();
-        let mut names = Vec::new();
-        for takes in [Some(0), None, Some(1), Some(3), Some(0)] {
-            let (ticket, _) = uploads.request(task(1), peer(1), 0).unwrap();
-            names.push(uploads.name(ticket, &have).unwrap().0);
-            if let Some(piece) = takes {
-                uploads.take(ticket, PieceIndex(piece), 1, Duration::ZERO);
-            }
-            uploads.finish(ticket);
-        }
-        assert_eq!(
-            names,
-            [0, 1, 1, 2, 0],
-            "a peer that skips a suggested piece already has it"
-        );
-        uploads.finish(waits);
-        assert!(
-            uploads.suggestions.is_empty(),
-            "unrequested tasks are dropped"
-        );
-    }
-
-    #[test]
-    fn turns_go_to_the_neediest_and_uploads_are_limited() {
-        let mut uploads = Uploads::default();
-        let ask = |uploads: &mut Uploads, number: u8, holds| {
-            uploads.request(task(1), peer(number), holds).unwrap()
-        };
-        let first: Vec<Ticket> = (0..Tuning::DEFAULT.uploads as u8)
-            .map(|number| {
-                let (ticket, steps) = ask(&mut uploads, number, 5);
-                assert_eq!(steps, [UploadStep::Offer(ticket)]);
-                assert_eq!(take(&mut uploads, ticket), [UploadStep::Serve(ticket)]);
-                ticket
-            })
-            .collect();
-        let (ahead, steps) = ask(&mut uploads, 100, 5);
-        assert_eq!(
-            steps,
-            [UploadStep::Offer(ahead)],
-            "one more says what it wants meanwhile"
-        );
-        let (rich, steps) = ask(&mut uploads, 101, 9);
-        assert_eq!(steps, [], "its turn has not come");
-        let (poor, _) = ask(&mut uploads, 102, 1);
-        assert_eq!(
-            uploads.request(task(1), peer(102), 0),
-            None,
-            "it waits already"
-        );
-        assert_eq!(take(&mut uploads, ahead), [], "enough are being served");
-        assert_eq!(take(&mut uploads, rich), [], "it was not offered anything");
-        assert_eq!(
-            uploads.finish(first[0]),
-            [UploadStep::Serve(ahead), UploadStep::Offer(poor)]
-        );
-        assert_eq!(
-            uploads.finish(poor),
-            [UploadStep::Offer(rich)],
-            "a withdrawn turn goes to the next peer"
-        );
-        assert_eq!(uploads.active(), Tuning::DEFAULT.uploads);
-    }
-
-    #[test]
-    fn a_peer_cannot_claim_fewer_pieces_than_it_was_served() {
-        let mut uploads = Uploads::default();
-        for _ in 0..10 {
-            let (ticket, _) = uploads.request(task(1), peer(1), 0).unwrap();
-            take(&mut uploads, ticket);
-            uploads.finish(ticket);
-        }
-        let others: Vec<Ticket> = (0..=Tuning::DEFAULT.uploads as u8)
-            .map(|number| uploads.request(task(1), peer(100 + number), 0).unwrap().0)
-            .collect();
-        let (greedy, _) = uploads.request(task(1), peer(1), 0).unwrap();
-        let (poor, _) = uploads.request(task(1), peer(2), 9).unwrap();
-        assert_eq!(uploads.finish(others[0]), [UploadStep::Offer(poor)]);
-        assert_eq!(uploads.finish(others[1]), [UploadStep::Offer(greedy)]);
-    }
-
-    #[test]
-    fn a_new_task_does_not_starve_a_nearly_finished_one() {
-        let mut uploads = Uploads::default();
-        let mut ask =
-            |number: u8, of, holds| uploads.request(task(of), peer(number), holds).unwrap();
-        let (first, _) = ask(0, 1, 60);
-        for number in 1..=10 {
-            ask(number, 1, 60);
-            ask(number, 2, 0);
-        }
-        let mut served = BTreeMap::<TaskId, usize>::new();
-        let mut steps = take(&mut uploads, first);
-        while let Some(step) = steps.pop() {
-            let (UploadStep::Offer(ticket) | UploadStep::Serve(ticket)) = step;
-            if matches!(step, UploadStep::Offer(_)) {
-                *served.entry(uploads.requests[&ticket].task).or_default() += 1;
-            }
-            steps.extend(uploads.finish(ticket));
-            if served.values().sum::<usize>() == 10 {
-                break;
+impl UnnamedPieces {
+    /// Removes the `chosen` piece and those that the peer skipped, which other members supply.
+    fn record_choice(&mut self, suggested: Option<PieceIndex>, chosen: PieceIndex) {
+        self.remaining.remove(chosen);
+        // A peer may prefer the first piece although it lacks the suggested one.
+        if let Some(suggested) = suggested.filter(|_| chosen.0 > 0) {
+            self.remaining.remove(suggested);
+            for skipped in suggested.0..chosen.0.min(self.remaining.pieces()) {
+                self.remaining.remove(PieceIndex(skipped));
             }
         }
-        assert_eq!(served.into_values().collect::<Vec<_>>(), [5, 5]);
-        assert_eq!(uploads.last_turn.len(), 2);
-        let remaining: Vec<Ticket> = uploads.requests.keys().copied().collect();
-        remaining
-            .into_iter()
-            .for_each(|ticket| drop(uploads.finish(ticket)));
-        assert!(
-            uploads.last_turn.is_empty(),
-            "unrequested tasks are dropped"
-        );
-    }
-
-    #[test]
-    fn tasks_that_requeue_at_once_do_not_starve_others() {
-        let mut uploads = Uploads::default();
-        let mut steps = Vec::new();
-        // One peer for each of the first tasks, and many peers with more pieces for the last.
-        for number in 1..=20 {
-            steps.extend(uploads.request(task(number), peer(number), 0).unwrap().1);
-            steps.extend(uploads.request(task(99), peer(number), 60).unwrap().1);
-        }
-        let mut turns = [0; 2];
-        while turns[0] + turns[1] < 210 {
-            let step = steps.remove(0);
-            let (UploadStep::Offer(ticket) | UploadStep::Serve(ticket)) = step;
-            let UploadRequest {
-                task, peer, holds, ..
-            } = uploads.requests[&ticket];
-            turns[usize::from(holds > 0)] += 1;
-            steps.extend(uploads.finish(ticket));
-            steps.extend(uploads.request(task, peer, holds).unwrap().1);
-        }
-        // Four or five of the 21 tasks have a turn at any moment, and the others wait.
-        assert!((10..=15).contains(&turns[1]), "one in 16: {turns:?}");
-    }
-
-    #[test]
-    fn unshared_pieces_are_suggested_in_rotation() {
-        let mut unshared = UnsharedPieces::default();
-        let mut name = |pieces: &[u32]| {
-            unshared.set(pieces.iter().copied().map(PieceIndex));
-            unshared.name().map(|piece| piece.0)
-        };
-        assert_eq!(name(&[]), None);
-        assert_eq!(
-            [name(&[3, 5]), name(&[3, 5]), name(&[3, 5])],
-            [Some(3), Some(5), Some(3)]
-        );
-        assert_eq!(name(&[3, 5, 9]), Some(9), "a new piece comes first");
-        assert_eq!(
-            [name(&[3, 5, 9]), name(&[3, 9]), name(&[3, 9])],
-            [Some(5), Some(9), Some(3)]
-        );
-        assert_eq!(name(&[]), None, "somebody has it");
-        assert_eq!(name(&[5, 9]), Some(5));
-    }
-
-    #[test]
-    fn tasks_share_the_link_and_the_queue_is_bounded() {
-        let mut uploads = Uploads::default();
-        let mut offered = 0;
-        for number in 0..QUEUE_PER_TASK as u8 {
-            for of in 1..=3 {
-                let (_, steps) = uploads.request(task(of), peer(number), 0).unwrap();
-                offered += steps.len();
-            }
-        }
-        assert_eq!(offered, Tuning::DEFAULT.uploads + AHEAD);
-        let more = (0..=QUEUE_PER_TASK as u8)
-            .take_while(|number| uploads.request(task(1), peer(100 + number), 0).is_some());
-        assert_eq!(
-            more.count() + QUEUE_PER_TASK - 2,
-            QUEUE_PER_TASK,
-            "two of this task were offered a turn"
-        );
-    }
-
-    /// Serves `pieces` of `bytes` each to peers that always want more and respond in
-    /// `response_time`. The uplink sends one piece in `piece`. Returns the peak number of
-    /// concurrent uploads.
-    fn simulate(
-        uploads: &mut Uploads,
-        pieces: usize,
-        bytes: u32,
-        response_time: Duration,
-        piece: Duration,
-        download_rate: u64,
-    ) -> usize {
-        let (mut active, mut peak) = (VecDeque::new(), 0);
-        let mut steps = Vec::new();
-        for number in 0..30 {
-            steps.extend(uploads.request(task(1), peer(number), 0).unwrap().1);
-        }
-        for _ in 0..pieces {
-            while let Some(step) = steps.pop() {
-                match step {
-                    UploadStep::Offer(ticket) => {
-                        steps.extend(uploads.take(ticket, PieceIndex(0), bytes, response_time))
-                    }
-                    UploadStep::Serve(ticket) => active.push_back(ticket),
-                }
-            }
-            peak = peak.max(active.len());
-            let (ticket, duration) = (
-                active.pop_front().unwrap(),
-                piece * (active.len() as u32 + 1) + response_time,
-            );
-            let peer = uploads.requests[&ticket].peer;
-            uploads.gave(bytes, duration, Some(download_rate));
-            steps.extend(uploads.finish(ticket));
-            steps.extend(uploads.request(task(1), peer, 0).unwrap().1);
-        }
-        let remaining: Vec<Ticket> = uploads.requests.keys().copied().collect();
-        remaining
-            .into_iter()
-            .for_each(|ticket| drop(uploads.finish(ticket)));
-        peak
-    }
-
-    #[test]
-    fn high_latency_adds_slots_unless_the_uplink_is_slow() {
-        const PIECE: u32 = 256 * 1024;
-        let (far, fast) = (Duration::from_millis(1), Duration::from_micros(210));
-        let rate = u64::from(PIECE) * 1_000_000 / 210;
-        let mut uploads = Uploads::default();
-        // Five pieces fit in one response time.
-        assert!(simulate(&mut uploads, 100, PIECE, far, fast, rate) >= Tuning::DEFAULT.uploads + 5);
-        assert!(
-            uploads.slots() >= Tuning::DEFAULT.uploads + 5,
-            "{}",
-            uploads.slots()
-        );
-        // The same peers, with a fifth of the upload rate.
-        simulate(&mut uploads, 100, PIECE, far, fast * 5, rate);
-        assert!(
-            uploads.slots.allowed() < Tuning::DEFAULT.uploads
-                && uploads.slots() <= Tuning::DEFAULT.uploads,
-            "{}",
-            uploads.slots()
-        );
-        assert!(simulate(&mut uploads, 100, PIECE, far, fast * 5, rate) <= Tuning::DEFAULT.uploads);
-    }
-
-    #[test]
-    fn extra_slots_respect_the_byte_limit() {
-        let mut uploads = Uploads::default();
-        let (far, fast) = (Duration::from_millis(100), Duration::from_micros(210));
-        assert_eq!(
-            simulate(&mut uploads, 100, 1, far, fast, 0),
-            Tuning::DEFAULT.uploads + 12
-        );
-        for (bytes, peak) in [
-            (BYTES_MAX as u32 / 8, 8),
-            (BYTES_MAX as u32, Tuning::DEFAULT.uploads),
-        ] {
-            assert_eq!(
-                simulate(&mut uploads, 100, bytes, far, fast, 0),
-                peak,
-                "large ones come after small ones"
-            );
-        }
+        self.all_served |= self.remaining.is_empty();
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -103,6 +103,87 @@ fn a_warm_pull_costs_the_holder_little_more_than_a_copy() {
     }
 }
 
+/// Seven nodes pull eight layers from `holders` holders.
+fn warm(holders: u32, seed: u64, change: impl FnOnce(&mut Scenario)) -> SimReport {
+    let report = of(&scenario(|it| {
+        (it.nodes, it.holders, it.seed) = (7 + holders, holders, seed);
+        (it.image, it.layers) = (128 << 20, 8);
+        change(it);
+    }));
+    assert!(
+        report.unfinished == 0 && report.registry_requests == 0,
+        "{report:?}"
+    );
+    report
+}
+
+#[test]
+fn a_single_holder_sends_each_piece_once() {
+    for seed in 1..=3 {
+        let report = warm(1, seed, |_| ());
+        assert!(report.holder <= 1.03 && report.last <= 1.06, "{report:?}");
+    }
+}
+
+#[test]
+fn slow_holders_divide_the_image() {
+    for (holders, seed, most) in [(2, 1, 1.10), (2, 2, 1.10), (3, 1, 1.18), (3, 2, 1.18)] {
+        let report = warm(holders, seed, |it| it.holder_rate = Some(25_000_000));
+        assert!(report.holders <= most && report.last <= most, "{report:?}");
+        assert!(
+            report.holder <= report.holders / f64::from(holders) * 1.05,
+            "{report:?}"
+        );
+    }
+}
+
+#[test]
+fn a_fast_holder_takes_over_from_a_slow_one() {
+    for seed in 1..=3 {
+        let report = warm(2, seed, |it| {
+            (it.holder_rate, it.slow_holders) = (Some(25_000_000), Some(1))
+        });
+        assert!(report.last <= 1.10, "{report:?}");
+    }
+}
+
+/// The other holder needs over ten seconds for its own stripe, which is longer than a client waits.
+#[test]
+fn clients_do_not_wait_for_the_stripe_of_a_holder_that_gives_nothing() {
+    let mut lazy_holders = 0;
+    for seed in 1..=4 {
+        let scenario = scenario(|it| {
+            (it.nodes, it.holders, it.image, it.lazy, it.seed) = (6, 2, 256 << 20, 0.17, seed)
+        });
+        let holders = &SimWorld::new(&scenario).plan.nodes[..2];
+        lazy_holders += holders
+            .iter()
+            .filter(|it| it.character == plan::Character::Lazy)
+            .count();
+        let report = of(&scenario);
+        assert!(
+            report.registry_requests == 0 && report.last <= 1.15 && report.first_byte_p50_s <= 0.75,
+            "{report:?}"
+        );
+    }
+    assert!(lazy_holders > 0);
+}
+
+#[test]
+fn a_first_piece_spreads_sooner_in_fewer_uploads() {
+    for seed in 1..=3 {
+        let first_byte = |without: &[&str]| {
+            let report = of(&scenario(|it| {
+                (it.nodes, it.layers, it.seed) = (16, 4, seed);
+                it.without = without.iter().map(ToString::to_string).collect();
+            }));
+            report.first_byte_p50_s
+        };
+        let (with, without) = (first_byte(&[]), first_byte(&["first-uploads"]));
+        assert!(with <= 0.9 * without, "seed {seed}: {with} s, {without} s");
+    }
+}
+
 /// Without coordination, each view's homes would fetch their own copy.
 #[test]
 fn views_that_disagree_cost_little_more_than_one_copy() {

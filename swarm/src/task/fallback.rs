@@ -32,7 +32,7 @@ impl StalledPieces {
     }
 
     /// The longest that a reader waits for such a piece.
-    fn timeout(&self, tuning: &Tuning) -> Duration {
+    pub(super) fn timeout(&self, tuning: &Tuning) -> Duration {
         let queue = self
             .piece_time
             .map_or(tuning.withheld * 2, |average| average * PIECES_BEFORE);

@@ -1,10 +1,11 @@
 //! Chooses the peers to ask for turns, and the piece to take on each turn. Pieces are preferred in
 //! this order:
 //!
-//! 1. The blob's first piece, if a reader is waiting for it.
-//! 2. The piece that the sender suggests because no other member has it.
-//! 3. A piece that a reader has been waiting for, so that clients can stream.
-//! 4. The rarest piece. Ties are broken at random, or in reading order if all neighbours have the
+//! 1. From one of a few holders of the whole blob, a piece that only they have (`stripes`).
+//! 2. The blob's first piece, if a reader is waiting for it.
+//! 3. The piece that the sender suggests because no other member has it.
+//! 4. A piece that a reader has been waiting for, so that clients can stream.
+//! 5. The rarest piece. Ties are broken at random, or in reading order if all neighbours have the
 //!    piece.
 //!
 //! Every neighbour with a wanted piece is asked for a turn. After a turn finds no free download
@@ -12,7 +13,7 @@
 //! the turn arrives, so no piece waits for a busy neighbour while another could serve it.
 
 use std::borrow::Cow;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use darter_tracker::{Bitmap, ErrorKind, NodeId, PieceIndex};
 use rand::RngExt as _;
@@ -276,6 +277,9 @@ impl Downloader {
         now: Instant,
     ) -> Option<PieceIndex> {
         let wanted = self.wanted().into_owned();
+        if let Some(piece) = suggested.and_then(|at| self.next_of_stripe(peer, at, &wanted, now)) {
+            return Some(piece);
+        }
         let neighbour = self.neighbours.get(&peer)?;
         let exclusive = |piece: &PieceIndex| {
             wanted.contains(*piece) && neighbour.has(*piece) && self.pieces.offers(*piece) == 1
@@ -284,7 +288,7 @@ impl Downloader {
         // No client can start reading without the first piece, and its holder has nothing else yet
         // when it arrives.
         let awaited = self
-            .awaited(peer, &wanted, now)
+            .awaited(peer, &wanted, self.tuning.reader_patience, now)
             .filter(|piece| suggested.is_none() || piece.0 == 0);
         awaited.or(suggested).or_else(|| self.rarest(peer, &wanted))
     }
@@ -325,12 +329,17 @@ impl Downloader {
                 .any(|neighbour| neighbour.is_requested(piece))
     }
 
-    /// Returns a piece of `peer` that a reader has waited long enough for.
-    fn awaited(&self, peer: NodeId, wanted: &Bitmap, now: Instant) -> Option<PieceIndex> {
+    /// Returns a piece of `peer` that a reader has waited at least `patience` for.
+    pub(super) fn awaited(
+        &self,
+        peer: NodeId,
+        wanted: &Bitmap,
+        patience: Duration,
+        now: Instant,
+    ) -> Option<PieceIndex> {
         let neighbour = self.neighbours.get(&peer)?;
-        let due = |waiting: &&WaitingReader| {
-            now.saturating_duration_since(waiting.since) >= self.tuning.reader_patience
-        };
+        let due =
+            |waiting: &&WaitingReader| now.saturating_duration_since(waiting.since) >= patience;
         let waiting = self
             .readers
             .waiting
