@@ -24,6 +24,7 @@ mod play;
 mod series;
 mod torrent;
 pub(crate) mod tracker;
+mod usage;
 
 use std::process::ExitCode;
 

@@ -4,7 +4,6 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::Result;
 use clap::Subcommand;
@@ -12,7 +11,8 @@ use clap::Subcommand;
 use crate::bench::join::{Api, join};
 use crate::bench::tracker;
 use crate::conformance;
-use crate::lab::{client, origin};
+use crate::lab::client::start_time;
+use crate::lab::{client, cri, origin};
 
 /// A subcommand started by [`crate::lab::netns::Host::run_inside`].
 #[derive(Debug, Subcommand)]
@@ -36,6 +36,13 @@ pub(crate) enum Inside {
         torrent: PathBuf,
         at: Option<u64>,
     },
+    /// A kubelet's pull that starts at a Unix time in microseconds, or immediately
+    #[command(hide = true)]
+    Kubelet {
+        socket: PathBuf,
+        image: String,
+        at: Option<u64>,
+    },
     /// The tracker for aria2 and rqbit
     #[command(hide = true)]
     Tracker { address: SocketAddr },
@@ -51,11 +58,12 @@ impl Inside {
             Self::Origin { address, layout } => origin::serve(address, &layout).await?,
             Self::Suite(arguments) => return conformance::suite(*arguments).await,
             Self::Join { api, torrent, at } => {
-                let at = at.map(|micros| UNIX_EPOCH + Duration::from_micros(micros));
-                println!(
-                    "{}",
-                    serde_json::to_string(&join(api, &torrent, at).await?)?
-                );
+                let pulled = join(api, &torrent, at.map(start_time)).await?;
+                println!("{}", serde_json::to_string(&pulled)?);
+            }
+            Self::Kubelet { socket, image, at } => {
+                let pulled = cri::timed_pull(&socket, &image, at.map(start_time)).await?;
+                println!("{}", serde_json::to_string(&pulled)?);
             }
             Self::Tracker { address } => tracker::serve(address).await?,
         }

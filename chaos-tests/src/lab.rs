@@ -19,6 +19,7 @@ pub(crate) mod client;
 pub(crate) mod cluster;
 pub(crate) mod containerd;
 pub(crate) mod containers;
+pub(crate) mod cri;
 pub(crate) mod debian;
 pub(crate) mod docker;
 pub(crate) mod kubernetes;

@@ -1,6 +1,6 @@
 //! The benchmark's command line.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 use clap::builder::RangedU64ValueParser;
@@ -9,10 +9,10 @@ use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
 use super::contestants::Contestant;
 use super::fast::BenchStage;
 use crate::inside::Inside;
-use crate::lab::command::{absolute, beside};
+use crate::lab::command::{absolute, beside, locate};
 use crate::lab::netns::CONGESTION;
 
-/// Node limit. A lab router has 254 ports, and the registry uses one.
+/// Node limit. A lab router has 254 ports, and the registry and the hub use two.
 const NODES_MAX: u64 = 250;
 
 /// Link rate limit in Mb/s. No machine can shape more for several nodes.
@@ -26,6 +26,9 @@ const LAYERS_MAX: usize = 127;
 
 /// Layer size limit. Images are built in memory.
 const LAYER_BYTES_MAX: usize = 4 << 30;
+
+/// Limit on the contestants in `--against`.
+const OPPONENTS_MAX: usize = 16;
 
 /// Minimum number of nodes for modes that kill or slow down two of them.
 const NODES_MIN_OF_TWO: usize = 4;
@@ -89,6 +92,9 @@ pub(crate) struct RolloutSettings {
         value_parser = value_parser!(u32).range(1..=RATE_MAX)
     )]
     pub(crate) registry_rate: u32,
+    /// Link rate of the host of Dragonfly's and Kraken's central services; --rate by default
+    #[arg(long, value_name = "MBPS", value_parser = value_parser!(u32).range(1..=RATE_MAX))]
+    hub_rate: Option<u32>,
     /// TCP congestion control for all hosts: cubic, bbr, or any other that the kernel has
     #[arg(long, value_name = "NAME", default_value = CONGESTION)]
     pub(crate) congestion: String,
@@ -102,10 +108,21 @@ pub(crate) struct RolloutSettings {
     /// Runs per contestant; by default 5, or in `slow` enough for each node to be slow once
     #[arg(long)]
     runs: Option<usize>,
-    /// Other contestants: any of direct, aria2 and rqbit, or none. Defaults to the mode's usual
-    /// ones, if installed
-    #[arg(long, value_name = "LIST", value_parser = contestants)]
-    pub(crate) against: Option<Contestants>,
+    /// Other contestants, separated by commas, or none. Defaults to the mode's usual one
+    ///
+    ///   direct         no daemons; the clients pull from the registry
+    ///   darter=FILE    another agent binary, named darter-2 in the output
+    ///   dragonfly=DIR  DIR has scheduler, dfdaemon, and the five *.template.yaml files of
+    ///                  deploy/docker-compose/template in Dragonfly's repository
+    ///   kraken=DIR     DIR has agent, origin, tracker, build-index, and the folder config
+    ///                  of Kraken's repository. Needs redis-server and nginx
+    ///   spegel=DIR     DIR has spegel. Needs --client containerd
+    ///   aria2, rqbit   BitTorrent with a ready torrent; the program must be installed
+    #[arg(long, value_name = "LIST", value_parser = opponents, verbatim_doc_comment)]
+    pub(crate) against: Option<Opponents>,
+    /// The client on every node: simple, containerd (the installed one) or containerd=FILE
+    #[arg(long, value_parser = client, default_value = "simple")]
+    pub(crate) client: BenchClient,
     /// Seed for the image and for the choice of nodes
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
@@ -146,7 +163,23 @@ pub(crate) struct RolloutSettings {
 
 /// Aliases for clap, which treats a literal `Vec` as a repeatable option.
 type LayersBytes = Vec<usize>;
-type Contestants = Vec<Contestant>;
+type Opponents = Vec<Opponent>;
+
+/// An entry of `--against`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Opponent {
+    pub(crate) contestant: Contestant,
+    pub(crate) path: Option<PathBuf>,
+}
+
+/// The program that pulls the image on every node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum BenchClient {
+    /// The lab's measuring client.
+    Simple,
+    /// containerd, from this file.
+    Containerd(PathBuf),
+}
 
 /// The scenario to measure
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -172,10 +205,15 @@ pub(crate) enum RolloutMode {
 impl RolloutSettings {
     /// Rejects incompatible options.
     pub(crate) fn check(&self) -> Result<()> {
-        let others = self
-            .against
-            .as_ref()
-            .is_some_and(|others| !others.is_empty());
+        let others = self.others();
+        let any = |test: fn(Contestant) -> bool| others.iter().any(|it| test(it.contestant));
+        let containerd = self.client != BenchClient::Simple;
+        if any(|it| it == Contestant::Spegel) && (!containerd || self.nodes < 2) {
+            bail!("spegel needs --client containerd and two nodes: it serves containerd's blobs");
+        }
+        if containerd && any(Contestant::is_torrent) {
+            bail!("--client containerd cannot be used with aria2 or rqbit: they serve no images");
+        }
         match self.mode {
             RolloutMode::Single if self.nodes != 1 => bail!("--nodes {} is not single", self.nodes),
             RolloutMode::Warm if self.nodes < 2 => {
@@ -191,8 +229,12 @@ impl RolloutSettings {
                 bail!("--spread cannot be used with rolling: each wave starts together")
             }
             // Other contestants have no agents to kill and cannot report unread bytes.
-            RolloutMode::Warm | RolloutMode::Fail | RolloutMode::Partial if others => {
-                bail!("--against cannot be used with warm, fail or partial: they need agents")
+            RolloutMode::Fail | RolloutMode::Partial if any(|it| it != Contestant::Darter) => {
+                bail!("--against takes only darter=FILE in fail and partial: they need agents")
+            }
+            // containerd falls back to the registry, and requests all layers.
+            RolloutMode::Fail | RolloutMode::Partial if containerd => {
+                bail!("fail and partial need --client simple")
             }
             mode if mode != RolloutMode::Rolling && self.wave.is_some() => {
                 bail!("--wave is for rolling")
@@ -201,15 +243,19 @@ impl RolloutSettings {
         }
     }
 
-    /// Returns the contestants other than darter.
-    pub(crate) fn others(&self) -> Contestants {
+    /// Returns the contestants after the first, which is darter.
+    pub(crate) fn others(&self) -> Opponents {
         self.against.clone().unwrap_or_else(|| match self.mode {
-            RolloutMode::Cold | RolloutMode::Rolling => vec![Contestant::Aria2, Contestant::Rqbit],
-            RolloutMode::Single | RolloutMode::Small => vec![Contestant::Direct],
-            RolloutMode::Warm | RolloutMode::Fail | RolloutMode::Slow | RolloutMode::Partial => {
-                Vec::new()
+            RolloutMode::Cold | RolloutMode::Rolling if self.client == BenchClient::Simple => {
+                vec![Contestant::Aria2.into()]
             }
+            RolloutMode::Single | RolloutMode::Small => vec![Contestant::Direct.into()],
+            _ => Vec::new(),
         })
+    }
+
+    pub(crate) fn hub_rate(&self) -> u32 {
+        self.hub_rate.unwrap_or(self.rate)
     }
 
     pub(crate) fn runs(&self) -> usize {
@@ -218,6 +264,31 @@ impl RolloutSettings {
         } else {
             5
         })
+    }
+}
+
+impl From<Contestant> for Opponent {
+    fn from(contestant: Contestant) -> Self {
+        Self {
+            contestant,
+            path: None,
+        }
+    }
+}
+
+impl BenchClient {
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            Self::Simple => "simple",
+            Self::Containerd(_) => "containerd",
+        }
+    }
+
+    pub(crate) fn containerd(&self) -> Option<&Path> {
+        match self {
+            Self::Simple => None,
+            Self::Containerd(file) => Some(file),
+        }
     }
 }
 
@@ -265,11 +336,49 @@ fn layers(text: &str) -> Result<LayersBytes, String> {
     Ok(all)
 }
 
-fn contestants(text: &str) -> Result<Contestants, String> {
+fn opponents(text: &str) -> Result<Opponents, String> {
+    if text.split(',').count() > OPPONENTS_MAX {
+        return Err(format!("at most {OPPONENTS_MAX} contestants are possible"));
+    }
     text.split(',')
         .filter(|_| text != "none")
-        .map(|name| Contestant::from_str(name, false))
+        .map(opponent)
         .collect()
+}
+
+fn opponent(text: &str) -> Result<Opponent, String> {
+    let (word, path) = with_path(text)?;
+    let contestant = Contestant::from_str(word, false).map_err(|_| {
+        let all: Vec<String> = Contestant::value_variants().iter().map(name).collect();
+        format!("expected one of {}, not {word:?}", all.join(", "))
+    })?;
+    match &path {
+        None if contestant.has_folder() => Err(format!("{word} needs its folder: {word}=DIR")),
+        Some(_) if !contestant.has_folder() && contestant != Contestant::Darter => {
+            Err(format!("{word} takes no path"))
+        }
+        _ => Ok(Opponent { contestant, path }),
+    }
+}
+
+fn client(text: &str) -> Result<BenchClient, String> {
+    match with_path(text)? {
+        ("simple", None) => Ok(BenchClient::Simple),
+        ("containerd", path) => path
+            .or_else(|| locate("containerd"))
+            .map(BenchClient::Containerd)
+            .ok_or_else(|| "containerd is not installed: name it with containerd=FILE".to_owned()),
+        _ => Err("expected simple, containerd or containerd=FILE".to_owned()),
+    }
+}
+
+/// Splits `NAME` or `NAME=PATH`, and makes the path absolute.
+fn with_path(text: &str) -> Result<(&str, Option<PathBuf>), String> {
+    let Some((word, path)) = text.split_once('=') else {
+        return Ok((text, None));
+    };
+    let path = absolute(path).map_err(|error| format!("{text}: {error}"))?;
+    Ok((word, Some(path)))
 }
 
 #[cfg(test)]
@@ -299,14 +408,17 @@ mod tests {
         assert_eq!(cold.congestion, "cubic");
         assert_eq!(
             (cold.against.is_none(), cold.others()),
-            (true, vec![Contestant::Aria2, Contestant::Rqbit])
+            (true, vec![Contestant::Aria2.into()])
         );
         assert_eq!(cold.image, [16 << 20; 8]);
         assert_eq!(
             parse("small").unwrap().image,
             [40 << 10, 160 << 10, 512 << 10, 1 << 20, 2 << 20, 3 << 20]
         );
-        assert_eq!(parse("small").unwrap().others(), [Contestant::Direct]);
+        assert_eq!(
+            parse("small").unwrap().others(),
+            [Contestant::Direct.into()]
+        );
         assert_eq!(parse("single").unwrap().nodes, 1);
         assert_eq!(
             parse("slow").unwrap().runs(),
@@ -340,7 +452,7 @@ mod tests {
         );
         assert_eq!(
             settings.against,
-            Some(vec![Contestant::Direct, Contestant::Rqbit])
+            Some(vec![Contestant::Direct.into(), Contestant::Rqbit.into()])
         );
         assert_eq!(
             (settings.spread, settings.json, settings.congestion.as_str()),
@@ -355,6 +467,30 @@ mod tests {
             Some(Vec::new())
         );
         assert_eq!(parse("rolling --wave 2").unwrap().wave, Some(2));
+    }
+
+    #[test]
+    fn rivals_and_containerd_come_by_path() {
+        let line = "warm --rate 50 --client containerd=/c --against spegel=/s,darter=old";
+        let settings = parse(line).unwrap();
+        let others = settings.others().into_iter();
+        assert_eq!(
+            others
+                .map(|it| (it.contestant, it.path.unwrap()))
+                .collect::<Vec<_>>(),
+            [
+                (Contestant::Spegel, PathBuf::from("/s")),
+                (
+                    Contestant::Darter,
+                    std::env::current_dir().unwrap().join("old")
+                ),
+            ]
+        );
+        assert_eq!(settings.client.containerd(), Some(Path::new("/c")));
+        assert_eq!(settings.hub_rate(), 50);
+        assert_eq!(parse("cold --hub-rate 1000").unwrap().hub_rate(), 1000);
+        assert_eq!(parse("cold --client containerd=/c").unwrap().others(), []);
+        assert!(parse("fail --against darter=/old").is_ok());
     }
 
     #[test]
@@ -392,10 +528,18 @@ mod tests {
             ("slow --nodes 3", "slow"),
             ("cold --wave 2", "--wave"),
             ("rolling --spread 5", "--spread"),
-            ("warm --against aria2", "--against"),
+            ("partial --against kraken=/k", "--against"),
             ("fail --against direct", "--against"),
             ("partial --image 1x8M", "two layers"),
-            ("cold --against spegel", "spegel"),
+            ("cold --against spegel", "spegel=DIR"),
+            ("cold --against spegel=", "empty"),
+            ("cold --against spegel=/s", "--client containerd"),
+            ("cold --against aria2=/a", "no path"),
+            ("cold --against nobody", "dragonfly"),
+            ("cold --client docker", "containerd=FILE"),
+            ("cold --client containerd=/c --against aria2", "aria2"),
+            ("fail --client containerd=/c", "--client simple"),
+            ("cold --hub-rate 0", "--hub-rate"),
             ("cold --runs 1 --runs 2", "--runs"),
             ("", "MODE"),
         ] {

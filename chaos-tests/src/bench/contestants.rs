@@ -1,6 +1,13 @@
-//! The contestants: agents, direct clients and two BitTorrent programs. Each consists of daemons
-//! that start before the run and one client per node that starts at a given time.
+//! The contestants: agents, direct clients, other image distributors and BitTorrent programs. Each
+//! consists of daemons that start before the run and one client per node that starts at a given
+//! time.
 
+mod containerd;
+mod dragonfly;
+mod kraken;
+mod rival;
+mod sandbox;
+mod spegel;
 mod swarm;
 
 use std::path::{Path, PathBuf};
@@ -8,16 +15,19 @@ use std::time::SystemTime;
 
 use anyhow::{Context as _, Result};
 use clap::ValueEnum;
+use futures_util::future::try_join_all;
 use rustix::process::Pid;
 use serde_json::Value;
 
 use super::course::RolloutCourse;
 use super::join::Api;
-use crate::lab::agent::LabAgent;
-use crate::lab::client::PullOrder;
+use crate::lab::agent::{LabAgent, PROXY_PORT};
+use crate::lab::client::{PullOrder, REPOSITORY};
 use crate::lab::cluster::LabCluster;
-use crate::lab::command::{Invocation, installed};
+use crate::lab::command::{Invocation, installed, is_executable};
 use crate::lab::world::World;
+use containerd::NodeContainerd;
+use rival::{RivalDaemons, RivalNeeds};
 use swarm::TorrentSwarm;
 
 /// A way to distribute the image.
@@ -27,6 +37,12 @@ pub(crate) enum Contestant {
     Darter,
     /// No daemons; clients pull from the registry.
     Direct,
+    /// Dragonfly's daemon on each node, and its scheduler and a seed client on the hub.
+    Dragonfly,
+    /// Kraken's agent on each node, and its other services on the hub.
+    Kraken,
+    /// Spegel beside each node's containerd.
+    Spegel,
     /// aria2 on each node, with the registry as web seed.
     Aria2,
     /// rqbit on each node, and on the registry's host because it lacks web seeds.
@@ -34,62 +50,125 @@ pub(crate) enum Contestant {
 }
 
 impl Contestant {
-    /// Returns the path of the contestant's program, or instructions to install it.
-    pub(crate) fn program(self, darter: &Path, tools: &Path) -> Result<PathBuf, String> {
+    /// Returns the contestant's program or folder, or says what is missing. `path` is the one from
+    /// the command line, which only darter and the contestants with a folder use.
+    pub(crate) fn program(self, path: &Path, tools: &Path) -> Result<PathBuf, String> {
         let beside = tools.join("rqbit");
+        let folder = |name: &str, needs: RivalNeeds| match needs.check(path) {
+            Ok(()) => Ok(path.to_owned()),
+            Err(problem) => Err(format!("{name}={}: {problem}", path.display())),
+        };
         match self {
-            Self::Darter if darter.is_file() => Ok(darter.to_owned()),
-            Self::Darter => Err(format!("there is no {}", darter.display())),
+            Self::Darter if is_executable(path) => Ok(path.to_owned()),
+            Self::Darter => Err(format!("{} is not an executable", path.display())),
             Self::Direct => Ok(PathBuf::new()),
+            Self::Dragonfly => folder("dragonfly", dragonfly::NEEDS),
+            Self::Kraken => folder("kraken", kraken::NEEDS),
+            Self::Spegel => folder("spegel", spegel::NEEDS),
             Self::Aria2 if installed("aria2c") => Ok("aria2c".into()),
             Self::Aria2 => Err("aria2 is not installed: apt-get install aria2".to_owned()),
             Self::Rqbit if beside.is_file() => Ok(beside),
             Self::Rqbit if installed("rqbit") => Ok("rqbit".into()),
             Self::Rqbit => Err(format!(
-                "rqbit is not installed: cargo install rqbit --version 9.1.0 --locked \
-                 --no-default-features --features rust-tls --root {}",
-                tools.parent().unwrap_or(tools).display()
+                "rqbit is not installed: put version 9.1 in {} or on the system's PATH",
+                tools.display()
             )),
         }
     }
+
+    /// Returns whether the command line must name the contestant's folder.
+    pub(crate) fn has_folder(self) -> bool {
+        matches!(self, Self::Dragonfly | Self::Kraken | Self::Spegel)
+    }
+
+    /// Returns whether the contestant downloads files instead of serving a registry's API.
+    pub(crate) fn is_torrent(self) -> bool {
+        matches!(self, Self::Aria2 | Self::Rqbit)
+    }
+
+    /// Returns the address at which a node's client requests the image.
+    fn server(self, registry: &str) -> String {
+        let port = match self {
+            Self::Darter => PROXY_PORT,
+            Self::Dragonfly => dragonfly::PROXY_PORT,
+            Self::Kraken => kraken::REGISTRY_PORT,
+            Self::Spegel => spegel::REGISTRY_PORT,
+            Self::Direct | Self::Aria2 | Self::Rqbit => return registry.to_owned(),
+        };
+        format!("127.0.0.1:{port}")
+    }
 }
 
-/// A contestant's running daemons: agents, BitTorrent daemons or none.
+/// A contestant's running daemons, and the nodes' containerds if those are the clients.
 #[derive(Debug)]
 pub(crate) struct Team {
+    contestant: Contestant,
     /// Empty for contestants other than darter.
     pub(crate) cluster: LabCluster,
-    pub(crate) swarm: Option<TorrentSwarm>,
+    swarm: Option<TorrentSwarm>,
+    rival: RivalDaemons,
+    containerds: Vec<NodeContainerd>,
+}
+
+/// The process IDs of a team's daemons, without their children.
+#[derive(Debug)]
+pub(crate) struct TeamPids {
+    pub(crate) nodes: Vec<Pid>,
+    pub(crate) hub: Vec<Pid>,
+    pub(crate) containerds: Vec<Pid>,
 }
 
 impl Team {
-    /// Starts the daemons. The links are not limited yet.
+    /// Starts the daemons, and the program `containerd` on every node if one is given. The links
+    /// are not limited yet.
     pub(crate) async fn ready(
         contestant: Contestant,
         program: &Path,
+        containerd: Option<&Path>,
         world: &World,
         course: &RolloutCourse,
     ) -> Result<Self> {
-        let (mut cluster, mut swarm) = (LabCluster { agents: Vec::new() }, None);
-        match contestant {
-            Contestant::Darter => {
-                cluster =
-                    LabCluster::on(world, &course.hosts, course.registry.route(), &Value::Null)
-                        .await?;
-            }
-            Contestant::Direct => {}
-            Contestant::Aria2 => {
-                swarm = Some(TorrentSwarm::start(Api::Aria2, program, world, course).await?)
-            }
-            Contestant::Rqbit => {
-                swarm = Some(TorrentSwarm::start(Api::Rqbit, program, world, course).await?)
+        let mut team = Self {
+            contestant,
+            cluster: LabCluster { agents: Vec::new() },
+            swarm: None,
+            rival: RivalDaemons::default(),
+            containerds: Vec::new(),
+        };
+        let (registry, hosts) = (&course.registry, &course.hosts);
+        if let Some(containerd) = containerd {
+            let start = |host| NodeContainerd::start(world, host, containerd);
+            team.containerds = try_join_all(hosts.iter().map(start)).await?;
+        }
+        // Spegel writes this setting itself.
+        if contestant != Contestant::Spegel {
+            for containerd in &team.containerds {
+                containerd.route(&registry.name, &contestant.server(&registry.name))?;
             }
         }
-        Ok(Self { cluster, swarm })
+        match contestant {
+            Contestant::Darter => {
+                team.cluster = LabCluster::on(world, hosts, registry.route(), &Value::Null).await?;
+            }
+            Contestant::Direct => {}
+            Contestant::Dragonfly => team.rival = dragonfly::start(program, world, course).await?,
+            Contestant::Kraken => team.rival = kraken::start(program, world, course).await?,
+            Contestant::Spegel => {
+                team.rival =
+                    spegel::start(program, world, &registry.name, &team.containerds).await?;
+            }
+            Contestant::Aria2 => {
+                team.swarm = Some(TorrentSwarm::start(Api::Aria2, program, world, course).await?);
+            }
+            Contestant::Rqbit => {
+                team.swarm = Some(TorrentSwarm::start(Api::Rqbit, program, world, course).await?);
+            }
+        }
+        Ok(team)
     }
 
-    /// Builds a node's client, which starts at `at` or immediately. BitTorrent programs always
-    /// download all layers.
+    /// Builds a node's client, which starts at `at` or immediately. Only the simple client can
+    /// leave out layers.
     pub(crate) fn client(
         &self,
         course: &RolloutCourse,
@@ -101,22 +180,34 @@ impl Team {
         if let Some(swarm) = &self.swarm {
             return swarm.client(host, at);
         }
-        let direct = self.cluster.agents.is_empty();
-        let order = PullOrder::new(&course.registry.name, &course.image.manifest);
+        if let Some(containerd) = self.containerds.get(node) {
+            return containerd.client(&course.registry.image(REPOSITORY), at);
+        }
         PullOrder {
-            direct,
+            server: self.contestant.server(&course.registry.name),
+            names_registry: self.contestant == Contestant::Darter,
+            by_tag: true,
             at,
             last_layer_only,
-            ..order
+            ..PullOrder::new(&course.registry.name, &course.image.manifest)
         }
         .client(host)
     }
 
-    /// Returns the process IDs of the nodes' daemons.
-    pub(crate) fn pids(&self) -> Result<Vec<Pid>> {
+    /// Returns whether the clients report the blobs that they received.
+    pub(crate) fn reports_blobs(&self) -> bool {
+        self.swarm.is_none() && self.containerds.is_empty()
+    }
+
+    pub(crate) fn pids(&self) -> Result<TeamPids> {
         let agents = self.cluster.agents.iter().map(LabAgent::pid);
-        agents
-            .chain(self.swarm.iter().flat_map(TorrentSwarm::pids).map(Ok))
-            .collect()
+        let mut nodes = agents.collect::<Result<Vec<_>>>()?;
+        nodes.extend(self.swarm.iter().flat_map(TorrentSwarm::pids));
+        nodes.extend(self.rival.nodes.iter().map(|daemon| daemon.pid));
+        Ok(TeamPids {
+            nodes,
+            hub: self.rival.hub.iter().map(|daemon| daemon.pid).collect(),
+            containerds: self.containerds.iter().map(|it| it.daemon.pid).collect(),
+        })
     }
 }

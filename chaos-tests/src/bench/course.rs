@@ -3,7 +3,7 @@
 use anyhow::Result;
 use futures_util::future::try_join_all;
 
-use super::args::RolloutSettings;
+use super::args::{BenchClient, RolloutSettings};
 use crate::lab::client::REPOSITORY;
 use crate::lab::image::LabImage;
 use crate::lab::netns::{Host, limit_all};
@@ -20,7 +20,18 @@ pub(crate) struct RolloutCourse {
     /// Uses plain HTTP, because each contestant has a different TLS stack.
     pub(crate) registry: LabRegistry,
     pub(crate) hosts: Vec<Host>,
+    /// The host of a contestant's central services, if it has any.
+    pub(crate) hub: Host,
     pub(crate) image: LabImage,
+}
+
+/// The registry's traffic according to its log, and the bytes that left each host's interface.
+#[derive(Clone, Debug)]
+pub(crate) struct CourseTraffic {
+    pub(crate) logged: RegistryTraffic,
+    pub(crate) registry_bytes: u64,
+    pub(crate) hub_bytes: u64,
+    pub(crate) nodes_bytes: Vec<u64>,
 }
 
 impl RolloutCourse {
@@ -28,7 +39,12 @@ impl RolloutCourse {
     pub(crate) async fn set(world: &mut World, settings: &RolloutSettings) -> Result<Self> {
         let registry = LabRegistry::start(world, RegistryAccess::Plain).await?;
         let hosts = world.hosts(settings.nodes).await?;
-        let image = LabImage::of_noise(
+        let hub = world.host("hub").await?;
+        let build = match settings.client {
+            BenchClient::Simple => LabImage::of_noise,
+            BenchClient::Containerd(_) => LabImage::of_packed_noise,
+        };
+        let image = build(
             &world.directory("image")?,
             &format!("bench {}", settings.seed),
             &settings.image,
@@ -46,6 +62,7 @@ impl RolloutCourse {
         Ok(Self {
             registry,
             hosts,
+            hub,
             image,
         })
     }
@@ -53,6 +70,7 @@ impl RolloutCourse {
     /// Limits all links, and gives the nodes in `slow` a slower uplink.
     pub(crate) async fn shape(&self, settings: &RolloutSettings, slow: &[usize]) -> Result<()> {
         self.registry.host.limit(settings.registry_rate).await?;
+        self.hub.limit(settings.hub_rate()).await?;
         limit_all(&self.hosts, settings.rate).await?;
         let slow = slow
             .iter()
@@ -60,13 +78,27 @@ impl RolloutCourse {
         try_join_all(slow).await.map(drop)
     }
 
-    /// Waits until the registry is idle and returns its traffic according to its log and its host's
-    /// interface.
-    pub(crate) async fn count(&mut self) -> Result<(RegistryTraffic, u64)> {
-        Ok((
-            self.registry.sent().await?,
-            self.registry.host.left_bytes().await?,
-        ))
+    /// Waits until the registry is idle, and returns the traffic so far.
+    pub(crate) async fn count(&mut self) -> Result<CourseTraffic> {
+        Ok(CourseTraffic {
+            logged: self.registry.sent().await?,
+            registry_bytes: self.registry.host.left_bytes().await?,
+            hub_bytes: self.hub.left_bytes().await?,
+            nodes_bytes: try_join_all(self.hosts.iter().map(Host::left_bytes)).await?,
+        })
+    }
+}
+
+impl CourseTraffic {
+    /// Returns the traffic since `before`, an earlier count of the same course.
+    pub(crate) fn since(self, before: &Self) -> Self {
+        let nodes = self.nodes_bytes.iter().zip(&before.nodes_bytes);
+        Self {
+            logged: self.logged.since(&before.logged),
+            registry_bytes: self.registry_bytes - before.registry_bytes,
+            hub_bytes: self.hub_bytes - before.hub_bytes,
+            nodes_bytes: nodes.map(|(now, before)| now - before).collect(),
+        }
     }
 }
 

@@ -2,8 +2,9 @@
 
 use serde_json::{Map, Value, json};
 
+use super::course::CourseTraffic;
+use super::usage::DaemonUsage;
 use crate::lab::netns::seconds;
-use crate::lab::registry::RegistryTraffic;
 
 /// Above this CPU utilisation, a run measures the machine rather than the contestant.
 const BUSY_SHARE_MAX: f64 = 0.8;
@@ -52,6 +53,8 @@ pub(crate) struct Times {
     pub(crate) ended: f64,
     /// The time to first byte of the first layer, if the contestant reports it.
     pub(crate) first_byte: Option<f64>,
+    /// The time from the client's own start to the first byte of any blob, likewise.
+    pub(crate) first_any_byte: Option<f64>,
 }
 
 /// The measurements of one run.
@@ -64,15 +67,15 @@ pub(crate) struct Measured {
     /// The theoretical minimum time, if there is one.
     pub(crate) bound: Option<f64>,
     pub(crate) wanted_bytes: u64,
-    pub(crate) sent: RegistryTraffic,
-    /// Bytes sent by the registry's host.
-    pub(crate) interface_bytes: u64,
-    /// CPU seconds of the contestant's daemons.
-    pub(crate) cpu: f64,
-    /// The kernel's share of those seconds, which includes much of the cost of the lab's links.
-    pub(crate) cpu_kernel: f64,
-    /// The highest peak memory of any daemon, if there are daemons.
-    pub(crate) peak_memory_bytes: Option<u64>,
+    pub(crate) traffic: CourseTraffic,
+    /// The node that had the image before the run.
+    pub(crate) holder: Option<usize>,
+    /// The contestant's daemons on the nodes.
+    pub(crate) nodes: DaemonUsage,
+    /// Its central services, if it has any.
+    pub(crate) hub: Option<DaemonUsage>,
+    /// The nodes' containerds, if those are the clients.
+    pub(crate) containerds: Option<DaemonUsage>,
     /// Bytes received from peers, if the contestant reports them.
     pub(crate) peer_bytes: Option<u64>,
     /// CPU utilisation of the benchmark's processes, and of the whole machine.
@@ -104,8 +107,14 @@ impl Measured {
             .iter()
             .filter_map(|times| times.first_byte)
             .collect();
+        let first_any_bytes: Vec<f64> = self
+            .times
+            .iter()
+            .filter_map(|times| times.first_any_byte)
+            .collect();
         let per_wanted = |bytes: u64| rounded(bytes as f64 / self.wanted_bytes.max(1) as f64);
         let peer_bytes = self.peer_bytes.filter(|bytes| *bytes > 0);
+        let (traffic, logged) = (&self.traffic, &self.traffic.logged);
         json!({
             "clients": self.times.len(),
             "measured_from": if self.from_own_start {
@@ -121,18 +130,25 @@ impl Measured {
             "median_ratio": self.bound.map(|bound| rounded(middle / bound)),
             "first_byte_s": median(&first_bytes).map(rounded),
             "first_byte_max_s": first_bytes.iter().copied().reduce(f64::max).map(rounded),
+            "first_any_byte_s": median(&first_any_bytes).map(rounded),
             "wanted_bytes": self.wanted_bytes,
-            "registry_body_bytes": self.sent.blob_bytes,
-            "registry_interface_bytes": self.interface_bytes,
-            "registry_share": per_wanted(self.sent.blob_bytes),
-            "interface_share": per_wanted(self.interface_bytes),
-            "requests": self.sent.requests,
+            "registry_body_bytes": logged.blob_bytes,
+            "registry_interface_bytes": traffic.registry_bytes,
+            "registry_share": per_wanted(logged.blob_bytes),
+            "interface_share": per_wanted(traffic.registry_bytes),
+            "holder_share": self.holder.map(|node| per_wanted(traffic.nodes_bytes[node])),
+            "hub_share": self.hub.map(|_| per_wanted(traffic.hub_bytes)),
+            "requests": logged.requests,
+            "manifest_requests": logged.manifest_requests(),
+            "blob_requests": logged.blob_requests(),
             "peer_bytes": self.peer_bytes,
-            "cpu_s": rounded(self.cpu),
-            "cpu_kernel_s": rounded(self.cpu_kernel),
+            "cpu_s": rounded(self.nodes.cpu),
+            "cpu_kernel_s": rounded(self.nodes.cpu_kernel),
             "cpu_s_per_gib_from_peers":
-                peer_bytes.map(|bytes| rounded(self.cpu * GIB / bytes as f64)),
-            "peak_rss_mib": self.peak_memory_bytes.map(|bytes| rounded(bytes as f64 / MIB)),
+                peer_bytes.map(|bytes| rounded(self.nodes.cpu * GIB / bytes as f64)),
+            "hub_cpu_s": self.hub.map(|hub| rounded(hub.cpu)),
+            "containerd_cpu_s": self.containerds.map(|all| rounded(all.cpu)),
+            "peak_rss_mib": self.nodes.peak_memory_bytes.map(|bytes| rounded(bytes as f64 / MIB)),
             "own_share": rounded(self.own_share),
             "machine_share": rounded(self.machine_share),
             "busy": busy(self.own_share, self.machine_share),
@@ -190,6 +206,7 @@ pub(crate) fn rounded(value: f64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::lab::registry::RegistryTraffic;
 
     const MB: u64 = 1_000_000;
 
@@ -273,6 +290,12 @@ mod tests {
             began,
             ended,
             first_byte: Some(first_byte),
+            first_any_byte: Some(first_byte / 2.0),
+        };
+        let usage = |cpu| DaemonUsage {
+            cpu,
+            cpu_kernel: 0.25,
+            peak_memory_bytes: Some(3 << 20),
         };
         let mut measured = Measured {
             times: vec![
@@ -283,14 +306,19 @@ mod tests {
             from_own_start: false,
             bound: Some(4.0),
             wanted_bytes: 100,
-            sent: RegistryTraffic {
-                blob_bytes: 102,
-                requests: [("pings", 3)].into(),
+            traffic: CourseTraffic {
+                logged: RegistryTraffic {
+                    blob_bytes: 102,
+                    requests: [("pings", 3)].into(),
+                },
+                registry_bytes: 110,
+                hub_bytes: 300,
+                nodes_bytes: vec![140, 20, 30, 40],
             },
-            interface_bytes: 110,
-            cpu: 1.0,
-            cpu_kernel: 0.25,
-            peak_memory_bytes: Some(3 << 20),
+            holder: Some(0),
+            nodes: usage(1.0),
+            hub: Some(usage(7.0)),
+            containerds: Some(usage(9.0)),
             peer_bytes: Some(1 << 29),
             own_share: 0.5,
             machine_share: 0.6,
@@ -306,6 +334,12 @@ mod tests {
             ("registry_share", 1.02),
             ("interface_share", 1.1),
             ("cpu_s_per_gib_from_peers", 2.0),
+            ("first_any_byte_s", 0.1),
+            ("holder_share", 1.4),
+            ("hub_share", 3.0),
+            ("cpu_s", 1.0),
+            ("hub_cpu_s", 7.0),
+            ("containerd_cpu_s", 9.0),
             ("cpu_kernel_s", 0.25),
             ("peak_rss_mib", 3.0),
             ("last_start_s", 3.0),

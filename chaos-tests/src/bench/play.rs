@@ -8,18 +8,18 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context as _, Result};
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
-use rustix::process::Pid;
 use serde_json::{Value, json};
 
-use super::args::{RolloutMode, RolloutSettings, name};
+use super::args::{RolloutMode, RolloutSettings};
 use super::contestants::{Contestant, Team};
 use super::course::{RolloutCourse, slow_rate};
 use super::figures::{LinkRates, Measured, Times, extend, rounded};
 use super::memory;
+use super::usage::UsageMeter;
 use crate::lab::agent::MetricsSnapshot;
 use crate::lab::client::{ClientPulls, CompletedPull, all_but, wait_until};
 use crate::lab::cluster::LabCluster;
-use crate::lab::cpu::{Tree, peak_memory_bytes, times_of};
+use crate::lab::cpu::Tree;
 use crate::lab::netns::seconds;
 use crate::lab::world::World;
 
@@ -31,6 +31,13 @@ const LEAD_PER_NODE: Duration = Duration::from_millis(25);
 /// plus slack.
 const DEADLINE_FACTOR: f64 = 2.0;
 const DEADLINE_SLACK: Duration = Duration::from_secs(60);
+
+/// The pause before a run, in which daemons finish their start and a holder announces its blobs.
+/// The rivals do not report either.
+const SETTLE: Duration = Duration::from_secs(3);
+
+/// The node that has the image in `warm` mode.
+const HOLDER: usize = 0;
 
 /// The time of the kill as a fraction of the bound, well inside the pull.
 const KILL_AT: f64 = 0.4;
@@ -45,21 +52,13 @@ const PICKED: usize = 2;
 /// A contestant, with or without injected failures.
 #[derive(Clone, Debug)]
 pub(crate) struct Entrant {
+    /// Its name in the output.
+    pub(crate) name: String,
     pub(crate) contestant: Contestant,
+    /// Its program, or its folder.
     pub(crate) program: PathBuf,
     /// Whether two of its daemons are killed.
     pub(crate) killed: bool,
-}
-
-impl Entrant {
-    /// Returns the entrant's name in the output.
-    pub(crate) fn name(&self) -> String {
-        format!(
-            "{}{}",
-            name(&self.contestant),
-            if self.killed { "-killed" } else { "" }
-        )
-    }
 }
 
 /// Runs an entrant in a fresh `world` and returns the fields of its output line. `run` counts from
@@ -71,7 +70,15 @@ pub(crate) async fn play(
     run: usize,
 ) -> Result<Value> {
     let mut course = RolloutCourse::set(world, settings).await?;
-    let mut team = Team::ready(entrant.contestant, &entrant.program, world, &course).await?;
+    let containerd = settings.client.containerd();
+    let mut team = Team::ready(
+        entrant.contestant,
+        &entrant.program,
+        containerd,
+        world,
+        &course,
+    )
+    .await?;
     let slow = if settings.mode == RolloutMode::Slow {
         slow_nodes(settings.nodes, run)
     } else {
@@ -79,23 +86,30 @@ pub(crate) async fn play(
     };
     let mut nodes = 0..settings.nodes;
     if settings.mode == RolloutMode::Warm {
-        let first = team.client(&course, 0, None, false)?;
+        let first = team.client(&course, HOLDER, None, false)?;
         CompletedPull::by(first)
             .await
             .context("the neighbour that is to have the image")?;
-        nodes.start = 1;
+        nodes.start = HOLDER + 1;
     }
     course.shape(settings, &slow).await?;
     let (bytes, links) = (
         wanted_bytes(settings, &course),
         links(settings, &nodes, &slow),
     );
-    memory::touch(bytes.saturating_mul(nodes.len() as u64)).await?;
+    // containerd stores a layer twice more: as a blob and unpacked.
+    let copies = nodes.len() as u64 * if containerd.is_some() { 3 } else { 1 };
+    tokio::time::sleep(SETTLE).await;
+    memory::touch(bytes.saturating_mul(copies)).await?;
 
-    let (sent_before, left_before) = course.count().await?;
+    let traffic_before = course.count().await?;
     let agents_before = team.cluster.metrics().await?;
     let pids = team.pids()?;
-    let cpu_before = cpu_times(&pids);
+    let (on_nodes, on_hub, containerds) = (
+        UsageMeter::start(&pids.nodes)?,
+        UsageMeter::start(&pids.hub)?,
+        UsageMeter::start(&pids.containerds)?,
+    );
     let tree = Tree::now()?;
     let mut rng = StdRng::seed_from_u64(settings.seed.rotate_left(32) ^ run as u64);
     let (mut pulls, mut victims) = (Vec::new(), Vec::new());
@@ -114,12 +128,8 @@ pub(crate) async fn play(
         pulls.extend(running.finished(all_but(&victims)));
     }
     let (own_share, machine_share) = (tree.busy_since()?, tree.machine_busy_since()?);
-    let (cpu, cpu_kernel) = used_between(&cpu_before, &cpu_times(&pids));
-    let peak_memory_bytes = pids
-        .iter()
-        .filter_map(|pid| peak_memory_bytes(*pid).ok())
-        .max();
-    let (sent, left) = course.count().await?;
+    let (on_nodes, on_hub, containerds) = (on_nodes.read(), on_hub.read(), containerds.read());
+    let traffic = course.count().await?.since(&traffic_before);
     let gained = gained(&agents_before, team.cluster.metrics().await?);
 
     let times = times(&pulls)?;
@@ -131,11 +141,11 @@ pub(crate) async fn play(
         // Each wave starts when the previous one ends, so the links set no bound.
         bound: (!rolling).then(|| links.bound(bytes, last_start)),
         wanted_bytes: bytes,
-        sent: sent.since(&sent_before),
-        interface_bytes: left - left_before,
-        cpu,
-        cpu_kernel,
-        peak_memory_bytes,
+        traffic,
+        holder: (settings.mode == RolloutMode::Warm).then_some(HOLDER),
+        nodes: on_nodes,
+        hub: (!pids.hub.is_empty()).then_some(on_hub),
+        containerds: containerd.map(|_| containerds),
         peer_bytes: (!gained.is_empty())
             .then(|| gained.values().map(MetricsSnapshot::bytes_from_peers).sum()),
         own_share,
@@ -160,7 +170,12 @@ fn start(
     let at = SystemTime::now() + LEAD + LEAD_PER_NODE * u32::try_from(nodes.len())?;
     let direct = seconds(
         course.image.bytes(),
-        f64::from(settings.registry_rate.min(settings.rate)),
+        f64::from(
+            settings
+                .registry_rate
+                .min(settings.rate)
+                .min(settings.hub_rate()),
+        ),
     );
     let deadline =
         DEADLINE_SLACK + Duration::from_secs_f64(direct * settings.nodes as f64 * DEADLINE_FACTOR);
@@ -173,8 +188,7 @@ fn start(
                 .within(deadline),
         ))
     });
-    // BitTorrent programs do not report blobs.
-    let named = !partial && team.swarm.is_none();
+    let named = !partial && team.reports_blobs();
     Ok((
         ClientPulls::begin(
             clients.collect::<Result<_>>()?,
@@ -203,26 +217,6 @@ fn wanted_bytes(settings: &RolloutSettings, course: &RolloutCourse) -> u64 {
         [config, .., last] if settings.mode == RolloutMode::Partial => config.bytes + last.bytes,
         _ => course.image.bytes(),
     }
-}
-
-/// A process's user and kernel time, or `None` if it has exited.
-type CpuTimes = Option<(Duration, Duration)>;
-
-fn cpu_times(pids: &[Pid]) -> Vec<CpuTimes> {
-    pids.iter().map(|pid| times_of(*pid).ok()).collect()
-}
-
-/// Returns the total and kernel CPU seconds of the surviving processes.
-fn used_between(before: &[CpuTimes], after: &[CpuTimes]) -> (f64, f64) {
-    let living = before
-        .iter()
-        .zip(after)
-        .filter_map(|(before, after)| before.zip(*after));
-    living.fold((0.0, 0.0), |sum, (before, after)| {
-        let kernel = after.1.saturating_sub(before.1);
-        let all = kernel + after.0.saturating_sub(before.0);
-        (sum.0 + all.as_secs_f64(), sum.1 + kernel.as_secs_f64())
-    })
 }
 
 fn links(settings: &RolloutSettings, nodes: &Range<usize>, slow: &[usize]) -> LinkRates {
@@ -291,10 +285,15 @@ fn times(pulls: &[CompletedPull]) -> Result<Vec<Times>> {
             .blobs
             .get(1)
             .map(|blob| blob.first_byte.as_secs_f64());
+        let arrivals = pulled
+            .blobs
+            .iter()
+            .map(|blob| blob.requested + blob.first_byte);
         Times {
             began,
             ended: began + pulled.took.as_secs_f64(),
             first_byte,
+            first_any_byte: arrivals.min().map(|first| first.as_secs_f64()),
         }
     };
     Ok(pulls.iter().map(of_one).collect())
@@ -412,6 +411,7 @@ mod tests {
             let received = |seconds| ReceivedBlob {
                 digest: String::new(),
                 bytes: 0,
+                requested: Duration::from_secs(1),
                 first_byte: Duration::from_secs(seconds),
                 longest_gap: Duration::ZERO,
             };
@@ -428,7 +428,8 @@ mod tests {
             Times {
                 began: 2.0,
                 ended: 9.0,
-                first_byte: Some(2.0)
+                first_byte: Some(2.0),
+                first_any_byte: Some(3.0)
             }
         );
         assert_eq!(
@@ -436,17 +437,9 @@ mod tests {
             Times {
                 began: 0.0,
                 ended: 4.0,
-                first_byte: Some(1.0)
+                first_byte: Some(1.0),
+                first_any_byte: Some(2.0)
             }
-        );
-    }
-
-    #[test]
-    fn only_the_living_have_used_anything() {
-        let times = |own, kernel| Some((Duration::from_secs(own), Duration::from_secs(kernel)));
-        assert_eq!(
-            used_between(&[times(5, 1), times(7, 7)], &[times(8, 3), None]),
-            (5.0, 2.0)
         );
     }
 

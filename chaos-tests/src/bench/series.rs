@@ -5,13 +5,13 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 use serde_json::{Map, Value, json};
 
-use super::args::{RolloutMode, RolloutSettings, name};
+use super::args::{Opponent, RolloutMode, RolloutSettings, name};
 use super::contestants::Contestant;
 use super::figures::{extend, medians, rounded};
 use super::memory;
 use super::play::{Entrant, play};
 use crate::lab::cases::TOOLS;
-use crate::lab::command::installed;
+use crate::lab::command::{installed, is_executable};
 use crate::lab::netns::congestions;
 use crate::lab::world;
 
@@ -25,11 +25,7 @@ pub(crate) async fn series(settings: &RolloutSettings) -> Result<ExitCode> {
         for (entrant, kept) in entrants.iter().zip(&mut kept) {
             if !settings.json {
                 let (mode, runs) = (name(&settings.mode), settings.runs());
-                eprintln!(
-                    "bench {mode}: run {} of {runs}, {}",
-                    run + 1,
-                    entrant.name()
-                );
+                eprintln!("bench {mode}: run {} of {runs}, {}", run + 1, entrant.name);
             }
             let mut line = head(settings, entrant);
             extend(
@@ -62,10 +58,14 @@ pub(crate) async fn series(settings: &RolloutSettings) -> Result<ExitCode> {
 /// Performs a run, and repeats it up to the limit while the machine is too busy. The least busy
 /// attempt counts.
 async fn repeated(settings: &RolloutSettings, entrant: &Entrant, run: usize) -> Result<Value> {
+    let darter = match entrant.contestant {
+        Contestant::Darter => &entrant.program,
+        _ => &settings.darter,
+    };
     let mut attempts = Vec::new();
     loop {
         let attempt = async |world: &mut world::World| play(world, settings, entrant, run).await;
-        attempts.push(world::live(&settings.darter, &settings.congestion, attempt).await?);
+        attempts.push(world::live(darter, &settings.congestion, attempt).await?);
         if let Some(best) = settled(&attempts, settings.repeats) {
             let mut best = attempts[best].clone();
             best["attempts"] = json!(attempts.len());
@@ -107,10 +107,22 @@ fn entrants(settings: &RolloutSettings) -> Result<Vec<Entrant>> {
             .filter(|tool| !installed(tool))
             .map(|tool| format!("{tool} is not installed")),
     );
-    let mut entrants = Vec::new();
-    for contestant in [vec![Contestant::Darter], settings.others()].concat() {
-        match contestant.program(&settings.darter, &settings.tools) {
+    if let Some(file) = settings.client.containerd().filter(|it| !is_executable(it)) {
+        problems.push(format!("--client: {} is not an executable", file.display()));
+    }
+    let mut entrants: Vec<Entrant> = Vec::new();
+    for Opponent { contestant, path } in
+        [vec![Contestant::Darter.into()], settings.others()].concat()
+    {
+        let path = path.unwrap_or_else(|| settings.darter.clone());
+        let earlier = entrants.iter().filter(|it| it.contestant == contestant);
+        let name = match earlier.count() {
+            0 => name(&contestant),
+            earlier => format!("{}-{}", name(&contestant), earlier + 1),
+        };
+        match contestant.program(&path, &settings.tools) {
             Ok(program) => entrants.push(Entrant {
+                name,
                 contestant,
                 program,
                 killed: false,
@@ -126,6 +138,7 @@ fn entrants(settings: &RolloutSettings) -> Result<Vec<Entrant>> {
         let killed: Vec<Entrant> = entrants
             .iter()
             .map(|it| Entrant {
+                name: format!("{}-killed", it.name),
                 killed: true,
                 ..it.clone()
             })
@@ -141,10 +154,12 @@ fn entrants(settings: &RolloutSettings) -> Result<Vec<Entrant>> {
 fn head(settings: &RolloutSettings, entrant: &Entrant) -> Value {
     json!({
         "bench": name(&settings.mode),
-        "contestant": entrant.name(),
+        "contestant": entrant.name,
+        "client": settings.client.name(),
         "nodes": settings.nodes,
         "rate_mbps": settings.rate,
         "registry_rate_mbps": settings.registry_rate,
+        "hub_rate_mbps": settings.hub_rate(),
         "congestion": settings.congestion,
     })
 }
@@ -184,7 +199,7 @@ fn summary(settings: &RolloutSettings, entrants: &[Entrant], kept: &[Vec<Value>]
             &mut line,
             json!({
                 "summary": "ratio",
-                "to": entrant.name(),
+                "to": entrant.name,
                 "last": ratio("last_s"),
                 "median": ratio("median_s"),
                 "first_byte_later_s": both("first_byte_s").map(|(own, other)| rounded(own - other)),
@@ -257,6 +272,7 @@ mod tests {
     fn the_summary_has_medians_and_ratios() {
         let settings = BenchArgs::parse_from(["bench", "cold"]).rollout.unwrap();
         let entrant = |contestant| Entrant {
+            name: name(&contestant),
             contestant,
             program: PathBuf::new(),
             killed: false,

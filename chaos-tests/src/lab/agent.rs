@@ -20,7 +20,7 @@ use super::world::World;
 /// The proxy URL that clients on the agent's host use.
 pub(crate) const PROXY: &str = "http://127.0.0.1:65001";
 
-const PROXY_PORT: u16 = 65001;
+pub(crate) const PROXY_PORT: u16 = 65001;
 
 /// Moves stdin to descriptor 3, where systemd passes sockets, and execs the agent.
 const PASS_SOCKET: &str = r#"exec 3<&0 </dev/null

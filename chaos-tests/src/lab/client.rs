@@ -1,4 +1,4 @@
-//! A measuring client. It pulls an image through its agent's mirror or from the registry, three
+//! A measuring client. It pulls an image through a mirror on its host or from the registry, three
 //! blobs at a time like docker. It verifies every digest, never retries, and reports its waits.
 //!
 //! curl does not report when bytes arrive, and real clients hide faults by retrying.
@@ -7,7 +7,7 @@ mod fetch;
 pub(crate) mod http;
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 
 pub(crate) use fetch::{REPOSITORY, pull};
 
+use super::agent::PROXY;
 use super::command::Invocation;
 use super::cpu::Ticks;
 use super::image::LabImage;
@@ -30,8 +31,12 @@ pub(crate) struct PullOrder {
     /// The registry's name in image names.
     pub(crate) registry: String,
     pub(crate) manifest: String,
-    /// Whether to use the registry over plain HTTP instead of the local agent.
-    pub(crate) direct: bool,
+    /// The address and port to pull from, over plain HTTP.
+    pub(crate) server: String,
+    /// Whether requests name the registry with `?ns=`, as containerd's do to a mirror.
+    pub(crate) names_registry: bool,
+    /// Whether to request the manifest by its tag instead of its digest.
+    pub(crate) by_tag: bool,
     /// Whether to request only the config and the last layer, as if the node had the others.
     pub(crate) last_layer_only: bool,
     /// The start time, which synchronises clients on many hosts. `None` starts at once.
@@ -43,6 +48,8 @@ pub(crate) struct PullOrder {
 pub(crate) struct ReceivedBlob {
     pub(crate) digest: String,
     pub(crate) bytes: u64,
+    /// Time from the manifest request to the blob's request.
+    pub(crate) requested: Duration,
     /// Time from the request to the first byte of the body.
     pub(crate) first_byte: Duration,
     /// The longest wait for a further byte of the body.
@@ -76,7 +83,9 @@ impl PullOrder {
         Self {
             registry,
             manifest,
-            direct: false,
+            server: PROXY.trim_start_matches("http://").to_owned(),
+            names_registry: true,
+            by_tag: false,
             last_layer_only: false,
             at: None,
         }
@@ -177,4 +186,15 @@ pub(crate) fn all_but(these: &[usize]) -> impl Fn(usize) -> bool + use<'_> {
 /// Sleeps until `at`, unless it is in the past.
 pub(crate) async fn wait_until(at: SystemTime) {
     tokio::time::sleep(at.duration_since(SystemTime::now()).unwrap_or_default()).await;
+}
+
+/// Formats a start time for a client's command line, as a Unix time in microseconds.
+pub(crate) fn start_argument(at: SystemTime) -> String {
+    let since = at.duration_since(UNIX_EPOCH).unwrap_or_default();
+    since.as_micros().to_string()
+}
+
+/// Reverses [`start_argument`].
+pub(crate) fn start_time(micros: u64) -> SystemTime {
+    UNIX_EPOCH + Duration::from_micros(micros)
 }

@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::fmt::Write as _;
 use std::future::Future;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -162,9 +163,20 @@ pub(crate) fn absolute(path: &str) -> std::io::Result<PathBuf> {
 }
 
 pub(crate) fn installed(program: &str) -> bool {
+    locate(program).is_some()
+}
+
+/// Returns the file of an installed program.
+pub(crate) fn locate(program: &str) -> Option<PathBuf> {
     SYSTEM_PATH
         .split(':')
-        .any(|directory| Path::new(directory).join(program).is_file())
+        .map(|directory| Path::new(directory).join(program))
+        .find(|file| file.is_file())
+}
+
+pub(crate) fn is_executable(file: &Path) -> bool {
+    file.metadata()
+        .is_ok_and(|about| about.is_file() && about.permissions().mode() & 0o111 != 0)
 }
 
 fn tail(text: &str) -> &str {

@@ -1,12 +1,12 @@
 //! A per-host containerd, controlled with `ctr`.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
 use super::command::{Invocation, wait_for};
+use super::cri;
 use super::daemon::Daemon;
 use super::etc::Etc;
 use super::image::LabImage;
@@ -124,45 +124,7 @@ impl Containerd {
 
     /// Pulls an image as a kubelet does, with the CRI's gRPC call `PullImage`.
     pub(crate) async fn pull_as_kubernetes(&self, name: &str) -> Result<()> {
-        // PullImageRequest{image: ImageSpec{image: name}}, each a field 1 with a length below 128.
-        let field = |value: &[u8]| {
-            Ok::<_, anyhow::Error>([&[0x0a, u8::try_from(value.len())?], value].concat())
-        };
-        let message = field(&field(name.as_bytes())?)?;
-        let head = [&[0], u32::try_from(message.len())?.to_be_bytes().as_slice()].concat();
-        let (request, trailers) = (self.dir.join("request"), self.dir.join("trailers"));
-        fs::write(&request, [head, message].concat())?;
-        let curl = Invocation::new("curl").args([
-            "--silent",
-            "--show-error",
-            "--http2-prior-knowledge",
-            "--output",
-            "/dev/null",
-        ]);
-        let curl = curl.args([
-            "--header",
-            "content-type: application/grpc",
-            "--header",
-            "te: trailers",
-        ]);
-        let curl = curl
-            .arg("--unix-socket")
-            .arg(self.socket())
-            .arg("--dump-header")
-            .arg(&trailers);
-        let curl = curl
-            .arg("--data-binary")
-            .arg(format!("@{}", request.display()));
-        curl.arg("http://localhost/runtime.v1.ImageService/PullImage")
-            .within(PULL_DEADLINE)
-            .output()
-            .await?;
-        let told = fs::read_to_string(&trailers)?;
-        ensure!(
-            told.lines().any(|line| line.trim() == "grpc-status: 0"),
-            "containerd did not pull {name}: {told}"
-        );
-        Ok(())
+        cri::pull(&self.socket(), name, PULL_DEADLINE).await
     }
 
     /// Builds a `ctr` command. It runs inside the host because `ctr` fetches images itself.

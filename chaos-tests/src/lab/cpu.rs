@@ -89,6 +89,23 @@ pub(crate) fn peak_memory_bytes(pid: Pid) -> Result<u64> {
     memory_of(pid, "VmHWM:")
 }
 
+/// Lowers a process's peak resident memory to its present one.
+pub(crate) fn reset_peak_memory(pid: Pid) -> Result<()> {
+    let file = format!("/proc/{}/clear_refs", pid.as_raw_nonzero());
+    Ok(fs::write(file, "5")?)
+}
+
+/// Returns each process with its living descendants.
+pub(crate) fn families(roots: &[Pid]) -> Result<Vec<Vec<Pid>>> {
+    let stats = Stat::all()?;
+    let of_one = |root: &Pid| {
+        let family = family(root.as_raw_nonzero().get().unsigned_abs(), &stats).into_iter();
+        let pids = family.filter_map(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
+        pids.collect()
+    };
+    Ok(roots.iter().map(of_one).collect())
+}
+
 /// Returns a process's resident memory in bytes.
 pub(crate) fn memory_bytes(pid: Pid) -> Result<u64> {
     memory_of(pid, "VmRSS:")
@@ -114,18 +131,8 @@ pub(crate) struct Tree {
 impl Tree {
     /// Takes a snapshot.
     pub(crate) fn now() -> Result<Self> {
-        let mut stats = BTreeMap::new();
-        for entry in fs::read_dir("/proc")?.flatten() {
-            // If a process exits during the scan, its parent inherits its time.
-            let Ok(text) = fs::read_to_string(entry.path().join("stat")) else {
-                continue;
-            };
-            if let Some(stat) = Stat::read(&text) {
-                stats.insert(stat.pid, stat);
-            }
-        }
         Ok(Self {
-            ticks: ticks_below(std::process::id(), &stats),
+            ticks: ticks_below(std::process::id(), &Stat::all()?),
             machine: Ticks::now()?,
         })
     }
@@ -156,6 +163,20 @@ struct Stat {
 }
 
 impl Stat {
+    fn all() -> Result<BTreeMap<u32, Self>> {
+        let mut stats = BTreeMap::new();
+        for entry in fs::read_dir("/proc")?.flatten() {
+            // If a process exits during the scan, its parent inherits its time.
+            let Ok(text) = fs::read_to_string(entry.path().join("stat")) else {
+                continue;
+            };
+            if let Some(stat) = Self::read(&text) {
+                stats.insert(stat.pid, stat);
+            }
+        }
+        Ok(stats)
+    }
+
     fn of(pid: Pid) -> Result<Self> {
         let text = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()))?;
         Self::read(&text).context("an odd /proc/PID/stat")
@@ -181,19 +202,21 @@ impl Stat {
 }
 
 fn ticks_below(root: u32, stats: &BTreeMap<u32, Stat>) -> u64 {
-    let (mut found, mut sum) = (vec![root], 0);
+    family(root, stats)
+        .iter()
+        .filter_map(|pid| stats.get(pid))
+        .map(|stat| stat.own + stat.kernel + stat.children)
+        .sum()
+}
+
+fn family(root: u32, stats: &BTreeMap<u32, Stat>) -> Vec<u32> {
+    let (mut found, mut family) = (vec![root], Vec::new());
     while let Some(pid) = found.pop() {
-        sum += stats
-            .get(&pid)
-            .map_or(0, |stat| stat.own + stat.kernel + stat.children);
-        found.extend(
-            stats
-                .values()
-                .filter(|stat| stat.parent == pid)
-                .map(|stat| stat.pid),
-        );
+        family.push(pid);
+        let children = stats.values().filter(|stat| stat.parent == pid);
+        found.extend(children.map(|stat| stat.pid));
     }
-    sum
+    family
 }
 
 #[cfg(test)]
@@ -236,6 +259,7 @@ mod tests {
             stat(10, 8, 0, 5, 0),
         ];
         let stats = stats.map(|stat| (stat.pid, stat)).into();
+        assert_eq!(family(7, &stats), [7, 8, 10]);
         assert_eq!(ticks_below(7, &stats), 40 + 2 + 4 + 10 + 5);
     }
 

@@ -10,6 +10,9 @@ use darter_common::image::{OCI_CONFIG, OCI_LAYER, OCI_MANIFEST};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
+/// The tag of every image.
+pub(crate) const TAG: &str = "latest";
+
 /// Debian's busybox-static.
 const BUSYBOX: &str = "/usr/bin/busybox";
 
@@ -47,7 +50,7 @@ impl LabBlob {
 /// An image as an OCI layout.
 #[derive(Clone, Debug)]
 pub(crate) struct LabImage {
-    /// The layout's directory. Its only tag is `latest`.
+    /// The layout's directory. Its only tag is [`TAG`].
     pub(crate) layout: PathBuf,
     /// The config's digest, which docker calls the image ID.
     pub(crate) id: String,
@@ -85,11 +88,35 @@ impl LabImage {
     /// Builds an image that cannot run, with purely random layers of exactly these sizes. The
     /// result depends only on `seed` and the sizes.
     pub(crate) fn of_noise(layout: &Path, seed: &str, layers_bytes: &[usize]) -> Result<Self> {
+        let layers = layers_bytes.iter().enumerate();
+        let layers = layers.map(|(index, bytes)| noise(&format!("{seed} {index}"), *bytes));
+        Self::of_layers(layout, layers)
+    }
+
+    /// Like [`LabImage::of_noise`], but a runtime can unpack the layers. Each is a tar archive with
+    /// one file, so its size is rounded up to whole records, and to at least three.
+    pub(crate) fn of_packed_noise(
+        layout: &Path,
+        seed: &str,
+        layers_bytes: &[usize],
+    ) -> Result<Self> {
+        let layers = layers_bytes.iter().enumerate().map(|(index, bytes)| {
+            let bytes = bytes.saturating_sub(3 * TAR_BLOCK_BYTES);
+            let mut layer = Tar::default();
+            layer.file(
+                &index.to_string(),
+                0o644,
+                &noise(&format!("{seed} {index}"), bytes),
+            );
+            layer.finish()
+        });
+        Self::of_layers(layout, layers)
+    }
+
+    fn of_layers(layout: &Path, layers: impl Iterator<Item = Vec<u8>>) -> Result<Self> {
         let store = layout.join("blobs/sha256");
         fs::create_dir_all(&store)?;
-        let layers = layers_bytes.iter().enumerate();
-        let layers = layers
-            .map(|(index, bytes)| Self::store(&store, &noise(&format!("{seed} {index}"), *bytes)));
+        let layers = layers.map(|layer| Self::store(&store, &layer));
         Self::finish(
             layout,
             &store,
@@ -155,7 +182,7 @@ impl LabImage {
         });
         let manifest = Self::store(store, manifest.to_string().as_bytes())?;
         let mut entry = descriptor(OCI_MANIFEST, &manifest);
-        entry["annotations"] = json!({"org.opencontainers.image.ref.name": "latest"});
+        entry["annotations"] = json!({"org.opencontainers.image.ref.name": TAG});
         fs::write(
             layout.join("index.json"),
             json!({"schemaVersion": 2, "manifests": [entry]}).to_string(),
@@ -334,6 +361,14 @@ mod tests {
         assert_ne!(noise("a", 100), noise("b", 100));
         assert_eq!(noise("a", 100).len(), 100);
         assert_eq!(noise("a", 0).len(), 0);
+    }
+
+    #[test]
+    fn packed_layers_keep_their_size_in_whole_records() {
+        let dir = tempfile::tempdir().unwrap();
+        let image = LabImage::of_packed_noise(dir.path(), "a", &[40 << 10, 2000, 1]).unwrap();
+        let sizes: Vec<u64> = image.blobs[1..].iter().map(|blob| blob.bytes).collect();
+        assert_eq!(sizes, [40 << 10, 2048, 1536]);
     }
 
     #[test]

@@ -7,7 +7,7 @@
 
 use std::ffi::OsStr;
 use std::fs::File;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::time::Duration;
@@ -195,6 +195,12 @@ impl Host {
     /// Listens on this port of the host's loopback.
     pub(crate) fn listen(&self, port: u16) -> Result<TcpListener> {
         self.open(move || Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, port))?))
+    }
+
+    /// Returns whether this port of the host's address accepts connections.
+    pub(crate) fn accepts(&self, port: u16) -> bool {
+        let address = (self.address, port);
+        self.open(move || Ok(TcpStream::connect(address)?)).is_ok()
     }
 
     /// Runs `make` in this host's network namespace. A socket stays in the namespace that it was

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::certificates::RegistryCertificates;
 use super::command::wait_for;
 use super::daemon::Daemon;
+use super::image::TAG;
 use super::netns::Host;
 use super::runtime::RegistryRoute;
 use super::world::World;
@@ -92,6 +93,23 @@ impl RegistryTraffic {
         }
         self
     }
+
+    /// Returns the number of GETs and HEADs of manifests, by tag and by digest.
+    pub(crate) fn manifest_requests(&self) -> u64 {
+        self.sum(&["tag_gets", "tag_heads", "manifest_gets", "manifest_heads"])
+    }
+
+    /// Returns the number of GETs and HEADs of blobs.
+    pub(crate) fn blob_requests(&self) -> u64 {
+        self.sum(&["blob_gets", "blob_heads"])
+    }
+
+    fn sum(&self, kinds: &[&str]) -> u64 {
+        kinds
+            .iter()
+            .filter_map(|kind| self.requests.get(kind))
+            .sum()
+    }
 }
 
 impl LabRegistry {
@@ -157,7 +175,7 @@ impl LabRegistry {
 
     /// Returns an image's name in this registry.
     pub(crate) fn image(&self, repository: &str) -> String {
-        format!("{}/{repository}:latest", self.name)
+        format!("{}/{repository}:{TAG}", self.name)
     }
 
     /// Returns whether a client on this host receives any response.
@@ -291,6 +309,7 @@ mod tests {
             COUNTED.map(|kind| sent.requests[kind]),
             [1, 1, 1, 1, 2, 1, 2, 1, 3, 1]
         );
+        assert_eq!((sent.manifest_requests(), sent.blob_requests()), (4, 3));
         let nothing = sent.clone().since(&sent);
         assert_eq!(
             (nothing.blob_bytes, nothing.requests.values().sum::<u64>()),

@@ -5,7 +5,7 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result};
 use rustix::process::Pid;
@@ -14,7 +14,7 @@ use crate::bench::args::name;
 use crate::bench::course::RolloutCourse;
 use crate::bench::join::{ARIA2_API, Api, RQBIT_API};
 use crate::bench::{torrent, tracker};
-use crate::lab::client::{CompletedPull, REPOSITORY};
+use crate::lab::client::{CompletedPull, REPOSITORY, start_argument};
 use crate::lab::command::{Invocation, wait_for};
 use crate::lab::daemon::Daemon;
 use crate::lab::netns::Host;
@@ -87,17 +87,11 @@ impl TorrentSwarm {
 
     /// Builds a client that passes the torrent to its host's daemon.
     pub(crate) fn client(&self, host: &Host, at: Option<SystemTime>) -> Result<Invocation> {
-        let micros = at.map(|at| {
-            at.duration_since(UNIX_EPOCH)
-                .unwrap_or_default()
-                .as_micros()
-                .to_string()
-        });
         Ok(host
             .run_inside("join")?
             .arg(name(&self.api))
             .arg(&self.torrent)
-            .args(micros))
+            .args(at.map(start_argument)))
     }
 
     /// Returns the process IDs of the nodes' daemons. The tracker and the seeder, which replaces

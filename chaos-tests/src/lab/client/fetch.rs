@@ -9,8 +9,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::http::Body;
 use super::{CompletedPull, PullOrder, ReceivedBlob, wait_until};
-use crate::lab::agent::PROXY;
-use crate::lab::image::{hex, sha256};
+use crate::lab::image::{TAG, hex, sha256};
 
 /// The lab's repository name. The lab's own registry serves the image under any name.
 pub(crate) const REPOSITORY: &str = "lab/image";
@@ -32,7 +31,7 @@ pub(crate) async fn pull(order: &PullOrder) -> Result<CompletedPull> {
         .into_iter()
         .enumerate()
         .map(|(index, (digest, bytes))| async move {
-            let received = fetch(order, &digest, bytes).await;
+            let received = fetch(order, &digest, bytes, begin).await;
             Ok::<_, anyhow::Error>((
                 index,
                 received.with_context(|| format!("the blob {digest} of {bytes} bytes"))?,
@@ -52,10 +51,8 @@ pub(crate) async fn pull(order: &PullOrder) -> Result<CompletedPull> {
 
 /// Fetches the manifest and returns the digests and sizes of the config and layers.
 async fn blobs_of(order: &PullOrder) -> Result<Vec<(String, u64)>> {
-    let text = get(order, "manifests", &order.manifest)
-        .await?
-        .whole()
-        .await?;
+    let reference = if order.by_tag { TAG } else { &order.manifest };
+    let text = get(order, "manifests", reference).await?.whole().await?;
     ensure!(sha256(&text) == order.manifest, "another manifest came");
     let parsed: Value = serde_json::from_slice(&text)?;
     let layers = parsed["layers"].as_array().context("no layers")?;
@@ -71,8 +68,14 @@ async fn blobs_of(order: &PullOrder) -> Result<Vec<(String, u64)>> {
         .collect()
 }
 
-async fn fetch(order: &PullOrder, digest: &str, bytes: u64) -> Result<ReceivedBlob> {
+async fn fetch(
+    order: &PullOrder,
+    digest: &str,
+    bytes: u64,
+    begin: Instant,
+) -> Result<ReceivedBlob> {
     let mut last = Instant::now();
+    let requested = last - begin;
     let mut body = get(order, "blobs", digest).await?;
     ensure!(
         body.left_bytes == bytes,
@@ -95,20 +98,16 @@ async fn fetch(order: &PullOrder, digest: &str, bytes: u64) -> Result<ReceivedBl
     Ok(ReceivedBlob {
         digest: digest.to_owned(),
         bytes,
+        requested,
         first_byte: first_byte.unwrap_or_default(),
         longest_gap,
     })
 }
 
-/// Sends a GET to the local agent as containerd does, or directly to the registry.
-async fn get(order: &PullOrder, kind: &str, digest: &str) -> Result<Body> {
-    let path = format!("/v2/{REPOSITORY}/{kind}/{digest}");
-    if order.direct {
-        return Body::get(&order.registry, &path).await;
+async fn get(order: &PullOrder, kind: &str, reference: &str) -> Result<Body> {
+    let mut path = format!("/v2/{REPOSITORY}/{kind}/{reference}");
+    if order.names_registry {
+        path = format!("{path}?ns={}", order.registry);
     }
-    Body::get(
-        PROXY.trim_start_matches("http://"),
-        &format!("{path}?ns={}", order.registry),
-    )
-    .await
+    Body::get(&order.server, &path).await
 }

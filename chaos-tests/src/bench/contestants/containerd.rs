@@ -1,0 +1,65 @@
+//! containerd as a node's client. It has its default settings, and pulls when asked through the
+//! CRI, as a kubelet asks it.
+
+use std::path::Path;
+use std::time::SystemTime;
+
+use anyhow::Result;
+
+use super::sandbox::{Sandbox, serve_until};
+use crate::lab::client::start_argument;
+use crate::lab::command::Invocation;
+use crate::lab::cri;
+use crate::lab::daemon::Daemon;
+use crate::lab::netns::Host;
+use crate::lab::world::World;
+
+/// The directory of per-registry settings, inside the sandbox.
+pub(super) const HOSTS: &str = "/run/config/certs.d";
+
+const CONFIG: &str = "/run/config/containerd.toml";
+
+const SOCKET: &str = "/run/containerd/containerd.sock";
+
+/// A running containerd.
+#[derive(Debug)]
+pub(crate) struct NodeContainerd {
+    pub(super) sandbox: Sandbox,
+    pub(super) daemon: Daemon,
+}
+
+impl NodeContainerd {
+    /// Starts the file `program` on `host`.
+    pub(super) async fn start(world: &World, host: &Host, program: &Path) -> Result<Self> {
+        let sandbox = Sandbox::new(world, host, "containerd")?;
+        // containerd 1 and 2 both read version 2. The plugins `opt` and `cni` would create
+        // directories outside the sandbox.
+        let config = format!(
+            "version = 2\ndisabled_plugins = [\"io.containerd.internal.v1.opt\"]\n\
+             [plugins.\"io.containerd.grpc.v1.cri\".cni]\nconf_dir = \"/run/config/cni\"\n\
+             [plugins.\"io.containerd.grpc.v1.cri\".registry]\nconfig_path = \"{HOSTS}\"\n"
+        );
+        sandbox.write(CONFIG, &config)?;
+        let run = sandbox.run(program)?.args(["--config", CONFIG]);
+        let (name, socket) = (format!("{}-containerd", host.name), sandbox.outside(SOCKET));
+        let daemon = serve_until(world, &name, run, || cri::answers(&socket)).await?;
+        Ok(Self { sandbox, daemon })
+    }
+
+    /// Routes the pulls from `registry` through `mirror`. Both are addresses with a port.
+    pub(super) fn route(&self, registry: &str, mirror: &str) -> Result<()> {
+        let hosts = format!(
+            "server = \"http://{registry}\"\n[host.\"http://{mirror}\"]\n\
+             capabilities = [\"pull\", \"resolve\"]\n"
+        );
+        self.sandbox
+            .write(&format!("{HOSTS}/{registry}/hosts.toml"), &hosts)
+    }
+
+    /// Builds a client that has containerd pull the image `name`, at `at` or immediately.
+    pub(super) fn client(&self, name: &str, at: Option<SystemTime>) -> Result<Invocation> {
+        let socket = self.sandbox.outside(SOCKET);
+        let kubelet = self.sandbox.host.run_inside("kubelet")?;
+        Ok(kubelet.arg(socket).arg(name).args(at.map(start_argument)))
+    }
+}
