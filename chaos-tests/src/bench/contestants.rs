@@ -142,8 +142,11 @@ impl Team {
         }
         // Spegel writes this setting itself.
         if contestant != Contestant::Spegel {
+            let mirror = contestant.server(&registry.name);
+            let header =
+                (contestant == Contestant::Dragonfly).then_some(dragonfly::REGISTRY_HEADER);
             for containerd in &team.containerds {
-                containerd.route(&registry.name, &contestant.server(&registry.name))?;
+                containerd.route(&registry.name, &mirror, header)?;
             }
         }
         match contestant {

@@ -46,12 +46,17 @@ impl NodeContainerd {
         Ok(Self { sandbox, daemon })
     }
 
-    /// Routes the pulls from `registry` through `mirror`. Both are addresses with a port.
-    pub(super) fn route(&self, registry: &str, mirror: &str) -> Result<()> {
-        let hosts = format!(
+    /// Routes the pulls from `registry` through `mirror`. Both are addresses with a port. Each
+    /// request carries the registry's URL in `header`, if one is given.
+    pub(super) fn route(&self, registry: &str, mirror: &str, header: Option<&str>) -> Result<()> {
+        let mut hosts = format!(
             "server = \"http://{registry}\"\n[host.\"http://{mirror}\"]\n\
              capabilities = [\"pull\", \"resolve\"]\n"
         );
+        if let Some(header) = header {
+            hosts +=
+                &format!("[host.\"http://{mirror}\".header]\n{header} = \"http://{registry}\"\n");
+        }
         self.sandbox
             .write(&format!("{HOSTS}/{registry}/hosts.toml"), &hosts)
     }

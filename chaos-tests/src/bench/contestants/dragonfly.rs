@@ -34,6 +34,9 @@ pub(super) const PROXY_PORT: u16 = 4001;
 const SEED_PROXY_PORT: u16 = 4011;
 const SCHEDULER_PORT: u16 = 8002;
 
+/// The header in which containerd names the registry. Without it, dfdaemon assumes HTTPS.
+pub(super) const REGISTRY_HEADER: &str = "X-Dragonfly-Registry";
+
 /// The templates' placeholder for an address, and their registry.
 const ADDRESS: &str = "__IP__";
 const REGISTRY: &str = "https://index.docker.io";
