@@ -6,8 +6,9 @@
 //! ([`TagId`]) and of the accepted media types ([`AcceptHash`]). A registry may choose its response
 //! by those types, so different kinds of client never share an entry.
 //!
-//! An entry grants no access: the registry must still authorize the client for the manifest. Each
-//! caller specifies the maximum age that it accepts, and supplies the time.
+//! A tag's entry grants no access. Grants have entries of their own ([`TagId::grants`]), with one
+//! variant per set of credentials. Each caller specifies the maximum age that it accepts, and
+//! supplies the time.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -51,6 +52,13 @@ impl TagId {
         &self.0
     }
 
+    /// The id of the grants for this tag. It differs from the tag's, so that a flood of credentials
+    /// cannot evict the tag's own variants.
+    #[must_use]
+    pub fn grants(&self) -> Self {
+        Self(blake3::derive_key("darter grants v1", &self.0))
+    }
+
     /// The id that selects this tag's home. It cannot collide with a blob, since no blob has a
     /// BLAKE3 digest as its SHA-256.
     #[must_use]
@@ -74,6 +82,13 @@ impl AcceptHash {
             .map(|range| range.trim().to_ascii_lowercase());
         let ranges: BTreeSet<String> = ranges.filter(|range| !range.is_empty()).collect();
         Self(hash("darter accept v1", ranges.iter().map(String::as_str)))
+    }
+
+    /// The variant for clients of `tag` whose credentials have the hash `credential`. Without
+    /// `key`, the result is of no use for guessing a password.
+    #[must_use]
+    pub fn with_credential(&self, key: &[u8; 32], tag: &TagId, credential: &[u8; 32]) -> Self {
+        Self(*blake3::keyed_hash(key, [tag.0, self.0, *credential].as_flattened()).as_bytes())
     }
 
     /// The hash.
@@ -149,7 +164,7 @@ pub enum TagNews {
         /// The time since the registry request.
         age: Duration,
     },
-    /// The designated member got no usable response. Another member may try.
+    /// The designated member got no usable response. The other members ask for themselves.
     Failed {
         /// The media types of the request.
         accepts: AcceptHash,
@@ -175,6 +190,8 @@ struct TagEntry {
 struct TagVariant {
     cached: Option<CachedMeaning>,
     fetcher: Option<TagFetcher>,
+    /// When the last fetcher reported a failure.
+    failed_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -205,6 +222,9 @@ impl Default for TagCache {
 impl TagCache {
     /// Looks up a tag for `from`, which accepts results younger than `fresh`. A member that is sent
     /// to the registry has [`times::GONE`] to report back before another is sent.
+    ///
+    /// After a failure, no member waits for that long. The usual failure is a challenge, which each
+    /// client must get for itself, and members that took turns would add up their round trips.
     pub fn ask(
         &mut self,
         from: NodeId,
@@ -225,8 +245,12 @@ impl TagCache {
         {
             return TagAnswer::Means { meaning, age };
         }
+        let is_recent = |at: Instant| now.saturating_duration_since(at) < times::GONE;
+        if variant.failed_at.is_some_and(is_recent) {
+            return TagAnswer::Ask;
+        }
         match &mut variant.fetcher {
-            Some(fetcher) if now.saturating_duration_since(fetcher.since) < times::GONE => {
+            Some(fetcher) if is_recent(fetcher.since) => {
                 let retry_after = times::PER_MEMBER
                     .saturating_mul(fetcher.waiting)
                     .clamp(times::MOMENT, times::SILENCE);
@@ -289,7 +313,7 @@ impl TagCache {
                         reported_at: now,
                         age,
                     });
-                    variant.fetcher = None;
+                    (variant.fetcher, variant.failed_at) = (None, None);
                 } else {
                     variant.clear_fetcher(from);
                 }
@@ -299,9 +323,11 @@ impl TagCache {
                     .tags
                     .get_mut(&tag)
                     .and_then(|tag| tag.accepts.get_mut(&accepts));
-                variant
-                    .into_iter()
-                    .for_each(|variant| variant.clear_fetcher(from));
+                if let Some(variant) = variant
+                    && variant.clear_fetcher(from)
+                {
+                    variant.failed_at = Some(now);
+                }
             }
             // Record this even for an unknown tag, since a stale result may be on its way.
             TagNews::Forget => {
@@ -327,8 +353,11 @@ impl TagEntry {
 }
 
 impl TagVariant {
-    fn clear_fetcher(&mut self, node: NodeId) {
-        self.fetcher = self.fetcher.take().filter(|fetcher| fetcher.node != node);
+    /// Returns whether `node` was the fetcher.
+    fn clear_fetcher(&mut self, node: NodeId) -> bool {
+        self.fetcher
+            .take_if(|fetcher| fetcher.node == node)
+            .is_some()
     }
 }
 

@@ -130,6 +130,7 @@ pub(super) fn config(reader: &mut TreeReader<'_>) -> Option<Config> {
     }
     let when_registry_down = reader.value("when_registry_down", scalar::when_registry_down);
     let tag_ttl = reader.value("tag_ttl", scalar::tag_ttl);
+    let manifest_ttl = reader.value("manifest_ttl", scalar::manifest_ttl);
     let piece_size = reader.value("piece_size", scalar::piece_size);
     let verify = reader.value("verify", scalar::verify);
     let drain = reader.value("drain", |text| match quantity::duration(text)? {
@@ -177,6 +178,7 @@ pub(super) fn config(reader: &mut TreeReader<'_>) -> Option<Config> {
         repositories,
         when_registry_down: when_registry_down?,
         tag_ttl: tag_ttl?,
+        manifest_ttl: manifest_ttl?,
         piece_size: piece_size?,
         verify: verify?,
         drain: drain?,

@@ -395,6 +395,14 @@ pub(super) const KEYS: &[DefaultKey] = &[
          request goes to the registry.",
     ),
     scalar(
+        "manifest_ttl",
+        "0s",
+        "How long a registry's response for a manifest, by tag or digest, counts on all nodes for \
+         clients with equal credentials, at most 30s. A rollout then costs the registry the same \
+         number of requests on any number of nodes. Members trust each other to say which image a \
+         tag names and who may read it (docs/security.md). 0s: each node asks the registry.",
+    ),
+    scalar(
         "piece_size",
         "auto",
         "auto | dragonfly | a size. auto splits small layers into smaller pieces than Dragonfly v1 \

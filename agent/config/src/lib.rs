@@ -104,6 +104,8 @@ pub struct Config {
     pub when_registry_down: WhenRegistryDown,
     /// How long a registry's response for a tag may be reused. Zero disables reuse.
     pub tag_ttl: Duration,
+    /// How long a registry's grant for a manifest counts on other nodes. Zero disables that.
+    pub manifest_ttl: Duration,
     /// The rule for piece sizes.
     pub piece_size: PieceSizeRule,
     /// The verification required before bytes are sent to a client.

@@ -62,14 +62,31 @@ pub(super) fn space(text: &str) -> ParseResult<DiskSpace> {
         .ok_or_else(|| format!("'{text}' is neither a size, as in 20GiB, nor a share, as in 15%"))
 }
 
-/// The time to live of a tag. A bare number means seconds, as in DNS and HTTP.
-pub(super) fn tag_ttl(text: &str) -> ParseResult<Duration> {
+/// A time to live. A bare number means seconds, as in DNS and HTTP.
+fn time_to_live(text: &str) -> ParseResult<Duration> {
     let seconds = text
         .parse()
         .ok()
         .filter(|_| quantity::is_number(text))
         .map(Duration::from_secs);
-    let ttl = seconds.map_or_else(|| quantity::duration(text), Ok)?;
+    seconds.map_or_else(|| quantity::duration(text), Ok)
+}
+
+/// The time to live of a shared grant.
+pub(super) fn manifest_ttl(text: &str) -> ParseResult<Duration> {
+    /// A grant lasts a minute, and at least half of that must remain for the image's blobs.
+    const MANIFEST_TTL_MAX: Duration = Duration::from_secs(30);
+    match time_to_live(text)? {
+        ttl if ttl <= MANIFEST_TTL_MAX => Ok(ttl),
+        _ => Err(format!(
+            "'{text}' is longer than 30s, the maximum for sharing a grant"
+        )),
+    }
+}
+
+/// The time to live of a tag.
+pub(super) fn tag_ttl(text: &str) -> ParseResult<Duration> {
+    let ttl = time_to_live(text)?;
     match ttl <= TTL_MAX {
         true => Ok(ttl),
         false => Err(format!(

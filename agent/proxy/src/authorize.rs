@@ -21,6 +21,7 @@ use bytes::Bytes;
 use darter_common::lock::lock;
 use darter_config::WhenRegistryDown;
 use darter_images::manifest::{Descriptor, ImageManifest};
+use darter_swarm::tags::TagMeaning;
 use darter_tracker::Digest;
 use darter_upstream::{BlobOrigin, OriginError, RedactedHeaders, Upstream};
 use http::header::{
@@ -115,6 +116,16 @@ impl AccessQuery {
             principal: Principal::of(&origin.headers).with_query(origin.url.query()),
             digest: *digest,
             manifest: matches!(route::route(origin.url.path()), Route::Manifest { .. }),
+        }
+    }
+
+    /// Returns the key of a manifest whose URL has no query.
+    fn manifest(repository: &Repository, client: &HeaderMap, digest: Digest) -> Self {
+        Self {
+            repository: repository.clone(),
+            principal: Principal::of(client),
+            digest,
+            manifest: true,
         }
     }
 }
@@ -327,12 +338,7 @@ impl Authorizer {
         if response.contains_key(CONTENT_ENCODING) {
             return;
         }
-        let query = AccessQuery {
-            repository: repository.clone(),
-            principal: Principal::of(client),
-            digest,
-            manifest: true,
-        };
+        let query = AccessQuery::manifest(repository, client, digest);
         let verdict = AccessVerdict::Granted {
             length,
             headers: ask::forwarded_headers(response),
@@ -341,6 +347,60 @@ impl Authorizer {
         let mut cache = self.cache();
         cache.update_outage_state(&query, &verdict, now);
         cache.insert_response(query, verdict, now, now);
+    }
+
+    /// Records the grant that the registry gave the same credentials on another node at
+    /// `granted_at`. A later response to this node takes precedence.
+    pub(super) fn record_shared_grant(
+        &self,
+        repository: &Repository,
+        client: &HeaderMap,
+        meaning: TagMeaning,
+        granted_at: Instant,
+    ) {
+        let query = AccessQuery::manifest(repository, client, meaning.digest);
+        let mut headers = default_blob_headers(&meaning.digest);
+        // The media type comes from the manifest itself, and the response may be for a tag.
+        headers.remove(CONTENT_TYPE);
+        headers.remove(CACHE_CONTROL);
+        let verdict = AccessVerdict::Granted {
+            length: meaning.length,
+            headers,
+        };
+        let mut cache = self.cache();
+        if cache
+            .requested_at(&query)
+            .is_none_or(|own| own < granted_at)
+        {
+            cache.update_outage_state(&query, &verdict, granted_at);
+            cache.insert_response(query, verdict, granted_at, granted_at);
+        }
+    }
+
+    /// Returns whether a result for this client and manifest is cached.
+    pub(super) fn has_manifest_verdict(
+        &self,
+        repository: &Repository,
+        client: &HeaderMap,
+        digest: Digest,
+    ) -> bool {
+        let query = AccessQuery::manifest(repository, client, digest);
+        self.cache().verdict(&query, Instant::now()).is_some()
+    }
+
+    /// Returns a manifest's length and the time of the registry's grant, if the client has one.
+    pub(super) fn manifest_grant(
+        &self,
+        repository: &Repository,
+        client: &HeaderMap,
+        digest: Digest,
+    ) -> Option<(u64, Instant)> {
+        let query = AccessQuery::manifest(repository, client, digest);
+        let mut cache = self.cache();
+        match cache.verdict(&query, Instant::now())? {
+            AccessVerdict::Granted { length, .. } => Some((length, cache.granted_at(&query)?)),
+            _ => None,
+        }
     }
 
     /// Removes the cached results for a blob or manifest, for all clients.

@@ -31,15 +31,13 @@ impl Proxy {
         repository: Repository,
         digest: Digest,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let request_head = head.clone();
-        let response = self.fetch_manifest(head, &repository, digest).await;
-        self.or_outage_copy(
-            &request_head,
-            &repository,
-            &TagQuery::plain(&repository, &digest.to_string()),
-            response,
-        )
-        .await
+        let query = TagQuery::plain(&repository, &digest.to_string());
+        let fetch = self.fetch_manifest(head.clone(), &repository, digest);
+        let response = self
+            .with_shared_grant(&head, &repository, (&query, Some(digest)), fetch)
+            .await;
+        self.or_outage_copy(&head, &repository, &query, response)
+            .await
     }
 
     async fn fetch_manifest(
@@ -104,15 +102,13 @@ impl Proxy {
         repository: Repository,
         digest: Digest,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let request_head = head.clone();
-        let response = self.pass_manifest(head, &repository, |_| {}).await;
-        self.or_outage_copy(
-            &request_head,
-            &repository,
-            &TagQuery::plain(&repository, &digest.to_string()),
-            response,
-        )
-        .await
+        let query = TagQuery::plain(&repository, &digest.to_string());
+        let fetch = self.pass_manifest(head.clone(), &repository, |_| {});
+        let response = self
+            .with_shared_grant(&head, &repository, (&query, Some(digest)), fetch)
+            .await;
+        self.or_outage_copy(&head, &repository, &query, response)
+            .await
     }
 
     /// Serves a manifest from the swarm. Returns `None` if the registry must answer instead.

@@ -1,8 +1,9 @@
-//! Invalidates a tag at an operator's request, so that the next pull resolves it at the registry.
+//! Invalidates a tag after a push or at an operator's request, so that the next pull resolves it at
+//! the registry.
 
 use std::collections::BTreeSet;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use http::{HeaderMap, Uri};
 
 use super::Proxy;
@@ -36,10 +37,19 @@ impl Proxy {
         join_all(
             repositories
                 .iter()
-                .map(|repository| self.tags.forget(repository, tag)),
+                .map(|repository| self.invalidate_tag(repository, tag)),
         )
         .await;
         !repositories.is_empty()
+    }
+
+    /// Voids a tag's cached resolution and its shared grants.
+    pub(super) async fn invalidate_tag(&self, repository: &Repository, tag: &str) {
+        join(
+            self.tags.forget(repository, tag),
+            self.forget_grants(repository, tag),
+        )
+        .await;
     }
 }
 

@@ -11,13 +11,15 @@
 //!    HTTP responses.
 //!
 //! `file` serves arbitrary files, `hub` models and `packages` Python packages. `shared` serves
-//! images that need no registry. [`tags`] caches tag lookups. While a registry is down, `outage`
-//! serves its manifests from the cluster and `challenge` replays its challenges.
+//! images that need no registry. [`tags`] caches tag lookups, and [`grants`] shares authorizations
+//! among nodes. While a registry is down, `outage` serves its manifests from the cluster and
+//! `challenge` replays its challenges.
 //!
 //! See `upstream` for the registry client, and `pull` for how blobs reach this node.
 
 pub mod address;
 pub mod authorize;
+pub mod grants;
 pub mod rules;
 pub mod tags;
 
@@ -74,6 +76,7 @@ use blob::BlobProvider;
 use body::AnswerBody;
 use challenge::{AnonymousRequest, Challenges};
 use file::{FileCall, FileHints};
+use grants::GrantSharing;
 use hijack::{HijackError, HijackSettings, Hijacker};
 use hub::Hub;
 use join::{RequestKey, SingleFlight};
@@ -112,6 +115,8 @@ pub struct ProxySettings {
     /// The outage policy. It also decides whether challenges are replayed for a registry that is
     /// down.
     pub when_registry_down: WhenRegistryDown,
+    /// Shares the registry's grants for manifests among nodes.
+    pub grants: Option<GrantSharing>,
     /// The admin address, where clients can follow a file's progress.
     pub admin: Option<SocketAddr>,
     /// How long clients have to finish at shutdown.
@@ -153,6 +158,7 @@ pub struct Proxy {
     joins: SingleFlight<RequestKey, SharedResponse>,
     challenges: Challenges,
     tags: TagResolver,
+    grants: Option<GrantSharing>,
     images: Option<Arc<Images>>,
     admin: Option<SocketAddr>,
     metrics: Arc<Metrics>,
@@ -246,6 +252,7 @@ impl Proxy {
             joins: SingleFlight::new(join::JOIN_TIMEOUT),
             challenges: Challenges::new(settings.when_registry_down),
             tags: TagResolver::new(settings.when_registry_down != WhenRegistryDown::Deny),
+            grants: settings.grants.clone(),
             images: None,
             admin: settings.admin,
             drain: settings.drain,
@@ -439,8 +446,9 @@ impl Proxy {
             } if head.method == Method::DELETE => {
                 let response = self.pass(upstream_request(head, body)).await;
                 // Invalidate the cached grants whether or not the deletion succeeded.
-                self.authorizer
-                    .forget(&Repository { registry, name }, &digest);
+                let repository = Repository { registry, name };
+                self.forget_grants(&repository, &digest.to_string()).await;
+                self.authorizer.forget(&repository, &digest);
                 response
             }
             Route::Manifest { name, digest: None }
@@ -477,11 +485,11 @@ impl Proxy {
         // Invalidate before, in case the client disconnects, and again afterwards whatever the
         // result.
         if let Some(tag) = &tag {
-            self.tags.forget(&repository, tag).await;
+            self.invalidate_tag(&repository, tag).await;
         }
         let response = self.pass(upstream_request(head, body)).await;
         if let Some(tag) = &tag {
-            self.tags.forget(&repository, tag).await;
+            self.invalidate_tag(&repository, tag).await;
         }
         response
     }

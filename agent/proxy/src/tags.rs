@@ -149,8 +149,8 @@ pub(super) struct TagResolver {
 /// A tag lookup.
 #[derive(Clone, Copy)]
 pub(super) struct TagQuery {
-    tag: TagId,
-    accepts: AcceptHash,
+    pub(super) tag: TagId,
+    pub(super) accepts: AcceptHash,
     /// The maximum age of the result, unless the registry is down.
     age_max: Duration,
     /// Whether the client insists on a response from the registry.
@@ -198,6 +198,11 @@ impl TagResolver {
         }
     }
 
+    /// Returns the link to the homes.
+    pub(super) fn homes(&self) -> &dyn TagHomes {
+        &*self.homes
+    }
+
     /// Returns the lookup for a tag request, or `None` if only the registry can answer it.
     pub(super) fn query_for(
         &self,
@@ -206,7 +211,7 @@ impl TagResolver {
         tag: &str,
     ) -> Option<TagQuery> {
         let age_max = self.ttls.of(&repository.registry);
-        if (age_max.is_zero() && !self.outage_cache) || !is_plain_request(&head.headers) {
+        if !is_plain_request(&head.headers) {
             return None;
         }
         let values = head
@@ -246,17 +251,24 @@ impl TagResolver {
             .homes
             .ask(query.tag, query.accepts, query.age_max)
             .await?;
-        self.cache().tell(
-            SELF,
-            query.tag,
-            TagNews::Means {
-                accepts: query.accepts,
-                meaning,
-                age,
-            },
-            now,
-        );
+        self.remember(query, meaning, age, now);
         Some(meaning)
+    }
+
+    /// Caches a home's result, which was `age` old at `now`.
+    pub(super) fn remember(
+        &self,
+        query: &TagQuery,
+        meaning: TagMeaning,
+        age: Duration,
+        now: std::time::Instant,
+    ) {
+        let news = TagNews::Means {
+            accepts: query.accepts,
+            meaning,
+            age,
+        };
+        self.cache().tell(SELF, query.tag, news, now);
     }
 
     /// Caches the result of a registry request sent at `requested_at`, and reports it to the homes.
@@ -328,7 +340,7 @@ impl TagResolver {
         }
     }
 
-    /// Reports a failed lookup, so that the home lets another member try.
+    /// Reports a failed lookup, so that the home releases the waiting members.
     async fn report_failure(&self, query: &TagQuery) {
         self.homes
             .tell(
@@ -373,9 +385,11 @@ impl Proxy {
         repository: Repository,
         query: TagQuery,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let request_head = head.clone();
-        let response = self.fetch_tag(head, &repository, &query).await;
-        self.or_outage_copy(&request_head, &repository, &query, response)
+        let fetch = self.fetch_tag(head.clone(), &repository, &query);
+        let response = self
+            .with_shared_grant(&head, &repository, (&query, None), fetch)
+            .await;
+        self.or_outage_copy(&head, &repository, &query, response)
             .await
     }
 
@@ -474,7 +488,7 @@ impl Proxy {
 
     /// Authorizes the client and serves the manifest of a resolved tag. Returns `None` if the
     /// registry must answer instead.
-    async fn serve_resolved(
+    pub(super) async fn serve_resolved(
         &self,
         head: &Parts,
         repository: &Repository,

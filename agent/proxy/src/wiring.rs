@@ -8,6 +8,7 @@ use darter_upstream::{ConnectionPolicy, UpstreamSettings};
 
 use crate::ProxySettings;
 use crate::address::host_aliases;
+use crate::grants::GrantSharing;
 use crate::hijack::HijackSettings;
 use crate::mirror::{MirrorSettings, RemoteRegistry};
 use crate::tags::TagTtls;
@@ -176,6 +177,11 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
         rules: config.rules.clone(),
         hijack,
         when_registry_down: config.when_registry_down,
+        // An agent without a secret has no peers, so its hashes stay in the process.
+        grants: GrantSharing::new(
+            config.manifest_ttl,
+            config.secrets.first().map_or(&[], |secret| secret.expose()),
+        ),
         admin: Some(config.admin.listen),
         drain: config.drain,
         registries: registries(config)

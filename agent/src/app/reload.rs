@@ -97,7 +97,7 @@ fn changed(running: &Config, reloaded: &Config) -> Vec<&'static str> {
 
 /// Returns each top-level key with a value that is only for comparison. Secrets and keys appear as
 /// digests.
-fn values(config: &Config) -> [(&'static str, String); 23] {
+fn values(config: &Config) -> [(&'static str, String); 24] {
     let identity = |identity: Option<&TlsIdentity>| {
         identity.map(|identity| {
             let key = blake3::hash(identity.key.expose().secret_der());
@@ -161,6 +161,7 @@ fn values(config: &Config) -> [(&'static str, String); 23] {
             format!("{:?}", config.when_registry_down),
         ),
         ("tag_ttl", format!("{:?}", config.tag_ttl)),
+        ("manifest_ttl", format!("{:?}", config.manifest_ttl)),
         ("piece_size", format!("{:?}", config.piece_size)),
         ("verify", format!("{:?}", config.verify)),
         ("drain", format!("{:?}", config.drain)),

@@ -7,6 +7,7 @@
 
 mod model;
 mod registry;
+mod requests;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};

@@ -129,7 +129,7 @@ pub(super) fn for_cross_origin(headers: &HeaderMap) -> HeaderMap {
     kept
 }
 
-/// A hash of a request's credentials. It never leaves this process and is never printed.
+/// A hash of a request's credentials. It is never printed, and never leaves this process unkeyed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Credential([u8; 32]);
 

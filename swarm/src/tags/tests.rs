@@ -122,6 +122,40 @@ fn a_silent_fetcher_is_replaced() {
 }
 
 #[test]
+fn members_do_not_take_turns_after_a_failure() {
+    let mut home = TagRig::new();
+    assert_eq!(home.ask(1), TagAnswer::Ask);
+    assert!(home.waits(2) && home.waits(3));
+    let accepts = accepts(0);
+    home.tell(1, TagNews::Failed { accepts });
+    assert_eq!([home.ask(2), home.ask(3)], [TagAnswer::Ask; 2]);
+    // Their failures do not extend the period.
+    home.now += SECOND;
+    home.tell(2, TagNews::Failed { accepts });
+    home.now += times::GONE - SECOND;
+    assert_eq!(home.ask(2), TagAnswer::Ask);
+    assert!(home.waits(3));
+}
+
+#[test]
+fn a_grant_depends_on_key_tag_accept_and_credential() {
+    let variant = |key, number, accept, credential| {
+        accepts(accept).with_credential(&[key; 32], &tag(number), &[credential; 32])
+    };
+    let variants = BTreeSet::from([
+        accepts(0),
+        variant(0, 0, 0, 0),
+        variant(1, 0, 0, 0),
+        variant(0, 1, 0, 0),
+        variant(0, 0, 1, 0),
+        variant(0, 0, 0, 1),
+    ]);
+    assert_eq!(variants.len(), 6);
+    let ids = BTreeSet::from([tag(0), tag(0).grants(), tag(1).grants()]);
+    assert_eq!(ids.len(), 3);
+}
+
+#[test]
 fn the_retry_delay_grows_with_the_waiters() {
     let mut home = TagRig::new();
     home.ask(0);
@@ -326,7 +360,8 @@ fn step() -> impl Strategy<Value = TagOperation> {
 
 proptest! {
     /// For any sequence of steps, a result was reported for this tag and variant, is fresh enough,
-    /// and does not predate the last push. Only one member at a time is sent to the registry.
+    /// and does not predate the last push. Only one member at a time is sent to the registry,
+    /// unless one has just failed.
     #[test]
     fn results_are_fresh_and_one_member_fetches_at_a_time(
         steps in proptest::collection::vec(step(), 1..200),
@@ -337,6 +372,7 @@ proptest! {
         let mut forgotten = [None; 3];
         let mut asking: std::collections::BTreeMap<(u32, u8), (u8, Instant)> =
             std::collections::BTreeMap::new();
+        let mut failed = std::collections::BTreeMap::new();
         for step in steps {
             match step {
                 TagOperation::Pass { millis } => now += Duration::from_millis(millis),
@@ -344,12 +380,14 @@ proptest! {
                     tags.tell(node(9), tag(of), TagNews::Forget, now);
                     forgotten[of as usize] = Some(now);
                     asking.retain(|(tag, _), _| *tag != of);
+                    failed.retain(|(tag, _), _| *tag != of);
                 }
                 TagOperation::Failed { from, tag: of, kind } => {
                     tags.tell(node(from), tag(of), TagNews::Failed { accepts: accepts(kind) }, now);
                     if asking.get(&(of, kind)).is_some_and(|(node, _)| *node == from) {
                         asking.remove(&(of, kind));
                     }
+                    failed.insert((of, kind), now);
                 }
                 TagOperation::Means { from, tag: of, kind, digest, age } => {
                     let age = Duration::from_secs(age);
@@ -378,7 +416,11 @@ proptest! {
                             }
                         }
                         TagAnswer::Ask => {
-                            if let Some((_, since)) = asking.insert((of, kind), (from, now)) {
+                            let is_open =
+                                failed.get(&(of, kind)).is_some_and(|at| now - *at < times::GONE);
+                            if !is_open
+                                && let Some((_, since)) = asking.insert((of, kind), (from, now))
+                            {
                                 prop_assert!(now - since >= times::GONE);
                             }
                         }

@@ -204,6 +204,7 @@ registries:
   Registry.example.org: {{ca_file: {cert}, tag_ttl: 1h}}
 when_registry_down: deny
 tag_ttl: 24h
+manifest_ttl: 30s
 piece_size: 1MiB
 verify: before_stream
 "#
@@ -286,6 +287,7 @@ verify: before_stream
     );
     assert_eq!(config.when_registry_down, WhenRegistryDown::Deny);
     assert_eq!(config.tag_ttl, Duration::from_secs(24 * 3600));
+    assert_eq!(config.manifest_ttl, Duration::from_secs(30));
     assert_eq!(private.tag_ttl, Some(Duration::from_secs(3600)));
     assert_eq!(config.piece_size.piece_size(1 << 30).bytes(), 1 << 20);
     assert_eq!(config.verify, VerifyMode::BeforeStream);

@@ -138,6 +138,7 @@ fn wrong_kinds_are_found() {
             "1:9: verify",
             "not one of: streaming, before_stream",
         ),
+        ("manifest_ttl: 31", "1:15: manifest_ttl", "longer than 30s"),
         ("tag_ttl: soon", "1:10: tag_ttl", "not a duration"),
         ("tag_ttl: 24h1ms", "1:10: tag_ttl", "longer than 24h"),
         (

@@ -191,6 +191,11 @@ impl VerdictCache {
         self.lengths.pop(&(repository.clone(), *digest));
     }
 
+    /// Returns when the registry was asked, if the cached result comes from the registry.
+    pub(super) fn requested_at(&self, query: &AccessQuery) -> Option<Instant> {
+        self.verdicts.peek(query)?.requested_at
+    }
+
     /// Returns when the registry was asked, if the cached result is a grant from the registry.
     pub(super) fn granted_at(&self, query: &AccessQuery) -> Option<Instant> {
         let entry = self.verdicts.peek(query)?;

@@ -74,6 +74,7 @@ pub(super) fn mirror_of(registry: String) -> ProxySettings {
         hijack: None,
         registries: Vec::new(),
         when_registry_down: WhenRegistryDown::Seen,
+        grants: None,
         admin: None,
     }
 }

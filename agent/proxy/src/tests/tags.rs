@@ -4,6 +4,8 @@
 //! The agents use the real authorizer and a registry that counts requests. The tag's home and the
 //! swarm are stubs. The tests advance the clock instead of sleeping.
 
+mod grants;
+
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -27,6 +29,7 @@ use super::support::{
     request,
 };
 use crate::ProxySettings;
+use crate::grants::GrantSharing;
 use crate::tags::{TagHomes, TagTtls};
 
 const TAG: &str = "/v2/a/b/manifests/latest";
@@ -213,12 +216,21 @@ impl TagCluster {
         policy: WhenRegistryDown,
         ttls: impl Fn(&ScriptedServer) -> TagTtls,
     ) -> Self {
+        Self::with_grants((0..count).map(|_| None), policy, ttls).await
+    }
+
+    /// Starts one agent for each item of `grants`.
+    async fn with_grants(
+        grants: impl Iterator<Item = Option<GrantSharing>>,
+        policy: WhenRegistryDown,
+        ttls: impl Fn(&ScriptedServer) -> TagTtls,
+    ) -> Self {
         let behaviour = Arc::new(RegistryBehaviour::default());
         let answers = behaviour.clone();
         let registry = RecordingRegistry::start(None, move |seen| answers.answer(seen)).await;
         let home = Arc::new(FakeTagHome::default());
         let mut agents = Vec::new();
-        for number in 1..=count {
+        for (grants, number) in grants.zip(1..) {
             let link = HomeConnection {
                 agent: NodeId::from_bytes([number; 16]),
                 home: home.clone(),
@@ -229,6 +241,7 @@ impl TagCluster {
             let setup = ProxySetup {
                 settings: ProxySettings {
                     when_registry_down: policy,
+                    grants,
                     ..mirror_of(registry.server.url(""))
                 },
                 policies: vec![("127.0.0.1", ConnectionPolicy::default())],
