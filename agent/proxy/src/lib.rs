@@ -207,6 +207,7 @@ impl Proxy {
         blobs: Arc<dyn BlobProvider>,
         metrics: Arc<Metrics>,
     ) -> Result<Self, ProxyError> {
+        tls::seed_random_generator();
         let tls = settings
             .tls
             .clone()

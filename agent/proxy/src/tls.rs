@@ -144,3 +144,12 @@ impl ServerIdentity {
 pub(super) fn negotiated_http2<I>(stream: &TlsStream<I>) -> bool {
     stream.get_ref().1.alpn_protocol() == Some(HTTP_2)
 }
+
+/// Seeds the random generator of all TLS connections, including those to members and registries.
+///
+/// aws-lc gathers entropy from CPU jitter at its first use, which takes about 20 ms of CPU time.
+/// Without this call, the first pull would wait for that at both ends of its first handshake.
+pub(super) fn seed_random_generator() {
+    // The first handshake reports a generator that does not work.
+    let _ = ::aws_lc_rs::rand::fill(&mut [0]);
+}
