@@ -12,6 +12,10 @@ use darter_transport::{
 };
 use futures_util::FutureExt as _;
 
+/// A blob up to this size, such as a manifest or a config, travels like a message. It then waits for
+/// no TCP handshake, and is too small to delay other messages.
+const SMALL_BLOB_BYTES_MAX: u64 = 16 * 1024;
+
 /// The reason a peer did not deliver a piece.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
@@ -130,7 +134,11 @@ pub async fn piece(
     geometry: Geometry,
     piece: PieceIndex,
 ) -> Result<(PieceProof, HashedBytes, TransportKind), PeerError> {
-    let mut stream = transport.open_bulk(peer).await?;
+    let mut stream = if geometry.length() <= SMALL_BLOB_BYTES_MAX {
+        transport.open(peer).await?
+    } else {
+        transport.open_bulk(peer).await?
+    };
     let kind = stream.way();
     let open = Open::Piece {
         task,

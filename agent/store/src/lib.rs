@@ -79,9 +79,8 @@ use darter_common::readable::ByteSize;
 /// listener that lags further gets an error and announces [`Store::tasks`] again.
 const REMOVED_BACKLOG: usize = 1024;
 
-/// The memory for recently received pieces: a quarter of the agent's total budget. It fits two
-/// layers of 16 MiB, so a layer that clients are still reading stays in memory when the next one
-/// starts.
+/// The memory for recently received pieces: a quarter of the agent's total budget. Only large
+/// pieces use all of it.
 pub const MEMORY_BYTES: u64 = 32 * 1024 * 1024;
 
 /// How long the sync of a complete blob may be deferred while other blobs are being fetched. It

@@ -22,6 +22,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// others.
 const PIECE_SIZE_DIVISOR: u64 = 2;
 
+/// Limit on cached pieces. A small piece is cheap to read and check again, so small pieces do not
+/// fill the whole capacity.
+const PIECES_MAX: usize = 16;
+
 /// Identifies a blob for the lifetime of the process. A blob that is discarded and recreated gets a
 /// new id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -80,7 +84,9 @@ impl PieceCache {
         );
         cache.bytes += bytes;
         cache.bytes -= replaced.map_or(0, |entry| entry.bytes());
-        while cache.bytes > self.bytes_max && cache.remove_oldest() {}
+        while (cache.bytes > self.bytes_max || cache.pieces.len() > PIECES_MAX)
+            && cache.remove_oldest()
+        {}
     }
 
     /// Returns a cached piece and marks it as used.
