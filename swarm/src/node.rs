@@ -145,13 +145,15 @@ impl Node {
     /// Handles a change of the members.
     pub fn handle_members(&mut self, view: &dyn NodeView, now: Instant) {
         self.home().set_cluster_size(view.members());
-        for at in 0..self.pulls.len() {
-            self.update_homes(at, view, now);
+        for active in &mut self.pulls {
+            active.homes_stale_since.get_or_insert(now);
         }
+        self.refresh_homes(view, now);
     }
 
     /// Checks every member that owes a response for signs of life.
     fn pulse(&mut self, view: &dyn NodeView, now: Instant) {
+        self.refresh_homes(view, now);
         self.pulse_pulls(view, now);
         self.expire_requests(view, now);
         self.expire_turns(view, now);

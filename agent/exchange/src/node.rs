@@ -165,8 +165,7 @@ impl NodeLoop {
             let began = Instant::now();
             self.handle(event);
             self.carry_out();
-            // A client may be joining an idle pull.
-            self.end_pulls(!inputs.pulls.is_empty());
+            self.end_pulls();
             self.publish_reachability();
             let wake = self.node.wake().into();
             if timer.is_elapsed() || timer.deadline() != wake {
@@ -297,12 +296,12 @@ impl NodeLoop {
     }
 
     /// Ends the changed pulls that are over.
-    fn end_pulls(&mut self, has_queued_events: bool) {
+    fn end_pulls(&mut self) {
         while let Some(task) = self.changed.pop_first() {
             let Some((pull, step)) = self.pull(&task) else {
                 continue;
             };
-            let Some(outcome) = pull.outcome(step.node, has_queued_events, step.now) else {
+            let Some(outcome) = pull.outcome(step.node, step.now) else {
                 continue;
             };
             pull.report(&outcome, step);

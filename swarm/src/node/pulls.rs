@@ -17,6 +17,10 @@ use crate::task::{Action, Downloader, Fallback};
 use crate::upload::UnsharedPieces;
 use crate::wire::Call;
 
+/// Pulls whose homes are recomputed at a time. Each ranks all members, and other events wait
+/// meanwhile. The remaining pulls follow with the next pulses.
+pub(super) const RANKINGS_MAX: usize = 16;
+
 /// The parameters of a new pull.
 #[derive(Debug)]
 pub struct PullStart {
@@ -67,6 +71,8 @@ pub(super) struct ActivePull {
     pub(super) in_flight: BTreeSet<(NodeId, PieceIndex)>,
     pub(super) unshared: UnsharedPieces,
     pub(super) wake: Instant,
+    /// The time of the first membership change that its homes do not reflect.
+    pub(super) homes_stale_since: Option<Instant>,
     /// Packet counts of the members that owe a response.
     packets: PacketCounts,
     /// The run count that the other pulls know.
@@ -122,6 +128,7 @@ impl Node {
             in_flight: BTreeSet::new(),
             unshared: UnsharedPieces::default(),
             wake: now,
+            homes_stale_since: None,
             packets: PacketCounts::default(),
             runs: 0,
             isolated,
@@ -233,7 +240,21 @@ impl Node {
         self.outputs.push_back(NodeOutput::Registry(task, action));
     }
 
-    pub(super) fn update_homes(&mut self, at: usize, view: &dyn NodeView, now: Instant) {
+    /// Updates the homes that have been stale for longest.
+    pub(super) fn refresh_homes(&mut self, view: &dyn NodeView, now: Instant) {
+        let pulls = self.pulls.iter().enumerate();
+        let stale = pulls.filter_map(|(at, active)| Some((active.homes_stale_since?, at)));
+        for (_, at) in stale
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .take(RANKINGS_MAX)
+        {
+            self.update_homes(at, view, now);
+        }
+    }
+
+    fn update_homes(&mut self, at: usize, view: &dyn NodeView, now: Instant) {
+        self.pulls[at].homes_stale_since = None;
         let (task, isolated) = (self.pulls[at].pull.task.id(), self.pulls[at].isolated);
         let homes = if isolated {
             Vec::new()

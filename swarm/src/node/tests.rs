@@ -10,6 +10,7 @@ use darter_tracker::{
     Bitmap, Digest, Geometry, PieceIndex, PieceSize, RegisterRequest, TrackerError,
 };
 
+use super::pulls::RANKINGS_MAX;
 use super::upload::{LINGERING_MAX, UNUSED_TURNS_MAX};
 use super::*;
 use crate::task::{Action, Fallback};
@@ -350,4 +351,20 @@ fn an_idle_node_wakes_once_a_second() {
     bench.node.handle_pass(ticket, &bench.view, bench.now);
     bench.wait(times::PULSE * 2, true);
     assert_eq!(bench.node.wake(), bench.now + times::PAUSE);
+}
+
+#[test]
+fn a_membership_change_reaches_many_pulls_in_batches() {
+    let mut bench = NodeBench::new(0);
+    (0..2 * RANKINGS_MAX as u8 + 1).for_each(|number| bench.begin(number));
+    bench.outputs();
+    bench.view.others = 1;
+    bench.node.handle_members(&bench.view, bench.now);
+    let stale = |node: &Node| {
+        let pulls = node.pulls.iter();
+        pulls.filter(|it| it.homes_stale_since.is_some()).count()
+    };
+    assert_eq!(stale(&bench.node), RANKINGS_MAX + 1);
+    bench.wait(times::PULSE * 2, true);
+    assert_eq!(stale(&bench.node), 0);
 }

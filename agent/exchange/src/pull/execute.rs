@@ -1,6 +1,7 @@
 //! The jobs of a pull. Each moves bytes, and reports to the node's loop in events.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
@@ -16,7 +17,7 @@ use darter_transport::{FrameReceiver, FrameSender, NetError, Peer, Transport};
 use darter_upstream::{BlobOrigin, OriginError, RangeBody};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 
 use super::arriving::PieceArrival;
 use super::handle::{PullContext, PullHandle};
@@ -151,10 +152,19 @@ pub(super) async fn receive_frames(
     peer: NodeId,
     events: &PullSender,
 ) -> bool {
+    // All pulls share the queue of events, so one session must not be able to fill it.
+    let queued = Arc::new(Semaphore::new(1));
     loop {
         match receiver.receive::<SessionFrame>().await {
             Ok(Some(SessionFrame::Have(pieces))) => {
-                if events.send(PullEvent::Have(peer, pieces)).await.is_err() {
+                let Ok(permit) = queued.clone().acquire_owned().await else {
+                    return false;
+                };
+                if events
+                    .send(PullEvent::Have(peer, pieces, permit))
+                    .await
+                    .is_err()
+                {
                     return false;
                 }
             }

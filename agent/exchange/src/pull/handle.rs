@@ -213,21 +213,21 @@ impl Pulls {
             self.admitted.record(client, Instant::now());
         }
         let layer_request = self.record_request(&request);
-        if let Some(blob) = self.find_complete(&request.task) {
-            if blob.geometry().length() != request.length {
-                return Err(PullError::Unsuited {
-                    reason: "its length differs from the expected length".to_owned(),
-                });
-            }
-            let reader = blob.reader(request.range);
-            return Ok(PullReader {
-                reader,
-                registration: None,
-                layer_request,
-            }
-            .stream());
-        }
         for _ in 0..JOIN_ATTEMPTS {
+            if let Some(blob) = self.find_complete(&request.task) {
+                if blob.geometry().length() != request.length {
+                    return Err(PullError::Unsuited {
+                        reason: "its length differs from the expected length".to_owned(),
+                    });
+                }
+                let reader = blob.reader(request.range);
+                return Ok(PullReader {
+                    reader,
+                    registration: None,
+                    layer_request,
+                }
+                .stream());
+            }
             let (wanted, pull_client) = (
                 (request.task, request.length),
                 PullClient::from_request(&request),
@@ -242,14 +242,8 @@ impl Pulls {
                 )
                 .await?;
             let id = ReaderId(self.next_serial.fetch_add(1, Ordering::Relaxed));
-            if handle
-                .events
-                .send(PullEvent::Client(Box::new(PullClient::from_request(
-                    &request,
-                ))))
-                .await
-                .is_ok()
-            {
+            let pull_client = PullClient::from_request(&request);
+            if handle.events.add_client(pull_client).await.is_ok() {
                 let reader = handle.blob.reader(request.range.clone());
                 let registration = Some(ReaderRegistration::new(handle, id, &request.range));
                 return Ok(PullReader {
@@ -259,7 +253,6 @@ impl Pulls {
                 }
                 .stream());
             }
-            self.unregister(&request.task, &handle);
         }
         Err(PullError::Unavailable {
             reason: "the pull ended repeatedly before the client could join".to_owned(),

@@ -24,7 +24,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::handle::{PULLS_MAX, PullHandle, Pulls};
 use super::origins::PullClient;
-use super::task::PullEvent;
 use super::{BlobRequest, ClientIdentity, PullError};
 
 /// Prefetching starts only below this number of pulls. The other half is reserved for client
@@ -275,12 +274,8 @@ async fn fetch(
     {
         Ok(handle) => {
             // A pull that was started without a client has no credentials.
-            let _ = handle
-                .events
-                .send(PullEvent::Client(Box::new(PullClient::from_request(
-                    &request,
-                ))))
-                .await;
+            let pull_client = PullClient::from_request(&request);
+            let _ = handle.events.add_client(pull_client).await;
             BackgroundGuard::new(handle)
         }
         Err(error) => {

@@ -142,7 +142,9 @@ impl PullIo {
         let (task, view) = (&self.id().task, &**view);
         while self.jobs.try_join_next().is_some() {}
         match event {
-            PullEvent::Client(pull_client) => {
+            PullEvent::Client(pull_client, confirm) => {
+                // The client may be gone.
+                let _ = confirm.send(());
                 self.status
                     .repository_names
                     .get_or_insert_with(|| pull_client.names());
@@ -161,7 +163,7 @@ impl PullIo {
             PullEvent::Unreachable(number) => {
                 node.handle_unanswered(number, String::new(), view, now);
             }
-            PullEvent::Have(peer, pieces) => node.handle_have(peer, task, &pieces, now),
+            PullEvent::Have(peer, pieces, _permit) => node.handle_have(peer, task, &pieces, now),
             PullEvent::SessionEnded(peer, session, serving) => {
                 self.sessions.end(peer, session);
                 node.handle_session_ended(peer, task, serving, now);
@@ -236,7 +238,7 @@ impl PullIo {
         self.jobs.spawn(async move {
             let event = job.await.into();
             if let Some(event) = event {
-                // An error means that the pull has ended.
+                // An error means that the agent has stopped.
                 let _ = handle.events.send(event).await;
             }
         })

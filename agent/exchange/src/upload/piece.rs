@@ -32,6 +32,7 @@ impl Uploader {
                 return sent.unwrap_or(Err(NetError::Silent));
             }
         };
+        let _active = self.active.token();
         let sent = tokio::select! {
             sent = self.send_piece((peer, task), piece, grant.started, &mut stream) => sent,
             // Dropping the stream notifies the peer.
@@ -61,7 +62,6 @@ impl Uploader {
                 Err(_) => stream.send(&PieceReply::Queued).await?,
             }
         }
-        let _active = self.active.token();
         let held = match self.store.find(&task) {
             Some(blob) => blob.piece(piece).await.map_err(|error| {
                 tracing::debug!(%task, %error, "a piece could not be served");

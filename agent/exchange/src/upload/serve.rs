@@ -39,7 +39,7 @@ pub struct Uploader {
     pub(super) metrics: Arc<Metrics>,
     pub(super) limits: Arc<RateLimits>,
     pub(super) traces: Traces,
-    /// The pieces that are being sent.
+    /// The pieces that are being sent, or wait for a slot.
     pub(super) active: TaskTracker,
     introductions: Arc<MemberNames>,
     images: ServeImages,

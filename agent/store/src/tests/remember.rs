@@ -128,3 +128,15 @@ async fn rejected_piece_is_not_cached() {
     assert!(matches!(refused, Err(StoreError::Mismatch { .. })));
     assert!(cached_pieces(&blob).is_empty());
 }
+
+#[tokio::test]
+async fn small_pieces_do_not_fill_the_memory_cache() {
+    let dir = tempfile::tempdir().unwrap();
+    let settings = StoreSettings {
+        memory_bytes: 100 * PIECE,
+        ..settings(dir.path())
+    };
+    let store = Store::open(settings, Arc::new(Metrics::default())).unwrap();
+    let blob = partial(&store, &TestContent::new(20 * PIECE, 5)).await;
+    assert_eq!(cached_pieces(&blob), Vec::from_iter(4..20));
+}

@@ -7,7 +7,7 @@ use darter_swarm::wire::Offer;
 use darter_tracker::{NodeId, PieceIndex, PieceRange, TaskId};
 use darter_transport::{FrameReceiver, FrameSender};
 use darter_upstream::OriginError;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 
 use super::PullIo;
 use super::sessions::SessionId;
@@ -18,8 +18,8 @@ use crate::pull::origins::PullClient;
 
 /// Something that has happened to a pull.
 pub(crate) enum PullEvent {
-    /// A client has joined, with a URL and headers to fetch with.
-    Client(Box<PullClient>),
+    /// A client joins, with a URL and headers to fetch with. The pull confirms that.
+    Client(Box<PullClient>, oneshot::Sender<()>),
     /// Readers have come, moved or gone.
     Readers,
     /// A peer has answered this node's offer with its own.
@@ -32,7 +32,8 @@ pub(crate) enum PullEvent {
     Declined(RequestNumber),
     /// A session could not be opened.
     Unreachable(RequestNumber),
-    Have(NodeId, Vec<PieceRange>),
+    /// A neighbour has new pieces. Its session reads no further frame while the permit is held.
+    Have(NodeId, Vec<PieceRange>, OwnedSemaphorePermit),
     /// A session has ended. The flag is whether the peer keeps serving pieces.
     SessionEnded(NodeId, SessionId, bool),
     Turn(NodeId, Box<OfferedTurn>),
@@ -122,12 +123,16 @@ impl PullSender {
     }
 
     pub(in crate::pull) async fn send(&self, event: PullEvent) -> Result<(), PullOver> {
-        let room = self.queue.reserve().await.map_err(|_| PullOver)?;
-        if self.is_closed() {
-            return Err(PullOver);
-        }
-        room.send(PullInput::Event(self.id, event));
-        Ok(())
+        let input = PullInput::Event(self.id, event);
+        self.queue.send(input).await.map_err(|_| PullOver)
+    }
+
+    /// Adds a client to the pull, which then waits for the client to start reading.
+    pub(in crate::pull) async fn add_client(&self, client: PullClient) -> Result<(), PullOver> {
+        let (confirm, confirmed) = oneshot::channel();
+        self.send(PullEvent::Client(Box::new(client), confirm))
+            .await?;
+        confirmed.await.map_err(|_| PullOver)
     }
 
     /// Sends an event unless the queue is full.

@@ -97,14 +97,8 @@ impl PullStatus {
 }
 
 impl PullIo {
-    /// Returns the outcome if the pull is over. A pull without readers goes on while it
-    /// `has_queued_events`, since one of them may be a client.
-    pub(crate) fn outcome(
-        &mut self,
-        node: &Node,
-        has_queued_events: bool,
-        now: Instant,
-    ) -> Option<Result<(), PullError>> {
+    /// Returns the outcome if the pull is over.
+    pub(crate) fn outcome(&mut self, node: &Node, now: Instant) -> Option<Result<(), PullError>> {
         if self.entry.pulls.stopping.is_cancelled() {
             return Some(Err(PullError::Stopping));
         }
@@ -130,7 +124,7 @@ impl PullIo {
                 reason: "a piece is corrupt on disk".to_owned(),
             }));
         }
-        if !has_queued_events && self.readers.idle_deadline().is_some_and(|end| now >= end) {
+        if self.readers.idle_deadline().is_some_and(|end| now >= end) {
             return Some(Err(PullError::Resting));
         }
         let held = task.have().count();
