@@ -15,7 +15,7 @@ const PIECE_BYTES: u64 = MIB;
 
 /// An agent that holds a blob, and a member that downloads it.
 struct Given {
-    _stage: Stage,
+    stage: Stage,
     member: TestMember,
     giver: Peer,
     blob: DemoBlob,
@@ -35,7 +35,7 @@ impl Given {
         let member = TestMember::join(&stage, 0).await;
         let giver = member.at(stage.agent(0).addresses().peer);
         Self {
-            _stage: stage,
+            stage,
             member,
             giver,
             blob,
@@ -98,11 +98,21 @@ async fn turns_follow_each_other_on_one_stream() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refused_turn_leaves_the_previous_one_intact() {
     let given = Given::start().await;
+    // One member cannot hold all turns, so another takes the rest.
+    let other = TestMember::join(&given.stage, 1).await;
     let mut lines = Vec::new();
-    for _ in 0..Tuning::DEFAULT.uploads + AHEAD {
+    for _ in 0..Tuning::DEFAULT.uploads {
         let mut line = given.line().await;
         let offered = ticket(&mut line).await.unwrap();
         lines.push((line, offered));
+    }
+    let mut others = Vec::new();
+    for _ in 0..AHEAD {
+        let mut line = other
+            .line(given.giver, TaskId::blob(given.blob.digest()))
+            .await;
+        ticket(&mut line).await.unwrap();
+        others.push(line);
     }
     // All turns are taken, so this request is queued. A member cannot be queued twice.
     let mut waits = given.line().await;

@@ -71,7 +71,7 @@ fn a_record_is_played_again_and_one_that_differs_is_found_out() {
         .expect("nothing has changed");
     assert!(!lines.is_empty() && lines.len() < shown);
     let text = String::from_utf8(written).expect("a record is text");
-    let forged = text.replacen("Pulse(", "Pause(", 1);
+    let forged = text.replacen("Wake(", "Pause(", 1);
     let error = replay(forged.as_bytes(), Filter::default(), |_| ()).expect_err("it differs");
     assert!(error.to_string().contains("Pause("), "{error}");
 }

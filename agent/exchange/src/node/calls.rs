@@ -55,10 +55,13 @@ impl NodeLoop {
                 self.send_call(home, None, number, *call);
             }
             TrackerEvent::Abandoned => {
-                let callers = &mut self.calls.callers;
-                for (number, _) in callers.extract_if(.., |_, caller| caller.is_closed()) {
-                    self.node.handle_abandoned(number, &*self.view, now);
-                }
+                self.calls.callers.retain(|number, caller| {
+                    let is_gone = caller.is_closed();
+                    if is_gone {
+                        self.node.handle_abandoned(*number, &*self.view, now);
+                    }
+                    !is_gone
+                });
             }
         }
     }

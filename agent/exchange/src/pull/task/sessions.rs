@@ -36,8 +36,10 @@ impl Sessions {
         first: Option<SessionFrame>,
     ) -> SessionId {
         let (frames, queue) = mpsc::channel(FRAME_QUEUE_MAX);
-        // The queue is new and empty.
-        let _ = first.map(|first| frames.try_send(first));
+        if let Some(first) = first {
+            // The queue is new and empty.
+            let _ = frames.try_send(first);
+        }
         let session = SessionId(self.next);
         self.next += 1;
         self.open.insert((peer, session), frames);
