@@ -33,7 +33,7 @@ use darter_tracker::{NodeId, TaskId};
 
 pub use self::download::SessionAnswer;
 use self::home::HomeRole;
-pub use self::message::{NodeMessage, NodeOutput, Refusal};
+pub use self::message::{NodeMessage, NodeOutput, PeerRefusal};
 use self::pulls::ActivePull;
 pub use self::pulls::{PullEnding, PullStart};
 pub use self::reach::Reachability;

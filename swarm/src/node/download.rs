@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use darter_tracker::{ErrorKind, NodeId, PieceIndex, PieceRange, TaskId};
 
-use super::{Node, NodeMessage, NodeOutput, NodeView, Refusal, RequestNumber};
+use super::{Node, NodeMessage, NodeOutput, NodeView, PeerRefusal, RequestNumber};
 use crate::upload::Ticket;
 use crate::wire::Offer;
 
@@ -130,7 +130,7 @@ impl Node {
         &mut self,
         from: NodeId,
         task: &TaskId,
-        refusal: Refusal,
+        refusal: PeerRefusal,
         view: &dyn NodeView,
         now: Instant,
     ) {
@@ -191,7 +191,7 @@ impl Node {
         from: NodeId,
         task: &TaskId,
         piece: PieceIndex,
-        refusal: Refusal,
+        refusal: PeerRefusal,
         view: &dyn NodeView,
         now: Instant,
     ) {

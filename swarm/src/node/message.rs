@@ -12,7 +12,7 @@ use crate::upload::Ticket;
 use crate::wire::{Call, Offer, Reply};
 
 /// The reason a peer gives no turn or no piece. `None` means that it is busy and not to blame.
-pub type Refusal = Option<ErrorKind>;
+pub type PeerRefusal = Option<ErrorKind>;
 
 /// A message from one node to another about a task. [`crate::wire`] has the frames that carry it
 /// between agents, where the end of a stream stands for some of these.
@@ -36,7 +36,7 @@ pub enum NodeMessage {
     /// Offers a turn. May suggest a piece that only the sender has.
     Turn(Ticket, Option<PieceIndex>),
     /// Refuses a turn.
-    NoTurn(Refusal),
+    NoTurn(PeerRefusal),
     /// Withdraws a request for a turn.
     Leave,
     /// Passes up a turn.
@@ -46,7 +46,7 @@ pub enum NodeMessage {
     /// Cancels the request for a piece.
     Cancel(PieceIndex),
     /// Refuses a piece.
-    NoPiece(PieceIndex, Refusal),
+    NoPiece(PieceIndex, PeerRefusal),
 }
 
 /// An action for the caller.

@@ -116,7 +116,7 @@ impl NodeBench {
         ticket.unwrap()
     }
 
-    fn take(&mut self, peer: u8, ticket: Ticket) -> Result<(), Refusal> {
+    fn take(&mut self, peer: u8, ticket: Ticket) -> Result<(), PeerRefusal> {
         let (view, now) = (&self.view, self.now);
         self.node
             .answer_take(member(peer), task(CACHED), ticket, PieceIndex(1), view, now)

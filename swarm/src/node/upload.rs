@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use darter_tracker::{ErrorKind, Geometry, NodeId, PieceIndex, TaskId};
 
-use super::{Node, NodeMessage, NodeOutput, NodeView, Refusal};
+use super::{Node, NodeMessage, NodeOutput, NodeView, PeerRefusal};
 use crate::times;
 use crate::tuning::Tuning;
 use crate::upload::{Ticket, UploadStep};
@@ -69,7 +69,7 @@ impl Node {
         holds: u32,
         view: &dyn NodeView,
         now: Instant,
-    ) -> Result<Ticket, Refusal> {
+    ) -> Result<Ticket, PeerRefusal> {
         let geometry = self.pull(&task).map(|pull| pull.task.geometry());
         let geometry = geometry.or_else(|| Some(view.stored(&task)?.geometry));
         let geometry = geometry.ok_or(Some(ErrorKind::NotFound))?;
@@ -119,7 +119,7 @@ impl Node {
         piece: PieceIndex,
         view: &dyn NodeView,
         now: Instant,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), PeerRefusal> {
         let pulled = self.pull(&task);
         let is_held = pulled.is_some_and(|pull| pull.task.have().contains(piece))
             || view.stored(&task).is_some_and(|it| it.have.contains(piece));

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use darter_swarm::node::Refusal;
+use darter_swarm::node::PeerRefusal;
 use darter_swarm::upload::Ticket;
 use darter_swarm::wire::{Call, Offer, Reply};
 use darter_tracker::{NodeId, PieceIndex, TaskId, TrackerError};
@@ -25,7 +25,7 @@ pub(crate) enum PeerRequest {
         NodeId,
         TaskId,
         u32,
-        oneshot::Sender<Result<QueuedTurn, Refusal>>,
+        oneshot::Sender<Result<QueuedTurn, PeerRefusal>>,
     ),
     /// The offer of a turn waits for the rate limit.
     Delayed(Ticket),
@@ -37,7 +37,7 @@ pub(crate) enum PeerRequest {
         TaskId,
         Ticket,
         PieceIndex,
-        oneshot::Sender<Result<UploadGrant, Refusal>>,
+        oneshot::Sender<Result<UploadGrant, PeerRefusal>>,
     ),
     /// A piece was delivered in this time.
     Uploaded(Ticket, Duration),

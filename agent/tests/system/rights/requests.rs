@@ -30,7 +30,7 @@ struct Rollout {
 
 /// The first requests of a pull.
 #[derive(Clone, Copy)]
-enum PullStart {
+enum PullOpening {
     /// A GET of the tag, as podman sends.
     Get,
     /// A HEAD of the tag and a GET of its digest, as containerd sends.
@@ -102,7 +102,7 @@ impl Rollout {
     async fn pull(
         &self,
         registry: &ScriptedServer,
-        (name, start): (&str, PullStart),
+        (name, start): (&str, PullOpening),
         authorizations: Vec<Option<String>>,
     ) -> usize {
         let before = registry.seen().len();
@@ -115,8 +115,8 @@ impl Rollout {
                 reply
             };
             let path = match start {
-                PullStart::Get => "manifests/latest".to_owned(),
-                PullStart::Head => {
+                PullOpening::Get => "manifests/latest".to_owned(),
+                PullOpening::Head => {
                     let reply = send(Method::HEAD, "manifests/latest").await;
                     format!("manifests/{}", reply.header("docker-content-digest"))
                 }
@@ -146,7 +146,7 @@ async fn a_pull_costs_one_request_per_node_or_with_manifest_ttl_per_credential()
     for agents in SIZES {
         for (manifest_ttl, expected) in [("0s", agents), ("30s", 1)] {
             let rollout = Rollout::start(agents, manifest_ttl).await;
-            for image in [(NAMES[0], PullStart::Head), (NAMES[1], PullStart::Get)] {
+            for image in [(NAMES[0], PullOpening::Head), (NAMES[1], PullOpening::Get)] {
                 for (registry, login) in rollout.logins(image.0).await {
                     let requests = rollout.pull(registry, image, vec![login; agents]).await;
                     println!("{agents} agents, manifest_ttl {manifest_ttl}: {requests} requests");
@@ -156,7 +156,7 @@ async fn a_pull_costs_one_request_per_node_or_with_manifest_ttl_per_credential()
             // Only the registry can tell whether a new token is valid.
             let tokens = (0..agents).map(async |_| Some(rollout.token(ALICE, NAMES[2]).await));
             let registry = rollout.guarded.registry(AuthScheme::Bearer);
-            let image = (NAMES[2], PullStart::Get);
+            let image = (NAMES[2], PullOpening::Get);
             let requests = rollout.pull(registry, image, join_all(tokens).await).await;
             assert_eq!(requests, agents);
         }
@@ -178,7 +178,7 @@ async fn other_credentials_gain_nothing_from_a_shared_grant() {
     ];
     // The public registry has the same repository, and its grant does not count at the others.
     let [public, private @ ..] = rollout.logins(name).await;
-    let image = (name, PullStart::Get);
+    let image = (name, PullOpening::Get);
     rollout.pull(public.0, image, vec![None; agents]).await;
     for (scheme, (registry, login)) in [AuthScheme::Basic, AuthScheme::Bearer]
         .into_iter()

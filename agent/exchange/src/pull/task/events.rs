@@ -1,7 +1,7 @@
 //! The events of pulls, and the queue that carries them to the node's loop.
 
 use darter_store::StoreError;
-use darter_swarm::node::{PullStart, Refusal, RequestNumber};
+use darter_swarm::node::{PeerRefusal, PullStart, RequestNumber};
 use darter_swarm::task::{OriginFailure, RunId};
 use darter_swarm::wire::Offer;
 use darter_tracker::{NodeId, PieceIndex, PieceRange, TaskId};
@@ -37,12 +37,12 @@ pub(crate) enum PullEvent {
     /// A session has ended. The flag is whether the peer keeps serving pieces.
     SessionEnded(NodeId, SessionId, bool),
     Turn(NodeId, Box<OfferedTurn>),
-    NoTurn(NodeId, Refusal),
+    NoTurn(NodeId, PeerRefusal),
     Piece(NodeId, PieceIndex),
     /// A piece has arrived, and `ThrottleOver` follows when the rate limit allows another.
     ThrottledPiece(NodeId, PieceIndex),
     ThrottleOver(NodeId, PieceIndex),
-    PieceFailed(NodeId, PieceIndex, Refusal),
+    PieceFailed(NodeId, PieceIndex, PeerRefusal),
     OriginPiece(RunId, PieceIndex),
     OriginProgress(RunId),
     /// The registry has not yet responded to the request for a run.
