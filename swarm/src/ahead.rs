@@ -4,17 +4,18 @@
 //! The next layer should be under way before the current ones finish, so that no link idles in
 //! between. Starting it any earlier takes bandwidth from the layers being read.
 //!
-//! A client requests a few layers at a time, in manifest order, and skips those it already has.
-//! Docker requests everything from the first missing layer onwards, since a layer is only valid on
-//! top of those below it. containerd does the same, but skips blobs in its content store. CRI-O and
+//! A client requests a few layers at a time, and skips those it already has. Docker requests
+//! everything from the first missing layer onwards, since a layer is only valid on top of those
+//! below it. containerd needs the same layers, but version 2 requests them in any order. CRI-O and
 //! skopeo request only the missing layers. `docs/design/layers-ahead.md` lists the sources. The
 //! rules follow from this:
 //!
-//! - A layer that precedes a requested one is never prefetched. The client has it or will request
-//!   it anyway.
 //! - A client that has requested [`CONSECUTIVE_MIN`] layers in a row lacks a stretch of the image.
 //!   The layers after its last request start one by one, each when less than [`LOW_WATER_BYTES`]
 //!   remain of the layers in progress. A single missing layer triggers no prefetch.
+//! - With [`RequestOrder::Any`], that applies to the layers after the lowest requested one. A layer
+//!   that other members are pulling starts at once, so that all nodes take the same pieces while
+//!   the source sends them.
 //! - Prefetching waits until every layer being read has its first piece. It must not compete for
 //!   the registry's link with data that a client is waiting for.
 //! - A prefetch is cancelled when the client skips the layer, or leaves a request slot unused for
@@ -24,6 +25,7 @@
 //! layer requests.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use darter_tracker::TaskId;
@@ -35,8 +37,8 @@ use crate::times;
 /// at 100 Mb/s, values from 4 to 32 MiB perform the same.
 pub const LOW_WATER_BYTES: u64 = 16 * 1024 * 1024;
 
-/// No layer starts once the unrequested layers total this many bytes. At most this much, plus the
-/// last layer, can be wasted.
+/// No layer starts once the unrequested layers total this many bytes, unless the client needs it
+/// and other members are pulling it. At most this much, plus the last layer, can be wasted.
 pub const AHEAD_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
 /// Limit on prefetched layers, both per client and in total. With a limit of three, an image of 40
@@ -53,6 +55,15 @@ const IMAGES_MAX: usize = 256;
 
 /// How long an unused manifest is tracked. This matches how long it authorizes its blobs.
 const IMAGE_IDLE: Duration = Duration::from_secs(60);
+
+/// The order in which a client requests layers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestOrder {
+    /// The order of the manifest. The client already has the layers that it leaves out.
+    Manifest,
+    /// Any order. The client needs every layer after the lowest one that it requests.
+    Any,
+}
 
 /// Identifies a prefetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -106,6 +117,7 @@ pub struct AheadPlanner<C, T> {
 struct ListedManifest<C, T> {
     id: u64,
     client: C,
+    order: RequestOrder,
     layers: Vec<ListedLayer>,
     template: Option<T>,
     last_used: Instant,
@@ -173,7 +185,13 @@ impl<C, T> Default for AheadPlanner<C, T> {
 
 impl<C: PartialEq, T: Clone> AheadPlanner<C, T> {
     /// Records that a manifest with these layers was served to `client`.
-    pub fn listed(&mut self, client: C, layers: &[(TaskId, u64)], now: Instant) {
+    pub fn listed(
+        &mut self,
+        client: C,
+        order: RequestOrder,
+        layers: &[(TaskId, u64)],
+        now: Instant,
+    ) {
         let same = |image: &ListedManifest<C, T>| {
             image.client == client
                 && image
@@ -189,6 +207,7 @@ impl<C: PartialEq, T: Clone> AheadPlanner<C, T> {
             .and_then(|at| self.images.remove(at))
         {
             Some(image) => ListedManifest {
+                order,
                 last_used: now,
                 ..image
             },
@@ -203,6 +222,7 @@ impl<C: PartialEq, T: Clone> AheadPlanner<C, T> {
                 ListedManifest {
                     id: self.next_id,
                     client,
+                    order,
                     layers,
                     template: None,
                     last_used: now,
@@ -293,10 +313,12 @@ impl<C: PartialEq, T: Clone> AheadPlanner<C, T> {
     }
 
     /// Returns the next action, if any. `remaining` returns the missing bytes of a layer that is
-    /// being fetched, and `None` for other layers.
+    /// being fetched, and `None` for other layers. `is_spreading` returns whether other members are
+    /// pulling a layer.
     pub fn poll(
         &mut self,
         remaining: impl Fn(&TaskId) -> Option<u64>,
+        is_spreading: impl Fn(&TaskId) -> bool,
         now: Instant,
     ) -> Option<AheadAction<T>> {
         self.recheck_at = None;
@@ -320,21 +342,19 @@ impl<C: PartialEq, T: Clone> AheadPlanner<C, T> {
                 continue;
             };
             let totals = image.totals(&remaining);
-            if let Some(layer) = image.next_to_start().filter(|_| totals.within_limits()) {
-                if totals.remaining_bytes >= LOW_WATER_BYTES {
-                    self.recheck_at = Some(now + times::PULSE);
-                    continue;
-                }
+            if image.may_start_later(totals) {
+                self.recheck_at = Some(now + times::PULSE);
+            }
+            if let Some(at) = image.next_to_start(totals, &is_spreading) {
+                let layer = &mut image.layers[at];
                 self.next_id += 1;
                 let id = AheadId(self.next_id);
-                (layer.started, layer.tried) = (
-                    Some(StartedLayer {
-                        id,
-                        running: true,
-                        bytes: 0,
-                    }),
-                    true,
-                );
+                layer.tried = true;
+                layer.started = Some(StartedLayer {
+                    id,
+                    running: true,
+                    bytes: 0,
+                });
                 return Some(AheadAction::Start {
                     id,
                     task: layer.task,
@@ -459,12 +479,15 @@ impl<C, T> ListedManifest<C, T> {
         self.layers[at].wasted = None;
         (self.template, self.last_used) = (Some(template), now);
         if new {
-            for before in &mut self.layers[..at] {
-                before.skipped_at.get_or_insert(now);
+            let skipped = match self.order {
+                RequestOrder::Manifest => at,
+                RequestOrder::Any => 0,
+            };
+            let (skipped, expected) = self.layers.split_at_mut(skipped);
+            for layer in skipped {
+                layer.skipped_at.get_or_insert(now);
             }
-            self.layers[at..]
-                .iter_mut()
-                .for_each(|after| after.tried = false);
+            expected.iter_mut().for_each(|layer| layer.tried = false);
         }
         let open_requests = self.open_requests();
         self.peak = self.peak.max(open_requests);
@@ -503,28 +526,70 @@ impl<C, T> ListedManifest<C, T> {
         None
     }
 
-    /// Returns a layer that the client will request soon.
-    fn next_to_start(&mut self) -> Option<&mut ListedLayer> {
-        let consecutive = self
-            .layers
-            .windows(CONSECUTIVE_MIN)
-            .any(|row| row.iter().all(|layer| layer.requested));
-        let blocked = self
-            .layers
-            .iter()
-            .any(|layer| layer.open_requests > 0 && !layer.streaming);
-        if !consecutive || blocked || self.free_since.is_some() {
-            return None;
+    /// Returns the index from which the client is expected to request every layer.
+    fn expected_from(&self) -> Option<usize> {
+        let requested = |layer: &ListedLayer| layer.requested;
+        match self.order {
+            RequestOrder::Manifest => {
+                let mut rows = self.layers.windows(CONSECUTIVE_MIN);
+                let last = self.layers.iter().rposition(requested);
+                last.filter(|_| rows.any(|row| row.iter().all(requested)))
+            }
+            RequestOrder::Any => {
+                let count = self.layers.iter().filter(|layer| layer.requested).count();
+                let first = self.layers.iter().position(requested);
+                first.filter(|_| count >= CONSECUTIVE_MIN)
+            }
         }
-        let last = self.layers.iter().rposition(|layer| layer.requested)?;
+    }
+
+    /// Returns the index from which layers are expected, if any may start at present.
+    fn prefetches_from(&self) -> Option<usize> {
+        let awaits_piece = |layer: &ListedLayer| layer.open_requests > 0 && !layer.streaming;
+        self.expected_from()
+            .filter(|_| self.free_since.is_none() && !self.layers.iter().any(awaits_piece))
+    }
+
+    /// Returns the indices in `range` of the layers that are neither requested nor started.
+    fn unstarted(&self, range: Range<usize>) -> impl Iterator<Item = usize> {
         // After one layer fails, the next would probably fail too: the registry refuses or the disk
         // is full.
-        let mut upcoming = self
-            .layers
-            .iter_mut()
-            .skip(last + 1)
-            .take_while(|layer| layer.started.is_some() || !layer.tried);
-        upcoming.find(|layer| layer.started.is_none())
+        range
+            .filter(|at| !self.layers[*at].requested && self.layers[*at].started.is_none())
+            .take_while(|at| !self.layers[*at].tried)
+    }
+
+    /// Whether a layer may become due without an event from the client.
+    fn may_start_later(&self, totals: AheadTotals) -> bool {
+        let has_unstarted = |from| self.unstarted(from..self.layers.len()).next().is_some();
+        self.prefetches_from().is_some_and(|from| match self.order {
+            RequestOrder::Manifest => totals.within_limits() && has_unstarted(from),
+            RequestOrder::Any => has_unstarted(0),
+        })
+    }
+
+    /// Returns the index of a layer that should start now.
+    fn next_to_start(
+        &self,
+        totals: AheadTotals,
+        is_spreading: impl Fn(&TaskId) -> bool,
+    ) -> Option<usize> {
+        let from = self.prefetches_from()?;
+        let expected = || self.unstarted(from..self.layers.len());
+        if self.order == RequestOrder::Any && totals.layers < LAYERS_MAX {
+            // The client may already have the layers below its lowest request.
+            let guessed = self.layers[..from].iter().filter(|it| it.started.is_some());
+            let room = AHEAD_BYTES_MAX.saturating_sub(guessed.map(|it| it.length).sum());
+            let fitting = self
+                .unstarted(0..from)
+                .filter(|at| self.layers[*at].length <= room);
+            let mut candidates = fitting.chain(expected());
+            if let Some(at) = candidates.find(|at| is_spreading(&self.layers[*at].task)) {
+                return Some(at);
+            }
+        }
+        let is_due = totals.within_limits() && totals.remaining_bytes < LOW_WATER_BYTES;
+        expected().next().filter(|_| is_due)
     }
 
     /// Sums up the requested and prefetched layers.

@@ -21,7 +21,8 @@ use darter_swarm::times;
 use darter_swarm::tuning::Tuning;
 use darter_tracker::{EventBody, NodeId, ServiceDownRequest, TaskId};
 use darter_transport::Transport;
-use futures_util::FutureExt as _;
+use futures_util::stream::{BoxStream, SelectAll};
+use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::task::JoinHandle;
 
@@ -117,6 +118,8 @@ struct NodeLoop {
     node: Node,
     view: Arc<AgentView>,
     pulls: BTreeMap<TaskId, PullIo>,
+    /// The changes of each pull's readers and blob.
+    watches: SelectAll<BoxStream<'static, PullInput>>,
     /// The pulls that have had an event, and may be over.
     changed: BTreeSet<TaskId>,
     /// The time at which all pulls are checked for timeouts next.
@@ -139,6 +142,7 @@ impl NodeLoop {
             node: Node::new(view.me(), Tuning::DEFAULT, rand::random(), now),
             view,
             pulls: BTreeMap::new(),
+            watches: SelectAll::new(),
             changed: BTreeSet::new(),
             next_review: now,
             calls: OpenCalls::default(),
@@ -155,6 +159,7 @@ impl NodeLoop {
         loop {
             let event = tokio::select! {
                 Some(input) = inputs.pulls.recv() => LoopEvent::Pull(input),
+                Some(input) = self.watches.next() => LoopEvent::Pull(input),
                 Some(request) = inputs.peers.recv() => LoopEvent::Peer(request),
                 Some(event) = inputs.tracker.recv() => LoopEvent::Tracker(event),
                 Some(outcome) = self.calls.next_outcome() => LoopEvent::Call(outcome),
@@ -202,9 +207,9 @@ impl NodeLoop {
 
     fn handle_pull_input(&mut self, input: PullInput) {
         match input {
-            PullInput::Start(start, mut pull) => {
+            PullInput::Start(start, pull) => {
                 let task = start.task;
-                pull.watch();
+                self.watches.push(pull.watch());
                 self.pulls.insert(task, *pull);
                 self.node.begin(*start, &*self.view, Instant::now());
                 self.changed.insert(task);

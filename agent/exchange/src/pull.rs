@@ -1,7 +1,7 @@
 //! Turns a client's request for a blob into verified bytes. A node runs one pull per digest,
 //! however many clients request it.
 //!
-//! - [`handle`] finds or starts the pull and lets clients read from it.
+//! - [`handle`] finds or starts the pull, and `reader` streams its bytes to a client.
 //! - [`task`] holds the pull's streams and jobs for the node's loop, which makes the decisions.
 //! - `execute` has those jobs, one future per piece, run or session.
 //! - `arriving` streams the registry's bytes to clients as they arrive.
@@ -35,6 +35,7 @@ mod origins;
 mod parts;
 mod past;
 mod prefetch;
+mod reader;
 pub mod repair;
 mod segments;
 
@@ -46,10 +47,11 @@ use http::HeaderMap;
 
 pub use self::account::{EndedPull, ReceivedBytes};
 pub use self::borrow::BlobBorrower;
-pub use self::handle::{BlobStream, PullContext, Pulls};
+pub use self::handle::{PullContext, Pulls};
 pub use self::live::{PieceHolder, PullSnapshot};
 pub use self::names::TaskNames;
 pub use self::parts::tasks_of;
+pub use self::reader::BlobStream;
 use darter_store::StoreError;
 use darter_upstream::{BlobOrigin, Credential, OriginError, RedactedHeaders};
 

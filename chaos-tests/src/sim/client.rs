@@ -1,8 +1,10 @@
-//! A node's client, which reads the layers in order, a few at a time. Later layers are prefetched
-//! as in the agent.
+//! A node's client, which reads a few layers at a time. Further layers are prefetched as in
+//! the agent.
 
-use darter_swarm::ahead::AheadAction;
-use darter_swarm::holdings::quarters;
+use std::collections::BTreeMap;
+
+use darter_swarm::ahead::{AheadAction, RequestOrder};
+use darter_swarm::holdings::{QUARTERS_ALL, quarters};
 use darter_swarm::node::PullStart;
 use darter_swarm::task::ReaderId;
 use darter_tracker::{Bitmap, PieceIndex, RegisterRequest, TaskId};
@@ -11,10 +13,13 @@ use rand::RngExt as _;
 use super::agenda::Nanos;
 use super::event::{LayerNumber, NodeNumber, SimEvent};
 use super::plan;
-use super::world::{LayerContent, SimNode, SimPull, SimWorld};
+use super::world::{LayerContent, SimPull, SimWorld};
 
 /// The client's only reader of a layer.
 const READER: ReaderId = ReaderId(1);
+
+/// With `--any-order`, a request may be overtaken by fewer than this many later ones.
+const OVERTAKEN: u32 = 6;
 
 impl SimWorld {
     /// Starts a client that has the manifest on its first layers.
@@ -28,7 +33,21 @@ impl SimWorld {
             .iter()
             .map(|layer| (layer.id, layer.geometry.length()))
             .collect();
-        self.nodes[node as usize].ahead.listed((), &manifest, now);
+        let mut layers: Vec<LayerNumber> = (0..self.scenario.layers).collect();
+        let order = if self.scenario.any_order {
+            layers.sort_by_cached_key(|layer| {
+                u32::from(*layer) + self.rng.random_range(0..OVERTAKEN)
+            });
+            // Go runs the goroutine that was started last before the others.
+            layers.retain(|layer| *layer != self.scenario.layers - 1);
+            layers.insert(0, self.scenario.layers - 1);
+            RequestOrder::Any
+        } else {
+            RequestOrder::Manifest
+        };
+        let this = &mut self.nodes[node as usize];
+        this.unasked = layers.into();
+        this.ahead.listed((), order, &manifest, now);
         self.read_on(node);
     }
 
@@ -54,25 +73,20 @@ impl SimWorld {
 
     /// Requests the next layers, up to the client's concurrency.
     fn read_on(&mut self, node: NodeNumber) {
-        let (now, instant, layers) = (self.now, self.instant(), self.layers.len());
+        let (now, instant) = (self.now, self.instant());
         loop {
-            let this = &self.nodes[node as usize];
-            let reading = this
-                .pulls
-                .iter()
-                .filter(|pull| pull.reading.is_some())
-                .count();
-            if this.asked == layers || reading >= usize::from(self.scenario.readers) {
+            let this = &mut self.nodes[node as usize];
+            let reading = this.pulls.values().filter(|pull| pull.reading.is_some());
+            if reading.count() >= usize::from(self.scenario.readers) {
                 break;
             }
-            let layer = this.asked as LayerNumber;
+            let Some(layer) = this.unasked.pop_front() else {
+                break;
+            };
+            let task = self.layers[layer as usize].id;
+            let asked = this.ahead.asked(&(), task, true, (), instant);
             self.begin_layer(node, layer);
-            let this = &mut self.nodes[node as usize];
-            this.asked += 1;
-            let pull = &mut this.pulls[layer as usize];
-            pull.asked = this
-                .ahead
-                .asked(&(), self.layers[layer as usize].id, true, (), instant);
+            self.pull(node, layer).asked = asked;
             let Some(have) = self.held(node, layer) else {
                 return;
             };
@@ -95,18 +109,16 @@ impl SimWorld {
 
     /// Notes that the client has received a piece of a requested layer.
     fn given(&mut self, node: NodeNumber, layer: LayerNumber) {
-        let SimNode { pulls, ahead, .. } = &mut self.nodes[node as usize];
-        if let Some(asked) = pulls[layer as usize].asked {
-            ahead.given(asked);
+        if let Some(asked) = self.pull(node, layer).asked {
+            self.nodes[node as usize].ahead.given(asked);
         }
     }
 
     /// Notes that the client has received the whole layer.
     fn end_request(&mut self, node: NodeNumber, layer: LayerNumber) {
         let now = self.instant();
-        let SimNode { pulls, ahead, .. } = &mut self.nodes[node as usize];
-        if let Some(asked) = pulls[layer as usize].asked.take() {
-            ahead.done(asked, now);
+        if let Some(asked) = self.pull(node, layer).asked.take() {
+            self.nodes[node as usize].ahead.done(asked, now);
         }
     }
 
@@ -116,14 +128,15 @@ impl SimWorld {
             let this = &self.nodes[node as usize];
             let waits = this
                 .pulls
-                .iter()
+                .values()
                 .any(|pull| matches!(pull.reading, Some((0, _))));
-            let end = if waits {
-                0
-            } else {
-                self.layers.len().min(this.asked + usize::from(most))
-            };
-            (this.pulls.len()..end).for_each(|layer| self.begin_ahead(node, layer as LayerNumber));
+            let next = this.unasked.iter().take(usize::from(most)).copied();
+            let next: Vec<_> = next
+                .filter(|layer| !waits && !this.pulls.contains_key(layer))
+                .collect();
+            for layer in next {
+                self.begin_ahead(node, layer);
+            }
             return;
         }
         let now = self.instant();
@@ -140,7 +153,16 @@ impl SimWorld {
                 (pieces > 0)
                     .then(|| u64::from(pieces) * u64::from(task.geometry().piece_size().bytes()))
             };
-            match ahead.poll(lacks, now) {
+            let is_spreading = |task: &TaskId| {
+                let news = place(task).into_iter().flat_map(|at| &self.gossip[at]);
+                let heard = news.filter(|(at, ..)| *at <= self.now);
+                let latest: BTreeMap<_, _> =
+                    heard.map(|(_, author, held)| (author, held)).collect();
+                latest
+                    .into_values()
+                    .any(|quarters| *quarters < QUARTERS_ALL)
+            };
+            match ahead.poll(lacks, is_spreading, now) {
                 Some(AheadAction::Start { id, task, .. }) => {
                     let Some(layer) = place(&task).map(|layer| layer as LayerNumber) else {
                         continue;
@@ -176,9 +198,9 @@ impl SimWorld {
     pub(super) fn end_ahead(&mut self, node: NodeNumber, layer: LayerNumber) {
         let now = self.instant();
         let complete = self.held(node, layer).is_some_and(Bitmap::is_full);
-        let SimNode { pulls, ahead, .. } = &mut self.nodes[node as usize];
-        if complete && let Some(id) = pulls[layer as usize].ahead.take() {
-            ahead.ended(id, true, self.layers[layer as usize].geometry.length(), now);
+        if complete && let Some(id) = self.pull(node, layer).ahead.take() {
+            let length = self.layers[layer as usize].geometry.length();
+            self.nodes[node as usize].ahead.ended(id, true, length, now);
             self.read_ahead(node);
         }
     }
@@ -191,13 +213,15 @@ impl SimWorld {
 
     /// Starts pulling a layer unless it has already started.
     fn begin_layer(&mut self, node: NodeNumber, layer: LayerNumber) {
-        if usize::from(layer) < self.nodes[node as usize].pulls.len() {
+        if self.nodes[node as usize].pulls.contains_key(&layer) {
             return;
         }
         let LayerContent { id, geometry } = self.layers[layer as usize];
         let (have, now) = (Bitmap::new(geometry.pieces()), self.instant());
         let start = PullStart::whole(id, geometry, have, self.rng.random());
-        self.nodes[node as usize].pulls.push(SimPull::default());
+        self.nodes[node as usize]
+            .pulls
+            .insert(layer, SimPull::default());
         self.with(node, |core, view| core.begin(start, view, now));
     }
 
@@ -208,15 +232,14 @@ impl SimWorld {
             return;
         };
         let (next, complete) = (have.prefix(), have.is_full());
-        let this = &mut self.nodes[node as usize];
-        let pull = &mut this.pulls[layer as usize];
+        let pull = self.pull(node, layer);
         let Some((piece, since)) = pull.reading.filter(|(piece, _)| *piece != next) else {
             return;
         };
         pull.stall = pull.stall.max(now - since);
         pull.reading = (!complete).then_some((next, now));
         if layer == 0 {
-            this.first_piece.get_or_insert(now);
+            self.nodes[node as usize].first_piece.get_or_insert(now);
         }
         let instant = self.instant();
         self.tell(node, layer, |task| {
@@ -230,8 +253,7 @@ impl SimWorld {
             self.read_ahead(node);
         }
         let this = &mut self.nodes[node as usize];
-        let all =
-            this.asked == self.layers.len() && this.pulls.iter().all(|pull| pull.reading.is_none());
+        let all = this.unasked.is_empty() && this.pulls.values().all(|pull| pull.reading.is_none());
         if all && this.done.is_none() {
             this.done = Some(now);
             self.left -= 1;

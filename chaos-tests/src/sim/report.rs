@@ -118,7 +118,7 @@ impl SimReport {
             .collect();
         first_bytes.sort_unstable();
         let mut stalls: Vec<Nanos> = finished()
-            .filter_map(|node| node.pulls.iter().map(|pull| pull.stall).max())
+            .filter_map(|node| node.pulls.values().map(|pull| pull.stall).max())
             .collect();
         stalls.sort_unstable();
         let mut behind_gaps: Vec<u64> = finished().map(|node| node.behind_gaps).collect();

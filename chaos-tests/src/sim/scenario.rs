@@ -38,6 +38,9 @@ pub struct Scenario {
     /// Layers that a client reads at a time
     #[arg(long, default_value_t = 3)]
     pub readers: u16,
+    /// Have each client request the layers in an order of its own, as containerd 2 does
+    #[arg(long)]
+    pub any_order: bool,
     /// Always prefetch this many layers, instead of following the agent's policy
     #[arg(long)]
     pub ahead: Option<u16>,

@@ -1,6 +1,6 @@
 //! The state of a simulation, and event dispatch.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use darter_swarm::ahead::{AheadId, AheadPlanner, LayerRequest};
@@ -49,12 +49,12 @@ pub struct SimNode {
     pub plan: plan::PlannedNode,
     /// Its current uploads and their start times.
     pub(super) serving: BTreeMap<Ticket, (FlowId, Nanos)>,
-    /// Its pulls of the started layers, in layer order.
-    pub pulls: Vec<SimPull>,
+    /// Its pulls of the started layers.
+    pub pulls: BTreeMap<LayerNumber, SimPull>,
     /// The layers in its cache that it is not pulling.
     pub(super) stored: BTreeMap<LayerNumber, Bitmap>,
-    /// The number of layers that its client has requested.
-    pub(super) asked: usize,
+    /// The layers that its client has yet to request, in its order.
+    pub(super) unasked: VecDeque<LayerNumber>,
     /// The prefetch state.
     pub(super) ahead: AheadPlanner<(), ()>,
     /// The next prefetch check.
@@ -250,7 +250,7 @@ impl SimWorld {
 
     /// Returns the client and registry state of a node's layer.
     pub(super) fn pull(&mut self, node: NodeNumber, layer: LayerNumber) -> &mut SimPull {
-        &mut self.nodes[node as usize].pulls[layer as usize]
+        self.nodes[node as usize].pulls.entry(layer).or_default()
     }
 
     /// Schedules an event after `delay`.
@@ -332,9 +332,9 @@ impl SimNode {
             id,
             plan,
             serving: BTreeMap::new(),
-            pulls: Vec::new(),
+            pulls: BTreeMap::new(),
             stored: BTreeMap::new(),
-            asked: 0,
+            unasked: VecDeque::new(),
             ahead: AheadPlanner::default(),
             looks_ahead: None,
             gone: BTreeSet::new(),

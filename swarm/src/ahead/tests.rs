@@ -30,6 +30,9 @@ struct Shell {
     started: Vec<usize>,
     open: BTreeMap<usize, Vec<LayerRequest>>,
     who: &'static str,
+    order: RequestOrder,
+    /// The layers that other members are pulling.
+    spreading: Vec<TaskId>,
 }
 
 impl Shell {
@@ -42,7 +45,17 @@ impl Shell {
             started: Vec::new(),
             open: BTreeMap::new(),
             who: "a",
+            order: RequestOrder::Manifest,
+            spreading: Vec::new(),
         };
+        shell.list(layers);
+        shell
+    }
+
+    /// Creates a shell for a client that requests layers in any order.
+    fn unordered(layers: impl IntoIterator<Item = usize>) -> Self {
+        let mut shell = Self::new([]);
+        shell.order = RequestOrder::Any;
         shell.list(layers);
         shell
     }
@@ -52,15 +65,16 @@ impl Shell {
             .into_iter()
             .map(|layer| (task(layer), LENGTH))
             .collect();
-        self.ahead.listed(self.who, &layers, self.now);
+        self.ahead.listed(self.who, self.order, &layers, self.now);
     }
 
     fn settle(&mut self) {
         loop {
             // A started layer is not being fetched until all actions have been polled.
             let lacks = |task: &TaskId| self.running.contains_key(task).then_some(LENGTH);
+            let is_spreading = |task: &TaskId| self.spreading.contains(task);
             let moves: Vec<AheadAction<()>> =
-                std::iter::from_fn(|| self.ahead.poll(lacks, self.now)).collect();
+                std::iter::from_fn(|| self.ahead.poll(lacks, is_spreading, self.now)).collect();
             if moves.is_empty() {
                 return;
             }
@@ -317,6 +331,58 @@ fn concurrent_requests_may_arrive_in_any_order() {
 }
 
 #[test]
+fn a_client_without_order_finds_the_layers_in_between_started() {
+    let mut shell = Shell::unordered(0..8);
+    // containerd 2.2 has requested an image in this order.
+    shell.pull(&[7, 3, 0, 2, 1, 4, 5, 6], 3);
+    assert_eq!(shell.started, [1, 2, 4, 5, 6]);
+    assert_eq!(shell.unread(), 0);
+
+    for lacks in [vec![9], vec![9, 8], vec![9, 7, 8], vec![9, 7, 5, 6, 8]] {
+        let mut shell = Shell::unordered(0..10);
+        shell.pull(&lacks, 3);
+        assert!(
+            shell.started.iter().all(|it| lacks.contains(it)),
+            "{lacks:?}"
+        );
+        assert_eq!(shell.unread(), 0, "{lacks:?}");
+    }
+}
+
+#[test]
+fn a_client_without_order_follows_the_layers_that_others_pull() {
+    let mut shell = Shell::unordered(0..12);
+    [11, 0, 3].into_iter().for_each(|layer| shell.ask(layer));
+    assert_eq!(shell.started, [1, 2, 4]);
+    shell.spreading = [6, 9].map(task).into();
+    assert_eq!(shell.ahead.deadline(), Some(shell.now + times::PULSE));
+    shell.pass(times::PULSE);
+    assert_eq!(shell.started, [1, 2, 4, 6, 9]);
+
+    let mut shell = Shell::new(0..12);
+    shell.spreading = [6, 9].map(task).into();
+    (0..3).for_each(|layer| shell.ask(layer));
+    assert_eq!(
+        shell.started,
+        [3, 4, 5],
+        "ordered clients are in step anyway"
+    );
+}
+
+#[test]
+fn guesses_below_the_lowest_request_are_bounded() {
+    let mut shell = Shell::unordered(0..12);
+    shell.spreading = (0..12).map(task).collect();
+    [11, 10].into_iter().for_each(|layer| shell.ask(layer));
+    assert!(shell.started.is_empty(), "it may lack only these two");
+    shell.ask(9);
+    assert_eq!(shell.started.len() as u64, AHEAD_BYTES_MAX / LENGTH);
+    (9..12).for_each(|layer| shell.done(layer));
+    shell.pass(times::GONE);
+    assert!(shell.running.is_empty());
+}
+
+#[test]
 fn an_idle_client_is_detected_and_may_resume() {
     let mut shell = Shell::new(0..10);
     (0..3).for_each(|layer| shell.ask(layer));
@@ -403,7 +469,7 @@ fn prefetches_and_images_are_bounded() {
     assert_eq!(shell.running.len(), LAYERS_MAX);
     for n in 0..2 * IMAGES_MAX {
         let layers: Vec<(TaskId, u64)> = (0..4).map(|layer| (task(layer), n as u64)).collect();
-        shell.ahead.listed("c", &layers, shell.now);
+        shell.ahead.listed("c", shell.order, &layers, shell.now);
     }
     shell.settle();
     assert_eq!(shell.ahead.images.len(), IMAGES_MAX);

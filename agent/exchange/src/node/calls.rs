@@ -7,9 +7,10 @@ use darter_swarm::node::RequestNumber;
 use darter_swarm::times;
 use darter_swarm::wire::{Call, Reply};
 use darter_tracker::{NodeId, TaskId};
-use futures_util::future::{Either, ready};
+use futures_util::StreamExt as _;
+use futures_util::future::{BoxFuture, Either, ready};
+use futures_util::stream::FuturesUnordered;
 use tokio::sync::oneshot;
-use tokio::task::JoinSet;
 
 use super::NodeLoop;
 use crate::gossip::tracker::TrackerEvent;
@@ -18,7 +19,7 @@ use crate::peer;
 /// The calls in transit.
 #[derive(Default)]
 pub(super) struct OpenCalls {
-    jobs: JoinSet<CallOutcome>,
+    replies: FuturesUnordered<BoxFuture<'static, CallOutcome>>,
     /// The users of the tracker that wait for a reply.
     callers: BTreeMap<RequestNumber, oneshot::Sender<Reply>>,
 }
@@ -34,7 +35,7 @@ pub(super) struct CallOutcome {
 impl OpenCalls {
     /// Waits for a call to end. Returns `None` if there is none.
     pub(super) async fn next_outcome(&mut self) -> Option<CallOutcome> {
-        self.jobs.join_next().await?.ok()
+        self.replies.next().await
     }
 
     pub(super) fn answer_caller(&mut self, number: RequestNumber, reply: Reply) {
@@ -115,7 +116,7 @@ impl NodeLoop {
         };
         let pull = task.and_then(|task| self.pulls.get(&task));
         let token = pull.map(|pull| pull.call_token());
-        self.calls.jobs.spawn(async move {
+        self.calls.replies.push(Box::pin(async move {
             let reply = reply.await;
             drop(token);
             CallOutcome {
@@ -123,6 +124,6 @@ impl NodeLoop {
                 task,
                 reply,
             }
-        });
+        }));
     }
 }

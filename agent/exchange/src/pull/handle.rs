@@ -1,5 +1,4 @@
-//! Finds or starts the one pull of a digest on this node, and lets any number of clients read from
-//! it.
+//! Finds or starts the one pull of a digest on this node, which any number of clients share.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -7,11 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use darter_common::lock::lock;
 use darter_common::metrics::{FallbackReason, Metrics};
 use darter_common::rate::RateLimits;
-use darter_store::{Blob, BlobReader, BlobStatus, Store, StoreError};
+use darter_store::{Blob, BlobStatus, Store, StoreError};
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_swarm::task::ReaderId;
 use darter_swarm::times;
@@ -19,7 +17,6 @@ use darter_tracker::{Geometry, NodeId, PieceIndex, PieceProof, PieceRange, Piece
 use darter_transport::Transport;
 use darter_upstream::Upstream;
 use futures_util::future::join_all;
-use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -33,9 +30,10 @@ use super::names::TaskNames;
 use super::origins::PullClient;
 use super::parts::RecentFiles;
 use super::past::PullHistory;
-use super::prefetch::{LayerRequestGuard, Prefetcher};
+use super::prefetch::Prefetcher;
+use super::reader::{BlobStream, PullReader};
 use super::segments::SourceReaders;
-use super::task::{PullEvent, PullId, PullIo, PullQueue, PullSender, readers};
+use super::task::{PullEvent, PullId, PullIo, PullQueue, PullSender};
 use super::{BlobRequest, PullError};
 use crate::gossip::Gossip;
 use crate::gossip::tracker::GossipTracker;
@@ -156,6 +154,13 @@ impl PullHandle {
         lock(&self.readers).clone()
     }
 
+    /// Returns whether a client waits for one of these pieces.
+    pub(super) fn is_awaited(&self, pieces: PieceRange) -> bool {
+        lock(&self.readers)
+            .values()
+            .any(|reader| pieces.contains(reader.at))
+    }
+
     /// Waits for the pull to end. Returns its error if it failed.
     pub(super) async fn end(&self) -> Option<PullError> {
         self.events.closed().await
@@ -220,38 +225,16 @@ impl Pulls {
                         reason: "its length differs from the expected length".to_owned(),
                     });
                 }
-                let reader = blob.reader(request.range);
-                return Ok(PullReader {
-                    reader,
-                    registration: None,
-                    layer_request,
-                }
-                .stream());
+                return Ok(PullReader::stored(&blob, request.range).stream(layer_request));
             }
-            let (wanted, pull_client) = (
-                (request.task, request.length),
-                PullClient::from_request(&request),
-            );
-            let handle = self
-                .join(
-                    wanted,
-                    &request.range,
-                    Some(pull_client),
-                    file.clone(),
-                    PULLS_MAX,
-                )
-                .await?;
-            let id = ReaderId(self.next_serial.fetch_add(1, Ordering::Relaxed));
-            let pull_client = PullClient::from_request(&request);
-            if handle.events.add_client(pull_client).await.is_ok() {
-                let reader = handle.blob.reader(request.range.clone());
-                let registration = Some(ReaderRegistration::new(handle, id, &request.range));
-                return Ok(PullReader {
-                    reader,
-                    registration,
-                    layer_request,
-                }
-                .stream());
+            let wanted = (request.task, request.length);
+            let client = Some(PullClient::from_request(&request));
+            match self
+                .join(wanted, &request.range, client, file.clone(), PULLS_MAX)
+                .await
+            {
+                Err(PullError::Resting) => {}
+                handle => return Ok(self.reader(handle?, request.range).stream(layer_request)),
             }
         }
         Err(PullError::Unavailable {
@@ -273,28 +256,22 @@ impl Pulls {
             .find_complete(&task)
             .filter(|blob| blob.geometry().length() == length)
         {
-            return Ok(PullReader {
-                reader: blob.reader(range),
-                registration: None,
-                layer_request: None,
-            }
-            .stream());
+            return Ok(PullReader::stored(&blob, range).stream(None));
         }
         let handle = self
             .join((task, length), &range, None, None, PULLS_MAX)
             .await?;
-        let id = ReaderId(self.next_serial.fetch_add(1, Ordering::Relaxed));
-        let reader = handle.blob.reader(range.clone());
-        Ok(PullReader {
-            reader,
-            registration: Some(ReaderRegistration::new(handle, id, &range)),
-            layer_request: None,
-        }
-        .stream())
+        Ok(self.reader(handle, range).stream(None))
     }
 
-    /// Returns the pull of a blob, starting one unless `pulls_max` are running. Without an
-    /// `pull_client`, only peers are used. A segment's bytes are counted towards `file`.
+    fn reader(&self, handle: Arc<PullHandle>, range: Range<u64>) -> PullReader {
+        let id = ReaderId(self.next_serial.fetch_add(1, Ordering::Relaxed));
+        PullReader::pulled(handle, id, range)
+    }
+
+    /// Adds `pull_client` to the pull of a blob, starting one unless `pulls_max` are running.
+    /// Without a client, only peers are used. A segment's bytes are counted towards `file`. Fails
+    /// with [`PullError::Resting`] if the pull ends before it has accepted the client.
     pub(super) async fn join(
         self: &Arc<Self>,
         (task, length): (TaskId, u64),
@@ -307,18 +284,21 @@ impl Pulls {
             return Err(PullError::Stopping);
         }
         // Start one pull at a time, so that a task cannot get a second pull during eviction.
-        let _guard = self.start_lock.lock().await;
+        let start_guard = self.start_lock.lock().await;
         // A pull that is shutting down accepts no new clients.
-        if let Some(handle) = lock(&self.pulls)
-            .get(&task)
-            .filter(|handle| !handle.events.is_closed())
-        {
+        let running = lock(&self.pulls).get(&task).cloned();
+        if let Some(handle) = running.filter(|handle| !handle.events.is_closed()) {
+            drop(start_guard);
             if handle.blob.geometry().length() != length {
                 return Err(PullError::Unsuited {
                     reason: "its length differs from the expected length".to_owned(),
                 });
             }
-            return Ok(handle.clone());
+            if let Some(client) = pull_client {
+                let added = handle.events.add_client(client).await;
+                added.map_err(|_| PullError::Resting)?;
+            }
+            return Ok(handle);
         }
         if lock(&self.pulls).len() >= pulls_max {
             return Err(PullError::Unsuited {
@@ -565,117 +545,5 @@ impl std::fmt::Debug for Pulls {
         f.debug_struct("Pulls")
             .field("active", &lock(&self.pulls).len())
             .finish_non_exhaustive()
-    }
-}
-
-/// A client's registration as a reader of a pull. Dropping it removes the reader.
-struct ReaderRegistration {
-    handle: Arc<PullHandle>,
-    id: ReaderId,
-    part: Option<PieceRange>,
-    at: Option<PieceIndex>,
-}
-
-impl ReaderRegistration {
-    fn new(handle: Arc<PullHandle>, id: ReaderId, bytes: &Range<u64>) -> Self {
-        let part = readers::part(handle.blob.geometry(), bytes);
-        Self {
-            handle,
-            id,
-            part,
-            at: None,
-        }
-    }
-
-    fn set_position(&mut self, piece: PieceIndex) {
-        if self.at.replace(piece) != Some(piece) {
-            lock(&self.handle.readers).insert(
-                self.id,
-                ReadPosition {
-                    at: piece,
-                    part: self.part,
-                },
-            );
-            self.handle.readers_changed.notify_one();
-        }
-    }
-}
-
-impl Drop for ReaderRegistration {
-    fn drop(&mut self) {
-        lock(&self.handle.readers).remove(&self.id);
-        self.handle.readers_changed.notify_one();
-    }
-}
-
-/// The requested bytes in order, each released once it has passed its checks.
-pub type BlobStream = BoxStream<'static, Result<Bytes, PullError>>;
-
-struct PullReader {
-    reader: BlobReader,
-    registration: Option<ReaderRegistration>,
-    /// Keeps the request active for prefetching until the response ends.
-    layer_request: Option<LayerRequestGuard>,
-}
-
-impl PullReader {
-    fn stream(self) -> BlobStream {
-        stream::unfold(Some(self), |reading| async {
-            let mut reading = reading?;
-            let piece = reading.reader.position();
-            match reading.next().await {
-                Ok(Some(bytes)) => {
-                    if reading.reader.position() != piece
-                        && let Some(layer_request) = &mut reading.layer_request
-                    {
-                        layer_request.mark_delivered();
-                    }
-                    Some((Ok(bytes), Some(reading)))
-                }
-                Ok(None) => None,
-                Err(error) => Some((Err(error), None)),
-            }
-        })
-        .boxed()
-    }
-
-    async fn next(&mut self) -> Result<Option<Bytes>, PullError> {
-        let Some(registration) = &mut self.registration else {
-            return Ok(self.reader.next().await?);
-        };
-        registration.set_position(self.reader.position());
-        let (handle, next, at) = (
-            registration.handle.clone(),
-            self.reader.position(),
-            self.reader.offset(),
-        );
-        let may_stream = self.reader.may_run_ahead();
-        let ended = tokio::select! {
-            // Stored bytes are served even if the pull has failed since.
-            biased;
-            bytes = self.reader.next() => match bytes {
-                // The pull that discarded the blob has the actual error.
-                Err(StoreError::Gone) => handle.end().await.or(Some(StoreError::Gone.into())),
-                bytes => return Ok(bytes?),
-            },
-            bytes = handle.arriving.bytes_from(next, at - handle.blob.geometry().offset(next)),
-                if may_stream =>
-            {
-                handle.streamed_early.store(true, Ordering::Release);
-                return Ok(Some(self.reader.run_ahead(bytes)));
-            }
-            ended = handle.end() => ended,
-        };
-        match ended {
-            Some(error) => Err(error),
-            // The pull ended without an error, and everything is stored.
-            None if self.reader.blob().state().borrow().outcome == BlobStatus::Complete => {
-                Ok(self.reader.next().await?)
-            }
-            // The node failed unexpectedly, so no more bytes will arrive.
-            None => Err(PullError::Unavailable {
-                reason: "the pull ended unexpectedly".to_owned(),
-            }),
-        }
     }
 }

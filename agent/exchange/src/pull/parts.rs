@@ -21,7 +21,8 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::account::{Inflow, ReceivedBytes};
-use super::handle::{BlobStream, Pulls};
+use super::handle::Pulls;
+use super::reader::BlobStream;
 use super::{BlobRequest, PullError, origins};
 
 /// Files up to this length are one task.

@@ -13,11 +13,13 @@ use std::time::Instant;
 
 use darter_common::lock::lock;
 use darter_store::{Blob, BlobStatus};
-use darter_swarm::ahead::{AheadAction, AheadId, AheadPlanner, LayerRequest};
+use darter_swarm::ahead::{AheadAction, AheadId, AheadPlanner, LayerRequest, RequestOrder};
+use darter_swarm::holdings::QUARTERS_ALL;
 use darter_tracker::{Bitmap, Geometry, TaskId};
 use darter_upstream::BlobOrigin;
-use http::Uri;
+use http::header::USER_AGENT;
 use http::uri::PathAndQuery;
+use http::{HeaderMap, Uri};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -102,7 +104,8 @@ impl Pulls {
         let stopping = self.stopping.clone();
         self.loops
             .spawn(async move { stopping.run_until_cancelled(tracker.prepare(&tasks)).await });
-        lock(&self.prefetch.planner).listed(client, &layers, Instant::now());
+        let order = request_order(&client.headers);
+        lock(&self.prefetch.planner).listed(client, order, &layers, Instant::now());
         if !self.prefetch.running.swap(true, Ordering::AcqRel) {
             self.loops.spawn(run(self.clone()));
         }
@@ -133,6 +136,16 @@ impl Pulls {
             layer_request,
             delivered: false,
         })
+    }
+}
+
+/// Returns the order in which a client requests layers, by its name. A false name can only waste
+/// prefetches of layers that the client may read anyway.
+fn request_order(headers: &HeaderMap) -> RequestOrder {
+    let name = headers.get(USER_AGENT).and_then(|name| name.to_str().ok());
+    match name.and_then(|name| name.strip_prefix("containerd/")) {
+        Some(version) if !version.trim_start_matches('v').starts_with("1.") => RequestOrder::Any,
+        _ => RequestOrder::Manifest,
     }
 }
 
@@ -193,8 +206,12 @@ async fn run(pulls: Arc<Pulls>) {
 fn poll_actions(pulls: &Pulls) -> (Vec<AheadAction<RequestTemplate>>, Option<Instant>) {
     let now = Instant::now();
     let mut planner = lock(&pulls.prefetch.planner);
-    let actions: Vec<AheadAction<RequestTemplate>> =
-        std::iter::from_fn(|| planner.poll(|task| pulls.missing_bytes(task), now)).collect();
+    let is_spreading = |task: &TaskId| {
+        let mut holders = pulls.context.gossip.iter().flat_map(|it| it.holders(task));
+        holders.any(|(_, quarters)| quarters < QUARTERS_ALL)
+    };
+    let poll = || planner.poll(|task| pulls.missing_bytes(task), is_spreading, now);
+    let actions = std::iter::from_fn(poll).collect();
     let unread = planner.take_unread(now);
     let deadline = planner.deadline();
     drop(planner);
@@ -272,12 +289,7 @@ async fn fetch(
         )
         .await
     {
-        Ok(handle) => {
-            // A pull that was started without a client has no credentials.
-            let pull_client = PullClient::from_request(&request);
-            let _ = handle.events.add_client(pull_client).await;
-            BackgroundGuard::new(handle)
-        }
+        Ok(handle) => BackgroundGuard::new(handle),
         Err(error) => {
             tracing::debug!(%task, %error, "a layer cannot be fetched ahead");
             return PrefetchOutcome::Failed(0);
@@ -329,6 +341,21 @@ fn sibling_url(url: &Uri, task: &TaskId) -> Option<Uri> {
 mod tests {
     use super::*;
     use darter_tracker::Digest;
+
+    #[test]
+    fn only_containerd_2_requests_layers_in_any_order() {
+        for (name, order) in [
+            ("containerd/v2.2.1", RequestOrder::Any),
+            ("containerd/2.2.1+unknown", RequestOrder::Any),
+            ("containerd/1.6.20~ds1", RequestOrder::Manifest),
+            ("containerd/v1.7.27", RequestOrder::Manifest),
+            ("skopeo/1.9.3", RequestOrder::Manifest),
+        ] {
+            let headers = [(USER_AGENT, name.parse().unwrap())].into_iter().collect();
+            assert_eq!(request_order(&headers), order, "{name}");
+        }
+        assert_eq!(request_order(&HeaderMap::new()), RequestOrder::Manifest);
+    }
 
     #[test]
     fn sibling_url_stays_in_the_repository() {

@@ -28,7 +28,8 @@ use tokio_util::task::AbortOnDropHandle;
 pub(super) use self::source::SourceReaders;
 use self::source::{SourceClaim, SourceReader};
 use super::account::Inflow;
-use super::handle::{BlobStream, Pulls};
+use super::handle::Pulls;
+use super::reader::BlobStream;
 use super::{PullError, origins};
 
 /// Pairs of a limit and the length of the segments that begin below it. Early segments are short,

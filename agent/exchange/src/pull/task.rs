@@ -22,6 +22,7 @@ use std::time::Instant;
 use darter_store::BlobProgress;
 use darter_swarm::node::{Node, PullStart};
 use darter_swarm::task::RunId;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::task::TaskTracker;
@@ -118,22 +119,25 @@ impl PullIo {
         &self.entry.pulls.context
     }
 
-    /// Starts turning changes of the blob and its readers, and the agent's stop, into events.
-    pub(crate) fn watch(&mut self) {
-        let (handle, stopping) = (self.entry.handle.clone(), self.entry.pulls.stopping.clone());
-        let mut progress = self.progress.clone();
-        self.jobs.spawn(async move {
-            let mut stopping = std::pin::pin!(stopping.cancelled());
-            loop {
-                let event = tokio::select! {
-                    () = &mut stopping => break,
-                    () = handle.readers_changed.notified() => PullEvent::Readers,
-                    Ok(()) = progress.changed() => PullEvent::Changed,
-                };
-                let _ = handle.events.send(event).await;
-            }
-            let _ = handle.events.send(PullEvent::Changed).await;
+    /// Returns an event for each change of the readers or of the blob's status, until the pull ends
+    /// or the agent stops.
+    pub(crate) fn watch(&self) -> BoxStream<'static, PullInput> {
+        let readers = stream::unfold(self.entry.handle.clone(), async |handle| {
+            handle.readers_changed.notified().await;
+            Some((PullEvent::Readers, handle))
         });
+        let known = (self.progress.clone(), *self.progress.borrow());
+        let status = stream::unfold(known, async |(mut progress, before)| {
+            let now = *progress.wait_for(|now| *now != before).await.ok()?;
+            Some((PullEvent::Changed, (progress, now)))
+        });
+        let stopping = self.entry.pulls.stopping.clone().cancelled_owned();
+        let stop = stream::once(stopping).map(|()| PullEvent::Changed);
+        let (id, handle) = (self.id(), self.entry.handle.clone());
+        stream::select(readers, stream::select(status, stop))
+            .map(move |event| PullInput::Event(id, event))
+            .take_until(async move { handle.end().await })
+            .boxed()
     }
 
     /// Passes an event to the node.

@@ -82,11 +82,6 @@ impl PullReaders {
         self.idle_since.map(|since| since + times::TIMEOUT)
     }
 
-    /// Returns whether a client waits for one of these pieces.
-    pub(super) fn awaits_any(&self, pieces: PieceRange) -> bool {
-        self.at.values().any(|piece| pieces.contains(*piece))
-    }
-
     /// Replaces the readers and returns the previous ones.
     fn replace_all(
         &mut self,

@@ -73,7 +73,7 @@ impl PullIo {
             origin: origin.clone(),
             run,
             pieces,
-            awaited: self.readers.awaits_any(pieces),
+            awaited: self.shared().is_awaited(pieces),
         };
         let (credits, granted) = mpsc::channel(CREDITS_MAX);
         let job = self.spawn(|pulls, handle| async move {
