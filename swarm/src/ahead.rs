@@ -491,7 +491,8 @@ impl<C, T> ListedManifest<C, T> {
         }
         let open_requests = self.open_requests();
         self.peak = self.peak.max(open_requests);
-        if open_requests >= self.peak {
+        // containerd may read a layer in chunks. Its requests then overlap, and inflate the peak.
+        if open_requests >= self.peak || self.order == RequestOrder::Any {
             self.free_since = None;
         }
         Some(LayerRequest {

@@ -341,6 +341,9 @@ impl Proxy {
             .map_err(|_| Refusal::Malformed("the URL cannot be rewritten"))?;
         let registry = self.check_reachable(&url, conn)?;
         self.describe_subject(subject, &registry, url.path());
+        if decision.blobs {
+            pass::drop_whole_manifest_range(&mut request, url.path());
+        }
         let anonymous =
             AnonymousRequest::of(request.method(), request.headers(), &registry, url.path());
         let path = url.path().to_owned();

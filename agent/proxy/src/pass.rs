@@ -340,6 +340,17 @@ pub(super) fn is_plain_request(headers: &HeaderMap) -> bool {
     !headers.contains_key(RANGE) && !CONDITIONS.iter().any(|name| headers.contains_key(name))
 }
 
+/// Removes `Range: bytes=0-` from a GET of a manifest, which makes it a plain request. containerd
+/// adds that range to every request if it is set to fetch layers in chunks, and accepts a 200.
+pub(super) fn drop_whole_manifest_range<B>(request: &mut Request<B>, path: &str) {
+    if request.method() == Method::GET
+        && request.headers().get_all(RANGE).iter().eq(["bytes=0-"])
+        && matches!(route(path), Route::Manifest { .. })
+    {
+        request.headers_mut().remove(RANGE);
+    }
+}
+
 /// Returns whether this is a token request by the distribution specification: a GET with a
 /// `service` or `scope`, for neither a blob nor a manifest.
 pub(super) fn is_token_request(head: &Parts) -> bool {

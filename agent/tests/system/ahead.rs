@@ -127,3 +127,30 @@ async fn unused_prefetches_are_abandoned_and_counted() {
         "they were not fetched to their end"
     );
 }
+
+/// containerd can read a layer in chunks. Each request is for the rest of the layer, and is closed
+/// after its chunk.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_layer_that_is_read_in_chunks_is_fetched_whole() {
+    let stage = Stage::start(StagePlan {
+        agents: 1,
+        layers: vec![4 * MIB],
+        registry: at_rate(2 * MIB),
+        ..StagePlan::default()
+    })
+    .await;
+    let blob = stage.image.layers()[0].clone();
+    let (way, path) = (stage.through(0), stage.blob_path(&blob.digest()));
+    let mut first = wire::get(&way, &path, &[("range", "bytes=0-")]).await;
+    first.next().await.unwrap().unwrap();
+    drop(first);
+    let from = blob.length() - KIB;
+    let last = wire::get(&way, &path, &[("range", &format!("bytes={from}-"))]).await;
+    assert!(last.whole().await == blob.read(from..blob.length()));
+    wait::until("the pull has ended", async || {
+        stage.sum("darter_active_tasks").await == 0
+    })
+    .await;
+    let sent = stage.settled().await.blobs[&blob.digest()].body_bytes;
+    assert!(sent >= blob.length(), "{sent}");
+}

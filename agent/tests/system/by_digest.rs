@@ -86,6 +86,16 @@ async fn a_manifest_is_fetched_once_and_served_to_authorized_clients() {
         "HEADs alone"
     );
 
+    // containerd sends this range if it is set to fetch layers in chunks.
+    let before = stage.settled().await;
+    let ranged = [allowed[0], ("range", "bytes=0-")];
+    for at in 0..AGENTS {
+        let reply = wire::get(&stage.through(at), &path, &ranged).await;
+        assert_eq!(reply.status, StatusCode::OK, "{at}");
+        assert!(reply.whole().await == stage.image.manifest()[..], "{at}");
+    }
+    assert_eq!(stage.settled().await.manifests, before.manifests);
+
     // The manifest authorizes its blobs, no matter where it came from.
     let blob = stage.image.layers()[0].clone();
     for at in 0..AGENTS {

@@ -126,6 +126,19 @@ fn a_single_holder_sends_each_piece_once() {
 }
 
 #[test]
+fn clients_that_request_layers_in_different_orders_stay_in_step() {
+    for seed in 1..=3 {
+        let cold = of(&scenario(|it| {
+            (it.nodes, it.image, it.layers) = (8, 128 << 20, 8);
+            (it.any_order, it.seed) = (true, seed);
+        }));
+        assert!(cold.egress <= 1.02 && cold.last <= 1.08, "{cold:?}");
+        let warm = warm(1, seed, |it| it.any_order = true);
+        assert!(warm.last <= 1.08, "{warm:?}");
+    }
+}
+
+#[test]
 fn slow_holders_divide_the_image() {
     for (holders, seed, most) in [(2, 1, 1.10), (2, 2, 1.10), (3, 1, 1.18), (3, 2, 1.18)] {
         let report = warm(holders, seed, |it| it.holder_rate = Some(25_000_000));

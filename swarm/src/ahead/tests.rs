@@ -370,6 +370,19 @@ fn a_client_without_order_follows_the_layers_that_others_pull() {
 }
 
 #[test]
+fn a_client_that_reads_in_chunks_keeps_its_prefetches() {
+    let mut shell = Shell::unordered(0..8);
+    [7, 0, 3].into_iter().for_each(|layer| shell.ask(layer));
+    for _ in 0..3 {
+        // The next chunk is requested before the agent sees the previous request end.
+        shell.ask_part(0, false);
+        shell.done(0);
+        shell.pass(times::GONE / 2);
+    }
+    assert_eq!((shell.started, shell.running.len()), (vec![1, 2, 4], 3));
+}
+
+#[test]
 fn guesses_below_the_lowest_request_are_bounded() {
     let mut shell = Shell::unordered(0..12);
     shell.spreading = (0..12).map(task).collect();

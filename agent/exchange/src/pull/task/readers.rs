@@ -119,17 +119,13 @@ impl PullIo {
         }
         let prefetching = self.shared().prefetchers.load(Ordering::Acquire) > 0;
         let pieces = task.geometry().pieces();
-        if prefetching {
+        if prefetching || !task.wants_parts() {
+            // A client that has requested the whole blob returns for the rest, perhaps in chunks.
             task.handle_parts(None, now);
-        } else if !reading.is_empty() {
-            task.handle_parts(
-                union(pieces, reading.values().map(|reader| reader.part)),
-                now,
-            );
-        } else if !self.readers.at.is_empty() && task.wants_parts() {
-            // A client that reads ranges will request different ones next. A client that wants the
-            // whole blob will return for the rest, so that fetch continues for a while.
-            task.handle_parts(Some(Bitmap::new(pieces)), now);
+        } else if !reading.is_empty() || !self.readers.at.is_empty() {
+            // A client that has finished its range will request a different one next.
+            let parts = reading.values().map(|reader| reader.part);
+            task.handle_parts(union(pieces, parts), now);
         }
         let reading = reading
             .into_iter()
