@@ -337,6 +337,11 @@ fn found(
         return found;
     }
     found["fallbacks"] = json!(gained.values().map(MetricsSnapshot::fallbacks).sum::<u64>());
+    let events = |gain: &MetricsSnapshot| gain.total("darter_node_events_total");
+    found["loop_events"] = json!(gained.values().map(events).sum::<u64>());
+    found["loop_s"] = json!(rounded(
+        gained.values().map(MetricsSnapshot::loop_seconds).sum()
+    ));
     found["fetchers"] = json!(
         gained
             .values()

@@ -338,6 +338,12 @@ impl MetricsSnapshot {
         self.total("darter_peer_sent_bytes_total")
     }
 
+    /// The time that the node's loop has spent on events.
+    pub(crate) fn loop_seconds(&self) -> f64 {
+        let busy = self.totals.get("darter_node_busy_seconds_total");
+        busy.copied().unwrap_or(0.0)
+    }
+
     /// The number of fallbacks from the swarm to the registry.
     pub(crate) fn fallbacks(&self) -> u64 {
         self.total("darter_fallbacks_total")
