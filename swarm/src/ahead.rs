@@ -19,17 +19,19 @@
 //! - Prefetching waits until every layer being read has its first piece. It must not compete for
 //!   the registry's link with data that a client is waiting for.
 //! - A prefetch is cancelled when the client skips the layer, or leaves a request slot unused for
-//!   [`times::GONE`].
+//!   [`times::GONE`]. A client without an order skips nothing, and counts as having one slot.
 //!
 //! HEAD requests, manifests, configs and partial reads (from lazy snapshotters) do not count as
 //! layer requests.
 
+mod listed;
+
 use std::collections::VecDeque;
-use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use darter_tracker::TaskId;
 
+use self::listed::{ListedLayer, ListedManifest, StartedLayer};
 use crate::times;
 
 /// The next layer starts when fewer bytes than this remain of the layers in progress. A 1 Gb/s link
@@ -37,8 +39,8 @@ use crate::times;
 /// at 100 Mb/s, values from 4 to 32 MiB perform the same.
 pub const LOW_WATER_BYTES: u64 = 16 * 1024 * 1024;
 
-/// No layer starts once the unrequested layers total this many bytes, unless the client needs it
-/// and other members are pulling it. At most this much, plus the last layer, can be wasted.
+/// No layer starts once the unrequested layers total this many bytes. Layers that other members are
+/// pulling may exceed it by the size of the requested layers.
 pub const AHEAD_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
 /// Limit on prefetched layers, both per client and in total. With a limit of three, an image of 40
@@ -110,65 +112,6 @@ pub struct AheadPlanner<C, T> {
     next_id: u64,
     /// When to check the remaining bytes again.
     recheck_at: Option<Instant>,
-}
-
-/// A manifest served to one client.
-#[derive(Debug)]
-struct ListedManifest<C, T> {
-    id: u64,
-    client: C,
-    order: RequestOrder,
-    layers: Vec<ListedLayer>,
-    template: Option<T>,
-    last_used: Instant,
-    /// The client's peak number of concurrent requests. `free_since` is when it dropped below that.
-    peak: usize,
-    free_since: Option<Instant>,
-}
-
-#[derive(Debug)]
-struct ListedLayer {
-    task: TaskId,
-    length: u64,
-    requested: bool,
-    /// Requests in progress.
-    open_requests: usize,
-    /// Whether the client has received a piece of the layer.
-    streaming: bool,
-    /// When a later layer was first requested.
-    skipped_at: Option<Instant>,
-    started: Option<StartedLayer>,
-    /// Whether a `Stop` was issued and the prefetch has not ended yet.
-    stopping: bool,
-    /// Prevents a restart until the client requests a new layer.
-    tried: bool,
-    /// Wasted prefetched bytes, and the time of the cancellation.
-    wasted: Option<(u64, Instant)>,
-}
-
-/// The work in progress for one client's image.
-#[derive(Clone, Copy, Debug)]
-struct AheadTotals {
-    /// Bytes remaining of the layers being read or prefetched.
-    remaining_bytes: u64,
-    /// Prefetched layers, running or complete, that the client has not requested yet.
-    layers: usize,
-    /// The total size of those layers.
-    bytes: u64,
-}
-
-impl AheadTotals {
-    /// Whether the limits allow another prefetch.
-    fn within_limits(&self) -> bool {
-        self.layers < LAYERS_MAX && self.bytes < AHEAD_BYTES_MAX
-    }
-}
-
-#[derive(Clone, Copy, Debug)]
-struct StartedLayer {
-    id: AheadId,
-    running: bool,
-    bytes: u64,
 }
 
 impl<C, T> Default for AheadPlanner<C, T> {
@@ -278,7 +221,7 @@ impl<C: PartialEq, T: Clone> AheadPlanner<C, T> {
             layer.open_requests = layer.open_requests.saturating_sub(1);
         }
         image.last_used = now;
-        if image.open_requests() < image.peak {
+        if image.has_free_slot() {
             image.free_since.get_or_insert(now);
         }
     }
@@ -453,202 +396,6 @@ impl<C: PartialEq, T: Clone> AheadPlanner<C, T> {
                     started.bytes
                 };
             }
-        }
-    }
-}
-
-impl<C, T> ListedManifest<C, T> {
-    fn open_requests(&self) -> usize {
-        self.layers.iter().map(|layer| layer.open_requests).sum()
-    }
-
-    fn record_request(
-        &mut self,
-        task: TaskId,
-        whole: bool,
-        template: T,
-        now: Instant,
-    ) -> Option<LayerRequest> {
-        let at = self.layers.iter().position(|layer| layer.task == task)?;
-        // A client resumes an interrupted download with a partial request.
-        if !whole && !self.layers[at].requested {
-            return None;
-        }
-        let new = !std::mem::replace(&mut self.layers[at].requested, true);
-        self.layers[at].open_requests += 1;
-        self.layers[at].wasted = None;
-        (self.template, self.last_used) = (Some(template), now);
-        if new {
-            let skipped = match self.order {
-                RequestOrder::Manifest => at,
-                RequestOrder::Any => 0,
-            };
-            let (skipped, expected) = self.layers.split_at_mut(skipped);
-            for layer in skipped {
-                layer.skipped_at.get_or_insert(now);
-            }
-            expected.iter_mut().for_each(|layer| layer.tried = false);
-        }
-        let open_requests = self.open_requests();
-        self.peak = self.peak.max(open_requests);
-        // containerd may read a layer in chunks. Its requests then overlap, and inflate the peak.
-        if open_requests >= self.peak || self.order == RequestOrder::Any {
-            self.free_since = None;
-        }
-        Some(LayerRequest {
-            image: self.id,
-            layer: at,
-        })
-    }
-
-    /// Returns a prefetch that should end. A running one is returned only once.
-    fn next_to_stop(&mut self, now: Instant) -> Option<AheadId> {
-        let free = self
-            .free_since
-            .is_some_and(|since| now >= since + times::GONE);
-        for layer in self.layers.iter_mut().filter(|layer| layer.is_ahead()) {
-            let skipped = layer
-                .skipped_at
-                .is_some_and(|since| now >= since + times::SILENCE);
-            if !(layer.requested || skipped || free) {
-                continue;
-            }
-            let started = layer.started.as_mut()?;
-            let id = started.id;
-            if started.running {
-                layer.stopping = true;
-            } else if layer.requested {
-                layer.started = None;
-            } else {
-                layer.cancel(now);
-            }
-            return Some(id);
-        }
-        None
-    }
-
-    /// Returns the index from which the client is expected to request every layer.
-    fn expected_from(&self) -> Option<usize> {
-        let requested = |layer: &ListedLayer| layer.requested;
-        match self.order {
-            RequestOrder::Manifest => {
-                let mut rows = self.layers.windows(CONSECUTIVE_MIN);
-                let last = self.layers.iter().rposition(requested);
-                last.filter(|_| rows.any(|row| row.iter().all(requested)))
-            }
-            RequestOrder::Any => {
-                let count = self.layers.iter().filter(|layer| layer.requested).count();
-                let first = self.layers.iter().position(requested);
-                first.filter(|_| count >= CONSECUTIVE_MIN)
-            }
-        }
-    }
-
-    /// Returns the index from which layers are expected, if any may start at present.
-    fn prefetches_from(&self) -> Option<usize> {
-        let awaits_piece = |layer: &ListedLayer| layer.open_requests > 0 && !layer.streaming;
-        self.expected_from()
-            .filter(|_| self.free_since.is_none() && !self.layers.iter().any(awaits_piece))
-    }
-
-    /// Returns the indices in `range` of the layers that are neither requested nor started.
-    fn unstarted(&self, range: Range<usize>) -> impl Iterator<Item = usize> {
-        // After one layer fails, the next would probably fail too: the registry refuses or the disk
-        // is full.
-        range
-            .filter(|at| !self.layers[*at].requested && self.layers[*at].started.is_none())
-            .take_while(|at| !self.layers[*at].tried)
-    }
-
-    /// Whether a layer may become due without an event from the client.
-    fn may_start_later(&self, totals: AheadTotals) -> bool {
-        let has_unstarted = |from| self.unstarted(from..self.layers.len()).next().is_some();
-        self.prefetches_from().is_some_and(|from| match self.order {
-            RequestOrder::Manifest => totals.within_limits() && has_unstarted(from),
-            RequestOrder::Any => has_unstarted(0),
-        })
-    }
-
-    /// Returns the index of a layer that should start now.
-    fn next_to_start(
-        &self,
-        totals: AheadTotals,
-        is_spreading: impl Fn(&TaskId) -> bool,
-    ) -> Option<usize> {
-        let from = self.prefetches_from()?;
-        let expected = || self.unstarted(from..self.layers.len());
-        if self.order == RequestOrder::Any && totals.layers < LAYERS_MAX {
-            // The client may already have the layers below its lowest request.
-            let guessed = self.layers[..from].iter().filter(|it| it.started.is_some());
-            let room = AHEAD_BYTES_MAX.saturating_sub(guessed.map(|it| it.length).sum());
-            let fitting = self
-                .unstarted(0..from)
-                .filter(|at| self.layers[*at].length <= room);
-            let mut candidates = fitting.chain(expected());
-            if let Some(at) = candidates.find(|at| is_spreading(&self.layers[*at].task)) {
-                return Some(at);
-            }
-        }
-        let is_due = totals.within_limits() && totals.remaining_bytes < LOW_WATER_BYTES;
-        expected().next().filter(|_| is_due)
-    }
-
-    /// Sums up the requested and prefetched layers.
-    fn totals(&self, remaining: impl Fn(&TaskId) -> Option<u64>) -> AheadTotals {
-        // A layer that has only just started is not being fetched yet.
-        let starting_bytes = |layer: &ListedLayer| {
-            layer
-                .started
-                .filter(|started| started.running)
-                .map_or(0, |_| layer.length)
-        };
-        let fetched = self
-            .layers
-            .iter()
-            .filter(|layer| layer.open_requests > 0 || layer.is_ahead());
-        let ahead = || {
-            self.layers
-                .iter()
-                .filter(|layer| !layer.requested && layer.started.is_some())
-        };
-        AheadTotals {
-            remaining_bytes: fetched
-                .map(|layer| remaining(&layer.task).unwrap_or_else(|| starting_bytes(layer)))
-                .fold(0, u64::saturating_add),
-            layers: ahead().count(),
-            bytes: ahead()
-                .map(|layer| layer.length)
-                .fold(0, u64::saturating_add),
-        }
-    }
-}
-
-impl ListedLayer {
-    fn new(task: TaskId, length: u64) -> Self {
-        Self {
-            task,
-            length,
-            requested: false,
-            open_requests: 0,
-            streaming: false,
-            skipped_at: None,
-            started: None,
-            stopping: false,
-            tried: false,
-            wasted: None,
-        }
-    }
-
-    /// Whether the layer was started and no `Stop` was issued.
-    fn is_ahead(&self) -> bool {
-        self.started.is_some() && !self.stopping
-    }
-
-    fn cancel(&mut self, now: Instant) {
-        self.stopping = false;
-        if let Some(started) = self.started.take() {
-            let before = self.wasted.map_or(0, |(bytes, _)| bytes);
-            self.wasted = Some((before + started.bytes, now)).filter(|(bytes, _)| *bytes > 0);
         }
     }
 }

@@ -1,9 +1,10 @@
 //! The loop that owns this agent's [`Node`]. The node makes all decisions about pulls, uploads and
 //! the home. The loop feeds it events and carries out its outputs.
 //!
-//! Streams, the disk and registries are handled by other tokio tasks, which keep no state that
+//! Pieces, the disk and registries are handled by other tokio tasks, which keep no state that
 //! decides anything. Their events arrive through three queues: from pulls, from peers' streams, and
-//! from the tracker. `calls` sends calls to homes, and `uploads` signals the streams of peers.
+//! from the tracker. The loop itself watches each pull's readers and blob. `calls` sends calls to
+//! homes and awaits their replies, and `uploads` signals the streams of peers.
 
 mod calls;
 mod uploads;

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use darter_tracker::Digest;
 
+use super::listed::AheadTotals;
 use super::*;
 
 /// At this length, three layers start at a time once the requested ones are complete.
@@ -377,9 +378,19 @@ fn a_client_that_reads_in_chunks_keeps_its_prefetches() {
         // The next chunk is requested before the agent sees the previous request end.
         shell.ask_part(0, false);
         shell.done(0);
-        shell.pass(times::GONE / 2);
+        shell.pass(times::GONE);
     }
-    assert_eq!((shell.started, shell.running.len()), (vec![1, 2, 4], 3));
+    assert_eq!(shell.running.len(), 3);
+    shell.whole(1);
+    assert_eq!(shell.started, [1, 2, 4, 5]);
+}
+
+#[test]
+fn followed_layers_exceed_the_limit_by_at_most_the_requested_bytes() {
+    let mut shell = Shell::unordered(0..20);
+    shell.spreading = (0..20).map(task).collect();
+    [19, 0, 3].into_iter().for_each(|layer| shell.ask(layer));
+    assert_eq!(shell.started.len() as u64, AHEAD_BYTES_MAX / LENGTH + 3);
 }
 
 #[test]
@@ -389,7 +400,7 @@ fn guesses_below_the_lowest_request_are_bounded() {
     [11, 10].into_iter().for_each(|layer| shell.ask(layer));
     assert!(shell.started.is_empty(), "it may lack only these two");
     shell.ask(9);
-    assert_eq!(shell.started.len() as u64, AHEAD_BYTES_MAX / LENGTH);
+    assert_eq!(shell.started, [0, 1]);
     (9..12).for_each(|layer| shell.done(layer));
     shell.pass(times::GONE);
     assert!(shell.running.is_empty());

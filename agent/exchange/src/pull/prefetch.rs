@@ -260,9 +260,7 @@ async fn fetch(
     template: RequestTemplate,
     stop: &CancellationToken,
 ) -> PrefetchOutcome {
-    if let Some(blob) = pulls.context.store.find(&task)
-        && blob.state().borrow().outcome == BlobStatus::Complete
-    {
+    if let Some(blob) = pulls.find_complete(&task) {
         return PrefetchOutcome::Whole(blob, 0);
     }
     let Some(url) = sibling_url(&template.origin.url, &task) else {
@@ -291,6 +289,10 @@ async fn fetch(
     {
         Ok(handle) => BackgroundGuard::new(handle),
         Err(error) => {
+            // Another client's pull may have completed in the meantime.
+            if let Some(blob) = pulls.find_complete(&task) {
+                return PrefetchOutcome::Whole(blob, 0);
+            }
             tracing::debug!(%task, %error, "a layer cannot be fetched ahead");
             return PrefetchOutcome::Failed(0);
         }

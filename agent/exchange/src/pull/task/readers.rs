@@ -59,6 +59,9 @@ pub(super) struct PullReaders {
     at: BTreeMap<ReaderId, PieceIndex>,
     /// Whether the blob is being prefetched.
     prefetching: bool,
+    /// The time until which the whole blob stays wanted after a client has read it that way. The
+    /// client may return for the rest, perhaps in chunks.
+    whole_until: Option<Instant>,
     /// The time since which the pull has had neither a reader nor a prefetch.
     idle_since: Option<Instant>,
 }
@@ -68,6 +71,7 @@ impl PullReaders {
         Self {
             at: BTreeMap::new(),
             prefetching: false,
+            whole_until: None,
             idle_since: Some(now),
         }
     }
@@ -119,13 +123,15 @@ impl PullIo {
         }
         let prefetching = self.shared().prefetchers.load(Ordering::Acquire) > 0;
         let pieces = task.geometry().pieces();
-        if prefetching || !task.wants_parts() {
-            // A client that has requested the whole blob returns for the rest, perhaps in chunks.
+        let parts = union(pieces, reading.values().map(|reader| reader.part));
+        if parts.is_none() {
+            self.readers.whole_until = Some(now + times::TIMEOUT);
+        }
+        if prefetching || self.readers.whole_until.is_some_and(|until| now < until) {
             task.handle_parts(None, now);
-        } else if !reading.is_empty() || !self.readers.at.is_empty() {
+        } else if !reading.is_empty() || !self.readers.at.is_empty() && task.wants_parts() {
             // A client that has finished its range will request a different one next.
-            let parts = reading.values().map(|reader| reader.part);
-            task.handle_parts(union(pieces, parts), now);
+            task.handle_parts(parts, now);
         }
         let reading = reading
             .into_iter()

@@ -1,0 +1,298 @@
+//! One client's progress through one manifest, and the layers that are due to start or stop.
+
+use std::ops::Range;
+use std::time::Instant;
+
+use darter_tracker::TaskId;
+
+use super::{
+    AHEAD_BYTES_MAX, AheadId, CONSECUTIVE_MIN, LAYERS_MAX, LOW_WATER_BYTES, LayerRequest,
+    RequestOrder,
+};
+use crate::times;
+
+/// Limit on prefetched layers below a client's lowest request, which it may already have. Together
+/// they stay within [`AHEAD_BYTES_MAX`].
+const GUESSES_MAX: usize = 2;
+
+/// Limit on the layers of a manifest that one poll looks up in the cluster. Docker builds no image
+/// with more.
+const LOOKUPS_MAX: usize = 128;
+
+/// A manifest served to one client.
+#[derive(Debug)]
+pub(super) struct ListedManifest<C, T> {
+    pub(super) id: u64,
+    pub(super) client: C,
+    pub(super) order: RequestOrder,
+    pub(super) layers: Vec<ListedLayer>,
+    pub(super) template: Option<T>,
+    pub(super) last_used: Instant,
+    /// The client's peak number of concurrent requests. `free_since` is when it dropped below that.
+    pub(super) peak: usize,
+    pub(super) free_since: Option<Instant>,
+}
+
+#[derive(Debug)]
+pub(super) struct ListedLayer {
+    pub(super) task: TaskId,
+    pub(super) length: u64,
+    pub(super) requested: bool,
+    /// Requests in progress.
+    pub(super) open_requests: usize,
+    /// Whether the client has received a piece of the layer.
+    pub(super) streaming: bool,
+    /// When a later layer was first requested.
+    pub(super) skipped_at: Option<Instant>,
+    pub(super) started: Option<StartedLayer>,
+    /// Whether a `Stop` was issued and the prefetch has not ended yet.
+    pub(super) stopping: bool,
+    /// Prevents a restart until the client requests a new layer.
+    pub(super) tried: bool,
+    /// Wasted prefetched bytes, and the time of the cancellation.
+    pub(super) wasted: Option<(u64, Instant)>,
+}
+
+/// The work in progress for one client's image.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct AheadTotals {
+    /// Bytes remaining of the layers being read or prefetched.
+    pub(super) remaining_bytes: u64,
+    /// Prefetched layers, running or complete, that the client is expected to request.
+    pub(super) layers: usize,
+    /// The total size of those layers.
+    pub(super) bytes: u64,
+}
+
+impl AheadTotals {
+    /// Whether the limits allow another prefetch.
+    pub(super) fn within_limits(&self) -> bool {
+        self.layers < LAYERS_MAX && self.bytes < AHEAD_BYTES_MAX
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StartedLayer {
+    pub(super) id: AheadId,
+    pub(super) running: bool,
+    pub(super) bytes: u64,
+}
+
+impl<C, T> ListedManifest<C, T> {
+    pub(super) fn open_requests(&self) -> usize {
+        self.layers.iter().map(|layer| layer.open_requests).sum()
+    }
+
+    pub(super) fn has_free_slot(&self) -> bool {
+        match self.order {
+            RequestOrder::Manifest => self.open_requests() < self.peak,
+            // containerd may read a layer in chunks, whose requests overlap and inflate the peak.
+            RequestOrder::Any => self.open_requests() == 0,
+        }
+    }
+
+    pub(super) fn record_request(
+        &mut self,
+        task: TaskId,
+        whole: bool,
+        template: T,
+        now: Instant,
+    ) -> Option<LayerRequest> {
+        let at = self.layers.iter().position(|layer| layer.task == task)?;
+        // A client resumes an interrupted download with a partial request.
+        if !whole && !self.layers[at].requested {
+            return None;
+        }
+        let new = !std::mem::replace(&mut self.layers[at].requested, true);
+        self.layers[at].open_requests += 1;
+        self.layers[at].wasted = None;
+        (self.template, self.last_used) = (Some(template), now);
+        if new {
+            let skipped = match self.order {
+                RequestOrder::Manifest => at,
+                RequestOrder::Any => 0,
+            };
+            let (skipped, expected) = self.layers.split_at_mut(skipped);
+            for layer in skipped {
+                layer.skipped_at.get_or_insert(now);
+            }
+            expected.iter_mut().for_each(|layer| layer.tried = false);
+        }
+        self.peak = self.peak.max(self.open_requests());
+        if !self.has_free_slot() {
+            self.free_since = None;
+        }
+        Some(LayerRequest {
+            image: self.id,
+            layer: at,
+        })
+    }
+
+    /// Returns a prefetch that should end. A running one is returned only once.
+    pub(super) fn next_to_stop(&mut self, now: Instant) -> Option<AheadId> {
+        let free = self
+            .free_since
+            .is_some_and(|since| now >= since + times::GONE);
+        for layer in self.layers.iter_mut().filter(|layer| layer.is_ahead()) {
+            let skipped = layer
+                .skipped_at
+                .is_some_and(|since| now >= since + times::SILENCE);
+            if !(layer.requested || skipped || free) {
+                continue;
+            }
+            let started = layer.started.as_mut()?;
+            let id = started.id;
+            if started.running {
+                layer.stopping = true;
+            } else if layer.requested {
+                layer.started = None;
+            } else {
+                layer.cancel(now);
+            }
+            return Some(id);
+        }
+        None
+    }
+
+    /// Returns the index from which the client is expected to request every layer.
+    fn expected_from(&self) -> Option<usize> {
+        let requested = |layer: &ListedLayer| layer.requested;
+        match self.order {
+            RequestOrder::Manifest => {
+                let mut rows = self.layers.windows(CONSECUTIVE_MIN);
+                let last = self.layers.iter().rposition(requested);
+                last.filter(|_| rows.any(|row| row.iter().all(requested)))
+            }
+            RequestOrder::Any => {
+                let count = self.layers.iter().filter(|layer| layer.requested).count();
+                let first = self.layers.iter().position(requested);
+                first.filter(|_| count >= CONSECUTIVE_MIN)
+            }
+        }
+    }
+
+    /// Returns the index from which layers are expected, if any may start at present.
+    fn prefetches_from(&self) -> Option<usize> {
+        let awaits_piece = |layer: &ListedLayer| layer.open_requests > 0 && !layer.streaming;
+        self.expected_from()
+            .filter(|_| self.free_since.is_none() && !self.layers.iter().any(awaits_piece))
+    }
+
+    /// Returns the indices in `range` of the layers that are neither requested nor started.
+    fn unstarted(&self, range: Range<usize>) -> impl Iterator<Item = usize> {
+        // After one layer fails, the next would probably fail too: the registry refuses or the disk
+        // is full.
+        range
+            .filter(|at| !self.layers[*at].requested && self.layers[*at].started.is_none())
+            .take_while(|at| !self.layers[*at].tried)
+    }
+
+    /// Whether a layer may become due without an event from the client.
+    pub(super) fn may_start_later(&self, totals: AheadTotals) -> bool {
+        let has_unstarted = |from| self.unstarted(from..self.layers.len()).next().is_some();
+        self.prefetches_from().is_some_and(|from| match self.order {
+            RequestOrder::Manifest => totals.within_limits() && has_unstarted(from),
+            RequestOrder::Any => has_unstarted(0) || has_unstarted(from),
+        })
+    }
+
+    /// Returns the index of a layer that should start now.
+    pub(super) fn next_to_start(
+        &self,
+        totals: AheadTotals,
+        is_spreading: impl Fn(&TaskId) -> bool,
+    ) -> Option<usize> {
+        let from = self.prefetches_from()?;
+        let is_due = totals.within_limits() && totals.remaining_bytes < LOW_WATER_BYTES;
+        let next = self.unstarted(from..self.layers.len()).next();
+        self.followable(from, totals)
+            .take(LOOKUPS_MAX)
+            .find(|at| is_spreading(&self.layers[*at].task))
+            .or(next.filter(|_| is_due))
+    }
+
+    /// Returns the indices of the layers that may start as soon as other members pull them. The
+    /// client is expected to request the layers `from` this index on.
+    fn followable(&self, from: usize, totals: AheadTotals) -> impl Iterator<Item = usize> {
+        let requested = total_bytes(self.layers.iter().filter(|layer| layer.requested));
+        let room = AHEAD_BYTES_MAX
+            .saturating_add(requested)
+            .saturating_sub(totals.bytes);
+        let guesses = || self.layers[..from].iter().filter(|it| it.started.is_some());
+        let guess_room = AHEAD_BYTES_MAX.saturating_sub(total_bytes(guesses()));
+        let fitting = |range, room| {
+            self.unstarted(range)
+                .filter(move |at| self.layers[*at].length <= room)
+        };
+        let follows = self.order == RequestOrder::Any;
+        let expected =
+            (follows && totals.layers < LAYERS_MAX).then(|| fitting(from..self.layers.len(), room));
+        let lower =
+            (follows && guesses().count() < GUESSES_MAX).then(|| fitting(0..from, guess_room));
+        expected.into_iter().chain(lower).flatten()
+    }
+
+    /// Sums up the requested and prefetched layers.
+    pub(super) fn totals(&self, remaining: impl Fn(&TaskId) -> Option<u64>) -> AheadTotals {
+        // A layer that has only just started is not being fetched yet.
+        let starting_bytes = |layer: &ListedLayer| {
+            layer
+                .started
+                .filter(|started| started.running)
+                .map_or(0, |_| layer.length)
+        };
+        let fetched = self
+            .layers
+            .iter()
+            .filter(|layer| layer.open_requests > 0 || layer.is_ahead());
+        let guesses_end = self
+            .expected_from()
+            .filter(|_| self.order == RequestOrder::Any);
+        let ahead = || {
+            self.layers[guesses_end.unwrap_or(0)..]
+                .iter()
+                .filter(|layer| !layer.requested && layer.started.is_some())
+        };
+        AheadTotals {
+            remaining_bytes: fetched
+                .map(|layer| remaining(&layer.task).unwrap_or_else(|| starting_bytes(layer)))
+                .fold(0, u64::saturating_add),
+            layers: ahead().count(),
+            bytes: total_bytes(ahead()),
+        }
+    }
+}
+
+fn total_bytes<'a>(layers: impl Iterator<Item = &'a ListedLayer>) -> u64 {
+    layers.fold(0, |sum, layer| sum.saturating_add(layer.length))
+}
+
+impl ListedLayer {
+    pub(super) fn new(task: TaskId, length: u64) -> Self {
+        Self {
+            task,
+            length,
+            requested: false,
+            open_requests: 0,
+            streaming: false,
+            skipped_at: None,
+            started: None,
+            stopping: false,
+            tried: false,
+            wasted: None,
+        }
+    }
+
+    /// Whether the layer was started and no `Stop` was issued.
+    pub(super) fn is_ahead(&self) -> bool {
+        self.started.is_some() && !self.stopping
+    }
+
+    pub(super) fn cancel(&mut self, now: Instant) {
+        self.stopping = false;
+        if let Some(started) = self.started.take() {
+            let before = self.wasted.map_or(0, |(bytes, _)| bytes);
+            self.wasted = Some((before + started.bytes, now)).filter(|(bytes, _)| *bytes > 0);
+        }
+    }
+}
