@@ -1,17 +1,15 @@
 //! The input and output of one pull: its streams, registry responses and readers. The node's loop
 //! owns it, passes its events to the [`Node`], and has it carry out the node's outputs.
 //!
-//! `events` is the way to the loop. `exchange`, `sessions` and `turns` deal with peers, `registry`
-//! with the registry, and `readers` with clients. `verdict` decides how long clients wait.
-//! `farewell` reports progress to the cluster, and the outcome to clients.
+//! `events` is the way to the loop. `peers` deals with other members, `registry` with the registry,
+//! and `readers` with clients. `verdict` decides how long clients wait. `farewell` reports progress
+//! to the cluster, and the outcome to clients.
 
 mod events;
-mod exchange;
 mod farewell;
+mod peers;
 pub(super) mod readers;
 mod registry;
-mod sessions;
-mod turns;
 mod verdict;
 
 use std::collections::BTreeMap;
@@ -31,10 +29,9 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 pub use self::events::PullQueue;
 pub(super) use self::events::PullSender;
 pub(crate) use self::events::{PullEvent, PullId, PullInput};
+use self::peers::{PendingTurns, Sessions};
 use self::readers::PullReaders;
 use self::registry::OpenRun;
-use self::sessions::Sessions;
-use self::turns::PendingTurns;
 use self::verdict::PullStatus;
 use super::PullError;
 use super::account::RegistryReason;

@@ -10,7 +10,7 @@ use darter_upstream::OriginError;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 
 use super::PullIo;
-use super::sessions::SessionId;
+use super::peers::SessionId;
 use crate::peer::OfferedTurn;
 use crate::pull::PullError;
 use crate::pull::live::PullSnapshot;
