@@ -1,11 +1,12 @@
 //! The setup that all contestants share: a registry with an image, hosts and links.
 
 use anyhow::Result;
+use darter_common::image::DOCKER_MANIFEST;
 use futures_util::future::try_join_all;
 
 use super::args::{BenchClient, RolloutSettings};
 use crate::lab::client::REPOSITORY;
-use crate::lab::image::LabImage;
+use crate::lab::image::{LabImage, TAG};
 use crate::lab::netns::{Host, limit_all};
 use crate::lab::registry::{LabRegistry, RegistryAccess, RegistryTraffic};
 use crate::lab::skopeo::{self, LoginKind};
@@ -65,6 +66,24 @@ impl RolloutCourse {
             hub,
             image,
         })
+    }
+
+    /// Points the image's tag at a manifest in Docker's format, with the same blobs.
+    pub(crate) async fn use_docker_manifest(&mut self) -> Result<()> {
+        let file = self.image.write_docker_manifest()?;
+        let registry = &self.registry.name;
+        let url = format!("http://{registry}/v2/{REPOSITORY}/manifests/{TAG}");
+        let content_type = format!("Content-Type: {DOCKER_MANIFEST}");
+        let curl = self.registry.host.run("curl");
+        let options = [
+            "-sS",
+            "--fail",
+            "--header",
+            &content_type,
+            &url,
+            "--upload-file",
+        ];
+        curl.args(options).arg(file).output().await.map(drop)
     }
 
     /// Limits all links, and gives the nodes in `slow` a slower uplink.

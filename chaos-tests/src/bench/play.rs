@@ -70,6 +70,10 @@ pub(crate) async fn play(
     run: usize,
 ) -> Result<Value> {
     let mut course = RolloutCourse::set(world, settings).await?;
+    if entrant.contestant == Contestant::Kraken {
+        // Its origin does not accept OCI manifests from the registry.
+        course.use_docker_manifest().await?;
+    }
     let containerd = settings.client.containerd();
     let mut team = Team::ready(
         entrant.contestant,

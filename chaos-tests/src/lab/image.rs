@@ -6,12 +6,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use darter_common::image::{OCI_CONFIG, OCI_LAYER, OCI_MANIFEST};
+use darter_common::image::{DOCKER_MANIFEST, OCI_CONFIG, OCI_LAYER, OCI_MANIFEST};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 /// The tag of every image.
 pub(crate) const TAG: &str = "latest";
+
+const DOCKER_CONFIG: &str = "application/vnd.docker.container.image.v1+json";
+const DOCKER_LAYER: &str = "application/vnd.docker.image.rootfs.diff.tar";
 
 /// Debian's busybox-static.
 const BUSYBOX: &str = "/usr/bin/busybox";
@@ -146,6 +149,21 @@ impl LabImage {
             layers,
             (json!({"Entrypoint": command}), String::new()),
         )
+    }
+
+    /// Makes a manifest in Docker's format the image's own, and returns its file.
+    pub(crate) fn write_docker_manifest(&mut self) -> Result<PathBuf> {
+        let (config, layers) = self.blobs.split_first().context("no config")?;
+        let manifest = json!({
+            "schemaVersion": 2,
+            "mediaType": DOCKER_MANIFEST,
+            "config": descriptor(DOCKER_CONFIG, config),
+            "layers": layers.iter().map(|layer| descriptor(DOCKER_LAYER, layer)).collect::<Vec<_>>(),
+        });
+        let store = self.layout.join("blobs/sha256");
+        let manifest = Self::store(&store, manifest.to_string().as_bytes())?;
+        self.manifest.clone_from(&manifest.digest);
+        Ok(self.file(&manifest))
     }
 
     fn finish(layout: &Path, store: &Path, layers: Vec<LabBlob>, prints: String) -> Result<Self> {

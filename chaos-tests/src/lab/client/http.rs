@@ -15,7 +15,8 @@ const HEAD_BYTES_MAX: usize = 16 << 10;
 const WHOLE_BYTES_MAX: u64 = 1 << 20;
 
 /// docker-registry withholds an OCI manifest from clients that do not name its type.
-const ACCEPTED: &str = "application/vnd.oci.image.manifest.v1+json, */*";
+const ACCEPTED: &str = "application/vnd.oci.image.manifest.v1+json, \
+    application/vnd.docker.distribution.manifest.v2+json, */*";
 
 const HEAD_END: &[u8] = b"\r\n\r\n";
 
