@@ -14,7 +14,10 @@ pub(crate) fn run(program: &str, args: &[&str]) -> Result<()> {
     build("release", "chaos-tests", program)?;
     let mut path = target()?.join("release").join(program);
     // Without root, both only report that they need it, so skip the agent's build.
-    if fs::metadata("/proc/self")?.uid() == 0 {
+    let is_help = args
+        .iter()
+        .any(|arg| ["help", "--help", "-h"].contains(arg));
+    if fs::metadata("/proc/self")?.uid() == 0 && !is_help {
         if program == "bench" {
             build("shipped", "darter-agent", "darter")?;
             // The program takes the agent from its own directory.
