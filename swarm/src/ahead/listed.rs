@@ -28,8 +28,9 @@ pub(super) struct ListedManifest<C, T> {
     pub(super) layers: Vec<ListedLayer>,
     pub(super) template: Option<T>,
     pub(super) last_used: Instant,
-    /// The client's peak number of concurrent requests. `free_since` is when it dropped below that.
+    /// The client's peak number of concurrent requests.
     pub(super) peak: usize,
+    /// The time since which the client has had a free slot.
     pub(super) free_since: Option<Instant>,
 }
 
