@@ -1,13 +1,22 @@
 #!/bin/sh
-# Installs the Python programs that the recipes run: the newest releases, and two older ones of huggingface_hub.
+# Installs the programs that the recipes and the recordings run: the newest releases, two older ones of huggingface_hub,
+# and ollama. The recordings hold for these versions.
 set -eu
 install() {
     folder=/opt/darter-lab/$1
     shift
-    [ -x "$folder/bin/hf" ] && return
-    python3 -m venv "$folder"
-    "$folder/bin/pip" install --quiet "$@"
+    [ "$(cat "$folder/installed" 2>/dev/null)" = "$*" ] && return
+    case $1 in
+        ollama=*) rm -rf "$folder" && micromamba create --yes --quiet --prefix "$folder" --channel conda-forge "$@" ;;
+        *) python3 -m venv "$folder" && "$folder/bin/pip" install --quiet "$@" ;;
+    esac || exit
+    echo "$*" > "$folder/installed"
 }
-install newest huggingface_hub==2.8.0 boto3 uv
+install newest huggingface_hub==2.8.0 httpx2==2.18.2 boto3 pip==26.3.1 uv==0.13.15
 install hub-1.9 huggingface_hub==1.9.2
-install hub-0.36 huggingface_hub==0.36.0
+install hub-0.36 huggingface_hub==0.36.0 requests==2.34.2 urllib3==2.8.1
+if command -v micromamba > /dev/null; then
+    install ollama 'ollama=0.24.0=cpu*'
+else
+    echo 'micromamba is not installed, so the lab case "recordings" lacks ollama' >&2
+fi

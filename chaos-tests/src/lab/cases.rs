@@ -23,6 +23,7 @@ mod leases;
 mod loss;
 mod pulls;
 mod recipes;
+mod recordings;
 mod restart;
 mod rolling;
 mod runtimes;
@@ -88,6 +89,11 @@ pub(crate) const CASES: &[LabCase] = &[
         name: "direct",
         tools: BOTH,
         run: |world| Box::pin(direct::direct(world)),
+    },
+    LabCase {
+        name: "recordings",
+        tools: recordings::TOOLS,
+        run: |world| Box::pin(recordings::recordings(world)),
     },
     LabCase {
         name: "docker",

@@ -128,7 +128,7 @@ impl Containerd {
     }
 
     /// Builds a `ctr` command. It runs inside the host because `ctr` fetches images itself.
-    fn ctr<'a>(&self, args: impl IntoIterator<Item = &'a str>) -> Invocation {
+    pub(crate) fn ctr<'a>(&self, args: impl IntoIterator<Item = &'a str>) -> Invocation {
         self.etc
             .run("ctr")
             .arg("--address")

@@ -52,7 +52,7 @@ impl Containers {
         })
     }
 
-    fn run(&self) -> Invocation {
+    pub(crate) fn run(&self) -> Invocation {
         let run = self
             .etc
             .run(self.tool.program())

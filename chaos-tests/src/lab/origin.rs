@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 
 pub(crate) use ledger::{Coverage, Response};
-pub(crate) use serve::serve;
+pub(crate) use serve::{parse_range, serve};
 
 use super::command::wait_for;
 use super::daemon::Daemon;

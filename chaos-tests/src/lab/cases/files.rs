@@ -25,7 +25,7 @@ const PORT: u16 = 8000;
 const SHARE_MAX: f64 = 1.02;
 
 /// The metadata that makes a zip file a wheel (PyPA's binary distribution format).
-const WHEEL: [(&str, &str); 3] = [
+pub(super) const WHEEL: [(&str, &str); 3] = [
     (
         "METADATA",
         "Metadata-Version: 2.1\nName: big\nVersion: 1.0\n",
@@ -134,7 +134,7 @@ pub(super) fn compare(file: &Path, folders: &[PathBuf]) -> Result<()> {
 }
 
 /// Writes a wheel that installs `bytes` of noise.
-async fn write_wheel(parts: &Path, bytes: usize, wheel: &Path) -> Result<()> {
+pub(super) async fn write_wheel(parts: &Path, bytes: usize, wheel: &Path) -> Result<()> {
     let about = parts.join("big-1.0.dist-info");
     fs::create_dir_all(&about)?;
     for (name, text) in WHEEL {

@@ -188,7 +188,7 @@ fn stream(
 
 /// Parses and clips `bytes=a-b`, `bytes=a-` or `bytes=-n`. Returns `None` for any other or
 /// unsatisfiable range.
-fn parse_range(range: &str, length: u64) -> Option<Range<u64>> {
+pub(crate) fn parse_range(range: &str, length: u64) -> Option<Range<u64>> {
     let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;
     let range = match (first, last) {
         ("", last) => length.saturating_sub(last.parse().ok()?)..length,
