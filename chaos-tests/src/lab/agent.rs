@@ -80,6 +80,7 @@ impl LabAgent {
             "node": {"name": host.name, "cluster": "lab", "advertise": host.address.to_string()},
             // The lab must run on a nearly full disk too.
             "cache": {"dir": dir.join("cache"), "min_free": "1%"},
+            "endpoints": {"hf": null, "pypi": null},
             "registry_mirror": {"remote": format!("{scheme}://{}", registry.name)},
             "hijack": {
                 "cert": dir.join("ca.crt"),
