@@ -58,7 +58,7 @@ pub struct RecordedScene {
     /// The result for the program's user.
     pub outcome: SceneOutcome,
     /// The requests to all hosts, in order.
-    pub requests: Vec<RecordedRequest>,
+    pub requests: Vec<SceneRequest>,
 }
 
 /// The result of a pull or download.
@@ -74,7 +74,7 @@ pub enum SceneOutcome {
 
 /// A request and the fate of its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RecordedRequest {
+pub struct SceneRequest {
     /// The HTTP method.
     pub method: String,
     /// The host's role: `source`, `token`, `storage` or `mirror`.
@@ -126,7 +126,7 @@ impl Recording {
         else {
             return None;
         };
-        requests.push(RecordedRequest {
+        requests.push(SceneRequest {
             method: method.to_owned(),
             host: host.to_owned(),
             path: path.to_owned(),
@@ -150,7 +150,7 @@ impl SceneOutcome {
     }
 }
 
-impl RecordedRequest {
+impl SceneRequest {
     /// Returns the first value of a header, given its name in lower case.
     pub fn header(&self, name: &str) -> Option<&str> {
         let found = self.headers.iter().find(|(known, _)| known == name);
@@ -192,7 +192,7 @@ impl fmt::Display for RecordedScene {
     }
 }
 
-impl fmt::Display for RecordedRequest {
+impl fmt::Display for SceneRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let cut = if self.is_cut { " cut" } else { "" };
         write!(f, "{} {} {}", self.method, self.host, self.path)?;

@@ -25,7 +25,7 @@ use crate::lab::image::{LabImage, noise, sha256};
 use crate::lab::netns::Host;
 use crate::lab::origin::parse_range;
 use crate::lab::server;
-use crate::recording::RecordedRequest;
+use crate::recording::SceneRequest;
 
 /// The hosts' roles. Each has its own address, since clients compare hosts before they follow a
 /// redirect with a credential.
@@ -63,7 +63,7 @@ struct SceneState {
     content: String,
     /// Values that vary, each with its placeholder.
     placeholders: Vec<(String, String)>,
-    requests: Mutex<Vec<RecordedRequest>>,
+    requests: Mutex<Vec<SceneRequest>>,
 }
 
 /// A response's status, headers and body.
@@ -125,13 +125,13 @@ impl SceneSource {
 
     /// Returns the requests so far. A runtime fetches the config beside the layer and abandons it
     /// on a failure. So the config comes first, and is left out of a scene with a fault.
-    pub(super) fn requests(&self) -> Vec<RecordedRequest> {
+    pub(super) fn requests(&self) -> Vec<SceneRequest> {
         let requests = self.state.requests.lock();
         let mut requests = requests.unwrap_or_else(PoisonError::into_inner).clone();
         if self.state.kind == SceneKind::Registry {
             let has_fault = self.state.scene.fault.is_some();
             requests.retain(|request| !(has_fault && request.path.contains("{config}")));
-            let is_blob = |request: &RecordedRequest| request.path.contains("/blobs/");
+            let is_blob = |request: &SceneRequest| request.path.contains("/blobs/");
             if let Some(first) = requests.iter().position(is_blob).filter(|_| !has_fault) {
                 requests[first..].sort_by_key(|request| request.path.contains("{layer}"));
             }
@@ -253,7 +253,7 @@ impl SceneState {
             .collect();
         // docker sends its `Accept` lines in a random order.
         headers.sort();
-        requests.push(RecordedRequest {
+        requests.push(SceneRequest {
             method: request.method().to_string(),
             host: role.to_owned(),
             path: path_shape(&self.generalise(&request.uri().to_string())),
