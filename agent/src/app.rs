@@ -83,7 +83,7 @@ const _: () = {
 type PeerNetwork = (Arc<Gossip>, Transport);
 
 /// A running agent.
-struct RunningAgent {
+pub struct RunningAgent {
     /// The time that clients get to finish at shutdown.
     drain: Duration,
     metrics: Arc<Metrics>,
@@ -154,8 +154,31 @@ pub async fn run(
 }
 
 impl RunningAgent {
+    /// Starts an agent on the current runtime, without signal handlers. One process can run many.
+    ///
+    /// # Errors
+    /// Fails if a component cannot start.
+    pub async fn start(config: &Config) -> anyhow::Result<Self> {
+        start::start(config, InheritedListeners::new()).await
+    }
+
+    /// Returns the agent's metrics.
+    #[must_use]
+    pub fn metrics(&self) -> &Metrics {
+        &self.metrics
+    }
+
+    /// Stops without a goodbye, which the other members cannot tell from a crash.
+    pub async fn vanish(self) {
+        if let Some((gossip, transport)) = &self.peers {
+            gossip.vanish().await;
+            transport.close().await;
+        }
+        self.stop().await;
+    }
+
     /// Leaves the cluster, drains clients and peers, and closes everything.
-    async fn stop(self) {
+    pub async fn stop(self) {
         let AgentTasks {
             stop_clients,
             client_tasks,

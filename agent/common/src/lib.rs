@@ -1,6 +1,7 @@
 //! Utilities shared by the agent's crates.
 //!
-//! - Runtime support: [`metrics`], [`rate`] limits and a [`lock`] that ignores poisoning.
+//! - Runtime support: [`metrics`], [`rate`] limits, the [`clock`] and a [`lock`] that ignores
+//!   poisoning.
 //! - Output: [`readable`] text, the [`terminal`], a rotating [`log_file`] and the program's
 //!   [`version`].
 //! - Networking: [`host`] names, darter's own [`headers`], one-off [`http`] requests and the
@@ -9,6 +10,7 @@
 //!
 //! Code that only one crate needs does not belong here.
 
+pub mod clock;
 pub mod headers;
 pub mod host;
 pub mod http;

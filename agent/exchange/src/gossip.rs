@@ -310,6 +310,11 @@ impl Gossip {
             tracing::warn!("other members may not have been notified that this node is leaving");
         }
     }
+
+    /// Falls silent without telling the other members.
+    pub async fn vanish(&self) {
+        self.task.lock().await.take();
+    }
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Instant;
 
+use darter_common::clock;
 use darter_common::metrics::Metrics;
 use darter_store::Store;
 use darter_swarm::membership::MembershipEvent;
@@ -138,7 +139,7 @@ impl NodeLoop {
         reach: watch::Sender<Reachability>,
         metrics: Arc<Metrics>,
     ) -> Self {
-        let now = Instant::now();
+        let now = clock::now();
         Self {
             node: Node::new(view.me(), Tuning::DEFAULT, rand::random(), now),
             view,
@@ -168,7 +169,7 @@ impl NodeLoop {
                 Some(()) = roster_change(&mut inputs.roster) => LoopEvent::Roster,
                 () = &mut timer => LoopEvent::Timeout,
             };
-            let began = Instant::now();
+            let began = clock::now();
             self.handle(event);
             self.carry_out();
             self.end_pulls();
@@ -180,7 +181,7 @@ impl NodeLoop {
             self.metrics.node_events.inc();
             self.metrics
                 .node_busy_seconds
-                .inc_by(began.elapsed().as_secs_f64());
+                .inc_by(clock::since(began).as_secs_f64());
         }
     }
 
@@ -201,7 +202,7 @@ impl NodeLoop {
         let step = NodeStep {
             node: &mut self.node,
             view: &self.view,
-            now: Instant::now(),
+            now: clock::now(),
         };
         Some((self.pulls.get_mut(task)?, step))
     }
@@ -212,7 +213,7 @@ impl NodeLoop {
                 let task = start.task;
                 self.watches.push(pull.watch());
                 self.pulls.insert(task, *pull);
-                self.node.begin(*start, &*self.view, Instant::now());
+                self.node.begin(*start, &*self.view, clock::now());
                 self.changed.insert(task);
             }
             PullInput::Event(id, event) => {
@@ -227,7 +228,7 @@ impl NodeLoop {
     }
 
     fn handle_timeout(&mut self) {
-        let now = Instant::now();
+        let now = clock::now();
         self.node.handle_timeout(&*self.view, now);
         if now >= self.next_review {
             self.next_review = now + times::PULSE / 2;
@@ -240,7 +241,7 @@ impl NodeLoop {
 
     fn handle_gossip(&mut self, event: MembershipEvent) {
         match event {
-            MembershipEvent::Down(member) => self.node.handle_member_down(member, Instant::now()),
+            MembershipEvent::Down(member) => self.node.handle_member_down(member, clock::now()),
             // A member that has removed a blob is no longer a source for it.
             MembershipEvent::Event(signed) => {
                 if let EventBody::Remove { task } = signed.event.body {
@@ -254,7 +255,7 @@ impl NodeLoop {
 
     fn handle_roster(&mut self) {
         self.node.home().set_zones(self.view.zones());
-        self.node.handle_members(&*self.view, Instant::now());
+        self.node.handle_members(&*self.view, clock::now());
     }
 
     fn carry_out(&mut self) {

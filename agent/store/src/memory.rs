@@ -9,6 +9,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use darter_common::clock;
 use darter_common::lock::lock;
 use darter_tracker::PieceIndex;
 use lru::LruCache;
@@ -79,7 +80,7 @@ impl PieceCache {
             key,
             CachedPiece {
                 piece,
-                last_used: Instant::now(),
+                last_used: clock::now(),
             },
         );
         cache.bytes += bytes;
@@ -93,7 +94,7 @@ impl PieceCache {
     pub(super) fn get(&self, blob: BlobId, piece: PieceIndex) -> Option<VerifiedPiece> {
         let mut cache = lock(&self.cache);
         let entry = cache.pieces.get_mut(&(blob, piece))?;
-        entry.last_used = Instant::now();
+        entry.last_used = clock::now();
         Some(entry.piece.clone())
     }
 

@@ -5,8 +5,9 @@
 //! verified when they are read.
 
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use darter_common::clock;
 use darter_common::lock::lock;
 use darter_common::rate::RateLimit;
 
@@ -52,7 +53,7 @@ impl Store {
 
     /// Returns the next complete, unused blob that is due, and marks it as scrubbed.
     fn next_due(&self, interval: Duration) -> Option<Weak<Blob>> {
-        let now = Instant::now();
+        let now = clock::now();
         let index = lock(&self.index);
         let idle = index
             .values()

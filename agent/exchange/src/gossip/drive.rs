@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use darter_common::clock::now;
 use darter_common::metrics::{self, Metrics};
 use darter_common::route;
 use darter_discovery::Seeds;
@@ -73,11 +74,6 @@ pub(super) struct GossipLoop {
     families_checked_at: Option<Instant>,
     foreign_logged: Option<Instant>,
     foreign_count: u64,
-}
-
-/// Reads the runtime's clock, which tests can advance.
-fn now() -> Instant {
-    tokio::time::Instant::now().into_std()
 }
 
 /// Returns how far an epoch, which is a start time, is ahead of this host's clock. Returns `None`

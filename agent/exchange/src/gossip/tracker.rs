@@ -5,8 +5,8 @@ pub mod tags;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Instant;
 
+use darter_common::clock;
 use darter_common::metrics::Metrics;
 use darter_swarm::node::{NodeView as _, Reachability};
 use darter_swarm::wire::{Call, Reply};
@@ -61,7 +61,7 @@ impl GossipTracker {
     #[must_use]
     pub fn homes(&self, task: &TaskId) -> Vec<NodeId> {
         let reach = self.reach.borrow().clone();
-        reach.homes(self.view.me(), task, &*self.view, Instant::now())
+        reach.homes(self.view.me(), task, &*self.view, clock::now())
     }
 
     /// Connects to the homes of tasks that may be requested soon, so that the first call needs no
@@ -89,7 +89,7 @@ impl GossipTracker {
     /// registry for a while.
     #[must_use]
     pub fn is_isolated(&self) -> bool {
-        self.reach.borrow().isolation.is_isolated(Instant::now())
+        self.reach.borrow().isolation.is_isolated(clock::now())
     }
 
     /// Returns how many times this node has isolated itself.
@@ -102,7 +102,7 @@ impl GossipTracker {
     /// is due.
     pub async fn isolation_over(&self) {
         let mut reach = self.reach.clone();
-        let isolated = |reach: &Reachability| reach.isolation.is_isolated(Instant::now());
+        let isolated = |reach: &Reachability| reach.isolation.is_isolated(clock::now());
         loop {
             let until = reach
                 .wait_for(isolated)

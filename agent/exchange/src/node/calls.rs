@@ -1,8 +1,8 @@
 //! Sends this node's calls to homes, and returns the replies to the node.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
+use darter_common::clock;
 use darter_swarm::node::RequestNumber;
 use darter_swarm::times;
 use darter_swarm::wire::{Call, Reply};
@@ -48,7 +48,7 @@ impl OpenCalls {
 
 impl NodeLoop {
     pub(super) fn handle_tracker_event(&mut self, event: TrackerEvent) {
-        let now = Instant::now();
+        let now = clock::now();
         match event {
             TrackerEvent::Call(home, call, caller) => {
                 let number = self.node.expect_reply(home, &*self.view, now);
@@ -68,7 +68,7 @@ impl NodeLoop {
     }
 
     pub(super) fn handle_call_outcome(&mut self, outcome: CallOutcome) {
-        let (number, now) = (outcome.number, Instant::now());
+        let (number, now) = (outcome.number, clock::now());
         match outcome.reply {
             Ok(mut reply) => {
                 if let Some((pull, step)) = outcome.task.and_then(|task| self.pull(&task)) {
@@ -100,9 +100,7 @@ impl NodeLoop {
 
     fn send_call(&mut self, home: NodeId, task: Option<TaskId>, number: RequestNumber, call: Call) {
         let reply = if home == self.node.id() {
-            let reply = self
-                .node
-                .answer_call(home, call, &*self.view, Instant::now());
+            let reply = self.node.answer_call(home, call, &*self.view, clock::now());
             Either::Left(ready(Ok(reply)))
         } else {
             let view = self.view.clone();

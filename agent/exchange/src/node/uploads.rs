@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::time::Instant;
 
+use darter_common::clock;
 use darter_swarm::node::SessionAnswer;
 use darter_swarm::upload::Ticket;
 use darter_swarm::wire::Offer;
@@ -59,7 +59,7 @@ impl UploadSignals {
 
 impl NodeLoop {
     pub(super) fn handle_peer_request(&mut self, request: PeerRequest) {
-        let (node, view, now) = (&mut self.node, &*self.view, Instant::now());
+        let (node, view, now) = (&mut self.node, &*self.view, clock::now());
         match request {
             PeerRequest::Call(peer, call, reply) => {
                 drop(reply.send(node.answer_call(peer, *call, view, now)));
@@ -98,7 +98,7 @@ impl NodeLoop {
         let task = theirs.task;
         match self
             .node
-            .answer_offer(peer, theirs, &*self.view, Instant::now())
+            .answer_offer(peer, theirs, &*self.view, clock::now())
         {
             SessionAnswer::Open(ours) => {
                 let pull = self.pulls.get_mut(&task)?;
