@@ -220,6 +220,12 @@ impl Preheats {
         })
     }
 
+    /// Returns the URL of the hub that models come from.
+    #[must_use]
+    pub fn hub(&self) -> Option<String> {
+        self.hub.as_ref().map(Uri::to_string)
+    }
+
     /// Starts a preheat, unless an identical one is running or finished recently.
     ///
     /// # Errors

@@ -8,3 +8,7 @@ pub const FILE_MARK: HeaderName = HeaderName::from_static("darter-file");
 
 /// The URL at which the client of a marked request can follow its progress.
 pub const FILE_PROGRESS: HeaderName = HeaderName::from_static("darter-progress");
+
+/// The URL of an agent's model hub. An agent sends it in response to an `OPTIONS *` that has this
+/// header, with any value.
+pub const HUB_NAME: HeaderName = HeaderName::from_static("darter-hub");

@@ -8,6 +8,7 @@
 //! See `file` for how files are served.
 
 mod listing;
+mod name;
 mod seen;
 
 use darter_common::metrics::MissReason;

@@ -311,6 +311,9 @@ impl Proxy {
         if request.method() == Method::CONNECT && !conn.endpoints_only {
             return self.connect(request, conn).await;
         }
+        if let Some(response) = self.name_hub(&request, conn) {
+            return Ok(response);
+        }
         let target = self.request_target(&request, conn)?;
         if matches!(target, RequestTarget::Hub(_) | RequestTarget::Index(_))
             && let Ok(source) = self.upstream.origin_of(target.url())

@@ -387,6 +387,7 @@ impl AdminState {
             "/api/v1/pulls" => json(&self.pulls.ended()),
             "/api/v1/missed" => json(&missed::views(self.metrics.misses.all())),
             "/api/v1/tunnels" => json(&self.metrics.tunnels.hosts()),
+            "/api/v1/hub" => json(&serde_json::json!({"url": self.preheats.hub()})),
             "/api/v1/holdings" => json(&self.holdings()),
             "/api/v1/homes" => match self.homes(request.uri().query()) {
                 Some(homes) => json(&homes),

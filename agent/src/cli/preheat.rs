@@ -11,12 +11,13 @@ use darter_common::readable::ByteSize;
 use darter_config::{KEEP_MAX, host};
 use darter_exchange::command::NodeSelector;
 use darter_images::ImageName;
+use darter_tools::hub::UserHub;
 use http::Method;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
 use super::agent::AdminArgs;
-use super::print;
+use super::{complain, print};
 
 /// The interval between progress polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -72,20 +73,15 @@ struct ImageLocation {
 /// Fails if the agent is unreachable, refuses or fails. Downloaded data stays in the cache. Also
 /// fails, before sending anything, if a secret would go to another host unencrypted.
 pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
-    let mut secrets = Vec::new();
+    let (mut secrets, mut hub) = (Vec::new(), None);
     let mut request = if args.what.starts_with("http://") || args.what.starts_with("https://") {
         json!({"type": "file", "url": args.what})
     } else if args.what.starts_with(model::SCHEME) {
         args.what.parse::<Model>().map_err(anyhow::Error::msg)?;
-        let token = std::env::var("HF_TOKEN")
-            .ok()
-            .filter(|token| !token.is_empty());
-        secrets.extend(token.is_some().then_some("the token in HF_TOKEN"));
-        let headers: BTreeMap<&str, String> = token
-            .map(|token| ("Authorization", format!("Bearer {token}")))
-            .into_iter()
-            .collect();
-        json!({"type": "model", "url": args.what, "headers": headers})
+        let user = UserHub::from_environment().map_err(anyhow::Error::msg)?;
+        secrets.extend(user.authorization.as_ref().map(|_| "the token in HF_TOKEN"));
+        hub = Some(user);
+        json!({"type": "model", "url": args.what})
     } else {
         let image = image(&args.what)
             .with_context(|| format!("'{}' is neither an image nor a URL", args.what))?;
@@ -102,6 +98,9 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
     secrets.extend(args.agent.token_file.is_some().then_some("the admin token"));
     if !args.unencrypted {
         ensure_secrets_stay_local(args.agent.admin, &secrets)?;
+    }
+    if let Some(hub) = hub {
+        request["headers"] = json!(hub_headers(hub, &args.agent).await?);
     }
     if let Some(nodes) = &args.nodes {
         request["nodes"] = nodes.to_string().into();
@@ -168,6 +167,21 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
             }
         }
     }
+}
+
+/// Returns the headers for the agent's hub, which include the user's token only if it is for that
+/// hub.
+async fn hub_headers(
+    mut user: UserHub,
+    agent: &AdminArgs,
+) -> anyhow::Result<BTreeMap<&'static str, String>> {
+    let (_, hub) = agent.call(Method::GET, "/api/v1/hub", &Value::Null).await?;
+    let warning = user.delegate(hub["url"].as_str()).await;
+    if let Some(warning) = warning.map_err(anyhow::Error::msg)? {
+        complain(&warning);
+    }
+    let header = user.authorization.map(|it| ("Authorization", it));
+    Ok(header.into_iter().collect())
 }
 
 /// Refuses to send secrets to another host, because the admin port uses plain HTTP.

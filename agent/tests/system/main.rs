@@ -12,6 +12,7 @@
 
 mod browser;
 mod member;
+mod models;
 mod stage;
 mod wait;
 mod wire;

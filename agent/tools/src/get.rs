@@ -88,7 +88,7 @@ impl<'a> GetContext<'a> {
         options: &'a GetOptions,
         caller: &str,
     ) -> anyhow::Result<Self> {
-        let upstream = trust::upstream(options, &source.url)?;
+        let upstream = trust::upstream(options, source)?;
         let total = options.totallimit.filter(|total| *total > 0);
         let share = total.map(|total| {
             let home = home(options)?;
@@ -96,7 +96,9 @@ impl<'a> GetContext<'a> {
                 .with_context(|| format!("cannot share --totallimit in {}", home.display()))
         });
         let agent = match &options.agent {
+            _ if source.is_endpoint(&options.agent) => Err(BypassReason::Endpoint),
             _ if needs_direct_connection(options) => Err(BypassReason::Asked),
+            AgentChoice::At(address) if source.is_hidden_from(address) => Err(BypassReason::Asked),
             AgentChoice::At(address) => Ok(address.clone()),
             AgentChoice::None => Err(BypassReason::NoAgent),
         };
@@ -225,15 +227,19 @@ pub fn run(args: &GetArgs) -> LocalBoxFuture<'_, ExitCode> {
         for line in warnings(options) {
             terminal::complain(line);
         }
-        let call = match GetContext::new(source, options, "") {
+        let source = match source.resolve(&options.agent).await {
+            Ok(source) => source,
+            Err(error) => return terminal::fail(&format!("{error:#}")),
+        };
+        let call = match GetContext::new(&source, options, "") {
             Ok(call) => call,
             Err(error) => return terminal::fail(&format!("{error:#}")),
         };
         let style = DisplayMode::choose(*quiet);
         match &source.model {
-            Some(model) => model::run(call, model, style).await,
-            None if *recursive => index::run(call, &source.url, style).await,
-            None => run_single(call, &source.url, style).await,
+            Some((hub, model)) if model.file.is_none() => model::run(call, hub, model, style).await,
+            _ if *recursive => index::run(call, &source.url, style).await,
+            _ => run_single(call, &source.url, style).await,
         }
     })
 }
@@ -328,9 +334,9 @@ fn result_line(
         (Some(BypassReason::Broken | BypassReason::Wrong), _) => {
             "the last of it from the source".to_owned()
         }
-        (Some(_), _) => "from the source".to_owned(),
         (None, Some(share)) => format!("{share} % from peers"),
-        (None, None) => "through the agent".to_owned(),
+        (None | Some(BypassReason::Endpoint), _) => "through the agent".to_owned(),
+        (Some(_), _) => "from the source".to_owned(),
     };
     let (path, size, seconds) = (
         target.path().display(),

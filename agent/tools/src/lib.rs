@@ -1,8 +1,9 @@
 //! The commands that run outside the agent. [`get`] implements `darter get` and `dfget`, [`demo`]
 //! runs a cluster and a registry on one machine, and [`client`] simulates a container runtime.
 //!
-//! They talk to an agent like any other client.
+//! They talk to an agent like any other client. [`hub`] decides which model hub a command asks.
 
 pub mod client;
 pub mod demo;
 pub mod get;
+pub mod hub;

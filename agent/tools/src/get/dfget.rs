@@ -213,7 +213,7 @@ impl DfgetCode {
 /// Returns v1's code for the reason that the source was used.
 fn reason(bypass: Option<BypassReason>) -> u32 {
     match bypass {
-        None => 0,
+        None | Some(BypassReason::Endpoint) => 0,
         Some(BypassReason::Unreached) => 1,
         Some(BypassReason::Wrong) => 2,
         Some(BypassReason::Broken) => 3,
@@ -354,9 +354,10 @@ impl Dfget {
         } else {
             format!(" ({})", self.callsystem)
         };
-        let call = GetContext::new(source, &self.options, &caller);
-        let mut call =
-            call.map_err(|error| DfgetError(DfgetCode::Prepare, 0, format!("{error:#}")))?;
+        let unprepared = |error| DfgetError(DfgetCode::Prepare, 0, format!("{error:#}"));
+        let source = source.resolve(&self.options.agent).await;
+        let source = &source.map_err(unprepared)?;
+        let mut call = GetContext::new(source, &self.options, &caller).map_err(unprepared)?;
         if self.pattern == Pattern::Source {
             call.bypass_agent();
         }

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
-use darter_common::model::{self, LIST_BYTES_MAX, Model, ModelListing};
+use darter_common::model::{LIST_BYTES_MAX, Model, ModelListing};
 use darter_tracker::Digest;
 use http::Method;
 use http_body_util::{BodyExt as _, Limited};
@@ -22,12 +22,7 @@ use super::check::ExpectedChecksum;
 use super::index::{self, FileCounts};
 use super::{GetContext, bounded, name};
 use crate::demo::progress::DisplayMode;
-
-/// The variable that selects another hub, as in the hub's own tools.
-const ENDPOINT: &str = "HF_ENDPOINT";
-
-/// The variable with the access token, as in the hub's own tools.
-pub(super) const TOKEN: &str = "HF_TOKEN";
+use crate::hub::TOKEN;
 
 /// The timeout for the file list.
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,25 +30,13 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The buffer size for hashing a file.
 const READ_BYTES: usize = 1 << 20;
 
-/// Returns the hub from the environment. A local one is ignored: it is the agent, which is used
-/// anyway.
-pub(super) fn hub() -> String {
-    let named = std::env::var(ENDPOINT)
-        .ok()
-        .and_then(|named| named.parse::<Url>().ok());
-    let is_elsewhere = |hub: &Url| match hub.host() {
-        Some(url::Host::Domain(name)) => name != "localhost",
-        Some(url::Host::Ipv4(ip)) => !ip.is_loopback(),
-        Some(url::Host::Ipv6(ip)) => !ip.is_loopback(),
-        None => false,
-    };
-    named
-        .filter(is_elsewhere)
-        .map_or_else(|| model::HUB.to_owned(), String::from)
-}
-
 /// `darter get hf://ORG/MODEL`.
-pub(super) async fn run(mut call: GetContext<'_>, model: &Model, style: DisplayMode) -> ExitCode {
+pub(super) async fn run(
+    mut call: GetContext<'_>,
+    hub: &Url,
+    model: &Model,
+    style: DisplayMode,
+) -> ExitCode {
     let name = model.to_string();
     let folder = call
         .options
@@ -62,7 +45,7 @@ pub(super) async fn run(mut call: GetContext<'_>, model: &Model, style: DisplayM
         .unwrap_or_else(|| PathBuf::from(name.rsplit('/').next().unwrap_or(".")));
     let (timeout, mut count) = (call.options.timeout, FileCounts::default());
     let outcome = bounded(
-        fetch_all(&mut call, model, &folder, style, &mut count),
+        fetch_all(&mut call, hub.as_str(), model, &folder, style, &mut count),
         timeout,
     )
     .await;
@@ -71,16 +54,16 @@ pub(super) async fn run(mut call: GetContext<'_>, model: &Model, style: DisplayM
 
 async fn fetch_all(
     call: &mut GetContext<'_>,
+    hub: &str,
     model: &Model,
     folder: &Path,
     style: DisplayMode,
     count: &mut FileCounts,
 ) -> anyhow::Result<()> {
-    let hub = hub();
-    let list = list(call, model, &hub).await?;
+    let list = list(call, model, hub).await?;
     for file in &list.siblings {
         let url = model
-            .url(&hub, list.sha.as_deref(), &file.path)
+            .url(hub, list.sha.as_deref(), &file.path)
             .and_then(|url| url.to_string().parse().ok());
         let url: Url = url.with_context(|| format!("{model} has a file without a valid URL"))?;
         let parts: Option<PathBuf> = file.path.split('/').map(name::plain).collect();

@@ -11,6 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::ArgAction;
 use darter_common::model::{self, Model};
+use darter_common::terminal;
 use darter_config::{quantity, scalar};
 use http::header::{ACCEPT_ENCODING, AUTHORIZATION, HOST, HeaderMap, HeaderValue, USER_AGENT};
 use percent_encoding::percent_decode_str;
@@ -18,8 +19,8 @@ use url::Url;
 
 use super::check::ExpectedChecksum;
 use super::headers::{self, Header};
-use super::model::{TOKEN, hub};
 use super::netrc;
+use crate::hub::{self, UserHub};
 
 /// The default address of an agent's proxy.
 const AGENT: &str = "127.0.0.1:65001";
@@ -201,8 +202,8 @@ impl FromStr for AgentChoice {
 #[derive(Clone)]
 pub struct SourceUrl {
     pub(super) url: Url,
-    /// Set for a whole model. `url` is then its file list.
-    pub(super) model: Option<Model>,
+    /// Set for a model, with its hub. `url` is then its file list, or the one file that it names.
+    pub(super) model: Option<(Url, Model)>,
     /// The user name from the URL, whose password may be in a netrc file.
     user: Option<String>,
     authorization: Option<HeaderValue>,
@@ -225,7 +226,7 @@ impl FromStr for SourceUrl {
 
     fn from_str(text: &str) -> Result<Self, String> {
         if text.trim().starts_with(model::SCHEME) {
-            return Self::from_model(text.trim().parse()?);
+            return Self::from_model(text.trim().parse()?, &UserHub::from_environment()?);
         }
         let wrong = || "expected a URL such as https://example.org/file".to_owned();
         let mut url = Url::parse(text.trim()).map_err(|_| wrong())?;
@@ -254,28 +255,55 @@ impl FromStr for SourceUrl {
 }
 
 impl SourceUrl {
-    /// Creates a source for a model or one of its files, with the token from the environment.
-    fn from_model(model: Model) -> Result<Self, String> {
-        let hub = hub();
+    /// Creates a source for a model or one of its files.
+    fn from_model(model: Model, user: &UserHub) -> Result<Self, String> {
+        let hub: Self = user.url().parse()?;
+        let base = hub.url.as_str();
         let url = model
             .file
             .as_ref()
-            .map_or_else(|| model.list(&hub), |file| model.url(&hub, None, file));
+            .map_or_else(|| model.list(base), |file| model.url(base, None, file));
         let url = url
             .and_then(|url| url.to_string().parse().ok())
             .ok_or("invalid hub URL")?;
-        let token = std::env::var(TOKEN).ok().filter(|token| !token.is_empty());
-        let mut authorization =
-            token.and_then(|token| HeaderValue::try_from(format!("Bearer {token}")).ok());
-        authorization
-            .iter_mut()
-            .for_each(|value| value.set_sensitive(true));
+        let token = user.authorization.as_ref();
+        let mut token = token.and_then(|token| HeaderValue::try_from(token).ok());
+        token.iter_mut().for_each(|value| value.set_sensitive(true));
         Ok(Self {
             url,
-            model: Some(model).filter(|model| model.file.is_none()),
-            user: None,
-            authorization,
+            model: Some((hub.url, model)),
+            user: hub.user,
+            authorization: hub.authorization.or(token),
         })
+    }
+
+    /// Returns this source, or the same model at the agent's hub if the user named no hub.
+    pub(super) async fn resolve(&self, agent: &AgentChoice) -> anyhow::Result<Self> {
+        let (Some((_, model)), AgentChoice::At(agent)) = (&self.model, agent) else {
+            return Ok(self.clone());
+        };
+        let mut user = UserHub::from_environment().map_err(anyhow::Error::msg)?;
+        if let Some(warning) = user.follow_agent(agent).await {
+            terminal::complain(&warning);
+        }
+        Self::from_model(model.clone(), &user).map_err(anyhow::Error::msg)
+    }
+
+    /// Returns whether this is a model at an agent's `/hf`.
+    pub(super) fn is_endpoint(&self, agent: &AgentChoice) -> bool {
+        let agent = match agent {
+            AgentChoice::At(address) => Some(address.as_str()),
+            AgentChoice::None => None,
+        };
+        let hub = self.model.as_ref().map(|(hub, _)| hub);
+        hub.is_some_and(|hub| hub::is_agent(hub, agent))
+    }
+
+    /// Returns whether this is a model on loopback, where a remote agent would find another hub.
+    pub(super) fn is_hidden_from(&self, agent: &str) -> bool {
+        self.model.is_some()
+            && hub::is_loopback(&hub::address(&self.url))
+            && !hub::is_loopback(agent)
     }
 }
 

@@ -33,6 +33,8 @@ pub(super) enum BypassReason {
     Asked,
     /// The user passed `--agent none`.
     NoAgent,
+    /// The source is an agent's `/hf`, so it needs no proxy and has no fallback.
+    Endpoint,
     /// The agent is unreachable.
     Unreached,
     /// The agent returned an error status.
@@ -141,7 +143,7 @@ impl Transfer<'_> {
                 }
             },
         };
-        if self.options.notbs {
+        if self.options.notbs && bypass != BypassReason::Endpoint {
             return Err(TransferError::Forbidden { bypass, why });
         }
         (self.on_event)(&TransferEvent::Source);

@@ -16,9 +16,8 @@ use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::{DigitallySignedStruct, Error, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
-use url::Url;
 
-use super::options::{AgentChoice, GetOptions};
+use super::options::{AgentChoice, GetOptions, SourceUrl};
 
 /// The default port of an agent's proxy.
 const AGENT_PORT: u16 = 65001;
@@ -63,7 +62,7 @@ impl ServerCertVerifier for InsecureVerifier {
 }
 
 /// Builds the client for direct requests to the source.
-pub(super) fn upstream(options: &GetOptions, url: &Url) -> anyhow::Result<Upstream> {
+pub(super) fn upstream(options: &GetOptions, source: &SourceUrl) -> anyhow::Result<Upstream> {
     let tls = if options.insecure {
         RegistryTls::verified_by(Arc::new(InsecureVerifier(
             default_provider().signature_verification_algorithms,
@@ -83,9 +82,15 @@ pub(super) fn upstream(options: &GetOptions, url: &Url) -> anyhow::Result<Upstre
             .and_then(|(_, port)| port.parse().ok()),
         AgentChoice::None => None,
     };
-    let listeners = vec![(Ipv6Addr::UNSPECIFIED, agent.unwrap_or(AGENT_PORT)).into()];
-    let proxies = Proxies::from_environment(&listeners);
-    let local_hosts: BTreeSet<_> = url
+    let (listeners, proxies) = if source.is_endpoint(&options.agent) {
+        (Vec::new(), Proxies::none())
+    } else {
+        let listeners = vec![(Ipv6Addr::UNSPECIFIED, agent.unwrap_or(AGENT_PORT)).into()];
+        let proxies = Proxies::from_environment(&listeners);
+        (listeners, proxies)
+    };
+    let local_hosts: BTreeSet<_> = source
+        .url
         .host_str()
         .and_then(|host| host.parse().ok())
         .into_iter()
