@@ -412,9 +412,9 @@ impl Downloader {
         self.advance(now);
     }
 
-    /// Allows registry requests again, because a client with different credentials has arrived.
+    /// Allows registry requests at once, because they are now made for another client.
     pub fn handle_origin_offered(&mut self, now: Instant) {
-        self.origin.clear_refusal();
+        self.origin.clear_failures();
         self.advance(now);
     }
 

@@ -118,7 +118,7 @@ pub struct PullPieceRequest {
     /// Whether the caller can fetch from the registry: it has a free request slot and valid client
     /// credentials.
     pub can_fetch: bool,
-    /// The caller's registry. Set after the home has reported a pause of a different registry.
+    /// The caller's registry. Pauses and pending responses of other registries do not delay it.
     pub registry: Added<RegistryTag>,
 }
 

@@ -41,6 +41,7 @@ mod segments;
 
 use std::fmt;
 use std::ops::Range;
+use std::time::Duration;
 
 use darter_tracker::TaskId;
 use http::HeaderMap;
@@ -54,6 +55,10 @@ pub use self::parts::tasks_of;
 pub use self::reader::BlobStream;
 use darter_store::StoreError;
 use darter_upstream::{BlobOrigin, Credential, OriginError, RedactedHeaders};
+
+/// How long the headers of a response wait for its first bytes. Until then, a client can be given
+/// the registry's own failure. Some clients give up after 5 s of silence.
+pub const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// An authorized client request.
 #[derive(Clone, Debug)]

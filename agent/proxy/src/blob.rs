@@ -6,11 +6,11 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::metrics::{FallbackReason, MissReason};
 use darter_common::readable::chain;
+pub(super) use darter_exchange::pull::FIRST_BYTES_TIMEOUT;
 use darter_exchange::pull::{BlobRequest, BlobStream, ClientIdentity, PullError, Pulls, TaskNames};
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{BlobOrigin, strip_hop_by_hop};
@@ -30,10 +30,6 @@ use super::body::{self, AnswerBody, BlobBody, CutError};
 use super::missed::mark_miss;
 use super::range::{self, RangeRequest};
 use super::respond::{self, Refusal};
-
-/// How long the headers wait for the first bytes, so that a failure can still fall back to the
-/// registry. The wait is short because some clients give up on a server that sends nothing.
-pub(super) const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Headers that make a request conditional. Such requests go to the registry, which knows its own
 /// validators.

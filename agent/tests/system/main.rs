@@ -48,6 +48,7 @@ mod limits;
 mod line;
 mod logs;
 mod manners;
+mod neighbours;
 mod outage;
 mod page;
 mod pieces;

@@ -4,7 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use darter_tracker::{Bitmap, Geometry, Lease, LeaseId, NodeId, PieceIndex, PieceRange};
+use darter_tracker::{
+    Bitmap, Geometry, Lease, LeaseId, NodeId, PieceIndex, PieceRange, RegistryTag,
+};
 
 use crate::patience::SilenceEstimator;
 use crate::times;
@@ -54,6 +56,8 @@ struct ActiveLease {
     /// Whether the fetcher reads the whole blob in one response, because its registry serves no
     /// ranges.
     whole: bool,
+    /// The registry that has not begun to respond to the fetcher.
+    awaits: Option<RegistryTag>,
 }
 
 impl Leases {
@@ -111,6 +115,29 @@ impl Leases {
             .values()
             .filter(productive)
             .any(|held| held.open.contains(piece) && !excluded.contains(&held.holder))
+    }
+
+    /// Records whether the fetcher of a lease is waiting for a registry to respond.
+    pub fn set_awaited(&mut self, id: LeaseId, registry: Option<RegistryTag>) {
+        if let Some(held) = self.active.get_mut(&id) {
+            held.awaits = registry;
+        }
+    }
+
+    /// The holder of each lease that has waited [`times::GONE`] for another registry than this one.
+    /// Such a lease holds up no member that uses `registry`.
+    pub fn stuck_elsewhere(
+        &self,
+        registry: Option<RegistryTag>,
+        now: Instant,
+    ) -> impl Iterator<Item = NodeId> + '_ {
+        let is_stuck = move |held: &&ActiveLease| {
+            let both = held.awaits.zip(registry);
+            both.is_some_and(|(theirs, ours)| theirs != ours)
+                && now >= held.last_piece_at + times::GONE
+        };
+        let stuck = self.active.values().filter(is_stuck);
+        stuck.map(|held| held.holder)
     }
 
     /// Whether `node` counts as silent, given its last sign of life.
@@ -202,6 +229,7 @@ impl Leases {
                 last_seen: now,
                 adopted: false,
                 whole: false,
+                awaits: None,
             },
         );
         Lease {

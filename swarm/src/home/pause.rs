@@ -1,7 +1,9 @@
 //! Registry backoffs that a task's members report to their home (429 or 503 with `Retry-After`).
 //!
-//! One fetcher sees the response, and no member should contact the registry until the pause ends.
-//! But a member can lie, and a false pause stalls the pull. One member's report therefore counts
+//! One fetcher sees the response, and no member with the same tag should contact the registry until
+//! the pause ends. A tag stands for a URL and a user, so other members continue.
+//!
+//! A member can lie, and a false pause stalls the pull. One member's report therefore counts
 //! for [`times::STALE`] and two members' for [`times::MEMORY`], once per [`times::WORK_MAX`].
 //! Reports from three members count in full, up to [`times::PAUSE_MAX`]. If a pause ends too early,
 //! other members get the same response and add their reports.

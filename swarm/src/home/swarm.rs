@@ -334,6 +334,10 @@ impl Swarm {
         let held = request
             .lease
             .map(|lease| self.leases.renew(lease, from, now).is_some());
+        if let Some(lease) = request.lease.filter(|_| held == Some(true)) {
+            let awaited = request.pause.0.map(|pause| pause.registry);
+            self.leases.set_awaited(lease, awaited);
+        }
         match request.pause.0.filter(|_| held == Some(true)) {
             Some(pause) if request.release => {
                 tracing::debug!(

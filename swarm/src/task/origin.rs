@@ -290,8 +290,8 @@ impl OriginRuns {
         }
     }
 
-    pub(super) fn clear_refusal(&mut self) {
-        self.refused = false;
+    pub(super) fn clear_failures(&mut self) {
+        (self.refused, self.not_before, self.failures) = (false, None, 0);
     }
 
     pub(super) fn refused(&self) -> bool {

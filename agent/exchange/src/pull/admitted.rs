@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use darter_common::lock::lock;
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
@@ -52,22 +52,40 @@ impl AdmittedClients {
 
 /// The claims of a token.
 #[derive(Deserialize)]
-struct TokenExpiry {
+struct TokenClaims {
     /// The expiry time, in seconds since 1970.
-    exp: u64,
+    exp: Option<u64>,
+    /// The user.
+    sub: Option<String>,
 }
 
-/// Returns the remaining lifetime of a client's token, if it is readable. Most registries issue
-/// JSON web tokens (RFC 7519).
+/// Returns the value of an `Authorization` header with this scheme.
+fn authorization<'a>(headers: &'a HeaderMap, scheme: &str) -> Option<&'a str> {
+    let (sent, value) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    sent.eq_ignore_ascii_case(scheme).then_some(value)
+}
+
+/// Reads a client's token without verifying it. Most registries issue JSON web tokens (RFC 7519).
+fn claims(headers: &HeaderMap) -> Option<TokenClaims> {
+    let claims = authorization(headers, "bearer")?.split('.').nth(1)?;
+    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()
+}
+
+/// Returns the remaining lifetime of a client's token, if it is readable.
 pub(super) fn expires_in(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
-    let (scheme, token) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
-    let claims = token
-        .split('.')
-        .nth(1)
-        .filter(|_| scheme.eq_ignore_ascii_case("bearer"))?;
-    let claims: TokenExpiry = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()?;
-    let end = UNIX_EPOCH.checked_add(Duration::from_secs(claims.exp))?;
+    let end = UNIX_EPOCH.checked_add(Duration::from_secs(claims(headers)?.exp?))?;
     Some(end.duration_since(now).unwrap_or_default())
+}
+
+/// Returns the user that a client's login or token names.
+pub(super) fn user_name(headers: &HeaderMap) -> Option<String> {
+    let Some(login) = authorization(headers, "basic") else {
+        return claims(headers)?.sub;
+    };
+    let login = String::from_utf8(STANDARD.decode(login).ok()?).ok()?;
+    let (name, password) = login.split_once(':')?;
+    // A name without a password is itself the secret.
+    (!password.is_empty()).then(|| name.to_owned())
 }
 
 #[cfg(test)]

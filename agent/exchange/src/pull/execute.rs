@@ -2,9 +2,9 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
+use darter_common::clock;
 use darter_common::metrics::PieceOrigin;
 use darter_store::HashedBytes;
 use darter_swarm::node::RequestNumber;
@@ -39,7 +39,7 @@ pub(super) async fn fetch_piece(
 ) -> PullEvent {
     let blob = &handle.blob;
     let (task, geometry) = (*blob.task(), *blob.geometry());
-    let started_at = Instant::now();
+    let started_at = clock::now();
     let result = peer::piece(
         transport,
         &context.keys,
@@ -55,7 +55,7 @@ pub(super) async fn fetch_piece(
         .record_step(&task, context.node.id(), || FinishedSpan {
             name: "get a piece",
             kind: SpanKind::Asks,
-            duration: started_at.elapsed(),
+            duration: clock::since(started_at),
             attributes: vec![
                 ("darter.piece", piece.0.into()),
                 ("server.address", peer.addr.to_string().into()),
@@ -195,7 +195,7 @@ pub(super) async fn fetch(
     request: RunRequest,
     credits: mpsc::Receiver<()>,
 ) -> Option<PullEvent> {
-    let (started_at, pieces) = (Instant::now(), request.pieces);
+    let (started_at, pieces) = (clock::now(), request.pieces);
     let server = request.origin.url.authority().cloned();
     let event = read_run(context, handle, request, credits)
         .await
@@ -206,7 +206,7 @@ pub(super) async fn fetch(
         .record_step(handle.blob.task(), context.node.id(), || FinishedSpan {
             name: "ask the registry",
             kind: SpanKind::Asks,
-            duration: started_at.elapsed(),
+            duration: clock::since(started_at),
             attributes: vec![
                 ("darter.piece", pieces.first.0.into()),
                 ("darter.pieces", pieces.count.into()),

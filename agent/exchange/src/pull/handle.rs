@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use darter_common::clock;
 use darter_common::lock::lock;
 use darter_common::metrics::{FallbackReason, Metrics};
 use darter_common::rate::RateLimits;
@@ -126,9 +127,8 @@ pub(super) struct PullHandle {
     pub(super) is_segment: bool,
     /// The origin and recipients of each piece.
     pub(super) piece_log: PieceLog,
-    /// Whether a client has received bytes before their piece was stored. Its response can then no
-    /// longer be replaced.
-    pub(super) streamed_early: AtomicBool,
+    /// Whether a client has received bytes. Its response can then no longer be replaced.
+    pub(super) has_served: AtomicBool,
     /// The number of clients for which the blob is being prefetched.
     pub(super) prefetchers: AtomicUsize,
     pub(super) events: PullSender,
@@ -215,7 +215,7 @@ impl Pulls {
             });
         }
         if let Some(client) = &request.client {
-            self.admitted.record(client, Instant::now());
+            self.admitted.record(client, clock::now());
         }
         let layer_request = self.record_request(&request);
         for _ in 0..JOIN_ATTEMPTS {
@@ -318,7 +318,7 @@ impl Pulls {
             is_segment: file.is_some(),
             inflow: file.unwrap_or_else(|| Inflow::new(&self.context.limits)),
             piece_log: PieceLog::default(),
-            streamed_early: AtomicBool::new(false),
+            has_served: AtomicBool::new(false),
             prefetchers: AtomicUsize::new(0),
             events: self.context.queue.sender(PullId { task, serial }, failure),
         });

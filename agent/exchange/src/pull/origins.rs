@@ -1,16 +1,22 @@
 //! The URLs and headers that a pull fetches with. They come from its clients.
+//!
+//! A source may fail for one user or repository and serve the next. A pull therefore keeps to one
+//! client until a request fails, and then turns to the client that has been ready for longest.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
 
+use darter_tracker::RegistryTag;
 use darter_upstream::{BlobOrigin, Credential};
+use http::HeaderMap;
 use http::header::ACCEPT;
 
 use super::admitted::{self, AdmittedClients};
 use super::{BlobRequest, ClientIdentity};
 
-/// Clients whose URL and headers are kept. The latest are the most likely to be valid.
-const ORIGINS_MAX: usize = 8;
+/// Clients whose URL and headers are kept. A further client replaces one that has failed, or else
+/// one that resembles it.
+const ORIGINS_MAX: usize = 16;
 
 /// Rejected credentials to remember. Beyond this, one may be tried again.
 const REFUSED_MAX: usize = 64;
@@ -24,15 +30,30 @@ const EXPIRY_MARGIN: Duration = Duration::from_secs(20);
 pub(crate) struct PullClient {
     /// The client's URL and headers.
     pub(super) origin: BlobOrigin,
+    /// Names the URL and the user at the home, which applies a pause to members with the same tag.
+    pub(super) tag: RegistryTag,
+    credential: Credential,
     client: Option<ClientIdentity>,
 }
 
 impl PullClient {
-    pub(super) fn from_request(request: &BlobRequest) -> Self {
+    fn new(origin: BlobOrigin, client: Option<ClientIdentity>) -> Self {
+        let credential = Credential::of(&origin.headers);
         Self {
-            origin: request.origin.clone(),
-            client: request.client.clone(),
+            tag: tag(&origin, credential),
+            credential,
+            origin,
+            client,
         }
+    }
+
+    pub(super) fn from_request(request: &BlobRequest) -> Self {
+        Self::new(request.origin.clone(), request.client.clone())
+    }
+
+    /// Returns whether the source sees the same URL and credentials from both clients.
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        self.credential == other.credential && self.origin.url == other.origin.url
     }
 
     /// Returns the readable name of the requested repository or file.
@@ -74,26 +95,74 @@ pub(super) fn file(origin: &BlobOrigin) -> String {
     )
 }
 
-/// The clients of a pull, ordered by usefulness, best last.
+/// Returns the tag of a URL and its user. No secret goes into it, because a member could test
+/// guesses against the hash. A user without a readable name thus shares a tag with nobody.
+fn tag(origin: &BlobOrigin, credential: Credential) -> RegistryTag {
+    let url = &origin.url;
+    let user = if url.query().is_some() {
+        None
+    } else if credential == Credential::of(&HeaderMap::new()) {
+        Some(String::new())
+    } else {
+        admitted::user_name(&origin.headers).map(|name| format!("{name}@"))
+    };
+    match user.zip(url.authority()) {
+        Some((user, host)) => RegistryTag::of(&format!("{user}{host}{}", url.path())),
+        None => RegistryTag(rand::random()),
+    }
+}
+
+/// A client, and how its source has treated it.
+struct QueuedClient {
+    client: PullClient,
+    /// The time of its arrival or its last failure, or the end of its pause.
+    ready_at: Instant,
+    has_failed: bool,
+    /// Whether a request is testing if the source answers this client.
+    is_probed: bool,
+}
+
+/// The clients of a pull.
 #[derive(Default)]
 pub(super) struct PullClients {
-    valid: Vec<PullClient>,
+    /// Ordered by `ready_at`.
+    valid: Vec<QueuedClient>,
     /// Clients that the registry now rejects. Their credentials may be renewed.
     stale: Vec<PullClient>,
     refused: BTreeSet<Credential>,
-    /// Whether the home has reported a pause for a different registry.
-    pub(super) has_foreign_pause: bool,
+    /// The tag of the last client that was asked to back off.
+    pub(super) paused: RegistryTag,
 }
 
 impl PullClients {
-    /// Adds a client.
-    pub(super) fn offer(&mut self, pull_client: PullClient) {
-        self.valid
-            .retain(|known| !same_request(&known.origin, &pull_client.origin));
-        self.valid.push(pull_client);
-        if self.valid.len() > ORIGINS_MAX {
-            self.valid.remove(0);
+    /// Adds a client. Returns whether the next request is made for it instead of another.
+    pub(super) fn offer(&mut self, client: PullClient, now: Instant) -> bool {
+        if self.position(&client).is_some() {
+            return false;
         }
+        if self.valid.len() >= ORIGINS_MAX {
+            let others = || self.valid.iter().enumerate().skip(1).rev();
+            let replaced = others()
+                .find(|(_, known)| known.has_failed)
+                .or_else(|| others().find(|(_, known)| known.client.tag == client.tag));
+            self.valid
+                .remove(replaced.map_or(ORIGINS_MAX - 1, |(at, _)| at));
+        }
+        let at = self.valid.partition_point(|known| known.ready_at <= now);
+        let queued = QueuedClient {
+            client,
+            ready_at: now,
+            has_failed: false,
+            is_probed: false,
+        };
+        self.valid.insert(at, queued);
+        at == 0
+    }
+
+    fn position(&self, client: &PullClient) -> Option<usize> {
+        self.valid
+            .iter()
+            .position(|known| known.client.is_same(client))
     }
 
     /// Returns whether the pull has had no client.
@@ -101,26 +170,78 @@ impl PullClients {
         self.valid.is_empty() && self.stale.is_empty()
     }
 
-    /// Returns the origin for the next request.
-    pub(super) fn best(&self) -> Option<&BlobOrigin> {
-        self.valid.last().map(|pull_client| &pull_client.origin)
+    /// Returns the client for the next request.
+    pub(super) fn best(&self) -> Option<&PullClient> {
+        self.valid.first().map(|known| &known.client)
     }
 
-    /// Records that the registry rejected this client. Returns whether another client's credentials
-    /// are left to try.
-    pub(super) fn refused(&mut self, origin: &BlobOrigin) -> bool {
+    /// Returns whether the next request is made for a client that has not failed.
+    pub(super) fn is_best_untroubled(&self) -> bool {
+        self.valid.first().is_some_and(|known| !known.has_failed)
+    }
+
+    /// Returns whether the next request is made for another client than this one.
+    pub(super) fn has_replaced(&self, client: &PullClient) -> bool {
+        self.best().is_some_and(|best| !best.is_same(client))
+    }
+
+    /// Records a failed request. Clients that are ready before `until` go first.
+    pub(super) fn failed(&mut self, client: &PullClient, until: Instant) {
+        if let Some(at) = self.position(client) {
+            let mut known = self.valid.remove(at);
+            let until = until.max(known.ready_at);
+            (known.ready_at, known.has_failed, known.is_probed) = (until, true, false);
+            let at = self.valid.partition_point(|other| other.ready_at <= until);
+            self.valid.insert(at, known);
+        }
+    }
+
+    /// Records a pause that another member has reported for `tag`.
+    pub(super) fn pause(&mut self, tag: RegistryTag, until: Instant) {
+        for known in self.valid.iter_mut().filter(|it| it.client.tag == tag) {
+            known.ready_at = known.ready_at.max(until);
+        }
+        self.valid.sort_by_key(|known| known.ready_at);
+    }
+
+    /// Returns the clients to probe while the source keeps `silent` waiting. Each is returned again
+    /// only after its probe has ended.
+    pub(super) fn start_probes(&mut self, silent: &PullClient, now: Instant) -> Vec<PullClient> {
+        let is_due = |known: &&mut QueuedClient| {
+            !known.is_probed && known.ready_at <= now && !known.client.is_same(silent)
+        };
+        let start = |known: &mut QueuedClient| {
+            known.is_probed = true;
+            known.client.clone()
+        };
+        self.valid.iter_mut().filter(is_due).map(start).collect()
+    }
+
+    /// Puts first a client whose probe the source has answered.
+    pub(super) fn answered(&mut self, client: &PullClient) {
+        if let Some(at) = self.position(client) {
+            let ready_at = self.valid[0].ready_at;
+            self.valid[..=at].rotate_right(1);
+            (self.valid[0].ready_at, self.valid[0].is_probed) = (ready_at, false);
+        }
+    }
+
+    /// Removes a client whose source cannot serve this pull.
+    pub(super) fn remove(&mut self, client: &PullClient) -> Option<PullClient> {
+        Some(self.valid.remove(self.position(client)?).client)
+    }
+
+    /// Records that the registry rejected this client.
+    pub(super) fn refused(&mut self, client: &PullClient) {
         if self.refused.len() >= REFUSED_MAX {
             self.refused.clear();
         }
-        self.refused.insert(Credential::of(&origin.headers));
-        let stale = self
-            .valid
-            .extract_if(.., |known| same_request(&known.origin, origin));
+        self.refused.insert(client.credential);
+        let stale = self.remove(client);
         self.stale.extend(stale);
         if self.stale.len() > ORIGINS_MAX {
             self.stale.remove(0);
         }
-        !self.valid.is_empty()
     }
 
     /// Renews rejected clients with headers that the registry has since accepted for the same
@@ -142,19 +263,17 @@ impl PullClients {
                 headers,
                 ..pull_client.origin.clone()
             };
-            (!self.refused.contains(&latest.credential)).then_some(PullClient {
-                origin,
-                client: Some(latest),
-            })
+            (!self.refused.contains(&latest.credential))
+                .then(|| PullClient::new(origin, Some(latest)))
         };
         let renewed: Vec<PullClient> = self.stale.iter().filter_map(fresh).collect();
         let any = !renewed.is_empty();
         if any {
             self.stale.clear();
         }
-        renewed
-            .into_iter()
-            .for_each(|pull_client| self.offer(pull_client));
+        for pull_client in renewed {
+            self.offer(pull_client, now);
+        }
         any
     }
 
@@ -163,21 +282,16 @@ impl PullClients {
     pub(super) fn credentials_expire_soon(&self, now: SystemTime) -> bool {
         let remaining = self
             .best()
-            .and_then(|origin| admitted::expires_in(&origin.headers, now));
+            .and_then(|best| admitted::expires_in(&best.origin.headers, now));
         !self.refused.is_empty() || remaining.is_some_and(|remaining| remaining < EXPIRY_MARGIN)
     }
-}
-
-/// Returns whether two clients used the same URL and headers.
-fn same_request(one: &BlobOrigin, other: &BlobOrigin) -> bool {
-    one.url == other.url && one.headers == other.headers
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use http::HeaderValue;
     use http::header::AUTHORIZATION;
-    use http::{HeaderMap, HeaderValue};
 
     use super::*;
     use darter_upstream::FileVersion;
@@ -193,28 +307,63 @@ mod tests {
     }
 
     fn pull_client(host: &str) -> PullClient {
-        PullClient {
-            origin: origin(host),
-            client: None,
-        }
+        PullClient::new(origin(host), None)
+    }
+
+    fn best(origins: &PullClients) -> &str {
+        origins.best().unwrap().origin.url.host().unwrap()
     }
 
     #[test]
-    fn prefers_latest_client_and_skips_refused_ones() {
-        let mut origins = PullClients::default();
-        let best = |origins: &PullClients| {
-            origins
-                .best()
-                .map(|origin| origin.url.host().unwrap().to_owned())
-        };
-        for n in 0..2 * ORIGINS_MAX {
-            origins.offer(pull_client(&format!("r{n}")));
-            assert_eq!(best(&origins), Some(format!("r{n}")));
+    fn a_client_is_used_until_it_fails_and_not_during_its_pause() {
+        let (mut origins, start) = (PullClients::default(), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        assert!(origins.offer(pull_client("alice"), at(0)));
+        assert!(!origins.offer(pull_client("bob"), at(1)));
+        origins.failed(&pull_client("alice"), at(2));
+        assert_eq!(best(&origins), "bob");
+        origins.failed(&pull_client("bob"), at(300));
+        origins.failed(&pull_client("alice"), at(4));
+        assert!(!origins.offer(pull_client("bob"), at(5)));
+        assert_eq!(best(&origins), "alice");
+        origins.pause(pull_client("alice").tag, at(20));
+        assert!(origins.offer(pull_client("carol"), at(6)));
+        origins.refused(&pull_client("carol"));
+        assert_eq!(best(&origins), "alice");
+    }
+
+    #[test]
+    fn a_crowd_does_not_push_out_the_clients_before_it() {
+        let (mut origins, now) = (PullClients::default(), Instant::now());
+        for n in 0..3 * ORIGINS_MAX {
+            origins.offer(pull_client(&format!("r{n}")), now);
         }
-        assert_eq!(origins.valid.len(), ORIGINS_MAX);
-        assert!(origins.refused(&origin(&best(&origins).unwrap())));
-        assert_eq!(best(&origins), Some(format!("r{}", 2 * ORIGINS_MAX - 2)));
-        assert!(!PullClients::default().refused(&origin("x")));
+        assert_eq!((origins.valid.len(), best(&origins)), (ORIGINS_MAX, "r0"));
+        let probed = origins.start_probes(&pull_client("r0"), now);
+        assert_eq!(probed.len(), ORIGINS_MAX - 1);
+        assert!(origins.start_probes(&pull_client("r0"), now).is_empty());
+        origins.answered(&pull_client("r5"));
+        assert_eq!(best(&origins), "r5");
+    }
+
+    #[test]
+    fn a_tag_names_the_url_and_the_user_but_no_secret() {
+        let tag = |host, authorization: &str| {
+            let headers = HeaderMap::from_iter([(AUTHORIZATION, authorization.parse().unwrap())]);
+            let origin = BlobOrigin {
+                headers,
+                ..origin(host)
+            };
+            PullClient::new(origin, None).tag
+        };
+        // a:1, a:2 and b:1
+        let [one, other_password, other_user] = ["Basic YTox", "Basic YToy", "Basic Yjox"];
+        assert_eq!(tag("r", one), tag("r", other_password));
+        assert_ne!(tag("r", one), tag("r", other_user));
+        assert_ne!(tag("r", one), tag("s", one));
+        assert_ne!(tag("r", one), pull_client("r").tag);
+        assert_eq!(pull_client("r").tag, pull_client("r").tag);
+        assert_ne!(tag("r", "Bearer opaque"), tag("r", "Bearer opaque"));
     }
 
     #[test]
@@ -236,19 +385,17 @@ mod tests {
             ..origin("r")
         };
         let mut origins = PullClients::default();
-        origins.offer(PullClient {
-            origin: old.clone(),
-            client: Some(client("Bearer old", "*/*")),
-        });
+        let first = PullClient::new(old.clone(), Some(client("Bearer old", "*/*")));
+        origins.offer(first.clone(), now);
         admitted.record(&client("Bearer old", "*/*"), now);
-        assert!(!origins.refused(&old));
+        origins.refused(&first);
         assert!(
             !origins.renew(&admitted, now),
             "what was refused is not tried again"
         );
         admitted.record(&client("Bearer new", "application/json"), now);
         assert!(origins.renew(&admitted, now));
-        let best = origins.best().unwrap();
+        let best = &origins.best().unwrap().origin;
         assert_eq!(
             (&best.url, &best.headers),
             (&old.url, &headers("Bearer new", "*/*"))

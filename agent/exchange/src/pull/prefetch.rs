@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use darter_common::clock;
 use darter_common::lock::lock;
 use darter_store::{Blob, BlobStatus};
 use darter_swarm::ahead::{AheadAction, AheadId, AheadPlanner, LayerRequest, RequestOrder};
@@ -88,7 +89,7 @@ impl LayerRequestGuard {
 impl Drop for LayerRequestGuard {
     fn drop(&mut self) {
         let prefetch = &self.pulls.prefetch;
-        lock(&prefetch.planner).done(self.layer_request, Instant::now());
+        lock(&prefetch.planner).done(self.layer_request, clock::now());
         prefetch.changed.notify_one();
     }
 }
@@ -100,12 +101,12 @@ impl Pulls {
     pub fn expect(self: &Arc<Self>, client: ClientIdentity, layers: Vec<(TaskId, u64)>) {
         let tracker = self.context.tracker.clone();
         let tasks: Vec<TaskId> = layers.iter().map(|(task, _)| *task).collect();
-        self.admitted.record(&client, Instant::now());
+        self.admitted.record(&client, clock::now());
         let stopping = self.stopping.clone();
         self.loops
             .spawn(async move { stopping.run_until_cancelled(tracker.prepare(&tasks)).await });
         let order = request_order(&client.headers);
-        lock(&self.prefetch.planner).listed(client, order, &layers, Instant::now());
+        lock(&self.prefetch.planner).listed(client, order, &layers, clock::now());
         if !self.prefetch.running.swap(true, Ordering::AcqRel) {
             self.loops.spawn(run(self.clone()));
         }
@@ -128,7 +129,7 @@ impl Pulls {
             request.task,
             whole,
             template,
-            Instant::now(),
+            clock::now(),
         )?;
         self.prefetch.changed.notify_one();
         Some(LayerRequestGuard {
@@ -190,10 +191,10 @@ async fn run(pulls: Arc<Pulls>) {
                 match end {
                     PrefetchOutcome::Whole(blob, bytes) => {
                         lock(&prefetch.unread_blobs).insert(id, blob);
-                        planner.ended(id, true, bytes, Instant::now());
+                        planner.ended(id, true, bytes, clock::now());
                     }
-                    PrefetchOutcome::Failed(bytes) => planner.ended(id, false, bytes, Instant::now()),
-                    PrefetchOutcome::Stopped(bytes) => planner.stopped(id, bytes, Instant::now()),
+                    PrefetchOutcome::Failed(bytes) => planner.ended(id, false, bytes, clock::now()),
+                    PrefetchOutcome::Stopped(bytes) => planner.stopped(id, bytes, clock::now()),
                 }
             }
         }
@@ -204,7 +205,7 @@ async fn run(pulls: Arc<Pulls>) {
 
 /// Returns the actions that are due, and the next deadline.
 fn poll_actions(pulls: &Pulls) -> (Vec<AheadAction<RequestTemplate>>, Option<Instant>) {
-    let now = Instant::now();
+    let now = clock::now();
     let mut planner = lock(&pulls.prefetch.planner);
     let is_spreading = |task: &TaskId| {
         let mut holders = pulls.context.gossip.iter().flat_map(|it| it.holders(task));

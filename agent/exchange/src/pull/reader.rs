@@ -120,12 +120,15 @@ impl PullReader {
             bytes = self.reader.next() => match bytes {
                 // The pull that discarded the blob has the actual error.
                 Err(StoreError::Gone) => handle.end().await.or(Some(StoreError::Gone.into())),
-                bytes => return Ok(bytes?),
+                bytes => {
+                    handle.has_served.store(true, Ordering::Release);
+                    return Ok(bytes?);
+                }
             },
             bytes = handle.arriving.bytes_from(next, at - handle.blob.geometry().offset(next)),
                 if may_stream =>
             {
-                handle.streamed_early.store(true, Ordering::Release);
+                handle.has_served.store(true, Ordering::Release);
                 return Ok(Some(self.reader.run_ahead(bytes)));
             }
             ended = handle.end() => ended,

@@ -17,6 +17,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
+use darter_common::clock;
 use darter_store::BlobProgress;
 use darter_swarm::node::{Node, PullStart};
 use darter_swarm::task::RunId;
@@ -71,7 +72,7 @@ impl PullIo {
         failed: watch::Sender<Option<PullError>>,
         alone: bool,
     ) -> PullInput {
-        let (blob, now) = (&entry.handle.blob, Instant::now());
+        let (blob, now) = (&entry.handle.blob, clock::now());
         let geometry = *blob.geometry();
         let start = PullStart {
             task: *blob.task(),
@@ -87,7 +88,9 @@ impl PullIo {
             status.record_reason(RegistryReason::Distrusted);
         }
         let mut origins = PullClients::default();
-        pull_client.into_iter().for_each(|it| origins.offer(it));
+        if let Some(client) = pull_client {
+            origins.offer(client, now);
+        }
         let pull = Self {
             progress: blob.state(),
             entry,
@@ -149,9 +152,8 @@ impl PullIo {
                 self.status
                     .repository_names
                     .get_or_insert_with(|| pull_client.names());
-                self.origins.offer(*pull_client);
                 self.readers.expect(now);
-                node.tell(task, now, |task| task.handle_origin_offered(now));
+                self.add_client(*pull_client, node, now);
             }
             PullEvent::Readers => node.tell(task, now, |task| self.sync_readers(task, now)),
             PullEvent::Connected(peer, number, session) => {
@@ -194,21 +196,21 @@ impl PullIo {
                 node.handle_piece_failed(peer, task, piece, refusal, view, now);
             }
             PullEvent::OriginPiece(run, piece) => {
+                self.origin_heard(run, now);
                 node.tell(task, now, |task| task.handle_origin_piece(run, piece, now));
             }
             PullEvent::OriginProgress(run) => {
+                self.origin_heard(run, now);
                 node.tell(task, now, |task| task.handle_origin_progress(run, now));
             }
             PullEvent::OriginWorks(run) => {
+                self.probe_others(run, now);
                 node.tell(task, now, |task| task.handle_origin_preparing(run, now));
             }
             PullEvent::OriginFailed(run, failure, error) => {
-                if let Some(failure) = self.origin_failed(run, failure, &error, now) {
-                    node.tell(task, now, |task| {
-                        task.handle_origin_failed(run, failure, now)
-                    });
-                }
+                self.origin_failed((run, failure), &error, node, now);
             }
+            PullEvent::Probed(client, error) => self.probed(&client, error.as_deref(), node, now),
             // The requester may be gone.
             PullEvent::Look(reply) => drop(reply.send(self.snapshot(node, None))),
             PullEvent::Store(error) => self.status.fail(PullError::Store {

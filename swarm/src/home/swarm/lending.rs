@@ -28,9 +28,13 @@ impl Swarm {
                 && self.reachable(piece, distrusted) == 0
                 && !self.bridge.claims(piece, now)
         };
-        let free = |piece: PieceIndex, distrusted: &BTreeSet<NodeId>| {
-            !self.leases.covers(piece, distrusted) && missing(piece, distrusted)
+        let stuck = self.leases.stuck_elsewhere(request.registry.0, now);
+        let stuck: Vec<NodeId> = stuck.filter(|node| *node != from).collect();
+        let with_stuck = |nodes: &BTreeSet<NodeId>| nodes.iter().chain(&stuck).copied().collect();
+        let free = |piece: PieceIndex, fetchers: &BTreeSet<NodeId>, holders: &BTreeSet<NodeId>| {
+            !self.leases.covers(piece, fetchers) && missing(piece, holders)
         };
+        let ignored: BTreeSet<NodeId> = with_stuck(distrusted);
         let deferring = self.deferred_until.is_some_and(|until| now < until);
         let banned = self.banned(now);
         let (only, last) = (
@@ -56,17 +60,22 @@ impl Swarm {
         let lacking: BTreeSet<PieceIndex> = lacking.take(geometry.pieces() as usize).collect();
         let mut needed = request.urgent.into_iter().chain(lacking.iter().copied());
         let first = needed.find(|piece| {
-            !self.leases.will_deliver(*piece, distrusted, now) && missing(*piece, distrusted)
+            !self.leases.will_deliver(*piece, &ignored, now) && missing(*piece, distrusted)
         });
         if let Some(first) = first {
-            let single =
-                deferring || self.leases.has(from) || banned.contains(&from) || !(only || last);
+            // A stuck fetcher delivers none of its run.
+            let takes_over =
+                self.leases.covers(first, distrusted) && !self.leases.covers(first, &ignored);
+            let single = deferring
+                || banned.contains(&from)
+                || !takes_over && (self.leases.has(from) || !(only || last));
             let length_max = if single { 1 } else { length(geometry.pieces()) };
             let rest = (first.0 + 1..)
                 .take(length_max as usize - 1)
                 .map(PieceIndex);
-            let rest = rest
-                .take_while(|piece| free(*piece, distrusted) && (!only || lacking.contains(piece)));
+            let rest = rest.take_while(|piece| {
+                free(*piece, &ignored, distrusted) && (!only || lacking.contains(piece))
+            });
             return Some(PieceRange {
                 first,
                 count: 1 + rest.count() as u32,
@@ -76,7 +85,7 @@ impl Swarm {
             return None;
         }
         let (total_max, member_max) = self.runs_max();
-        let full = self.leases.run_count() >= total_max || self.is_first_alone(now);
+        let full = self.leases.run_count() - stuck.len() >= total_max || self.is_first_alone(now);
         let busy = if member_max > 1 {
             self.leases.active_runs(from) >= member_max
         } else {
@@ -91,9 +100,10 @@ impl Swarm {
         if banned.contains(&from) {
             return None;
         }
+        let ignored = with_stuck(&banned);
         let open: Vec<PieceIndex> = (0..geometry.pieces())
             .map(PieceIndex)
-            .filter(|piece| free(*piece, &banned))
+            .filter(|piece| free(*piece, &ignored, &banned))
             .collect();
         let length = length(open.len() as u32);
         let first = PieceRange::gather(open).into_iter().next()?;

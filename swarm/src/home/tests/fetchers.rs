@@ -197,3 +197,38 @@ fn a_preparing_registry_gets_one_fetcher_until_it_delivers() {
         "it is merely slow"
     );
 }
+
+#[test]
+fn a_fetcher_that_waits_for_another_registry_holds_up_nobody() {
+    let mut rig = HomeRig::new(3);
+    (1..=3).for_each(|byte| drop(rig.register(byte)));
+    let stuck = rig.lease(1);
+    let report = ReportPieceRequest {
+        task: task(),
+        lease: Some(stuck.id),
+        pieces: Vec::new(),
+        release: false,
+        pause: Added(Some(Pause {
+            registry: RegistryTag(1),
+            left: times::PAUSE,
+        })),
+    };
+    let until = rig.now + times::GONE;
+    while rig.now < until {
+        rig.now += times::PULSE;
+        rig.home.report_piece(node(1), &report, rig.now).unwrap();
+    }
+    let mut pull = |byte, registry| {
+        let request = PullPieceRequest {
+            task: task(),
+            have: None,
+            lacking: Vec::new(),
+            urgent: None,
+            can_fetch: true,
+            registry: Added(Some(RegistryTag(registry))),
+        };
+        rig.home.pull_piece(node(byte), &request, rig.now).unwrap()
+    };
+    assert!(matches!(pull(2, 1), PullPieceResponse::Wait { .. }));
+    assert!(matches!(pull(3, 2), PullPieceResponse::Lease(lease) if lease.pieces == stuck.pieces));
+}

@@ -48,6 +48,8 @@ pub(crate) enum PullEvent {
     /// The registry has not yet responded to the request for a run.
     OriginWorks(RunId),
     OriginFailed(RunId, OriginFailure, Box<OriginError>),
+    /// The registry has responded to a probe for this client, or the probe has failed.
+    Probed(Box<PullClient>, Option<Box<OriginError>>),
     /// A request for a snapshot.
     Look(oneshot::Sender<PullSnapshot>),
     /// A write has failed.

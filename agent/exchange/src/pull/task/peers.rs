@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use darter_common::clock;
 use darter_swarm::node::NodeMessage;
 use darter_swarm::times;
 use darter_swarm::wire::{Offer, SessionFrame};
@@ -229,7 +230,7 @@ impl PendingTurns {
     /// Closes turn streams that have been idle for a while. The peer's timeout is longer.
     pub(super) fn drop_idle_streams(&mut self) {
         self.streams
-            .retain(|_, (_, since)| since.elapsed() < times::PAUSE);
+            .retain(|_, (_, since)| clock::since(*since) < times::PAUSE);
     }
 
     /// Cancels the requests for turns and pieces, and releases unused turns.

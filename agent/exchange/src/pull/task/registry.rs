@@ -2,21 +2,23 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
+use darter_common::clock;
 use darter_common::metrics::FallbackReason;
 use darter_swarm::node::Node;
 use darter_swarm::task::{Action, Fallback, OriginFailure, RunId};
 use darter_swarm::times;
 use darter_swarm::wire::{Call, Reply};
-use darter_tracker::{Added, Mark, PieceRange, PullPieceResponse, RegistryTag};
-use darter_upstream::{BlobOrigin, OriginError};
+use darter_tracker::{Added, Mark, PieceRange, PullPieceResponse};
+use darter_upstream::OriginError;
 use http::StatusCode;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
 use super::verdict::FAILURES_MAX;
-use super::{NodeStep, PullError, PullIo};
+use super::{NodeStep, PullError, PullEvent, PullIo};
 use crate::pull::account::RegistryReason;
 use crate::pull::execute;
+use crate::pull::origins::PullClient;
 
 /// The capacity of a run's credit queue. The core issues two credits.
 const CREDITS_MAX: usize = 4;
@@ -25,9 +27,18 @@ const CREDITS_MAX: usize = 4;
 pub(super) struct OpenRun {
     credits: mpsc::Sender<()>,
     pub(super) job: AbortHandle,
-    /// The URL and headers of the request.
-    origin: BlobOrigin,
+    /// The client whose URL and headers the request has.
+    client: PullClient,
     pieces: PieceRange,
+    started_at: Instant,
+    /// The time at which bytes last arrived.
+    heard_at: Option<Instant>,
+}
+
+impl OpenRun {
+    fn is_silent(&self, now: Instant) -> bool {
+        now >= self.heard_at.unwrap_or(self.started_at) + times::GONE
+    }
 }
 
 impl PullIo {
@@ -44,6 +55,9 @@ impl PullIo {
             Action::Stop { run } => {
                 if let Some(open) = self.runs.remove(&run) {
                     open.job.abort();
+                    if open.is_silent(step.now) {
+                        self.origins.failed(&open.client, step.now);
+                    }
                 }
             }
             Action::CountFallback(why) => {
@@ -63,14 +77,14 @@ impl PullIo {
     }
 
     fn fetch(&mut self, run: RunId, pieces: PieceRange, NodeStep { node, now, .. }: NodeStep<'_>) {
-        let Some(origin) = self.origins.best().cloned() else {
+        let Some(client) = self.origins.best().cloned() else {
             // No client has supplied credentials, or all were rejected.
             return node.tell(&self.id().task, now, |task| {
                 task.handle_origin_failed(run, OriginFailure::Refused, now);
             });
         };
         let request = execute::RunRequest {
-            origin: origin.clone(),
+            origin: client.origin.clone(),
             run,
             pieces,
             awaited: self.shared().is_awaited(pieces),
@@ -84,61 +98,139 @@ impl PullIo {
             OpenRun {
                 credits,
                 job,
-                origin,
+                client,
                 pieces,
+                started_at: now,
+                heard_at: None,
             },
         );
     }
 
-    /// Records a failed run, and returns the failure to report to the downloader.
+    /// Adds a client. It need not wait out the backoff of another.
+    pub(super) fn add_client(&mut self, client: PullClient, node: &mut Node, now: Instant) {
+        if self.origins.offer(client, now) {
+            self.start_afresh(node, now);
+        }
+    }
+
+    /// Forgets the registry's failures, which were those of another client.
+    fn start_afresh(&mut self, node: &mut Node, now: Instant) {
+        (self.status.failures, self.status.limited_since) = (0, None);
+        node.tell(&self.id().task, now, |task| task.handle_origin_offered(now));
+    }
+
+    /// Records that bytes of a run have arrived.
+    pub(super) fn origin_heard(&mut self, run: RunId, now: Instant) {
+        if let Some(open) = self.runs.get_mut(&run) {
+            open.heard_at = Some(now);
+        }
+    }
+
+    /// Requests one byte for each other client while a run gets no response. The run stays open,
+    /// because its registry may only be slow.
+    pub(super) fn probe_others(&mut self, run: RunId, now: Instant) {
+        let Some(open) = self.runs.get(&run).filter(|open| open.is_silent(now)) else {
+            return;
+        };
+        for client in self.origins.start_probes(&open.client, now) {
+            self.spawn(|pulls, handle| async move {
+                let (upstream, length) = (&pulls.context.upstream, handle.blob.geometry().length());
+                let response = upstream.fetch_urgent(&client.origin, 0..1, length).await;
+                PullEvent::Probed(Box::new(client), response.err().map(Box::new))
+            });
+        }
+    }
+
+    /// Handles the result of a probe. A client that got a response takes over the silent runs.
+    pub(super) fn probed(
+        &mut self,
+        client: &PullClient,
+        error: Option<&OriginError>,
+        node: &mut Node,
+        now: Instant,
+    ) {
+        match error {
+            None | Some(OriginError::NoRange) => self.origins.answered(client),
+            Some(OriginError::Refused { .. }) => return self.origins.refused(client),
+            Some(error) => {
+                let until = now + backoff_of(error).max(times::GONE);
+                return self.origins.failed(client, until);
+            }
+        }
+        let is_stuck = |(_, open): &(RunId, OpenRun)| {
+            open.heard_at.is_none() && open.is_silent(now) && !open.client.is_same(client)
+        };
+        let (stuck, others) = std::mem::take(&mut self.runs)
+            .into_iter()
+            .partition(is_stuck);
+        self.runs = others;
+        for (run, open) in stuck {
+            open.job.abort();
+            self.origins.failed(&open.client, now);
+            node.tell(&self.id().task, now, |task| {
+                task.handle_origin_failed(run, OriginFailure::Transient, now);
+            });
+        }
+        self.start_afresh(node, now);
+    }
+
+    /// Handles a failed run. The failure counts against the pull only as far as no other client is
+    /// left to try.
     pub(super) fn origin_failed(
         &mut self,
-        run: RunId,
-        mut failure: OriginFailure,
+        (run, mut failure): (RunId, OriginFailure),
         error: &OriginError,
+        node: &mut Node,
         now: Instant,
-    ) -> Option<OriginFailure> {
-        let open_run = self.runs.remove(&run);
+    ) {
+        // The run may have been cancelled before it failed.
+        let Some(OpenRun { client, pieces, .. }) = self.runs.remove(&run) else {
+            return;
+        };
+        let task = self.id().task;
         self.status.last_error = error.to_string();
         self.status.limited_since = matches!(error, OriginError::Busy { .. })
-            .then(|| self.status.limited_since.unwrap_or_else(Instant::now));
-        if matches!(error, OriginError::NoRange) {
-            // The run may have been cancelled before it failed.
-            if open_run?.pieces.count == self.shared().blob.geometry().pieces() {
-                self.status.fail(PullError::NoRange);
-                return None;
+            .then(|| self.status.limited_since.unwrap_or(now));
+        let fatal = match error {
+            OriginError::NoRange if pieces.count < self.shared().blob.geometry().pieces() => {
+                // Most likely a cache that does not have the blob yet and only serves it whole.
+                return node.tell(&task, now, |task| {
+                    task.handle_origin_failed(run, OriginFailure::WholeOnly, now);
+                });
             }
-            // Most likely a cache that does not have the blob yet and only serves it whole.
-            return Some(OriginFailure::WholeOnly);
-        }
-        if error.is_for_client() {
-            let reason = error.to_string();
-            self.status.fail(PullError::Unsuited { reason });
-            return None;
-        }
-        self.status.failures += match error {
-            // The registry is up but cannot serve. If that persists, the client should see it.
-            OriginError::Busy {
-                answer: Some(_),
-                status: StatusCode::SERVICE_UNAVAILABLE,
-                retry_after,
-            } if *retry_after <= times::STALE => 1,
-            // The whole cluster waits, and the client waits too.
-            OriginError::Busy { retry_after, .. } if *retry_after <= times::STALE => 0,
-            // For a longer backoff, the client should get the registry's own response.
-            OriginError::Busy { .. } => FAILURES_MAX,
-            _ => 1,
+            OriginError::NoRange => Some(PullError::NoRange),
+            error if error.is_for_client() => Some(PullError::Unsuited {
+                reason: error.to_string(),
+            }),
+            _ => None,
         };
-        if failure == OriginFailure::Refused {
-            // Another client's credentials may work: those of a later client, or of one that reads
-            // another blob.
-            let has_other_client =
-                open_run.is_none_or(|open_run| self.origins.refused(&open_run.origin));
-            if has_other_client || self.origins.renew(&self.entry.pulls.admitted, now) {
-                failure = OriginFailure::Transient;
+        if let Some(fatal) = fatal {
+            self.origins.remove(&client);
+            if self.origins.best().is_none() {
+                return self.status.fail(fatal);
             }
+        } else if failure == OriginFailure::Refused {
+            self.origins.refused(&client);
+            // A client that reads another blob may have brought newer credentials.
+            self.origins.renew(&self.entry.pulls.admitted, now);
+        } else {
+            self.origins.failed(&client, now + backoff_of(error));
         }
-        Some(failure)
+        let is_replaced = self.origins.has_replaced(&client);
+        if is_replaced {
+            failure = OriginFailure::Transient;
+            self.status.failures += weight_of(error).min(1);
+        } else {
+            self.origins.paused = client.tag;
+            self.status.failures += weight_of(error);
+            self.status.record_backoff(backoff_of(error), now);
+        }
+        node.tell(&task, now, |task| {
+            task.handle_origin_failed(run, failure, now);
+        });
+        if is_replaced && self.origins.is_best_untroubled() {
+            self.start_afresh(node, now);
+        }
     }
 
     /// Resumes fetching if the registry has authorized a client for the repository since it
@@ -151,28 +243,31 @@ impl PullIo {
         }
     }
 
-    /// Adds the facts that the node lacks to a call: the registry in use, and whether the
+    /// Adds the facts that the node lacks to a call: the tag of the client, and whether the
     /// credentials expire soon.
     pub(crate) fn complete_call(&self, call: &mut Call) {
         match call {
             Call::PullPiece(request) => {
-                let registry = self.origins.has_foreign_pause.then(|| self.registry());
-                request.registry = Added(registry.flatten());
+                request.registry = Added(self.origins.best().map(|best| best.tag));
                 if request.can_fetch && self.origins.credentials_expire_soon(SystemTime::now()) {
                     Mark::Last.put(&mut request.lacking);
                 }
             }
             Call::ReportPiece(request) => {
                 if let Some(pause) = &mut request.pause.0 {
-                    pause.registry = self.registry().unwrap_or(pause.registry);
+                    let waiting = self.runs.values().find(|open| open.heard_at.is_none());
+                    pause.registry = match waiting {
+                        Some(open) if !request.release => open.client.tag,
+                        _ => self.origins.paused,
+                    };
                 }
             }
             _ => {}
         }
     }
 
-    /// Notes why a home's reply leads to the registry, and removes a pause that applies to a
-    /// different registry than this pull's.
+    /// Notes why a home's reply leads to the registry, and removes a pause that another of the
+    /// pull's clients is free of.
     pub(crate) fn inspect_reply(&mut self, reply: &mut Reply, node: &Node) {
         let Some(pull) = node.pull(&self.id().task) else {
             return;
@@ -191,20 +286,44 @@ impl PullIo {
                 paused,
                 ..
             }) => {
-                let is_foreign = |theirs| self.registry().is_some_and(|ours| ours != theirs);
-                if paused.0.is_some_and(|pause| is_foreign(pause.registry)) {
-                    self.origins.has_foreign_pause = true;
-                    // Retry as soon as possible. The next call names the registry.
+                let Some(pause) = paused.0 else { return };
+                let (left, now) = (pause.left.min(times::PAUSE_MAX), clock::now());
+                self.origins.pause(pause.registry, now + left);
+                let best = self.origins.best();
+                if best.is_some_and(|best| best.tag != pause.registry) {
+                    // Retry as soon as possible. The next call names the other client.
                     (*paused, *retry_after) = (Added::default(), Duration::ZERO);
+                } else if best.is_some() && left > times::GONE {
+                    // A registry that is only preparing its response causes shorter pauses.
+                    self.status.record_backoff(left, now);
                 }
             }
             _ => {}
         }
     }
+}
 
-    /// Returns the registry that this pull would use now.
-    fn registry(&self) -> Option<RegistryTag> {
-        let origin = self.context().upstream.origin_of(&self.origins.best()?.url);
-        Some(RegistryTag::of(&origin.ok()?))
+/// Returns the pause that the registry asked for, if any.
+fn backoff_of(error: &OriginError) -> Duration {
+    match error {
+        OriginError::Busy { retry_after, .. } => *retry_after,
+        _ => Duration::ZERO,
+    }
+}
+
+/// Returns the number of failures that an error counts as.
+fn weight_of(error: &OriginError) -> u32 {
+    match error {
+        // The registry is up but cannot serve. If that persists, the client should see it.
+        OriginError::Busy {
+            answer: Some(_),
+            status: StatusCode::SERVICE_UNAVAILABLE,
+            retry_after,
+        } if *retry_after <= times::STALE => 1,
+        // The user's other nodes wait, and the client waits too.
+        OriginError::Busy { retry_after, .. } if *retry_after <= times::STALE => 0,
+        // For a longer backoff, the client should get the registry's own response.
+        OriginError::Busy { .. } => FAILURES_MAX,
+        _ => 1,
     }
 }

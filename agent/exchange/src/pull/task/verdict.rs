@@ -8,12 +8,13 @@ use darter_swarm::node::Node;
 use darter_swarm::times;
 
 use super::{PullError, PullIo};
+use crate::pull::FIRST_BYTES_TIMEOUT;
 use crate::pull::account::RegistryReason;
 
 /// Clients get an error after this long without a piece from the registry or a peer.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Failed registry requests after which a pull with no bytes and no neighbours passes its clients
+/// Failed registry requests after which a pull with no bytes and no offers passes its clients
 /// through. They then get the registry's own response, because the agent has sent no headers yet.
 pub(super) const FAILURES_MAX: u32 = 3;
 
@@ -27,6 +28,7 @@ pub(super) struct PullStatus {
     /// An error that ends the pull at once.
     fatal: Option<PullError>,
     pub(super) started_at: Instant,
+    held_at_start: u32,
     /// The piece count at the last progress, and the time of that progress.
     held: u32,
     last_progress_at: Instant,
@@ -46,6 +48,7 @@ impl PullStatus {
             reason: None,
             fatal: None,
             started_at: now,
+            held_at_start: held,
             held,
             last_progress_at: now,
             lost_before: None,
@@ -66,6 +69,14 @@ impl PullStatus {
     /// Records a reason for using the registry. The highest-ordered reason is reported.
     pub(super) fn record_reason(&mut self, reason: RegistryReason) {
         self.reason = self.reason.max(Some(reason));
+    }
+
+    /// Gives up on a registry whose backoff would last until the clients have been sent a status.
+    pub(super) fn record_backoff(&mut self, backoff: Duration, now: Instant) {
+        let status_at = self.started_at + FIRST_BYTES_TIMEOUT;
+        if now < status_at && now + backoff + times::PAUSE > status_at {
+            self.failures = self.failures.max(FAILURES_MAX);
+        }
     }
 
     /// Ends the pull with `error`.
@@ -135,9 +146,10 @@ impl PullIo {
         if task.is_complete() {
             return None;
         }
-        let no_alternative = held == 0
-            && self.sessions.is_empty()
-            && !self.shared().streamed_early.load(Ordering::Acquire);
+        // Until a byte moves, the clients can still be given the registry's own response.
+        let is_unstarted =
+            held == self.status.held_at_start && !self.shared().has_served.load(Ordering::Acquire);
+        let no_alternative = is_unstarted && self.sessions.is_empty();
         // Peers may still deliver, and new clients may bring other credentials. Some clients cannot
         // resume a download, so the wait grows with the work at stake: it is as long as the
         // progress so far took.
@@ -155,9 +167,10 @@ impl PullIo {
             }));
         }
         // Neighbours may have the blob even if the registry is failing.
-        let failing = held == 0
-            && self.status.failures >= FAILURES_MAX
-            && (no_alternative || stalled >= times::STALE);
+        let is_offered = || task.have().missing().any(|piece| task.is_offered(piece));
+        let failing = self.status.failures >= FAILURES_MAX
+            && (held == 0 || is_unstarted)
+            && (stalled >= times::STALE || is_unstarted && !is_offered());
         // After this much rate limiting, the client should get the registry's own response. The
         // wait again grows with the work at stake.
         let backoff_max = invested.clamp(times::STALE * 2, STALL_TIMEOUT);
