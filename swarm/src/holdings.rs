@@ -112,7 +112,9 @@ impl Holdings {
     pub fn geometry(&self, task: &TaskId) -> Option<Geometry> {
         let mut votes: BTreeMap<(u64, u32), (usize, Geometry)> = BTreeMap::new();
         for (_, record) in self.tasks.peek(task)?.iter() {
-            if let Some((_, geometry)) = record.length {
+            // A member that has removed the task may have announced a length that was only claimed.
+            let has_removed = matches!(record.holding, Some((_, None)));
+            if let Some((_, geometry)) = record.length.filter(|_| !has_removed) {
                 let layout = (geometry.length(), geometry.piece_size().bytes());
                 votes.entry(layout).or_insert((0, geometry)).0 += 1;
             }

@@ -172,6 +172,7 @@ impl Blob {
         let length = bytes.length();
         let verified = verify::check_received(&self.geometry, piece, proof, bytes)?;
         let files = self.files()?;
+        self.reserve_blocking(&files)?;
         let directory = self.context.directory.path();
         files
             .write(&verified)
@@ -315,8 +316,9 @@ impl Blob {
     /// Returns the cache space that the blob uses.
     pub(super) fn allocated_bytes(&self) -> u64 {
         // The files of a poisoned blob are removed at once.
-        let has_files = self.with_state(|state| state.ensure_usable()).is_ok();
-        if has_files && !self.is_borrowed() {
+        let has_space =
+            self.with_state(|state| state.ensure_usable().is_ok() && state.claimed_at.is_none());
+        if has_space && !self.is_borrowed() {
             self.geometry.length()
         } else {
             0

@@ -70,8 +70,8 @@ pub(super) struct EvictionCandidate {
     pub(super) in_use: bool,
     /// Whether it belongs to a kept image.
     pub(super) pinned: bool,
-    /// Whether it is poisoned, which leaves nothing to keep.
-    pub(super) poisoned: bool,
+    /// Whether it has nothing to keep: it is poisoned, or was only claimed.
+    pub(super) void: bool,
 }
 
 /// Returns the blobs to evict so that `needed_bytes` fit. Returns `None` if eviction cannot free
@@ -107,9 +107,9 @@ pub(super) fn select_for_sweep(
     limits: &CacheLimits,
     free_bytes: u64,
 ) -> Vec<TaskId> {
-    let (expired, rest): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|blob| {
-        !blob.in_use && (blob.poisoned || !blob.pinned && blob.idle > limits.idle)
-    });
+    let (expired, rest): (Vec<_>, Vec<_>) = candidates
+        .into_iter()
+        .partition(|blob| !blob.in_use && (blob.void || !blob.pinned && blob.idle > limits.idle));
     let freed: u64 = expired.iter().map(|blob| blob.bytes).sum();
     let free_bytes = free_bytes.saturating_add(freed);
     let excess_bytes = excess(0, &rest, limits, free_bytes);
@@ -213,7 +213,7 @@ mod tests {
             idle: Duration::from_secs(idle),
             in_use,
             pinned: false,
-            poisoned: false,
+            void: false,
         }
     }
 
@@ -334,7 +334,7 @@ mod tests {
         ];
         assert_eq!(ids(select_for_sweep(cache, &LIMITS, 1000)), [1, 3]);
         let poisoned = EvictionCandidate {
-            poisoned: true,
+            void: true,
             ..blob(1, 0, 0, false)
         };
         assert_eq!(

@@ -2,6 +2,7 @@
 //!
 //! The modules, in the order in which a piece passes through them:
 //!
+//! - `space` creates a blob, and reserves its disk space once its length is confirmed.
 //! - `verify` checks the bytes, and `partial` writes them in place, under names that `directory`
 //!   computes.
 //! - `journal` records the stored pieces, and `memory` caches those of incomplete blobs for a few
@@ -39,6 +40,7 @@ mod publish;
 mod read;
 mod recover;
 mod scrub;
+mod space;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -51,6 +53,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
+use darter_common::clock;
 use darter_tracker::{Bitmap, Geometry, TaskId};
 use tokio::sync::broadcast;
 use tokio_util::task::TaskTracker;
@@ -65,15 +68,13 @@ pub use self::upkeep::CacheHealth;
 pub use self::verify::HashedBytes;
 
 use self::buffers::BufferPool;
+use self::directory::CacheDirectory;
 pub use self::directory::objection;
-use self::directory::{CacheArea, CacheDirectory};
 use self::evict::{CacheLimits, EvictionCandidate};
 use self::memory::PieceCache;
-use self::partial::BlobFiles;
 use self::state::BlobState;
 use darter_common::lock::lock;
 use darter_common::metrics::Metrics;
-use darter_common::readable::ByteSize;
 
 /// Removals by which a listener may lag, more than one sweep evicts from a typical cache. A
 /// listener that lags further gets an error and announces [`Store::tasks`] again.
@@ -240,49 +241,13 @@ impl Store {
     #[must_use]
     pub fn find(&self, task: &TaskId) -> Option<Arc<Blob>> {
         let blob = lock(&self.index).get(task).map(Arc::clone)?;
-        if blob.with_state(|state| state.idle(Instant::now())) > EXISTENCE_CHECK_INTERVAL
+        if blob.with_state(|state| state.idle(clock::now())) > EXISTENCE_CHECK_INTERVAL
             && !blob.exists_on_disk()
         {
             return None;
         }
         self.mark_used(&blob);
         Some(blob)
-    }
-
-    /// Returns the blob of a task for writing: the existing one, or an empty partial blob with its
-    /// disk space reserved. Other blobs may be evicted for it. A complete blob of the same length
-    /// is returned regardless of its piece layout.
-    ///
-    /// Blocks while files are unlinked and allocated.
-    ///
-    /// # Errors
-    /// [`StoreError::Full`] if there is no space, in which case nothing was evicted.
-    /// [`StoreError::Unwritable`] if the disk fails. [`StoreError::Geometry`] if the blob is in use
-    /// with another layout. [`StoreError::Poisoned`] if it has to be discarded first.
-    pub fn create(&self, task: &TaskId, geometry: Geometry) -> Result<Arc<Blob>, StoreError> {
-        let _disk = lock(&self.context.disk);
-        match self.check_disk() {
-            // Eviction may free enough space.
-            Ok(()) | Err(StoreError::Full { .. }) => {}
-            Err(error) => return Err(error),
-        }
-        if let Some(blob) = self.resume(task, geometry)? {
-            self.mark_used(&blob);
-            return Ok(blob);
-        }
-        self.make_space(geometry.length())?;
-        drop(BlobFiles::create(&self.context.directory, *task, geometry)?);
-        let held = Bitmap::new(geometry.pieces());
-        let blob = Arc::new(Blob::new(
-            &self.context,
-            *task,
-            geometry,
-            held,
-            CacheArea::Partial,
-            Duration::ZERO,
-        ));
-        lock(&self.index).insert(*task, Arc::clone(&blob));
-        Ok(blob)
     }
 
     /// Removes a blob and its files, even if it is in use. Readers get [`StoreError::Gone`], or
@@ -312,7 +277,7 @@ impl Store {
                 Vec::new()
             }
         };
-        self.evict(choose, Instant::now());
+        self.evict(choose, clock::now());
         removal
     }
 
@@ -373,7 +338,7 @@ impl Store {
         drop(
             self.context
                 .jobs
-                .spawn_blocking(move || store.sweep_at(Instant::now()))
+                .spawn_blocking(move || store.sweep_at(clock::now()))
                 .await,
         );
     }
@@ -407,38 +372,6 @@ impl Store {
         self.context.jobs.wait().await;
     }
 
-    /// Returns the existing blob if it can be resumed. Removes one that cannot be resumed and is
-    /// not in use.
-    fn resume(&self, task: &TaskId, geometry: Geometry) -> Result<Option<Arc<Blob>>, StoreError> {
-        let mut index = lock(&self.index);
-        let Some(blob) = index.get(task) else {
-            return Ok(None);
-        };
-        let held = *blob.geometry();
-        let outcome = blob.with_state(|state| state.outcome());
-        if outcome == BlobStatus::Poisoned {
-            return Err(StoreError::Poisoned);
-        }
-        if !blob.exists_on_disk() {
-            drop(index);
-            self.remove_missing(task);
-            return Ok(None);
-        }
-        if held == geometry
-            || (outcome == BlobStatus::Complete && held.length() == geometry.length())
-        {
-            return Ok(Some(Arc::clone(blob)));
-        }
-        if outcome == BlobStatus::Complete || in_use(blob) {
-            return Err(StoreError::Geometry { held });
-        }
-        if let Some(blob) = index.remove(task) {
-            drop(index);
-            self.erase(&blob);
-        }
-        Ok(None)
-    }
-
     /// Returns the limits and the free bytes for the current disk, which may have been mounted or
     /// resized since startup. A disk that reports no size counts as unlimited and empty.
     fn limits(&self) -> (CacheLimits, u64) {
@@ -448,41 +381,6 @@ impl Store {
             .size()
             .unwrap_or((u64::MAX, u64::MAX));
         (self.context.settings.limits(total_bytes), free_bytes)
-    }
-
-    /// Evicts blobs until `needed_bytes` fit. The caller holds the disk lock.
-    fn make_space(&self, needed_bytes: u64) -> Result<(), StoreError> {
-        let (limits, free_bytes) = self.limits();
-        let mut fits = true;
-        self.evict(
-            |candidates| {
-                let evicted =
-                    evict::select_for_space(needed_bytes, candidates, &limits, free_bytes);
-                fits = evicted.is_some();
-                evicted.unwrap_or_default()
-            },
-            Instant::now(),
-        );
-        if fits {
-            return Ok(());
-        }
-        let CacheLimits {
-            max_bytes,
-            min_free_bytes,
-            ..
-        } = limits;
-        let reason = format!(
-            "cache.max_size is {}; {} are free on the disk of {}, of which cache.min_free leaves \
-             {} to others",
-            ByteSize(max_bytes),
-            ByteSize(free_bytes),
-            self.context.directory.path().display(),
-            ByteSize(min_free_bytes)
-        );
-        Err(StoreError::Full {
-            bytes: needed_bytes,
-            reason,
-        })
     }
 
     /// Evicts the blobs that `choose` returns. The caller holds the disk lock.
@@ -498,7 +396,9 @@ impl Store {
                 idle: blob.with_state(|state| state.idle(now)),
                 in_use: in_use(blob),
                 pinned: pinned.contains(blob.task()),
-                poisoned: blob.with_state(|state| state.outcome()) == BlobStatus::Poisoned,
+                void: blob.with_state(|state| {
+                    state.outcome() == BlobStatus::Poisoned || state.claimed_at.is_some()
+                }),
             });
             let chosen = choose(candidates.collect());
             chosen

@@ -82,8 +82,7 @@ impl BlobFiles {
         Ok(geometry.map(|geometry| Self::new(task, geometry, pair, &Arc::default())))
     }
 
-    /// Creates the files of a new partial blob and reserves all its space. A disk that is too small
-    /// then fails before the first byte, not halfway.
+    /// Creates the files of a new partial blob, without space for its bytes.
     pub(super) fn create(
         directory: &CacheDirectory,
         task: TaskId,
@@ -98,12 +97,8 @@ impl BlobFiles {
             directory.create_pair(task.digest()).map_err(failed)?,
             &Arc::default(),
         );
-        let outcome = files.allocate().and_then(|()| {
-            files
-                .journal
-                .write_all_at(&journal::header(&task, &geometry), 0)
-        });
-        if let Err(source) = outcome {
+        let header = journal::header(&task, &geometry);
+        if let Err(source) = files.journal.write_all_at(&header, 0) {
             if let Err(error) = directory.remove(CacheArea::Partial, task.digest()) {
                 tracing::warn!(%task, %error, "a file of the cache was left behind");
             }
@@ -112,7 +107,8 @@ impl BlobFiles {
         Ok(files)
     }
 
-    /// Reserves space for the whole blob, and truncates anything past its end.
+    /// Reserves space for the whole blob, and truncates anything past its end. A disk that is too
+    /// small then fails before the first byte, not halfway.
     pub(super) fn allocate(&self) -> io::Result<()> {
         let length = self.geometry.length();
         if self.bytes.metadata()?.len() > length {

@@ -9,6 +9,7 @@
 
 use std::time::{Duration, Instant};
 
+use darter_common::clock;
 use darter_tracker::{Bitmap, Digest, Geometry, PieceIndex, PieceProof};
 
 use super::directory::CacheArea;
@@ -68,6 +69,8 @@ pub(super) struct BlobState {
     use_persisted: bool,
     /// The location of the files.
     pub(super) area: CacheArea,
+    /// The time at which the blob was claimed, until space is reserved for it.
+    pub(super) claimed_at: Option<Instant>,
     /// Whether a sync failed. Pieces are then verified on every read.
     pub(super) always_verify: bool,
     /// The time of the last scrub, or else the time at which the blob was loaded.
@@ -112,13 +115,14 @@ impl BlobState {
                 hasher: Some(BlobHasher::new(&digest)),
             },
             last_use: LastUse {
-                at: Instant::now(),
+                at: clock::now(),
                 idle_before: idle,
             },
             use_persisted: true,
             area,
+            claimed_at: None,
             always_verify: false,
-            scrubbed_at: Instant::now(),
+            scrubbed_at: clock::now(),
             damaged: false,
             poisoned_proofs: Vec::new(),
         }
@@ -160,7 +164,7 @@ impl BlobState {
 
     pub(super) fn touch(&mut self) {
         self.last_use = LastUse {
-            at: Instant::now(),
+            at: clock::now(),
             idle_before: Duration::ZERO,
         };
         self.use_persisted = false;

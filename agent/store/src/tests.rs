@@ -23,6 +23,8 @@ use darter_common::rate::RateLimit;
 use darter_tracker::{Digest, PieceDigest, PieceIndex, PieceProof, PieceSize, Signer};
 use sha2::{Digest as _, Sha256, Sha512};
 
+use super::directory::CacheArea;
+use super::partial::BlobFiles;
 use super::verify::CHUNK_BYTES;
 use super::verify::HashedBytes;
 use super::*;

@@ -199,3 +199,47 @@ async fn a_limited_user_gets_the_status_on_every_node() {
         assert_eq!(statuses, [status; 2], "{}", stage.logs());
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_claimed_size_evicts_nothing() {
+    let stage = start(1, json!({"cache": {"max_size": "20MiB"}})).await;
+    let cached = LayerRegistry::start(&stage, (4 * MIB, 4 * MIB), None).await;
+    let reply = cached.get(&stage, 0, ALICE, "alice/app").await;
+    cached.assert_served(reply, &stage, "cold").await;
+    let partial = LayerRegistry::start(&stage, (4 * MIB, 19 * MIB), None).await;
+    let way = stage.way(0, partial.server.address);
+    let path = format!("/v2/alice/app/blobs/{}", partial.digest);
+    let first_bytes = [("authorization", ALICE), ("range", "bytes=0-1")];
+    wire::get(&way, &path, &first_bytes).await.whole().await;
+    stage.settled().await;
+
+    let small = LayerRegistry::start(&stage, (128 * KIB, 19 * MIB), None).await;
+    for registry in [&small, &partial] {
+        let reply = registry.get(&stage, 0, BOB, "bob/app").await;
+        registry.assert_served(reply, &stage, "Bob's").await;
+    }
+    let received = stage.sum("darter_registry_received_bytes_total").await;
+    let reply = cached.get(&stage, 0, ALICE, "alice/app").await;
+    cached.assert_served(reply, &stage, "warm").await;
+    wire::get(&way, &path, &first_bytes).await.whole().await;
+    assert_eq!(
+        stage.sum("darter_registry_received_bytes_total").await,
+        received
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_claimed_size_does_not_fail_a_pull_with_the_true_one() {
+    let stage = start(2, json!({})).await;
+    for (claimed, bobs_node) in [(MIB, 0), (MIB, 1), (90 * MIB, 0), (90 * MIB, 1)] {
+        let silence: BobsTrouble = |_| ScriptedReply::Hang(Vec::new());
+        let registry = LayerRegistry::start(&stage, (4 * MIB, claimed), Some(silence)).await;
+        let alice = async {
+            registry.until_bob_has_asked().await;
+            let reply = registry.get(&stage, 0, ALICE, "alice/app").await;
+            let case = format!("{claimed} bytes on node {bobs_node}");
+            registry.assert_served(reply, &stage, &case).await;
+        };
+        tokio::join!(registry.get(&stage, bobs_node, BOB, "bob/app"), alice);
+    }
+}

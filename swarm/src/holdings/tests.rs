@@ -103,6 +103,16 @@ fn a_lone_liar_cannot_change_the_piece_layout() {
 }
 
 #[test]
+fn a_removal_withdraws_the_announced_length() {
+    let (mut holdings, task) = (Holdings::default(), task(1));
+    for (author, geometry) in [(1, cut(7)), (2, cut(1 << 20))] {
+        holdings.apply(&event(author, 1, 1, EventBody::Length { task, geometry }));
+    }
+    holdings.apply(&event(1, 1, 2, EventBody::Remove { task }));
+    assert_eq!(holdings.geometry(&task), Some(cut(1 << 20)));
+}
+
+#[test]
 fn down_members_are_hidden_until_they_return() {
     let (mut holdings, task) = (Holdings::default(), task(1));
     holdings.apply(&event(1, 1, 1, EventBody::Progress { task, quarters: 4 }));

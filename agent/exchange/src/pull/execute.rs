@@ -265,6 +265,9 @@ async fn read_run(
     let mut body = await_headers(fetched, run, &handle.events)
         .await
         .map_err(to_event)?;
+    // The response has confirmed the length. A full disk must be known before a client gets bytes.
+    let reserved = handle.blob.reserve().await;
+    reserved.map_err(|error| Some(PullEvent::Store(Box::new(error))))?;
     let mut storing = FuturesOrdered::new();
     for (index, piece) in pieces.iter().enumerate() {
         let read = async {

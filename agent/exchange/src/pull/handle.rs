@@ -342,7 +342,7 @@ impl Pulls {
             .filter(|blob| blob.state().borrow().outcome == BlobStatus::Complete)
     }
 
-    /// Reserves space for a blob. Prefetched blobs that are still unread are released if necessary.
+    /// Claims space for a blob. Prefetched blobs that are still unread are released if necessary.
     pub(super) async fn create(
         &self,
         task: TaskId,
@@ -350,7 +350,7 @@ impl Pulls {
     ) -> Result<Arc<Blob>, PullError> {
         let create = async || {
             let store = self.context.store.clone();
-            let created = tokio::task::spawn_blocking(move || store.create(&task, geometry)).await;
+            let created = tokio::task::spawn_blocking(move || store.claim(&task, geometry)).await;
             created.map_err(|_| PullError::Stopping)
         };
         match create().await? {

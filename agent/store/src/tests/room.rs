@@ -174,3 +174,32 @@ async fn new_layout_replaces_an_unused_partial() {
         Err(StoreError::Geometry { .. })
     ));
 }
+
+#[tokio::test]
+async fn a_claim_evicts_nothing_until_its_length_is_confirmed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = bounded(dir.path(), 6);
+    let [a, b] = [1, 2].map(|seed| TestContent::new(2 * PIECE, seed));
+    let large = TestContent::new(5 * PIECE, 3);
+    drop(a.store(&store).await);
+    let claimed = store.claim(&large.task, large.geometry).unwrap();
+    assert!(
+        matches!(
+            store.claim(&b.task, b.geometry),
+            Err(StoreError::Full { .. })
+        ),
+        "space is not promised twice"
+    );
+    wait_for_jobs(&store.context).await;
+    store.sweep_at(Instant::now());
+    assert_eq!(store.health().held_bytes, 2 * PIECE);
+
+    drop(claimed);
+    store.sweep_at(Instant::now());
+    assert!(store.look(&large.task).is_none() && store.look(&a.task).is_some());
+
+    let claimed = store.claim(&large.task, large.geometry).unwrap();
+    claimed.reserve().await.unwrap();
+    assert_eq!(store.health().held_bytes, 5 * PIECE);
+    assert!(store.look(&a.task).is_none());
+}

@@ -1,0 +1,218 @@
+//! Creates blobs and reserves their disk space.
+//!
+//! A length may come from a manifest, whose author can write any number. A blob is therefore only
+//! claimed at first, which evicts nothing and takes no space. The space is reserved when a source
+//! or a member's piece has confirmed the length.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use darter_common::clock;
+use darter_common::lock::lock;
+use darter_common::readable::ByteSize;
+use darter_tracker::{Bitmap, Geometry, TaskId};
+
+use super::blob::Blob;
+use super::directory::CacheArea;
+use super::error::StoreError;
+use super::evict::{self, CacheLimits};
+use super::partial::BlobFiles;
+use super::state::BlobStatus;
+use super::{Store, in_use};
+
+/// How long a claim counts when another blob is claimed. Most sources respond within this time. An
+/// older claim may find its space taken.
+const CLAIM_TTL: Duration = Duration::from_secs(5);
+
+impl Store {
+    /// Like [`Self::claim`] for a length that is certain. The disk space is reserved at once, and
+    /// other blobs may be evicted for it.
+    ///
+    /// # Errors
+    /// As [`Self::claim`].
+    pub fn create(&self, task: &TaskId, geometry: Geometry) -> Result<Arc<Blob>, StoreError> {
+        let blob = self.open_blob(task, geometry, true)?;
+        if blob.is_claimed()
+            && let Err(error) = blob.files().and_then(|files| blob.reserve_blocking(&files))
+        {
+            self.discard(task);
+            return Err(error);
+        }
+        Ok(blob)
+    }
+
+    /// Returns the blob of a task for writing: the existing one, or an empty partial blob that
+    /// would fit. A complete blob of the same length is returned regardless of its piece layout.
+    ///
+    /// Blocks while files are created.
+    ///
+    /// # Errors
+    /// [`StoreError::Full`] if there is no space. [`StoreError::Unwritable`] if the disk fails.
+    /// [`StoreError::Geometry`] if the blob is in use with another layout, or has pieces and
+    /// another length. [`StoreError::Poisoned`] if it has to be discarded first.
+    pub fn claim(&self, task: &TaskId, geometry: Geometry) -> Result<Arc<Blob>, StoreError> {
+        self.open_blob(task, geometry, false)
+    }
+
+    fn open_blob(
+        &self,
+        task: &TaskId,
+        geometry: Geometry,
+        is_certain: bool,
+    ) -> Result<Arc<Blob>, StoreError> {
+        let _disk = lock(&self.context.disk);
+        match self.check_disk() {
+            // Eviction may free enough space.
+            Ok(()) | Err(StoreError::Full { .. }) => {}
+            Err(error) => return Err(error),
+        }
+        if let Some(blob) = self.resume(task, geometry, is_certain)? {
+            self.mark_used(&blob);
+            return Ok(blob);
+        }
+        self.find_space(geometry.length(), self.claimed_bytes(), |_| Vec::new())?;
+        drop(BlobFiles::create(&self.context.directory, *task, geometry)?);
+        let blob = Arc::new(Blob::new(
+            &self.context,
+            *task,
+            geometry,
+            Bitmap::new(geometry.pieces()),
+            CacheArea::Partial,
+            Duration::ZERO,
+        ));
+        blob.with_state(|state| state.claimed_at = Some(clock::now()));
+        lock(&self.index).insert(*task, Arc::clone(&blob));
+        Ok(blob)
+    }
+
+    /// Returns the existing blob if it can be resumed. Removes one that cannot be resumed and is
+    /// not in use.
+    fn resume(
+        &self,
+        task: &TaskId,
+        geometry: Geometry,
+        is_certain: bool,
+    ) -> Result<Option<Arc<Blob>>, StoreError> {
+        let mut index = lock(&self.index);
+        let Some(blob) = index.get(task) else {
+            return Ok(None);
+        };
+        let held = *blob.geometry();
+        let outcome = blob.with_state(|state| state.outcome());
+        if outcome == BlobStatus::Poisoned {
+            return Err(StoreError::Poisoned);
+        }
+        if !blob.exists_on_disk() {
+            drop(index);
+            self.remove_missing(task);
+            return Ok(None);
+        }
+        let same_length = held.length() == geometry.length();
+        if held == geometry || (outcome == BlobStatus::Complete && same_length) {
+            return Ok(Some(Arc::clone(blob)));
+        }
+        let knows_better = !is_certain && !same_length && !blob.held().is_empty();
+        if outcome == BlobStatus::Complete || in_use(blob) || knows_better {
+            return Err(StoreError::Geometry { held });
+        }
+        if let Some(blob) = index.remove(task) {
+            drop(index);
+            self.erase(&blob);
+        }
+        Ok(None)
+    }
+
+    /// Returns the bytes that recent claims are about to reserve.
+    fn claimed_bytes(&self) -> u64 {
+        let is_pending = |blob: &&Arc<Blob>| {
+            let claimed_at = || blob.with_state(|state| state.claimed_at);
+            in_use(blob) && claimed_at().is_some_and(|at| clock::since(at) < CLAIM_TTL)
+        };
+        let index = lock(&self.index);
+        let pending = index.values().filter(is_pending);
+        pending.map(|blob| blob.geometry().length()).sum()
+    }
+
+    /// Evicts blobs until `bytes` fit. The caller holds the disk lock.
+    pub(super) fn make_space(&self, bytes: u64) -> Result<(), StoreError> {
+        self.find_space(bytes, 0, |evicted| evicted)
+    }
+
+    /// Finds the blobs that must go for `bytes` to fit beside `claimed_bytes`, and evicts those
+    /// that `confirm` returns. The caller holds the disk lock.
+    fn find_space(
+        &self,
+        bytes: u64,
+        claimed_bytes: u64,
+        confirm: impl FnOnce(Vec<TaskId>) -> Vec<TaskId>,
+    ) -> Result<(), StoreError> {
+        let (limits, free_bytes) = self.limits();
+        let needed_bytes = bytes.saturating_add(claimed_bytes);
+        let mut fits = true;
+        self.evict(
+            |candidates| {
+                let evicted =
+                    evict::select_for_space(needed_bytes, candidates, &limits, free_bytes);
+                fits = evicted.is_some();
+                confirm(evicted.unwrap_or_default())
+            },
+            clock::now(),
+        );
+        if fits {
+            return Ok(());
+        }
+        let CacheLimits {
+            max_bytes,
+            min_free_bytes,
+            ..
+        } = limits;
+        let reason = format!(
+            "cache.max_size is {}; {} are free on the disk of {}, of which cache.min_free leaves \
+             {} to others",
+            ByteSize(max_bytes),
+            ByteSize(free_bytes),
+            self.context.directory.path().display(),
+            ByteSize(min_free_bytes)
+        );
+        Err(StoreError::Full { bytes, reason })
+    }
+}
+
+impl Blob {
+    /// Reserves the space of a claimed blob, and evicts others if necessary. The first write does
+    /// this too.
+    ///
+    /// # Errors
+    /// [`StoreError::Full`] or [`StoreError::Unwritable`] if the space cannot be had.
+    pub async fn reserve(self: &Arc<Self>) -> Result<(), StoreError> {
+        if !self.is_claimed() {
+            return Ok(());
+        }
+        let blob = Arc::clone(self);
+        let reserve = move || blob.reserve_blocking(&*blob.files()?);
+        self.context.blocking(reserve).await?
+    }
+
+    pub(super) fn reserve_blocking(&self, files: &BlobFiles) -> Result<(), StoreError> {
+        if !self.is_claimed() {
+            return Ok(());
+        }
+        let store = self.context.store.upgrade().ok_or(StoreError::Stopped)?;
+        let _disk = lock(&self.context.disk);
+        self.with_state(|state| state.ensure_usable())?;
+        // Another thread may have been first.
+        if self.is_claimed() {
+            let (length, directory) = (self.geometry().length(), self.context.directory.path());
+            store.make_space(length)?;
+            files.allocate().map_err(|source| {
+                StoreError::from_write(directory, "making the files", length, source)
+            })?;
+            self.with_state(|state| state.claimed_at = None);
+        }
+        Ok(())
+    }
+
+    fn is_claimed(&self) -> bool {
+        self.with_state(|state| state.claimed_at.is_some())
+    }
+}
