@@ -51,6 +51,25 @@ pub enum Open {
     Introduce,
     /// A request about images by name follows. The agent's `images` crate defines it.
     Images,
+    /// A message about wrong bytes. The response is one `bool`.
+    Damage(DamageNotice),
+}
+
+/// A message about wrong bytes that have left a member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DamageNotice {
+    /// To the homes of a task: clients may have received wrong bytes of it.
+    Served {
+        /// The task.
+        task: TaskId,
+    },
+    /// To the homes of a task: must a client's request for the rest of it be refused?
+    Resumes {
+        /// The task.
+        task: TaskId,
+        /// The start of an open-ended range, or `None` for a range that names its end.
+        offset: Option<u64>,
+    },
 }
 
 /// A member's human-readable name and zone.

@@ -4,7 +4,7 @@ use darter_store::HashedBytes;
 use darter_swarm::identity::{ClusterKeys, verify_piece};
 use darter_swarm::upload::Ticket;
 use darter_swarm::wire::{
-    Call, Offer, Open, PieceReply, Reply, SessionFrame, TurnFrame, TurnReply,
+    Call, DamageNotice, Offer, Open, PieceReply, Reply, SessionFrame, TurnFrame, TurnReply,
 };
 use darter_tracker::{ErrorKind, Geometry, PieceIndex, PieceProof, TaskId};
 use darter_transport::{
@@ -71,6 +71,18 @@ pub struct OfferedTurn {
     pub preferred: Option<PieceIndex>,
     /// The stream on which to request the next turn.
     pub turn_stream: TurnStream,
+}
+
+/// Sends a notice about wrong bytes, and returns the reply. A member of an earlier release drops
+/// the stream.
+pub async fn notify(
+    transport: &Transport,
+    peer: Peer,
+    notice: DamageNotice,
+) -> Result<bool, NetError> {
+    let mut stream = transport.open(peer).await?;
+    stream.send(&Open::Damage(notice)).await?;
+    Ok(stream.receive().await?.unwrap_or_default())
 }
 
 /// Waits for a turn at `peer`, which serves members with few pieces of `task` first. Reuses the

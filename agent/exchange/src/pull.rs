@@ -11,6 +11,7 @@
 //! - `live` is the view of a pull for the status pages, `past` is the history of finished pulls,
 //!   and `names` maps blobs to images.
 //! - `prefetch` starts layers before a client requests them, as [`darter_swarm::ahead`] decides.
+//! - `resume` protects clients that resume a download, and `damage` remembers wrong bytes for it.
 //! - `repair` replaces corrupted pieces from peers.
 //! - `parts` handles large files, and `segments` files of unknown length.
 //! - `keep` caches blobs whose download bypassed the swarm.
@@ -26,6 +27,7 @@ mod account;
 mod admitted;
 mod arriving;
 mod borrow;
+mod damage;
 mod execute;
 mod keep;
 mod known;
@@ -37,6 +39,7 @@ mod past;
 mod prefetch;
 mod reader;
 pub mod repair;
+mod resume;
 mod segments;
 
 use std::fmt;
@@ -147,6 +150,10 @@ pub enum PullError {
     /// registry.
     #[error("the bytes do not match the digest")]
     Poisoned,
+    /// The client may hold wrong bytes from this or an earlier response. It must start again from
+    /// the first byte.
+    #[error("bytes that were already sent may be damaged")]
+    Damaged,
     /// The cache is full. Pass the request through, or wait for other clients to finish reading.
     #[error("{reason}")]
     Full {
@@ -182,6 +189,7 @@ impl From<StoreError> for PullError {
     fn from(error: StoreError) -> Self {
         match error {
             StoreError::Poisoned => Self::Poisoned,
+            StoreError::Differs => Self::Damaged,
             StoreError::Full { .. } => Self::Full {
                 reason: error.to_string(),
             },

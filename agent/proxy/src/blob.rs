@@ -13,7 +13,7 @@ use darter_common::readable::chain;
 pub(super) use darter_exchange::pull::FIRST_BYTES_TIMEOUT;
 use darter_exchange::pull::{BlobRequest, BlobStream, ClientIdentity, PullError, Pulls, TaskNames};
 use darter_tracker::{Digest, TaskId};
-use darter_upstream::{BlobOrigin, strip_hop_by_hop};
+use darter_upstream::{BlobOrigin, content_range, strip_hop_by_hop};
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _};
 use http::header::{
@@ -22,11 +22,12 @@ use http::header::{
 };
 use http::request::Parts;
 use http::{Response, StatusCode, Version};
+use http_body_util::BodyExt as _;
 use tokio::time::timeout;
 
 use super::Proxy;
 use super::authorize::{AccessVerdict, Repository};
-use super::body::{self, AnswerBody, BlobBody, CutError};
+use super::body::{self, AnswerBody, BlobBody, CutError, ReportingBody};
 use super::missed::mark_miss;
 use super::range::{self, RangeRequest};
 use super::respond::{self, Refusal};
@@ -64,6 +65,21 @@ pub trait BlobProvider: Send + Sync {
     /// See [`Pulls::keep`].
     fn keep(self: Arc<Self>, task: TaskId, bytes: Bytes);
 
+    /// See [`Pulls::check_resumption`].
+    fn check_resumption<'a>(
+        &'a self,
+        _blob: (TaskId, u64),
+        _client: &'a HeaderMap,
+        _range: &'a Range<u64>,
+    ) -> BoxFuture<'a, Result<(), PullError>> {
+        async { Ok(()) }.boxed()
+    }
+
+    /// See [`Pulls::report_damage`].
+    fn report_damage(self: Arc<Self>, _task: TaskId) -> BoxFuture<'static, ()> {
+        async {}.boxed()
+    }
+
     /// See [`Pulls::names`].
     fn names(&self) -> Option<&TaskNames> {
         None
@@ -97,6 +113,19 @@ impl BlobProvider for Pulls {
         Self::keep(&self, task, bytes);
     }
 
+    fn check_resumption<'a>(
+        &'a self,
+        blob: (TaskId, u64),
+        client: &'a HeaderMap,
+        range: &'a Range<u64>,
+    ) -> BoxFuture<'a, Result<(), PullError>> {
+        Self::check_resumption(self, blob, client, range).boxed()
+    }
+
+    fn report_damage(self: Arc<Self>, task: TaskId) -> BoxFuture<'static, ()> {
+        async move { Self::report_damage(&self, task).await }.boxed()
+    }
+
     fn names(&self) -> Option<&TaskNames> {
         Some(Self::names(self))
     }
@@ -115,6 +144,39 @@ pub(super) struct BlobDelivery {
 impl Proxy {
     /// Handles a bodiless GET of a blob that the swarm may serve.
     pub(super) async fn deliver(
+        &self,
+        head: Parts,
+        repository: Repository,
+        digest: Digest,
+    ) -> Result<Response<AnswerBody>, Refusal> {
+        let task = self.blob_task(&repository, digest);
+        let client = head
+            .headers
+            .contains_key(RANGE)
+            .then(|| head.headers.clone());
+        let response = self.respond_with_blob(head, repository, digest).await?;
+        // The response shows that the client is authorized, whichever way it took.
+        if let (Some(task), Some(client)) = (task, client)
+            && let Some((range, length)) = content_range(response.headers())
+        {
+            let checked = self.blobs.check_resumption((task, length), &client, &range);
+            checked.await.map_err(|_| Refusal::Resumed)?;
+        }
+        Ok(self.reporting_damage(response, task))
+    }
+
+    /// Makes a response that passes through report a mismatch with the digest of `task`.
+    pub(super) fn reporting_damage(
+        &self,
+        response: Response<AnswerBody>,
+        task: Option<TaskId>,
+    ) -> Response<AnswerBody> {
+        let Some(task) = task else { return response };
+        let report = self.blobs.clone().report_damage(task);
+        response.map(|body| ReportingBody::new(body, report).boxed_unsync())
+    }
+
+    async fn respond_with_blob(
         &self,
         head: Parts,
         repository: Repository,
@@ -183,6 +245,7 @@ impl Proxy {
             Ok(response) => Ok(response),
             // Falling back to the registry would send the client the wrong bytes unchecked.
             Err(error @ PullError::Poisoned) => Err(Refusal::Wrong(error.into())),
+            Err(PullError::Damaged) => Err(Refusal::Resumed),
             Err(error) => {
                 let error = chain(&error);
                 tracing::warn!(%digest, error, "falling back to the registry for a blob");

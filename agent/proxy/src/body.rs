@@ -12,7 +12,8 @@ use darter_exchange::pull::BlobStream;
 use darter_store::verify::BlobHasher;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::ProxyBody;
-use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, StreamExt as _};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
@@ -306,11 +307,60 @@ where
     }
 }
 
+/// A body whose mismatch with its digest is reported before the client sees it.
+pub(super) struct ReportingBody {
+    body: AnswerBody,
+    report: BoxFuture<'static, ()>,
+    /// The error that waits for the report.
+    mismatch: Option<BoxError>,
+}
+
+impl ReportingBody {
+    /// Wraps a body. `report` runs only if a [`CheckedBody`] within it fails its check.
+    pub(super) fn new(body: AnswerBody, report: BoxFuture<'static, ()>) -> Self {
+        Self {
+            body,
+            report,
+            mismatch: None,
+        }
+    }
+}
+
+impl Body for ReportingBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let this = self.get_mut();
+        if this.mismatch.is_none() {
+            match ready!(Pin::new(&mut this.body).poll_frame(cx)) {
+                Some(Err(error)) if matches!(error.downcast_ref(), Some(CutError::Wrong)) => {
+                    this.mismatch = Some(error);
+                }
+                frame => return Poll::Ready(frame),
+            }
+        }
+        ready!(this.report.poll_unpin(cx));
+        Poll::Ready(this.mismatch.take().map(Err))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.mismatch.is_none() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use futures_util::{FutureExt as _, stream};
+    use futures_util::stream;
     use http_body_util::StreamBody;
 
     use darter_exchange::pull::PullError;

@@ -35,6 +35,7 @@ use super::Proxy;
 use super::authorize::AccessVerdict;
 use super::blob::{BlobDelivery, first_bytes, requested_ranges, resolve_ranges};
 use super::body::{self, AnswerBody};
+use super::missed::mark_miss;
 use super::range::RangeRequest;
 use super::respond::{self, Refusal};
 use super::route::is_content;
@@ -184,7 +185,13 @@ impl Proxy {
         {
             Ok(response) if is_marked => Ok(self.with_progress(response, task)),
             Ok(response) => Ok(response),
-            Err(miss) => self.pass_as_miss(head, miss).await,
+            Err(miss) => match task.content().filter(|_| miss == MissReason::Uncached) {
+                Some(digest) => {
+                    let response = mark_miss(self.pass_blob(head, digest).await?, miss, "");
+                    Ok(self.reporting_damage(response, Some(task)))
+                }
+                None => self.pass_as_miss(head, miss).await,
+            },
         }
     }
 
@@ -201,6 +208,13 @@ impl Proxy {
         }: SourceFile,
     ) -> Result<Result<Response<AnswerBody>, MissReason>, Refusal> {
         let requested = requested_ranges(client);
+        if let RangeRequest::One(spec) = requested
+            && let Some(range) = spec.within(length)
+            && if_range_holds(client, &headers)
+        {
+            let checked = self.blobs.check_resumption((task, length), client, &range);
+            checked.await.map_err(|_| Refusal::Resumed)?;
+        }
         if length < LENGTH_MIN {
             return Ok(Err(MissReason::Small));
         }
@@ -234,6 +248,7 @@ impl Proxy {
                 rest,
             ))),
             Err(error @ PullError::Poisoned) => Err(Refusal::Wrong(error.into())),
+            Err(PullError::Damaged) => Err(Refusal::Resumed),
             Err(error) => {
                 self.record_fallback(&task, &error);
                 Ok(Err(MissReason::Uncached))

@@ -269,11 +269,9 @@ impl Proxy {
             }
             None => MissReason::Unsuited,
         };
-        Ok(missed::mark_miss(
-            self.read_from_hub(&head, &origin, file).await?,
-            miss,
-            "",
-        ))
+        let response = self.read_from_hub(&head, &origin, file).await?;
+        let response = self.reporting_damage(response, task);
+        Ok(missed::mark_miss(response, miss, ""))
     }
 
     /// Serves a file from the hub, following its redirects.

@@ -219,9 +219,10 @@ impl Proxy {
                      names it"
                 ),
             ),
-            Refusal::Upstream { .. } | Refusal::Unavailable(_) | Refusal::Wrong(_) => {
-                (MissReason::Failed, chain(refusal))
-            }
+            Refusal::Upstream { .. }
+            | Refusal::Unavailable(_)
+            | Refusal::Wrong(_)
+            | Refusal::Resumed => (MissReason::Failed, chain(refusal)),
             _ => return,
         };
         self.metrics.misses.note(&subject.item, miss, &detail);

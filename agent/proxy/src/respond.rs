@@ -98,6 +98,9 @@ pub(super) enum Refusal {
     /// The bytes from the registry or a peer do not match the digest.
     #[error("the blob does not match its digest")]
     Wrong(#[source] BoxError),
+    /// The client resumes a download that may contain wrong bytes. It must start again.
+    #[error("the bytes received earlier may be damaged: delete them, and download the file anew")]
+    Resumed,
     /// The client cannot be authorized because the registry is unavailable.
     #[error("the registry is unavailable")]
     Unavailable(#[source] Arc<OriginError>),
@@ -186,6 +189,7 @@ impl Refusal {
                 fault: UpstreamFault::Broken,
                 ..
             }
+            | Self::Resumed
             | Self::Wrong(_) => StatusCode::BAD_GATEWAY,
         }
     }

@@ -8,8 +8,8 @@
 //!   are compared with the stored piece before the reader continues, since that piece may have come
 //!   from elsewhere.
 //! - If the range starts at the first byte, the last piece is withheld until the blob matches its
-//!   digest. A client that requested the whole blob thus never receives the end of a wrong one. A
-//!   client that starts later must verify the result itself.
+//!   digest. A client that requested the whole blob thus never receives the end of a wrong one. The
+//!   caller protects a client that starts later.
 //! - If so configured, nothing is available until the blob matches its digest.
 //! - Nothing is available from a poisoned blob.
 

@@ -30,6 +30,7 @@ mod conformance;
 mod corpus;
 mod corrupt;
 mod crowd;
+mod damaged;
 mod deploy;
 mod events;
 mod files;

@@ -576,7 +576,7 @@ impl Eavesdropper {
                         Open::Ask { .. } | Open::Piece { .. } => {
                             stream.send(&TurnReply::NotHeld).await?
                         }
-                        Open::Command(_) | Open::Introduce | Open::Images => {}
+                        Open::Command(_) | Open::Introduce | Open::Images | Open::Damage(_) => {}
                     }
                     Ok(())
                 }

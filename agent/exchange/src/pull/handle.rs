@@ -26,6 +26,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use super::account::{EndedPull, Inflow, PullSummary, ReceivedBytes};
 use super::admitted::AdmittedClients;
 use super::arriving::ArrivingPieces;
+use super::damage::DamageLog;
 use super::live::{PieceLog, PullSnapshot};
 use super::names::TaskNames;
 use super::origins::PullClient;
@@ -91,6 +92,7 @@ pub struct Pulls {
     start_lock: tokio::sync::Mutex<()>,
     /// Blobs that failed verification, with the proofs of their pieces.
     distrusted: Mutex<BTreeMap<TaskId, Vec<(PieceIndex, PieceProof)>>>,
+    pub(super) damage: DamageLog,
     /// Recently authorized clients, by repository.
     pub(super) admitted: AdmittedClients,
     pub(super) loops: TaskTracker,
@@ -176,6 +178,7 @@ impl Pulls {
             pulls: Mutex::default(),
             start_lock: tokio::sync::Mutex::default(),
             distrusted: Mutex::default(),
+            damage: DamageLog::default(),
             admitted: AdmittedClients::default(),
             loops: TaskTracker::new(),
             stopping: CancellationToken::new(),
@@ -195,6 +198,20 @@ impl Pulls {
     /// See [`PullError`]. The client has received nothing yet, so its request can be passed through
     /// to the registry.
     pub async fn open(self: &Arc<Self>, request: BlobRequest) -> Result<BlobStream, PullError> {
+        self.open_checked(request, false).await
+    }
+
+    /// Opens a blob, or a file `in_parts`, without regard to clients that resume.
+    pub(super) async fn open_unchecked(
+        self: &Arc<Self>,
+        request: BlobRequest,
+        in_parts: bool,
+    ) -> Result<BlobStream, PullError> {
+        if in_parts {
+            // Clients do not wait long for a response. If the first part fails, the source can
+            // answer instead.
+            return self.open_parts(request, times::TIMEOUT).await;
+        }
         match self.open_for(request.clone(), None).await {
             Err(PullError::Full { .. }) if self.can_split(&request) => {
                 self.open_parts(request, Duration::ZERO).await
@@ -515,13 +532,21 @@ impl Pulls {
             "the bytes do not match the digest: discarded; the next pull uses only the registry"
         );
         self.context.metrics.fallback(FallbackReason::Poisoned);
+        self.avoid_peers(task, || blob.proofs());
+        self.context.store.discard(&task);
+    }
+
+    /// Makes the next pull of a task use only the registry. `proofs` are those of the wrong copy.
+    pub(super) fn avoid_peers(
+        &self,
+        task: TaskId,
+        proofs: impl FnOnce() -> Vec<(PieceIndex, PieceProof)>,
+    ) {
         let mut distrusted = lock(&self.distrusted);
         if distrusted.len() >= DISTRUSTED_MAX {
             distrusted.pop_first();
         }
-        distrusted.entry(task).or_insert_with(|| blob.proofs());
-        drop(distrusted);
-        self.context.store.discard(&task);
+        distrusted.entry(task).or_insert_with(proofs);
     }
 
     /// Clears the distrust of a blob that has now been verified. Returns the earlier proofs that

@@ -15,9 +15,9 @@ use darter_common::lock::lock;
 use darter_store::verify::BlobHasher;
 use darter_swarm::times;
 use darter_tracker::TaskId;
-use darter_upstream::{BlobOrigin, FilePart};
+use darter_upstream::{BlobOrigin, FilePart, OriginError};
 use futures_util::{StreamExt as _, stream};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::account::{Inflow, ReceivedBytes};
@@ -50,12 +50,8 @@ impl Pulls {
         self: &Arc<Self>,
         request: BlobRequest,
     ) -> Result<BlobStream, PullError> {
-        if request.length <= WHOLE_BYTES_MAX {
-            return self.open(request).await;
-        }
-        // Clients do not wait long for a response. If the first part fails, the source can answer
-        // instead.
-        self.open_parts(request, times::TIMEOUT).await
+        let in_parts = request.length > WHOLE_BYTES_MAX;
+        self.open_checked(request, in_parts).await
     }
 
     /// Returns whether parts need less space than the whole, and may be streamed before the whole
@@ -270,6 +266,13 @@ impl PartsReader {
         {
             return Ok(self.withheld.take());
         }
+        // A manifest that understates the length says nothing about the parts.
+        let BlobRequest { origin, length, .. } = &*self.file.request;
+        let upstream = &self.file.pulls.context.upstream;
+        let first_byte = timeout(times::TIMEOUT, upstream.fetch_urgent(origin, 0..1, *length));
+        if let Ok(Err(error @ OriginError::OtherLength)) = first_byte.await {
+            return Err(error.into());
+        }
         self.file.distrust();
         Err(PullError::Poisoned)
     }
@@ -293,8 +296,10 @@ impl LargeFile {
     /// Discards all parts, because the corrupt one cannot be identified.
     fn distrust(&self) {
         for (part, _) in parts_of(self.request.task, self.request.length) {
-            if let Some(part) = self.pulls.find_complete(&part) {
-                self.pulls.distrust(&part);
+            match self.pulls.find_complete(&part) {
+                Some(part) => self.pulls.distrust(&part),
+                // It was evicted here, but peers may hold it.
+                None => self.pulls.avoid_peers(part, Vec::new),
             }
         }
     }

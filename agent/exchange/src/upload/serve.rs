@@ -131,6 +131,10 @@ impl Uploader {
             }
             Some(Open::Introduce) => stream.send_last(&self.introductions.own()).await,
             Some(Open::Images) => (self.images)(stream).await,
+            Some(Open::Damage(notice)) => {
+                let reply = self.pulls.handle_damage(&notice).await;
+                stream.send_last(&reply).await
+            }
             Some(Open::Ask { task, holds }) => {
                 self.serve_turns((peer, task), holds, stream, transport)
                     .await

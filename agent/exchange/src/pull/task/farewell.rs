@@ -1,5 +1,6 @@
 //! A pull's reports: its progress to the cluster, and its outcome to its clients and the node.
 
+use darter_common::clock;
 use darter_swarm::node::{Node, PullEnding};
 use darter_swarm::pull::Advertisement;
 use darter_swarm::times;
@@ -56,7 +57,7 @@ impl PullIo {
         let summary = self.shared().inflow.account.summarize(
             self.status.repository_name(),
             blob.geometry().length(),
-            self.status.started_at.elapsed(),
+            clock::since(self.status.started_at),
             reason,
         );
         summary.log(blob.task(), outcome);
@@ -109,7 +110,7 @@ impl PullIo {
             name: self.name(),
             bytes: blob.geometry().length(),
             pieces: blob.geometry().pieces(),
-            ms: self.status.started_at.elapsed().as_millis() as u64,
+            ms: clock::since(self.status.started_at).as_millis() as u64,
             from_source,
             from_peers,
             holders: std::iter::once(me).chain(others).collect(),
@@ -125,7 +126,12 @@ impl PullIo {
             Err(_) => PullEnding::Incomplete,
         };
         if *outcome == Err(PullError::Poisoned) {
-            self.entry.pulls.distrust(&self.shared().blob);
+            let (pulls, task) = (self.entry.pulls.clone(), self.id().task);
+            pulls.damage.record(task, step.now);
+            pulls.distrust(&self.shared().blob);
+            // A client whose connection broke earlier has no response that would report this.
+            let report = async move { pulls.report_damage(task).await };
+            self.entry.pulls.loops.spawn(report);
         }
         step.node
             .end(&self.id().task, ending, &**step.view, step.now);

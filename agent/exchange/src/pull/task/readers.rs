@@ -18,7 +18,7 @@ use super::PullIo;
 /// A longer range that extends to the end of a blob counts as a request for the whole blob. It is
 /// either a resumed download or one of several parallel requests for a layer (containerd). Tables
 /// of contents are also at the end, but are shorter.
-const TAIL_BYTES_MAX: u64 = 8 * 1024 * 1024;
+pub(in crate::pull) const TAIL_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
 /// Returns the pieces that a client reads, or `None` for the whole blob. A read of several pieces
 /// gets one more as read-ahead.

@@ -1,0 +1,130 @@
+//! Remembers the tasks of which clients may have received wrong bytes.
+//!
+//! A client can resume on any node, so a task's homes keep the record too. `resume` consults it.
+
+use std::num::NonZeroUsize;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use darter_common::clock;
+use darter_common::lock::lock;
+use darter_swarm::wire::DamageNotice;
+use darter_swarm::{rendezvous, times};
+use darter_tracker::TaskId;
+use darter_transport::Peer;
+use futures_util::{StreamExt as _, stream};
+use lru::LruCache;
+
+use super::Pulls;
+use crate::peer;
+
+/// How long open-ended ranges are refused. A person may run a failed command again the next day.
+const REFUSAL_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Damaged tasks, and refused offsets, to remember. The least recently used is forgotten, and its
+/// clients may then resume.
+const RECORDS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+
+/// Members that are sent a notice at the same time.
+const CONCURRENT_NOTICES_MAX: usize = 128;
+
+/// The damage that this node has seen or been told of.
+pub(super) struct DamageLog {
+    tasks: Mutex<LruCache<TaskId, Instant>>,
+    /// The time of the last refusal at each offset. A client that keeps retrying stays refused.
+    offsets: Mutex<LruCache<(TaskId, u64), Instant>>,
+}
+
+impl Default for DamageLog {
+    fn default() -> Self {
+        Self {
+            tasks: Mutex::new(LruCache::new(RECORDS_MAX)),
+            offsets: Mutex::new(LruCache::new(RECORDS_MAX)),
+        }
+    }
+}
+
+impl DamageLog {
+    pub(super) fn record(&self, task: TaskId, now: Instant) {
+        lock(&self.tasks).put(task, now);
+    }
+
+    /// Returns whether a request for the rest of `task` is refused. A range without `offset` names
+    /// its end, and may be the last chunk of a new download. It is refused only briefly.
+    fn refuses(&self, task: TaskId, offset: Option<u64>, now: Instant) -> bool {
+        let damaged_at = lock(&self.tasks).get(&task).copied();
+        let Some(offset) = offset else {
+            return damaged_at.is_some_and(|at| now < at + times::MEMORY);
+        };
+        let mut offsets = lock(&self.offsets);
+        let since = damaged_at.max(offsets.get(&(task, offset)).copied());
+        let is_refused = since.is_some_and(|at| now < at + REFUSAL_TTL);
+        if is_refused {
+            offsets.put((task, offset), now);
+        }
+        is_refused
+    }
+}
+
+impl Pulls {
+    /// Records that clients may have received wrong bytes of a task. Abort their responses only
+    /// afterwards, because they may resume at once on another node.
+    pub async fn report_damage(&self, task: TaskId) {
+        let notice = DamageNotice::Served { task };
+        self.notify(&task, rendezvous::HOMES, notice).await;
+    }
+
+    /// Handles a notice on this node and on the `count` other members that rank highest for `task`.
+    /// Returns whether any of them replied with `true`.
+    pub(super) async fn notify(&self, task: &TaskId, count: usize, notice: DamageNotice) -> bool {
+        let here = self.handle_damage(&notice).await;
+        let context = &self.context;
+        let (Some(gossip), Some(transport)) = (&context.gossip, &context.transport) else {
+            return here;
+        };
+        let members = &gossip.current_roster().members;
+        let ranked = rendezvous::order(task, members.values().map(|it| (it.id, it.role)));
+        let send = |id| {
+            let addr = members.get(&id)?.peer;
+            let sent = peer::notify(transport, Peer { id, addr }, notice.clone());
+            // A silent member must not hold up the client.
+            Some(async { tokio::time::timeout(times::PAUSE, sent).await })
+        };
+        let replies: Vec<_> = ranked.into_iter().take(count).filter_map(send).collect();
+        let replies = stream::iter(replies).buffer_unordered(CONCURRENT_NOTICES_MAX);
+        let replies: Vec<_> = replies.collect().await;
+        here || replies.iter().any(|reply| matches!(reply, Ok(Ok(true))))
+    }
+
+    /// Handles a notice, and returns the reply.
+    pub(crate) async fn handle_damage(&self, notice: &DamageNotice) -> bool {
+        match notice {
+            DamageNotice::Served { task } => {
+                self.damage.record(*task, clock::now());
+                true
+            }
+            DamageNotice::Resumes { task, offset } => {
+                self.damage.refuses(*task, *offset, clock::now())
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_ends_unless_its_client_keeps_trying() {
+        let (log, now) = (DamageLog::default(), Instant::now());
+        let [task, other] = [1, 2].map(|byte| TaskId::file([byte; 32]));
+        log.record(task, now);
+        assert!(!log.refuses(other, Some(5), now));
+        assert!(log.refuses(task, None, now));
+        assert!(!log.refuses(task, None, now + times::MEMORY));
+        assert!(log.refuses(task, Some(5), now + REFUSAL_TTL / 2));
+        assert!(log.refuses(task, Some(5), now + REFUSAL_TTL));
+        assert!(!log.refuses(task, Some(6), now + REFUSAL_TTL));
+        assert!(!log.refuses(task, Some(5), now + 2 * REFUSAL_TTL));
+    }
+}

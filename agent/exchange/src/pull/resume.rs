@@ -1,0 +1,258 @@
+//! Protects clients that resume a download with a range and check nothing.
+//!
+//! Such a client keeps the bytes of an aborted response, so the agent has to fail the resumption
+//! too. It refuses one if `damage` knows of wrong bytes. Otherwise it withholds the last bytes
+//! until the whole file has matched its digest.
+//!
+//! The refusal is an error. wget skips the first bytes of a 200, and takes a 416 for success.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use darter_swarm::holdings::{QUARTERS_ALL, quarters};
+use darter_swarm::wire::DamageNotice;
+use darter_swarm::{rendezvous, times};
+use darter_tracker::TaskId;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use http::HeaderMap;
+use http::header::{RANGE, USER_AGENT};
+
+use super::task::readers::TAIL_BYTES_MAX;
+use super::{BlobRequest, BlobStream, PullError, Pulls, tasks_of};
+
+/// The names of clients that verify every layer. Some read a layer in several open-ended ranges.
+const VERIFYING_CLIENTS: [&str; 8] = [
+    "containerd/",
+    "docker/",
+    "buildkit/",
+    "containers/",
+    "cri-o/",
+    "skopeo/",
+    "Buildah/",
+    "ollama/",
+];
+
+/// The bytes that wait for the check. One is sent every [`times::GONE`], which keeps a client from
+/// timing out for over two hours. The last one waits regardless.
+const WITHHELD_BYTES: u64 = 4096;
+
+/// A request for the rest of a file, from a client that may not verify the result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Resumption {
+    /// An open-ended range from this offset.
+    Open(u64),
+    /// A long range that names the last byte. Short ones read a table of contents.
+    Closed,
+}
+
+impl Resumption {
+    fn of(client: &HeaderMap, range: &Range<u64>, length: u64) -> Option<Self> {
+        if range.start == 0 || range.end < length {
+            return None;
+        }
+        let text = |name| client.get(name).and_then(|value| value.to_str().ok());
+        let name = text(USER_AGENT).unwrap_or_default();
+        let requested = text(RANGE).filter(|ranges| !ranges.contains(','))?;
+        if VERIFYING_CLIENTS.iter().any(|it| name.starts_with(it)) {
+            None
+        } else if requested.trim_end().ends_with('-') {
+            Some(Self::Open(range.start))
+        } else {
+            (length - range.start > TAIL_BYTES_MAX).then_some(Self::Closed)
+        }
+    }
+}
+
+impl Pulls {
+    /// Checks a client's request for `range` of a task that is `length` bytes long.
+    ///
+    /// # Errors
+    /// [`PullError::Damaged`] if it resumes a download that may contain wrong bytes.
+    pub async fn check_resumption(
+        &self,
+        (task, length): (TaskId, u64),
+        client: &HeaderMap,
+        range: &Range<u64>,
+    ) -> Result<(), PullError> {
+        let offset = match Resumption::of(client, range, length) {
+            Some(Resumption::Open(offset)) => Some(offset),
+            Some(Resumption::Closed) => None,
+            None => return Ok(()),
+        };
+        let notice = DamageNotice::Resumes { task, offset };
+        if self.notify(&task, rendezvous::HOMES, notice).await {
+            return Err(PullError::Damaged);
+        }
+        Ok(())
+    }
+
+    /// Opens a blob or file. Damage is reported before it ends the stream, and a resumption ends
+    /// only after its check.
+    pub(super) async fn open_checked(
+        self: &Arc<Self>,
+        request: BlobRequest,
+        in_parts: bool,
+    ) -> Result<BlobStream, PullError> {
+        let resumption = Resumption::of(&request.origin.headers, &request.range, request.length);
+        let Some(resumption) = resumption else {
+            return self.open_reporting(request, in_parts).await;
+        };
+        // The tail may complete a wrong copy, which is then discarded.
+        let was_served = self.may_have_served(&request);
+        let tail = ResumedTail {
+            bytes: Some(self.open_reporting(request.clone(), in_parts).await?),
+            free_bytes: (request.length - request.range.start).saturating_sub(WITHHELD_BYTES),
+            withheld: BytesMut::new(),
+            check: self
+                .clone()
+                .check(request, resumption, in_parts, was_served)
+                .boxed(),
+        };
+        let next = async |mut tail: ResumedTail| Ok(tail.next().await?.map(|bytes| (bytes, tail)));
+        Ok(stream::try_unfold(tail, next).boxed())
+    }
+
+    async fn open_reporting(
+        self: &Arc<Self>,
+        request: BlobRequest,
+        in_parts: bool,
+    ) -> Result<BlobStream, PullError> {
+        let (pulls, task) = (self.clone(), request.task);
+        let report = move |error: PullError| {
+            let pulls = pulls.clone();
+            Box::pin(async move {
+                if matches!(error, PullError::Poisoned | PullError::Damaged) {
+                    pulls.report_damage(task).await;
+                }
+                Err(error)
+            })
+        };
+        let bytes = self.open_unchecked(request, in_parts).await?;
+        Ok(bytes.or_else(report).boxed())
+    }
+
+    /// Reads the whole file, which verifies it. Another node may meanwhile have found damage.
+    async fn check(
+        self: Arc<Self>,
+        request: BlobRequest,
+        resumption: Resumption,
+        in_parts: bool,
+        was_served: bool,
+    ) -> Result<(), PullError> {
+        let (task, length) = (request.task, request.length);
+        let is_download = match resumption {
+            Resumption::Open(offset) => {
+                length - offset > TAIL_BYTES_MAX || was_served || self.may_have_served(&request)
+            }
+            // This may be the last tensor of a large model.
+            Resumption::Closed => !in_parts,
+        };
+        if is_download && task.content().is_some() && self.find_complete(&task).is_none() {
+            let mut whole = request.clone();
+            whole.range = 0..length;
+            whole.origin.headers.remove(RANGE);
+            let mut bytes = self.open_reporting(whole, in_parts).await?;
+            while bytes.try_next().await?.is_some() {}
+        }
+        self.check_resumption((task, length), &request.origin.headers, &request.range)
+            .await
+    }
+
+    /// Returns whether some node holds about as much of a file as lies before the range.
+    fn may_have_served(&self, request: &BlobRequest) -> bool {
+        let offset = request.range.start;
+        let (first, _) = tasks_of(request.task, request.length)[0];
+        let skipped = u128::from(offset) * u128::from(QUARTERS_ALL) / u128::from(request.length);
+        let stored = self.context.store.look(&first);
+        let own = stored.map(|(_, held)| quarters(&held));
+        let holders = self.context.gossip.iter().flat_map(|it| it.holders(&first));
+        let mut held = holders.map(|(_, quarters)| quarters).chain(own);
+        held.any(|quarters| u128::from(quarters) + 1 >= skipped)
+    }
+}
+
+/// The response to a resumption.
+struct ResumedTail {
+    /// `None` after its end.
+    bytes: Option<BlobStream>,
+    /// The number of bytes that may still be sent before the check.
+    free_bytes: u64,
+    withheld: BytesMut,
+    check: BoxFuture<'static, Result<(), PullError>>,
+}
+
+impl ResumedTail {
+    async fn next(&mut self) -> Result<Option<Bytes>, PullError> {
+        while let Some(stream) = &mut self.bytes {
+            let Some(mut bytes) = stream.try_next().await? else {
+                self.bytes = None;
+                break;
+            };
+            let free = self.free_bytes.min(bytes.len() as u64);
+            self.free_bytes -= free;
+            self.withheld
+                .extend_from_slice(&bytes.split_off(free as usize));
+            if !bytes.is_empty() {
+                return Ok(Some(bytes));
+            }
+        }
+        while !self.withheld.is_empty() {
+            match tokio::time::timeout(times::GONE, &mut self.check).await {
+                Ok(checked) => return checked.map(|()| Some(self.withheld.split().freeze())),
+                Err(_) if self.withheld.len() > 1 => {
+                    return Ok(Some(self.withheld.split_to(1).freeze()));
+                }
+                Err(_) => {}
+            }
+        }
+        Ok(None)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_resumption_is_a_range_to_the_end_from_a_client_that_checks_nothing() {
+        const LENGTH: u64 = 100 << 20;
+        for (name, header, range, expected) in [
+            ("curl/8", "bytes=5-", 5..LENGTH, Some(Resumption::Open(5))),
+            ("", "bytes=5-104857599", 5..LENGTH, Some(Resumption::Closed)),
+            ("curl/8", "bytes=0-", 0..LENGTH, None),
+            ("curl/8", "bytes=5-9", 5..10, None),
+            ("curl/8", "bytes=-8", LENGTH - 8..LENGTH, None),
+            ("curl/8", "bytes=0-1,5-", 5..LENGTH, None),
+            ("containerd/v2.2.1", "bytes=5-", 5..LENGTH, None),
+        ] {
+            let client = [(USER_AGENT, name), (RANGE, header)];
+            let client = HeaderMap::from_iter(client.map(|(key, it)| (key, it.parse().unwrap())));
+            assert_eq!(
+                Resumption::of(&client, &range, LENGTH),
+                expected,
+                "{header}"
+            );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_check_lets_out_all_bytes_but_the_last() {
+        let check = async {
+            tokio::time::sleep(times::WORK_MAX).await;
+            Err(PullError::Poisoned)
+        };
+        let mut tail = ResumedTail {
+            bytes: Some(stream::iter([Ok(Bytes::from("abcde"))]).boxed()),
+            free_bytes: 2,
+            withheld: BytesMut::new(),
+            check: check.boxed(),
+        };
+        for sent in ["ab", "c", "d"] {
+            assert_eq!(tail.next().await, Ok(Some(Bytes::from(sent))));
+        }
+        assert_eq!(tail.next().await, Err(PullError::Poisoned));
+    }
+}

@@ -1,0 +1,196 @@
+//! A source damages a byte once, and clients that check nothing resume or read ranges.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, digest, reply, right, said};
+use darter_tools::demo::image::DemoBlob;
+use http::StatusCode;
+use serde_json::json;
+
+use crate::stage::{KIB, MIB, Stage, StagePlan};
+use crate::wire::{self, EndedBody, StreamingReply};
+
+/// The offset of the damaged byte.
+const DAMAGED_AT: usize = 5000;
+
+/// More nodes than a task has homes.
+const NODES: usize = 5;
+
+/// A cluster, and one server that is a registry, a hub and a file server for the same bytes.
+struct DamageRig {
+    stage: Stage,
+    source: ScriptedServer,
+    good: Bytes,
+    /// Whether responses contain the damaged byte.
+    damages: Arc<AtomicBool>,
+    /// Whether responses beyond the first 4 MiB are slow.
+    stalls: Arc<AtomicBool>,
+}
+
+impl DamageRig {
+    async fn start(agents: usize, length: u64) -> Self {
+        let overrides = json!({"registries": {"{host}": {"insecure_http": true}}});
+        let plan = StagePlan {
+            agents,
+            layers: vec![64 * KIB],
+            tls: false,
+            overrides,
+            ..StagePlan::default()
+        };
+        let mut stage = Stage::start(plan).await;
+        let good = Bytes::copy_from_slice(&DemoBlob::layer(7, length).read(0..length));
+        let mut bad = good.to_vec();
+        bad[DAMAGED_AT] ^= 1;
+        let (damages, stalls) = (Arc::new(AtomicBool::new(true)), Arc::default());
+        let flags: [Arc<AtomicBool>; 2] = [damages.clone(), Arc::clone(&stalls)];
+        let (held, tag) = (good.clone(), digest("sha256", &good).replace("sha256:", ""));
+        let respond = move |seen: &SeenRequest| {
+            if seen.path.contains("/resolve/") {
+                let length = length.to_string();
+                let headers = [
+                    ("x-linked-size", length.as_str()),
+                    ("x-linked-etag", &tag),
+                    ("location", "/storage"),
+                ];
+                return ScriptedReply::Say(said(seen, reply(302, &headers, b"")));
+            }
+            let [damages, stalls] = flags.each_ref().map(|flag| flag.load(Ordering::SeqCst));
+            let bytes = right(
+                seen,
+                if damages { &bad } else { &held },
+                &[("etag", "\"1\"")],
+            );
+            if stalls && seen.range().is_some_and(|it| it.end as u64 > 4 * MIB) {
+                let (step, pause) = (64 << 10, Duration::from_millis(20));
+                return ScriptedReply::Dribble { bytes, step, pause };
+            }
+            ScriptedReply::Say(bytes)
+        };
+        let source = stage.origin(respond).await;
+        let url = source.url("/");
+        stage
+            .restart_all(|config| config["endpoints"] = json!({"hf": url}))
+            .await;
+        Self {
+            stage,
+            source,
+            good,
+            damages,
+            stalls,
+        }
+    }
+
+    fn blob(&self) -> String {
+        format!("/v2/app/blobs/{}", digest("sha256", &self.good))
+    }
+
+    async fn get(&self, at: usize, path: &str, headers: &[(&'static str, &str)]) -> StreamingReply {
+        let way = match path.starts_with("/hf/") {
+            true => self.stage.mirror(at),
+            false => self.stage.way(at, self.source.address),
+        };
+        wire::get(&way, path, headers).await
+    }
+
+    /// Requests the rest from `offset`. Returns whether the client takes the response for a success.
+    async fn resumes(&self, at: usize, path: &str, offset: usize) -> bool {
+        let range = format!("bytes={offset}-");
+        let reply = self.get(at, path, &[("range", &range)]).await;
+        reply.status.is_success() && !reply.end().await.cut
+    }
+
+    /// Reads the damaged byte of a whole download, and disconnects.
+    async fn break_off(&self, at: usize, path: &str) -> usize {
+        let (mut reply, mut bytes) = (self.get(at, path, &[]).await, Vec::new());
+        while bytes.len() as u64 <= MIB {
+            bytes.extend(reply.next().await.unwrap().unwrap());
+        }
+        assert_ne!(bytes[DAMAGED_AT], self.good[DAMAGED_AT]);
+        bytes.len()
+    }
+
+    fn heal(&self) {
+        self.damages.store(false, Ordering::SeqCst);
+    }
+}
+
+const MODEL: &str = "/hf/org/model/resolve/main/weights";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_aborted_download_cannot_be_resumed_on_any_node() {
+    let rig = DamageRig::start(NODES, 6 * MIB).await;
+    rig.stalls.store(true, Ordering::SeqCst);
+    for path in [MODEL.to_owned(), rig.blob()] {
+        rig.damages.store(true, Ordering::SeqCst);
+        let EndedBody { bytes, cut } = rig.get(0, &path, &[]).await.end().await;
+        assert!(cut && bytes[DAMAGED_AT] != rig.good[DAMAGED_AT]);
+        rig.heal();
+        let range = format!("bytes={}-", bytes.len());
+        for at in (0..NODES).rev() {
+            let reply = rig.get(at, &path, &[("range", &range)]).await;
+            assert_eq!(reply.status, StatusCode::BAD_GATEWAY, "{path} on node {at}");
+        }
+        // A new download succeeds, and does not make the old one right.
+        for at in [1, 0] {
+            assert!(rig.get(at, &path, &[]).await.whole().await == rig.good);
+            assert!(!rig.resumes(at, &path, bytes.len()).await);
+        }
+    }
+    let chunk = [("range", "bytes=5-"), ("user-agent", "containerd/v2.2.1")];
+    assert!(rig.get(0, &rig.blob(), &chunk).await.whole().await == rig.good[5..]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_download_that_broke_before_the_mismatch_was_known_does_not_complete() {
+    let rig = DamageRig::start(2, 12 * MIB).await;
+    rig.stalls.store(true, Ordering::SeqCst);
+    for at in 0..2 {
+        let path = format!("/hf/org/model{at}/resolve/main/weights");
+        rig.damages.store(true, Ordering::SeqCst);
+        let offset = rig.break_off(0, &path).await;
+        rig.heal();
+        for attempt in 0..2 {
+            assert!(!rig.resumes(at, &path, offset).await, "{at}, {attempt}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_short_rest_is_checked_with_the_pieces_before_it() {
+    let rig = DamageRig::start(1, 2 * MIB).await;
+    let start = rig.get(0, MODEL, &[("range", "bytes=0-1200000")]).await;
+    let offset = start.whole().await.len();
+    rig.heal();
+    assert!(!rig.resumes(0, MODEL, offset).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_undamaged_download_can_be_resumed_on_any_node() {
+    let rig = DamageRig::start(2, 12 * MIB).await;
+    rig.heal();
+    for (at, offset) in [(0, 12 * MIB - 1), (0, MIB), (1, 11 * MIB), (1, 1)] {
+        let range = format!("bytes={offset}-");
+        let rest = rig.get(at, MODEL, &[("range", &range)]).await.whole().await;
+        assert!(rest == rig.good[offset as usize..], "{range}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_download_that_passed_through_cannot_be_resumed_either() {
+    // A conditional request for a blob passes through, and so does a small file.
+    for length in [2 * MIB, 60 * KIB] {
+        let rig = DamageRig::start(2, length).await;
+        let (path, headers) = match length > MIB {
+            true => (rig.blob(), &[("if-none-match", "\"0\"")][..]),
+            false => (MODEL.to_owned(), &[][..]),
+        };
+        assert!(rig.get(0, &path, headers).await.end().await.cut, "{path}");
+        rig.heal();
+        for at in 0..2 {
+            assert!(!rig.resumes(at, &path, 2 * DAMAGED_AT).await, "{path}");
+        }
+    }
+}
