@@ -8,9 +8,9 @@
 use std::time::Duration;
 
 use darter_tracker::{
-    Added, Bitmap, ClientErrorRequest, Geometry, NodeId, PieceIndex, PieceProof, PieceRange,
-    PullPieceRequest, PullPieceResponse, RegisterRequest, RegisterResponse, ReportPieceRequest,
-    ReportPieceResponse, ServiceDownRequest, TaskId, TrackerError,
+    Added, Bitmap, ClientErrorRequest, Geometry, NodeId, PieceDigest, PieceIndex, PieceProof,
+    PieceRange, PullPieceRequest, PullPieceResponse, RegisterRequest, RegisterResponse,
+    ReportPieceRequest, ReportPieceResponse, ServiceDownRequest, TaskId, TrackerError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -69,6 +69,14 @@ pub enum DamageNotice {
         task: TaskId,
         /// The start of an open-ended range, or `None` for a range that names its end.
         offset: Option<u64>,
+    },
+    /// To all members: these pieces differ from their source. A member that holds one discards its
+    /// copy of the task, unless a digest vouches for it.
+    WrongPieces {
+        /// The task.
+        task: TaskId,
+        /// The pieces, with the digests of their wrong bytes.
+        pieces: Vec<(PieceIndex, PieceDigest)>,
     },
 }
 

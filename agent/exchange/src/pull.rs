@@ -12,6 +12,7 @@
 //!   and `names` maps blobs to images.
 //! - `prefetch` starts layers before a client requests them, as [`darter_swarm::ahead`] decides.
 //! - `resume` protects clients that resume a download, and `damage` remembers wrong bytes for it.
+//! - `refresh` fetches a range again if its client asks for that.
 //! - `repair` replaces corrupted pieces from peers.
 //! - `parts` handles large files, and `segments` files of unknown length.
 //! - `keep` caches blobs whose download bypassed the swarm.
@@ -38,6 +39,7 @@ mod parts;
 mod past;
 mod prefetch;
 mod reader;
+mod refresh;
 pub mod repair;
 mod resume;
 mod segments;

@@ -261,6 +261,13 @@ impl Store {
         }
     }
 
+    /// Like [`Self::discard`] for a blob that peers may know of. [`Self::removed`] reports it.
+    pub fn withdraw(&self, task: &TaskId) {
+        self.discard(task);
+        // Having no listener is not an error.
+        let _ = self.removed.send(*task);
+    }
+
     /// Evicts one blob on request, unless it is in use.
     pub fn remove(&self, task: &TaskId) -> Removal {
         let _disk = lock(&self.context.disk);

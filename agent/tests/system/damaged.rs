@@ -194,3 +194,66 @@ async fn a_download_that_passed_through_cannot_be_resumed_either() {
         }
     }
 }
+
+/// A range around the damaged byte, in two pieces.
+const RANGE: (&str, &str) = ("range", "bytes=4000-299999");
+const NO_CACHE: (&str, &str) = ("cache-control", "max-age=0, No-Cache");
+
+/// Marks a request as one for a file. It has no digest.
+const FILE: (&str, &str) = ("darter-file", "");
+
+impl DamageRig {
+    async fn is_right(&self, at: usize, path: &str, headers: &[(&'static str, &str)]) -> bool {
+        let file = [FILE].into_iter().filter(|_| path == "/file");
+        let headers: Vec<_> = file.chain([RANGE]).chain(headers.to_vec()).collect();
+        self.get(at, path, &headers).await.whole().await == self.good[4000..300_000]
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_cache_replaces_a_wrong_range_on_every_node() {
+    let rig = DamageRig::start(3, 12 * MIB).await;
+    // The last client asks a node that has not read the range before.
+    for (path, asked) in [(rig.blob().as_str(), 0), (MODEL, 1), ("/file", 2)] {
+        rig.damages.store(true, Ordering::SeqCst);
+        if path == "/file" {
+            rig.get(0, path, &[FILE]).await.whole().await;
+        }
+        assert!(!rig.is_right(0, path, &[]).await);
+        rig.heal();
+        assert!(!rig.is_right(1, path, &[]).await, "{path} is shared");
+        assert!(rig.is_right(asked, path, &[NO_CACHE]).await, "{path}");
+        for at in 0..3 {
+            assert!(rig.is_right(at, path, &[]).await, "{path} on node {at}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_cache_harms_neither_a_running_pull_nor_a_verified_blob() {
+    let rig = DamageRig::start(2, 12 * MIB).await;
+    let path = rig.blob();
+    rig.heal();
+    assert!(rig.is_right(1, &path, &[NO_CACHE]).await);
+    assert_eq!(
+        rig.source
+            .seen()
+            .iter()
+            .filter(|it| it.method == "GET")
+            .count(),
+        1
+    );
+    assert!(rig.is_right(0, &path, &[]).await);
+
+    rig.stalls.store(true, Ordering::SeqCst);
+    let whole = rig.get(0, &path, &[]).await;
+    rig.damages.store(true, Ordering::SeqCst);
+    for at in 0..2 {
+        rig.is_right(at, &path, &[NO_CACHE]).await;
+    }
+    assert!(whole.whole().await == rig.good, "{}", rig.stage.logs());
+
+    let requests = rig.source.seen().len();
+    assert!(rig.is_right(0, &path, &[NO_CACHE]).await);
+    assert_eq!(rig.source.seen().len(), requests);
+}

@@ -1,6 +1,7 @@
 //! Remembers the tasks of which clients may have received wrong bytes.
 //!
 //! A client can resume on any node, so a task's homes keep the record too. `resume` consults it.
+//! The wrong pieces that `refresh` finds are reported to all members.
 
 use std::num::NonZeroUsize;
 use std::sync::Mutex;
@@ -10,7 +11,7 @@ use darter_common::clock;
 use darter_common::lock::lock;
 use darter_swarm::wire::DamageNotice;
 use darter_swarm::{rendezvous, times};
-use darter_tracker::TaskId;
+use darter_tracker::{PieceDigest, PieceIndex, TaskId};
 use darter_transport::Peer;
 use futures_util::{StreamExt as _, stream};
 use lru::LruCache;
@@ -24,6 +25,9 @@ const REFUSAL_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 /// Damaged tasks, and refused offsets, to remember. The least recently used is forgotten, and its
 /// clients may then resume.
 const RECORDS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+
+/// Wrong pieces in one notice. A member that holds only further ones keeps them.
+pub(super) const WRONG_PIECES_MAX: usize = 64;
 
 /// Members that are sent a notice at the same time.
 const CONCURRENT_NOTICES_MAX: usize = 128;
@@ -106,7 +110,29 @@ impl Pulls {
             DamageNotice::Resumes { task, offset } => {
                 self.damage.refuses(*task, *offset, clock::now())
             }
+            DamageNotice::WrongPieces { task, pieces } => self.discard_wrong(*task, pieces).await,
         }
+    }
+
+    /// Discards this node's copy of a task if it has one of these pieces, and returns whether it
+    /// did. A copy stays if it has matched its digest, or is being pulled whole and soon checked.
+    async fn discard_wrong(&self, task: TaskId, pieces: &[(PieceIndex, PieceDigest)]) -> bool {
+        let store = self.context.store.clone();
+        let Some(blob) = store.find(&task) else {
+            return false;
+        };
+        let mut is_wrong = false;
+        for (piece, digest) in pieces.iter().take(WRONG_PIECES_MAX) {
+            let held = blob.piece(*piece).await;
+            is_wrong |= held.is_ok_and(|(proof, _)| proof.digest == *digest);
+        }
+        let is_checked = || self.is_read_whole(&task) || self.find_complete(&task).is_some();
+        if !is_wrong || task.content().is_some() && is_checked() {
+            return false;
+        }
+        tracing::warn!(%task, "cached bytes differ from their source: discarded");
+        let discarded = tokio::task::spawn_blocking(move || store.withdraw(&task));
+        discarded.await.is_ok()
     }
 }
 

@@ -90,6 +90,8 @@ pub struct Pulls {
     pub(super) context: PullContext,
     pulls: Mutex<BTreeMap<TaskId, Arc<PullHandle>>>,
     start_lock: tokio::sync::Mutex<()>,
+    /// Held while all members are told of wrong pieces.
+    pub(super) broadcast_lock: tokio::sync::Mutex<()>,
     /// Blobs that failed verification, with the proofs of their pieces.
     distrusted: Mutex<BTreeMap<TaskId, Vec<(PieceIndex, PieceProof)>>>,
     pub(super) damage: DamageLog,
@@ -177,6 +179,7 @@ impl Pulls {
             context,
             pulls: Mutex::default(),
             start_lock: tokio::sync::Mutex::default(),
+            broadcast_lock: tokio::sync::Mutex::default(),
             distrusted: Mutex::default(),
             damage: DamageLog::default(),
             admitted: AdmittedClients::default(),
@@ -220,8 +223,8 @@ impl Pulls {
         }
     }
 
-    /// Opens a blob, or a part whose bytes are counted towards `file`.
-    pub(super) async fn open_for(
+    /// Like [`Self::open_for`], but always uses the pieces that the cluster has.
+    pub(super) async fn open_cached(
         self: &Arc<Self>,
         request: BlobRequest,
         file: Option<Arc<Inflow>>,
@@ -413,6 +416,15 @@ impl Pulls {
         let handle = lock(&self.pulls).get(task).cloned()?;
         let (geometry, held) = (handle.blob.geometry(), handle.blob.held());
         Some(u64::from(geometry.pieces() - held.count()) * u64::from(geometry.piece_size().bytes()))
+    }
+
+    /// Returns whether a client or a prefetch wants all of a blob that is being pulled.
+    pub(super) fn is_read_whole(&self, task: &TaskId) -> bool {
+        let handle = lock(&self.pulls).get(task).cloned();
+        handle.is_some_and(|handle| {
+            let is_prefetched = handle.prefetchers.load(Ordering::Acquire) > 0;
+            is_prefetched || lock(&handle.readers).values().any(|it| it.part.is_none())
+        })
     }
 
     /// Returns the bytes by source of a task's current or last pull.

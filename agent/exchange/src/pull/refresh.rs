@@ -1,0 +1,168 @@
+//! Fetches a range again for a client that sends `Cache-Control: no-cache`.
+//!
+//! No digest covers a range, so wrong bytes from the source can stay in the cluster. The client
+//! receives the source's bytes, which are compared with the cluster's. If the source twice sends
+//! the same different bytes, the members discard the copies that contain the old ones.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use darter_store::{Blob, BlobStatus};
+use darter_swarm::wire::DamageNotice;
+use darter_tracker::{Bitmap, PieceIndex};
+use darter_upstream::{OriginError, RangeBody};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use http::HeaderMap;
+use http::header::{CACHE_CONTROL, RANGE};
+
+use super::account::Inflow;
+use super::damage::WRONG_PIECES_MAX;
+use super::task::readers;
+use super::{BlobRequest, BlobStream, PullError, Pulls};
+
+impl Pulls {
+    /// Opens a blob, or a part whose bytes are counted towards `file`.
+    pub(super) async fn open_for(
+        self: &Arc<Self>,
+        request: BlobRequest,
+        file: Option<Arc<Inflow>>,
+    ) -> Result<BlobStream, PullError> {
+        if !wants_fresh_range(&request.origin.headers) {
+            return self.open_cached(request, file).await;
+        }
+        let task = request.task;
+        let was_running = self.active().contains(&task);
+        let stored = self.context.store.look(&task);
+        let cached = self.open_cached(request.clone(), file).await?;
+        let Some(blob) = self.context.store.find(&task) else {
+            return Ok(cached);
+        };
+        let is_whole = readers::part(blob.geometry(), &request.range).is_none();
+        if is_verified(&blob) || task.content().is_some() && is_whole {
+            return Ok(cached);
+        }
+        let pieces = blob.geometry().pieces();
+        let range = RefreshedRange {
+            pulls: self.clone(),
+            older: match stored {
+                _ if was_running => Bitmap::full(pieces),
+                Some((_, held)) => held,
+                None => Bitmap::new(pieces),
+            },
+            request,
+            blob,
+            cached,
+            source: None,
+            wrong: BTreeSet::new(),
+        };
+        let next = async |mut range: RefreshedRange| Ok(range.next().await?.map(|it| (it, range)));
+        Ok(stream::try_unfold(range, next).boxed())
+    }
+}
+
+fn wants_fresh_range(client: &HeaderMap) -> bool {
+    let values = client.get_all(CACHE_CONTROL).iter();
+    let mut directives = values.flat_map(|it| it.to_str().unwrap_or_default().split(','));
+    client.contains_key(RANGE) && directives.any(|it| it.trim().eq_ignore_ascii_case("no-cache"))
+}
+
+fn is_verified(blob: &Blob) -> bool {
+    blob.task().content().is_some() && blob.state().borrow().outcome == BlobStatus::Complete
+}
+
+/// One client's read of a range from both the cluster and the source.
+struct RefreshedRange {
+    pulls: Arc<Pulls>,
+    /// Its range is the part that has not been returned.
+    request: BlobRequest,
+    blob: Arc<Blob>,
+    /// The pieces that this node may have received before the request.
+    older: Bitmap,
+    cached: BlobStream,
+    /// The rest of the range, from the first piece that was not fetched for this request.
+    source: Option<RangeBody>,
+    wrong: BTreeSet<PieceIndex>,
+}
+
+impl RefreshedRange {
+    async fn next(&mut self) -> Result<Option<Bytes>, PullError> {
+        if self.request.range.is_empty() {
+            return Ok(None);
+        }
+        let Some(cached) = self.cached.try_next().await? else {
+            return Ok(None);
+        };
+        let bytes = self.compare(cached).await?;
+        self.request.range.start += bytes.len() as u64;
+        // The client's next request must not find the wrong pieces.
+        if self.request.range.is_empty() && !self.wrong.is_empty() {
+            self.report().await;
+        }
+        Ok(Some(bytes))
+    }
+
+    /// Returns the bytes to send in place of a chunk of the cache, which lies within one piece.
+    async fn compare(&mut self, cached: Bytes) -> Result<Bytes, OriginError> {
+        let rest = self.request.range.clone();
+        let piece = self.blob.geometry().piece_at(rest.start);
+        let received = self.pulls.received(self.blob.task());
+        let is_fresh = !self.older.contains(piece) && received.is_some_and(|it| it.from_peers == 0);
+        let mut source = match self.source.take() {
+            Some(source) => source,
+            None if is_fresh => return Ok(cached),
+            None => self.fetch(rest.clone()).await?,
+        };
+        let fresh = read_exactly(&mut source, cached.len()).await?;
+        self.source = Some(source);
+        if fresh == cached || is_verified(&self.blob) {
+            return Ok(cached);
+        }
+        if self.wrong.is_empty() {
+            let mut again = self
+                .fetch(rest.start..rest.start + cached.len() as u64)
+                .await?;
+            match read_exactly(&mut again, cached.len()).await? {
+                again if again == cached => return Ok(cached),
+                again if again == fresh => {}
+                _ => return Err(OriginError::Broken("its bytes differ every time")),
+            }
+        }
+        self.wrong.insert(piece);
+        Ok(fresh)
+    }
+
+    /// Takes `&mut self` because a stream cannot be shared between threads.
+    async fn fetch(&mut self, range: Range<u64>) -> Result<RangeBody, OriginError> {
+        let BlobRequest { origin, length, .. } = &self.request;
+        let upstream = &self.pulls.context.upstream;
+        upstream.fetch_urgent(origin, range, *length).await
+    }
+
+    /// Tells all members, including this one, of the wrong pieces.
+    async fn report(&mut self) {
+        // This waits for the last piece to be stored.
+        let _ = self.cached.next().await;
+        let mut pieces = Vec::new();
+        for piece in self.wrong.iter().take(WRONG_PIECES_MAX) {
+            if let Ok((proof, _)) = self.blob.piece(*piece).await {
+                pieces.push((*piece, proof.digest));
+            }
+        }
+        let task = self.request.task;
+        // A client with an erratic source of its own must not flood the members.
+        let _one_at_a_time = self.pulls.broadcast_lock.lock().await;
+        let notice = DamageNotice::WrongPieces { task, pieces };
+        self.pulls.notify(&task, usize::MAX, notice).await;
+    }
+}
+
+async fn read_exactly(body: &mut RangeBody, length: usize) -> Result<Bytes, OriginError> {
+    let mut bytes = BytesMut::with_capacity(length);
+    while bytes.len() < length {
+        let part = body.read(length - bytes.len()).await?;
+        bytes.extend_from_slice(&part.ok_or(OriginError::Broken("the body ended early"))?);
+    }
+    Ok(bytes.freeze())
+}
