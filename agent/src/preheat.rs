@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
+use darter_common::url::shown;
 use darter_tracker::TaskId;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use lru::LruCache;
@@ -223,7 +224,7 @@ impl Preheats {
     /// Returns the URL of the hub that models come from.
     #[must_use]
     pub fn hub(&self) -> Option<String> {
-        self.hub.as_ref().map(Uri::to_string)
+        self.hub.as_ref().map(shown)
     }
 
     /// Starts a preheat, unless an identical one is running or finished recently.
@@ -510,7 +511,7 @@ impl PreheatJob {
     /// Returns a name for messages.
     fn name(&self) -> String {
         match &self.source {
-            PreheatSource::Image(url, _) | PreheatSource::File(url) => url.path().to_owned(),
+            PreheatSource::Image(url, _) | PreheatSource::File(url) => shown(url),
             PreheatSource::Model(_, model) => model.to_string(),
         }
     }

@@ -103,7 +103,7 @@ impl SeedSource {
                 format!("the list {}{more}", named.join(", "))
             }
             Self::File { path } => format!("the file {}", path.display()),
-            Self::Web { url } => format!("the list at {url}"),
+            Self::Web { url } => format!("the list at {}", darter_common::url::shown(url)),
             Self::Dns(query) => query.describe(),
             Self::Kubernetes(query) => query.describe(),
         }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use darter_common::url::shown;
 use http::{Request, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
@@ -36,11 +37,11 @@ pub(crate) async fn run(url: Uri, mut list: SeedList) {
             match &current {
                 Ok(text) => {
                     backoff.succeeded();
-                    list.replace(parse_and_log(&url, text)).await;
+                    list.replace(parse_and_log(&shown(&url), text)).await;
                 }
                 // Keep the previous seeds while the server is down.
                 Err(error) => {
-                    tracing::warn!(%url, error, "cannot fetch the seed list, retrying")
+                    tracing::warn!(url = %shown(&url), error, "cannot fetch the seed list, retrying")
                 }
             }
             previous = Some(current);

@@ -2,8 +2,8 @@
 //!
 //! - Runtime support: [`metrics`], [`rate`] limits, the [`clock`] and a [`lock`] that ignores
 //!   poisoning.
-//! - Output: [`readable`] text, the [`terminal`], a rotating [`log_file`] and the program's
-//!   [`version`].
+//! - Output: [`readable`] text, the [`terminal`], a rotating [`log_file`], a [`url`] without its
+//!   secrets and the program's [`version`].
 //! - Networking: [`host`] names, darter's own [`headers`], one-off [`http`] requests and the
 //!   [`route`] to other hosts.
 //! - Content: [`image`] media types and [`model`] names.
@@ -23,4 +23,5 @@ pub mod rate;
 pub mod readable;
 pub mod route;
 pub mod terminal;
+pub mod url;
 pub mod version;

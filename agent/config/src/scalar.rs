@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use darter_common::url::shown;
 use darter_store::DiskSpace;
 use darter_swarm::tags::TTL_MAX;
 use darter_tracker::{PieceSizeRule, Role};
@@ -304,8 +305,10 @@ struct UrlPurpose {
 impl UrlPurpose {
     fn error_message(self, text: &str, why: &str) -> String {
         format!(
-            "'{text}' is not the URL of {}, as in {}: {why}",
-            self.what, self.example
+            "'{}' is not the URL of {}, as in {}: {why}",
+            shown(text),
+            self.what,
+            self.example
         )
     }
 }

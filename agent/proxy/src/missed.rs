@@ -8,6 +8,7 @@ use std::sync::Arc;
 use darter_common::image::Manifest;
 use darter_common::metrics::{MissReason, RequestedItem};
 use darter_common::readable::chain;
+use darter_common::url::shown;
 use darter_tracker::Digest;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
@@ -45,7 +46,8 @@ impl MissSubject {
         let host = request
             .uri()
             .authority()
-            .map_or(UNNAMED, |authority| authority.as_str())
+            .and_then(|authority| authority.as_str().rsplit('@').next())
+            .unwrap_or(UNNAMED)
             .to_owned();
         let path = request.uri().path();
         let blob = matches!(route::route(path), Route::Blob { .. });
@@ -115,7 +117,7 @@ impl Proxy {
             ),
             Route::MalformedDigest => (String::new(), true),
             Route::Other if route::is_api(path) => (String::new(), true),
-            Route::Other => (format!("{host}{path}"), false),
+            Route::Other => (shown(format_args!("{host}{path}")), false),
         };
         subject.item = RequestedItem {
             host,

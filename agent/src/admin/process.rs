@@ -6,10 +6,8 @@
 
 use std::ffi::OsString;
 
+use darter_common::url::{REDACTED, shown};
 use serde::Serialize;
-
-/// The placeholder for a hidden value.
-const REDACTED: &str = "[redacted]";
 
 /// The prefix of darter's own variables. None is a secret: secrets and keys come from files, and an
 /// unknown variable stops the agent from starting.
@@ -56,7 +54,7 @@ fn commit<S: serde::Serializer>((): &(), to: S) -> Result<S::Ok, S::Error> {
 
 /// Returns the command line, one argument per line.
 pub(super) fn args() -> String {
-    lines(std::env::args_os().map(|argument| redacted_url(&argument.to_string_lossy())))
+    lines(std::env::args_os().map(|argument| shown(argument.display())))
 }
 
 /// Returns the environment as sorted `NAME=value` lines.
@@ -70,7 +68,7 @@ fn redacted(variables: impl Iterator<Item = (OsString, OsString)>) -> Vec<String
             let name = name.to_string_lossy();
             let is_safe = name.starts_with(OWN_PREFIX) || SAFE_VARIABLES.contains(&&*name);
             let value = if is_safe {
-                redacted_url(&value.to_string_lossy())
+                shown(value.display())
             } else {
                 REDACTED.to_owned()
             };
@@ -79,19 +77,6 @@ fn redacted(variables: impl Iterator<Item = (OsString, OsString)>) -> Vec<String
         .collect();
     redacted.sort_unstable();
     redacted
-}
-
-/// Redacts the text between `//` and `@`.
-fn redacted_url(text: &str) -> String {
-    let user = text.find("//").and_then(|at| {
-        let from = at + 2;
-        let authority = text[from..].split(['/', '?', '#']).next()?;
-        Some((from, from + authority.rfind('@')?))
-    });
-    match user {
-        Some((from, to)) => format!("{}{REDACTED}{}", &text[..from], &text[to..]),
-        None => text.to_owned(),
-    }
 }
 
 /// Puts each text on one line, escaping embedded newlines.
@@ -145,21 +130,5 @@ mod tests {
             );
         }
         assert_eq!(text.lines().count(), given.len());
-    }
-
-    #[test]
-    fn url_credentials_are_redacted() {
-        for (text, redacted) in [
-            ("--config", "--config"),
-            (
-                "/etc/darter//config@home.yaml",
-                "/etc/darter//[redacted]@home.yaml",
-            ),
-            ("https://a/b@c", "https://a/b@c"),
-            ("https://u:p@q@a:1/b", "https://[redacted]@a:1/b"),
-            ("//", "//"),
-        ] {
-            assert_eq!(redacted_url(text), redacted);
-        }
     }
 }

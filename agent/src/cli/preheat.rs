@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use darter_common::model::{self, Model};
 use darter_common::readable::ByteSize;
+use darter_common::url::shown;
 use darter_config::{KEEP_MAX, host};
 use darter_exchange::command::NodeSelector;
 use darter_images::ImageName;
@@ -84,7 +85,7 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
         json!({"type": "model", "url": args.what})
     } else {
         let image = image(&args.what)
-            .with_context(|| format!("'{}' is neither an image nor a URL", args.what))?;
+            .with_context(|| format!("'{}' is neither an image nor a URL", shown(&args.what)))?;
         let login = login(&image.logins);
         secrets.extend(
             login
@@ -156,7 +157,7 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
                 // The preheat has succeeded even if stdout is closed.
                 let _ = print(&format!(
                     "{} is in the {whose}{kept}: {}",
-                    args.what,
+                    shown(&args.what),
                     ByteSize(done)
                 ));
                 return Ok(());

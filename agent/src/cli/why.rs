@@ -4,6 +4,7 @@
 use std::process::ExitCode;
 
 use darter_common::readable::{ByteSize, named, plain, plain_json};
+use darter_common::url::shown;
 use darter_proxy::address::HUB;
 use serde_json::Value;
 
@@ -30,7 +31,9 @@ pub struct WhyArgs {
 /// # Errors
 /// Fails if a request to the agent fails.
 pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
-    let wanted = ItemName::of(&args.what);
+    // The agent knows a file by its name without secrets.
+    let what = shown(&args.what);
+    let wanted = ItemName::of(&what);
     let pulls = args.agent.get("/api/v1/pulls").await?;
     let pulls: Vec<&Value> = pulls
         .as_array()
@@ -56,7 +59,7 @@ pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
             args.agent.get("/api/v1/tasks").await?,
             args.agent.get("/api/v1/tunnels").await?,
         );
-        lines.extend(explain_no_pulls(&args.what, &wanted, &tasks, &tunnels));
+        lines.extend(explain_no_pulls(&what, &wanted, &tasks, &tunnels));
     }
     Ok(print(&lines.join("\n")))
 }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use darter_common::headers::FILE_PROGRESS;
 use darter_common::http::send;
 use darter_common::lock::lock;
+use darter_common::url::{shown, shown_in};
 use darter_tracker::TaskId;
 use darter_upstream::token;
 use futures_util::StreamExt as _;
@@ -98,12 +99,11 @@ impl PreheatResponse {
             return Ok(self);
         }
         let excerpt = self.bytes(url).await.unwrap_or_default();
-        let excerpt = String::from_utf8_lossy(&excerpt[..excerpt.len().min(200)])
-            .trim()
-            .escape_debug()
-            .to_string();
+        let excerpt = String::from_utf8_lossy(&excerpt[..excerpt.len().min(200)]);
+        // An error page may repeat the URL.
+        let excerpt = shown_in(excerpt.trim()).escape_debug().to_string();
         Err(FetchError::Status {
-            path: url.path().to_owned(),
+            path: shown(url),
             status,
             excerpt,
         })
@@ -111,9 +111,7 @@ impl PreheatResponse {
 }
 
 fn broken(url: &Uri) -> FetchError {
-    FetchError::Broken {
-        path: url.path().to_owned(),
-    }
+    FetchError::Broken { path: shown(url) }
 }
 
 impl PreheatClient {
@@ -193,7 +191,7 @@ impl PreheatClient {
     /// specification, token authentication).
     async fn token(&self, url: &Uri, challenge: &str) -> Result<HeaderValue, FetchError> {
         let token_error = |why| FetchError::Token {
-            path: url.path().to_owned(),
+            path: shown(url),
             why,
         };
         let realm = token::server(challenge)

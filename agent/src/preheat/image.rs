@@ -6,6 +6,7 @@ use std::str::FromStr;
 use std::sync::atomic::Ordering;
 
 use darter_common::image::{Manifest, ManifestEntry, accept};
+use darter_common::url::shown;
 use darter_tracker::{Digest, TaskId};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use http::Uri;
@@ -93,7 +94,7 @@ pub(super) async fn fetch(
     platform: &PlatformFilter,
     progress: &PreheatProgress,
 ) -> Result<Vec<(TaskId, u64)>, FetchError> {
-    let path = || url.path().to_owned();
+    let path = || shown(url);
     let invalid_manifest = || FetchError::Manifest { path: path() };
     let (mut manifests, mut at) = (vec![url.clone()], 0);
     let mut blobs: BTreeSet<(Digest, Option<u64>)> = BTreeSet::new();

@@ -60,6 +60,7 @@ mod proxied;
 mod release;
 mod restart;
 mod rights;
+mod secrets;
 mod seed;
 mod shapes;
 mod status;

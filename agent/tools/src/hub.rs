@@ -9,6 +9,7 @@ use std::time::Duration;
 use darter_common::headers::HUB_NAME;
 use darter_common::http::send;
 use darter_common::model;
+use darter_common::url::shown;
 use http::Request;
 use http::header::HOST;
 use http_body_util::Empty;
@@ -128,15 +129,7 @@ fn describe(hub: Option<&str>) -> String {
 }
 
 fn is_same(one: &str, other: &str) -> bool {
-    let canonical = |text| {
-        Some(
-            Url::parse(text)
-                .ok()?
-                .as_str()
-                .trim_end_matches('/')
-                .to_owned(),
-        )
-    };
+    let canonical = |text| Some(shown(Url::parse(text).ok()?.as_str().trim_end_matches('/')));
     canonical(one).is_some_and(|one| Some(one) == canonical(other))
 }
 

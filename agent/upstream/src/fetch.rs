@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use darter_common::url::shown;
 use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, HeaderMap, TRANSFER_ENCODING};
 use http::request::Parts;
 use http::{Method, Response, StatusCode, Uri};
@@ -69,11 +70,8 @@ impl BlobOrigin {
 
 impl fmt::Debug for BlobOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Omit the query and user info, which may contain secrets.
-        let host = self.url.host().unwrap_or_default();
         f.debug_struct("BlobOrigin")
-            .field("host", &host)
-            .field("path", &self.url.path())
+            .field("url", &shown(&self.url))
             .field("headers", &RedactedHeaders(&self.headers))
             .finish()
     }

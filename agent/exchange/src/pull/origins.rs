@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
 
+use darter_common::url::shown;
 use darter_tracker::RegistryTag;
 use darter_upstream::{BlobOrigin, Credential};
 use http::HeaderMap;
@@ -58,9 +59,10 @@ impl PullClient {
 
     /// Returns the readable name of the requested repository or file.
     pub(super) fn repository(&self) -> String {
-        let path = self.origin.url.path();
+        let file = file(&self.origin);
+        let path = &file[file.find('/').unwrap_or_default()..];
         if self.origin.version.is_some() || !path.contains("/v2/") {
-            return file(&self.origin);
+            return file;
         }
         let by_path = || {
             path.strip_prefix("/v2/")
@@ -86,13 +88,10 @@ impl PullClient {
     }
 }
 
-/// Returns the readable name of a file. The query is omitted because it may contain a secret.
+/// Returns the readable name of a file, without the secrets of its URL.
 pub(super) fn file(origin: &BlobOrigin) -> String {
-    format!(
-        "{}{}",
-        origin.url.host().unwrap_or_default(),
-        origin.url.path()
-    )
+    let host = origin.url.host().unwrap_or_default();
+    shown(format_args!("{host}{}", origin.url.path()))
 }
 
 /// Returns the tag of a URL and its user. No secret goes into it, because a member could test

@@ -1,6 +1,7 @@
 //! Tells darter's commands which hub is behind `/hf`, so that they send it no other hub's token.
 
 use darter_common::headers::HUB_NAME;
+use darter_common::url::shown;
 use http::{HeaderValue, Method, Request, Response};
 
 use crate::Proxy;
@@ -21,7 +22,7 @@ impl Proxy {
             .hub
             .as_ref()
             .filter(|_| is_asked && conn.may_use_endpoints())?;
-        let name = HeaderValue::try_from(hub.url.to_string()).ok()?;
+        let name = HeaderValue::try_from(shown(&hub.url)).ok()?;
         let mut response = Response::new(body::full(""));
         response.headers_mut().insert(HUB_NAME, name);
         Some(response)

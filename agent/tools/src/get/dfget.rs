@@ -14,6 +14,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use clap::{ArgAction, Parser, Subcommand, ValueEnum};
 use darter_common::readable::chain;
 use darter_common::terminal;
+use darter_common::url::shown;
 use darter_config::dfget::DfgetConfig;
 use darter_config::quantity;
 use futures_util::future::LocalBoxFuture;
@@ -308,7 +309,7 @@ impl Dfget {
             );
 
             let (started, meter) = (Instant::now(), Meter::default());
-            print_line(format_args!("--{}--  {}", log::now(19), source.url));
+            print_line(format_args!("--{}--  {}", log::now(19), shown(&source.url)));
             print_line(format_args!("dfget version:{}", env!("CARGO_PKG_VERSION")));
             print_line(format_args!("workspace:{}", home.display()));
             print_line(format_args!("sign:{sign}"));

@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{anyhow, bail};
 use darter_common::readable::chain;
 use darter_common::terminal;
+use darter_common::url::shown;
 use darter_upstream::{OriginError, ProbeResponse};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, LAST_MODIFIED};
 use http::{HeaderMap, Method, StatusCode, Uri};
@@ -156,7 +157,8 @@ async fn file(
     if refused && call.headers.contains_key(AUTHORIZATION) {
         count.failed += 1;
         bail!(
-            "{url} answered {}: the user, password or token is wrong, so no more requests are sent",
+            "{} answered {}: the user, password or token is wrong, so no more requests are sent",
+            shown(url),
             StatusCode::UNAUTHORIZED
         );
     }
@@ -200,7 +202,7 @@ pub(super) async fn get(
         }
         Err(error) => {
             count.failed += 1;
-            terminal::complain(&format!("{url}: {error}"));
+            terminal::complain(&format!("{}: {error}", shown(url)));
         }
     }
     result.is_ok()
@@ -246,6 +248,7 @@ async fn index(call: &GetContext<'_>, url: &Url) -> anyhow::Result<String> {
         .await
         .map_err(|error| anyhow!(explain(&error)))?;
     let (head, body) = probe.response.into_parts();
+    let url = shown(url);
     if !head.status.is_success() {
         bail!("{url} answered {}", head.status);
     }

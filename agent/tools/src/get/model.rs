@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use darter_common::model::{LIST_BYTES_MAX, Model, ModelListing};
+use darter_common::url::shown;
 use darter_tracker::Digest;
 use http::Method;
 use http_body_util::{BodyExt as _, Limited};
@@ -67,8 +68,8 @@ async fn fetch_all(
             .and_then(|url| url.to_string().parse().ok());
         let url: Url = url.with_context(|| format!("{model} has a file without a valid URL"))?;
         let parts: Option<PathBuf> = file.path.split('/').map(name::plain).collect();
-        let path =
-            folder.join(parts.with_context(|| format!("{url} has no valid local file name"))?);
+        let path = folder
+            .join(parts.with_context(|| format!("{} has no valid local file name", shown(&url)))?);
         let digest = file
             .lfs
             .as_ref()
@@ -121,6 +122,7 @@ async fn list(call: &GetContext<'_>, model: &Model, hub: &str) -> anyhow::Result
         .map_err(|error| anyhow!(explain(&error)))?
         .response
         .into_parts();
+    let url = shown(url);
     if !head.status.is_success() {
         bail!(
             "{url} answered {}: {model} does not exist, or {TOKEN} has no access to it",

@@ -12,6 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::ArgAction;
 use darter_common::model::{self, Model};
 use darter_common::terminal;
+use darter_common::url::shown;
 use darter_config::{quantity, scalar};
 use http::header::{ACCEPT_ENCODING, AUTHORIZATION, HOST, HeaderMap, HeaderValue, USER_AGENT};
 use percent_encoding::percent_decode_str;
@@ -211,13 +212,7 @@ pub struct SourceUrl {
 
 impl fmt::Debug for SourceUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A query may hold a signature.
-        write!(
-            f,
-            "Source({}{})",
-            self.url.host_str().unwrap_or_default(),
-            self.url.path()
-        )
+        write!(f, "Source({})", shown(&self.url))
     }
 }
 

@@ -1,0 +1,108 @@
+//! Hides the secrets in a URL or path, for logs, errors, traces and the admin port.
+
+/// The placeholder for a secret.
+pub const REDACTED: &str = "[redacted]";
+
+/// Hides the user info, the query and any token in the path. The text is a URL, a host with a
+/// path, or a path.
+///
+/// Only the forms of known services can be recognised in a path.
+#[must_use]
+pub fn shown(url: impl std::fmt::Display) -> String {
+    let url = url.to_string();
+    let (path, query) = url.split_at(url.find(['?', '#']).unwrap_or(url.len()));
+    let segments: Vec<&str> = path.split('/').collect();
+    let hide = |(at, segment): (usize, &&str)| {
+        let (before, after) = (&segments[..at], &segments[at + 1..]);
+        if let ([.., _, ""], Some((_, host))) = (before, segment.rsplit_once('@')) {
+            return format!("{REDACTED}@{host}");
+        }
+        if !segment.is_empty() && is_token(before, segment, after) {
+            return REDACTED.to_owned();
+        }
+        match segment.split_once(';') {
+            // A path parameter, such as a servlet's jsessionid.
+            Some((name, _)) => format!("{name};{REDACTED}"),
+            None => (*segment).to_owned(),
+        }
+    };
+    let segments: Vec<String> = segments.iter().enumerate().map(hide).collect();
+    match query.get(..1) {
+        Some(mark) => format!("{}{mark}{REDACTED}", segments.join("/")),
+        None => segments.join("/"),
+    }
+}
+
+/// Applies [`shown`] to each URL or path in a text, such as a server's error page.
+#[must_use]
+pub fn shown_in(text: &str) -> String {
+    let hide = |word: &str| {
+        let url = word.trim_end();
+        match url.contains('/') {
+            true => shown(url) + &word[url.len()..],
+            false => word.to_owned(),
+        }
+    };
+    text.split_inclusive(char::is_whitespace)
+        .map(hide)
+        .collect()
+}
+
+/// Returns whether a segment is a token, judging by the segments around it.
+fn is_token(before: &[&str], segment: &str, after: &[&str]) -> bool {
+    let is_repository = before.contains(&"v2") && matches!(after, [.., "blobs" | "manifests", _]);
+    match before {
+        _ if is_repository => false,
+        // Debian sorts packages by their first letter.
+        [.., "pool", _, "t"] => false,
+        // conda, packagecloud and MyGet.
+        [.., "t" | "priv"] | [.., "F", _, "auth"] => true,
+        // A pre-authenticated request of Oracle's object storage.
+        [.., "p"] if after.first() == Some(&"n") => true,
+        [.., "dl.cloudsmith.io" | "dl.cloudsmith.io:443"] => !matches!(segment, "public" | "basic"),
+        // A JSON Web Token begins with `{"` in base64.
+        _ => segment.starts_with("eyJ"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_are_hidden_and_nothing_else() {
+        for form in [
+            "/t/{}/channel/linux-64/a.conda",
+            "conda.example:8080/api/t/{}",
+            "https://conda.example/t/{}/v2/a/blobs/b",
+            "https://conda.example/v2/t/{}/a.conda",
+            "https://{}@example.org/a@b?{}",
+            "https://example.org/a;{}/b#{}",
+            "https://packagecloud.io/priv/{}/user/repository/maven2/a.jar",
+            "https://www.myget.org/F/feed/auth/{}/api/v2",
+            "https://objectstorage.example/p/{}/n/space/b/bucket/o/a",
+            "dl.cloudsmith.io/{}/owner/repository/a.whl",
+            "/pypi/files/dl.cloudsmith.io:443/{}/owner/repository/a.whl",
+            "https://dl.cloudsmith.io/public/owner/repository/a.whl",
+            "https://registry.example/v2/t/app/manifests/1",
+            "/debian/pool/main/t/tzdata/a.deb",
+            "https://npm.example/@scope/p/a.tgz",
+            "/t/",
+            "//",
+            "",
+        ] {
+            let hidden = form.replace("{}", REDACTED);
+            assert_eq!(shown(form.replace("{}", "u:s3@cret")), hidden);
+            assert_eq!(shown(&hidden), hidden);
+        }
+        assert_eq!(shown("/get/eyJhbGciOi.e30.c2ln/a"), "/get/[redacted]/a");
+    }
+
+    #[test]
+    fn a_text_keeps_its_other_words() {
+        assert_eq!(
+            shown_in("Lost? /t/s3cret/a\nwas not found; sorry"),
+            "Lost? /t/[redacted]/a\nwas not found; sorry"
+        );
+    }
+}
