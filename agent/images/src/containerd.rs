@@ -26,16 +26,18 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// A gRPC message begins with a flag for compression and its length.
 const PREFIX_BYTES: usize = 5;
 
-/// An image name and its manifest.
-#[derive(Clone, Debug)]
-pub(crate) struct ImageRecord {
+/// containerd's record of an image name.
+#[derive(Debug)]
+pub(crate) struct RuntimeImage {
+    pub(crate) namespace: String,
     pub(crate) name: ImageName,
-    pub(crate) named_at: SystemTime,
     pub(crate) root: ImagePart,
+    pub(crate) created_at: SystemTime,
+    pub(crate) updated_at: SystemTime,
 }
 
 /// Lists the images of all namespaces. Kubernetes uses `k8s.io`, and Docker uses `moby`.
-pub(crate) async fn images(socket: &Path) -> io::Result<Vec<ImageRecord>> {
+pub(crate) async fn images(socket: &Path) -> io::Result<Vec<RuntimeImage>> {
     let stream = TokioIo::new(UnixStream::connect(socket).await?);
     let (mut sender, connection) = handshake(TokioExecutor::new(), stream)
         .await
@@ -46,7 +48,8 @@ pub(crate) async fn images(socket: &Path) -> io::Result<Vec<ImageRecord>> {
     let mut records = Vec::new();
     for namespace in namespaces.namespaces {
         let listed: ImageList = list(&mut sender, "images.v1.Images", &namespace.name).await?;
-        records.extend(listed.images.into_iter().filter_map(record));
+        let images = listed.images.into_iter();
+        records.extend(images.filter_map(|image| record(&namespace.name, image)));
     }
     Ok(records)
 }
@@ -89,14 +92,18 @@ async fn list<T: Message + Default>(
 
 /// Converts a message, skipping names that no client can pull, such as the bare image ID that
 /// Kubernetes adds.
-fn record(image: ImageMessage) -> Option<ImageRecord> {
-    let (target, time) = image.target.zip(image.updated_at)?;
-    let since_epoch =
-        Duration::from_secs(time.seconds).checked_add(Duration::from_nanos(time.nanos.into()))?;
+fn record(namespace: &str, image: ImageMessage) -> Option<RuntimeImage> {
+    let time = |time: Timestamp| {
+        let nanos = Duration::from_nanos(time.nanos.into());
+        SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(time.seconds).checked_add(nanos)?)
+    };
+    let target = image.target?;
     let manifest = Some(manifest::type_from_name(&target.media_type)?);
-    Some(ImageRecord {
+    Some(RuntimeImage {
+        namespace: namespace.to_owned(),
         name: image.name.parse().ok()?,
-        named_at: SystemTime::UNIX_EPOCH.checked_add(since_epoch)?,
+        created_at: time(image.created_at?)?,
+        updated_at: time(image.updated_at?)?,
         root: ImagePart {
             digest: target.digest.parse().ok()?,
             length: target.size,
@@ -129,6 +136,8 @@ struct ImageMessage {
     name: String,
     #[prost(message, optional, tag = "3")]
     target: Option<DescriptorMessage>,
+    #[prost(message, optional, tag = "7")]
+    created_at: Option<Timestamp>,
     #[prost(message, optional, tag = "8")]
     updated_at: Option<Timestamp>,
 }

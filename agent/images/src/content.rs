@@ -4,6 +4,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use darter_common::image::Manifest as AnyManifest;
 use darter_store::Store;
@@ -118,6 +119,12 @@ impl ContentStore {
             }
         }
         is_offered
+    }
+
+    /// Returns when the runtime stored a part.
+    pub(crate) async fn stored_at(&self, part: ImagePart) -> Option<SystemTime> {
+        let file = tokio::fs::metadata(self.runtime_file(part).await?).await;
+        file.ok()?.modified().ok()
     }
 
     fn is_cached(&self, part: ImagePart) -> bool {

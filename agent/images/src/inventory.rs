@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
@@ -14,9 +14,10 @@ use darter_swarm::times;
 use lru::LruCache;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::containerd::{self, ImageRecord};
+use crate::containerd;
 use crate::content::ContentStore;
 use crate::image::{Image, ImageName, ImagePart, ImageSummary};
+use crate::naming::{ImageRecord, NamingTimes};
 
 /// Maximum number of names of pulled manifests; an image has two or three. The least recently
 /// pulled is evicted.
@@ -29,23 +30,26 @@ const RUNTIME_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an order to keep a fresh import waits for its blobs to be read: enough for 4 GiB.
 const OFFER_WAIT: Duration = Duration::from_secs(60);
 
+/// The file in the cache directory that stores the [`NamingTimes`].
+const FILE: &str = "named";
+
 /// The images of this node.
 pub(crate) struct Inventory {
     content: ContentStore,
     socket: Option<PathBuf>,
-    /// The time of the last query to containerd, and its last response.
-    runtime: tokio::sync::Mutex<(Option<Instant>, Vec<ImageRecord>)>,
+    /// The time of the last query to containerd, and its last response with its times.
+    runtime: tokio::sync::Mutex<(Option<Instant>, Vec<ImageRecord>, NamingTimes)>,
     problem: Mutex<Option<String>>,
     pulled: Mutex<LruCache<ImageName, ImageRecord>>,
     kept: Mutex<Vec<Image>>,
 }
 
 impl Inventory {
-    pub(crate) fn new(content: ContentStore, socket: Option<PathBuf>) -> Self {
+    pub(crate) fn new(content: ContentStore, socket: Option<PathBuf>, cache: &Path) -> Self {
         Self {
             content,
             socket,
-            runtime: tokio::sync::Mutex::default(),
+            runtime: (None, Vec::new(), NamingTimes::read(cache.join(FILE))).into(),
             problem: Mutex::default(),
             pulled: Mutex::new(LruCache::new(PULLED_MAX)),
             kept: Mutex::default(),
@@ -201,19 +205,25 @@ impl Inventory {
         let Some(socket) = &self.socket else {
             return Vec::new();
         };
-        let (queried_at, records) = &mut *self.runtime.lock().await;
+        let (queried_at, records, times) = &mut *self.runtime.lock().await;
         if queried_at.is_none_or(|queried_at| queried_at.elapsed() >= RUNTIME_INTERVAL) {
             let result = timeout(RUNTIME_INTERVAL, containerd::images(socket))
                 .await
                 .unwrap_or_else(|late| Err(late.into()));
             *queried_at = Some(Instant::now());
-            let problem = result.map(|listed| *records = listed).err().map(|error| {
-                format!(
+            let problem = match result {
+                Ok(listed) => {
+                    *records = times
+                        .date(listed, |root| self.content.stored_at(root))
+                        .await;
+                    None
+                }
+                Err(error) => Some(format!(
                     "containerd does not list its images at {}: {error}. cache.runtime_socket has \
                      to name its socket, and the agent's user has to be in the socket's group",
                     socket.display()
-                )
-            });
+                )),
+            };
             let before = std::mem::replace(&mut *lock(&self.problem), problem.clone());
             if let (None, Some(problem)) = (before, problem) {
                 tracing::warn!("{problem}");

@@ -6,7 +6,7 @@
 //!
 //! 1. `image` defines the types, and [`manifest`] parses manifests.
 //! 2. `inventory` lists this node's images, from `containerd` and from pulls through the agent.
-//!    `content` finds their blobs.
+//!    `naming` dates containerd's names, and `content` finds the blobs.
 //! 3. `search` finds an image on other nodes, with the requests in `members`.
 //! 4. `keep` stores an image on a number of nodes.
 //!
@@ -20,6 +20,8 @@ mod image;
 mod inventory;
 mod keep;
 mod members;
+mod naming;
+mod saved;
 mod search;
 
 use std::ops::Range;
@@ -70,7 +72,8 @@ impl Images {
         peers: Option<(Transport, watch::Receiver<Arc<Roster>>)>,
     ) -> Arc<Self> {
         let content = ContentStore::new(store.clone(), config.cache.runtime_blobs.clone());
-        let inventory = Arc::new(Inventory::new(content, config.cache.runtime_socket.clone()));
+        let socket = config.cache.runtime_socket.clone();
+        let inventory = Arc::new(Inventory::new(content, socket, &config.cache.dir));
         let members = MemberClient::new(peers);
         Arc::new(Self {
             repositories: config.repositories.clone(),

@@ -5,10 +5,10 @@ use std::io;
 use std::path::Path;
 
 use darter_tracker::TaskId;
-use tokio::io::AsyncWriteExt as _;
 
 use crate::image::{Image, ImageName, KeepOrder, PARTS_MAX};
 use crate::members::KeepReply;
+use crate::saved;
 
 /// The number of images that a rule keeps per repository: the latest, and four to roll back to.
 const BY_RULE_MAX: usize = 5;
@@ -26,27 +26,17 @@ impl KeepLedger {
     /// Reads the ledger. A missing or damaged file yields an empty one, which the other keepers
     /// refill.
     pub(super) fn read(file: &Path) -> Self {
-        let orders: Option<Vec<KeepOrder>> = std::fs::read(file)
-            .ok()
-            .and_then(|bytes| postcard::from_bytes(&bytes).ok());
+        let orders: Vec<KeepOrder> = saved::read(file);
         Self(
             orders
                 .into_iter()
-                .flatten()
                 .map(|order| (order.image.name.clone(), order))
                 .collect(),
         )
     }
 
     pub(super) async fn write(&self, file: &Path) -> io::Result<()> {
-        let bytes =
-            postcard::to_stdvec(&self.0.values().collect::<Vec<_>>()).map_err(io::Error::other)?;
-        let path = file.with_extension("new");
-        let mut new = tokio::fs::File::create(&path).await?;
-        new.write_all(&bytes).await?;
-        new.flush().await?;
-        new.sync_all().await?;
-        tokio::fs::rename(path, file).await
+        saved::write(file, &self.0.values().collect::<Vec<_>>()).await
     }
 
     /// Updates rule-based orders to the number of `copies` that the rules now require.
