@@ -10,7 +10,6 @@ use darter_common::image::Manifest as AnyManifest;
 use darter_store::Store;
 use darter_store::verify::BlobHasher;
 use darter_swarm::tags::ManifestType;
-use darter_tracker::Digest;
 
 use crate::image::{ImagePart, PARTS_MAX};
 use crate::manifest::{self, ImageManifest, MANIFEST_BYTES_MAX};
@@ -32,11 +31,12 @@ impl ContentStore {
     /// Returns the parts of each platform that is complete on this node, `root` first, or `None` if
     /// no platform is.
     ///
-    /// An index may list any digest, so `in_repository` decides which manifests belong to it.
+    /// An index may list any digest as any type, so `in_repository` decides which of its entries
+    /// are true.
     pub(crate) async fn parts(
         &self,
         root: ImagePart,
-        in_repository: impl Fn(Digest) -> bool,
+        in_repository: impl Fn(ImagePart) -> bool,
     ) -> Option<Vec<ImagePart>> {
         let mut parts = Vec::new();
         let mut seen = BTreeSet::new();
@@ -49,7 +49,7 @@ impl ContentStore {
                 parts.push(part);
                 manifests.extend(
                     platforms(&bytes)
-                        .filter(|child| in_repository(child.digest) && seen.insert(child.digest)),
+                        .filter(|child| in_repository(*child) && seen.insert(child.digest)),
                 );
             } else if let Some(blobs) = self.blobs(kind, &bytes).await {
                 parts.push(part);
@@ -164,18 +164,19 @@ fn platforms(index: &[u8]) -> impl Iterator<Item = ImagePart> + use<> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::path::Path;
     use std::time::Duration;
 
     use darter_common::image::OCI_MANIFEST;
     use darter_store::{DiskSpace, StoreSettings};
+    use darter_tracker::Digest;
     use serde_json::{Value, json};
     use sha2::{Digest as _, Sha256};
 
     use super::*;
 
-    fn content(folder: &Path) -> ContentStore {
+    pub(crate) fn content(folder: &Path) -> ContentStore {
         std::fs::create_dir(folder.join("sha256")).unwrap();
         let settings = StoreSettings {
             dir: folder.join("cache"),
@@ -194,7 +195,19 @@ mod tests {
         )
     }
 
-    fn entry(part: ImagePart) -> Value {
+    /// Stores a part among the runtime's blobs.
+    pub(crate) fn store(folder: &Path, value: &Value, manifest: Option<ManifestType>) -> ImagePart {
+        let text = value.to_string();
+        let digest = Digest::Sha256(Sha256::digest(&text).into());
+        std::fs::write(folder.join("sha256").join(digest.hex()), &text).unwrap();
+        ImagePart {
+            digest,
+            length: text.len() as u64,
+            manifest,
+        }
+    }
+
+    pub(crate) fn entry(part: ImagePart) -> Value {
         json!({"mediaType": OCI_MANIFEST, "digest": part.digest.to_string(), "size": part.length})
     }
 
@@ -203,16 +216,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let content = content(folder.path());
         let file = |digest: Digest| folder.path().join("sha256").join(digest.hex());
-        let put = |value: Value, manifest| {
-            let text = value.to_string();
-            let digest = Digest::Sha256(Sha256::digest(&text).into());
-            std::fs::write(file(digest), &text).unwrap();
-            ImagePart {
-                digest,
-                length: text.len() as u64,
-                manifest,
-            }
-        };
+        let put = |value: Value, manifest| store(folder.path(), &value, manifest);
         let layers = ["amd64", "arm64"].map(|name| put(json!(name), None));
         let [amd, arm] = layers.map(|layer| {
             put(
@@ -230,10 +234,7 @@ mod tests {
             [index, amd, layers[0], arm, layers[1]]
         );
         assert_eq!(
-            content
-                .parts(index, |digest| digest == arm.digest)
-                .await
-                .unwrap(),
+            content.parts(index, |part| part == arm).await.unwrap(),
             [index, arm, layers[1]]
         );
         std::fs::remove_file(file(layers[1].digest)).unwrap();

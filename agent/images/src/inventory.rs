@@ -177,8 +177,12 @@ impl Inventory {
             in_runtime,
         ) in records
         {
-            let in_repository =
-                |digest| in_runtime || lock(&self.pulled).contains(&name.with_digest(digest));
+            // A registry checks the layers only of a manifest that it takes for an image.
+            let in_repository = |part: ImagePart| {
+                let pulled = lock(&self.pulled);
+                let served = pulled.peek(&name.with_digest(part.digest));
+                in_runtime || served.is_some_and(|served| served.root.manifest == part.manifest)
+            };
             if let Some(parts) = self.content.parts(root, in_repository).await {
                 images.push(Image {
                     name,
@@ -234,5 +238,36 @@ impl Inventory {
             .filter(|record| wanted(&record.name))
             .cloned()
             .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use darter_swarm::tags::ManifestType::{OciImage, OciIndex};
+    use serde_json::json;
+
+    use super::*;
+    use crate::content::tests::{content, entry, store};
+
+    #[tokio::test]
+    async fn a_manifest_is_only_what_its_registry_served_it_as() {
+        for (served_as, is_found) in [(OciImage, true), (OciIndex, false)] {
+            let folder = tempfile::tempdir().unwrap();
+            let folder = folder.path();
+            let inventory = Inventory::new(content(folder), None, folder);
+            let layer = store(folder, &json!("private"), None);
+            let child = store(folder, &json!({"layers": [entry(layer)]}), Some(served_as));
+            // The entry calls the child an image.
+            let index = store(
+                folder,
+                &json!({"manifests": [entry(child)]}),
+                Some(OciIndex),
+            );
+            let name: ImageName = "registry.example/team/app:1".parse().unwrap();
+            inventory.record_pulled(name.clone(), index);
+            inventory.record_pulled(name.with_digest(child.digest), child);
+            let found = inventory.find(&name.with_digest(layer.digest)).await;
+            assert_eq!(found.is_some(), is_found, "{served_as:?}");
+        }
     }
 }
