@@ -160,6 +160,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_failing_name_keeps_its_addresses() {
+        if !darter_testing::is_confined() {
+            return;
+        }
         let before: SocketAddr = "10.0.0.9:8002".parse().unwrap();
         let gone = ("gone.invalid".to_owned(), 8002);
         let found = ("127.0.0.3".to_owned(), 8002);

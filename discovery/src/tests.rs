@@ -81,6 +81,9 @@ async fn names_are_looked_up() {
 
 #[tokio::test]
 async fn an_unresolvable_name_does_not_block_discovery() {
+    if !darter_testing::is_confined() {
+        return;
+    }
     let started = Instant::now();
     let discovery = Discovery::start(
         vec![fixed(&["10.0.0.2:8002", "nowhere.invalid:8002"])],
@@ -237,6 +240,9 @@ async fn names_in_a_file_are_looked_up() {
 
 #[tokio::test]
 async fn an_agent_is_useful_while_every_source_is_down() {
+    if !darter_testing::is_confined() {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let nowhere = dir.path().join("nowhere");
     // A closed port.

@@ -1,11 +1,13 @@
 //! Test registries and file servers that send scripted bytes, valid or not.
 //!
 //! [`ScriptedServer`] is the server. [`serve`] and related functions build correct responses. [`upstream`]
-//! creates a registry client that may connect to this machine.
+//! creates a registry client that may connect to this machine. [`is_confined`] keeps a test from
+//! reaching any other.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod answers;
+mod confine;
 mod server;
 
 use std::collections::BTreeMap;
@@ -14,6 +16,7 @@ use std::sync::Arc;
 use http::{HeaderName, HeaderValue};
 
 pub use answers::{digest, manifest, part, right, said, serve};
+pub use confine::is_confined;
 use darter_common::metrics::Metrics;
 use darter_upstream::dial::proxies::Proxies;
 use darter_upstream::{BlobOrigin, ConnectionPolicy, Upstream, UpstreamSettings};

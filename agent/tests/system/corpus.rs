@@ -8,6 +8,8 @@
 //! - A planted secret reaches only its own registry, and never the log.
 //! - The same agent process is still healthy at the end.
 //!
+//! The cases run in a network namespace, so a broken filter would reach only the traps.
+//!
 //! Names that resolve to forbidden addresses are tested in `upstream::dial`.
 
 mod framing;
@@ -28,7 +30,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use crate::stage::{KIB, Stage, StagePlan, admin, log, reconfigure};
+use crate::stage::{KIB, Stage, StagePlan, admin, is_confined, log, reconfigure};
 use crate::wait::PATIENCE;
 use crate::wire;
 use recorder::{Recorder, Trap};
@@ -83,6 +85,9 @@ impl Placeholders {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hostile_requests_reach_nothing_and_leak_nothing() {
+    if !is_confined().await {
+        return;
+    }
     let mut world = CorpusWorld::start().await;
     let begun = world.cases;
     for way in [Framed::Absolute, Framed::Mirror, Framed::Inside] {

@@ -98,6 +98,12 @@ pub(crate) fn private() -> registry::RegistryOptions {
     }
 }
 
+/// Calls [`darter_testing::is_confined`] while no other cluster runs.
+pub(crate) async fn is_confined() -> bool {
+    let _turn = TURN.lock().await;
+    darter_testing::is_confined()
+}
+
 /// A running fixture. Everything stops when it is dropped.
 pub(crate) struct Stage {
     pub(crate) cluster: LocalCluster,

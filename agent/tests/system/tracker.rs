@@ -14,6 +14,7 @@ use darter_swarm::identity::ClusterKeys;
 use darter_tracker::conformance::{self, Subjects};
 use darter_tracker::{NodeId, PieceSizeRule};
 use darter_transport::TransportMode;
+use darter_upstream::dial::proxies::Proxies;
 use darter_upstream::{Upstream, UpstreamSettings};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -39,7 +40,9 @@ impl TrackerNode {
         };
         let pulls = Pulls::new(PullContext {
             store: member.store.clone(),
-            upstream: Arc::new(Upstream::new(upstream, member.metrics.clone()).unwrap()),
+            upstream: Arc::new(
+                Upstream::through(Proxies::none(), upstream, member.metrics.clone()).unwrap(),
+            ),
             queue: member.node.pulls.clone(),
             tracker: member.node.tracker.clone(),
             transport: Some(member.transport.clone()),

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::{Output, Stdio};
 
 use darter_tools::client::RegistryClient;
-use darter_tools::demo::cluster::AgentProcess;
+use darter_tools::demo::cluster::{AgentProcess, disable_public_defaults, isolated_command};
 use darter_tracker::Digest;
 use http::{HeaderMap, Method, StatusCode};
 use rustix::process::{Pid, Signal, kill_process};
@@ -24,12 +24,7 @@ pub(crate) fn program() -> PathBuf {
 
 /// Builds a command without any `DARTER_` variables. The process is killed when its handle drops.
 pub(crate) fn command(program: impl AsRef<OsStr>) -> Command {
-    let mut command = Command::new(program);
-    for (name, _) in
-        std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("DARTER_"))
-    {
-        command.env_remove(name);
-    }
+    let mut command = isolated_command(program);
     command.stdin(Stdio::null()).kill_on_drop(true);
     command
 }
@@ -144,6 +139,7 @@ pub(crate) fn reconfigure(agent: &AgentProcess, change: impl FnOnce(&mut Value))
     let text = std::fs::read_to_string(agent.config_file()).unwrap();
     let mut config: Value = serde_saphyr::from_str(&text).unwrap();
     change(&mut config);
+    disable_public_defaults(&mut config);
     std::fs::write(
         agent.config_file(),
         serde_saphyr::to_string(&config).unwrap(),

@@ -22,8 +22,9 @@ mod agent;
 mod config;
 
 pub use address::{Addresses, Subnet};
-pub use agent::{AgentProcess, AgentSources};
+pub use agent::{AgentProcess, AgentSources, isolated_command};
 use config::AgentConfig;
+pub use config::disable_public_defaults;
 
 /// The most agents in a cluster. Use the simulator for more.
 pub const AGENTS_MAX: usize = 64;

@@ -15,6 +15,7 @@ use darter_testing::{
     ScriptedReply, ScriptedServer, SeenRequest, origin, reply, serve, upstream, upstream_with,
 };
 use darter_upstream::dial::DialError;
+use darter_upstream::dial::proxies::Proxies;
 use darter_upstream::*;
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt as _, Full};
@@ -155,7 +156,9 @@ async fn credentials_do_not_come_back_with_a_redirect_to_the_first_origin() {
 #[tokio::test]
 async fn redirects_pass_the_dial_filter_and_end() {
     let trap = ScriptedServer::start_at("127.0.0.2:0", None, |seen| serve(seen, BLOB, &[])).await;
-    let (upstream, _) = upstream();
+    // If the filter failed, the trap would also get the requests for other hosts, as their proxy.
+    let proxies = Proxies::read(|name| (name == "all_proxy").then(|| trap.url("")), &[]);
+    let (upstream, _) = darter_testing::upstream_through(proxies, &[("127.0.0.1", <_>::default())]);
     for target in [
         "http://169.254.169.254/latest/meta-data",
         "http://[fd00:ec2::254]/",
@@ -174,8 +177,10 @@ async fn redirects_pass_the_dial_filter_and_end() {
     }
     assert_eq!(trap.connections(), 0);
 
-    for (location, requests) in [("/b", 6), ("ftp://x/", 1), ("http://u:p@127.0.0.1/", 1)] {
-        let registry = ScriptedServer::start(move |_| redirect(location)).await;
+    let with_login = format!("http://u:p@{}/", trap.address);
+    for (location, requests) in [("/b", 6), ("ftp://x/", 1), (&with_login, 1)] {
+        let to = location.to_owned();
+        let registry = ScriptedServer::start(move |_| redirect(&to)).await;
         let error = upstream
             .fetch(&origin(&registry.url("/b"), &[]), 0..9, LENGTH)
             .await

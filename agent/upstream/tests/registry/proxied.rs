@@ -186,6 +186,8 @@ async fn the_dial_filter_also_applies_through_a_proxy() {
         behind(&proxy.url(""), &proxy.url(""), ""),
         &[("127.0.0.1", <_>::default())],
     );
+    // If the filter failed, each request would end at the proxy or at this port.
+    let port = here.address.port();
     for host in [
         "169.254.169.254",
         "metadata.google.internal",
@@ -194,7 +196,7 @@ async fn the_dial_filter_also_applies_through_a_proxy() {
         "0xa9fea9fe",
         "localhost",
     ] {
-        for url in [format!("http://{host}/b"), format!("https://{host}/b")] {
+        for url in ["http", "https"].map(|scheme| format!("{scheme}://{host}:{port}/b")) {
             let error = fetch(&upstream, &url).await.unwrap_err();
             assert!(
                 matches!(&error, OriginError::Unreachable(cause) if cause.is_refused()),
@@ -203,7 +205,7 @@ async fn the_dial_filter_also_applies_through_a_proxy() {
         }
         let host = host.trim_matches(['[', ']']);
         assert!(
-            upstream.dial(host, 443).await.unwrap_err().is_refused(),
+            upstream.dial(host, port).await.unwrap_err().is_refused(),
             "{host}"
         );
     }

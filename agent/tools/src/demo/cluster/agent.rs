@@ -125,13 +125,9 @@ impl AgentProcess {
             .open(&path)
             .and_then(|log| Ok((log.try_clone()?, log)));
         let (out, err) = log.with_context(|| format!("cannot write {}", path.display()))?;
-        let mut command = Command::new(&self.program);
+        let mut command = isolated_command(&self.program);
         command.arg("agent").arg("--config").arg(self.config_file());
-        // The user's settings for a real agent do not apply here, except for the log filter.
-        let own = |name: &str| name.starts_with("DARTER_") && name != "DARTER_LOG";
-        for (name, _) in std::env::vars_os().filter(|(name, _)| own(&name.to_string_lossy())) {
-            command.env_remove(name);
-        }
+        command.envs(std::env::var_os("DARTER_LOG").map(|filter| ("DARTER_LOG", filter)));
         command.envs(environment.iter().copied());
         command
             .stdin(Stdio::null())
@@ -269,6 +265,18 @@ fn tail(path: &Path) -> std::io::Result<String> {
         text.as_ref()
     };
     Ok(text.trim_end().to_owned())
+}
+
+/// Creates a command without the user's settings for a real agent, a model hub or a proxy.
+pub fn isolated_command(program: impl AsRef<std::ffi::OsStr>) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        let upper = name.to_string_lossy().to_uppercase();
+        if upper.starts_with("DARTER_") || upper.starts_with("HF_") || upper.ends_with("_PROXY") {
+            command.env_remove(name);
+        }
+    }
+    command
 }
 
 #[cfg(test)]

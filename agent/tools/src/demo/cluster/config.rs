@@ -58,7 +58,20 @@ impl AgentConfig<'_> {
             "registries": {self.registry.to_string(): policy},
         });
         merge(&mut value, self.overrides);
+        disable_public_defaults(&mut value);
         value
+    }
+}
+
+/// Turns off each key whose default is a public host, unless the configuration sets it.
+pub fn disable_public_defaults(config: &mut Value) {
+    for (section, key) in [
+        ("endpoints", "hf"),
+        ("endpoints", "pypi"),
+        ("registry_mirror", "remote"),
+    ] {
+        // Indexing inserts a null for a missing key.
+        config[section][key] = config[section][key].take();
     }
 }
 
@@ -143,6 +156,21 @@ mod tests {
             value["registries"],
             json!({"127.77.0.1:5000": {"insecure_http": true}})
         );
+    }
+
+    #[test]
+    fn no_default_leads_to_a_public_host() {
+        let over = json!({"endpoints": {"hf": "http://127.77.0.1"}});
+        let value = rendered(&[addresses(2)], None, &over);
+        assert_eq!(value["endpoints"]["hf"], "http://127.77.0.1");
+        let mut config: Value = serde_saphyr::from_str(&darter_config::defaults::yaml()).unwrap();
+        assert!(config.to_string().contains("https://"));
+        for (section, keys) in value.as_object().unwrap() {
+            for (key, set) in keys.as_object().into_iter().flatten() {
+                config[section][key] = set.clone();
+            }
+        }
+        assert!(!config.to_string().contains("https://"), "{config}");
     }
 
     #[test]
