@@ -12,7 +12,6 @@
 
 mod browser;
 mod member;
-mod models;
 mod stage;
 mod wait;
 mod wire;
@@ -49,6 +48,7 @@ mod limits;
 mod line;
 mod logs;
 mod manners;
+mod models;
 mod neighbours;
 mod outage;
 mod page;

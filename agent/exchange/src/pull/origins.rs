@@ -98,7 +98,7 @@ pub(super) fn file(origin: &BlobOrigin) -> String {
 /// guesses against the hash. A user without a readable name thus shares a tag with nobody.
 fn tag(origin: &BlobOrigin, credential: Credential) -> RegistryTag {
     let url = &origin.url;
-    let user = if url.query().is_some() {
+    let user = if shown(url) != url.to_string() {
         None
     } else if credential == Credential::of(&HeaderMap::new()) {
         Some(String::new())
