@@ -1,14 +1,20 @@
 //! Checks that the Helm chart matches the kustomizations, by rendering both and comparing the
-//! objects.
+//! objects, and that neither grants more rights to nodes than it needs.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
 
 use crate::step::{output, root};
+
+/// The oldest minor version of Kubernetes that is supported.
+pub(crate) const OLDEST: u8 = 25;
+
+/// The first minor version with ValidatingAdmissionPolicies.
+const POLICIES_SINCE: u8 = 30;
 
 /// Each kustomization with the equivalent chart values.
 const ALIKE: [(&str, &[&str]); 5] = [
@@ -46,14 +52,20 @@ const OWN: &[&str] = &[
     "config.registries.registry\\.example\\.org.ca_file=/etc/darter/config/a.crt",
 ];
 
-/// Compares the chart with the `rendered` kustomizations and returns all renderings of the chart.
-pub(crate) fn check(helm: &str, rendered: &BTreeMap<&str, String>) -> Result<Vec<String>> {
+/// Compares the chart with the `rendered` kustomizations. Returns all renderings of the chart, each
+/// with the Kubernetes version that it is for.
+pub(crate) fn check(helm: &str, rendered: &BTreeMap<&str, String>) -> Result<Vec<(u8, String)>> {
     let chart = root()?.join("deploy/chart");
     refuse_without_secret(helm, &chart)?;
     follow_ports(helm, &chart)?;
-    let mut all = vec![render(helm, &chart, OWN)?];
+    let mut all = Vec::new();
+    for minor in [OLDEST, POLICIES_SINCE - 1, POLICIES_SINCE] {
+        let text = render(helm, &chart, minor, OWN)?;
+        limit_node_rights(&objects(&text)?, minor)?;
+        all.push((minor, text));
+    }
     for (overlay, values) in ALIKE {
-        let text = render(helm, &chart, values)?;
+        let text = render(helm, &chart, OLDEST, values)?;
         let kustomized = rendered
             .get(overlay)
             .with_context(|| format!("{overlay} was not rendered"))?;
@@ -63,18 +75,22 @@ pub(crate) fn check(helm: &str, rendered: &BTreeMap<&str, String>) -> Result<Vec
                 "deploy/chart with {values:?} and deploy/kustomize/{overlay} differ at {difference}"
             );
         }
-        all.push(text);
+        if let Some(account) = node_writers(&theirs).first() {
+            bail!("deploy/kustomize/{overlay} lets {account} change nodes");
+        }
+        all.push((OLDEST, text));
     }
     println!("chart: matches {} kustomizations", ALIKE.len());
     Ok(all)
 }
 
-fn render(helm: &str, chart: &Path, values: &[&str]) -> Result<String> {
+fn render(helm: &str, chart: &Path, minor: u8, values: &[&str]) -> Result<String> {
     let mut command = Command::new(helm);
     command
         .args(["template", "darter"])
         .arg(chart)
-        .args(["--namespace", "kube-system"]);
+        .args(["--namespace", "kube-system"])
+        .args(["--kube-version", &format!("1.{minor}.0")]);
     for value in [
         "image.repository=registry.example.org/darter",
         "secret.existing=darter",
@@ -85,6 +101,71 @@ fn render(helm: &str, chart: &Path, values: &[&str]) -> Result<String> {
         command.args(["--set", value]);
     }
     output(&mut command)
+}
+
+/// Checks that with a startup taint only agents may change nodes, and only under a policy if the
+/// version has policies. Seeds keep their other rights.
+fn limit_node_rights(objects: &Value, minor: u8) -> Result<()> {
+    let account = |workload: &str| {
+        let account = &objects[workload]["spec"]["template"]["spec"]["serviceAccountName"];
+        account.as_str().unwrap_or_default()
+    };
+    let agents = account(r#"DaemonSet "darter""#);
+    let seeds = account(r#"StatefulSet "darter-seed""#);
+    let writers = node_writers(objects);
+    ensure!(
+        writers == [agents] && seeds != agents,
+        "{writers:?} may change nodes; agents run as {agents} and seeds as {seeds}"
+    );
+    for binding in [
+        r#"RoleBinding "darter""#,
+        r#"ClusterRoleBinding "darter-zones""#,
+    ] {
+        ensure!(
+            subjects(&objects[binding]).contains(&seeds),
+            "{binding} omits the seeds"
+        );
+    }
+    let binding = &objects[r#"ValidatingAdmissionPolicyBinding "darter-startup-taint""#]["spec"];
+    let policy = &objects[format!("ValidatingAdmissionPolicy {}", binding["policyName"])]["spec"];
+    let user = format!("\"system:serviceaccount:kube-system:{agents}\"");
+    let condition = policy["matchConditions"][0]["expression"].as_str();
+    let is_enforced = binding["validationActions"][0] == "Deny"
+        && policy["failurePolicy"] == "Fail"
+        && condition.is_some_and(|condition| condition.ends_with(&user))
+        && ["node-name", "example.org/agent-not-ready"]
+            .iter()
+            .all(|part| policy["validations"].to_string().contains(part));
+    ensure!(
+        is_enforced == (minor >= POLICIES_SINCE),
+        "for Kubernetes 1.{minor}, the startup taint has the policy {policy}"
+    );
+    Ok(())
+}
+
+/// Returns the accounts that may do more to nodes than read them.
+fn node_writers(objects: &Value) -> Vec<&str> {
+    let is_write = |rule: &Value| {
+        let is_read = |verb| ["get", "list", "watch"].contains(&verb);
+        let is_node = |resource: &str| resource == "*" || resource.starts_with("nodes");
+        let words = |key| items(&rule[key]).filter_map(Value::as_str);
+        words("resources").any(is_node) && !words("verbs").all(is_read)
+    };
+    let grants_write = |binding: &&Value| {
+        let role = &objects[format!("ClusterRole {}", binding["roleRef"]["name"])];
+        items(&role["rules"]).any(is_write)
+    };
+    let all = objects.as_object().into_iter().flat_map(|all| all.values());
+    all.filter(grants_write).flat_map(subjects).collect()
+}
+
+fn subjects(binding: &Value) -> Vec<&str> {
+    let names = items(&binding["subjects"]).filter_map(|subject| subject["name"].as_str());
+    names.collect()
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
 }
 
 /// Checks that the probes, Service and NetworkPolicy follow the configured ports.
@@ -100,7 +181,7 @@ fn follow_ports(helm: &str, chart: &Path) -> Result<()> {
         .map(String::as_str)
         .chain(["seeds=1", "podMonitor=true"])
         .collect();
-    let text = render(helm, chart, &values)?;
+    let text = render(helm, chart, OLDEST, &values)?;
     if let Some((of, port, _)) = ports
         .iter()
         .find(|(_, default, port)| text.contains(default) || !text.contains(port))
@@ -138,6 +219,7 @@ fn objects(text: &str) -> Result<Value> {
     for object in parse(&text)? {
         if let (Some("ConfigMap"), Some(name)) =
             (object["kind"].as_str(), object["metadata"]["name"].as_str())
+            && object["data"]["agent.yaml"].is_string()
         {
             text = text.replace(name, "darter");
         }

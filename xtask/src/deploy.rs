@@ -25,8 +25,8 @@ const RENDERED: [&str; 7] = [
     "overlays/selinux",
 ];
 
-/// An old version, an intermediate one and the newest that kubernetes-validate supports.
-const KUBERNETES: [&str; 3] = ["1.25", "1.31", "1.37"];
+/// Minor versions: the oldest, an intermediate one and the newest that kubernetes-validate supports.
+const KUBERNETES: [u8; 3] = [chart::OLDEST, 31, 37];
 
 /// A dummy secret of 32 zero bytes for the secret overlay. It never leaves the build.
 const PLACEHOLDER: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=\n";
@@ -58,21 +58,21 @@ pub(crate) fn check() -> Result<()> {
             } else {
                 overlay.replace('/', "-")
             };
-            validate(&work, &name, &text)?;
+            validate(&work, &name, &text, chart::OLDEST)?;
             rendered.insert(overlay, text);
         }
         let helm = tool("helm")?;
         if there_is(&helm, &["version"])? {
-            for (at, text) in chart::check(&helm, &rendered)?.iter().enumerate() {
-                validate(&work, &format!("chart-{at}"), text)?;
+            for (at, (since, text)) in chart::check(&helm, &rendered)?.iter().enumerate() {
+                validate(&work, &format!("chart-{at}"), text, *since)?;
             }
         }
     }
     units(&work)
 }
 
-/// Validates rendered objects against the schemas.
-fn validate(work: &Path, name: &str, rendered: &str) -> Result<()> {
+/// Validates rendered objects against the schemas, from the minor version `since` on.
+fn validate(work: &Path, name: &str, rendered: &str, since: u8) -> Result<()> {
     let file = work.join(format!("{name}.yaml"));
     fs::write(&file, rendered)?;
     println!(
@@ -84,10 +84,10 @@ fn validate(work: &Path, name: &str, rendered: &str) -> Result<()> {
     );
     let program = tool("kubernetes-validate")?;
     if there_is(&program, &["--version"])? {
-        for version in KUBERNETES {
+        for minor in KUBERNETES.into_iter().filter(|minor| *minor >= since) {
             succeed(
                 Command::new(&program)
-                    .args(["--strict", "--quiet", "-k", version])
+                    .args(["--strict", "--quiet", "-k", &format!("1.{minor}")])
                     .arg(&file),
             )?;
         }

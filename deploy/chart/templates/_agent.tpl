@@ -40,8 +40,10 @@ app.kubernetes.io/name: darter
 {{- toYaml (merge (include "darter.selector" . | fromYaml) .Values.podLabels .Values.labels) }}
 {{- end }}
 
+{{/* Seeds share the agents' account, unless that one may patch nodes. */}}
+{{- define "darter.seed.account" }}darter{{ if .Values.startupTaint }}-seed{{ end }}{{ end }}
+
 {{- define "darter.pod" -}}
-serviceAccountName: darter
 automountServiceAccountToken: true
 enableServiceLinks: false
 {{- include "darter.pullSecrets" . }}

@@ -30,6 +30,7 @@ spec:
       annotations:
         {{- include "darter.annotations" . | nindent 8 }}
     spec:
+      serviceAccountName: darter
       {{- include "darter.pod" . | nindent 6 }}
       hostNetwork: true
       dnsPolicy: Default

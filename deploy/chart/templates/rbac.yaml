@@ -1,10 +1,15 @@
+{{- $accounts := list "darter" }}
+{{- if .Values.seeds }}{{ $accounts = append $accounts (include "darter.seed.account" .) | uniq }}{{ end }}
+{{- range $accounts }}
+---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: darter
+  name: {{ . }}
   labels:
-    {{- include "darter.labels" . | nindent 4 }}
+    {{- include "darter.labels" $ | nindent 4 }}
 automountServiceAccountToken: false
+{{- end }}
 {{- $nodes := eq .Values.discovery "nodes" }}
 {{- $name := ternary "darter-nodes" "darter" $nodes }}
 ---
@@ -32,7 +37,9 @@ roleRef:
   kind: {{ ternary "ClusterRole" "Role" $nodes }}
   name: {{ $name }}
 subjects:
-  - {kind: ServiceAccount, name: darter, namespace: {{ .Release.Namespace }}}
+  {{- range $accounts }}
+  - {kind: ServiceAccount, name: {{ . }}, namespace: {{ $.Release.Namespace }}}
+  {{- end }}
 {{- if .Values.zones }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -55,30 +62,7 @@ roleRef:
   kind: ClusterRole
   name: darter-zones
 subjects:
-  - {kind: ServiceAccount, name: darter, namespace: {{ .Release.Namespace }}}
-{{- end }}
-{{- if .Values.startupTaint }}
----
-# Kubernetes knows no right to change a node's taints alone, nor one to change the own node alone.
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole
-metadata:
-  name: darter-startup-taint
-  labels:
-    {{- include "darter.labels" . | nindent 4 }}
-rules:
-  - {apiGroups: [""], resources: [nodes], verbs: [get, patch]}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
-metadata:
-  name: darter-startup-taint
-  labels:
-    {{- include "darter.labels" . | nindent 4 }}
-roleRef:
-  apiGroup: rbac.authorization.k8s.io
-  kind: ClusterRole
-  name: darter-startup-taint
-subjects:
-  - {kind: ServiceAccount, name: darter, namespace: {{ .Release.Namespace }}}
+  {{- range $accounts }}
+  - {kind: ServiceAccount, name: {{ . }}, namespace: {{ $.Release.Namespace }}}
+  {{- end }}
 {{- end }}

@@ -23,6 +23,7 @@ spec:
       annotations:
         {{- include "darter.annotations" . | nindent 8 }}
     spec:
+      serviceAccountName: {{ include "darter.seed.account" . }}
       {{- include "darter.pod" . | nindent 6 }}
       nodeSelector: {kubernetes.io/os: linux}
       priorityClassName: system-cluster-critical
