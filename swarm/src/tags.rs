@@ -169,7 +169,7 @@ pub enum TagNews {
         /// The media types of the request.
         accepts: AcceptHash,
     },
-    /// The tag was pushed or deleted, which invalidates earlier results.
+    /// The tag was pushed, deleted or refused, which invalidates earlier results.
     Forget,
 }
 
@@ -177,13 +177,14 @@ pub enum TagNews {
 #[derive(Debug)]
 pub struct TagCache {
     tags: LruMap<TagId, TagEntry>,
+    /// When each tag was last invalidated. Results of earlier registry requests may be stale. These
+    /// are apart from `tags`, so that requests for invented tags evict no real one.
+    invalidated: LruMap<TagId, Instant>,
 }
 
 #[derive(Debug)]
 struct TagEntry {
     accepts: LruMap<AcceptHash, TagVariant>,
-    /// When the tag was last pushed or deleted. Results of earlier registry requests may be stale.
-    invalidated_at: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -215,6 +216,7 @@ impl Default for TagCache {
     fn default() -> Self {
         Self {
             tags: LruMap::new(TAGS_MAX),
+            invalidated: LruMap::new(TAGS_MAX),
         }
     }
 }
@@ -298,10 +300,11 @@ impl TagCache {
                 if age >= TTL_MAX || meaning.length == 0 || meaning.length > LENGTH_MAX {
                     return;
                 }
+                let outdated = self
+                    .invalidated
+                    .peek(&tag)
+                    .is_some_and(|at| now.saturating_duration_since(*at) <= age);
                 let tag = self.tags.get_or_insert_with(tag, TagEntry::new);
-                let outdated = tag
-                    .invalidated_at
-                    .is_some_and(|at| now.saturating_duration_since(at) <= age);
                 let variant = tag.accepts.get_or_insert_with(accepts, TagVariant::default);
                 let younger = variant
                     .cached
@@ -331,13 +334,8 @@ impl TagCache {
             }
             // Record this even for an unknown tag, since a stale result may be on its way.
             TagNews::Forget => {
-                self.tags.insert(
-                    tag,
-                    TagEntry {
-                        invalidated_at: Some(now),
-                        ..TagEntry::new()
-                    },
-                );
+                self.tags.remove(&tag);
+                self.invalidated.insert(tag, now);
             }
         }
     }
@@ -347,7 +345,6 @@ impl TagEntry {
     fn new() -> Self {
         Self {
             accepts: LruMap::new(ACCEPTS_MAX),
-            invalidated_at: None,
         }
     }
 }

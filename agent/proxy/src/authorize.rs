@@ -20,8 +20,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use darter_common::lock::lock;
 use darter_config::WhenRegistryDown;
-use darter_images::manifest::{Descriptor, ImageManifest};
-use darter_swarm::tags::TagMeaning;
+use darter_images::manifest::{ImageManifest, media_type};
+use darter_swarm::tags::{ManifestType, TagMeaning};
 use darter_tracker::Digest;
 use darter_upstream::{BlobOrigin, OriginError, RedactedHeaders, Upstream};
 use http::header::{
@@ -33,7 +33,7 @@ use tokio::time::{Instant, timeout};
 
 use super::join::{JoinOutcome, SingleFlight};
 use super::route::{self, Route};
-use asker::Principal;
+pub(crate) use asker::{OutageIdentity, Principal};
 use memory::{SEEN_TTL, VerdictCache};
 
 /// The digest of the content, according to the registry.
@@ -54,6 +54,29 @@ pub struct Repository {
     pub registry: String,
     /// The name between `/v2/` and `/blobs/`, such as `library/alpine`.
     pub name: String,
+}
+
+/// A blob or manifest of a repository.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct RepositoryItem {
+    pub(super) digest: Digest,
+    pub(super) is_manifest: bool,
+}
+
+impl RepositoryItem {
+    pub(super) fn blob(digest: Digest) -> Self {
+        Self {
+            digest,
+            is_manifest: false,
+        }
+    }
+
+    pub(super) fn manifest(digest: Digest) -> Self {
+        Self {
+            digest,
+            is_manifest: true,
+        }
+    }
 }
 
 /// The result of an authorization check.
@@ -119,6 +142,13 @@ impl AccessQuery {
         }
     }
 
+    fn item(&self) -> RepositoryItem {
+        RepositoryItem {
+            digest: self.digest,
+            is_manifest: self.manifest,
+        }
+    }
+
     /// Returns the key of a manifest whose URL has no query.
     fn manifest(repository: &Repository, client: &HeaderMap, digest: Digest) -> Self {
         Self {
@@ -153,44 +183,54 @@ impl Authorizer {
     /// Checks whether the client that requested `origin` may read the blob.
     ///
     /// Grants are cached for a minute and refusals for 5 s. Concurrent identical checks share one
-    /// request to the registry.
+    /// request to the registry. If that is down, `catch_up` runs before the outage policy decides.
     pub async fn blob(
         &self,
         origin: &BlobOrigin,
         repository: &Repository,
         digest: &Digest,
+        catch_up: impl Future<Output = ()>,
     ) -> AccessVerdict {
         let query = AccessQuery::of(origin, repository, digest);
         if let Some(verdict) = self.cache().verdict(&query, Instant::now()) {
             return verdict;
         }
         let request = async {
-            JoinOutcome::<_, AccessVerdict>::All(self.query_registry(origin, &query).await)
+            JoinOutcome::<_, AccessVerdict>::All(
+                self.query_registry(origin, &query, catch_up).await,
+            )
         };
         match self.in_flight.join(query.clone(), request).await {
             JoinOutcome::All(verdict) | JoinOutcome::One(verdict) => verdict,
         }
     }
 
-    async fn query_registry(&self, origin: &BlobOrigin, query: &AccessQuery) -> AccessVerdict {
+    async fn query_registry(
+        &self,
+        origin: &BlobOrigin,
+        query: &AccessQuery,
+        catch_up: impl Future<Output = ()>,
+    ) -> AccessVerdict {
         let requested_at = Instant::now();
         let request = ask::blob(&self.upstream, origin, query);
         let is_known = self
             .cache()
-            .length_during_outage(WhenRegistryDown::Seen, query, requested_at)
+            .content_during_outage(WhenRegistryDown::Seen, query, requested_at)
             .is_some();
         let response = if is_known {
             timeout(KNOWN_CLIENT_TIMEOUT, request).await.ok()
         } else {
             Some(request.await)
         };
+        let is_down = response
+            .as_ref()
+            .is_none_or(|verdict| matches!(verdict, AccessVerdict::Unavailable(_)));
+        if is_down {
+            catch_up.await;
+        }
         let now = Instant::now();
         let mut cache = self.cache();
-        if response
-            .as_ref()
-            .is_none_or(|verdict| matches!(verdict, AccessVerdict::Unavailable(_)))
-            && let Some(verdict) = self.grant_by_policy(&mut cache, query, now)
-        {
+        if is_down && let Some(verdict) = self.grant_by_policy(&mut cache, query, now) {
             return verdict;
         }
         // After a timeout, the registry authorizes the client's own request instead.
@@ -208,31 +248,30 @@ impl Authorizer {
         query: &AccessQuery,
         now: Instant,
     ) -> Option<AccessVerdict> {
-        let length = cache.length_during_outage(self.outage_policy, query, now)?;
-        let mut headers = default_blob_headers(&query.digest);
-        if query.manifest {
-            // The media type comes from the manifest itself.
-            headers.remove(CONTENT_TYPE);
-        }
+        let (length, kind) = cache.content_during_outage(self.outage_policy, query, now)?;
+        let headers = match kind {
+            Some(kind) => default_manifest_headers(&query.digest, kind),
+            None => default_blob_headers(&query.digest),
+        };
         let verdict = AccessVerdict::Granted { length, headers };
         cache.insert_offline(query.clone(), verdict.clone(), now);
         Some(verdict)
     }
 
     /// Like [`Self::blob`], but for a registry known to be down. The cluster reports that the
-    /// repository contains `descriptor`.
+    /// repository contains the manifest `meaning`.
     pub(super) fn authorize_offline(
         &self,
         origin: &BlobOrigin,
         repository: &Repository,
-        descriptor: Descriptor,
+        meaning: TagMeaning,
     ) -> Option<AccessVerdict> {
         let (query, now) = (
-            AccessQuery::of(origin, repository, &descriptor.digest),
+            AccessQuery::of(origin, repository, &meaning.digest),
             Instant::now(),
         );
         let mut cache = self.cache();
-        cache.record_length(repository, descriptor);
+        cache.record_manifest(repository, meaning);
         cache
             .verdict(&query, now)
             .or_else(|| self.grant_by_policy(&mut cache, &query, now))
@@ -248,50 +287,60 @@ impl Authorizer {
         )
     }
 
-    /// Records another member's report that the registry accepted an anonymous client `age` ago.
-    pub(super) fn record_anonymous_access(&self, repository: &Repository, age: Duration) {
-        self.cache().mark_seen(
-            repository,
-            Principal::anonymous(),
-            Instant::now() + SEEN_TTL.saturating_sub(age),
-        );
+    /// Returns the outage policy.
+    pub(super) fn outage_policy(&self) -> WhenRegistryDown {
+        self.outage_policy
     }
 
-    /// Returns whether the client is anonymous.
-    pub(super) fn is_anonymous(client: &HeaderMap) -> bool {
-        Principal::of(client).identity == Principal::anonymous()
-    }
-
-    /// Records a refusal, if the response to a manifest request is one. Returns whether the
-    /// repository has just stopped accepting anonymous clients.
-    pub(super) fn record_refusal<B>(
+    /// Records a member's report that the registry served a manifest to an anonymous client `age`
+    /// ago.
+    pub(super) fn record_anonymous_access(
         &self,
         repository: &Repository,
-        client: &HeaderMap,
-        response: &Response<B>,
-    ) -> bool {
-        let principal = Principal::of(client);
-        principal.is_refused_by(response)
-            && self.cache().unmark_seen(repository, principal)
-            && Self::is_anonymous(client)
+        identity: OutageIdentity,
+        manifest: Digest,
+        age: Duration,
+    ) {
+        let until = Instant::now() + SEEN_TTL.saturating_sub(age);
+        let witness = RepositoryItem::manifest(manifest);
+        self.cache().mark_seen(repository, identity, witness, until);
     }
 
-    /// Returns whether the client's grant came from the registry rather than the outage policy.
-    pub(super) fn is_granted_by_registry(
+    /// Returns something that the repository has let this client read within a day.
+    pub(super) fn witness(
+        &self,
+        repository: &Repository,
+        identity: OutageIdentity,
+    ) -> Option<RepositoryItem> {
+        self.cache().witness(repository, identity, Instant::now())
+    }
+
+    /// Returns whether a login could gain a client anything while the registry is down.
+    pub(super) fn has_seen_login(&self, repository: &Repository) -> bool {
+        self.cache().has_seen_login(repository, Instant::now())
+    }
+
+    /// Ends the grants of these clients, and their access during an outage.
+    pub(super) fn revoke(&self, repository: &Repository, identities: &[OutageIdentity]) {
+        self.cache().revoke(repository, identities);
+    }
+
+    /// Returns the time of the client's grant, if it came from the registry rather than the outage
+    /// policy.
+    pub(super) fn granted_at(
         &self,
         origin: &BlobOrigin,
         repository: &Repository,
         digest: &Digest,
-    ) -> bool {
+    ) -> Option<Instant> {
         self.cache()
             .granted_at(&AccessQuery::of(origin, repository, digest))
-            .is_some()
     }
 
-    /// Checks the client's access to a file at `source`. The result is never cached, so that
+    /// Checks the client's access to a file with its source. The result is never cached, so that
     /// changes to the file are detected.
-    pub async fn file(&self, origin: &BlobOrigin, source: &str) -> AccessVerdict {
-        ask::file(&self.upstream, origin, source).await
+    pub async fn file(&self, origin: &BlobOrigin) -> AccessVerdict {
+        ask::file(&self.upstream, origin).await
     }
 
     /// Parses a manifest that the registry served, and grants the client its blobs for a minute.
@@ -359,10 +408,7 @@ impl Authorizer {
         granted_at: Instant,
     ) {
         let query = AccessQuery::manifest(repository, client, meaning.digest);
-        let mut headers = default_blob_headers(&meaning.digest);
-        // The media type comes from the manifest itself, and the response may be for a tag.
-        headers.remove(CONTENT_TYPE);
-        headers.remove(CACHE_CONTROL);
+        let headers = default_manifest_headers(&meaning.digest, meaning.media_type);
         let verdict = AccessVerdict::Granted {
             length: meaning.length,
             headers,
@@ -403,9 +449,9 @@ impl Authorizer {
         }
     }
 
-    /// Removes the cached results for a blob or manifest, for all clients.
-    pub fn forget(&self, repository: &Repository, digest: &Digest) {
-        self.cache().forget(repository, digest);
+    /// Forgets that a repository has a blob or manifest, and all grants for it.
+    pub(super) fn forget(&self, repository: &Repository, item: RepositoryItem) {
+        self.cache().forget(repository, item);
     }
 
     /// Like [`Self::record_manifest`], for a verified manifest that the swarm served.
@@ -461,5 +507,13 @@ pub(super) fn default_blob_headers(digest: &Digest) -> HeaderMap {
         headers.insert(DIGEST, digest);
         headers.insert(ETAG, tag);
     }
+    headers
+}
+
+/// Like [`default_blob_headers`], for a manifest. The response may be for a tag, which can move.
+pub(super) fn default_manifest_headers(digest: &Digest, kind: ManifestType) -> HeaderMap {
+    let mut headers = default_blob_headers(digest);
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(media_type(kind)));
+    headers.remove(CACHE_CONTROL);
     headers
 }

@@ -197,7 +197,7 @@ impl Proxy {
                 .await;
         }
         let origin = BlobOrigin::of(&head);
-        let (length, headers) = match self.authorizer.blob(&origin, &repository, &digest).await {
+        let (length, headers) = match self.authorize(&origin, &repository, &digest).await {
             AccessVerdict::Granted { length, headers } => (length, headers),
             AccessVerdict::Refused(response) => return Ok(respond::pass_on(response)),
             AccessVerdict::PassThrough | AccessVerdict::Unmeasured { .. } => {

@@ -1,25 +1,24 @@
 //! Serves manifests by digest from the swarm, like layers, once the registry has authorized the
 //! client.
 //!
-//! Unusual requests pass through to the registry. The media type comes from the registry. While the
-//! registry is down (`outage`), it comes from the verified manifest itself.
+//! Unusual requests pass through to the registry. The media type always comes from the registry,
+//! during an outage from its earlier response. Content proves nothing about its own type.
 
 use bytes::{Bytes, BytesMut};
 use darter_common::readable::chain;
 use darter_exchange::pull::{BlobRequest, PullError};
-use darter_images::manifest;
 use darter_swarm::tags::TagMeaning;
 use darter_tracker::Digest;
 use darter_upstream::{BlobOrigin, OriginError};
 use futures_util::StreamExt as _;
-use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, HeaderValue};
+use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, HeaderMap};
 use http::request::Parts;
 use http::{Response, StatusCode};
 
 use super::Proxy;
 use super::authorize::{AccessVerdict, Repository};
 use super::body::{self, AnswerBody};
-use super::pass::{is_cacheable_manifest, is_plain_request, known_type};
+use super::pass::{is_cacheable_manifest, is_plain_request, known_manifest_type, known_type};
 use super::respond::{self, Refusal};
 use super::tags::TagQuery;
 
@@ -48,7 +47,7 @@ impl Proxy {
     ) -> Result<Response<AnswerBody>, Refusal> {
         if is_plain_request(&head.headers) {
             let origin = BlobOrigin::of(&head);
-            match self.authorizer.blob(&origin, repository, &digest).await {
+            match self.authorize(&origin, repository, &digest).await {
                 AccessVerdict::Granted { length, headers }
                     if is_cacheable_manifest(length, &headers) =>
                 {
@@ -56,21 +55,17 @@ impl Proxy {
                         .serve_cached_manifest(&origin, repository, digest, length, headers)
                         .await?
                     {
-                        if self
-                            .authorizer
-                            .is_granted_by_registry(&origin, repository, &digest)
-                            && let Some(media_type) =
-                                known_type(response.headers()).and_then(manifest::type_from_name)
+                        let granted_at = self.authorizer.granted_at(&origin, repository, &digest);
+                        if let Some((granted_at, media_type)) =
+                            granted_at.zip(known_manifest_type(response.headers()))
                         {
-                            self.record_for_outage(
-                                repository,
-                                &head.headers,
-                                TagMeaning {
-                                    digest,
-                                    media_type,
-                                    length,
-                                },
-                            );
+                            let meaning = TagMeaning {
+                                digest,
+                                media_type,
+                                length,
+                            };
+                            let age = granted_at.elapsed();
+                            self.record_for_outage(repository, &head.headers, meaning, age);
                         }
                         return Ok(response);
                     }
@@ -120,7 +115,12 @@ impl Proxy {
         length: u64,
         mut headers: HeaderMap,
     ) -> Result<Option<Response<AnswerBody>>, Refusal> {
-        let Some(task) = self.blob_task(repository, digest) else {
+        let (Some(task), Some(content_type)) =
+            (self.blob_task(repository, digest), known_type(&headers))
+        else {
+            return Ok(None);
+        };
+        let Some(reservation) = self.buffers.reserve(length as usize) else {
             return Ok(None);
         };
         // No client is set, because that field tracks the sequence of a client's layer requests.
@@ -144,12 +144,6 @@ impl Proxy {
                 return Ok(None);
             }
         };
-        let reported_type = known_type(&headers);
-        let Some(content_type) = reported_type
-            .or_else(|| manifest::declared_type(&content).and_then(super::pass::known_media_type))
-        else {
-            return Ok(None);
-        };
         let manifest = self.authorizer.record_cached_manifest(
             origin,
             repository,
@@ -160,12 +154,9 @@ impl Proxy {
         self.announce_layers(repository, &origin.headers, &manifest);
         self.record_manifest_parts(digest, &content);
         self.metrics.client_bytes.inc_by(length);
-        if reported_type.is_none() {
-            headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-        }
         headers.remove(ACCEPT_RANGES);
         headers.insert(CONTENT_LENGTH, length.into());
-        let mut response = Response::new(body::full(content));
+        let mut response = Response::new(body::full(reservation.hold(content)));
         *response.headers_mut() = headers;
         Ok(Some(response))
     }
@@ -173,7 +164,8 @@ impl Proxy {
     /// Reads a small blob into memory. The bytes are verified.
     async fn read_to_bytes(&self, request: BlobRequest, length: u64) -> Result<Bytes, PullError> {
         let (first, mut rest) = self.open(request).await?;
-        let mut content = BytesMut::from(first.unwrap_or_default());
+        let mut content = BytesMut::with_capacity(length as usize);
+        content.extend_from_slice(&first.unwrap_or_default());
         while (content.len() as u64) < length {
             let Some(bytes) = rest.next().await else {
                 break;

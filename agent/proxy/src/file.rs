@@ -105,12 +105,11 @@ fn split_filter(filter: &str) -> Vec<String> {
 }
 
 impl Proxy {
-    /// Handles a bodiless GET of a file at `source`. `hints` comes from the client's marker header,
+    /// Handles a bodiless GET of a file. `hints` comes from the client's marker header,
     /// and `filter` from the matching rule.
     pub(super) async fn deliver_file(
         &self,
         head: Parts,
-        source: &str,
         hints: Option<FileHints>,
         filter: Option<&str>,
     ) -> Result<Response<AnswerBody>, Refusal> {
@@ -124,7 +123,7 @@ impl Proxy {
             return self.pass_as_miss(head, MissReason::Unusual).await;
         }
         let mut origin = BlobOrigin::of(&head);
-        let (length, headers) = match self.authorizer.file(&origin, source).await {
+        let (length, headers) = match self.authorizer.file(&origin).await {
             AccessVerdict::Granted { length, headers } => (Some(length), headers),
             AccessVerdict::Unmeasured { headers } => (None, headers),
             // The credentials may be valid only for the client's exact request: some sign its

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use super::Proxy;
 use super::authorize::{DIGEST, Repository};
 use super::body::AnswerBody;
-use super::pass::{is_plain_request, known_type};
+use super::pass::{is_plain_request, known_manifest_type};
 use super::respond::Refusal;
 use super::tags::{TagQuery, is_no_cache};
 
@@ -139,7 +139,7 @@ impl Proxy {
     ) -> Option<(TagMeaning, Instant)> {
         let headers = (response.status() == StatusCode::OK).then(|| response.headers())?;
         let digest = headers.get(DIGEST)?.to_str().ok()?.parse().ok()?;
-        let media_type = darter_images::manifest::type_from_name(known_type(headers)?)?;
+        let media_type = known_manifest_type(headers)?;
         let (length, granted_at) =
             self.authorizer
                 .manifest_grant(repository, &head.headers, digest)?;

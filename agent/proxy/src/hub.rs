@@ -3,44 +3,52 @@
 //!
 //! The agent checks each file with the hub for each client, using the client's token. The hub
 //! reports the SHA-256 and length, and the swarm serves the bytes. Redirects and hints at other
-//! protocols are removed, because clients would follow them and bypass the swarm.
+//! protocols are removed, because clients would follow them and bypass the swarm. A client that
+//! would resume at the redirect's target is given the file's URL at its commit instead.
 //!
 //! See `file` for how files are served.
 
 mod listing;
 mod name;
+mod pin;
 mod seen;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use darter_common::metrics::MissReason;
 use darter_config::WhenRegistryDown;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{BlobOrigin, FileVersion, OriginError, ProxyBody, resolve, strip_hop_by_hop};
 use http::header::{
-    ACCEPT, ACCEPT_ENCODING, ACCEPT_RANGES, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG,
-    HOST, HeaderMap, HeaderValue, IF_RANGE, LINK, LOCATION, RANGE, SET_COOKIE,
+    ACCEPT, ACCEPT_ENCODING, ACCEPT_RANGES, AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH,
+    CONTENT_TYPE, ETAG, HeaderMap, HeaderValue, IF_RANGE, LINK, LOCATION, RANGE, SET_COOKIE,
 };
 use http::request::Parts;
-use http::uri::{PathAndQuery, Uri};
+use http::uri::Uri;
 use http::{HeaderName, Method, Request, Response, StatusCode, Version};
 use hyper::body::{Body as _, Incoming};
 
 use super::body::{self, AnswerBody, CheckedBody};
 use super::challenge::is_down;
+use super::endpoint::{EndpointSettings, PrefixedServer, has_dot_segments};
 use super::file::{self, SourceFile};
-use super::mirror::{MirrorError, MirroredRequest, RemoteRegistry};
+use super::mirror::MirrorError;
 use super::respond::{Refusal, UpstreamFault};
+use super::tags::is_no_cache;
 use super::{Proxy, claim, missed, upstream_request};
+use pin::at_commit;
 use seen::HubFileCache;
 
 /// The path prefix of the hub on the agent.
 const PREFIX: &str = "/hf";
 
+/// The public hub, and the start of one of its tokens as the password of a login.
+const PUBLIC_HOST: &str = "huggingface.co";
+const TOKEN_PREFIX: &[u8] = b":hf_";
+
 /// The file's SHA-256 and length, sent when the hub redirects to its storage.
 const LINKED_TAG: HeaderName = HeaderName::from_static("x-linked-etag");
 const LINKED_SIZE: HeaderName = HeaderName::from_static("x-linked-size");
-
-/// The commit that a revision resolves to.
-const COMMIT: HeaderName = HeaderName::from_static("x-repo-commit");
 
 /// The hub's reason for a refusal. Clients depend on it.
 const ERROR_CODE: HeaderName = HeaderName::from_static("x-error-code");
@@ -65,7 +73,7 @@ const CONTEXT: &str = "darter: a repository of a hub of models";
 /// The hub's URL and its recent responses.
 #[derive(Debug)]
 pub(super) struct Hub {
-    url: Uri,
+    pub(super) server: PrefixedServer,
     cache: HubFileCache,
     outage_policy: WhenRegistryDown,
 }
@@ -95,21 +103,26 @@ impl HubFile {
 
 impl Hub {
     /// Validates the URL. Its path is prepended to the hub's paths.
-    pub(super) fn new(url: &Uri, outage_policy: WhenRegistryDown) -> Result<Self, MirrorError> {
-        RemoteRegistry::of(url)?;
+    pub(super) fn new(
+        settings: &EndpointSettings,
+        outage_policy: WhenRegistryDown,
+    ) -> Result<Self, MirrorError> {
         Ok(Self {
-            url: url.clone(),
+            server: PrefixedServer::new(PREFIX, settings)?,
             cache: HubFileCache::new(),
             outage_policy,
         })
     }
 
     /// Returns the task for a file with this digest. Each repository is a separate source, because
-    /// its writers can claim any digest.
+    /// its writers can claim any digest. With dot segments, the repository is unknown.
     fn task(&self, file: &Uri, digest: Digest) -> Option<TaskId> {
+        if has_dot_segments(file.path()) {
+            return None;
+        }
         let mut source = blake3::Hasher::new_derive_key(CONTEXT);
         source
-            .update(self.url.to_string().as_bytes())
+            .update(self.server.url.to_string().as_bytes())
             .update(repository(file.path()).as_bytes());
         claim::claimed_task(digest, &source)
     }
@@ -117,14 +130,15 @@ impl Hub {
     /// Returns whether `url` is a file on this hub, as requested by clients that use the agent as a
     /// proxy.
     pub(super) fn serves_file(&self, url: &Uri) -> bool {
-        let same = url.scheme() == self.url.scheme() && url.authority() == self.url.authority();
+        let own = &self.server.url;
+        let same = url.scheme() == own.scheme() && url.authority() == own.authority();
         same && self.is_file(url)
     }
 
     /// Returns the path of `url` relative to the hub's base URL.
     fn path<'a>(&self, url: &'a Uri) -> &'a str {
         url.path()
-            .strip_prefix(self.url.path().trim_end_matches('/'))
+            .strip_prefix(self.server.base_path())
             .unwrap_or(url.path())
     }
 
@@ -132,44 +146,18 @@ impl Hub {
         let path = self.path(url);
         path.contains("/resolve/") && !path.starts_with("/api/")
     }
+}
 
-    /// Maps a request received over `scheme` to the hub. Returns `None` if it is not for the hub.
-    pub(super) fn request(
-        &self,
-        request: &Request<Incoming>,
-        scheme: &str,
-    ) -> Option<Result<MirroredRequest, Refusal>> {
-        let uri = request.uri();
-        let rest = uri
-            .path()
-            .strip_prefix(PREFIX)
-            .filter(|rest| rest.is_empty() || rest.starts_with('/'))?;
-        let base_path = self.url.path().trim_end_matches('/');
-        let query = uri
-            .query()
-            .map(|query| format!("?{query}"))
-            .unwrap_or_default();
-        let mut parts = self.url.clone().into_parts();
-        parts.path_and_query = PathAndQuery::try_from(format!(
-            "{base_path}{}{query}",
-            if rest.is_empty() { "/" } else { rest }
-        ))
-        .ok();
-        let url = Uri::from_parts(parts).map_err(|_| Refusal::Malformed("the path is invalid"));
-        // Clients request the next page of a listing by its absolute URL.
-        let agent_host = request
-            .headers()
-            .get(HOST)
-            .and_then(|host| host.to_str().ok())
-            .unwrap_or_default();
-        Some(url.map(|url| {
-            MirroredRequest::under_prefix(
-                format!("{scheme}://{agent_host}{PREFIX}"),
-                url,
-                base_path,
-            )
-        }))
-    }
+/// Returns whether the client sends a Basic login whose password is no token of the public hub.
+/// Clients take such a login from `.netrc` by the agent's name, where it is meant for the index.
+fn has_foreign_login(headers: &HeaderMap) -> bool {
+    headers.get_all(AUTHORIZATION).iter().any(|value| {
+        let (scheme, login) = value.as_bytes().split_at(value.len().min("basic ".len()));
+        let login = STANDARD.decode(login.trim_ascii()).unwrap_or_default();
+        let password = login.iter().position(|byte| *byte == b':');
+        scheme.eq_ignore_ascii_case(b"basic ")
+            && !password.is_some_and(|at| login[at..].starts_with(TOKEN_PREFIX))
+    })
 }
 
 /// Returns a file's repository: the path before `/resolve/`.
@@ -188,6 +176,9 @@ impl Proxy {
         let is_bodiless = request.body().is_end_stream();
         let (mut head, body) = request.into_parts();
         head.uri = url;
+        if head.uri.host() == Some(PUBLIC_HOST) && has_foreign_login(&head.headers) {
+            head.headers.remove(AUTHORIZATION);
+        }
         if is_bodiless
             && hub.is_file(&head.uri)
             && matches!(head.method, Method::GET | Method::HEAD)
@@ -215,7 +206,8 @@ impl Proxy {
         is_marked: bool,
     ) -> Result<Response<AnswerBody>, Refusal> {
         let is_get = head.method == Method::GET;
-        let cached = if is_get {
+        // A branch may have moved since the hub was asked.
+        let cached = if is_get && pin::is_at_commit(&head.uri) && !is_no_cache(&head.headers) {
             hub.cache.get_fresh(&head)
         } else {
             None
@@ -227,12 +219,22 @@ impl Proxy {
                 HubReply::Answer(response) => return Ok(response),
             },
         };
+        let location = pin::location(&head, &file.headers);
         if !is_get {
             let mut response = Response::new(body::full(""));
             *response.headers_mut() = file.headers;
             response
                 .headers_mut()
                 .insert(CONTENT_LENGTH, file.length.into());
+            response
+                .headers_mut()
+                .extend(location.map(|location| (LOCATION, location)));
+            return Ok(response);
+        }
+        if let Some(location) = location {
+            let mut response = Response::new(body::full(""));
+            *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
+            response.headers_mut().insert(LOCATION, location);
             return Ok(response);
         }
         let mut headers = head.headers.clone();
@@ -248,6 +250,7 @@ impl Proxy {
             headers,
             version,
             part: None,
+            may_log_in: None,
         };
         let task = match file.digest {
             Some(digest) => hub.task(&file.url, digest),
@@ -329,12 +332,13 @@ impl Proxy {
             // Clients that the hub authorized earlier can still read the cluster's copy.
             if is_down(&response)
                 && hub.outage_policy != WhenRegistryDown::Deny
+                && !is_no_cache(&head.headers)
                 && let Some(file) = hub.cache.get_during_outage(head)
             {
                 return Ok(HubReply::File(Box::new(file)));
             }
             let response = response?;
-            hub.cache.forget_refused(head, response.status());
+            hub.cache.forget_outdated(head, &response);
             let (status, headers) = (response.status(), response.headers());
             if (status.is_success() || status.is_redirection())
                 && let Some(file) = parse_file(&probe.uri, headers)
@@ -357,7 +361,8 @@ impl Proxy {
         })
     }
 
-    fn is_same_origin(&self, one: &Uri, other: &Uri) -> bool {
+    /// Returns whether two URLs lead to the same server.
+    pub(super) fn is_same_origin(&self, one: &Uri, other: &Uri) -> bool {
         matches!(
             (self.upstream.origin_of(one), self.upstream.origin_of(other)),
             (Ok(one), Ok(other)) if one == other
@@ -380,6 +385,10 @@ impl Proxy {
         } else {
             self.pass_bodiless(head.clone()).await?
         };
+        if head.method != Method::HEAD && is_final {
+            // This is the length of a body that the HEAD did not get.
+            response.headers_mut().remove(CONTENT_LENGTH);
+        }
         if response.status() == StatusCode::UNAUTHORIZED {
             // Clients detect a missing repository by the public hub's URL, or else by this header.
             response
@@ -442,9 +451,7 @@ fn parse_file(url: &Uri, response: &HeaderMap) -> Option<HubFile> {
     }
     headers.insert(ETAG, HeaderValue::try_from(format!("\"{plain}\"")).ok()?);
     headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-    let commit = response
-        .get(COMMIT)
-        .and_then(|commit| at_commit(url, commit.to_str().ok()?));
+    let commit = at_commit(url, response);
     Some(HubFile {
         is_pinned: commit.is_some(),
         url: commit.unwrap_or_else(|| url.clone()),
@@ -452,25 +459,6 @@ fn parse_file(url: &Uri, response: &HeaderMap) -> Option<HubFile> {
         digest,
         headers,
     })
-}
-
-/// Returns the file's URL with its revision replaced by `commit`.
-fn at_commit(url: &Uri, commit: &str) -> Option<Uri> {
-    let (repository, rest) = url.path().split_once("/resolve/")?;
-    let (_, file) = rest
-        .split_once('/')
-        .filter(|_| commit.len() == 40 && commit.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
-    let mut parts = url.clone().into_parts();
-    let query = url
-        .query()
-        .map(|query| format!("?{query}"))
-        .unwrap_or_default();
-    parts.path_and_query = Some(
-        format!("{repository}/resolve/{commit}/{file}{query}")
-            .parse()
-            .ok()?,
-    );
-    Uri::from_parts(parts).ok()
 }
 
 #[cfg(test)]
@@ -484,7 +472,11 @@ mod tests {
             "https://hub.example",
             "https://hub.example/artifactory/api/huggingfaceml/models",
         ] {
-            let hub = Hub::new(&base.parse().unwrap(), WhenRegistryDown::Seen).unwrap();
+            let settings = EndpointSettings {
+                url: base.parse().unwrap(),
+                is_explicit: true,
+            };
+            let hub = Hub::new(&settings, WhenRegistryDown::Seen).unwrap();
             for (path, is_file, is_list) in [
                 ("/org/model/resolve/main/api/tree/x.json", true, false),
                 ("/datasets/org/set/resolve/refs%2Fpr%2F1/a", true, false),

@@ -13,7 +13,7 @@
 //! `file` serves arbitrary files, `hub` models and `packages` Python packages. `shared` serves
 //! images that need no registry. [`tags`] caches tag lookups, and [`grants`] shares authorizations
 //! among nodes. While a registry is down, `outage` serves its manifests from the cluster and
-//! `challenge` replays its challenges.
+//! `challenge` replays its challenges. `withdraw` forgets what a registry has taken back.
 //!
 //! See `upstream` for the registry client, and `pull` for how blobs reach this node.
 
@@ -32,10 +32,13 @@ pub mod wiring;
 pub mod clients;
 
 mod blob;
+mod browsers;
+mod buffers;
 mod by_digest;
 mod challenge;
 mod claim;
 mod connect;
+mod endpoint;
 mod file;
 mod forget;
 mod framing;
@@ -50,10 +53,12 @@ mod pass;
 mod range;
 mod references;
 mod respond;
+mod rewrite;
 mod route;
 mod shared;
 #[cfg(test)]
 mod tests;
+mod withdraw;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -62,7 +67,7 @@ use std::time::Duration;
 use darter_common::metrics::Metrics;
 use darter_config::{HostPattern, RuleConfig, WhenRegistryDown};
 use darter_images::Images;
-use darter_upstream::{ProxyBody, Upstream};
+use darter_upstream::{MayLogIn, ProxyBody, Upstream};
 use http::header::HOST;
 use http::request::Parts;
 use http::uri::Scheme;
@@ -71,10 +76,13 @@ use hyper::body::{Body as _, Incoming};
 use tokio::sync::Semaphore;
 
 use address::Endpoint;
-use authorize::{Authorizer, Repository};
+use authorize::{Authorizer, Repository, RepositoryItem};
 use blob::BlobProvider;
 use body::AnswerBody;
+use buffers::BufferBudget;
 use challenge::{AnonymousRequest, Challenges};
+pub use endpoint::EndpointSettings;
+use endpoint::PathContext;
 use file::{FileCall, FileHints};
 use grants::GrantSharing;
 use hijack::{HijackError, HijackSettings, Hijacker};
@@ -93,6 +101,7 @@ use rules::{RuleDecision, Rules};
 use shared::PartRequest;
 use tags::{TagHomes, TagResolver, TagTtls};
 use tls::{CertificatePair, ServerIdentity, TlsError};
+use withdraw::RegistryRead;
 
 /// The proxy's settings, apart from its listen address.
 #[derive(Clone)]
@@ -102,9 +111,9 @@ pub struct ProxySettings {
     /// Maps bare paths to registries.
     pub mirror: MirrorSettings,
     /// The model hub served under `/hf`.
-    pub hub: Option<Uri>,
+    pub hub: Option<EndpointSettings>,
     /// The Python package index served under `/pypi`.
-    pub index: Option<Uri>,
+    pub index: Option<EndpointSettings>,
     /// Rules for proxied GETs. Without rules, the swarm may serve every blob requested by digest.
     pub rules: Vec<RuleConfig>,
     /// The hosts whose TLS is terminated here.
@@ -145,7 +154,7 @@ pub struct Proxy {
     tls: Option<ServerIdentity>,
     mirror: Mirror,
     hub: Option<Hub>,
-    index: Option<PackageIndex>,
+    index: Option<Arc<PackageIndex>>,
     rules: Rules,
     hijack: Option<Hijacker>,
     /// Hosts that clients may reach from anywhere.
@@ -156,6 +165,7 @@ pub struct Proxy {
     authorizer: Authorizer,
     blobs: Arc<dyn BlobProvider>,
     joins: SingleFlight<RequestKey, SharedResponse>,
+    buffers: BufferBudget,
     challenges: Challenges,
     tags: TagResolver,
     grants: Option<GrantSharing>,
@@ -217,7 +227,7 @@ impl Proxy {
         let hub = settings
             .hub
             .as_ref()
-            .map(|url| Hub::new(url, settings.when_registry_down));
+            .map(|hub| Hub::new(hub, settings.when_registry_down));
         let rules = Rules::new(&settings.rules);
         let hijack = settings
             .hijack
@@ -240,7 +250,7 @@ impl Proxy {
             index: settings
                 .index
                 .as_ref()
-                .map(PackageIndex::new)
+                .map(|index| PackageIndex::new(index).map(Arc::new))
                 .transpose()
                 .map_err(ProxyError::Endpoint)?,
             rules,
@@ -251,7 +261,8 @@ impl Proxy {
             upstream,
             blobs,
             joins: SingleFlight::new(join::JOIN_TIMEOUT),
-            challenges: Challenges::new(settings.when_registry_down),
+            buffers: BufferBudget::new(),
+            challenges: Challenges::new(),
             tags: TagResolver::new(settings.when_registry_down != WhenRegistryDown::Deny),
             grants: settings.grants.clone(),
             images: None,
@@ -290,13 +301,18 @@ impl Proxy {
             self.metrics.misses.record_request();
         }
         let mut subject = MissSubject::of(&request);
-        match self.dispatch(request, conn, &mut subject).await {
+        let is_own_origin = conn.hijacked.is_none() && request.uri().authority().is_none();
+        let mut response = match self.dispatch(request, conn, &mut subject).await {
             Ok(response) => self.record_response(&subject, response),
             Err(refusal) => {
                 self.record_failure(&subject, &refusal);
                 respond::refuse(&refusal, &self.metrics)
             }
+        };
+        if is_own_origin {
+            browsers::confine(response.headers_mut());
         }
+        response
     }
 
     async fn dispatch(
@@ -330,6 +346,7 @@ impl Proxy {
             references::translate(response.headers_mut(), target, &self.upstream);
             return Ok(response);
         }
+        request.extensions_mut().insert(MayLogIn);
         let mut decision = self.decide(request.method(), &target);
         if request.method() == Method::HEAD {
             // Rules match only GETs, but a HEAD may see whatever the GET would.
@@ -360,17 +377,18 @@ impl Proxy {
             .filter(|_| decision.blobs)
             .and_then(|intended| PartRequest::of(&request, intended));
         let is_root = request.uri().path() == "/v2/";
-        let mut response = self
-            .or_shared(
-                part,
-                Box::pin(self.fetch(request, url, registry, (&decision, hints))),
-            )
-            .await;
+        let read = RegistryRead::of(&request, &url, &registry);
+        let registries = (target.registry(), registry);
+        let fetch = Box::pin(self.fetch(request, url, registries, (&decision, hints)));
+        let fetch = Box::pin(self.learn_withdrawals(read, fetch));
+        let mut response = self.or_shared(part, fetch).await;
         if let Ok(response) = &response {
             self.record_manifest_name(subject, &path, response);
         }
         if let Some(anonymous) = anonymous {
-            response = self.challenges.record_or_replay(&anonymous, response);
+            response = self
+                .challenges
+                .record_or_replay(&anonymous, &self.authorizer, response);
         }
         if let Some(intended) = intended.filter(|_| is_root) {
             response = self.or_shared_root(&intended, response);
@@ -384,12 +402,12 @@ impl Proxy {
         }
     }
 
-    /// Fetches `url`, from the swarm if `decision` allows.
+    /// Fetches `url` at `registry`, from the swarm if `decision` allows. The client means `named`.
     async fn fetch(
         &self,
         request: Request<Incoming>,
         url: Uri,
-        registry: String,
+        (named, registry): (Option<String>, String),
         (decision, hints): (&RuleDecision<'_>, Option<FileHints>),
     ) -> Result<Response<AnswerBody>, Refusal> {
         let is_bodiless = request.body().is_end_stream();
@@ -426,8 +444,13 @@ impl Proxy {
             Route::Manifest { name, .. }
                 if is_read && is_bodiless && head.uri.query().is_none() =>
             {
-                self.manifest_by_name(head, Repository { registry, name }, swarm)
-                    .await
+                let repository = Repository { registry, name };
+                let tag = route::tag(head.uri.path()).filter(|_| swarm);
+                let source = (named.as_deref(), &repository);
+                match tag.and_then(|tag| self.tags.query_for(&head.headers, source, tag)) {
+                    Some(query) => self.deliver_tag(head, repository, query).await,
+                    None => self.pass_manifest(head, &repository, |_| {}).await,
+                }
             }
             Route::Other if is_bodiless && pass::is_token_request(&head) => {
                 self.pass_token(head).await
@@ -437,68 +460,52 @@ impl Proxy {
             {
                 match self.hub.as_ref().filter(|hub| hub.serves_file(&head.uri)) {
                     Some(hub) => self.serve_hub_file(hub, head, hints.is_some()).await,
-                    None => {
-                        self.deliver_file(head, &registry, hints, decision.filter)
-                            .await
-                    }
+                    None => self.deliver_file(head, hints, decision.filter).await,
                 }
             }
             Route::Other if is_get && is_bodiless && !route::is_api(head.uri.path()) => {
                 self.pass_as_miss(head, decision.miss()).await
             }
-            Route::Blob { name, digest }
-            | Route::Manifest {
+            Route::Blob { name, digest } if head.method == Method::DELETE => {
+                let (repository, item) =
+                    (Repository { registry, name }, RepositoryItem::blob(digest));
+                self.pass_change(head, body, self.withdraw_item(&repository, item))
+                    .await
+            }
+            Route::Manifest {
                 name,
                 digest: Some(digest),
             } if head.method == Method::DELETE => {
-                let response = self.pass(upstream_request(head, body)).await;
-                // Invalidate the cached grants whether or not the deletion succeeded.
                 let repository = Repository { registry, name };
-                self.forget_grants(&repository, &digest.to_string()).await;
-                self.authorizer.forget(&repository, &digest);
-                response
+                let item = RepositoryItem::manifest(digest);
+                self.pass_change(head, body, self.withdraw_item(&repository, item))
+                    .await
             }
             Route::Manifest { name, digest: None }
                 if head.method == Method::PUT || head.method == Method::DELETE =>
             {
-                self.change_tag(head, body, Repository { registry, name })
+                let tag = route::tag(head.uri.path()).unwrap_or_default().to_owned();
+                let repository = Repository { registry, name };
+                self.pass_change(head, body, self.invalidate_tag(&repository, &tag))
                     .await
             }
             _ => self.pass(upstream_request(head, body)).await,
         }
     }
 
-    async fn manifest_by_name(
-        &self,
-        head: Parts,
-        repository: Repository,
-        swarm: bool,
-    ) -> Result<Response<AnswerBody>, Refusal> {
-        let tag = route::tag(head.uri.path()).filter(|_| swarm);
-        match tag.and_then(|tag| self.tags.query_for(&head, &repository, tag)) {
-            Some(query) => self.deliver_tag(head, repository, query).await,
-            None => self.pass_manifest(head, &repository, |_| {}).await,
-        }
-    }
-
-    /// Forwards a request that moves or deletes a tag.
-    async fn change_tag(
+    /// Forwards a push or a deletion, and runs `forget` if the registry accepts it. Otherwise any
+    /// client could erase what the cluster knows of a repository.
+    async fn pass_change(
         &self,
         head: Parts,
         body: Incoming,
-        repository: Repository,
+        forget: impl Future<Output = ()>,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let tag = route::tag(head.uri.path()).map(str::to_owned);
-        // Invalidate before, in case the client disconnects, and again afterwards whatever the
-        // result.
-        if let Some(tag) = &tag {
-            self.invalidate_tag(&repository, tag).await;
+        let response = self.pass(upstream_request(head, body)).await?;
+        if response.status().is_success() {
+            forget.await;
         }
-        let response = self.pass(upstream_request(head, body)).await;
-        if let Some(tag) = &tag {
-            self.invalidate_tag(&repository, tag).await;
-        }
-        response
+        Ok(response)
     }
 
     fn request_target(
@@ -517,6 +524,7 @@ impl Proxy {
             }
             Some(_) => Err(Refusal::Malformed("only http and https are proxied")),
             None if uri.path().starts_with('/') && uri.authority().is_none() => {
+                browsers::check(request.headers())?;
                 if let Some(target) = self.endpoint(request, conn) {
                     self.mirror.check_host_header(request.headers(), conn)?;
                     return if conn.may_use_endpoints() {
@@ -546,18 +554,23 @@ impl Proxy {
         request: &Request<Incoming>,
         conn: &ConnectionInfo,
     ) -> Option<Result<RequestTarget, Refusal>> {
-        let scheme = if self.tls.is_some() { "https" } else { "http" };
-        let hub = self
+        let path = request.uri().path();
+        let context = PathContext {
+            is_tls: self.tls.is_some(),
+            names_mirror: self.mirror.is_named(request.uri(), conn),
+        };
+        if let Some(hub) = self
             .hub
             .as_ref()
-            .and_then(|hub| hub.request(request, scheme));
-        let index = || {
-            self.index
-                .as_ref()
-                .and_then(|index| index.request(request, scheme, conn))
-        };
-        hub.map(|target| target.map(RequestTarget::Hub))
-            .or_else(|| index().map(|target| target.map(RequestTarget::Index)))
+            .filter(|it| it.server.takes(path, context))
+        {
+            return Some(hub.server.map(request, context).map(RequestTarget::Hub));
+        }
+        let index = self
+            .index
+            .as_ref()
+            .filter(|it| it.server.takes(path, context))?;
+        Some(index.map(request, context, conn).map(RequestTarget::Index))
     }
 
     fn decide(&self, method: &Method, target: &RequestTarget) -> RuleDecision<'_> {

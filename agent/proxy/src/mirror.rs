@@ -239,6 +239,15 @@ impl Mirror {
         self.resolve(uri, headers, conn.remote.as_deref())
     }
 
+    /// Returns whether a request, its port or the operator names the server to mirror.
+    pub(super) fn is_named(&self, uri: &Uri, conn: &ConnectionInfo) -> bool {
+        let mut parameters = uri.query().unwrap_or_default().split('&');
+        let is_named = conn.remote.is_some()
+            || self.is_explicit && self.remote.is_some()
+            || parameters.any(|parameter| parameter.starts_with(NAMESPACE));
+        is_named && !conn.endpoints_only
+    }
+
     /// Checks that a loopback client uses a known name for this machine. Remote clients are exempt,
     /// because they get nothing here that they could not request from the registry.
     pub(super) fn check_host_header(

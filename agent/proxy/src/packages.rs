@@ -7,30 +7,30 @@
 //! (`file::name`).
 
 use std::num::NonZeroUsize;
-use std::sync::{LazyLock, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 
 use darter_common::headers::FILE_PROGRESS;
 use darter_common::host::HostPort;
 use darter_common::lock::lock;
 use darter_tracker::Digest;
+use darter_upstream::{is_encoded, strip_credentials};
 use http::header::{
-    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LENGTH, COOKIE, ETAG, HOST, HeaderValue,
-    IF_MODIFIED_SINCE, IF_NONE_MATCH, LAST_MODIFIED,
+    ACCEPT_ENCODING, CONTENT_TYPE, HeaderValue, IF_MODIFIED_SINCE, IF_NONE_MATCH, SET_COOKIE,
 };
-use http::uri::{PathAndQuery, Uri};
-use http::{Method, Request, Response};
+use http::request::Parts;
+use http::{Method, Request, Response, StatusCode};
 use hyper::body::{Body as _, Incoming};
 use lru::LruCache;
 use percent_encoding::percent_decode_str;
-use regex::{Captures, Regex};
-use serde_json::Value;
+use regex::Regex;
 
-use super::body::{self, AnswerBody};
+use super::body::AnswerBody;
+use super::endpoint::{self, EndpointSettings, PathContext, PrefixedServer};
 use super::file::FileHints;
 use super::listener::ConnectionInfo;
-use super::mirror::{MirrorError, MirroredRequest, RemoteRegistry};
-use super::pass::BufferedResponse;
+use super::mirror::{MirrorError, MirroredRequest};
 use super::respond::Refusal;
+use super::rewrite::{self, EntryScanner};
 use super::{Proxy, upstream_request};
 
 /// The path prefix of the index on the agent.
@@ -39,8 +39,8 @@ const PREFIX: &str = "/pypi";
 /// The path prefix of packages. An optional digest, the host and the path follow it.
 const FILES_PREFIX: &str = "/pypi/files/";
 
-/// Maximum size of an index page. The package with the most releases has a page of a few MiB.
-const PAGE_BYTES_MAX: usize = 64 << 20;
+/// The public index. It needs no login, so any login that a client sends was meant for another host.
+const PUBLIC_HOST: &str = "pypi.org";
 
 /// Maximum number of package hosts tracked.
 const HOSTS_MAX: NonZeroUsize = NonZeroUsize::new(64).unwrap();
@@ -55,100 +55,74 @@ const METADATA_SUFFIX: &str = ".metadata";
 /// The upstream package index.
 #[derive(Debug)]
 pub(super) struct PackageIndex {
-    url: Uri,
+    pub(super) server: PrefixedServer,
     /// The hosts that its pages link to.
     hosts: Mutex<LruCache<String, ()>>,
 }
 
 impl PackageIndex {
     /// Validates the URL. Its path is prepended to `/simple`.
-    pub(super) fn new(url: &Uri) -> Result<Self, MirrorError> {
-        RemoteRegistry::of(url)?;
+    pub(super) fn new(settings: &EndpointSettings) -> Result<Self, MirrorError> {
         Ok(Self {
-            url: url.clone(),
+            server: PrefixedServer::new(PREFIX, settings)?,
             hosts: Mutex::new(LruCache::new(HOSTS_MAX)),
         })
     }
 
-    /// Maps a request received over `scheme` to the index. Returns `None` if it is not for the
-    /// index.
-    pub(super) fn request(
+    /// Maps a request below the prefix to the index, or to the host of a package.
+    pub(super) fn map(
         &self,
         request: &Request<Incoming>,
-        scheme: &str,
+        context: PathContext,
         conn: &ConnectionInfo,
-    ) -> Option<Result<MirroredRequest, Refusal>> {
-        let uri = request.uri();
-        let rest = uri
-            .path()
-            .strip_prefix(PREFIX)
-            .filter(|rest| rest.is_empty() || rest.starts_with('/'))?;
-        let host = request
-            .headers()
-            .get(HOST)
-            .and_then(|host| host.to_str().ok())
-            .unwrap_or_default();
-        let query = uri
-            .query()
-            .map(|query| format!("?{query}"))
-            .unwrap_or_default();
-        let malformed = || Refusal::Malformed("the path is invalid");
-        if let Some(PackagePath { server, path, .. }) = PackagePath::of(uri.path()) {
-            // Local clients may reach any host. Remote clients may reach only hosts that the index
-            // links to.
-            if !conn.trusted && !lock(&self.hosts).contains(&server) {
-                return Some(Err(Refusal::Forbidden { host: server }));
-            }
-            let url = format!("{}://{server}{path}{query}", self.scheme_of(&server))
-                .parse()
-                .map_err(|_| malformed());
-            return Some(url.map(|url| {
-                MirroredRequest::under_prefix(
-                    format!("{scheme}://{host}{FILES_PREFIX}{server}"),
-                    url,
-                    "",
-                )
-            }));
+    ) -> Result<MirroredRequest, Refusal> {
+        let Some(PackagePath { server, path, .. }) = PackagePath::of(request.uri().path()) else {
+            return self.server.map(request, context);
+        };
+        if !matches!(*request.method(), Method::GET | Method::HEAD) {
+            return Err(Refusal::ReadOnly);
         }
-        let base_path = self.url.path().trim_end_matches('/');
-        let mut parts = self.url.clone().into_parts();
-        parts.path_and_query = PathAndQuery::try_from(format!("{base_path}{rest}{query}")).ok();
-        let url = Uri::from_parts(parts).map_err(|_| malformed());
-        Some(url.map(|url| {
-            MirroredRequest::under_prefix(format!("{scheme}://{host}{PREFIX}"), url, base_path)
-        }))
+        // Local clients may reach any host. Remote clients may reach only hosts that the index
+        // links to.
+        if !conn.trusted && !lock(&self.hosts).contains(&server) {
+            return Err(Refusal::Forbidden { host: server });
+        }
+        let query = endpoint::query_suffix(request.uri());
+        let url = format!("{}://{server}{path}{query}", self.scheme_of(&server))
+            .parse()
+            .map_err(|_| Refusal::Malformed("the path is invalid"))?;
+        let origin = endpoint::agent_origin(request.headers(), context)?;
+        let prefix = format!("{origin}{FILES_PREFIX}{server}");
+        Ok(MirroredRequest::under_prefix(prefix, url, ""))
     }
 
-    /// Rewrites the links of an HTML or JSON (PEP 691) page to point at the agent.
-    fn rewrite_links(&self, page: &str, agent_origin: &str) -> Option<String> {
-        let Ok(mut list) = serde_json::from_str::<Value>(page) else {
-            let link = |found: &Captures<'_>| {
-                let fragment = found.get(3).map_or("", |fragment| fragment.as_str());
-                let digest = found.get(4).map(|digest| digest.as_str());
-                let url = self.link(agent_origin, digest, &found[2]);
-                format!(
-                    "{}{}{fragment}",
-                    &found[1],
-                    url.as_deref().unwrap_or(&found[2])
-                )
-            };
-            return Some(LINK.as_ref()?.replace_all(page, link).into_owned());
-        };
-        for file in list.get_mut("files")?.as_array_mut()? {
-            let digest = file["hashes"]["sha256"].as_str().map(str::to_owned);
-            let url = file["url"].as_str().unwrap_or_default();
-            if let Some(rewritten) = self.link(agent_origin, digest.as_deref(), url) {
-                file["url"] = rewritten.into();
-            }
-        }
-        Some(list.to_string())
+    /// Points the link of an HTML tag at the agent.
+    fn rewrite_tag(&self, tag: &[u8], agent_origin: &str) -> Option<Vec<u8>> {
+        let tag = std::str::from_utf8(tag).ok()?;
+        let found = LINK.as_ref()?.captures(tag)?;
+        let (url, digest) = (found.get(2)?, found.get(4).map(|digest| digest.as_str()));
+        let link = self.link(agent_origin, digest, url.as_str())?;
+        Some(
+            [&tag[..url.start()], &link, &tag[url.end()..]]
+                .concat()
+                .into(),
+        )
+    }
+
+    /// Points the link of a file in a JSON page (PEP 691) at the agent.
+    fn rewrite_file(&self, file: &[u8], agent_origin: &str) -> Option<Vec<u8>> {
+        rewrite::json_entry(file, |file| {
+            let (digest, url) = (file["hashes"]["sha256"].as_str(), file["url"].as_str());
+            let link = url.and_then(|url| self.link(agent_origin, digest, url));
+            link.map(|link| file["url"] = link.into()).is_some()
+        })
     }
 
     /// Returns the agent's URL for a link. A link relative to its page already points at the agent,
     /// and another host without TLS is left to the client.
     fn link(&self, agent_origin: &str, digest: Option<&str>, url: &str) -> Option<String> {
         let (server, path) = if url.starts_with('/') && !url.starts_with("//") {
-            (self.url.authority()?.as_str(), url)
+            (self.server.url.authority()?.as_str(), url)
         } else {
             let (scheme, rest) = url.split_once("://")?;
             let (server, path) = rest.split_at(rest.find('/')?);
@@ -166,8 +140,9 @@ impl PackageIndex {
 
     /// Only the index's own server may be reached without TLS.
     fn scheme_of(&self, server: &str) -> &str {
-        let is_own = self.url.authority().is_some_and(|own| own == server);
-        self.url.scheme_str().filter(|_| is_own).unwrap_or("https")
+        let url = &self.server.url;
+        let is_own = url.authority().is_some_and(|own| own == server);
+        url.scheme_str().filter(|_| is_own).unwrap_or("https")
     }
 }
 
@@ -203,7 +178,7 @@ impl Proxy {
     /// Handles a request for the index or one of its packages.
     pub(super) async fn handle_index(
         &self,
-        index: &PackageIndex,
+        index: &Arc<PackageIndex>,
         request: Request<Incoming>,
         mirrored: &MirroredRequest,
     ) -> Result<Response<AnswerBody>, Refusal> {
@@ -211,55 +186,58 @@ impl Proxy {
         let package = PackagePath::of(request.uri().path()).map(|package| package.digest);
         let (mut head, body) = request.into_parts();
         head.uri = mirrored.url.clone();
-        if head.method != Method::GET || !is_bodiless {
-            return self.pass(upstream_request(head, body)).await;
+        // A client sends the agent its credentials for the index, whichever host a link names.
+        let is_foreign = !self.is_same_origin(&head.uri, &index.server.url);
+        let is_read = matches!(head.method, Method::GET | Method::HEAD);
+        if is_foreign || is_read && head.uri.host() == Some(PUBLIC_HOST) {
+            strip_credentials(&mut head.headers);
         }
-        if package.is_some() || !head.uri.path().contains("/simple/") {
-            if head.uri.authority() != index.url.authority() {
-                // These credentials are for the index only.
-                [AUTHORIZATION, COOKIE]
-                    .iter()
-                    .for_each(|name| drop(head.headers.remove(name)));
-            }
-            let source = self
-                .upstream
-                .origin_of(&head.uri)
-                .map_err(|_| Refusal::Malformed("the URL names no host"))?;
+        let mut response = if head.method != Method::GET || !is_bodiless {
+            self.pass(upstream_request(head, body)).await?
+        } else if package.is_some() || !head.uri.path().contains("/simple/") {
             let hints = package.flatten().map(FileHints::digest);
-            let mut response = self.deliver_file(head, &source, hints, None).await?;
-            // Package clients do not follow the progress.
-            response.headers_mut().remove(FILE_PROGRESS);
-            return Ok(response);
+            self.deliver_file(head, hints, None).await?
+        } else {
+            self.serve_page(index, head, mirrored).await?
+        };
+        // Package clients do not follow the progress.
+        response.headers_mut().remove(FILE_PROGRESS);
+        if is_foreign {
+            response.headers_mut().remove(SET_COOKIE);
         }
+        Ok(response)
+    }
+
+    /// Forwards an index page, with its links pointed at the agent.
+    async fn serve_page(
+        &self,
+        index: &Arc<PackageIndex>,
+        mut head: Parts,
+        mirrored: &MirroredRequest,
+    ) -> Result<Response<AnswerBody>, Refusal> {
         head.headers
             .insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         // The links in the client's cached copy may be stale.
-        [IF_NONE_MATCH, IF_MODIFIED_SINCE]
-            .iter()
-            .for_each(|name| drop(head.headers.remove(name)));
-        let agent_origin = mirrored.agent_origin().to_owned();
-        let mut response = match self
-            .read(upstream_request(head, body), PAGE_BYTES_MAX)
-            .await?
-        {
-            BufferedResponse::Whole(response) => response,
-            BufferedResponse::More(response) => return Ok(response),
-        };
-        let page = std::str::from_utf8(response.body())
-            .ok()
-            .and_then(|page| index.rewrite_links(page, &agent_origin));
-        if let Some(page) = page {
-            let headers = response.headers_mut();
-            [ETAG, LAST_MODIFIED]
-                .iter()
-                .for_each(|name| drop(headers.remove(name)));
-            headers.insert(CONTENT_LENGTH, page.len().into());
-            *response.body_mut() = page.into();
+        head.headers.remove(IF_NONE_MATCH);
+        head.headers.remove(IF_MODIFIED_SINCE);
+        let response = self.pass_bodiless(head).await?;
+        if response.status() != StatusCode::OK || is_encoded(response.headers()) {
+            return Ok(response);
         }
-        self.metrics
-            .passed_bytes
-            .inc_by(response.body().len() as u64);
-        Ok(response.map(body::full))
+        let (index, origin) = (index.clone(), mirrored.agent_origin().to_owned());
+        // Some indexes keep their packages below `/simple/`. Clients too go by the type.
+        let kind = response.headers().get(CONTENT_TYPE);
+        let kind = kind.and_then(|kind| kind.to_str().ok());
+        let kind = kind.unwrap_or_default().to_ascii_lowercase();
+        Ok(if kind.contains("json") {
+            let edit = move |file: &[u8]| index.rewrite_file(file, &origin);
+            rewrite::entries(response, EntryScanner::json(2), edit)
+        } else if kind.contains("html") {
+            let edit = move |tag: &[u8]| index.rewrite_tag(tag, &origin);
+            rewrite::entries(response, EntryScanner::Html, edit)
+        } else {
+            response
+        })
     }
 }
 
@@ -268,9 +246,17 @@ impl Proxy {
 mod tests {
     use super::*;
 
+    fn index(url: &str) -> PackageIndex {
+        let settings = EndpointSettings {
+            url: url.parse().unwrap(),
+            is_explicit: true,
+        };
+        PackageIndex::new(&settings).unwrap()
+    }
+
     #[test]
     fn links_to_the_server_of_a_private_index_point_at_the_agent() {
-        let index = PackageIndex::new(&"http://idx:8080/pip".parse().unwrap()).unwrap();
+        let index = index("http://idx:8080/pip");
         let server = |path| PackagePath::of(path).map(|package| package.server);
         assert_eq!(server("/pypi/files/idx%3A8080/a.whl").unwrap(), "idx:8080");
         assert_eq!(server("/pypi/files/a%40idx/a.whl"), None);
@@ -297,15 +283,15 @@ mod tests {
 
     #[test]
     fn package_links_point_at_the_agent() {
-        let index = PackageIndex::new(&"https://pypi.org".parse().unwrap()).unwrap();
+        let index = index("https://index.example");
         for (page, rewritten) in [
             (
                 r#"<a href="https://f.example/p/a.whl#sha256=DIGEST" data-x="https://f.example/">a</a>"#,
                 r#"<a href="http://h:1/pypi/files/DIGEST/f.example/p/a.whl#sha256=DIGEST" data-x="https://f.example/">a</a>"#,
             ),
             (
-                r#"{"files":[{"hashes":{"sha256":"DIGEST"},"url":"https://f.example:8443/p/a.whl"}]}"#,
-                r#"{"files":[{"hashes":{"sha256":"DIGEST"},"url":"http://h:1/pypi/files/DIGEST/f.example:8443/p/a.whl"}]}"#,
+                r#"{"hashes":{"sha256":"DIGEST"},"url":"https://f.example:8443/p/a.whl"}"#,
+                r#"{"hashes":{"sha256":"DIGEST"},"url":"http://h:1/pypi/files/DIGEST/f.example:8443/p/a.whl"}"#,
             ),
             (
                 r#"<a href="../../p/a.whl">a</a>"#,
@@ -314,7 +300,10 @@ mod tests {
         ] {
             let [page, rewritten] =
                 [page, rewritten].map(|text| text.replace("DIGEST", &"ab".repeat(32)));
-            assert_eq!(index.rewrite_links(&page, "http://h:1").unwrap(), rewritten);
+            let entry = page.as_bytes();
+            let edited = index.rewrite_tag(entry, "http://h:1");
+            let edited = edited.or_else(|| index.rewrite_file(entry, "http://h:1"));
+            assert_eq!(edited.as_deref().unwrap_or(entry), rewritten.as_bytes());
         }
         assert_eq!(index.hosts.lock().unwrap().len(), 2);
         let path = format!("/pypi/files/{}/f.example/p/a.whl", "ab".repeat(32));

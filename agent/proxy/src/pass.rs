@@ -4,6 +4,7 @@
 //! Concurrent identical requests for a manifest or token are coalesced (`join`).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use darter_common::readable::chain;
@@ -12,12 +13,12 @@ use darter_images::manifest::{
     self, Descriptor, ImageManifest, MANIFEST_BYTES_MAX, MANIFEST_TYPES,
 };
 use darter_store::verify::BlobHasher;
-use darter_swarm::tags::TagMeaning;
+use darter_swarm::tags::{ManifestType, TagMeaning};
 use darter_tracker::Digest;
 use darter_upstream::ProxyBody;
 use futures_util::{StreamExt as _, future, stream};
 use http::header::{
-    CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, RANGE, SET_COOKIE,
+    ACCEPT, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, RANGE, SET_COOKIE,
 };
 use http::request::Parts;
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
@@ -30,6 +31,7 @@ use super::Proxy;
 use super::authorize::{DIGEST, Repository};
 use super::blob::{CONDITIONS, FIRST_BYTES_TIMEOUT};
 use super::body::{self, AnswerBody, BoxError, CheckedBody, CutError, SilentError};
+use super::buffers::ALLOWANCE_BYTES;
 use super::join::{JoinOutcome, RequestKey};
 use super::respond::{Refusal, UpstreamFault};
 use super::route::{Route, route};
@@ -112,14 +114,16 @@ impl Proxy {
         &self,
         head: Parts,
         repository: &Repository,
-        inspect: impl FnOnce(&Response<Bytes>),
+        inspect: impl FnOnce(ResponseGlimpse<'_>),
     ) -> Result<Response<AnswerBody>, Refusal> {
         let key = is_plain_request(&head.headers).then(|| RequestKey::manifest(&head));
         let (client, method) = (head.headers.clone(), head.method.clone());
         let request = Request::from_parts(head, ProxyBody::empty());
-        let inspect = |response: &Response<Bytes>| {
-            self.record_manifest(repository, &client, &method, response);
-            inspect(response);
+        let inspect = |glimpse: ResponseGlimpse<'_>| {
+            if let ResponseGlimpse::Whole(response) = glimpse {
+                self.record_manifest(repository, &client, &method, response);
+            }
+            inspect(glimpse);
         };
         self.pass_coalesced(key, request, MANIFEST_BYTES_MAX, inspect)
             .await
@@ -144,12 +148,12 @@ impl Proxy {
         key: Option<RequestKey>,
         request: Request<ProxyBody>,
         bytes_max: usize,
-        inspect: impl FnOnce(&Response<Bytes>),
+        inspect: impl FnOnce(ResponseGlimpse<'_>),
     ) -> Result<Response<AnswerBody>, Refusal> {
         let send = async {
             match self.read(request, bytes_max).await {
                 Ok(BufferedResponse::Whole(response)) => {
-                    inspect(&response);
+                    inspect(ResponseGlimpse::Whole(&response));
                     // A cookie is private to one client.
                     if response.headers().contains_key(SET_COOKIE) {
                         JoinOutcome::One(Ok(response))
@@ -157,7 +161,10 @@ impl Proxy {
                         JoinOutcome::All(Ok(response))
                     }
                 }
-                Ok(BufferedResponse::More(response)) => JoinOutcome::One(Err(response)),
+                Ok(BufferedResponse::More(response)) => {
+                    inspect(ResponseGlimpse::Head(response.status(), response.headers()));
+                    JoinOutcome::One(Err(response))
+                }
                 Err(failure) => JoinOutcome::All(Err(failure)),
             }
         };
@@ -217,21 +224,34 @@ impl Proxy {
         bytes_max: usize,
     ) -> Result<BufferedResponse, hyper::Error> {
         let (head, mut body) = response.into_parts();
-        let mut buffer = BytesMut::new();
-        let large = body.size_hint().lower() > bytes_max as u64;
-        while !large && buffer.len() <= bytes_max {
-            let Some(frame) = body.frame().await else {
-                return Ok(BufferedResponse::Whole(Response::from_parts(
-                    head,
-                    buffer.freeze(),
-                )));
+        let (mut buffer, mut held) = (BytesMut::new(), None);
+        let length = body.size_hint().exact().map(|length| length as usize);
+        // A body of unknown length is taken for small, until it turns out otherwise.
+        for limit in [
+            length.unwrap_or(ALLOWANCE_BYTES),
+            length.unwrap_or(bytes_max),
+        ] {
+            let reservation = (limit <= bytes_max).then(|| self.buffers.reserve(limit));
+            let Some(reservation) = reservation.flatten() else {
+                break;
             };
-            // Clients do not use trailers.
-            if let Ok(bytes) = frame?.into_data() {
-                buffer.extend_from_slice(&bytes);
+            while buffer.len() <= limit {
+                let Some(frame) = body.frame().await else {
+                    let whole = reservation.hold(buffer.freeze());
+                    return Ok(BufferedResponse::Whole(Response::from_parts(head, whole)));
+                };
+                // Clients do not use trailers.
+                if let Ok(bytes) = frame?.into_data() {
+                    buffer.extend_from_slice(&bytes);
+                }
             }
+            held = Some(reservation);
         }
-        let first = stream::once(future::ready(Ok(Frame::data(buffer.freeze()))));
+        let first = match held {
+            Some(reservation) => reservation.hold(buffer.freeze()),
+            None => buffer.freeze(),
+        };
+        let first = stream::once(future::ready(Ok(Frame::data(first))));
         let all = StreamBody::new(first.chain(BodyStream::new(body)));
         Ok(BufferedResponse::More(Response::from_parts(
             head,
@@ -248,13 +268,10 @@ impl Proxy {
         response: &Response<Bytes>,
     ) {
         let Some(content_type) = manifest_type(response) else {
-            if self.authorizer.record_refusal(repository, client, response) {
-                self.tags.close(repository);
-            }
             return;
         };
         if let Some(meaning) = tag_meaning(method, response) {
-            self.record_for_outage(repository, client, meaning);
+            self.record_for_outage(repository, client, meaning, Duration::ZERO);
         }
         if *method == Method::HEAD {
             return self
@@ -335,6 +352,14 @@ pub(super) enum BufferedResponse {
     More(Response<AnswerBody>),
 }
 
+/// The part of an upstream response that the agent sees before the client does.
+#[derive(Clone, Copy)]
+pub(super) enum ResponseGlimpse<'a> {
+    Whole(&'a Response<Bytes>),
+    /// The body is too long to buffer.
+    Head(StatusCode, &'a HeaderMap),
+}
+
 /// Returns whether a request has neither a range nor a condition.
 pub(super) fn is_plain_request(headers: &HeaderMap) -> bool {
     !headers.contains_key(RANGE) && !CONDITIONS.iter().any(|name| headers.contains_key(name))
@@ -406,22 +431,29 @@ pub(super) fn tag_meaning(method: &Method, response: &Response<Bytes>) -> Option
     })
 }
 
-/// Returns whether the swarm can serve a manifest: it must be small, and its type must be known or,
-/// during an outage, absent.
+/// Returns whether the swarm can serve a manifest: it must be small, and of a known type.
 pub(super) fn is_cacheable_manifest(length: u64, headers: &HeaderMap) -> bool {
-    length <= MANIFEST_BYTES_MAX as u64
-        && (!headers.contains_key(CONTENT_TYPE) || known_type(headers).is_some())
+    length <= MANIFEST_BYTES_MAX as u64 && known_type(headers).is_some()
 }
 
+/// Returns a response's media type, if it is that of a manifest.
 pub(super) fn known_type(headers: &HeaderMap) -> Option<&'static str> {
-    let value = headers.get(CONTENT_TYPE)?.to_str().ok()?;
-    known_media_type(value.split(';').next()?.trim())
+    known_manifest_type(headers).map(manifest::media_type)
 }
 
-/// Looks up a manifest media type by name.
-pub(super) fn known_media_type(essence: &str) -> Option<&'static str> {
-    MANIFEST_TYPES
-        .into_iter()
-        .map(|(name, _)| name)
-        .find(|known| essence.eq_ignore_ascii_case(known))
+/// Returns the type of manifest that a response has, if any.
+pub(super) fn known_manifest_type(headers: &HeaderMap) -> Option<ManifestType> {
+    let value = headers.get(CONTENT_TYPE)?.to_str().ok()?;
+    let essence = value.split(';').next()?.trim();
+    let is_named = |(name, _): &(&str, _)| essence.eq_ignore_ascii_case(name);
+    Some(MANIFEST_TYPES.into_iter().find(is_named)?.1)
+}
+
+/// Returns whether a client's `Accept` names this type of manifest.
+pub(super) fn accepts(client: &HeaderMap, kind: ManifestType) -> bool {
+    let mut values = client.get_all(ACCEPT).iter();
+    values.any(|value| {
+        let name = manifest::media_type(kind);
+        value.to_str().is_ok_and(|value| value.contains(name))
+    })
 }

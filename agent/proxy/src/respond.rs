@@ -9,7 +9,7 @@ use bytes::Bytes;
 use darter_common::metrics::Metrics;
 use darter_common::readable::chain;
 use darter_upstream::{OriginError, UpstreamError};
-use http::header::{CONNECTION, CONTENT_RANGE, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use http::header::{ALLOW, CONNECTION, CONTENT_RANGE, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use http::{HeaderName, Response, StatusCode};
 
 use super::body::{self, AnswerBody, BoxError, SilentError};
@@ -39,6 +39,12 @@ pub(super) enum Refusal {
          configuration, or use an IP address"
     )]
     Renamed,
+    /// A web page has caused the request.
+    #[error("this agent serves no web pages")]
+    WebPage,
+    /// The request would change something on a host that only an index's link names.
+    #[error("packages can only be read")]
+    ReadOnly,
     /// The port serves only models and packages.
     #[error("this port serves only models under /hf and packages under /pypi")]
     EndpointsAlone,
@@ -163,7 +169,9 @@ impl Refusal {
             }
             Self::Silent(_) => StatusCode::REQUEST_TIMEOUT,
             Self::TooManyHeaders => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+            Self::ReadOnly => StatusCode::METHOD_NOT_ALLOWED,
             Self::Renamed
+            | Self::WebPage
             | Self::EndpointsAlone
             | Self::EndpointsElsewhere
             | Self::Forbidden { .. }
@@ -249,6 +257,10 @@ pub(super) fn refuse(refusal: &Refusal, metrics: &Metrics) -> Response<AnswerBod
         response
             .headers_mut()
             .insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    if matches!(refusal, Refusal::ReadOnly) {
+        let methods = HeaderValue::from_static("GET, HEAD");
+        response.headers_mut().insert(ALLOW, methods);
     }
     if let Refusal::RangePastEnd { length } = refusal
         && let Ok(value) = HeaderValue::try_from(format!("bytes */{length}"))

@@ -9,22 +9,19 @@
 use bytes::Bytes;
 use darter_common::readable::chain;
 use darter_config::HostPort;
-use darter_images::manifest::{self, MANIFEST_TYPES};
+use darter_images::manifest::MANIFEST_TYPES;
 use darter_images::{ImageName, ImagePart, Images};
 use darter_upstream::content_length;
-use http::header::{
-    ACCEPT, AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, USER_AGENT,
-    WWW_AUTHENTICATE,
-};
+use http::header::{AUTHORIZATION, CONTENT_LENGTH, USER_AGENT, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 
 use super::Proxy;
-use super::authorize::{API_VERSION, DIGEST, default_blob_headers};
+use super::authorize::{API_VERSION, DIGEST, default_blob_headers, default_manifest_headers};
 use super::blob::{BlobDelivery, requested_ranges, resolve_ranges};
 use super::body::{self, AnswerBody};
 use super::challenge::is_down;
 use super::outage::OutageMarker;
-use super::pass::known_type;
+use super::pass::{accepts, known_manifest_type};
 use super::respond::Refusal;
 use super::route::{self, Route};
 use super::tags::is_no_cache;
@@ -76,7 +73,7 @@ impl PartRequest {
             texts(USER_AGENT).any(|agent| RUNTIMES.iter().any(|name| agent.starts_with(name)));
         let accepted = MANIFEST_TYPES
             .iter()
-            .filter(|(name, _)| texts(ACCEPT).any(|accept| accept.contains(name)));
+            .filter(|(_, kind)| accepts(&self.headers, *kind));
         !self.is_head || self.is_manifest && is_runtime && accepted.count() > 1
     }
 
@@ -167,17 +164,11 @@ impl Proxy {
         request: &PartRequest,
         part: ImagePart,
     ) -> Result<Option<Response<AnswerBody>>, Refusal> {
-        let mut headers = default_blob_headers(&part.digest);
-        if request.is_manifest {
-            let Some(kind) = part.manifest else {
-                return Ok(None);
-            };
-            headers.insert(
-                CONTENT_TYPE,
-                HeaderValue::from_static(manifest::media_type(kind)),
-            );
-            headers.remove(CACHE_CONTROL);
-        }
+        let mut headers = match (request.is_manifest, part.manifest) {
+            (true, Some(kind)) => default_manifest_headers(&part.digest, kind),
+            (true, None) => return Ok(None),
+            (false, _) => default_blob_headers(&part.digest),
+        };
         if request.is_head {
             headers.insert(CONTENT_LENGTH, part.length.into());
             let mut response = Response::new(body::full(Bytes::new()));
@@ -223,6 +214,6 @@ fn manifest_in(name: &ImageName, response: &Response<AnswerBody>) -> Option<Imag
             .digest()
             .or_else(|| headers.get(DIGEST)?.to_str().ok()?.parse().ok())?,
         length: content_length(headers).ok()??,
-        manifest: Some(manifest::type_from_name(known_type(headers)?)?),
+        manifest: Some(known_manifest_type(headers)?),
     })
 }

@@ -20,41 +20,38 @@ use bytes::Bytes;
 use darter_common::lock::lock;
 use darter_config::HostPattern;
 use darter_exchange::gossip::tracker;
-use darter_images::manifest::{MANIFEST_BYTES_MAX, media_type};
+use darter_images::manifest::MANIFEST_BYTES_MAX;
 use darter_swarm::tags::{AcceptHash, TTL_MAX, TagCache as HeldTags, TagId, TagMeaning, TagNews};
 use darter_tracker::NodeId;
 use darter_upstream::{BlobOrigin, ProxyBody};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use http::header::{
-    ACCEPT, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, HeaderValue,
-};
+use http::header::{ACCEPT, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LENGTH, HeaderMap, HeaderValue};
 use http::request::Parts;
-use http::uri::PathAndQuery;
+use http::uri::{PathAndQuery, Scheme};
 use http::{Method, Request, Response, StatusCode, Uri};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::Proxy;
 use super::address::Endpoint;
-use super::authorize::{AccessVerdict, DIGEST, Repository};
+use super::authorize::{AccessVerdict, DIGEST, OutageIdentity, Repository, RepositoryItem};
 use super::body::{self, AnswerBody};
 use super::challenge::is_outage_status;
 use super::join::{JOIN_TIMEOUT, JoinOutcome, RequestKey, SingleFlight};
+use super::mirror::default_port;
 use super::pass::{
-    BufferedResponse, UpstreamFailure, is_cacheable_manifest, is_plain_request, tag_meaning,
+    BufferedResponse, ResponseGlimpse, UpstreamFailure, is_cacheable_manifest, is_plain_request,
+    tag_meaning,
 };
 use super::respond::{self, Refusal};
 
 /// The member ID for the local cache, whose only user is this agent.
 const SELF: NodeId = NodeId::from_bytes([0; 16]);
 
-/// Minimum interval between identical reports to the homes. A new home learns the entry with the
-/// next report.
-const REPORT_INTERVAL: Duration = Duration::from_secs(600);
-
-/// Maximum number of background reports. Further ones are dropped until the tag is reported again.
-const REPORTS_MAX: usize = 64;
+/// Maximum number of background reports, each of which takes half a second at most. Further ones
+/// are dropped, and the home learns the result with the next request for the tag.
+const REPORTS_MAX: usize = 1024;
 
 /// How long a resolved tag may be reused, by registry.
 #[derive(Clone, Debug, Default)]
@@ -72,17 +69,17 @@ impl TagTtls {
         self.default.is_zero() && self.registries.iter().all(|(_, ttl)| ttl.is_zero())
     }
 
-    /// Returns the lifetime for `scheme://host:port`.
-    fn of(&self, registry: &str) -> Duration {
-        let address = registry
-            .split_once("://")
-            .and_then(|(_, address)| Endpoint::parse(address, None).ok());
-        let matching = address.and_then(|address| {
-            self.registries
-                .iter()
-                .find(|(pattern, _)| address.matches_pattern(pattern))
-        });
-        matching.map_or(self.default, |(_, ttl)| *ttl)
+    /// Returns the lifetime for the registry that the client means, as `host[:port]`, or else for
+    /// the one that is contacted in its place, as `scheme://host:port`.
+    pub(super) fn of(&self, named: Option<&str>, contacted: &str) -> Duration {
+        let contacted = contacted.split_once("://").map(|(_, address)| address);
+        let own = |address: &str| {
+            let address = Endpoint::parse(address, Some(default_port(&Scheme::HTTPS))).ok()?;
+            let mut listed = self.registries.iter();
+            Some(listed.find(|(host, _)| address.matches_pattern(host))?.1)
+        };
+        let mut addresses = named.into_iter().chain(contacted);
+        addresses.find_map(own).unwrap_or(self.default)
     }
 }
 
@@ -97,7 +94,7 @@ pub trait TagHomes: Send + Sync {
     ) -> BoxFuture<'_, Option<(TagMeaning, Duration)>>;
 
     /// See [`tracker::tags::TagHomeClient::tell`].
-    fn tell(&self, tag: TagId, news: TagNews) -> BoxFuture<'_, ()>;
+    fn tell(&self, tag: TagId, news: TagNews) -> BoxFuture<'_, bool>;
 }
 
 impl TagHomes for tracker::tags::TagHomeClient {
@@ -110,7 +107,7 @@ impl TagHomes for tracker::tags::TagHomeClient {
         Self::ask(self, tag, accepts, age_max).boxed()
     }
 
-    fn tell(&self, tag: TagId, news: TagNews) -> BoxFuture<'_, ()> {
+    fn tell(&self, tag: TagId, news: TagNews) -> BoxFuture<'_, bool> {
         Self::tell(self, tag, news).boxed()
     }
 }
@@ -128,8 +125,8 @@ impl TagHomes for NoTagHomes {
         async { None }.boxed()
     }
 
-    fn tell(&self, _: TagId, _: TagNews) -> BoxFuture<'_, ()> {
-        async {}.boxed()
+    fn tell(&self, _: TagId, _: TagNews) -> BoxFuture<'_, bool> {
+        async { false }.boxed()
     }
 }
 
@@ -169,11 +166,38 @@ impl TagQuery {
         }
     }
 
-    /// Creates the lookup of the manifest that a repository last served anonymously. It uses a name
-    /// that no manifest can have.
-    pub(super) fn open(repository: &Repository) -> Self {
-        Self::plain(repository, "")
+    /// Creates the lookup of the manifest that a repository last served to anonymous clients of this
+    /// kind. It uses a name that no manifest can have.
+    pub(super) fn open(repository: &Repository, identity: OutageIdentity) -> Self {
+        let is_bare = identity == OutageIdentity::Bare;
+        Self::plain(repository, if is_bare { "" } else { "(token)" })
     }
+
+    /// Returns the lookup of the tag's latest result, whatever its client accepted.
+    pub(super) fn for_any_client(&self) -> Self {
+        Self {
+            accepts: AcceptHash::new(["(any client)"]),
+            ..*self
+        }
+    }
+
+    fn news(&self, meaning: TagMeaning, age: Duration) -> TagNews {
+        TagNews::Means {
+            accepts: self.accepts,
+            meaning,
+            age,
+        }
+    }
+}
+
+/// The cluster's memory of a name.
+#[derive(Clone, Copy)]
+pub(super) enum LastWord {
+    /// The registry's latest result, and its age.
+    Means(TagMeaning, Duration),
+    /// This node had a result, and a member has since seen the registry take it back.
+    Withdrawn,
+    Unknown,
 }
 
 impl TagResolver {
@@ -203,19 +227,19 @@ impl TagResolver {
         &*self.homes
     }
 
-    /// Returns the lookup for a tag request, or `None` if only the registry can answer it.
+    /// Returns the lookup for a tag request, or `None` if only the registry can answer it. `named` is
+    /// the registry that the client means.
     pub(super) fn query_for(
         &self,
-        head: &Parts,
-        repository: &Repository,
+        client: &HeaderMap,
+        (named, repository): (Option<&str>, &Repository),
         tag: &str,
     ) -> Option<TagQuery> {
-        let age_max = self.ttls.of(&repository.registry);
-        if !is_plain_request(&head.headers) {
+        let age_max = self.ttls.of(named, &repository.registry);
+        if !is_plain_request(client) {
             return None;
         }
-        let values = head
-            .headers
+        let values = client
             .get_all(ACCEPT)
             .iter()
             .map(|value| value.to_str().ok());
@@ -229,16 +253,19 @@ impl TagResolver {
             tag,
             accepts: AcceptHash::new(values),
             age_max,
-            no_cache: is_no_cache(&head.headers),
+            no_cache: is_no_cache(client),
         })
     }
 
-    /// Invalidates a tag, here and at its homes.
-    pub(super) async fn forget(&self, repository: &Repository, tag: &str) {
-        if self.ttls.of(&repository.registry).is_zero() && !self.outage_cache {
+    /// Invalidates a tag or digest, here and at its homes.
+    pub(super) async fn forget(&self, repository: &Repository, name: &str) {
+        self.invalidate(TagQuery::plain(repository, name).tag).await;
+    }
+
+    async fn invalidate(&self, tag: TagId) {
+        if self.ttls.is_zero() && !self.outage_cache {
             return;
         }
-        let tag = TagId::new(&repository.registry, &repository.name, tag);
         self.cache().tell(SELF, tag, TagNews::Forget, now());
         self.homes.tell(tag, TagNews::Forget).await;
     }
@@ -255,7 +282,7 @@ impl TagResolver {
         Some(meaning)
     }
 
-    /// Caches a home's result, which was `age` old at `now`.
+    /// Caches a result, which was `age` old at `now`.
     pub(super) fn remember(
         &self,
         query: &TagQuery,
@@ -263,72 +290,69 @@ impl TagResolver {
         age: Duration,
         now: std::time::Instant,
     ) {
-        let news = TagNews::Means {
-            accepts: query.accepts,
-            meaning,
-            age,
-        };
-        self.cache().tell(SELF, query.tag, news, now);
+        self.cache()
+            .tell(SELF, query.tag, query.news(meaning, age), now);
     }
 
     /// Caches the result of a registry request sent at `requested_at`, and reports it to the homes.
     async fn learn(&self, query: &TagQuery, meaning: TagMeaning, requested_at: Instant) {
+        let age = requested_at.elapsed();
+        self.record(&query.for_any_client(), meaning, age);
         if query.age_max.is_zero() {
-            return self.record(query, meaning);
+            return self.record(query, meaning, age);
         }
-        let now = Instant::now();
-        let news = TagNews::Means {
-            accepts: query.accepts,
-            meaning,
-            age: now.saturating_duration_since(requested_at),
-        };
-        self.cache().tell(SELF, query.tag, news, now.into_std());
-        self.homes.tell(query.tag, news).await;
+        self.remember(query, meaning, age, now());
+        self.homes.tell(query.tag, query.news(meaning, age)).await;
     }
 
-    /// Records a fresh result for outages, and reports it to the homes in the background.
-    pub(super) fn record(&self, query: &TagQuery, meaning: TagMeaning) {
-        let (now, accepts) = (now(), query.accepts);
-        let known = self
-            .cache()
-            .meaning(query.tag, accepts, REPORT_INTERVAL, now);
-        if !self.outage_cache || known.is_some_and(|(known, _)| known == meaning) {
-            return;
+    /// Records a result for outages, and reports it to the homes in the background. Even a result
+    /// that this node knows is reported, since the tag may have been elsewhere in between.
+    pub(super) fn record(&self, query: &TagQuery, meaning: TagMeaning, age: Duration) {
+        if self.outage_cache {
+            self.remember(query, meaning, age, now());
+            self.report_in_background(query.tag, query.news(meaning, age));
         }
-        let news = TagNews::Means {
-            accepts,
-            meaning,
-            age: Duration::ZERO,
-        };
-        self.cache().tell(SELF, query.tag, news, now);
-        self.report_in_background(query.tag, news);
     }
 
-    /// Returns the latest result that the cluster has for a name, and its age.
-    pub(super) async fn latest(&self, query: &TagQuery) -> Option<(TagMeaning, Duration)> {
+    /// Returns this node's own result for a name, and its age.
+    fn own(&self, query: &TagQuery) -> Option<(TagMeaning, Duration)> {
+        self.cache()
+            .meaning(query.tag, query.accepts, TTL_MAX, now())
+    }
+
+    /// Returns the latest result that the cluster has for a name.
+    ///
+    /// The home hears this node's own result first. It keeps that unless it has newer news, so its
+    /// answer is the cluster's.
+    pub(super) async fn latest(&self, query: &TagQuery) -> LastWord {
         let TagQuery { tag, accepts, .. } = *query;
-        let own = self.cache().meaning(tag, accepts, TTL_MAX, now());
-        let newer = self
-            .homes
-            .ask(tag, accepts, own.map_or(TTL_MAX, |(_, age)| age))
-            .await;
-        if newer.is_none() {
-            // The home may be holding other members until this agent reports a result.
-            let known = own.map(|(meaning, age)| TagNews::Means {
-                accepts,
-                meaning,
-                age,
-            });
-            self.report_in_background(tag, known.unwrap_or(TagNews::Failed { accepts }));
+        let own = self.own(query);
+        if let Some((meaning, age)) = own
+            && !self.homes.tell(tag, query.news(meaning, age)).await
+        {
+            return LastWord::Means(meaning, age);
         }
-        newer.or(own)
+        let asked_at = now();
+        if let Some((meaning, age)) = self.homes.ask(tag, accepts, TTL_MAX).await {
+            self.remember(query, meaning, age, asked_at);
+            return LastWord::Means(meaning, age);
+        }
+        // The home holds other members until this agent reports a result.
+        self.report_in_background(tag, TagNews::Failed { accepts });
+        if own.is_none() {
+            return LastWord::Unknown;
+        }
+        self.cache().tell(SELF, tag, TagNews::Forget, asked_at);
+        LastWord::Withdrawn
     }
 
-    /// Records that a repository is no longer open, here and at its homes.
-    pub(super) fn close(&self, repository: &Repository) {
-        let tag = TagQuery::open(repository).tag;
-        self.cache().tell(SELF, tag, TagNews::Forget, now());
-        self.report_in_background(tag, TagNews::Forget);
+    /// Records that a repository refuses anonymous clients of this kind, here and at its homes.
+    pub(super) fn close(&self, repository: &Repository, identity: OutageIdentity) {
+        if self.outage_cache {
+            let tag = TagQuery::open(repository, identity).tag;
+            self.cache().tell(SELF, tag, TagNews::Forget, now());
+            self.report_in_background(tag, TagNews::Forget);
+        }
     }
 
     fn report_in_background(&self, tag: TagId, news: TagNews) {
@@ -336,7 +360,7 @@ impl TagResolver {
         let mut reports = lock(&self.reports);
         while reports.try_join_next().is_some() {}
         if reports.len() < REPORTS_MAX {
-            reports.spawn(async move { homes.tell(tag, news).await });
+            reports.spawn(async move { _ = homes.tell(tag, news).await });
         }
     }
 
@@ -411,19 +435,34 @@ impl Proxy {
                 JoinOutcome::One(None) => {}
             }
         }
-        let (requested_at, mut seen) = (Instant::now(), None);
+        let (requested_at, mut seen, mut has_moved) = (Instant::now(), None, false);
         let method = head.method.clone();
-        let inspect = |response: &Response<Bytes>| {
-            seen = tag_meaning(&method, response);
-            if let Some(meaning) = seen.filter(|_| method == Method::GET && self.tags.outage_cache)
-                && let Some(task) = self.blob_task(repository, meaning.digest)
-            {
-                self.blobs.clone().keep(task, response.body().clone());
-            }
+        let inspect = |glimpse: ResponseGlimpse<'_>| {
+            let (status, headers) = match glimpse {
+                ResponseGlimpse::Head(status, headers) => (status, headers),
+                ResponseGlimpse::Whole(response) => {
+                    seen = tag_meaning(&method, response);
+                    if let Some(meaning) =
+                        seen.filter(|_| method == Method::GET && self.tags.outage_cache)
+                        && let Some(task) = self.blob_task(repository, meaning.digest)
+                    {
+                        self.blobs.clone().keep(task, response.body().clone());
+                    }
+                    (response.status(), response.headers())
+                }
+            };
+            let digest = headers
+                .get(DIGEST)
+                .and_then(|it| it.to_str().ok()?.parse().ok());
+            let known = self.tags.own(query).map(|(known, _)| known.digest);
+            has_moved = status == StatusCode::OK && digest.is_some() && digest != known;
         };
         let response = self.pass_manifest(head, repository, inspect).await;
-        if let Some(meaning) = seen {
-            self.tags.learn(query, meaning, requested_at).await;
+        match seen {
+            Some(meaning) => self.tags.learn(query, meaning, requested_at).await,
+            // The tag now means something that the cluster cannot remember.
+            None if has_moved => self.tags.invalidate(query.tag).await,
+            None => {}
         }
         response
     }
@@ -494,20 +533,10 @@ impl Proxy {
         repository: &Repository,
         meaning: TagMeaning,
     ) -> Result<Option<Response<AnswerBody>>, Refusal> {
-        let Some(url) = digest_url(&head.uri, &meaning) else {
+        let Some(origin) = sibling_origin(head, RepositoryItem::manifest(meaning.digest)) else {
             return Ok(None);
         };
-        let origin = BlobOrigin {
-            url,
-            headers: head.headers.clone(),
-            version: None,
-            part: None,
-        };
-        match self
-            .authorizer
-            .blob(&origin, repository, &meaning.digest)
-            .await
-        {
+        match self.authorize(&origin, repository, &meaning.digest).await {
             AccessVerdict::Granted {
                 length,
                 mut headers,
@@ -534,19 +563,24 @@ impl Proxy {
 fn head_response(meaning: TagMeaning, mut headers: HeaderMap) -> Response<AnswerBody> {
     headers.remove(ACCEPT_RANGES);
     headers.insert(CONTENT_LENGTH, meaning.length.into());
-    headers
-        .entry(CONTENT_TYPE)
-        .or_insert(HeaderValue::from_static(media_type(meaning.media_type)));
     let mut response = Response::new(body::full(Bytes::new()));
     *response.headers_mut() = headers;
     response
 }
 
-/// Returns the manifest's URL by digest.
-pub(super) fn digest_url(url: &Uri, meaning: &TagMeaning) -> Option<Uri> {
-    let (repository, _) = url.path().rsplit_once("/manifests/")?;
-    let mut parts = url.clone().into_parts();
-    parts.path_and_query =
-        Some(PathAndQuery::try_from(format!("{repository}/manifests/{}", meaning.digest)).ok()?);
-    Uri::from_parts(parts).ok()
+/// Returns the client's request for another blob or manifest of the same repository.
+pub(super) fn sibling_origin(head: &Parts, item: RepositoryItem) -> Option<BlobOrigin> {
+    let repository = head.uri.path().rsplitn(3, '/').nth(2)?;
+    let kind = if item.is_manifest {
+        "manifests"
+    } else {
+        "blobs"
+    };
+    let path = format!("{repository}/{kind}/{}", item.digest);
+    let mut parts = head.uri.clone().into_parts();
+    parts.path_and_query = Some(PathAndQuery::try_from(path).ok()?);
+    Some(BlobOrigin {
+        url: Uri::from_parts(parts).ok()?,
+        ..BlobOrigin::of(head)
+    })
 }

@@ -4,6 +4,7 @@
 
 mod blobs;
 mod connections;
+mod endpoints;
 mod http2;
 mod mirrored;
 mod requests;

@@ -8,6 +8,7 @@ use darter_upstream::{ConnectionPolicy, UpstreamSettings};
 
 use crate::ProxySettings;
 use crate::address::host_aliases;
+use crate::endpoint::EndpointSettings;
 use crate::grants::GrantSharing;
 use crate::hijack::HijackSettings;
 use crate::mirror::{MirrorSettings, RemoteRegistry};
@@ -111,32 +112,21 @@ fn names(config: &Config) -> HostNames {
 }
 
 /// Returns the lifetimes of resolved tags.
-///
-/// # Errors
-/// If a mirrored registry's URL has an invalid host.
-pub fn tag_ttls(config: &Config) -> anyhow::Result<TagTtls> {
+#[must_use]
+pub fn tag_ttls(config: &Config) -> TagTtls {
     let mut named: Vec<_> = registries(config)
         .into_iter()
-        .filter_map(|(host, registry)| Some((host, registry, registry.tag_ttl?)))
+        .filter_map(|(host, registry)| Some((host, registry.tag_ttl?)))
         .collect();
     // A pattern with a port takes precedence.
-    named.sort_by_key(|(host, ..)| host.port.is_none());
-    let pattern = |(host, registry, ttl): (HostPort, &RegistryConfig, _)| {
-        // Tags are keyed by the address that is actually contacted.
-        let via = registry.via.as_ref().and_then(http::Uri::authority);
-        let host = via.map_or(Ok(host), |via| {
-            via.as_str().parse().map_err(anyhow::Error::msg)
-        })?;
-        Ok((host.into(), ttl))
-    };
-    let registries = named
-        .into_iter()
-        .map(pattern)
-        .collect::<anyhow::Result<_>>()?;
-    Ok(TagTtls {
+    named.sort_by_key(|(host, _)| host.port.is_none());
+    TagTtls {
         default: config.tag_ttl,
-        registries,
-    })
+        registries: named
+            .into_iter()
+            .map(|(host, ttl)| (host.into(), ttl))
+            .collect(),
+    }
 }
 
 /// Returns the proxy's settings.
@@ -156,6 +146,10 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
     });
     let listeners = config.registry_mirror.listeners.iter();
     let listeners = listeners.map(|listener| listener.remote.to_string().parse::<RemoteRegistry>());
+    let endpoint = |key, url: &Option<http::Uri>| {
+        let is_explicit = config.is_given(key);
+        url.clone().map(|url| EndpointSettings { url, is_explicit })
+    };
     Ok(ProxySettings {
         tls: config.proxy.tls.as_deref().map(pair),
         mirror: MirrorSettings {
@@ -172,8 +166,8 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
                 .filter_map(|(host, registry)| Some((host.into(), registry.via.clone()?)))
                 .collect(),
         },
-        hub: config.endpoints.hf.clone(),
-        index: config.endpoints.pypi.clone(),
+        hub: endpoint("endpoints.hf", &config.endpoints.hf),
+        index: endpoint("endpoints.pypi", &config.endpoints.pypi),
         rules: config.rules.clone(),
         hijack,
         when_registry_down: config.when_registry_down,
@@ -228,15 +222,14 @@ mod tests {
     }
 
     #[test]
-    fn tag_ttl_applies_through_via() {
+    fn a_tag_ttl_beside_via_is_not_that_of_the_cache() {
         let config = parse(
             "registries: {docker.io: {via: 'https://cache.example.org:5000', tag_ttl: 1h}}\n",
         )
         .unwrap();
-        let ttls = tag_ttls(&config).unwrap();
-        let endpoint = Endpoint::parse("cache.example.org:5000", None).unwrap();
-        assert!(endpoint.matches_pattern(&ttls.registries[0].0));
-        assert_eq!(ttls.registries[0].1, Duration::from_secs(3600));
+        let ttl = |named| tag_ttls(&config).of(Some(named), "https://cache.example.org:5000");
+        assert_eq!(ttl("registry-1.docker.io"), Duration::from_secs(3600));
+        assert_eq!(ttl("cache.example.org:5000"), Duration::ZERO);
     }
 
     /// Image references use the first name, and requests use the others.
@@ -249,7 +242,7 @@ mod tests {
                  'https://a.org/v2/b'}}}}"
             );
             let config = parse(&text).unwrap();
-            let (ttls, settings) = (tag_ttls(&config).unwrap(), proxy(&config).unwrap());
+            let (ttls, settings) = (tag_ttls(&config), proxy(&config).unwrap());
             let policies = upstream(&config).policies;
             for name in HUB {
                 let endpoint = Endpoint::parse(name, Some(443)).unwrap();

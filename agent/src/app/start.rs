@@ -106,7 +106,7 @@ pub(super) async fn start(
     let tag_homes = Arc::new(TagHomeClient::new(tracker.clone()));
     let proxy = Arc::new(
         proxy
-            .with_tags(front::tag_ttls(config)?, tag_homes)
+            .with_tags(front::tag_ttls(config), tag_homes)
             .with_images(images.clone()),
     );
 

@@ -68,5 +68,6 @@ pub fn origin(url: &str, headers: &[(&str, &str)]) -> BlobOrigin {
         headers,
         version: None,
         part: None,
+        may_log_in: None,
     }
 }

@@ -15,6 +15,7 @@ mod member;
 mod stage;
 mod wait;
 mod wire;
+mod withdrawn;
 
 mod about;
 mod activation;
@@ -46,6 +47,7 @@ mod isolated;
 mod kill;
 mod limits;
 mod line;
+mod login;
 mod logs;
 mod manners;
 mod models;

@@ -15,8 +15,9 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
-use super::headers::{RedactedHeaders, strip_hop_by_hop};
+use super::headers::{Credential, RedactedHeaders, strip_hop_by_hop};
 use super::limit::{is_busy, retry_after};
+use super::login::MayLogIn;
 use super::redirect::ProbeResponse;
 use super::version::FileVersion;
 use super::{Upstream, UpstreamError};
@@ -45,6 +46,8 @@ pub struct BlobOrigin {
     pub version: Option<FileVersion>,
     /// The part of the file to fetch, or `None` for all of it.
     pub part: Option<FilePart>,
+    /// Whether the agent's own login may be used for this client.
+    pub may_log_in: Option<MayLogIn>,
 }
 
 /// A part of a file that is pulled like a blob.
@@ -64,6 +67,7 @@ impl BlobOrigin {
             headers: request.headers.clone(),
             version: None,
             part: None,
+            may_log_in: request.extensions.get().copied(),
         }
     }
 }
@@ -177,8 +181,8 @@ impl OriginError {
 }
 
 impl Upstream {
-    /// Fetches `bytes` of a blob that is `length` bytes long. Waits for a slot if the registry has
-    /// too many fetches in progress.
+    /// Fetches `bytes` of a blob that is `length` bytes long. Waits for a slot if the client has
+    /// too many fetches from the repository in progress.
     pub async fn fetch(
         &self,
         origin: &BlobOrigin,
@@ -204,10 +208,9 @@ impl Upstream {
         &self,
         origin: &BlobOrigin,
     ) -> Result<Option<OwnedSemaphorePermit>, OriginError> {
-        let registry = self
-            .origin_of(&origin.url)
-            .map_err(OriginError::Unreachable)?;
-        Ok(self.limits.acquire_fetch(&registry).await)
+        let target = self.target(&origin.url).map_err(UpstreamError::from)?;
+        let credential = Credential::of(&origin.headers);
+        Ok(self.limits.acquire_fetch(&target, credential).await)
     }
 
     async fn fetch_with_permit(
@@ -549,6 +552,7 @@ mod tests {
             headers: headers.into_iter().collect(),
             version: None,
             part: None,
+            may_log_in: None,
         };
         let text = format!("{origin:?} {origin:#?}");
         assert!(!text.contains("s3cret"), "{text}");

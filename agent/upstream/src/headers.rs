@@ -4,10 +4,10 @@ use std::fmt;
 
 use http::header::{
     ACCEPT, ACCEPT_CHARSET, ACCEPT_ENCODING, ACCEPT_LANGUAGE, CACHE_CONTROL, CONNECTION,
-    CONTENT_LENGTH, CONTENT_TYPE, DATE, EXPECT, FORWARDED, HOST, HeaderMap, HeaderName,
-    HeaderValue, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, ORIGIN,
-    PRAGMA, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, RANGE, REFERER, TE, TRAILER,
-    TRANSFER_ENCODING, UPGRADE, USER_AGENT, VIA,
+    CONTENT_LENGTH, CONTENT_TYPE, DATE, EXPECT, EXPIRES, HOST, HeaderMap, HeaderName, HeaderValue,
+    IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, PRAGMA,
+    PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, RANGE, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
+    USER_AGENT, VIA,
 };
 
 /// Hop-by-hop headers (RFC 9110, 7.6.1), including those addressed to the agent as a proxy.
@@ -50,43 +50,68 @@ const CROSS_ORIGIN: [HeaderName; 6] = [
     USER_AGENT,
 ];
 
-/// Headers that do not identify the client. Any other header counts as a credential.
-const ANONYMOUS: [HeaderName; 18] = [
+/// Headers that describe a request or a program, and not who sends it. A header on none of these
+/// lists counts as a credential, because a gateway may take an identity from any header.
+const ANONYMOUS: [HeaderName; 24] = [
     ACCEPT,
     ACCEPT_CHARSET,
     ACCEPT_LANGUAGE,
     CACHE_CONTROL,
     DATE,
-    FORWARDED,
-    ORIGIN,
+    EXPIRES,
     PRAGMA,
-    REFERER,
     USER_AGENT,
     VIA,
+    HeaderName::from_static("amz-sdk-request"),
     HeaderName::from_static("b3"),
+    HeaderName::from_static("baggage"),
+    HeaderName::from_static("cache-store"),
+    HeaderName::from_static("docker-distribution-api-version"),
+    HeaderName::from_static("npm-command"),
+    HeaderName::from_static("npm-session"),
+    HeaderName::from_static("priority"),
+    HeaderName::from_static("sentry-trace"),
     HeaderName::from_static("traceparent"),
     HeaderName::from_static("tracestate"),
-    HeaderName::from_static("x-forwarded-for"),
     HeaderName::from_static("x-forwarded-proto"),
-    HeaderName::from_static("x-real-ip"),
-    HeaderName::from_static("x-request-id"),
+    HeaderName::from_static("x-goog-api-client"),
+    HeaderName::from_static("x-hf-download-counter"),
+    HeaderName::from_static("x-nuget-session-id"),
 ];
 
-/// Substrings of header names that indicate credentials or an identity.
-const CREDENTIAL_WORDS: [&str; 12] = [
-    "auth",
-    "token",
-    "key",
-    "secret",
-    "cookie",
-    "pass",
-    "cred",
-    "sign",
-    "user",
-    "identity",
-    "cert",
-    "x-jfrog-art-api",
+/// Families of such headers: those of tracing libraries, of npm's fetcher, and of `fetch`.
+const ANONYMOUS_PREFIXES: [&str; 4] = ["x-b3-", "x-datadog-", "pacote-", "sec-fetch-"];
+
+/// Endings of headers that number a request. No two requests would match if these counted.
+const ANONYMOUS_SUFFIXES: [&str; 4] = [
+    "-request-id",
+    "-trace-id",
+    "-correlation-id",
+    "-invocation-id",
 ];
+
+/// Returns whether a header could tell a source who the client is.
+fn is_credential(name: &HeaderName) -> bool {
+    let text = name.as_str();
+    ![&HOP_BY_HOP[..], &REQUEST_SPECIFIC, &ANONYMOUS]
+        .iter()
+        .any(|list| list.contains(name))
+        && !ANONYMOUS_PREFIXES.iter().any(|it| text.starts_with(it))
+        && !ANONYMOUS_SUFFIXES.iter().any(|it| text.ends_with(it))
+}
+
+/// Removes every header that could identify the client.
+pub fn strip_credentials(headers: &mut HeaderMap) {
+    retain(headers, |name| !is_credential(name));
+}
+
+/// Keeps only the headers whose names pass `keep`.
+pub fn retain(headers: &mut HeaderMap, keep: impl Fn(&HeaderName) -> bool) {
+    let dropped: Vec<HeaderName> = headers.keys().filter(|name| !keep(name)).cloned().collect();
+    for name in dropped {
+        headers.remove(name);
+    }
+}
 
 /// Removes hop-by-hop headers, including those named by `Connection`.
 pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
@@ -135,35 +160,9 @@ pub struct Credential([u8; 32]);
 
 impl Credential {
     /// Hashes `Authorization`, `Cookie` and every header not known to be harmless, because some
-    /// registries accept keys in custom headers.
-    ///
-    /// Use this for cached authorizations.
+    /// sources accept keys in custom headers.
     pub fn of(headers: &HeaderMap) -> Self {
-        Self::hash_matching(headers, |_| true)
-    }
-
-    /// Hashes only the headers whose names suggest a credential. Clients put request IDs in other
-    /// headers, so no two requests would match otherwise.
-    ///
-    /// Use this when every request is checked with the source.
-    pub fn named(headers: &HeaderMap) -> Self {
-        Self::hash_matching(headers, |name| {
-            CREDENTIAL_WORDS
-                .iter()
-                .any(|word| name.as_str().contains(word))
-        })
-    }
-
-    fn hash_matching(headers: &HeaderMap, include: impl Fn(&HeaderName) -> bool) -> Self {
-        let harmless = |name: &HeaderName| {
-            [&HOP_BY_HOP[..], &REQUEST_SPECIFIC, &ANONYMOUS]
-                .iter()
-                .any(|list| list.contains(name))
-        };
-        let mut names: Vec<&HeaderName> = headers
-            .keys()
-            .filter(|name| !harmless(name) && include(name))
-            .collect();
+        let mut names: Vec<&HeaderName> = headers.keys().filter(|it| is_credential(it)).collect();
         names.sort_by_key(|name| name.as_str());
         let mut hasher = blake3::Hasher::new();
         for name in names {
@@ -328,8 +327,8 @@ mod tests {
     }
 
     #[test]
-    fn request_ids_do_not_change_a_named_credential() {
-        let of = |pairs: &[(&str, &str)]| Credential::named(&headers(pairs));
+    fn request_ids_are_no_credential_but_unknown_headers_are() {
+        let of = |pairs: &[(&str, &str)]| Credential::of(&headers(pairs));
         let hub = |number: &'static str| {
             [
                 ("x-amzn-trace-id", number),
@@ -355,8 +354,16 @@ mod tests {
             "x-amz-security-token",
             "x-remote-user",
             "x-client-cert",
+            "cf-access-jwt-assertion",
+            "x-amzn-oidc-data",
+            "x-session-id",
+            "x-forwarded-for",
+            "referer",
         ] {
             assert_ne!(of(&[(name, "a")]), of(&[(name, "b")]), "{name}");
+            let mut stripped = headers(&[(name, "a"), ("range", "bytes=1-")]);
+            strip_credentials(&mut stripped);
+            assert_eq!(names(&stripped), ["range"]);
         }
     }
 

@@ -24,9 +24,9 @@ mod version;
 pub use body::{BodyError, ProxyBody};
 pub use fetch::{BlobOrigin, FilePart, OriginError, RangeBody};
 pub use fetch::{content_length, content_range, is_encoded};
-pub use headers::{Credential, RedactedHeaders, strip_hop_by_hop};
+pub use headers::{Credential, RedactedHeaders, retain, strip_credentials, strip_hop_by_hop};
 pub use limit::FETCHES_MAX;
-pub use login::{CREDENTIALS_BYTES_MAX, basic_credentials};
+pub use login::{CREDENTIALS_BYTES_MAX, MayLogIn, basic_credentials};
 pub use redirect::ProbeResponse;
 pub use target::{TargetError, resolve};
 pub use version::FileVersion;
@@ -45,7 +45,6 @@ use http::header::{HOST, PROXY_AUTHORIZATION};
 use http::{HeaderMap, Method, Request, Response, StatusCode, Uri};
 use hyper::body::{Body as _, Incoming};
 use rustls_pki_types::CertificateDer;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::dial::egress::Egress;
@@ -54,8 +53,8 @@ use crate::dial::proxies::Proxies;
 use crate::dial::tls::{RegistryTls, SetupError};
 use crate::dial::{DialError, Dialer};
 use led::RedirectCache;
-use limit::{HostLimits, HostPause};
-use login::Login;
+use limit::{SourceLimits, SourcePause};
+use login::{CoveredRead, Login};
 use pool::{ClientPool, PoolKey, Purpose};
 use target::UpstreamTarget;
 
@@ -166,7 +165,7 @@ pub struct Upstream {
     egress: Arc<Egress>,
     insecure: Vec<HostPattern>,
     pool: ClientPool,
-    limits: HostLimits,
+    limits: SourceLimits,
     redirects: RedirectCache,
     logins: Vec<Login>,
     metrics: Arc<Metrics>,
@@ -225,14 +224,14 @@ impl Upstream {
             egress,
             insecure,
             pool,
-            limits: HostLimits::new(),
+            limits: SourceLimits::new(),
             redirects: RedirectCache::new(),
             logins: Vec::new(),
             metrics,
         }
     }
 
-    /// Uses the credentials in `file` for all reads under `via`, regardless of the client.
+    /// Uses the credentials in `file` for the reads under `via` that are marked [`MayLogIn`].
     pub fn add_login(&mut self, via: &Uri, file: PathBuf) -> Result<(), UpstreamError> {
         self.logins.push(Login::new(self.target(via)?, file));
         Ok(())
@@ -251,7 +250,8 @@ impl Upstream {
         let mut response =
             if body.is_end_stream() && matches!(head.method, Method::GET | Method::HEAD) {
                 let purpose = Purpose::of_read(head.uri.path());
-                self.send_read(purpose, &target, &head.method, &head.headers)
+                let may_log_in = head.extensions.get::<MayLogIn>().copied();
+                self.send_read(purpose, &target, &head.method, &head.headers, may_log_in)
                     .await?
             } else {
                 self.exchange(Purpose::Upload, &target, &head.method, head.headers, body)
@@ -271,12 +271,6 @@ impl Upstream {
         Ok(self.target(url)?.origin())
     }
 
-    /// Waits for a slot for a small request to a registry. Dropping the permit frees the slot.
-    /// Returns `None` only if the agent is shutting down.
-    pub async fn acquire_probe_permit(&self, registry: &str) -> Option<OwnedSemaphorePermit> {
-        self.limits.acquire_probe(registry).await
-    }
-
     fn target(&self, url: &Uri) -> Result<UpstreamTarget, TargetError> {
         UpstreamTarget::new(url, &self.insecure)
     }
@@ -289,21 +283,30 @@ impl Upstream {
         target: &UpstreamTarget,
         method: &Method,
         headers: &HeaderMap,
+        may_log_in: Option<MayLogIn>,
     ) -> Result<Response<Incoming>, UpstreamError> {
         let covering = self
             .logins
             .iter()
+            .filter(|_| may_log_in.is_some())
             .filter_map(|login| Some((login, login.repository(target)?)));
         match covering.min_by_key(|(_, repository)| repository.len()) {
-            Some(login) => {
-                Box::pin(self.send_with_login(login, purpose, target, method, headers.clone()))
-                    .await
+            Some((login, repository)) => {
+                let read = CoveredRead {
+                    login,
+                    repository,
+                    purpose,
+                    target,
+                    method,
+                    headers,
+                };
+                Box::pin(self.send_with_login(read)).await
             }
             None => self.send_bodiless(purpose, target, method, headers).await,
         }
     }
 
-    /// Sends a bodiless request, unless the host's backoff is still running.
+    /// Sends a bodiless request, unless its backoff is still running.
     ///
     /// The request is retried once if the connection closes or dies before the response begins. A
     /// registry may close an idle connection just as it is reused, and a firewall may drop its
@@ -315,8 +318,8 @@ impl Upstream {
         method: &Method,
         headers: &HeaderMap,
     ) -> Result<Response<Incoming>, UpstreamError> {
-        let (origin, credential) = (target.origin(), Credential::named(headers));
-        if let Some(HostPause { status, until }) = self.limits.paused(&origin, credential) {
+        let credential = Credential::of(headers);
+        if let Some(SourcePause { status, until }) = self.limits.paused(target, credential) {
             let retry_after = until.saturating_duration_since(Instant::now());
             return Err(UpstreamError::Busy {
                 host: target.host.clone(),
@@ -337,7 +340,8 @@ impl Upstream {
             }
             response => response,
         }?;
-        self.limits.record_backoff(&origin, credential, &response);
+        self.limits
+            .record_backoff(target, credential, response.status(), response.headers());
         Ok(response)
     }
 
@@ -349,7 +353,7 @@ impl Upstream {
         headers: HeaderMap,
         body: ProxyBody,
     ) -> Result<Response<Incoming>, UpstreamError> {
-        let credential = Credential::named(&headers);
+        let credential = Credential::of(&headers);
         let last_activity = body.last_activity();
         let response_timeout = response_timeout(purpose, method, target);
         let mut request = Request::new(body);

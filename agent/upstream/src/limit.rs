@@ -1,4 +1,7 @@
-//! Per-registry concurrency limits and backoff.
+//! Limits on concurrent fetches, and the backoffs that sources request.
+//!
+//! Both apply to one client's credentials in one repository. A repository that hangs or fails, or a
+//! user who is over a quota, therefore holds up nobody else.
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
@@ -7,112 +10,115 @@ use std::time::{Duration, SystemTime};
 use darter_common::lock::lock;
 use darter_swarm::times;
 use http::header::RETRY_AFTER;
-use http::{HeaderMap, Response, StatusCode};
-use hyper::body::Incoming;
+use http::{HeaderMap, StatusCode};
 use lru::LruCache;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::headers::Credential;
+use super::target::UpstreamTarget;
 
-/// Maximum number of concurrent fetches per registry; further ones wait. A cold pull of ten layers
-/// needs about as many, and each holds a connection and its buffers.
+/// Maximum number of concurrent fetches per repository and credentials; further ones wait. A cold
+/// pull of ten layers needs about as many, and each holds a connection and its buffers.
 pub const FETCHES_MAX: usize = 16;
 
-/// Maximum number of concurrent HEAD requests per registry; further ones wait. They are small, but
-/// scanning a list of images must not overload a registry.
-const PROBES_MAX: usize = 32;
+/// The number of scopes whose slots or backoffs are stored. The least recently used is evicted. It
+/// may then see twice the limit until its old requests end, or one request during its backoff.
+const SCOPES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
-/// The number of registries tracked. The least recently used is evicted, and may then see twice the
-/// limit until its old requests end.
-const REGISTRIES_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
+/// A hash of a client's credentials and a place on a source.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct LimitScope(blake3::Hash);
 
-/// The number of backoffs stored, one per host and credential. The oldest is evicted, which costs
-/// one request.
-const PAUSES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
+impl LimitScope {
+    /// Returns the scope of exactly this URL.
+    fn url(target: &UpstreamTarget, credential: Credential) -> Self {
+        let url = target.uri.to_string();
+        Self(blake3::keyed_hash(credential.as_bytes(), url.as_bytes()))
+    }
 
-struct HostPermits {
-    fetches: Arc<Semaphore>,
-    probes: Arc<Semaphore>,
+    /// Returns the scope of the URL's repository. A URL outside a registry is a scope of its own.
+    fn repository(target: &UpstreamTarget, credential: Credential) -> Self {
+        let mut segments = target.uri.path().rsplitn(3, '/').skip(1);
+        match (segments.next(), segments.next()) {
+            (Some("blobs" | "manifests"), Some(repository)) if repository.contains("/v2/") => {
+                let name = format!("{} {repository}", target.origin());
+                Self(blake3::keyed_hash(credential.as_bytes(), name.as_bytes()))
+            }
+            _ => Self::url(target, credential),
+        }
+    }
 }
 
-pub(super) struct HostLimits {
-    permits: Mutex<LruCache<String, HostPermits>>,
-    pauses: Mutex<LruCache<(String, Option<Credential>), HostPause>>,
+pub(super) struct SourceLimits {
+    fetches: Mutex<LruCache<LimitScope, Arc<Semaphore>>>,
+    pauses: Mutex<LruCache<LimitScope, SourcePause>>,
 }
 
-/// A backoff that a host has requested.
+/// A backoff that a source has requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct HostPause {
-    /// The status that the host sent.
+pub(super) struct SourcePause {
+    /// The status that the source sent.
     pub(super) status: StatusCode,
     pub(super) until: Instant,
 }
 
-impl HostLimits {
+impl SourceLimits {
     pub(super) fn new() -> Self {
         Self {
-            permits: Mutex::new(LruCache::new(REGISTRIES_MAX)),
-            pauses: Mutex::new(LruCache::new(PAUSES_MAX)),
+            fetches: Mutex::new(LruCache::new(SCOPES_MAX)),
+            pauses: Mutex::new(LruCache::new(SCOPES_MAX)),
         }
     }
 
     /// Waits for a fetch slot. Dropping the permit frees it.
-    pub(super) async fn acquire_fetch(&self, registry: &str) -> Option<OwnedSemaphorePermit> {
-        let semaphore = self.semaphore(registry, |semaphore| semaphore.fetches.clone());
-        // The semaphore is never closed, so this cannot fail.
-        semaphore.acquire_owned().await.ok()
-    }
-
-    pub(super) async fn acquire_probe(&self, registry: &str) -> Option<OwnedSemaphorePermit> {
-        let semaphore = self.semaphore(registry, |semaphore| semaphore.probes.clone());
-        semaphore.acquire_owned().await.ok()
-    }
-
-    fn semaphore(
+    pub(super) async fn acquire_fetch(
         &self,
-        registry: &str,
-        select: impl Fn(&HostPermits) -> Arc<Semaphore>,
-    ) -> Arc<Semaphore> {
-        let mut permits = lock(&self.permits);
-        select(permits.get_or_insert_ref(registry, || HostPermits {
-            fetches: Arc::new(Semaphore::new(FETCHES_MAX)),
-            probes: Arc::new(Semaphore::new(PROBES_MAX)),
-        }))
+        target: &UpstreamTarget,
+        credential: Credential,
+    ) -> Option<OwnedSemaphorePermit> {
+        let scope = LimitScope::repository(target, credential);
+        let slots = lock(&self.fetches)
+            .get_or_insert(scope, || Arc::new(Semaphore::new(FETCHES_MAX)))
+            .clone();
+        // The semaphore is never closed, so this cannot fail.
+        slots.acquire_owned().await.ok()
     }
 
-    /// Records any backoff that a response requests. A 503 applies to all clients, and a 429 only
-    /// to these credentials. Without `Retry-After` there is no backoff.
+    /// Records any backoff that a response requests with `Retry-After`. A 429 covers the
+    /// repository. A 503 covers only its URL, because a pull-through cache whose upstream is away
+    /// still serves what it has.
     pub(super) fn record_backoff(
         &self,
-        host: &str,
+        target: &UpstreamTarget,
         credential: Credential,
-        response: &Response<Incoming>,
+        status: StatusCode,
+        headers: &HeaderMap,
     ) {
-        let (status, headers) = (response.status(), response.headers());
-        if is_busy(status) && headers.contains_key(RETRY_AFTER) {
-            let until = Instant::now() + retry_after(headers, SystemTime::now());
-            self.pause(host, credential, HostPause { status, until });
+        if !is_busy(status) || !headers.contains_key(RETRY_AFTER) {
+            return;
         }
+        let scope = if status == StatusCode::TOO_MANY_REQUESTS {
+            LimitScope::repository(target, credential)
+        } else {
+            LimitScope::url(target, credential)
+        };
+        let until = Instant::now() + retry_after(headers, SystemTime::now());
+        lock(&self.pauses).put(scope, SourcePause { status, until });
     }
 
-    fn pause(&self, host: &str, credential: Credential, pause: HostPause) {
-        let scope = Some(credential).filter(|_| pause.status == StatusCode::TOO_MANY_REQUESTS);
-        lock(&self.pauses).put((host.to_owned(), scope), pause);
-    }
-
-    /// Returns the host's active backoff for these credentials, if any.
-    pub(super) fn paused(&self, host: &str, credential: Credential) -> Option<HostPause> {
+    /// Returns the active backoff for this request, if any.
+    pub(super) fn paused(
+        &self,
+        target: &UpstreamTarget,
+        credential: Credential,
+    ) -> Option<SourcePause> {
+        let scopes = [LimitScope::repository, LimitScope::url].map(|it| it(target, credential));
         let mut pauses = lock(&self.pauses);
-        [None, Some(credential)].into_iter().find_map(|scope| {
-            let key = (host.to_owned(), scope);
-            let pause = *pauses.get(&key)?;
-            if Instant::now() < pause.until {
-                return Some(pause);
-            }
-            pauses.pop(&key);
-            None
-        })
+        scopes
+            .iter()
+            .filter_map(|scope| pauses.get(scope).copied())
+            .find(|pause| Instant::now() < pause.until)
     }
 }
 
@@ -174,41 +180,60 @@ mod tests {
         }
     }
 
+    fn target(url: &str) -> UpstreamTarget {
+        UpstreamTarget::new(&url.parse().unwrap(), &[]).unwrap()
+    }
+
+    fn user(name: &str) -> Credential {
+        Credential::of(&HeaderMap::new()).with_query(Some(name))
+    }
+
+    const BLOB: &str = "https://a/v2/team/app/blobs/1";
+
     #[tokio::test(start_paused = true)]
     async fn a_backoff_is_scoped_and_expires() {
-        let who = Credential::of(&HeaderMap::new());
-        for (status, for_others) in [
-            (StatusCode::TOO_MANY_REQUESTS, false),
-            (StatusCode::SERVICE_UNAVAILABLE, true),
+        let headers = HeaderMap::from_iter([(RETRY_AFTER, 5.into())]);
+        for (status, covers_repository) in [
+            (StatusCode::TOO_MANY_REQUESTS, true),
+            (StatusCode::SERVICE_UNAVAILABLE, false),
         ] {
-            let limits = HostLimits::new();
-            let pause = HostPause {
-                status,
-                until: Instant::now() + Duration::from_secs(5),
-            };
-            limits.pause("https://a:443", who, pause);
-            assert_eq!(limits.paused("https://a:443", who), Some(pause));
-            assert_eq!(limits.paused("https://b:443", who), None);
-            assert_eq!(
-                limits.paused("https://a:443", who.with_query(Some("x"))),
-                Some(pause).filter(|_| for_others)
-            );
+            let limits = SourceLimits::new();
+            limits.record_backoff(&target(BLOB), user("bob"), status, &headers);
+            for (url, name, is_paused) in [
+                (BLOB, "bob", true),
+                (
+                    "https://a/v2/team/app/manifests/1",
+                    "bob",
+                    covers_repository,
+                ),
+                (BLOB, "alice", false),
+                ("https://a/v2/team/other/blobs/1", "bob", false),
+                ("https://b/v2/team/app/blobs/1", "bob", false),
+                ("https://a/v2/", "bob", false),
+            ] {
+                let pause = limits.paused(&target(url), user(name));
+                assert_eq!(
+                    pause.map(|pause| pause.status),
+                    is_paused.then_some(status),
+                    "{status} {url} {name}"
+                );
+            }
             tokio::time::advance(Duration::from_secs(5)).await;
-            assert_eq!(limits.paused("https://a:443", who), None);
+            assert_eq!(limits.paused(&target(BLOB), user("bob")), None);
         }
     }
 
-    #[tokio::test]
-    async fn one_registry_does_not_block_another() {
-        let limits = HostLimits::new();
-        let mut held = Vec::new();
-        for _ in 0..FETCHES_MAX {
-            held.push(limits.acquire_fetch("a").await.unwrap());
-        }
-        assert!(futures_util::FutureExt::now_or_never(limits.acquire_fetch("a")).is_none());
-        assert!(futures_util::FutureExt::now_or_never(limits.acquire_fetch("b")).is_some());
-        assert!(futures_util::FutureExt::now_or_never(limits.acquire_probe("a")).is_some());
+    #[test]
+    fn hanging_fetches_block_only_their_user_and_repository() {
+        let limits = SourceLimits::new();
+        let acquire = |url, name| {
+            futures_util::FutureExt::now_or_never(limits.acquire_fetch(&target(url), user(name)))
+        };
+        let mut held: Vec<_> = (0..FETCHES_MAX).map(|_| acquire(BLOB, "bob")).collect();
+        assert!(acquire("https://a/v2/team/app/blobs/2", "bob").is_none());
+        assert!(acquire(BLOB, "alice").is_some());
+        assert!(acquire("https://a/v2/team/other/blobs/1", "bob").is_some());
         held.pop();
-        assert!(futures_util::FutureExt::now_or_never(limits.acquire_fetch("a")).is_some());
+        assert!(acquire(BLOB, "bob").is_some());
     }
 }

@@ -1,26 +1,30 @@
 //! The agent's own login at a registry named by `via` (`credentials_file`).
 //!
-//! The login replaces the client's `Authorization`, but only for reads under the path of `via`.
+//! The login replaces the client's `Authorization`, but only for reads under the path of `via`, and
+//! only for clients of the registry API. A password that the registry refuses is not tried again
+//! for a while, because repeated failures lock accounts.
 
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use darter_common::host::HostPort;
 use darter_common::lock::lock;
 use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
-use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
 use lru::LruCache;
 use serde_json::Value;
 use tokio::io::AsyncReadExt as _;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
+use super::headers::retain;
 use super::pool::Purpose;
-use super::target::UpstreamTarget;
+use super::target::{UpstreamTarget, resolve};
 use super::{RESPONSE_TIMEOUT, Upstream, UpstreamError, token};
 
 /// Maximum size of a credentials file or a token server's response.
@@ -30,21 +34,126 @@ pub const CREDENTIALS_BYTES_MAX: u64 = 1 << 20;
 /// again.
 const REPOSITORIES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
+/// How long a refused password is not tried again. A changed password is tried at once.
+const REFUSAL_TTL: Duration = Duration::from_secs(300);
+
+/// How long requests wait for the first trial of a password. Registries delay a refusal by a second
+/// or two, and a repository that hangs must not hold up the others for longer.
+const TRIAL_WAIT: Duration = Duration::from_secs(5);
+
+/// The name of the API root among the repositories. A password that it refuses is wrong for all.
+const ROOT: &str = "";
+
+/// The response headers that reach the client, by name or by the start of their name. Any other
+/// could hand over a session of the agent's account.
+const FORWARDED: [&str; 17] = [
+    "accept-ranges",
+    "age",
+    "cache-control",
+    "content-",
+    "date",
+    "docker-",
+    "etag",
+    "expires",
+    "last-modified",
+    "link",
+    "location",
+    "oci-",
+    "ratelimit",
+    "retry-after",
+    "transfer-encoding",
+    "vary",
+    "warning",
+];
+
+/// Marks a request, as its extension, whose client may read with the agent's own login.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MayLogIn;
+
 /// The login for one `via` URL.
 pub(super) struct Login {
     via: UpstreamTarget,
     /// The file is read for each login, so a changed password needs no restart.
     file: PathBuf,
+    state: Mutex<LoginState>,
+    /// Held while a password is tried that the registry has not accepted yet.
+    trial: tokio::sync::Mutex<()>,
+}
+
+/// The registry's answers to the login.
+struct LoginState {
     /// The last `Authorization` for each repository.
-    accepted: Mutex<LruCache<String, HeaderValue>>,
+    accepted: LruCache<String, HeaderValue>,
+    /// The password of the last successful login.
+    proven: Option<HeaderValue>,
+    /// The password that a repository or the [`ROOT`] has refused, and the time.
+    refused: LruCache<String, (HeaderValue, Instant)>,
+}
+
+/// A read that a login covers.
+#[derive(Clone, Copy)]
+pub(super) struct CoveredRead<'a> {
+    pub(super) login: &'a Login,
+    pub(super) repository: &'a str,
+    pub(super) purpose: Purpose,
+    pub(super) target: &'a UpstreamTarget,
+    pub(super) method: &'a Method,
+    pub(super) headers: &'a HeaderMap,
+}
+
+/// The result of one attempt to log in.
+enum LoginAttempt {
+    /// The registry has answered the read.
+    Accepted(Response<Incoming>),
+    RefusedByTokenServer,
+    RefusedByRegistry,
 }
 
 impl Login {
     pub(super) fn new(via: UpstreamTarget, file: PathBuf) -> Self {
+        let state = LoginState {
+            accepted: LruCache::new(REPOSITORIES_MAX),
+            proven: None,
+            refused: LruCache::new(REPOSITORIES_MAX),
+        };
         Self {
             via,
             file,
-            accepted: Mutex::new(LruCache::new(REPOSITORIES_MAX)),
+            state: Mutex::new(state),
+            trial: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Reads the password as a Basic `Authorization`.
+    async fn password(&self) -> Result<HeaderValue, UpstreamError> {
+        let text = read(&self.file).await.map_err(|it| failure(self, it))?;
+        basic_credentials(&text, &self.via.uri).map_err(|it| failure(self, it))
+    }
+
+    fn is_proven(&self, password: &HeaderValue) -> bool {
+        lock(&self.state).proven.as_ref() == Some(password)
+    }
+
+    /// Returns whether the password must not be tried for the repository now.
+    fn is_refused(&self, password: &HeaderValue, repository: &str) -> bool {
+        let mut state = lock(&self.state);
+        [ROOT, repository].into_iter().any(|name| {
+            let refusal = state.refused.get(name);
+            refusal.is_some_and(|(refused, at)| refused == password && at.elapsed() < REFUSAL_TTL)
+        })
+    }
+
+    fn record_refusal(&self, password: &HeaderValue, repository: &str) {
+        let mut state = lock(&self.state);
+        let refusal = (password.clone(), Instant::now());
+        state.refused.put(repository.to_owned(), refusal);
+        if repository == ROOT {
+            // Tokens outlive their password.
+            let basic = state.accepted.iter().filter(|(_, it)| *it == password);
+            for name in basic.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+                state.accepted.pop(&name);
+            }
+            state.proven = None;
         }
     }
 
@@ -56,7 +165,7 @@ impl Login {
         let path = target.uri.path();
         let prefix = format!("{}/", self.via.uri.path().trim_end_matches('/'));
         if path.ends_with("/v2/") && prefix.starts_with(path) {
-            return Some("");
+            return Some(ROOT);
         }
         // The registry may resolve dots and escapes to a path outside the prefix.
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte);
@@ -74,58 +183,140 @@ impl Login {
 }
 
 impl Upstream {
-    /// Sends a request with the login's credentials, logging in again on a challenge.
+    /// Sends a read with the login's credentials, logging in again on a challenge.
     pub(super) async fn send_with_login(
         &self,
-        (login, repository): (&Login, &str),
-        purpose: Purpose,
-        target: &UpstreamTarget,
-        method: &Method,
-        mut headers: HeaderMap,
+        read: CoveredRead<'_>,
     ) -> Result<Response<Incoming>, UpstreamError> {
-        headers.remove(AUTHORIZATION);
-        headers.extend(
-            lock(&login.accepted)
-                .get(repository)
-                .map(|value| (AUTHORIZATION, value.clone())),
-        );
-        let response = self
-            .send_bodiless(purpose, target, method, &headers)
-            .await?;
-        if response.status() != StatusCode::UNAUTHORIZED {
-            return Ok(response);
-        }
-        let challenge = response
-            .headers()
-            .get(WWW_AUTHENTICATE)
-            .and_then(|value| value.to_str().ok());
-        let authorization = self.log_in(login, challenge.unwrap_or_default()).await?;
-        headers.insert(AUTHORIZATION, authorization.clone());
-        let response = self
-            .send_bodiless(purpose, target, method, &headers)
-            .await?;
-        // Do not pass the challenge on: the client would send its own password to this registry's
-        // token server.
+        let cached = lock(&read.login.state)
+            .accepted
+            .get(read.repository)
+            .cloned();
+        let mut response = self.send_as(read, cached.clone()).await?;
         if response.status() == StatusCode::UNAUTHORIZED {
-            lock(&login.accepted).pop(repository);
-            return Err(failure(
-                login,
-                "the registry refuses them for this repository",
-            ));
+            lock(&read.login.state).accepted.pop(read.repository);
+            response = self.log_in(read, response.headers(), cached).await?;
         }
-        lock(&login.accepted).put(repository.to_owned(), authorization);
+        retain(response.headers_mut(), is_forwarded);
         Ok(response)
     }
 
-    /// Returns the `Authorization` that answers a challenge.
-    async fn log_in(&self, login: &Login, challenge: &str) -> Result<HeaderValue, UpstreamError> {
-        let text = read(&login.file)
+    /// Answers the challenge that `sent` has met, and repeats the read. A refusal is an error and
+    /// not a challenge, or the client would send its own password to this registry's token server.
+    async fn log_in(
+        &self,
+        read: CoveredRead<'_>,
+        challenge: &HeaderMap,
+        sent: Option<HeaderValue>,
+    ) -> Result<Response<Incoming>, UpstreamError> {
+        let (login, repository) = (read.login, read.repository);
+        let password = login.password().await?;
+        let mut trial = None;
+        if !login.is_proven(&password) {
+            trial = timeout(TRIAL_WAIT, login.trial.lock()).await.ok();
+        }
+        let _trial = trial.filter(|_| !login.is_proven(&password));
+        if !login.is_refused(&password, repository) {
+            let attempt = if sent.as_ref() == Some(&password) {
+                LoginAttempt::RefusedByRegistry
+            } else {
+                self.attempt(read, challenge, &password).await?
+            };
+            if let LoginAttempt::Accepted(response) = attempt {
+                return Ok(response);
+            }
+            if let Some(scope) = self.scope_of_refusal(read, &attempt, &password).await {
+                login.record_refusal(&password, scope);
+            }
+        }
+        let reason = if login.is_refused(&password, ROOT) {
+            "the registry refuses them; they are tried again in 5 minutes, or when they change"
+        } else {
+            "the registry refuses them for this repository"
+        };
+        Err(failure(login, reason))
+    }
+
+    /// Returns the repository for which a refused password must rest, or [`ROOT`] for all.
+    ///
+    /// Registries also refuse a right password for a repository that is closed or missing, and any
+    /// client can name one. So the API root decides, as it does for `docker login`.
+    async fn scope_of_refusal<'a>(
+        &self,
+        read: CoveredRead<'a>,
+        refusal: &LoginAttempt,
+        password: &HeaderValue,
+    ) -> Option<&'a str> {
+        if read.repository == ROOT || read.login.is_refused(password, ROOT) {
+            return Some(ROOT);
+        }
+        let path = read.target.uri.path();
+        let root = &path[..path.find("/v2/")? + "/v2/".len()];
+        let root = CoveredRead {
+            repository: ROOT,
+            purpose: Purpose::Manifest,
+            target: &self.target(&resolve(&read.target.uri, root).ok()?).ok()?,
+            method: &Method::GET,
+            headers: &HeaderMap::new(),
+            ..read
+        };
+        let attempt = match self.send_as(root, None).await {
+            Ok(challenge) if challenge.status() == StatusCode::UNAUTHORIZED => {
+                self.attempt(root, challenge.headers(), password).await.ok()
+            }
+            _ => None,
+        };
+        match (attempt, refusal) {
+            (Some(LoginAttempt::Accepted(_)), _) => None,
+            (Some(_), _) | (None, LoginAttempt::RefusedByTokenServer) => Some(ROOT),
+            (None, _) => Some(read.repository),
+        }
+    }
+
+    async fn attempt(
+        &self,
+        read: CoveredRead<'_>,
+        challenge: &HeaderMap,
+        password: &HeaderValue,
+    ) -> Result<LoginAttempt, UpstreamError> {
+        let Some(authorization) = self.authorization(read.login, challenge, password).await? else {
+            return Ok(LoginAttempt::RefusedByTokenServer);
+        };
+        let response = self.send_as(read, Some(authorization.clone())).await?;
+        if response.status() == StatusCode::UNAUTHORIZED {
+            return Ok(LoginAttempt::RefusedByRegistry);
+        }
+        let mut state = lock(&read.login.state);
+        let repository = read.repository.to_owned();
+        state.accepted.put(repository, authorization);
+        state.proven = Some(password.clone());
+        Ok(LoginAttempt::Accepted(response))
+    }
+
+    /// Sends the read with `authorization` in place of the client's.
+    async fn send_as(
+        &self,
+        read: CoveredRead<'_>,
+        authorization: Option<HeaderValue>,
+    ) -> Result<Response<Incoming>, UpstreamError> {
+        let mut headers = read.headers.clone();
+        headers.remove(AUTHORIZATION);
+        headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
+        self.send_bodiless(read.purpose, read.target, read.method, &headers)
             .await
-            .map_err(|error| failure(login, error))?;
-        let basic =
-            basic_credentials(&text, &login.via.uri).map_err(|error| failure(login, error))?;
-        let Some(server) = token::server(challenge) else {
-            return Ok(basic);
+    }
+
+    /// Returns the `Authorization` that answers a challenge, or `None` if the token server refuses
+    /// the password.
+    async fn authorization(
+        &self,
+        login: &Login,
+        challenge: &HeaderMap,
+        password: &HeaderValue,
+    ) -> Result<Option<HeaderValue>, UpstreamError> {
+        let challenge = challenge.get(WWW_AUTHENTICATE);
+        let Some(server) = challenge.and_then(|it| token::server(it.to_str().ok()?)) else {
+            return Ok(Some(password.clone()));
         };
         let server = UpstreamTarget {
             ca: self.egress.private_ca(&login.via.host, login.via.port),
@@ -134,11 +325,14 @@ impl Upstream {
         if login.via.https && !server.https {
             return Err(failure(login, "its token server has no TLS"));
         }
-        let headers = HeaderMap::from_iter([(AUTHORIZATION, basic)]);
+        let headers = HeaderMap::from_iter([(AUTHORIZATION, password.clone())]);
         let response = self
             .send_bodiless(Purpose::Pass, &server, &Method::GET, &headers)
             .await?;
         let status = response.status();
+        if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
+            return Ok(None);
+        }
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
             let status = StatusCode::SERVICE_UNAVAILABLE;
             return Err(UpstreamError::Busy {
@@ -156,13 +350,17 @@ impl Upstream {
             .ok()
             .and_then(Result::ok)
             .and_then(|body| token::bearer(&body.to_bytes()));
-        bearer.ok_or_else(|| {
+        bearer.map(Some).ok_or_else(|| {
             failure(
                 login,
                 format!("its token server answered {status} without a token"),
             )
         })
     }
+}
+
+fn is_forwarded(name: &HeaderName) -> bool {
+    FORWARDED.iter().any(|it| name.as_str().starts_with(it))
 }
 
 fn failure(login: &Login, reason: impl ToString) -> UpstreamError {

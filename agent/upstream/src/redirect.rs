@@ -2,12 +2,13 @@
 
 use std::ops::Range;
 
-use http::header::{HeaderMap, HeaderValue, LOCATION, RANGE};
+use http::header::{HeaderMap, HeaderValue, LOCATION, RANGE, SET_COOKIE, WWW_AUTHENTICATE};
 use http::{Method, Response, StatusCode, Uri};
 use hyper::body::Incoming;
 
 use super::fetch::{self, BlobOrigin, OriginError};
 use super::limit::is_busy;
+use super::login::MayLogIn;
 use super::pool::Purpose;
 use super::target::UpstreamTarget;
 use super::{Upstream, headers, target};
@@ -77,6 +78,7 @@ impl Upstream {
         let start = FirstHop {
             target,
             by_registry: false,
+            may_log_in: None,
         };
         match self
             .follow_redirects(
@@ -105,7 +107,7 @@ impl Upstream {
         range: &Range<u64>,
     ) -> Result<ProbeResponse, OriginError> {
         let headers = with_range(&headers::for_blob(&origin.headers), Some(range));
-        let start = self.first_hop(&origin.url)?;
+        let start = self.first_hop(&origin.url, origin.may_log_in)?;
         let (probe, final_target) = self
             .follow_redirects(
                 Purpose::Blob,
@@ -137,7 +139,7 @@ impl Upstream {
         range: Option<&Range<u64>>,
     ) -> Result<ProbeResponse, OriginError> {
         let headers = with_range(&headers::for_blob(&origin.headers), range);
-        let start = self.first_hop(&origin.url)?;
+        let start = self.first_hop(&origin.url, origin.may_log_in)?;
         Ok(self
             .follow_redirects(
                 Purpose::Blob,
@@ -159,18 +161,25 @@ impl Upstream {
         headers: HeaderMap,
     ) -> Result<ProbeResponse, OriginError> {
         Ok(self
-            .follow_redirects(Purpose::Pass, false, method, self.first_hop(url)?, headers)
+            .follow_redirects(
+                Purpose::Pass,
+                false,
+                method,
+                self.first_hop(url, None)?,
+                headers,
+            )
             .await?
             .0)
     }
 
-    fn first_hop(&self, url: &Uri) -> Result<FirstHop, OriginError> {
+    fn first_hop(&self, url: &Uri, may_log_in: Option<MayLogIn>) -> Result<FirstHop, OriginError> {
         let target = self
             .target(url)
             .map_err(|error| OriginError::Unreachable(error.into()))?;
         Ok(FirstHop {
             target,
             by_registry: true,
+            may_log_in,
         })
     }
 
@@ -184,6 +193,7 @@ impl Upstream {
         FirstHop {
             mut target,
             mut by_registry,
+            may_log_in,
         }: FirstHop,
         mut headers: HeaderMap,
     ) -> Result<(ProbeResponse, UpstreamTarget), OriginError> {
@@ -192,8 +202,17 @@ impl Upstream {
             .ca
             .or_else(|| self.egress.private_ca(&target.host, target.port));
         for _ in 0..=REDIRECTS_MAX {
-            let response = self.send_read(purpose, &target, method, &headers).await?;
+            // Another host must not direct the agent's login.
+            let may_log_in = may_log_in.filter(|_| by_registry);
+            let mut response = self
+                .send_read(purpose, &target, method, &headers, may_log_in)
+                .await?;
             if !is_redirect(response.status()) {
+                if !by_registry {
+                    // The client would take these for the first host's, and answer them there.
+                    response.headers_mut().remove(SET_COOKIE);
+                    response.headers_mut().remove(WWW_AUTHENTICATE);
+                }
                 return Ok((
                     ProbeResponse {
                         response,
@@ -231,6 +250,7 @@ struct FirstHop {
     target: UpstreamTarget,
     /// Whether the target is the registry itself.
     by_registry: bool,
+    may_log_in: Option<MayLogIn>,
 }
 
 /// Returns whether a response is successful and has the required version.

@@ -302,6 +302,7 @@ mod tests {
             headers: HeaderMap::new(),
             version: None,
             part: None,
+            may_log_in: None,
         }
     }
 

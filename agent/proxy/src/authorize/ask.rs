@@ -35,12 +35,6 @@ pub(super) async fn blob(
     origin: &BlobOrigin,
     query: &AccessQuery,
 ) -> AccessVerdict {
-    let Some(_permit) = upstream
-        .acquire_probe_permit(&query.repository.registry)
-        .await
-    else {
-        return AccessVerdict::PassThrough;
-    };
     match head_or_first_byte(upstream, origin, &[]).await {
         Ok(probe) => verdict(probe, query).await,
         Err(error) => error_verdict(error),
@@ -48,10 +42,7 @@ pub(super) async fn blob(
 }
 
 /// Checks access to a file with its source.
-pub(super) async fn file(upstream: &Upstream, origin: &BlobOrigin, source: &str) -> AccessVerdict {
-    let Some(_permit) = upstream.acquire_probe_permit(source).await else {
-        return AccessVerdict::PassThrough;
-    };
+pub(super) async fn file(upstream: &Upstream, origin: &BlobOrigin) -> AccessVerdict {
     // A wrong password must cost only one failed login: some servers lock an account after a few.
     let probe = match head_or_first_byte(upstream, origin, &[StatusCode::UNAUTHORIZED]).await {
         Ok(probe) => probe,
@@ -123,6 +114,10 @@ async fn verdict(probe: ProbeResponse, query: &AccessQuery) -> AccessVerdict {
 }
 
 async fn refusal_verdict(probe: ProbeResponse) -> AccessVerdict {
+    // The client must follow the redirect itself to answer another host's challenge.
+    if !probe.by_registry && probe.response.status() == StatusCode::UNAUTHORIZED {
+        return AccessVerdict::PassThrough;
+    }
     match probe.refusal().await {
         OriginError::Refused {
             answer: response, ..

@@ -9,57 +9,95 @@ use serde::Deserialize;
 
 /// A client of a registry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Principal {
+pub(crate) struct Principal {
     /// The credentials it sent. Cached results apply only to these.
-    pub(super) credential: Credential,
-    /// Its identity while the registry is down. All clients without credentials or with an
-    /// anonymous token share one identity.
-    pub(super) identity: Credential,
+    pub(crate) credential: Credential,
+    pub(crate) identity: OutageIdentity,
+}
+
+/// A client's identity while the registry is down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum OutageIdentity {
+    /// Any client without credentials.
+    Bare,
+    /// Any client with a token that names no user.
+    AnonymousToken,
+    /// The clients with these credentials.
+    Named(Credential),
+}
+
+impl OutageIdentity {
+    /// The identities that any client can assume.
+    pub(crate) const ANONYMOUS: [Self; 2] = [Self::Bare, Self::AnonymousToken];
+
+    pub(crate) fn is_anonymous(self) -> bool {
+        !matches!(self, Self::Named(_))
+    }
 }
 
 impl Principal {
     /// Identifies the client that sent these headers.
-    pub(super) fn of(headers: &HeaderMap) -> Self {
+    pub(crate) fn of(headers: &HeaderMap) -> Self {
         let credential = Credential::of(headers);
+        let identity = if is_bare(credential) {
+            OutageIdentity::Bare
+        } else if has_anonymous_token(headers) {
+            OutageIdentity::AnonymousToken
+        } else {
+            OutageIdentity::Named(credential)
+        };
         Self {
             credential,
-            identity: if has_anonymous_token(headers) {
-                Self::anonymous()
-            } else {
-                credential
-            },
+            identity,
         }
     }
 
     /// Adds the URL's query, which may contain credentials.
-    pub(super) fn with_query(self, query: Option<&str>) -> Self {
-        let with = |credential: Credential| credential.with_query(query);
+    pub(crate) fn with_query(self, query: Option<&str>) -> Self {
+        if query.is_none() {
+            return self;
+        }
+        let credential = self.credential.with_query(query);
         Self {
-            credential: with(self.credential),
-            identity: with(self.identity),
+            credential,
+            identity: OutageIdentity::Named(credential),
         }
     }
 
-    /// Returns the identity of anonymous clients.
-    pub(super) fn anonymous() -> Credential {
-        Credential::of(&HeaderMap::new())
-    }
-
-    /// Returns whether `response` refuses this client. A bearer challenge to a client without
-    /// credentials is not a refusal.
-    pub(super) fn is_refused_by<B>(&self, response: &Response<B>) -> bool {
-        let challenge = response
-            .headers()
-            .get(WWW_AUTHENTICATE)
-            .map_or(&[][..], |value| value.as_bytes());
-        let is_bearer = challenge
-            .get(..6)
-            .is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"bearer"));
-        match response.status() {
-            StatusCode::UNAUTHORIZED => !(is_bearer && self.credential == Self::anonymous()),
-            status => status == StatusCode::FORBIDDEN,
+    /// Returns the identities that a 401 or 403 to this client refuses.
+    ///
+    /// A Bearer challenge refuses clients without credentials, but they may still get an anonymous
+    /// token. An invalid token says nothing about the valid ones.
+    pub(crate) fn refused_by<B>(&self, response: &Response<B>) -> Vec<OutageIdentity> {
+        let challenge = response.headers().get(WWW_AUTHENTICATE);
+        let challenge = challenge.and_then(|value| value.to_str().ok());
+        let challenge = challenge.unwrap_or_default().to_ascii_lowercase();
+        match (response.status(), self.identity) {
+            (StatusCode::UNAUTHORIZED, OutageIdentity::Bare) if challenge.starts_with("bearer") => {
+                vec![OutageIdentity::Bare]
+            }
+            (StatusCode::UNAUTHORIZED, OutageIdentity::AnonymousToken)
+                if challenge.contains("invalid_token") =>
+            {
+                Vec::new()
+            }
+            (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _) => self.equals(),
+            _ => Vec::new(),
         }
     }
+
+    /// Returns the identities that have the same rights as this client.
+    pub(crate) fn equals(&self) -> Vec<OutageIdentity> {
+        if self.identity.is_anonymous() {
+            OutageIdentity::ANONYMOUS.into()
+        } else {
+            vec![self.identity]
+        }
+    }
+}
+
+fn is_bare(credential: Credential) -> bool {
+    credential == Credential::of(&HeaderMap::new())
 }
 
 /// A token's claims. The agent cannot verify them, so they count only once the registry has
@@ -93,7 +131,7 @@ fn has_anonymous_token(headers: &HeaderMap) -> bool {
     claims.is_some_and(|TokenClaims { iss, sub }| {
         sub == "(anonymous)" || (sub.is_empty() && iss == "auth.docker.io")
     }) && headers.get_all(AUTHORIZATION).iter().count() == 1
-        && Credential::of(&others) == Principal::anonymous()
+        && is_bare(Credential::of(&others))
 }
 
 #[cfg(test)]
@@ -113,7 +151,7 @@ mod tests {
                 .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
             let mut map = HeaderMap::new();
             headers.for_each(|(name, value): (http::HeaderName, _)| _ = map.append(name, value));
-            Principal::of(&map).identity == Principal::anonymous()
+            Principal::of(&map).identity.is_anonymous()
         };
         let hub = bearer(r#"{"iss":"auth.docker.io","sub":"","access":[]}"#);
         assert!(
@@ -148,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bearer_challenge_is_not_a_refusal() {
+    fn a_bearer_challenge_leaves_anonymous_tokens_valid() {
         let refuses = |credentials: &[(&'static str, &str)], status: u16, challenge: &str| {
             let headers = credentials
                 .iter()
@@ -159,14 +197,22 @@ mod tests {
                 .header(WWW_AUTHENTICATE, challenge)
                 .body(())
                 .unwrap();
-            Principal::of(&headers).is_refused_by(&response)
+            Principal::of(&headers).refused_by(&response).len()
         };
         let alice = [("authorization", "Basic alice")];
-        assert!(!refuses(&[], 401, "Bearer realm=\"https://a/\""));
-        assert!(
-            refuses(&[], 401, "Basic realm=\"r\"")
-                && refuses(&[], 403, "Bearer realm=\"https://a/\"")
-        );
-        assert!(refuses(&alice, 401, "Bearer realm=\"https://a/\"") && !refuses(&alice, 404, ""));
+        let token = bearer(r#"{"iss":"auth.docker.io","sub":""}"#);
+        let token = [("authorization", token.as_str())];
+        let challenge = "Bearer realm=\"https://a/\"";
+        for (client, status, challenge, identities) in [
+            (&[][..], 401, challenge, 1),
+            (&[], 401, "Basic realm=\"r\"", 2),
+            (&[], 403, challenge, 2),
+            (&token, 401, challenge, 2),
+            (&token, 401, "Bearer error=\"invalid_token\"", 0),
+            (&alice, 401, challenge, 1),
+            (&alice, 404, "", 0),
+        ] {
+            assert_eq!(refuses(client, status, challenge), identities, "{status}");
+        }
     }
 }

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use darter_config::WhenRegistryDown;
 use darter_images::manifest::{Descriptor, ImageManifest};
+use darter_swarm::tags::{ManifestType, TagMeaning};
 use darter_tracker::Digest;
-use darter_upstream::Credential;
 use lru::LruCache;
 use tokio::time::Instant;
 
-use super::asker::Principal;
-use super::{AccessQuery, AccessVerdict, Repository, default_blob_headers};
+use super::asker::{OutageIdentity, Principal};
+use super::{AccessQuery, AccessVerdict, Repository, RepositoryItem, default_blob_headers};
+use crate::pass::known_manifest_type;
 
 /// Lifetime of a grant, counted from the request to the registry. A revocation takes effect within
 /// this time.
@@ -31,8 +32,8 @@ const VERDICTS_MAX: NonZeroUsize = NonZeroUsize::new(8192).unwrap();
 /// that client is not served during an outage.
 const SEEN_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
-/// Blobs with a known length, counted per repository. The least recently used is evicted, and that
-/// blob is not served during an outage.
+/// Known blobs, and known manifests, counted per repository. The least recently used is evicted, and
+/// is not served during an outage.
 const LENGTHS_MAX: NonZeroUsize = NonZeroUsize::new(16384).unwrap();
 
 /// A cached result.
@@ -52,13 +53,22 @@ enum LengthSource {
     Said(u64),
 }
 
+/// A client that a repository has accepted.
+struct SeenClient {
+    until: Instant,
+    /// Something that the client could read, preferably a blob, since blobs outlive their tags.
+    witness: RepositoryItem,
+}
+
 /// Cached results, and the state needed during an outage.
 pub(super) struct VerdictCache {
     verdicts: LruCache<AccessQuery, CachedVerdict>,
-    /// The time until which each client counts as seen.
-    seen: LruCache<(Repository, Credential), Instant>,
+    seen: LruCache<(Repository, OutageIdentity), SeenClient>,
     /// Keyed by repository too: access to one repository must not expose another's blobs.
     lengths: LruCache<(Repository, Digest), LengthSource>,
+    /// The content that the registry has called a manifest, with the length and type that it gave.
+    /// Only that content was checked on push, so no other may open the blobs that it lists.
+    manifests: LruCache<(Repository, Digest), (u64, ManifestType)>,
 }
 
 impl VerdictCache {
@@ -67,6 +77,7 @@ impl VerdictCache {
             verdicts: LruCache::new(VERDICTS_MAX),
             seen: LruCache::new(SEEN_MAX),
             lengths: LruCache::new(LENGTHS_MAX),
+            manifests: LruCache::new(LENGTHS_MAX),
         }
     }
 
@@ -132,63 +143,95 @@ impl VerdictCache {
         requested_at: Instant,
     ) {
         match verdict {
-            AccessVerdict::Granted { length, .. } => {
-                self.mark_seen(
-                    &query.repository,
-                    query.principal.identity,
-                    requested_at + SEEN_TTL,
-                );
-                self.lengths.put(
-                    (query.repository.clone(), query.digest),
-                    LengthSource::Said(*length),
-                );
+            AccessVerdict::Granted { length, headers } => {
+                let (identity, until) = (query.principal.identity, requested_at + SEEN_TTL);
+                self.mark_seen(&query.repository, identity, query.item(), until);
+                let key = (query.repository.clone(), query.digest);
+                if !query.manifest {
+                    self.lengths.put(key, LengthSource::Said(*length));
+                } else if let Some(kind) = known_manifest_type(headers) {
+                    self.manifests.put(key, (*length, kind));
+                }
             }
-            AccessVerdict::Refused(response) if query.principal.is_refused_by(response) => {
-                self.unmark_seen(&query.repository, query.principal);
+            AccessVerdict::Refused(response) => {
+                self.revoke(&query.repository, &query.principal.refused_by(response));
             }
-            AccessVerdict::Refused(_)
-            | AccessVerdict::PassThrough
+            AccessVerdict::PassThrough
             | AccessVerdict::Unmeasured { .. }
             | AccessVerdict::Unavailable(_) => {}
         }
     }
 
-    /// Marks a client as seen until `until`.
+    /// Marks a client that could read `witness` as seen until `until`.
     pub(super) fn mark_seen(
         &mut self,
         repository: &Repository,
-        identity: Credential,
+        identity: OutageIdentity,
+        witness: RepositoryItem,
         until: Instant,
     ) {
-        let known = self
+        let key = (repository.clone(), identity);
+        let seen = self
             .seen
-            .get_or_insert_mut((repository.clone(), identity), || until);
-        *known = until.max(*known);
+            .get_or_insert_mut(key, || SeenClient { until, witness });
+        seen.until = until.max(seen.until);
+        if seen.witness.is_manifest || !witness.is_manifest {
+            seen.witness = witness;
+        }
     }
 
-    /// Marks a client as no longer seen. Returns whether it had an entry.
-    pub(super) fn unmark_seen(&mut self, repository: &Repository, principal: Principal) -> bool {
-        self.seen
-            .pop(&(repository.clone(), principal.identity))
-            .is_some()
+    /// Returns something that a seen client could read.
+    pub(super) fn witness(
+        &mut self,
+        repository: &Repository,
+        identity: OutageIdentity,
+        now: Instant,
+    ) -> Option<RepositoryItem> {
+        let seen = self.seen.get(&(repository.clone(), identity))?;
+        (now < seen.until).then_some(seen.witness)
     }
 
-    /// Removes all results for a digest in a repository. This scans the whole cache, but runs only
-    /// on deletions.
-    pub(super) fn forget(&mut self, repository: &Repository, digest: &Digest) {
-        let is_stale =
-            |query: &AccessQuery| query.repository == *repository && query.digest == *digest;
-        let stale: Vec<AccessQuery> = self
-            .verdicts
-            .iter()
-            .map(|(query, _)| query)
-            .filter(|query| is_stale(query))
-            .cloned()
-            .collect();
-        for query in stale {
+    /// Returns whether the repository has seen a client with credentials. This scans all clients,
+    /// but runs only during outages.
+    pub(super) fn has_seen_login(&self, repository: &Repository, now: Instant) -> bool {
+        self.seen.iter().any(|((known, identity), seen)| {
+            !identity.is_anonymous() && now < seen.until && known == repository
+        })
+    }
+
+    /// Ends the grants of these clients, and their access during an outage.
+    pub(super) fn revoke(&mut self, repository: &Repository, identities: &[OutageIdentity]) {
+        for identity in identities {
+            if self.seen.pop(&(repository.clone(), *identity)).is_some() {
+                self.remove_grants(|query| {
+                    query.principal.identity == *identity && query.repository == *repository
+                });
+            }
+        }
+    }
+
+    /// Forgets that a repository has this content, and all grants for it.
+    pub(super) fn forget(&mut self, repository: &Repository, item: RepositoryItem) {
+        let key = (repository.clone(), item.digest);
+        let was_known = if item.is_manifest {
+            self.manifests.pop(&key).is_some()
+        } else {
+            self.lengths.pop(&key).is_some()
+        };
+        if was_known {
+            self.remove_grants(|query| query.item() == item && query.repository == *repository);
+        }
+    }
+
+    /// Removes the matching grants. This scans the whole cache, but runs only when a registry has
+    /// taken something back.
+    fn remove_grants(&mut self, is_stale: impl Fn(&AccessQuery) -> bool) {
+        let stale = self.verdicts.iter().filter(|(query, cached)| {
+            matches!(cached.verdict, AccessVerdict::Granted { .. }) && is_stale(query)
+        });
+        for query in stale.map(|(query, _)| query.clone()).collect::<Vec<_>>() {
             self.verdicts.pop(&query);
         }
-        self.lengths.pop(&(repository.clone(), *digest));
     }
 
     /// Returns when the registry was asked, if the cached result comes from the registry.
@@ -214,13 +257,14 @@ impl VerdictCache {
     ) {
         for descriptor in manifest.blobs.iter().copied() {
             let length = self.record_length(repository, descriptor);
-            self.mark_seen(repository, principal.identity, requested_at + SEEN_TTL);
             let query = AccessQuery {
                 repository: repository.clone(),
                 principal,
                 digest: descriptor.digest,
                 manifest: false,
             };
+            let until = requested_at + SEEN_TTL;
+            self.mark_seen(repository, principal.identity, query.item(), until);
             let headers = default_blob_headers(&descriptor.digest);
             self.insert_response(
                 query,
@@ -248,6 +292,14 @@ impl VerdictCache {
         }
     }
 
+    /// Records that a repository contains a manifest, without granting access. The registry's own
+    /// word to this node takes precedence.
+    pub(super) fn record_manifest(&mut self, repository: &Repository, meaning: TagMeaning) {
+        let key = (repository.clone(), meaning.digest);
+        self.manifests
+            .get_or_insert(key, || (meaning.length, meaning.media_type));
+    }
+
     /// Returns whether the client may read the repository while its registry is down.
     pub(super) fn allows_during_outage(
         &mut self,
@@ -260,30 +312,31 @@ impl VerdictCache {
             WhenRegistryDown::Deny => false,
             WhenRegistryDown::Allow => true,
             // Any client could also come without credentials.
-            WhenRegistryDown::Seen => [principal.identity, Principal::anonymous()]
+            WhenRegistryDown::Seen => [principal.identity]
                 .into_iter()
-                .any(|identity| {
-                    self.seen
-                        .get(&(repository.clone(), identity))
-                        .is_some_and(|until| now < *until)
-                }),
+                .chain(OutageIdentity::ANONYMOUS)
+                .any(|identity| self.witness(repository, identity, now).is_some()),
         }
     }
 
-    /// Returns the blob's length if it may be served while its registry is down.
-    pub(super) fn length_during_outage(
+    /// Returns the content's length, and its type if it is a manifest, if it may be served while
+    /// its registry is down.
+    pub(super) fn content_during_outage(
         &mut self,
         policy: WhenRegistryDown,
         query: &AccessQuery,
         now: Instant,
-    ) -> Option<u64> {
-        let allowed = self.allows_during_outage(policy, &query.repository, query.principal, now);
-        let length = self
-            .lengths
-            .get(&(query.repository.clone(), query.digest))
-            .copied();
-        length
-            .filter(|_| allowed)
-            .map(|(LengthSource::Claimed(length) | LengthSource::Said(length))| length)
+    ) -> Option<(u64, Option<ManifestType>)> {
+        if !self.allows_during_outage(policy, &query.repository, query.principal, now) {
+            return None;
+        }
+        let key = (query.repository.clone(), query.digest);
+        if query.manifest {
+            let (length, kind) = *self.manifests.get(&key)?;
+            return Some((length, Some(kind)));
+        }
+        let (LengthSource::Claimed(length) | LengthSource::Said(length)) =
+            self.lengths.get(&key)?;
+        Some((*length, None))
     }
 }

@@ -66,6 +66,7 @@ impl AuthorizerFixture {
                 &origin(&url, client),
                 &self.repository(name),
                 &digest(letter),
+                async {},
             )
             .await
     }
@@ -100,6 +101,9 @@ impl AuthorizerFixture {
 /// A registry that accepts only alice.
 fn alice_only(seen: &SeenRequest) -> ScriptedReply {
     match seen.header("authorization") {
+        Some("Basic alice") if seen.path.contains("/manifests/") => {
+            serve(seen, BLOB, &[("content-type", held::IMAGE)])
+        }
         Some("Basic alice") => serve(seen, BLOB, &[("etag", "\"e\"")]),
         Some(_) => ScriptedReply::Say(reply(
             403,
@@ -340,7 +344,12 @@ async fn a_manifest_grants_its_blobs_to_its_recipient() {
     refused(
         fixture
             .authorizer
-            .blob(&origin(&url, BOB), &fixture.repository("a"), &digest('d'))
+            .blob(
+                &origin(&url, BOB),
+                &fixture.repository("a"),
+                &digest('d'),
+                async {},
+            )
             .await,
     );
     // The registry's length takes precedence over the manifest's.
@@ -468,6 +477,7 @@ async fn a_filtered_address_is_not_an_outage() {
             &origin(&registry.url("/v2/a/blobs/d"), ALICE),
             &repository,
             &digest('d'),
+            async {},
         )
         .await;
     assert!(

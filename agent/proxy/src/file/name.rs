@@ -60,9 +60,9 @@ pub(super) fn of(
             .for_each(|value| name.part(value.as_bytes()));
         name.part(b"");
     }
-    let credential = Credential::named(&origin.headers);
+    let credential = Credential::of(&origin.headers);
     let is_public = directives.any(&["public", "s-maxage", "must-revalidate"]);
-    if credential != Credential::named(&HeaderMap::new()) && !is_public {
+    if credential != Credential::of(&HeaderMap::new()) && !is_public {
         // Share only among clients with the same credentials.
         name.part(credential.as_bytes());
     }
@@ -212,6 +212,7 @@ mod tests {
             headers: headers(client),
             version,
             part: None,
+            may_log_in: None,
         };
         of(&origin, hints, response, Some(1 << 20))
     }

@@ -22,7 +22,7 @@ impl Proxy {
             .hub
             .as_ref()
             .filter(|_| is_asked && conn.may_use_endpoints())?;
-        let name = HeaderValue::try_from(shown(&hub.url)).ok()?;
+        let name = HeaderValue::try_from(shown(&hub.server.url)).ok()?;
         let mut response = Response::new(body::full(""));
         response.headers_mut().insert(HUB_NAME, name);
         Some(response)

@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use darter_common::lock::lock;
 use darter_upstream::Credential;
-use http::StatusCode;
+use http::header::ETAG;
 use http::request::Parts;
+use http::{Response, StatusCode, Uri};
 use lru::LruCache;
 use tokio::time::Instant;
 
-use super::{HubFile, repository};
+use super::pin::{self, COMMIT};
+use super::{ERROR_CODE, HubFile, repository};
 
 /// Lifetime of a grant, the same as for blobs.
 const GRANT_TTL: Duration = Duration::from_secs(60);
@@ -24,7 +26,7 @@ const OUTAGE_TTL: Duration = Duration::from_secs(24 * 3600);
 const FILES_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
 /// A URL and the client's credentials.
-type HubFileKey = (String, Credential);
+type HubFileKey = (Uri, Credential);
 
 #[derive(Debug)]
 pub(super) struct HubFileCache(Mutex<LruCache<HubFileKey, (HubFile, Instant)>>);
@@ -44,29 +46,52 @@ impl HubFileCache {
         self.get_within(head, OUTAGE_TTL)
     }
 
+    /// Stores a file under the client's URL, and under the same at its commit.
     pub(super) fn insert(&self, head: &Parts, file: HubFile) {
-        lock(&self.0).put(cache_key(head), (file, Instant::now()));
+        let (url, credential) = cache_key(head);
+        let etag = file.headers.get(ETAG);
+        self.forget(|(known, _), old| *known == url && old.headers.get(ETAG) != etag);
+        let mut seen = lock(&self.0);
+        for url in pin::at_commit(&url, &file.headers).into_iter().chain([url]) {
+            seen.put((url, credential), (file.clone(), Instant::now()));
+        }
     }
 
-    /// Forgets the files that a response with this status denies to the client. A refusal covers
-    /// the whole repository.
-    pub(super) fn forget_refused(&self, head: &Parts, status: StatusCode) {
-        let refused = cache_key(head);
+    /// Forgets what the hub's response to a client contradicts: that client's access to the
+    /// repository, a file, or all clients' files of a branch that has moved.
+    pub(super) fn forget_outdated<B>(&self, head: &Parts, response: &Response<B>) {
+        let key = cache_key(head);
+        let (url, credential) = &key;
+        let is_missing = response.status() == StatusCode::NOT_FOUND;
+        let was_known = lock(&self.0).contains(&key);
+        let code = response.headers().get(ERROR_CODE);
+        let code = code.and_then(|code| code.to_str().ok());
+        let is_refused = match response.status() {
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => true,
+            // A hub may hide a repository from a client that has lost its access.
+            _ => is_missing && code.map_or(was_known, |code| code == "RepoNotFound"),
+        };
+        let is_revision_gone = is_missing && code == Some("RevisionNotFound");
+        let is_file_gone = is_missing && (was_known || code == Some("EntryNotFound"));
+        let commit = response.headers().get(COMMIT);
+        if !is_refused && !is_missing && commit.is_none() {
+            return;
+        }
+        self.forget(|(known, client), file| {
+            let has_moved = commit.is_some_and(|it| file.headers.get(COMMIT) != Some(it));
+            is_refused && client == credential && repository(known.path()) == repository(url.path())
+                || is_file_gone && known == url
+                || (is_revision_gone || has_moved) && revision(known) == revision(url)
+        });
+    }
+
+    fn forget(&self, is_outdated: impl Fn(&HubFileKey, &HubFile) -> bool) {
         let mut seen = lock(&self.0);
-        match status {
-            StatusCode::NOT_FOUND => {
-                seen.pop(&refused);
-            }
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-                let is_covered = |(url, credential): &&HubFileKey| {
-                    *credential == refused.1 && repository(url) == repository(&refused.0)
-                };
-                let known = seen.iter().map(|(cache_key, _)| cache_key);
-                for cache_key in known.filter(is_covered).cloned().collect::<Vec<_>>() {
-                    seen.pop(&cache_key);
-                }
-            }
-            _ => {}
+        let outdated = seen
+            .iter()
+            .filter(|(key, (file, _))| is_outdated(key, file));
+        for key in outdated.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            seen.pop(&key);
         }
     }
 
@@ -78,5 +103,10 @@ impl HubFileCache {
 }
 
 fn cache_key(head: &Parts) -> HubFileKey {
-    (head.uri.to_string(), Credential::named(&head.headers))
+    (head.uri.clone(), Credential::of(&head.headers))
+}
+
+/// Returns a file's repository and revision.
+fn revision(url: &Uri) -> Option<(&str, &str)> {
+    pin::split(url.path()).map(|(repository, revision, _)| (repository, revision))
 }

@@ -339,6 +339,10 @@ async fn challenges_are_replayed_during_an_outage() {
             "{when_registry_down:?}"
         );
         let path = blob_path();
+        // No login could help before the repository has accepted one.
+        assert_eq!(proxy.get(&path, &[]).await.0.status, 503);
+        let alice = [("authorization", "Basic alice")];
+        proxy.grant("http://registry.example:80", "library/busybox", &alice);
         assert_eq!(proxy.get(&path, &[]).await.0.status, blob);
         assert_eq!(
             proxy

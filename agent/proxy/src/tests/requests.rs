@@ -96,7 +96,7 @@ async fn identical_tag_and_token_requests_are_coalesced() {
     join_all(cases.map(check)).await;
 }
 
-/// The backoff applies to all clients and paths.
+/// The backoff after a 503 applies to its client and URL.
 #[tokio::test]
 async fn retry_after_is_honoured() {
     let registry = RecordingRegistry::start(None, |_| {
@@ -110,7 +110,9 @@ async fn retry_after_is_honoured() {
         (blob.as_str(), "Basic bob"),
         ("/v2/other/image/manifests/latest", "Basic alice"),
         ("/v2/", "Basic bob"),
-    ] {
+    ]
+    .repeat(2)
+    {
         let (answer, _) = proxy.get(path, &[("authorization", who)]).await;
         let wait: u64 = answer.headers["retry-after"]
             .to_str()
@@ -122,7 +124,7 @@ async fn retry_after_is_honoured() {
             "{path} {answer:?}"
         );
     }
-    assert_eq!(registry.server.seen().len(), 1);
+    assert_eq!(registry.server.seen().len(), 4);
 }
 
 #[tokio::test]

@@ -164,15 +164,16 @@ impl TagHomes for HomeConnection {
         .boxed()
     }
 
-    fn tell(&self, tag: TagId, news: TagNews) -> BoxFuture<'_, ()> {
-        if !self.home.unresponsive.load(Ordering::SeqCst) {
+    fn tell(&self, tag: TagId, news: TagNews) -> BoxFuture<'_, bool> {
+        let responds = !self.home.unresponsive.load(Ordering::SeqCst);
+        if responds {
             self.home
                 .tags
                 .lock()
                 .unwrap()
                 .tell(self.agent, tag, news, now());
         }
-        std::future::ready(()).boxed()
+        std::future::ready(responds).boxed()
     }
 }
 

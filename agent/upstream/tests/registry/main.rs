@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod certificates;
+mod login;
 mod proxied;
 mod replies;
 
@@ -526,34 +527,6 @@ async fn an_insecure_registry_is_asked_over_plain_http_under_any_scheme() {
         upstream.origin_of(&url.parse().unwrap()).unwrap(),
         format!("http://{}", registry.address)
     );
-}
-
-#[tokio::test]
-async fn a_login_is_used_for_reads_only() {
-    let challenge = [("www-authenticate", "Basic realm=\"r\"")];
-    let registry = ScriptedServer::start(move |seen| match seen.header("authorization") {
-        Some("Basic YTpi") => serve(seen, BLOB, &[]),
-        _ => ScriptedReply::Say(reply(401, &challenge, b"")),
-    })
-    .await;
-    let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, "a:b").unwrap();
-    let mut upstream = Arc::into_inner(upstream().0).unwrap();
-    let via = registry.url("/v2/hub").parse().unwrap();
-    upstream.add_login(&via, file.path().to_owned()).unwrap();
-    for (method, status) in [
-        (Method::GET, 200),
-        (Method::DELETE, 401),
-        (Method::PUT, 401),
-    ] {
-        let request = Request::builder()
-            .method(&method)
-            .uri(registry.url("/v2/hub/a/manifests/1"));
-        let response = upstream
-            .send(request.body(ProxyBody::empty()).unwrap())
-            .await;
-        assert_eq!(response.unwrap().status(), status, "{method}");
-    }
 }
 
 #[tokio::test]

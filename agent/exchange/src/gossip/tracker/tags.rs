@@ -67,14 +67,15 @@ impl TagHomeClient {
         timeout(times::GONE, lookup).await.ok().flatten()
     }
 
-    /// Sends news about a tag to its homes.
-    pub async fn tell(&self, tag: TagId, news: TagNews) {
+    /// Sends news about a tag to its homes. Returns whether the first of them has received it.
+    pub async fn tell(&self, tag: TagId, news: TagNews) -> bool {
         let homes = self
             .tracker
             .homes(&tag.task())
             .into_iter()
             .take(NOTIFIED_HOMES);
-        join_all(homes.map(|home| self.call(home, Call::TellTag { tag, news }))).await;
+        let replies = join_all(homes.map(|home| self.call(home, Call::TellTag { tag, news })));
+        replies.await.first().is_some_and(Option::is_some)
     }
 
     async fn call(&self, home: NodeId, call: Call) -> Option<Reply> {

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const IMAGE: &str = "application/vnd.oci.image.manifest.v1+json";
+pub(super) const IMAGE: &str = "application/vnd.oci.image.manifest.v1+json";
 
 impl AuthorizerFixture {
     fn manifest(&self, client: &[(&str, &str)], letter: char) -> BlobOrigin {
@@ -18,6 +18,7 @@ impl AuthorizerFixture {
                 &self.manifest(client, letter),
                 &self.repository("a"),
                 &digest(letter),
+                async {},
             )
             .await
     }
@@ -136,7 +137,7 @@ async fn outage_policy_covers_manifests_and_their_blobs() {
             match fixture.ask_manifest(client, 'd').await {
                 AccessVerdict::Granted { length, headers } => {
                     assert!(allowed && length == LENGTH, "{policy:?} {client:?}");
-                    assert!(!headers.contains_key(CONTENT_TYPE));
+                    assert_eq!(headers[CONTENT_TYPE], IMAGE);
                 }
                 other => assert!(
                     !allowed && matches!(other, AccessVerdict::Unavailable(_)),

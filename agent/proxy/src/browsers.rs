@@ -1,0 +1,32 @@
+//! Keeps web pages away from the agent's own origin.
+//!
+//! All mirrored hosts and both endpoints share that origin. A page that one of them serves could
+//! otherwise read all the others, with this node's address and the agent's login.
+
+use darter_upstream::retain;
+use http::header::{CONTENT_SECURITY_POLICY, HeaderMap, HeaderName, HeaderValue};
+
+use super::respond::Refusal;
+
+/// Names the site that made a browser send a request, or `none` if the user did (Fetch Metadata).
+const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+
+const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
+
+/// Refuses a request that a web page has caused.
+pub(super) fn check(request: &HeaderMap) -> Result<(), Refusal> {
+    if request.get_all(FETCH_SITE).iter().any(|it| it != "none") {
+        return Err(Refusal::WebPage);
+    }
+    Ok(())
+}
+
+/// Makes a response run no script and be unreadable to other sites. Browsers name no site to plain
+/// HTTP on another host, or after a redirect from an address that the user has typed.
+pub(super) fn confine(response: &mut HeaderMap) {
+    retain(response, |name| {
+        !name.as_str().starts_with("access-control-")
+    });
+    response.append(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
+    response.insert(RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
+}

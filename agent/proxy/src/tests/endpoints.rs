@@ -1,0 +1,249 @@
+//! `/hf` and `/pypi`: where credentials go, which version is served, and who may use them.
+//!
+//! The fixture's forward proxy leads every host name to a server of the test.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use darter_testing::{ScriptedReply, SeenRequest};
+use darter_upstream::ConnectionPolicy;
+use http_body_util::BodyExt as _;
+
+use super::support::{
+    BLOB_LENGTH, ProxySetup, RecordingRegistry, RunningProxy, answer, hello, request,
+};
+use crate::EndpointSettings;
+
+const LOGIN: (&str, &str) = ("authorization", "Basic bWU6cHc=");
+
+async fn endpoints(server: &RecordingRegistry, host: &str) -> RunningProxy {
+    endpoints_setup(server, host, true).start().await
+}
+
+/// Sets up a proxy whose hub and index are at `host`. It mirrors `registry.example`.
+fn endpoints_setup(server: &RecordingRegistry, host: &str, is_explicit: bool) -> ProxySetup {
+    let mut setup = ProxySetup::of(server);
+    for host in [host, "files.example"] {
+        setup
+            .hosts
+            .insert(format!("{host}:80"), server.server.address);
+    }
+    let plain = ConnectionPolicy {
+        insecure_http: true,
+        ..ConnectionPolicy::default()
+    };
+    setup.policies.push(("files.example", plain));
+    let url = format!("http://{host}/base").parse().unwrap();
+    setup.settings.hub = Some(EndpointSettings { url, is_explicit });
+    setup.settings.index = setup.settings.hub.clone();
+    setup
+}
+
+/// A hub whose only file holds the number of `version`, for clients with a session. Version 0 is a
+/// deleted file, and version 9 an outage.
+async fn moving_hub(version: Arc<AtomicU8>) -> RecordingRegistry {
+    RecordingRegistry::start(None, move |seen| {
+        let version = version.load(Ordering::SeqCst).to_string();
+        let pinned = seen.path.split('/').find(|it| it.len() == 40);
+        let commit = pinned.map_or_else(|| version.repeat(40), str::to_owned);
+        let headers = [("x-repo-commit", commit.as_str()), ("etag", &commit)];
+        ScriptedReply::Say(match version.as_str() {
+            "9" => answer(seen, 503, &[], b""),
+            _ if seen.header("x-session-id").is_none() => answer(seen, 401, &[], b"sign in"),
+            "0" => answer(seen, 404, &[("x-error-code", "EntryNotFound")], b""),
+            _ => answer(seen, 200, &headers, &commit.as_bytes()[..1]),
+        })
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_package_host_gets_no_credentials_and_no_writes() {
+    let server = RecordingRegistry::start(None, hello).await;
+    let proxy = endpoints(&server, "index.example").await;
+    let secrets = [LOGIN, ("cookie", "s=1"), ("x-anything", "1")];
+    for method in ["GET", "HEAD"] {
+        for (host, count) in [("files.example", 0), ("index.example", 3)] {
+            let path = format!("/pypi/files/{host}/a.whl");
+            assert_eq!(
+                proxy.send(request(method, &path, &secrets)).await.status(),
+                200
+            );
+            for seen in server.take() {
+                let sent = secrets
+                    .iter()
+                    .filter(|(name, _)| seen.header(name).is_some());
+                assert_eq!(sent.count(), count, "{method} {host}");
+            }
+        }
+    }
+    for (method, path, status) in [
+        ("DELETE", "/pypi/files/index.example/v2/a/manifests/1", 405),
+        ("DELETE", "/pypi/%2e%2e/v2/a/manifests/1", 400),
+        ("GET", "/hf/../v2/a/manifests/1", 400),
+    ] {
+        assert_eq!(
+            proxy.send(request(method, path, &[])).await.status(),
+            status
+        );
+    }
+    assert!(server.take().is_empty());
+}
+
+#[tokio::test]
+async fn public_hosts_get_no_login_that_was_meant_for_another() {
+    let server = RecordingRegistry::start(None, hello).await;
+    let token = format!("Basic {}", STANDARD.encode("me:hf_token"));
+    for (host, path, authorization, is_sent) in [
+        ("huggingface.co", "/hf/api/whoami", LOGIN.1, false),
+        ("huggingface.co", "/hf/api/whoami", "Bearer t", true),
+        ("huggingface.co", "/hf/api/whoami", &token, true),
+        ("pypi.org", "/pypi/simple/a/", LOGIN.1, false),
+        ("private.example", "/hf/api/whoami", LOGIN.1, true),
+        ("private.example", "/pypi/simple/a/", LOGIN.1, true),
+    ] {
+        let proxy = endpoints(&server, host).await;
+        proxy.get(path, &[(LOGIN.0, authorization)]).await;
+        assert_eq!(
+            server.one().header(LOGIN.0).is_some(),
+            is_sent,
+            "{host} {authorization}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn default_endpoints_yield_to_a_mirror_that_is_named() {
+    let server = RecordingRegistry::start(None, hello).await;
+    for (is_explicit, has_remote, way, host) in [
+        (true, true, "path", "default.example"),
+        (false, false, "path", "default.example"),
+        (false, true, "path", "registry.example"),
+        (false, false, "ns", "files.example"),
+        (false, false, "port", "files.example"),
+    ] {
+        let mut setup = endpoints_setup(&server, "default.example", is_explicit);
+        setup.settings.mirror.is_explicit = has_remote;
+        let mut proxy = setup.start().await;
+        if way == "port" {
+            proxy = proxy.mirror_of("http://files.example").await;
+        }
+        for path in ["/hf/api/a", "/pypi/simple/a/"] {
+            let query = if way == "ns" { "?ns=files.example" } else { "" };
+            proxy.get(&format!("{path}{query}"), &[LOGIN]).await;
+            assert_eq!(server.one().header("host"), Some(host), "{way} {path}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn web_pages_can_neither_use_the_agent_nor_run_from_it() {
+    let page = |seen: &SeenRequest| {
+        let headers = [
+            ("content-type", "text/html"),
+            ("access-control-allow-origin", "*"),
+        ];
+        ScriptedReply::Say(answer(seen, 200, &headers, b"<script></script>"))
+    };
+    let server = RecordingRegistry::start(None, page).await;
+    let proxy = endpoints(&server, "index.example").await;
+    for path in [
+        "/page.html",
+        "/hf/page.html",
+        "/pypi/files/files.example/page.html",
+    ] {
+        for site in ["cross-site", "same-site", "same-origin"] {
+            let (head, _) = proxy.get(path, &[("sec-fetch-site", site)]).await;
+            assert_eq!((head.status.as_u16(), server.take().len()), (403, 0));
+        }
+        let (head, _) = proxy.get(path, &[("sec-fetch-site", "none")]).await;
+        assert_eq!(head.status, 200);
+        assert_eq!(head.headers["content-security-policy"], "sandbox");
+        assert!(!head.headers.contains_key("access-control-allow-origin"));
+        server.take();
+    }
+    // A page that a browser loads through its proxy has its own origin.
+    let (head, _) = proxy
+        .get(
+            "http://registry.example/page.html",
+            &[("sec-fetch-site", "cross-site")],
+        )
+        .await;
+    assert!(head.status == 200 && !head.headers.contains_key("content-security-policy"));
+}
+
+#[tokio::test]
+async fn a_download_stays_at_its_commit_and_a_branch_is_never_stale() {
+    let version = Arc::new(AtomicU8::new(1));
+    let server = moving_hub(version.clone()).await;
+    let proxy = endpoints(&server, "hub.example").await;
+    let main = "/hf/o/m/resolve/main/w";
+    let [alice, bob] = ["alice", "bob"].map(|name| [("x-session-id", name)]);
+    let described = proxy.send(request("HEAD", main, &alice)).await;
+    let location = described.headers()["location"].to_str().unwrap();
+    let pinned = location.strip_prefix("http://localhost").unwrap();
+    for (at_hub, path, client, status, body) in [
+        (1, pinned, &[][..], 401, ""),
+        (2, pinned, &alice, 200, "1"),
+        (2, main, &alice, 200, "2"),
+        (3, main, &bob, 200, "3"),
+    ] {
+        version.store(at_hub, Ordering::SeqCst);
+        let (head, received) = proxy.get(path, client).await;
+        assert_eq!(
+            (head.status.as_u16(), &received[..]),
+            (status, body.as_bytes())
+        );
+    }
+    // An outage revives neither the version that bob saw replaced, nor a deleted file.
+    for (at_hub, client, status) in [
+        (9, alice, 503),
+        (9, bob, 200),
+        (0, alice, 404),
+        (9, bob, 503),
+    ] {
+        version.store(at_hub, Ordering::SeqCst);
+        assert_eq!(
+            proxy.send(request("HEAD", main, &client)).await.status(),
+            status
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_hub_path_with_dot_segments_joins_no_task() {
+    let (tag, bytes) = ("ab".repeat(32), vec![0; 100 * BLOB_LENGTH as usize]);
+    let file =
+        move |seen: &SeenRequest| ScriptedReply::Say(answer(seen, 200, &[("etag", &tag)], &bytes));
+    let server = RecordingRegistry::start(None, file).await;
+    let proxy = endpoints(&server, "hub.example").await;
+    for up in ["..", "%2E%2e"] {
+        let path = format!("/hf/alice/m/resolve/{up}/{up}/{up}/bob/m/resolve/main/w");
+        assert_eq!(proxy.send(request("GET", &path, &[])).await.status(), 200);
+    }
+    assert_eq!(proxy.opened(), 0);
+}
+
+#[tokio::test]
+async fn an_index_page_is_passed_on_before_it_has_ended() {
+    for (kind, start) in [
+        ("text/html", r#"<a href="/a.whl">a</a>"#),
+        ("application/json", r#"{"files":[{"url":"/a.whl"},"#),
+    ] {
+        let endless = move |seen: &SeenRequest| {
+            let headers = [("content-type", kind), ("content-length", "30000000")];
+            ScriptedReply::Hang(answer(seen, 200, &headers, start.as_bytes()))
+        };
+        let server = RecordingRegistry::start(None, endless).await;
+        let proxy = endpoints(&server, "index.example").await;
+        let mut page = proxy.send(request("GET", "/pypi/simple/a/", &[])).await;
+        let first = page.frame().await.unwrap().unwrap().into_data().unwrap();
+        let first = String::from_utf8_lossy(&first);
+        assert!(
+            first.contains("http://localhost/pypi/files/index.example/a.whl"),
+            "{first}"
+        );
+    }
+}

@@ -1,0 +1,193 @@
+//! The agent's own login: whom it serves, what it discloses, and how often it may fail.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, origin, reply, said, upstream};
+use darter_upstream::{BlobOrigin, MayLogIn, ProxyBody, Upstream, UpstreamError};
+use futures_util::future::join_all;
+use http::{Method, Request, Response};
+use hyper::body::Incoming;
+use tempfile::NamedTempFile;
+
+/// `robot:right`.
+const PASSWORD: &str = "Basic cm9ib3Q6cmlnaHQ=";
+
+/// A pull-through cache with one account, and an agent that logs in to it.
+struct GuardedCache {
+    server: ScriptedServer,
+    account: Arc<RobotAccount>,
+    file: NamedTempFile,
+    upstream: Upstream,
+}
+
+#[derive(Default)]
+struct RobotAccount {
+    failed_logins: AtomicUsize,
+    is_expired: AtomicBool,
+}
+
+impl RobotAccount {
+    /// The repository `closed` refuses even the right password.
+    fn answer(&self, seen: &SeenRequest, has_tokens: bool) -> Vec<u8> {
+        let sent = seen.header("authorization");
+        let is_valid = !self.is_expired.load(Ordering::SeqCst);
+        let is_right = is_valid && sent == Some(PASSWORD);
+        if sent.is_some_and(|it| it.starts_with("Basic")) && !is_right {
+            self.failed_logins.fetch_add(1, Ordering::SeqCst);
+        }
+        if seen.path.starts_with("/token") {
+            return reply(if is_right { 200 } else { 401 }, &[], br#"{"token":"t"}"#);
+        }
+        if (is_right || is_valid && sent == Some("Bearer t")) && !seen.path.contains("/closed/") {
+            let session = [("set-cookie", "s=1"), ("x-session", "1"), ("etag", "e")];
+            return reply(200, &session, b"content");
+        }
+        let challenge = match has_tokens {
+            true => format!(
+                "Bearer realm=\"http://{}/token\"",
+                seen.header("host").unwrap()
+            ),
+            false => "Basic realm=\"r\"".to_owned(),
+        };
+        reply(401, &[("www-authenticate", &challenge)], b"")
+    }
+}
+
+impl GuardedCache {
+    async fn start(has_tokens: bool, password: &str) -> Self {
+        let account = Arc::new(RobotAccount::default());
+        let shared = account.clone();
+        let server = ScriptedServer::start(move |seen| {
+            ScriptedReply::Say(said(seen, shared.answer(seen, has_tokens)))
+        })
+        .await;
+        let file = NamedTempFile::new().unwrap();
+        std::fs::write(&file, password).unwrap();
+        let mut upstream = Arc::into_inner(upstream().0).unwrap();
+        let via = server.url("/v2/hub").parse().unwrap();
+        upstream.add_login(&via, file.path().to_owned()).unwrap();
+        Self {
+            server,
+            account,
+            file,
+            upstream,
+        }
+    }
+
+    fn request(&self, repository: &str) -> http::request::Builder {
+        Request::get(
+            self.server
+                .url(&format!("/v2/hub/{repository}/manifests/1")),
+        )
+    }
+
+    async fn read(&self, repository: &str) -> Result<Response<Incoming>, UpstreamError> {
+        let request = self.request(repository).extension(MayLogIn);
+        let request = request.body(ProxyBody::empty()).unwrap();
+        self.upstream.send(request).await
+    }
+
+    async fn assert_refuses_many(&self) {
+        let names: Vec<String> = (0..20).map(|number| format!("app{number}")).collect();
+        for result in join_all(names.iter().map(|name| self.read(name))).await {
+            assert!(matches!(result, Err(UpstreamError::Login { .. })));
+        }
+    }
+
+    fn failed_logins(&self) -> usize {
+        self.account.failed_logins.load(Ordering::SeqCst)
+    }
+}
+
+#[tokio::test]
+async fn a_login_is_used_for_marked_reads_only() {
+    let cache = GuardedCache::start(false, "robot:right").await;
+    for (request, status) in [
+        (cache.request("a").extension(MayLogIn), 200),
+        (cache.request("a"), 401),
+        (cache.request("a").extension(MayLogIn).method("DELETE"), 401),
+        (cache.request("a").extension(MayLogIn).method("PUT"), 401),
+    ] {
+        let response = cache
+            .upstream
+            .send(request.body(ProxyBody::empty()).unwrap());
+        assert_eq!(response.await.unwrap().status(), status);
+    }
+}
+
+#[tokio::test]
+async fn a_redirect_from_another_host_gets_no_login_and_no_challenge() {
+    let cache = GuardedCache::start(false, "robot:right").await;
+    let blob = cache.server.url("/v2/hub/a/blobs/1");
+    let location = blob.clone();
+    let other = ScriptedServer::start(move |_| {
+        ScriptedReply::Say(reply(307, &[("location", &location)], b""))
+    })
+    .await;
+    for (url, status) in [(blob, 200), (other.url("/v2/a/blobs/1"), 401)] {
+        let origin = BlobOrigin {
+            may_log_in: Some(MayLogIn),
+            ..origin(&url, &[])
+        };
+        let probe = cache.upstream.follow(&Method::GET, &origin, None).await;
+        let response = probe.unwrap().response;
+        assert_eq!(response.status(), status);
+        assert!(!response.headers().contains_key("www-authenticate"));
+    }
+}
+
+#[tokio::test]
+async fn no_session_of_the_login_reaches_the_client() {
+    let cache = GuardedCache::start(true, "robot:right").await;
+    for _ in 0..2 {
+        let response = cache.read("a").await.unwrap();
+        let mut names: Vec<&str> = response.headers().keys().map(|it| it.as_str()).collect();
+        names.sort_unstable();
+        assert_eq!(names, ["content-length", "etag"]);
+    }
+}
+
+#[tokio::test]
+async fn a_wrong_password_rests_until_it_changes_or_time_passes() {
+    for has_tokens in [false, true] {
+        let cache = GuardedCache::start(has_tokens, "robot:wrong").await;
+        for expected in [2, 4] {
+            cache.assert_refuses_many().await;
+            cache.assert_refuses_many().await;
+            assert_eq!(cache.failed_logins(), expected);
+            tokio::time::pause();
+            tokio::time::advance(Duration::from_secs(300)).await;
+            tokio::time::resume();
+        }
+        cache.assert_refuses_many().await;
+        std::fs::write(&cache.file, "robot:right").unwrap();
+        assert_eq!(cache.read("a").await.unwrap().status(), 200);
+    }
+}
+
+#[tokio::test]
+async fn an_expired_password_rests_too() {
+    for has_tokens in [false, true] {
+        let cache = GuardedCache::start(has_tokens, "robot:right").await;
+        for name in ["app1", "app2"] {
+            cache.read(name).await.unwrap();
+        }
+        cache.account.is_expired.store(true, Ordering::SeqCst);
+        assert!(cache.read("app1").await.is_err());
+        cache.assert_refuses_many().await;
+        assert_eq!(cache.failed_logins(), 2);
+    }
+}
+
+#[tokio::test]
+async fn a_closed_repository_does_not_stop_the_login() {
+    for has_tokens in [false, true] {
+        let cache = GuardedCache::start(has_tokens, "robot:right").await;
+        for name in ["a", "b"] {
+            assert!(cache.read("closed").await.is_err());
+            assert_eq!(cache.read(name).await.unwrap().status(), 200);
+        }
+    }
+}
