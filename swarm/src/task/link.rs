@@ -439,10 +439,11 @@ impl Downloader {
         self.actions.push_back(Action::Report { home, request });
     }
 
-    /// The number of this task's open runs, plus one if it has requested a lease.
+    /// The number of this task's open runs, plus one if it has requested a lease. A run without a
+    /// response does not count, or a repository that hangs would hold up the node's other tasks.
     #[must_use]
     pub fn fetching(&self) -> usize {
-        self.origin.open()
+        self.origin.open() - self.origin.preparing()
             + usize::from(self.link.pulls.sent.is_some() && self.link.pulls.may_lease)
     }
 

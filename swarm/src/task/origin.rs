@@ -397,6 +397,13 @@ impl OriginRuns {
             .count()
     }
 
+    /// The number of such runs that the registry keeps waiting for a response.
+    pub(super) fn preparing(&self) -> usize {
+        let is_open = |run: &&Run| run.next + run.credit < run.pieces.end();
+        let open = self.runs.values().filter(is_open);
+        open.filter(|run| run.is_preparing()).count()
+    }
+
     /// Whether any fetched piece is still waiting for a neighbour to take it.
     pub(super) fn has_awaiting_upload(&self) -> bool {
         !self.awaiting_upload.is_empty()
@@ -565,6 +572,16 @@ mod tests {
                 .collect::<Vec<_>>(),
             [3, 5]
         );
+    }
+
+    #[test]
+    fn a_run_is_preparing_until_its_response_begins() {
+        let (mut origin, now) = (OriginRuns::default(), Instant::now());
+        origin.start_whole(8, now);
+        origin.record_preparing(RunId(1), now);
+        assert_eq!((origin.open(), origin.preparing()), (1, 1));
+        origin.progress(RunId(1), now);
+        assert_eq!((origin.open(), origin.preparing()), (1, 0));
     }
 
     #[test]
