@@ -52,7 +52,7 @@ impl AdmittedClients {
 
 /// The claims of a token.
 #[derive(Deserialize)]
-struct TokenClaims {
+struct TokenFacts {
     /// The expiry time, in seconds since 1970.
     exp: Option<u64>,
     /// The user.
@@ -66,7 +66,7 @@ fn authorization<'a>(headers: &'a HeaderMap, scheme: &str) -> Option<&'a str> {
 }
 
 /// Reads a client's token without verifying it. Most registries issue JSON web tokens (RFC 7519).
-fn claims(headers: &HeaderMap) -> Option<TokenClaims> {
+fn claims(headers: &HeaderMap) -> Option<TokenFacts> {
     let claims = authorization(headers, "bearer")?.split('.').nth(1)?;
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()
 }
