@@ -55,6 +55,7 @@ impl Pulls {
             blob,
             cached,
             source: None,
+            has_ranges: true,
             wrong: BTreeSet::new(),
         };
         let next = async |mut range: RefreshedRange| Ok(range.next().await?.map(|it| (it, range)));
@@ -83,6 +84,8 @@ struct RefreshedRange {
     cached: BlobStream,
     /// The rest of the range, from the first piece that was not fetched for this request.
     source: Option<RangeBody>,
+    /// Whether the source may serve ranges.
+    has_ranges: bool,
     wrong: BTreeSet<PieceIndex>,
 }
 
@@ -111,8 +114,15 @@ impl RefreshedRange {
         let is_fresh = !self.older.contains(piece) && received.is_some_and(|it| it.from_peers == 0);
         let mut source = match self.source.take() {
             Some(source) => source,
-            None if is_fresh => return Ok(cached),
-            None => self.fetch(rest.clone()).await?,
+            None if is_fresh || !self.has_ranges => return Ok(cached),
+            None => match self.fetch(rest.clone()).await {
+                // The client would otherwise get the whole file for each range.
+                Err(OriginError::NoRange) => {
+                    self.has_ranges = false;
+                    return Ok(cached);
+                }
+                source => source?,
+            },
         };
         let fresh = read_exactly(&mut source, cached.len()).await?;
         self.source = Some(source);
