@@ -62,6 +62,8 @@ pub enum DamageNotice {
     Served {
         /// The task.
         task: TaskId,
+        /// No such client has received the bytes from this offset on.
+        reach: u64,
     },
     /// To the homes of a task: must a client's request for the rest of it be refused?
     Resumes {

@@ -123,7 +123,8 @@ impl BlobProvider for Pulls {
     }
 
     fn report_damage(self: Arc<Self>, task: TaskId) -> BoxFuture<'static, ()> {
-        async move { Self::report_damage(&self, task).await }.boxed()
+        // A response that passes through withholds only its last chunk, of any size.
+        async move { Self::report_damage(&self, task, u64::MAX).await }.boxed()
     }
 
     fn names(&self) -> Option<&TaskNames> {

@@ -307,6 +307,12 @@ impl Store {
             && bytes.saturating_add(limits.min_free_bytes) <= free_bytes.saturating_add(held)
     }
 
+    /// Returns the cache directory.
+    #[must_use]
+    pub fn path(&self) -> &std::path::Path {
+        &self.context.settings.dir
+    }
+
     /// Returns whether readers wait until the whole blob has matched its digest.
     #[must_use]
     pub fn verifies_before_stream(&self) -> bool {

@@ -57,6 +57,9 @@ impl DamageRig {
                 ];
                 return ScriptedReply::Say(said(seen, reply(302, &headers, b"")));
             }
+            if seen.path == "/whole" {
+                return ScriptedReply::Say(said(seen, reply(200, &[("etag", "\"1\"")], &held)));
+            }
             let [damages, stalls] = flags.each_ref().map(|flag| flag.load(Ordering::SeqCst));
             let bytes = right(
                 seen,
@@ -139,6 +142,8 @@ async fn an_aborted_download_cannot_be_resumed_on_any_node() {
             assert!(!rig.resumes(at, &path, bytes.len()).await);
         }
     }
+    // No download of wrong bytes has reached the footer.
+    assert!(rig.resumes(0, MODEL, rig.good.len() - 22).await);
     let chunk = [("range", "bytes=5-"), ("user-agent", "containerd/v2.2.1")];
     assert!(rig.get(0, &rig.blob(), &chunk).await.whole().await == rig.good[5..]);
 }
@@ -193,6 +198,17 @@ async fn a_download_that_passed_through_cannot_be_resumed_either() {
             assert!(!rig.resumes(at, &path, 2 * DAMAGED_AT).await, "{path}");
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refusal_outlives_a_restart_and_names_the_remedy() {
+    let mut rig = DamageRig::start(1, 2 * MIB).await;
+    assert!(rig.get(0, MODEL, &[]).await.end().await.cut);
+    rig.heal();
+    rig.stage.restart_all(|_| {}).await;
+    let reply = rig.get(0, MODEL, &[("range", "bytes=9000-")]).await;
+    assert_eq!(reply.status, StatusCode::BAD_GATEWAY);
+    assert!(reply.header("x-error-message").contains("delete"));
 }
 
 /// A range around the damaged byte, in two pieces.
@@ -256,4 +272,11 @@ async fn no_cache_harms_neither_a_running_pull_nor_a_verified_blob() {
     let requests = rig.source.seen().len();
     assert!(rig.is_right(0, &path, &[NO_CACHE]).await);
     assert_eq!(rig.source.seen().len(), requests);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_cache_gets_the_cached_range_if_the_source_has_no_ranges() {
+    let rig = DamageRig::start(1, 2 * MIB).await;
+    rig.get(0, "/whole", &[FILE]).await.whole().await;
+    assert!(rig.is_right(0, "/whole", &[FILE, NO_CACHE]).await);
 }

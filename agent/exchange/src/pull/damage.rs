@@ -4,8 +4,9 @@
 //! The wrong pieces that `refresh` finds are reported to all members.
 
 use std::num::NonZeroUsize;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use darter_common::clock;
 use darter_common::lock::lock;
@@ -32,49 +33,100 @@ pub(super) const WRONG_PIECES_MAX: usize = 64;
 /// Members that are sent a notice at the same time.
 const CONCURRENT_NOTICES_MAX: usize = 128;
 
+/// The file in the cache directory that carries the damaged tasks over a restart. After its first
+/// line, each has a task, its reach, and the end of its refusal in seconds since 1970.
+const FILE_NAME: &str = "damaged";
+const FIRST_LINE: &str = "darter damaged 1";
+
 /// The damage that this node has seen or been told of.
 pub(super) struct DamageLog {
-    tasks: Mutex<LruCache<TaskId, Instant>>,
-    /// The time of the last refusal at each offset. A client that keeps retrying stays refused.
+    tasks: Mutex<LruCache<TaskId, DamageRecord>>,
+    /// The end of the refusal at each offset. A client that keeps retrying stays refused.
     offsets: Mutex<LruCache<(TaskId, u64), Instant>>,
+    /// Locked while the file is written.
+    path: Mutex<PathBuf>,
 }
 
-impl Default for DamageLog {
-    fn default() -> Self {
-        Self {
-            tasks: Mutex::new(LruCache::new(RECORDS_MAX)),
-            offsets: Mutex::new(LruCache::new(RECORDS_MAX)),
-        }
-    }
+#[derive(Clone, Copy)]
+struct DamageRecord {
+    /// The greatest offset at which a client with wrong bytes can resume.
+    reach: u64,
+    until: Instant,
 }
 
 impl DamageLog {
-    pub(super) fn record(&self, task: TaskId, now: Instant) {
-        lock(&self.tasks).put(task, now);
+    /// Reads the records of the previous run. A missing or unknown file has none.
+    pub(super) fn open(directory: &Path) -> Self {
+        let path = directory.join(FILE_NAME);
+        let text = std::fs::read_to_string(&path).unwrap_or_default();
+        let parse = |line: &str| {
+            let mut words = line.split(' ');
+            let (task, reach) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+            let end = Duration::from_secs(words.next()?.parse().ok()?);
+            let until = clock::now() + end.checked_sub(unix_time())?.min(REFUSAL_TTL);
+            Some((task, DamageRecord { reach, until }))
+        };
+        let (mut lines, mut tasks) = (text.lines(), LruCache::new(RECORDS_MAX));
+        if lines.next() == Some(FIRST_LINE) {
+            for (task, record) in lines.filter_map(parse) {
+                tasks.put(task, record);
+            }
+        }
+        Self {
+            tasks: Mutex::new(tasks),
+            offsets: Mutex::new(LruCache::new(RECORDS_MAX)),
+            path: Mutex::new(path),
+        }
+    }
+
+    pub(super) fn record(&self, task: TaskId, reach: u64, now: Instant) {
+        let mut tasks = lock(&self.tasks);
+        let earlier = tasks.get(&task).filter(|record| now < record.until);
+        let reach = earlier.map_or(reach, |record| record.reach.max(reach));
+        let until = now + REFUSAL_TTL;
+        tasks.put(task, DamageRecord { reach, until });
+    }
+
+    /// Writes the file. Blocking.
+    fn save(&self, now: Instant) -> std::io::Result<()> {
+        let path = lock(&self.path);
+        let line = |(task, record): (&TaskId, &DamageRecord)| {
+            let end = unix_time() + record.until.checked_duration_since(now)?;
+            Some(format!("{task} {} {}\n", record.reach, end.as_secs()))
+        };
+        let lines: String = lock(&self.tasks).iter().rev().filter_map(line).collect();
+        let new = path.with_extension("new");
+        std::fs::write(&new, format!("{FIRST_LINE}\n{lines}"))?;
+        std::fs::rename(new, &*path)
     }
 
     /// Returns whether a request for the rest of `task` is refused. A range without `offset` names
     /// its end, and may be the last chunk of a new download. It is refused only briefly.
     fn refuses(&self, task: TaskId, offset: Option<u64>, now: Instant) -> bool {
-        let damaged_at = lock(&self.tasks).get(&task).copied();
+        let record = lock(&self.tasks).get(&task).copied();
         let Some(offset) = offset else {
-            return damaged_at.is_some_and(|at| now < at + times::MEMORY);
+            return record.is_some_and(|it| now + REFUSAL_TTL < it.until + times::MEMORY);
         };
         let mut offsets = lock(&self.offsets);
-        let since = damaged_at.max(offsets.get(&(task, offset)).copied());
-        let is_refused = since.is_some_and(|at| now < at + REFUSAL_TTL);
+        let until = record.filter(|it| offset <= it.reach).map(|it| it.until);
+        let until = until.max(offsets.get(&(task, offset)).copied());
+        let is_refused = until.is_some_and(|until| now < until);
         if is_refused {
-            offsets.put((task, offset), now);
+            offsets.put((task, offset), now + REFUSAL_TTL);
         }
         is_refused
     }
 }
 
+fn unix_time() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
 impl Pulls {
-    /// Records that clients may have received wrong bytes of a task. Abort their responses only
-    /// afterwards, because they may resume at once on another node.
-    pub async fn report_damage(&self, task: TaskId) {
-        let notice = DamageNotice::Served { task };
+    /// Records that clients may have received wrong bytes of a task, and none from `reach` on. Abort
+    /// their responses only afterwards, because they may resume at once on another node.
+    pub async fn report_damage(&self, task: TaskId, reach: u64) {
+        let notice = DamageNotice::Served { task, reach };
         self.notify(&task, rendezvous::HOMES, notice).await;
     }
 
@@ -103,8 +155,13 @@ impl Pulls {
     /// Handles a notice, and returns the reply.
     pub(crate) async fn handle_damage(&self, notice: &DamageNotice) -> bool {
         match notice {
-            DamageNotice::Served { task } => {
-                self.damage.record(*task, clock::now());
+            DamageNotice::Served { task, reach } => {
+                let (damage, now) = (self.damage.clone(), clock::now());
+                damage.record(*task, *reach, now);
+                let saved = tokio::task::spawn_blocking(move || damage.save(now));
+                if let Ok(Ok(Err(error))) = tokio::time::timeout(times::SILENCE, saved).await {
+                    tracing::warn!(%task, %error, "the record of wrong bytes cannot be saved");
+                }
                 true
             }
             DamageNotice::Resumes { task, offset } => {
@@ -142,9 +199,10 @@ mod tests {
 
     #[test]
     fn a_refusal_ends_unless_its_client_keeps_trying() {
-        let (log, now) = (DamageLog::default(), Instant::now());
+        let (log, now) = (DamageLog::open(Path::new("/nonexistent")), Instant::now());
         let [task, other] = [1, 2].map(|byte| TaskId::file([byte; 32]));
-        log.record(task, now);
+        log.record(task, 9, now);
+        assert!(!log.refuses(task, Some(10), now));
         assert!(!log.refuses(other, Some(5), now));
         assert!(log.refuses(task, None, now));
         assert!(!log.refuses(task, None, now + times::MEMORY));

@@ -94,7 +94,7 @@ pub struct Pulls {
     pub(super) broadcast_lock: tokio::sync::Mutex<()>,
     /// Blobs that failed verification, with the proofs of their pieces.
     distrusted: Mutex<BTreeMap<TaskId, Vec<(PieceIndex, PieceProof)>>>,
-    pub(super) damage: DamageLog,
+    pub(super) damage: Arc<DamageLog>,
     /// Recently authorized clients, by repository.
     pub(super) admitted: AdmittedClients,
     pub(super) loops: TaskTracker,
@@ -176,12 +176,12 @@ impl Pulls {
     #[must_use]
     pub fn new(context: PullContext) -> Arc<Self> {
         Arc::new(Self {
+            damage: Arc::new(DamageLog::open(context.store.path())),
             context,
             pulls: Mutex::default(),
             start_lock: tokio::sync::Mutex::default(),
             broadcast_lock: tokio::sync::Mutex::default(),
             distrusted: Mutex::default(),
-            damage: DamageLog::default(),
             admitted: AdmittedClients::default(),
             loops: TaskTracker::new(),
             stopping: CancellationToken::new(),

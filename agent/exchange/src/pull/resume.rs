@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use darter_swarm::holdings::{QUARTERS_ALL, quarters};
 use darter_swarm::wire::DamageNotice;
 use darter_swarm::{rendezvous, times};
-use darter_tracker::TaskId;
+use darter_tracker::{Geometry, TaskId};
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use http::HeaderMap;
@@ -22,8 +22,11 @@ use http::header::{RANGE, USER_AGENT};
 use super::task::readers::TAIL_BYTES_MAX;
 use super::{BlobRequest, BlobStream, PullError, Pulls, tasks_of};
 
-/// The names of clients that verify every layer. Some read a layer in several open-ended ranges.
-const VERIFYING_CLIENTS: [&str; 8] = [
+/// The names of clients that verify what they download, or that seek in a file and keep nothing.
+/// Some read a layer in several open-ended ranges.
+const VERIFYING_CLIENTS: [&str; 10] = [
+    "Debian APT-",
+    "Lavf/",
     "containerd/",
     "docker/",
     "buildkit/",
@@ -34,9 +37,19 @@ const VERIFYING_CLIENTS: [&str; 8] = [
     "ollama/",
 ];
 
-/// The bytes that wait for the check. One is sent every [`times::GONE`], which keeps a client from
-/// timing out for over two hours. The last one waits regardless.
-const WITHHELD_BYTES: u64 = 4096;
+/// The last bytes of a resumption, which wait for the check. They cover the footers of zip and
+/// Parquet files, so a reader of those is not mistaken for a client with wrong bytes.
+const WITHHELD_BYTES: u64 = 128 << 10;
+
+/// The bytes before those. One is sent every [`times::GONE`] during the check, which keeps a client
+/// from timing out for over two hours.
+const TRICKLED_BYTES: u64 = 4096;
+
+/// Returns the offset up to which a download of an unverified blob can get.
+pub(super) fn reach(geometry: &Geometry) -> u64 {
+    let resumed = geometry.length().saturating_sub(WITHHELD_BYTES);
+    resumed.max(geometry.offset(geometry.last()))
+}
 
 /// A request for the rest of a file, from a client that may not verify the result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,7 +116,8 @@ impl Pulls {
         let was_served = self.may_have_served(&request);
         let tail = ResumedTail {
             bytes: Some(self.open_reporting(request.clone(), in_parts).await?),
-            free_bytes: (request.length - request.range.start).saturating_sub(WITHHELD_BYTES),
+            free_bytes: (request.length - request.range.start)
+                .saturating_sub(WITHHELD_BYTES + TRICKLED_BYTES),
             withheld: BytesMut::new(),
             check: self
                 .clone()
@@ -120,16 +134,20 @@ impl Pulls {
         in_parts: bool,
     ) -> Result<BlobStream, PullError> {
         let (pulls, task) = (self.clone(), request.task);
+        let may_split = in_parts || self.can_split(&request);
+        let bytes = self.open_unchecked(request, in_parts).await?;
+        // Parts withhold only their last chunk.
+        let stored = self.context.store.look(&task).filter(|_| !may_split);
+        let reach = stored.map_or(u64::MAX, |(geometry, _)| reach(&geometry));
         let report = move |error: PullError| {
             let pulls = pulls.clone();
             Box::pin(async move {
                 if matches!(error, PullError::Poisoned | PullError::Damaged) {
-                    pulls.report_damage(task).await;
+                    pulls.report_damage(task, reach).await;
                 }
                 Err(error)
             })
         };
-        let bytes = self.open_unchecked(request, in_parts).await?;
         Ok(bytes.or_else(report).boxed())
     }
 
@@ -201,7 +219,7 @@ impl ResumedTail {
         while !self.withheld.is_empty() {
             match tokio::time::timeout(times::GONE, &mut self.check).await {
                 Ok(checked) => return checked.map(|()| Some(self.withheld.split().freeze())),
-                Err(_) if self.withheld.len() > 1 => {
+                Err(_) if self.withheld.len() as u64 > WITHHELD_BYTES => {
                     return Ok(Some(self.withheld.split_to(1).freeze()));
                 }
                 Err(_) => {}
@@ -239,13 +257,18 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_check_lets_out_all_bytes_but_the_last() {
+    async fn a_slow_check_lets_out_single_bytes_but_not_the_end() {
         let check = async {
             tokio::time::sleep(times::WORK_MAX).await;
             Err(PullError::Poisoned)
         };
         let mut tail = ResumedTail {
-            bytes: Some(stream::iter([Ok(Bytes::from("abcde"))]).boxed()),
+            bytes: Some(
+                stream::iter([Ok(Bytes::from(
+                    [&b"abcd"[..], &[0; WITHHELD_BYTES as usize]].concat(),
+                ))])
+                .boxed(),
+            ),
             free_bytes: 2,
             withheld: BytesMut::new(),
             check: check.boxed(),

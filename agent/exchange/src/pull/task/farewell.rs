@@ -10,6 +10,7 @@ use super::{NodeStep, PullIo};
 use crate::pull::PullError;
 use crate::pull::account::{ReceivedBytes, RegistryReason};
 use crate::pull::live::PullSnapshot;
+use crate::pull::resume;
 
 impl PullIo {
     /// Announces this node's progress to the cluster.
@@ -127,10 +128,11 @@ impl PullIo {
         };
         if *outcome == Err(PullError::Poisoned) {
             let (pulls, task) = (self.entry.pulls.clone(), self.id().task);
-            pulls.damage.record(task, step.now);
+            let reach = resume::reach(self.shared().blob.geometry());
+            pulls.damage.record(task, reach, step.now);
             pulls.distrust(&self.shared().blob);
             // A client whose connection broke earlier has no response that would report this.
-            let report = async move { pulls.report_damage(task).await };
+            let report = async move { pulls.report_damage(task, reach).await };
             self.entry.pulls.loops.spawn(report);
         }
         step.node
