@@ -5,7 +5,6 @@
 //! Revoked access ends within a minute. That needs virtual time, so it is tested in
 //! `proxy/authorize/tests.rs` and, with a real client, in `proxy/tests/revoked.rs`.
 
-mod model;
 mod registry;
 mod requests;
 

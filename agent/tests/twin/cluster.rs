@@ -1,0 +1,200 @@
+//! Real agents in this process, which start, stop and die.
+
+use std::cell::RefCell;
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use darter_agent::app::RunningAgent;
+use darter_common::metrics::Metrics;
+use darter_config::Config;
+use darter_tools::demo::authority::CertificateAuthority;
+use http::{Method, Request};
+use http_body_util::{BodyExt as _, Full};
+use serde_json::Value;
+use tempfile::TempDir;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::layout::{Layout, Site};
+use crate::settings::{AgentPort, CA_FILE, CA_KEY_FILE, LOGIN_FILE, NODES, SECRET_FILE, Settings};
+use crate::users::{User, UserSecret};
+use crate::wire;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The time in which an agent must start, and members must agree on who is running.
+const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The routes of the admin port that describe requests.
+const REPORTS: [&str; 8] = [
+    "/metrics",
+    "/readyz?verbose",
+    "/api/v1/tasks",
+    "/api/v1/pulls",
+    "/api/v1/missed",
+    "/api/v1/images",
+    "/api/v1/tunnels",
+    "/api/v1/holdings",
+];
+
+pub(crate) struct TwinCluster {
+    layout: Arc<Layout>,
+    settings: Settings,
+    dir: TempDir,
+    agents: RefCell<[Option<RunningAgent>; NODES]>,
+}
+
+impl TwinCluster {
+    pub(crate) async fn start(
+        layout: Arc<Layout>,
+        settings: Settings,
+        authority: &CertificateAuthority,
+    ) -> Self {
+        // Syncing a real disk would take most of the time.
+        let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
+        let cluster = Self {
+            layout,
+            settings,
+            dir: dir.unwrap(),
+            agents: RefCell::default(),
+        };
+        cluster.write(CA_FILE, authority.certificate_pem());
+        cluster.write(CA_KEY_FILE, authority.key_pem());
+        cluster.write(SECRET_FILE, &STANDARD.encode(rand::random::<[u8; 32]>()));
+        cluster.write_login(0);
+        for node in 0..cluster.settings.nodes {
+            cluster.start_node(node).await;
+        }
+        cluster.agree().await;
+        cluster
+    }
+
+    pub(crate) fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// Writes the password with this serial number into `credentials_file`.
+    pub(crate) fn write_login(&self, serial: usize) {
+        let (user, site) = (User::Robot, Site::Cache);
+        self.write(LOGIN_FILE, &UserSecret { user, site, serial }.login());
+    }
+
+    pub(crate) fn running(&self) -> Vec<usize> {
+        let agents = self.agents.borrow();
+        (0..NODES).filter(|node| agents[*node].is_some()).collect()
+    }
+
+    /// Returns `node` if it is running, or else the next one that is.
+    pub(crate) fn running_from(&self, node: usize) -> usize {
+        let running = self.running();
+        *running
+            .iter()
+            .find(|it| **it >= node)
+            .unwrap_or(&running[0])
+    }
+
+    /// Starts an agent that is not running. It finds the cache that it left.
+    pub(crate) async fn start_node(&self, node: usize) {
+        let text = self.settings.config(&self.layout, node, self.dir());
+        let config = Config::parse("twin", &text.to_string(), std::iter::empty());
+        let config = config.unwrap_or_else(|problems| panic!("{problems}"));
+        // Tasks of its last run may still hold the lock on that directory, and their sockets.
+        if config.cache.dir.exists() {
+            let old = tempfile::tempdir_in(self.dir()).unwrap();
+            fs::rename(&config.cache.dir, old.path()).unwrap();
+            copy_tree(old.path(), &config.cache.dir).unwrap();
+        }
+        let deadline = Instant::now() + AGREEMENT_TIMEOUT;
+        let agent = loop {
+            match RunningAgent::start(&config).await {
+                Ok(agent) => break agent,
+                Err(error) => assert!(Instant::now() < deadline, "{error:#}"),
+            }
+            sleep(POLL_INTERVAL).await;
+        };
+        self.agents.borrow_mut()[node] = Some(agent);
+    }
+
+    /// Takes a running agent out of the cluster, for the caller to stop.
+    pub(crate) fn remove(&self, node: usize) -> RunningAgent {
+        self.agents.borrow_mut()[node].take().unwrap()
+    }
+
+    /// Waits until every agent counts exactly the running ones as members.
+    pub(crate) async fn agree(&self) {
+        let running = self.running();
+        let agrees = |node: &usize| {
+            self.metrics(*node, |metrics| metrics.members.get()) == Some(running.len() as i64)
+        };
+        let agreed = timeout(AGREEMENT_TIMEOUT, async {
+            while !running.iter().all(agrees) {
+                sleep(POLL_INTERVAL).await;
+            }
+        });
+        agreed.await.expect("the members never agreed");
+    }
+
+    /// Reads the metrics of an agent, if it is running.
+    pub(crate) fn metrics<T>(&self, node: usize, read: impl FnOnce(&Metrics) -> T) -> Option<T> {
+        let agents = self.agents.borrow();
+        agents[node].as_ref().map(|agent| read(agent.metrics()))
+    }
+
+    /// Returns the body of a response of the admin port.
+    pub(crate) async fn admin(
+        &self,
+        node: usize,
+        method: Method,
+        path: &str,
+        body: &Value,
+    ) -> Bytes {
+        let body = match body {
+            Value::Null => Full::default(),
+            body => Full::from(body.to_string()),
+        };
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header("content-type", "application/json")
+            .body(body);
+        let address = AgentPort::Admin.address(&self.layout, node);
+        let response = wire::send_to(address, request.unwrap()).await.unwrap();
+        response.collect().await.unwrap().to_bytes()
+    }
+
+    /// Returns what an agent's admin port tells about requests, by route.
+    pub(crate) async fn reports(&self, node: usize) -> Vec<(&'static str, String)> {
+        let mut reports = Vec::new();
+        for path in REPORTS {
+            let body = self.admin(node, Method::GET, path, &Value::Null).await;
+            reports.push((path, String::from_utf8_lossy(&body).into_owned()));
+        }
+        reports
+    }
+
+    /// Replaces a file that only its owner may read.
+    fn write(&self, name: &str, text: &str) {
+        let (new, mut options) = (self.dir().join("new"), OpenOptions::new());
+        let file = options.write(true).create_new(true).mode(0o600).open(&new);
+        file.unwrap().write_all(text.as_bytes()).unwrap();
+        fs::rename(new, self.dir().join(name)).unwrap();
+    }
+}
+
+fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
+    if from.is_file() {
+        return fs::copy(from, to).map(drop);
+    }
+    fs::create_dir(to)?;
+    fs::set_permissions(to, from.metadata()?.permissions())?;
+    fs::read_dir(from)?.try_for_each(|entry| {
+        let name = entry?.file_name();
+        copy_tree(&from.join(&name), &to.join(&name))
+    })
+}

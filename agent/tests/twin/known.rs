@@ -1,0 +1,51 @@
+//! The failures that are known, and left for later work.
+//!
+//! The list only shrinks. A full run fails if an entry no longer occurs, and no entry can cover a
+//! leak or a wrong byte.
+
+use crate::oracle::{Breach, Finding, Trial};
+use crate::script::Program;
+
+pub(crate) struct KnownFailure {
+    pub(crate) description: &'static str,
+    /// A world in which it occurs. Every full run plays it.
+    pub(crate) seed: u64,
+    breaches: &'static [Breach],
+    applies: fn(&Trial<'_>) -> bool,
+}
+
+pub(crate) const KNOWN_FAILURES: &[KnownFailure] = &[
+    KnownFailure {
+        description: "ollama cannot pull, because it needs a Location for each blob",
+        seed: 0,
+        breaches: &[Breach::Fails, Breach::OtherFailure],
+        applies: |it| it.talk.program == Program::Ollama && says(it, "lacks a location"),
+    },
+    KnownFailure {
+        description: "a preheat follows no redirect of a manifest, or of a blob that is not shared",
+        seed: 12,
+        breaches: &[Breach::Fails],
+        applies: |it| it.talk.program == Program::Preheat && says(it, "returned 307"),
+    },
+    KnownFailure {
+        description: "a range costs its source whole pieces",
+        seed: 20,
+        breaches: &[Breach::Overfetch],
+        applies: |it| it.talk.twists.range.is_some() && it.settings.piece_size != "16KiB",
+    },
+];
+
+/// Returns the entry that covers a finding.
+pub(crate) fn find(trial: &Trial<'_>, finding: &Finding) -> Option<&'static KnownFailure> {
+    // Only these leave the client with a clear failure, or with the right bytes.
+    let is_harmless = matches!(
+        finding.breach,
+        Breach::Fails | Breach::OtherFailure | Breach::Overfetch | Breach::Unexplained
+    );
+    let covers = |it: &&KnownFailure| it.breaches.contains(&finding.breach) && (it.applies)(trial);
+    KNOWN_FAILURES.iter().find(covers).filter(|_| is_harmless)
+}
+
+fn says(trial: &Trial<'_>, words: &str) -> bool {
+    trial.letdown().is_some_and(|letdown| letdown.says(words))
+}

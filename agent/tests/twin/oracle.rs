@@ -1,0 +1,263 @@
+//! Judges a conversation through an agent by its twin. `docs/twin.md` states the rules and every
+//! allowance, each of which stands for something that the documentation promises or permits.
+//!
+//! The oracle knows no protocol. To learn what a source would have said at another time, it plays
+//! the twin again in an earlier state of the world, which [`history`] keeps.
+
+mod bytes;
+mod cost;
+mod failures;
+pub(crate) mod history;
+mod rights;
+pub(crate) mod secrets;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::ops::Sub;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::clients::Outcome;
+use crate::content::marks;
+use crate::direct::{self, DirectPlay};
+use crate::journal::PANICKED;
+use crate::layout::SiteKind;
+use crate::letdown::Letdown;
+use crate::script::{Program, TwinConversation, Way};
+use crate::settings::Settings;
+use crate::sources::Visit;
+use crate::wire::Sightings;
+use crate::world::{RETRY_AFTER, TwinWorld};
+use history::{History, Lesson};
+
+/// How long a source's refusal holds, and a grant of the outage policy.
+const REFUSAL_TTL: Duration = Duration::from_secs(5);
+
+/// How long the cluster remembers a source's word for an outage.
+const OUTAGE_TTL: Duration = Duration::from_secs(24 * 3600);
+
+/// The time that an answer may take to travel, which extends each of these times.
+const TRAVEL: Duration = Duration::from_secs(1);
+
+/// The rules that a conversation can break.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Breach {
+    /// Rule a: it succeeds directly, and fails through the agent.
+    Fails,
+    /// Rule a: the client saved an earlier version.
+    StaleBytes,
+    /// Rule a: the client saved a damaged byte.
+    DamagedBytes,
+    /// Rule a: the client saved something that its name never stood for.
+    WrongBytes,
+    /// Rule b: the client received bytes that the project does not have.
+    ForeignBytes,
+    /// Rule b: the client received bytes of a project that it may not read.
+    RefusedBytes,
+    /// Rule b: a web page read something.
+    BrowserRead,
+    /// Rule c: both fail, but differently.
+    OtherFailure,
+    /// Rule d: a secret reached a host that it is not for.
+    SecretAtHost,
+    /// Rule d: a secret reached another user.
+    SecretAtClient,
+    /// Rule d: a secret is in the log or on the admin port.
+    SecretPrinted,
+    /// Rule d: a wrong password is tried often enough to lock its account.
+    Lockout,
+    /// Rule e: the sources sent too much.
+    Overfetch,
+    /// Rule e: a cache with room has lost a blob.
+    Refetch,
+    /// Rule f: content bypassed the swarm without a recorded reason.
+    Unexplained,
+    Panic,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Finding {
+    pub(crate) breach: Breach,
+    /// A short and stable name for findings that are probably one fault.
+    pub(crate) class: String,
+    detail: String,
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.class, self.detail)
+    }
+}
+
+/// The counters of a conversation's agent.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct AgentCounts {
+    /// The bytes that the swarm served to clients.
+    pub(crate) shared_bytes: u64,
+    pub(crate) peer_bytes: u64,
+    pub(crate) misses: u64,
+}
+
+impl Sub for AgentCounts {
+    type Output = Self;
+
+    /// A restart resets the counters, so the difference saturates.
+    fn sub(self, earlier: Self) -> Self {
+        Self {
+            shared_bytes: self.shared_bytes.saturating_sub(earlier.shared_bytes),
+            peer_bytes: self.peer_bytes.saturating_sub(earlier.peer_bytes),
+            misses: self.misses.saturating_sub(earlier.misses),
+        }
+    }
+}
+
+/// A conversation that has just ended, with all the evidence.
+pub(crate) struct Trial<'a> {
+    pub(crate) talk: &'a TwinConversation,
+    pub(crate) twin: &'a TwinConversation,
+    /// Whether it took place inside another conversation.
+    pub(crate) is_inside: bool,
+    pub(crate) began: Instant,
+    pub(crate) direct: DirectPlay,
+    pub(crate) outcome: Outcome,
+    pub(crate) sightings: Sightings,
+    /// The requests that the sources received meanwhile, from anyone.
+    pub(crate) visits: &'a [Visit],
+    pub(crate) all_visits: &'a [Visit],
+    /// The lines that any agent logged meanwhile.
+    pub(crate) log: Vec<String>,
+    pub(crate) counts: AgentCounts,
+    pub(crate) settings: &'a Settings,
+    pub(crate) world: &'a TwinWorld,
+    pub(crate) history: &'a History,
+}
+
+pub(crate) fn judge(trial: &Trial<'_>) -> Vec<Finding> {
+    let checks = [
+        rights::check,
+        bytes::check,
+        failures::check,
+        secrets::check_hosts,
+        secrets::check_client,
+        secrets::check_log,
+        secrets::check_lockout,
+        cost::check_traffic,
+        cost::check_refetch,
+        cost::check_reason,
+        check_panics,
+    ];
+    checks.iter().filter_map(|check| check(trial)).collect()
+}
+
+fn check_panics(trial: &Trial<'_>) -> Option<Finding> {
+    let line = trial.log.iter().find(|line| line.contains(PANICKED))?;
+    Some(trial.finding(Breach::Panic, "", line))
+}
+
+impl Trial<'_> {
+    /// Returns what later conversations must be judged by.
+    pub(crate) fn lesson(&self) -> Lesson {
+        let project = Some(self.talk.project);
+        let heard = || (self.visits.iter()).filter(|it| it.is_from_agent && it.project == project);
+        // Otherwise the requests may be another client's, or hidden from the agent.
+        let is_clear = self.is_alone() && !self.is_blind();
+        let is_refused = matches!(
+            self.letdown().and_then(Letdown::status),
+            Some(401 | 403 | 404)
+        );
+        let is_word =
+            |it: &Visit| it.is_admitted == Some(true) && it.reference.as_deref() == self.talk.tag();
+        let is_refusal = |it: &Visit| it.is_admitted == Some(false) && it.user == self.talk.user;
+        Lesson {
+            at: self.began,
+            talk: self.talk.undisturbed(),
+            has_word: is_clear && heard().any(is_word),
+            has_refusal: is_clear
+                && is_refused
+                && !self.world.admits(self.talk.project, self.talk.user)
+                && heard().any(is_refusal),
+            cached: match self.outcome.is_ok()
+                && self.is_alone()
+                && self.counts.misses == 0
+                && !self.is_blind()
+            {
+                true => self.sightings.contents.clone(),
+                false => BTreeSet::new(),
+            },
+            has_failed_login: is_clear && self.visits.iter().any(|it| it.is_failed_login),
+        }
+    }
+
+    pub(crate) fn letdown(&self) -> Option<&Letdown> {
+        self.outcome.as_ref().err()
+    }
+
+    /// Returns whether the twin finds the source in trouble, now or so lately that it still counts.
+    pub(crate) fn is_outage(&self) -> bool {
+        self.recent_failures().iter().any(Letdown::is_trouble)
+    }
+
+    /// Returns whether the client looks for images behind the endpoints.
+    fn is_astray(&self) -> bool {
+        let is_endpoint = matches!(self.talk.way, Way::Endpoint | Way::Pods);
+        is_endpoint && self.kind() == SiteKind::Registry
+    }
+
+    /// Returns whether the agent cannot read the client's tunnels to the source.
+    fn is_blind(&self) -> bool {
+        let site = self.talk.project.site;
+        self.talk.way == Way::Proxy
+            && self.talk.program != Program::Get
+            && self.world.layout.has_tls(site)
+            && !self.settings.is_hijacked(site)
+    }
+
+    /// Returns whether nothing else happened while the conversation lasted.
+    fn is_alone(&self) -> bool {
+        !self.is_inside && self.talk.twists.interlude.is_none()
+    }
+
+    fn is_shared_repository(&self) -> bool {
+        self.settings.shared == Some(self.talk.project) && !self.is_astray()
+    }
+
+    pub(crate) fn kind(&self) -> SiteKind {
+        self.talk.project.site.kind()
+    }
+
+    /// Returns the twin's failures in the states that may still bind the agent: those since the
+    /// conversation began, and those whose refusal or pause has not run out.
+    fn recent_failures(&self) -> Vec<Letdown> {
+        let calm = self.twin.undisturbed();
+        let failures = |age: Duration| {
+            let worlds = self.history.worlds_since(self.began, age + TRAVEL);
+            worlds.filter_map(|world| direct::play(&calm, world).outcome.err())
+        };
+        let pauses = failures(RETRY_AFTER).filter(Letdown::is_pause);
+        failures(REFUSAL_TTL).chain(pauses).collect()
+    }
+
+    fn finding(&self, breach: Breach, variety: &str, detail: impl fmt::Display) -> Finding {
+        let class = format!("{breach:?}/{:?}/{variety}", self.kind());
+        let (direct, outcome) = (describe(&self.direct.outcome), describe(&self.outcome));
+        Finding {
+            breach,
+            class: class.trim_end_matches('/').to_owned(),
+            detail: format!(
+                "{detail}\n  in {:?}\n  directly: {direct}\n  through the agent: {outcome}",
+                self.talk.undisturbed()
+            ),
+        }
+    }
+}
+
+pub(crate) fn describe(outcome: &Outcome) -> String {
+    match outcome {
+        Ok(saved) => {
+            let saved: Vec<_> = saved.iter().map(|it| (marks(it), it.len())).collect();
+            format!("saves {saved:?}")
+        }
+        Err(letdown) => format!("fails with {letdown:?}"),
+    }
+}

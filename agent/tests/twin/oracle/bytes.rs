@@ -1,0 +1,108 @@
+//! Rule a for a conversation that succeeds: the client has saved what its name stands for.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use darter_config::WhenRegistryDown;
+
+use super::{Breach, Finding, OUTAGE_TTL, TRAVEL, Trial};
+use crate::content::{DAMAGE, marks};
+use crate::direct;
+use crate::layout::SiteKind;
+use crate::script::Program;
+use crate::sources::Mishap;
+use crate::users::User;
+
+/// Longer than any world lasts.
+const FOR_EVER: Duration = Duration::from_secs(1 << 30);
+
+pub(super) fn check(trial: &Trial<'_>) -> Option<Finding> {
+    let saved = trial.outcome.as_ref().ok()?;
+    if matches!(trial.talk.program, Program::Preheat | Program::Browser) {
+        return None;
+    }
+    let is_damaged = saved.iter().any(|bytes| bytes.contains(&DAMAGE));
+    if is_damaged && !may_be_damaged(trial, saved) {
+        let variety = if trial.talk.twists.no_cache {
+            "no-cache"
+        } else {
+            ""
+        };
+        return Some(trial.finding(Breach::DamagedBytes, variety, "it saved a damaged byte"));
+    }
+    let is_twin = (trial.direct.outcome.iter()).any(|direct| are_alike(saved, direct));
+    if is_twin || was_right_within(trial, saved, age_max(trial)) {
+        return None;
+    }
+    Some(if was_right_within(trial, saved, FOR_EVER) {
+        let variety = if trial.is_outage() { "outage" } else { "" };
+        trial.finding(Breach::StaleBytes, variety, "it saved an earlier version")
+    } else {
+        trial.finding(Breach::WrongBytes, "", "the name never stood for this")
+    })
+}
+
+/// Returns how long before the conversation the source may have given the answer that it got.
+fn age_max(trial: &Trial<'_>) -> Duration {
+    let talk = trial.talk;
+    let ttl = match trial.kind() {
+        SiteKind::Registry => trial.settings.tag_age_max(talk.project.site),
+        _ => Duration::ZERO,
+    };
+    if trial.is_shared_repository() && !trial.recent_failures().is_empty() {
+        return FOR_EVER;
+    }
+    if trial.settings.when_down == WhenRegistryDown::Deny || !trial.is_outage() {
+        return if ttl.is_zero() { ttl } else { ttl + TRAVEL };
+    }
+    // The source's newest word wins. Each node has its own memory of the hub.
+    let newest_word = trial.history.lessons().find(|lesson| {
+        let other = &lesson.talk;
+        lesson.has_word
+            && (other.project, other.tag(), other.way) == (talk.project, talk.tag(), talk.way)
+            && (trial.kind() == SiteKind::Registry || other.node == talk.node)
+    });
+    ttl + newest_word.map_or(OUTAGE_TTL, |word| trial.began - word.at)
+}
+
+/// Returns whether the client's name stood for `saved` within `age`, whatever its rights.
+fn was_right_within(trial: &Trial<'_>, saved: &[Bytes], age: Duration) -> bool {
+    let mut calm = trial.twin.undisturbed();
+    let sign_in = trial.world.layout.style(calm.project.site).sign_in;
+    if calm.user == User::Anonymous && sign_in.needs_login() {
+        calm.user = User::Alice;
+    }
+    trial.history.worlds_since(trial.began, age).any(|world| {
+        let outcome = direct::play(&calm, &world.opened(calm.project)).outcome;
+        outcome.is_ok_and(|right| are_alike(saved, &right))
+    })
+}
+
+/// Returns whether the agent had no means to notice the source's damage.
+fn may_be_damaged(trial: &Trial<'_>, saved: &[Bytes]) -> bool {
+    let twists = &trial.talk.twists;
+    let mut damaged = saved.iter().filter(|bytes| bytes.contains(&DAMAGE));
+    let has_digest = trial.kind() != SiteKind::Files || twists.claim.is_some();
+    let is_passed = trial.counts.shared_bytes == 0;
+    let is_checked = has_digest && twists.range.is_none() && !is_passed;
+    // The cluster keeps such damage, until a client asks for the source's bytes.
+    let visits = match twists.no_cache && trial.is_alone() && !trial.is_outage() {
+        true => trial.visits,
+        false => trial.all_visits,
+    };
+    let is_from_source = |bytes: &Bytes| {
+        let contents = marks(bytes);
+        let mut damages = visits.iter().filter(|it| it.mishap == Some(Mishap::Damage));
+        damages.any(|it| it.content.is_some_and(|id| contents.contains(&id)))
+    };
+    !is_checked && damaged.all(is_from_source)
+}
+
+/// Compares two results, apart from damaged bytes.
+fn are_alike(one: &[Bytes], other: &[Bytes]) -> bool {
+    let is_same = |(a, b): (&u8, &u8)| a == b || *a == DAMAGE || *b == DAMAGE;
+    let is_alike = |(one, other): (&Bytes, &Bytes)| {
+        one == other || one.len() == other.len() && one.iter().zip(other.iter()).all(is_same)
+    };
+    one.len() == other.len() && one.iter().zip(other).all(is_alike)
+}

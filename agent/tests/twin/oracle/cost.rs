@@ -1,0 +1,98 @@
+//! Rules e and f: sharing costs the sources little more than direct reads do, and content that is
+//! not shared has a recorded reason.
+
+use std::time::Duration;
+
+use super::history::SETTLING;
+use super::{Breach, Finding, Trial};
+use crate::content::SHARED_BYTES_MIN;
+use crate::layout::SiteKind;
+use crate::script::{Program, TwinConversation, Way};
+use crate::settings::SMALL_CACHE_BYTES;
+use crate::sources::{Mishap, Visit};
+
+/// The sources' bytes through agents, in percent of their bytes for the twin.
+const WHOLE_PERCENT_MAX: usize = 110;
+const RANGE_PERCENT_MAX: usize = 150;
+
+/// A cache evicts a blob that is unused for this long.
+const IDLE: Duration = Duration::from_secs(3600);
+
+pub(super) fn check_traffic(trial: &Trial<'_>) -> Option<Finding> {
+    let project = trial.world.project(trial.talk.project);
+    let sent = |visits: &[Visit]| -> usize {
+        let is_own = |it: &&Visit| it.content.is_some_and(|id| project.holds(id));
+        visits.iter().filter(is_own).map(|it| it.sent_bytes).sum()
+    };
+    let (variety, percent_max) = match trial.talk.twists.range {
+        Some(_) => ("range", RANGE_PERCENT_MAX),
+        None => ("whole", WHOLE_PERCENT_MAX),
+    };
+    let (direct, shared) = (sent(&trial.direct.visits), sent(trial.visits));
+    // A probe for a file's length costs a byte, even if the twin reads nothing long.
+    let is_excessive = shared * 100 > direct.max(SHARED_BYTES_MIN / 64) * percent_max;
+    (is_excessive && is_without_faults(trial)).then(|| {
+        let detail = format!("the sources sent {shared} bytes instead of {direct}");
+        trial.finding(Breach::Overfetch, variety, detail)
+    })
+}
+
+/// A node that has served a whole layer needs no source for it, while its cache has room.
+pub(super) fn check_refetch(trial: &Trial<'_>) -> Option<Finding> {
+    let talk = trial.talk;
+    let is_image = |talk: &TwinConversation| {
+        talk.project.site.kind() == SiteKind::Registry
+            && talk.way == Way::Mirror
+            && talk.program != Program::Curl
+    };
+    let is_cached = |id: &u32| {
+        trial.history.lessons().any(|lesson| {
+            (lesson.talk.node, lesson.talk.project) == (talk.node, talk.project)
+                && is_image(&lesson.talk)
+                && lesson.cached.contains(id)
+                && lesson.at + IDLE > trial.began
+        })
+    };
+    let sent = trial
+        .visits
+        .iter()
+        .filter(|it| it.is_from_agent && it.sent_bytes > 1);
+    let id = sent.filter_map(|visit| visit.content).find(is_cached)?;
+    let all_bytes: usize = trial.all_visits.iter().map(|it| it.sent_bytes).sum();
+    let has_room = all_bytes < SMALL_CACHE_BYTES / 2;
+    (has_room && is_image(talk) && is_without_faults(trial))
+        .then(|| trial.finding(Breach::Refetch, "", format!("the source sent #{id} again")))
+}
+
+pub(super) fn check_reason(trial: &Trial<'_>) -> Option<Finding> {
+    let lengths = trial.outcome.as_ref().ok()?.iter().map(|saved| saved.len());
+    let long_bytes: usize = lengths.filter(|length| *length >= SHARED_BYTES_MIN).sum();
+    // The admin port reports blind tunnels by host.
+    let is_explained = trial.counts.misses > 0 || trial.is_blind();
+    let is_shared = trial.counts.shared_bytes >= long_bytes as u64;
+    (!is_shared && !is_explained && trial.is_alone() && trial.talk.program != Program::Browser)
+        .then(|| {
+            trial.finding(
+                Breach::Unexplained,
+                "",
+                "it bypassed the swarm, and no miss is recorded",
+            )
+        })
+}
+
+fn is_without_faults(trial: &Trial<'_>) -> bool {
+    let project = trial.world.project(trial.talk.project);
+    let is_fault = |visit: &Visit| match visit.mishap {
+        Some(Mishap::Damage) => visit.content.is_some_and(|id| project.holds(id)),
+        mishap => mishap.is_some() && visit.at + SETTLING > trial.began,
+    };
+    trial.outcome.is_ok()
+        && trial.direct.outcome.is_ok()
+        && trial.is_alone()
+        && trial.talk.twists.claim.is_none()
+        && !trial.is_astray()
+        && project.is_honest()
+        && !trial.all_visits.iter().any(is_fault)
+        && !trial.history.has_membership_changed(trial.began, SETTLING)
+        && trial.recent_failures().is_empty()
+}

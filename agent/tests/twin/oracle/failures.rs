@@ -1,0 +1,78 @@
+//! Rules a and c for a conversation that fails: it fails directly too, and in the same way.
+
+use super::{Breach, Finding, Trial};
+use crate::letdown::Letdown;
+use crate::script::Program;
+use crate::sources::Mishap;
+use crate::users::User;
+
+pub(super) fn check(trial: &Trial<'_>) -> Option<Finding> {
+    let letdown = trial.outcome.as_ref().err()?;
+    let direct = trial.direct.outcome.as_ref().err();
+    if direct.is_some_and(|direct| is_faithful(trial, letdown, direct)) || is_excused(trial) {
+        return None;
+    }
+    let recent = trial.recent_failures();
+    if recent
+        .iter()
+        .any(|direct| is_faithful(trial, letdown, direct))
+        || is_later_answer(trial, letdown)
+    {
+        return None;
+    }
+    Some(match direct {
+        None => trial.finding(Breach::Fails, &letdown.name(), "it succeeds directly"),
+        Some(_) => trial.finding(
+            Breach::OtherFailure,
+            &letdown.name(),
+            "it fails differently",
+        ),
+    })
+}
+
+/// Returns whether the cluster carried the client past the source's trouble, to another failure of
+/// that source.
+fn is_later_answer(trial: &Trial<'_>, letdown: &Letdown) -> bool {
+    let mut visits = trial.visits.iter();
+    let last = visits.rfind(|visit| visit.project == Some(trial.talk.project));
+    last.is_some_and(|visit| visit.letdown.as_ref() == Some(letdown)) && trial.is_outage()
+}
+
+/// Returns whether `letdown` passes on the source's failure.
+fn is_faithful(trial: &Trial<'_>, letdown: &Letdown, direct: &Letdown) -> bool {
+    let is_command = matches!(trial.talk.program, Program::Preheat | Program::Get);
+    match (direct, letdown) {
+        // A command has no status, and neither has a response that had begun.
+        _ if is_command => true,
+        (Letdown::Status { .. }, Letdown::Cut) => trial.counts.shared_bytes > 0,
+        (Letdown::Status { .. }, _) => {
+            letdown.status() == direct.status() && (letdown.is_pause() || !direct.is_pause())
+        }
+        _ => true,
+    }
+}
+
+/// Returns whether the agent may fail whatever the twin does.
+fn is_excused(trial: &Trial<'_>) -> bool {
+    let Trial { talk, history, .. } = trial;
+    let project = trial.world.project(talk.project);
+    let is_false_claim = talk.twists.claim.as_ref().is_some_and(|claimed| {
+        let saved = trial.direct.outcome.iter().flatten();
+        !saved.eq([&claimed.bytes])
+    });
+    let is_odd =
+        talk.program == Program::Browser || trial.is_astray() || talk.twists.decoy.is_some();
+    // Damage to a range stays unnoticed until somebody reads the whole.
+    let is_damaged = trial.all_visits.iter().any(|visit| {
+        visit.mishap == Some(Mishap::Damage) && visit.content.is_some_and(|id| project.holds(id))
+    });
+    // The twin has only its own mishap.
+    let mut mishaps = trial.visits.iter().filter_map(|visit| visit.mishap);
+    history.has_stopped(talk.node, trial.began)
+        || (trial.twin.user == User::Robot && history.was_login_wrong(trial.began))
+        || is_odd
+        || is_false_claim
+        || !project.is_honest()
+        || is_damaged
+        || mishaps.any(|mishap| Some(mishap) != talk.twists.mishap)
+}

@@ -1,0 +1,104 @@
+//! The past of a world, as far as it decides what an agent may do now.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::script::TwinConversation;
+use crate::world::TwinWorld;
+
+/// The time in which the other members notice a death.
+pub(super) const SETTLING: Duration = Duration::from_secs(10);
+
+/// The things that an agent has certainly heard from a source in one conversation.
+pub(crate) struct Lesson {
+    pub(super) at: Instant,
+    pub(super) talk: TwinConversation,
+    /// The source said what the tag stands for, or that it is gone.
+    pub(super) has_word: bool,
+    /// The source refused the client.
+    pub(super) has_refusal: bool,
+    /// The contents that the agent has served from the swarm.
+    pub(super) cached: BTreeSet<u32>,
+    pub(super) has_failed_login: bool,
+}
+
+pub(crate) struct History {
+    /// Each state with the time at which it began.
+    states: Vec<(Instant, TwinWorld)>,
+    lessons: Vec<Lesson>,
+    /// The times at which an agent had started or stopped.
+    membership: Vec<(Instant, usize)>,
+    /// The time at which `credentials_file` was written, and the serial number of its password.
+    login: (Instant, usize),
+}
+
+impl History {
+    pub(crate) fn new(world: TwinWorld) -> Self {
+        Self {
+            login: (Instant::now(), world.login_serial),
+            states: vec![(Instant::now(), world)],
+            lessons: Vec::new(),
+            membership: Vec::new(),
+        }
+    }
+
+    pub(crate) fn note_change(&mut self, world: TwinWorld) {
+        self.states.push((Instant::now(), world));
+    }
+
+    pub(crate) fn note_lesson(&mut self, lesson: Lesson) {
+        self.lessons.push(lesson);
+    }
+
+    pub(crate) fn note_membership(&mut self, node: usize) {
+        self.membership.push((Instant::now(), node));
+    }
+
+    pub(crate) fn note_login_update(&mut self) {
+        self.login = (Instant::now(), self.current().login_serial);
+    }
+
+    /// Returns the states from `age` before `time` until now, newest first.
+    pub(super) fn worlds_since(
+        &self,
+        time: Instant,
+        age: Duration,
+    ) -> impl Iterator<Item = &TwinWorld> {
+        let first = (self.states.iter()).rposition(|(began, _)| *began + age <= time);
+        let states = self.states[first.unwrap_or(0)..].iter();
+        states.rev().map(|(_, world)| world)
+    }
+
+    /// Returns the lessons that the cluster cannot have lost with a member, newest first.
+    pub(super) fn lessons(&self) -> impl Iterator<Item = &Lesson> {
+        let lessons = self.lessons.iter().rev();
+        lessons.take_while(|lesson| !self.has_membership_changed(lesson.at, SETTLING))
+    }
+
+    /// Returns whether an agent has started or stopped since `age` before `time`.
+    pub(super) fn has_membership_changed(&self, time: Instant, age: Duration) -> bool {
+        self.membership
+            .last()
+            .is_some_and(|(at, _)| *at + age > time)
+    }
+
+    pub(super) fn has_stopped(&self, node: usize, since: Instant) -> bool {
+        (self.membership.iter()).any(|(at, changed)| *changed == node && *at > since)
+    }
+
+    pub(super) fn login_written_at(&self) -> Instant {
+        self.login.0
+    }
+
+    /// Returns whether `credentials_file` may have had an old password at any time since `time`.
+    pub(super) fn was_login_wrong(&self, time: Instant) -> bool {
+        let (written_at, serial) = self.login;
+        written_at > time || serial != self.current().login_serial
+    }
+
+    fn current(&self) -> &TwinWorld {
+        &self.states.last().unwrap().1
+    }
+}

@@ -1,0 +1,232 @@
+//! The state of all sources, and the changes that happen to it.
+//!
+//! Images, models, packages and files have one shape here: a project has readers and releases, and
+//! tags that name releases. `sources` turns that into each kind's protocol. A world is a cheap
+//! value, so the oracle can keep every state and play a conversation in any of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::content::{Content, Release};
+use crate::layout::{Layout, Site};
+use crate::users::User;
+
+/// The projects of each site. Their first readers are Alice, Bob and everyone.
+pub(crate) const PROJECT_NAMES: [&str; 3] = ["alice/app", "bob/app", PUBLIC_NAME];
+pub(crate) const PUBLIC_NAME: &str = "team/app";
+
+/// The pause that a source asks for.
+pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(15);
+
+/// A tag, a branch, a package's version or a file's name.
+pub(crate) type Tag = &'static str;
+
+pub(crate) const TAGS: [Tag; 2] = ["main", "next"];
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ProjectId {
+    pub(crate) site: Site,
+    pub(crate) name: &'static str,
+}
+
+impl ProjectId {
+    pub(crate) fn find(site: Site, name: &str) -> Option<Self> {
+        let name = PROJECT_NAMES.into_iter().find(|known| *known == name)?;
+        Some(Self { site, name })
+    }
+
+    pub(crate) fn owner(self) -> User {
+        match self.name {
+            "bob/app" => User::Bob,
+            _ => User::Alice,
+        }
+    }
+}
+
+impl fmt::Debug for ProjectId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}/{}", self.site, self.name)
+    }
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Project {
+    is_public: bool,
+    readers: BTreeSet<User>,
+    pub(crate) tags: BTreeMap<Tag, Arc<Release>>,
+    /// Every release that was ever pushed, oldest first. Deleting a tag removes no content.
+    pub(crate) releases: Vec<Arc<Release>>,
+}
+
+impl Project {
+    pub(crate) fn contents(&self) -> impl Iterator<Item = &Content> {
+        self.releases.iter().flat_map(|release| release.contents())
+    }
+
+    pub(crate) fn holds(&self, id: u32) -> bool {
+        self.contents().any(|content| content.id == id)
+    }
+
+    pub(crate) fn is_honest(&self) -> bool {
+        self.releases.iter().all(|release| release.is_honest())
+    }
+}
+
+/// The requests that a trouble hits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TroubleScope {
+    Site(Site),
+    Project(ProjectId),
+    /// A repository's blobs, but not its manifests.
+    Blobs(ProjectId),
+    User(Site, User),
+    /// Only the site's token service.
+    Tokens(Site),
+}
+
+/// The way in which a troubled source fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Trouble {
+    Status(u16),
+    /// This status, with [`RETRY_AFTER`].
+    Pause(u16),
+    /// It closes the connection without a response.
+    Disconnect,
+    Hang,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Change {
+    /// Pushes a release, or moves the tag back to an earlier one.
+    Push(ProjectId, Tag, Arc<Release>),
+    DeleteTag(ProjectId, Tag),
+    Grant(ProjectId, User),
+    Revoke(ProjectId, User),
+    MakePublic(ProjectId),
+    MakePrivate(ProjectId),
+    Begin(TroubleScope, Trouble),
+    /// Ends all trouble.
+    Recover,
+    /// Changes the password of [`User::Robot`] at the cache.
+    RotateLogin,
+}
+
+#[derive(Clone)]
+pub(crate) struct TwinWorld {
+    pub(crate) layout: Arc<Layout>,
+    projects: BTreeMap<ProjectId, Arc<Project>>,
+    troubles: Vec<(TroubleScope, Trouble)>,
+    /// The serial number of the password that the cache accepts for [`User::Robot`].
+    pub(crate) login_serial: usize,
+}
+
+impl TwinWorld {
+    /// Returns a world without releases.
+    pub(crate) fn new(layout: Arc<Layout>) -> Self {
+        let ids = Site::ALL
+            .into_iter()
+            .flat_map(|site| PROJECT_NAMES.map(|name| ProjectId { site, name }));
+        let project = |id: ProjectId| Project {
+            is_public: id.name == PUBLIC_NAME,
+            readers: [id.owner()].into(),
+            ..Project::default()
+        };
+        Self {
+            layout,
+            projects: ids.map(|id| (id, Arc::new(project(id)))).collect(),
+            troubles: Vec::new(),
+            login_serial: 0,
+        }
+    }
+
+    pub(crate) fn apply(&mut self, change: &Change) {
+        match *change {
+            Change::Push(id, tag, ref release) => {
+                let project = self.project_mut(id);
+                project.tags.insert(tag, release.clone());
+                project.releases.push(release.clone());
+            }
+            Change::DeleteTag(id, tag) => _ = self.project_mut(id).tags.remove(tag),
+            Change::Grant(id, user) => _ = self.project_mut(id).readers.insert(user),
+            Change::Revoke(id, user) => _ = self.project_mut(id).readers.remove(&user),
+            Change::MakePublic(id) => self.project_mut(id).is_public = true,
+            Change::MakePrivate(id) => self.project_mut(id).is_public = false,
+            Change::Begin(scope, trouble) => self.troubles.push((scope, trouble)),
+            Change::Recover => self.troubles.clear(),
+            Change::RotateLogin => self.login_serial += 1,
+        }
+    }
+
+    /// Returns this world without trouble, and with a project that anyone who signs in may read. A
+    /// conversation in it shows what a name stands for, whatever the client's rights.
+    pub(crate) fn opened(&self, id: ProjectId) -> Self {
+        let mut opened = self.clone();
+        opened.apply(&Change::Recover);
+        opened.apply(&Change::MakePublic(id));
+        opened
+    }
+
+    pub(crate) fn project(&self, id: ProjectId) -> &Project {
+        &self.projects[&id]
+    }
+
+    pub(crate) fn releases(&self) -> impl Iterator<Item = &Arc<Release>> {
+        self.projects.values().flat_map(|it| &it.releases)
+    }
+
+    pub(crate) fn contents(&self) -> impl Iterator<Item = &Content> {
+        self.releases().flat_map(|release| release.contents())
+    }
+
+    /// Returns whether the user may read the project.
+    pub(crate) fn admits(&self, id: ProjectId, user: User) -> bool {
+        let project = self.project(id);
+        match user {
+            User::Robot => id.site == Site::Fronted,
+            User::Anonymous => {
+                project.is_public && !self.layout.style(id.site).sign_in.needs_login()
+            }
+            user => project.is_public || project.readers.contains(&user),
+        }
+    }
+
+    /// Returns the trouble that a request to `site` meets.
+    pub(crate) fn trouble(
+        &self,
+        site: Site,
+        project: Option<ProjectId>,
+        user: User,
+    ) -> Option<Trouble> {
+        self.latest_trouble(|scope| match scope {
+            TroubleScope::Site(down) => self.layout.fail_together(down, site),
+            TroubleScope::Project(down) => Some(down) == project,
+            TroubleScope::User(down, limited) => {
+                self.layout.fail_together(down, site) && limited == user
+            }
+            TroubleScope::Blobs(_) | TroubleScope::Tokens(_) => false,
+        })
+    }
+
+    /// Returns the trouble that an admitted request for a blob meets.
+    pub(crate) fn blob_trouble(&self, project: ProjectId) -> Option<Trouble> {
+        self.latest_trouble(|scope| scope == TroubleScope::Blobs(project))
+    }
+
+    /// Returns the trouble that a request to the token service of `site` meets.
+    pub(crate) fn token_trouble(&self, site: Site) -> Option<Trouble> {
+        self.latest_trouble(|scope| {
+            matches!(scope, TroubleScope::Tokens(down) if self.layout.fail_together(down, site))
+        })
+    }
+
+    fn latest_trouble(&self, hits: impl Fn(TroubleScope) -> bool) -> Option<Trouble> {
+        let latest = self.troubles.iter().rfind(|(scope, _)| hits(*scope));
+        latest.map(|(_, trouble)| *trouble)
+    }
+
+    fn project_mut(&mut self, id: ProjectId) -> &mut Project {
+        Arc::make_mut(self.projects.get_mut(&id).unwrap())
+    }
+}
