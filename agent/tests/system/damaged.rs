@@ -280,3 +280,12 @@ async fn no_cache_gets_the_cached_range_if_the_source_has_no_ranges() {
     rig.get(0, "/whole", &[FILE]).await.whole().await;
     assert!(rig.is_right(0, "/whole", &[FILE, NO_CACHE]).await);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_range_is_served_if_the_whole_blob_is_verified_first() {
+    let mut rig = DamageRig::start(1, 2 * MIB).await;
+    rig.heal();
+    let verify_first = |config: &mut serde_json::Value| config["verify"] = "before_stream".into();
+    rig.stage.restart_all(verify_first).await;
+    assert!(rig.is_right(0, &rig.blob(), &[]).await);
+}

@@ -35,7 +35,7 @@ use super::past::PullHistory;
 use super::prefetch::Prefetcher;
 use super::reader::{BlobStream, PullReader};
 use super::segments::SourceReaders;
-use super::task::{PullEvent, PullId, PullIo, PullQueue, PullSender};
+use super::task::{PullEvent, PullId, PullIo, PullQueue, PullSender, readers};
 use super::{BlobRequest, PullError};
 use crate::gossip::Gossip;
 use crate::gossip::tracker::GossipTracker;
@@ -129,6 +129,8 @@ pub(super) struct PullHandle {
     pub(super) inflow: Arc<Inflow>,
     /// Whether this is a segment or part of a file. The file then reports the outcome.
     pub(super) is_segment: bool,
+    /// Whether no byte is served before the whole blob is verified.
+    verifies_first: bool,
     /// The origin and recipients of each piece.
     pub(super) piece_log: PieceLog,
     /// Whether a client has received bytes. Its response can then no longer be replaced.
@@ -156,6 +158,11 @@ impl Drop for PullEntry {
 impl PullHandle {
     pub(super) fn read_positions(&self) -> BTreeMap<ReaderId, ReadPosition> {
         lock(&self.readers).clone()
+    }
+
+    /// Returns the pieces that a read of `bytes` needs, or `None` for all.
+    pub(super) fn needed_for(&self, bytes: &Range<u64>) -> Option<PieceRange> {
+        readers::part(self.blob.geometry(), bytes).filter(|_| !self.verifies_first)
     }
 
     /// Returns whether a client waits for one of these pieces.
@@ -336,6 +343,7 @@ impl Pulls {
             readers_changed: Notify::new(),
             arriving: ArrivingPieces::default(),
             is_segment: file.is_some(),
+            verifies_first: self.context.store.verifies_before_stream(),
             inflow: file.unwrap_or_else(|| Inflow::new(&self.context.limits)),
             piece_log: PieceLog::default(),
             has_served: AtomicBool::new(false),

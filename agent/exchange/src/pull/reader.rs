@@ -14,7 +14,6 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use super::PullError;
 use super::handle::{PullHandle, ReadPosition};
 use super::prefetch::LayerRequestGuard;
-use super::task::readers;
 
 /// A client's registration as a reader of a pull. Dropping it removes the reader.
 struct ReaderRegistration {
@@ -26,7 +25,7 @@ struct ReaderRegistration {
 
 impl ReaderRegistration {
     fn new(handle: Arc<PullHandle>, id: ReaderId, bytes: &Range<u64>) -> Self {
-        let part = readers::part(handle.blob.geometry(), bytes);
+        let part = handle.needed_for(bytes);
         Self {
             handle,
             id,

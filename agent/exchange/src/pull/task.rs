@@ -78,7 +78,7 @@ impl PullIo {
             task: *blob.task(),
             geometry,
             have: blob.held(),
-            parts: readers::union(geometry.pieces(), [readers::part(&geometry, range)]),
+            parts: readers::union(geometry.pieces(), [entry.handle.needed_for(range)]),
             alone,
             seed: rand::random(),
         };
