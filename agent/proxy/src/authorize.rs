@@ -292,37 +292,29 @@ impl Authorizer {
         self.outage_policy
     }
 
-    /// Records a member's report that the registry served a manifest to an anonymous client `age`
-    /// ago.
+    /// Records a member's report that the registry served an anonymous client `age` ago.
     pub(super) fn record_anonymous_access(
         &self,
         repository: &Repository,
         identity: OutageIdentity,
-        manifest: Digest,
         age: Duration,
     ) {
         let until = Instant::now() + SEEN_TTL.saturating_sub(age);
-        let witness = RepositoryItem::manifest(manifest);
-        self.cache().mark_seen(repository, identity, witness, until);
+        self.cache().mark_seen(repository, identity, until);
     }
 
-    /// Returns something that the repository has let this client read within a day.
-    pub(super) fn witness(
+    /// Returns whether the repository has accepted a matching client within a day.
+    pub(super) fn has_seen(
         &self,
         repository: &Repository,
-        identity: OutageIdentity,
-    ) -> Option<RepositoryItem> {
-        self.cache().witness(repository, identity, Instant::now())
-    }
-
-    /// Returns whether a login could gain a client anything while the registry is down.
-    pub(super) fn has_seen_login(&self, repository: &Repository) -> bool {
-        self.cache().has_seen_login(repository, Instant::now())
+        matches: impl Fn(OutageIdentity) -> bool,
+    ) -> bool {
+        self.cache().has_seen(repository, matches, Instant::now())
     }
 
     /// Ends the grants of these clients, and their access during an outage.
     pub(super) fn revoke(&self, repository: &Repository, identities: &[OutageIdentity]) {
-        self.cache().revoke(repository, identities);
+        self.cache().revoke(repository, identities, Instant::now());
     }
 
     /// Returns the time of the client's grant, if it came from the registry rather than the outage
@@ -415,7 +407,7 @@ impl Authorizer {
         };
         let mut cache = self.cache();
         if cache
-            .requested_at(&query)
+            .last_word_at(&query)
             .is_none_or(|own| own < granted_at)
         {
             cache.update_outage_state(&query, &verdict, granted_at);

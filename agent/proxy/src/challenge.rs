@@ -125,7 +125,7 @@ impl Challenges {
             (WhenRegistryDown::Allow, None) => Vec::new(),
             (WhenRegistryDown::Seen, None) => last,
             (WhenRegistryDown::Seen, Some(repository))
-                if !last.is_empty() && authorizer.has_seen_login(repository) =>
+                if !last.is_empty() && authorizer.has_seen(repository, |it| !it.is_anonymous()) =>
             {
                 last
             }

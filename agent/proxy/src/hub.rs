@@ -13,6 +13,8 @@ mod name;
 mod pin;
 mod seen;
 
+use std::time::Duration;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use darter_common::metrics::MissReason;
@@ -27,6 +29,7 @@ use http::request::Parts;
 use http::uri::Uri;
 use http::{HeaderName, Method, Request, Response, StatusCode, Version};
 use hyper::body::{Body as _, Incoming};
+use tokio::time::timeout;
 
 use super::body::{self, AnswerBody, CheckedBody};
 use super::challenge::is_down;
@@ -66,6 +69,9 @@ const HTTP_FILE_BYTES_MAX: u64 = 50_000_000_000;
 /// Maximum number of redirects within the hub. A renamed repository needs one, as does a file
 /// without separate storage.
 const REDIRECTS_MAX: usize = 5;
+
+/// How long a response of the hub's API waits for the check whether a cached branch has moved.
+const BRANCH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Domain separator for these task names.
 const CONTEXT: &str = "darter: a repository of a hub of models";
@@ -162,7 +168,7 @@ fn has_foreign_login(headers: &HeaderMap) -> bool {
 
 /// Returns a file's repository: the path before `/resolve/`.
 fn repository(path: &str) -> &str {
-    path.split("/resolve/").next().unwrap_or_default()
+    pin::split_repository(path).map_or(path, |(repository, _)| repository)
 }
 
 impl Proxy {
@@ -190,12 +196,23 @@ impl Proxy {
             head.headers
                 .insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         }
+        let read = matches!(head.method, Method::GET | Method::HEAD).then(|| head.clone());
         let request = upstream_request(head, body);
-        if is_listing {
-            self.serve_hub_listing(request).await
+        let response = if is_listing {
+            self.serve_hub_listing(request).await?
         } else {
-            self.pass(request).await
+            self.pass(request).await?
+        };
+        let Some(mut read) = read else {
+            return Ok(response);
+        };
+        let base = hub.server.base_path();
+        if let Some(file) = hub.cache.learn_from_api(base, &read, &response) {
+            // The client has learnt the branch's commit, so an outage must not give it an older one.
+            read.uri = file;
+            let _ = timeout(BRANCH_CHECK_TIMEOUT, self.describe(hub, &read)).await;
         }
+        Ok(response)
     }
 
     /// Handles a request for a file. If `is_marked`, the response includes the progress URL.
@@ -207,7 +224,7 @@ impl Proxy {
     ) -> Result<Response<AnswerBody>, Refusal> {
         let is_get = head.method == Method::GET;
         // A branch may have moved since the hub was asked.
-        let cached = if is_get && pin::is_at_commit(&head.uri) && !is_no_cache(&head.headers) {
+        let cached = if pin::is_at_commit(&head.uri) && !is_no_cache(&head.headers) {
             hub.cache.get_fresh(&head)
         } else {
             None
@@ -220,6 +237,12 @@ impl Proxy {
             },
         };
         let location = pin::location(&head, &file.headers);
+        if let Some(location) = location.clone().filter(|_| pin::follows_redirect(&head)) {
+            let mut response = Response::new(body::full(""));
+            *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
+            response.headers_mut().insert(LOCATION, location);
+            return Ok(response);
+        }
         if !is_get {
             let mut response = Response::new(body::full(""));
             *response.headers_mut() = file.headers;
@@ -229,12 +252,6 @@ impl Proxy {
             response
                 .headers_mut()
                 .extend(location.map(|location| (LOCATION, location)));
-            return Ok(response);
-        }
-        if let Some(location) = location {
-            let mut response = Response::new(body::full(""));
-            *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
-            response.headers_mut().insert(LOCATION, location);
             return Ok(response);
         }
         let mut headers = head.headers.clone();

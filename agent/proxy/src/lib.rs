@@ -64,7 +64,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darter_common::metrics::Metrics;
+use darter_common::metrics::{Metrics, MissReason};
 use darter_config::{HostPattern, RuleConfig, WhenRegistryDown};
 use darter_images::Images;
 use darter_upstream::{MayLogIn, ProxyBody, Upstream};
@@ -82,7 +82,7 @@ use body::AnswerBody;
 use buffers::BufferBudget;
 use challenge::{AnonymousRequest, Challenges};
 pub use endpoint::EndpointSettings;
-use endpoint::PathContext;
+use endpoint::{PathContext, has_dot_segments};
 use file::{FileCall, FileHints};
 use grants::GrantSharing;
 use hijack::{HijackError, HijackSettings, Hijacker};
@@ -342,11 +342,13 @@ impl Proxy {
             return Ok(response);
         }
         if let (RequestTarget::Index(target), Some(index)) = (&target, &self.index) {
-            let mut response = self.handle_index(index, request, target).await?;
-            references::translate(response.headers_mut(), target, &self.upstream);
-            return Ok(response);
+            return self.handle_index(index, request, target).await;
         }
-        request.extensions_mut().insert(MayLogIn);
+        // Clients of the cache's own images must get its challenge at the root.
+        let is_via = matches!(&target, RequestTarget::Mirrored(mirrored) if mirrored.is_via);
+        if is_via || !target.url().path().ends_with("/v2/") {
+            request.extensions_mut().insert(MayLogIn);
+        }
         let mut decision = self.decide(request.method(), &target);
         if request.method() == Method::HEAD {
             // Rules match only GETs, but a HEAD may see whatever the GET would.
@@ -449,7 +451,7 @@ impl Proxy {
                 let source = (named.as_deref(), &repository);
                 match tag.and_then(|tag| self.tags.query_for(&head.headers, source, tag)) {
                     Some(query) => self.deliver_tag(head, repository, query).await,
-                    None => self.pass_manifest(head, &repository, |_| {}).await,
+                    None => self.pass_tag(head, &repository).await,
                 }
             }
             Route::Other if is_bodiless && pass::is_token_request(&head) => {
@@ -465,6 +467,9 @@ impl Proxy {
             }
             Route::Other if is_get && is_bodiless && !route::is_api(head.uri.path()) => {
                 self.pass_as_miss(head, decision.miss()).await
+            }
+            Route::Other if is_get && is_bodiless && has_dot_segments(head.uri.path()) => {
+                self.pass_as_miss(head, MissReason::Unusual).await
             }
             Route::Blob { name, digest } if head.method == Method::DELETE => {
                 let (repository, item) =

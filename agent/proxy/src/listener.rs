@@ -14,7 +14,9 @@ use std::time::{Duration, Instant};
 
 use darter_common::lock::lock;
 use futures_util::future::BoxFuture;
-use http::header::{CONNECTION, HeaderValue};
+use http::Version;
+use http::header::{CONNECTION, CONTENT_LENGTH, HeaderValue};
+use http_body_util::BodyExt as _;
 use hyper::rt::{Sleep, Timer};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -199,12 +201,13 @@ impl Proxy {
 
     async fn handle_connection(
         self: &Arc<Self>,
-        stream: WatchedConnection<TcpStream>,
+        mut stream: WatchedConnection<TcpStream>,
         conn: ConnectionInfo,
         stop: &CancellationToken,
     ) {
         // Nagle's algorithm would delay the first byte of a blob.
         let _ = stream.get_ref().set_nodelay(true);
+        stream.on_abort(|socket| _ = socket.set_zero_linger());
         match &self.tls {
             None => self.serve_client(stream, conn, stop).await,
             Some(identity) => match identity.accept(stream, None).await {
@@ -259,7 +262,19 @@ impl Proxy {
                     return Ok(respond::refuse(&refusal, &proxy.metrics));
                 }
                 let closes_connection = closes_connection(&request);
+                let has_chunks = request.version() != Version::HTTP_10;
                 let mut response = proxy.handle(request, &conn).await;
+                if !has_chunks && !response.headers().contains_key(CONTENT_LENGTH) {
+                    // Such a body ends with its connection, so only a reset shows a failure.
+                    let activity = conn.activity.clone();
+                    response = response.map(|body| {
+                        let body = body.map_err(move |error| {
+                            activity.abort();
+                            error
+                        });
+                        body.boxed_unsync()
+                    });
+                }
                 if closes_connection {
                     response
                         .headers_mut()

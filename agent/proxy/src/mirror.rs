@@ -142,6 +142,8 @@ pub(super) struct MirroredRequest {
     pub(super) url: Uri,
     /// The registry that the client means, before `via` is applied.
     pub(super) registry: Option<String>,
+    /// Whether another registry is contacted in its place.
+    pub(super) is_via: bool,
     /// The client's path prefix that maps to `base_path`.
     prefix: String,
     base_path: String,
@@ -155,6 +157,7 @@ impl MirroredRequest {
         Self {
             url,
             registry: None,
+            is_via: false,
             prefix,
             base_path: base_path.to_owned(),
             namespace: None,
@@ -311,6 +314,7 @@ impl Mirror {
         Ok(MirroredRequest {
             url,
             registry,
+            is_via: via.is_some(),
             prefix: API.to_owned(),
             base_path: base_path.to_owned(),
             namespace,

@@ -12,7 +12,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_config::WhenRegistryDown;
 use darter_swarm::tags::{ManifestType, TagMeaning};
 use darter_tracker::Digest;
 use darter_upstream::BlobOrigin;
@@ -185,8 +184,8 @@ impl Proxy {
     pub(super) async fn learn_whether_open(&self, repository: &Repository, client: &HeaderMap) {
         let identity = Principal::of(client).identity;
         let has_own_right =
-            !identity.is_anonymous() && self.authorizer.witness(repository, identity).is_some();
-        if has_own_right || self.authorizer.outage_policy() != WhenRegistryDown::Seen {
+            !identity.is_anonymous() && self.authorizer.has_seen(repository, |it| it == identity);
+        if has_own_right || !self.tags.outage_cache {
             return;
         }
         let learn = async |identity| match self
@@ -194,10 +193,9 @@ impl Proxy {
             .latest(&TagQuery::open(repository, identity))
             .await
         {
-            LastWord::Means(meaning, age) => {
-                self.authorizer
-                    .record_anonymous_access(repository, identity, meaning.digest, age)
-            }
+            LastWord::Means(_, age) => self
+                .authorizer
+                .record_anonymous_access(repository, identity, age),
             LastWord::Withdrawn => self.authorizer.revoke(repository, &[identity]),
             LastWord::Unknown => {}
         };

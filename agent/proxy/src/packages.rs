@@ -15,23 +15,25 @@ use darter_common::lock::lock;
 use darter_tracker::Digest;
 use darter_upstream::{is_encoded, strip_credentials};
 use http::header::{
-    ACCEPT_ENCODING, CONTENT_TYPE, HeaderValue, IF_MODIFIED_SINCE, IF_NONE_MATCH, SET_COOKIE,
+    ACCEPT_ENCODING, CONTENT_TYPE, HeaderValue, IF_MODIFIED_SINCE, IF_NONE_MATCH, LOCATION,
+    SET_COOKIE,
 };
 use http::request::Parts;
-use http::{Method, Request, Response, StatusCode};
+use http::{Method, Request, Response, StatusCode, Uri};
 use hyper::body::{Body as _, Incoming};
 use lru::LruCache;
 use percent_encoding::percent_decode_str;
 use regex::Regex;
+use url::{Origin, Position, Url};
 
-use super::body::AnswerBody;
+use super::body::{self, AnswerBody};
 use super::endpoint::{self, EndpointSettings, PathContext, PrefixedServer};
 use super::file::FileHints;
 use super::listener::ConnectionInfo;
 use super::mirror::{MirrorError, MirroredRequest};
 use super::respond::Refusal;
 use super::rewrite::{self, EntryScanner};
-use super::{Proxy, upstream_request};
+use super::{Proxy, references, upstream_request};
 
 /// The path prefix of the index on the agent.
 const PREFIX: &str = "/pypi";
@@ -42,12 +44,30 @@ const FILES_PREFIX: &str = "/pypi/files/";
 /// The public index. It needs no login, so any login that a client sends was meant for another host.
 const PUBLIC_HOST: &str = "pypi.org";
 
+/// Stands for the agent when a relative link is resolved as its client would.
+const ANY_AGENT: &str = "agent.invalid";
+
 /// Maximum number of package hosts tracked.
 const HOSTS_MAX: NonZeroUsize = NonZeroUsize::new(64).unwrap();
 
 /// Matches a link in an HTML page (PEP 503), and the optional digest in its fragment.
-static LINK: LazyLock<Option<Regex>> =
-    LazyLock::new(|| Regex::new(r#"(href=["'])([^"'#]*)(#sha256=([0-9a-f]{64}))?"#).ok());
+static LINK: LazyLock<Option<Regex>> = LazyLock::new(|| {
+    let url = r#"(?:&#x2f;|&#47;|&#x3a;|&#58;|[^"'#\s>])*"#;
+    Regex::new(&format!(
+        r#"(?i-u:\shref\s*=\s*)["']?((?i){url})(?:#sha256=([0-9a-f]{{64}}))?"#
+    ))
+    .ok()
+});
+
+/// The escapes of slashes and colons that templates write into links.
+const ESCAPES: [(&str, &str); 6] = [
+    ("&#x2F;", "/"),
+    ("&#x2f;", "/"),
+    ("&#47;", "/"),
+    ("&#x3A;", ":"),
+    ("&#x3a;", ":"),
+    ("&#58;", ":"),
+];
 
 /// The suffix of a package's metadata URL (PEP 658). The package's digest does not apply to it.
 const METADATA_SUFFIX: &str = ".metadata";
@@ -96,12 +116,85 @@ impl PackageIndex {
         Ok(MirroredRequest::under_prefix(prefix, url, ""))
     }
 
+    /// Returns the agent's URL for a link on `page`, or `None` if the link is left to the client:
+    /// it already points at the agent, or at another host without TLS.
+    fn link(&self, page: &IndexPage, digest: Option<&str>, link: &str) -> Option<String> {
+        let url = page.base.join(link).ok()?;
+        let has_login = !url.username().is_empty() || url.password().is_some();
+        let own = self.server.url.authority()?.as_str();
+        let server = match url.origin() == page.index {
+            true => own,
+            false => &url[Position::BeforeHost..Position::AfterPort],
+        };
+        if has_login || url.scheme() != self.scheme_of(server) || self.stays(page, link, &url) {
+            return None;
+        }
+        server.parse::<HostPort>().ok()?;
+        lock(&self.hosts).put(server.to_owned(), ());
+        let digest = digest.filter(|digest| digest.bytes().all(|it| it.is_ascii_hexdigit()));
+        let digest = digest.map(|it| format!("{it}/")).unwrap_or_default();
+        let (origin, rest) = (&page.agent_origin, &url[Position::BeforePath..]);
+        Some(format!("{origin}{FILES_PREFIX}{digest}{server}{rest}"))
+    }
+
+    /// Returns whether the client, resolving a link against the agent's URL, reaches `url`. Any
+    /// other relative link would take the index's login to whatever else the agent mirrors.
+    fn stays(&self, page: &IndexPage, link: &str, url: &Url) -> bool {
+        let seen = page.at_agent.as_ref().and_then(|page| page.join(link).ok());
+        seen.filter(|seen| seen.host_str() == Some(ANY_AGENT))
+            .is_some_and(|seen| {
+                let below = seen.path().strip_prefix(PREFIX);
+                !seen.path().starts_with(FILES_PREFIX)
+                    && below.is_some()
+                    && below == url.path().strip_prefix(self.server.base_path())
+            })
+    }
+
+    /// Only the index's own server may be reached without TLS.
+    fn scheme_of(&self, server: &str) -> &str {
+        let url = &self.server.url;
+        let is_own = url.authority().is_some_and(|own| own == server);
+        url.scheme_str().filter(|_| is_own).unwrap_or("https")
+    }
+}
+
+/// An index page whose links are being rewritten.
+struct IndexPage {
+    /// The URL that relative links start from.
+    base: Url,
+    /// The same as the client sees it, unless the page names a base of its own.
+    at_agent: Option<Url>,
+    index: Origin,
+    agent_origin: String,
+}
+
+impl IndexPage {
+    fn new(index: &PackageIndex, url: &Uri, agent_origin: &str) -> Option<Self> {
+        let base = Url::parse(&url.to_string()).ok()?;
+        let below = url.path().strip_prefix(index.server.base_path())?;
+        Some(Self {
+            index: base.origin(),
+            at_agent: Url::parse(&format!("http://{ANY_AGENT}{PREFIX}{below}")).ok(),
+            base,
+            agent_origin: agent_origin.to_owned(),
+        })
+    }
+
     /// Points the link of an HTML tag at the agent.
-    fn rewrite_tag(&self, tag: &[u8], agent_origin: &str) -> Option<Vec<u8>> {
+    fn rewrite_tag(&mut self, index: &PackageIndex, tag: &[u8]) -> Option<Vec<u8>> {
         let tag = std::str::from_utf8(tag).ok()?;
         let found = LINK.as_ref()?.captures(tag)?;
-        let (url, digest) = (found.get(2)?, found.get(4).map(|digest| digest.as_str()));
-        let link = self.link(agent_origin, digest, url.as_str())?;
+        let (url, digest) = (found.get(1)?, found.get(2).map(|digest| digest.as_str()));
+        let unescape = |url: String, (from, to): &(&str, &str)| url.replace(from, to);
+        let plain = ESCAPES.iter().fold(url.as_str().to_owned(), unescape);
+        if tag
+            .get(..5)
+            .is_some_and(|it| it.eq_ignore_ascii_case("<base"))
+        {
+            (self.base, self.at_agent) = (self.base.join(&plain).ok()?, None);
+            return None;
+        }
+        let link = index.link(self, digest, &plain)?;
         Some(
             [&tag[..url.start()], &link, &tag[url.end()..]]
                 .concat()
@@ -110,39 +203,12 @@ impl PackageIndex {
     }
 
     /// Points the link of a file in a JSON page (PEP 691) at the agent.
-    fn rewrite_file(&self, file: &[u8], agent_origin: &str) -> Option<Vec<u8>> {
+    fn rewrite_file(&self, index: &PackageIndex, file: &[u8]) -> Option<Vec<u8>> {
         rewrite::json_entry(file, |file| {
             let (digest, url) = (file["hashes"]["sha256"].as_str(), file["url"].as_str());
-            let link = url.and_then(|url| self.link(agent_origin, digest, url));
+            let link = url.and_then(|url| index.link(self, digest, url));
             link.map(|link| file["url"] = link.into()).is_some()
         })
-    }
-
-    /// Returns the agent's URL for a link. A link relative to its page already points at the agent,
-    /// and another host without TLS is left to the client.
-    fn link(&self, agent_origin: &str, digest: Option<&str>, url: &str) -> Option<String> {
-        let (server, path) = if url.starts_with('/') && !url.starts_with("//") {
-            (self.server.url.authority()?.as_str(), url)
-        } else {
-            let (scheme, rest) = url.split_once("://")?;
-            let (server, path) = rest.split_at(rest.find('/')?);
-            let is_host = server.parse::<HostPort>().is_ok();
-            (is_host && scheme == self.scheme_of(server)).then_some((server, path))?
-        };
-        lock(&self.hosts).put(server.to_owned(), ());
-        let digest = digest
-            .map(|digest| format!("{digest}/"))
-            .unwrap_or_default();
-        Some(format!(
-            "{agent_origin}{FILES_PREFIX}{digest}{server}{path}"
-        ))
-    }
-
-    /// Only the index's own server may be reached without TLS.
-    fn scheme_of(&self, server: &str) -> &str {
-        let url = &self.server.url;
-        let is_own = url.authority().is_some_and(|own| own == server);
-        url.scheme_str().filter(|_| is_own).unwrap_or("https")
     }
 }
 
@@ -202,8 +268,18 @@ impl Proxy {
         };
         // Package clients do not follow the progress.
         response.headers_mut().remove(FILE_PROGRESS);
+        references::translate(response.headers_mut(), mirrored, &self.upstream);
         if is_foreign {
             response.headers_mut().remove(SET_COOKIE);
+        }
+        // Only the client knows its login for another host, and sends it only there.
+        if is_foreign
+            && response.status() == StatusCode::UNAUTHORIZED
+            && let Ok(location) = HeaderValue::try_from(mirrored.url.to_string())
+        {
+            response = Response::new(body::full(""));
+            *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
+            response.headers_mut().insert(LOCATION, location);
         }
         Ok(response)
     }
@@ -220,20 +296,22 @@ impl Proxy {
         // The links in the client's cached copy may be stale.
         head.headers.remove(IF_NONE_MATCH);
         head.headers.remove(IF_MODIFIED_SINCE);
+        let page = IndexPage::new(index, &head.uri, mirrored.agent_origin());
         let response = self.pass_bodiless(head).await?;
-        if response.status() != StatusCode::OK || is_encoded(response.headers()) {
+        let is_readable = response.status() == StatusCode::OK && !is_encoded(response.headers());
+        let Some(mut page) = page.filter(|_| is_readable) else {
             return Ok(response);
-        }
-        let (index, origin) = (index.clone(), mirrored.agent_origin().to_owned());
+        };
+        let index = index.clone();
         // Some indexes keep their packages below `/simple/`. Clients too go by the type.
         let kind = response.headers().get(CONTENT_TYPE);
         let kind = kind.and_then(|kind| kind.to_str().ok());
         let kind = kind.unwrap_or_default().to_ascii_lowercase();
         Ok(if kind.contains("json") {
-            let edit = move |file: &[u8]| index.rewrite_file(file, &origin);
+            let edit = move |file: &[u8]| page.rewrite_file(&index, file);
             rewrite::entries(response, EntryScanner::json(2), edit)
         } else if kind.contains("html") {
-            let edit = move |tag: &[u8]| index.rewrite_tag(tag, &origin);
+            let edit = move |tag: &[u8]| page.rewrite_tag(&index, tag);
             rewrite::entries(response, EntryScanner::Html, edit)
         } else {
             response
@@ -254,6 +332,43 @@ mod tests {
         PackageIndex::new(&settings).unwrap()
     }
 
+    fn page_of(index: &PackageIndex) -> IndexPage {
+        let url = format!(
+            "{}/simple/a/",
+            index.server.url.to_string().trim_end_matches('/')
+        );
+        IndexPage::new(index, &url.parse().unwrap(), "http://h:1").unwrap()
+    }
+
+    #[test]
+    fn links_are_found_however_html_spells_them() {
+        let index = index("https://idx");
+        let mut page = page_of(&index);
+        for (tag, expected) in [
+            ("<a href=/a.whl>", Some("<a href=AGENT/idx/a.whl>")),
+            (
+                "<A\nHREF = '/a.whl'>",
+                Some("<A\nHREF = 'AGENT/idx/a.whl'>"),
+            ),
+            ("<a href='&#x2F;p&#47;a'>", Some("<a href='AGENT/idx/p/a'>")),
+            (
+                "<a href='//f/a?b&amp;c'>",
+                Some("<a href='AGENT/f/a?b&amp;c'>"),
+            ),
+            (
+                "<a href='../../files/a'>",
+                Some("<a href='AGENT/idx/files/a'>"),
+            ),
+            ("<a data-href='/a'>", None),
+            ("<base href='https://f/p/'>", None),
+            ("<a href='a'>", Some("<a href='AGENT/f/p/a'>")),
+        ] {
+            let expected = expected.map(|it| it.replace("AGENT", "http://h:1/pypi/files"));
+            let rewritten = page.rewrite_tag(&index, tag.as_bytes());
+            assert_eq!(rewritten.map(|it| String::from_utf8(it).unwrap()), expected);
+        }
+    }
+
     #[test]
     fn links_to_the_server_of_a_private_index_point_at_the_agent() {
         let index = index("http://idx:8080/pip");
@@ -267,10 +382,11 @@ mod tests {
             ("http://other/p/a.whl", None),
             ("https://user@other/p/a.whl", None),
             ("//other/p/a.whl", None),
+            ("../../../p/a.whl", own),
             ("p/a.whl", None),
         ] {
             assert_eq!(
-                index.link("http://h:1", None, url).as_deref(),
+                index.link(&page_of(&index), None, url).as_deref(),
                 expected,
                 "{url}"
             );
@@ -301,8 +417,8 @@ mod tests {
             let [page, rewritten] =
                 [page, rewritten].map(|text| text.replace("DIGEST", &"ab".repeat(32)));
             let entry = page.as_bytes();
-            let edited = index.rewrite_tag(entry, "http://h:1");
-            let edited = edited.or_else(|| index.rewrite_file(entry, "http://h:1"));
+            let edited = page_of(&index).rewrite_tag(&index, entry);
+            let edited = edited.or_else(|| page_of(&index).rewrite_file(&index, entry));
             assert_eq!(edited.as_deref().unwrap_or(entry), rewritten.as_bytes());
         }
         assert_eq!(index.hosts.lock().unwrap().len(), 2);

@@ -301,6 +301,7 @@ impl Proxy {
         client: &HeaderMap,
         manifest: &ImageManifest,
     ) {
+        self.record_witness(repository, manifest);
         let task =
             |layer: Descriptor| Some((self.blob_task(repository, layer.digest)?, layer.size));
         let layers = manifest.layers().filter_map(task).collect();

@@ -14,7 +14,16 @@ use super::mirror::MirroredRequest;
 /// Rewrites the response headers that contain URLs.
 pub(super) fn translate(headers: &mut HeaderMap, mirrored: &MirroredRequest, upstream: &Upstream) {
     let client_url = |text: &str| client_url(text, mirrored, upstream);
-    rewrite(headers, &LOCATION, client_url);
+    // Without a host, the client keeps the login in its URL and any gateway in front of the agent.
+    rewrite(headers, &LOCATION, |text| {
+        let url = client_url(text)?;
+        let path = url.strip_prefix(mirrored.agent_origin());
+        Some(
+            path.filter(|path| path.starts_with('/'))
+                .unwrap_or(&url)
+                .to_owned(),
+        )
+    });
     rewrite(headers, &LINK, |text| rewrite_link(text, client_url));
 }
 

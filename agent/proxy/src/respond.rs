@@ -126,6 +126,8 @@ pub(super) enum UpstreamFault {
         /// The remaining backoff.
         retry_after: Duration,
     },
+    /// The agent's own login is refused or unusable. The operator must fix it.
+    Login,
     /// The host was reached but is unusable, for example because its certificate is untrusted.
     Broken,
 }
@@ -134,6 +136,7 @@ impl fmt::Display for UpstreamFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Busy { .. } => "asked to retry later",
+            Self::Login => "does not accept the agent's login for this repository",
             Self::Forbidden | Self::Unreachable | Self::Broken => "did not answer",
         })
     }
@@ -151,6 +154,8 @@ impl UpstreamFault {
                 status,
                 retry_after,
             }
+        } else if matches!(error, UpstreamError::Login { .. }) {
+            Self::Login
         } else if error.is_refused() {
             Self::Forbidden
         } else if error.is_down() {
@@ -190,11 +195,11 @@ impl Refusal {
                 ..
             } => StatusCode::SERVICE_UNAVAILABLE,
             Self::Unavailable(error) => match **error {
-                OriginError::Busy { status, .. } => status,
+                OriginError::Busy { status, .. } | OriginError::Failed(status) => status,
                 _ => StatusCode::SERVICE_UNAVAILABLE,
             },
             Self::Upstream {
-                fault: UpstreamFault::Broken,
+                fault: UpstreamFault::Broken | UpstreamFault::Login,
                 ..
             }
             | Self::Resumed
@@ -261,6 +266,12 @@ pub(super) fn refuse(refusal: &Refusal, metrics: &Metrics) -> Response<AnswerBod
     if matches!(refusal, Refusal::ReadOnly) {
         let methods = HeaderValue::from_static("GET, HEAD");
         response.headers_mut().insert(ALLOW, methods);
+    }
+    if matches!(refusal, Refusal::Resumed)
+        && let Ok(message) = HeaderValue::try_from(refusal.to_string())
+    {
+        // The clients of a hub print this header.
+        response.headers_mut().insert("x-error-message", message);
     }
     if let Refusal::RangePastEnd { length } = refusal
         && let Ok(value) = HeaderValue::try_from(format!("bytes */{length}"))

@@ -45,6 +45,7 @@ use super::pass::{
     tag_meaning,
 };
 use super::respond::{self, Refusal};
+use super::route;
 
 /// The member ID for the local cache, whose only user is this agent.
 const SELF: NodeId = NodeId::from_bytes([0; 16]);
@@ -171,6 +172,12 @@ impl TagQuery {
     pub(super) fn open(repository: &Repository, identity: OutageIdentity) -> Self {
         let is_bare = identity == OutageIdentity::Bare;
         Self::plain(repository, if is_bare { "" } else { "(token)" })
+    }
+
+    /// Creates the lookup of a blob that a repository has. Reading it shows that a client has
+    /// access, and unlike a manifest it outlives a deleted tag.
+    pub(super) fn witness(repository: &Repository) -> Self {
+        Self::plain(repository, "(blob)")
     }
 
     /// Returns the lookup of the tag's latest result, whatever its client accepted.
@@ -465,6 +472,26 @@ impl Proxy {
             None => {}
         }
         response
+    }
+
+    /// Forwards a request for a manifest that the cluster may not answer. If it is for a tag, the
+    /// cluster still learns where that has moved.
+    pub(super) async fn pass_tag(
+        &self,
+        head: Parts,
+        repository: &Repository,
+    ) -> Result<Response<AnswerBody>, Refusal> {
+        let query = route::tag(head.uri.path()).map(|tag| TagQuery::plain(repository, tag));
+        let (requested_at, method) = (Instant::now(), head.method.clone());
+        let inspect = |glimpse: ResponseGlimpse<'_>| {
+            if let (Some(query), ResponseGlimpse::Whole(response)) = (query, glimpse)
+                && let Some(meaning) = tag_meaning(&method, response)
+            {
+                self.tags
+                    .record(&query.for_any_client(), meaning, requested_at.elapsed());
+            }
+        };
+        self.pass_manifest(head, repository, inspect).await
     }
 
     /// Resolves a tag. Concurrent clients share the result regardless of credentials, because it

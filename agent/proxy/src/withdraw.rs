@@ -2,13 +2,13 @@
 //!
 //! A refusal ends the client's access on this node, and an anonymous client's on all nodes. A 404
 //! ends a tag or manifest on all nodes. Some registries also answer 404 to hide a repository, and
-//! 403 to block a single image. The agent tells these apart with one request for something that the
-//! client could read before.
+//! 403 to block a single image. The agent tells these apart by asking, with the client's
+//! credentials, for a *witness*: a blob that the repository is known to have.
 
 use std::time::Duration;
 
-use darter_config::WhenRegistryDown;
-use darter_images::manifest::MANIFEST_TYPES;
+use darter_images::manifest::{ImageManifest, MANIFEST_TYPES};
+use darter_swarm::tags::{LENGTH_MAX, ManifestType, TagMeaning};
 use darter_upstream::MayLogIn;
 use http::request::Parts;
 use http::{Method, Request, Response, StatusCode, Uri};
@@ -17,13 +17,26 @@ use tokio::time::timeout;
 use super::Proxy;
 use super::authorize::{AccessVerdict, OutageIdentity, Principal, Repository, RepositoryItem};
 use super::body::AnswerBody;
-use super::pass::accepts;
-use super::respond::Refusal;
+use super::pass::{accepts, is_plain_request};
+use super::respond::{Refusal, UpstreamFault};
 use super::route::{self, Route};
-use super::tags::{LastWord, sibling_origin};
+use super::tags::{LastWord, TagQuery, sibling_origin};
 
-/// How long a refused client waits for the check of its access. After that, it counts as lost.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a refused client waits for the request for a witness.
+const WITNESS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The meaning of a registry's status.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Denial {
+    /// The item is gone, or the repository is hidden from this client.
+    Missing,
+    /// The item is blocked, or the client is refused.
+    Forbidden,
+    /// The item is blocked, as Harbor does with vulnerable images.
+    Blocked,
+    /// The request is wrong, or the client is refused.
+    Other,
+}
 
 /// A GET or HEAD of a manifest or a blob.
 pub(super) struct RegistryRead {
@@ -60,9 +73,18 @@ impl RegistryRead {
         })
     }
 
-    /// Returns whether this asks for a blob before its push, when a 404 is the normal answer.
-    fn is_before_push(&self) -> bool {
-        self.head.method == Method::HEAD && self.item.is_some_and(|item| !item.is_manifest)
+    /// Interprets a status other than 401. Returns `None` if it takes nothing back.
+    fn denial(&self, status: StatusCode, principal: Principal) -> Option<Denial> {
+        let is_blob = self.item.is_some_and(|item| !item.is_manifest);
+        let is_before_push =
+            is_blob && self.head.method == Method::HEAD && !principal.identity.is_anonymous();
+        match status.as_u16() {
+            404 | 410 if !is_before_push => Some(Denial::Missing),
+            403 | 451 => Some(Denial::Forbidden),
+            412 if is_plain_request(&self.head.headers) => Some(Denial::Blocked),
+            400 => Some(Denial::Other),
+            _ => None,
+        }
     }
 }
 
@@ -73,29 +95,75 @@ impl Proxy {
         read: Option<RegistryRead>,
         fetch: impl Future<Output = Result<Response<AnswerBody>, Refusal>>,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let response = fetch.await?;
-        let Some(read) = read.filter(|_| response.status().is_client_error()) else {
-            return Ok(response);
+        let result = fetch.await;
+        let Some(read) = read else { return result };
+        let status = match &result {
+            Ok(response) if response.status().is_client_error() => response.status(),
+            Err(Refusal::Upstream {
+                fault: UpstreamFault::Login,
+                ..
+            }) => StatusCode::UNAUTHORIZED,
+            _ => return result,
         };
-        let (status, principal) = (response.status(), Principal::of(&read.head.headers));
-        let is_missing = status == StatusCode::NOT_FOUND && !read.is_before_push();
+        let principal = Principal::of(&read.head.headers);
         if status == StatusCode::UNAUTHORIZED {
-            self.revoke(&read.repository, &principal.refused_by(&response));
-        } else if is_missing || status == StatusCode::FORBIDDEN {
-            let has_access = self.still_has_access(&read, principal).await;
-            let is_refused = has_access == Some(false) || has_access.is_none() && !is_missing;
-            if is_refused {
-                self.revoke(&read.repository, &principal.equals());
-            }
-            // A stranger to a hidden repository learns nothing about its tags, and tells nothing.
-            let is_stranger = has_access.is_none()
-                && principal.identity.is_anonymous()
-                && self.authorizer.outage_policy() == WhenRegistryDown::Seen;
-            if has_access == Some(true) || is_missing && !is_stranger {
-                self.withdraw(&read).await;
-            }
+            let refused = result.as_ref().map(|it| principal.refused_by(it));
+            // All clients of the agent's login have the same rights.
+            let all = || {
+                [principal.identity]
+                    .into_iter()
+                    .chain(OutageIdentity::ANONYMOUS)
+                    .collect()
+            };
+            self.revoke(&read.repository, &refused.unwrap_or_else(|_| all()));
+        } else if let Some(denial) = read.denial(status, principal) {
+            self.learn_from_denial(&read, principal, denial).await;
         }
-        Ok(response)
+        result
+    }
+
+    async fn learn_from_denial(&self, read: &RegistryRead, principal: Principal, denial: Denial) {
+        let repository = &read.repository;
+        let identities = principal.equals();
+        let has_access = match denial {
+            Denial::Blocked => Some(true),
+            _ => self.has_access(read).await,
+        };
+        let is_gone = match (denial, has_access) {
+            (Denial::Other, _) => false,
+            (_, Some(true)) | (Denial::Missing, None) => true,
+            // A stranger to a hidden repository learns nothing about its tags, and tells nothing.
+            // For an earlier reader, the whole repository may have been deleted.
+            (Denial::Missing, Some(false)) => {
+                if principal.identity.is_anonymous() {
+                    self.learn_whether_open(repository, &read.head.headers)
+                        .await;
+                }
+                self.authorizer
+                    .has_seen(repository, |it| identities.contains(&it))
+            }
+            _ => false,
+        };
+        if !has_access.unwrap_or(denial != Denial::Forbidden) {
+            self.revoke(repository, &identities);
+        }
+        if is_gone {
+            self.withdraw(read, denial).await;
+        }
+    }
+
+    /// Remembers one of a manifest's blobs as its repository's witness.
+    pub(super) fn record_witness(&self, repository: &Repository, manifest: &ImageManifest) {
+        if let Some(blob) = manifest.blobs.first() {
+            // Only the digest is read.
+            let meaning = TagMeaning {
+                digest: blob.digest,
+                media_type: ManifestType::OciImage,
+                length: blob.size.min(LENGTH_MAX),
+            };
+            self.tags
+                .record(&TagQuery::witness(repository), meaning, Duration::ZERO);
+        }
     }
 
     /// Forgets a blob or manifest that its repository no longer serves.
@@ -114,32 +182,51 @@ impl Proxy {
         }
     }
 
-    /// Asks the registry for something that the client could read before. Returns `None` if nothing
-    /// of that kind is known.
-    async fn still_has_access(&self, read: &RegistryRead, principal: Principal) -> Option<bool> {
-        let RegistryRead {
-            head, repository, ..
-        } = read;
-        if self.authorizer.outage_policy() != WhenRegistryDown::Seen {
+    /// Asks the registry whether the client may read the repository's witness. Returns `None` if
+    /// there is none, or the registry does not say.
+    async fn has_access(&self, read: &RegistryRead) -> Option<bool> {
+        let known = async |query| match self.tags.latest(&query).await {
+            LastWord::Means(meaning, _) => Some(meaning.digest),
+            LastWord::Withdrawn | LastWord::Unknown => None,
+        };
+        if !self.tags.outage_cache {
             return None;
         }
-        if principal.identity.is_anonymous() {
-            self.learn_whether_open(repository, &head.headers).await;
+        let witness = match known(TagQuery::witness(&read.repository)).await {
+            Some(blob) => RepositoryItem::blob(blob),
+            // Members of earlier releases report only manifests.
+            None => RepositoryItem::manifest(
+                known(TagQuery::open(&read.repository, OutageIdentity::Bare)).await?,
+            ),
+        };
+        let origin = sibling_origin(&read.head, witness)?;
+        match timeout(WITNESS_TIMEOUT, self.authorizer.file(&origin)).await {
+            Ok(AccessVerdict::Granted { .. } | AccessVerdict::Unmeasured { .. }) => Some(true),
+            Ok(AccessVerdict::Refused(_)) => Some(false),
+            _ => None,
         }
-        let witness = |identity| self.authorizer.witness(repository, identity);
-        let origin = sibling_origin(head, principal.equals().into_iter().find_map(witness)?)?;
-        let probe = timeout(CHECK_TIMEOUT, self.authorizer.file(&origin)).await;
-        Some(matches!(probe, Ok(AccessVerdict::Granted { .. })))
     }
 
-    async fn withdraw(&self, read: &RegistryRead) {
-        match (read.item, route::tag(read.head.uri.path())) {
-            (Some(item), _) => self.withdraw_item(&read.repository, item).await,
-            (None, Some(tag)) if !self.hides_for_its_type(read, tag).await => {
-                self.invalidate_tag(&read.repository, tag).await;
+    async fn withdraw(&self, read: &RegistryRead, denial: Denial) {
+        let repository = &read.repository;
+        let Some(tag) = route::tag(read.head.uri.path()) else {
+            if let Some(item) = read.item {
+                self.withdraw_item(repository, item).await;
             }
-            (None, _) => {}
+            return;
+        };
+        if denial == Denial::Missing && self.hides_for_its_type(read, tag).await {
+            return;
         }
+        // A block is meant for the image, whatever its name.
+        let any_client = TagQuery::plain(repository, tag).for_any_client();
+        if denial != Denial::Missing
+            && let LastWord::Means(meaning, _) = self.tags.latest(&any_client).await
+        {
+            self.withdraw_item(repository, RepositoryItem::manifest(meaning.digest))
+                .await;
+        }
+        self.invalidate_tag(repository, tag).await;
     }
 
     /// Returns whether the registry may have answered 404 only because the client does not accept

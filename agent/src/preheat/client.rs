@@ -23,8 +23,8 @@ use super::{PreheatProgress, ProxyConnector};
 /// The timeout for a silent proxy. It exceeds the proxy's own timeouts, which abort the response.
 const STALL_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// The size limit for a buffered response: a file list, a manifest or a token.
-const BUFFERED_BYTES_MAX: usize = darter_common::model::LIST_BYTES_MAX;
+/// The size limit for a token or an error page.
+const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 /// The reason that a fetch failed. The request can be retried.
 #[derive(Debug, thiserror::Error)]
@@ -80,10 +80,10 @@ pub(super) struct PreheatClient {
 struct PreheatResponse(Response<Incoming>);
 
 impl PreheatResponse {
-    async fn bytes(mut self, url: &Uri) -> Result<Bytes, FetchError> {
+    async fn bytes(mut self, url: &Uri, bytes_max: usize) -> Result<Bytes, FetchError> {
         let bytes = timeout(
             STALL_TIMEOUT,
-            Limited::new(self.0.body_mut(), BUFFERED_BYTES_MAX).collect(),
+            Limited::new(self.0.body_mut(), bytes_max).collect(),
         )
         .await;
         Ok(bytes
@@ -98,7 +98,7 @@ impl PreheatResponse {
         if status == StatusCode::OK {
             return Ok(self);
         }
-        let excerpt = self.bytes(url).await.unwrap_or_default();
+        let excerpt = self.bytes(url, MESSAGE_BYTES_MAX).await.unwrap_or_default();
         let excerpt = String::from_utf8_lossy(&excerpt[..excerpt.len().min(200)]);
         // An error page may repeat the URL.
         let excerpt = shown_in(excerpt.trim()).escape_debug().to_string();
@@ -123,9 +123,17 @@ impl PreheatClient {
         }
     }
 
-    /// Fetches a small document of the accepted media types.
-    pub(super) async fn read(&self, url: &Uri, accept: String) -> Result<Bytes, FetchError> {
-        self.get(url, Some(accept)).await?.bytes(url).await
+    /// Fetches a document of the accepted media types, of up to `bytes_max`.
+    pub(super) async fn read(
+        &self,
+        url: &Uri,
+        accept: String,
+        bytes_max: usize,
+    ) -> Result<Bytes, FetchError> {
+        self.get(url, Some(accept))
+            .await?
+            .bytes(url, bytes_max)
+            .await
     }
 
     /// Downloads and discards a body, whose `length` may be known. Returns its length, and its task
@@ -208,7 +216,7 @@ impl PreheatClient {
             .await?
             .error_for_status(&realm)
             .await?
-            .bytes(&realm)
+            .bytes(&realm, MESSAGE_BYTES_MAX)
             .await?;
         token::bearer(&reply).ok_or_else(|| token_error("the token server returned no token"))
     }

@@ -100,7 +100,9 @@ pub(super) async fn fetch(
     let mut blobs: BTreeSet<(Digest, Option<u64>)> = BTreeSet::new();
     while let Some(next) = manifests.get(at).cloned() {
         at += 1;
-        let manifest = client.read(&next, accept()).await?;
+        let manifest = client
+            .read(&next, accept(), darter_images::manifest::MANIFEST_BYTES_MAX)
+            .await?;
         let manifest: Manifest =
             serde_json::from_slice(&manifest).map_err(|_| invalid_manifest())?;
         let before = manifests.len();

@@ -26,7 +26,13 @@ pub(super) async fn fetch(
         model: model.to_string(),
     };
     let url = model.list(&hub).ok_or_else(unknown)?;
-    let list = client.read(&url, "application/json".to_owned()).await?;
+    let list = client
+        .read(
+            &url,
+            "application/json".to_owned(),
+            darter_common::model::LIST_BYTES_MAX,
+        )
+        .await?;
     let list: ModelListing = serde_json::from_slice(&list).map_err(|_| unknown())?;
     let wanted = |path: &String| model.file.as_ref().is_none_or(|file| file == path);
     let files: Vec<_> = list

@@ -28,6 +28,11 @@ async fn the_endpoints_never_use_the_login() {
             config["endpoints"] = json!({"hf": url, "pypi": url});
         })
         .await;
+    // Docker signs in for the cache's own images only if the root asks it to.
+    for (name, status) in [("front.example".to_owned(), 200), (host.to_string(), 401)] {
+        let root = wire::get(&stage.mirror(0), &format!("/v2/?ns={name}"), &[]).await;
+        assert_eq!(root.status, status, "{name}");
+    }
     let layer = stage.blob_path(&stage.image.layers()[0].digest());
     for path in [stage.manifest_path(), layer] {
         let mirrored = format!("{}?ns=front.example", path.replace("/demo", ""));

@@ -1,6 +1,6 @@
 //! During an outage, the cluster gives nobody more than the registry's newest word would.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use darter_common::image::{OCI_INDEX, OCI_MANIFEST};
@@ -20,6 +20,7 @@ const NOBODY: &[(&str, &str)] = &[];
 const BASIC: (&str, &str) = ("www-authenticate", "Basic realm=\"r\"");
 const BEARER: (&str, &str) = ("www-authenticate", "Bearer realm=\"/token\"");
 
+type HeaderPair = (&'static str, &'static str);
 type RequestHeaders<'a> = &'a [(&'static str, &'a str)];
 
 /// A registry whose content and rights change.
@@ -28,9 +29,9 @@ struct ChangingRegistry {
     /// The type and bytes at each path.
     content: BTreeMap<String, (&'static str, Vec<u8>)>,
     /// The repositories that only alice may read, with the status and challenge for the others.
-    private: BTreeMap<String, (u16, Option<(&'static str, &'static str)>)>,
-    /// The paths that nobody may read.
-    blocked: BTreeSet<String>,
+    private: BTreeMap<String, (u16, Option<HeaderPair>)>,
+    /// The paths that nobody may read, with their status.
+    blocked: BTreeMap<String, u16>,
     is_down: bool,
 }
 
@@ -43,7 +44,7 @@ impl ChangingRegistry {
         match (refusal, self.content.get(&seen.path)) {
             _ if self.is_down => reply(503, &[], b""),
             (Some((status, challenge)), _) => reply(*status, challenge.as_slice(), b""),
-            _ if self.blocked.contains(&seen.path) => reply(403, &[], b""),
+            _ if self.blocked.contains_key(&seen.path) => reply(self.blocked[&seen.path], &[], b""),
             _ if !matches!(seen.method.as_str(), "GET" | "HEAD") => reply(403, &[], b""),
             (None, None) => reply(404, &[], b""),
             (None, Some((kind, bytes))) => {
@@ -200,7 +201,9 @@ async fn a_repository_that_was_made_private_closes_on_all_nodes() {
             scene.pull(at, &secret, ALICE).await;
         }
         // A stranger's request takes nothing from the repository's users.
-        assert_eq!(scene.get(0, &secret.tag, NOBODY).await.0, refusal.0);
+        for stranger in [NOBODY, BOB] {
+            assert_eq!(scene.get(0, &secret.tag, stranger).await.0, refusal.0);
+        }
         scene.registry().is_down = true;
         for at in 0..2 {
             for path in [&secret.layer, &secret.by_digest, &secret.tag] {
@@ -226,13 +229,20 @@ async fn a_tag_means_what_the_registry_said_last() {
     let moved = push("moved", "new");
     scene.pull(1, &moved, &other).await;
 
-    let [untagged, deleted, blocked] = ["untagged", "deleted", "blocked"].map(|it| push(it, it));
-    for image in [&untagged, &deleted, &blocked] {
+    scene.pull(0, &push("checked", "before"), NOBODY).await;
+    let checked = push("checked", "after");
+    let conditional = [("if-none-match", "\"before\"")];
+    assert_eq!(scene.get(1, &checked.tag, &conditional).await.0, 200);
+
+    let [blocked, vulnerable, untagged, deleted] =
+        ["blocked", "unsafe", "untagged", "deleted"].map(|it| push(it, it));
+    for image in [&blocked, &vulnerable, &untagged, &deleted] {
         scene.pull(0, image, NOBODY).await;
     }
-    scene.pull(1, &good, NOBODY).await;
-    scene.registry().blocked.insert(blocked.tag.clone());
-    assert_eq!(scene.get(1, &blocked.tag, NOBODY).await.0, 403);
+    for (image, status) in [(&blocked, 403), (&vulnerable, 412)] {
+        scene.registry().blocked.insert(image.tag.clone(), status);
+        assert_eq!(scene.get(1, &image.tag, NOBODY).await.0, status);
+    }
     for path in [&untagged.tag, &deleted.by_digest] {
         scene.registry().content.remove(path);
         assert_eq!(scene.get(1, path, NOBODY).await.0, 404);
@@ -250,10 +260,19 @@ async fn a_tag_means_what_the_registry_said_last() {
     scene.registry().is_down = true;
     scene.all_give(&good.tag, NOBODY, Some(&good.body)).await;
     scene.all_give(&moved.tag, &one, Some(&moved.body)).await;
-    for path in [&untagged.tag, &deleted.tag, &blocked.tag] {
+    for path in [
+        &untagged.tag,
+        &deleted.tag,
+        &blocked.tag,
+        &vulnerable.tag,
+        &checked.tag,
+    ] {
         scene.all_give(path, NOBODY, None).await;
     }
-    scene.all_give(&deleted.by_digest, BOB, None).await;
+    // The first client's grants for these last a minute.
+    for path in [&deleted.by_digest, &vulnerable.by_digest] {
+        scene.all_give(path, BOB, None).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

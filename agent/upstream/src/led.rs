@@ -68,7 +68,11 @@ impl RedirectCache {
     }
 
     pub(super) fn forget(&self, origin: &BlobOrigin) {
-        lock(&self.targets).pop(&cache_key(origin));
+        let (url, credential, _) = cache_key(origin);
+        let mut targets = lock(&self.targets);
+        for has_digest in [false, true] {
+            targets.pop(&(url.clone(), credential, has_digest));
+        }
     }
 }
 

@@ -101,14 +101,6 @@ pub(super) struct CoveredRead<'a> {
     pub(super) headers: &'a HeaderMap,
 }
 
-/// The result of one attempt to log in.
-enum LoginAttempt {
-    /// The registry has answered the read.
-    Accepted(Response<Incoming>),
-    RefusedByTokenServer,
-    RefusedByRegistry,
-}
-
 impl Login {
     pub(super) fn new(via: UpstreamTarget, file: PathBuf) -> Self {
         let state = LoginState {
@@ -217,15 +209,13 @@ impl Upstream {
         }
         let _trial = trial.filter(|_| !login.is_proven(&password));
         if !login.is_refused(&password, repository) {
-            let attempt = if sent.as_ref() == Some(&password) {
-                LoginAttempt::RefusedByRegistry
-            } else {
-                self.attempt(read, challenge, &password).await?
-            };
-            if let LoginAttempt::Accepted(response) = attempt {
+            if sent.as_ref() != Some(&password)
+                && let Some(response) = self.attempt(read, challenge, &password).await?
+            {
                 return Ok(response);
             }
-            if let Some(scope) = self.scope_of_refusal(read, &attempt, &password).await {
+            let scope = self.scope_of_refusal(read, challenge, &password).await;
+            if let Some(scope) = scope {
                 login.record_refusal(&password, scope);
             }
         }
@@ -244,7 +234,7 @@ impl Upstream {
     async fn scope_of_refusal<'a>(
         &self,
         read: CoveredRead<'a>,
-        refusal: &LoginAttempt,
+        challenge: &HeaderMap,
         password: &HeaderValue,
     ) -> Option<&'a str> {
         if read.repository == ROOT || read.login.is_refused(password, ROOT) {
@@ -260,37 +250,45 @@ impl Upstream {
             headers: &HeaderMap::new(),
             ..read
         };
-        let attempt = match self.send_as(root, None).await {
-            Ok(challenge) if challenge.status() == StatusCode::UNAUTHORIZED => {
-                self.attempt(root, challenge.headers(), password).await.ok()
+        let response = self.send_as(root, None).await;
+        let is_refused = match response {
+            Ok(response) if response.status() == StatusCode::UNAUTHORIZED => {
+                match self.attempt(root, response.headers(), password).await {
+                    Ok(Some(_)) => return None,
+                    attempt => attempt.is_ok(),
+                }
             }
-            _ => None,
+            // The root is open, but a token server can still judge a password by itself.
+            Ok(response) if response.status().is_success() && !read.login.is_proven(password) => {
+                matches!(
+                    self.authorization(root, challenge, password).await,
+                    Ok(None)
+                )
+            }
+            _ => false,
         };
-        match (attempt, refusal) {
-            (Some(LoginAttempt::Accepted(_)), _) => None,
-            (Some(_), _) | (None, LoginAttempt::RefusedByTokenServer) => Some(ROOT),
-            (None, _) => Some(read.repository),
-        }
+        Some(if is_refused { ROOT } else { read.repository })
     }
 
+    /// Logs in and repeats the read. Returns `None` if the password is refused.
     async fn attempt(
         &self,
         read: CoveredRead<'_>,
         challenge: &HeaderMap,
         password: &HeaderValue,
-    ) -> Result<LoginAttempt, UpstreamError> {
-        let Some(authorization) = self.authorization(read.login, challenge, password).await? else {
-            return Ok(LoginAttempt::RefusedByTokenServer);
+    ) -> Result<Option<Response<Incoming>>, UpstreamError> {
+        let Some(authorization) = self.authorization(read, challenge, password).await? else {
+            return Ok(None);
         };
         let response = self.send_as(read, Some(authorization.clone())).await?;
         if response.status() == StatusCode::UNAUTHORIZED {
-            return Ok(LoginAttempt::RefusedByRegistry);
+            return Ok(None);
         }
         let mut state = lock(&read.login.state);
         let repository = read.repository.to_owned();
         state.accepted.put(repository, authorization);
         state.proven = Some(password.clone());
-        Ok(LoginAttempt::Accepted(response))
+        Ok(Some(response))
     }
 
     /// Sends the read with `authorization` in place of the client's.
@@ -310,12 +308,19 @@ impl Upstream {
     /// the password.
     async fn authorization(
         &self,
-        login: &Login,
+        CoveredRead {
+            login, repository, ..
+        }: CoveredRead<'_>,
         challenge: &HeaderMap,
         password: &HeaderValue,
     ) -> Result<Option<HeaderValue>, UpstreamError> {
         let challenge = challenge.get(WWW_AUTHENTICATE);
-        let Some(server) = challenge.and_then(|it| token::server(it.to_str().ok()?)) else {
+        // Some roots name a made-up repository in their challenge.
+        let server = match repository {
+            ROOT => token::server_without_scope,
+            _ => token::server,
+        };
+        let Some(server) = challenge.and_then(|it| server(it.to_str().ok()?)) else {
             return Ok(Some(password.clone()));
         };
         let server = UpstreamTarget {

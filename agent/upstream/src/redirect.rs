@@ -138,6 +138,8 @@ impl Upstream {
         origin: &BlobOrigin,
         range: Option<&Range<u64>>,
     ) -> Result<ProbeResponse, OriginError> {
+        // The source may lead elsewhere now, and the next fetch must follow it there.
+        self.redirects.forget(origin);
         let headers = with_range(&headers::for_blob(&origin.headers), range);
         let start = self.first_hop(&origin.url, origin.may_log_in)?;
         Ok(self

@@ -8,12 +8,21 @@ use serde_json::Value;
 /// Returns the token URL of a Bearer challenge, or `None` for any other challenge.
 #[must_use]
 pub fn server(challenge: &str) -> Option<Uri> {
+    server_with(challenge, &["service", "scope"])
+}
+
+/// Like [`server`], for a token that only proves the login.
+pub(crate) fn server_without_scope(challenge: &str) -> Option<Uri> {
+    server_with(challenge, &["service"])
+}
+
+fn server_with(challenge: &str, names: &[&str]) -> Option<Uri> {
     let params = parameters(challenge)?;
     let realm = params.get("realm")?;
     let separator = if realm.contains('?') { '&' } else { '?' };
-    let pairs = ["service", "scope"]
-        .into_iter()
-        .filter_map(|name| Some((name, params.get(name)?)));
+    let pairs = names
+        .iter()
+        .filter_map(|name| Some((name, params.get(*name)?)));
     let query = form_urlencoded::Serializer::new(String::new())
         .extend_pairs(pairs)
         .finish();

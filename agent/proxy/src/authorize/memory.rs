@@ -1,5 +1,6 @@
 //! The cache of authorization results. It reads no clock: callers pass in the time.
 
+use std::cmp::Reverse;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use darter_config::WhenRegistryDown;
 use darter_images::manifest::{Descriptor, ImageManifest};
 use darter_swarm::tags::{ManifestType, TagMeaning};
 use darter_tracker::Digest;
+use http::HeaderValue;
 use lru::LruCache;
 use tokio::time::Instant;
 
@@ -24,13 +26,20 @@ pub(super) const REFUSAL_TTL: Duration = Duration::from_secs(5);
 /// How long credentials count as seen after a repository accepted them.
 pub(super) const SEEN_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Cached results: enough for 1000 images of 8 blobs within a minute, in about 8 MiB. The least
+/// Cached results: enough for 1000 images of 8 blobs within a minute, in 32 MiB at most. The least
 /// recently used is evicted and checked again.
 const VERDICTS_MAX: NonZeroUsize = NonZeroUsize::new(8192).unwrap();
 
-/// Pairs of repository and credentials that count as seen. The least recently used is evicted, and
-/// that client is not served during an outage.
+/// Repositories whose clients count as seen. The least recently used is evicted, and is not served
+/// during an outage.
 const SEEN_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+
+/// Seen clients per repository, so that those of one cannot displace those of another. The one that
+/// was seen longest ago is evicted.
+const CLIENTS_MAX: usize = 32;
+
+/// Largest response that is cached, with its headers. A registry's refusal has under 1 KiB.
+const RESPONSE_BYTES_MAX: usize = 2048;
 
 /// Known blobs, and known manifests, counted per repository. The least recently used is evicted, and
 /// is not served during an outage.
@@ -55,15 +64,16 @@ enum LengthSource {
 
 /// A client that a repository has accepted.
 struct SeenClient {
+    identity: OutageIdentity,
     until: Instant,
-    /// Something that the client could read, preferably a blob, since blobs outlive their tags.
-    witness: RepositoryItem,
 }
 
 /// Cached results, and the state needed during an outage.
 pub(super) struct VerdictCache {
     verdicts: LruCache<AccessQuery, CachedVerdict>,
-    seen: LruCache<(Repository, OutageIdentity), SeenClient>,
+    seen: LruCache<Repository, Vec<SeenClient>>,
+    /// When each client was last refused. No earlier grant counts.
+    refused: LruCache<(Repository, OutageIdentity), Instant>,
     /// Keyed by repository too: access to one repository must not expose another's blobs.
     lengths: LruCache<(Repository, Digest), LengthSource>,
     /// The content that the registry has called a manifest, with the length and type that it gave.
@@ -76,6 +86,7 @@ impl VerdictCache {
         Self {
             verdicts: LruCache::new(VERDICTS_MAX),
             seen: LruCache::new(SEEN_MAX),
+            refused: LruCache::new(SEEN_MAX),
             lengths: LruCache::new(LENGTHS_MAX),
             manifests: LruCache::new(LENGTHS_MAX),
         }
@@ -99,6 +110,7 @@ impl VerdictCache {
         requested_at: Instant,
         now: Instant,
     ) {
+        let verdict = compact(verdict).unwrap_or(AccessVerdict::PassThrough);
         let expires = match &verdict {
             AccessVerdict::Granted { .. } => requested_at + GRANT_TTL,
             // This includes a missing blob. If it is pushed right afterwards, its manifest grants
@@ -145,7 +157,7 @@ impl VerdictCache {
         match verdict {
             AccessVerdict::Granted { length, headers } => {
                 let (identity, until) = (query.principal.identity, requested_at + SEEN_TTL);
-                self.mark_seen(&query.repository, identity, query.item(), until);
+                self.mark_seen(&query.repository, identity, until);
                 let key = (query.repository.clone(), query.digest);
                 if !query.manifest {
                     self.lengths.put(key, LengthSource::Said(*length));
@@ -154,7 +166,8 @@ impl VerdictCache {
                 }
             }
             AccessVerdict::Refused(response) => {
-                self.revoke(&query.repository, &query.principal.refused_by(response));
+                let identities = query.principal.refused_by(response);
+                self.revoke(&query.repository, &identities, requested_at);
             }
             AccessVerdict::PassThrough
             | AccessVerdict::Unmeasured { .. }
@@ -162,52 +175,64 @@ impl VerdictCache {
         }
     }
 
-    /// Marks a client that could read `witness` as seen until `until`.
+    /// Marks a client as seen until `until`.
     pub(super) fn mark_seen(
         &mut self,
         repository: &Repository,
         identity: OutageIdentity,
-        witness: RepositoryItem,
         until: Instant,
     ) {
-        let key = (repository.clone(), identity);
-        let seen = self
-            .seen
-            .get_or_insert_mut(key, || SeenClient { until, witness });
-        seen.until = until.max(seen.until);
-        if seen.witness.is_manifest || !witness.is_manifest {
-            seen.witness = witness;
+        let clients = self.seen.get_or_insert_mut_ref(repository, Vec::new);
+        match clients.iter_mut().find(|seen| seen.identity == identity) {
+            Some(seen) => seen.until = until.max(seen.until),
+            None => clients.push(SeenClient { identity, until }),
+        }
+        if clients.len() > CLIENTS_MAX {
+            clients.sort_by_key(|seen| Reverse(seen.until));
+            clients.truncate(CLIENTS_MAX);
         }
     }
 
-    /// Returns something that a seen client could read.
-    pub(super) fn witness(
+    /// Returns whether the repository has seen a matching client.
+    pub(super) fn has_seen(
         &mut self,
         repository: &Repository,
-        identity: OutageIdentity,
+        matches: impl Fn(OutageIdentity) -> bool,
         now: Instant,
-    ) -> Option<RepositoryItem> {
-        let seen = self.seen.get(&(repository.clone(), identity))?;
-        (now < seen.until).then_some(seen.witness)
-    }
-
-    /// Returns whether the repository has seen a client with credentials. This scans all clients,
-    /// but runs only during outages.
-    pub(super) fn has_seen_login(&self, repository: &Repository, now: Instant) -> bool {
-        self.seen.iter().any(|((known, identity), seen)| {
-            !identity.is_anonymous() && now < seen.until && known == repository
-        })
+    ) -> bool {
+        let mut clients = self.seen.get(repository).into_iter().flatten();
+        clients.any(|seen| now < seen.until && matches(seen.identity))
     }
 
     /// Ends the grants of these clients, and their access during an outage.
-    pub(super) fn revoke(&mut self, repository: &Repository, identities: &[OutageIdentity]) {
+    pub(super) fn revoke(
+        &mut self,
+        repository: &Repository,
+        identities: &[OutageIdentity],
+        now: Instant,
+    ) {
         for identity in identities {
-            if self.seen.pop(&(repository.clone(), *identity)).is_some() {
-                self.remove_grants(|query| {
-                    query.principal.identity == *identity && query.repository == *repository
-                });
-            }
+            self.refused.put((repository.clone(), *identity), now);
         }
+        let Some(clients) = self.seen.peek_mut(repository) else {
+            return;
+        };
+        let count = clients.len();
+        clients.retain(|seen| !identities.contains(&seen.identity));
+        // A client that was evicted from a full list may still have grants.
+        if clients.len() < count || count == CLIENTS_MAX {
+            self.remove_grants(|query| {
+                identities.contains(&query.principal.identity) && query.repository == *repository
+            });
+        }
+    }
+
+    /// Returns when this node last had the registry's word on a query, or its refusal of the client.
+    pub(super) fn last_word_at(&self, query: &AccessQuery) -> Option<Instant> {
+        let client = (query.repository.clone(), query.principal.identity);
+        let verdict = self.verdicts.peek(query);
+        let requested_at = verdict.and_then(|verdict| verdict.requested_at);
+        requested_at.max(self.refused.peek(&client).copied())
     }
 
     /// Forgets that a repository has this content, and all grants for it.
@@ -232,11 +257,6 @@ impl VerdictCache {
         for query in stale.map(|(query, _)| query.clone()).collect::<Vec<_>>() {
             self.verdicts.pop(&query);
         }
-    }
-
-    /// Returns when the registry was asked, if the cached result comes from the registry.
-    pub(super) fn requested_at(&self, query: &AccessQuery) -> Option<Instant> {
-        self.verdicts.peek(query)?.requested_at
     }
 
     /// Returns when the registry was asked, if the cached result is a grant from the registry.
@@ -264,7 +284,7 @@ impl VerdictCache {
                 manifest: false,
             };
             let until = requested_at + SEEN_TTL;
-            self.mark_seen(repository, principal.identity, query.item(), until);
+            self.mark_seen(repository, principal.identity, until);
             let headers = default_blob_headers(&descriptor.digest);
             self.insert_response(
                 query,
@@ -312,10 +332,11 @@ impl VerdictCache {
             WhenRegistryDown::Deny => false,
             WhenRegistryDown::Allow => true,
             // Any client could also come without credentials.
-            WhenRegistryDown::Seen => [principal.identity]
-                .into_iter()
-                .chain(OutageIdentity::ANONYMOUS)
-                .any(|identity| self.witness(repository, identity, now).is_some()),
+            WhenRegistryDown::Seen => self.has_seen(
+                repository,
+                |identity| identity == principal.identity || identity.is_anonymous(),
+                now,
+            ),
         }
     }
 
@@ -339,4 +360,19 @@ impl VerdictCache {
             self.lengths.get(&key)?;
         Some((*length, None))
     }
+}
+
+/// Returns a copy of a result that is worth caching and small. Received headers would keep their
+/// connection's whole buffer alive.
+fn compact(mut verdict: AccessVerdict) -> Option<AccessVerdict> {
+    let (mut bytes, headers) = match &mut verdict {
+        AccessVerdict::Granted { headers, .. } => (0, headers),
+        AccessVerdict::Refused(response) => (response.body().len(), response.headers_mut()),
+        _ => return None,
+    };
+    for (name, value) in headers {
+        bytes += name.as_str().len() + value.len();
+        *value = HeaderValue::from_bytes(value.as_bytes()).ok()?;
+    }
+    (bytes <= RESPONSE_BYTES_MAX).then_some(verdict)
 }

@@ -21,6 +21,8 @@ struct ActivityState {
     stalled_since: Option<Instant>,
     /// Since when all streams have been blocked by their own flow control.
     streams_stalled_since: Option<Instant>,
+    /// Whether the connection must end in a way that the client cannot take for a success.
+    is_aborted: bool,
 }
 
 impl Activity {
@@ -29,6 +31,7 @@ impl Activity {
             last_io: Instant::now(),
             stalled_since: None,
             streams_stalled_since: None,
+            is_aborted: false,
         })))
     }
 
@@ -58,6 +61,11 @@ impl Activity {
         };
     }
 
+    /// Marks the connection as aborted; see [`WatchedConnection::on_abort`].
+    pub(crate) fn abort(&self) {
+        lock(&self.0).is_aborted = true;
+    }
+
     fn record_read(&self) {
         lock(&self.0).last_io = Instant::now();
     }
@@ -81,6 +89,15 @@ pub struct WatchedConnection<I> {
     stall_timeout: Duration,
     /// Set at the first blocked write, and postponed if the client has read since.
     stall_timer: Option<Pin<Box<Sleep>>>,
+    on_abort: fn(&I),
+}
+
+impl<I> Drop for WatchedConnection<I> {
+    fn drop(&mut self) {
+        if lock(&self.activity.0).is_aborted {
+            (self.on_abort)(&self.io);
+        }
+    }
 }
 
 impl<I> WatchedConnection<I> {
@@ -90,7 +107,13 @@ impl<I> WatchedConnection<I> {
             activity: Activity::new(),
             stall_timeout,
             stall_timer: None,
+            on_abort: |_| {},
         }
+    }
+
+    /// Sets the action before an aborted connection is closed.
+    pub(crate) fn on_abort(&mut self, action: fn(&I)) {
+        self.on_abort = action;
     }
 
     pub(crate) fn activity(&self) -> Activity {

@@ -15,12 +15,25 @@ pub(super) const COMMIT: HeaderName = HeaderName::from_static("x-repo-commit");
 /// resume at the URL that they were given, and some follow no redirect.
 const RESUME_AT_TARGET: [&str; 2] = ["Wget/", "aria2/"];
 
-/// The first release 0.N of huggingface_hub that sends its token to a `Location` on the same host.
+/// The first release 0.N of huggingface_hub that keeps its token after a redirect on the same host.
 const KEEPS_TOKEN_FROM: u32 = 21;
+
+/// Splits a file's path into its repository and what follows `/resolve/`. An organisation or a
+/// repository may be called `resolve` too.
+pub(super) fn split_repository(path: &str) -> Option<(&str, &str)> {
+    let split = |(at, _)| Some((&path[..at], path[at..].strip_prefix("/resolve/")?));
+    let mut splits = path.match_indices('/').filter_map(split);
+    let is_name = |(repository, rest): &(&str, &str)| {
+        let last = repository.rsplit('/').next().unwrap_or_default();
+        rest.starts_with("resolve/") || ["", "datasets", "spaces"].contains(&last)
+    };
+    let first = splits.next()?;
+    Some(splits.next().filter(|_| is_name(&first)).unwrap_or(first))
+}
 
 /// Splits a file's path into its repository, its revision and the file's own path.
 pub(super) fn split(path: &str) -> Option<(&str, &str, &str)> {
-    let (repository, rest) = path.split_once("/resolve/")?;
+    let (repository, rest) = split_repository(path)?;
     // The slashes of `refs/pr/1` need not be escaped.
     let slashes = if rest.starts_with("refs/") { 2 } else { 0 };
     let (end, _) = rest.match_indices('/').nth(slashes)?;
@@ -45,21 +58,26 @@ pub(super) fn at_commit(url: &Uri, response: &HeaderMap) -> Option<Uri> {
 
 /// Returns the URL at which this client should download the file, unless that is the one requested.
 pub(super) fn location(request: &Parts, response: &HeaderMap) -> Option<HeaderValue> {
-    let program = request.headers.get(USER_AGENT);
-    let program = program.and_then(|it| it.to_str().ok()).unwrap_or_default();
-    let follows = if request.method == Method::HEAD {
-        !(request.headers.contains_key(AUTHORIZATION) && drops_token(program))
-    } else {
-        RESUME_AT_TARGET.iter().any(|it| program.starts_with(it))
-    };
-    let pinned = at_commit(&request.uri, response).filter(|_| follows)?;
+    let pinned = at_commit(&request.uri, response)?;
     (pinned != request.uri).then(|| pinned.to_string().try_into().ok())?
 }
 
-fn drops_token(program: &str) -> bool {
-    let minor = program.split_once("hf_hub/0.").map(|(_, rest)| rest);
-    let minor = minor.and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
-    minor.is_some_and(|minor| minor < KEEPS_TOKEN_FROM)
+/// Returns whether this client follows a redirect, and would resume at its target.
+pub(super) fn follows_redirect(request: &Parts) -> bool {
+    let program = request.headers.get(USER_AGENT);
+    let program = program.and_then(|it| it.to_str().ok()).unwrap_or_default();
+    if request.method == Method::GET {
+        return RESUME_AT_TARGET.iter().any(|it| program.starts_with(it));
+    }
+    let Some((_, version)) = program.split_once("hf_hub/") else {
+        return false;
+    };
+    let minor = version
+        .strip_prefix("0.")
+        .and_then(|it| it.split('.').next());
+    let minor = minor.and_then(|minor| minor.parse::<u32>().ok());
+    let drops_token = minor.is_some_and(|minor| minor < KEEPS_TOKEN_FROM);
+    !(drops_token && request.headers.contains_key(AUTHORIZATION))
 }
 
 fn is_commit(revision: &str) -> bool {
@@ -74,6 +92,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_name_may_be_resolve() {
+        for repository in [
+            "/o/m",
+            "/gpt2",
+            "/o/resolve",
+            "/resolve/m",
+            "/datasets/resolve/m",
+        ] {
+            let path = format!("{repository}/resolve/main/resolve/w");
+            assert_eq!(split(&path), Some((repository, "main", "resolve/w")));
+        }
+    }
+
+    #[test]
     fn clients_that_resume_at_a_location_get_the_commit() {
         let commit = "c".repeat(40);
         let response = HeaderMap::from_iter([(COMMIT, commit.parse().unwrap())]);
@@ -81,9 +113,9 @@ mod tests {
         for (method, program, revision, is_pinned) in [
             ("HEAD", "unknown/None; hf_hub/1.9.2", "main", true),
             ("HEAD", "unknown/None; hf_hub/0.21.4", "refs%2Fpr%2F1", true),
-            ("HEAD", "curl/8", "refs/pr/1", true),
+            ("HEAD", "hf_hub/2.8.0", "refs/pr/1", true),
             ("HEAD", "unknown/None; hf_hub/0.20.3", "main", false),
-            ("HEAD", "curl/8", &commit, false),
+            ("HEAD", "hf_hub/2.8.0", &commit, false),
             ("GET", "Wget/1.21.3", "main", true),
             ("GET", "Wget/1.21.3", &commit, false),
             ("GET", "curl/8", "main", false),
@@ -91,8 +123,9 @@ mod tests {
             let request = Request::builder().method(method).uri(url(revision));
             let request = request.header(USER_AGENT, program);
             let request = request.header(AUTHORIZATION, "Bearer t").body(()).unwrap();
+            let (request, ()) = request.into_parts();
             assert_eq!(
-                location(&request.into_parts().0, &response),
+                location(&request, &response).filter(|_| follows_redirect(&request)),
                 is_pinned.then(|| url(&commit).parse().unwrap()),
                 "{method} {program} {revision}"
             );

@@ -85,6 +85,43 @@ impl HubFileCache {
         });
     }
 
+    /// Forgets a client's files if the hub's API refuses it their repository. If the API has
+    /// described a branch instead, returns a file that is cached under that branch.
+    pub(super) fn learn_from_api<B>(
+        &self,
+        base: &str,
+        head: &Parts,
+        response: &Response<B>,
+    ) -> Option<Uri> {
+        let api = head.uri.path().strip_prefix(base)?.strip_prefix("/api")?;
+        let api = api.strip_prefix("/models").unwrap_or(api);
+        let call = |file: &Uri| {
+            let call = api.strip_prefix(repository(file.path()).strip_prefix(base)?)?;
+            (call.is_empty() || call.starts_with('/')).then_some(call)
+        };
+        let code = response.headers().get(ERROR_CODE);
+        if matches!(response.status().as_u16(), 401 | 403)
+            || code.is_some_and(|code| code == "RepoNotFound")
+        {
+            let credential = Credential::of(&head.headers);
+            self.forget(|(file, client), _| *client == credential && call(file).is_some());
+            return None;
+        }
+        let is_described = |file: &&Uri| {
+            let named = call(file).and_then(|call| match call {
+                "" => Some("main"),
+                call => call.strip_prefix("/revision/"),
+            });
+            named.is_some() && named == revision(file).map(|it| it.1) && !pin::is_at_commit(file)
+        };
+        let is_answered = response.status().is_success() || code.is_some();
+        let seen = lock(&self.0);
+        let mut files = seen.iter().map(|((file, _), _)| file);
+        files
+            .find(|file| is_answered && is_described(file))
+            .cloned()
+    }
+
     fn forget(&self, is_outdated: impl Fn(&HubFileKey, &HubFile) -> bool) {
         let mut seen = lock(&self.0);
         let outdated = seen

@@ -249,7 +249,7 @@ async fn a_refused_client_gets_the_registry_response() {
     }
     .start()
     .await;
-    assert_eq!(proxy.get(&blob_path(), &[]).await.0.status, 503);
+    assert_eq!(proxy.get(&blob_path(), &[]).await.0.status, 500);
     assert_eq!(
         (proxy.opened(), registry.one().method.as_str()),
         (0, "HEAD")

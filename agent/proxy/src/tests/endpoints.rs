@@ -10,6 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use darter_testing::{ScriptedReply, SeenRequest};
 use darter_upstream::ConnectionPolicy;
 use http_body_util::BodyExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::support::{
     BLOB_LENGTH, ProxySetup, RecordingRegistry, RunningProxy, answer, hello, request,
@@ -42,7 +43,7 @@ fn endpoints_setup(server: &RecordingRegistry, host: &str, is_explicit: bool) ->
 }
 
 /// A hub whose only file holds the number of `version`, for clients with a session. Version 0 is a
-/// deleted file, and version 9 an outage.
+/// deleted file, 8 a refusal and 9 an outage.
 async fn moving_hub(version: Arc<AtomicU8>) -> RecordingRegistry {
     RecordingRegistry::start(None, move |seen| {
         let version = version.load(Ordering::SeqCst).to_string();
@@ -51,6 +52,7 @@ async fn moving_hub(version: Arc<AtomicU8>) -> RecordingRegistry {
         let headers = [("x-repo-commit", commit.as_str()), ("etag", &commit)];
         ScriptedReply::Say(match version.as_str() {
             "9" => answer(seen, 503, &[], b""),
+            "8" => answer(seen, 403, &[], b""),
             _ if seen.header("x-session-id").is_none() => answer(seen, 401, &[], b"sign in"),
             "0" => answer(seen, 404, &[("x-error-code", "EntryNotFound")], b""),
             _ => answer(seen, 200, &headers, &commit.as_bytes()[..1]),
@@ -182,8 +184,10 @@ async fn a_download_stays_at_its_commit_and_a_branch_is_never_stale() {
     let main = "/hf/o/m/resolve/main/w";
     let [alice, bob] = ["alice", "bob"].map(|name| [("x-session-id", name)]);
     let described = proxy.send(request("HEAD", main, &alice)).await;
-    let location = described.headers()["location"].to_str().unwrap();
-    let pinned = location.strip_prefix("http://localhost").unwrap();
+    let pinned = described.headers()["location"].to_str().unwrap();
+    let client = [alice[0], ("user-agent", "hf_hub/0.36.0")];
+    let redirect = proxy.send(request("HEAD", main, &client)).await;
+    assert!(redirect.status() == 307 && redirect.headers()["location"] == pinned);
     for (at_hub, path, client, status, body) in [
         (1, pinned, &[][..], 401, ""),
         (2, pinned, &alice, 200, "1"),
@@ -246,4 +250,56 @@ async fn an_index_page_is_passed_on_before_it_has_ended() {
             "{first}"
         );
     }
+}
+
+#[tokio::test]
+async fn what_the_hub_api_takes_back_is_not_served_in_an_outage() {
+    let version = Arc::new(AtomicU8::new(1));
+    let server = moving_hub(version.clone()).await;
+    let proxy = endpoints(&server, "hub.example").await;
+    let (main, alice) = ("/hf/o/m/resolve/main/w", [("x-session-id", "alice")]);
+    for (at_hub, call, expected) in [
+        (1, "/hf/api/models/o/m", Some('1')),
+        (2, "/hf/api/models/o/m/revision/main", Some('2')),
+        (8, "/hf/api/models/o/m2", Some('1')),
+        (8, "/hf/api/models/o/m/tree/main", None),
+    ] {
+        for (at_hub, path) in [(1, main), (at_hub, call)] {
+            version.store(at_hub, Ordering::SeqCst);
+            proxy.get(path, &alice).await;
+        }
+        version.store(9, Ordering::SeqCst);
+        let described = proxy.send(request("HEAD", main, &alice)).await;
+        let commit = described.headers().get("x-repo-commit");
+        assert_eq!(
+            commit.map(|it| char::from(it.as_bytes()[0])),
+            expected,
+            "{call}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_package_host_that_wants_a_login_is_left_to_the_client() {
+    let challenge = |seen: &SeenRequest| ScriptedReply::Say(answer(seen, 401, &[], b""));
+    let server = RecordingRegistry::start(None, challenge).await;
+    let proxy = endpoints(&server, "index.example").await;
+    let (head, _) = proxy.get("/pypi/files/files.example/a.whl", &[LOGIN]).await;
+    assert_eq!(head.status, 307);
+    assert_eq!(head.headers["location"], "https://files.example/a.whl");
+}
+
+#[tokio::test]
+async fn a_cut_page_does_not_look_complete_over_http_1_0() {
+    let cut = |seen: &SeenRequest| {
+        let headers = [("content-type", "text/html"), ("content-length", "100")];
+        ScriptedReply::Close(answer(seen, 200, &headers, b"<a href='a'>a</a>"))
+    };
+    let server = RecordingRegistry::start(None, cut).await;
+    let proxy = endpoints(&server, "index.example").await;
+    let mut stream = proxy.dial().await;
+    let request = b"GET /pypi/simple/a/ HTTP/1.0\r\nHost: localhost\r\n\r\n";
+    stream.write_all(request).await.unwrap();
+    let error = stream.read_to_end(&mut Vec::new()).await.unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
 }

@@ -338,7 +338,7 @@ async fn challenges_are_replayed_during_an_outage() {
             (root, challenge),
             "{when_registry_down:?}"
         );
-        let path = blob_path();
+        let path = blob_path().replace("0101", "0202");
         // No login could help before the repository has accepted one.
         assert_eq!(proxy.get(&path, &[]).await.0.status, 503);
         let alice = [("authorization", "Basic alice")];

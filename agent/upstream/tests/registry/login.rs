@@ -191,3 +191,31 @@ async fn a_closed_repository_does_not_stop_the_login() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_mistyped_name_does_not_stop_the_login_where_the_root_is_open() {
+    let mut cache = GuardedCache::start(true, "robot:right").await;
+    cache.server = ScriptedServer::start(|seen| {
+        let host = seen.header("host").unwrap();
+        let name = seen.path.split('/').nth(3).unwrap_or_default();
+        let challenge = format!("Bearer realm=\"http://{host}/token\",scope=\"{name}\"");
+        ScriptedReply::Say(match seen.path.as_str() {
+            "/token?scope=typo" => reply(403, &[], b""),
+            path if path.starts_with("/token") => reply(200, &[], br#"{"token":"t"}"#),
+            path if path == "/v2/" || seen.header("authorization").is_some() => {
+                reply(200, &[], b"")
+            }
+            _ => reply(401, &[("www-authenticate", &challenge)], b""),
+        })
+    })
+    .await;
+    let (via, file) = (cache.server.url("/v2/hub"), cache.file.path().to_owned());
+    cache
+        .upstream
+        .add_login(&via.parse().unwrap(), file)
+        .unwrap();
+    for name in ["a", "b"] {
+        assert!(cache.read("typo").await.is_err());
+        assert_eq!(cache.read(name).await.unwrap().status(), 200);
+    }
+}

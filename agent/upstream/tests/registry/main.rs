@@ -582,3 +582,24 @@ async fn a_redirect_target_is_reused_until_it_refuses() {
     );
     assert!(!format!("{:?}", storage.seen()).contains("s3cret"));
 }
+
+#[tokio::test]
+async fn a_check_with_the_source_ends_its_remembered_redirect() {
+    let storage = ScriptedServer::start(|seen| serve(seen, seen.path.as_bytes(), &[])).await;
+    let (is_replaced, base) = (Arc::new(AtomicBool::new(false)), storage.url(""));
+    let replaced = is_replaced.clone();
+    let source = ScriptedServer::start(move |_| {
+        redirect(&format!(
+            "{base}/{}",
+            u8::from(replaced.load(Ordering::SeqCst))
+        ))
+    })
+    .await;
+    let (upstream, from) = (upstream().0, origin(&source.url("/latest"), &[]));
+    for expected in ["/0", "/1"] {
+        upstream.follow(&Method::HEAD, &from, None).await.unwrap();
+        let body = upstream.fetch(&from, 0..2, 2).await.unwrap();
+        assert_eq!(read_all(body).await.unwrap(), expected.as_bytes());
+        is_replaced.store(true, Ordering::SeqCst);
+    }
+}

@@ -161,3 +161,52 @@ async fn outage_policy_covers_manifests_and_their_blobs() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_refusal_outweighs_an_older_grant_of_another_node() {
+    let (fixture, status) = switchable_registry().await;
+    let granted_at = Instant::now();
+    status.store(403, Ordering::SeqCst);
+    refused(fixture.ask(ALICE, "a", 'e').await);
+    let meaning = TagMeaning {
+        digest: digest('d'),
+        media_type: ManifestType::OciImage,
+        length: LENGTH,
+    };
+    let (repository, alice) = (
+        fixture.repository("a"),
+        fixture.manifest(ALICE, 'd').headers,
+    );
+    fixture
+        .authorizer
+        .record_shared_grant(&repository, &alice, meaning, granted_at);
+    refused(fixture.ask_manifest(ALICE, 'd').await);
+}
+
+#[tokio::test]
+async fn clients_of_one_repository_displace_none_of_another() {
+    let (fixture, status) = switchable_registry().await;
+    fixture.show_manifest(ALICE, "a", 'd', 5);
+    for job in 0..5000 {
+        fixture.show_manifest(&[("x-job", &job.to_string())], "b", 'e', 5);
+    }
+    advance_clock(GRANT_TTL).await;
+    status.store(500, Ordering::SeqCst);
+    assert_eq!(granted(&fixture.ask(ALICE, "a", 'd').await), 5);
+}
+
+#[tokio::test]
+async fn a_long_refusal_is_not_cached() {
+    let long = |seen: &SeenRequest| {
+        let body = if seen.method == "GET" { 60_000 } else { 0 };
+        ScriptedReply::Say(reply(404, &[], &vec![b'x'; body]))
+    };
+    let fixture = AuthorizerFixture::start(WhenRegistryDown::Seen, long).await;
+    for requests in [2, 4] {
+        assert_eq!(
+            refused(fixture.ask(ALICE, "a", 'd').await).body().len(),
+            60_000
+        );
+        assert_eq!(fixture.request_count(), requests);
+    }
+}
