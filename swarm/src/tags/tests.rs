@@ -435,7 +435,7 @@ proptest! {
 
     #[test]
     fn the_tag_cache_is_bounded(many in 1..40u32) {
-        let (mut tags, now) = (TagCache { tags: LruMap::new(8) }, Instant::now());
+        let (mut tags, now) = (TagCache { tags: LruMap::new(8), ..TagCache::default() }, Instant::now());
         for number in 0..many {
             for kind in 0..(ACCEPTS_MAX as u8 + 3) {
                 tags.ask(node(1), tag(number), accepts(kind), MINUTE, now);
