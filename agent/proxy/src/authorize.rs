@@ -34,7 +34,7 @@ use tokio::time::{Instant, timeout};
 use super::join::{JoinOutcome, SingleFlight};
 use super::route::{self, Route};
 pub(crate) use asker::{OutageIdentity, Principal};
-use memory::{SEEN_TTL, VerdictCache};
+use memory::VerdictCache;
 
 /// The digest of the content, according to the registry.
 pub(super) const DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
@@ -299,8 +299,9 @@ impl Authorizer {
         identity: OutageIdentity,
         age: Duration,
     ) {
-        let until = Instant::now() + SEEN_TTL.saturating_sub(age);
-        self.cache().mark_seen(repository, identity, until);
+        if let Some(granted_at) = Instant::now().checked_sub(age) {
+            self.cache().mark_seen(repository, identity, granted_at);
+        }
     }
 
     /// Returns whether the repository has accepted a matching client within a day.

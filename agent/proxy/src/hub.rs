@@ -84,6 +84,17 @@ pub(super) struct Hub {
     outage_policy: WhenRegistryDown,
 }
 
+/// The way by which a request for a file of the hub has arrived.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum HubWay {
+    /// Below `/hf`, where the agent can redirect the client to itself.
+    Endpoint,
+    /// As a URL that a rule matches.
+    Ruled,
+    /// From `darter get` or a preheat, which get the URL of the progress.
+    Marked,
+}
+
 /// A file as the hub describes it to one client.
 #[derive(Clone, Debug)]
 struct HubFile {
@@ -189,7 +200,7 @@ impl Proxy {
             && hub.is_file(&head.uri)
             && matches!(head.method, Method::GET | Method::HEAD)
         {
-            return self.serve_hub_file(hub, head, false).await;
+            return self.serve_hub_file(hub, head, HubWay::Endpoint).await;
         }
         let is_listing = listing::is_listing(hub.path(&head.uri));
         if is_listing {
@@ -215,12 +226,12 @@ impl Proxy {
         Ok(response)
     }
 
-    /// Handles a request for a file. If `is_marked`, the response includes the progress URL.
+    /// Handles a request for a file.
     pub(super) async fn serve_hub_file(
         &self,
         hub: &Hub,
         head: Parts,
-        is_marked: bool,
+        way: HubWay,
     ) -> Result<Response<AnswerBody>, Refusal> {
         let is_get = head.method == Method::GET;
         // A branch may have moved since the hub was asked.
@@ -236,8 +247,10 @@ impl Proxy {
                 HubReply::Answer(response) => return Ok(response),
             },
         };
-        let location = pin::location(&head, &file.headers);
-        if let Some(location) = location.clone().filter(|_| pin::follows_redirect(&head)) {
+        if way == HubWay::Endpoint
+            && pin::follows_redirect(&head)
+            && let Some(location) = pin::location(&head, &file.headers)
+        {
             let mut response = Response::new(body::full(""));
             *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
             response.headers_mut().insert(LOCATION, location);
@@ -249,9 +262,6 @@ impl Proxy {
             response
                 .headers_mut()
                 .insert(CONTENT_LENGTH, file.length.into());
-            response
-                .headers_mut()
-                .extend(location.map(|location| (LOCATION, location)));
             return Ok(response);
         }
         let mut headers = head.headers.clone();
@@ -282,7 +292,9 @@ impl Proxy {
                     origin: origin.clone(),
                 };
                 match self.try_swarm(&head.headers, found).await? {
-                    Ok(response) if is_marked => return Ok(self.with_progress(response, task)),
+                    Ok(response) if way == HubWay::Marked => {
+                        return Ok(self.with_progress(response, task));
+                    }
                     Ok(response) => return Ok(response),
                     Err(miss) => miss,
                 }
@@ -343,6 +355,7 @@ impl Proxy {
         probe.headers.remove(RANGE);
         probe.headers.remove(IF_RANGE);
         request_raw_file(&mut probe.headers);
+        let mut commit = None;
         for _ in 0..=REDIRECTS_MAX {
             let request = Request::from_parts(probe.clone(), ProxyBody::empty());
             let response = self.exchange(request).await;
@@ -354,10 +367,16 @@ impl Proxy {
             {
                 return Ok(HubReply::File(Box::new(file)));
             }
-            let response = response?;
+            let mut response = response?;
+            // Only the first response of a chain may name the commit.
+            commit = response.headers().get(pin::COMMIT).cloned().or(commit);
+            if let Some(commit) = &commit {
+                response.headers_mut().insert(pin::COMMIT, commit.clone());
+            }
             hub.cache.forget_outdated(head, &response);
             let (status, headers) = (response.status(), response.headers());
-            if (status.is_success() || status.is_redirection())
+            if (status == StatusCode::OK
+                || status.is_redirection() && headers.contains_key(LOCATION))
                 && let Some(file) = parse_file(&probe.uri, headers)
             {
                 hub.cache.insert(head, file.clone());

@@ -66,7 +66,7 @@ impl Proxy {
             OutageIdentity::Bare => &[OutageIdentity::Bare],
             // Members of earlier releases look up only the first.
             OutageIdentity::AnonymousToken => &OutageIdentity::ANONYMOUS,
-            OutageIdentity::Named(_) => &[],
+            OutageIdentity::Token(..) | OutageIdentity::Named(_) => &[],
         };
         for identity in identities {
             self.tags

@@ -6,8 +6,10 @@
 //! A client can put any digest in a link, so the digest is only part of the file's task name
 //! (`file::name`).
 
+mod html;
+
 use std::num::NonZeroUsize;
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, Mutex};
 
 use darter_common::headers::FILE_PROGRESS;
 use darter_common::host::HostPort;
@@ -23,7 +25,6 @@ use http::{Method, Request, Response, StatusCode, Uri};
 use hyper::body::{Body as _, Incoming};
 use lru::LruCache;
 use percent_encoding::percent_decode_str;
-use regex::Regex;
 use url::{Origin, Position, Url};
 
 use super::body::{self, AnswerBody};
@@ -49,25 +50,6 @@ const ANY_AGENT: &str = "agent.invalid";
 
 /// Maximum number of package hosts tracked.
 const HOSTS_MAX: NonZeroUsize = NonZeroUsize::new(64).unwrap();
-
-/// Matches a link in an HTML page (PEP 503), and the optional digest in its fragment.
-static LINK: LazyLock<Option<Regex>> = LazyLock::new(|| {
-    let url = r#"(?:&#x2f;|&#47;|&#x3a;|&#58;|[^"'#\s>])*"#;
-    Regex::new(&format!(
-        r#"(?i-u:\shref\s*=\s*)["']?((?i){url})(?:#sha256=([0-9a-f]{{64}}))?"#
-    ))
-    .ok()
-});
-
-/// The escapes of slashes and colons that templates write into links.
-const ESCAPES: [(&str, &str); 6] = [
-    ("&#x2F;", "/"),
-    ("&#x2f;", "/"),
-    ("&#47;", "/"),
-    ("&#x3A;", ":"),
-    ("&#x3a;", ":"),
-    ("&#58;", ":"),
-];
 
 /// The suffix of a package's metadata URL (PEP 658). The package's digest does not apply to it.
 const METADATA_SUFFIX: &str = ".metadata";
@@ -131,7 +113,7 @@ impl PackageIndex {
         }
         server.parse::<HostPort>().ok()?;
         lock(&self.hosts).put(server.to_owned(), ());
-        let digest = digest.filter(|digest| digest.bytes().all(|it| it.is_ascii_hexdigit()));
+        let digest = digest.filter(|digest| format!("sha256:{digest}").parse::<Digest>().is_ok());
         let digest = digest.map(|it| format!("{it}/")).unwrap_or_default();
         let (origin, rest) = (&page.agent_origin, &url[Position::BeforePath..]);
         Some(format!("{origin}{FILES_PREFIX}{digest}{server}{rest}"))
@@ -166,6 +148,7 @@ struct IndexPage {
     at_agent: Option<Url>,
     index: Origin,
     agent_origin: String,
+    is_in_comment: bool,
 }
 
 impl IndexPage {
@@ -177,29 +160,26 @@ impl IndexPage {
             at_agent: Url::parse(&format!("http://{ANY_AGENT}{PREFIX}{below}")).ok(),
             base,
             agent_origin: agent_origin.to_owned(),
+            is_in_comment: false,
         })
     }
 
     /// Points the link of an HTML tag at the agent.
     fn rewrite_tag(&mut self, index: &PackageIndex, tag: &[u8]) -> Option<Vec<u8>> {
         let tag = std::str::from_utf8(tag).ok()?;
-        let found = LINK.as_ref()?.captures(tag)?;
-        let (url, digest) = (found.get(1)?, found.get(2).map(|digest| digest.as_str()));
-        let unescape = |url: String, (from, to): &(&str, &str)| url.replace(from, to);
-        let plain = ESCAPES.iter().fold(url.as_str().to_owned(), unescape);
+        let is_comment = self.is_in_comment || tag.starts_with("<!--");
+        self.is_in_comment = is_comment && !tag.contains("-->");
+        let (at, link) = html::link(tag).filter(|_| !is_comment)?;
         if tag
             .get(..5)
             .is_some_and(|it| it.eq_ignore_ascii_case("<base"))
         {
-            (self.base, self.at_agent) = (self.base.join(&plain).ok()?, None);
+            (self.base, self.at_agent) = (self.base.join(&link).ok()?, None);
             return None;
         }
-        let link = index.link(self, digest, &plain)?;
-        Some(
-            [&tag[..url.start()], &link, &tag[url.end()..]]
-                .concat()
-                .into(),
-        )
+        let digest = link.trim().split_once("#sha256=").map(|(_, digest)| digest);
+        let link = html::escape(&index.link(self, digest, &link)?);
+        Some([&tag[..at.start], &link, &tag[at.end..]].concat().into())
     }
 
     /// Points the link of a file in a JSON page (PEP 691) at the agent.
@@ -274,7 +254,7 @@ impl Proxy {
         }
         // Only the client knows its login for another host, and sends it only there.
         if is_foreign
-            && response.status() == StatusCode::UNAUTHORIZED
+            && matches!(response.status().as_u16(), 401 | 403 | 404)
             && let Ok(location) = HeaderValue::try_from(mirrored.url.to_string())
         {
             response = Response::new(body::full(""));
@@ -359,6 +339,13 @@ mod tests {
                 "<a href='../../files/a'>",
                 Some("<a href='AGENT/idx/files/a'>"),
             ),
+            (
+                "<a href=' &sol;a&#043;&#39;'>",
+                Some("<a href='AGENT/idx/a+&#39;'>"),
+            ),
+            ("<!-- ", None),
+            ("<base href='https://g/'> -->", None),
+            ("<a href='a'>", None),
             ("<a data-href='/a'>", None),
             ("<base href='https://f/p/'>", None),
             ("<a href='a'>", Some("<a href='AGENT/f/p/a'>")),

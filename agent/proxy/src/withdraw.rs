@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use darter_images::manifest::{ImageManifest, MANIFEST_TYPES};
 use darter_swarm::tags::{LENGTH_MAX, ManifestType, TagMeaning};
 use darter_upstream::MayLogIn;
@@ -202,6 +203,8 @@ impl Proxy {
         let origin = sibling_origin(&read.head, witness)?;
         match timeout(WITNESS_TIMEOUT, self.authorizer.file(&origin)).await {
             Ok(AccessVerdict::Granted { .. } | AccessVerdict::Unmeasured { .. }) => Some(true),
+            // The registry shows the repository to this client, and has deleted the witness too.
+            Ok(AccessVerdict::Refused(response)) if is_blob_unknown(&response) => None,
             Ok(AccessVerdict::Refused(_)) => Some(false),
             _ => None,
         }
@@ -249,4 +252,11 @@ impl Proxy {
             _ => false,
         }
     }
+}
+
+/// Returns whether a response has the distribution specification's error for a missing blob. That
+/// for a missing repository is `NAME_UNKNOWN`.
+fn is_blob_unknown(response: &Response<Bytes>) -> bool {
+    let error = serde_json::from_slice::<serde_json::Value>(response.body());
+    error.is_ok_and(|error| error["errors"][0]["code"] == "BLOB_UNKNOWN")
 }

@@ -124,12 +124,7 @@ async fn a_gated_file_is_fetched_once_and_served_to_authorized_clients() {
             format!("\"{}\"", digest("sha256", &weights).replace("sha256:", ""))
         );
         assert_eq!(described.header("x-repo-commit"), COMMIT);
-        assert!(
-            described
-                .header("location")
-                .ends_with(&path.replace("main", COMMIT))
-        );
-        for gone in ["link", "x-xet-hash"] {
+        for gone in ["location", "link", "x-xet-hash"] {
             assert!(!described.headers.contains_key(gone), "{gone}");
         }
         let way = stage.mirror(at);

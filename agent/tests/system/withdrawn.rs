@@ -46,7 +46,7 @@ impl ChangingRegistry {
             (Some((status, challenge)), _) => reply(*status, challenge.as_slice(), b""),
             _ if self.blocked.contains_key(&seen.path) => reply(self.blocked[&seen.path], &[], b""),
             _ if !matches!(seen.method.as_str(), "GET" | "HEAD") => reply(403, &[], b""),
-            (None, None) => reply(404, &[], b""),
+            (None, None) => reply(404, &[], br#"{"errors":[{"code":"BLOB_UNKNOWN"}]}"#),
             (None, Some((kind, bytes))) => {
                 let digest = digest("sha256", bytes);
                 let headers = [("content-type", *kind), ("docker-content-digest", &digest)];
@@ -303,4 +303,15 @@ async fn a_challenge_is_replayed_only_where_a_login_helps() {
         (replayed.status.as_u16(), replayed.header(BASIC.0)),
         (401, BASIC.1)
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_image_that_was_deleted_with_its_blobs_stays_deleted() {
+    let scene = OutageScene::start().await;
+    let image = scene.registry().push("app", "1", "deleted");
+    scene.pull(0, &image, ALICE).await;
+    scene.registry().content.clear();
+    assert_eq!(scene.get(1, &image.tag, BOB).await.0, 404);
+    scene.registry().is_down = true;
+    scene.all_give(&image.tag, ALICE, None).await;
 }

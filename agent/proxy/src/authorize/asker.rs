@@ -1,5 +1,7 @@
 //! A client's credentials, and its identity while the registry is down.
 
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use darter_upstream::Credential;
@@ -22,7 +24,9 @@ pub(crate) enum OutageIdentity {
     Bare,
     /// Any client with a token that names no user.
     AnonymousToken,
-    /// The clients with these credentials.
+    /// The clients with this Bearer token, and the Unix time at which it says that it expires.
+    Token(Credential, Option<u64>),
+    /// The clients with these other credentials.
     Named(Credential),
 }
 
@@ -31,7 +35,16 @@ impl OutageIdentity {
     pub(crate) const ANONYMOUS: [Self; 2] = [Self::Bare, Self::AnonymousToken];
 
     pub(crate) fn is_anonymous(self) -> bool {
-        !matches!(self, Self::Named(_))
+        Self::ANONYMOUS.contains(&self)
+    }
+
+    /// Returns how much longer the registry would accept this identity, if that is known.
+    pub(crate) fn lifetime(self) -> Option<Duration> {
+        let Self::Token(_, Some(expires)) = self else {
+            return None;
+        };
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).ok()?;
+        Some(Duration::from_secs(expires).saturating_sub(now))
     }
 }
 
@@ -43,6 +56,8 @@ impl Principal {
             OutageIdentity::Bare
         } else if has_anonymous_token(headers) {
             OutageIdentity::AnonymousToken
+        } else if let Some(token) = bearer_token(headers) {
+            OutageIdentity::Token(credential, claims(token).and_then(|claims| claims.exp))
         } else {
             OutageIdentity::Named(credential)
         };
@@ -106,7 +121,17 @@ fn is_bare(credential: Credential) -> bool {
 struct TokenClaims {
     #[serde(default)]
     iss: String,
-    sub: String,
+    sub: Option<String>,
+    exp: Option<u64>,
+}
+
+fn bearer_token(headers: &HeaderMap) -> Option<&str> {
+    let (scheme, token) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
+}
+
+fn claims(token: &str) -> Option<TokenClaims> {
+    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()
 }
 
 /// Returns whether the client's only credential is an anonymous token.
@@ -116,20 +141,10 @@ struct TokenClaims {
 /// Quay's, whose subject is not a valid user name.
 fn has_anonymous_token(headers: &HeaderMap) -> bool {
     let mut others = headers.clone();
-    let Some(token) = others.remove(AUTHORIZATION) else {
-        return false;
-    };
-    let claims = token.to_str().ok().and_then(|text| {
-        let (scheme, token) = text.split_once(' ')?;
-        let claims = token
-            .trim()
-            .split('.')
-            .nth(1)
-            .filter(|_| scheme.eq_ignore_ascii_case("bearer"))?;
-        serde_json::from_slice::<TokenClaims>(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()
-    });
-    claims.is_some_and(|TokenClaims { iss, sub }| {
-        sub == "(anonymous)" || (sub.is_empty() && iss == "auth.docker.io")
+    others.remove(AUTHORIZATION);
+    let claims = bearer_token(headers).and_then(claims);
+    claims.is_some_and(|TokenClaims { iss, sub, .. }| {
+        sub.is_some_and(|sub| sub == "(anonymous)" || (sub.is_empty() && iss == "auth.docker.io"))
     }) && headers.get_all(AUTHORIZATION).iter().count() == 1
         && is_bare(Credential::of(&others))
 }

@@ -34,8 +34,8 @@ const VERDICTS_MAX: NonZeroUsize = NonZeroUsize::new(8192).unwrap();
 /// during an outage.
 const SEEN_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
-/// Seen clients per repository, so that those of one cannot displace those of another. The one that
-/// was seen longest ago is evicted.
+/// Seen clients per repository, so that those of one cannot displace those of another. Tokens are
+/// evicted first, since most serve one pull, and among equals the one that ends first.
 const CLIENTS_MAX: usize = 32;
 
 /// Largest response that is cached, with its headers. A registry's refusal has under 1 KiB.
@@ -156,8 +156,7 @@ impl VerdictCache {
     ) {
         match verdict {
             AccessVerdict::Granted { length, headers } => {
-                let (identity, until) = (query.principal.identity, requested_at + SEEN_TTL);
-                self.mark_seen(&query.repository, identity, until);
+                self.mark_seen(&query.repository, query.principal.identity, requested_at);
                 let key = (query.repository.clone(), query.digest);
                 if !query.manifest {
                     self.lengths.put(key, LengthSource::Said(*length));
@@ -175,20 +174,24 @@ impl VerdictCache {
         }
     }
 
-    /// Marks a client as seen until `until`.
+    /// Marks a client as seen, for a day after its grant.
     pub(super) fn mark_seen(
         &mut self,
         repository: &Repository,
         identity: OutageIdentity,
-        until: Instant,
+        granted_at: Instant,
     ) {
+        // A refusal names the user's next token, and never ends this one. So its own expiry must.
+        let lifetime = identity.lifetime().map(|it| it.max(GRANT_TTL));
+        let until = granted_at + lifetime.map_or(SEEN_TTL, |it| it.min(SEEN_TTL));
         let clients = self.seen.get_or_insert_mut_ref(repository, Vec::new);
         match clients.iter_mut().find(|seen| seen.identity == identity) {
             Some(seen) => seen.until = until.max(seen.until),
             None => clients.push(SeenClient { identity, until }),
         }
         if clients.len() > CLIENTS_MAX {
-            clients.sort_by_key(|seen| Reverse(seen.until));
+            let is_token = |seen: &SeenClient| matches!(seen.identity, OutageIdentity::Token(..));
+            clients.sort_by_key(|seen| (is_token(seen), Reverse(seen.until)));
             clients.truncate(CLIENTS_MAX);
         }
     }
@@ -283,8 +286,7 @@ impl VerdictCache {
                 digest: descriptor.digest,
                 manifest: false,
             };
-            let until = requested_at + SEEN_TTL;
-            self.mark_seen(repository, principal.identity, until);
+            self.mark_seen(repository, principal.identity, requested_at);
             let headers = default_blob_headers(&descriptor.digest);
             self.insert_response(
                 query,

@@ -97,7 +97,11 @@ impl HubFileCache {
         let api = api.strip_prefix("/models").unwrap_or(api);
         let call = |file: &Uri| {
             let call = api.strip_prefix(repository(file.path()).strip_prefix(base)?)?;
-            (call.is_empty() || call.starts_with('/')).then_some(call)
+            // Other calls may need more than the right to read.
+            let is_read = ["/revision/", "/tree/"]
+                .iter()
+                .any(|it| call.starts_with(it));
+            (call.is_empty() || is_read).then_some(call)
         };
         let code = response.headers().get(ERROR_CODE);
         if matches!(response.status().as_u16(), 401 | 403)

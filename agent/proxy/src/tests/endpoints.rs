@@ -54,6 +54,7 @@ async fn moving_hub(version: Arc<AtomicU8>) -> RecordingRegistry {
             "9" => answer(seen, 503, &[], b""),
             "8" => answer(seen, 403, &[], b""),
             _ if seen.header("x-session-id").is_none() => answer(seen, 401, &[], b"sign in"),
+            _ if seen.header("if-none-match").is_some() => answer(seen, 304, &headers, b""),
             "0" => answer(seen, 404, &[("x-error-code", "EntryNotFound")], b""),
             _ => answer(seen, 200, &headers, &commit.as_bytes()[..1]),
         })
@@ -183,11 +184,10 @@ async fn a_download_stays_at_its_commit_and_a_branch_is_never_stale() {
     let proxy = endpoints(&server, "hub.example").await;
     let main = "/hf/o/m/resolve/main/w";
     let [alice, bob] = ["alice", "bob"].map(|name| [("x-session-id", name)]);
-    let described = proxy.send(request("HEAD", main, &alice)).await;
-    let pinned = described.headers()["location"].to_str().unwrap();
     let client = [alice[0], ("user-agent", "hf_hub/0.36.0")];
     let redirect = proxy.send(request("HEAD", main, &client)).await;
-    assert!(redirect.status() == 307 && redirect.headers()["location"] == pinned);
+    let pinned = redirect.headers()["location"].to_str().unwrap();
+    assert!(redirect.status() == 307 && pinned.starts_with("/hf/"));
     for (at_hub, path, client, status, body) in [
         (1, pinned, &[][..], 401, ""),
         (2, pinned, &alice, 200, "1"),
@@ -262,6 +262,7 @@ async fn what_the_hub_api_takes_back_is_not_served_in_an_outage() {
         (1, "/hf/api/models/o/m", Some('1')),
         (2, "/hf/api/models/o/m/revision/main", Some('2')),
         (8, "/hf/api/models/o/m2", Some('1')),
+        (8, "/hf/api/models/o/m/xet-write-token/main", Some('1')),
         (8, "/hf/api/models/o/m/tree/main", None),
     ] {
         for (at_hub, path) in [(1, main), (at_hub, call)] {
@@ -302,4 +303,18 @@ async fn a_cut_page_does_not_look_complete_over_http_1_0() {
     stream.write_all(request).await.unwrap();
     let error = stream.read_to_end(&mut Vec::new()).await.unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
+}
+
+#[tokio::test]
+async fn one_clients_304_is_not_an_empty_file_for_the_next() {
+    let server = moving_hub(Arc::new(AtomicU8::new(1))).await;
+    let proxy = endpoints(&server, "hub.example").await;
+    let (path, alice) = (
+        format!("/hf/o/m/resolve/{}/w", "1".repeat(40)),
+        ("x-session-id", "a"),
+    );
+    let (head, _) = proxy.get(&path, &[alice, ("if-none-match", "*")]).await;
+    assert_eq!(head.status, 304);
+    let described = proxy.send(request("HEAD", &path, &[alice])).await;
+    assert_eq!(described.headers()["content-length"], "1");
 }

@@ -1,5 +1,8 @@
 //! Grants from manifests that the swarm serves: their scope, their lifetime and outages.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+
 use super::*;
 
 pub(super) const IMAGE: &str = "application/vnd.oci.image.manifest.v1+json";
@@ -208,5 +211,30 @@ async fn a_long_refusal_is_not_cached() {
             60_000
         );
         assert_eq!(fixture.request_count(), requests);
+    }
+}
+
+#[tokio::test]
+async fn a_token_counts_until_it_expires_and_displaces_no_password() {
+    let (fixture, status) = switchable_registry().await;
+    fixture.show_manifest(ALICE, "a", 'd', 5);
+    let token = |expires: u64| {
+        let claims = URL_SAFE_NO_PAD.encode(format!(r#"{{"sub":"bob","exp":{expires}}}"#));
+        format!("Bearer e30.{claims}.c2ln")
+    };
+    for number in 0..100 {
+        fixture.show_manifest(&[("authorization", &token(u64::MAX - number))], "a", 'd', 5);
+    }
+    for expires in [1, u64::MAX] {
+        fixture.show_manifest(&[("authorization", &token(expires))], "b", 'd', 5);
+    }
+    advance_clock(GRANT_TTL).await;
+    status.store(500, Ordering::SeqCst);
+    granted(&fixture.ask(ALICE, "a", 'd').await);
+    for (expires, is_served) in [(1, false), (u64::MAX, true)] {
+        let verdict = fixture
+            .ask(&[("authorization", &token(expires))], "b", 'd')
+            .await;
+        assert_eq!(matches!(verdict, AccessVerdict::Granted { .. }), is_served);
     }
 }
