@@ -26,7 +26,7 @@ use http_body_util::BodyExt as _;
 use tokio::time::timeout;
 
 use super::Proxy;
-use super::authorize::{AccessVerdict, Repository};
+use super::authorize::{AccessVerdict, DIGEST, Repository};
 use super::body::{self, AnswerBody, BlobBody, CutError, ReportingBody};
 use super::missed::mark_miss;
 use super::range::{self, RangeRequest};
@@ -155,7 +155,13 @@ impl Proxy {
             .headers
             .contains_key(RANGE)
             .then(|| head.headers.clone());
+        let origin = BlobOrigin::of(&head);
+        let is_granted = self.authorizer.granted_at(&origin, &repository, &digest);
         let response = self.respond_with_blob(head, repository, digest).await?;
+        // A sign-in page is no damaged blob, and a stranger can get one for any digest.
+        let is_named = |named: &HeaderValue| *named == digest.to_string();
+        let is_blob = is_granted.is_some() || response.headers().get(DIGEST).is_some_and(is_named);
+        let reported = task.filter(|_| is_blob && origin.url.query().is_none());
         // The response shows that the client is authorized, whichever way it took.
         if let (Some(task), Some(client)) = (task, client)
             && let Some((range, length)) = content_range(response.headers())
@@ -163,7 +169,7 @@ impl Proxy {
             let checked = self.blobs.check_resumption((task, length), &client, &range);
             checked.await.map_err(|_| Refusal::Resumed)?;
         }
-        Ok(self.reporting_damage(response, task))
+        Ok(self.reporting_damage(response, reported))
     }
 
     /// Makes a response that passes through report a mismatch with the digest of `task`.

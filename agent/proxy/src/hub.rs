@@ -84,17 +84,6 @@ pub(super) struct Hub {
     outage_policy: WhenRegistryDown,
 }
 
-/// The way by which a request for a file of the hub has arrived.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum HubWay {
-    /// Below `/hf`, where the agent can redirect the client to itself.
-    Endpoint,
-    /// As a URL that a rule matches.
-    Ruled,
-    /// From `darter get` or a preheat, which get the URL of the progress.
-    Marked,
-}
-
 /// A file as the hub describes it to one client.
 #[derive(Clone, Debug)]
 struct HubFile {
@@ -200,7 +189,7 @@ impl Proxy {
             && hub.is_file(&head.uri)
             && matches!(head.method, Method::GET | Method::HEAD)
         {
-            return self.serve_hub_file(hub, head, HubWay::Endpoint).await;
+            return self.serve_hub_file(hub, head, false).await;
         }
         let is_listing = listing::is_listing(hub.path(&head.uri));
         if is_listing {
@@ -226,12 +215,12 @@ impl Proxy {
         Ok(response)
     }
 
-    /// Handles a request for a file.
+    /// Handles a request for a file. If `is_marked`, the response includes the progress URL.
     pub(super) async fn serve_hub_file(
         &self,
         hub: &Hub,
         head: Parts,
-        way: HubWay,
+        is_marked: bool,
     ) -> Result<Response<AnswerBody>, Refusal> {
         let is_get = head.method == Method::GET;
         // A branch may have moved since the hub was asked.
@@ -247,8 +236,7 @@ impl Proxy {
                 HubReply::Answer(response) => return Ok(response),
             },
         };
-        if way == HubWay::Endpoint
-            && pin::follows_redirect(&head)
+        if pin::follows_redirect(&head)
             && let Some(location) = pin::location(&head, &file.headers)
         {
             let mut response = Response::new(body::full(""));
@@ -279,6 +267,10 @@ impl Proxy {
             part: None,
             may_log_in: None,
         };
+        if !file.is_pinned {
+            // The same URL may lead to another version than it did for the last client.
+            self.upstream.forget_redirect(&origin);
+        }
         let task = match file.digest {
             Some(digest) => hub.task(&file.url, digest),
             None => file::name(&origin, &file.headers, file.length),
@@ -292,7 +284,7 @@ impl Proxy {
                     origin: origin.clone(),
                 };
                 match self.try_swarm(&head.headers, found).await? {
-                    Ok(response) if way == HubWay::Marked => {
+                    Ok(response) if is_marked => {
                         return Ok(self.with_progress(response, task));
                     }
                     Ok(response) => return Ok(response),
@@ -355,7 +347,7 @@ impl Proxy {
         probe.headers.remove(RANGE);
         probe.headers.remove(IF_RANGE);
         request_raw_file(&mut probe.headers);
-        let mut commit = None;
+        let mut commit: Option<HeaderValue> = None;
         for _ in 0..=REDIRECTS_MAX {
             let request = Request::from_parts(probe.clone(), ProxyBody::empty());
             let response = self.exchange(request).await;
@@ -369,7 +361,10 @@ impl Proxy {
             }
             let mut response = response?;
             // Only the first response of a chain may name the commit.
-            commit = response.headers().get(pin::COMMIT).cloned().or(commit);
+            let is_same_repository = pin::split_repository(probe.uri.path())
+                .is_none_or(|(name, _)| name == repository(head.uri.path()));
+            let earlier = commit.filter(|_| is_same_repository);
+            commit = response.headers().get(pin::COMMIT).cloned().or(earlier);
             if let Some(commit) = &commit {
                 response.headers_mut().insert(pin::COMMIT, commit.clone());
             }

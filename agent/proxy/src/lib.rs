@@ -86,7 +86,7 @@ use endpoint::{PathContext, has_dot_segments};
 use file::{FileCall, FileHints};
 use grants::GrantSharing;
 use hijack::{HijackError, HijackSettings, Hijacker};
-use hub::{Hub, HubWay};
+use hub::Hub;
 use join::{RequestKey, SingleFlight};
 pub use listener::ListenerKind;
 
@@ -461,10 +461,7 @@ impl Proxy {
                 if decision.files && is_get && is_bodiless && !route::is_api(head.uri.path()) =>
             {
                 match self.hub.as_ref().filter(|hub| hub.serves_file(&head.uri)) {
-                    Some(hub) => {
-                        let way = hints.map_or(HubWay::Ruled, |_| HubWay::Marked);
-                        self.serve_hub_file(hub, head, way).await
-                    }
+                    Some(hub) => self.serve_hub_file(hub, head, hints.is_some()).await,
                     None => self.deliver_file(head, hints, decision.filter).await,
                 }
             }

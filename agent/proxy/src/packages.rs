@@ -169,12 +169,13 @@ impl IndexPage {
         let tag = std::str::from_utf8(tag).ok()?;
         let is_comment = self.is_in_comment || tag.starts_with("<!--");
         self.is_in_comment = is_comment && !tag.contains("-->");
-        let (at, link) = html::link(tag).filter(|_| !is_comment)?;
+        let (at, link) = html::link(tag)?;
         if tag
             .get(..5)
             .is_some_and(|it| it.eq_ignore_ascii_case("<base"))
         {
-            (self.base, self.at_agent) = (self.base.join(&link).ok()?, None);
+            let base = self.base.join(&link).ok().filter(|_| !is_comment)?;
+            (self.base, self.at_agent) = (base, None);
             return None;
         }
         let digest = link.trim().split_once("#sha256=").map(|(_, digest)| digest);
@@ -343,7 +344,13 @@ mod tests {
                 "<a href=' &sol;a&#043;&#39;'>",
                 Some("<a href='AGENT/idx/a+&#39;'>"),
             ),
+            (
+                "<a t='a href=x' href='/a'>",
+                Some("<a t='a href=x' href='AGENT/idx/a'>"),
+            ),
+            ("<4, >=3' href='/a'>", Some("<4, >=3' href='AGENT/idx/a'>")),
             ("<!-- ", None),
+            ("<a href='/a'>", Some("<a href='AGENT/idx/a'>")),
             ("<base href='https://g/'> -->", None),
             ("<a href='a'>", None),
             ("<a data-href='/a'>", None),

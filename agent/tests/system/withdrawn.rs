@@ -315,3 +315,16 @@ async fn an_image_that_was_deleted_with_its_blobs_stays_deleted() {
     scene.registry().is_down = true;
     scene.all_give(&image.tag, ALICE, None).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_page_in_place_of_a_blob_fails_no_other_download() {
+    let scene = OutageScene::start().await;
+    let image = scene.registry().push("alice", "1", "layer");
+    scene.pull(0, &image, ALICE).await;
+    let page = image.layer.replace("alice", "bob");
+    let content = ("text/html", vec![b' '; 300 * KIB as usize]);
+    scene.registry().content.insert(page.clone(), content);
+    assert_eq!(scene.get(0, &page, BOB).await.0, 200);
+    let resumption = [ALICE[0], ("range", "bytes=1000-")];
+    assert_eq!(scene.get(0, &image.layer, &resumption).await.0, 206);
+}

@@ -174,6 +174,11 @@ impl Upstream {
             .0)
     }
 
+    /// Makes the next fetch for this client ask the source where the file is.
+    pub fn forget_redirect(&self, origin: &BlobOrigin) {
+        self.redirects.forget(origin);
+    }
+
     fn first_hop(&self, url: &Uri, may_log_in: Option<MayLogIn>) -> Result<FirstHop, OriginError> {
         let target = self
             .target(url)

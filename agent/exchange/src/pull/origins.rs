@@ -3,6 +3,7 @@
 //! A source may fail for one user or repository and serve the next. A pull therefore keeps to one
 //! client until a request fails, and then turns to the client that has been ready for longest.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -16,7 +17,7 @@ use super::admitted::{self, AdmittedClients};
 use super::{BlobRequest, ClientIdentity};
 
 /// Clients whose URL and headers are kept. A further client replaces one that has failed, or else
-/// one that resembles it.
+/// one of the same user, or else the newest of the most frequent URL.
 const ORIGINS_MAX: usize = 16;
 
 /// Rejected credentials to remember. Beyond this, one may be tried again.
@@ -141,9 +142,15 @@ impl PullClients {
         }
         if self.valid.len() >= ORIGINS_MAX {
             let others = || self.valid.iter().enumerate().skip(1).rev();
+            let crowd = |known: &QueuedClient| {
+                let place = file(&known.client.origin);
+                let all = self.valid.iter().map(|it| &it.client).chain([&client]);
+                all.filter(|it| file(&it.origin) == place).count()
+            };
             let replaced = others()
                 .find(|(_, known)| known.has_failed)
-                .or_else(|| others().find(|(_, known)| known.client.tag == client.tag));
+                .or_else(|| others().find(|(_, known)| known.client.tag == client.tag))
+                .or_else(|| others().min_by_key(|(_, known)| Reverse(crowd(known))));
             self.valid
                 .remove(replaced.map_or(ORIGINS_MAX - 1, |(at, _)| at));
         }
@@ -330,6 +337,20 @@ mod tests {
         assert!(origins.offer(pull_client("carol"), at(6)));
         origins.refused(&pull_client("carol"));
         assert_eq!(best(&origins), "alice");
+    }
+
+    #[test]
+    fn a_crowd_with_opaque_tokens_does_not_push_out_another_repository() {
+        let (mut origins, now) = (PullClients::default(), Instant::now());
+        for number in 0..2 * ORIGINS_MAX {
+            if number == ORIGINS_MAX {
+                origins.offer(pull_client("alice"), now);
+            }
+            let mut job = origin("bob");
+            job.headers.insert(AUTHORIZATION, number.into());
+            origins.offer(PullClient::new(job, None), now);
+        }
+        assert!(origins.position(&pull_client("alice")).is_some());
     }
 
     #[test]

@@ -2,7 +2,9 @@
 //!
 //! Directly, such clients resume at the storage's URL of one version. They send no validator.
 
-use http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
+use http::header::{
+    ACCEPT_ENCODING, AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, USER_AGENT,
+};
 use http::request::Parts;
 use http::{Method, Uri};
 
@@ -10,6 +12,8 @@ use crate::endpoint::query_suffix;
 
 /// The commit that a revision resolves to.
 pub(super) const COMMIT: HeaderName = HeaderName::from_static("x-repo-commit");
+
+const TRACE_ID: HeaderName = HeaderName::from_static("x-amzn-trace-id");
 
 /// Programs that follow the redirect of a GET by default, and resume at its target. Other programs
 /// resume at the URL that they were given, and some follow no redirect.
@@ -70,7 +74,10 @@ pub(super) fn follows_redirect(request: &Parts) -> bool {
         return RESUME_AT_TARGET.iter().any(|it| program.starts_with(it));
     }
     let Some((_, version)) = program.split_once("hf_hub/") else {
-        return false;
+        // A caller of huggingface_hub can replace its name, but these two headers stay.
+        let encoding = request.headers.get(ACCEPT_ENCODING);
+        return request.headers.contains_key(TRACE_ID)
+            && encoding.is_some_and(|it| it == "identity");
     };
     let minor = version
         .strip_prefix("0.")

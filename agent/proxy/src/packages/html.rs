@@ -5,9 +5,13 @@ use std::sync::LazyLock;
 
 use regex::{Captures, Regex};
 
-/// Matches an `href` in either kind of quotes, or in none.
-static HREF: LazyLock<Option<Regex>> =
-    LazyLock::new(|| Regex::new(r#"(?i-u:\shref\s*=\s*)(?:"([^"]*)"|'([^']*)'|([^\s>]+))"#).ok());
+/// Matches an `href` in either kind of quotes, or in none. It skips whole attributes if it can, and
+/// any text if the tag is malformed.
+static HREF: LazyLock<Option<Regex>> = LazyLock::new(|| {
+    let attributes = r#"<[^\s>]+(?:\s+[^\s=>]+(?:\s*=\s*(?:"[^"]*"|'[^']*'|[^\s>"']+))?)*?"#;
+    let href = r#"\s+(?i-u:href)\s*=\s*(?:"([^"]*)"|'([^']*)'|([^\s>]+))"#;
+    Regex::new(&format!("^(?:{attributes}|(?s:.*?)){href}")).ok()
+});
 
 /// Matches a character reference.
 static REFERENCE: LazyLock<Option<Regex>> = LazyLock::new(|| Regex::new("&(#?[0-9A-Za-z]+);").ok());

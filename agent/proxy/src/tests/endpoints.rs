@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use darter_config::RuleConfig;
 use darter_testing::{ScriptedReply, SeenRequest};
 use darter_upstream::ConnectionPolicy;
 use http_body_util::BodyExt as _;
@@ -317,4 +318,34 @@ async fn one_clients_304_is_not_an_empty_file_for_the_next() {
     assert_eq!(head.status, 304);
     let described = proxy.send(request("HEAD", &path, &[alice])).await;
     assert_eq!(described.headers()["content-length"], "1");
+}
+
+#[tokio::test]
+async fn a_download_is_pinned_on_every_way_in() {
+    let server = moving_hub(Arc::new(AtomicU8::new(1))).await;
+    let mut setup = endpoints_setup(&server, "registry.example", true);
+    setup.settings.rules = vec![RuleConfig {
+        regex: "/resolve/".parse().unwrap(),
+        direct: false,
+        use_https: false,
+        redirect: None,
+        filter: None,
+    }];
+    let proxy = setup.start().await;
+    let wget = [("x-session-id", "a"), ("user-agent", "Wget/1.21")];
+    let renamed = [
+        wget[0],
+        ("x-amzn-trace-id", "1"),
+        ("accept-encoding", "identity"),
+    ];
+    for (method, start, client) in [
+        ("GET", "/hf", &wget[..]),
+        ("GET", "/base", &wget),
+        ("GET", "http://registry.example/base", &wget),
+        ("HEAD", "/hf", &renamed),
+    ] {
+        let url = |revision: &str| format!("{start}/o/m/resolve/{revision}/w");
+        let redirect = proxy.send(request(method, &url("main"), client)).await;
+        assert_eq!(redirect.headers()["location"], url(&"1".repeat(40)));
+    }
 }
