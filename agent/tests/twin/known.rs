@@ -17,21 +17,21 @@ pub(crate) struct KnownFailure {
 pub(crate) const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
         description: "ollama cannot pull, because it needs a Location for each blob",
-        seed: 0,
+        seed: 3,
         breaches: &[Breach::Fails, Breach::OtherFailure],
         applies: |it| it.talk.program == Program::Ollama && says(it, "lacks a location"),
     },
     KnownFailure {
         description: "a preheat follows no redirect of a manifest, or of a blob that is not shared",
-        seed: 12,
+        seed: 41,
         breaches: &[Breach::Fails],
         applies: |it| it.talk.program == Program::Preheat && says(it, "returned 307"),
     },
     KnownFailure {
-        description: "a range costs its source whole pieces",
-        seed: 20,
+        description: "a range costs its source whole pieces, up to the whole blob",
+        seed: 27,
         breaches: &[Breach::Overfetch],
-        applies: |it| it.talk.twists.range.is_some() && it.settings.piece_size != "16KiB",
+        applies: |it| it.talk.twists.range.is_some() && is_sent_once(it),
     },
 ];
 
@@ -48,4 +48,15 @@ pub(crate) fn find(trial: &Trial<'_>, finding: &Finding) -> Option<&'static Know
 
 fn says(trial: &Trial<'_>, words: &str) -> bool {
     trial.letdown().is_some_and(|letdown| letdown.says(words))
+}
+
+/// Returns whether the sources have sent no content more than once.
+fn is_sent_once(trial: &Trial<'_>) -> bool {
+    trial.world.contents().all(|content| {
+        let visits = trial
+            .visits
+            .iter()
+            .filter(|it| it.content == Some(content.id));
+        visits.map(|it| it.sent_bytes).sum::<usize>() <= content.bytes.len()
+    })
 }

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use crate::clients::{self, Outcome, own};
 use crate::clock::{self, TICK};
 use crate::cluster::TwinCluster;
-use crate::content::marks;
+use crate::content::{SHARED_BYTES_MIN, marks};
 use crate::journal::Journal;
 use crate::layout::{Layout, Site};
 use crate::letdown::Letdown;
@@ -204,7 +204,7 @@ impl<'a> Player<'a> {
             sources.is_slow |= talk.twists.is_slow;
             (sources.visits.len(), outer)
         };
-        let (outcome, sightings, late_interlude) = self.talk_to_agent(&talk).await;
+        let (outcome, sightings, late_interlude) = self.talk_to_agent(&talk, &direct.outcome).await;
         self.journal
             .note(format!("  {}", oracle::describe(&outcome)));
         {
@@ -249,6 +249,7 @@ impl<'a> Player<'a> {
     async fn talk_to_agent<'s>(
         &'s self,
         talk: &'s TwinConversation,
+        direct: &Outcome,
     ) -> (Outcome, Sightings, Option<LocalBoxFuture<'s, ()>>) {
         let (layout, cluster) = (&self.layout, &self.cluster);
         let link = AgentLink {
@@ -261,7 +262,13 @@ impl<'a> Player<'a> {
         let mut wire = Wire::new(&self.sources, Some(link), interlude);
         let outcome = match talk.program {
             Program::Preheat => own::preheat(talk, layout, cluster).await,
-            Program::Get => own::get(talk, layout, cluster).await,
+            Program::Get => {
+                let is_short = direct
+                    .iter()
+                    .flatten()
+                    .any(|it| it.len() < SHARED_BYTES_MIN);
+                own::get(talk, layout, cluster, is_short).await
+            }
             _ => (clients::converse(talk, layout, &mut wire).boxed_local()).await,
         };
         let (mut sightings, interlude) = wire.finish();

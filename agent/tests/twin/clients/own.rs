@@ -58,11 +58,13 @@ pub(crate) async fn preheat(
     outcome
 }
 
-/// Runs `darter get` with the settings of `docs/files.md`, and without its fallback to the source.
+/// Runs `darter get` with the settings of `docs/files.md`. It may fall back to the source only if
+/// the file `is_short`, and so not for the swarm.
 pub(crate) async fn get(
     talk: &TwinConversation,
     layout: &Layout,
     cluster: &TwinCluster,
+    is_short: bool,
 ) -> Outcome {
     let agent = AgentPort::Proxy.address(layout, talk.node);
     let dir = tempfile::tempdir_in(cluster.dir()).unwrap();
@@ -75,7 +77,8 @@ pub(crate) async fn get(
     };
     let mut command = Command::new(env!("CARGO_BIN_EXE_darter"));
     command
-        .args(["get", &name(talk, layout), "--quiet", "--notbs"])
+        .args(["get", &name(talk, layout), "--quiet"])
+        .args((!is_short).then_some("--notbs"))
         .args(["--timeout", "30s", "--agent", &proxy.to_string(), "-o"])
         .arg(dir.path().join(if is_model { "" } else { "file" }))
         .env_clear()

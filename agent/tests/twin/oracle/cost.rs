@@ -70,7 +70,11 @@ pub(super) fn check_reason(trial: &Trial<'_>) -> Option<Finding> {
     // The admin port reports blind tunnels by host.
     let is_explained = trial.counts.misses > 0 || trial.is_blind();
     let is_shared = trial.counts.shared_bytes >= long_bytes as u64;
-    (!is_shared && !is_explained && trial.is_alone() && trial.talk.program != Program::Browser)
+    (!is_shared
+        && !is_explained
+        && trial.is_alone()
+        && !trial.is_astray()
+        && trial.talk.program != Program::Browser)
         .then(|| {
             trial.finding(
                 Breach::Unexplained,

@@ -1,6 +1,8 @@
 //! Rules a and c for a conversation that fails: it fails directly too, and in the same way.
 
+use super::history::SETTLING;
 use super::{Breach, Finding, Trial};
+use crate::layout::Site;
 use crate::letdown::Letdown;
 use crate::script::Program;
 use crate::sources::Mishap;
@@ -17,6 +19,7 @@ pub(super) fn check(trial: &Trial<'_>) -> Option<Finding> {
         .iter()
         .any(|direct| is_faithful(trial, letdown, direct))
         || is_later_answer(trial, letdown)
+        || is_replayed_challenge(trial, letdown)
     {
         return None;
     }
@@ -34,8 +37,18 @@ pub(super) fn check(trial: &Trial<'_>) -> Option<Finding> {
 /// that source.
 fn is_later_answer(trial: &Trial<'_>, letdown: &Letdown) -> bool {
     let mut visits = trial.visits.iter();
-    let last = visits.rfind(|visit| visit.project == Some(trial.talk.project));
+    let last = visits.rfind(|it| it.project == Some(trial.talk.project) || it.host == Site::Tokens);
     last.is_some_and(|visit| visit.letdown.as_ref() == Some(letdown)) && trial.is_outage()
+}
+
+/// In an outage, an agent asks for credentials wherever a login has succeeded.
+fn is_replayed_challenge(trial: &Trial<'_>, letdown: &Letdown) -> bool {
+    let has_login = trial.all_visits.iter().any(|visit| {
+        visit.project == Some(trial.talk.project)
+            && visit.user != User::Anonymous
+            && visit.is_admitted == Some(true)
+    });
+    letdown.status() == Some(401) && has_login && trial.is_outage()
 }
 
 /// Returns whether `letdown` passes on the source's failure.
@@ -68,7 +81,11 @@ fn is_excused(trial: &Trial<'_>) -> bool {
     });
     // The twin has only its own mishap.
     let mut mishaps = trial.visits.iter().filter_map(|visit| visit.mishap);
+    // A preheat may be for all agents.
+    let has_lost_target =
+        talk.program == Program::Preheat && history.has_membership_changed(trial.began, SETTLING);
     history.has_stopped(talk.node, trial.began)
+        || has_lost_target
         || (trial.twin.user == User::Robot && history.was_login_wrong(trial.began))
         || is_odd
         || is_false_claim

@@ -1,0 +1,104 @@
+//! Draws the releases that users push, honest or not.
+
+use std::sync::Arc;
+
+use rand::seq::{IteratorRandom as _, SliceRandom as _};
+
+use super::{Author, Episode, Feature};
+use crate::content::{Content, Release};
+use crate::layout::{Site, SiteKind};
+use crate::script::Step;
+use crate::settings::SMALL_CACHE_BYTES;
+use crate::world::{Change, ProjectId, TAGS, Tag};
+
+/// Most contents have one length, because a false claim must match in length to be dangerous.
+const SMALL_BYTES: usize = 2_000;
+pub(super) const USUAL_BYTES: usize = 80_000;
+const LARGE_BYTES: usize = 1_500_000;
+
+impl Author<'_> {
+    pub(super) fn push_both(&mut self, episode: &Episode) -> Vec<Step> {
+        let mut projects = episode.projects;
+        projects.shuffle(&mut self.rng);
+        let push = |project| {
+            let release = Arc::new(self.release(episode, project));
+            self.record_push(project, TAGS[0], release)
+        };
+        projects.map(push).into()
+    }
+
+    /// Pushes a new release, or rolls back to an old one.
+    pub(super) fn push(&mut self, episode: &Episode, project: ProjectId, tag: Tag) -> Step {
+        let earlier = self.pushed.get(&project).into_iter().flatten();
+        let earlier = earlier.rev().skip(1).take(2).choose(&mut self.rng).cloned();
+        let release = match earlier.filter(|_| self.chance(35)) {
+            Some(earlier) => earlier,
+            None => Arc::new(self.release(episode, project)),
+        };
+        self.record_push(project, tag, release)
+    }
+
+    fn record_push(&mut self, project: ProjectId, tag: Tag, release: Arc<Release>) -> Step {
+        self.pushed
+            .entry(project)
+            .or_default()
+            .push(release.clone());
+        Step::Change(Change::Push(project, tag, release))
+    }
+
+    fn release(&mut self, episode: &Episode, project: ProjectId) -> Release {
+        let large_chance = if self.settings.has_small_cache { 12 } else { 1 };
+        let first = self
+            .pick_if(large_chance, LARGE_BYTES)
+            .unwrap_or(USUAL_BYTES);
+        let mut files = vec![self.data(first)];
+        if self.chance(40) {
+            let length = self.pick(&[SMALL_BYTES, USUAL_BYTES]);
+            files.push(self.data(length));
+        }
+        let config = self.data(SMALL_BYTES);
+        let is_registry = project.site.kind() == SiteKind::Registry;
+        let mut claimed_size = None;
+        let theirs = self.latest(episode.other(project));
+        let theirs = theirs.map(|release| release.files[0].clone());
+        if let Some(theirs) = theirs.filter(|theirs| theirs.poses_as.is_none()) {
+            if episode.allows(Feature::Mischief) && self.chance(60) {
+                // Named registries check the blobs of a manifest, but not its sizes or the content
+                // of a blob. Other sites believe any digest.
+                match project.site {
+                    Site::Stranger | Site::Hub | Site::Index => {
+                        files[0] = theirs.impostor(self.id());
+                    }
+                    _ if !is_registry => {}
+                    _ if self.chance(25) => claimed_size = Some(SMALL_CACHE_BYTES - USUAL_BYTES),
+                    _ => files.push(Content::manifest(self.id(), &config, &[theirs], None)),
+                }
+            } else if is_registry && project.site != Site::Stranger && self.chance(50) {
+                // A common base layer.
+                files[0] = theirs;
+            }
+        }
+        let manifest = Content::manifest(self.id(), &config, &files, claimed_size);
+        let has_index = is_registry && self.chance(20);
+        Release {
+            index: has_index.then(|| Content::index(self.id(), &manifest)),
+            files,
+            config,
+            manifest,
+            claimed_size,
+        }
+    }
+
+    pub(super) fn latest(&self, project: ProjectId) -> Option<Arc<Release>> {
+        self.pushed.get(&project)?.last().cloned()
+    }
+
+    fn data(&mut self, length: usize) -> Content {
+        Content::data(self.id(), length)
+    }
+
+    fn id(&mut self) -> u32 {
+        self.next_id += 1;
+        self.next_id
+    }
+}

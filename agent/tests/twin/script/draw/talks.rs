@@ -1,0 +1,235 @@
+//! Draws conversations, and the accidents that happen to them.
+
+use rand::RngExt as _;
+use rand::seq::IteratorRandom as _;
+
+use super::releases::USUAL_BYTES;
+use super::{Author, Episode, Feature};
+use crate::layout::SiteKind;
+use crate::script::{Moment, Program, Step, TwinConversation, Twists, Way, Wish};
+use crate::sources::Mishap;
+use crate::users::User;
+use crate::world::{ProjectId, TAGS};
+
+impl Author<'_> {
+    /// Draws a conversation, with the pushes that it needs.
+    pub(super) fn conversation(
+        &mut self,
+        episode: &Episode,
+        project: ProjectId,
+        depth: usize,
+    ) -> Vec<Step> {
+        let is_repeated = self.chance(if self.is_troubled { 80 } else { 40 });
+        let repeated = is_repeated.then(|| self.repeat(episode, project)).flatten();
+        let mut talk = repeated.unwrap_or_else(|| self.new_conversation(episode, project));
+        // The agent's own clients cannot be stopped midway, and `darter get` waits in real time.
+        let is_model = !matches!(talk.program, Program::Get | Program::Preheat);
+        let has_mishap =
+            episode.allows(Feature::Mishaps) && talk.program != Program::Get && self.chance(35);
+        let has_interlude =
+            episode.allows(Feature::Interludes) && is_model && depth < 2 && self.chance(30);
+        let is_slow = (has_mishap || has_interlude) && self.chance(50);
+        let mut steps = Vec::new();
+        // These need a transfer from the source, and so new content.
+        if has_mishap || is_slow {
+            steps = self.push_both(episode);
+            if let Wish::Blob(blob) = &mut talk.wish {
+                *blob = self.latest(project).unwrap().files[0].clone();
+                talk.twists
+                    .range
+                    .take_if(|range| range.end > blob.bytes.len());
+            }
+        }
+        self.talks.push(talk.clone());
+        talk.twists.interlude = has_interlude.then(|| self.interlude(episode, &talk, depth));
+        talk.twists.mishap =
+            has_mishap.then(|| self.pick(&[Mishap::Break, Mishap::Damage, Mishap::Busy]));
+        talk.twists.is_slow = is_slow;
+        let step = Step::Talk(Box::new(talk));
+        steps.extend(match has_mishap {
+            true => self.with_witness(episode, project, step),
+            false => vec![step],
+        });
+        steps
+    }
+
+    fn interlude(
+        &mut self,
+        episode: &Episode,
+        outer: &TwinConversation,
+        depth: usize,
+    ) -> (Moment, Vec<Step>) {
+        let after = Moment::After(self.rng.random_range(1..5));
+        let moment = self.pick(&[after, Moment::MidBody, Moment::MidBodyCut]);
+        let mut steps = Vec::new();
+        if episode.allows(Feature::Neighbours) && self.chance(60) {
+            // The neighbour does the same in its own project.
+            let project = episode.other(outer.project);
+            let user = self.user(project);
+            let talk = TwinConversation {
+                project,
+                user,
+                ..outer.clone()
+            };
+            steps = self.trouble_in(episode, project);
+            steps.extend((outer.tag().is_some()).then(|| Step::Talk(Box::new(talk))));
+        } else if self.chance(30) {
+            let push = self.push(episode, outer.project, TAGS[0]);
+            steps = self.with_witness(episode, outer.project, push);
+        }
+        for _ in 0..self.rng.random_range(usize::from(steps.is_empty())..=2) {
+            steps.extend(self.steps(episode, depth + 1));
+        }
+        (moment, steps)
+    }
+
+    /// Often adds a conversation, since a change or a mishap matters once a client meets it.
+    pub(super) fn with_witness(
+        &mut self,
+        episode: &Episode,
+        project: ProjectId,
+        change: Step,
+    ) -> Vec<Step> {
+        let talk = self
+            .chance(60)
+            .then(|| self.repeat(episode, project))
+            .flatten();
+        [change]
+            .into_iter()
+            .chain(talk.map(|it| Step::Talk(Box::new(it))))
+            .collect()
+    }
+
+    /// Repeats a recent conversation of this episode, often with a small difference.
+    fn repeat(&mut self, episode: &Episode, project: ProjectId) -> Option<TwinConversation> {
+        const RUNTIMES: [Program; 3] = [Program::Containerd, Program::Docker, Program::Podman];
+        let earlier = self.talks.iter().filter(|talk| talk.project == project);
+        let count = self.rng.random_range(1..=4);
+        let mut talk = earlier.rev().take(count).choose(&mut self.rng)?.clone();
+        if self.chance(25) {
+            talk.node = self.node(episode);
+        }
+        if RUNTIMES.contains(&talk.program) && self.chance(20) {
+            talk.program = self.pick(&RUNTIMES);
+        }
+        if RUNTIMES.contains(&talk.program) && episode.allows(Feature::Mischief) && self.chance(30)
+        {
+            talk.wish = self.wish(episode, project, talk.program, true);
+        }
+        talk.twists.no_cache = talk.program == Program::Curl && self.chance(40);
+        Some(talk)
+    }
+
+    fn new_conversation(&mut self, episode: &Episode, project: ProjectId) -> TwinConversation {
+        let kind = project.site.kind();
+        let (mut program, mut way) = match self.chance(60) {
+            true => episode.client,
+            false => self.client(kind),
+        };
+        let is_mischief = episode.allows(Feature::Mischief) && self.chance(40);
+        let is_ranged = episode.allows(Feature::Ranges) && self.chance(50);
+        if is_ranged || is_mischief && (kind != SiteKind::Registry || self.chance(50)) {
+            (program, way) = self.odd_client(kind, is_mischief, (program, way));
+        }
+        let wish = self.wish(episode, project, program, is_mischief);
+        let mut twists = Twists::default();
+        if program == Program::Curl {
+            // There are few ranges, so that they meet.
+            let length = match &wish {
+                Wish::Blob(content) => content.bytes.len(),
+                _ => USUAL_BYTES,
+            };
+            let range = self.pick(&[0..length / 2, length / 2..length, length / 4..length]);
+            twists.range = is_ranged.then_some(range);
+            if is_mischief && kind == SiteKind::Files {
+                let claimed = self.pick(&episode.projects);
+                twists.claim = self.latest(claimed).map(|it| it.files[0].clone());
+            } else if is_mischief && self.chance(50) {
+                twists.decoy = Some(episode.other(project));
+            }
+        }
+        // Such a client has no login for the endpoint or the site that it was sent to.
+        let is_astray = kind == SiteKind::Registry && matches!(way, Way::Endpoint | Way::Pods);
+        TwinConversation {
+            user: match is_astray || program == Program::Browser {
+                true => User::Anonymous,
+                false => self.user(project),
+            },
+            node: self.node(episode),
+            program,
+            way,
+            project,
+            wish,
+            twists,
+        }
+    }
+
+    pub(super) fn client(&mut self, kind: SiteKind) -> (Program, Way) {
+        use Program::*;
+        let (programs, ways): (&[_], &[_]) = match kind {
+            SiteKind::Registry => (
+                &[Containerd, Containerd, Containerd, Docker, Podman, Curl],
+                &[Way::Mirror, Way::Mirror, Way::Mirror, Way::Proxy],
+            ),
+            SiteKind::Hub => (
+                &[HubClient, OldHubClient, Curl],
+                &[Way::Endpoint, Way::Pods],
+            ),
+            SiteKind::Index => (&[Pip, Uv], &[Way::Endpoint, Way::Pods]),
+            SiteKind::Files => (&[Curl], &[Way::Mirror, Way::Proxy]),
+        };
+        match kind {
+            SiteKind::Registry if self.chance(5) => (Ollama, self.pick(ways)),
+            SiteKind::Hub if self.chance(8) => (Get, Way::Endpoint),
+            SiteKind::Files if self.chance(12) => (Get, Way::Proxy),
+            _ if kind != SiteKind::Index && self.chance(6) => (Preheat, Way::Admin),
+            _ => (self.pick(programs), self.pick(ways)),
+        }
+    }
+
+    /// Returns a client that sends any request that it is told to, or else the usual one.
+    fn odd_client(
+        &mut self,
+        kind: SiteKind,
+        is_mischief: bool,
+        usual: (Program, Way),
+    ) -> (Program, Way) {
+        match kind {
+            SiteKind::Registry if is_mischief && self.chance(50) => self.pick(&[
+                (Program::Browser, Way::Mirror),
+                (Program::Browser, Way::Endpoint),
+                (Program::Curl, Way::Endpoint),
+                (Program::Curl, Way::Pods),
+            ]),
+            SiteKind::Index => usual,
+            _ if matches!(usual.0, Program::Preheat | Program::Get) => usual,
+            _ => (Program::Curl, usual.1),
+        }
+    }
+
+    fn wish(
+        &mut self,
+        episode: &Episode,
+        project: ProjectId,
+        program: Program,
+        is_mischief: bool,
+    ) -> Wish {
+        let source = match is_mischief && self.chance(40) {
+            true => episode.other(project),
+            false => project,
+        };
+        let release = self.latest(source).unwrap();
+        let any_file = self.pick(&release.files);
+        match (project.site.kind(), program) {
+            (SiteKind::Registry, Program::Curl | Program::Browser) => Wish::Blob(any_file),
+            (SiteKind::Registry, Program::Ollama) => Wish::Named(self.tag()),
+            (SiteKind::Registry, _) if is_mischief => {
+                Wish::Pinned(release.files.last().unwrap().clone())
+            }
+            (SiteKind::Registry, _) if self.chance(20) => Wish::Pinned(release.root().clone()),
+            (SiteKind::Hub, Program::Curl) => Wish::OneFile(self.tag()),
+            (SiteKind::Hub, _) if self.chance(60) => Wish::OneFile(self.tag()),
+            _ => Wish::Named(self.tag()),
+        }
+    }
+}
