@@ -180,7 +180,8 @@ impl Proxy {
     ) -> Response<AnswerBody> {
         let Some(task) = task else { return response };
         let report = self.blobs.clone().report_damage(task);
-        response.map(|body| ReportingBody::new(body, report).boxed_unsync())
+        let is_wrong = |error: &CutError| matches!(error, CutError::Wrong);
+        response.map(|body| ReportingBody::new(body, is_wrong, report).boxed_unsync())
     }
 
     async fn respond_with_blob(

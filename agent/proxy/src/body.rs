@@ -310,16 +310,22 @@ where
 /// A body whose mismatch with its digest is reported before the client sees it.
 pub(super) struct ReportingBody {
     body: AnswerBody,
+    is_reported: fn(&CutError) -> bool,
     report: BoxFuture<'static, ()>,
     /// The error that waits for the report.
     mismatch: Option<BoxError>,
 }
 
 impl ReportingBody {
-    /// Wraps a body. `report` runs only if a [`CheckedBody`] within it fails its check.
-    pub(super) fn new(body: AnswerBody, report: BoxFuture<'static, ()>) -> Self {
+    /// Wraps a body. `report` runs only before an error for which `is_reported` holds.
+    pub(super) fn new(
+        body: AnswerBody,
+        is_reported: fn(&CutError) -> bool,
+        report: BoxFuture<'static, ()>,
+    ) -> Self {
         Self {
             body,
+            is_reported,
             report,
             mismatch: None,
         }
@@ -337,7 +343,7 @@ impl Body for ReportingBody {
         let this = self.get_mut();
         if this.mismatch.is_none() {
             match ready!(Pin::new(&mut this.body).poll_frame(cx)) {
-                Some(Err(error)) if matches!(error.downcast_ref(), Some(CutError::Wrong)) => {
+                Some(Err(error)) if error.downcast_ref().is_some_and(this.is_reported) => {
                     this.mismatch = Some(error);
                 }
                 frame => return Poll::Ready(frame),

@@ -34,7 +34,7 @@ pub(super) use call::FileCall;
 use super::Proxy;
 use super::authorize::AccessVerdict;
 use super::blob::{BlobDelivery, first_bytes, requested_ranges, resolve_ranges};
-use super::body::{self, AnswerBody};
+use super::body::{self, AnswerBody, CutError, ReportingBody};
 use super::missed::mark_miss;
 use super::range::RangeRequest;
 use super::respond::{self, Refusal};
@@ -146,6 +146,15 @@ impl Proxy {
         {
             return self.pass_as_miss(head, MissReason::Unsuited).await;
         }
+        let any_version = name::of_any_version(&origin);
+        if let (RangeRequest::One(spec), Some(length)) = (&requested, length)
+            && let Some(range) = spec.within(length)
+            && !head.headers.contains_key(IF_RANGE)
+        {
+            let file = (any_version, length);
+            let checked = self.blobs.check_resumption(file, &head.headers, &range);
+            checked.await.map_err(|_| Refusal::Resumed)?;
+        }
         let is_marked = hints.is_some();
         let rule_filter = split_filter(filter.unwrap_or_default());
         let mut hints = hints.unwrap_or_else(|| FileHints {
@@ -183,7 +192,7 @@ impl Proxy {
             .await?
         {
             Ok(response) if is_marked => Ok(self.with_progress(response, task)),
-            Ok(response) => Ok(response),
+            Ok(response) => Ok(self.reporting_replacement(response, any_version)),
             Err(miss) => match task.content().filter(|_| miss == MissReason::Uncached) {
                 Some(digest) => {
                     let response = mark_miss(self.pass_blob(head, digest).await?, miss, "");
@@ -192,6 +201,23 @@ impl Proxy {
                 None => self.pass_as_miss(head, miss).await,
             },
         }
+    }
+
+    /// Makes a response report it if the file is replaced before its end. A client that then resumed
+    /// without a validator would mix two versions.
+    fn reporting_replacement(
+        &self,
+        response: Response<AnswerBody>,
+        any_version: TaskId,
+    ) -> Response<AnswerBody> {
+        let is_replaced = |error: &CutError| match error {
+            CutError::Source(cause) => {
+                matches!(cause.downcast_ref(), Some(PullError::Unsuited { .. }))
+            }
+            _ => false,
+        };
+        let report = self.blobs.clone().report_damage(any_version);
+        response.map(|body| body::streamed(ReportingBody::new(body, is_replaced, report)))
     }
 
     /// Serves a file or a range of it from the swarm. The inner error is the reason the source must

@@ -47,6 +47,7 @@ impl DamageRig {
         let (damages, stalls) = (Arc::new(AtomicBool::new(true)), Arc::default());
         let flags: [Arc<AtomicBool>; 2] = [damages.clone(), Arc::clone(&stalls)];
         let (held, tag) = (good.clone(), digest("sha256", &good).replace("sha256:", ""));
+        let named = digest("sha256", &good);
         let respond = move |seen: &SeenRequest| {
             if seen.path.contains("/resolve/") {
                 let length = length.to_string();
@@ -64,7 +65,7 @@ impl DamageRig {
             let bytes = right(
                 seen,
                 if damages { &bad } else { &held },
-                &[("etag", "\"1\"")],
+                &[("etag", "\"1\""), ("docker-content-digest", &named)],
             );
             if stalls && seen.range().is_some_and(|it| it.end as u64 > 4 * MIB) {
                 let (step, pause) = (64 << 10, Duration::from_millis(20));
@@ -288,4 +289,54 @@ async fn a_range_is_served_if_the_whole_blob_is_verified_first() {
     let verify_first = |config: &mut serde_json::Value| config["verify"] = "before_stream".into();
     rig.stage.restart_all(verify_first).await;
     assert!(rig.is_right(0, &rig.blob(), &[]).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_cache_replaces_a_whole_file_without_a_digest() {
+    let rig = DamageRig::start(2, 2 * MIB).await;
+    let is_right = async |at, client: &[(&'static str, &str)]| {
+        let headers = [client, &[("darter-file", "")]].concat();
+        rig.get(at, "/file", &headers).await.whole().await == rig.good
+    };
+    assert!(!is_right(0, &[]).await);
+    rig.heal();
+    let no_cache = ("cache-control", "no-cache");
+    assert!(!is_right(1, &[no_cache, ("user-agent", "Apache-Maven/3.8.7")]).await);
+    assert!(is_right(1, &[no_cache]).await);
+    assert!(is_right(0, &[]).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_download_that_was_cut_by_a_new_version_cannot_be_resumed() {
+    let plan = StagePlan {
+        layers: vec![64 * KIB],
+        tls: false,
+        overrides: json!({
+            "registries": {"{host}": {"insecure_http": true}},
+            "rules": [{"regex": "/latest"}],
+        }),
+        ..StagePlan::default()
+    };
+    let stage = Stage::start(plan).await;
+    let is_replaced = Arc::new(AtomicBool::new(false));
+    let replaced = is_replaced.clone();
+    let respond = move |seen: &SeenRequest| {
+        let version = u8::from(replaced.load(Ordering::SeqCst));
+        let tag = format!("\"{version}\"");
+        let mut bytes = right(seen, &vec![version; 2 * MIB as usize], &[("etag", &tag)]);
+        if version == 1 || seen.method == "HEAD" || seen.range().is_none_or(|it| it.end < 1 << 20) {
+            return ScriptedReply::Say(bytes);
+        }
+        bytes.truncate(bytes.len() - 1);
+        ScriptedReply::Close(bytes)
+    };
+    let source = stage.origin(respond).await;
+    let download = wire::get(&stage.way(0, source.address), "/latest", &[]).await;
+    is_replaced.store(true, Ordering::SeqCst);
+    assert!(download.end().await.cut);
+    let rest = ("range", "bytes=1000-");
+    for (headers, status) in [(&[rest][..], 502), (&[rest, ("if-range", "\"0\"")], 200)] {
+        let resumed = wire::get(&stage.way(1, source.address), "/latest", headers).await;
+        assert_eq!(resumed.status, status);
+    }
 }

@@ -1,6 +1,6 @@
-//! Fetches a range again for a client that sends `Cache-Control: no-cache`.
+//! Fetches a range, or a file without a digest, again for `Cache-Control: no-cache`.
 //!
-//! No digest covers a range, so wrong bytes from the source can stay in the cluster. The client
+//! No digest covers these, so wrong bytes from the source can stay in the cluster. The client
 //! receives the source's bytes, which are compared with the cluster's. If the source twice sends
 //! the same different bytes, the members discard the copies that contain the old ones.
 
@@ -15,12 +15,16 @@ use darter_tracker::{Bitmap, PieceIndex};
 use darter_upstream::{OriginError, RangeBody};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::HeaderMap;
-use http::header::{CACHE_CONTROL, RANGE};
+use http::header::{CACHE_CONTROL, RANGE, USER_AGENT};
 
 use super::account::Inflow;
 use super::damage::WRONG_PIECES_MAX;
 use super::task::readers;
 use super::{BlobRequest, BlobStream, PullError, Pulls};
+
+/// Programs that send `no-cache` with ordinary downloads, and check them against checksums of their
+/// own. Their files would never be shared.
+const ALWAYS_NO_CACHE: [&[u8]; 3] = [b"Apache-Maven/", b"Gradle/", b"Debian APT-"];
 
 impl Pulls {
     /// Opens a blob, or a part whose bytes are counted towards `file`.
@@ -66,7 +70,10 @@ impl Pulls {
 fn wants_fresh_range(client: &HeaderMap) -> bool {
     let values = client.get_all(CACHE_CONTROL).iter();
     let mut directives = values.flat_map(|it| it.to_str().unwrap_or_default().split(','));
-    client.contains_key(RANGE) && directives.any(|it| it.trim().eq_ignore_ascii_case("no-cache"))
+    let program = client.get(USER_AGENT).map_or(&[][..], |it| it.as_bytes());
+    let is_habit = ALWAYS_NO_CACHE.iter().any(|it| program.starts_with(it));
+    (client.contains_key(RANGE) || !is_habit)
+        && directives.any(|it| it.trim().eq_ignore_ascii_case("no-cache"))
 }
 
 fn is_verified(blob: &Blob) -> bool {

@@ -80,6 +80,17 @@ pub(super) fn of(
     Some(TaskId::file(*name.0.finalize().as_bytes()))
 }
 
+/// Returns a name for all versions of a file, as one set of credentials requests it. No download has
+/// this name.
+pub(super) fn of_any_version(origin: &BlobOrigin) -> TaskId {
+    let mut name = NameHasher(blake3::Hasher::new_derive_key(
+        "darter: any version of a file",
+    ));
+    name.part(origin.url.to_string().as_bytes());
+    name.part(Credential::of(&origin.headers).as_bytes());
+    TaskId::file(*name.0.finalize().as_bytes())
+}
+
 struct NameHasher(blake3::Hasher);
 
 impl NameHasher {
