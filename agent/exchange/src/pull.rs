@@ -176,6 +176,15 @@ pub enum PullError {
     Stopping,
 }
 
+impl PullError {
+    /// Returns whether the source has replaced the file.
+    #[must_use]
+    pub fn is_replacement(&self) -> bool {
+        let causes = [OriginError::Changed, OriginError::OtherLength].map(|it| it.to_string());
+        matches!(self, Self::Unsuited { reason } if causes.contains(reason))
+    }
+}
+
 impl From<OriginError> for PullError {
     fn from(error: OriginError) -> Self {
         let reason = error.to_string();

@@ -211,9 +211,7 @@ impl Proxy {
         any_version: TaskId,
     ) -> Response<AnswerBody> {
         let is_replaced = |error: &CutError| match error {
-            CutError::Source(cause) => {
-                matches!(cause.downcast_ref(), Some(PullError::Unsuited { .. }))
-            }
+            CutError::Source(cause) => cause.downcast_ref().is_some_and(PullError::is_replacement),
             _ => false,
         };
         let report = self.blobs.clone().report_damage(any_version);

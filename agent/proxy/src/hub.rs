@@ -39,7 +39,8 @@ use super::mirror::MirrorError;
 use super::respond::{Refusal, UpstreamFault};
 use super::tags::is_no_cache;
 use super::{Proxy, claim, missed, upstream_request};
-use pin::at_commit;
+pub(super) use pin::keep_at_agent;
+use pin::{PinMarker, at_commit};
 use seen::HubFileCache;
 
 /// The path prefix of the hub on the agent.
@@ -242,6 +243,7 @@ impl Proxy {
             let mut response = Response::new(body::full(""));
             *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
             response.headers_mut().insert(LOCATION, location);
+            response.extensions_mut().insert(PinMarker);
             return Ok(response);
         }
         if !is_get {

@@ -378,7 +378,7 @@ impl Proxy {
             .as_ref()
             .filter(|_| decision.blobs)
             .and_then(|intended| PartRequest::of(&request, intended));
-        let is_root = request.uri().path() == "/v2/";
+        let requested = request.uri().clone();
         let read = RegistryRead::of(&request, &url, &registry);
         let registries = (target.registry(), registry);
         let fetch = Box::pin(self.fetch(request, url, registries, (&decision, hints)));
@@ -392,11 +392,14 @@ impl Proxy {
                 .challenges
                 .record_or_replay(&anonymous, &self.authorizer, response);
         }
-        if let Some(intended) = intended.filter(|_| is_root) {
+        if let Some(intended) = intended.filter(|_| requested.path() == "/v2/") {
             response = self.or_shared_root(&intended, response);
         }
         if let (Ok(response), RequestTarget::Mirrored(mirrored)) = (&mut response, &target) {
             references::translate(response.headers_mut(), mirrored, &self.upstream);
+        }
+        if let Ok(response) = &mut response {
+            hub::keep_at_agent(response, &requested);
         }
         match call {
             Some(call) => response.map(|response| call.track(response)),

@@ -14,7 +14,6 @@ use percent_encoding::percent_decode_str;
 use super::address::{Endpoint, EndpointError, HUB};
 use super::listener::ConnectionInfo;
 use super::respond::Refusal;
-use super::route;
 
 /// The API root in the distribution specification.
 const API: &str = "/v2";
@@ -189,10 +188,6 @@ impl MirroredRequest {
             .path()
             .strip_prefix(&self.base_path)
             .filter(|rest| rest.is_empty() || rest.starts_with('/'))?;
-        // A client would take a path that begins with two slashes for another host.
-        if self.prefix.is_empty() && rest.starts_with("//") {
-            return None;
-        }
         let namespace = self
             .namespace
             .as_ref()
@@ -315,15 +310,12 @@ impl Mirror {
             .path_and_query(PathAndQuery::try_from(path).map_err(malformed)?)
             .build()
             .map_err(|_| Refusal::Malformed("the path is invalid"))?;
-        // Outside the API, a path is the same at the agent as at its remote.
-        let is_api = via.is_some() || route::is_api(uri.path());
-        let (prefix, base_path) = if is_api { (API, base_path) } else { ("", "") };
         let registry = Some(registry.host.authority(&registry.scheme));
         Ok(MirroredRequest {
             url,
             registry,
             is_via: via.is_some(),
-            prefix: prefix.to_owned(),
+            prefix: API.to_owned(),
             base_path: base_path.to_owned(),
             namespace,
         })

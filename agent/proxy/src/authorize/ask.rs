@@ -13,6 +13,7 @@ use http::header::{
 use http::{HeaderName, Method, StatusCode};
 
 use super::{API_VERSION, AccessQuery, AccessVerdict, DIGEST};
+use crate::pass::known_type;
 
 /// The registry's headers that are passed on to clients. All others, including cookies, are
 /// dropped.
@@ -99,11 +100,14 @@ async fn verdict(probe: ProbeResponse, query: &AccessQuery) -> AccessVerdict {
         return refusal_verdict(probe).await;
     }
     let headers = probe.response.headers();
-    let digest_differs = headers
-        .get(DIGEST)
-        .is_some_and(|reported| reported.as_bytes() != query.digest.to_string().as_bytes());
+    let is_content = match headers.get(DIGEST) {
+        Some(reported) => *reported == query.digest.to_string(),
+        None if query.manifest => known_type(headers).is_some(),
+        // A gateway may answer a stranger with a sign-in page and a 200.
+        None => !is_document(headers),
+    };
     match probe.blob_length() {
-        Some(length) if length > 0 && !is_encoded(headers) && !digest_differs => {
+        Some(length) if length > 0 && !is_encoded(headers) && is_content => {
             AccessVerdict::Granted {
                 length,
                 headers: forwarded_headers(headers),
@@ -111,6 +115,13 @@ async fn verdict(probe: ProbeResponse, query: &AccessQuery) -> AccessVerdict {
         }
         _ => AccessVerdict::PassThrough,
     }
+}
+
+/// Returns whether a response is of a type that is written for people or for an API's client.
+fn is_document(headers: &HeaderMap) -> bool {
+    let kind = headers.get(CONTENT_TYPE).and_then(|it| it.to_str().ok());
+    let kind = kind.unwrap_or_default().to_ascii_lowercase();
+    ["text/", "json", "xml"].iter().any(|it| kind.contains(it))
 }
 
 async fn refusal_verdict(probe: ProbeResponse) -> AccessVerdict {

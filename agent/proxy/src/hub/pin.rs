@@ -3,10 +3,10 @@
 //! Directly, such clients resume at the storage's URL of one version. They send no validator.
 
 use http::header::{
-    ACCEPT_ENCODING, AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, USER_AGENT,
+    ACCEPT_ENCODING, AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, LOCATION, USER_AGENT,
 };
 use http::request::Parts;
-use http::{Method, Uri};
+use http::{Method, Response, Uri};
 
 use crate::endpoint::query_suffix;
 
@@ -21,6 +21,22 @@ const RESUME_AT_TARGET: [&str; 2] = ["Wget/", "aria2/"];
 
 /// The first release 0.N of huggingface_hub that keeps its token after a redirect on the same host.
 const KEEPS_TOKEN_FROM: u32 = 21;
+
+/// Marks the agent's redirect to a commit.
+#[derive(Clone)]
+pub(super) struct PinMarker;
+
+/// Reduces the agent's redirect to a path with the client's own query. The client then keeps its
+/// way in, whether that is a mirror port or a proxy whose rule has rewritten the host.
+pub(crate) fn keep_at_agent<B>(response: &mut Response<B>, requested: &Uri) -> Option<()> {
+    response.extensions().get::<PinMarker>()?;
+    let location = response.headers_mut().get_mut(LOCATION)?;
+    let pinned: Uri = location.to_str().ok()?.parse().ok()?;
+    // A client would take a path that begins with two slashes for another host.
+    let path = Some(pinned.path()).filter(|path| !path.starts_with("//"))?;
+    *location = format!("{path}{}", query_suffix(requested)).parse().ok()?;
+    Some(())
+}
 
 /// Splits a file's path into its repository and what follows `/resolve/`. An organisation or a
 /// repository may be called `resolve` too.

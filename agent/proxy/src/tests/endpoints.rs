@@ -346,6 +346,7 @@ async fn a_download_is_pinned_on_every_way_in() {
     ] {
         let url = |revision: &str| format!("{start}/o/m/resolve/{revision}/w");
         let redirect = proxy.send(request(method, &url("main"), client)).await;
-        assert_eq!(redirect.headers()["location"], url(&"1".repeat(40)));
+        let pinned = url(&"1".repeat(40)).replace("http://registry.example", "");
+        assert_eq!(redirect.headers()["location"], pinned);
     }
 }

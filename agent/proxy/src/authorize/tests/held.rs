@@ -238,3 +238,24 @@ async fn a_token_counts_until_it_expires_and_displaces_no_password() {
         assert_eq!(matches!(verdict, AccessVerdict::Granted { .. }), is_served);
     }
 }
+
+#[tokio::test]
+async fn a_sign_in_page_is_no_grant() {
+    for kind in ["text/html; charset=utf-8", "text/plain", "application/json"] {
+        let page = move |seen: &SeenRequest| serve(seen, BLOB, &[("content-type", kind)]);
+        let mut fixture = AuthorizerFixture::start(WhenRegistryDown::Seen, page).await;
+        fixture.show_manifest(ALICE, "a", 'd', LENGTH);
+        for verdict in [
+            fixture.ask(BOB, "a", 'd').await,
+            fixture.ask_manifest(BOB, 'e').await,
+        ] {
+            assert!(matches!(verdict, AccessVerdict::PassThrough), "{verdict:?}");
+        }
+        fixture.registry.stop().await;
+        let verdict = fixture.ask(BOB, "a", 'd').await;
+        assert!(
+            matches!(verdict, AccessVerdict::Unavailable(_)),
+            "{verdict:?}"
+        );
+    }
+}
