@@ -308,21 +308,17 @@ where
 }
 
 /// A body whose mismatch with its digest is reported before the client sees it.
-pub(super) struct ReportingBody {
+pub(super) struct ReportingBody<F> {
     body: AnswerBody,
-    is_reported: fn(&CutError) -> bool,
+    is_reported: F,
     report: BoxFuture<'static, ()>,
     /// The error that waits for the report.
     mismatch: Option<BoxError>,
 }
 
-impl ReportingBody {
+impl<F> ReportingBody<F> {
     /// Wraps a body. `report` runs only before an error for which `is_reported` holds.
-    pub(super) fn new(
-        body: AnswerBody,
-        is_reported: fn(&CutError) -> bool,
-        report: BoxFuture<'static, ()>,
-    ) -> Self {
+    pub(super) fn new(body: AnswerBody, is_reported: F, report: BoxFuture<'static, ()>) -> Self {
         Self {
             body,
             is_reported,
@@ -332,7 +328,7 @@ impl ReportingBody {
     }
 }
 
-impl Body for ReportingBody {
+impl<F: Fn(&CutError) -> bool + Unpin> Body for ReportingBody<F> {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -343,7 +339,7 @@ impl Body for ReportingBody {
         let this = self.get_mut();
         if this.mismatch.is_none() {
             match ready!(Pin::new(&mut this.body).poll_frame(cx)) {
-                Some(Err(error)) if error.downcast_ref().is_some_and(this.is_reported) => {
+                Some(Err(error)) if error.downcast_ref().is_some_and(&this.is_reported) => {
                     this.mismatch = Some(error);
                 }
                 frame => return Poll::Ready(frame),

@@ -146,14 +146,8 @@ impl Proxy {
         {
             return self.pass_as_miss(head, MissReason::Unsuited).await;
         }
-        let any_version = name::of_any_version(&origin);
-        if let (RangeRequest::One(spec), Some(length)) = (&requested, length)
-            && let Some(range) = spec.within(length)
-            && !head.headers.contains_key(IF_RANGE)
-        {
-            let file = (any_version, length);
-            let checked = self.blobs.check_resumption(file, &head.headers, &range);
-            checked.await.map_err(|_| Refusal::Resumed)?;
+        if let Some(length) = length {
+            self.check_version(&origin, length).await?;
         }
         let is_marked = hints.is_some();
         let rule_filter = split_filter(filter.unwrap_or_default());
@@ -192,7 +186,11 @@ impl Proxy {
             .await?
         {
             Ok(response) if is_marked => Ok(self.with_progress(response, task)),
-            Ok(response) => Ok(self.reporting_replacement(response, any_version)),
+            Ok(response) => Ok(self.guarding_version(
+                response,
+                &BlobOrigin::of(&head),
+                PullError::is_replacement,
+            )),
             Err(miss) => match task.content().filter(|_| miss == MissReason::Uncached) {
                 Some(digest) => {
                     let response = mark_miss(self.pass_blob(head, digest).await?, miss, "");
@@ -203,19 +201,37 @@ impl Proxy {
         }
     }
 
-    /// Makes a response report it if the file is replaced before its end. A client that then resumed
-    /// without a validator would mix two versions.
-    fn reporting_replacement(
+    /// Refuses to resume a download without a validator, if the agent has aborted one of this URL.
+    /// The rest could be of another version.
+    pub(super) async fn check_version(
+        &self,
+        origin: &BlobOrigin,
+        length: u64,
+    ) -> Result<(), Refusal> {
+        if let RangeRequest::One(spec) = requested_ranges(&origin.headers)
+            && let Some(range) = spec.within(length)
+            && !origin.headers.contains_key(IF_RANGE)
+        {
+            let file = (name::of_any_version(origin), length);
+            let checked = self.blobs.check_resumption(file, &origin.headers, &range);
+            checked.await.map_err(|_| Refusal::Resumed)?;
+        }
+        Ok(())
+    }
+
+    /// Makes a response report the errors for which [`Self::check_version`] must refuse later.
+    pub(super) fn guarding_version(
         &self,
         response: Response<AnswerBody>,
-        any_version: TaskId,
+        origin: &BlobOrigin,
+        is_reported: fn(&PullError) -> bool,
     ) -> Response<AnswerBody> {
-        let is_replaced = |error: &CutError| match error {
-            CutError::Source(cause) => cause.downcast_ref().is_some_and(PullError::is_replacement),
-            _ => false,
-        };
-        let report = self.blobs.clone().report_damage(any_version);
-        response.map(|body| body::streamed(ReportingBody::new(body, is_replaced, report)))
+        let is_reported = move |error: &CutError| matches!(error, CutError::Source(it) if it.downcast_ref().is_some_and(is_reported));
+        let report = self
+            .blobs
+            .clone()
+            .report_damage(name::of_any_version(origin));
+        response.map(|body| body::streamed(ReportingBody::new(body, is_reported, report)))
     }
 
     /// Serves a file or a range of it from the swarm. The inner error is the reason the source must

@@ -19,6 +19,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use darter_common::metrics::MissReason;
 use darter_config::WhenRegistryDown;
+use darter_exchange::pull::PullError;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{BlobOrigin, FileVersion, OriginError, ProxyBody, resolve, strip_hop_by_hop};
 use http::header::{
@@ -254,6 +255,12 @@ impl Proxy {
                 .insert(CONTENT_LENGTH, file.length.into());
             return Ok(response);
         }
+        // After a mismatch, the rest of a download from a branch could come from its next commit.
+        let at_branch =
+            (file.is_pinned && !pin::is_at_commit(&head.uri)).then(|| BlobOrigin::of(&head));
+        if let Some(origin) = &at_branch {
+            self.check_version(origin, file.length).await?;
+        }
         let mut headers = head.headers.clone();
         request_raw_file(&mut headers);
         // The digest is stronger than a validator.
@@ -289,7 +296,14 @@ impl Proxy {
                     Ok(response) if is_marked => {
                         return Ok(self.with_progress(response, task));
                     }
-                    Ok(response) => return Ok(response),
+                    Ok(response) => {
+                        let is_wrong =
+                            |it: &_| matches!(it, PullError::Poisoned | PullError::Damaged);
+                        return Ok(match &at_branch {
+                            Some(origin) => self.guarding_version(response, origin, is_wrong),
+                            None => response,
+                        });
+                    }
                     Err(miss) => miss,
                 }
             }

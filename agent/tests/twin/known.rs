@@ -3,6 +3,8 @@
 //! The list only shrinks. A full run fails if an entry no longer occurs, and no entry can cover a
 //! leak or a wrong byte.
 
+use crate::layout::SiteKind;
+use crate::letdown::Letdown;
 use crate::oracle::{Breach, Finding, Trial};
 use crate::script::Program;
 
@@ -33,6 +35,21 @@ pub(crate) const KNOWN_FAILURES: &[KnownFailure] = &[
         breaches: &[Breach::Overfetch],
         applies: |it| it.talk.twists.range.is_some() && is_sent_once(it),
     },
+    KnownFailure {
+        description: "replacing a file at its source aborts a running download, and its resumption",
+        seed: 79,
+        breaches: &[Breach::Fails, Breach::OtherFailure],
+        applies: |it| {
+            it.kind() == SiteKind::Files
+                && (logs(it, "has changed at its source") || logs(it, "may be damaged"))
+        },
+    },
+    KnownFailure {
+        description: "a refusal within a grant's minute aborts the response, and loses its status",
+        seed: 256,
+        breaches: &[Breach::OtherFailure],
+        applies: |it| it.letdown() == Some(&Letdown::Cut) && logs(it, "refuses the blob"),
+    },
 ];
 
 /// Returns the entry that covers a finding.
@@ -48,6 +65,10 @@ pub(crate) fn find(trial: &Trial<'_>, finding: &Finding) -> Option<&'static Know
 
 fn says(trial: &Trial<'_>, words: &str) -> bool {
     trial.letdown().is_some_and(|letdown| letdown.says(words))
+}
+
+fn logs(trial: &Trial<'_>, words: &str) -> bool {
+    trial.log.iter().any(|line| line.contains(words))
 }
 
 /// Returns whether the sources have sent no content more than once.

@@ -82,7 +82,12 @@ fn was_right_within(trial: &Trial<'_>, saved: &[Bytes], age: Duration) -> bool {
 fn may_be_damaged(trial: &Trial<'_>, saved: &[Bytes]) -> bool {
     let twists = &trial.talk.twists;
     let mut damaged = saved.iter().filter(|bytes| bytes.contains(&DAMAGE));
-    let has_digest = trial.kind() != SiteKind::Files || twists.claim.is_some();
+    let has_digest = match trial.kind() {
+        SiteKind::Files => twists.claim.is_some(),
+        // Only the plain path of a blob, at its registry, names a digest.
+        SiteKind::Registry => twists.decoy.is_none() && !trial.is_astray(),
+        _ => true,
+    };
     let is_passed = trial.counts.shared_bytes == 0;
     let is_checked = has_digest && twists.range.is_none() && !is_passed;
     // The cluster keeps such damage, until a client asks for the source's bytes.

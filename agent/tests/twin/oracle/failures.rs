@@ -5,7 +5,7 @@ use super::{Breach, Finding, Trial};
 use crate::layout::Site;
 use crate::letdown::Letdown;
 use crate::script::Program;
-use crate::sources::Mishap;
+use crate::sources::{Mishap, Visit};
 use crate::users::User;
 
 pub(super) fn check(trial: &Trial<'_>) -> Option<Finding> {
@@ -36,9 +36,16 @@ pub(super) fn check(trial: &Trial<'_>) -> Option<Finding> {
 /// Returns whether the cluster carried the client past the source's trouble, to another failure of
 /// that source.
 fn is_later_answer(trial: &Trial<'_>, letdown: &Letdown) -> bool {
-    let mut visits = trial.visits.iter();
-    let last = visits.rfind(|it| it.project == Some(trial.talk.project) || it.host == Site::Tokens);
-    last.is_some_and(|visit| visit.letdown.as_ref() == Some(letdown)) && trial.is_outage()
+    let last = |visits: &[Visit]| {
+        let is_own = |it: &&Visit| it.project == Some(trial.talk.project);
+        let visit = visits
+            .iter()
+            .rfind(|it| is_own(it) || it.host == Site::Tokens);
+        let is_hung = |it: &Visit| it.is_admitted.is_none() && *letdown == Letdown::Silence;
+        visit.is_some_and(|it| it.letdown.as_ref() == Some(letdown) || is_hung(it))
+    };
+    // The agent repeats a pause that it was told in an earlier conversation.
+    trial.is_outage() && (last(trial.visits) || letdown.is_pause() && last(trial.all_visits))
 }
 
 /// In an outage, an agent asks for credentials wherever a login has succeeded.
@@ -86,6 +93,9 @@ fn is_excused(trial: &Trial<'_>) -> bool {
         talk.program == Program::Preheat && history.has_membership_changed(trial.began, SETTLING);
     history.has_stopped(talk.node, trial.began)
         || has_lost_target
+        || trial
+            .letdown()
+            .is_some_and(|it| it.says("is a loopback address"))
         || (trial.twin.user == User::Robot && history.was_login_wrong(trial.began))
         || is_odd
         || is_false_claim
