@@ -96,6 +96,12 @@ pub trait TagHomes: Send + Sync {
 
     /// See [`tracker::tags::TagHomeClient::tell`].
     fn tell(&self, tag: TagId, news: TagNews) -> BoxFuture<'_, bool>;
+
+    /// See [`tracker::tags::TagHomeClient::has_withdrawn`].
+    fn has_withdrawn(&self, tag: TagId, accepts: AcceptHash, news: TagNews) -> BoxFuture<'_, bool> {
+        async move { self.tell(tag, news).await && self.ask(tag, accepts, TTL_MAX).await.is_none() }
+            .boxed()
+    }
 }
 
 impl TagHomes for tracker::tags::TagHomeClient {
@@ -110,6 +116,10 @@ impl TagHomes for tracker::tags::TagHomeClient {
 
     fn tell(&self, tag: TagId, news: TagNews) -> BoxFuture<'_, bool> {
         Self::tell(self, tag, news).boxed()
+    }
+
+    fn has_withdrawn(&self, tag: TagId, accepts: AcceptHash, news: TagNews) -> BoxFuture<'_, bool> {
+        Self::has_withdrawn(self, tag, accepts, news).boxed()
     }
 }
 
@@ -333,7 +343,7 @@ impl TagResolver {
     /// answer is the cluster's.
     pub(super) async fn latest(&self, query: &TagQuery) -> LastWord {
         let TagQuery { tag, accepts, .. } = *query;
-        let own = self.own(query);
+        let (began, own) = (now(), self.own(query));
         if let Some((meaning, age)) = own
             && !self.homes.tell(tag, query.news(meaning, age)).await
         {
@@ -344,13 +354,22 @@ impl TagResolver {
             self.remember(query, meaning, age, asked_at);
             return LastWord::Means(meaning, age);
         }
+        // The ask may have failed, or gone to another member than the report.
+        let word = match own {
+            None => LastWord::Unknown,
+            Some((meaning, age)) => {
+                let age = age + now().saturating_duration_since(began);
+                let news = query.news(meaning, age);
+                if !self.homes.has_withdrawn(tag, accepts, news).await {
+                    return LastWord::Means(meaning, age);
+                }
+                self.cache().tell(SELF, tag, TagNews::Forget, asked_at);
+                LastWord::Withdrawn
+            }
+        };
         // The home holds other members until this agent reports a result.
         self.report_in_background(tag, TagNews::Failed { accepts });
-        if own.is_none() {
-            return LastWord::Unknown;
-        }
-        self.cache().tell(SELF, tag, TagNews::Forget, asked_at);
-        LastWord::Withdrawn
+        word
     }
 
     /// Records that a repository refuses anonymous clients of this kind, here and at its homes.
