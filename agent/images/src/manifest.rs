@@ -126,18 +126,6 @@ struct RawDescriptor<'a> {
     urls: Option<Vec<serde::de::IgnoredAny>>,
 }
 
-/// Returns the media type that a manifest declares, if it declares exactly one.
-pub fn declared_type(body: &[u8]) -> Option<&str> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "camelCase")]
-    struct MediaTypeProbe<'a> {
-        media_type: &'a str,
-    }
-    serde_json::from_slice::<MediaTypeProbe<'_>>(body)
-        .ok()
-        .map(|typed| typed.media_type)
-}
-
 fn entries<'a>(listed: impl IntoIterator<Item = RawDescriptor<'a>>) -> Vec<Descriptor> {
     let mut seen = BTreeSet::new();
     listed
