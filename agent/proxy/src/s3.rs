@@ -29,7 +29,7 @@ use tokio::time::{Instant, timeout};
 
 use self::handover::Remainder;
 use self::object::{KnownObjects, Object, any_version};
-use self::queue::RangeQueue;
+use self::queue::RangeQueues;
 use self::signature::Signature;
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard};
 use crate::body::{self, AnswerBody};
@@ -73,7 +73,7 @@ const EXPIRY_MARGIN: Duration = Duration::from_secs(30);
 pub(crate) struct S3Memory {
     objects: KnownObjects,
     range_slots: Arc<Semaphore>,
-    queue: RangeQueue,
+    queues: RangeQueues,
 }
 
 impl S3Memory {
@@ -81,7 +81,7 @@ impl S3Memory {
         Self {
             objects: KnownObjects::new(),
             range_slots: Arc::new(Semaphore::new(RANGES_MAX)),
-            queue: RangeQueue::new(),
+            queues: RangeQueues::new(),
         }
     }
 }
@@ -187,7 +187,7 @@ impl<'a> S3Request<'a> {
             {
                 self.check_resumption(wanted, signer, &object, &range)
                     .await?;
-                return self.open_range(wanted, object, range).await;
+                return self.open_range(wanted, signer, object, range).await;
             }
             response = self.get(origin).await?;
         }
@@ -205,7 +205,7 @@ impl<'a> S3Request<'a> {
             return Ok(missed(response, MissReason::Unusual));
         }
         drop(response);
-        self.open_range(wanted, object, range).await
+        self.open_range(wanted, signer, object, range).await
     }
 
     /// Refuses a range that would join another version to a response that the agent has aborted.
@@ -228,7 +228,13 @@ impl<'a> S3Request<'a> {
     }
 
     /// Opens a signed range that the store has granted.
-    async fn open_range(&self, wanted: &Wanted, object: Object, range: Range<u64>) -> Outcome {
+    async fn open_range(
+        &self,
+        wanted: &Wanted,
+        signer: &str,
+        object: Object,
+        range: Range<u64>,
+    ) -> Outcome {
         let (task, length) = (
             object.task(wanted.url(), Some(&range)),
             range.end - range.start,
@@ -243,7 +249,7 @@ impl<'a> S3Request<'a> {
             ..wanted.origin.clone()
         };
         match self
-            .begin(wanted, BlobRequest::whole(task, length, origin))
+            .begin(wanted, signer, BlobRequest::whole(task, length, origin))
             .await
         {
             Ok(body) => {
@@ -262,11 +268,20 @@ impl<'a> S3Request<'a> {
     }
 
     /// Waits for the first bytes of a signed range. Until then, its client can get the store's error.
-    async fn begin(&self, wanted: &Wanted, request: BlobRequest) -> Result<AnswerBody, String> {
+    async fn begin(
+        &self,
+        wanted: &Wanted,
+        signer: &str,
+        request: BlobRequest,
+    ) -> Result<AnswerBody, String> {
         let slot = self.memory.range_slots.clone().try_acquire_owned();
         let slot = slot.map_err(|_| "too many ranges at a time")?;
-        let place =
-            OptionFuture::from(wanted.has_heartbeats.then(|| self.memory.queue.enter())).await;
+        let place = OptionFuture::from(
+            wanted
+                .has_heartbeats
+                .then(|| self.memory.queues.enter(signer)),
+        )
+        .await;
         let (task, length) = (request.task, request.length);
         let patience = match is_from(&request.origin.headers, &["aws-sdk-cpp"]) {
             true => HASTY_RANGE_TIMEOUT,

@@ -1,31 +1,40 @@
-//! The queue for the ranges of AWS's C client, which requests 200 at once.
+//! The queues for the ranges of AWS's C client, which requests 200 at once.
 //!
 //! Pulled side by side, each would take as long as all together, and a busy node would give up on
-//! its peers. The client can wait, because it gets heartbeats.
+//! its peers. The client can wait, because it gets heartbeats. Each signer has its own queue, so
+//! that one user cannot delay another.
 
-use std::sync::Arc;
+use std::num::NonZeroUsize;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use darter_common::lock::lock;
+use lru::LruCache;
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Ranges that are pulled at a time: 128 MiB at the client's default size.
+/// Beyond this, the least recent signer gets a new queue.
+const SIGNERS_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
+
+/// Ranges of one signer that are pulled at a time: 128 MiB at the client's default size.
 const PLACES: usize = 16;
 
 /// How long a range keeps its place, so that a client that stops reading blocks nobody for long. The
 /// last of 256 ranges then waits 150 s at most, which the heartbeats cover.
 const PLACE_TTL: Duration = Duration::from_secs(10);
 
-pub(super) struct RangeQueue(Arc<Semaphore>);
+pub(super) struct RangeQueues(Mutex<LruCache<String, Arc<Semaphore>>>);
 
-impl RangeQueue {
+impl RangeQueues {
     pub(super) fn new() -> Self {
-        Self(Arc::new(Semaphore::new(PLACES)))
+        Self(Mutex::new(LruCache::new(SIGNERS_MAX)))
     }
 
     /// Waits for a place, which is held until the result is dropped or [`PLACE_TTL`] has passed.
-    pub(super) async fn enter(&self) -> AbortOnDropHandle<()> {
-        let place = self.0.clone().acquire_owned().await;
+    pub(super) async fn enter(&self, signer: &str) -> AbortOnDropHandle<()> {
+        let empty = || Arc::new(Semaphore::new(PLACES));
+        let queue = lock(&self.0).get_or_insert_ref(signer, empty).clone();
+        let place = queue.acquire_owned().await;
         AbortOnDropHandle::new(tokio::spawn(async move {
             tokio::time::sleep(PLACE_TTL).await;
             drop(place);
@@ -42,12 +51,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_place_is_free_when_its_range_ends_or_stalls() {
-        let (queue, start) = (RangeQueue::new(), Instant::now());
-        let mut places = join_all((0..PLACES).map(|_| queue.enter())).await;
+        let (queue, start) = (RangeQueues::new(), Instant::now());
+        let mut places = join_all((0..PLACES).map(|_| queue.enter("a"))).await;
         places.pop();
-        places.push(queue.enter().await);
+        places.push(queue.enter("a").await);
+        places.push(queue.enter("another signer").await);
         assert_eq!(start.elapsed(), Duration::ZERO);
-        places.push(queue.enter().await);
+        places.push(queue.enter("a").await);
         assert_eq!(start.elapsed(), PLACE_TTL);
     }
 }
