@@ -160,7 +160,10 @@ fn find(task: TaskId, store: &Store, pulls: &Pulls) -> Option<TaskView> {
         return Some(view(&(task, geometry, held), pulls));
     }
     let split = || Some((pulls.split_length(&task)?, ReceivedBytes::default()));
-    let (bytes, received) = pulls.large_file(&task).or_else(split)?;
+    let Some((bytes, received)) = pulls.large_file(&task).or_else(split) else {
+        let (geometry, held) = pulls.look_at_excerpt(&task)?;
+        return Some(view(&(task, geometry, held), pulls));
+    };
     Some(TaskView {
         task: task.to_string(),
         name: pulls.name(&task),

@@ -162,12 +162,16 @@ async fn a_digest_finds_and_removes_the_tasks_of_every_source() {
     }
     let (source, mark) = (large_source(&stage).await, format!("digest={large}"));
     read_start(&stage.way(0, source.address), "/d", &[(MARK, &mark)]).await;
-    cached(&stage, 0, 3).await;
+    let ranged = digest("sha256", b"ranged");
+    let (way, mark) = (stage.way(0, source.address), format!("digest={ranged}"));
+    let short = [(MARK, &*mark), ("range", "bytes=5000-5999")];
+    wire::get(&way, "/e", &short).await.whole().await;
+    cached(&stage, 0, 4).await;
     stage.restart(0, &[], |_| {}).await;
     stage.ready().await;
     cached(&stage, 1, 1).await;
 
-    for (digest, query, left) in [(small, "?cluster=true", 1), (large, "", 0)] {
+    for (digest, query, left) in [(small, "?cluster=true", 2), (large, "", 1), (ranged, "", 0)] {
         let path = format!("/api/v1/tasks/{digest}");
         let found: Value = ask(stage.agent(0), &path).await;
         let name = found["task"].as_str().unwrap();

@@ -1,13 +1,13 @@
 //! Finds and removes tasks by their digest.
 //!
-//! A task of one source has the digest in its name, but the names of its parts are hashes. Such
-//! tasks are therefore listed in a file once they are split.
+//! A task of one source has the digest in its name, but the names of its parts and its excerpt
+//! are hashes. Such tasks are therefore listed in a file once they are read in either way.
 
 use std::sync::Arc;
 
 use darter_common::lock::lock;
 use darter_store::Removal;
-use darter_tracker::TaskId;
+use darter_tracker::{Bitmap, Geometry, TaskId};
 
 use super::excerpt;
 use super::handle::Pulls;
@@ -29,6 +29,19 @@ impl Pulls {
             let pulls = self.clone();
             self.loops.spawn_blocking(move || pulls.split.save());
         }
+    }
+
+    /// Records that a task is read through its excerpt, unless its digest alone leads there.
+    pub(super) fn record_excerpt(self: &Arc<Self>, task: TaskId, length: u64) {
+        if task.content() != Some(*task.digest()) {
+            self.record_split(task, length);
+        }
+    }
+
+    /// Returns the layout and the stored pieces of a task's excerpt.
+    #[must_use]
+    pub fn look_at_excerpt(&self, task: &TaskId) -> Option<(Geometry, Bitmap)> {
+        self.context.store.look(&excerpt::of(task))
     }
 
     /// Returns the length of a task with a digest, if the cache has a part of it.

@@ -391,6 +391,8 @@ impl RangeRead {
         of_excerpt: bool,
     ) -> Result<BlobStream, PullError> {
         if of_excerpt {
+            self.pulls
+                .record_excerpt(self.request.task, self.request.length);
             drop(self.pulls.record_request(&self.request));
             let request = self.request_for(excerpt::of(&self.request.task), range);
             return self.pulls.open_for(request, None).boxed().await;

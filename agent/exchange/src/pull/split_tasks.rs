@@ -1,4 +1,4 @@
-//! The saved list of the tasks that this node has read in parts.
+//! The saved list of the tasks that this node has read in parts or short ranges.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -14,10 +14,10 @@ const FILE: SavedFile = SavedFile {
     version: 1,
 };
 
-/// Listed tasks, of at least 256 MiB each. The oldest is forgotten, and then found only by its name.
+/// Limit on the listed tasks. The oldest is forgotten, and then found only by its name.
 const SPLIT_TASKS_MAX: usize = 4096;
 
-/// The tasks with a digest that this node has read in parts, oldest first.
+/// The tasks with a digest that this node has read in parts or short ranges, oldest first.
 pub(super) struct SplitTasks {
     pub(super) tasks: Mutex<VecDeque<(TaskId, u64)>>,
     /// Locked while the file is written.
