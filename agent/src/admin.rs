@@ -23,6 +23,8 @@ mod state;
 mod tasks;
 
 pub use self::access::AdminAccess;
+pub(crate) use self::cluster::{NodeCondition, NodeView};
+pub(crate) use self::members::MemberView;
 pub(crate) use self::missed::MissView;
 pub use self::runtime::RuntimeProblems;
 pub use self::state::{AdminState, FeedPermits, Readiness};

@@ -13,7 +13,7 @@ use darter_common::expiring::Expiring;
 use darter_common::single_flight::SingleFlight;
 use darter_exchange::gossip::Member;
 use darter_swarm::times;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::image::{Image, ImageName, ImagePart, ImageSummary, Platforms};
@@ -36,7 +36,7 @@ const CACHED_MAX: NonZeroUsize = NonZeroUsize::new(128).unwrap();
 const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The images of the cluster.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct ImageListing {
     /// Sorted by name. A tag that refers to different images on different nodes has an entry for
     /// each.
@@ -46,17 +46,21 @@ pub struct ImageListing {
 }
 
 /// One image of the cluster.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct ListedImage {
-    name: ImageName,
-    digest: String,
-    bytes: u64,
+    /// The name by which it was pulled.
+    pub name: ImageName,
+    /// The digest of its manifest or index.
+    pub digest: String,
+    /// Its size.
+    pub bytes: u64,
     /// The number of nodes that have it.
-    nodes: usize,
+    pub nodes: usize,
     /// The number of those that keep it. For an index, it is that of the least kept platform.
-    kept: usize,
+    pub kept: usize,
     /// The platforms of an index that the nodes have.
-    platforms: Vec<String>,
+    #[serde(default)]
+    pub platforms: Vec<String>,
 }
 
 /// Finds images.

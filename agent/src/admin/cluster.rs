@@ -4,16 +4,16 @@ use std::net::SocketAddr;
 
 use darter_exchange::reports::ReportReply;
 use darter_swarm::wire::NodeReport;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::health::NodeHealth;
 use super::members;
 use super::state::AdminState;
 
 /// The condition of a node, worst first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum NodeCondition {
+pub(crate) enum NodeCondition {
     /// A member or a discovered address that does not answer.
     Silent,
     /// One of its checks fails.
@@ -24,13 +24,13 @@ enum NodeCondition {
 }
 
 /// One node. Without a report, it has at most a name.
-#[derive(Debug, Serialize)]
-pub(super) struct NodeView {
-    state: NodeCondition,
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct NodeView {
+    pub(crate) state: NodeCondition,
     /// The gossip address. An agent without a secret has none.
-    gossip: Option<SocketAddr>,
+    pub(crate) gossip: Option<SocketAddr>,
     #[serde(flatten)]
-    report: NodeReport,
+    pub(crate) report: NodeReport,
 }
 
 impl NodeView {

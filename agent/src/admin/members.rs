@@ -6,12 +6,12 @@ use std::net::SocketAddr;
 use darter_exchange::gossip::{Member, Roster};
 use darter_swarm::wire::Introduction;
 use darter_tracker::{NodeId, Role};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// The state of a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum MemberStatus {
+pub(crate) enum MemberStatus {
     /// This node.
     Me,
     /// Gossip receives its datagrams.
@@ -21,30 +21,30 @@ pub(super) enum MemberStatus {
 }
 
 /// One list entry. A silent entry has only an address.
-#[derive(Debug, PartialEq, Eq, Serialize)]
-pub(super) struct MemberView {
-    state: MemberStatus,
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MemberView {
+    pub(crate) state: MemberStatus,
     /// The gossip address.
-    gossip: SocketAddr,
+    pub(crate) gossip: SocketAddr,
     #[serde(flatten)]
-    known: Option<MemberDetails>,
+    pub(crate) known: Option<MemberDetails>,
 }
 
-#[derive(Debug, PartialEq, Eq, Serialize)]
-struct MemberDetails {
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MemberDetails {
     /// The member's `node.name`. Omitted if it has not sent one, as with an earlier release.
     #[serde(skip_serializing_if = "Option::is_none")]
-    name: Option<String>,
+    pub(crate) name: Option<String>,
     /// The peer address, which identifies the member in other routes and in the log.
-    peer: SocketAddr,
+    pub(crate) peer: SocketAddr,
     /// The node ID, as in the log.
     node: String,
-    role: Role,
+    pub(crate) role: Role,
     /// A number shared by members with the same `node.zone`, or 0 for no zone.
-    zone: u16,
+    pub(crate) zone: u16,
     /// The name of the zone.
     #[serde(skip_serializing_if = "Option::is_none")]
-    zone_name: Option<String>,
+    pub(crate) zone_name: Option<String>,
     /// The process start in milliseconds since 1970, unless the member's clock went back.
     epoch: u64,
 }

@@ -5,11 +5,12 @@ use std::process::ExitCode;
 use anyhow::ensure;
 use darter_common::readable::{ByteSize, named, plain, plain_json};
 use darter_common::terminal::{complain, print};
+use darter_images::{ImageListing, ListedImage};
 use http::Method;
 use serde_json::Value;
 
 use super::preheat::image_reference;
-use super::status::{ListArgs, short, short_name, table};
+use super::status::{ListArgs, parse, short, short_name, table};
 
 /// Arguments of `darter images`.
 #[derive(Clone, Debug, clap::Args)]
@@ -29,17 +30,10 @@ pub struct ImagesArgs {
 pub async fn images(args: &ImagesArgs) -> anyhow::Result<ExitCode> {
     let agent = &args.list.agent;
     let listing = agent.get("/api/v1/images").await?;
-    let mut images = listing["images"].as_array().into_iter().flatten();
-    let silent: Vec<_> = listing["silent"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_str)
-        .map(plain)
-        .collect();
+    let ImageListing { images, silent } = parse(&listing)?;
     if let Some(image) = &args.release {
-        let name = image_reference(image)?.name().to_string();
-        let is_kept = images.any(|image| image["name"] == name && image["kept"] != 0);
+        let name = image_reference(image)?.name();
+        let is_kept = images.iter().any(|it| it.name == name && it.kept > 0);
         ensure!(
             is_kept || !silent.is_empty(),
             "no node keeps {name}; `darter images` lists the kept images"
@@ -66,33 +60,29 @@ pub async fn images(args: &ImagesArgs) -> anyhow::Result<ExitCode> {
             named(silent)
         ));
     }
-    let row = |image: &Value| {
-        let number = |key: &str| image[key].as_u64().unwrap_or(0);
-        let digest = plain(short(image["digest"].as_str().unwrap_or_default())).into_owned();
+    let row = |image: &ListedImage| {
         [
-            short_name(image["name"].as_str().unwrap_or_default()),
-            digest,
-            ByteSize(number("bytes")).to_string(),
+            short_name(&image.name.to_string()),
+            plain(short(&image.digest)).into_owned(),
+            ByteSize(image.bytes).to_string(),
             plain(&platforms(image)).into_owned(),
-            number("nodes").to_string(),
-            number("kept").to_string(),
+            image.nodes.to_string(),
+            image.kept.to_string(),
         ]
     };
     Ok(print(
         table(
             ["IMAGE", "DIGEST", "SIZE", "PLATFORMS", "NODES", "KEPT ON"],
-            images.map(row),
+            images.iter().map(row),
         )
         .trim_end(),
     ))
 }
 
 /// Returns the platforms of an index, or a dash for a single image.
-fn platforms(image: &Value) -> String {
-    let names = image["platforms"].as_array().into_iter().flatten();
-    let names: Vec<&str> = names.filter_map(Value::as_str).collect();
-    match names.is_empty() {
+fn platforms(image: &ListedImage) -> String {
+    match image.platforms.is_empty() {
         true => "-".to_owned(),
-        false => names.join(","),
+        false => image.platforms.join(","),
     }
 }

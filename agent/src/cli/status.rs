@@ -2,21 +2,22 @@
 
 mod cluster;
 
-use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use darter_common::readable::{ByteSize, INDENT, plain, plain_json};
 use darter_common::terminal;
 use darter_common::terminal::{EXIT_FAILED, print};
 use darter_exchange::pull::EndedPull;
 use darter_exchange::tally::SourceTotals;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::agent::AdminArgs;
-use crate::admin::{MissView, TaskView};
+use crate::admin::{MemberView, MissView, TaskView};
 
 /// The refresh interval of `status --watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
@@ -166,29 +167,22 @@ pub async fn peers(args: &ListArgs) -> anyhow::Result<ExitCode> {
     if args.json {
         return Ok(print(&plain_json(&members)));
     }
-    let row = |member: &Value| {
-        let text = |key: &str| text(member, key).unwrap_or("-".into()).into_owned();
-        let received = member["peer"]
-            .as_str()
-            .and_then(|peer| sources["peers"][peer].as_u64());
-        let number = member["zone"]
-            .as_u64()
-            .filter(|zone| *zone > 0)
-            .map(|zone| zone.to_string());
-        let zone = self::text(member, "zone_name")
-            .map(Cow::into_owned)
-            .or(number)
-            .unwrap_or_else(|| "-".to_owned());
-        [
-            text("name"),
-            text("state"),
-            text("gossip"),
-            text("role"),
-            zone,
-            received.map_or_else(|| "-".to_owned(), |it| ByteSize(it).to_string()),
-        ]
+    let sources: SourceTotals = typed(&sources);
+    let row = |member: MemberView| {
+        let known = member.known.as_ref();
+        let number = known.filter(|it| it.zone > 0).map(|it| it.zone.to_string());
+        let received = known.and_then(|it| sources.peers.get(&it.peer));
+        let cells = [
+            known.and_then(|it| it.name.clone()),
+            Some(word(member.state)),
+            Some(member.gossip.to_string()),
+            known.map(|it| word(it.role)),
+            known.and_then(|it| it.zone_name.clone()).or(number),
+            received.map(|it| ByteSize(*it).to_string()),
+        ];
+        cells.map(|cell| plain(cell.as_deref().unwrap_or("-")).into_owned())
     };
-    let rows = members.as_array().into_iter().flatten().map(row);
+    let rows = parse::<Vec<MemberView>>(&members)?.into_iter().map(row);
     Ok(print(
         table(
             [
@@ -287,9 +281,15 @@ fn percent(part: u64, whole: u64) -> u64 {
     }
 }
 
-/// Reads a response as the type that the agent wrote. A route that it lacks gives the default.
+/// Reads a response as the type that the agent wrote.
+pub(super) fn parse<T: DeserializeOwned>(response: &Value) -> anyhow::Result<T> {
+    T::deserialize(response)
+        .context("the agent's answer cannot be read; use the agent's own release")
+}
+
+/// Like [`parse`], but a route that the agent lacks gives the default.
 pub(super) fn typed<T: DeserializeOwned + Default>(response: &Value) -> T {
-    T::deserialize(response).unwrap_or_default()
+    parse(response).unwrap_or_default()
 }
 
 /// Describes one host's missed requests in a line.
@@ -358,9 +358,9 @@ pub(super) fn short_name(name: &str) -> String {
     }
 }
 
-/// Returns a response field, sanitized for the terminal. Clients control the URLs and names in it.
-fn text<'a>(of: &'a Value, key: &str) -> Option<Cow<'a, str>> {
-    of[key].as_str().map(plain)
+/// Returns the word that stands for a variant in JSON.
+fn word(variant: impl Serialize) -> String {
+    json!(variant).as_str().unwrap_or_default().to_owned()
 }
 
 pub(super) fn short(task: &str) -> &str {

@@ -3,36 +3,40 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use darter_common::readable::{ByteSize, indented, named};
-use serde_json::Value;
+use darter_common::readable::{ByteSize, indented, named, plain};
+use darter_swarm::wire::{FailedCheck, NodeReport};
 
-use super::{StatusView, percent, table, text};
+use super::{StatusView, parse, percent, table, word};
+use crate::admin::{NodeCondition, NodeView};
 use crate::cli::agent::AdminArgs;
 
 const SILENT: &str = "no answer. If the agent runs, `darter status` on that node names the cause";
 
 pub(super) async fn view(agent: &AdminArgs) -> anyhow::Result<StatusView> {
     let json = agent.get("/api/v1/cluster").await?;
-    let nodes = json.as_array().map_or(&[][..], Vec::as_slice);
+    let nodes: Vec<NodeView> = parse(&json)?;
     Ok(StatusView {
-        text: overview(nodes),
-        has_failure: !problems(nodes).is_empty(),
+        text: overview(&nodes),
+        has_failure: !problems(&nodes).is_empty(),
         json,
     })
 }
 
-fn overview(nodes: &[Value]) -> String {
-    let row = |node: &Value| {
-        let [saved, members, registries, outside] = match text(node, "version").as_deref() {
-            None | Some("") => ["-"; 4].map(str::to_owned),
-            Some(_) => figures(std::slice::from_ref(node)),
+fn overview(nodes: &[NodeView]) -> String {
+    let row = |node: &NodeView| {
+        let [saved, members, registries, outside] = match node.report.version.is_empty() {
+            true => ["-"; 4].map(str::to_owned),
+            false => figures(std::slice::from_ref(node)),
         };
-        let state = text(node, "state").unwrap_or_default().into_owned();
+        let state = word(node.state);
         [name(node), state, saved, members, registries, outside]
     };
     let head = ["NODE", "STATE", "SAVED", "MEMBERS", "REGISTRIES", "OUTSIDE"];
     let mut text = table(head, nodes.iter().map(row));
-    let well = nodes.iter().filter(|node| node["state"] == "well").count();
+    let well = nodes
+        .iter()
+        .filter(|node| node.state == NodeCondition::Well)
+        .count();
     let [saved, members, registries, outside] = figures(nodes);
     let _ = writeln!(
         text,
@@ -47,53 +51,67 @@ fn overview(nodes: &[Value]) -> String {
 }
 
 /// Returns the share saved, and the bytes from members, from registries and outside the swarm.
-fn figures(nodes: &[Value]) -> [String; 4] {
-    let bytes = ["from_members", "from_registries", "past_swarm"].map(|key| {
-        let bytes = nodes.iter().filter_map(|node| node[key].as_u64());
-        bytes.fold(0, u64::saturating_add)
-    });
+fn figures(nodes: &[NodeView]) -> [String; 4] {
+    let sum = |count: fn(&NodeReport) -> u64| {
+        let counts = nodes.iter().map(|node| count(&node.report));
+        counts.fold(0, u64::saturating_add)
+    };
+    let bytes = [
+        sum(|it| it.from_members),
+        sum(|it| it.from_registries),
+        sum(|it| it.past_swarm),
+    ];
     let saved = percent(bytes[0], bytes.into_iter().fold(0, u64::saturating_add));
     let [members, registries, outside] = bytes.map(|it| ByteSize(it).to_string());
     [format!("{saved} %"), members, registries, outside]
 }
 
 /// Returns each problem with the nodes that have it.
-fn problems(nodes: &[Value]) -> BTreeMap<String, Vec<String>> {
+fn problems(nodes: &[NodeView]) -> BTreeMap<String, Vec<String>> {
     let mut found = BTreeMap::<_, Vec<_>>::new();
     for node in nodes {
-        let line = |check: &Value| {
-            let says = indented(check["says"].as_str().unwrap_or_default());
-            format!("{} {says}", text(check, "name").unwrap_or_default())
-        };
-        let checks = node["problems"].as_array().into_iter().flatten().map(line);
-        for problem in checks.chain((node["state"] == "silent").then(|| SILENT.to_owned())) {
+        let line = |it: &FailedCheck| format!("{} {}", plain(&it.name), indented(&it.says));
+        let silence = (node.state == NodeCondition::Silent).then(|| SILENT.to_owned());
+        for problem in node.report.problems.iter().map(line).chain(silence) {
             found.entry(problem).or_default().push(name(node));
         }
     }
     found
 }
 
-fn name(node: &Value) -> String {
-    let name = text(node, "name").filter(|name| !name.is_empty());
-    let name = name.or_else(|| text(node, "gossip"));
-    name.unwrap_or_default().into_owned()
+fn name(node: &NodeView) -> String {
+    match node.gossip {
+        Some(gossip) if node.report.name.is_empty() => gossip.to_string(),
+        _ => plain(&node.report.name).into_owned(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
     fn nodes_with_the_same_problem_share_a_line() {
-        let failing = |name: &str| {
-            json!({
-                "state": "failing", "name": name, "version": "1", "from_members": 3 << 20,
-                "from_registries": 1 << 20, "problems": [{"name": "cache", "says": "is\nfull"}],
-            })
+        let failing = |name: &str| NodeView {
+            state: NodeCondition::Failing,
+            gossip: None,
+            report: NodeReport {
+                name: name.to_owned(),
+                version: "1".to_owned(),
+                from_members: 3 << 20,
+                from_registries: 1 << 20,
+                past_swarm: 0,
+                problems: vec![FailedCheck {
+                    name: "cache".to_owned(),
+                    says: "is\nfull".to_owned(),
+                }],
+            },
         };
-        let silent = json!({"state": "silent", "name": "", "gossip": "10.0.0.9:8002"});
+        let silent = NodeView {
+            state: NodeCondition::Silent,
+            gossip: Some(([10, 0, 0, 9], 8002).into()),
+            report: NodeReport::default(),
+        };
         assert_eq!(
             overview(&[silent, failing("a"), failing("b")]),
             format!(
