@@ -331,7 +331,11 @@ fn reuse_released_values(helm: &str, chart: &Path) -> Result<()> {
             continue;
         }
         fs::copy(&released, copy.join("values.yaml"))?;
-        for values in [&[][..], &UPGRADED, &[&UPGRADED[..], &added].concat()] {
+        let (all, empty) = (
+            [&UPGRADED[..], &added].concat(),
+            ["models=true", "config.endpoints=null"],
+        );
+        for values in [&[][..], &UPGRADED, &all, &empty] {
             // Reused limits stay, and the agent's buffer follows that of memory.
             let limits = ["resources.limits.memory=1Gi", "config.cache.min_free=25%"];
             let values = &[values, &limits].concat();

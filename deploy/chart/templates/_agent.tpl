@@ -19,10 +19,10 @@
 {{- if .Values.crio }}
 {{- $_ := mergeOverwrite $config (dict "registry_mirror" (include "darter.crio.listeners" . | fromYaml)) }}
 {{- end }}
-{{- if and .Values.models (dig "endpoints" "s3" "" $config) }}
+{{- if and .Values.models ($config.endpoints).s3 }}
 {{- $service := print "darter-models." .Release.Namespace }}
 {{- $names := list "darter-models" $service (print $service ".svc") (print $service ".svc.cluster.local") }}
-{{- $_ := mergeOverwrite $config (dict "node" (dict "host_names" (concat (dig "node" "host_names" list $config) $names))) }}
+{{- $_ := mergeOverwrite $config (dict "node" (dict "host_names" (concat (($config.node).host_names | default list) $names))) }}
 {{- end }}
 {{- toYaml $config }}
 {{- end }}
