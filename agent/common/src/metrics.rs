@@ -442,4 +442,57 @@ mod tests {
             );
         }
     }
+
+    /// These series appear with their first event, so the records of the releases lack them.
+    #[test]
+    fn rare_series_keep_their_released_names() {
+        use {DatagramDropReason as D, TcpFallback as T};
+        let metrics = Metrics::default();
+        metrics.piece(PieceOrigin::Disk);
+        for reason in [
+            T::Closed,
+            T::Silent,
+            T::Full,
+            T::Refused,
+            T::Broken,
+            T::Remembered,
+            T::Slow,
+        ] {
+            metrics.tcp_fallback(reason);
+        }
+        for reason in [
+            D::Malformed,
+            D::OtherCluster,
+            D::Forged,
+            D::Replayed,
+            D::Full,
+        ] {
+            metrics.dropped(reason);
+        }
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, metrics.exposition()).unwrap();
+        for (name, label, values) in [
+            ("pieces", "source", "Disk"),
+            (
+                "fallbacks",
+                "reason",
+                "HomeSilent PeersSlow Isolated Poisoned NoCache",
+            ),
+            (
+                "tcp_fallbacks",
+                "reason",
+                "Closed Silent Full Refused Broken Remembered Slow",
+            ),
+            (
+                "gossip_dropped",
+                "reason",
+                "Malformed OtherCluster Forged Replayed Full",
+            ),
+        ] {
+            for value in values.split(' ') {
+                let series = format!("darter_{name}_total{{{label}=\"{value}\"}}");
+                assert!(text.contains(&series), "{series}");
+            }
+        }
+    }
 }

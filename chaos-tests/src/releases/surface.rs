@@ -17,7 +17,7 @@ use crate::lab::command::{Invocation, wait_for};
 
 /// The routes of all releases, since a program cannot list its own. Add each new one before
 /// recording a release.
-const ROUTES: [&str; 26] = [
+const ROUTES: [&str; 28] = [
     "GET /",
     "GET /_ping",
     "GET /api/v1/holdings",
@@ -38,12 +38,14 @@ const ROUTES: [&str; 26] = [
     "GET /healthy",
     "GET /livez",
     "GET /metrics",
+    "GET /oapi/v1/jobs/{job}",
     "GET /preheats/{id}",
     "GET /readyz",
     "GET /readyz?verbose",
     "POST /oapi/v1/jobs",
     "DELETE /api/v1/kept/{image}",
     "DELETE /api/v1/tags/{image}",
+    "DELETE /preheats/{id}",
 ];
 
 /// The commands that print JSON.
@@ -159,8 +161,11 @@ async fn running(scene: &ReleaseScene, program: &Path, facts: &mut SurfaceFacts)
     let is_over = || async { !answer(&progress).await.contains("RUNNING") };
     wait_for("the preheat", PATIENCE, is_over).await?;
 
+    // A job's number is the start of its preheat's id.
+    let number = u64::from_str_radix(id.get(..13).unwrap_or_default(), 16).unwrap_or_default();
     for route in ROUTES {
         let line = route.replace("{digest}", &digest).replace("{id}", id);
+        let line = line.replace("{job}", &number.to_string());
         let line = line.replace("{image}", &format!("{NAMED}/{}:1", image.name));
         let job = json!({"type": "preheat", "args": {"type": "image", "url": url}}).to_string();
         let body = if line.starts_with("POST") { &*job } else { "" };
