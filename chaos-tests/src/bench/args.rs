@@ -403,7 +403,8 @@ pub(crate) struct DiskSettings {
     /// In `disk`: what the agent finds in containerd's store
     #[arg(long, value_enum, default_value_t = RuntimeStore::Shared)]
     pub(crate) store: RuntimeStore,
-    /// In `disk`: the time after the pull at which writes are counted and the late node pulls
+    /// In `disk`: the time after the pull at which writes are counted and the late node pulls.
+    /// With 0, no node pulls late
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     #[arg(value_parser = value_parser!(u64).range(..=3600))]
     pub(super) after: u64,

@@ -1,5 +1,7 @@
 //! The setup that all contestants share: a registry with an image, hosts and links.
 
+use std::path::Path;
+
 use anyhow::Result;
 use darter_common::image::DOCKER_MANIFEST;
 use futures_util::future::try_join_all;
@@ -37,29 +39,35 @@ pub(crate) struct CourseTraffic {
     pub(crate) nodes_bytes: Vec<u64>,
 }
 
+/// Builds the image of a series in the directory `layout`.
+pub(super) fn build_image(layout: &Path, settings: &RolloutSettings) -> Result<LabImage> {
+    let (seed, layers) = (format!("bench {}", settings.seed), &settings.image);
+    match settings.client {
+        _ if settings.mode == RolloutMode::Disk => {
+            LabImage::of_gzip(layout, &seed, layers, settings.disk.unpacked)
+        }
+        BenchClient::Simple => LabImage::of_noise(layout, &seed, layers),
+        BenchClient::Containerd(_) => LabImage::of_packed_noise(layout, &seed, layers),
+    }
+}
+
 impl RolloutCourse {
     /// Starts the registry, connects the hosts and pushes the image. The links are not limited yet.
-    pub(crate) async fn set(world: &mut World, settings: &RolloutSettings) -> Result<Self> {
+    pub(crate) async fn set(
+        world: &mut World,
+        settings: &RolloutSettings,
+        image: &LabImage,
+    ) -> Result<Self> {
         let registry = LabRegistry::start(world, RegistryAccess::Plain).await?;
         let hosts = world.hosts(settings.hosts()).await?;
         let hub = world.host("hub").await?;
-        let (layout, seed) = (
-            world.directory("image")?,
-            format!("bench {}", settings.seed),
-        );
-        let (layers, has_disks) = (&settings.image, settings.mode == RolloutMode::Disk);
-        let image = match settings.client {
-            _ if has_disks => LabImage::of_gzip(&layout, &seed, layers, settings.disk.unpacked),
-            BenchClient::Simple => LabImage::of_noise(&layout, &seed, layers),
-            BenchClient::Containerd(_) => LabImage::of_packed_noise(&layout, &seed, layers),
-        }?;
         let name = registry.image(REPOSITORY);
         skopeo::push(
             world,
             &registry.host,
             registry.route(),
             LoginKind::None,
-            &image,
+            image,
             &name,
         )
         .await?;
@@ -67,8 +75,8 @@ impl RolloutCourse {
             registry,
             hosts,
             hub,
-            image,
-            store: has_disks.then_some(settings.disk.store),
+            image: image.clone(),
+            store: (settings.mode == RolloutMode::Disk).then_some(settings.disk.store),
         })
     }
 

@@ -19,6 +19,7 @@ use super::figures::{median, rounded};
 use super::memory;
 use crate::lab::client::{ClientPulls, CompletedPull};
 use crate::lab::command::{Invocation, wait_for};
+use crate::lab::image::LabImage;
 use crate::lab::world::World;
 
 /// The limits on writes by device. Only version 1 of control groups has one for all processes and
@@ -44,6 +45,7 @@ const DISCARD_DEADLINE: Duration = Duration::from_secs(60);
 pub(super) async fn play(
     world: &mut World,
     settings: &RolloutSettings,
+    image: &LabImage,
     contestant: Contestant,
     program: &Path,
 ) -> Result<Value> {
@@ -52,7 +54,7 @@ pub(super) async fn play(
         "there is no {WRITE_LIMITS}: boot with systemd.unified_cgroup_hierarchy=0"
     );
     let (options, late) = (&settings.disk, settings.nodes);
-    let mut course = RolloutCourse::set(world, settings).await?;
+    let mut course = RolloutCourse::set(world, settings, image).await?;
     let bytes = course.image.bytes();
     // The layers twice, and unpacked.
     let node_bytes = bytes * (2 + u64::from(options.unpacked));
@@ -96,8 +98,11 @@ pub(super) async fn play(
         tokio::time::sleep(Duration::from_secs(options.after)).await;
     }
     let written_bytes = written(&disks).await? - written_before;
-    CompletedPull::by(team.client(&course, late, None, false)?.within(DEADLINE)).await?;
-    let sent_late = course.count().await?.since(&sent);
+    let mut sent_late = None;
+    if options.after > 0 {
+        CompletedPull::by(team.client(&course, late, None, false)?.within(DEADLINE)).await?;
+        sent_late = Some(course.count().await?.since(&sent));
+    }
     let copies = |of: u64| rounded(of as f64 / bytes as f64);
     Ok(json!({
         "disk_rate_mb_s": options.disk_rate,
@@ -107,7 +112,7 @@ pub(super) async fn play(
         "median_s": median(&times).map(rounded),
         "written_copies": copies(written_bytes / late as u64),
         "registry_copies": copies(sent.since(&sent_before).logged.blob_bytes),
-        "late_registry_copies": copies(sent_late.logged.blob_bytes),
+        "late_registry_copies": sent_late.map(|it| copies(it.logged.blob_bytes)),
     }))
 }
 

@@ -20,6 +20,7 @@ use crate::lab::agent::MetricsSnapshot;
 use crate::lab::client::{ClientPulls, CompletedPull, all_but, wait_until};
 use crate::lab::cluster::LabCluster;
 use crate::lab::cpu::Tree;
+use crate::lab::image::LabImage;
 use crate::lab::netns::seconds;
 use crate::lab::world::World;
 
@@ -66,13 +67,14 @@ pub(crate) struct Entrant {
 pub(crate) async fn play(
     world: &mut World,
     settings: &RolloutSettings,
+    image: &LabImage,
     entrant: &Entrant,
     run: usize,
 ) -> Result<Value> {
     if settings.mode == RolloutMode::Disk {
-        return disk::play(world, settings, entrant.contestant, &entrant.program).await;
+        return disk::play(world, settings, image, entrant.contestant, &entrant.program).await;
     }
-    let mut course = RolloutCourse::set(world, settings).await?;
+    let mut course = RolloutCourse::set(world, settings, image).await?;
     if entrant.contestant == Contestant::Kraken {
         // Its origin does not accept OCI manifests from the registry.
         course.use_docker_manifest().await?;

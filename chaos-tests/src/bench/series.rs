@@ -6,11 +6,13 @@ use anyhow::{Result, bail};
 use serde_json::{Map, Value, json};
 
 use super::args::{Contestant, Opponent, RolloutMode, RolloutSettings, name};
+use super::course::build_image;
 use super::figures::{extend, medians, rounded};
 use super::memory;
 use super::play::{Entrant, play};
 use crate::lab::cases::TOOLS;
 use crate::lab::command::{installed, is_executable};
+use crate::lab::image::LabImage;
 use crate::lab::netns::congestions;
 use crate::lab::world;
 
@@ -18,6 +20,8 @@ use crate::lab::world;
 pub(crate) async fn series(settings: &RolloutSettings) -> Result<ExitCode> {
     let entrants = entrants(settings)?;
     let _memory = memory::Hold::take();
+    let layout = tempfile::tempdir()?;
+    let image = build_image(layout.path(), settings)?;
     let mut kept: Vec<Vec<Value>> = vec![Vec::new(); entrants.len()];
     let mut failed = false;
     for run in 0..settings.runs() {
@@ -31,7 +35,7 @@ pub(crate) async fn series(settings: &RolloutSettings) -> Result<ExitCode> {
                 &mut line,
                 json!({"run": run + 1, "seed": settings.seed, "image": settings.image}),
             );
-            match repeated(settings, entrant, run).await {
+            match repeated(settings, &image, entrant, run).await {
                 Ok(measured) => {
                     extend(&mut line, measured);
                     kept.push(line.clone());
@@ -56,14 +60,20 @@ pub(crate) async fn series(settings: &RolloutSettings) -> Result<ExitCode> {
 
 /// Performs a run, and repeats it up to the limit while the machine is too busy. The least busy
 /// attempt counts.
-async fn repeated(settings: &RolloutSettings, entrant: &Entrant, run: usize) -> Result<Value> {
+async fn repeated(
+    settings: &RolloutSettings,
+    image: &LabImage,
+    entrant: &Entrant,
+    run: usize,
+) -> Result<Value> {
     let darter = match entrant.contestant {
         Contestant::Darter => &entrant.program,
         _ => &settings.darter,
     };
     let mut attempts = Vec::new();
     loop {
-        let attempt = async |world: &mut world::World| play(world, settings, entrant, run).await;
+        let attempt =
+            async |world: &mut world::World| play(world, settings, image, entrant, run).await;
         attempts.push(world::live(darter, &settings.congestion, attempt).await?);
         if let Some(best) = settled(&attempts, settings.repeats) {
             let mut best = attempts[best].clone();
