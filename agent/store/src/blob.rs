@@ -11,10 +11,11 @@ use darter_common::metrics::PieceOrigin;
 use darter_tracker::{Bitmap, Geometry, PieceDigest, PieceIndex, PieceProof, TaskId};
 use tokio::sync::watch;
 
+use super::checks::CheckMemo;
 use super::directory::CacheArea;
 use super::error::StoreError;
 use super::memory::BlobId;
-use super::partial::{BlobFiles, CheckMemo};
+use super::partial::BlobFiles;
 use super::state::{BlobProgress, BlobState, BlobStatus};
 use super::verify::{self, HashedBytes, VerifiedPiece};
 use crate::context::StoreContext;
@@ -233,6 +234,9 @@ impl Blob {
                     ));
                     if always_verify {
                         opened.set_always_verify();
+                    }
+                    if area != CacheArea::Partial {
+                        opened.watch();
                     }
                     *files = Arc::downgrade(&opened);
                     return Ok(opened);

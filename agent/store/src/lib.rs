@@ -12,7 +12,7 @@
 //!   blob or that the disk has time for it.
 //! - `journal` records the stored pieces, and `memory` caches those of incomplete blobs for a few
 //!   seconds.
-//! - `read` streams them out in order, using `buffers`.
+//! - `read` streams them out in order, using `buffers`. `checks` spares it repeated hashing.
 //! - `digest` advances the digest of the whole blob as its pieces arrive.
 //! - `publish` moves a blob that matches its digest, and discards one that does not.
 //! - `recover` restores the state at startup from the files that `listing` finds.
@@ -37,6 +37,7 @@
 mod blob;
 mod borrowed;
 mod buffers;
+mod checks;
 mod context;
 mod digest;
 mod directory;

@@ -10,29 +10,24 @@
 use std::fs::File;
 use std::io::{self, IoSliceMut};
 use std::num::NonZeroU64;
-use std::os::unix::fs::{FileExt, MetadataExt as _};
+use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use darter_common::lock::lock;
-use darter_tracker::{Bitmap, Digest, Geometry, PieceIndex, PieceProof, PieceRange, TaskId};
+use darter_tracker::{Digest, Geometry, PieceIndex, PieceProof, PieceRange, TaskId};
 use rustix::fs::{Advice, FallocateFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
 use super::buffers::BufferPool;
+use super::checks::{CheckMemo, CheckedPieces};
 use super::directory::{CacheArea, CacheDirectory, UNREADABLE_JOURNAL};
 use super::error::StoreError;
 use super::journal;
 use super::verify::VerifiedPiece;
 use super::write_buffer::{BufferedPiece, WriteBuffer};
-
-/// How long a piece stays verified when its files are reopened.
-const CHECK_MEMO_TTL: Duration = Duration::from_secs(60);
-
-/// Longer than a tick of any kernel's clock.
-const CLOCK_TICK: Duration = Duration::from_millis(20);
 
 /// The open data file and journal of a blob.
 pub(super) struct BlobFiles {
@@ -44,10 +39,7 @@ pub(super) struct BlobFiles {
     buffer: OnceLock<WriteBuffer>,
     /// Held while a piece moves out of the buffer, so that a dropped piece does not come back.
     flush_lock: Mutex<()>,
-    /// The pieces that were written, or verified against their record, since the files were opened.
-    checked: Mutex<Bitmap>,
-    /// The earliest time at which any of them was verified.
-    checked_at: Instant,
+    checked: Mutex<CheckedPieces>,
     /// Carries `checked` over to the next opening of the files.
     check_memo: Arc<CheckMemo>,
     /// Whether every read must be verified again.
@@ -63,9 +55,8 @@ impl BlobFiles {
         (bytes, journal): (File, File),
         check_memo: &Arc<CheckMemo>,
     ) -> Self {
-        let (checked, checked_at) = check_memo
-            .take(&bytes)
-            .unwrap_or_else(|| (Bitmap::new(geometry.pieces()), Instant::now()));
+        let checked = check_memo.take(&bytes);
+        let checked = checked.unwrap_or_else(|| CheckedPieces::none_of(geometry.pieces()));
         Self {
             task,
             geometry,
@@ -74,7 +65,6 @@ impl BlobFiles {
             buffer: OnceLock::new(),
             flush_lock: Mutex::default(),
             checked: Mutex::new(checked),
-            checked_at,
             check_memo: Arc::clone(check_memo),
             always_verify: AtomicBool::new(false),
             replaced: AtomicBool::new(false),
@@ -352,18 +342,18 @@ impl BlobFiles {
 
     /// Returns whether a piece has been verified since the files were opened.
     pub(super) fn is_checked(&self, piece: PieceIndex) -> bool {
-        !self.always_verify.load(Ordering::Relaxed) && lock(&self.checked).contains(piece)
+        !self.always_verify.load(Ordering::Relaxed)
+            && lock(&self.checked).contains(&self.bytes, piece)
+    }
+
+    /// Makes any change of the data file end the checks, once this agent has no more to write.
+    pub(super) fn watch(&self) {
+        lock(&self.checked).watch(&self.bytes);
     }
 
     /// Ends the checks as closing and reopening the files would, for files that stay open unused.
-    /// `watched` is the caller's record of the last call. Blocking.
-    pub(super) fn expire_checks(&self, watched: &mut Option<(FileStamp, Instant)>) {
-        let now = stamp(&self.bytes);
-        if !watched.is_some_and(|(before, at)| Some(before) == now && at.elapsed() < CHECK_MEMO_TTL)
-        {
-            *lock(&self.checked) = Bitmap::new(self.geometry.pieces());
-            *watched = now.map(|now| (now, Instant::now()));
-        }
+    pub(super) fn expire_checks(&self) {
+        lock(&self.checked).expire();
     }
 
     /// Makes every piece count as unverified from now on.
@@ -428,54 +418,9 @@ impl Drop for BlobFiles {
     fn drop(&mut self) {
         if !self.always_verify.load(Ordering::Relaxed) && !self.is_buffered() {
             self.check_memo
-                .put(&self.bytes, lock(&self.checked).clone(), self.checked_at);
+                .put(&self.bytes, lock(&self.checked).clone());
         }
     }
-}
-
-/// The pieces that were verified when a blob's files were last open. This avoids verifying them
-/// again for each successive client.
-#[derive(Debug, Default)]
-pub(super) struct CheckMemo(Mutex<Option<CheckedPieces>>);
-
-#[derive(Debug)]
-struct CheckedPieces {
-    pieces: Bitmap,
-    file: FileStamp,
-    /// The earliest time at which any of them was verified.
-    checked_at: Instant,
-}
-
-/// An inode and its modification time, which identify one version of one file.
-pub(super) type FileStamp = (u64, SystemTime);
-
-impl CheckMemo {
-    fn put(&self, file: &File, pieces: Bitmap, checked_at: Instant) {
-        // File timestamps advance in ticks, so a second change within one tick would go unnoticed.
-        let stable_stamp =
-            stamp(file).filter(|(_, changed)| changed.elapsed().is_ok_and(|ago| ago > CLOCK_TICK));
-        *lock(&self.0) = stable_stamp.map(|file| CheckedPieces {
-            pieces,
-            file,
-            checked_at,
-        });
-    }
-
-    /// Returns the verified pieces and their time, if they are still valid for this file.
-    fn take(&self, file: &File) -> Option<(Bitmap, Instant)> {
-        let CheckedPieces {
-            pieces,
-            file: previous,
-            checked_at,
-        } = lock(&self.0).take()?;
-        (checked_at.elapsed() < CHECK_MEMO_TTL && stamp(file) == Some(previous))
-            .then_some((pieces, checked_at))
-    }
-}
-
-fn stamp(file: &File) -> Option<FileStamp> {
-    let metadata = file.metadata().ok()?;
-    Some((metadata.ino(), metadata.modified().ok()?))
 }
 
 /// Fills `into` if all the bytes are in the page cache and the file system supports non-blocking

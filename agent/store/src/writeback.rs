@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use super::blob::{Blob, in_use};
 use super::directory::CacheArea;
 use super::error::StoreError;
-use super::partial::{BlobFiles, FileStamp};
+use super::partial::BlobFiles;
 use super::publish;
 use super::state::{BlobProgress, BlobStatus};
 use super::write_buffer::WriteBuffer;
@@ -87,7 +87,6 @@ pub(super) fn schedule(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
         blob: Arc::downgrade(blob),
         files: Arc::clone(files),
         handed_over_at: None,
-        watched: None,
         distrusts_runtime: false,
         has_failed: false,
         released_bytes: None,
@@ -115,8 +114,6 @@ struct WritebackJob {
     blob: Weak<Blob>,
     files: Arc<BlobFiles>,
     handed_over_at: Option<Instant>,
-    /// The runtime's file, when its checks last ended.
-    watched: Option<(FileStamp, Instant)>,
     /// Whether a handover has failed.
     distrusts_runtime: bool,
     /// Whether a write has failed. The blob then lasts only while it is in use.
@@ -133,6 +130,9 @@ impl WritebackJob {
                 // The space of an evicted blob is freed only when its files are closed.
                 let gone = progress.wait_for(|it| it.outcome == BlobStatus::Gone);
                 drop(timeout(POLL_INTERVAL, gone).await);
+            }
+            if self.handed_over_at.is_some() {
+                self.files.expire_checks();
             }
             let in_runtime = self.is_in_runtime().await;
             let step = self.next_step(in_runtime);
@@ -155,22 +155,13 @@ impl WritebackJob {
         }
     }
 
-    async fn is_in_runtime(&mut self) -> bool {
+    async fn is_in_runtime(&self) -> bool {
         let (context, task) = (Arc::clone(&self.context), self.files.task);
         if context.directory.runtime().is_none() || task.content().is_none() {
             return false;
         }
-        let (theirs, mut watched) = (
-            self.handed_over_at.map(|_| self.files.clone()),
-            self.watched,
-        );
-        let look = move || {
-            theirs.inspect(|files| files.expire_checks(&mut watched));
-            (context.directory.runtime_has(task.digest()), watched)
-        };
-        let exists;
-        (exists, self.watched) = self.context.blocking(look).await.unwrap_or_default();
-        exists
+        let look = move || context.directory.runtime_has(task.digest());
+        self.context.blocking(look).await.unwrap_or_default()
     }
 
     fn next_step(&self, in_runtime: bool) -> WritebackStep {

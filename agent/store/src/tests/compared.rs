@@ -25,6 +25,12 @@ async fn piece_stays_verified_until_the_file_changes() {
     // The files were closed in the meantime.
     assert_eq!(checked(), [false, true, false]);
     assert_eq!(checked(), [false, true, false]);
+    let open = blob.files().unwrap();
+    flip(&file, 2 * PIECE);
+    assert!(!open.is_checked(PieceIndex(1)), "also while they are open");
+    drop(open);
+    assert_eq!(checked(), [false; 3]);
+    blob.piece(PieceIndex(1)).await.unwrap();
     flip(&file, PIECE);
     assert_eq!(checked(), [false; 3]);
     assert!(matches!(
