@@ -176,9 +176,10 @@ impl Store {
     #[must_use]
     pub fn find(&self, task: &TaskId) -> Option<Arc<Blob>> {
         let blob = lock(&self.index).get(task).map(Arc::clone)?;
-        if blob.with_state(|state| state.idle(clock::now())) > EXISTENCE_CHECK_INTERVAL
-            && !blob.exists_on_disk()
-        {
+        // A runtime deletes its files at any time.
+        let may_be_gone = blob.is_borrowed()
+            || blob.with_state(|state| state.idle(clock::now())) > EXISTENCE_CHECK_INTERVAL;
+        if may_be_gone && !blob.exists_on_disk() {
             return None;
         }
         self.mark_used(&blob);

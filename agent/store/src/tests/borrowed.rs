@@ -52,6 +52,17 @@ fn names(lent: &[RuntimeBlob]) -> Vec<TaskId> {
 }
 
 #[tokio::test]
+async fn a_blob_that_the_runtime_has_just_deleted_is_not_found() {
+    let (dir, content) = (tempfile::tempdir().unwrap(), TestContent::new(PIECE, 1));
+    let runtime = RuntimeDirectory::new(&[&content]);
+    let store = runtime.open(dir.path());
+    assert!(borrow(&store, &content).await.unwrap());
+    assert!(store.find(&content.task).is_some());
+    remove_file(runtime.file(&content)).unwrap();
+    assert!(store.find(&content.task).is_none());
+}
+
+#[tokio::test]
 async fn runtime_blob_is_served_in_place_until_deleted() {
     let (dir, content, own) = (
         tempfile::tempdir().unwrap(),
