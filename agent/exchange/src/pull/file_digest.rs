@@ -17,14 +17,18 @@ use darter_store::verify::BlobHasher;
 use darter_store::{Blob, BlobVersion};
 use darter_tracker::{Digest, TaskId};
 use lru::LruCache;
+use tokio::task::JoinHandle;
 
-use self::queue::HashQueue;
 use super::error::PullError;
-
-mod queue;
 
 /// Parts to remember: 1 TiB of files in about 5 MiB. The least recently used is hashed again.
 const VERIFIED_PARTS_MAX: NonZeroUsize = NonZeroUsize::new(8192).unwrap();
+
+/// The bytes of one hashing job. A client holds one job that runs and one that fills.
+const JOB_BYTES: usize = 512 << 10;
+
+/// Limit on the chunks of one job, since a small chunk may keep a large buffer alive.
+const JOB_CHUNKS_MAX: usize = 16;
 
 /// The parts of files that have matched their digest on this node.
 pub(super) struct VerifiedParts(Mutex<LruCache<TaskId, HashedPart>>);
@@ -71,8 +75,9 @@ pub(super) struct FileDigest {
     checksum: crc32fast::Hasher,
     /// The record of the current part, if it need not be hashed.
     known: Option<HashedPart>,
-    /// Hashes the current part, once it has bytes that need it.
-    queue: Option<HashQueue>,
+    /// Yields the state after the chunks of the current part that are no longer `waiting`.
+    job: Option<JoinHandle<BlobHasher>>,
+    waiting: Vec<Bytes>,
 }
 
 impl FileDigest {
@@ -91,7 +96,8 @@ impl FileDigest {
             copy: None,
             checksum: crc32fast::Hasher::new(),
             known: None,
-            queue: None,
+            job: None,
+            waiting: Vec::new(),
         };
         digest.begin_part(copy);
         digest
@@ -113,8 +119,12 @@ impl FileDigest {
         if self.known.is_some() {
             return Ok(());
         }
-        let begin = || HashQueue::new(self.hasher.clone());
-        self.queue.get_or_insert_with(begin).push(bytes).await
+        self.waiting.push(bytes);
+        let length: usize = self.waiting.iter().map(Bytes::len).sum();
+        if length >= JOB_BYTES || self.waiting.len() >= JOB_CHUNKS_MAX {
+            self.start_job().await?;
+        }
+        Ok(())
     }
 
     /// Ends the part and releases its copy.
@@ -130,10 +140,8 @@ impl FileDigest {
             self.hasher = known.after;
             return Ok(());
         }
-        let after = match self.queue.take() {
-            Some(queue) => queue.finish().await?,
-            None => self.hasher.clone(),
-        };
+        self.start_job().await?;
+        let after = self.finish_job().await?;
         let before = std::mem::replace(&mut self.hasher, after.clone());
         if let Some((task, version)) = unchanged
             && self.hashed.len() < VERIFIED_PARTS_MAX.get()
@@ -159,6 +167,23 @@ impl FileDigest {
             }
         }
         matches
+    }
+
+    async fn start_job(&mut self) -> Result<(), PullError> {
+        let mut hasher = self.finish_job().await?;
+        let chunks = std::mem::take(&mut self.waiting);
+        self.job = Some(tokio::task::spawn_blocking(move || {
+            chunks.into_iter().for_each(|chunk| hasher.update(&chunk));
+            hasher
+        }));
+        Ok(())
+    }
+
+    async fn finish_job(&mut self) -> Result<BlobHasher, PullError> {
+        match self.job.take() {
+            Some(job) => job.await.map_err(|_| PullError::Stopping),
+            None => Ok(self.hasher.clone()),
+        }
     }
 }
 

@@ -153,9 +153,9 @@ async fn a_repair_cuts_a_slow_client_only_if_it_brings_other_bytes() {
 
 #[tokio::test]
 async fn every_byte_counts_whatever_the_chunks() {
-    let bytes: Vec<u8> = (0..(3 << 19) + 5).map(|at| (at % 251) as u8).collect();
+    let bytes: Vec<u8> = (0..3 * JOB_BYTES + 5).map(|at| (at % 251) as u8).collect();
     let expected = darter_testing::digest("sha256", &bytes).parse().unwrap();
-    for chunk_bytes in [1000, 1 << 19, bytes.len()] {
+    for chunk_bytes in [1000, JOB_BYTES, bytes.len()] {
         for (length, is_whole) in [(bytes.len(), true), (bytes.len() - 1, false)] {
             let mut digest = FileDigest::new(expected, Arc::default(), None);
             for chunk in bytes[..length].chunks(chunk_bytes) {
