@@ -235,9 +235,6 @@ impl Blob {
                     if always_verify {
                         opened.set_always_verify();
                     }
-                    if area != CacheArea::Partial {
-                        opened.watch();
-                    }
                     *files = Arc::downgrade(&opened);
                     return Ok(opened);
                 }

@@ -299,7 +299,6 @@ impl Store {
         };
         let checked = files.map_err(unreadable).and_then(|pair| {
             let files = BlobFiles::new(task, geometry, pair, &blob.check_memo);
-            files.watch();
             // The runtime has just verified a new file. An older one may have been damaged since,
             // and would then fail every client of this blob.
             let is_new = theirs

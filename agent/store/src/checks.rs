@@ -23,21 +23,27 @@ pub(super) struct CheckedPieces {
     pieces: Bitmap,
     /// The earliest time at which any of them was verified.
     since: Instant,
-    /// The version of the file that they are about, if this agent no longer writes to it.
-    watched: Option<FileStamp>,
+    /// The version of the file that they are about.
+    version: Option<FileStamp>,
+    /// This agent's changes of the file that are under way.
+    own_changes: usize,
 }
 
 impl CheckedPieces {
-    pub(super) fn none_of(count: u32) -> Self {
+    pub(super) fn none_of(count: u32, file: &File) -> Self {
         Self {
             pieces: Bitmap::new(count),
             since: Instant::now(),
-            watched: None,
+            version: stamp(file),
+            own_changes: 0,
         }
     }
 
-    pub(super) fn insert(&mut self, piece: PieceIndex) {
-        self.pieces.insert(piece);
+    /// Records a check whose read began at `began`, unless the checks have ended since.
+    pub(super) fn insert(&mut self, piece: PieceIndex, began: Instant) {
+        if began >= self.since {
+            self.pieces.insert(piece);
+        }
     }
 
     pub(super) fn remove(&mut self, piece: PieceIndex) {
@@ -49,9 +55,15 @@ impl CheckedPieces {
         self.pieces.contains(piece)
     }
 
-    /// Makes any change of `file` end the checks.
-    pub(super) fn watch(&mut self, file: &File) {
-        self.watched = self.watched.or_else(|| stamp(file));
+    /// Begins a change of the file that leaves the checks valid. Any other change ends them.
+    pub(super) fn begin_change(&mut self, file: &File) {
+        self.clear_if_changed(file);
+        self.own_changes += 1;
+    }
+
+    pub(super) fn end_change(&mut self, file: &File) {
+        self.own_changes -= 1;
+        self.version = stamp(file);
     }
 
     /// Ends the checks if they are old.
@@ -62,13 +74,13 @@ impl CheckedPieces {
     }
 
     fn clear_if_changed(&mut self, file: &File) {
-        let Some(before) = self.watched else {
+        if self.own_changes > 0 {
             return;
-        };
+        }
         let now = stamp(file);
-        if now != Some(before) {
+        if now.is_none() || now != self.version {
             self.clear();
-            self.watched = Some(now.unwrap_or(before));
+            self.version = now;
         }
     }
 
@@ -83,19 +95,17 @@ impl CheckedPieces {
 pub(super) struct CheckMemo(Mutex<Option<CheckedPieces>>);
 
 impl CheckMemo {
-    pub(super) fn put(&self, file: &File, mut checked: CheckedPieces) {
-        checked.watch(file);
+    pub(super) fn put(&self, checked: CheckedPieces) {
         // File timestamps advance in ticks, so a second change within one tick would go unnoticed.
         let is_stable = |(_, changed): FileStamp| changed.elapsed().is_ok_and(|it| it > CLOCK_TICK);
-        *lock(&self.0) = checked.watched.is_some_and(is_stable).then_some(checked);
+        *lock(&self.0) = checked.version.is_some_and(is_stable).then_some(checked);
     }
 
-    /// Returns the checks that are still valid for this file, which is no longer watched.
+    /// Returns the checks that are still valid for this file.
     pub(super) fn take(&self, file: &File) -> Option<CheckedPieces> {
         let mut checked = lock(&self.0).take()?;
         checked.clear_if_changed(file);
         checked.expire();
-        checked.watched = None;
         Some(checked)
     }
 }

@@ -13,7 +13,7 @@ use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use bytes::Bytes;
 use darter_common::lock::lock;
@@ -56,7 +56,7 @@ impl BlobFiles {
         check_memo: &Arc<CheckMemo>,
     ) -> Self {
         let checked = check_memo.take(&bytes);
-        let checked = checked.unwrap_or_else(|| CheckedPieces::none_of(geometry.pieces()));
+        let checked = checked.unwrap_or_else(|| CheckedPieces::none_of(geometry.pieces(), &bytes));
         Self {
             task,
             geometry,
@@ -130,10 +130,12 @@ impl BlobFiles {
     pub(super) fn allocate(&self) -> io::Result<()> {
         let length = self.geometry.length();
         self.truncate()?;
-        match rustix::fs::fallocate(&self.bytes, FallocateFlags::empty(), 0, length) {
+        match self.change(|file| rustix::fs::fallocate(file, FallocateFlags::empty(), 0, length)) {
             Ok(()) => Ok(()),
             // This file system does not support preallocation.
-            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => self.bytes.set_len(length),
+            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => {
+                self.change(|file| file.set_len(length))
+            }
             Err(errno) => Err(errno.into()),
         }
     }
@@ -153,7 +155,7 @@ impl BlobFiles {
     /// Truncates anything past the end of the blob.
     pub(super) fn truncate(&self) -> io::Result<()> {
         if self.length()? > self.geometry.length() {
-            self.bytes.set_len(self.geometry.length())?;
+            self.change(|file| file.set_len(self.geometry.length()))?;
         }
         Ok(())
     }
@@ -173,7 +175,8 @@ impl BlobFiles {
             let length = lengths.map(u64::from).sum();
             let offset = self.geometry.offset(pieces.first);
             // A file system without holes keeps the space.
-            rustix::fs::fallocate(&self.bytes, flags, offset, length).map_or(0, |()| length)
+            self.change(|file| rustix::fs::fallocate(file, flags, offset, length))
+                .map_or(0, |()| length)
         };
         PieceRange::gather(pieces).into_iter().map(release).sum()
     }
@@ -274,14 +277,13 @@ impl BlobFiles {
         if !buffer.is_some_and(|it| it.write(verified, self.geometry.offset(piece))) {
             self.write_to_disk(piece, verified.proof(), verified.bytes())?;
         }
-        lock(&self.checked).insert(piece);
+        self.set_checked(piece, Instant::now());
         Ok(())
     }
 
     /// Writes a piece's bytes, then its record.
     fn write_to_disk(&self, piece: PieceIndex, proof: &PieceProof, bytes: &[u8]) -> io::Result<()> {
-        self.bytes
-            .write_all_at(bytes, self.geometry.offset(piece))?;
+        self.change(|file| file.write_all_at(bytes, self.geometry.offset(piece)))?;
         let record = journal::record(&self.task, &self.geometry, piece, proof);
         self.journal.write_all_at(&record, journal::slot(piece))
     }
@@ -346,9 +348,12 @@ impl BlobFiles {
             && lock(&self.checked).contains(&self.bytes, piece)
     }
 
-    /// Makes any change of the data file end the checks, once this agent has no more to write.
-    pub(super) fn watch(&self) {
-        lock(&self.checked).watch(&self.bytes);
+    /// Changes the data file without ending the checks.
+    fn change<T>(&self, change: impl FnOnce(&File) -> T) -> T {
+        lock(&self.checked).begin_change(&self.bytes);
+        let outcome = change(&self.bytes);
+        lock(&self.checked).end_change(&self.bytes);
+        outcome
     }
 
     /// Ends the checks as closing and reopening the files would, for files that stay open unused.
@@ -371,9 +376,9 @@ impl BlobFiles {
         self.replaced.load(Ordering::Acquire)
     }
 
-    /// Marks a piece on disk as verified.
-    pub(super) fn set_checked(&self, piece: PieceIndex) {
-        lock(&self.checked).insert(piece);
+    /// Marks a piece on disk as verified by a read that `began` then.
+    pub(super) fn set_checked(&self, piece: PieceIndex, began: Instant) {
+        lock(&self.checked).insert(piece, began);
     }
 
     /// Drops a piece that no client needs from the page cache, leaving the memory to other
@@ -417,8 +422,7 @@ impl BlobFiles {
 impl Drop for BlobFiles {
     fn drop(&mut self) {
         if !self.always_verify.load(Ordering::Relaxed) && !self.is_buffered() {
-            self.check_memo
-                .put(&self.bytes, lock(&self.checked).clone());
+            self.check_memo.put(lock(&self.checked).clone());
         }
     }
 }

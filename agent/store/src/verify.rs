@@ -12,6 +12,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Instant;
 
 use aws_lc_rs::digest;
 use bytes::Bytes;
@@ -156,6 +157,7 @@ pub(super) fn read_piece(
     files: &BlobFiles,
     piece: PieceIndex,
 ) -> Result<VerifiedPiece, CorruptPiece> {
+    let began = Instant::now();
     let proof = files.proof(piece)?.ok_or(CorruptPiece)?;
     let mut bytes = Vec::new();
     files.read(
@@ -163,7 +165,7 @@ pub(super) fn read_piece(
         files.geometry.piece_length(piece) as usize,
         &mut bytes,
     )?;
-    check_piece(files, piece, proof, bytes.into())
+    check_piece(files, piece, proof, bytes.into(), began)
 }
 
 /// Reads a whole piece without waiting for the disk, like [`try_read_range`].
@@ -172,6 +174,7 @@ pub(super) fn try_read_piece(
     buffers: &Arc<BufferPool>,
     piece: PieceIndex,
 ) -> Option<VerifiedPiece> {
+    let began = Instant::now();
     let (offset, length) = (
         files.geometry.offset(piece),
         files.geometry.piece_length(piece) as usize,
@@ -180,7 +183,7 @@ pub(super) fn try_read_piece(
         files.proof_cached(piece)?,
         files.read_cached(buffers, offset, length)?,
     );
-    check_piece(files, piece, proof, bytes).ok()
+    check_piece(files, piece, proof, bytes, began).ok()
 }
 
 fn check_piece(
@@ -188,6 +191,7 @@ fn check_piece(
     piece: PieceIndex,
     proof: PieceProof,
     bytes: Bytes,
+    began: Instant,
 ) -> Result<VerifiedPiece, CorruptPiece> {
     if files.is_checked(piece) && bytes.len() == files.geometry.piece_length(piece) as usize {
         return Ok(VerifiedPiece {
@@ -203,7 +207,7 @@ fn check_piece(
         HashedBytes::hash_inline(bytes),
     )
     .map_err(|_| CorruptPiece)?;
-    files.set_checked(piece);
+    files.set_checked(piece, began);
     Ok(verified)
 }
 
@@ -267,6 +271,7 @@ pub(super) fn check_on_disk(
     piece: PieceIndex,
     mut on_chunk: impl FnMut(&[u8]),
 ) -> Result<(), CorruptPiece> {
+    let began = Instant::now();
     let proof = files.proof(piece)?.ok_or(CorruptPiece)?;
     let mut hasher = blake3::Hasher::new();
     read_chunks(files, piece, |chunk| {
@@ -276,7 +281,7 @@ pub(super) fn check_on_disk(
     if hasher.finalize().as_bytes() != proof.digest.as_bytes() {
         return Err(CorruptPiece);
     }
-    files.set_checked(piece);
+    files.set_checked(piece, began);
     Ok(())
 }
 

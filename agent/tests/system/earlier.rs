@@ -161,11 +161,11 @@ async fn a_digest_finds_and_removes_the_tasks_of_every_source() {
         reply.whole().await;
     }
     let (source, mark) = (large_source(&stage).await, format!("digest={large}"));
-    read_start(&stage.way(0, source.address), "/d", &[(MARK, &mark)]).await;
     let ranged = digest("sha256", b"ranged");
-    let (way, mark) = (stage.way(0, source.address), format!("digest={ranged}"));
-    let short = [(MARK, &*mark), ("range", "bytes=5000-5999")];
+    let (way, claim) = (stage.way(0, source.address), format!("digest={ranged}"));
+    let short = [(MARK, &*claim), ("range", "bytes=5000-5999")];
     wire::get(&way, "/e", &short).await.whole().await;
+    read_start(&way, "/d", &[(MARK, &mark)]).await;
     cached(&stage, 0, 4).await;
     stage.restart(0, &[], |_| {}).await;
     stage.ready().await;

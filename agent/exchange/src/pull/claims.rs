@@ -4,10 +4,14 @@
 //! are hashes. Such tasks are therefore listed in a file once they are read in either way.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use darter_common::lock::lock;
 use darter_store::Removal;
 use darter_tracker::{Bitmap, Geometry, TaskId};
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
 
 use super::excerpt;
 use super::handle::Pulls;
@@ -15,6 +19,9 @@ use super::parts::parts_of;
 
 /// A removal looks for parts up to this offset if it does not know the length.
 const SEARCHED_BYTES_MAX: u64 = 1 << 40;
+
+/// Excerpts come in crowds, and each save writes the whole list. A crash forgets the newest.
+const SAVE_DELAY: Duration = Duration::from_secs(5);
 
 /// Returns whether `task` is one source's copy of the blob `name`.
 #[must_use]
@@ -33,8 +40,17 @@ impl Pulls {
 
     /// Records that a task is read through its excerpt, unless its digest alone leads there.
     pub(super) fn record_excerpt(self: &Arc<Self>, task: TaskId, length: u64) {
-        if task.content() != Some(*task.digest()) {
-            self.record_split(task, length);
+        let is_claim = task.content().is_some_and(|it| it != *task.digest());
+        if is_claim
+            && self.split.insert(task, length)
+            && !self.split.is_save_due.swap(true, Ordering::SeqCst)
+        {
+            let pulls = self.clone();
+            self.loops.spawn(async move {
+                pulls.stopping.run_until_cancelled(sleep(SAVE_DELAY)).await;
+                pulls.split.is_save_due.store(false, Ordering::SeqCst);
+                drop(spawn_blocking(move || pulls.split.save()).await);
+            });
         }
     }
 

@@ -3,10 +3,13 @@
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::sync::atomic::AtomicBool;
 
 use darter_common::lock::lock;
 use darter_store::SavedFile;
 use darter_tracker::TaskId;
+
+use super::spans::is_splittable;
 
 /// Each line has a task and its length.
 const FILE: SavedFile = SavedFile {
@@ -14,12 +17,15 @@ const FILE: SavedFile = SavedFile {
     version: 1,
 };
 
-/// Limit on the listed tasks. The oldest is forgotten, and then found only by its name.
+/// Limit on the listed tasks. The oldest small one, or else the oldest, is forgotten, and then found
+/// only by its name.
 const SPLIT_TASKS_MAX: usize = 4096;
 
 /// The tasks with a digest that this node has read in parts or short ranges, oldest first.
 pub(super) struct SplitTasks {
     pub(super) tasks: Mutex<VecDeque<(TaskId, u64)>>,
+    /// Whether a delayed save will follow.
+    pub(super) is_save_due: AtomicBool,
     /// Locked while the file is written.
     directory: Mutex<PathBuf>,
 }
@@ -33,6 +39,7 @@ impl SplitTasks {
         let parse = |_, body: &[u8]| str::from_utf8(body).ok()?.lines().map(parse_line).collect();
         Self {
             tasks: Mutex::new(FILE.read(directory, parse).unwrap_or_default()),
+            is_save_due: AtomicBool::new(false),
             directory: Mutex::new(directory.to_owned()),
         }
     }
@@ -44,7 +51,8 @@ impl SplitTasks {
             return false;
         }
         if tasks.len() >= SPLIT_TASKS_MAX {
-            tasks.pop_front();
+            let oldest_small = tasks.iter().position(|it| !is_splittable(it.1));
+            tasks.remove(oldest_small.unwrap_or(0));
         }
         tasks.push_back((task, length));
         true
@@ -64,5 +72,22 @@ impl SplitTasks {
         let tasks = lock(&self.tasks);
         let lengths = tasks.iter().filter(|it| it.0 == *task).map(|it| it.1);
         lengths.max()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_tasks_do_not_displace_a_large_one() {
+        let list = SplitTasks::open(Path::new("/nonexistent"));
+        let task = |number: usize| TaskId::file(blake3::hash(&number.to_le_bytes()).into());
+        list.insert(task(0), 1 << 40);
+        for number in 1..=SPLIT_TASKS_MAX {
+            list.insert(task(number), 1);
+        }
+        let lengths = [0, 1, 2].map(|number| list.length(&task(number)));
+        assert_eq!(lengths, [Some(1 << 40), None, Some(1)]);
     }
 }

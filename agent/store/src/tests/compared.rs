@@ -63,3 +63,48 @@ async fn disk_corruption_does_not_poison_a_blob() {
     content.write(&blob, 1).await;
     outcome(&blob, BlobStatus::Complete).await;
 }
+
+/// Damages a piece, with a modification time that no clock tick hides.
+fn damage(file: &Path, offset: u64) {
+    flip(file, offset);
+    let file = std::fs::File::options().write(true).open(file).unwrap();
+    file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+}
+
+#[tokio::test]
+async fn damage_before_publishing_is_noticed_despite_later_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let settings = StoreSettings {
+        write_delay: Duration::from_secs(3600),
+        memory_bytes: 0,
+        ..settings(dir.path())
+    };
+    let store = Store::open(settings, Arc::default()).unwrap();
+    let content = TestContent::new(3 * PIECE, 3);
+    let blob = content.begin(&store);
+    let _files = blob.files().unwrap();
+    content.write(&blob, 1).await;
+    damage(&path(dir.path(), &content, CacheArea::Partial), PIECE);
+    content.write(&blob, 2).await;
+    assert!(blob.piece(PieceIndex(1)).await.is_err());
+
+    content.write(&blob, 1).await;
+    content.write(&blob, 0).await;
+    outcome(&blob, BlobStatus::Complete).await;
+    damage(&path(dir.path(), &content, CacheArea::Partial), 0);
+    assert!(blob.piece(PieceIndex(0)).await.is_err());
+}
+
+#[tokio::test]
+async fn a_check_does_not_count_if_the_file_changes_meanwhile() {
+    let (dir, store) = cache();
+    let content = TestContent::new(3 * PIECE, 4);
+    let files = content.store(&store).await.files().unwrap();
+    let file = path(dir.path(), &content, CacheArea::Blobs);
+    let another_reader = |_: &[u8]| {
+        damage(&file, PIECE);
+        assert!(!files.is_checked(PieceIndex(0)));
+    };
+    crate::verify::check_on_disk(&files, PieceIndex(1), another_reader).unwrap();
+    assert!(!files.is_checked(PieceIndex(1)));
+}
