@@ -138,20 +138,21 @@ pub(crate) fn of_swarm(
 }
 
 /// Withholds the last chunk until all have matched `digest`, so that corrupt data never looks like a
-/// success.
-pub(crate) fn verified(chunks: Chunks, digest: Digest) -> Chunks {
-    let hasher = BlobHasher::new(&digest);
-    let step = move |(mut chunks, mut hasher): (Chunks, BlobHasher)| async move {
+/// success. `length` is what the client was promised, and where it stops reading.
+pub(crate) fn verified(chunks: Chunks, digest: Digest, length: Option<u64>) -> Chunks {
+    let step = move |(mut chunks, mut hasher, left): (Chunks, BlobHasher, u64)| async move {
         match chunks.try_next().await? {
             Some(bytes) => {
+                let left = left.checked_sub(bytes.len() as u64).ok_or(CutError::Long)?;
                 hasher.update(&bytes);
-                Ok(Some((bytes, (chunks, hasher))))
+                Ok(Some((bytes, (chunks, hasher, left))))
             }
             None if hasher.matches(&digest) => Ok(None),
             None => Err(CutError::Wrong.into()),
         }
     };
-    withhold_end(stream::try_unfold((chunks, hasher), step).boxed(), None)
+    let state = (chunks, BlobHasher::new(&digest), length.unwrap_or(u64::MAX));
+    withhold_end(stream::try_unfold(state, step).boxed(), None)
 }
 
 /// Wraps a body so that `report` runs before the client sees an error that `is_reported`.
@@ -272,14 +273,14 @@ mod tests {
     #[test]
     fn a_digest_mismatch_withholds_the_last_chunk() {
         let digest = "sha256:88d4266fd4e6338d13b845fcf289579d209c897823b9217da3e161936f031589";
-        let check = |texts| {
-            cut(streamed(
-                verified(chunks(texts), digest.parse().unwrap()),
-                None,
-            ))
+        let check = |texts, length| {
+            let checked = verified(chunks(texts), digest.parse().unwrap(), length);
+            cut(streamed(checked, length))
         };
-        assert_eq!(check(&["ab", "", "cd", ""]), ("abcd".into(), None));
-        let wrong = check(&["ab", "", "cx", ""]);
+        assert_eq!(check(&["ab", "", "cd", ""], None), ("abcd".into(), None));
+        let long = check(&["ab", "cx", "e", "f"], Some(4));
+        assert_eq!(long, ("ab".into(), Some(CutError::Long)));
+        let wrong = check(&["ab", "", "cx", ""], None);
         assert_eq!(wrong, ("ab".into(), Some(CutError::Wrong)));
     }
 }

@@ -191,7 +191,7 @@ pub(crate) async fn first_range(
         (Ok(gathered), _) => gathered?,
         // The body keeps waiting.
         (Err(_), Some(origin)) => {
-            rest = late::or_from_source(rest, services.forwarder.clone(), origin, task);
+            rest = late::or_from_source(rest, services.forwarder.clone(), origin, task, missing);
         }
         (Err(_), None) => {}
     }
@@ -307,7 +307,7 @@ async fn from_source(
     let guard = guard.filter(|it| (it.aborts)(&PullError::Poisoned));
     let (head, whole) = response.into_parts();
     let (chunks, length) = body::into_chunks(whole);
-    let mut chunks = body::verified(chunks, digest);
+    let mut chunks = body::verified(chunks, digest, length);
     // An early mismatch gets an error response. After a timeout, the body keeps waiting.
     let first = match timeout(FIRST_BYTES_TIMEOUT, chunks.next()).await {
         Ok(Some(Err(error))) if is_wrong(&error) => return Err(Refusal::Wrong(error).into()),

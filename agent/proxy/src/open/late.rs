@@ -22,12 +22,13 @@ pub(super) fn or_from_source(
     forwarder: Arc<Forwarder>,
     origin: BlobOrigin,
     task: TaskId,
+    length: u64,
 ) -> BlobStream {
     let choose = async move {
         let first = bytes.next().await;
         if let Some(Err(PullError::Full { .. } | PullError::Store { .. })) = first
             && let Some(digest) = task.content()
-            && let Some(direct) = fetch(&forwarder, origin, digest).await
+            && let Some(direct) = fetch(&forwarder, origin, digest, length).await
         {
             tracing::warn!(%task, "the cache has no room; falling back to the registry for a blob");
             return direct;
@@ -41,6 +42,7 @@ async fn fetch(
     forwarder: &Forwarder,
     mut origin: BlobOrigin,
     digest: Digest,
+    length: u64,
 ) -> Option<BlobStream> {
     origin.headers.remove(RANGE);
     let answer = forwarder.read(&Method::GET, &origin, true).await.ok()?;
@@ -49,8 +51,9 @@ async fn fetch(
         return None;
     }
     let (chunks, _) = body::into_chunks(response.into_body());
-    let bytes = body::verified(chunks, digest).map_err(|error| PullError::Unavailable {
-        reason: chain(&*error),
-    });
+    let bytes =
+        body::verified(chunks, digest, Some(length)).map_err(|error| PullError::Unavailable {
+            reason: chain(&*error),
+        });
     Some(bytes.boxed())
 }
