@@ -2,7 +2,7 @@
 //!
 //! Pulled side by side, each would take as long as all together, and a busy node would give up on
 //! its peers. The client can wait, because it gets heartbeats. Each signer has its own queue, so
-//! that one user cannot delay another.
+//! that one user cannot take all places of the node.
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
@@ -19,22 +19,32 @@ const SIGNERS_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 /// Ranges of one signer that are pulled at a time: 128 MiB at the client's default size.
 const PLACES: usize = 16;
 
+/// Ranges of all signers that are pulled at a time. With temporary keys, each process is a signer.
+const NODE_PLACES: usize = 3 * PLACES;
+
 /// How long a range keeps its place, so that a client that stops reading blocks nobody for long. The
 /// last of 256 ranges then waits 150 s at most, which the heartbeats cover.
 const PLACE_TTL: Duration = Duration::from_secs(10);
 
-pub(super) struct RangeQueues(Mutex<LruCache<String, Arc<Semaphore>>>);
+pub(super) struct RangeQueues {
+    signers: Mutex<LruCache<String, Arc<Semaphore>>>,
+    node: Arc<Semaphore>,
+}
 
 impl RangeQueues {
     pub(super) fn new() -> Self {
-        Self(Mutex::new(LruCache::new(SIGNERS_MAX)))
+        Self {
+            signers: Mutex::new(LruCache::new(SIGNERS_MAX)),
+            node: Arc::new(Semaphore::new(NODE_PLACES)),
+        }
     }
 
     /// Waits for a place, which is held until the result is dropped or [`PLACE_TTL`] has passed.
     pub(super) async fn enter(&self, signer: &str) -> AbortOnDropHandle<()> {
         let empty = || Arc::new(Semaphore::new(PLACES));
-        let queue = lock(&self.0).get_or_insert_ref(signer, empty).clone();
+        let queue = lock(&self.signers).get_or_insert_ref(signer, empty).clone();
         let place = queue.acquire_owned().await;
+        let place = (place, self.node.clone().acquire_owned().await);
         AbortOnDropHandle::new(tokio::spawn(async move {
             tokio::time::sleep(PLACE_TTL).await;
             drop(place);
@@ -58,6 +68,16 @@ mod tests {
         places.push(queue.enter("another signer").await);
         assert_eq!(start.elapsed(), Duration::ZERO);
         places.push(queue.enter("a").await);
+        assert_eq!(start.elapsed(), PLACE_TTL);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_signers_share_the_places_of_the_node() {
+        let (queue, start) = (RangeQueues::new(), Instant::now());
+        let signers = Vec::from_iter((0..NODE_PLACES).map(|it| it.to_string()));
+        let _places = join_all(signers.iter().map(|it| queue.enter(it))).await;
+        assert_eq!(start.elapsed(), Duration::ZERO);
+        drop(queue.enter("one more").await);
         assert_eq!(start.elapsed(), PLACE_TTL);
     }
 }
