@@ -1,5 +1,7 @@
 //! `darter preheat`: fetches an image or a file into the cache of one or more nodes ahead of time.
 
+mod docker_login;
+
 use std::io::{self, Read as _};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -7,7 +9,6 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use darter_common::host::DOCKER_HUB;
 use darter_common::image::ImageReference;
 use darter_common::model::{self, Model};
 use darter_common::readable::{ByteSize, plain};
@@ -17,11 +18,9 @@ use darter_config::{KEEP_MAX, host};
 use darter_exchange::command::NodeSelector;
 use darter_images::UnpackState;
 use darter_tools::hub::UserHub;
-use docker_credential::{CredentialRetrievalError, DockerCredential};
 use http::{Method, StatusCode};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
-use tokio::sync::oneshot;
 
 use super::agent::AdminArgs;
 use crate::preheat::{
@@ -34,14 +33,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The local port in the ssh example. Any free port would do.
 const TUNNEL_PORT: u16 = 15004;
 
-/// Docker Hub's key in docker's credentials file.
-const HUB_LOGIN: &str = "https://index.docker.io/v1/";
-
 /// The name of docker's login in messages.
 const STORED_LOGIN: &str = "docker's stored password for the registry";
-
-/// The time for docker's credential helpers. One with a locked keyring may never answer.
-const HELPER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The header of a login or a token.
 const AUTHORIZATION: &str = "Authorization";
@@ -150,11 +143,7 @@ async fn request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
         let secret;
         (authorization, secret) = match &args.username {
             Some(user) => (Some(given_login(user, io::stdin())?), "the password"),
-            None => {
-                let keys = login_keys(&image);
-                let login = login_within(HELPER_TIMEOUT, move || stored_login(&keys));
-                (login.await, STORED_LOGIN)
-            }
+            None => (docker_login::of(&image).await, STORED_LOGIN),
         };
         secrets.extend(authorization.is_some().then_some(secret));
         (PreheatKind::Image, image.name().manifest_url())
@@ -346,103 +335,16 @@ pub(super) fn image_reference(text: &str) -> anyhow::Result<ImageReference> {
         .with_context(|| format!("'{}' is not the name of an image", shown(text)))
 }
 
-/// Returns the keys under which `docker login` may have stored the credentials for an image.
-fn login_keys(image: &ImageReference) -> Vec<String> {
-    let name = image.name();
-    let written = image.registry.iter().map(ToString::to_string);
-    let hosts = written.chain([name.registry().to_owned()]);
-    let keys = hosts.flat_map(|host| [host.clone(), format!("https://{host}")]);
-    let of_hub = (name.registry() == DOCKER_HUB[0]).then(|| HUB_LOGIN.to_owned());
-    of_hub.into_iter().chain(keys).collect()
-}
-
-/// Runs `look_up` on a thread of its own, because the runtime would wait for a blocking task.
-async fn login_within(
-    limit: Duration,
-    look_up: impl FnOnce() -> Option<String> + Send + 'static,
-) -> Option<String> {
-    let (sender, login) = oneshot::channel();
-    std::thread::spawn(move || sender.send(look_up()));
-    let Ok(login) = tokio::time::timeout(limit, login).await else {
-        complain("docker's login is not used: its credential helper does not answer");
-        return None;
-    };
-    login.ok()?
-}
-
-/// Returns docker's login under the first key that has one, from its file or a credential helper.
-/// A login that cannot be used is only a warning, because the image may be public.
-fn stored_login(keys: &[String]) -> Option<String> {
-    use CredentialRetrievalError as Error;
-    for key in keys {
-        let problem = match docker_credential::get_credential(key) {
-            Ok(DockerCredential::UsernamePassword(user, _)) if user.is_empty() => continue,
-            Ok(DockerCredential::UsernamePassword(user, password)) => {
-                return Some(basic(&user, &password));
-            }
-            Ok(DockerCredential::IdentityToken(_)) => "it is an identity token".to_owned(),
-            Err(Error::NoCredentialConfigured | Error::ConfigNotFound | Error::ConfigReadError) => {
-                continue;
-            }
-            // Helpers report errors on standard output, this one in the same words.
-            Err(Error::HelperFailure { stdout, .. })
-                if stdout.contains("credentials not found") =>
-            {
-                continue;
-            }
-            Err(Error::HelperFailure {
-                helper,
-                stdout,
-                stderr,
-            }) => {
-                format!("{helper} failed: {:.200}", (stdout + &stderr).trim())
-            }
-            Err(Error::HelperCommunicationError) => {
-                "its credential helper cannot be run".to_owned()
-            }
-            Err(error) => error.to_string(),
-        };
-        complain(&plain(&format!(
-            "docker's login for {key} is not used: {problem}"
-        )));
-        break;
-    }
-    None
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_login_is_looked_up_under_the_names_of_its_registry() {
-        for (image, key, is_used) in [
-            ("alpine", HUB_LOGIN, true),
-            ("index.docker.io/alpine", HUB_LOGIN, true),
-            ("team/app", "docker.io", true),
-            ("r.example:443/a", "r.example:443", true),
-            ("r.example/a", "https://r.example", true),
-            ("r.example/a", HUB_LOGIN, false),
-            ("r.example:5000/a", "r.example", false),
-        ] {
-            let keys = login_keys(&image.parse().unwrap());
-            assert_eq!(keys.contains(&key.to_owned()), is_used, "{image} {key}");
-        }
-    }
-
-    #[test]
     fn the_name_of_an_image_is_shown_whole() {
         assert_eq!(shown_name("r.example/priv/app:1"), "r.example/priv/app:1");
         let url = "r.example/priv/s3cret/a.jar";
         assert_eq!(shown_name(url), url.replace("s3cret", "[redacted]"));
-    }
-
-    #[tokio::test]
-    async fn a_helper_that_never_answers_gives_no_login() {
-        let (_silent, answer) = oneshot::channel();
-        let login = login_within(Duration::from_millis(10), || answer.blocking_recv().ok());
-        assert_eq!(login.await, None);
     }
 
     #[test]

@@ -4,6 +4,8 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use darter_swarm::wire::{CommandReply, Open};
 use http::Method;
 use serde_json::{Value, json};
@@ -114,7 +116,27 @@ async fn a_preheat_asks_dockers_credential_helpers() {
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o755)).unwrap();
     }
     let helpers = json!({registry.to_string(): "right"});
+    let stored = |password: &str| {
+        let auth = STANDARD.encode(format!("{}:{password}", puller("right").user));
+        let unused = json!({"auth": auth, "identitytoken": "", "username": "a", "password": "b"});
+        json!({registry.to_string(): unused})
+    };
     for (config, succeeds, warning) in [
+        (
+            json!({"credsStore": "right", "auths": stored("old")}),
+            true,
+            None,
+        ),
+        (
+            json!({"credsStore": "empty", "auths": stored("right")}),
+            true,
+            None,
+        ),
+        (
+            json!({"credsStore": "", "auths": stored("right")}),
+            true,
+            None,
+        ),
         (json!({"credsStore": "empty"}), false, None),
         (json!({"credsStore": "locked"}), false, Some("is locked")),
         (

@@ -1,0 +1,148 @@
+//! Finds the login that `docker login` has stored for an image's registry.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{env, fs};
+
+use darter_common::host::DOCKER_HUB;
+use darter_common::image::ImageReference;
+use darter_common::readable::plain;
+use darter_common::terminal::complain;
+use docker_credential::{CredentialRetrievalError, DockerCredential};
+use serde_json::{Value, json};
+use tokio::sync::oneshot;
+
+use super::basic;
+
+/// Docker Hub's key in docker's credentials file.
+const HUB_LOGIN: &str = "https://index.docker.io/v1/";
+
+/// The time for docker's credential helpers. One with a locked keyring may never answer.
+const HELPER_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Returns the value for the header `Authorization`.
+pub(super) async fn of(image: &ImageReference) -> Option<String> {
+    let keys = login_keys(image);
+    login_within(HELPER_TIMEOUT, move || stored_login(&keys)).await
+}
+
+/// Returns the keys under which `docker login` may have stored the credentials for an image.
+fn login_keys(image: &ImageReference) -> Vec<String> {
+    let name = image.name();
+    let written = image.registry.iter().map(ToString::to_string);
+    let hosts = written.chain([name.registry().to_owned()]);
+    let keys = hosts.flat_map(|host| [host.clone(), format!("https://{host}")]);
+    let of_hub = (name.registry() == DOCKER_HUB[0]).then(|| HUB_LOGIN.to_owned());
+    of_hub.into_iter().chain(keys).collect()
+}
+
+/// Runs `look_up` on a thread of its own, because the runtime would wait for a blocking task.
+async fn login_within(
+    limit: Duration,
+    look_up: impl FnOnce() -> Option<String> + Send + 'static,
+) -> Option<String> {
+    let (sender, login) = oneshot::channel();
+    std::thread::spawn(move || sender.send(look_up()));
+    let Ok(login) = tokio::time::timeout(limit, login).await else {
+        complain("docker's login is not used: its credential helper does not answer");
+        return None;
+    };
+    login.ok()?
+}
+
+/// Returns the login of a credential helper, which docker prefers, or else that in docker's file.
+fn stored_login(keys: &[String]) -> Option<String> {
+    let variable = |name| env::var_os(name).filter(|it| !it.is_empty());
+    let directory = variable("DOCKER_CONFIG").map(PathBuf::from);
+    let directory = directory.or_else(|| Some(Path::new(&variable("HOME")?).join(".docker")))?;
+    let text = fs::read_to_string(directory.join("config.json")).ok()?;
+    if text.trim().is_empty() {
+        return None;
+    }
+    let Ok(mut config) = serde_json::from_str(&text) else {
+        complain("docker's login is not used: its config.json is not valid JSON");
+        return None;
+    };
+    remove_unused(&mut config);
+    let helpers = json!({"credsStore": config["credsStore"], "credHelpers": config["credHelpers"]});
+    first_login(&helpers, keys).or_else(|| first_login(&json!({"auths": config["auths"]}), keys))
+}
+
+/// Removes the fields that docker ignores: empty ones, and a user and password beside `auth`.
+fn remove_unused(config: &mut Value) {
+    if let Value::Object(fields) = config {
+        fields.retain(|_, value| value != "");
+        if fields.contains_key("auth") {
+            fields.retain(|name, _| !["username", "password"].contains(&name.as_str()));
+        }
+        fields.values_mut().for_each(remove_unused);
+    }
+}
+
+/// Returns the login under the first key that has one. A login that cannot be used is only a
+/// warning, because the image may be public.
+fn first_login(config: &Value, keys: &[String]) -> Option<String> {
+    use CredentialRetrievalError as Error;
+    let config = config.to_string();
+    for key in keys {
+        let problem = match docker_credential::get_credential_from_reader(config.as_bytes(), key) {
+            Ok(DockerCredential::UsernamePassword(user, _)) if user.is_empty() => continue,
+            Ok(DockerCredential::UsernamePassword(user, password)) => {
+                return Some(basic(&user, &password));
+            }
+            Ok(DockerCredential::IdentityToken(_)) => "it is an identity token".to_owned(),
+            Err(Error::NoCredentialConfigured) => continue,
+            // Helpers report errors on standard output, this one in the same words.
+            Err(Error::HelperFailure { stdout, .. })
+                if stdout.contains("credentials not found") =>
+            {
+                continue;
+            }
+            Err(Error::HelperFailure {
+                helper,
+                stdout,
+                stderr,
+            }) => {
+                format!("{helper} failed: {:.200}", (stdout + &stderr).trim())
+            }
+            Err(Error::HelperCommunicationError) => {
+                "its credential helper cannot be run".to_owned()
+            }
+            Err(error) => error.to_string(),
+        };
+        complain(&plain(&format!(
+            "docker's login for {key} is not used: {problem}"
+        )));
+        break;
+    }
+    None
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_login_is_looked_up_under_the_names_of_its_registry() {
+        for (image, key, is_used) in [
+            ("alpine", HUB_LOGIN, true),
+            ("index.docker.io/alpine", HUB_LOGIN, true),
+            ("team/app", "docker.io", true),
+            ("r.example:443/a", "r.example:443", true),
+            ("r.example/a", "https://r.example", true),
+            ("r.example/a", HUB_LOGIN, false),
+            ("r.example:5000/a", "r.example", false),
+        ] {
+            let keys = login_keys(&image.parse().unwrap());
+            assert_eq!(keys.contains(&key.to_owned()), is_used, "{image} {key}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_helper_that_never_answers_gives_no_login() {
+        let (_silent, answer) = oneshot::channel();
+        let login = login_within(Duration::from_millis(10), || answer.blocking_recv().ok());
+        assert_eq!(login.await, None);
+    }
+}
