@@ -341,8 +341,6 @@ impl Store {
             return Ok(());
         }
         let original = blob.files()?;
-        // The copy is published without another check.
-        original.set_always_verify();
         let copy = {
             let _disk = lock(&self.context.disk);
             if !self.is_indexed(blob) {
@@ -358,7 +356,7 @@ impl Store {
                     return Err(StoreError::Stopped);
                 }
                 copy.write(
-                    &verify::read_piece(&original, piece)
+                    &verify::read_piece_to_copy(&original, piece)
                         .map_err(|_| StoreError::NotHeld { piece })?,
                 )
                 .and_then(|()| pace.after_write(&copy, geometry.piece_length(piece).into()))

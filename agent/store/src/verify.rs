@@ -158,6 +158,24 @@ pub(super) fn read_piece(
     piece: PieceIndex,
 ) -> Result<VerifiedPiece, CorruptPiece> {
     let began = Instant::now();
+    let (proof, bytes) = read_with_proof(files, piece)?;
+    check_piece(files, piece, proof, bytes, began)
+}
+
+/// Reads a whole piece and always verifies it, for a copy that is published without another check.
+pub(super) fn read_piece_to_copy(
+    files: &BlobFiles,
+    piece: PieceIndex,
+) -> Result<VerifiedPiece, CorruptPiece> {
+    let (proof, bytes) = read_with_proof(files, piece)?;
+    let hashed = HashedBytes::hash_inline(bytes);
+    check_received(&files.geometry, piece, &proof, hashed).map_err(|_| CorruptPiece)
+}
+
+fn read_with_proof(
+    files: &BlobFiles,
+    piece: PieceIndex,
+) -> Result<(PieceProof, Bytes), CorruptPiece> {
     let proof = files.proof(piece)?.ok_or(CorruptPiece)?;
     let mut bytes = Vec::new();
     files.read(
@@ -165,7 +183,7 @@ pub(super) fn read_piece(
         files.geometry.piece_length(piece) as usize,
         &mut bytes,
     )?;
-    check_piece(files, piece, proof, bytes.into(), began)
+    Ok((proof, bytes.into()))
 }
 
 /// Reads a whole piece without waiting for the disk, like [`try_read_range`].
