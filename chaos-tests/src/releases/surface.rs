@@ -48,6 +48,19 @@ const ROUTES: [&str; 28] = [
     "DELETE /preheats/{id}",
 ];
 
+/// The mappings whose keys the default configuration does not show. `[]` is an item of a list.
+const NESTED: [&str; 9] = [
+    "discovery/[]",
+    "discovery/[]/dns",
+    "discovery/[]/kubernetes",
+    "discovery/[]/static",
+    "proxy/tls",
+    "registries/example.org",
+    "registry_mirror/listeners/[]",
+    "repositories/example.org",
+    "rules/[]",
+];
+
 /// The commands that print JSON.
 const QUERIES: [&str; 4] = ["images", "peers", "status", "tasks"];
 
@@ -64,8 +77,30 @@ pub(super) async fn of(scene: &ReleaseScene, program: &Path) -> Result<SurfaceFa
     }
     let defaults = Invocation::new(program).args(["config", "default"]);
     facts.extend(settings("key", &defaults.output().await?)?);
+    nested_keys(scene, program, &mut facts).await?;
     running(scene, program, &mut facts).await?;
     Ok(facts)
+}
+
+/// Gives each nested mapping an unknown key, for which the program lists the known ones.
+async fn nested_keys(scene: &ReleaseScene, program: &Path, facts: &mut SurfaceFacts) -> Result<()> {
+    const UNKNOWN: &str = "unknown-to-all";
+    let file = scene.directory.join("nested.yaml");
+    let enclose = |inner: Value, key: &str| match key {
+        "[]" => json!([inner]),
+        _ => json!({key: inner}),
+    };
+    for path in NESTED {
+        let config = path.rsplit('/').fold(json!({UNKNOWN: 0}), enclose);
+        fs::write(&file, config.to_string())?;
+        let check = Invocation::new(program).args(["config", "check"]);
+        let problems = check.arg(&file).finish().await?.stderr;
+        let marker = format!("{UNKNOWN}: no such key; there are ");
+        let lists = problems.lines().filter_map(|it| it.split_once(&marker));
+        let keys = lists.flat_map(|(_, keys)| keys.split(", "));
+        facts.extend(keys.map(|key| format!("key {path}/{key}")));
+    }
+    Ok(fs::remove_file(file)?)
 }
 
 /// Returns each key of a YAML document, and its value.
