@@ -11,7 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use darter_common::image::ImageReference;
 use darter_common::model::{self, Model};
-use darter_common::readable::{ByteSize, plain};
+use darter_common::readable::ByteSize;
 use darter_common::terminal::{complain, print};
 use darter_common::url::shown;
 use darter_config::{KEEP_MAX, host};
