@@ -248,13 +248,13 @@ pub(super) fn read_range(
         chunk_length(&files.geometry, piece, offset, length),
     );
     files.read(offset, length, &mut bytes)?;
-    if bytes.len() == length {
-        Ok(VerifiedRange {
+    // Another process may have written to the file during the read.
+    if bytes.len() == length && files.is_checked(piece) {
+        return Ok(VerifiedRange {
             bytes: bytes.into(),
-        })
-    } else {
-        Err(CorruptPiece)
+        });
     }
+    Ok(read_piece(files, piece)?.range(&files.geometry, offset, length as u64))
 }
 
 /// Reads part of a piece inline, which is faster than waking a thread. Returns `None` if that would
@@ -270,9 +270,8 @@ pub(super) fn try_read_range(
         return Some(try_read_piece(files, buffers, piece)?.range(&files.geometry, offset, length));
     }
     let length = chunk_length(&files.geometry, piece, offset, length);
-    files
-        .read_cached(buffers, offset, length)
-        .map(|bytes| VerifiedRange { bytes })
+    let bytes = files.read_cached(buffers, offset, length)?;
+    files.is_checked(piece).then_some(VerifiedRange { bytes })
 }
 
 /// Clamps `length` at blob offset `offset` to the end of the piece and to one chunk.
