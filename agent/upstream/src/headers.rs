@@ -125,6 +125,10 @@ pub fn retain(headers: &mut HeaderMap, keep: impl Fn(&HeaderName) -> bool) {
 
 /// Removes hop-by-hop headers, including those named by `Connection`.
 pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
+    // The encoding overrides the length (RFC 9112, 6.3), at which a client would stop reading.
+    if headers.contains_key(TRANSFER_ENCODING) {
+        headers.remove(CONTENT_LENGTH);
+    }
     let named: Vec<HeaderName> = headers
         .get_all(CONNECTION)
         .iter()
@@ -277,6 +281,7 @@ mod tests {
             ("proxy-authorization", "Basic c2VjcmV0"),
             ("te", "trailers"),
             ("transfer-encoding", "chunked"),
+            ("content-length", "4"),
             ("upgrade", "h2c"),
             ("authorization", "Bearer t"),
         ]);
