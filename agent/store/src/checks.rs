@@ -14,6 +14,9 @@ const CHECK_TTL: Duration = Duration::from_secs(60);
 /// Longer than a tick of any kernel's clock.
 const CLOCK_TICK: Duration = Duration::from_millis(20);
 
+/// How long another program's write may still be running after it has set the modification time.
+const FOREIGN_WRITE_TIME: Duration = Duration::from_secs(1);
+
 /// An inode and its modification time, which identify one version of one file.
 type FileStamp = (u64, SystemTime);
 
@@ -80,6 +83,7 @@ impl CheckedPieces {
         let now = stamp(file);
         if now.is_none() || now != self.version {
             self.clear();
+            self.since += FOREIGN_WRITE_TIME;
             self.version = now;
         }
     }
@@ -113,4 +117,25 @@ impl CheckMemo {
 fn stamp(file: &File) -> Option<FileStamp> {
     let metadata = file.metadata().ok()?;
     Some((metadata.ino(), metadata.modified().ok()?))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_check_during_a_foreign_write_is_not_remembered() {
+        let (file, piece) = (tempfile::tempfile().unwrap(), PieceIndex(0));
+        let mut checked = CheckedPieces::none_of(1, &file);
+        checked.insert(piece, Instant::now());
+        assert!(checked.contains(&file, piece));
+        file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        let changed_at = Instant::now();
+        assert!(!checked.contains(&file, piece));
+        checked.insert(piece, changed_at + FOREIGN_WRITE_TIME / 2);
+        assert!(!checked.contains(&file, piece));
+        checked.insert(piece, Instant::now() + FOREIGN_WRITE_TIME);
+        assert!(checked.contains(&file, piece));
+    }
 }
