@@ -2,7 +2,7 @@
 //!
 //! Pulled side by side, each would take as long as all together, and a busy node would give up on
 //! its peers. The client can wait, because it gets heartbeats. Each signer has its own queue, so
-//! that one user cannot take all places of the node.
+//! that one user cannot stop another.
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
@@ -19,7 +19,8 @@ const SIGNERS_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 /// Ranges of one signer that are pulled at a time: 128 MiB at the client's default size.
 const PLACES: usize = 16;
 
-/// Ranges of all signers that are pulled at a time. With temporary keys, each process is a signer.
+/// Ranges that are pulled at a time beside the first of each signer. With temporary keys, each
+/// process is a signer.
 const NODE_PLACES: usize = 3 * PLACES;
 
 /// How long a range keeps its place, so that a client that stops reading blocks nobody for long. The
@@ -43,8 +44,11 @@ impl RangeQueues {
     pub(super) async fn enter(&self, signer: &str) -> AbortOnDropHandle<()> {
         let empty = || Arc::new(Semaphore::new(PLACES));
         let queue = lock(&self.signers).get_or_insert_ref(signer, empty).clone();
-        let place = queue.acquire_owned().await;
-        let place = (place, self.node.clone().acquire_owned().await);
+        let place = queue.clone().acquire_owned().await;
+        let place = match queue.available_permits() == PLACES - 1 {
+            true => (place, None),
+            false => (place, Some(self.node.clone().acquire_owned().await)),
+        };
         AbortOnDropHandle::new(tokio::spawn(async move {
             tokio::time::sleep(PLACE_TTL).await;
             drop(place);
@@ -74,8 +78,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn many_signers_share_the_places_of_the_node() {
         let (queue, start) = (RangeQueues::new(), Instant::now());
-        let signers = Vec::from_iter((0..NODE_PLACES).map(|it| it.to_string()));
+        let signers = Vec::from_iter((0..2 * NODE_PLACES).map(|it| (it / 2).to_string()));
         let _places = join_all(signers.iter().map(|it| queue.enter(it))).await;
+        let _first = queue.enter("one more").await;
         assert_eq!(start.elapsed(), Duration::ZERO);
         drop(queue.enter("one more").await);
         assert_eq!(start.elapsed(), PLACE_TTL);
