@@ -116,6 +116,7 @@ async fn a_preheat_asks_dockers_credential_helpers() {
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o755)).unwrap();
     }
     let helpers = json!({registry.to_string(): "right"});
+    let no_helper = json!({registry.to_string(): ""});
     let stored = |password: &str| {
         let auth = STANDARD.encode(format!("{}:{password}", puller("right").user));
         let unused = json!({"auth": auth, "identitytoken": "", "username": "a", "password": "b"});
@@ -129,6 +130,16 @@ async fn a_preheat_asks_dockers_credential_helpers() {
         ),
         (
             json!({"credsStore": "empty", "auths": stored("right")}),
+            false,
+            None,
+        ),
+        (
+            json!({"credsStore": "locked", "auths": stored("right")}),
+            true,
+            None,
+        ),
+        (
+            json!({"credsStore": "empty", "credHelpers": no_helper, "auths": stored("right")}),
             true,
             None,
         ),

@@ -50,7 +50,9 @@ async fn login_within(
     login.ok()?
 }
 
-/// Returns the login of a credential helper, which docker prefers, or else that in docker's file.
+/// Returns the login that docker would use: that of the registry's credential helper, or that in
+/// its file if there is no helper or it fails. A login that cannot be used is only a warning,
+/// because the image may be public.
 fn stored_login(keys: &[String]) -> Option<String> {
     let variable = |name| env::var_os(name).filter(|it| !it.is_empty());
     let directory = variable("DOCKER_CONFIG").map(PathBuf::from);
@@ -59,13 +61,21 @@ fn stored_login(keys: &[String]) -> Option<String> {
     if text.trim().is_empty() {
         return None;
     }
-    let Ok(mut config) = serde_json::from_str(&text) else {
+    let Ok(mut config) = serde_json::from_str::<Value>(&text) else {
         complain("docker's login is not used: its config.json is not valid JSON");
         return None;
     };
-    remove_unused(&mut config);
-    let helpers = json!({"credsStore": config["credsStore"], "credHelpers": config["credHelpers"]});
-    first_login(&helpers, keys).or_else(|| first_login(&json!({"auths": config["auths"]}), keys))
+    let mut file = json!({"auths": config.get_mut("auths").map(Value::take)});
+    remove_unused(&mut file);
+    let own_helper = keys
+        .iter()
+        .find_map(|it| config["credHelpers"][it].as_str());
+    let login = match own_helper.or(config["credsStore"].as_str()) {
+        None | Some("") => first_login(&file, keys),
+        Some(helper) => first_login(&json!({"credsStore": helper}), keys)
+            .or_else(|problem| first_login(&file, keys)?.map(Some).ok_or(problem)),
+    };
+    login.inspect_err(|it| complain(&plain(it))).ok()?
 }
 
 /// Removes the fields that docker ignores: empty ones, and a user and password beside `auth`.
@@ -79,16 +89,15 @@ fn remove_unused(config: &mut Value) {
     }
 }
 
-/// Returns the login under the first key that has one. A login that cannot be used is only a
-/// warning, because the image may be public.
-fn first_login(config: &Value, keys: &[String]) -> Option<String> {
+/// Returns the login under the first key that has one.
+fn first_login(config: &Value, keys: &[String]) -> Result<Option<String>, String> {
     use CredentialRetrievalError as Error;
     let config = config.to_string();
     for key in keys {
         let problem = match docker_credential::get_credential_from_reader(config.as_bytes(), key) {
             Ok(DockerCredential::UsernamePassword(user, _)) if user.is_empty() => continue,
             Ok(DockerCredential::UsernamePassword(user, password)) => {
-                return Some(basic(&user, &password));
+                return Ok(Some(basic(&user, &password)));
             }
             Ok(DockerCredential::IdentityToken(_)) => "it is an identity token".to_owned(),
             Err(Error::NoCredentialConfigured) => continue,
@@ -110,12 +119,9 @@ fn first_login(config: &Value, keys: &[String]) -> Option<String> {
             }
             Err(error) => error.to_string(),
         };
-        complain(&plain(&format!(
-            "docker's login for {key} is not used: {problem}"
-        )));
-        break;
+        return Err(format!("docker's login for {key} is not used: {problem}"));
     }
-    None
+    Ok(None)
 }
 
 #[cfg(test)]
