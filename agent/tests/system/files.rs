@@ -540,3 +540,21 @@ async fn a_file_larger_than_the_caches_leaves_its_source_once() {
     // The source may send a piece twice if readers start at the same moment.
     assert!(sent <= 1.1, "{sent} copies\n{}", stage.logs());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_holds_all_the_space_does_not_stop_another() {
+    let mut stage = stage(1).await;
+    stage
+        .restart_all(|config| config["cache"]["max_size"] = "300MiB".into())
+        .await;
+    let file = DemoBlob::layer(7, LARGE_BYTES);
+    let source = stage.origin(move |seen| serve_large(seen, &file)).await;
+    let way = stage.way(0, source.address);
+    let _unread = wire::get(&way, "/files/model", &[]).await;
+    // The first part of this range is one of the two that the other client holds.
+    let range = 2 * PART - MIB..3 * PART;
+    let wanted = format!("bytes={}-{}", range.start, range.end - 1);
+    let reply = wire::get(&way, "/files/model", &[("range", &wanted)]).await;
+    let right = DemoBlob::layer(7, LARGE_BYTES).read(range);
+    assert!(reply.whole().await == right, "{}", stage.logs());
+}

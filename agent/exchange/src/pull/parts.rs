@@ -14,7 +14,7 @@ use bytes::Bytes;
 use darter_common::lock::lock;
 use darter_swarm::times;
 use darter_tracker::TaskId;
-use darter_upstream::{BlobOrigin, FilePart, SourceError};
+use darter_upstream::{BlobOrigin, FilePart, RangeBody, SourceError};
 use futures_util::stream::Fuse;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::{Instant, sleep, timeout};
@@ -38,6 +38,9 @@ const CONTEXT: &str = "darter: a part of a large file";
 
 /// Large files whose status is available while they are read and for some time afterwards.
 const RECENT_FILES_MAX: usize = 64;
+
+/// The most bytes of one chunk of a part that bypasses the cache.
+const UNCACHED_CHUNK_BYTES: usize = 256 << 10;
 
 /// How long the source may take to show whether it has another length.
 const LENGTH_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -84,7 +87,8 @@ impl Pulls {
         let (current, copy) = file.open(at, space_timeout).await?;
         let digest = digest.map(|it| FileDigest::new(it, self.verified_parts.clone(), copy));
         let reading = PartsReader {
-            next: file.clone().prefetch_part(part_end(at)),
+            next: file.clone().prefetch_part(part_end(at), times::TIMEOUT),
+            space_timeout: times::TIMEOUT,
             next_offset: part_end(at),
             current: current.fuse(),
             digest,
@@ -243,14 +247,37 @@ impl LargeFile {
         Ok((bytes, blob.map(PartCopy::new)))
     }
 
+    /// Reads the part that begins at `start` from the source, past the cache.
+    async fn open_uncached(&self, start: u64) -> Result<BlobStream, PullError> {
+        let BlobRequest {
+            length,
+            range,
+            origin,
+            ..
+        } = &*self.request;
+        let bytes = start..part_end(start).min(range.end);
+        let upstream = &self.pulls.context.upstream;
+        let body = upstream.fetch_urgent(origin, bytes, *length).await?;
+        let read = |(mut body, inflow): (RangeBody, Arc<Inflow>)| async move {
+            inflow.limit.clear().await;
+            let Some(bytes) = body.read(UNCACHED_CHUNK_BYTES).await? else {
+                return Ok(None);
+            };
+            inflow.limit.count(bytes.len() as u64);
+            inflow.account.add_registry(bytes.len() as u64);
+            Ok(Some((bytes, (body, inflow))))
+        };
+        Ok(stream::try_unfold((body, self.inflow.clone()), read).boxed())
+    }
+
     /// Starts fetching the next part while the client reads the current one.
-    fn prefetch_part(self, offset: u64) -> Option<PendingPart> {
+    fn prefetch_part(self, offset: u64, space_timeout: Duration) -> Option<PendingPart> {
         if offset >= self.request.range.end {
             return None;
         }
         let loops = self.pulls.loops.clone();
         let next = async move {
-            let (mut part, copy) = self.open(offset, times::WORK_MAX).await?;
+            let (mut part, copy) = self.open(offset, space_timeout).await?;
             // A pull continues only while a reader waits for a piece.
             let first = part.next().await;
             Ok((stream::iter(first).chain(part).boxed(), copy))
@@ -273,6 +300,8 @@ struct PartsReader {
     next: Option<PendingPart>,
     /// The offset of the next part.
     next_offset: u64,
+    /// How long the client waits for cache space: not at all after a part that found none.
+    space_timeout: Duration,
     /// Verifies the whole file if its id is a digest.
     digest: Option<FileDigest>,
     started_at: Instant,
@@ -343,14 +372,29 @@ impl PartsReader {
             let Some(next) = self.next.take() else {
                 return Ok(None);
             };
-            let (bytes, copy) = next.await.unwrap_or(Err(PullError::Stopping))?;
+            let (bytes, copy) = self.open_next(next).await?;
             self.current = bytes.fuse();
             if let Some(digest) = &mut self.digest {
                 digest.begin_part(copy);
             }
             self.next_offset += PART_BYTES;
-            self.next = self.file.clone().prefetch_part(self.next_offset);
+            let file = self.file.clone();
+            self.next = file.prefetch_part(self.next_offset, self.space_timeout);
         }
+    }
+
+    /// Opens the next part. Slow clients may hold all the space, so the source is the last resort.
+    async fn open_next(&mut self, prefetch: PendingPart) -> Result<OpenPart, PullError> {
+        let mut opened = prefetch.await.unwrap_or(Err(PullError::Stopping));
+        if let Err(PullError::Full { .. }) = opened {
+            opened = self.file.open(self.next_offset, self.space_timeout).await;
+        }
+        if let Err(PullError::Full { .. }) = opened {
+            self.space_timeout = Duration::ZERO;
+            return Ok((self.file.open_uncached(self.next_offset).await?, None));
+        }
+        self.space_timeout = times::TIMEOUT;
+        opened
     }
 }
 
