@@ -103,6 +103,11 @@ impl Identifier {
         forget::tags_of(&self.mirror, image).unwrap_or_default()
     }
 
+    /// See [`Mirror::at_remote`].
+    pub(crate) fn at_remote(&self, url: &Uri) -> Option<Uri> {
+        self.mirror.at_remote(url)
+    }
+
     /// Parses a request. The second result is the same request to a cache, which is tried first.
     pub(crate) fn identify(
         &self,

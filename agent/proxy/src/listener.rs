@@ -158,6 +158,13 @@ impl Proxy {
         respond::failed(url.host().unwrap_or_default(), failure, metrics)
     }
 
+    /// Returns the URL under which the mirror's clients reach `url`. An image's name has no scheme,
+    /// and the cluster remembers HTTP and HTTPS as two registries.
+    #[must_use]
+    pub fn mirrored_url(&self, url: Uri) -> Uri {
+        self.pipeline.at_remote(&url).unwrap_or(url)
+    }
+
     /// Makes the cluster forget the tag of an image such as `registry.example.org/team/app:1.2`, so
     /// that the next pull resolves it at the registry. Returns `false` if `image` names no tag.
     pub async fn forget_tag(&self, image: &str) -> bool {

@@ -12,7 +12,7 @@ use darter_upstream::{ProxyBody, SourceError, Upstream};
 use futures_util::future::{BoxFuture, join_all};
 use http::header::AUTHORIZATION;
 use http::request::Parts;
-use http::{HeaderMap, Method, Response, StatusCode};
+use http::{HeaderMap, Method, Response, StatusCode, Uri};
 
 use crate::adapter::{Adapter, Description, Services};
 use crate::authorize::Authorizer;
@@ -229,6 +229,11 @@ impl Pipeline {
             Item::S3 => attempt.with(S3Request::new(services, &self.s3)),
             Item::Token | Item::Other => attempt.with(Others(services)),
         }
+    }
+
+    /// Returns the URL that the mirror uses for `url`, if that is at its `remote`.
+    pub(crate) fn at_remote(&self, url: &Uri) -> Option<Uri> {
+        self.identifier.at_remote(url)
     }
 
     /// Makes the cluster forget an image's tag. Returns `false` if `image` names none.

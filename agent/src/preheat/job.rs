@@ -172,7 +172,7 @@ impl PreheatJob {
         };
         let source = match request.kind {
             PreheatKind::Image => {
-                let url = url()?;
+                let url = context.proxy.mirrored_url(url()?);
                 if !RegistryPath::parse(url.path()).is_some_and(|it| it.is_manifest()) {
                     return Err("url is not a manifest URL: .../v2/NAME/manifests/TAG".into());
                 }

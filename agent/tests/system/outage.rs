@@ -5,7 +5,7 @@ use darter_tools::client::MANIFEST_TYPE;
 use http::{Method, StatusCode};
 use serde_json::json;
 
-use crate::stage::{MIB, Stage, StagePlan, private, puller};
+use crate::stage::{MIB, Stage, StagePlan, private, puller, run};
 use crate::wait;
 use crate::wire::{self, RequestPath};
 
@@ -70,6 +70,32 @@ async fn by_default_peers_serve_a_public_image_by_tag() {
         let other = wire::get(&ways[1], &tag.replace("latest", "other"), &[]).await;
         assert_eq!(other.status, StatusCode::SERVICE_UNAVAILABLE);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_preheated_image_is_served_by_the_mirror_of_a_plain_registry() {
+    let mut stage = Stage::start(StagePlan {
+        agents: 1,
+        layers: vec![2 * MIB],
+        tls: false,
+        ..StagePlan::default()
+    })
+    .await;
+    let registry = stage.registry.address();
+    let mirror = json!({"remote": format!("http://{registry}")});
+    stage
+        .restart_all(|config| config["registry_mirror"] = mirror.clone())
+        .await;
+    let (repository, tag) = (stage.image.repository(), stage.image.tag());
+    let image = format!("{registry}/{repository}:{tag}");
+    let preheat = run(stage.agent(0), &["preheat", &image]).await;
+    assert!(preheat.status.success(), "{preheat:?}");
+    let (way, path) = (stage.mirror(0), stage.manifest_path());
+    stage.registry.stop().await;
+    wait::until("the mirror serves the tag", async || {
+        wire::get(&way, &path, &[]).await.status == StatusCode::OK
+    })
+    .await;
 }
 
 /// Sends a request as container runtimes do: without credentials, then with them after a challenge.

@@ -100,6 +100,13 @@ impl Mirror {
         servers.map(|server| server.address().into())
     }
 
+    /// Returns `url` with the scheme of `remote`, if it has the same address.
+    pub(super) fn at_remote(&self, url: &Uri) -> Option<Uri> {
+        let address = Server::of(url).ok()?.address();
+        let remote = self.remote.as_ref().filter(|it| it.address() == address)?;
+        remote.url(url.path_and_query()?.as_str())
+    }
+
     /// Returns whether a request or the operator names the server to mirror.
     pub(super) fn is_named(&self, uri: &Uri) -> bool {
         self.is_explicit && self.remote.is_some() || has_namespace(uri)
