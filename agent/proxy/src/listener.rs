@@ -25,6 +25,7 @@ use http::{HeaderMap, Method, Request, Response, Uri};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -46,6 +47,10 @@ use crate::registry::tags::{TagHomes, TagTtls};
 use crate::settings::{ProxyError, ProxySettings};
 use crate::tls::{self, ServerIdentity, negotiated_http2};
 use crate::{framing, respond};
+
+/// The send buffer for a client on this machine. It has no latency to cover, and a larger buffer
+/// costs more CPU time.
+const LOCAL_SEND_BUFFER_BYTES: usize = 256 << 10;
 
 /// The role of a listener.
 pub enum ListenerKind {
@@ -227,6 +232,9 @@ impl Proxy {
     ) {
         // Nagle's algorithm would delay the first byte of a blob.
         let _ = stream.get_ref().set_nodelay(true);
+        if entrance.local {
+            _ = SockRef::from(stream.get_ref()).set_send_buffer_size(LOCAL_SEND_BUFFER_BYTES);
+        }
         stream.on_abort(|socket| _ = socket.set_zero_linger());
         let conn = Connection::new(entrance, stream.activity());
         let handle = |request| self.clone().handle(request, conn.clone());
