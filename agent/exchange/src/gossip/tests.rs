@@ -264,5 +264,8 @@ async fn node_without_seeds_does_not_warn() {
     let node = start("lab", 1, BTreeSet::new());
     tokio::time::sleep(Duration::from_secs(3600)).await;
     assert!(!node.gossip.alone().unwrap().is_problem());
-    assert_eq!(log.lines_with("WARN"), [""; 0]);
+    let mut warnings = log.lines_with("WARN");
+    // Another process may have the TCP port with the number of the UDP port.
+    warnings.retain(|it| !it.contains("cannot listen for gossip on TCP"));
+    assert_eq!(warnings, [""; 0]);
 }

@@ -59,6 +59,7 @@ impl RangeQueues {
 #[cfg(test)]
 mod tests {
     use futures_util::future::join_all;
+    use tokio::task::coop::unconstrained;
     use tokio::time::Instant;
 
     use super::*;
@@ -79,7 +80,8 @@ mod tests {
     async fn many_signers_share_the_places_of_the_node() {
         let (queue, start) = (RangeQueues::new(), Instant::now());
         let signers = Vec::from_iter((0..2 * NODE_PLACES).map(|it| (it / 2).to_string()));
-        let _places = join_all(signers.iter().map(|it| queue.enter(it))).await;
+        // A task that yields for fairness would advance the paused clock.
+        let _places = unconstrained(join_all(signers.iter().map(|it| queue.enter(it)))).await;
         let _first = queue.enter("one more").await;
         assert_eq!(start.elapsed(), Duration::ZERO);
         drop(queue.enter("one more").await);
