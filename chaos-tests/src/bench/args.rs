@@ -342,10 +342,13 @@ fn opponent(text: &str) -> Result<Opponent, String> {
 fn client(text: &str) -> Result<BenchClient, String> {
     match with_path(text)? {
         ("simple", None) => Ok(BenchClient::Simple),
-        ("containerd", path) => path
-            .or_else(|| locate("containerd"))
-            .map(BenchClient::Containerd)
-            .ok_or_else(|| "containerd is not installed: name it with containerd=FILE".to_owned()),
+        // A missing program is reported with the other missing tools.
+        ("containerd", path) => {
+            let path = path.or_else(|| locate("containerd"));
+            Ok(BenchClient::Containerd(
+                path.unwrap_or_else(|| "/usr/bin/containerd".into()),
+            ))
+        }
         _ => Err("expected simple, containerd or containerd=FILE".to_owned()),
     }
 }
