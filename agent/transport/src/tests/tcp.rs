@@ -16,7 +16,12 @@ fn with_timing(mode: TransportMode, seed: u8, timing: Timing) -> (Transport, Arc
     let cluster_keys = cluster_keys(1);
     let (key, metrics) = (key(&cluster_keys, seed), Arc::new(Metrics::default()));
     let tls = TlsConfigs::new(cluster_keys, &key).unwrap();
-    let transport = Transport::with_tls(loopback(0), mode, tls, metrics.clone(), timing).unwrap();
+    // On the usual address, another test may have the TCP port that this member leaves closed.
+    let listen = match mode {
+        TransportMode::Quic => SocketAddr::from(([127, 0, 0, 3], 0)),
+        _ => loopback(0),
+    };
+    let transport = Transport::with_tls(listen, mode, tls, metrics.clone(), timing).unwrap();
     let peer = Peer {
         id: key.id(),
         addr: transport.local_addr(),
