@@ -12,6 +12,8 @@ use std::time::Duration;
 use dns_lookup::{AddrFamily, AddrInfoHints, SockType};
 use tokio::time::timeout;
 
+use crate::route;
+
 /// How long a lookup may take before one for IPv4 runs beside it.
 const IPV4_DELAY: Duration = Duration::from_secs(1);
 
@@ -21,7 +23,9 @@ const IPV4_DELAY: Duration = Duration::from_secs(1);
 /// Fails with the resolver's error. The caller sets the timeout.
 pub async fn lookup_host(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     let all = async { Ok(tokio::net::lookup_host((host, port)).await?.collect()) };
-    or_else(all, lookup_ipv4(host.to_owned(), port)).await
+    let has_route = |it: &SocketAddr| route::source(it.ip()).is_some();
+    let ipv4 = lookup_ipv4(host.to_owned(), port);
+    or_else(all, ipv4, |found| found.iter().any(has_route)).await
 }
 
 async fn lookup_ipv4(host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
@@ -39,17 +43,22 @@ async fn lookup_ipv4(host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
 }
 
 /// Returns the first success, or else the error of `all`. `ipv4` starts once `all` has failed or is
-/// late.
+/// late. Its result waits for `all` unless it is reachable, since the host may have only IPv6.
 async fn or_else<T>(
     all: impl Future<Output = io::Result<T>>,
     ipv4: impl Future<Output = io::Result<T>>,
+    is_reachable: impl FnOnce(&T) -> bool,
 ) -> io::Result<T> {
     let (mut all, mut ipv4) = (pin!(all), pin!(ipv4));
     let result = match timeout(IPV4_DELAY, &mut all).await {
         Ok(result) => result,
         Err(_) => tokio::select! {
             result = &mut all => result,
-            second = &mut ipv4 => return if second.is_ok() { second } else { all.await },
+            second = &mut ipv4 => return match second {
+                Ok(found) if is_reachable(&found) => Ok(found),
+                Ok(found) => Ok(all.await.unwrap_or(found)),
+                Err(_) => all.await,
+            },
         },
     };
     match result {
@@ -76,10 +85,12 @@ mod tests {
             ((5, Err("dropped")), (0, Ok("ipv4")), (1, Ok("ipv4"))),
             ((2, Err("late")), (3, Ok("ipv4")), (4, Ok("ipv4"))),
             ((3, Ok("ipv6")), (0, Err("none")), (3, Ok("ipv6"))),
+            ((3, Ok("all")), (0, Ok("no route")), (3, Ok("all"))),
+            ((3, Err("late")), (0, Ok("no route")), (3, Ok("no route"))),
             ((0, Err("first")), (0, Err("second")), (0, Err("first"))),
         ] {
             let began = Instant::now();
-            let result = or_else(after(all), after(ipv4)).await;
+            let result = or_else(after(all), after(ipv4), |it| *it != "no route").await;
             assert_eq!(
                 (
                     began.elapsed().as_secs(),
