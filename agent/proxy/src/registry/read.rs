@@ -14,7 +14,6 @@ use darter_images::{ImageName, Images};
 use darter_swarm::tags::TagNews;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::BlobOrigin;
-use futures_util::future::join;
 
 use super::challenges::Challenges;
 use super::grants::GrantSharing;
@@ -68,21 +67,29 @@ impl RegistryMemory {
     /// Voids the resolution of a tag or digest and its shared grants, for all credentials.
     pub(crate) async fn invalidate(&self, repository: &Repository, name: &str) {
         let tag = TagQuery::plain(repository, name).tag;
+        // Lookups read the home, and grants come from lookups. In another order, a reader could
+        // restore what has just been voided.
+        self.tags.homes().tell(tag, TagNews::Forget).await;
         self.tags.in_flight.close(|(pending, _)| *pending == tag);
-        let grants = async {
-            if self.grants.is_some() {
-                self.tags.homes().tell(tag.grants(), TagNews::Forget).await;
-            }
-        };
-        join(self.tags.homes().tell(tag, TagNews::Forget), grants).await;
+        if self.grants.is_some() {
+            self.tags.homes().tell(tag.grants(), TagNews::Forget).await;
+        }
     }
 
     /// Makes the cluster forget a tag, for outages too.
     pub(crate) async fn forget_tag(&self, services: &Services, repository: &Repository, tag: &str) {
-        for subject in tag_subjects(tag) {
-            services.authorizer.rights.withdraw(repository, subject);
-        }
+        let withdraw = || {
+            for subject in tag_subjects(tag) {
+                services.authorizer.rights.withdraw(repository, subject);
+            }
+        };
+        services.forwarder.close_joins(tag);
+        withdraw();
         self.invalidate(repository, tag).await;
+        // Until now, a shared grant could record the old meaning as a new fact.
+        if self.grants.is_some() {
+            withdraw();
+        }
     }
 }
 

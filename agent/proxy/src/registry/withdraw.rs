@@ -136,9 +136,6 @@ pub(super) async fn after_write(request: &RegistryRequest<'_>) {
     let tags = request.tag().map(Cow::from).into_iter().chain(pushed);
     let tags: Vec<_> = tags.take(PUSHED_TAGS_MAX).collect();
     let deleted = request.item().filter(|_| wanted.method == Method::DELETE);
-    for tag in &tags {
-        services.forwarder.close_joins(tag);
-    }
     for reader in request.under_all_names().iter().chain(&request.at_cache()) {
         let (memory, repository) = (reader.memory, &reader.repository);
         let forget_tag = |tag| memory.forget_tag(services, repository, tag);

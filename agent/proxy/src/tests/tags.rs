@@ -146,6 +146,8 @@ impl RegistryBehaviour {
 struct FakeTagHome {
     tags: Mutex<TagCache>,
     unresponsive: AtomicBool,
+    /// The next report arrives once this has fired.
+    delay: Mutex<Option<tokio::sync::oneshot::Receiver<()>>>,
 }
 
 /// One agent's link to the home.
@@ -185,15 +187,18 @@ impl TagHomes for HomeConnection {
     }
 
     fn tell(&self, tag: TagId, news: TagNews) -> BoxFuture<'_, bool> {
-        let responds = !self.home.unresponsive.load(Ordering::SeqCst);
-        if responds {
-            self.home
-                .tags
-                .lock()
-                .unwrap()
-                .tell(self.agent, tag, news, now());
-        }
-        std::future::ready(responds).boxed()
+        let delay = self.home.delay.lock().unwrap().take();
+        Box::pin(async move {
+            if let Some(delay) = delay {
+                delay.await.unwrap();
+            }
+            let responds = !self.home.unresponsive.load(Ordering::SeqCst);
+            if responds {
+                let mut tags = self.home.tags.lock().unwrap();
+                tags.tell(self.agent, tag, news, now());
+            }
+            responds
+        })
     }
 }
 

@@ -43,6 +43,48 @@ async fn a_read_after_a_push_joins_no_earlier_read() {
 }
 
 #[tokio::test]
+async fn a_read_after_forgetting_joins_no_earlier_read() {
+    for ttl in [Duration::ZERO, TTL] {
+        let cluster = TagCluster::start(1, WhenRegistryDown::Seen, |_| ttls(ttl)).await;
+        let agent = &cluster.agents[0];
+        let image = format!("{}/a/b:latest", cluster.registry.server.address);
+        beside_a_slow_read(&cluster, "Basic alice", async {
+            cluster.behaviour.image.store(1, Ordering::SeqCst);
+            assert!(agent.proxy.forget_tag(&image).await);
+            agent.assert_gets("Basic alice", 1).await;
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn a_read_before_the_home_hears_of_a_push_leaves_no_grant_or_outage_copy() {
+    let grants = (0..2).map(|_| GrantSharing::new(TTL / 10, b"secret"));
+    let cluster = TagCluster::with_grants(grants, WhenRegistryDown::Seen, |_| ttls(TTL)).await;
+    cluster.agents[0].assert_gets("Basic alice", 0).await;
+    let (deliver, delay) = tokio::sync::oneshot::channel();
+    *cluster.home.delay.lock().unwrap() = Some(delay);
+    tokio::join!(push(&cluster.agents[0], TAG), async {
+        while cluster.home.delay.lock().unwrap().is_some() {
+            tokio::task::yield_now().await;
+        }
+        // The second read uses the grant of the first.
+        for _ in 0..2 {
+            advance_clock(SECOND).await;
+            cluster.agents[1].assert_gets("Basic carol", 0).await;
+        }
+        deliver.send(()).unwrap();
+    });
+    cluster.behaviour.down.store(true, Ordering::SeqCst);
+    assert_ne!(
+        cluster.agents[1].get_tag("Basic carol").await.2,
+        manifest(0)
+    );
+    cluster.behaviour.down.store(false, Ordering::SeqCst);
+    cluster.agents[1].assert_gets("Basic carol", 1).await;
+}
+
+#[tokio::test]
 async fn a_read_with_no_cache_joins_no_earlier_read() {
     let cluster = TagCluster::start(1, WhenRegistryDown::Seen, |_| TagTtls::default()).await;
     let headers = [
