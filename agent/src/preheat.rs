@@ -17,7 +17,7 @@ mod unpack;
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
 
 use darter_common::lock::lock;
@@ -30,7 +30,7 @@ use tokio_util::task::TaskTracker;
 use self::client::PreheatProgress;
 pub use self::image::PlatformFilter;
 pub use self::job::{PreheatContext, PreheatKind, PreheatRequest};
-use self::job::{PreheatJob, content_id, preheat_id};
+use self::job::{PreheatJob, PreheatQueues, content_id, preheat_id};
 pub use self::status::{NodeUnpack, PreheatPhase, PreheatReply, PreheatStatus};
 
 /// The most concurrent preheats. Further ones are refused and can be retried.
@@ -85,6 +85,7 @@ pub enum PreheatOutcome {
 struct PreheatTask {
     /// Equal for preheats that differ only in their headers.
     content: String,
+    queues: Weak<PreheatQueues>,
     started: SystemTime,
     ended: Option<(SystemTime, Result<(), String>)>,
     progress: Arc<PreheatProgress>,
@@ -156,8 +157,12 @@ impl Preheats {
             Arc::<PreheatProgress>::default(),
             self.stopping.child_token(),
         );
+        let mut siblings = tasks.iter().filter(|(_, task)| task.content == content);
+        let queues = siblings.find_map(|(_, task)| task.queues.upgrade());
+        let queues = queues.unwrap_or_default();
         let task = PreheatTask {
             content,
+            queues: Arc::downgrade(&queues),
             started: SystemTime::now(),
             ended: None,
             progress: progress.clone(),
@@ -167,7 +172,8 @@ impl Preheats {
         drop(tasks);
         let (this, name) = (self.clone(), id.clone());
         self.jobs.spawn(async move {
-            let work = tokio::time::timeout(PREHEAT_TIMEOUT, job.run(&this.context, &progress));
+            let work = job.run(&this.context, &queues, &progress);
+            let work = tokio::time::timeout(PREHEAT_TIMEOUT, work);
             let ended = match stop.run_until_cancelled(work).await {
                 Some(Ok(ended)) => ended.map_err(|failure| failure.to_string()),
                 Some(Err(_)) => Err(format!(

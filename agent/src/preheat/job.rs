@@ -22,6 +22,7 @@ use darter_swarm::hash::add_field;
 use darter_tracker::TaskId;
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::client::{FetchError, PreheatClient, PreheatProgress};
@@ -141,6 +142,15 @@ impl PreheatSource {
     }
 }
 
+/// Preheats of one content give their orders to nodes one after the other. Many logins would
+/// otherwise use up a member's streams, and fill its queue for unpacking. No preheat waits for its
+/// source while it holds one of these.
+#[derive(Default)]
+pub(super) struct PreheatQueues {
+    fetch: Mutex<()>,
+    unpack: unpack::NodeQueues,
+}
+
 /// A validated request.
 pub(super) struct PreheatJob {
     client: PreheatClient,
@@ -250,6 +260,7 @@ impl PreheatJob {
     pub(super) async fn run(
         self,
         context: &PreheatContext,
+        queues: &PreheatQueues,
         progress: &PreheatProgress,
     ) -> Result<(), FetchError> {
         progress.nodes.store(1, Ordering::Relaxed);
@@ -283,6 +294,7 @@ impl PreheatJob {
         }
         let (members, fetched) = match &self.others {
             Some((commander, nodes)) => {
+                let _first = queues.fetch.lock().await;
                 self.fetch_on_others(&context.images, commander, nodes, &tasks, progress)
                     .await
             }
@@ -292,17 +304,9 @@ impl PreheatJob {
             return fetched;
         };
         let plans = unpack::plan(&self.client, name, url, &manifests, &tasks).await?;
-        let (images, names) = (&*context.images, context.names.as_deref());
-        let deadline = self.unpack_deadline;
-        let unpacked = unpack::run(
-            images,
-            names,
-            &context.name,
-            members,
-            &plans,
-            deadline,
-            progress,
-        );
+        let nodes = unpack::list(context.names.as_deref(), &context.name, members, progress).await;
+        let (queues, deadline) = (&queues.unpack, self.unpack_deadline);
+        let unpacked = unpack::run(&context.images, nodes, &plans, queues, deadline, progress);
         fetched.and(unpacked.await)
     }
 

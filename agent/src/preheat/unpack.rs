@@ -1,12 +1,15 @@
 //! Has the nodes of a preheat unpack its image, once it is in their caches.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
 use darter_common::image::{MANIFEST_BYTES_MAX, Manifest};
 use darter_common::lock::lock;
 use darter_common::registry::{Resource, sibling};
 use darter_exchange::gossip::Member;
 use darter_exchange::introductions::MemberNames;
 use darter_images::{ImageName, Images, PlanError, UnpackPlan, UnpackState};
-use darter_tracker::TaskId;
+use darter_tracker::{NodeId, TaskId};
 use futures_util::{StreamExt as _, stream};
 use http::Uri;
 use tokio::time::{Instant, timeout_at};
@@ -19,6 +22,9 @@ const CONCURRENT_NODES_MAX: usize = 256;
 
 /// The plans of an image's platforms, or the reason that it has none.
 pub(super) type ImagePlans = Result<Vec<UnpackPlan>, PlanError>;
+
+/// A queue for each node, so that a slow one holds up no other. This node is `None`.
+pub(super) type NodeQueues = Mutex<BTreeMap<Option<NodeId>, Arc<tokio::sync::Mutex<()>>>>;
 
 /// Plans each manifest of an image. Only the `tasks` that the preheat has fetched with its own
 /// credentials can become layers.
@@ -51,19 +57,13 @@ pub(super) async fn plan(
     })
 }
 
-/// Has this node and `members` unpack the plan for their platform, until `deadline`.
-///
-/// # Errors
-/// If a node has tried and failed. One that cannot unpack only says so in `progress`.
-pub(super) async fn run(
-    images: &Images,
+/// Returns this node, as `None`, and `members`, and lists them in `progress` as waiting.
+pub(super) async fn list(
     names: Option<&MemberNames>,
     own_name: &str,
     members: Vec<Member>,
-    plans: &ImagePlans,
-    deadline: Instant,
     progress: &PreheatProgress,
-) -> Result<(), FetchError> {
+) -> Vec<Option<Member>> {
     if let Some(names) = names
         && !members.is_empty()
     {
@@ -78,12 +78,30 @@ pub(super) async fn run(
         state: UnpackState::Waiting,
     };
     *lock(&progress.unpack) = nodes.iter().map(waiting).collect();
+    nodes
+}
+
+/// Has the nodes from [`list`] unpack the plan for their platform, until `deadline`.
+///
+/// # Errors
+/// If a node has tried and failed. One that cannot unpack only says so in `progress`.
+pub(super) async fn run(
+    images: &Images,
+    nodes: Vec<Option<Member>>,
+    plans: &ImagePlans,
+    queues: &NodeQueues,
+    deadline: Instant,
+    progress: &PreheatProgress,
+) -> Result<(), FetchError> {
     let unpack = |(at, node): (usize, Option<Member>)| async move {
         let report = |state| lock(&progress.unpack)[at].state = state;
         let plans = match plans {
             Ok(plans) => plans,
             Err(error) => return report(UnpackState::Skipped(error.to_string())),
         };
+        let id = node.map(|member| member.id);
+        let queue = lock(queues).entry(id).or_default().clone();
+        let _first = queue.lock().await;
         for plan in plans {
             match images.unpack(node, plan, report).await {
                 UnpackState::OtherPlatform => {}

@@ -1,11 +1,16 @@
 //! Preheating, including Harbor's Dragonfly v1 requests in their order and with their headers.
 
+use std::sync::Arc;
+
+use darter_swarm::wire::{CommandReply, Open};
 use darter_tools::demo::image::DemoBlob;
 use darter_tools::demo::registry::RegistryOptions;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
+use tokio::sync::{Semaphore, watch};
 
-use crate::stage::{MIB, Stage, StagePlan, private, puller, run};
+use crate::member::TestMember;
+use crate::stage::{KIB, MIB, Stage, StagePlan, private, puller, run};
 use crate::wait;
 use crate::wire;
 
@@ -275,4 +280,66 @@ async fn the_preheat_command_fetches_an_image() {
         output.status.code() == Some(1) && String::from_utf8_lossy(&output.stderr).contains("404"),
         "{output:?}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn many_logins_give_a_member_no_more_orders_at_once_than_one() {
+    let stage = Stage::start(StagePlan {
+        agents: 1,
+        layers: vec![64 * KIB],
+        ..StagePlan::default()
+    })
+    .await;
+    // The member works until it is released, and fails any order beyond three at once.
+    let (release, released) = watch::channel(false);
+    let orders = Arc::new(Semaphore::new(3));
+    let member = Arc::new(TestMember::join(&stage, 0).await);
+    let _serving = member.serve(move |member, mut incoming| {
+        let (orders, mut released) = (orders.clone(), released.clone());
+        async move {
+            let stream = &mut incoming.stream;
+            match stream.receive().await? {
+                Some(Open::Call(call)) => {
+                    let reply = member.answer(incoming.peer, call).await;
+                    stream.send_last(&reply).await
+                }
+                Some(Open::Command(_)) => {
+                    let Ok(order) = orders.try_acquire() else {
+                        return stream.send_last(&CommandReply::Failed).await;
+                    };
+                    while released.changed().await.is_ok() && !*released.borrow() {
+                        stream.send(&CommandReply::Working).await?;
+                    }
+                    drop(order);
+                    stream.send_last(&CommandReply::Done).await
+                }
+                _ => Ok(()),
+            }
+        }
+    });
+    let url = format!(
+        "https://{}{}",
+        stage.registry.address(),
+        stage.manifest_path()
+    );
+    let mut ids = Vec::new();
+    for login in ["a", "b", "c", "d"] {
+        let headers = json!({"Authorization": puller(login).authorization()});
+        let image = json!({"type": "image", "url": url, "nodes": "all", "headers": headers});
+        let (_, started) = call(&stage, Method::POST, "/preheats", Some(&image)).await;
+        let id = started["ID"].as_str().unwrap().to_owned();
+        wait::until("its own node has the image", async || {
+            release.send_replace(false);
+            let (_, status) = call(&stage, Method::GET, &format!("/preheats/{id}"), None).await;
+            status["nodesDone"] == 1
+        })
+        .await;
+        ids.push(id);
+    }
+    release.send_replace(true);
+    for id in ids {
+        let status = ended(&stage, &id).await;
+        assert_eq!(status["status"], "SUCCESS", "{status}");
+        assert_eq!(status["nodesDone"], 2, "{status}");
+    }
 }
