@@ -18,13 +18,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use chaos_tests::bench::memory::{Hold, touch};
+use darter_common::hash::{DigestHasher, sha256};
 use darter_common::metrics::{Metrics, PieceOrigin};
 use darter_store::{Blob, BlobStatus, DiskSpace, HashedBytes, MEMORY_BYTES, Store, StoreSettings};
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_tracker::{Digest, Geometry, PieceIndex, PieceProof, PieceSize, TaskId};
 use darter_transport::{Peer, Transport, TransportMode};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -303,11 +303,11 @@ fn store(dir: &Path, end: &str) -> Arc<Store> {
 /// Returns a task whose pieces all have the same bytes. Only the whole-blob digest depends on their
 /// number.
 fn task(pieces: u32) -> (TaskId, Geometry) {
-    let (mut hasher, piece) = (Sha256::new(), piece());
+    let (mut hasher, piece) = (DigestHasher::sha256(), piece());
     for _ in 0..pieces {
         hasher.update(&piece);
     }
-    let digest = Digest::Sha256(hasher.finalize().into());
+    let digest = hasher.finish();
     let length = u64::from(pieces) * u64::from(PIECE);
     (
         TaskId::blob(digest),
@@ -529,7 +529,7 @@ async fn take(
         stream.read_exact(&mut piece).await.unwrap();
         if let Some(file) = file.clone() {
             piece = blocking(move || {
-                std::hint::black_box((blake3::hash(&piece), Sha256::digest(&piece)));
+                std::hint::black_box((blake3::hash(&piece), sha256(&piece)));
                 file.write_all_at(&piece, u64::from(index) * u64::from(PIECE))
                     .unwrap();
                 piece

@@ -8,12 +8,13 @@
 //!   secrets and the program's [`version`].
 //! - Networking: [`host`] names, darter's own [`headers`] and its [`proxy_status`], one-off
 //!   [`http`] requests, a way to [`resolve`] names and the [`route`] to other hosts.
-//! - Content: [`image`] names and manifests, and [`model`] names.
+//! - Content: [`image`] names and manifests, [`model`] names, and a way to [`hash`] bytes.
 //!
 //! Code that only one crate needs does not belong here.
 
 pub mod clock;
 pub mod expiring;
+pub mod hash;
 pub mod headers;
 pub mod host;
 pub mod http;

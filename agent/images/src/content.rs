@@ -228,10 +228,10 @@ fn entries(index: &[u8]) -> impl Iterator<Item = (ImagePart, Option<String>)> + 
 pub(crate) mod tests {
     use std::path::Path;
 
+    use darter_common::hash::sha256;
     use darter_common::image::OCI_MANIFEST;
     use darter_store::{DiskSpace, StoreSettings};
     use serde_json::{Value, json};
-    use sha2::{Digest as _, Sha256};
 
     use super::*;
 
@@ -258,7 +258,7 @@ pub(crate) mod tests {
     /// Stores a part among the runtime's blobs.
     pub(crate) fn store(folder: &Path, value: &Value, manifest: Option<ManifestType>) -> ImagePart {
         let text = value.to_string();
-        let digest = Digest::Sha256(Sha256::digest(&text).into());
+        let digest = sha256(&text);
         std::fs::write(folder.join("sha256").join(digest.hex()), &text).unwrap();
         ImagePart {
             digest,

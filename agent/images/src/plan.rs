@@ -4,11 +4,11 @@
 //! A plan is only a claim. The snapshots' names follow from the diff IDs, and a node commits one
 //! only if the archive that it has extracted has that ID.
 
+use darter_common::hash::sha256;
 use darter_common::image::{Manifest, ManifestEntry, OCI_CONFIG};
 use darter_common::readable::plain;
 use darter_tracker::{Digest, TaskId};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 
 use crate::image::ImageName;
 use crate::manifest::is_in_repository;
@@ -203,9 +203,7 @@ impl UnpackPlan {
             let chain_id = match (parent, layer.diff_id) {
                 (_, Digest::Sha512(_)) => return Err(PlanError::DiffIds),
                 (None, diff_id) => diff_id,
-                (Some(parent), diff_id) => {
-                    Digest::Sha256(Sha256::digest(format!("{parent} {diff_id}")).into())
-                }
+                (Some(parent), diff_id) => sha256(format!("{parent} {diff_id}")),
             };
             steps.push(UnpackStep {
                 layer,

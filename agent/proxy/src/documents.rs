@@ -5,6 +5,7 @@
 use std::io::Read as _;
 
 use bytes::{Bytes, BytesMut};
+use darter_common::hash::sha256;
 use darter_images::fact::SavedResponse;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::is_encoded;
@@ -12,7 +13,6 @@ use flate2::read::MultiGzDecoder;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::header::CONTENT_ENCODING;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
-use sha2::{Digest as _, Sha256};
 
 use crate::adapter::{Services, claimed_task};
 use crate::authorize::Repository;
@@ -90,7 +90,7 @@ pub(crate) fn saving(
         let Some(bytes) = bytes.and_then(|it| decoded(it, &headers)) else {
             return record(None);
         };
-        let digest = Digest::Sha256(Sha256::digest(&bytes).into());
+        let digest = sha256(&bytes);
         if let Some(task) = task(&repository, digest)
             && !bytes.is_empty()
         {

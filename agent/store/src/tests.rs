@@ -19,10 +19,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use darter_common::hash::{sha256, sha512};
 use darter_common::metrics::PieceOrigin;
 use darter_common::rate::RateLimit;
 use darter_tracker::{Digest, PieceDigest, PieceIndex, PieceProof, PieceSize, Signer};
-use sha2::{Digest as _, Sha256, Sha512};
 
 use super::directory::CacheArea;
 use super::partial::BlobFiles;
@@ -52,7 +52,7 @@ impl TestContent {
             .fill(&mut bytes);
         let geometry = Geometry::new(length, PieceSize::new(piece_size as u32).unwrap()).unwrap();
         Self {
-            task: TaskId::blob(Digest::Sha256(Sha256::digest(&bytes).into())),
+            task: TaskId::blob(sha256(&bytes)),
             bytes,
             geometry,
         }
@@ -355,7 +355,7 @@ async fn blob_unsynced_at_close_is_recovered() {
 async fn a_sha512_blob_is_checked_with_sha512() {
     let (dir, store) = cache();
     let mut content = TestContent::new(2 * PIECE + 9, 1);
-    content.task = TaskId::blob(Digest::Sha512(Sha512::digest(&content.bytes).into()));
+    content.task = TaskId::blob(sha512(&content.bytes));
     content.store(&store).await;
     assert!(path(dir.path(), &content, CacheArea::Blobs).exists());
     let mut wrong = TestContent::new(PIECE, 2);

@@ -14,8 +14,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
-use aws_lc_rs::digest;
 use bytes::Bytes;
+use darter_common::hash::DigestHasher;
 use darter_tracker::{Digest, Geometry, PieceDigest, PieceIndex, PieceProof, TaskId};
 
 use super::buffers::{BufferPool, CHUNK_BYTES};
@@ -328,15 +328,17 @@ pub(crate) fn read_chunks(
 /// The running digest of a whole blob. A file with no known digest has none, and its pieces can
 /// only be checked against their proofs.
 #[derive(Clone)]
-pub struct BlobHasher(Option<digest::Context>);
+pub struct BlobHasher(Option<DigestHasher>);
 
 impl BlobHasher {
     /// Creates a hasher for the algorithm of `digest`.
     pub fn new(digest: &Digest) -> Self {
-        Self(TaskId::blob(*digest).content().map(|it| match it {
-            Digest::Sha256(_) => digest::Context::new(&digest::SHA256),
-            Digest::Sha512(_) => digest::Context::new(&digest::SHA512),
-        }))
+        Self(
+            TaskId::blob(*digest)
+                .content()
+                .as_ref()
+                .map(DigestHasher::like),
+        )
     }
 
     /// Returns whether there is no digest to compute.
@@ -355,14 +357,11 @@ impl BlobHasher {
     #[must_use]
     pub fn has_same_input(&self, other: &Self) -> bool {
         let both = self.0.clone().zip(other.0.clone());
-        both.is_some_and(|(this, other)| this.finish().as_ref() == other.finish().as_ref())
+        both.is_some_and(|(this, other)| this.finish() == other.finish())
     }
 
     /// Returns whether the hashed bytes match `digest`.
     pub fn matches(self, digest: &Digest) -> bool {
-        match (self.0, TaskId::blob(*digest).content()) {
-            (Some(hasher), Some(content)) => hasher.finish().as_ref() == content.as_bytes(),
-            (hasher, content) => hasher.is_none() && content.is_none(),
-        }
+        self.0.map(DigestHasher::finish) == TaskId::blob(*digest).content()
     }
 }

@@ -2,18 +2,17 @@
 
 #![allow(clippy::unwrap_used)]
 
+use darter_common::hash::{sha256, sha512};
 use darter_common::image::{OCI_CONFIG, OCI_LAYER, OCI_MANIFEST};
-use darter_tracker::Digest;
 use serde_json::json;
-use sha2::{Digest as _, Sha256, Sha512};
 
 use crate::server::{ScriptedReply, SeenRequest, reply};
 
 /// Returns the `sha512` or `sha256` digest of `bytes`, in registry format.
 pub fn digest(algorithm: &str, bytes: &[u8]) -> String {
     let digest = match algorithm {
-        "sha512" => Digest::Sha512(Sha512::digest(bytes).into()),
-        _ => Digest::Sha256(Sha256::digest(bytes).into()),
+        "sha512" => sha512(bytes),
+        _ => sha256(bytes),
     };
     digest.to_string()
 }

@@ -21,11 +21,11 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 
+use darter_common::hash::sha256;
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, reply};
 use darter_tools::demo::authority::CertificateAuthority;
 use rustls_pki_types::ServerName;
 use serde_json::json;
-use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -577,13 +577,7 @@ fn holds_secret(bytes: &[u8]) -> bool {
 }
 
 fn digest() -> String {
-    format!(
-        "sha256:{}",
-        Sha256::digest(BLOB)
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect::<String>()
-    )
+    sha256(BLOB).to_string()
 }
 
 /// Sends `text`, half-closes if `ends` is set, and returns all statuses until the peer closes.

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use base64::Engine as _;
 use bytes::{Bytes, BytesMut};
+use darter_common::hash::{DigestHasher, sha256};
 use darter_common::http::send;
 use darter_common::image::{Manifest, ManifestEntry, OCI_MANIFEST};
 use darter_tracker::Digest;
@@ -20,8 +21,6 @@ use http::header::{ACCEPT, AUTHORIZATION, HOST};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Empty};
 use hyper::body::Incoming;
-use sha2::digest::DynDigest;
-use sha2::{Digest as _, Sha256, Sha512};
 use tokio::time::timeout;
 
 mod connect;
@@ -220,7 +219,7 @@ impl RegistryClient {
         if reply.status() != StatusCode::OK {
             bail!("{path} was answered {}", reply.status());
         }
-        let digest = Digest::Sha256(Sha256::digest(reply.body()).into());
+        let digest = sha256(reply.body());
         let named = reply
             .headers()
             .get("docker-content-digest")
@@ -266,20 +265,17 @@ impl RegistryClient {
         if response.status() != StatusCode::OK {
             bail!("{path} was answered {}", response.status());
         }
-        let mut hash = hasher(&wanted.digest);
+        let mut hash = DigestHasher::like(&wanted.digest);
         let mut received_bytes = 0;
         while let Some(bytes) = next_bytes(&mut response, &path).await? {
             hash.update(&bytes);
             received_bytes += bytes.len() as u64;
             transfer.add(bytes.len() as u64);
         }
-        let got = hash.finalize();
-        if *got != *wanted.digest.as_bytes() || received_bytes != wanted.bytes {
-            let (digest, got) = (wanted.digest, hex(&got));
-            bail!(
-                "{digest} came with {received_bytes} bytes that hash to {}:{got}",
-                digest.algorithm()
-            );
+        let got = hash.finish();
+        if got != wanted.digest || received_bytes != wanted.bytes {
+            let digest = wanted.digest;
+            bail!("{digest} came with {received_bytes} bytes that hash to {got}");
         }
         Ok(())
     }
@@ -340,17 +336,4 @@ async fn next_bytes(
             return Ok(Some(bytes));
         }
     }
-}
-
-/// Returns a hasher for the digest's algorithm.
-pub(crate) fn hasher(digest: &Digest) -> Box<dyn DynDigest + Send> {
-    match digest {
-        Digest::Sha256(_) => Box::new(Sha256::new()),
-        Digest::Sha512(_) => Box::new(Sha512::new()),
-    }
-}
-
-/// Formats a hash as lowercase hex.
-pub(crate) fn hex(hash: &[u8]) -> String {
-    hash.iter().map(|byte| format!("{byte:02x}")).collect()
 }

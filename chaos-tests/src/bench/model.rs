@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, bail, ensure};
 use clap::{Args, ValueEnum, value_parser};
+use darter_common::hash::DigestHasher;
 use futures_util::future::try_join_all;
 use rustix::process::Pid;
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 
 use super::args::{Contestant, Opponent, Opponents, name, opponents};
 use super::contestants::dragonfly;
@@ -28,7 +28,6 @@ use crate::lab::cases::TOOLS;
 use crate::lab::cluster::LabCluster;
 use crate::lab::command::{absolute, beside, installed};
 use crate::lab::cpu::{Ticks, used_by_threads};
-use crate::lab::image::hex;
 use crate::lab::netns::{CONGESTION, Host};
 use crate::lab::ports::PROXY;
 use crate::lab::runtime::RegistryRoute;
@@ -143,10 +142,10 @@ struct ModelFiles {
 
 impl ModelFiles {
     fn new(mib: u64, count: u8) -> Self {
-        let (mut zeros, block) = (Sha256::new(), vec![0; MIB as usize]);
+        let (mut zeros, block) = (DigestHasher::sha256(), vec![0; MIB as usize]);
         (1..mib).for_each(|_| zeros.update(&block));
         zeros.update(&block[1..]);
-        let digest = |last| hex(&zeros.clone().chain_update([last]).finalize());
+        let digest = |last| zeros.clone().finish_with(&[last]).hex();
         Self {
             length: mib * MIB,
             digests: (0..count).map(digest).collect(),

@@ -5,10 +5,10 @@
 //! compared.
 
 use bytes::Bytes;
+use darter_common::hash::sha512;
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha512};
 
-use crate::lab::image::{hex, noise, sha256};
+use crate::lab::image::{noise, sha256};
 
 pub(super) use darter_common::image::{
     OCI_CONFIG as CONFIG, OCI_INDEX as INDEX, OCI_LAYER as LAYER, OCI_MANIFEST as IMAGE,
@@ -64,7 +64,7 @@ impl Artifact {
     /// Returns the same content, addressed by SHA-512.
     pub(super) fn by_sha512(self) -> Self {
         Self {
-            digest: format!("sha512:{}", hex(&Sha512::digest(&self.bytes))),
+            digest: sha512(&self.bytes).to_string(),
             ..self
         }
     }

@@ -7,11 +7,11 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
+use darter_common::hash;
 use darter_common::image::{DOCKER_MANIFEST, OCI_CONFIG, OCI_LAYER, OCI_MANIFEST};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 
 /// The tag of every image.
 pub(crate) const TAG: &str = "latest";
@@ -81,7 +81,7 @@ impl LabImage {
         let (mut sums, mut prints) = (String::new(), format!("{greeting}\n"));
         for (index, bytes) in noise_bytes.iter().enumerate() {
             let noise = noise(&format!("{greeting} {index}"), *bytes);
-            sums.push_str(&format!("{}  {index}\n", hex(&Sha256::digest(&noise))));
+            sums.push_str(&format!("{}  {index}\n", hash::sha256(&noise).hex()));
             prints.push_str(&format!("{index}: OK\n"));
             let mut layer = Tar::default();
             layer.directory("noise");
@@ -316,7 +316,7 @@ impl LabImage {
     }
 
     fn store(store: &Path, bytes: &[u8]) -> Result<LabBlob> {
-        let hex = hex(&Sha256::digest(bytes));
+        let hex = hash::sha256(bytes).hex();
         fs::write(store.join(&hex), bytes)?;
         Ok(LabBlob {
             digest: format!("sha256:{hex}"),
@@ -342,30 +342,18 @@ fn descriptor(media_type: &str, blob: &LabBlob) -> serde_json::Value {
     json!({"mediaType": media_type, "digest": blob.digest, "size": blob.bytes})
 }
 
-/// Generates pseudo-random bytes from a seed, as the SHA-256 of a counter.
+/// Generates pseudo-random bytes from a seed.
 pub(crate) fn noise(seed: &str, bytes: usize) -> Vec<u8> {
-    let mut noise = Vec::with_capacity(bytes + 32);
-    for counter in 0_u64.. {
-        if noise.len() >= bytes {
-            break;
-        }
-        noise.extend_from_slice(
-            &Sha256::new()
-                .chain_update(seed)
-                .chain_update(counter.to_le_bytes())
-                .finalize(),
-        );
-    }
-    noise.truncate(bytes);
+    let mut noise = vec![0; bytes];
+    blake3::Hasher::new()
+        .update(seed.as_bytes())
+        .finalize_xof()
+        .fill(&mut noise);
     noise
 }
 
 pub(crate) fn sha256(bytes: &[u8]) -> String {
-    format!("sha256:{}", hex(&Sha256::digest(bytes)))
-}
-
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hash::sha256(bytes).to_string()
 }
 
 /// A tar archive (ustar) in memory.

@@ -5,11 +5,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use darter_common::hash::sha256;
 use darter_common::image::{OCI_CONFIG, OCI_LAYER, OCI_MANIFEST};
-use darter_tracker::Digest;
 use http_body_util::BodyExt as _;
 use serde_json::json;
-use sha2::{Digest as _, Sha256};
 
 use super::node::{ReleaseNode, send, text};
 use super::source::{NAMED, PORT, SampleBytes, SampleResource, SampleSource, UNNAMED_HOST};
@@ -236,7 +235,7 @@ fn add_image(source: &SampleSource, name: &str, layer: &Arc<SampleBytes>) -> [St
         "schemaVersion": 2,
     })
     .to_string();
-    let digest = Digest::Sha256(Sha256::digest(&manifest).into()).to_string();
+    let digest = sha256(&manifest).to_string();
     let headers = [
         ("content-type", OCI_MANIFEST),
         ("docker-content-digest", &digest),

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use anyhow::Result;
 use bytes::Bytes;
+use darter_common::hash::{DigestHasher, sha256};
 use darter_common::lock::lock;
 use darter_tracker::Digest;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
@@ -16,7 +17,6 @@ use http_body_util::StreamBody;
 use hyper::body::{Frame, Incoming};
 use hyper::header::RANGE;
 use hyper::{Method, Request, Response};
-use sha2::{Digest as _, Sha256};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -63,7 +63,7 @@ impl SampleBytes {
             let (number, offset) = (range.start / MARK_INTERVAL, range.start % MARK_INTERVAL);
             let mut chunk = match offset as usize {
                 offset @ ..32 => {
-                    Bytes::copy_from_slice(&Sha256::digest(format!("{name} {number}"))[offset..])
+                    Bytes::copy_from_slice(&sha256(format!("{name} {number}")).as_bytes()[offset..])
                 }
                 offset => Bytes::from_static(&ZEROS[offset % ZEROS.len()..]),
             };
@@ -80,9 +80,10 @@ impl SampleBytes {
     }
 
     pub(super) fn digest(&self) -> Digest {
-        let mut hasher = Sha256::new();
-        self.chunks(0..self.length).for_each(|it| hasher.update(it));
-        Digest::Sha256(hasher.finalize().into())
+        let mut hasher = DigestHasher::sha256();
+        self.chunks(0..self.length)
+            .for_each(|it| hasher.update(&it));
+        hasher.finish()
     }
 
     /// Returns the copies that the server has sent since the last call.

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use darter_common::hash::sha256;
 use darter_exchange::pull::Pulls;
 use darter_swarm::times;
 use darter_tracker::Digest;
 use futures_util::{TryStreamExt as _, stream};
-use sha2::{Digest as _, Sha256};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
@@ -145,7 +145,7 @@ impl UnpackJob {
             return Ok(());
         }
         let probe = Bytes::from(leases::new_work_id());
-        let digest = Digest::Sha256(Sha256::digest(&probe).into());
+        let digest = sha256(&probe);
         let length = probe.len() as u64;
         work.write_blob(digest, length, stream::iter([Ok(probe)]))
             .await?;

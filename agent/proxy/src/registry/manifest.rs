@@ -3,6 +3,7 @@
 //! Either way it is read as it passes, because it authorizes its client for the blobs that it
 //! lists. Its media type always comes from the registry. Content proves nothing about its own type.
 
+use darter_common::hash::sha256;
 use darter_common::image::{MANIFEST_BYTES_MAX, Manifest};
 use darter_common::readable::chain;
 use darter_config::WhenRegistryDown;
@@ -15,7 +16,6 @@ use darter_upstream::{BlobOrigin, content_length};
 use http::header::{ACCEPT_RANGES, CONTENT_ENCODING};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use http_body_util::BodyExt as _;
-use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 
 use super::read::{RegistryRequest, tag_subjects};
@@ -132,10 +132,7 @@ fn meaning_of(
             bytes.len() as u64,
         )
     } else {
-        (
-            Digest::Sha256(Sha256::digest(bytes).into()),
-            bytes.len() as u64,
-        )
+        (sha256(bytes), bytes.len() as u64)
     };
     (1..=MANIFEST_BYTES_MAX as u64)
         .contains(&length)

@@ -11,15 +11,14 @@
 use std::sync::atomic::Ordering;
 
 use darter_common::clock::WallTime;
+use darter_common::hash::sha256;
 use darter_common::metrics::MissReason;
 use darter_common::registry::Resource;
 use darter_config::WhenRegistryDown;
 use darter_images::fact::{Fact, Subject};
 use darter_swarm::tags::{ManifestType, TagMeaning};
-use darter_tracker::Digest;
 use http::header::ACCEPT;
 use http::{HeaderMap, StatusCode};
-use sha2::{Digest as _, Sha256};
 
 use super::lookup::query_of;
 use super::read::{RegistryRequest, tag_subjects};
@@ -49,7 +48,7 @@ impl From<Option<Reply>> for OutageCopy {
 /// Returns the cluster's copy of what was requested. For a blob, `authorize` has looked already.
 pub(super) async fn copy(request: &RegistryRequest<'_>) -> Result<OutageCopy, Refusal> {
     let (wanted, rights) = (request.wanted, &request.services.authorizer.rights);
-    let is_empty = |digest| digest == Digest::Sha256(Sha256::digest([]).into());
+    let is_empty = |digest| digest == sha256([]);
     let is_covered = match request.path.resource {
         Resource::Blob(digest) => is_empty(digest) && wanted.is_get() && request.is_exact(),
         Resource::Referrers(digest) => referrers::subject(request, digest).is_some(),

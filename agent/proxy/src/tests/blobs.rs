@@ -3,13 +3,12 @@
 use std::sync::Mutex;
 
 use bytes::Bytes;
+use darter_common::hash::sha256;
 use darter_common::metrics::{FallbackLabel, FallbackReason};
 use darter_exchange::pull::PullError;
 use darter_testing::{ScriptedReply, reply};
-use darter_tracker::Digest;
 use http::StatusCode;
 use http_body_util::BodyExt;
-use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -20,10 +19,7 @@ use super::support::{
 
 /// Returns the path of the registry's blob.
 fn hello_path() -> String {
-    format!(
-        "/v2/library/busybox/blobs/{}",
-        Digest::Sha256(Sha256::digest(HELLO).into())
-    )
+    format!("/v2/library/busybox/blobs/{}", sha256(HELLO))
 }
 
 #[tokio::test]
@@ -420,7 +416,7 @@ async fn a_failure_midway_cuts_the_connection() {
 async fn the_registry_serves_a_blob_that_finds_no_room_after_its_headers() {
     let blob = |seen: &_| ScriptedReply::Say(answer(seen, 200, &[], &blob_bytes()));
     let registry = RecordingRegistry::start(None, blob).await;
-    let digest = Digest::Sha256(Sha256::digest(blob_bytes()).into());
+    let digest = sha256(blob_bytes());
     let (sender, receiver) = mpsc::channel(1);
     let mut setup = ProxySetup::of(&registry);
     setup.swarm = SwarmBehaviour::Waits(Mutex::new(Some(receiver)));

@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use darter_common::hash::sha256;
 use darter_config::WhenRegistryDown;
 use darter_images::SourceMemory;
 use darter_swarm::tags::{
@@ -25,7 +26,6 @@ use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
 use http::{HeaderMap, StatusCode};
 use http_body_util::BodyExt as _;
-use sha2::{Digest as _, Sha256};
 
 use super::support::{
     IMAGE, LOGIN_TTL, ProxySetup, RecordingRegistry, RunningProxy, SwarmBehaviour, advance_clock,
@@ -45,7 +45,7 @@ fn manifest(number: u8) -> Bytes {
 }
 
 fn digest(number: u8) -> Digest {
-    Digest::Sha256(Sha256::digest(manifest(number)).into())
+    sha256(manifest(number))
 }
 
 /// The registry's behaviour. Only alice and carol may read.

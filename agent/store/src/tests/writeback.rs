@@ -266,7 +266,7 @@ async fn a_damaged_file_of_the_runtime_does_not_replace_a_good_copy() {
 async fn a_source_reaches_the_runtimes_blob_only_after_sending_it() {
     let ((disk, store), private) = (NodeDisk::new(8 * MIB), layer(1));
     disk.commit(&private);
-    let sha256 = Sha256::digest(&private.bytes).into();
+    let sha256 = sha256(&private.bytes).as_bytes().try_into().unwrap();
     let [honest, silent, lying] = [1, 2, 3].map(|source| TestContent {
         task: TaskId::claimed(sha256, [source; 16]),
         ..layer(if source == 3 { 9 } else { 1 })
@@ -374,7 +374,7 @@ async fn a_reader_of_a_damaged_runtime_file_turns_to_the_kept_copy() {
 async fn after_a_restart_a_runtimes_blob_is_complete_and_expires_only_under_a_claim() {
     let ((disk, store), named) = (NodeDisk::new(8 * MIB), layer(1));
     let claimed = TestContent {
-        task: TaskId::claimed(Sha256::digest(&named.bytes).into(), [1; 16]),
+        task: TaskId::claimed(sha256(&named.bytes).as_bytes().try_into().unwrap(), [1; 16]),
         ..layer(1)
     };
     disk.commit(&named);

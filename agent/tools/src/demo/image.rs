@@ -8,9 +8,9 @@ use std::fmt;
 use std::ops::Range;
 
 use bytes::Bytes;
+use darter_common::hash::{DigestHasher, sha256};
 use darter_common::image::{OCI_CONFIG, OCI_LAYER};
 use darter_tracker::Digest;
-use sha2::{Digest as _, Sha256};
 
 use crate::client::MANIFEST_TYPE;
 
@@ -51,7 +51,7 @@ impl DemoBlob {
     /// Creates a blob from the given bytes.
     #[must_use]
     pub fn held(media_type: &'static str, bytes: Bytes) -> Self {
-        let digest = Digest::Sha256(Sha256::digest(&bytes).into());
+        let digest = sha256(&bytes);
         Self {
             digest,
             media_type,
@@ -74,14 +74,14 @@ impl DemoBlob {
             length,
             content,
         };
-        let mut hash = Sha256::new();
+        let mut hash = DigestHasher::sha256();
         let mut at = 0;
         while at < length {
             let end = length.min(at + HASH_STEP_BYTES);
-            hash.update(blob.read(at..end));
+            hash.update(&blob.read(at..end));
             at = end;
         }
-        blob.digest = Digest::Sha256(hash.finalize().into());
+        blob.digest = hash.finish();
         blob
     }
 
@@ -176,7 +176,7 @@ impl DemoImage {
             "layers": layers.iter().map(descriptor).collect::<Vec<_>>(),
         });
         let manifest = Bytes::from(manifest.to_string());
-        let manifest_digest = Digest::Sha256(Sha256::digest(&manifest).into());
+        let manifest_digest = sha256(&manifest);
         Self {
             repository: repository.to_owned(),
             tag: tag.to_owned(),
@@ -270,7 +270,7 @@ mod tests {
     fn any_range_matches_the_whole_blob() {
         let blob = DemoBlob::layer(3, 100_003);
         let whole = blob.read(0..blob.length());
-        assert_eq!(blob.digest(), Digest::Sha256(Sha256::digest(&whole).into()));
+        assert_eq!(blob.digest(), sha256(&whole));
         for range in [0..1, 63..65, 64..128, 99_000..100_003, 100_003..100_003] {
             assert_eq!(
                 blob.read(range.clone()),

@@ -3,11 +3,9 @@
 use std::fmt;
 use std::str::FromStr;
 
+use darter_common::hash::DigestHasher;
 use darter_tracker::Digest;
 use md5::{Digest as _, Md5};
-use sha2::digest::DynDigest;
-
-use crate::client::{hasher, hex};
 
 /// An expected hash of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,20 +47,14 @@ impl ExpectedChecksum {
             .map(Self::Md5)
             .ok_or_else(|| "an MD5 has 32 hexadecimal digits".to_owned())
     }
-
-    /// The name of the hash, and its value.
-    fn parts(&self) -> (&'static str, &[u8]) {
-        match self {
-            Self::Digest(digest) => (digest.algorithm(), digest.as_bytes()),
-            Self::Md5(value) => ("md5", value),
-        }
-    }
 }
 
 impl fmt::Display for ExpectedChecksum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (name, value) = self.parts();
-        write!(f, "{name}:{}", hex(value))
+        match self {
+            Self::Digest(digest) => write!(f, "{digest}"),
+            Self::Md5(value) => write!(f, "md5:{:032x}", u128::from_be_bytes(*value)),
+        }
     }
 }
 
@@ -74,18 +66,25 @@ pub(crate) struct ChecksumMismatch {
     got: String,
 }
 
+enum ChecksumHasher {
+    Digest(DigestHasher),
+    Md5(Md5),
+}
+
 /// Hashes a file while it is written.
 pub(super) struct ChecksumVerifier {
-    running: Vec<(ExpectedChecksum, Box<dyn DynDigest + Send>)>,
+    running: Vec<(ExpectedChecksum, ChecksumHasher)>,
     hashed: u64,
 }
 
 impl ChecksumVerifier {
     pub(super) fn new(expected: impl IntoIterator<Item = ExpectedChecksum>) -> Self {
         let running = expected.into_iter().map(|expected| {
-            let hash: Box<dyn DynDigest + Send> = match expected {
-                ExpectedChecksum::Digest(digest) => hasher(&digest),
-                ExpectedChecksum::Md5(_) => Box::new(Md5::new()),
+            let hash = match expected {
+                ExpectedChecksum::Digest(digest) => {
+                    ChecksumHasher::Digest(DigestHasher::like(&digest))
+                }
+                ExpectedChecksum::Md5(_) => ChecksumHasher::Md5(Md5::new()),
             };
             (expected, hash)
         });
@@ -97,8 +96,7 @@ impl ChecksumVerifier {
 
     /// Restarts from the first byte.
     pub(super) fn restart(&mut self) {
-        self.running.iter_mut().for_each(|(_, hash)| hash.reset());
-        self.hashed = 0;
+        *self = Self::new(self.running.iter().map(|(expected, _)| *expected));
     }
 
     /// Returns whether exactly `position` bytes have been hashed, or no hash is needed.
@@ -108,20 +106,25 @@ impl ChecksumVerifier {
 
     pub(super) fn update(&mut self, bytes: &[u8]) {
         self.hashed += bytes.len() as u64;
-        self.running
-            .iter_mut()
-            .for_each(|(_, hash)| hash.update(bytes));
+        for (_, hash) in &mut self.running {
+            match hash {
+                ChecksumHasher::Digest(hash) => hash.update(bytes),
+                ChecksumHasher::Md5(hash) => hash.update(bytes),
+            }
+        }
     }
 
     /// Compares the hashes with the expected ones.
-    pub(super) fn verify(&mut self) -> Result<(), ChecksumMismatch> {
-        for (expected, hash) in &mut self.running {
-            let (name, value) = expected.parts();
-            let got = hash.finalize_reset();
-            if *got != *value {
+    pub(super) fn verify(&self) -> Result<(), ChecksumMismatch> {
+        for (expected, hash) in &self.running {
+            let got = match hash {
+                ChecksumHasher::Digest(hash) => ExpectedChecksum::Digest(hash.clone().finish()),
+                ChecksumHasher::Md5(hash) => ExpectedChecksum::Md5(hash.clone().finalize().into()),
+            };
+            if got != *expected {
                 return Err(ChecksumMismatch {
                     expected: *expected,
-                    got: format!("{name}:{}", hex(&got)),
+                    got: got.to_string(),
                 });
             }
         }

@@ -9,12 +9,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
+use darter_common::hash::DigestHasher;
 use darter_common::model::{LIST_BYTES_MAX, Model, ModelListing};
 use darter_common::url::shown;
 use darter_tracker::Digest;
 use http::Method;
 use http_body_util::{BodyExt as _, Limited};
-use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
 use url::Url;
 
@@ -101,14 +101,14 @@ async fn is_downloaded(path: &Path, size: Option<u64>, sha256: [u8; 32]) -> bool
         if size.is_some_and(|size| file.metadata().is_ok_and(|metadata| metadata.len() != size)) {
             return None;
         }
-        let (mut hasher, mut bytes) = (Sha256::new(), vec![0; READ_BYTES]);
+        let (mut hasher, mut bytes) = (DigestHasher::sha256(), vec![0; READ_BYTES]);
         loop {
             match file.read(&mut bytes).ok()? {
                 0 => break,
                 read => hasher.update(&bytes[..read]),
             }
         }
-        Some(<[u8; 32]>::from(hasher.finalize()) == sha256)
+        Some(hasher.finish().as_bytes() == sha256)
     };
     tokio::task::spawn_blocking(hash)
         .await

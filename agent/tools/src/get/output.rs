@@ -244,7 +244,7 @@ fn write(
                 check.update(&bytes);
                 part.write(&bytes)?;
             }
-            WriteCommand::Publish => return part.publish(&mut check),
+            WriteCommand::Publish => return part.publish(&check),
         }
     }
     Ok(())

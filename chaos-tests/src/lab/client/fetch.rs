@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
+use darter_common::hash::DigestHasher;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::Value;
-use sha2::{Digest as _, Sha256};
 
 use super::http::Body;
 use super::{CompletedPull, PullOrder, ReceivedBlob, wait_until};
-use crate::lab::image::{TAG, hex, sha256};
+use crate::lab::image::{TAG, sha256};
 
 /// The lab's repository name. The lab's own registry serves the image under any name.
 pub(crate) const REPOSITORY: &str = "lab/image";
@@ -82,7 +82,7 @@ async fn fetch(
         "{} bytes are to come",
         body.left_bytes
     );
-    let mut hash = Sha256::new();
+    let mut hash = DigestHasher::sha256();
     let (mut first_byte, mut longest_gap) = (None, Duration::ZERO);
     while let Some(chunk) = body.next().await? {
         let waited = last.elapsed();
@@ -93,7 +93,7 @@ async fn fetch(
         }
         hash.update(chunk);
     }
-    let came = format!("sha256:{}", hex(&hash.finalize()));
+    let came = hash.finish().to_string();
     ensure!(came == digest, "what came has the digest {came}");
     Ok(ReceivedBlob {
         digest: digest.to_owned(),

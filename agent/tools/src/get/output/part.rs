@@ -172,7 +172,7 @@ impl PartialFile {
         })
     }
 
-    pub(super) fn publish(mut self, check: &mut ChecksumVerifier) -> Result<(), OutputError> {
+    pub(super) fn publish(mut self, check: &ChecksumVerifier) -> Result<(), OutputError> {
         self.keep_on_drop = false;
         check.verify()?;
         let named = self.file.sync_all().and_then(|()| {

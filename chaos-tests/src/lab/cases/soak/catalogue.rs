@@ -6,11 +6,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use darter_tracker::Digest;
+use darter_common::hash::sha256;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
-use sha2::{Digest as _, Sha256};
 
 pub(super) const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 
@@ -70,7 +69,7 @@ pub(super) struct Catalogue {
 }
 
 pub(super) fn digest_of(bytes: &[u8]) -> String {
-    Digest::Sha256(Sha256::digest(bytes).into()).to_string()
+    sha256(bytes).to_string()
 }
 
 /// Returns whether a repository needs a login.
