@@ -15,7 +15,8 @@ use crate::wire;
 const LENGTH: usize = 4 * MIB as usize;
 
 fn content(seed: u8) -> Vec<u8> {
-    (0..LENGTH).map(|at| (at % 251) as u8 ^ seed).collect()
+    let period = Vec::from_iter((0..251).map(|at| at ^ seed));
+    period.repeat(LENGTH.div_ceil(251))[..LENGTH].to_vec()
 }
 
 fn say(seen: &SeenRequest, status: u16, headers: &[(&str, &str)], body: &str) -> ScriptedReply {

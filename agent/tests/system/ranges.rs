@@ -44,7 +44,9 @@ struct Source {
 }
 
 fn content((start, end): Span) -> Vec<u8> {
-    (start..end).map(|at| (at % 251) as u8).collect()
+    let period = Vec::from_iter((start..start + 251).map(|at| (at % 251) as u8));
+    let length = (end - start) as usize;
+    period.repeat(length.div_ceil(251))[..length].to_vec()
 }
 
 fn spans(seen: &SeenRequest) -> Vec<Span> {

@@ -517,10 +517,8 @@ impl RightsScene {
 
 /// Returns whether a response contains bytes of the blob.
 fn shares(body: &[u8], blob: &[u8]) -> bool {
-    body.len() >= TRACE_BYTES
-        && body
-            .chunks_exact(TRACE_BYTES)
-            .any(|part| blob.windows(TRACE_BYTES).any(|window| window == part))
+    body.chunks_exact(TRACE_BYTES)
+        .any(|part| memchr::memmem::find(blob, part).is_some())
 }
 
 /// Returns whether a response echoes the request's credentials.
