@@ -71,7 +71,7 @@ fn expand<const N: usize>(prk: &hkdf::Prk, info: &[&[u8]]) -> [u8; N] {
         .expand(info, KeyLength(N))
         .and_then(|okm| okm.fill(&mut out));
     // HKDF-SHA-256 yields up to 8160 bytes, and N is at most 32.
-    debug_assert!(filled.is_ok());
+    assert!(filled.is_ok());
     out
 }
 
