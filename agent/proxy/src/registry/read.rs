@@ -86,7 +86,7 @@ impl RegistryMemory {
         services.forwarder.close_joins(tag);
         withdraw();
         self.invalidate(repository, tag).await;
-        // Until now, a shared grant could record the old meaning as a new fact.
+        // A reader with a shared grant may have recorded the old meaning meanwhile.
         if self.grants.is_some() {
             withdraw();
         }

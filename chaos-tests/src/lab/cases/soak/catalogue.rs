@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use darter_common::hash::sha256;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
+
+use crate::lab::image::sha256;
 
 pub(super) const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 
@@ -68,10 +69,6 @@ pub(super) struct Catalogue {
     rng: StdRng,
 }
 
-pub(super) fn digest_of(bytes: &[u8]) -> String {
-    sha256(bytes).to_string()
-}
-
 /// Returns whether a repository needs a login.
 pub(super) fn is_private(repository: &str) -> bool {
     repository.starts_with("private/")
@@ -111,7 +108,7 @@ impl Catalogue {
             length: self.rng.random_range(lengths),
             seed: self.rng.random(),
         };
-        blob.digest = digest_of(&blob.bytes());
+        blob.digest = sha256(&blob.bytes());
         self.blobs.insert(blob.digest.clone(), blob.clone());
         blob
     }
@@ -140,7 +137,7 @@ impl Catalogue {
         });
         let manifest = Bytes::from(manifest.to_string());
         repository.versions.push(Arc::new(Image {
-            digest: digest_of(&manifest),
+            digest: sha256(&manifest),
             manifest,
             blobs,
             pushed_at: Instant::now(),

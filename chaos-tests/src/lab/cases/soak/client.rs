@@ -17,8 +17,9 @@ use rand::rngs::StdRng;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::catalogue::{Catalogue, LATEST, MANIFEST_TYPE, digest_of, is_private};
+use super::catalogue::{Catalogue, LATEST, MANIFEST_TYPE, is_private};
 use super::registry::{CONTENT_DIGEST, LOGIN};
+use crate::lab::image::sha256;
 use crate::lab::netns::Host;
 use crate::lab::ports::PROXY;
 
@@ -119,7 +120,7 @@ impl MirrorClient {
     /// Downloads and verifies a manifest or a blob.
     pub(super) async fn get(&self, kind: &str, digest: &str) -> Result<Bytes, PullFailure> {
         let bytes = self.request(Method::GET, kind, digest).await?.into_body();
-        if digest_of(&bytes) != digest {
+        if sha256(&bytes) != digest {
             return Err(PullFailure::Wrong(format!("wrong bytes of {digest}")));
         }
         Ok(bytes)
