@@ -101,9 +101,12 @@ impl Pulls {
         if !is_wrong || task.content().is_some() && is_checked() {
             return false;
         }
-        tracing::warn!(%task, "cached bytes differ from their source: discarded");
         let discarded = tokio::task::spawn_blocking(move || store.withdraw(&task));
-        discarded.await.is_ok()
+        if discarded.await.is_err() {
+            return false;
+        }
+        tracing::warn!(%task, "cached bytes differ from their source: discarded");
+        true
     }
 }
 
