@@ -8,9 +8,10 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
 
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, digest, reply};
 use http::StatusCode;
+use rustix::process::Signal;
 use serde_json::json;
 
-use crate::stage::{KIB, MIB, Stage, StagePlan, written_at_once};
+use crate::stage::{KIB, MIB, Stage, StagePlan, signal, written_at_once};
 use crate::wait;
 use crate::wire::{self, StreamingReply};
 
@@ -355,16 +356,21 @@ async fn no_cache_reaches_a_wrong_range_beside_a_verified_layer() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_download_in_chunks_is_checked_against_its_digest() {
-    let (scene, path) = (Scene::start(MIB).await, true_layer(MIB));
-    let first = (0, 300_000);
-    scene.read_wrong(0, &path, first).await;
-    // The check begins with the last byte, so it may cut the response that asked for that byte.
-    let last = scene.ask(0, &path, &[(300_000, MIB)], "no-transform").await;
-    let last = last.end().await;
-    assert!(content((300_000, MIB)).starts_with(&last.bytes));
-    assert!(last.cut || last.bytes.len() as u64 == MIB - 300_000);
-    scene.until_discarded(0).await;
-    scene.read(0, &path, &[first]).await;
+    for has_silent_member in [false, true] {
+        let (scene, path) = (Scene::start(MIB).await, true_layer(MIB));
+        let first = (0, 300_000);
+        scene.read_wrong(0, &path, first).await;
+        if has_silent_member {
+            signal(scene.stage.agent(1).process_id(), Signal::STOP);
+        }
+        // The check begins with the last byte, so it may cut the response that asked for that byte.
+        let last = scene.ask(0, &path, &[(300_000, MIB)], "no-transform").await;
+        let last = last.end().await;
+        assert!(content((300_000, MIB)).starts_with(&last.bytes));
+        assert!(last.cut || last.bytes.len() as u64 == MIB - 300_000);
+        scene.until_discarded(0).await;
+        scene.read(0, &path, &[first]).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

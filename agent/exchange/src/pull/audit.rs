@@ -68,13 +68,13 @@ impl Pulls {
             Ok(Ok(false)) => {
                 lock(&self.ranges.reads).pop(&task);
                 self.report_damage(task, reach(excerpt.geometry())).await;
-                for copy in &copies {
-                    if !is_complete || *copy.task() == name {
-                        // The digest does not tell which piece is wrong, so the first stand for all.
-                        let held: Vec<_> = copy.held().iter().collect();
-                        self.report_wrong(copy, held).await;
-                    }
-                }
+                // The digest does not tell which piece is wrong, so the first stand for all.
+                let suspects: Vec<_> = copies
+                    .iter()
+                    .filter(|copy| !is_complete || *copy.task() == name)
+                    .map(|copy| (copy.clone(), copy.held().iter().collect()))
+                    .collect();
+                self.report_wrong(&suspects).await;
             }
             _ => {}
         }

@@ -163,7 +163,7 @@ impl RefreshedRange {
         // This waits for the last piece to be stored.
         let _ = self.cached.next().await;
         let wrong = self.wrong.iter().copied().collect();
-        self.pulls.report_wrong(&self.blob, wrong).await;
+        self.pulls.report_wrong(&[(self.blob.clone(), wrong)]).await;
     }
 }
 
