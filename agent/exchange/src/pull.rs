@@ -19,7 +19,8 @@
 //! - `ranges` serves each range from its blob or from the blob's `excerpt`, which has small pieces.
 //!   `scattered` fetches many of those with one request, and `audit` checks them against the
 //!   digest. `range_memory` has their recent readers, holders and sources.
-//! - `refresh` fetches a range again if its client asks for that.
+//! - `refresh` fetches a range again if its client asks for that. `wrong_copies` discards what it
+//!   or `audit` finds, on all members.
 //! - `repair` replaces corrupted pieces from peers.
 //! - `parts` handles large files, and `segments` files of unknown length. `split_tasks` saves the
 //!   list of tasks that were read in parts.
@@ -74,6 +75,7 @@ mod spans;
 mod spare;
 mod split_tasks;
 mod withhold;
+mod wrong_copies;
 
 pub use self::account::{EndedPull, ReceivedBytes};
 pub use self::borrow::BlobBorrower;

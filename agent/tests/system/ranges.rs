@@ -6,8 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
 
+use bytes::Bytes;
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, digest, reply};
-use http::StatusCode;
+use http::{Method, StatusCode};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -363,7 +364,7 @@ async fn a_download_in_chunks_is_checked_against_its_digest() {
         if has_silent_member {
             signal(scene.stage.agent(1).process_id(), Signal::STOP);
         }
-        // The check begins with the last byte, so it may cut the response that asked for that byte.
+        // The check may begin with the last byte, and cut the response that asked for it.
         let last = scene.ask(0, &path, &[(300_000, MIB)], "no-transform").await;
         let last = last.end().await;
         assert!(content((300_000, MIB)).starts_with(&last.bytes));
@@ -371,6 +372,42 @@ async fn a_download_in_chunks_is_checked_against_its_digest() {
         scene.until_discarded(0).await;
         scene.read(0, &path, &[first]).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_check_reaches_a_member_that_holds_only_a_late_piece() {
+    let (scene, path) = (Scene::start(MIB).await, true_layer(MIB));
+    let late = (900 * KIB, 904 * KIB);
+    scene.read_wrong(1, &path, late).await;
+    for at in (0..16).rev() {
+        let span = (at * 64 * KIB, (at + 1) * 64 * KIB);
+        let range = format!("bytes={}-{}", span.0, span.1 - 1);
+        let (way, headers) = (
+            scene.stage.way(0, scene.server.address),
+            [("range", range.as_str())],
+        );
+        // The check may cut the last response, even before its head.
+        if let Ok(chunk) = wire::try_send(&way, Method::GET, &path, &headers, Bytes::new()).await {
+            chunk.end().await;
+        }
+    }
+    scene.until_discarded(1).await;
+    scene.read(1, &path, &[late]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_cache_reports_wrong_pieces_although_its_client_leaves_and_its_copy_is_gone() {
+    let scene = Scene::start(64 * MIB).await;
+    let (first, late) = ((0, MIB), (40 * MIB, 41 * MIB));
+    scene.read_wrong(1, LAYER, first).await;
+    scene.read_wrong(0, LAYER, (0, late.1)).await;
+    // The client reads nothing, so this response stalls before its end.
+    let stalled = scene.ask(0, LAYER, &[(0, late.0)], "no-cache").await;
+    scene.ask(0, LAYER, &[late], "no-cache").await.whole().await;
+    scene.until_discarded(0).await;
+    drop(stalled);
+    scene.until_discarded(1).await;
+    scene.read(1, LAYER, &[first]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -18,6 +18,7 @@ use super::file_digest::FileDigest;
 use super::handle::Pulls;
 use super::resume::reach;
 use super::spans::pieces_of;
+use super::wrong_copies::WrongCopy;
 
 /// Ranges of stored copies that together make up a blob.
 type Patchwork = Vec<(Arc<Blob>, Range<u64>)>;
@@ -66,15 +67,19 @@ impl Pulls {
                 let _ = tokio::task::spawn_blocking(move || store.remove(&name)).await;
             }
             Ok(Ok(false)) => {
-                lock(&self.ranges.reads).pop(&task);
+                let suspects = if is_complete {
+                    vec![excerpt.clone()]
+                } else {
+                    copies
+                };
+                let wrong = tokio::task::spawn_blocking(move || {
+                    suspects.iter().map(|copy| all_pieces(copy)).collect()
+                });
+                let wrong: Vec<_> = wrong.await.unwrap_or_default();
                 self.report_damage(task, reach(excerpt.geometry())).await;
-                // The digest does not tell which piece is wrong, so the first stand for all.
-                let suspects: Vec<_> = copies
-                    .iter()
-                    .filter(|copy| !is_complete || *copy.task() == name)
-                    .map(|copy| (copy.clone(), copy.held().iter().collect()))
-                    .collect();
-                self.report_wrong(&suspects).await;
+                self.discard_wrong(&wrong).await;
+                lock(&self.ranges.reads).pop(&task);
+                self.report_wrong(&wrong).await;
             }
             _ => {}
         }
@@ -90,6 +95,15 @@ impl Pulls {
         }
         digest.end_part().await?;
         Ok(digest.finish())
+    }
+}
+
+/// A digest does not tell which piece is wrong, so all count as wrong. Blocking.
+fn all_pieces(copy: &Blob) -> WrongCopy {
+    let proofs = copy.proofs().into_iter();
+    WrongCopy {
+        task: *copy.task(),
+        pieces: proofs.map(|(piece, it)| (piece, it.digest)).collect(),
     }
 }
 

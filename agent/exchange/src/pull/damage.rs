@@ -1,30 +1,20 @@
 //! Remembers the tasks of which clients may have received wrong bytes.
 //!
 //! A client can resume on any node, so a task's homes keep the record too. `resume` consults it.
-//! The wrong pieces that `refresh` and `audit` find are reported to all members.
-
-use std::sync::Arc;
 
 use darter_common::clock;
-use darter_store::Blob;
 use darter_swarm::wire::DamageNotice;
 use darter_swarm::{rendezvous, times};
-use darter_tracker::{PieceDigest, PieceIndex, TaskId};
+use darter_tracker::{NodeId, TaskId};
 use darter_transport::Peer;
-use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 
 use super::handle::Pulls;
+use super::wrong_copies::WrongCopy;
 use crate::peer;
-
-/// Wrong pieces in one notice. A member that holds only further ones keeps them.
-const WRONG_PIECES_MAX: usize = 64;
 
 /// Members that are sent a notice at the same time.
 const CONCURRENT_NOTICES_MAX: usize = 128;
-
-/// Pieces that mark a copy as wrong.
-type WrongPieces = Vec<(PieceIndex, PieceDigest)>;
 
 impl Pulls {
     /// Records that clients may have received wrong bytes of a task, and none from `reach` on. Abort
@@ -34,40 +24,20 @@ impl Pulls {
         self.notify(&task, rendezvous::HOMES, notice).await;
     }
 
-    /// Makes all members discard the copies that share one of the given pieces with ours. This node
-    /// discards all of its own first, so that it serves none while it waits for a silent member.
-    pub(super) async fn report_wrong(&self, copies: &[(Arc<Blob>, Vec<PieceIndex>)]) {
-        // A client with an erratic source of its own must not flood the members.
-        let _one_at_a_time = self.broadcast_lock.lock().await;
-        let mut wrong = Vec::new();
-        for (copy, indices) in copies {
-            let mut pieces = Vec::new();
-            for piece in indices.iter().take(WRONG_PIECES_MAX) {
-                if let Ok((proof, _)) = copy.piece(*piece).await {
-                    pieces.push((*piece, proof.digest));
-                }
-            }
-            // An earlier report may have discarded the copy.
-            if !pieces.is_empty() {
-                wrong.push((*copy.task(), pieces));
-            }
-        }
-        self.discard_wrong(&wrong).await;
-        let tell = |(task, pieces)| async move {
-            let notice = DamageNotice::WrongPieces { task, pieces };
-            self.notify_others(&task, usize::MAX, notice).await
-        };
-        join_all(wrong.into_iter().map(tell)).await;
-    }
-
     /// Handles a notice on this node and on the `count` other members that rank highest for `task`.
     /// Returns whether any of them replied with `true`.
     pub(super) async fn notify(&self, task: &TaskId, count: usize, notice: DamageNotice) -> bool {
         let here = self.handle_damage(&notice).await;
-        self.notify_others(task, count, notice).await || here
+        self.notify_others(task, count, |_| notice.clone()).await || here
     }
 
-    async fn notify_others(&self, task: &TaskId, count: usize, notice: DamageNotice) -> bool {
+    /// Like [`Self::notify`] without this node, and with a notice for each member.
+    pub(super) async fn notify_others(
+        &self,
+        task: &TaskId,
+        count: usize,
+        notice: impl Fn(NodeId) -> DamageNotice,
+    ) -> bool {
         let context = &self.context;
         let (Some(gossip), Some(transport)) = (&context.gossip, &context.transport) else {
             return false;
@@ -76,7 +46,7 @@ impl Pulls {
         let ranked = rendezvous::order(task, members.values().map(|it| (it.id, it.role)));
         let send = |id| {
             let addr = members.get(&id)?.peer;
-            let sent = peer::notify(transport, Peer { id, addr }, notice.clone());
+            let sent = peer::notify(transport, Peer { id, addr }, notice(id));
             // A silent member must not hold up the client.
             Some(async { tokio::time::timeout(times::PAUSE, sent).await })
         };
@@ -102,45 +72,10 @@ impl Pulls {
                 self.damage.refuses(*task, *offset, clock::now())
             }
             DamageNotice::WrongPieces { task, pieces } => {
-                self.discard_wrong(&[(*task, pieces.clone())]).await
+                let (task, pieces) = (*task, pieces.clone());
+                self.discard_wrong(&[WrongCopy { task, pieces }]).await
             }
         }
-    }
-
-    /// Discards this node's copies that have one of these pieces, and returns whether there were any.
-    async fn discard_wrong(&self, wrong: &[(TaskId, WrongPieces)]) -> bool {
-        let mut tasks = Vec::new();
-        for (task, pieces) in wrong {
-            if self.holds_wrong(task, pieces).await {
-                tasks.push(*task);
-            }
-        }
-        let store = self.context.store.clone();
-        let discarded = tokio::task::spawn_blocking(move || {
-            for task in &tasks {
-                store.withdraw(task);
-            }
-            tasks
-        });
-        let tasks = discarded.await.unwrap_or_default();
-        for task in &tasks {
-            tracing::warn!(%task, "cached bytes differ from their source: discarded");
-        }
-        !tasks.is_empty()
-    }
-
-    /// A copy does not count if it has matched its digest, or is being pulled whole and soon checked.
-    async fn holds_wrong(&self, task: &TaskId, pieces: &WrongPieces) -> bool {
-        let Some(blob) = self.context.store.find(task) else {
-            return false;
-        };
-        let mut is_wrong = false;
-        for (piece, digest) in pieces.iter().take(WRONG_PIECES_MAX) {
-            let held = blob.piece(*piece).await;
-            is_wrong |= held.is_ok_and(|(proof, _)| proof.digest == *digest);
-        }
-        let is_checked = || self.is_read_whole(task) || self.find_complete(task).is_some();
-        is_wrong && !(task.content().is_some() && is_checked())
     }
 }
 

@@ -4,13 +4,14 @@
 //! receives the source's bytes, which are compared with the cluster's. If the source twice sends
 //! the same different bytes, the members discard the copies that contain the old ones.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use darter_store::{Blob, BlobStatus};
-use darter_tracker::{Bitmap, PieceIndex};
+use darter_swarm::times;
+use darter_tracker::{Bitmap, PieceDigest, PieceIndex};
 use darter_upstream::{RangeBody, SourceError};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::HeaderMap;
@@ -22,6 +23,7 @@ use super::resume::is_long_tail;
 use super::error::PullError;
 use super::handle::Pulls;
 use super::request::{BlobRequest, BlobStream};
+use super::wrong_copies::WrongCopy;
 
 /// Programs that send `no-cache` with ordinary downloads, and check them against checksums of their
 /// own. Their files would never be shared.
@@ -61,7 +63,7 @@ impl Pulls {
             cached,
             source: None,
             has_ranges: true,
-            wrong: BTreeSet::new(),
+            wrong: BTreeMap::new(),
         };
         let next = async |mut range: RefreshedRange| Ok(range.next().await?.map(|it| (it, range)));
         Ok(stream::try_unfold(range, next).boxed())
@@ -94,7 +96,8 @@ struct RefreshedRange {
     source: Option<RangeBody>,
     /// Whether the source may serve ranges.
     has_ranges: bool,
-    wrong: BTreeSet<PieceIndex>,
+    /// The pieces to report, each with its digest unless it was still arriving.
+    wrong: BTreeMap<PieceIndex, Option<PieceDigest>>,
 }
 
 impl RefreshedRange {
@@ -109,7 +112,10 @@ impl RefreshedRange {
         self.request.range.start += bytes.len() as u64;
         // The client's next request must not find the wrong pieces.
         if self.request.range.is_empty() && !self.wrong.is_empty() {
+            // This waits for the last piece to be stored.
+            let _ = self.cached.next().await;
             self.report().await;
+            self.wrong.clear();
         }
         Ok(Some(bytes))
     }
@@ -120,9 +126,13 @@ impl RefreshedRange {
         let piece = self.blob.geometry().piece_at(rest.start);
         let received = self.pulls.received(self.blob.task());
         let is_fresh = !self.older.contains(piece) && received.is_some_and(|it| it.from_peers == 0);
+        if self.source.is_none() && (is_fresh || !self.has_ranges) {
+            return Ok(cached);
+        }
+        // Another request may discard the copy while this one waits for the source.
+        let digest = digest_of(&self.blob, piece).await;
         let mut source = match self.source.take() {
             Some(source) => source,
-            None if is_fresh || !self.has_ranges => return Ok(cached),
             None => match self.fetch(rest.clone()).await {
                 // The client would otherwise get the whole file for each range.
                 Err(SourceError::NoRange) => {
@@ -147,7 +157,8 @@ impl RefreshedRange {
                 _ => return Err(SourceError::Broken("its bytes differ every time")),
             }
         }
-        self.wrong.insert(piece);
+        let known = self.wrong.entry(piece).or_default();
+        *known = known.or(digest);
         Ok(fresh)
     }
 
@@ -159,12 +170,39 @@ impl RefreshedRange {
     }
 
     /// Tells all members, including this one, of the wrong pieces.
-    async fn report(&mut self) {
-        // This waits for the last piece to be stored.
-        let _ = self.cached.next().await;
-        let wrong = self.wrong.iter().copied().collect();
-        self.pulls.report_wrong(&[(self.blob.clone(), wrong)]).await;
+    fn report(&self) -> impl Future<Output = ()> + use<> {
+        let (pulls, blob, wrong) = (self.pulls.clone(), self.blob.clone(), self.wrong.clone());
+        async move {
+            let (task, mut pieces) = (*blob.task(), Vec::new());
+            for (piece, mut digest) in wrong {
+                if digest.is_none() {
+                    digest = digest_of(&blob, piece).await;
+                }
+                pieces.extend(digest.map(|it| (piece, it)));
+            }
+            let copies = [WrongCopy { task, pieces }];
+            pulls.discard_wrong(&copies).await;
+            pulls.report_wrong(&copies).await;
+        }
     }
+}
+
+/// Reports the wrong pieces of a response that ends early. The timeout keeps such reports from piling up.
+impl Drop for RefreshedRange {
+    fn drop(&mut self) {
+        if !self.wrong.is_empty() {
+            let report = tokio::time::timeout(times::MEMORY, self.report());
+            let stopping = self.pulls.stopping.clone();
+            self.pulls
+                .loops
+                .spawn(stopping.run_until_cancelled_owned(report));
+        }
+    }
+}
+
+async fn digest_of(blob: &Arc<Blob>, piece: PieceIndex) -> Option<PieceDigest> {
+    let (proof, _) = blob.piece(piece).await.ok()?;
+    Some(proof.digest)
 }
 
 async fn read_exactly(body: &mut RangeBody, length: usize) -> Result<Bytes, SourceError> {
