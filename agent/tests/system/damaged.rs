@@ -137,6 +137,12 @@ async fn an_aborted_download_cannot_be_resumed_on_any_node() {
             let reply = rig.get(at, &path, &[("range", &range)]).await;
             assert_eq!(reply.status, StatusCode::BAD_GATEWAY, "{path} on node {at}");
         }
+        let closed = format!("{range}{}", rig.good.len() - 1);
+        let aria2 = [("range", closed.as_str()), ("user-agent", "aria2/1.36.0")];
+        assert_eq!(
+            rig.get(1, &path, &aria2).await.status,
+            StatusCode::BAD_GATEWAY
+        );
         // A new download succeeds, and does not make the old one right.
         for at in [1, 0] {
             assert!(rig.get(at, &path, &[]).await.whole().await == rig.good);

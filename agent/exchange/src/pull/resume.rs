@@ -42,6 +42,9 @@ const VERIFYING_CLIENTS: [&str; 10] = [
     "ollama/",
 ];
 
+/// Names the last byte when it resumes. Only its name tells that from a read of a table of contents.
+const RESUMES_WITH_CLOSED_RANGE: &str = "aria2/";
+
 /// Returns the offset up to which a download of an unverified blob can get.
 pub(super) fn reach(geometry: &Geometry) -> u64 {
     let resumed = geometry.length().saturating_sub(WITHHELD_BYTES);
@@ -53,7 +56,7 @@ pub(super) fn reach(geometry: &Geometry) -> u64 {
 enum Resumption {
     /// An open-ended range from this offset.
     Open(u64),
-    /// A long range that names the last byte. Short ones read a table of contents.
+    /// A range that names the last byte, and does not read a table of contents.
     Closed,
 }
 
@@ -70,7 +73,8 @@ impl Resumption {
         } else if requested.trim_end().ends_with('-') {
             Some(Self::Open(range.start))
         } else {
-            (length - range.start > TAIL_BYTES_MAX).then_some(Self::Closed)
+            let is_long = length - range.start > TAIL_BYTES_MAX;
+            (is_long || name.starts_with(RESUMES_WITH_CLOSED_RANGE)).then_some(Self::Closed)
         }
     }
 }
