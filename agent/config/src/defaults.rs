@@ -442,8 +442,8 @@ pub(super) const KEYS: &[DefaultKey] = &[
         "login_ttl",
         "24h",
         "How long a login counts in an outage after the registry last accepted it, at most a year. \
-         A refusal on any node ends it at once. 0s: no login is stored, and only public images are \
-         served under seen.",
+         A refusal on any node ends it for that repository. 0s: no login is stored, and only public \
+         images are served under seen.",
     ),
     scalar(
         "tag_ttl",

@@ -60,8 +60,8 @@ pub(super) enum FetchError {
     Model { model: String },
     /// The content bypasses the swarm, so other members cannot fetch it.
     #[error(
-        "{path} is too short for the swarm, or its source does not allow sharing: only this node \
-         fetched it"
+        "{path} is too short for the swarm, or its source reports no length or does not allow \
+         sharing: only this node fetched it"
     )]
     Unshared { path: String },
     /// The content bypasses the swarm, so it is not cached.
