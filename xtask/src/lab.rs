@@ -8,8 +8,8 @@ use anyhow::{Context as _, Result};
 
 use crate::step::{cargo, root, succeed, target};
 
-/// Runs `program`, which is `lab` or `bench`, with `args`. The benchmark measures the agent as it is
-/// shipped, and the lab tests the one that builds sooner.
+/// Runs `program`, which is `lab` or `bench`, with `args`. The benchmark and the case `idle` measure
+/// the agent as it is shipped. The other cases test the one that builds sooner.
 pub(crate) fn run(program: &str, args: &[&str]) -> Result<()> {
     // Without root, both only report that they need it, so skip the agent's build.
     let is_help = args
@@ -20,7 +20,7 @@ pub(crate) fn run(program: &str, args: &[&str]) -> Result<()> {
     let mut path = target()?.join("release").join(program);
     if !needs_agent {
         build("release", &[own])?;
-    } else if program == "bench" {
+    } else if program == "bench" || args == ["idle"] {
         build("release", &[own])?;
         build("shipped", &[agent])?;
         // The program takes the agent from its own directory.
