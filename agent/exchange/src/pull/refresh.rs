@@ -63,6 +63,7 @@ impl Pulls {
             cached,
             source: None,
             has_ranges: true,
+            compared: None,
             wrong: BTreeMap::new(),
         };
         let next = async |mut range: RefreshedRange| Ok(range.next().await?.map(|it| (it, range)));
@@ -96,6 +97,8 @@ struct RefreshedRange {
     source: Option<RangeBody>,
     /// Whether the source may serve ranges.
     has_ranges: bool,
+    /// The piece that is being compared.
+    compared: Option<(PieceIndex, PieceDigest)>,
     /// The pieces to report, each with its digest unless it was still arriving.
     wrong: BTreeMap<PieceIndex, Option<PieceDigest>>,
 }
@@ -130,7 +133,9 @@ impl RefreshedRange {
             return Ok(cached);
         }
         // Another request may discard the copy while this one waits for the source.
-        let digest = digest_of(&self.blob, piece).await;
+        if self.compared.is_none_or(|(last, _)| last != piece) {
+            self.compared = digest_of(&self.blob, piece).await.map(|it| (piece, it));
+        }
         let mut source = match self.source.take() {
             Some(source) => source,
             None => match self.fetch(rest.clone()).await {
@@ -157,8 +162,8 @@ impl RefreshedRange {
                 _ => return Err(SourceError::Broken("its bytes differ every time")),
             }
         }
-        let known = self.wrong.entry(piece).or_default();
-        *known = known.or(digest);
+        self.wrong
+            .insert(piece, self.compared.map(|(_, digest)| digest));
         Ok(fresh)
     }
 

@@ -178,11 +178,13 @@ impl Pulls {
     ) -> Result<(), PullError> {
         let (task, length) = (request.task, request.length);
         let is_download = async || match resumption {
-            Resumption::Open(offset) => {
-                length - offset > TAIL_BYTES_MAX || was_served || self.finds_server(&request).await
-            }
             // This may be the last tensor of a large model.
-            Resumption::Closed => !in_parts,
+            Resumption::Closed if in_parts => false,
+            _ => {
+                length - request.range.start > TAIL_BYTES_MAX
+                    || was_served
+                    || self.finds_server(&request).await
+            }
         };
         if task.content().is_some() && self.find_complete(&task).is_none() && is_download().await {
             let mut whole = request.clone();
