@@ -84,7 +84,10 @@ pub(crate) fn check(helm: &str, rendered: &BTreeMap<&str, String>) -> Result<Vec
         let kustomized = rendered
             .get(overlay)
             .with_context(|| format!("{overlay} was not rendered"))?;
-        let (ours, theirs) = (objects(&text)?, objects(kustomized)?);
+        // A kustomization's `images` does not reach into variables.
+        let lines = text.lines().filter(|it| !it.contains("POD_DARTER_IMAGE"));
+        let ours = objects(&Vec::from_iter(lines).join("\n"))?;
+        let theirs = objects(kustomized)?;
         if let Some(difference) = difference("", &ours, &theirs) {
             bail!(
                 "deploy/chart with {values:?} and deploy/kustomize/{overlay} differ at {difference}"

@@ -228,6 +228,7 @@ fn node(
     let zone = reader.nullable("node.zone", scalar::name);
     let kubernetes_node = reader.nullable("node.kubernetes_node", sources::dns_name);
     let startup_taint = reader.nullable("node.startup_taint", scalar::name);
+    let image = reader.nullable("node.image", scalar::image);
     let role = reader.value("node.role", scalar::role);
     let advertise = check::advertise(reader, listeners, has_peers);
     let advertise_found = check::is_advertise_detected(reader, listeners);
@@ -242,6 +243,7 @@ fn node(
         zone,
         kubernetes_node,
         startup_taint,
+        image,
         role,
     })
 }

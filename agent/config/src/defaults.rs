@@ -111,6 +111,12 @@ pub(super) const KEYS: &[DefaultKey] = &[
          patch nodes. null: none.",
     ),
     scalar(
+        "node.image",
+        "null",
+        "The agent's own image. darter images warns if a new node needs a registry for it. The \
+         chart sets this key, through the variable POD_DARTER_IMAGE. null: no warning.",
+    ),
+    scalar(
         "node.role",
         "node",
         "node | seed. Seeds are stable members that are preferred as the homes of tasks. They \

@@ -16,6 +16,10 @@ const PREFIX: &str = "DARTER_";
 /// for the agent too.
 const CLI_VARIABLES: &[&str] = &["DARTER_ADMIN", "DARTER_AGENT", "DARTER_CONFIG"];
 
+/// The chart's default for `node.image`. It lacks the prefix, because the chart also runs releases
+/// that would refuse the key.
+const IMAGE_VARIABLE: &str = "POD_DARTER_IMAGE";
+
 /// Applies the variables to the file's tree. An unknown variable is a problem, because a silently
 /// ignored typo is worse than a failed start.
 pub(super) fn overlay(
@@ -24,6 +28,10 @@ pub(super) fn overlay(
     problems: &mut Vec<Problem>,
 ) {
     for (variable, value) in variables {
+        if variable == IMAGE_VARIABLE && !value.is_empty() && root.at("node.image").is_none() {
+            set(root, "node.image", &variable, value);
+            continue;
+        }
         if !variable.starts_with(PREFIX)
             || CLI_VARIABLES.contains(&variable.as_str())
             || is_service_link(&variable, &value)

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use darter_common::image::ImageReference;
 use darter_common::url::shown;
 use darter_store::DiskSpace;
 use darter_swarm::tags::TTL_MAX;
@@ -119,6 +120,13 @@ pub(super) fn ip(text: &str) -> ParseResult<IpAddr> {
     parsed
         .map(|ip| ip.to_canonical())
         .map_err(|_| format!("'{text}' is not an IP address (no port, no host name)"))
+}
+
+/// The name of an image.
+pub(super) fn image(text: &str) -> ParseResult<String> {
+    text.parse::<ImageReference>()
+        .map(|_| text.to_owned())
+        .map_err(|error| error.to_string())
 }
 
 /// A name of a node, a cluster or a zone.

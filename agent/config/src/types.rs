@@ -58,6 +58,8 @@ pub struct NodeConfig {
     pub kubernetes_node: Option<String>,
     /// The key of a taint to remove once the agent is ready.
     pub startup_taint: Option<String>,
+    /// The name of the agent's own image, as its pod has it.
+    pub image: Option<String>,
     /// The node's role.
     pub role: Role,
 }

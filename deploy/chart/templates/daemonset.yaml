@@ -127,6 +127,7 @@ spec:
             {{- end }}
             - name: DARTER_NODE_ADVERTISE
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            - {name: POD_DARTER_IMAGE, value: {{ include "darter.image" . | quote }}}
             {{- if .Values.podMonitor }}
             - {name: DARTER_ADMIN_LISTEN, value: "{{ ternary "[::]" "0.0.0.0" (contains ":" $host) }}:{{ $admin }}"}
             {{- end }}
