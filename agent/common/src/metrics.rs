@@ -8,6 +8,7 @@ mod closed;
 mod files;
 mod labels;
 mod missed;
+mod outages;
 mod tunnels;
 
 use std::sync::Mutex;
@@ -28,6 +29,7 @@ pub use self::labels::{
     TcpFallbackLabel, TransportKind,
 };
 pub use self::missed::{MissLog, MissReason, MissRecord, PassedBytes, RequestedItem};
+pub use self::outages::{DownSource, OutageLog, StandInReason, StandInRecord};
 pub use self::tunnels::{TunnelGuard, TunnelMetrics};
 use crate::clock;
 use crate::lock::lock;
@@ -57,6 +59,7 @@ pub struct Metrics {
     pub passed_bytes: Counter,
     pub tunnels: TunnelMetrics,
     pub misses: MissLog,
+    pub outages: OutageLog,
     pub bypasses: BypassLog,
     checks_failing: Family<CheckLabel, Gauge>,
     pub ahead: Counter,
@@ -181,6 +184,7 @@ impl Default for Metrics {
                 "misses",
                 "Requests that failed or bypassed the swarm, by reason",
             )),
+            outages: OutageLog::new(all),
             bypasses: BypassLog::new(bytes(
                 all,
                 "runtime_bypassed",
@@ -433,7 +437,7 @@ mod tests {
             let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
             let watched: BTreeSet<String> = words
                 .filter(|word| word.starts_with("darter_"))
-                .map(str::to_owned)
+                .map(|word| word.trim_end_matches("_count").to_owned())
                 .collect();
             assert!(
                 !watched.is_empty() && watched.is_subset(&exported),

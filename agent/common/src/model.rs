@@ -169,6 +169,13 @@ impl Model {
         })
     }
 
+    /// Returns whether a URL without a query belongs to the hub's API for this repository.
+    #[must_use]
+    pub fn is_described_at(&self, url: &str) -> bool {
+        let path = format!("/api/{}/{}/", self.kind, self.repository).to_ascii_lowercase();
+        format!("{url}/").to_ascii_lowercase().contains(&path)
+    }
+
     /// Returns the URL of the listing of files, with their lengths and digests.
     #[must_use]
     pub fn list(&self, hub: &str) -> Option<Uri> {

@@ -32,15 +32,17 @@ mod saved;
 mod search;
 mod unpack;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use darter_common::metrics::{DownSource, Metrics};
 use darter_config::{Config, Repositories};
 use darter_exchange::gossip::{Member, Roster};
 use darter_exchange::pull::{BlobStream, PullError, Pulls};
 use darter_store::Store;
 use darter_swarm::times;
-use darter_tracker::TaskId;
+use darter_tracker::{NodeId, TaskId};
 use darter_transport::{NetError, PeerStream, Transport};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
@@ -64,6 +66,7 @@ use unpack::{Rollouts, Unpacker};
 pub struct Images {
     repositories: Repositories,
     pulls: Arc<Pulls>,
+    metrics: Arc<Metrics>,
     inventory: Arc<Inventory>,
     search: ImageSearch,
     keeper: Keeper,
@@ -80,6 +83,7 @@ impl Images {
         config: &Config,
         store: Arc<Store>,
         pulls: Arc<Pulls>,
+        metrics: Arc<Metrics>,
         peers: Option<(Transport, watch::Receiver<Arc<Roster>>)>,
     ) -> Arc<Self> {
         let content = ContentStore::new(store.clone(), config.cache.runtime_blobs.clone());
@@ -110,6 +114,7 @@ impl Images {
             members,
             inventory,
             pulls,
+            metrics,
         })
     }
 
@@ -200,6 +205,11 @@ impl Images {
         self.search.list().await
     }
 
+    /// Asks the other members which sources are down for them.
+    pub async fn sources_down(&self) -> BTreeMap<NodeId, Vec<DownSource>> {
+        self.members.sources_down().await
+    }
+
     /// Orders `copies` nodes to keep one of this node's images until it is released.
     ///
     /// # Errors
@@ -280,6 +290,9 @@ impl Images {
                         self.rollouts.spread(&plan).await;
                     }
                     sent
+                }
+                Some(ImageRequest::SourcesDown) => {
+                    stream.send_last(&self.metrics.outages.down()).await
                 }
                 Some(ImageRequest::Ahead(plan)) => {
                     stream.send_last(&self.rollouts.receive(&plan)).await

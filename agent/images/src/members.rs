@@ -3,14 +3,16 @@
 //!
 //! A member whose release lacks these requests closes the stream, which counts as no response.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use darter_common::metrics::DownSource;
 use darter_exchange::gossip::{Member, Roster};
 use darter_swarm::wire::Open;
 use darter_swarm::{rendezvous, times};
-use darter_tracker::{Digest, TaskId};
+use darter_tracker::{Digest, NodeId, TaskId};
 use darter_transport::{NetError, Peer, PeerStream, Transport};
 use futures_util::stream::{self, StreamExt as _};
 use serde::de::DeserializeOwned;
@@ -30,6 +32,9 @@ const LISTED_MAX: usize = 16384;
 
 /// How long a member may be silent while it works on a request.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The view of the cluster waits no longer for a member's report either.
+const SOURCES_DOWN_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The frame after [`Open::Images`]. Variants are only ever added at the end.
 #[derive(Debug, Serialize, Deserialize)]
@@ -56,6 +61,8 @@ pub(crate) enum ImageRequest {
     /// Tells the receiver that a rolling update to this image has begun. The reply is whether that
     /// is news.
     Ahead(UnpackPlan),
+    /// Requests the sources that are down for the receiver. The reply is a `Vec<DownSource>`.
+    SourcesDown,
 }
 
 /// A member's answer to a [`KeepOrder`].
@@ -184,6 +191,15 @@ impl MemberClient {
                 return Some(reply);
             }
         }
+    }
+
+    /// Returns the sources that are down for each other member.
+    pub(crate) async fn sources_down(&self) -> BTreeMap<NodeId, Vec<DownSource>> {
+        let ask = |member: Member| async move {
+            let mut stream = self.send(member, ImageRequest::SourcesDown).await?;
+            Some((member.id, stream.receive().await.ok()??))
+        };
+        BTreeMap::from_iter(self.query_all(SOURCES_DOWN_TIMEOUT, ask).await)
     }
 
     /// Sends `Announce` or `Ahead`.

@@ -2,12 +2,14 @@
 
 use std::net::SocketAddr;
 
+use darter_common::metrics::DownSource;
 use darter_exchange::reports::ReportReply;
 use darter_swarm::wire::NodeReport;
 use serde::{Deserialize, Serialize};
 
 use super::health::NodeHealth;
 use super::members;
+use super::outages::{DownView, down_views};
 use super::state::AdminState;
 
 /// The condition of a node, worst first.
@@ -31,10 +33,13 @@ pub(crate) struct NodeView {
     pub(crate) gossip: Option<SocketAddr>,
     #[serde(flatten)]
     pub(crate) report: NodeReport,
+    /// An outage is no fault of the node, and leaves its state as it is.
+    #[serde(default)]
+    pub(crate) sources_down: Vec<DownView>,
 }
 
 impl NodeView {
-    fn reported(gossip: Option<SocketAddr>, report: NodeReport) -> Self {
+    fn reported(gossip: Option<SocketAddr>, report: NodeReport, down: Vec<DownSource>) -> Self {
         let state = match report.problems.is_empty() {
             true => NodeCondition::Well,
             false => NodeCondition::Failing,
@@ -43,6 +48,7 @@ impl NodeView {
             state,
             gossip,
             report,
+            sources_down: down_views(down),
         }
     }
 
@@ -55,6 +61,7 @@ impl NodeView {
             state,
             gossip: Some(gossip),
             report,
+            sources_down: Vec::new(),
         }
     }
 }
@@ -74,17 +81,23 @@ impl AdminState {
 
     /// Asks all members, and lists the nodes that need attention first.
     pub(super) async fn nodes(&self) -> Vec<NodeView> {
+        let own = |gossip| NodeView::reported(gossip, self.report(), self.metrics.outages.down());
         let Some((gossip, reports)) = self.gossip.as_ref().zip(self.reports.as_ref()) else {
-            return vec![NodeView::reported(None, self.report())];
+            return vec![own(None)];
         };
         let roster = gossip.roster().borrow().clone();
         // The names serve for members that send no report.
-        let (replies, ()) = tokio::join!(reports.collect(), self.fetch_member_names());
-        let mut nodes = vec![NodeView::reported(Some(roster.me.gossip), self.report())];
+        let (replies, mut down, ()) = tokio::join!(
+            reports.collect(),
+            self.images.sources_down(),
+            self.fetch_member_names()
+        );
+        let mut nodes = vec![own(Some(roster.me.gossip))];
         nodes.extend(replies.iter().map(|(member, reply)| {
             let state = match reply {
                 ReportReply::Report(report) => {
-                    return NodeView::reported(Some(member.gossip), report.clone());
+                    let down = down.remove(&member.id).unwrap_or_default();
+                    return NodeView::reported(Some(member.gossip), report.clone(), down);
                 }
                 ReportReply::Earlier => NodeCondition::Earlier,
                 ReportReply::Silent => NodeCondition::Silent,

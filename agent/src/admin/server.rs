@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::access::{AccessDenied, AdminClient};
 use super::health::NodeHealth;
+use super::outages::OutagesView;
 use super::response::{AdminResponse, TEXT, json, reply};
 use super::state::AdminState;
 use super::{members, missed, page, preheats, process, tasks};
@@ -303,6 +304,7 @@ impl AdminState {
             }),
             "/api/v1/pulls" => json(&self.pulls.ended()),
             "/api/v1/missed" => json(&missed::views(self.metrics.misses.all())),
+            "/api/v1/outages" => json(&OutagesView::of(&self.metrics.outages)),
             "/api/v1/tunnels" => json(&self.metrics.tunnels.hosts()),
             "/api/v1/hub" => json(&serde_json::json!({"url": self.preheats.hub()})),
             "/api/v1/holdings" => json(&self.holdings()),

@@ -104,7 +104,13 @@ pub(super) async fn start(
     if config.node.role == Role::Node && !config.repositories.shares_or_keeps() {
         pulls.drop_spare_layers();
     }
-    let images = Images::new(config, store.clone(), pulls.clone(), members);
+    let images = Images::new(
+        config,
+        store.clone(),
+        pulls.clone(),
+        metrics.clone(),
+        members,
+    );
     let mut settings = proxy_settings::proxy(config)?;
     // Pulls are stopped first, which also ends their responses.
     settings.drain += STOP_MAX - DRAIN;

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::agent::AdminArgs;
-use crate::admin::{MemberView, MissView, TaskView};
+use crate::admin::{MemberView, MissView, OutagesView, TaskView};
 
 /// The refresh interval of `status --watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
@@ -102,9 +102,21 @@ async fn node_view(agent: &AdminArgs) -> anyhow::Result<StatusView> {
     let sources = agent.get("/api/v1/sources").await?;
     let pulls = agent.get("/api/v1/pulls").await?;
     let missed = missed(agent).await;
+    let outages = outages(agent).await;
+    let mut text = overview(&health, &sources, &pulls, &missed);
+    for line in outages
+        .lines()
+        .iter()
+        .take(outages.sources_down.len() + RECENT_PULLS)
+    {
+        let _ = writeln!(text, "{line}");
+    }
+    let mut json = summary(&health, &sources, &pulls, &missed);
+    json["sources_down"] = json!(outages.sources_down);
+    json["stand_ins"] = json!(outages.stand_ins);
     Ok(StatusView {
-        text: overview(&health, &sources, &pulls, &missed),
-        json: summary(&health, &sources, &pulls, &missed),
+        text,
+        json,
         has_failure: checks(&health).iter().any(|check| !check.ok),
     })
 }
@@ -112,6 +124,11 @@ async fn node_view(agent: &AdminArgs) -> anyhow::Result<StatusView> {
 /// Fetches the requests that failed or bypassed the swarm. An older agent returns none.
 pub(super) async fn missed(agent: &AdminArgs) -> Value {
     agent.get("/api/v1/missed").await.unwrap_or_default()
+}
+
+/// Fetches the sources that are down, and the stand-ins. An older agent returns none.
+pub(super) async fn outages(agent: &AdminArgs) -> OutagesView {
+    typed(&agent.get("/api/v1/outages").await.unwrap_or_default())
 }
 
 /// A line of `/readyz?verbose`.

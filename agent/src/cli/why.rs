@@ -13,7 +13,7 @@ use darter_exchange::pull::EndedPull;
 use serde_json::Value;
 
 use super::agent::AdminArgs;
-use super::status::{line, missed, missed_line, pull_name, typed};
+use super::status::{line, missed, missed_line, outages, pull_name, typed};
 use crate::admin::{MissView, TaskView};
 use crate::advice;
 
@@ -64,13 +64,22 @@ pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
             .filter(|missed| wanted.matches_missed(missed) || literal.matches_missed(missed))
             .map(missed_line),
     );
-    if lines.is_empty() {
+    let mut outages = outages(&args.agent).await;
+    outages
+        .stand_ins
+        .retain(|it| wanted.matches_name(&it.name) || literal.matches_name(&it.name));
+    outages.sources_down.retain(|down| {
+        let host = down.source.split('/').next().unwrap_or_default();
+        wanted.names_host(host) || outages.stand_ins.iter().any(|it| it.host == host)
+    });
+    if lines.is_empty() && outages.stand_ins.is_empty() {
         let (tasks, tunnels) = (
             args.agent.get("/api/v1/tasks").await?,
             args.agent.get("/api/v1/tunnels").await?,
         );
         lines.extend(explain_no_pulls(&what, &wanted, &tasks, &tunnels));
     }
+    lines.extend(outages.lines());
     Ok(print(&lines.join("\n")))
 }
 
@@ -150,8 +159,7 @@ impl<'a> WhyQuery<'a> {
     /// Returns whether missed requests were for this name or for its whole registry.
     fn matches_missed(&self, missed: &MissView) -> bool {
         if missed.names.is_empty() {
-            return matches!(self, Self::Item(ItemName { host: Some(_), .. }))
-                && self.matches_host(&missed.host);
+            return self.names_host(&missed.host);
         }
         missed.names.iter().any(|name| self.matches_name(name))
     }
@@ -159,8 +167,12 @@ impl<'a> WhyQuery<'a> {
     fn matches_name(&self, name: &str) -> bool {
         match self {
             Self::Item(item) => item.matches_name(name),
-            Self::Model(model) => model.includes_url(name),
+            Self::Model(model) => model.includes_url(name) || model.is_described_at(name),
         }
+    }
+
+    fn names_host(&self, host: &str) -> bool {
+        matches!(self, Self::Item(ItemName { host: Some(_), .. })) && self.matches_host(host)
     }
 
     /// Returns whether `host` may serve it. A model's name has no host.
@@ -289,6 +301,8 @@ mod tests {
             ),
             (digest, "r.example/b:1", false),
             ("hf://org/m@v1", "hub.example/org/m/resolve/abc/w.bin", true),
+            ("hf://org/m", "hub.example/api/models/org/m/refs", true),
+            ("hf://org/m", "hub.example/api/models/org/m2", false),
             ("hf://org/m", "hub.example/org/n/resolve/abc/w.bin", false),
         ] {
             assert_eq!(

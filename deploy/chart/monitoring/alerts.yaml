@@ -44,6 +44,12 @@ groups:
         annotations:
           summary: "Some agents see fewer members than others: each part of the cluster fetches its own copy"
           description: "darter peers on a node that sees few names those that are missing"
+      - alert: DarterStandsIn
+        expr: sum by (job) (increase(darter_stand_in_age_seconds_count[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A registry or the hub is down or limits a client, and agents repeat its earlier answers"
+          description: "darter status --cluster names a source that is down. darter images says what a new node can start"
       - alert: DarterWrongBytes
         expr: increase(darter_poisoned_blobs_total[1h]) > 0 or increase(darter_peer_wrong_bytes_total[1h]) > 0
         labels: {severity: warning}

@@ -302,7 +302,7 @@ impl MissLog {
 }
 
 /// Appends to a queue, dropping the oldest item at `max`.
-fn push_bounded<T>(queue: &mut VecDeque<T>, item: T, max: usize) {
+pub(super) fn push_bounded<T>(queue: &mut VecDeque<T>, item: T, max: usize) {
     if queue.len() >= max {
         queue.pop_front();
     }

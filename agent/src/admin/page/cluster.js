@@ -1,6 +1,6 @@
 // All nodes in one table: what each saves, and what is wrong with it.
 
-import { count, host, make, marked, percent, size, write } from "./words.js";
+import { count, host, make, marked, outage, percent, size, write } from "./words.js";
 
 const CLUSTER = "/api/v1/cluster";
 // Each round asks every member.
@@ -21,7 +21,7 @@ function row(node) {
   const figures = [percent(node.from_members, total(node)), size(node.from_members), size(node.from_registries), size(node.past_swarm)];
   const problems = node.problems.map(({ name, says }) => make("p", "", make("strong", "", name), " ", ...marked(says)));
   const cells = [STATES[node.state], ...figures.map((text) => (node.version ? text : "–"))].map((text) => make("td", "", text));
-  const element = make("tr", "", head, ...cells, make("td", "says", ...problems));
+  const element = make("tr", "", head, ...cells, make("td", "says", ...problems, ...node.sources_down.map(outage)));
   element.dataset.state = node.state;
   return element;
 }

@@ -18,6 +18,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::admin::health::NodeHealth;
 use crate::admin::members;
+use crate::admin::outages::down_views;
 use crate::admin::process::VERSION;
 use crate::admin::state::AdminState;
 
@@ -74,6 +75,8 @@ impl PageFeed {
         let (all, members) = self.members();
         self.push_if_changed(&mut text, "members", &json!({"all": all, "shown": members}));
         self.push_if_changed(&mut text, "health", &NodeHealth::of(&self.admin).lines());
+        let down = down_views(self.admin.metrics.outages.down());
+        self.push_if_changed(&mut text, "down", &down);
         self.push_if_changed(&mut text, "sources", &self.sources());
         let mut ended = self.admin.pulls.ended();
         ended.truncate(PULLS_MAX);

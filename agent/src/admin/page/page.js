@@ -26,6 +26,7 @@ const subjects = {
   },
   members: members.show,
   health: problems.showHealth,
+  down: problems.showDown,
   sources(sources) {
     chart.show(sources);
     members.showGiven(sources.by);

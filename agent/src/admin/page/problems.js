@@ -1,7 +1,7 @@
 // What is amiss, in words, and what to do about it.
 
 import { called, onMissing } from "./members.js";
-import { clock, count, make, marked, named, write } from "./words.js";
+import { clock, count, make, marked, named, outage, write } from "./words.js";
 
 const TITLES = {
   proxy: "The proxy",
@@ -31,6 +31,13 @@ onMissing((those) => {
 export function showHealth(lines) {
   health = lines;
   show();
+}
+
+// An outage is no problem of this node.
+export function showDown(sources) {
+  const notice = document.getElementById("down");
+  notice.replaceChildren(...sources.map(outage));
+  notice.hidden = sources.length === 0;
 }
 
 function problems() {

@@ -38,6 +38,12 @@ export function clock(date) {
   return date.toLocaleTimeString([], { hourCycle: "h23", hour: "2-digit", minute: "2-digit", second: "2-digit" });
 }
 
+// A paragraph about a source that is down.
+export function outage({ source, since, cause }) {
+  const start = new Date(since);
+  return make("p", "", make("strong", "", `${source} is down`), `, since ${start.toLocaleDateString()} ${clock(start)}: ${cause}`);
+}
+
 // Without the port, which is the same everywhere but on test machines.
 export function host(address) {
   return address.replace(/:\d+$/, "").replace(/^\[|\]$/g, "");

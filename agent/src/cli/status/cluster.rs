@@ -7,7 +7,7 @@ use darter_common::readable::{ByteSize, indented, named, plain};
 use darter_swarm::wire::{FailedCheck, NodeReport};
 
 use super::{StatusView, parse, percent, table, word};
-use crate::admin::{NodeCondition, NodeView};
+use crate::admin::{DownView, NodeCondition, NodeView};
 use crate::cli::agent::AdminArgs;
 
 const SILENT: &str = "no answer. If the agent runs, `darter status` on that node names the cause";
@@ -47,7 +47,25 @@ fn overview(nodes: &[NodeView]) -> String {
     for (problem, names) in problems(nodes) {
         let _ = writeln!(text, "[-]{}: {problem}", named(names));
     }
+    for (down, names) in outages(nodes).into_values() {
+        let _ = writeln!(text, "{down} (seen by {})", named(names));
+    }
     text
+}
+
+/// Returns the earliest report of each source that is down, with all nodes that report it.
+fn outages(nodes: &[NodeView]) -> BTreeMap<&str, (&DownView, Vec<String>)> {
+    let mut found = BTreeMap::new();
+    for node in nodes {
+        for down in &node.sources_down {
+            let (earliest, names) = found.entry(&*down.source).or_insert((down, Vec::new()));
+            if down.since < earliest.since {
+                *earliest = down;
+            }
+            names.push(name(node));
+        }
+    }
+    found
 }
 
 /// Returns the share saved, and the bytes from members, from registries and outside the swarm.
@@ -95,6 +113,11 @@ mod tests {
         let failing = |name: &str| NodeView {
             state: NodeCondition::Failing,
             gossip: None,
+            sources_down: vec![DownView {
+                source: "r.example".to_owned(),
+                since: if name == "a" { "12:05" } else { "12:00" }.to_owned(),
+                cause: "503".to_owned(),
+            }],
             report: NodeReport {
                 name: name.to_owned(),
                 version: "1".to_owned(),
@@ -111,6 +134,7 @@ mod tests {
             state: NodeCondition::Silent,
             gossip: Some(([10, 0, 0, 9], 8002).into()),
             report: NodeReport::default(),
+            sources_down: Vec::new(),
         };
         assert_eq!(
             overview(&[silent, failing("a"), failing("b")]),
@@ -121,7 +145,8 @@ mod tests {
                  b              failing  75 %   3.0 MiB  1.0 MiB     0.0 KiB\n\n\
                  0 of 3 nodes are well; received 6.0 MiB from members, 2.0 MiB from registries, \
                  and 0.0 KiB outside the swarm: 75 % saved\n\
-                 [-]a, b: cache is\n    full\n[-]10.0.0.9:8002: {SILENT}\n"
+                 [-]a, b: cache is\n    full\n[-]10.0.0.9:8002: {SILENT}\n\
+                 r.example is down, since 12:00: 503 (seen by a, b)\n"
             )
         );
     }

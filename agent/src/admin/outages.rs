@@ -1,0 +1,121 @@
+//! `/api/v1/outages`: the sources that are down, and the requests that the cluster has answered in
+//! a source's place.
+
+use std::fmt;
+use std::time::Duration;
+
+use darter_common::clock::WallTime;
+use darter_common::metrics::{DownSource, OutageLog, StandInReason, StandInRecord};
+use darter_common::readable::plain;
+use serde::{Deserialize, Serialize};
+
+/// One node's view of its sources.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct OutagesView {
+    pub(crate) sources_down: Vec<DownView>,
+    /// Most recent first.
+    pub(crate) stand_ins: Vec<StandInView>,
+}
+
+/// A source that is down.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct DownView {
+    pub(crate) source: String,
+    /// RFC 3339.
+    pub(crate) since: String,
+    pub(crate) cause: String,
+}
+
+/// The stand-ins for one name and reason.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct StandInView {
+    pub(crate) host: String,
+    /// Empty for challenges and tokens.
+    pub(crate) name: String,
+    reason: StandInReason,
+    requests: u64,
+    /// The time of the latest request (RFC 3339).
+    last: String,
+    /// The greatest age that an answer had when it was served.
+    oldest_seconds: Option<u64>,
+}
+
+impl OutagesView {
+    pub(super) fn of(log: &OutageLog) -> Self {
+        let view = |record: StandInRecord| StandInView {
+            host: record.host,
+            name: record.name,
+            reason: record.reason,
+            requests: record.requests,
+            last: timestamp(record.last),
+            oldest_seconds: record.oldest.map(|age| age.as_secs()),
+        };
+        Self {
+            sources_down: down_views(log.down()),
+            stand_ins: log.stand_ins().into_iter().map(view).collect(),
+        }
+    }
+
+    /// Returns a line for each source that is down, and one for the stand-ins of each host and
+    /// reason.
+    pub(crate) fn lines(&self) -> Vec<String> {
+        let mut sums: Vec<StandInView> = Vec::new();
+        for next in &self.stand_ins {
+            let is_alike = |it: &&mut StandInView| it.host == next.host && it.reason == next.reason;
+            let Some(sum) = sums.iter_mut().find(is_alike) else {
+                sums.push(next.clone());
+                continue;
+            };
+            sum.requests += next.requests;
+            if next.oldest_seconds > sum.oldest_seconds {
+                sum.oldest_seconds = next.oldest_seconds;
+                sum.name.clone_from(&next.name);
+            }
+        }
+        let down = self.sources_down.iter().map(ToString::to_string);
+        down.chain(sums.iter().map(ToString::to_string)).collect()
+    }
+}
+
+impl fmt::Display for DownView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [source, since, cause] = [&self.source, &self.since, &self.cause].map(|it| plain(it));
+        write!(f, "{source} is down, since {since}: {cause}")
+    }
+}
+
+impl fmt::Display for StandInView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [last, host, name] = [&self.last, &self.host, &self.name].map(|it| plain(it));
+        let state = match self.reason {
+            StandInReason::Down => "was down",
+            StandInReason::Limiting => "was limiting a client",
+        };
+        let requests = self.requests;
+        let plural = if requests == 1 { "" } else { "s" };
+        write!(
+            f,
+            "{last} {host} {state}: the cluster stood in for {requests} request{plural}"
+        )?;
+        if let Some(seconds) = self.oldest_seconds {
+            let age = humantime::format_duration(Duration::from_secs(seconds));
+            let subject = if name.is_empty() { host } else { name };
+            write!(f, "; the oldest answer, for {subject}, was {age} old")?;
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn down_views(sources: Vec<DownSource>) -> Vec<DownView> {
+    let view = |down: DownSource| DownView {
+        source: down.source,
+        since: timestamp(down.since),
+        cause: down.cause,
+    };
+    sources.into_iter().map(view).collect()
+}
+
+/// Formats a past time. A member may send one that is too late to be formatted.
+fn timestamp(time: WallTime) -> String {
+    humantime::format_rfc3339_seconds(time.min(WallTime::now()).into()).to_string()
+}
