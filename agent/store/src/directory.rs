@@ -35,7 +35,7 @@ use super::error::StoreError;
 const DIRECTORY_MODE: Mode = Mode::RWXU;
 
 /// Files are private too.
-const FILE_MODE: Mode = Mode::RUSR.union(Mode::WUSR);
+pub(super) const FILE_MODE: Mode = Mode::RUSR.union(Mode::WUSR);
 
 /// `NONBLOCK` keeps a FIFO at one of these paths from blocking the open forever.
 const FILE_FLAGS: OFlags = OFlags::NOFOLLOW
@@ -149,6 +149,7 @@ impl CacheDirectory {
             Err(errno) => tracing::debug!(%errno, "the cache directory cannot be locked"),
             Ok(()) => {}
         }
+        close_to_others(&root, path);
         self.create_subdirs(root.as_fd())?;
         *lock(&self.root) = Some(Arc::new(root));
         Ok(())
@@ -457,6 +458,18 @@ fn require_private_dir(
     match writable_by_others(&stat) {
         Some(reason) => Err(refused(path, reason)),
         None => Ok(dir),
+    }
+}
+
+/// Hides every file below the directory from other users, whatever that file's own mode is.
+fn close_to_others(dir: &OwnedFd, path: &Path) {
+    let others = Mode::RWXG | Mode::RWXO;
+    let mode = rustix::fs::fstat(dir).map(|stat| Mode::from_raw_mode(stat.st_mode));
+    if let Ok(mode) = mode
+        && mode.intersects(others)
+        && let Err(errno) = rustix::fs::fchmod(dir, mode - others)
+    {
+        tracing::warn!(%errno, "other users can look into {}: chmod 0700 it", path.display());
     }
 }
 

@@ -8,7 +8,10 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
+
+use super::directory::FILE_MODE;
 
 /// A longer file is unreadable. The largest, a full ledger of kept images, has a third of this.
 const FILE_BYTES_MAX: u64 = 128 << 20;
@@ -80,7 +83,9 @@ impl SavedFile {
         let path = directory.join(self.name);
         let new = path.with_extension("new");
         let write = || {
-            let mut file = File::create(&new)?;
+            let mut options = File::options();
+            options.write(true).create(true).truncate(true);
+            let mut file = options.mode(FILE_MODE.bits()).open(&new)?;
             file.write_all(body)?;
             file.write_all(self.last_line(body).as_bytes())?;
             file.sync_all()?;

@@ -9,6 +9,31 @@ fn refusal(dir: &Path) -> StoreError {
 }
 
 #[test]
+fn s5_other_users_read_nothing_in_a_directory_that_was_open_to_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let mode = |name| {
+        dir.path()
+            .join(name)
+            .metadata()
+            .unwrap()
+            .permissions()
+            .mode()
+            & 0o777
+    };
+    for open_mode in [0o755, 0o750, 0o711] {
+        std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(open_mode)).unwrap();
+        drop(open(dir.path()));
+        assert_eq!(mode("."), 0o700);
+    }
+    let file = crate::saved::SavedFile {
+        name: "facts",
+        version: 1,
+    };
+    file.write(dir.path(), b"names").unwrap();
+    assert_eq!(mode(file.name), 0o600);
+}
+
+#[test]
 fn s5_directory_must_be_owned_and_private() {
     let top = tempfile::tempdir().unwrap();
     let dir = top.path().join("deep/cache");
