@@ -53,8 +53,9 @@ pub(crate) struct Identifier {
     pub(crate) hub: Option<Arc<Endpoint>>,
     index: Option<Arc<Endpoint>>,
     s3: S3Stores,
-    /// The hosts that the operator named. Clients may reach them from anywhere.
-    configured: Vec<HostPattern>,
+    /// The hosts that the operator named as registries.
+    registries: Vec<HostPattern>,
+    port_remotes: Vec<HostPattern>,
     pub(crate) tickets: Tickets,
     realm: Arc<RealmKeys>,
     outage_policies: PerRegistry<WhenRegistryDown>,
@@ -68,9 +69,9 @@ impl Identifier {
         realm: Arc<RealmKeys>,
     ) -> Result<Self, ProxyError> {
         let (mirror, rules) = (Mirror::new(&settings.mirror)?, Rules::new(&settings.rules));
-        let mut configured = settings.registries.clone();
-        configured.extend(mirror.patterns().chain(rules.redirect_hosts()));
-        configured.extend(settings.hijack.iter().flat_map(|it| it.hosts.clone()));
+        let mut registries = settings.registries.clone();
+        registries.extend(mirror.patterns().chain(rules.redirect_hosts()));
+        registries.extend(settings.hijack.iter().flat_map(|it| it.hosts.clone()));
         let endpoint = |prefix, settings: &Option<EndpointSettings>| {
             let endpoint = settings
                 .as_ref()
@@ -85,7 +86,8 @@ impl Identifier {
             hub: endpoint(hub::PREFIX, &settings.hub)?,
             index: endpoint(index::PREFIX, &settings.index)?,
             s3: settings.s3.clone(),
-            configured,
+            registries,
+            port_remotes: settings.port_remotes.clone(),
             tickets: Tickets::new(),
             realm,
             outage_policies: settings.when_registry_down.clone(),
@@ -93,9 +95,19 @@ impl Identifier {
         })
     }
 
-    /// Returns whether the operator named the server.
+    /// Returns whether the operator named the server. Clients may reach it from anywhere.
     pub(crate) fn is_configured(&self, server: &Server) -> bool {
-        self.configured.iter().any(|it| server.is_allowed_by(it))
+        let mut named = self.registries.iter().chain(&self.port_remotes);
+        named.any(|it| server.is_allowed_by(it))
+    }
+
+    /// Returns whether the operator named a registry at this place. Anywhere else, a user may have
+    /// uploaded a file under the path of a blob.
+    fn is_named_registry(&self, server: &Server, path: &RegistryPath) -> bool {
+        match path.prefix.as_str() {
+            "" => self.registries.iter().any(|it| server.is_allowed_by(it)),
+            prefix => self.mirror.has_via_under(server, prefix),
+        }
     }
 
     /// Returns the places at which the cluster may know an image's tag.
@@ -482,6 +494,9 @@ impl Identifier {
             (_, Some(hub)) => Item::Hub(hub.clone()),
             _ => Item::File,
         };
+        if let Item::Registry(path) = &wanted.item {
+            wanted.is_trusted = self.is_named_registry(&wanted.contacted, path);
+        }
         let reason = if decision.direct {
             MissReason::Direct
         } else {

@@ -43,6 +43,8 @@ pub struct ProxySettings {
     /// Registries that the operator named. If the proxy does not listen on loopback, clients can
     /// reach only these, the mirrored and hijacked hosts, and the targets of rules.
     pub registries: Vec<HostPattern>,
+    /// The servers that have a mirror port. They may be file servers.
+    pub port_remotes: Vec<HostPattern>,
     /// The outage policy. It also decides whether clients fetch their tokens through the agent.
     pub when_registry_down: PerRegistry<WhenRegistryDown>,
     /// How long a login counts in an outage.
@@ -250,8 +252,10 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
         drain: config.drain,
         registries: registries(config)
             .into_iter()
-            .map(|(host, _)| Ok(host.into()))
-            .chain(listeners.map(|remote| Ok(remote?.address().into())))
+            .map(|(host, _)| host.into())
+            .collect(),
+        port_remotes: listeners
+            .map(|remote| Ok(remote?.address().into()))
             .collect::<anyhow::Result<_>>()?,
     })
 }
@@ -358,7 +362,7 @@ mod tests {
         let text = "registry_mirror: {listeners: [{listen: '127.0.0.1:65002', remote: 'https://quay.io'}, \
              {listen: '127.0.0.1:65003', remote: 'http://10.0.0.1:5000'}, {listen: \
              '127.0.0.1:65004', remote: 'https://docker.io'}]}";
-        let named = proxy(&parse(text).unwrap()).unwrap().registries;
+        let named = proxy(&parse(text).unwrap()).unwrap().port_remotes;
         let allows = |address| {
             named
                 .iter()

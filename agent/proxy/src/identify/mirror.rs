@@ -100,6 +100,14 @@ impl Mirror {
         servers.map(|server| server.address().into())
     }
 
+    /// Returns whether a `via` names a registry whose API is below `prefix` on `server`.
+    pub(super) fn has_via_under(&self, server: &Server, prefix: &str) -> bool {
+        let root = format!("{prefix}{API}/");
+        self.via.iter().any(|via| {
+            via.server.address() == server.address() && rebase_path(API, &via.base_path) == root
+        })
+    }
+
     /// Returns `url` with the scheme of `remote`, if it has the same address.
     pub(super) fn at_remote(&self, url: &Uri) -> Option<Uri> {
         let address = Server::of(url).ok()?.address();

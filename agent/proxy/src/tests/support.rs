@@ -80,6 +80,7 @@ pub(super) fn mirror_of(registry: String) -> ProxySettings {
         rules: Vec::new(),
         hijack: None,
         registries: Vec::new(),
+        port_remotes: Vec::new(),
         when_registry_down: WhenRegistryDown::Seen.into(),
         login_ttl: LOGIN_TTL,
         secrets: vec![Redacted::new(b"secret".into())],
