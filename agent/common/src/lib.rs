@@ -34,3 +34,7 @@ pub mod single_flight;
 pub mod terminal;
 pub mod url;
 pub mod version;
+
+/// The longest blob or file that agents share: 8 TiB. A longer one passes through. A source can
+/// claim any length, so this bounds all work that a length causes.
+pub const CONTENT_BYTES_MAX: u64 = 1 << 43;

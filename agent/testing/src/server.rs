@@ -39,13 +39,13 @@ impl SeenRequest {
         self.headers.get(name).map(|value| value.to_str().unwrap())
     }
 
-    /// Returns the requested range. The header must give both ends.
+    /// Returns the requested range. The header must give its start.
     pub fn range(&self) -> Option<Range<usize>> {
         let (first, last) = self
             .header("range")?
             .strip_prefix("bytes=")?
             .split_once('-')?;
-        Some(first.parse().unwrap()..last.parse::<usize>().unwrap() + 1)
+        Some(first.parse().unwrap()..last.parse().map_or(usize::MAX, |last: usize| last + 1))
     }
 }
 

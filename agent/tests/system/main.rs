@@ -25,6 +25,7 @@ mod alone;
 mod borrowed;
 mod busy;
 mod by_digest;
+mod claims;
 mod clock;
 mod cluster;
 mod cold;

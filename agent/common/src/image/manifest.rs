@@ -11,6 +11,8 @@ use serde::de::value::MapAccessDeserializer;
 use serde::de::{DeserializeSeed, Error as _, IntoDeserializer as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
+use crate::CONTENT_BYTES_MAX;
+
 /// Maximum size of a manifest to parse (S26). Registries have this limit too. A larger one still
 /// passes through.
 pub const MANIFEST_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -57,8 +59,8 @@ pub struct ManifestEntry {
     pub media_type: Option<String>,
     /// The digest of the content, which may have an unknown algorithm.
     pub digest: String,
-    /// The size in bytes.
-    #[serde(default)]
+    /// The size in bytes. It is 0 if the manifest states none, or one above [`CONTENT_BYTES_MAX`].
+    #[serde(default, deserialize_with = "size")]
     pub size: u64,
     /// The platform that the image runs on.
     pub platform: Option<Platform>,
@@ -100,6 +102,10 @@ impl Manifest {
         }
         serde_json::from_slice(body).map(|ExactObject(manifest)| manifest)
     }
+}
+
+fn size<'de, D: Deserializer<'de>>(json: D) -> Result<u64, D::Error> {
+    u64::deserialize(json).map(|size| if size > CONTENT_BYTES_MAX { 0 } else { size })
 }
 
 /// Reads a list. Go writes an empty one as `null`.

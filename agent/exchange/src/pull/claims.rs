@@ -94,7 +94,7 @@ impl Pulls {
     fn stored_parts(&self, task: TaskId) -> Vec<TaskId> {
         // A source can claim any length.
         let length = self.split.length(&task).unwrap_or(u64::MAX);
-        let parts = parts_of(task, length.min(SEARCHED_BYTES_MAX)).into_iter();
+        let parts = parts_of(task, length.min(SEARCHED_BYTES_MAX));
         let is_stored = |part: &TaskId| self.context.store.look(part).is_some();
         parts.map(|(part, _)| part).filter(is_stored).collect()
     }

@@ -155,14 +155,21 @@ pub fn tasks_of(file: TaskId, length: u64) -> Vec<(TaskId, u64)> {
     if !is_large(length) {
         return vec![(file, length)];
     }
-    parts_of(file, length)
+    parts_of(file, length).collect()
 }
 
-pub(super) fn parts_of(file: TaskId, length: u64) -> Vec<(TaskId, u64)> {
+/// Returns the task that has the start of a file.
+pub(super) fn first_task(file: TaskId, length: u64) -> TaskId {
+    if is_large(length) {
+        part(&file, 0)
+    } else {
+        file
+    }
+}
+
+pub(super) fn parts_of(file: TaskId, length: u64) -> impl Iterator<Item = (TaskId, u64)> {
     let (name, starts) = (file.to_string(), (0..length).step_by(PART_BYTES as usize));
-    starts
-        .map(|start| (part_of_name(&name, start), PART_BYTES.min(length - start)))
-        .collect()
+    starts.map(move |start| (part_of_name(&name, start), PART_BYTES.min(length - start)))
 }
 
 /// Returns the parts that a range of a file lies in, each with its length and its share of the range.

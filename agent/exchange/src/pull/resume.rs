@@ -11,6 +11,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use darter_common::CONTENT_BYTES_MAX;
 use darter_swarm::holdings::{QUARTERS_ALL, quarters};
 use darter_swarm::node::Finding;
 use darter_swarm::rendezvous;
@@ -22,7 +23,7 @@ use http::{HeaderMap, HeaderValue};
 
 use super::error::PullError;
 use super::handle::Pulls;
-use super::parts::tasks_of;
+use super::parts::first_task;
 use super::request::{BlobRequest, BlobStream};
 use super::spans::TAIL_BYTES_MAX;
 use super::withhold::{WITHHELD_BYTES, withhold_end};
@@ -127,6 +128,11 @@ impl Pulls {
         request: BlobRequest,
         is_file: bool,
     ) -> Result<BlobStream, PullError> {
+        if request.length > CONTENT_BYTES_MAX {
+            return Err(PullError::Unsuited {
+                reason: "it is too long".to_owned(),
+            });
+        }
         let resumption = Resumption::of(&request.origin.headers, &request.range, request.length);
         let Some(resumption) = resumption else {
             return self.open_ranges(request, is_file).await;
@@ -203,7 +209,7 @@ impl Pulls {
 
     /// Returns whether a node is known to hold about as much of a file as lies before the range.
     fn may_have_served(&self, request: &BlobRequest) -> bool {
-        let (first, _) = tasks_of(request.task, request.length)[0];
+        let first = first_task(request.task, request.length);
         let stored = self.context.store.look(&first);
         let own = stored.map(|(_, held)| quarters(&held));
         let holders = self.context.gossip.iter().flat_map(|it| it.holders(&first));
@@ -213,7 +219,7 @@ impl Pulls {
 
     /// Like [`Self::may_have_served`], but asks the members, because gossip may have dropped that.
     async fn finds_server(&self, request: &BlobRequest) -> bool {
-        let (first, _) = tasks_of(request.task, request.length)[0];
+        let first = first_task(request.task, request.length);
         let is_server = |finding| {
             ready(matches!(finding, Finding::Holder(it) if reaches(quarters(&it.have), request)))
         };
