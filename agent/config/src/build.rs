@@ -129,7 +129,7 @@ pub(super) fn config(reader: &mut TreeReader<'_>) -> Option<Config> {
         }
     }
     let when_registry_down = reader.value("when_registry_down", scalar::when_registry_down);
-    let login_ttl = reader.value("login_ttl", scalar::login_ttl);
+    let login_ttl = reader.nullable("login_ttl", scalar::login_ttl);
     let tag_ttl = reader.value("tag_ttl", scalar::tag_ttl);
     let manifest_ttl = reader.value("manifest_ttl", scalar::manifest_ttl);
     let piece_size = reader.value("piece_size", scalar::piece_size);
@@ -179,7 +179,7 @@ pub(super) fn config(reader: &mut TreeReader<'_>) -> Option<Config> {
         registries,
         repositories,
         when_registry_down: when_registry_down?,
-        login_ttl: login_ttl?,
+        login_ttl,
         tag_ttl: tag_ttl?,
         manifest_ttl: manifest_ttl?,
         piece_size: piece_size?,

@@ -439,17 +439,19 @@ pub(super) const KEYS: &[DefaultKey] = &[
         "when_registry_down",
         "seen",
         "seen | allow | deny. Decides which clients may pull from the cluster, by digest or tag, \
-         while a registry, its token service or the model hub is unreachable, rate-limiting or \
-         overloaded. seen: any client for a public image, and otherwise clients whose login the \
-         registry has accepted for that repository, on any node. Members then hold slow hashes of \
-         those logins (docs/security.md). deny stores none.",
+         while a registry, its token service or the model hub is down. seen: any client for a \
+         public image, and otherwise clients whose login the registry has accepted for that \
+         repository, on any node. Members then hold slow hashes of those logins \
+         (docs/security.md). deny stores none. For a client that a working registry limits, allow \
+         counts as seen.",
     ),
     scalar(
         "login_ttl",
-        "24h",
+        "null",
         "How long a login counts in an outage after the registry last accepted it, at most a year. \
-         A refusal on any node ends it for that repository. 0s: no login is stored, and only public \
-         images are served under seen.",
+         null: without a limit for the images that it has pulled, and 24h for the rest of their \
+         repositories and for models. A refusal on any node ends it. 0s: no login is stored, and \
+         only public images are served under seen.",
     ),
     scalar(
         "tag_ttl",

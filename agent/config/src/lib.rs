@@ -108,8 +108,8 @@ pub struct Config {
     pub repositories: Repositories,
     /// The access policy while a registry is down.
     pub when_registry_down: WhenRegistryDown,
-    /// How long a login that a registry has accepted counts during an outage.
-    pub login_ttl: Duration,
+    /// How long a login that a registry has accepted counts during an outage, if that is set.
+    pub login_ttl: Option<Duration>,
     /// How long a registry's response for a tag may be reused. Zero disables reuse.
     pub tag_ttl: Duration,
     /// How long a registry's grant for a manifest counts on other nodes. Zero disables that.
@@ -207,11 +207,14 @@ impl Config {
 
     /// Returns how long the hashes of logins are stored. That is never if no policy uses them.
     #[must_use]
-    pub fn stored_login_ttl(&self) -> Duration {
+    pub fn stored_login_ttl(&self) -> Option<Duration> {
         let own = self.registries.values();
         let mut policies = own.filter_map(|it| it.when_registry_down);
         let is_used = |policy| policy != WhenRegistryDown::Deny;
-        self.login_ttl * u32::from(is_used(self.when_registry_down) || policies.any(is_used))
+        match is_used(self.when_registry_down) || policies.any(is_used) {
+            true => self.login_ttl,
+            false => Some(Duration::ZERO),
+        }
     }
 
     /// Returns whether a key was set explicitly, in the file or the environment.

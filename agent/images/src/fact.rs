@@ -12,6 +12,9 @@ use serde::{Deserialize, Serialize};
 /// from a message's travel time.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
+/// How long a login counts for a whole repository, unless the operator sets `login_ttl`.
+pub const LOGIN_TTL: Duration = Duration::from_secs(24 * 3600);
+
 /// A repository, or a server as a whole.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Scope {
@@ -45,6 +48,18 @@ pub enum Reader {
     Token([u8; 32]),
 }
 
+impl Reader {
+    /// Returns the answer of a right to an image. It has the login's name at the registry as a whole,
+    /// so that a member can end the right without knowing the password.
+    #[must_use]
+    pub fn as_owner(self) -> Option<Answer> {
+        match self {
+            Self::Login(name) => Some(Answer::Text(blake3::Hash::from(name).to_string())),
+            _ => None,
+        }
+    }
+}
+
 /// A way in which clients sign in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum SignInScheme {
@@ -59,10 +74,10 @@ pub enum SignInScheme {
 /// The thing that a fact is about, within its scope.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Subject {
-    /// The reader's right to the repository.
+    /// The reader's right to the repository, or whether the server accepts its password.
     Access(Reader),
-    /// Its right to a class of a hub's files, or to the one at a path that begins with a slash.
-    /// That ends whenever [`Self::Access`] is withdrawn.
+    /// Its right to a class of a hub's files, to the one at a path that begins with a slash, or to
+    /// the image with a digest. That ends whenever [`Self::Access`] is withdrawn.
     FileAccess(Reader, String),
     /// Whether a client has got in this way.
     SignIn(SignInScheme),
@@ -84,11 +99,34 @@ pub enum Subject {
     File(String),
     /// A small response whose body is a blob in the cache.
     Document(String),
-    /// Whether an agent has reached the token service at this address.
+    /// Whether an agent has reached the token service at this address, or what a probe of this path
+    /// gets while the server is up.
     Realm(String),
 }
 
 impl Subject {
+    /// Returns the subject of a login's right to an image that it has pulled.
+    #[must_use]
+    pub fn image_access(reader: Reader, manifest: Digest) -> Self {
+        Self::FileAccess(reader, manifest.to_string())
+    }
+
+    /// Returns the manifest, if this is the right to an image.
+    pub(crate) fn pulled_image(&self) -> Option<Digest> {
+        match self {
+            Self::FileAccess(_, manifest) => manifest.parse().ok(),
+            _ => None,
+        }
+    }
+
+    /// Returns the login, if this is about its password and `scope` is a server.
+    pub(crate) fn password(&self, scope: &Scope) -> Option<Reader> {
+        match self {
+            Self::Access(login @ Reader::Login(_)) if scope.repository.is_empty() => Some(*login),
+            _ => None,
+        }
+    }
+
     pub(crate) fn reader(&self) -> Option<Reader> {
         match self {
             Self::Access(reader) | Self::FileAccess(reader, _) => Some(*reader),

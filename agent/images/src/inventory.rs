@@ -91,6 +91,14 @@ impl Inventory {
         lock(&self.problem).clone()
     }
 
+    /// Returns the digests of the cache's content, and of all parts of this node's images.
+    pub(crate) async fn digests(&self) -> BTreeSet<darter_tracker::Digest> {
+        let images = self.images(|_| true, |_| true).await;
+        let mut digests = self.content.digests();
+        digests.extend(images.iter().flat_map(|it| &it.parts).map(|it| it.digest));
+        digests
+    }
+
     /// Returns the latest image with exactly this name.
     pub(crate) async fn named(&self, name: &ImageName) -> Option<Image> {
         let is_own = |repository: &str| repository == name.repository();

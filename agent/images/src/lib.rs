@@ -233,13 +233,14 @@ impl Images {
     /// Never returns.
     pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let (memory, content) = (self.memory(), &self.inventory.content);
+            let memory = self.memory();
             tokio::join!(
                 self.keeper.run(),
                 self.rollouts.watch(),
                 self.unpacker.run(&self.rollouts),
                 memory.publish_changes(),
-                memory.save_changes(content)
+                memory.trim(|| self.inventory.digests()),
+                memory.save_changes()
             );
         })
     }

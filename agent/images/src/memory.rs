@@ -25,8 +25,7 @@ use tokio::time::{sleep, timeout};
 
 use self::exchange::FactExchange;
 use self::table::FactTable;
-use crate::content::ContentStore;
-use crate::fact::{Answer, Fact, FactReply, FactRequest, Scope, Subject};
+use crate::fact::{Answer, Fact, FactReply, FactRequest, LOGIN_TTL, Reader, Scope, Subject};
 use crate::image::{Image, ImageName, ImagePart};
 use crate::members::MemberClient;
 use crate::naming::ImageRecord;
@@ -47,6 +46,9 @@ const SAVE_BYTES_PER_SECOND: f64 = 100_000.0;
 /// How often expired logins are removed from a file that does not change otherwise.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
 
+/// How often the rights to images are compared with this node's images.
+const UNHELD_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+
 /// The scopes whose changes are sent at once.
 const PUBLISHERS: usize = 32;
 
@@ -58,7 +60,7 @@ pub struct SourceMemory {
     exchange: FactExchange,
     /// `None` keeps the facts in memory only.
     directory: Option<PathBuf>,
-    login_ttl: Duration,
+    login_ttl: Option<Duration>,
     /// The changes that the homes have not been sent, each with the fact that it has replaced.
     unpublished: Mutex<BTreeMap<Scope, BTreeMap<Subject, Fact>>>,
     has_unpublished: Notify,
@@ -69,13 +71,13 @@ impl SourceMemory {
     /// Creates the memory of a node without members or a disk.
     #[must_use]
     pub fn alone() -> Self {
-        Self::open(None, Duration::MAX, MemberClient::new(None))
+        Self::open(None, None, MemberClient::new(None))
     }
 
     /// Reads the facts in `directory`. Blocking.
     pub(crate) fn open(
         directory: Option<PathBuf>,
-        login_ttl: Duration,
+        login_ttl: Option<Duration>,
         members: MemberClient,
     ) -> Self {
         let stored = directory.as_ref().map(|it| saved::read(FILE, it));
@@ -122,6 +124,34 @@ impl SourceMemory {
     /// not answered, as those of earlier releases never do.
     pub async fn recall(&self, scope: &Scope, subjects: Vec<Subject>) -> bool {
         Box::pin(self.exchange.recall(scope, subjects)).await
+    }
+
+    /// Returns whether this node knows a login that would get the manifest in an outage.
+    pub async fn has_login_for(&self, scope: &Scope, manifest: Digest) -> bool {
+        let logins = self.logins_for(scope, manifest);
+        if logins.is_empty() {
+            return false;
+        }
+        self.recall(scope, logins.into_iter().map(Subject::Access).collect())
+            .await;
+        !self.logins_for(scope, manifest).is_empty()
+    }
+
+    fn logins_for(&self, scope: &Scope, manifest: Digest) -> BTreeSet<Reader> {
+        let table = lock(&self.exchange.table);
+        let facts = table.scopes().get(scope).into_iter().flatten();
+        let rights = facts.map_while(|(subject, fact)| Some((subject.reader()?, subject, fact)));
+        let holds = |(reader, subject, fact): &(Reader, &Subject, &Fact)| {
+            let lifetime = match subject {
+                Subject::Access(Reader::Login(_)) => LOGIN_TTL,
+                _ if subject.pulled_image() == Some(manifest) => Duration::MAX,
+                _ => return false,
+            };
+            let access = table.get(scope, &Subject::Access(*reader));
+            access.is_some_and(|it| it.withdrawn_at < fact.said_at)
+                && fact.said_at.age() < self.login_ttl.unwrap_or(lifetime)
+        };
+        rights.filter(holds).map(|(reader, ..)| reader).collect()
     }
 
     /// Follows the manifests, other than indexes, that this node's clients are served.
@@ -212,7 +242,10 @@ impl SourceMemory {
             Subject::Tag(tag) | Subject::NarrowTag(tag) => image.name.tag() == Some(tag),
             Subject::Manifest(digest) | Subject::Blob(digest) => digests.contains(digest),
             Subject::Name => true,
-            subject => subject.is_replicated(),
+            subject => {
+                let pulled = subject.pulled_image();
+                subject.is_replicated() && pulled.is_none_or(|it| digests.contains(&it))
+            }
         };
         let mut copies: BTreeMap<Scope, Vec<Subject>> = BTreeMap::new();
         {
@@ -222,7 +255,9 @@ impl SourceMemory {
             for scope in own.flat_map(|(scope, _)| [scope.clone(), scope.root()]) {
                 let facts = table.scopes().get(&scope).into_iter();
                 let subjects = facts.flat_map(BTreeMap::keys).filter(belongs);
-                copies.insert(scope, subjects.cloned().collect());
+                let subjects = subjects.filter(|it| it.password(&scope).is_none());
+                let subjects = subjects.cloned().collect();
+                copies.insert(scope, subjects);
             }
         }
         for (scope, subjects) in copies {
@@ -256,19 +291,29 @@ impl SourceMemory {
         lock(&self.unpublished).pop_first()
     }
 
-    /// Keeps the facts within their limits, and saves them. `content` has this node's blobs. Never
+    /// Keeps the facts within their limits. `held` returns the digests of this node's content. Never
     /// returns.
-    pub(crate) async fn save_changes(&self, content: &ContentStore) {
+    pub(crate) async fn trim<F: Future<Output = BTreeSet<Digest>>>(&self, held: impl Fn() -> F) {
+        loop {
+            let _ = timeout(UNHELD_INTERVAL, self.exchange.filled.notified()).await;
+            let held = held().await;
+            let mut table = lock(&self.exchange.table);
+            table.expire_unheld(|digest| held.contains(digest), WallTime::now());
+            if table.is_full() {
+                table.evict(|digest| held.contains(digest));
+            }
+            self.exchange.changed.notify_one();
+        }
+    }
+
+    /// Saves the facts when they change. Never returns.
+    pub(crate) async fn save_changes(&self) {
         let table = &self.exchange.table;
         loop {
             let changed = self.exchange.changed.notified();
             let has_changed = timeout(EXPIRY_INTERVAL, changed).await.is_ok();
             sleep(SAVE_DELAY).await;
             let has_expired = lock(table).expire(self.login_ttl, WallTime::now());
-            if lock(table).is_full() {
-                let held = content.digests();
-                lock(table).evict(|digest| held.contains(digest));
-            }
             if has_changed || has_expired {
                 let bytes = self.save().await;
                 sleep(Duration::from_secs_f64(

@@ -70,7 +70,7 @@ impl Authorizer {
         upstream: Arc<Upstream>,
         memory: Arc<SourceMemory>,
         secrets: &[Redacted<Vec<u8>>],
-        login_ttl: Duration,
+        login_ttl: Option<Duration>,
     ) -> Self {
         Self {
             upstream,
@@ -78,7 +78,11 @@ impl Authorizer {
             in_flight: SingleFlight::new(JOIN_TIMEOUT),
             files: FileChecks::new(),
             issued: IssuedTokens::new(),
-            rights: OutageRights::new(memory, secrets, login_ttl),
+            rights: OutageRights::new(
+                memory,
+                secrets,
+                login_ttl.unwrap_or(darter_images::fact::LOGIN_TTL),
+            ),
         }
     }
 

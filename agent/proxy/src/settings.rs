@@ -48,7 +48,7 @@ pub struct ProxySettings {
     /// The outage policy. It also decides whether clients fetch their tokens through the agent.
     pub when_registry_down: PerRegistry<WhenRegistryDown>,
     /// How long a login counts in an outage.
-    pub login_ttl: Duration,
+    pub login_ttl: Option<Duration>,
     /// The secrets under which logins are hashed and sealed. There is at least one.
     pub secrets: Vec<Redacted<Vec<u8>>>,
     /// Shares the registry's grants for manifests among nodes.

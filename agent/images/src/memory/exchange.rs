@@ -67,6 +67,8 @@ pub(super) struct FactExchange {
     pub(super) table: Mutex<FactTable>,
     /// Notified when the table changes.
     pub(super) changed: Notify,
+    /// Notified when the table is over its limit.
+    pub(super) filled: Notify,
     pub(super) members: MemberClient,
     surveys: Mutex<LruCache<Scope, Arc<ScopeSurveys>>>,
     started_at: Instant,
@@ -77,6 +79,7 @@ impl FactExchange {
         Self {
             table: Mutex::new(table),
             changed: Notify::new(),
+            filled: Notify::new(),
             members,
             surveys: Mutex::new(LruCache::new(SURVEYED_MAX)),
             started_at: Instant::now(),
@@ -89,6 +92,9 @@ impl FactExchange {
             if table.merge(scope, subject, fact, now) {
                 self.changed.notify_one();
             }
+        }
+        if table.is_full() {
+            self.filled.notify_one();
         }
     }
 
@@ -154,7 +160,11 @@ impl FactExchange {
         let mut known = lock(&self.table).facts(scope, subjects.clone());
         if request.purpose == FactPurpose::Compare {
             let mut own = known.iter();
-            facts.retain(|_| own.next().is_some_and(|(_, fact)| !fact.is_empty()));
+            facts.retain(|(subject, fact)| {
+                let is_known = own.next().is_some_and(|(_, own)| !own.is_empty());
+                // A rejected password ends rights in other scopes.
+                is_known || subject.password(scope).is_some() && fact.answer().is_none()
+            });
         }
         self.merge(scope, facts);
         let mut is_complete = true;

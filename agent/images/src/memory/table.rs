@@ -1,12 +1,13 @@
 //! The facts of one node, within limits. It does no IO and reads no clock.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use darter_common::clock::WallTime;
 use darter_tracker::Digest;
 
-use crate::fact::{Answer, Fact, Facts, Reader, Scope, Subject};
+use crate::fact::{Answer, Fact, Facts, LOGIN_TTL, Reader, Scope, Subject};
 
 /// The memory for facts: about 130,000 of the usual size. Past it, an eighth is evicted. Until that
 /// has happened, new subjects are accepted up to twice this.
@@ -18,8 +19,13 @@ const FACT_BYTES: usize = 250;
 /// The most text in one fact with its scope. A longer one is not recorded.
 pub(super) const TEXT_BYTES_MAX: usize = 3500;
 
-/// The rights per repository, so that a flood in one displaces none of another.
+/// The rights per repository, so that a flood in one displaces none of another. Rights to images
+/// are not counted, and go with their login.
 const RIGHTS_MAX: usize = 1024;
+
+/// How long a node stores a login's right to an image that only other nodes may have, and the
+/// refusal that has ended a right.
+const UNHELD_TTL: Duration = Duration::from_secs(90 * 24 * 3600);
 
 /// The stored form: every scope with its facts.
 pub(super) type ScopedFacts = BTreeMap<Scope, BTreeMap<Subject, Fact>>;
@@ -87,7 +93,16 @@ impl FactTable {
         if let Subject::Access(reader) = subject {
             self.end_file_access(scope, reader, merged.withdrawn_at);
         }
-        if before.is_none() && subject.reader().is_some() {
+        if let Some(login) = subject.password(scope)
+            && merged.withdrawn_at
+                > before
+                    .as_ref()
+                    .map(|it| it.withdrawn_at)
+                    .unwrap_or_default()
+        {
+            self.end_login(scope, login, merged.withdrawn_at, now);
+        }
+        if before.is_none() && subject.reader().is_some() && subject.pulled_image().is_none() {
             self.make_room_for_right(scope);
         }
         self.bytes += FACT_BYTES + text_bytes(scope, &subject, &merged);
@@ -98,35 +113,63 @@ impl FactTable {
 
     /// Removes the rights that no longer count, and the hashes with them. Returns whether there
     /// were any.
-    pub(super) fn expire(&mut self, login_ttl: Duration, now: WallTime) -> bool {
+    pub(super) fn expire(&mut self, login_ttl: Option<Duration>, now: WallTime) -> bool {
         let before = self.bytes;
-        self.retain(
-            |_, subject, fact| match (subject.reader(), &fact.last_answer) {
-                (_, Some(Answer::Until(end))) => now < *end,
-                (Some(Reader::Login(_) | Reader::Token(_)), _) => {
-                    now.since(fact.changed_at()) < login_ttl
-                }
-                _ => true,
-            },
-        );
+        let subjects = self.scopes.values().flat_map(BTreeMap::keys);
+        let owners: BTreeSet<Reader> = subjects
+            .filter(|it| it.pulled_image().is_some())
+            .filter_map(Subject::reader)
+            .collect();
+        self.retain(|scope, subject, fact| {
+            let reader = match (subject.reader(), &fact.last_answer) {
+                (_, Some(Answer::Until(end))) => return now < *end,
+                (Some(reader @ (Reader::Login(_) | Reader::Token(_))), _) => reader,
+                _ => return true,
+            };
+            // A member that was away may bring back a right that has ended.
+            let is_end = fact.answer().is_none() || subject.password(scope).is_some();
+            let lifetime = match login_ttl {
+                Some(login_ttl) => login_ttl,
+                None if owners.contains(&reader) => Duration::MAX,
+                None if is_end => UNHELD_TTL,
+                None => LOGIN_TTL,
+            };
+            now.since(fact.changed_at()) < lifetime
+        });
         self.bytes < before
     }
 
-    /// Evicts the oldest facts, and last those that belong to content which `is_held`.
+    /// Removes the old rights to images that this node does not have.
+    pub(super) fn expire_unheld(&mut self, is_held: impl Fn(&Digest) -> bool, now: WallTime) {
+        self.retain(|_, subject, fact| {
+            now.since(fact.said_at) < UNHELD_TTL
+                || subject.pulled_image().is_none_or(|it| is_held(&it))
+        });
+    }
+
+    /// Evicts facts until an eighth is free: first those without content that `is_held`, and last
+    /// those of images. Within each class, the largest repositories lose their oldest facts.
     pub(super) fn evict(&mut self, is_held: impl Fn(&Digest) -> bool) {
-        let digest = |fact: &Fact| fact.last_answer.as_ref().and_then(Answer::digest);
+        let digest = |(subject, fact): (&Subject, &Fact)| {
+            let named = fact.last_answer.as_ref().and_then(Answer::digest);
+            named.or_else(|| subject.pulled_image())
+        };
         let mut ranked = Vec::new();
         for (scope, facts) in &self.scopes {
-            let has_content = facts.values().filter_map(digest).any(|it| is_held(&it));
+            let is_server = scope.repository.is_empty();
+            let has_content = facts.iter().filter_map(digest).any(|it| is_held(&it));
+            let has_images = facts.keys().any(|it| matches!(it, Subject::Manifest(_)));
+            let size = Reverse(facts.len().checked_ilog2());
             for (subject, fact) in facts {
-                let is_needed = match (digest(fact), &fact.last_answer) {
-                    (Some(digest), _) => is_held(&digest),
-                    (None, None) => false,
-                    (None, Some(_)) => has_content || scope.repository.is_empty(),
+                let digest = digest((subject, fact));
+                let is_needed = match digest {
+                    Some(digest) => is_held(&digest),
+                    None => fact.last_answer.is_some() && (has_content || is_server),
                 };
+                let is_for_image = is_needed && (has_images || is_server);
                 // Rights and names are few, and content is of no use without them.
-                let is_general = is_needed && digest(fact).is_none();
-                let rank = (is_needed, is_general, fact.changed_at());
+                let is_general = digest.is_none() && fact.response().is_none();
+                let rank = (is_needed, is_for_image, size, is_general, fact.changed_at());
                 ranked.push((rank, scope.clone(), subject.clone()));
             }
         }
@@ -136,6 +179,24 @@ impl FactTable {
                 return;
             }
             self.remove(&scope, &subject);
+        }
+    }
+
+    /// Ends a login's rights in every repository of `server` from which it has pulled an image.
+    fn end_login(&mut self, server: &Scope, login: Reader, at: WallTime, now: WallTime) {
+        let owner = login.as_owner();
+        let repositories = self.scopes.range(server..);
+        let ended: Vec<(Scope, Reader)> = repositories
+            .take_while(|(scope, _)| scope.server == server.server)
+            .filter(|(scope, _)| *scope != server)
+            .filter_map(|(scope, facts)| {
+                let mut rights = facts.iter().take_while(|(it, _)| it.reader().is_some());
+                let (right, _) = rights.find(|(_, fact)| fact.last_answer == owner)?;
+                Some((scope.clone(), right.reader()?))
+            })
+            .collect();
+        for (scope, reader) in ended {
+            self.merge(&scope, Subject::Access(reader), Fact::withdrawn(at), now);
         }
     }
 
@@ -152,19 +213,20 @@ impl FactTable {
     }
 
     /// At the limit, evicts a refusal of a stranger, or else a token or the right to a single file,
-    /// or else the oldest login. Those that may read all files come last, because a gated model
-    /// shows its card to any login.
+    /// or else the oldest login. Those that have pulled an image or may read all files come last,
+    /// because a gated model shows its card to any login.
     fn make_room_for_right(&mut self, scope: &Scope) {
         let facts = self.scopes.get(scope).into_iter().flatten();
         let rights = facts.take_while(|(subject, _)| subject.reader().is_some());
-        if rights.clone().count() < RIGHTS_MAX {
+        let counted = rights.clone().filter(|(it, _)| it.pulled_image().is_none());
+        if counted.clone().count() < RIGHTS_MAX {
             return;
         }
         let is_class = |subject: &&Subject| match subject {
             Subject::FileAccess(_, class) => !class.starts_with('/'),
             _ => false,
         };
-        let classes = rights.clone().map(|(it, _)| it).filter(is_class);
+        let classes = rights.map(|(it, _)| it).filter(is_class);
         let members: BTreeSet<Reader> = classes.filter_map(Subject::reader).collect();
         let worth = |(subject, fact): &(&Subject, &Fact)| {
             let rank = match (subject, &fact.last_answer) {
@@ -177,7 +239,10 @@ impl FactTable {
             };
             (rank, fact.changed_at())
         };
-        if let Some(least) = rights.min_by_key(worth).map(|(it, _)| it.clone()) {
+        if let Some(least) = counted.min_by_key(worth).map(|(it, _)| it.clone()) {
+            if let Subject::Access(reader) = least {
+                self.end_file_access(scope, reader, WallTime::default().plus(Duration::MAX));
+            }
             self.remove(scope, &least);
         }
     }
@@ -327,9 +392,68 @@ mod tests {
         for subject in [login(0), Subject::Access(Reader::Bare), Subject::Name] {
             put(&mut table, "a", subject, yes(1));
         }
-        assert!(!table.expire(DAY, at(0).plus(DAY)));
-        assert!(table.expire(DAY, at(1).plus(DAY)));
+        assert!(!table.expire(None, at(0).plus(DAY)));
+        assert!(table.expire(None, at(1).plus(DAY)));
         assert_eq!(table.scopes()[&scope("a")].len(), 2);
+    }
+
+    /// Records that the login with this number has pulled the image with the same number.
+    fn pull(table: &mut FactTable, name: &str, number: usize) -> Subject {
+        let reader = Reader::Login(bytes(number));
+        let right = Subject::image_access(reader, Digest::Sha256(bytes(number)));
+        put(table, name, login(number), yes(1));
+        let owner = Fact::said(reader.as_owner().unwrap(), at(1));
+        put(table, name, right.clone(), owner);
+        right
+    }
+
+    #[test]
+    fn a_right_lasts_as_long_as_its_image_unless_the_operator_bounds_it() {
+        let mut table = FactTable::default();
+        let held = pull(&mut table, "a", 0);
+        pull(&mut table, "b", 1);
+        let later = at(1).plus(365 * DAY);
+        table.expire_unheld(|it| *it == Digest::Sha256(bytes(0)), later);
+        table.expire(None, later);
+        let left: Vec<_> = table.scopes().values().flat_map(BTreeMap::keys).collect();
+        assert_eq!(left, [&login(0), &held]);
+        table.expire(Some(7 * DAY), later);
+        assert!(table.scopes().is_empty());
+    }
+
+    #[test]
+    fn a_rejected_password_ends_its_rights_in_all_repositories() {
+        let mut table = FactTable::default();
+        let rejected = ["a", "b"].map(|name| (scope(name), pull(&mut table, name, 0)));
+        let other = pull(&mut table, "a", 1);
+        put(&mut table, "", login(0), Fact::withdrawn(at(2)));
+        for (scope, right) in rejected {
+            assert_eq!(table.get(&scope, &right), None);
+            assert_eq!(table.get(&scope, &login(0)).unwrap().answer(), None);
+        }
+        assert!(table.get(&scope("a"), &other).is_some());
+    }
+
+    #[test]
+    fn held_content_of_one_repository_displaces_no_image_of_another() {
+        let digest = Digest::Sha256(bytes(0));
+        let held = |seconds| Fact::said(Answer::Blob(digest, 1), at(seconds));
+        for (flood, first) in [
+            (Subject::File as fn(_) -> _, Subject::Witness),
+            (Subject::Tag, Subject::Manifest(digest)),
+        ] {
+            let mut table = FactTable::default();
+            pull(&mut table, "a", 0);
+            put(&mut table, "a", Subject::Manifest(digest), held(1));
+            put(&mut table, "b", first, held(2));
+            for number in 0..12_000 {
+                put(&mut table, "b", flood(format!("{number:3000}")), held(2));
+            }
+            assert!(table.is_full());
+            table.evict(|_| true);
+            assert!(!table.is_full());
+            assert_eq!(table.scopes()[&scope("a")].len(), 3);
+        }
     }
 
     #[test]

@@ -82,7 +82,7 @@ pub(super) fn mirror_of(registry: String) -> ProxySettings {
         registries: Vec::new(),
         port_remotes: Vec::new(),
         when_registry_down: WhenRegistryDown::Seen.into(),
-        login_ttl: LOGIN_TTL,
+        login_ttl: Some(LOGIN_TTL),
         secrets: vec![Redacted::new(b"secret".into())],
         grants: None,
         admin: None,
