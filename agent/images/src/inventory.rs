@@ -17,8 +17,10 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::containerd::{self, RuntimeImage};
 use crate::content::ContentStore;
 use crate::image::{Image, ImageName, ImagePart, ImageSummary, Platforms};
+use crate::listed;
 use crate::memory::SourceMemory;
 use crate::naming::{ImageRecord, NamingTimes};
+use crate::unseen::UnseenNames;
 
 /// The minimum interval between queries to containerd. Its last response is used in between, and
 /// for ten times as long as a slow one took.
@@ -54,6 +56,9 @@ pub(crate) struct Inventory {
     pub(crate) content: ContentStore,
     socket: Option<PathBuf>,
     runtime: tokio::sync::Mutex<RuntimeListing>,
+    /// containerd's images at the pod's start, if there is no socket.
+    listed: Vec<ImageRecord>,
+    pub(crate) unseen: UnseenNames,
     problem: Mutex<Option<String>>,
     pub(crate) memory: Arc<SourceMemory>,
     kept: Mutex<Vec<Image>>,
@@ -69,6 +74,11 @@ impl Inventory {
         let times = NamingTimes::read(cache.to_owned());
         Self {
             content,
+            listed: match socket {
+                Some(_) => Vec::new(),
+                None => listed::read(cache),
+            },
+            unseen: UnseenNames::read(cache.to_owned()),
             socket,
             runtime: tokio::sync::Mutex::new(RuntimeListing {
                 due_at: Instant::now(),
@@ -131,7 +141,7 @@ impl Inventory {
 
     pub(crate) async fn list(&self) -> Vec<(ImageSummary, Platforms)> {
         let (kept, mut listed) = (lock(&self.kept).clone(), Vec::new());
-        for image in self.distinct_images(|_| true).await {
+        for image in self.shown_images().await {
             let Some(root) = image.root() else { continue };
             let is_same = |it: &&Image| it.name == image.name && it.root() == Some(root);
             let kept = kept.iter().find(is_same);
@@ -151,20 +161,36 @@ impl Inventory {
         listed
     }
 
-    /// Returns the wanted images as a user would count them, latest first. Duplicate names are
-    /// removed, as are digests that are part of another image.
+    /// Returns the images for an operator, who also sees those that no registry has confirmed.
+    pub(crate) async fn shown_images(&self) -> Vec<Image> {
+        let mut images = self.images(|_| true, |_| true).await;
+        images.extend(self.complete(self.listed.clone()).await);
+        distinct(images)
+    }
+
+    /// Returns the wanted images as a user would count them, latest first.
     pub(crate) async fn distinct_images(&self, in_repository: impl Fn(&str) -> bool) -> Vec<Image> {
-        let mut images = self.images(in_repository, |_| true).await;
-        let mut taken = BTreeSet::new();
-        for image in &images {
-            let manifests = image.parts.iter().filter(|part| part.manifest.is_some());
-            taken.extend(
-                manifests
-                    .map(|part| image.name.with_digest(part.digest))
-                    .filter(|name| *name != image.name),
-            );
+        distinct(self.images(in_repository, |_| true).await)
+    }
+
+    /// Returns containerd's wanted images, latest first.
+    pub(crate) async fn in_runtime(&self, wanted: impl Fn(&ImageName) -> bool) -> Vec<Image> {
+        let mut records = self.runtime_records(&wanted).await;
+        records.extend(self.listed.iter().filter(|it| wanted(&it.name)).cloned());
+        self.complete(listed::latest(records)).await
+    }
+
+    /// Returns those of containerd's images whose blobs are here.
+    async fn complete(&self, records: Vec<ImageRecord>) -> Vec<Image> {
+        let mut images = Vec::new();
+        for record in records {
+            let parts = self.content.parts(record.root, |_| true).await;
+            images.extend(parts.map(|parts| Image {
+                name: record.name,
+                named_at: record.named_at,
+                parts,
+            }));
         }
-        images.retain(|image| taken.insert(image.name.clone()));
         images
     }
 
@@ -190,6 +216,10 @@ impl Inventory {
                 named_at,
                 root,
             } = record;
+            let named_at = match self.unseen.named_at(&name, root.digest) {
+                Some(by_runtime) if !in_runtime => by_runtime,
+                _ => named_at,
+            };
             // A registry checks the layers only of a manifest that it takes for an image.
             let is_served = |part: ImagePart| {
                 let served = served.get(&name.with_digest(part.digest));
@@ -271,6 +301,21 @@ impl Inventory {
             tracing::warn!("{problem}");
         }
     }
+}
+
+/// Removes repeated names, and digests that are part of another image.
+fn distinct(mut images: Vec<Image>) -> Vec<Image> {
+    let mut taken = BTreeSet::new();
+    for image in &images {
+        let manifests = image.parts.iter().filter(|part| part.manifest.is_some());
+        taken.extend(
+            manifests
+                .map(|part| image.name.with_digest(part.digest))
+                .filter(|name| *name != image.name),
+        );
+    }
+    images.retain(|image| taken.insert(image.name.clone()));
+    images
 }
 
 #[cfg(test)]

@@ -13,10 +13,14 @@
 //! 4. `search` finds an image on other nodes, with the requests in `members`.
 //! 5. `keep` stores an image on a number of nodes.
 //! 6. `unpack` writes the layers of a `plan` into containerd's snapshots.
+//! 7. [`confirm`] asks registries for the images that containerd has [`listed`], and `unseen`
+//!    remembers that.
 //!
 //! The `exchange` crate transfers blobs, and `proxy::registry::shared` serves clients.
 
+pub mod confirm;
 pub mod fact;
+pub mod listed;
 pub mod manifest;
 
 mod containerd;
@@ -31,6 +35,7 @@ mod plan;
 mod saved;
 mod search;
 mod unpack;
+mod unseen;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -128,6 +133,15 @@ impl Images {
     #[must_use]
     pub fn memory(&self) -> &Arc<SourceMemory> {
         &self.inventory.memory
+    }
+
+    /// Returns what confirms containerd's images.
+    #[must_use]
+    pub fn confirmer(&self) -> confirm::Confirmer {
+        confirm::Confirmer {
+            inventory: self.inventory.clone(),
+            members: self.members.clone(),
+        }
     }
 
     /// Returns the tasks and lengths of the manifests of one of this node's images.
@@ -248,6 +262,7 @@ impl Images {
     /// Saves the memory for the next start.
     pub async fn close(&self) {
         self.memory().save().await;
+        self.inventory.unseen.save().await;
     }
 
     /// Handles a request from another member.

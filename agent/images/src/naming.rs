@@ -10,6 +10,7 @@ use std::time::SystemTime;
 
 use darter_store::SavedFile;
 use darter_tracker::Digest;
+use serde::{Deserialize, Serialize};
 
 use crate::containerd::RuntimeImage;
 use crate::image::{ImageName, ImagePart};
@@ -21,7 +22,7 @@ const FILE: SavedFile = SavedFile {
 };
 
 /// An image name and its manifest.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ImageRecord {
     pub(crate) name: ImageName,
     pub(crate) named_at: SystemTime,

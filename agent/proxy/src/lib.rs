@@ -24,6 +24,7 @@ mod background;
 mod body;
 mod browsers;
 mod buffers;
+mod confirm;
 mod documents;
 mod endpoint;
 mod file;

@@ -160,6 +160,9 @@ impl Pipeline {
             let registry = RegistryRequest::new(&self.services, &self.registries, &wanted, path);
             Box::pin(registry.name_own_realm(failure)).await;
         }
+        if entrance.is_confirmation {
+            return Ok((wanted, outcome));
+        }
         let subject = wanted.subject(self.services.blobs.names());
         outcome = respond::record(&wanted, &subject, outcome, metrics);
         if let Some(call) = call {

@@ -11,6 +11,7 @@ pub(crate) mod grants;
 mod lookup;
 mod manifest;
 mod outage;
+mod platforms;
 pub(crate) mod read;
 mod referrers;
 pub(crate) mod shared;
@@ -209,6 +210,7 @@ async fn manifest(request: &RegistryRequest<'_>) -> Outcome {
     if let Some(meaning) = served.meaning.filter(|it| is_requested(it.digest)) {
         request.record_name(meaning.digest);
         request.record_repository();
+        Box::pin(platforms::confirm(request, meaning)).await;
     }
     Ok(served.reply)
 }

@@ -148,6 +148,12 @@ pub(super) async fn start(
     );
     running.serve_peers(handle.peers, admin);
     running.start_maintenance(config, readiness);
+    if config.cache.runtime_blobs.is_some() {
+        let confirmer = running.images.confirmer();
+        running
+            .tasks
+            .spawn(async move { confirmer.run(&*proxy).await });
+    }
     tracing::info!(
         name = config.node.name, node = %node.id(), cluster = config.node.cluster,
         proxy = %config.proxy.listen, peers = running.peers.is_some(),

@@ -1,6 +1,8 @@
 //! Logins during an outage: on any node, after restarts, and only for those whom the registry has
 //! let in.
 
+mod before;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 

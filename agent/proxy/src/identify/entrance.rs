@@ -62,6 +62,8 @@ pub(crate) struct Entrance {
     pub(crate) address: Option<SocketAddr>,
     /// Whether the client is this agent's preheat.
     pub(crate) is_preheat: bool,
+    /// Whether the agent confirms one of containerd's images. Its status leaves that out.
+    pub(crate) is_confirmation: bool,
     /// The registry that this listener mirrors, unless that is the default one.
     pub(crate) remote: Option<Server>,
     /// Whether the listener serves only models and packages.

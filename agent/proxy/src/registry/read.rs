@@ -17,6 +17,7 @@ use darter_upstream::BlobOrigin;
 
 use super::challenges::Challenges;
 use super::grants::GrantSharing;
+use super::platforms::PlatformChecks;
 use super::tags::{ResolvedTag, TagQuery, TagResolver};
 use crate::adapter::{Services, claimed_task};
 use crate::authorize::headers::accepts_index_for;
@@ -41,6 +42,7 @@ const LATE_TOKENS_MAX: usize = 64;
 /// This process's memory of registries. The facts that outlast it are in `SourceMemory`.
 pub(crate) struct RegistryMemory {
     pub(crate) tags: TagResolver,
+    pub(super) platforms: PlatformChecks,
     pub(crate) grants: Option<GrantSharing>,
     pub(crate) challenges: Challenges,
     pub(crate) images: Option<Arc<Images>>,
@@ -55,6 +57,7 @@ impl RegistryMemory {
     pub(crate) fn new(grants: Option<GrantSharing>) -> Self {
         Self {
             tags: TagResolver::new(),
+            platforms: PlatformChecks::new(),
             grants,
             challenges: Challenges::new(),
             images: None,

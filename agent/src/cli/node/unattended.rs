@@ -1,9 +1,11 @@
 //! Configures a node from an init container: as much as possible, and with a verdict on the rest.
 
 use std::fs;
+use std::io;
 use std::path::Path;
 
 use darter_config::Config;
+use darter_images::{ImageName, listed};
 
 use super::args::{NodeConfigureArgs, RuntimeKind};
 use super::problem::{self, Problem};
@@ -96,6 +98,11 @@ async fn write(
     };
     let done = record.write(&setup.root, args.runtime, &plan.files)?;
     let mut lines = plan.notes;
+    if let Err(error) = list_images(&setup).await {
+        lines.push(format!(
+            "an outage may not cover the images that containerd already has: {error}"
+        ));
+    }
     // A problem already says what remains to be done.
     let next_steps = match plan.problems.is_empty() && args.runtime != RuntimeKind::Crio {
         true => plan.next_steps,
@@ -104,6 +111,21 @@ async fn write(
     lines.extend(outcome(&setup.root, args.runtime, &done, next_steps)?);
     problems.extend(plan.problems);
     Ok(lines)
+}
+
+/// Leaves the agent a list of containerd's images, of the registries that use the agent.
+async fn list_images(setup: &RuntimeSetup<'_>) -> io::Result<()> {
+    // Only a running containerd has told its version.
+    if setup.version.is_none() {
+        return Ok(());
+    }
+    let (socket, _) = containerd::service(&setup.root, setup.args.containerd);
+    let uses_agent = |name: &ImageName| {
+        setup.covers_all || name.registry().parse().is_ok_and(|it| setup.is_named(&it))
+    };
+    let text = listed::query(&setup.root.at(Path::new(socket)), uses_agent).await?;
+    let path = setup.config.cache.dir.join(listed::FILE_NAME);
+    file::write(&path, &text, file::PUBLIC_MODE, true)
 }
 
 /// Plans the files for all registries, or else for those that can be configured.

@@ -1,0 +1,60 @@
+//! The list of containerd's images that an init container leaves for an agent without the socket.
+//!
+//! The list ages, so no client is served by it. It only says what to show and what to confirm.
+
+use std::cmp::Reverse;
+use std::fs::File;
+use std::io::{self, BufReader, Read as _};
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use crate::containerd;
+use crate::image::ImageName;
+use crate::naming::ImageRecord;
+
+/// The list's name in the cache directory.
+pub const FILE_NAME: &str = "runtime-images.json";
+
+/// The names that are listed and confirmed. Older ones are left out.
+const NAMES_MAX: usize = 4096;
+
+/// A longer file is ignored.
+const FILE_BYTES_MAX: u64 = 8 << 20;
+
+/// How long the agent's start waits for containerd.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Asks containerd for its images, and returns the file's text with the wanted ones.
+///
+/// # Errors
+/// If containerd does not answer.
+pub async fn query(socket: &Path, is_wanted: impl Fn(&ImageName) -> bool) -> io::Result<String> {
+    let images = timeout(TIMEOUT, containerd::images(socket)).await??;
+    let wanted = images.into_iter().filter(|it| is_wanted(&it.name));
+    let records = wanted.map(|image| ImageRecord {
+        name: image.name,
+        named_at: image.updated_at,
+        root: image.root,
+    });
+    Ok(serde_json::to_string(&latest(records.collect()))?)
+}
+
+/// Reads the list in the cache directory. Blocking.
+pub(crate) fn read(directory: &Path) -> Vec<ImageRecord> {
+    let Ok(file) = File::open(directory.join(FILE_NAME)) else {
+        return Vec::new();
+    };
+    serde_json::from_reader(BufReader::new(file.take(FILE_BYTES_MAX)))
+        .inspect_err(|error| tracing::warn!(%error, "{FILE_NAME} in the cache is ignored"))
+        .map(latest)
+        .unwrap_or_default()
+}
+
+/// Returns up to [`NAMES_MAX`] records, latest first.
+pub(crate) fn latest(mut records: Vec<ImageRecord>) -> Vec<ImageRecord> {
+    records.sort_by_key(|it| Reverse(it.named_at));
+    records.truncate(NAMES_MAX);
+    records
+}

@@ -1,0 +1,106 @@
+//! The names in containerd whose pull the agent has not seen, and when it has asked for each.
+//!
+//! They are saved, so that a restart repeats no refused request. They also keep containerd's dates:
+//! a confirmation is no pull, and must not displace the latest images that a rule keeps.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::SystemTime;
+
+use darter_common::clock::WallTime;
+use darter_common::lock::lock;
+use darter_store::SavedFile;
+use darter_tracker::Digest;
+use serde::{Deserialize, Serialize};
+
+use crate::image::{Image, ImageName};
+use crate::saved;
+
+const FILE: SavedFile = SavedFile {
+    name: "unseen",
+    version: 1,
+};
+
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+struct UnseenName {
+    target: Digest,
+    named_at: SystemTime,
+    asked_at: WallTime,
+}
+
+/// Holds only names that containerd still has.
+pub(crate) struct UnseenNames {
+    directory: PathBuf,
+    names: Mutex<BTreeMap<ImageName, UnseenName>>,
+    has_changed: AtomicBool,
+}
+
+impl UnseenNames {
+    pub(crate) fn read(directory: PathBuf) -> Self {
+        Self {
+            names: Mutex::new(saved::read(FILE, &directory)),
+            directory,
+            has_changed: AtomicBool::new(false),
+        }
+    }
+
+    /// Takes containerd's images, latest first, and the names that registries have served.
+    pub(crate) fn update(&self, images: &[Image], known: &BTreeSet<ImageName>) {
+        let mut names = lock(&self.names);
+        let before = std::mem::take(&mut *names);
+        for image in images {
+            for (name, target) in targets(image) {
+                let asked_at = match before.get(&name) {
+                    Some(it) if it.target == target => it.asked_at,
+                    _ if known.contains(&name) => continue,
+                    _ => WallTime::default(),
+                };
+                names.entry(name).or_insert(UnseenName {
+                    target,
+                    named_at: image.named_at,
+                    asked_at,
+                });
+            }
+        }
+        self.has_changed
+            .fetch_or(*names != before, Ordering::Relaxed);
+    }
+
+    /// Returns when containerd gave such a name this target.
+    pub(crate) fn named_at(&self, name: &ImageName, target: Digest) -> Option<SystemTime> {
+        let unseen = *lock(&self.names).get(name)?;
+        (unseen.target == target).then_some(unseen.named_at)
+    }
+
+    pub(crate) fn asked_at(&self, name: &ImageName) -> WallTime {
+        let asked_at = lock(&self.names).get(name).map(|it| it.asked_at);
+        asked_at.unwrap_or_default()
+    }
+
+    pub(crate) fn set_asked(&self, name: &ImageName, at: WallTime) {
+        if let Some(unseen) = lock(&self.names).get_mut(name) {
+            unseen.asked_at = at;
+            self.has_changed.store(true, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) async fn save(&self) {
+        if !self.has_changed.swap(false, Ordering::Relaxed) {
+            return;
+        }
+        let names = lock(&self.names).clone();
+        if let Err(error) = saved::write(FILE, &self.directory, &names).await {
+            tracing::warn!(%error, "containerd's images will be confirmed again after a restart");
+        }
+    }
+}
+
+/// Returns an image's own name and those of its manifests, each with its target.
+pub(crate) fn targets(image: &Image) -> Vec<(ImageName, Digest)> {
+    let own = image.root().map(|root| (image.name.clone(), root.digest));
+    let manifests = image.parts.iter().filter(|it| it.manifest.is_some());
+    let manifests = manifests.map(|it| (image.name.with_digest(it.digest), it.digest));
+    own.into_iter().chain(manifests).collect()
+}

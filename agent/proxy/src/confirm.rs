@@ -1,0 +1,90 @@
+//! Sends the requests that confirm containerd's images. They enter the pipeline as containerd's own
+//! do, so their answers are recorded where its next pull looks for them.
+
+use std::time::Duration;
+
+use darter_common::image::accept;
+use darter_config::WhenRegistryDown;
+use darter_images::ImageName;
+use darter_images::confirm::{HeadResult, Registries};
+use darter_swarm::source::Trouble;
+use darter_upstream::{delegate, token};
+use http::Request;
+use http::header::{ACCEPT, CACHE_CONTROL, USER_AGENT, WWW_AUTHENTICATE};
+use http::request::Parts;
+use tokio::time::timeout;
+
+use crate::identify::entrance::Entrance;
+use crate::links::NAMESPACE;
+use crate::listener::Proxy;
+use crate::outcome::{Failure, Outcome};
+use crate::pipeline::Pipeline;
+use crate::wanted::FileHints;
+
+/// A registry that takes longer has failed. containerd waits as long.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Registries for Proxy {
+    /// Any server can claim a digest, so only a named registry opens containerd's blobs.
+    fn may_cover(&self, name: &ImageName) -> bool {
+        let identifier = &self.pipeline.identifier;
+        let identify = |head| identifier.identify(head, None, FileHints::default(), &entrance());
+        let Some(Ok((wanted, _))) = request(name).map(identify) else {
+            return false;
+        };
+        wanted.is_trusted
+            && wanted.bypass.is_none()
+            && wanted.outage_policy != WhenRegistryDown::Deny
+    }
+
+    async fn head(&self, name: &ImageName) -> HeadResult {
+        let Some(head) = request(name) else {
+            return HeadResult::Answered;
+        };
+        match timeout(TIMEOUT, Box::pin(send(&self.pipeline, head))).await {
+            Ok(Ok(_)) => HeadResult::Answered,
+            Ok(Err(failure)) if failure.challenge().is_some() => HeadResult::Private,
+            Ok(Err(failure)) => match failure.trouble() {
+                Some(Trouble::Refused | Trouble::Unsuited) => HeadResult::Answered,
+                Some(Trouble::Limited(it) | Trouble::Overloaded(it)) => HeadResult::Failed(it),
+                _ => HeadResult::Failed(Duration::ZERO),
+            },
+            Err(_) => HeadResult::Failed(Duration::ZERO),
+        }
+    }
+}
+
+/// Sends a request without credentials, and after a challenge with the token that anybody gets.
+async fn send(pipeline: &Pipeline, mut head: Parts) -> Outcome {
+    let outcome = pipeline.run(head.clone(), None, &entrance()).await?.1;
+    if !outcome.as_ref().is_err_and(asks_for_token) {
+        return outcome;
+    }
+    delegate(&mut head.headers);
+    pipeline.run(head, None, &entrance()).await?.1
+}
+
+fn asks_for_token(failure: &Failure) -> bool {
+    let challenges = failure.challenge().into_iter();
+    challenges
+        .flat_map(|it| it.headers().get_all(WWW_AUTHENTICATE))
+        .any(|it| it.to_str().ok().and_then(token::server).is_some())
+}
+
+fn request(name: &ImageName) -> Option<Parts> {
+    let digest = name.digest().map(|it| it.to_string());
+    let reference = name.tag().or(digest.as_deref())?;
+    let path = format!("/v2/{}/manifests/{reference}", name.path());
+    let request = Request::head(format!("{path}?{NAMESPACE}{}", name.registry()))
+        .header(ACCEPT, accept())
+        .header(CACHE_CONTROL, "no-cache")
+        .header(USER_AGENT, concat!("darter/", env!("CARGO_PKG_VERSION")));
+    Some(request.body(()).ok()?.into_parts().0)
+}
+
+fn entrance() -> Entrance {
+    Entrance {
+        is_confirmation: true,
+        ..Entrance::default()
+    }
+}
