@@ -3,9 +3,11 @@
 //! fact.
 
 use std::io::Read as _;
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use darter_common::hash::sha256;
+use darter_exchange::pull::BlobStream;
 use darter_images::fact::SavedResponse;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::is_encoded;
@@ -18,10 +20,14 @@ use crate::adapter::{Services, claimed_task};
 use crate::authorize::Repository;
 use crate::body::{self, AnswerBody};
 use crate::buffers::{ALLOWANCE_BYTES, BufferBudget, BufferReservation};
+use crate::provider::BlobProvider;
 use crate::wanted::list;
 
 /// The longest document: the listing of a repository with about 100,000 files.
 pub(crate) const DOCUMENT_BYTES_MAX: usize = 8 << 20;
+
+/// A copy takes its memory from the budget in steps of this size.
+const STEP_BYTES: usize = 4 * ALLOWANCE_BYTES;
 
 /// Domain separator for these task names.
 const CONTEXT: &str = "darter: a document of a repository";
@@ -76,35 +82,30 @@ pub(crate) fn headers(saved: &SavedResponse) -> HeaderMap {
 }
 
 /// Passes a response on, and saves its body once that is complete. `record` then gets its
-/// description and its body, or `None` if it is too long or unreadable.
+/// description and its body, or only the start of a body that cannot be held.
 pub(crate) fn saving(
     services: &Services,
     repository: &Repository,
     response: Response<AnswerBody>,
-    record: impl FnOnce(Option<(SavedResponse, &[u8])>) + Send + 'static,
+    record: impl FnOnce(Result<(SavedResponse, &[u8]), &[u8]>) + Send + 'static,
 ) -> Response<AnswerBody> {
     let (head, source) = response.into_parts();
     let (blobs, repository) = (services.blobs.clone(), repository.clone());
-    let (status, headers) = (head.status, head.headers.clone());
-    let finish = move |bytes: Option<Bytes>| {
-        let Some(bytes) = bytes.and_then(|it| decoded(it, &headers)) else {
-            return record(None);
-        };
-        let digest = sha256(&bytes);
-        if let Some(task) = task(&repository, digest)
-            && !bytes.is_empty()
-        {
-            blobs.keep(task, bytes.clone());
+    let headers = head.headers.clone();
+    let finish = move |bytes, is_whole| match decoded(bytes, &headers) {
+        Ok(bytes) if is_whole => {
+            let saved = keep(&blobs, &repository, &headers, bytes.clone());
+            record(Ok((saved, &bytes)));
         }
-        let saved = describe(status, &headers, bytes.len() as u64, Some(digest));
-        record(Some((saved, &bytes)));
+        Ok(start) | Err(start) => record(Err(&start)),
     };
     let (chunks, length) = body::into_chunks(source);
     let copy = BodyCopy {
-        bytes: Some(BytesMut::new()),
+        bytes: BytesMut::new(),
+        is_whole: true,
         missing: length,
         budget: services.forwarder.buffers.clone(),
-        reservation: None,
+        reservations: Vec::new(),
         finish: Some(finish),
     };
     let chunks = stream::unfold((chunks, copy), async |(mut chunks, mut copy)| {
@@ -119,46 +120,70 @@ pub(crate) fn saving(
     Response::from_parts(head, body::streamed(chunks, length))
 }
 
+/// Stores the body of a 200, and returns its description.
+pub(crate) fn keep(
+    blobs: &Arc<dyn BlobProvider>,
+    repository: &Repository,
+    headers: &HeaderMap,
+    body: Bytes,
+) -> SavedResponse {
+    let digest = sha256(&body);
+    let saved = describe(StatusCode::OK, headers, body.len() as u64, Some(digest));
+    if let Some(task) = task(repository, digest).filter(|_| !body.is_empty()) {
+        blobs.clone().keep(task, body);
+    }
+    saved
+}
+
+/// Opens the body of a saved response in the cluster, and waits for its first bytes.
+pub(crate) async fn open(
+    blobs: &Arc<dyn BlobProvider>,
+    repository: &Repository,
+    saved: &SavedResponse,
+) -> Option<BlobStream> {
+    let length = Some(saved.length).filter(|it| *it <= DOCUMENT_BYTES_MAX as u64)?;
+    if length == 0 {
+        return Some(Box::pin(stream::empty()));
+    }
+    let task = task(repository, saved.digest?)?;
+    let mut chunks = blobs.clone().open_from_peers(task, length).await.ok()?;
+    let first = chunks.next().await?.ok()?;
+    Some(Box::pin(stream::iter([Ok(first)]).chain(chunks)))
+}
+
 /// Reads the body of a saved response from the cluster.
 pub(crate) async fn read(
     services: &Services,
     repository: &Repository,
     saved: &SavedResponse,
 ) -> Option<Bytes> {
-    let length = usize::try_from(saved.length).ok();
-    let length = length.filter(|it| *it <= DOCUMENT_BYTES_MAX)?;
-    if length == 0 {
-        return Some(Bytes::new());
-    }
-    let (task, blobs) = (task(repository, saved.digest?)?, services.blobs.clone());
-    let reservation = services.forwarder.buffers.reserve(length)?;
-    let chunks = blobs.open_from_peers(task, saved.length).await.ok()?;
+    let chunks = open(&services.blobs, repository, saved).await?;
+    let reservation = services.forwarder.buffers.reserve(saved.length as usize)?;
     let chunks: Vec<Bytes> = chunks.try_collect().await.ok()?;
     Some(reservation.hold(chunks.concat().into()))
 }
 
 /// A copy of a body that is passing.
 struct BodyCopy<F> {
-    /// `None` once it has grown too long.
-    bytes: Option<BytesMut>,
+    bytes: BytesMut,
+    /// Whether there was room for all bytes so far. If not, only the first ones stay.
+    is_whole: bool,
     /// The bytes that are still to come. Nobody asks for more after the last of them.
     missing: Option<u64>,
     budget: BufferBudget,
-    reservation: Option<BufferReservation>,
+    reservations: Vec<BufferReservation>,
     finish: Option<F>,
 }
 
-impl<F: FnOnce(Option<Bytes>)> BodyCopy<F> {
+impl<F: FnOnce(Bytes, bool)> BodyCopy<F> {
     fn push(&mut self, chunk: &[u8]) {
-        let length = self.bytes.as_ref().map_or(0, |it| it.len() + chunk.len());
-        if length > ALLOWANCE_BYTES && self.reservation.is_none() {
-            self.reservation = self.budget.reserve(DOCUMENT_BYTES_MAX);
-        }
-        if length > DOCUMENT_BYTES_MAX || length > ALLOWANCE_BYTES && self.reservation.is_none() {
-            (self.bytes, self.reservation) = (None, None);
-        }
-        if let Some(bytes) = &mut self.bytes {
-            bytes.extend_from_slice(chunk);
+        if self.is_whole {
+            self.bytes.extend_from_slice(chunk);
+            if self.reserve().is_none() {
+                self.bytes = self.bytes[..ALLOWANCE_BYTES].into();
+                self.is_whole = false;
+                self.reservations.clear();
+            }
         }
         self.missing = self.missing.map(|it| it.saturating_sub(chunk.len() as u64));
         if self.missing == Some(0) {
@@ -166,21 +191,32 @@ impl<F: FnOnce(Option<Bytes>)> BodyCopy<F> {
         }
     }
 
+    fn reserve(&mut self) -> Option<()> {
+        while self.bytes.len() > ALLOWANCE_BYTES + self.reservations.len() * STEP_BYTES {
+            self.reservations.push(self.budget.reserve(STEP_BYTES)?);
+        }
+        (self.bytes.len() <= DOCUMENT_BYTES_MAX).then_some(())
+    }
+
     fn end(&mut self) {
         if let Some(finish) = self.finish.take_if(|_| self.missing.unwrap_or(0) == 0) {
-            finish(self.bytes.take().map(BytesMut::freeze));
+            finish(std::mem::take(&mut self.bytes).freeze(), self.is_whole);
+            self.reservations.clear();
         }
     }
 }
 
-fn decoded(bytes: Bytes, headers: &HeaderMap) -> Option<Bytes> {
+/// Decompresses a body. The error has as much of its start as is readable.
+fn decoded(bytes: Bytes, headers: &HeaderMap) -> Result<Bytes, Bytes> {
     if !list(headers, &CONTENT_ENCODING).eq(["gzip"]) {
-        return (!is_encoded(headers)).then_some(bytes);
+        return (!is_encoded(headers)).then_some(bytes).ok_or(Bytes::new());
     }
     let (mut decoder, mut plain) = (MultiGzDecoder::new(&bytes[..]), Vec::new());
     let limit = DOCUMENT_BYTES_MAX as u64 + 1;
-    decoder.by_ref().take(limit).read_to_end(&mut plain).ok()?;
-    (plain.len() <= DOCUMENT_BYTES_MAX).then(|| plain.into())
+    match decoder.by_ref().take(limit).read_to_end(&mut plain) {
+        Ok(..=DOCUMENT_BYTES_MAX) => Ok(plain.into()),
+        _ => Err(plain.into()),
+    }
 }
 
 fn task(repository: &Repository, digest: Digest) -> Option<TaskId> {

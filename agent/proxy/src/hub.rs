@@ -9,12 +9,16 @@
 mod grants;
 mod listing;
 mod metadata;
+mod offer;
 mod outage;
 pub(crate) mod paths;
 mod pin;
 mod place;
+mod prepare;
 mod redirect;
+mod refs;
 mod silence;
+mod tree;
 
 use std::future::pending;
 use std::sync::Arc;
@@ -22,12 +26,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use darter_common::clock::WallTime;
 use darter_common::metrics::MissReason;
+use darter_config::WhenRegistryDown;
 use darter_exchange::pull::PullError;
 use darter_tracker::{Digest, TaskId};
-use darter_upstream::{BlobOrigin, ProxyBody, SourceError, resolve};
+use darter_upstream::{BlobOrigin, ProxyBody, SourceError, content_range, resolve};
+use futures_util::TryStreamExt as _;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, ETAG, IF_RANGE, LOCATION, RANGE};
-use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full, Limited};
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
@@ -35,9 +42,12 @@ use tokio::time::timeout;
 
 pub(crate) use self::grants::HubGrants;
 use self::metadata::{ERROR_CODE, HubFile, parse_file};
-use self::outage::{HubCopy, HubRecord};
+pub(crate) use self::offer::HubOffer;
+use self::offer::{FileBody, HubCopy, OfferSearch};
+use self::outage::HubRecord;
 pub(crate) use self::place::HubPlace;
-use self::redirect::{REDIRECTS_MAX, renamed};
+use self::prepare::Preparation;
+use self::redirect::REDIRECTS_MAX;
 use crate::adapter::{
     Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard, claimed_task,
 };
@@ -50,6 +60,7 @@ use crate::outcome::{Basis, Failure, Outcome, Reply};
 use crate::respond::HUB_MESSAGE;
 use crate::rewrite::{self, EntryScanner};
 use crate::wanted::{CONDITIONS, FileHints, Wanted, list};
+use crate::{body, documents};
 
 /// How long a client waits for a request that the agent has added to its own.
 const API_TIMEOUT: Duration = Duration::from_secs(2);
@@ -68,12 +79,28 @@ pub(crate) struct HubRequest<'a> {
     services: &'a Services,
     grants: &'a HubGrants,
     hub: &'a Arc<Endpoint>,
+    wanted: &'a Wanted,
     /// `None` unless the request belongs to loading a model.
     record: Option<HubRecord>,
     /// Whether the hub has answered, and the rest of the wait is not its silence.
     has_answered: AtomicBool,
-    /// Whether an earlier request has described the file.
-    is_from_grant: AtomicBool,
+}
+
+/// The head of the hub's own refusal. It travels with a failure, which could also be the storage's.
+#[derive(Clone)]
+struct HubRefusal {
+    status: StatusCode,
+    headers: HeaderMap,
+    asked_at: WallTime,
+}
+
+impl HubRefusal {
+    fn attach(refusal: Option<Self>, mut failure: Failure) -> Failure {
+        if let (Some(refusal), Failure::Answered { response, .. }) = (refusal, &mut failure) {
+            response.extensions_mut().insert(refusal);
+        }
+        failure
+    }
 }
 
 impl Adapter for HubRequest<'_> {
@@ -83,15 +110,15 @@ impl Adapter for HubRequest<'_> {
         }
         let cached = self.grants.get(wanted.url(), wanted.headers(), GRANT_TTL);
         let file = match cached {
-            Some(file) if !wanted.is_no_cache() => {
-                self.is_from_grant.store(true, Ordering::Relaxed);
-                file
-            }
+            Some(file) if !wanted.is_no_cache() => file,
             _ => match self.probe(wanted).await? {
                 Ok(file) => file,
                 Err(answer) => return Ok(self.pass(wanted, answer).await?.into()),
             },
         };
+        if wanted.is_get() {
+            self.prepare(&file);
+        }
         Ok(match pin::location(wanted, &file.headers) {
             Some(location) => Reply::redirect(location).into(),
             None if wanted.is_get() && file.length < FILE_BYTES_MIN => {
@@ -101,7 +128,13 @@ impl Adapter for HubRequest<'_> {
                 self.has_answered.store(true, Ordering::Relaxed);
                 self.undigested_file(wanted, file).await?.into()
             }
-            None if wanted.is_get() => self.content(wanted, file).into(),
+            None if wanted.is_get() => {
+                let content = self.content(wanted, file.clone());
+                if let Some((record, task)) = self.record.as_ref().zip(content.task) {
+                    record.record_task(&file, task);
+                }
+                content.into()
+            }
             None => Reply::head(file.headers, file.length).into(),
         })
     }
@@ -132,6 +165,7 @@ impl Adapter for HubRequest<'_> {
                     upstream.clone(),
                     forwarder.clone(),
                     wanted.origin.clone(),
+                    outcome.is_ok(),
                 );
                 self.grants.late_answers.spawn(asked);
                 outcome
@@ -141,13 +175,53 @@ impl Adapter for HubRequest<'_> {
         }
     }
 
+    async fn learn(&self, failure: &mut Failure) {
+        let (Some(record), Some(_), Failure::Answered { response, .. }) =
+            (&self.record, failure.refusal(), failure)
+        else {
+            return;
+        };
+        let wanted = self.wanted;
+        let mut refusal = response.extensions().get::<HubRefusal>().cloned();
+        // The refusal may be that of the hub's storage, so the hub is asked.
+        if refusal.is_none()
+            && self
+                .grants
+                .get(wanted.url(), wanted.headers(), Duration::MAX)
+                .is_some()
+            && let Ok(Ok(Err(answer))) = timeout(API_TIMEOUT, self.probe(wanted)).await
+        {
+            refusal = self.refusal(&answer);
+        }
+        let Some(HubRefusal {
+            status,
+            headers,
+            asked_at,
+        }) = refusal
+        else {
+            return;
+        };
+        // All anonymous clients share one right, and a firewall may dislike the headers of one.
+        let is_doubtful = status == StatusCode::FORBIDDEN && !headers.contains_key(ERROR_CODE);
+        if is_doubtful && record.identity.is_anonymous() && self.is_public().await {
+            return;
+        }
+        let mut record = record.clone();
+        record.at = asked_at;
+        // Under `allow`, too, a stranger's 404 says nothing about what others have seen.
+        let was_there = async {
+            let offer = self.find(WhenRegistryDown::Seen).await;
+            offer.is_some_and(|it| !matches!(it.copy, HubCopy::Absent(_)))
+        };
+        if record.learn(status, &headers, was_there).await {
+            self.grants
+                .revoke(&record.place.repository, wanted.headers());
+        }
+    }
+
     async fn recover(&self, wanted: &Wanted, mut failure: Failure) -> Outcome {
         if failure.is_outage() {
             return self.stand_in(wanted).await.unwrap_or(Err(failure));
-        }
-        // The refusal may be that of the hub's storage, so the hub is asked.
-        if failure.refusal().is_some() && self.is_from_grant.load(Ordering::Relaxed) {
-            let _ = timeout(API_TIMEOUT, self.probe(wanted)).await;
         }
         // Clients take a 401 for a missing repository by the hub's URL, or else by a header.
         let url = wanted.url();
@@ -171,61 +245,169 @@ impl<'a> HubRequest<'a> {
         services: &'a Services,
         grants: &'a HubGrants,
         hub: &'a Arc<Endpoint>,
-        wanted: &Wanted,
+        wanted: &'a Wanted,
     ) -> Self {
         Self {
             services,
             grants,
             hub,
+            wanted,
             record: HubRecord::of(services, hub, wanted),
             has_answered: AtomicBool::new(false),
-            is_from_grant: AtomicBool::new(false),
         }
     }
 
-    /// Learns from the head of the hub's response.
-    async fn learn_from(&self, wanted: &Wanted, status: StatusCode, headers: &HeaderMap) {
-        let Some(record) = &self.record else { return };
-        let (repository, client) = (&record.place.repository, wanted.headers());
-        self.grants.silences.end(repository, client);
-        if matches!(status.as_u16(), 401 | 403 | 404 | 410 | 451) {
-            self.has_answered.store(true, Ordering::Relaxed);
-        }
-        if record.learn(status, headers).await {
-            self.grants.revoke(repository, client);
-        }
-    }
-
-    /// Answers in the place of a hub that is down.
-    async fn stand_in(&self, wanted: &Wanted) -> Option<Outcome> {
-        let record = self.record.as_ref()?;
+    /// Returns what the cluster could answer under `policy`.
+    pub(crate) async fn offer(&self, policy: WhenRegistryDown) -> Option<HubOffer> {
+        let wanted = self.wanted;
         if wanted.is_no_cache()
             || paths::is_file(self.hub, wanted.url()) && pin::may_mix_commits(wanted)
         {
             return None;
         }
-        let file = match record.copy(self.services, self.hub).await? {
-            HubCopy::File(file) => *file,
-            HubCopy::Outcome(outcome) => return Some(*outcome),
+        self.find(policy).await.filter(|offer| match &offer.copy {
+            HubCopy::File(file, None) => !wanted.is_get() || file.length >= FILE_BYTES_MIN,
+            _ => true,
+        })
+    }
+
+    /// Serves an offer. Returns `None` if no node has its bytes.
+    pub(crate) async fn serve(&self, offer: HubOffer) -> Option<Outcome> {
+        let repository = &self.record.as_ref()?.repository;
+        Some(match offer.copy {
+            HubCopy::File(file, body) => self.serve_file(*file, body).await?,
+            HubCopy::Absent(headers) => {
+                let mut response = Response::new(Bytes::new());
+                *response.status_mut() = StatusCode::NOT_FOUND;
+                *response.headers_mut() = headers;
+                Err(Failure::refused_by_source(response))
+            }
+            HubCopy::Json(text) => {
+                let kind = (CONTENT_TYPE, HeaderValue::from_static("application/json"));
+                Ok(Reply::small(
+                    StatusCode::OK,
+                    HeaderMap::from_iter([kind]),
+                    text,
+                ))
+            }
+            HubCopy::Saved(saved) => {
+                let chunks = documents::open(&self.services.blobs, repository, &saved).await?;
+                let mut reply = Reply::head(documents::headers(&saved), saved.length);
+                *reply.response.body_mut() = body::streamed(chunks.err_into(), Some(saved.length));
+                Ok(reply)
+            }
+        })
+    }
+
+    async fn stand_in(&self, wanted: &Wanted) -> Option<Outcome> {
+        let offer = self.offer(wanted.outage_policy).await?;
+        tracing::debug!(age = ?offer.said_at.age(), "standing in for the hub");
+        self.serve(offer).await
+    }
+
+    async fn find(&self, policy: WhenRegistryDown) -> Option<HubOffer> {
+        let search = OfferSearch {
+            services: self.services,
+            hub: self.hub,
+            wanted: self.wanted,
+            record: self.record.as_ref()?,
+            policy,
+            readers: &self.grants.readers,
         };
-        let reply = match pin::location(wanted, &file.headers) {
-            Some(location) => Reply::redirect(location),
-            None if !wanted.is_get() => Reply::head(file.headers, file.length),
-            None if file.length < FILE_BYTES_MIN => record.small_file(self.services, file).await?,
-            None => {
-                let saved = record.task_of(&file).await;
+        Box::pin(search.run()).await
+    }
+
+    async fn serve_file(&self, file: HubFile, body: Option<FileBody>) -> Option<Outcome> {
+        let wanted = self.wanted;
+        if let Some(location) = pin::location(wanted, &file.headers) {
+            return Some(Ok(Reply::redirect(location)));
+        }
+        let bytes = match body {
+            _ if !wanted.is_get() => return Some(Ok(Reply::head(file.headers, file.length))),
+            Some(FileBody::Empty) => Bytes::new(),
+            Some(FileBody::Document(saved)) => {
+                documents::read(self.services, &self.record.as_ref()?.repository, &saved).await?
+            }
+            Some(FileBody::Task(_)) | None => {
                 let mut content = self.content(wanted, file);
-                content.task = saved.or(content.task);
-                open::open(self.services, &content).await.ok()?
+                if let Some(FileBody::Task(task)) = body {
+                    content.task = Some(task);
+                }
+                let outcome = open::open(self.services, &content).await;
+                return Some(outcome).filter(|it| !it.as_ref().is_err_and(Failure::is_of_source));
             }
         };
-        Some(Ok(reply))
+        Some(open::from_memory(bytes, file.headers, wanted.headers()))
+    }
+
+    /// Records the commit that a successful response names. Failures are left to `learn`.
+    fn note(&self, answer: &Answer) {
+        let Some(record) = &self.record else { return };
+        self.grants
+            .silences
+            .end(&record.place.repository, self.wanted.headers());
+        if self.refusal(answer).is_some() {
+            self.has_answered.store(true, Ordering::Relaxed);
+        }
+        if answer.error.is_none() {
+            record.learn_commit(answer.response.headers());
+        }
+    }
+
+    fn refusal(&self, answer: &Answer) -> Option<HubRefusal> {
+        let asked_at = self.record.as_ref()?.at;
+        let status = answer.response.status();
+        matches!(status.as_u16(), 401 | 403 | 404 | 410 | 451).then(|| HubRefusal {
+            status,
+            headers: answer.response.headers().clone(),
+            asked_at,
+        })
+    }
+
+    /// Returns whether the hub serves the client's URL to a request without any of its headers.
+    async fn is_public(&self) -> bool {
+        let plain = BlobOrigin::new(self.wanted.url().clone(), HeaderMap::new());
+        let forwarder = &self.services.forwarder;
+        let sent = forwarder.send(&Method::HEAD, &plain, ProxyBody::empty());
+        let Ok(Ok(Answer {
+            response,
+            error: None,
+            ..
+        })) = timeout(API_TIMEOUT, sent).await
+        else {
+            return false;
+        };
+        match paths::is_file(self.hub, &plain.url) {
+            true => response.headers().contains_key(pin::COMMIT),
+            false => response.status() == StatusCode::OK && is_json(response.headers()),
+        }
+    }
+
+    /// Prepares the commit of a file for an outage, in the background.
+    fn prepare(&self, file: &HubFile) {
+        let commit = file
+            .headers
+            .get(pin::COMMIT)
+            .and_then(|it| it.to_str().ok());
+        if let Some(record) = self.record.as_ref().filter(|it| it.is_saved())
+            && let Some(commit) = commit.filter(|it| pin::is_commit(it))
+        {
+            self.grants.prepare(Preparation {
+                hub: self.hub.clone(),
+                upstream: self.services.upstream.clone(),
+                forwarder: self.services.forwarder.clone(),
+                blobs: self.services.blobs.clone(),
+                record: record.clone(),
+                commit: commit.to_owned(),
+                headers: own_call(&self.wanted.origin, file.url.clone()).headers,
+            });
+        }
     }
 
     /// Lets the hub serve a file that is too small for the swarm, and saves it for an outage.
     async fn small_file(&self, wanted: &Wanted, file: HubFile) -> Outcome {
         let mut reply = open::open(self.services, &self.content(wanted, file.clone())).await?;
-        let is_whole = reply.response.status() == StatusCode::OK;
+        let is_whole = is_whole(&reply);
         if let Some(record) = self.record.clone().filter(|it| it.is_saved() && is_whole) {
             reply.response = record.saving_file(self.services, &file, reply.response);
         }
@@ -236,7 +418,7 @@ impl<'a> HubRequest<'a> {
     /// depends on the client's credentials and the hub's redirect, so it cannot be derived later.
     async fn undigested_file(&self, wanted: &Wanted, file: HubFile) -> Outcome {
         let mut reply = open::open(self.services, &self.content(wanted, file.clone())).await?;
-        let is_whole = reply.response.status() == StatusCode::OK;
+        let is_whole = is_whole(&reply);
         if let Some(record) = self.record.clone().filter(|it| it.is_saved() && is_whole)
             && let Basis::Swarm(Some(task)) = reply.basis
         {
@@ -264,24 +446,16 @@ impl<'a> HubRequest<'a> {
             .send(&wanted.method, &origin, wanted.take_body())
             .await?;
         // The answer is saved under the name that the client uses, with the client's right to it.
-        for _ in 0..REDIRECTS_MAX {
-            let Some(url) = record
-                .as_ref()
-                .and_then(|it| renamed(hub, &self.services.upstream, &it.place, &answer))
-            else {
-                break;
-            };
-            origin.url = url;
-            answer = forwarder
-                .send(&Method::GET, &origin, ProxyBody::empty())
-                .await?;
+        if let Some(HubRecord { place, .. }) = &record {
+            let upstream = &self.services.upstream;
+            answer = redirect::follow(hub, upstream, forwarder, place, &mut origin, answer).await?;
         }
-        let (status, headers) = (answer.response.status(), answer.response.headers().clone());
-        self.learn_from(wanted, status, &headers).await;
-        let mut response = forwarder.success(answer)?;
+        self.note(&answer);
+        let refusal = self.refusal(&answer);
+        let response = forwarder.success(answer);
+        let mut response = response.map_err(|it| HubRefusal::attach(refusal, it))?;
         listing::keep_pages_at(hub, &origin.url, response.headers_mut());
-        let is_json =
-            list(response.headers(), &CONTENT_TYPE).any(|it| it.starts_with("application/json"));
+        let is_json = is_json(response.headers());
         if is_listing {
             response = rewrite::entries(response, EntryScanner::json(1), listing::without_hint);
         } else if let (true, Some(links)) = (names_result && is_json, wanted.links.clone()) {
@@ -324,9 +498,8 @@ impl<'a> HubRequest<'a> {
             if let Some(commit) = &commit {
                 response.headers_mut().insert(pin::COMMIT, commit.clone());
             }
-            self.learn_from(wanted, response.status(), &response.headers().clone())
-                .await;
-            let (status, headers) = (response.status(), response.headers());
+            self.note(&answer);
+            let (status, headers) = (answer.response.status(), answer.response.headers());
             let location = headers.get(LOCATION).filter(|_| status.is_redirection());
             if (status == StatusCode::OK || location.is_some())
                 && let Some(mut file) = parse_file(&probe.url, headers)
@@ -360,10 +533,8 @@ impl<'a> HubRequest<'a> {
             return None;
         }
         let (repository, revision, path) = pin::split(file.url.path())?;
-        let mut call = raw(origin, paths::paths_info(self.hub, repository, revision)?);
-        for name in CONDITIONS.into_iter().chain([RANGE]) {
-            call.headers.remove(name);
-        }
+        let url = paths::call(self.hub, repository, &format!("paths-info/{revision}"), "")?;
+        let mut call = own_call(origin, url);
         call.headers.insert(
             CONTENT_TYPE,
             HeaderValue::from_static("application/x-www-form-urlencoded"),
@@ -398,12 +569,31 @@ impl<'a> HubRequest<'a> {
     /// Returns the hub's own response for a file that the swarm cannot serve.
     async fn pass(&self, wanted: &Wanted, probed: Answer) -> Outcome {
         let forwarder = &self.services.forwarder;
+        let refusal = self.refusal(&probed);
         // Do not repeat these: the hub counts both bad tokens and requests.
         if wanted.is_get() && !matches!(probed.response.status().as_u16(), 401 | 429) {
-            return forwarder.pass(wanted, Some(MissReason::Unsuited)).await;
+            if refusal.is_none() {
+                return forwarder.pass(wanted, Some(MissReason::Unsuited)).await;
+            }
+            // Neither a redirect nor an outage may hide the refusal.
+            let mut origin = wanted.origin.clone();
+            origin.url = probed.url.clone();
+            let answer = forwarder
+                .send(&Method::GET, &origin, ProxyBody::empty())
+                .await;
+            match answer.map(|it| forwarder.success(it)) {
+                Ok(Ok(response)) => {
+                    let basis = Basis::Missed(MissReason::Unsuited, String::new());
+                    return Ok(Reply::new(response, basis));
+                }
+                Ok(Err(failure)) if failure.refusal().is_some() => {
+                    return Err(HubRefusal::attach(refusal, failure));
+                }
+                _ => {}
+            }
         }
-        let response = forwarder.success(probed);
-        let response = response.map_err(|failure| failure_of_head(failure, &wanted.method))?;
+        let failed = |it| HubRefusal::attach(refusal, failure_of_head(it, &wanted.method));
+        let response = forwarder.success(probed).map_err(failed)?;
         Ok(Reply::new(response, Basis::Other))
     }
 
@@ -468,4 +658,23 @@ fn raw(client: &BlobOrigin, url: Uri) -> BlobOrigin {
     headers.insert(ACCEPT, HeaderValue::from_static("*/*"));
     headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
     BlobOrigin::new(url, headers)
+}
+
+/// Returns a call of the API that the agent makes with the client's credentials.
+fn own_call(client: &BlobOrigin, url: Uri) -> BlobOrigin {
+    let mut call = raw(client, url);
+    for name in CONDITIONS.into_iter().chain([RANGE]) {
+        call.headers.remove(name);
+    }
+    call
+}
+
+fn is_json(headers: &HeaderMap) -> bool {
+    list(headers, &CONTENT_TYPE).any(|it| it.starts_with("application/json"))
+}
+
+/// Returns whether a reply has all bytes of its file, if only as a range.
+fn is_whole(reply: &Reply) -> bool {
+    let range = content_range(reply.response.headers());
+    reply.response.status() == StatusCode::OK || range.is_some_and(|(it, length)| it == (0..length))
 }

@@ -9,6 +9,7 @@ mod multipart;
 
 use std::ops::Range;
 
+use bytes::Bytes;
 use darter_common::http::BoxError;
 use darter_common::metrics::{FallbackReason, MissReason};
 use darter_common::readable::chain;
@@ -198,6 +199,23 @@ pub(crate) async fn first_range(
     let sent = services.metrics.client_bytes.clone();
     let bytes = stream::iter(first).chain(rest);
     Ok(body::of_swarm(bytes, Some(missing), task, sent))
+}
+
+/// Serves a file that is in memory, or the ranges of it that `client` asks for.
+pub(crate) fn from_memory(bytes: Bytes, headers: HeaderMap, client: &HeaderMap) -> Outcome {
+    let length = bytes.len() as u64;
+    let ranges = match length > 0 && if_range_holds(client, &headers) {
+        true => resolve_ranges(&range::requested(client), length)?,
+        false => Vec::new(),
+    };
+    let part = |it: &Range<u64>| &bytes[it.start as usize..it.end as usize];
+    let parts = body::full(ranges.iter().map(part).collect::<Vec<_>>().concat());
+    let response = match &ranges[..] {
+        [] => ranged_response(body::full(bytes), headers, None, length),
+        [range] => ranged_response(parts, headers, Some(range), length),
+        _ => multipart::response(parts, headers, ranges, length),
+    };
+    Ok(Reply::new(response, Basis::Other))
 }
 
 /// Builds the response for one range of `length` bytes, or for all of them.

@@ -31,7 +31,10 @@ pub(super) async fn fetch(
     let revision = revision.split('?').next().unwrap_or_default();
     let tree = revision.rsplit_once("/revision/").zip(list.sha.as_ref());
     let tree = tree.map(|((model, _), commit)| format!("{model}/tree/{commit}?recursive=true"));
-    for call in tree.into_iter().chain([revision.to_owned()]) {
+    // The refs name the newest commit of `main`, which only its own preheat brings into the cluster.
+    let refs = revision.strip_suffix("/revision/main");
+    let refs = refs.map(|model| format!("{model}/refs"));
+    for call in refs.into_iter().chain(tree).chain([revision.to_owned()]) {
         let mut next = call.parse().ok();
         for _ in 0..PAGES_MAX {
             let Some(page) = next else { break };

@@ -43,6 +43,7 @@ mod health;
 mod hostile;
 mod http2;
 mod hub;
+mod hub_listing;
 mod hub_outage;
 mod images;
 mod imported;

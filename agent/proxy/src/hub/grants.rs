@@ -2,17 +2,20 @@
 //! second check.
 
 use std::num::NonZeroUsize;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use darter_common::expiring::Expiring;
 use darter_common::lock::lock;
 use darter_upstream::{BlobOrigin, Credential};
 use http::{HeaderMap, Uri};
 use lru::LruCache;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::metadata::HubFile;
 use super::pin;
+use super::prepare::Preparation;
 use super::silence::HubSilences;
 use crate::background::BackgroundTasks;
 
@@ -22,10 +25,23 @@ const FILES_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 /// The overdue requests whose answers are still awaited.
 const LATE_ANSWERS_MAX: usize = 16;
 
+/// The commits that are prepared for an outage at once. A further one waits for its next download.
+const PREPARATIONS_MAX: usize = 8;
+
+/// How often a commit is prepared while a client keeps downloading from it.
+const PREPARATION_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The listings that are searched at once. Further requests wait.
+const READERS_MAX: usize = 8;
+
 /// The hub's recent answers to each client, and the lack of them.
 pub(crate) struct HubGrants {
     /// Files by their URL and the client's credentials.
     files: Mutex<LruCache<(Uri, Credential), (HubFile, Instant)>>,
+    /// The recent preparations, by repository, commit and credentials.
+    prepared: Arc<Expiring<(String, String, Credential)>>,
+    preparations: BackgroundTasks,
+    pub(super) readers: Semaphore,
     pub(super) silences: HubSilences,
     /// The requests whose clients have got a copy, in case the hub is only slow.
     pub(super) late_answers: BackgroundTasks,
@@ -35,6 +51,9 @@ impl HubGrants {
     pub(crate) fn new() -> Self {
         Self {
             files: Mutex::new(LruCache::new(FILES_MAX)),
+            prepared: Arc::new(Expiring::new(FILES_MAX, PREPARATION_INTERVAL)),
+            preparations: BackgroundTasks::new(PREPARATIONS_MAX),
+            readers: Semaphore::new(READERS_MAX),
             silences: HubSilences::new(),
             late_answers: BackgroundTasks::new(LATE_ANSWERS_MAX),
         }
@@ -52,6 +71,24 @@ impl HubGrants {
         if let Some(url) = pin::at_commit(&head.url, &file.headers) {
             let key = (url, Credential::of(&head.headers));
             lock(&self.files).put(key, (file.clone(), Instant::now()));
+        }
+    }
+
+    /// Starts a preparation, unless the same one has run recently.
+    pub(super) fn prepare(&self, work: Preparation) {
+        let repository = work.record.place.repository.clone();
+        let key = (
+            repository,
+            work.commit.clone(),
+            Credential::of(&work.headers),
+        );
+        if !self.prepared.contains(&key) {
+            let prepared = self.prepared.clone();
+            self.preparations.spawn(async move {
+                if prepared.insert_new(key) {
+                    work.run().await;
+                }
+            });
         }
     }
 

@@ -16,6 +16,9 @@ const LINKED_SIZE: HeaderName = HeaderName::from_static("x-linked-size");
 /// The hub's reason for a refusal. Clients depend on it.
 pub(super) const ERROR_CODE: HeaderName = HeaderName::from_static("x-error-code");
 
+/// The hub's code for a file or folder that a commit does not have.
+pub(super) const ENTRY_MISSING: &str = "EntryNotFound";
+
 /// Headers that point clients to the hub's other protocol, which bypasses the agent.
 const HINTS: [HeaderName; 3] = [
     LINK,
@@ -105,6 +108,17 @@ pub(super) fn parse_file(url: &Uri, response: &HeaderMap) -> Option<HubFile> {
         digest,
         headers,
     })
+}
+
+/// Returns the file that a listing describes. `headers` has its commit and its entity tag.
+pub(super) fn listed_file(
+    url: &Uri,
+    mut headers: HeaderMap,
+    length: u64,
+    digest: Option<Digest>,
+) -> Option<HubFile> {
+    headers.insert(CONTENT_LENGTH, length.into());
+    parse_file(url, &headers).map(|file| HubFile { digest, ..file })
 }
 
 #[cfg(test)]

@@ -44,13 +44,12 @@ pub(super) fn is_listing(hub: &Endpoint, url: &Uri) -> bool {
     is_repository_call(hub, url) && hub.below(url).is_some_and(is_named)
 }
 
-/// Returns the URL that describes the files of `repository` at a revision.
-pub(super) fn paths_info(hub: &Endpoint, repository: &str, revision: &str) -> Option<Uri> {
+/// Returns the URL of a call of the API about `repository`. `query` has its question mark.
+pub(super) fn call(hub: &Endpoint, repository: &str, call: &str, query: &str) -> Option<Uri> {
     let name = repository.strip_prefix(hub.base_path())?;
     let has_kind = KINDS.contains(&name.split('/').nth(1)?) && name.matches('/').count() > 1;
     let kind = if has_kind { "" } else { "/models" };
-    hub.url_of(&format!("/api{kind}{name}/paths-info/{revision}"), "")
-        .ok()
+    hub.url_of(&format!("/api{kind}{name}/{call}"), query).ok()
 }
 
 /// Returns whether the client sends the public hub a Basic login whose password is no token of it.

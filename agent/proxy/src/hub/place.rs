@@ -1,7 +1,8 @@
-//! The reads with which a client loads a model: its revision, its listing and its files.
+//! The reads with which a client loads a model: its refs, its revision, its listing and its files.
 
 use std::time::Duration;
 
+use darter_images::fact::Subject;
 use http::Uri;
 use percent_encoding::percent_decode_str;
 
@@ -48,6 +49,15 @@ const GATED: [&str; 19] = [
 /// The class of all files of a repository.
 const ALL_FILES: &str = "files";
 
+/// The class of the branches and tags, which a gated repository need not show with its card.
+const REFS: &str = "/";
+
+/// The default branch.
+pub(super) const MAIN: &str = "main";
+
+/// The queries that get the whole description of a revision.
+pub(super) const DESCRIPTIONS: [&str; 2] = ["", "blobs=true"];
+
 /// The subject of a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HubPlace {
@@ -68,6 +78,22 @@ pub(super) enum HubItem {
     Tree(String),
     /// The file with this path, which begins with a slash.
     File(String),
+    /// The list of branches and tags.
+    Refs,
+}
+
+impl HubItem {
+    pub(super) const ROOT: Self = Self::Tree(String::new());
+
+    /// Returns the subject of this item at a revision. No revision has a space in its name.
+    pub(super) fn subject(&self, query: &str, revision: &str) -> Subject {
+        match self {
+            Self::File(path) => Subject::File(format!("{revision} {path}")),
+            Self::Revision => Subject::Document(format!("revision {query} {revision}")),
+            Self::Tree(path) => Subject::Document(format!("tree {query} {revision} {path}")),
+            Self::Refs => Subject::Document(format!("refs {query}")),
+        }
+    }
 }
 
 impl HubPlace {
@@ -90,7 +116,8 @@ impl HubPlace {
     /// Returns how long the hub may be silent. huggingface_hub waits 10 s for a file, but longer
     /// for the commit of a branch, which may have moved.
     pub(super) fn patience(&self) -> Duration {
-        match self.item == HubItem::Revision && !pin::is_commit(&self.revision) {
+        let names_commit = matches!(self.item, HubItem::Revision | HubItem::Refs);
+        match names_commit && !pin::is_commit(&self.revision) {
             true => MOVABLE_PATIENCE,
             false => FIXED_PATIENCE,
         }
@@ -104,12 +131,13 @@ impl HubPlace {
                 vec![ALL_FILES.into()]
             }
             HubItem::File(path) => vec![path.clone(), ALL_FILES.into()],
+            HubItem::Refs => vec![REFS.into(), ALL_FILES.into()],
             HubItem::Revision | HubItem::Tree(_) => Vec::new(),
         }
     }
 }
 
-/// Parses `/api/KIND/NAME`, which may go on with `/revision/REVISION` or `/tree/REVISION/PATH`.
+/// Parses `/api/KIND/NAME`, and then any `/refs`, `/revision/REVISION` or `/tree/REVISION/PATH`.
 fn call<'a>(hub: &Endpoint, url: &'a Uri) -> Option<(String, &'a str, HubItem)> {
     let path = hub
         .below(url)
@@ -120,14 +148,15 @@ fn call<'a>(hub: &Endpoint, url: &'a Uri) -> Option<(String, &'a str, HubItem)> 
     let is_call = |at: usize| {
         segments
             .get(at)
-            .is_none_or(|it| ["revision", "tree"].contains(it))
+            .is_none_or(|it| ["refs", "revision", "tree"].contains(it))
     };
     let length = [2, 1]
         .into_iter()
         .find(|it| *it <= segments.len() && is_call(*it))?;
     let (name, rest) = segments.split_at(length);
     let (revision, item) = match rest {
-        [] => ("main", HubItem::Revision),
+        [] => (MAIN, HubItem::Revision),
+        ["refs"] => (MAIN, HubItem::Refs),
         ["revision", revision] => (*revision, HubItem::Revision),
         ["tree", revision, folder @ ..] => {
             let folder: String = folder.iter().map(|it| format!("/{it}")).collect();
@@ -148,7 +177,7 @@ fn call<'a>(hub: &Endpoint, url: &'a Uri) -> Option<(String, &'a str, HubItem)> 
 }
 
 /// Orders the parameters and drops those that change nothing. Clients spell booleans in both cases.
-fn canonical(query: &str) -> Option<String> {
+pub(super) fn canonical(query: &str) -> Option<String> {
     let mut parameters = Vec::new();
     for (name, value) in form_urlencoded::parse(query.as_bytes()) {
         match (&*name, &*value.to_lowercase()) {
@@ -209,7 +238,7 @@ mod tests {
             );
         }
         for other in [
-            "/api/models/org/name/refs",
+            "/api/models/org/name/commits/main",
             "/api/models/a/b/tree/main/../..",
             "/api/whoami",
         ] {

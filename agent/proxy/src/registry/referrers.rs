@@ -42,7 +42,7 @@ pub(super) async fn fetch(request: &RegistryRequest<'_>, subject: Subject) -> Ou
         authorizer.record_admitted(&repository, &principal, requested_at);
         response = documents::saving(services, &request.repository, response, move |saved| {
             let rights = &authorizer.rights;
-            let Some((saved, _)) = saved else {
+            let Ok((saved, _)) = saved else {
                 return rights.withdraw(&repository, subject);
             };
             for at in principal.knew_at(requested_at).map(WallTime::of) {

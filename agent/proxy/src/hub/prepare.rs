@@ -1,0 +1,114 @@
+//! Gets the listing and the description of a commit from which a client downloads a file. Many
+//! clients read neither, and an outage needs both.
+//!
+//! They come from the cluster, or else from the hub with the client's credentials. These requests
+//! grant no right, end none, and move no branch.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use darter_images::fact::SavedResponse;
+use darter_upstream::{BlobOrigin, ProxyBody, Upstream};
+use futures_util::{TryStreamExt as _, future};
+use http::{HeaderMap, Method, StatusCode};
+use http_body_util::{BodyExt as _, Limited};
+use tokio::time::timeout;
+
+use super::outage::{HubRecord, is_listing, is_masked};
+use super::place::{DESCRIPTIONS, HubItem, HubPlace};
+use super::refs::described_commit;
+use super::tree::{FIRST_PAGE, NextPage};
+use super::{listing, paths, redirect};
+use crate::documents::{self, DOCUMENT_BYTES_MAX};
+use crate::endpoint::Endpoint;
+use crate::forward::Forwarder;
+use crate::provider::BlobProvider;
+use crate::rewrite::{self, EntryScanner};
+
+/// Each page counts against the client's quota, so a longer listing is left to a preheat.
+const PAGES_MAX: usize = 10;
+
+/// The time for one commit. Past it, a later download continues the work.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The work for one commit.
+pub(super) struct Preparation {
+    pub(super) hub: Arc<Endpoint>,
+    pub(super) upstream: Arc<Upstream>,
+    pub(super) forwarder: Arc<Forwarder>,
+    pub(super) blobs: Arc<dyn BlobProvider>,
+    pub(super) record: HubRecord,
+    pub(super) commit: String,
+    /// The headers of the requests.
+    pub(super) headers: HeaderMap,
+}
+
+impl Preparation {
+    pub(super) async fn run(self) {
+        let _ = timeout(TIMEOUT, self.get_all()).await;
+    }
+
+    async fn get_all(&self) -> Option<()> {
+        let mut query = FIRST_PAGE.to_owned();
+        for _ in 0..PAGES_MAX {
+            let page = self.get(HubItem::ROOT, &[&query]).await?;
+            match NextPage::of(&documents::headers(&page)) {
+                NextPage::Query(next) => query = next,
+                NextPage::End | NextPage::Unknown => break,
+            }
+        }
+        self.get(HubItem::Revision, &DESCRIPTIONS).await.map(drop)
+    }
+
+    /// Gets a document with any of these queries. The hub is asked for the last.
+    async fn get(&self, item: HubItem, queries: &[&str]) -> Option<SavedResponse> {
+        let record = &self.record;
+        for query in queries {
+            // The read leaves a copy on this node, which then stays as long as the files do.
+            if let Some(saved) = record.document(item.subject(query, &self.commit)).await
+                && let Some(chunks) = documents::open(&self.blobs, &record.repository, &saved).await
+                && chunks.try_for_each(|_| future::ok(())).await.is_ok()
+            {
+                return Some(saved);
+            }
+        }
+        self.fetch(item, queries.last()?).await
+    }
+
+    async fn fetch(&self, item: HubItem, query: &str) -> Option<SavedResponse> {
+        let Self {
+            hub,
+            upstream,
+            forwarder,
+            record,
+            commit,
+            ..
+        } = self;
+        let is_tree = item == HubItem::ROOT;
+        let call = format!("{}/{commit}", if is_tree { "tree" } else { "revision" });
+        let url = paths::call(hub, &record.place.repository, &call, &format!("?{query}"))?;
+        let place = HubPlace::of(hub, &url)?;
+        let mut origin = BlobOrigin::new(url, self.headers.clone());
+        let first = forwarder.send(&Method::GET, &origin, ProxyBody::empty());
+        let first = first.await.ok()?;
+        let answer = redirect::follow(hub, upstream, forwarder, &place, &mut origin, first);
+        let mut response = forwarder.success(answer.await.ok()?).ok()?;
+        if is_tree {
+            listing::keep_pages_at(hub, &origin.url, response.headers_mut());
+            response = rewrite::entries(response, EntryScanner::json(1), listing::without_hint);
+        }
+        let (head, body) = response.into_parts();
+        let body = Limited::new(body, DOCUMENT_BYTES_MAX).boxed_unsync();
+        let body = body.collect().await.ok()?.to_bytes();
+        let is_valid = match is_tree {
+            true => is_listing(&body),
+            false => described_commit(&body).as_ref() == Some(commit),
+        };
+        if head.status != StatusCode::OK || !is_valid || is_masked(&body) {
+            return None;
+        }
+        let saved = documents::keep(&self.blobs, &record.repository, &head.headers, body);
+        record.record_response(item.subject(query, commit), saved.clone());
+        Some(saved)
+    }
+}

@@ -1,0 +1,267 @@
+//! In an outage, a model's listing answers requests that the cluster has never seen.
+
+use std::sync::{Arc, Mutex};
+
+use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, digest, reply, right, said};
+use serde_json::{Value, json};
+
+use crate::stage::{KIB, Stage, StagePlan};
+use crate::{wait, wire};
+
+const API: &str = "/api/models/org/model";
+const OWNER: (&str, &str) = ("authorization", "Bearer owner");
+/// A header that the hub's firewall refuses.
+const DISLIKED: (&str, &str) = ("user-agent", "crawler");
+
+/// The one file that differs between commits.
+const CARD: &str = "README.md";
+const WEIGHTS: &str = "a/b/model.bin";
+const PAGES: [&[&str]; 2] = [&["a", CARD, "a/rows.csv"], &[WEIGHTS, "ab.txt"]];
+
+#[derive(Default)]
+struct ListingHub {
+    version: u8,
+    is_private: bool,
+    is_down: bool,
+    lacks_last_page: bool,
+    /// The bytes in a description after its commit.
+    padding: usize,
+}
+
+fn commit(version: u8) -> String {
+    version.to_string().repeat(40)
+}
+
+fn file(revision: &str, path: &str) -> String {
+    format!("/org/model/resolve/{revision}/{path}")
+}
+
+impl ListingHub {
+    fn content(&self, path: &str) -> (String, String) {
+        let (text, hash_length) = match path {
+            CARD => (format!("card {}", self.version), 40),
+            WEIGHTS => (path.repeat(20_000), 64),
+            _ => (path.to_owned(), 40),
+        };
+        let hash = digest("sha256", text.as_bytes())[7..][..hash_length].to_owned();
+        (text, hash)
+    }
+
+    fn entry(&self, path: &str) -> Value {
+        let (text, oid) = self.content(path);
+        let kind = if path == "a" { "directory" } else { "file" };
+        let lfs = (path == WEIGHTS).then(|| json!({"oid": oid}));
+        json!({"type": kind, "path": path, "size": text.len(), "oid": oid[..40], "lfs": lfs})
+    }
+
+    fn answer(&self, seen: &SeenRequest) -> Vec<u8> {
+        let commit = commit(self.version);
+        let kind = ("content-type", "application/json");
+        let page = usize::from(seen.path.contains("cursor"));
+        if self.is_down || page == 1 && self.lacks_last_page {
+            reply(504, &[], b"")
+        } else if seen.header(DISLIKED.0) == Some(DISLIKED.1) {
+            reply(403, &[], b"")
+        } else if self.is_private && seen.header(OWNER.0) != Some(OWNER.1) {
+            reply(401, &[], b"")
+        } else if seen.path.ends_with("/refs") {
+            let named = |name| json!([{"name": name, "targetCommit": commit}]);
+            let refs = json!({"branches": named("main"), "tags": named("v1")});
+            reply(200, &[kind], refs.to_string().as_bytes())
+        } else if seen.path.contains("/revision/") {
+            let description = json!({"sha": commit, "spaces": " ".repeat(self.padding)});
+            reply(200, &[kind], description.to_string().as_bytes())
+        } else if seen.path.contains("/tree/") {
+            let next = format!("<{}&cursor=2>; rel=\"next\"", seen.path);
+            let entries: Value = PAGES[page].iter().map(|it| self.entry(it)).collect();
+            let headers = [kind, ("link", &next)];
+            reply(200, &headers[..2 - page], entries.to_string().as_bytes())
+        } else if let Some(path) = seen.path.splitn(6, '/').nth(5) {
+            let (text, hash) = self.content(path);
+            let headers = [
+                ("x-repo-commit", &*commit),
+                ("x-linked-etag", &format!("\"{hash}\"")),
+                ("x-linked-size", &text.len().to_string()),
+            ];
+            right(seen, text.as_bytes(), &headers)
+        } else {
+            reply(401, &[], b"")
+        }
+    }
+}
+
+struct ListingStage {
+    stage: Stage,
+    hub: Arc<Mutex<ListingHub>>,
+    server: ScriptedServer,
+    login: Option<(&'static str, &'static str)>,
+}
+
+impl ListingStage {
+    async fn start(hub: ListingHub) -> Self {
+        let plan = StagePlan {
+            agents: 2,
+            layers: vec![64 * KIB],
+            tls: false,
+            overrides: json!({"registries": {"{host}": {"insecure_http": true}}}),
+            ..StagePlan::default()
+        };
+        let mut stage = Stage::start(plan).await;
+        let login = hub.is_private.then_some(OWNER);
+        let hub = Arc::new(Mutex::new(hub));
+        let shared = hub.clone();
+        let answer = move |seen: &SeenRequest| {
+            ScriptedReply::Say(said(seen, shared.lock().unwrap().answer(seen)))
+        };
+        let server = stage.origin(answer).await;
+        let url = server.url("/");
+        stage
+            .restart_all(|config| config["endpoints"] = json!({"hf": url}))
+            .await;
+        Self {
+            stage,
+            hub,
+            server,
+            login,
+        }
+    }
+
+    async fn get(&self, at: usize, path: &str, headers: &[(&'static str, &str)]) -> (u16, String) {
+        let headers = [headers, self.login.as_slice()].concat();
+        let response = wire::get(&self.stage.mirror(at), &format!("/hf{path}"), &headers).await;
+        let status = response.status.as_u16();
+        (
+            status,
+            String::from_utf8(response.whole().await.into()).unwrap(),
+        )
+    }
+
+    /// Downloads files on the first node, and waits for the agent's own request with this text.
+    async fn load(&self, paths: &[&str], last_call: &str) {
+        for path in paths {
+            assert_eq!(self.get(0, &file("main", path), &[]).await.0, 200);
+        }
+        wait::until("the agent has asked the hub", async || {
+            self.server
+                .seen()
+                .iter()
+                .any(|it| it.path.contains(last_call))
+        })
+        .await;
+    }
+
+    /// Takes the hub down, and waits until the second node serves `path`.
+    async fn outage(&self, path: &str) {
+        self.hub.lock().unwrap().is_down = true;
+        wait::until("it is covered", async || {
+            self.get(1, path, &[]).await.0 == 200
+        })
+        .await;
+    }
+
+    async fn call(&self, call: &str) -> Value {
+        let (status, body) = self.get(1, &format!("{API}{call}"), &[]).await;
+        assert_eq!(status, 200, "{call}");
+        serde_json::from_str(&body).unwrap()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_download_covers_folders_absent_files_refs_and_ranges_for_its_login() {
+    let hub = ListingHub {
+        is_private: true,
+        ..ListingHub::default()
+    };
+    let mut it = ListingStage::start(hub).await;
+    it.load(&["a/rows.csv"], "/revision/").await;
+    it.outage(API).await;
+    for (folder, expected) in [
+        ("", json!(["a", CARD, "ab.txt"])),
+        ("/a/?recursive=False", json!(["a/rows.csv", "a/b"])),
+        ("/a?recursive=True", json!(["a/rows.csv", WEIGHTS])),
+        ("/a%2Fb", json!([WEIGHTS])),
+    ] {
+        let entries = it.call(&format!("/tree/main{folder}")).await;
+        let paths = entries.as_array().unwrap().iter().map(|it| &it["path"]);
+        assert_eq!(paths.cloned().collect::<Value>(), expected);
+    }
+    let refs = it.call("/refs").await;
+    assert_eq!(refs["branches"][0]["targetCommit"], commit(0));
+
+    let rows = file(&commit(0), "a/rows.csv");
+    let range = ("range", "bytes=2-5");
+    assert_eq!(it.get(1, &rows, &[range]).await, (206, "rows".into()));
+    assert_eq!(
+        it.get(1, &rows, &[range, ("if-range", "\"0\"")]).await.0,
+        200
+    );
+    assert_eq!(it.get(1, &rows, &[("range", "bytes=99-")]).await.0, 416);
+
+    for (path, status) in [
+        (file("main", "absent.json"), 404),
+        (format!("{API}/tree/main/absent"), 404),
+        (format!("{API}/tree/main/a"), 200),
+        (format!("{API}/refs"), 200),
+        (API.into(), 200),
+        // No node has this file, and no client has named this branch.
+        (file("main", WEIGHTS), 504),
+        (file("other", "absent.json"), 504),
+    ] {
+        let stranger = (OWNER.0, "Bearer stranger");
+        for (login, status) in [(Some(OWNER), status), (Some(stranger), 504), (None, 504)] {
+            it.login = login;
+            assert_eq!(it.get(1, &path, &[]).await.0, status, "{path} {login:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_commit_has_only_the_unchanged_files_of_the_old_one() {
+    let it = ListingStage::start(ListingHub::default()).await;
+    it.call("/refs").await;
+    it.load(&[CARD, WEIGHTS, "ab.txt"], "/revision/0").await;
+    it.hub.lock().unwrap().version = 1;
+    it.load(&["a/rows.csv"], "/revision/1").await;
+    it.outage(&file(&commit(1), WEIGHTS)).await;
+    assert_eq!(it.get(1, &file("main", "ab.txt"), &[]).await.1, "ab.txt");
+    assert_eq!(it.get(1, &file("main", CARD), &[]).await.0, 504);
+    assert_eq!(it.get(1, &file("v1", CARD), &[]).await.1, "card 0");
+    let refs = it.call("/refs").await;
+    assert_eq!(refs["branches"][0]["targetCommit"], commit(1));
+    assert_eq!(refs["tags"][0]["targetCommit"], commit(0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_part_of_a_listing_shows_no_file_to_be_absent() {
+    let hub = ListingHub {
+        lacks_last_page: true,
+        ..ListingHub::default()
+    };
+    let it = ListingStage::start(hub).await;
+    it.load(&[CARD], "cursor").await;
+    it.outage(&file("main", CARD)).await;
+    for path in [file("main", "ab.txt"), format!("{API}/tree/main")] {
+        assert_eq!(it.get(1, &path, &[]).await.0, 504, "{path}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn neither_a_full_buffer_nor_a_disliked_client_ends_the_cover() {
+    let it = ListingStage::start(ListingHub::default()).await;
+    let card = file("main", CARD);
+    it.load(&[CARD], "/revision/").await;
+    it.hub.lock().unwrap().padding = 9 << 20;
+    it.call("/revision/main").await;
+    assert_eq!(it.get(1, &card, &[DISLIKED]).await.0, 403);
+    it.outage(&card).await;
+
+    // The start of a description that is too long still moves the branch.
+    it.hub.lock().unwrap().version = 1;
+    it.hub.lock().unwrap().is_down = false;
+    wait::until("the hub is back", async || {
+        it.call("/revision/main").await["sha"] == commit(1)
+    })
+    .await;
+    it.outage(&file(&commit(0), CARD)).await;
+    assert_eq!(it.get(1, &card, &[]).await.0, 504);
+}
