@@ -65,6 +65,12 @@ impl Image {
         self.parts.first().copied()
     }
 
+    /// Returns the manifests below the root.
+    pub(crate) fn children(&self) -> impl Iterator<Item = Digest> {
+        let parts = self.parts.iter().skip(1);
+        parts.filter(|it| it.manifest.is_some()).map(|it| it.digest)
+    }
+
     /// Returns the part that `name` refers to. A digest matches only within the image's repository.
     pub(crate) fn part(&self, name: &ImageName) -> Option<ImagePart> {
         match name.digest() {
@@ -102,6 +108,24 @@ pub(crate) struct ImageSummary {
 
 /// The platforms of an index that a node has, such as `linux/amd64`, and whether it keeps each.
 pub(crate) type Platforms = BTreeMap<String, bool>;
+
+/// One node's copy of an image.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ImageCopy {
+    pub(crate) summary: ImageSummary,
+    pub(crate) platforms: Platforms,
+    /// `None` for a member of an earlier release.
+    pub(crate) details: Option<CopyDetails>,
+}
+
+/// The properties of a copy that the forecast of an outage needs.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct CopyDetails {
+    /// The manifests of its platforms, with their names.
+    pub(crate) manifests: BTreeMap<Digest, String>,
+    /// When the name was assigned, if the node serves the image in a shared repository.
+    pub(crate) shared_at: Option<SystemTime>,
+}
 
 #[cfg(test)]
 mod tests {

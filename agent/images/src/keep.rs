@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep};
 use crate::image::{Image, ImageName, ImagePart, KeepOrder};
 use crate::inventory::Inventory;
 use crate::members::{KeepReply, MemberClient};
+pub(crate) use ledger::is_attachment_name;
 use ledger::{KeepLedger, attachment_name};
 use offered::Offered;
 
@@ -124,6 +125,11 @@ impl Keeper {
 
     pub(crate) fn problem(&self) -> Option<String> {
         lock(&self.problem).clone()
+    }
+
+    /// Returns the images that this node keeps.
+    pub(crate) async fn images(&self) -> Vec<Image> {
+        self.ledger.lock().await.images()
     }
 
     pub(crate) async fn keep(&self, name: &ImageName, copies: u8) -> Result<(), KeepError> {

@@ -10,7 +10,8 @@
 //! 2. [`fact`] has the types for what a registry has said, and `memory` stores and finds that.
 //! 3. `inventory` lists this node's images, from `containerd` and from that memory. `naming` dates
 //!    containerd's names, and `content` finds the blobs.
-//! 4. `search` finds an image on other nodes, with the requests in `members`.
+//! 4. `search` finds an image on other nodes, with the requests in `members`. `listing` lists
+//!    them all, and `forecast` says what an outage would do to each.
 //! 5. `keep` stores an image on a number of nodes.
 //! 6. `unpack` writes the layers of a `plan` into containerd's snapshots.
 //! 7. [`confirm`] asks registries for the images that containerd has [`listed`], and `unseen`
@@ -25,9 +26,12 @@ pub mod manifest;
 
 mod containerd;
 mod content;
+mod filter;
+mod forecast;
 mod image;
 mod inventory;
 mod keep;
+mod listing;
 mod members;
 mod memory;
 mod naming;
@@ -39,8 +43,10 @@ mod unseen;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
+use darter_common::image::ImageReference;
+use darter_common::lock::lock;
 use darter_common::metrics::{DownSource, Metrics};
 use darter_config::{Config, Repositories};
 use darter_exchange::gossip::{Member, Roster};
@@ -55,16 +61,19 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use content::ContentStore;
+use forecast::kept::KeptWatch;
+pub use forecast::{Audience, CoverGap, OutageForecast, PullRoute, PullRoutes};
 use image::Image;
 pub use image::{ImageName, ImagePart, NameError};
 use inventory::Inventory;
 pub use keep::KeepError;
 use keep::Keeper;
+use listing::Lister;
+pub use listing::{ImageListing, ListedImage};
 use members::{CONCURRENT_QUERIES_MAX, ImageRequest, MemberClient};
 pub use memory::SourceMemory;
 pub use plan::{PlanError, UnpackPlan, UnpackState, own_architecture};
 use search::ImageSearch;
-pub use search::{ImageListing, ListedImage};
 use unpack::{Rollouts, Unpacker};
 
 /// The images of one cluster, as one agent sees them.
@@ -78,6 +87,8 @@ pub struct Images {
     members: MemberClient,
     unpacker: Unpacker,
     rollouts: Rollouts,
+    agent_image: Option<ImageName>,
+    cover_problem: Mutex<Option<String>>,
 }
 
 impl Images {
@@ -100,7 +111,10 @@ impl Images {
             members.clone(),
         );
         let inventory = Arc::new(Inventory::new(content, memory.into(), socket, directory));
+        let agent_image = config.node.image.as_ref().and_then(|it| it.parse().ok());
         Arc::new(Self {
+            agent_image: agent_image.as_ref().map(ImageReference::name),
+            cover_problem: Mutex::default(),
             repositories: config.repositories.clone(),
             search: ImageSearch::new(inventory.clone(), members.clone()),
             keeper: Keeper::new(
@@ -214,9 +228,29 @@ impl Images {
         }
     }
 
-    /// Asks all members for their images.
-    pub async fn list(&self) -> ImageListing {
-        self.search.list().await
+    /// Asks all members for their images, and predicts what an outage would do to each.
+    pub async fn list(&self, proxy: &dyn PullRoutes) -> ImageListing {
+        Box::pin(self.lister().all(proxy, self.agent_image.clone())).await
+    }
+
+    fn lister(&self) -> Lister<'_> {
+        Lister {
+            repositories: &self.repositories,
+            inventory: &self.inventory,
+            members: &self.members,
+        }
+    }
+
+    /// Checks that an outage covers the images which this node keeps. Never returns.
+    pub async fn watch_cover(&self, proxy: &dyn PullRoutes) {
+        let watch = KeptWatch {
+            repositories: &self.repositories,
+            keeper: &self.keeper,
+            memory: self.memory(),
+            search: &self.search,
+            members: &self.members,
+        };
+        Box::pin(watch.run(proxy, &self.cover_problem)).await;
     }
 
     /// Asks the other members which sources are down for them.
@@ -240,7 +274,8 @@ impl Images {
     /// Returns a problem that the operator must fix, and how to fix it.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
-        self.inventory.problem().or_else(|| self.keeper.problem())
+        let problem = self.inventory.problem().or_else(|| self.keeper.problem());
+        problem.or_else(|| lock(&self.cover_problem).clone())
     }
 
     /// Watches the runtime's images, replaces lost copies, unpacks ahead, and saves the memory.
@@ -291,6 +326,12 @@ impl Images {
                 }
                 Some(ImageRequest::ListPlatforms) => {
                     members::send_list(stream, self.inventory.list().await).await
+                }
+                Some(ImageRequest::ListCopies) => {
+                    members::send_list(stream, self.lister().own().await).await
+                }
+                Some(ImageRequest::SelectFacts(filter)) => {
+                    self.memory().send_selected(stream, &filter).await
                 }
                 Some(ImageRequest::Keep(order)) => {
                     members::send_when_done(stream, self.keeper.execute(order)).await

@@ -21,7 +21,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::fact::{FactReply, FactRequest};
-use crate::image::{Image, ImageName, ImageSummary, KeepOrder, Platforms};
+use crate::filter::FactFilter;
+use crate::image::{Image, ImageCopy, ImageName, KeepOrder, Platforms};
 use crate::plan::{UnpackPlan, UnpackState};
 
 /// Maximum number of members queried at once.
@@ -63,6 +64,11 @@ pub(crate) enum ImageRequest {
     Ahead(UnpackPlan),
     /// Requests the sources that are down for the receiver. The reply is a `Vec<DownSource>`.
     SourcesDown,
+    /// Like `List`, but each item is a `Some(ImageCopy)`.
+    ListCopies,
+    /// Requests the receiver's facts about many images. The reply is a `Some((Scope, SentFacts))`
+    /// for each group of them, then `None`.
+    SelectFacts(FactFilter),
 }
 
 /// A member's answer to a [`KeepOrder`].
@@ -156,13 +162,25 @@ impl MemberClient {
         stream.receive().await.ok()?
     }
 
-    /// Returns a member's images. An earlier release names no platforms.
-    pub(crate) async fn list(&self, member: Member) -> Option<Vec<(ImageSummary, Platforms)>> {
+    /// Returns a member's images. Earlier releases send no details, or no platforms either.
+    pub(crate) async fn list(&self, member: Member) -> Option<Vec<ImageCopy>> {
+        if let Some(copies) = self.items(member, ImageRequest::ListCopies).await {
+            return Some(copies);
+        }
+        let copy = |(summary, platforms)| ImageCopy {
+            summary,
+            platforms,
+            details: None,
+        };
         if let Some(images) = self.items(member, ImageRequest::ListPlatforms).await {
-            return Some(images);
+            return Some(images.into_iter().map(copy).collect());
         }
         let images = self.items(member, ImageRequest::List).await?.into_iter();
-        Some(images.map(|image| (image, Platforms::new())).collect())
+        Some(
+            images
+                .map(|image| copy((image, Platforms::new())))
+                .collect(),
+        )
     }
 
     async fn items<T: DeserializeOwned>(
@@ -232,7 +250,7 @@ impl MemberClient {
         }
     }
 
-    async fn send(&self, member: Member, request: ImageRequest) -> Option<PeerStream> {
+    pub(crate) async fn send(&self, member: Member, request: ImageRequest) -> Option<PeerStream> {
         let mut stream = self.open(member).await?;
         stream.send_last(&request).await.ok()?;
         Some(stream)
@@ -250,7 +268,7 @@ impl MemberClient {
     }
 }
 
-/// Answers [`ImageRequest::List`] and [`ImageRequest::ListPlatforms`].
+/// Answers [`ImageRequest::List`] and its successors.
 pub(crate) async fn send_list<T: Serialize + Sync>(
     mut stream: PeerStream,
     images: Vec<T>,

@@ -4,6 +4,7 @@
 //! Each node stores the facts that it has seen in `table`, and in a file. `exchange` finds the
 //! newest fact among the members. See [`crate::fact`] for the types.
 
+mod cover;
 mod exchange;
 mod table;
 

@@ -3,20 +3,16 @@
 //! Nodes do not announce names, so removing an image needs no message. Each name has a home, which
 //! queries all members on demand and shares the result among concurrent requests.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
 use darter_common::expiring::Expiring;
 use darter_common::single_flight::SingleFlight;
-use darter_exchange::gossip::Member;
 use darter_swarm::times;
-use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use crate::image::{Image, ImageName, ImagePart, ImageSummary, Platforms};
+use crate::image::{Image, ImageName, ImagePart};
 use crate::inventory::Inventory;
 use crate::members::{ImageRequest, MemberClient};
 
@@ -31,37 +27,6 @@ const FOUND_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The number of cached surveys and found images. The oldest is evicted and searched for again.
 const CACHED_MAX: NonZeroUsize = NonZeroUsize::new(128).unwrap();
-
-/// How long members may take to list their images.
-const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The images of the cluster.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct ImageListing {
-    /// Sorted by name. A tag that refers to different images on different nodes has an entry for
-    /// each.
-    pub images: Vec<ListedImage>,
-    /// Members that did not reply, or whose release does not support images.
-    pub silent: Vec<SocketAddr>,
-}
-
-/// One image of the cluster.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct ListedImage {
-    /// The name by which it was pulled.
-    pub name: ImageName,
-    /// The digest of its manifest or index.
-    pub digest: String,
-    /// Its size.
-    pub bytes: u64,
-    /// The number of nodes that have it.
-    pub nodes: usize,
-    /// The number of those that keep it. For an index, it is that of the least kept platform.
-    pub kept: usize,
-    /// The platforms of an index that the nodes have.
-    #[serde(default)]
-    pub platforms: Vec<String>,
-}
 
 /// Finds images.
 pub(crate) struct ImageSearch {
@@ -129,29 +94,6 @@ impl ImageSearch {
         latest
     }
 
-    pub(crate) async fn list(&self) -> ImageListing {
-        let ask =
-            |member: Member| async move { Some((member.peer, self.members.list(member).await?)) };
-        let (own, others) = tokio::join!(
-            self.inventory.list(),
-            self.members.query_all(LISTING_TIMEOUT, ask)
-        );
-        let others: BTreeMap<_, _> = others.into_iter().collect();
-        let addresses = self.members.others().into_iter().map(|member| member.peer);
-        let silent = addresses
-            .filter(|address| !others.contains_key(address))
-            .collect();
-        let mut images = BTreeMap::<_, Vec<_>>::new();
-        for copy in own.into_iter().chain(others.into_values().flatten()) {
-            let key = (copy.0.name.clone(), copy.0.digest);
-            images.entry(key).or_default().push(copy);
-        }
-        ImageListing {
-            images: images.values().filter_map(|it| listed(it)).collect(),
-            silent,
-        }
-    }
-
     /// Queries the name's home. Returns `None` if it does not reply or is this node.
     async fn query_home(&self, name: &ImageName) -> Option<Option<Image>> {
         let home = (*self.members.homes(&name.to_string()).first()?)?;
@@ -162,26 +104,4 @@ impl ImageSearch {
         .await
         .ok()?
     }
-}
-
-/// Sums up the nodes' copies of one image.
-fn listed(copies: &[(ImageSummary, Platforms)]) -> Option<ListedImage> {
-    let (image, _) = copies.iter().max_by_key(|(image, _)| image.bytes)?;
-    let platforms: BTreeSet<&String> = copies.iter().flat_map(|(_, it)| it.keys()).collect();
-    let keepers = |platform: Option<&String>| {
-        let keeps = |(image, own): &&(ImageSummary, Platforms)| match platform {
-            Some(platform) if !own.is_empty() => own.get(platform) == Some(&true),
-            _ => image.is_kept,
-        };
-        copies.iter().filter(keeps).count()
-    };
-    let least_kept = platforms.iter().map(|it| keepers(Some(it))).min();
-    Some(ListedImage {
-        name: image.name.clone(),
-        digest: image.digest.to_string(),
-        bytes: image.bytes,
-        nodes: copies.len(),
-        kept: least_kept.unwrap_or_else(|| keepers(None)),
-        platforms: platforms.into_iter().cloned().collect(),
-    })
 }

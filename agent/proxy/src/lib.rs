@@ -47,6 +47,7 @@ mod realm;
 mod registry;
 mod respond;
 mod rewrite;
+mod routes;
 mod s3;
 mod seal;
 #[cfg(test)]

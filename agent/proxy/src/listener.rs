@@ -93,7 +93,7 @@ impl Connection {
 pub struct Proxy {
     pub(crate) pipeline: Pipeline,
     tls: Option<ServerIdentity>,
-    hijack: Option<Hijacker>,
+    pub(crate) hijack: Option<Hijacker>,
     /// Limits the number of concurrent HTTP/2 requests.
     streams: Arc<Semaphore>,
     drain: Duration,

@@ -66,7 +66,7 @@ pub(super) struct NodeHealth {
     pub(super) runtime: Option<String>,
     /// Requests that failed or that the swarm should have served, newest first.
     pub(super) missed: Vec<MissRecord>,
-    /// Why containerd lists no images, or too few nodes keep one.
+    /// Why containerd lists no images, or a kept one has too few nodes or no cover.
     pub(super) images: Option<String>,
 }
 

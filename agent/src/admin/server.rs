@@ -67,6 +67,7 @@ impl AdminState {
             clients::serve(&listener, CONNECTION_LIMITS, &stopping, begin),
             stopping.run_until_cancelled(self.runtime_problems.follow(self.store.path())),
             stopping.run_until_cancelled(watch_reach),
+            stopping.run_until_cancelled(self.images.watch_cover(&*self.proxy)),
         );
         connections.shutdown().await;
     }
@@ -280,7 +281,7 @@ impl AdminState {
             TASK if method == Method::DELETE => return self.remove_task(item, request).await,
             TAGS if method == Method::DELETE => return self.forget_tag(item).await,
             KEPT if method == Method::DELETE => return self.release(item).await,
-            "/api/v1/images" => json(&self.images.list().await),
+            "/api/v1/images" => json(&self.images.list(&*self.proxy).await),
             "/api/v1/cluster" => json(&self.nodes().await),
             "/livez" => reply(StatusCode::OK, TEXT, "ok\n"),
             "/readyz" => self.ready(request, client),

@@ -84,7 +84,7 @@ pub enum CliCommand {
     Why(WhyArgs),
     /// Fetch an image or a file into the cache ahead of time.
     Preheat(PreheatArgs),
-    /// List the images that are cached or kept in the cluster.
+    /// List the images that are cached or kept, and who could start them in an outage.
     Images(ImagesArgs),
     /// Make the cluster resolve an image's tag at the registry again.
     Forget(ForgetArgs),

@@ -1,16 +1,18 @@
-//! `darter images`: lists the images in the cluster and releases kept ones.
+//! `darter images`: lists the images in the cluster with what an outage would do to each, and
+//! releases kept ones.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::ensure;
 use darter_common::readable::{ByteSize, named, plain, plain_json};
 use darter_common::terminal::{complain, print};
-use darter_images::{ImageListing, ListedImage};
+use darter_images::{Audience, ImageListing, ImageName, ListedImage, OutageForecast};
 use http::Method;
 use serde_json::Value;
 
 use super::preheat::image_reference;
-use super::status::{ListArgs, parse, short, short_name, table};
+use super::status::{ListArgs, parse, short, short_name, table, word};
 
 /// Arguments of `darter images`.
 #[derive(Clone, Debug, clap::Args)]
@@ -30,7 +32,11 @@ pub struct ImagesArgs {
 pub async fn images(args: &ImagesArgs) -> anyhow::Result<ExitCode> {
     let agent = &args.list.agent;
     let listing = agent.get("/api/v1/images").await?;
-    let ImageListing { images, silent } = parse(&listing)?;
+    let ImageListing {
+        images,
+        silent,
+        agent_image,
+    } = parse(&listing)?;
     if let Some(image) = &args.release {
         let name = image_reference(image)?.name();
         let is_kept = images.iter().any(|it| it.name == name && it.kept > 0);
@@ -68,15 +74,64 @@ pub async fn images(args: &ImagesArgs) -> anyhow::Result<ExitCode> {
             plain(&platforms(image)).into_owned(),
             image.nodes.to_string(),
             image.kept.to_string(),
+            plain(&audience(&image.outage)).into_owned(),
         ]
     };
-    Ok(print(
-        table(
-            ["IMAGE", "DIGEST", "SIZE", "PLATFORMS", "NODES", "KEPT ON"],
-            images.iter().map(row),
-        )
-        .trim_end(),
-    ))
+    let head = [
+        "IMAGE",
+        "DIGEST",
+        "SIZE",
+        "PLATFORMS",
+        "NODES",
+        "KEPT ON",
+        "IN AN OUTAGE",
+    ];
+    let mut lines = vec![table(head, images.iter().map(row))];
+    lines.extend(notes(&images));
+    lines.extend(agent_image.as_ref().map(dependence));
+    Ok(print(lines.join("\n").trim_end()))
+}
+
+/// Says who could start an image on a new node, with the gap that a note explains.
+fn audience(forecast: &OutageForecast) -> String {
+    let mut text = word(forecast.by_digest);
+    if forecast.by_name != forecast.by_digest {
+        text += " by digest";
+    }
+    if !forecast.except_platforms.is_empty() {
+        text += &format!(" except on {}", forecast.except_platforms.join(","));
+    }
+    text.extend(forecast.gap.map(|gap| format!(" ({})", word(gap))));
+    text
+}
+
+/// Explains each word of the last column once.
+fn notes(images: &[ListedImage]) -> Vec<String> {
+    let mut notes = BTreeMap::new();
+    for ListedImage { outage, .. } in images {
+        notes.extend(outage.gap.map(word).zip(outage.says.as_deref()));
+        if outage.by_digest == Audience::Login {
+            let says = "a new node starts it only with a pull secret that has pulled it";
+            notes.insert(word(Audience::Login), says);
+        }
+        if !outage.except_platforms.is_empty() {
+            let says = "`darter preheat --platform all IMAGE` covers the other platforms";
+            notes.insert("except".to_owned(), says);
+        }
+    }
+    notes
+        .iter()
+        .map(|(word, says)| format!("{word}: {}.", plain(says)))
+        .collect()
+}
+
+fn dependence(agent_image: &ImageName) -> String {
+    format!(
+        "New nodes depend on {} for the agent's own image, {agent_image}. While that registry is \
+         down, they get no image from their peers. Put it into their machine image: see \
+         \"Joining during an outage\" in deploy/chart/README.md.",
+        agent_image.registry()
+    )
 }
 
 /// Returns the platforms of an index, or a dash for a single image.

@@ -376,7 +376,7 @@ pub(super) fn short_name(name: &str) -> String {
 }
 
 /// Returns the word that stands for a variant in JSON.
-fn word(variant: impl Serialize) -> String {
+pub(super) fn word(variant: impl Serialize) -> String {
     json!(variant).as_str().unwrap_or_default().to_owned()
 }
 

@@ -231,7 +231,7 @@ async fn a_kept_image_survives_a_cluster_restart_until_released() {
     let row: Vec<_> = table.lines().last().unwrap().split_whitespace().collect();
     assert_eq!(
         (table.lines().count(), row[0], &row[4..]),
-        (2, name.as_str(), &["-", "3", "0"][..]),
+        (2, name.as_str(), &["-", "3", "0", "anybody"][..]),
         "{table}"
     );
 }

@@ -2,6 +2,7 @@
 //! let in.
 
 mod before;
+mod forecast;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};

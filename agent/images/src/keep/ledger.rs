@@ -152,6 +152,17 @@ pub(super) fn attachment_name(name: &ImageName, subject: Digest, own: Digest) ->
     ImageName::new(name.registry(), name.path(), &tag)
 }
 
+/// Returns whether [`attachment_name`] has made up this name for the manifest `own`.
+pub(crate) fn is_attachment_name(name: &ImageName, own: Digest) -> bool {
+    let subject = name
+        .tag()
+        .and_then(|it| it.split_once('.')?.0.replacen('-', ":", 1).parse().ok());
+    subject
+        .and_then(|it| attachment_name(name, it, own))
+        .as_ref()
+        == Some(name)
+}
+
 /// Merges `new` into `existing`. Returns `None` if `existing` supersedes `new`.
 fn merge(mut existing: KeepOrder, new: KeepOrder) -> Option<KeepOrder> {
     let is_same_image = existing.image.root() == new.image.root();

@@ -23,7 +23,7 @@ use crate::fact::{Scope, SentFacts, Subject};
 use crate::members::MemberClient;
 
 /// The facts in one message, which then fits into a frame.
-const MESSAGE_FACTS_MAX: usize = 32;
+pub(super) const MESSAGE_FACTS_MAX: usize = 32;
 
 /// The members that get a copy of each fact.
 const HOMES: usize = 2;

@@ -13,6 +13,7 @@ const TITLES = {
   clients: "The container runtime does not ask this agent",
   runtime: "The container runtime is set up to bypass this agent",
   requests: "Images fail, or come past the agents",
+  images: "Images may be missing in an outage",
   tcp: "Pieces take a way that costs more CPU time",
 };
 

@@ -1,0 +1,99 @@
+//! The reasons that an outage does not cover an image, each with its cure.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::Audience;
+use crate::fact::Fact;
+
+/// The reason that a new node would not get an image, or that the agent cannot tell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CoverGap {
+    /// The policy is `deny`.
+    Deny,
+    /// Its pulls bypass the swarm.
+    Direct,
+    /// It is private, and `login_ttl` is zero.
+    LoginsOff,
+    /// Only containerd has it, and the operator has not named its registry.
+    Unnamed,
+    /// Such a registry has served it, so caches may have it.
+    Untracked,
+    /// Its registry has not served its tag or a manifest to any agent.
+    Unconfirmed,
+    /// Its registry has taken its tag or a manifest back.
+    Withdrawn,
+    /// Its tag means another image.
+    Moved,
+    /// No client has a right to it.
+    NoReader,
+    /// A member that does not send its facts has it.
+    EarlierRelease,
+}
+
+impl CoverGap {
+    /// Returns the reason that a fact has no answer.
+    pub(super) fn of_missing(fact: &Fact) -> Self {
+        match fact.last_answer {
+            None => Self::Unconfirmed,
+            Some(_) => Self::Withdrawn,
+        }
+    }
+
+    pub(super) fn audience(self) -> Audience {
+        match self {
+            Self::Untracked | Self::EarlierRelease => Audience::Unknown,
+            _ => Audience::Nobody,
+        }
+    }
+
+    /// Returns whether the operator has asked for this.
+    pub(super) fn is_chosen(self) -> bool {
+        matches!(self, Self::Deny | Self::Direct | Self::LoginsOff)
+    }
+}
+
+impl fmt::Display for CoverGap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Deny => "when_registry_down is deny. Set seen for the registry, and pull the image again",
+            Self::Direct => {
+                "its pulls bypass the swarm. Remove `direct`, or add a rule that matches it, and \
+                 pull the image again"
+            }
+            Self::LoginsOff => "it needs a login, and login_ttl is 0. Remove that key, and pull the image again",
+            Self::Unnamed => {
+                "containerd's blobs are not served for its registry. Name that under `registries`"
+            }
+            Self::Untracked => {
+                "it is served only while the agents' caches have it. Name its registry under \
+                 `registries`"
+            }
+            Self::Unconfirmed => {
+                "its registry has not confirmed it to any agent. Run `darter preheat IMAGE`, with \
+                 the pods' login if it is private. If it was never pushed, set `shared` for its \
+                 repository, and cache.runtime_socket"
+            }
+            Self::Withdrawn => {
+                "its registry no longer has it or blocks it, or a push or `darter forget` has \
+                 voided its tag. Run `darter preheat IMAGE`, or set `shared` for its repository"
+            }
+            Self::Moved => {
+                "its tag now means another image. Name this one by its digest, or run \
+                 `darter preheat IMAGE` for the other"
+            }
+            Self::NoReader => {
+                "no client has a right to it: the registry has refused its clients since, login_ttl \
+                 has passed, or they fetched their tokens without the agent. Run \
+                 `darter preheat IMAGE` with the pods' login, or set when_registry_down to allow \
+                 for the registry"
+            }
+            Self::EarlierRelease => {
+                "a member of an earlier release has it, and cannot say who may pull it. Upgrade \
+                 that member"
+            }
+        })
+    }
+}

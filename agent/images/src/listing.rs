@@ -1,0 +1,214 @@
+//! Lists the images of all nodes, each with its `forecast`. That takes two requests to each member,
+//! however many images there are.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Mutex;
+use std::time::{Duration, SystemTime};
+
+use darter_common::lock::lock;
+use darter_config::Repositories;
+use darter_exchange::gossip::Member;
+use darter_tracker::Digest;
+use serde::{Deserialize, Serialize};
+
+use crate::forecast::{Forecaster, HeldImage, OutageForecast, PullRoutes};
+use crate::image::{CopyDetails, ImageCopy, ImageName, ImageSummary};
+use crate::inventory::Inventory;
+use crate::members::MemberClient;
+
+/// How long members may take to list their images.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The forecast leaves out further platforms of one copy, which would not fit into its frame.
+const MANIFESTS_MAX: usize = 64;
+
+/// The images of the cluster.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ImageListing {
+    /// Sorted by name. A tag that refers to different images on different nodes has an entry for
+    /// each.
+    pub images: Vec<ListedImage>,
+    /// Members that did not reply, or whose release does not support images.
+    pub silent: Vec<SocketAddr>,
+    /// The agent's own image, which a new node needs before it can get any from its peers.
+    #[serde(default)]
+    pub agent_image: Option<ImageName>,
+}
+
+/// One image of the cluster.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListedImage {
+    /// The name by which it was pulled.
+    pub name: ImageName,
+    /// The digest of its manifest or index.
+    pub digest: String,
+    /// Its size.
+    pub bytes: u64,
+    /// The number of nodes that have it.
+    pub nodes: usize,
+    /// The number of those that keep it. For an index, it is that of the least kept platform.
+    pub kept: usize,
+    /// The platforms of an index that the nodes have.
+    #[serde(default)]
+    pub platforms: Vec<String>,
+    /// Who could start it on a new node while its registry is down.
+    #[serde(default)]
+    pub outage: OutageForecast,
+}
+
+/// The sum of the nodes' copies of one image.
+#[derive(Default)]
+struct CopyTotals {
+    bytes: u64,
+    nodes: usize,
+    /// The keepers that name no platform, and those of each platform.
+    keepers: usize,
+    platform_keepers: BTreeMap<String, usize>,
+    details: CopyDetails,
+    has_earlier_holder: bool,
+}
+
+impl CopyTotals {
+    fn add(&mut self, copy: ImageCopy) {
+        self.bytes = self.bytes.max(copy.summary.bytes);
+        self.nodes += 1;
+        self.keepers += usize::from(copy.summary.is_kept && copy.platforms.is_empty());
+        for (platform, is_kept) in copy.platforms {
+            *self.platform_keepers.entry(platform).or_default() += usize::from(is_kept);
+        }
+        self.has_earlier_holder |= copy.details.is_none();
+        // An earlier release offers all that it lists, but does not say since when.
+        let details = copy.details.unwrap_or(CopyDetails {
+            manifests: BTreeMap::new(),
+            shared_at: Some(SystemTime::UNIX_EPOCH),
+        });
+        self.details.manifests.extend(details.manifests);
+        self.details.shared_at = self.details.shared_at.max(details.shared_at);
+    }
+}
+
+type Totals = BTreeMap<(ImageName, Digest), CopyTotals>;
+
+/// Lists images.
+pub(crate) struct Lister<'a> {
+    pub(crate) repositories: &'a Repositories,
+    pub(crate) inventory: &'a Inventory,
+    pub(crate) members: &'a MemberClient,
+}
+
+impl Lister<'_> {
+    /// Returns the images of all nodes.
+    pub(crate) async fn all(
+        &self,
+        proxy: &dyn PullRoutes,
+        agent_image: Option<ImageName>,
+    ) -> ImageListing {
+        let (totals, silent) = self.totals().await;
+        let held = held(&totals);
+        let forecaster = Forecaster::new(self.repositories, proxy, &held);
+        let memory = self
+            .inventory
+            .memory
+            .collect(&forecaster.filter(&held))
+            .await;
+        let mut images = Vec::new();
+        for (image, total) in held.into_iter().zip(totals.into_values()) {
+            images.push(ListedImage {
+                outage: forecaster.forecast(&memory, &image),
+                name: image.name,
+                digest: image.root.to_string(),
+                bytes: total.bytes,
+                nodes: total.nodes,
+                kept: total.keepers + total.platform_keepers.values().min().unwrap_or(&0),
+                platforms: total.platform_keepers.into_keys().collect(),
+            });
+            tokio::task::consume_budget().await;
+        }
+        ImageListing {
+            images,
+            silent,
+            agent_image,
+        }
+    }
+
+    /// Sums up each list as it arrives. Also returns the members that have sent none.
+    async fn totals(&self) -> (Totals, Vec<SocketAddr>) {
+        let totals = Mutex::new(Totals::new());
+        let add = &|copies: Vec<ImageCopy>| {
+            let mut totals = lock(&totals);
+            for copy in copies {
+                let key = (copy.summary.name.clone(), copy.summary.digest);
+                totals.entry(key).or_default().add(copy);
+            }
+        };
+        let ask = |member: Member| async move {
+            add(self.members.list(member).await?);
+            Some(member.peer)
+        };
+        let (own, answered) =
+            tokio::join!(self.own(), self.members.query_all(LISTING_TIMEOUT, ask));
+        add(own);
+        let addresses = self.members.others().into_iter().map(|member| member.peer);
+        let silent = addresses.filter(|it| !answered.contains(it)).collect();
+        (std::mem::take(&mut lock(&totals)), silent)
+    }
+
+    /// Returns the images of this node.
+    pub(crate) async fn own(&self) -> Vec<ImageCopy> {
+        let (listed, mut details) = tokio::join!(self.inventory.list(), self.details());
+        let copy = |(summary, platforms): (ImageSummary, _)| {
+            let details = Some(details.remove(&(summary.name.clone(), summary.digest))?);
+            Some(ImageCopy {
+                summary,
+                platforms,
+                details,
+            })
+        };
+        listed.into_iter().filter_map(copy).collect()
+    }
+
+    async fn details(&self) -> BTreeMap<(ImageName, Digest), CopyDetails> {
+        let is_shared = |repository: &str| self.repositories.policy(repository).shared;
+        let shared = self.inventory.images(is_shared, |_| true).await;
+        let shared = BTreeSet::from_iter(shared.into_iter().map(|it| it.name));
+        let mut details = BTreeMap::new();
+        for image in self.inventory.shown_images().await {
+            let Some(root) = image.root() else { continue };
+            let mut manifests =
+                BTreeMap::from_iter(image.children().map(|it| (it, it.to_string())));
+            let mut named = self.inventory.content.platforms(root).await;
+            named.retain(|(part, _)| image.parts.contains(part));
+            // Beside platforms, the other entries of an index are attestations.
+            if !named.is_empty() {
+                manifests = named
+                    .into_iter()
+                    .map(|(it, name)| (it.digest, name))
+                    .collect();
+            }
+            let copy = CopyDetails {
+                manifests: manifests.into_iter().take(MANIFESTS_MAX).collect(),
+                shared_at: shared.contains(&image.name).then_some(image.named_at),
+            };
+            details.insert((image.name, root.digest), copy);
+        }
+        details
+    }
+}
+
+fn held(totals: &Totals) -> Vec<HeldImage> {
+    let mut latest = BTreeMap::new();
+    for ((name, digest), total) in totals {
+        let entry = latest.entry(name).or_insert(None);
+        *entry = total.details.shared_at.map(|at| (at, *digest)).max(*entry);
+    }
+    let image = |((name, root), total): (&(ImageName, Digest), &CopyTotals)| HeldImage {
+        name: name.clone(),
+        root: *root,
+        platforms: total.details.manifests.clone(),
+        is_found: total.details.shared_at.is_some(),
+        found_by_name: latest[name].map(|(_, digest)| digest),
+        has_earlier_holder: total.has_earlier_holder,
+    };
+    totals.iter().map(image).collect()
+}

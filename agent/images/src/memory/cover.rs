@@ -1,0 +1,108 @@
+//! Collects what all members know about many images, with one request to each.
+//!
+//! The result is a memory of its own, as a new node would come to have it. This node's memory stays
+//! as it is.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use darter_common::clock::WallTime;
+use darter_common::lock::lock;
+use darter_tracker::Digest;
+use darter_transport::{NetError, PeerStream};
+
+use super::SourceMemory;
+use super::exchange::MESSAGE_FACTS_MAX;
+use super::table::FactTable;
+use crate::fact::{Facts, Scope, SentFacts};
+use crate::filter::FactFilter;
+use crate::members::{ImageRequest, MemberClient};
+
+/// How long the members have to send their facts.
+const COLLECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl SourceMemory {
+    /// Returns the cluster's facts that pass the filter.
+    pub(crate) async fn collect(&self, filter: &FactFilter) -> Self {
+        let collected = Self::open(None, self.login_ttl, MemberClient::new(None));
+        // A rejected password ends only the rights that are there already, so it is added last.
+        let passwords = Mutex::new(FactTable::default());
+        let add = |scope: Scope, facts: Facts| {
+            let mut table = match scope.repository.is_empty() {
+                true => lock(&passwords),
+                false => lock(&collected.exchange.table),
+            };
+            let now = WallTime::now();
+            for (subject, fact) in facts {
+                table.merge(&scope, subject, fact, now);
+            }
+        };
+        for (scope, facts) in self.select(filter) {
+            add(scope, facts);
+        }
+        let members = &self.exchange.members;
+        let add = &add;
+        let ask = |member| async move {
+            let request = ImageRequest::SelectFacts(filter.clone());
+            let mut stream = members.send(member, request).await?;
+            // Frames may wait in the stream, so only the first one's arrival shows the clocks' offset.
+            let mut arrived_at = None;
+            while let Some((scope, facts)) = stream
+                .receive::<Option<(Scope, SentFacts)>>()
+                .await
+                .ok()??
+            {
+                add(
+                    scope,
+                    facts.receive(*arrived_at.get_or_insert_with(WallTime::now)),
+                );
+            }
+            Some(())
+        };
+        members.query_all(COLLECT_TIMEOUT, ask).await;
+        for (scope, facts) in lock(&passwords).scopes() {
+            collected.exchange.merge(scope, facts.clone());
+        }
+        collected
+    }
+
+    /// Answers [`ImageRequest::SelectFacts`].
+    pub(crate) async fn send_selected(
+        &self,
+        mut stream: PeerStream,
+        filter: &FactFilter,
+    ) -> Result<(), NetError> {
+        let selected = self.select(filter);
+        let sent_at = WallTime::now();
+        for (scope, facts) in selected {
+            stream
+                .send(&Some((scope, SentFacts::new(facts, sent_at))))
+                .await?;
+        }
+        stream.send_last(&None::<()>).await
+    }
+
+    /// Returns this node's facts that pass the filter, in groups that fit into a frame.
+    fn select(&self, filter: &FactFilter) -> Vec<(Scope, Facts)> {
+        let mut selected = Vec::new();
+        for (scope, facts) in lock(&self.exchange.table).scopes() {
+            if scope.repository.is_empty() || filter.has(&scope.repository) {
+                let facts = facts.iter().filter(|(subject, _)| filter.passes(subject));
+                let facts: Facts = facts.map(|(it, fact)| (it.clone(), fact.clone())).collect();
+                let groups = facts.chunks(MESSAGE_FACTS_MAX);
+                selected.extend(groups.map(|it| (scope.clone(), it.to_vec())));
+            }
+        }
+        selected
+    }
+
+    /// Returns whether this memory has a login that would get the manifest in an outage.
+    pub(crate) fn knows_login_for(&self, scope: &Scope, manifest: Digest) -> bool {
+        !self.logins_for(scope, manifest).is_empty()
+    }
+
+    /// Returns `false` if the operator has turned logins off.
+    pub(crate) fn stores_logins(&self) -> bool {
+        self.login_ttl != Some(Duration::ZERO)
+    }
+}

@@ -1,0 +1,76 @@
+//! Tells the forecast of an outage where the pulls of an image go. It identifies the requests that
+//! runtimes would send, and sends none.
+
+use darter_common::host::host_aliases;
+use darter_common::server::Server;
+use darter_images::{ImageName, PullRoute, PullRoutes};
+use http::Request;
+use http::header::USER_AGENT;
+
+use crate::authorize::Repository;
+use crate::identify::entrance::Entrance;
+use crate::links::NAMESPACE;
+use crate::listener::Proxy;
+use crate::wanted::{FileHints, Item, Wanted};
+
+const CONTAINERD: &str = "containerd/";
+const DOCKER: &str = "docker/";
+
+impl PullRoutes for Proxy {
+    fn routes(&self, name: &ImageName) -> Vec<PullRoute> {
+        let path = format!("/v2/{}/manifests/latest", name.path());
+        let mirrored = format!("{path}?{NAMESPACE}{}", name.registry());
+        let mut requests = vec![(CONTAINERD, mirrored.clone()), (DOCKER, mirrored)];
+        for host in host_aliases(name.registry()) {
+            requests.extend(["https", "http"].map(|it| (DOCKER, format!("{it}://{host}{path}"))));
+        }
+        let mut routes = Vec::new();
+        for (client, url) in requests {
+            let Some((wanted, via)) = identify(self, client, &url) else {
+                continue;
+            };
+            // Only a client of the proxy gets past a cache to the registry.
+            let wanted = (via.is_none() || is_proxied(self, &wanted.named)).then_some(wanted);
+            for route in via.into_iter().chain(wanted).filter_map(route) {
+                if !routes.contains(&route) {
+                    routes.push(route);
+                }
+            }
+        }
+        routes
+    }
+}
+
+fn identify(proxy: &Proxy, client: &str, url: &str) -> Option<(Wanted, Option<Wanted>)> {
+    let request = Request::get(url).header(USER_AGENT, client).body(());
+    let (head, ()) = request.ok()?.into_parts();
+    let entrance = Entrance {
+        trusted: true,
+        ..Entrance::default()
+    };
+    let identifier = &proxy.pipeline.identifier;
+    identifier
+        .identify(head, None, FileHints::default(), &entrance)
+        .ok()
+}
+
+fn is_proxied(proxy: &Proxy, registry: &Server) -> bool {
+    !registry.is_https() || proxy.hijack.as_ref().is_some_and(|it| it.covers(registry))
+}
+
+fn route(wanted: Wanted) -> Option<PullRoute> {
+    let Item::Registry(path) = &wanted.item else {
+        return None;
+    };
+    let repository = Repository {
+        registry: wanted.contacted.clone(),
+        name: path.repository(),
+        policy: wanted.outage_policy,
+    };
+    Some(PullRoute {
+        scope: repository.scope(),
+        policy: repository.policy,
+        is_named: wanted.is_trusted,
+        is_bypassed: wanted.bypass.is_some(),
+    })
+}
