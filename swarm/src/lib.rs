@@ -40,6 +40,7 @@ pub mod task;
 pub mod times;
 pub mod tuning;
 pub mod upload;
+pub mod verdict;
 pub mod wire;
 
 mod backoff;

@@ -21,7 +21,7 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The longest pause that a client is made to wait out. After a longer one it gets the source's
 /// response, and decides for itself.
-const PAUSE_WAITED_MAX: Duration = Duration::from_secs(10);
+pub(crate) const PAUSE_WAITED_MAX: Duration = Duration::from_secs(10);
 
 /// Failed requests after which a pull with no bytes and no offers passes its clients through.
 const STRIKES_MAX: u32 = 3;

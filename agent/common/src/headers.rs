@@ -12,3 +12,7 @@ pub const FILE_PROGRESS: HeaderName = HeaderName::from_static("darter-progress")
 /// The URL of an agent's model hub. An agent sends it in response to an `OPTIONS *` that has this
 /// header, with any value.
 pub const HUB_NAME: HeaderName = HeaderName::from_static("darter-hub");
+
+/// Marks a response that the cluster has given in the place of its source. The value is `down` or
+/// `limiting`, and for content `; age=` with the seconds since the source last confirmed it.
+pub const STAND_IN: HeaderName = HeaderName::from_static("x-darter-stand-in");

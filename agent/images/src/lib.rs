@@ -184,11 +184,12 @@ impl Images {
         self.search.latest(name).await.is_some()
     }
 
-    /// Searches all nodes for the manifest or blob that a tag or digest refers to.
-    pub async fn find(&self, name: &ImageName) -> Option<ImagePart> {
+    /// Searches all nodes for the manifest or blob that a tag or digest refers to. Returns it with
+    /// the time at which its image got that name.
+    pub async fn find(&self, name: &ImageName) -> Option<(ImagePart, std::time::SystemTime)> {
         let image = self.search.find(name).await?;
         self.label(&image);
-        image.part(name)
+        Some((image.part(name)?, image.named_at))
     }
 
     /// Makes logs and reports show the image's name for its blobs.

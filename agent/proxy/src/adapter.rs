@@ -1,9 +1,10 @@
 //! The trait for a kind of source, and the services that it may use.
 
-use std::future::{pending, ready};
+use std::future::ready;
 use std::sync::Arc;
 
 use darter_common::metrics::{Metrics, MissReason};
+use darter_config::WhenRegistryDown;
 use darter_exchange::pull::{ClientIdentity, PullError};
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{BlobOrigin, Upstream};
@@ -11,6 +12,8 @@ use http::HeaderMap;
 
 use crate::authorize::Authorizer;
 use crate::forward::Forwarder;
+use crate::outage::sources::Sources;
+use crate::outage::{Offer, Watch};
 use crate::outcome::{Failure, Outcome, Reply};
 use crate::provider::BlobProvider;
 use crate::realm::RealmKeys;
@@ -24,9 +27,15 @@ pub(crate) trait Adapter {
         wanted: &Wanted,
     ) -> impl Future<Output = Result<Description, Failure>> + Send;
 
-    /// Answers in the place of a source that stays silent. It never completes if it cannot.
-    fn stand_in_late(&self, _: &Wanted) -> impl Future<Output = Outcome> + Send {
-        pending()
+    /// Returns what a verdict depends on, if the request can be repeated and the cluster could
+    /// answer its kind.
+    fn watch(&self) -> Option<Watch> {
+        None
+    }
+
+    /// Returns what the cluster could answer under this policy, in the place of the source.
+    fn offer(&self, _: WhenRegistryDown) -> impl Future<Output = Option<Offer<'_>>> + Send {
+        ready(None)
     }
 
     /// Learns from a failure.
@@ -45,6 +54,7 @@ pub(crate) struct Services {
     pub(crate) upstream: Arc<Upstream>,
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) authorizer: Arc<Authorizer>,
+    pub(crate) sources: Sources,
     pub(crate) realm: Arc<RealmKeys>,
     pub(crate) blobs: Arc<dyn BlobProvider>,
     pub(crate) metrics: Arc<Metrics>,

@@ -17,13 +17,12 @@ mod query;
 mod tests;
 mod verdicts;
 
-use std::future::pending;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use darter_common::clock::WallTime;
 use darter_common::lock::lock;
-use darter_common::single_flight::SingleFlight;
+use darter_common::single_flight::{JoinOutcome, SingleFlight};
 use darter_config::{Redacted, WhenRegistryDown};
 use darter_images::SourceMemory;
 use darter_images::fact::{Answer, SignInScheme, Subject};
@@ -39,7 +38,7 @@ pub(crate) use self::headers::DIGEST;
 use self::headers::{default_blob_headers, default_manifest_headers, known_manifest_type};
 pub(crate) use self::issued::IssuedToken;
 use self::issued::IssuedTokens;
-pub(crate) use self::outage::{Admission, OutageRights};
+pub(crate) use self::outage::{Cover, OutageRights};
 pub(crate) use self::principal::{OutageIdentity, Principal, Proof};
 use self::query::AccessQuery;
 pub(crate) use self::query::{AccessVerdict, Repository, RepositoryItem};
@@ -47,12 +46,9 @@ pub(crate) use self::verdicts::GRANT_TTL;
 use self::verdicts::VerdictCache;
 use crate::join::JOIN_TIMEOUT;
 
-/// How long a source may be silent about content that never changes, before it counts as down. Some
-/// pull-through caches, such as Nexus, fetch the whole layer before they answer even a HEAD.
-pub(crate) const FIXED_PATIENCE: Duration = Duration::from_secs(5);
-
-/// The same for a tag or a branch, which may have moved. containerd waits for 30 s.
-pub(crate) const MOVABLE_PATIENCE: Duration = Duration::from_secs(20);
+/// How long the check of known content may take under `deny`. Some pull-through caches, such as
+/// Nexus, fetch the whole layer before they answer even a HEAD.
+const CHECK_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Authorizes clients with registries and caches the results briefly. An agent has one instance.
 pub(crate) struct Authorizer {
@@ -78,11 +74,7 @@ impl Authorizer {
             in_flight: SingleFlight::new(JOIN_TIMEOUT),
             files: FileChecks::new(),
             issued: IssuedTokens::new(),
-            rights: OutageRights::new(
-                memory,
-                secrets,
-                login_ttl.unwrap_or(darter_images::fact::LOGIN_TTL),
-            ),
+            rights: OutageRights::new(memory, secrets, login_ttl),
         }
     }
 
@@ -99,7 +91,7 @@ impl Authorizer {
     /// Checks whether the client that requested `origin` may read the item.
     ///
     /// Grants are cached for a minute and refusals for 5 s. Concurrent identical checks share one
-    /// request to the registry. If that is down, the outage policy decides.
+    /// request to the registry.
     pub(crate) async fn check(
         &self,
         origin: &BlobOrigin,
@@ -111,8 +103,15 @@ impl Authorizer {
         if let Some(verdict) = self.cache().verdict(&query, Instant::now()) {
             return verdict;
         }
-        let request = async { Box::pin(self.query_registry(origin, &principal, &query)).await };
-        self.in_flight.share(query.clone(), request).await
+        let request = async {
+            match Box::pin(self.query_registry(origin, &principal, &query)).await {
+                verdict if verdict.is_about_request() => JoinOutcome::One(verdict),
+                verdict => JoinOutcome::All(verdict),
+            }
+        };
+        match self.in_flight.join(query.clone(), request).await {
+            JoinOutcome::All(verdict) | JoinOutcome::One(verdict) => verdict,
+        }
     }
 
     async fn query_registry(
@@ -122,67 +121,23 @@ impl Authorizer {
         query: &AccessQuery,
     ) -> AccessVerdict {
         let (requested_at, repository) = (Instant::now(), &query.repository);
-        let overdue = async {
-            sleep(FIXED_PATIENCE).await;
-            let is_known = self.knows(repository, query.item);
-            match self.grant_by_policy(query).await {
-                Some(verdict) => verdict,
-                // The registry authorizes the client's own request instead.
-                None if is_known && repository.policy == WhenRegistryDown::Deny => {
-                    AccessVerdict::PassThrough
-                }
-                None => pending().await,
-            }
-        };
+        let is_hasty = !repository.is_covered() && self.knows(repository, query.item);
         let verdict = tokio::select! {
             biased;
             verdict = ask::blob(&self.upstream, origin, query) => verdict,
-            verdict = overdue => return verdict,
+            // The registry authorizes the client's own request instead.
+            () = sleep(CHECK_PATIENCE), if is_hasty => return AccessVerdict::PassThrough,
         };
-        match &verdict {
-            AccessVerdict::Unavailable(_) => {
-                if let Some(verdict) = self.grant_by_policy(query).await {
-                    return verdict;
-                }
+        if let AccessVerdict::Granted { length, headers } = &verdict {
+            for at in principal.knew_at(requested_at) {
+                self.record_content(repository, query.item, *length, headers, at);
             }
-            AccessVerdict::Granted { length, headers } => {
-                for at in principal.knew_at(requested_at) {
-                    self.record_content(repository, query.item, *length, headers, at);
-                }
-                self.record_admitted(repository, principal, requested_at);
-            }
-            _ => {}
+            let image = query.item.is_manifest.then_some(query.item.digest);
+            self.record_admitted(repository, principal, image, requested_at);
         }
         self.cache()
             .insert_response(query.clone(), verdict.clone(), requested_at, Instant::now());
         verdict
-    }
-
-    /// Grants access without the registry, if the policy allows.
-    async fn grant_by_policy(&self, query: &AccessQuery) -> Option<AccessVerdict> {
-        let (repository, item, memory) = (&query.repository, query.item, &self.rights.memory);
-        let admission = self
-            .rights
-            .admission(repository, query.identity, Vec::new());
-        let admission = admission.await?;
-        // A blob is usually known through its manifest. A member may have seen a manifest deleted.
-        let is_unsure = item.is_manifest || !self.knows(repository, item);
-        let subjects = Vec::from_iter(is_unsure.then(|| item.subject()));
-        admission.recall(memory, subjects).await;
-        let content = self.rights.get(repository, &item.subject());
-        let (length, headers) = match content.answer()? {
-            _ if !admission.allows(memory, &content) => return None,
-            Answer::Manifest(it) => (
-                it.length,
-                default_manifest_headers(&item.digest, it.media_type),
-            ),
-            Answer::Blob(_, length) => (*length, default_blob_headers(&item.digest)),
-            _ => return None,
-        };
-        let verdict = AccessVerdict::Granted { length, headers };
-        self.cache()
-            .insert_offline(query.clone(), verdict.clone(), Instant::now());
-        Some(verdict)
     }
 
     /// Records that the repository has the item that a response describes.
@@ -214,8 +169,15 @@ impl Authorizer {
     }
 
     /// Records that the registry has served a client's request that was sent `at`, and how the
-    /// client had signed in. An outage challenges the next client in the same way.
-    pub(crate) fn record_admitted(&self, repository: &Repository, client: &Principal, at: Instant) {
+    /// client had signed in. An outage challenges the next client in the same way. `image` is the
+    /// manifest that it has got.
+    pub(crate) fn record_admitted(
+        &self,
+        repository: &Repository,
+        client: &Principal,
+        image: Option<Digest>,
+        at: Instant,
+    ) {
         let (rights, at, scheme) = (
             &self.rights,
             WallTime::of(client.had_right_at(at)),
@@ -225,7 +187,13 @@ impl Authorizer {
         if repository.policy == WhenRegistryDown::Deny {
             return;
         }
-        rights.grant(repository, client.identity, None, at);
+        match image {
+            // Such a token may last for minutes, and nobody would see it refused.
+            Some(image) if !matches!(client.proof, Proof::ForeignToken { .. }) => {
+                rights.grant_image(repository, client.identity, image, at);
+            }
+            _ => rights.grant(repository, client.identity, None, at),
+        }
         if !client.identity.is_anonymous() && scheme != SignInScheme::Open {
             rights.record(repository, Subject::SignIn(scheme), Answer::Yes, at);
         }
@@ -248,8 +216,7 @@ impl Authorizer {
         }
     }
 
-    /// Returns the time of the client's grant, if it came from the registry rather than the outage
-    /// policy.
+    /// Returns the time of the client's grant, if it has one.
     pub(crate) fn granted_at(
         &self,
         origin: &BlobOrigin,
@@ -287,7 +254,7 @@ impl Authorizer {
         let manifest = ImageManifest::parse(content_type, body).unwrap_or_default();
         let principal = self.principal(repository, client);
         if !manifest.blobs.is_empty() {
-            self.record_admitted(repository, &principal, at);
+            self.record_admitted(repository, &principal, None, at);
         }
         self.grant_blobs(repository, &principal, &manifest, at);
         manifest
@@ -310,7 +277,7 @@ impl Authorizer {
         for at in principal.knew_at(at) {
             self.record_content(repository, item, length, response, at);
         }
-        self.record_admitted(repository, &principal, at);
+        self.record_admitted(repository, &principal, Some(digest), at);
         let (query, headers) = (
             AccessQuery::new(repository, &principal, item),
             ask::forwarded_headers(response),
@@ -399,8 +366,11 @@ impl Authorizer {
             self.record_blobs(repository, &manifest, own.first_said_at);
             self.record_blobs(repository, &manifest, own.said_at);
         }
-        if let Some(at) = self.manifest_granted_at(repository, client, digest) {
-            self.grant_blobs(repository, &principal, &manifest, at);
+        match self.manifest_granted_at(repository, client, digest) {
+            Some(at) => self.grant_blobs(repository, &principal, &manifest, at),
+            None => self
+                .rights
+                .record_parts(repository, principal.identity, digest, body),
         }
         manifest
     }

@@ -1,6 +1,7 @@
 //! Sends a client's request to its source, and classifies the answer.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::{Bytes, BytesMut};
 use darter_common::http::BoxError;
@@ -168,7 +169,8 @@ impl Forwarder {
             }
         };
         let key = RequestKey::of(method, origin, wanted.resource().is_some());
-        let joined = match wanted.is_plain() && !wanted.is_no_cache() {
+        let goes_alone = wanted.notes.goes_alone.load(Ordering::Relaxed);
+        let joined = match wanted.is_plain() && !wanted.is_no_cache() && !goes_alone {
             true => self.joins.join(key, send).await,
             false => send.await,
         };

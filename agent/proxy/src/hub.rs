@@ -17,12 +17,9 @@ mod place;
 mod prepare;
 mod redirect;
 mod refs;
-mod silence;
 mod tree;
 
-use std::future::pending;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -42,7 +39,7 @@ use tokio::time::timeout;
 
 pub(crate) use self::grants::HubGrants;
 use self::metadata::{ERROR_CODE, HubFile, parse_file};
-pub(crate) use self::offer::HubOffer;
+use self::offer::HubOffer;
 use self::offer::{FileBody, HubCopy, OfferSearch};
 use self::outage::HubRecord;
 pub(crate) use self::place::HubPlace;
@@ -56,6 +53,8 @@ use crate::endpoint::{Endpoint, has_dot_segments};
 use crate::file::name;
 use crate::forward::{Answer, failure_of_head};
 use crate::open::{self, FILE_BYTES_MIN};
+use crate::outage::probe::{Source, SourceRole};
+use crate::outage::{Offer, Watch};
 use crate::outcome::{Basis, Failure, Outcome, Reply};
 use crate::respond::HUB_MESSAGE;
 use crate::rewrite::{self, EntryScanner};
@@ -82,8 +81,6 @@ pub(crate) struct HubRequest<'a> {
     wanted: &'a Wanted,
     /// `None` unless the request belongs to loading a model.
     record: Option<HubRecord>,
-    /// Whether the hub has answered, and the rest of the wait is not its silence.
-    has_answered: AtomicBool,
 }
 
 /// The head of the hub's own refusal. It travels with a failure, which could also be the storage's.
@@ -125,7 +122,6 @@ impl Adapter for HubRequest<'_> {
                 self.small_file(wanted, file).await?.into()
             }
             None if wanted.is_get() && file.digest.is_none() => {
-                self.has_answered.store(true, Ordering::Relaxed);
                 self.undigested_file(wanted, file).await?.into()
             }
             None if wanted.is_get() => {
@@ -139,40 +135,34 @@ impl Adapter for HubRequest<'_> {
         })
     }
 
-    async fn stand_in_late(&self, wanted: &Wanted) -> Outcome {
-        let Some(record) = &self.record else {
-            return pending().await;
-        };
-        let (place, silences) = (&record.place, &self.grants.silences);
-        let is_full = silences
-            .wait(&place.repository, wanted.headers(), place.patience())
-            .await;
-        if self.has_answered.load(Ordering::Relaxed) {
-            silences.end(&place.repository, wanted.headers());
-            return pending().await;
+    fn watch(&self) -> Option<Watch> {
+        let record = self.record.as_ref()?;
+        let revision = &record.place.revision;
+        let whoami = format!("{}/api/whoami-v2", self.hub.base_path());
+        Some(Watch {
+            source: Source::new(&self.hub.server, &whoami, SourceRole::Content)?,
+            token_service: None,
+            fallback: None,
+            is_named: true,
+            repository: record.repository.clone(),
+            identity: record.identity,
+            movable: (!pin::is_commit(revision)).then(|| revision.clone()),
+            patience: record.place.patience(),
+        })
+    }
+
+    async fn offer(&self, policy: WhenRegistryDown) -> Option<Offer<'_>> {
+        let wanted = self.wanted;
+        if wanted.is_no_cache()
+            || paths::is_file(self.hub, wanted.url()) && pin::may_mix_commits(wanted)
+        {
+            return None;
         }
-        let outcome = Box::pin(self.stand_in(wanted)).await;
-        // It takes a while to record a refusal, and no copy may overtake it.
-        match outcome.filter(|_| !self.has_answered.load(Ordering::Relaxed)) {
-            Some(outcome) if is_full => {
-                let Services {
-                    forwarder,
-                    upstream,
-                    ..
-                } = self.services;
-                let asked = record.clone().ask_again(
-                    self.hub.clone(),
-                    upstream.clone(),
-                    forwarder.clone(),
-                    wanted.origin.clone(),
-                    outcome.is_ok(),
-                );
-                self.grants.late_answers.spawn(asked);
-                outcome
-            }
-            Some(outcome) => outcome,
-            None => pending().await,
-        }
+        let offer = self.find(policy).await.filter(|offer| match &offer.copy {
+            HubCopy::File(file, None) => !wanted.is_get() || file.length >= FILE_BYTES_MIN,
+            _ => true,
+        })?;
+        Some(Offer::new(Some(offer.said_at), self.serve(offer)))
     }
 
     async fn learn(&self, failure: &mut Failure) {
@@ -206,6 +196,12 @@ impl Adapter for HubRequest<'_> {
         if is_doubtful && record.identity.is_anonymous() && self.is_public().await {
             return;
         }
+        if list(&headers, &HUB_MESSAGE).any(|it| it == BAD_TOKEN) {
+            let rights = &self.services.authorizer.rights;
+            rights
+                .refuse(&record.repository.root(), record.identity)
+                .await;
+        }
         let mut record = record.clone();
         record.at = asked_at;
         // Under `allow`, too, a stranger's 404 says nothing about what others have seen.
@@ -220,9 +216,6 @@ impl Adapter for HubRequest<'_> {
     }
 
     async fn recover(&self, wanted: &Wanted, mut failure: Failure) -> Outcome {
-        if failure.is_outage() {
-            return self.stand_in(wanted).await.unwrap_or(Err(failure));
-        }
         // Clients take a 401 for a missing repository by the hub's URL, or else by a header.
         let url = wanted.url();
         if let Failure::Answered {
@@ -253,26 +246,11 @@ impl<'a> HubRequest<'a> {
             hub,
             wanted,
             record: HubRecord::of(services, hub, wanted),
-            has_answered: AtomicBool::new(false),
         }
-    }
-
-    /// Returns what the cluster could answer under `policy`.
-    pub(crate) async fn offer(&self, policy: WhenRegistryDown) -> Option<HubOffer> {
-        let wanted = self.wanted;
-        if wanted.is_no_cache()
-            || paths::is_file(self.hub, wanted.url()) && pin::may_mix_commits(wanted)
-        {
-            return None;
-        }
-        self.find(policy).await.filter(|offer| match &offer.copy {
-            HubCopy::File(file, None) => !wanted.is_get() || file.length >= FILE_BYTES_MIN,
-            _ => true,
-        })
     }
 
     /// Serves an offer. Returns `None` if no node has its bytes.
-    pub(crate) async fn serve(&self, offer: HubOffer) -> Option<Outcome> {
+    async fn serve(&self, offer: HubOffer) -> Option<Outcome> {
         let repository = &self.record.as_ref()?.repository;
         Some(match offer.copy {
             HubCopy::File(file, body) => self.serve_file(*file, body).await?,
@@ -297,12 +275,6 @@ impl<'a> HubRequest<'a> {
                 Ok(reply)
             }
         })
-    }
-
-    async fn stand_in(&self, wanted: &Wanted) -> Option<Outcome> {
-        let offer = self.offer(wanted.outage_policy).await?;
-        tracing::debug!(age = ?offer.said_at.age(), "standing in for the hub");
-        self.serve(offer).await
     }
 
     async fn find(&self, policy: WhenRegistryDown) -> Option<HubOffer> {
@@ -343,14 +315,11 @@ impl<'a> HubRequest<'a> {
     /// Records the commit that a successful response names. Failures are left to `learn`.
     fn note(&self, answer: &Answer) {
         let Some(record) = &self.record else { return };
-        self.grants
-            .silences
-            .end(&record.place.repository, self.wanted.headers());
-        if self.refusal(answer).is_some() {
-            self.has_answered.store(true, Ordering::Relaxed);
-        }
-        if answer.error.is_none() {
-            record.learn_commit(answer.response.headers());
+        if answer.error.is_none()
+            && record.learn_commit(answer.response.headers()).is_some()
+            && let Some(watch) = self.watch()
+        {
+            self.services.sources.record_served(&watch);
         }
     }
 

@@ -7,7 +7,8 @@
 //!
 //! 1. `identify` parses it into a `Wanted`: who asks, for what, and which server is contacted.
 //! 2. The adapter for its kind of source describes the item: `registry`, `file`, `hub`, `index`,
-//!    `s3` or `other`. `authorize` decides whether the client may have it.
+//!    `s3` or `other`. `authorize` decides whether the client may have it, and `outage` whether
+//!    the cluster answers for a source that fails.
 //! 3. `open` reads it from the swarm. If that cannot serve it, `forward` asks the source.
 //! 4. `respond` turns the outcome into a response, and records why the swarm was not used.
 //!
@@ -38,6 +39,7 @@ mod links;
 mod listener;
 mod open;
 mod other;
+mod outage;
 mod outcome;
 mod per_registry;
 mod pipeline;

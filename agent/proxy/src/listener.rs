@@ -130,14 +130,14 @@ impl Proxy {
     /// `ttls`.
     #[must_use]
     pub fn with_tags(mut self, ttls: TagTtls, homes: Arc<dyn TagHomes>) -> Self {
-        self.pipeline.registries.tags = self.pipeline.registries.tags.with(ttls, homes);
+        self.pipeline.set_up(|it| it.tags.connect(ttls, homes));
         self
     }
 
     /// Serves shared repositories from `images`, and completes the images that it keeps.
     #[must_use]
     pub fn with_images(mut self, images: Arc<Images>) -> Self {
-        self.pipeline.registries.images = Some(images);
+        self.pipeline.set_up(|it| it.images = Some(images));
         self
     }
 
@@ -159,7 +159,7 @@ impl Proxy {
     /// Returns the response that a client of `url` would get for a failure.
     #[must_use]
     pub fn response_to(&self, url: &Uri, failure: Failure) -> Response<AnswerBody> {
-        let metrics = &self.pipeline.services.metrics;
+        let metrics = &self.pipeline.services().metrics;
         respond::failed(url.host().unwrap_or_default(), failure, metrics)
     }
 
@@ -268,7 +268,7 @@ impl Proxy {
         conn: Arc<Connection>,
     ) -> BoxFuture<'static, Response<AnswerBody>> {
         Box::pin(async move {
-            let metrics = &self.pipeline.services.metrics;
+            let metrics = &self.pipeline.services().metrics;
             metrics.misses.record_request();
             let is_connect = request.method() == Method::CONNECT && !conn.entrance.endpoints_only;
             let failure = match framing::check(&request) {
@@ -301,7 +301,7 @@ impl Proxy {
         if conn.entrance.hijacked.is_some() {
             return Err(Refusal::Malformed("tunnels cannot be nested").into());
         }
-        let (server, services) = (tunnel::target(request.uri())?, &self.pipeline.services);
+        let (server, services) = (tunnel::target(request.uri())?, self.pipeline.services());
         let is_local = conn.entrance.trusted && !RESTRICTED_PORTS.contains(&server.port());
         let upgrade = if self.hijack.as_ref().is_some_and(|it| it.covers(&server)) {
             Upgrade::Hijack(server)
@@ -330,7 +330,7 @@ impl Proxy {
         let client = match hijack.accept(client, &host).await {
             Ok(client) => client,
             Err(error) => {
-                let (metrics, host) = (&self.pipeline.services.metrics, host.authority());
+                let (metrics, host) = (&self.pipeline.services().metrics, host.authority());
                 metrics.client_refusals.inc();
                 tracing::info!(%host, error = %chain(&error), "cannot terminate a client's TLS");
                 if matches!(&error, HijackError::Tls(error) if error.is_certificate_rejected()) {

@@ -109,7 +109,19 @@ impl Failure {
     }
 
     pub(crate) fn is_outage(&self) -> bool {
-        self.trouble().is_some_and(Trouble::is_outage)
+        match self {
+            Self::Source(error) => error.is_outage(),
+            _ => self.trouble().is_some_and(Trouble::is_outage),
+        }
+    }
+
+    /// Returns the source's status, or the one that stands for its error.
+    pub(crate) fn status(&self) -> Option<StatusCode> {
+        match self {
+            Self::Answered { status, .. } => Some(*status),
+            Self::Source(error) => Some(error.status()),
+            Self::Refused(_) => None,
+        }
     }
 
     /// Returns the status with which the source has refused the client.

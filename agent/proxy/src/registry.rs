@@ -1,16 +1,17 @@
 //! The adapter for registries (the OCI distribution specification).
 //!
-//! `lookup` finds a manifest while the registry is up. After a failure, `withdraw` learns from it,
-//! and these are tried in order: a `shared` repository, the copy for an `outage`, and a challenge
-//! from `sign_in`. `token` is the adapter for the realm that such challenges name.
+//! `lookup` finds a manifest while the registry is up. After a failure, `withdraw` and `password`
+//! learn from it. In an outage the cluster offers, in this order: a `shared` repository, the copy in
+//! `outage`, and a challenge from `sign_in`.
+//! `token` is the adapter for the realm that such challenges name.
 
 mod challenges;
 mod complete;
-mod earlier;
 pub(crate) mod grants;
 mod lookup;
 mod manifest;
 mod outage;
+mod password;
 mod platforms;
 pub(crate) mod read;
 mod referrers;
@@ -20,22 +21,20 @@ pub(crate) mod tags;
 pub(crate) mod token;
 mod withdraw;
 
-use std::future::pending;
-
 use darter_common::metrics::MissReason;
 use darter_common::registry::Resource;
-use darter_exchange::pull::ClientIdentity;
+use darter_config::WhenRegistryDown;
 use darter_tracker::Digest;
 use darter_upstream::{SourceError, is_redirect};
 use http::{HeaderMap, Method};
-use tokio::time::sleep;
 
-use self::outage::OutageCopy;
 use self::read::RegistryRequest;
 use self::withdraw::Denial;
-use crate::adapter::{Adapter, Content, ContentKind, Description, Grant};
+use crate::adapter::{Adapter, Content, Description, Grant};
 use crate::authorize::headers::{API_VERSION, DIGEST, is_page, known_manifest_type};
-use crate::authorize::{AccessVerdict, FIXED_PATIENCE, MOVABLE_PATIENCE, RepositoryItem};
+use crate::authorize::{AccessVerdict, Proof, RepositoryItem};
+use crate::outage::probe::{Source, SourceRole};
+use crate::outage::{Offer, PATIENCE, SHORT_PATIENCE, Watch};
 use crate::outcome::{Failure, Outcome, Refusal};
 use crate::range::{self, RangeRequest};
 use crate::wanted::{CONDITIONS, Wanted};
@@ -85,29 +84,62 @@ impl Adapter for RegistryRequest<'_> {
     }
 
     async fn learn(&self, failure: &mut Failure) {
-        if let Some(challenge) = failure.challenge() {
+        let challenge = failure.challenge().map(|it| it.headers().clone());
+        if let Some(challenge) = &challenge {
             let challenges = &self.memory.challenges;
-            challenges.record(self.wanted, self.path, challenge.headers());
+            challenges.record(self.wanted, self.path, challenge);
         }
         let denial = Denial::of(self, failure);
         if let Some(denial) = denial {
             withdraw::learn(self, denial).await;
         }
+        if let Some(challenge) = &challenge {
+            withdraw::learn_of_password(self, challenge).await;
+        }
     }
 
-    async fn stand_in_late(&self, _: &Wanted) -> Outcome {
-        match self.path.resource {
-            Resource::Root | Resource::Manifest(_) => sleep(FIXED_PATIENCE).await,
-            Resource::Tag(_) | Resource::Referrers(_) => sleep(MOVABLE_PATIENCE).await,
-            _ => pending().await,
+    fn watch(&self) -> Option<Watch> {
+        let wanted = self.wanted;
+        let patience = match self.path.resource {
+            _ if !wanted.is_read() => return None,
+            Resource::Root => SHORT_PATIENCE,
+            Resource::Referrers(_) => PATIENCE,
+            _ if self.path.is_content() => PATIENCE,
+            _ => return None,
+        };
+        let root = format!("{}/v2/", self.path.prefix);
+        let principal = self.principal();
+        let token_service = match principal.proof {
+            Proof::Delegated { .. } => self.memory.challenges.token_service(&wanted.contacted),
+            _ => None,
+        };
+        // A mirror's client asks the registry itself when the cache in front of it fails.
+        let is_at_cache =
+            wanted.links.is_some() && !wanted.is_anonymized && wanted.named != wanted.contacted;
+        let fallback = match is_at_cache && self.tag().is_some() {
+            true => Source::new(&wanted.named, "/v2/", SourceRole::Fallback),
+            false => None,
+        };
+        Some(Watch {
+            source: Source::new(&wanted.contacted, &root, SourceRole::Content)?,
+            token_service,
+            fallback,
+            is_named: wanted.is_trusted,
+            repository: self.repository.clone(),
+            identity: principal.identity,
+            movable: self.tag().map(str::to_owned),
+            patience,
+        })
+    }
+
+    async fn offer(&self, policy: WhenRegistryDown) -> Option<Offer<'_>> {
+        if let Some(offer) = shared::offer(self).await {
+            return Some(offer);
         }
-        if let Some(reply) = Box::pin(shared::search(self)).await? {
-            return Ok(reply);
+        if let Some(offer) = outage::offer(self, policy).await {
+            return Some(offer);
         }
-        match Box::pin(stand_in(self)).await {
-            Ok(outcome) => outcome,
-            Err(_) => pending().await,
-        }
+        sign_in::stand_in(self, policy).await.map(Offer::ready)
     }
 
     async fn recover(&self, _: &Wanted, failure: Failure) -> Outcome {
@@ -115,15 +147,10 @@ impl Adapter for RegistryRequest<'_> {
         if is_missing && let Some(reply) = shared::search(self).await? {
             return Ok(reply);
         }
-        if !failure.is_outage() {
-            return Err(failure);
+        if failure.is_outage() {
+            outage::explain_withheld(self);
         }
-        stand_in(self).await.unwrap_or_else(|is_withheld| {
-            if is_withheld {
-                outage::explain_withheld(self);
-            }
-            Err(failure)
-        })
+        Err(failure)
     }
 }
 
@@ -134,25 +161,13 @@ impl RegistryRequest<'_> {
     }
 }
 
-/// Answers in the place of a registry that is down. The error is whether only the policy prevents
-/// it.
-async fn stand_in(request: &RegistryRequest<'_>) -> Result<Outcome, bool> {
-    match outage::copy(request).await {
-        Ok(OutageCopy::Served(reply)) => Ok(Ok(*reply)),
-        Ok(copy) => sign_in::stand_in(request)
-            .await
-            .ok_or(matches!(copy, OutageCopy::Withheld)),
-        Err(refusal) => Ok(Err(refusal.into())),
-    }
-}
-
 /// Returns whether a response for `/v2/` is a registry's. A folder or a feed may have that name too.
 fn is_api_root(wanted: &Wanted, headers: &HeaderMap) -> bool {
     headers.contains_key(API_VERSION) || wanted.is_trusted && !is_page(headers)
 }
 
 async fn blob(request: &RegistryRequest<'_>, digest: Digest) -> Result<Content, Failure> {
-    let (wanted, repository) = (request.wanted, &request.repository);
+    let wanted = request.wanted;
     let grant = match range::requested(wanted.headers()) {
         RangeRequest::TooMany => return Err(Refusal::Ranges.into()),
         RangeRequest::Unsupported => Err(MissReason::Unusual),
@@ -176,23 +191,7 @@ async fn blob(request: &RegistryRequest<'_>, digest: Digest) -> Result<Content, 
             AccessVerdict::Unavailable(error) => return Err(error.into()),
         },
     };
-    let granted_at = request.services.authorizer.granted_at(
-        &wanted.origin,
-        repository,
-        RepositoryItem::blob(digest),
-    );
-    let client = || ClientIdentity::new(&repository.registry, &repository.name, wanted.headers());
-    Ok(Content {
-        kind: ContentKind::Blob {
-            client: request.is_exact().then(client),
-            is_vouched: request.is_exact() && granted_at.is_some(),
-        },
-        origin: wanted.origin.clone(),
-        task: request.task(digest),
-        digest: Some(digest),
-        grant,
-        guard: None,
-    })
+    Ok(request.blob(digest, grant))
 }
 
 /// Finds a manifest, and lists it among this node's images.

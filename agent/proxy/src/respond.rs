@@ -6,12 +6,14 @@ mod call;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use darter_common::headers::FILE_PROGRESS;
+use darter_common::clock::WallTime;
+use darter_common::headers::{FILE_PROGRESS, STAND_IN};
 use darter_common::metrics::{Metrics, MissReason, RequestedItem};
 use darter_common::proxy_status::{PROXY_STATUS, of_own_error};
 use darter_common::readable::chain;
 use darter_common::registry::Resource;
 use darter_swarm::source::Trouble;
+use darter_swarm::verdict::Verdict;
 use darter_tracker::TaskId;
 use darter_upstream::{SourceError, Upstream, is_redirect};
 use http::header::{
@@ -55,7 +57,7 @@ pub(crate) fn record(
             && !wanted.headers().contains_key(AUTHORIZATION)
             || wanted.method == Method::HEAD
                 && matches!(wanted.resource(), Some(Resource::Blob(_)));
-        if wanted.is_withheld.load(Ordering::Relaxed) {
+        if failure.is_outage() && wanted.notes.is_withheld.load(Ordering::Relaxed) {
             return;
         }
         if is_redirect(response.status()) {
@@ -82,6 +84,38 @@ pub(crate) fn record(
         reply.response = reply.response.map(|body| body::counted(body, count));
     }
     Ok(reply)
+}
+
+/// Shows that the cluster has answered in the place of a source, which last said so at `said_at`.
+pub(crate) fn record_stand_in(
+    subject: &RequestedItem,
+    verdict: Verdict,
+    said_at: Option<WallTime>,
+    outcome: &mut Outcome,
+    metrics: &Metrics,
+) {
+    let headers = match outcome {
+        Ok(reply) => reply.response.headers_mut(),
+        Err(Failure::Answered { response, .. }) => response.headers_mut(),
+        Err(_) => return,
+    };
+    let is_down = verdict == Verdict::Down;
+    let verdict = if is_down { "down" } else { "limiting" };
+    let age = said_at.map(WallTime::age);
+    let age_seconds = age.map(|it| it.as_secs());
+    let value = match age_seconds {
+        Some(age) => format!("{verdict}; age={age}"),
+        None => verdict.to_owned(),
+    };
+    headers.extend(HeaderValue::try_from(value).map(|it| (STAND_IN, it)));
+    metrics.outages.record_stand_in(subject, is_down, age);
+    tracing::warn!(
+        source = subject.host,
+        verdict,
+        name = subject.name,
+        age_seconds,
+        "the cluster stands in for a source"
+    );
 }
 
 /// Records a request that has failed here, unless only its client can fix that.

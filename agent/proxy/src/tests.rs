@@ -8,6 +8,7 @@ mod endpoints;
 mod http2;
 mod mirrored;
 mod node_login;
+mod outage;
 mod protocols;
 mod requests;
 mod revoked;

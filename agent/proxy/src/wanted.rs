@@ -1,8 +1,9 @@
 //! A request, parsed once: who asks, for what, under which name, and which server is contacted.
 
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
+use bytes::Bytes;
 use darter_common::headers::FILE_MARK;
 use darter_common::lock::lock;
 use darter_common::metrics::{MissReason, RequestedItem};
@@ -34,12 +35,13 @@ pub(crate) const CONDITIONS: [HeaderName; 5] = [
 ];
 
 /// A client's request, parsed.
+#[derive(Clone)]
 pub(crate) struct Wanted {
     pub(crate) method: Method,
     /// The URL and the headers that go to the source.
     pub(crate) origin: BlobOrigin,
     /// The body, until it is forwarded.
-    pub(crate) body: Option<Mutex<Option<ProxyBody>>>,
+    pub(crate) body: Option<Arc<Mutex<Option<ProxyBody>>>>,
     pub(crate) item: Item,
     /// The URL as the client wrote it.
     pub(crate) requested: Uri,
@@ -59,8 +61,7 @@ pub(crate) struct Wanted {
     pub(crate) has_node_login: bool,
     /// Whether the client gets heartbeats while it waits for an S3 store's response.
     pub(crate) has_heartbeats: bool,
-    /// Set once the outage policy has kept the client out, and that is on record.
-    pub(crate) is_withheld: AtomicBool,
+    pub(crate) notes: Arc<RequestNotes>,
     /// The setting that keeps the item out of the swarm, if any.
     pub(crate) bypass: Option<MissReason>,
     pub(crate) hints: FileHints,
@@ -72,7 +73,19 @@ pub(crate) struct Wanted {
     pub(crate) realm_origin: Option<String>,
 }
 
+/// What the steps of one request tell each other.
+#[derive(Default)]
+pub(crate) struct RequestNotes {
+    /// Whether the outage policy has kept the client out.
+    pub(crate) is_withheld: AtomicBool,
+    /// Whether an earlier request may hang, so that this one must not join it.
+    pub(crate) goes_alone: AtomicBool,
+    /// The body of a request for a token, which each try sends.
+    pub(crate) form: OnceLock<Bytes>,
+}
+
 /// The kind of thing that a request is for. Each has an adapter.
+#[derive(Clone)]
 pub(crate) enum Item {
     /// A path in a registry's API.
     Registry(RegistryPath),
@@ -94,6 +107,7 @@ pub(crate) enum Item {
 
 /// The request for an index page. A client of another host may reach a package's server only if
 /// the index links to it.
+#[derive(Clone)]
 pub(crate) struct LinkProof {
     /// The package's server, as links spell it.
     pub(crate) server: String,

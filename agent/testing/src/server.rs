@@ -39,6 +39,13 @@ impl SeenRequest {
         self.headers.get(name).map(|value| value.to_str().unwrap())
     }
 
+    /// Returns whether an agent only wants to know if the server is up.
+    pub fn is_probe(&self) -> bool {
+        self.headers
+            .get("user-agent")
+            .is_some_and(|it| it == "darter-probe")
+    }
+
     /// Returns the requested range. The header must give its start.
     pub fn range(&self) -> Option<Range<usize>> {
         let (first, last) = self
@@ -53,6 +60,8 @@ impl SeenRequest {
 pub enum ScriptedReply {
     /// Send this and wait for the next request.
     Say(Vec<u8>),
+    /// Like `Say`, after this time.
+    Late(Duration, Vec<u8>),
     /// Send this and close the connection.
     Close(Vec<u8>),
     /// Send this and stall without closing.
@@ -161,9 +170,10 @@ impl ScriptedServer {
         }
     }
 
-    /// Returns all requests so far.
+    /// Returns all requests so far but the probes, which arrive at any time.
     pub fn seen(&self) -> Vec<SeenRequest> {
-        self.seen.lock().unwrap().clone()
+        let seen = self.seen.lock().unwrap();
+        seen.iter().filter(|it| !it.is_probe()).cloned().collect()
     }
 
     /// Returns the number of connections so far.
@@ -203,6 +213,10 @@ async fn answer(
         log.lock().unwrap().push(seen.clone());
         let said = match handler(&seen) {
             ScriptedReply::Say(bytes) => say(&mut stream, &bytes).await,
+            ScriptedReply::Late(delay, bytes) => {
+                tokio::time::sleep(delay).await;
+                say(&mut stream, &bytes).await
+            }
             ScriptedReply::Dribble { bytes, step, pause } => {
                 dribble(&mut stream, &bytes, step, pause).await
             }

@@ -4,9 +4,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use darter_swarm::wire::{Introduction, Open};
+use darter_swarm::wire::Open;
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, digest, reply, said, serve};
-use darter_tracker::{Geometry, PieceSizeRule};
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 use tokio_util::task::AbortOnDropHandle;
@@ -74,7 +73,7 @@ async fn cached(stage: &Stage, at: usize, count: usize) -> Vec<u64> {
 
 /// A member that answers calls, counts commands, and drops all other streams like release 2c327da.
 struct EarlierMember {
-    member: Arc<TestMember>,
+    _member: Arc<TestMember>,
     commands: Arc<AtomicUsize>,
     _serving: AbortOnDropHandle<()>,
 }
@@ -99,7 +98,7 @@ impl EarlierMember {
             }
         });
         Self {
-            member,
+            _member: member,
             commands,
             _serving,
         }
@@ -107,45 +106,12 @@ impl EarlierMember {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_file_stays_whole_once_an_earlier_member_has_required_that() {
-    let mut stage = stage().await;
+async fn a_large_file_is_shared_in_parts_beside_an_earlier_member() {
+    let stage = stage().await;
     let source = large_source(&stage).await;
-    let earlier = EarlierMember::join(&stage).await;
-    read_start(&stage.way(0, source.address), "/files/whole", &[]).await;
-    assert_eq!(cached(&stage, 0, 1).await, [LARGE_BYTES]);
-    earlier.member.gossip.leave().await;
-
-    // This agent misses the holder's gossip.
-    stage.restart(1, &[], |_| {}).await;
-    stage.ready().await;
-    let tasks: Vec<Value> = ask(stage.agent(0), "/api/v1/tasks").await;
-    let (task, witness) = (tasks[0]["task"].as_str(), TestMember::join(&stage, 0).await);
-    let task = task.unwrap().parse().unwrap();
-    let (witness, holder) = (Arc::new(witness), stage.agent(0).addresses().peer);
-    let _serving =
-        witness.serve(
-            async |member, mut incoming| match incoming.stream.receive().await? {
-                Some(Open::Call(call)) => {
-                    let reply = member.answer(incoming.peer, call).await;
-                    incoming.stream.send_last(&reply).await
-                }
-                _ => incoming.stream.send_last(&Introduction::default()).await,
-            },
-        );
-    let size = PieceSizeRule::Auto.piece_size(LARGE_BYTES);
-    let (holder, geometry) = (witness.at(holder).id, Geometry::new(LARGE_BYTES, size));
-    wait::until("the home knows the holder", async || {
-        witness.is_sent_to(holder, task, geometry.unwrap()).await
-    })
-    .await;
-    let before = stage.sum("darter_registry_received_bytes_total").await;
-    read_start(&stage.way(1, source.address), "/files/whole", &[]).await;
-    assert_eq!(cached(&stage, 1, 1).await, [LARGE_BYTES]);
-    let after = stage.sum("darter_registry_received_bytes_total").await;
-    assert_eq!(after, before, "{}", stage.logs());
-
-    read_start(&stage.way(1, source.address), "/files/split", &[]).await;
-    assert_eq!(cached(&stage, 1, 2).await, [128 * MIB, LARGE_BYTES]);
+    let _earlier = EarlierMember::join(&stage).await;
+    read_start(&stage.way(0, source.address), "/files/split", &[]).await;
+    assert_eq!(cached(&stage, 0, 1).await, [128 * MIB]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

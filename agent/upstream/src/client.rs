@@ -30,7 +30,7 @@ use crate::headers::Credential;
 use crate::limit::{SourceLimits, SourcePause};
 use crate::login::{CoveredRead, Login};
 use crate::origin::{MayLogIn, Verbatim};
-use crate::pool::{ClientPool, PoolKey, Purpose, RESPONSE_TIMEOUT};
+use crate::pool::{ClientPool, PoolKey, Purpose};
 use crate::redirect_cache::RedirectCache;
 use crate::sign_in::{Tokens, undelegated};
 use crate::target::{TargetError, UpstreamTarget};
@@ -285,7 +285,7 @@ impl Upstream {
             false => Credential::of(&headers),
         };
         let last_activity = body.last_activity();
-        let response_timeout = response_timeout(purpose, method, target);
+        let response_timeout = response_timeout(method);
         let mut request = Request::new(body);
         *request.method_mut() = method.clone();
         *request.uri_mut() = target.uri.clone();
@@ -334,19 +334,11 @@ impl Upstream {
 
 /// Returns the response timeout, or `None` for a request that modifies the registry. Those can be
 /// slow even without a body, as when an upload is committed.
-fn response_timeout(
-    purpose: Purpose,
-    method: &Method,
-    target: &UpstreamTarget,
-) -> Option<Duration> {
-    match *method {
-        // A pull-through cache such as Nexus sends nothing until it has the whole layer.
-        Method::GET if purpose == Purpose::Blob || target.uri.path().contains("/blobs/") => {
-            Some(times::WORK_MAX)
-        }
-        Method::GET | Method::HEAD => Some(RESPONSE_TIMEOUT),
-        _ => None,
-    }
+///
+/// A read normally ends with its client's patience. A pull-through cache such as Nexus sends nothing
+/// until it has the whole content.
+fn response_timeout(method: &Method) -> Option<Duration> {
+    matches!(*method, Method::GET | Method::HEAD).then_some(times::WORK_MAX)
 }
 
 /// Completes once a body has been idle for [`UPLOAD_RESPONSE_TIMEOUT`].

@@ -15,7 +15,6 @@ pub mod tls;
 pub mod tunnel;
 
 mod distant;
-mod silent;
 mod trust;
 
 use std::io;
@@ -32,17 +31,16 @@ use tokio::time::timeout;
 
 use distant::DistantHosts;
 use filter::RefusedAddress;
-use silent::SilentHosts;
 use tunnel::TunnelError;
 
-/// Timeout for name resolution. It allows for one retry, which resolvers send after 5 s.
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Timeout for each step of a connection: the name, an address, a proxy's tunnel and TLS. docker and
+/// containerd allow as much for a dial.
+pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The delay before the next address is tried: the Connection Attempt Delay of RFC 8305.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// Maximum number of addresses tried per name. With `ATTEMPT_TIMEOUT`, connecting ends within 5
-/// s.
+/// Maximum number of addresses tried per name.
 const ADDRESSES_MAX: usize = 4;
 
 /// Receive buffer of a socket for blobs. A small buffer leaves unread data at the registry, so it
@@ -203,7 +201,6 @@ fn split_url(url: &Uri) -> (bool, String, u16) {
 pub struct Dialer {
     listeners: Arc<[SocketAddr]>,
     local_hosts: Arc<[HostPattern]>,
-    silent: Arc<SilentHosts>,
     distant: Arc<DistantHosts>,
 }
 
@@ -217,7 +214,6 @@ impl Dialer {
         Self {
             listeners: listeners.into(),
             local_hosts: local_hosts.into_iter().collect(),
-            silent: Arc::new(SilentHosts::new()),
             distant: Arc::new(DistantHosts::new()),
         }
     }
@@ -248,21 +244,16 @@ impl Dialer {
         local: bool,
     ) -> Result<TcpStream, DialError> {
         let addresses = self.allowed(host, local, resolve(host, port).await?)?;
-        let connect_timeout = self.silent.connect_timeout(host, port);
         let recv_buffer_bytes = if self.distant.contains(host) {
             None
         } else {
             recv_buffer_bytes
         };
         let began = tokio::time::Instant::now();
-        let connected = race(addresses, connect_timeout, |address| {
+        let connected = race(addresses, ATTEMPT_TIMEOUT, |address| {
             connect(address, recv_buffer_bytes)
         })
         .await;
-        let silent = connected
-            .as_ref()
-            .is_err_and(|error| error.kind() == io::ErrorKind::TimedOut);
-        self.silent.record(host, port, silent);
         if connected.is_ok() {
             self.distant.record(host, began.elapsed());
         }
@@ -331,7 +322,7 @@ async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, DialError> {
         host: host.to_owned(),
         source: Arc::new(source),
     };
-    match timeout(RESOLVE_TIMEOUT, lookup_host(host, port)).await {
+    match timeout(ATTEMPT_TIMEOUT, lookup_host(host, port)).await {
         Ok(Ok(addresses)) => Ok(addresses),
         Ok(Err(error)) => Err(failed(error)),
         Err(_) => Err(failed(io::ErrorKind::TimedOut.into())),
@@ -406,7 +397,6 @@ async fn connect(address: SocketAddr, recv_buffer_bytes: Option<u32>) -> io::Res
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::dial::silent::ATTEMPT_TIMEOUT;
     use tokio::net::TcpListener;
 
     fn dialer(listeners: &[SocketAddr], local: &[&str]) -> Dialer {

@@ -8,6 +8,7 @@ use darter_swarm::source::Trouble;
 use darter_swarm::times;
 use http::header::RETRY_AFTER;
 use http::{HeaderMap, Response, StatusCode};
+use rustls::CertificateError;
 
 use crate::dial::DialError;
 use crate::target::TargetError;
@@ -129,6 +130,26 @@ impl SourceError {
             }
             Self::Dial(_) | Self::Login { .. } | Self::Broken(_) => Trouble::Broken,
         }
+    }
+
+    /// Returns whether the source has neither served nor refused. No client accepts a certificate that
+    /// has expired or is another host's, but one may trust a CA that the agent lacks.
+    #[must_use]
+    pub fn is_outage(&self) -> bool {
+        let is_invalid = |error: &std::io::Error| {
+            let cause = error.get_ref().and_then(|it| it.downcast_ref());
+            matches!(
+                cause,
+                Some(rustls::Error::InvalidCertificate(
+                    CertificateError::ExpiredContext { .. }
+                        | CertificateError::NotValidYetContext { .. }
+                        | CertificateError::NotValidForNameContext { .. }
+                        | CertificateError::Expired
+                ))
+            )
+        };
+        self.trouble().is_outage()
+            || matches!(self, Self::Dial(DialError::Tls { source, .. }) if is_invalid(source))
     }
 
     /// Returns the source's status, or else the one that a proxy gives for this error.

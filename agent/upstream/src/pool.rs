@@ -26,8 +26,7 @@ use crate::dial::link::UpstreamStream;
 use crate::dial::tls::PrivateCa;
 use crate::dial::{BLOB_RECEIVE_BYTES, DialError};
 
-/// Timeout for a HEAD, or a GET of anything but a blob. It covers almost 30 s to connect
-/// ([`crate::dial`]), plus the 30 s that containerd waits for a response.
+/// Timeout for the body of a token.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a registry may acknowledge nothing during a forwarded response. The client loses the

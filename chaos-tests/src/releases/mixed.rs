@@ -184,7 +184,10 @@ pub(super) async fn large(scene: &ReleaseScene, [earlier, today]: [&Path; 2]) ->
         nodes[0].stop().await?;
 
         let mut nodes = cluster(scene, &[earlier, today]).await?;
-        let cold = fetch_everywhere(&content, &nodes).await?;
+        try_join_all(nodes.iter().map(|node| content.fetch(node))).await?;
+        // A release that knows no parts fetches a copy of its own.
+        let cold = content.bytes.take_copies();
+        ensure!(cold <= 1.0 + COPIES_MAX, "{cold} copies of {kind}");
         try_join_all(nodes.iter_mut().map(ReleaseNode::stop)).await?;
         let fallbacks = mixed_fallbacks + later_fallbacks;
         let line = format!(

@@ -12,7 +12,7 @@ use darter_common::lock::lock;
 use darter_store::Store;
 use darter_swarm::node::{Finding, reading_time};
 use darter_swarm::times;
-use darter_swarm::wire::{Holder, Offer, Open, SearchFrame, SessionFrame};
+use darter_swarm::wire::{Holder, Open, SearchFrame};
 use darter_tracker::{NodeId, TaskId};
 use darter_transport::{NetError, PeerStream};
 use futures_util::future::BoxFuture;
@@ -23,7 +23,6 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::view::AgentView;
-use crate::peer::{self, PeerError};
 
 /// The members that a node asks at a time.
 const FAN_OUT: usize = 32;
@@ -203,11 +202,7 @@ impl HolderSearch {
 
     /// Asks one member for its own pieces.
     async fn ask_one(&self, task: TaskId, member: NodeId, findings: &Findings) {
-        let answered = match self.ask(task, member, Vec::new(), findings).await {
-            Ok(false) => self.ask_earlier(task, member, findings).await,
-            answered => answered.map(drop),
-        };
-        if let Err(error) = answered {
+        if let Err(error) = self.ask(task, member, Vec::new(), findings).await {
             tracing::debug!(%task, %member, %error, "a member did not answer a search");
             // This node may be the one that has run out of connections.
             if !matches!(error, NetError::Full) {
@@ -254,42 +249,6 @@ impl HolderSearch {
             let _ = findings.send(finding).await;
             frame = patiently(stream.receive()).await?;
         }
-    }
-
-    /// Asks a member of an earlier release, which begins a session by naming its pieces.
-    async fn ask_earlier(
-        &self,
-        task: TaskId,
-        member: NodeId,
-        findings: &Findings,
-    ) -> Result<(), NetError> {
-        let Some((transport, peer)) = self.view.route(member) else {
-            return Ok(());
-        };
-        let ours = Offer {
-            task,
-            geometry: None,
-            have: None,
-            home: None,
-        };
-        let session = async { Ok(peer::session(transport, peer, ours).await) };
-        let (mut sender, _receiver, theirs) = match patiently(session).await? {
-            Ok(session) => session,
-            Err(PeerError::Unreachable(error)) => return Err(error),
-            Err(_) => return Ok(()),
-        };
-        if let Some((geometry, have)) = theirs.geometry.zip(theirs.have) {
-            let holder = Holder {
-                member,
-                geometry,
-                have,
-            };
-            let _ = findings.send(Finding::Holder(holder)).await;
-        }
-        // The member may have closed the session already.
-        let _ = sender.send(&SessionFrame::Finished).await;
-        sender.finish();
-        Ok(())
     }
 }
 

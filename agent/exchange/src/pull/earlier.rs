@@ -1,20 +1,14 @@
-//! Uses the files that earlier releases have cached, and shares new ones with their members.
+//! Uses the files that earlier releases have cached.
 //!
 //! Releases up to 2c327da keep a file of any length as one task, and name some files differently.
 
-use darter_swarm::{rendezvous, times};
+use darter_swarm::times;
 use darter_tracker::{RegisterRequest, ServiceDownRequest, TaskId, Tracker as _};
-use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use super::handle::Pulls;
 use super::parts::{is_large, part_at};
 use super::request::BlobRequest;
-use crate::peer;
-
-/// The members that are asked for their release before a large file is split. All nodes ask the
-/// same ones, so they decide alike. An earlier member beyond these fetches a copy of its own.
-const SAMPLED_MEMBERS: usize = 8;
 
 impl Pulls {
     /// Chooses between a file's two names: `earlier` if a member is known to hold that, unless this
@@ -29,8 +23,7 @@ impl Pulls {
         }
     }
 
-    /// Returns whether a file is shared in parts. A large one is not if some member has it whole,
-    /// or knows no parts.
+    /// Returns whether a file is shared in parts. A large one is not if some member has it whole.
     pub(super) async fn shares_in_parts(&self, request: &BlobRequest) -> bool {
         let (task, length) = (&request.task, request.length);
         if !is_large(length) {
@@ -47,10 +40,7 @@ impl Pulls {
         if self.large_file(task).is_some() || self.find_complete(&part).is_some() {
             return true;
         }
-        if self.is_known_to_be_held(task) || self.home_knows_holder(*task, length).await {
-            return false;
-        }
-        self.is_known_to_be_held(&part) || !self.has_earlier_member(task).await
+        !self.is_known_to_be_held(task) && !self.home_knows_holder(*task, length).await
     }
 
     /// Consults only the cache and gossip.
@@ -76,21 +66,5 @@ impl Pulls {
             let _ = timeout(times::PAUSE, withdrawn).await;
         }
         known.geometry.is_some_and(|it| it.length() == length) && !known.neighbours.is_empty()
-    }
-
-    async fn has_earlier_member(&self, task: &TaskId) -> bool {
-        let (Some(gossip), Some(transport)) = (&self.context.gossip, &self.context.transport)
-        else {
-            return false;
-        };
-        let roster = gossip.current_roster();
-        let all = roster.members.values().chain([&roster.me]);
-        let ranked = rendezvous::order(task, all.map(|it| (it.id, it.role)));
-        let sampled = ranked.iter().take(SAMPLED_MEMBERS);
-        let replies = sampled
-            .filter_map(|id| roster.members.get(id))
-            .map(|member| timeout(times::PAUSE, peer::is_earlier(transport, member)));
-        let replies = join_all(replies).await;
-        replies.iter().any(|reply| matches!(reply, Ok(Ok(true))))
     }
 }

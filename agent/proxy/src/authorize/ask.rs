@@ -153,7 +153,7 @@ async fn refusal_verdict(probe: ProbeResponse) -> AccessVerdict {
 /// that the client sees the real error.
 fn error_verdict(error: SourceError) -> AccessVerdict {
     // A rate-limiting or overloaded registry has neither granted nor refused access.
-    if error.trouble().is_outage() {
+    if error.is_outage() {
         AccessVerdict::Unavailable(Arc::new(error))
     } else {
         AccessVerdict::PassThrough

@@ -23,8 +23,25 @@ use super::query::Repository;
 /// The logins whose slow hash is cached. The least recently used is hashed again.
 const HASHES_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
+/// An identity's name under one of the cluster's secrets.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReaderName {
+    pub(super) in_repository: Reader,
+    /// Its name for the registry as a whole.
+    pub(super) at_registry: Reader,
+}
+
+impl From<Reader> for ReaderName {
+    fn from(anonymous: Reader) -> Self {
+        Self {
+            in_repository: anonymous,
+            at_registry: anonymous,
+        }
+    }
+}
+
 /// Work that needs a login's names in a repository.
-type Deferred = (Repository, Box<dyn FnOnce(Vec<Reader>) + Send>);
+type Deferred = (Repository, Box<dyn FnOnce(Vec<ReaderName>) + Send>);
 
 pub(super) struct LoginHasher {
     /// A key for each of the cluster's secrets, so that logins outlast a rotation.
@@ -56,10 +73,10 @@ impl LoginHasher {
         &self,
         repository: &Repository,
         identity: OutageIdentity,
-    ) -> Option<Vec<Reader>> {
+    ) -> Option<Vec<ReaderName>> {
         Some(match identity {
-            OutageIdentity::Bare => vec![Reader::Bare],
-            OutageIdentity::AnonymousToken => vec![Reader::AnonymousToken],
+            OutageIdentity::Bare => vec![Reader::Bare.into()],
+            OutageIdentity::AnonymousToken => vec![Reader::AnonymousToken.into()],
             // Nobody can guess a signed token.
             OutageIdentity::Token(it, _) => self.keyed(Reader::Token, it.as_bytes(), repository),
             OutageIdentity::Login(it) => {
@@ -74,7 +91,7 @@ impl LoginHasher {
         &self,
         repository: &Repository,
         identity: OutageIdentity,
-    ) -> Vec<Reader> {
+    ) -> Vec<ReaderName> {
         let known = || self.known_readers(repository, identity);
         if let (None, OutageIdentity::Login(credential)) = (known(), identity) {
             let turn = self.turn.clone().lock_owned().await;
@@ -91,7 +108,7 @@ impl LoginHasher {
         &self,
         repository: Repository,
         identity: OutageIdentity,
-        then: impl FnOnce(Vec<Reader>) + Send + 'static,
+        then: impl FnOnce(Vec<ReaderName>) + Send + 'static,
     ) {
         {
             let mut deferred = lock(&self.deferred);
@@ -127,9 +144,12 @@ impl LoginHasher {
         reader: fn([u8; 32]) -> Reader,
         hash: &[u8; 32],
         repository: &Repository,
-    ) -> Vec<Reader> {
+    ) -> Vec<ReaderName> {
         let text = [hash, repository.name.as_bytes()].concat();
-        let keyed = |key| reader(blake3::keyed_hash(key, &text).into());
+        let keyed = |key| ReaderName {
+            in_repository: reader(blake3::keyed_hash(key, &text).into()),
+            at_registry: reader(blake3::keyed_hash(key, hash).into()),
+        };
         self.keys.iter().map(keyed).collect()
     }
 }

@@ -1,16 +1,20 @@
 //! The rights that count while a source is down: those that it has granted, on any node, and not
 //! refused since.
 
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
 use darter_common::clock::WallTime;
+use darter_common::expiring::Expiring;
+use darter_common::image::Manifest;
 use darter_config::{Redacted, WhenRegistryDown};
 use darter_images::SourceMemory;
-use darter_images::fact::{Answer, Fact, Reader, Scope, Subject};
+use darter_images::fact::{Answer, Fact, LOGIN_TTL, Reader, Scope, Subject};
+use darter_tracker::Digest;
 use tokio::time::timeout;
 
-use super::logins::LoginHasher;
+use super::logins::{LoginHasher, ReaderName};
 use super::principal::{OutageIdentity, unix_time};
 use super::query::Repository;
 use super::verdicts::GRANT_TTL;
@@ -26,11 +30,28 @@ const WAITING_REFUSALS_MAX: usize = 16384;
 /// How long a client waits for the slow hash of its login, behind those of others.
 const HASH_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The parts whose image is remembered, in all and per manifest. For any other, a login must request
+/// the manifest again.
+const PARTS_MAX: NonZeroUsize = NonZeroUsize::new(16384).unwrap();
+const MANIFEST_PARTS_MAX: usize = 1024;
+
+/// The cluster's answer to a client, about content of a registry.
+pub(crate) enum Cover {
+    /// The registry's last word on it.
+    Granted(Fact),
+    /// The policy does not give it to this client.
+    Withheld,
+    /// The registry has never had it, or has taken it back.
+    Unknown,
+}
+
 /// The rights of clients, in the cluster's memory.
 pub(crate) struct OutageRights {
     pub(crate) memory: Arc<SourceMemory>,
     hasher: Arc<LoginHasher>,
-    login_ttl: Duration,
+    login_ttl: Option<Duration>,
+    /// For each part of a manifest that a login has got in an outage: that manifest.
+    parents: Expiring<(Repository, OutageIdentity, Digest), Digest>,
     grants: BackgroundTasks,
     refusals: BackgroundTasks,
 }
@@ -39,24 +60,27 @@ pub(crate) struct OutageRights {
 #[derive(Clone, Debug)]
 pub(crate) struct Admission {
     policy: WhenRegistryDown,
-    login_ttl: Duration,
+    login_ttl: Option<Duration>,
     scope: Scope,
     /// The client's own names, and the anonymous ones: it could also come without credentials.
-    readers: Vec<Reader>,
+    readers: Vec<ReaderName>,
     /// The classes of files of which it needs one. Without any, the repository's right is enough.
     classes: Vec<String>,
+    /// The manifests that the content is or belongs to. A login that has pulled one may have it.
+    images: Vec<Digest>,
 }
 
 impl OutageRights {
     pub(super) fn new(
         memory: Arc<SourceMemory>,
         secrets: &[Redacted<Vec<u8>>],
-        login_ttl: Duration,
+        login_ttl: Option<Duration>,
     ) -> Self {
         Self {
             memory,
             hasher: Arc::new(LoginHasher::new(secrets)),
             login_ttl,
+            parents: Expiring::new(PARTS_MAX, Duration::MAX),
             grants: BackgroundTasks::new(WAITING_GRANTS_MAX),
             refusals: BackgroundTasks::new(WAITING_REFUSALS_MAX),
         }
@@ -109,24 +133,52 @@ impl OutageRights {
         class: Option<String>,
         at: WallTime,
     ) {
+        self.record_grant(repository, identity, class, None, at);
+    }
+
+    /// Like [`Self::grant`], for a manifest. A login keeps that image.
+    pub(super) fn grant_image(
+        &self,
+        repository: &Repository,
+        identity: OutageIdentity,
+        image: Digest,
+        at: WallTime,
+    ) {
+        self.record_grant(repository, identity, None, Some(image), at);
+    }
+
+    fn record_grant(
+        &self,
+        repository: &Repository,
+        identity: OutageIdentity,
+        class: Option<String>,
+        image: Option<Digest>,
+        at: WallTime,
+    ) {
         if !self.stores(repository, identity) {
             return;
         }
         let answer = match identity {
             // A refusal names the user's next token, and never ends this one. So its own expiry
             // must.
-            OutageIdentity::Token(_, expires) => Answer::Until(
-                unix_time(expires)
-                    .clamp(at.plus(GRANT_TTL), at.plus(self.login_ttl.max(GRANT_TTL))),
-            ),
+            OutageIdentity::Token(_, expires) => Answer::Until(unix_time(expires).clamp(
+                at.plus(GRANT_TTL),
+                at.plus(self.login_ttl.unwrap_or(LOGIN_TTL).max(GRANT_TTL)),
+            )),
             _ => Answer::Yes,
         };
         let (memory, scope) = (self.memory.clone(), repository.scope());
-        let record = move |readers: Vec<Reader>| {
-            for reader in readers {
+        let record = move |readers: Vec<ReaderName>| {
+            for name in readers {
+                let reader = name.in_repository;
                 let files = class.clone().map(|it| Subject::FileAccess(reader, it));
                 for subject in [Subject::Access(reader)].into_iter().chain(files) {
                     memory.record(&scope, subject, answer.clone(), at);
+                }
+                if let Some((image, owner)) = image.zip(name.at_registry.as_owner()) {
+                    memory.record(&scope, Subject::image_access(reader, image), owner, at);
+                    let password = Subject::Access(name.at_registry);
+                    memory.record(&scope.root(), password, Answer::Yes, at);
                 }
             }
         };
@@ -138,15 +190,15 @@ impl OutageRights {
         self.grants.spawn(hash);
     }
 
-    /// Ends the rights of `identity`, on all nodes.
+    /// Ends the rights of `identity`, on all nodes. At a registry's root, that ends all of them.
     pub(crate) async fn refuse(&self, repository: &Repository, identity: OutageIdentity) {
         if !self.stores(repository, identity) {
             return;
         }
         let (memory, scope, at) = (self.memory.clone(), repository.scope(), WallTime::now());
-        let withdraw = move |readers: Vec<Reader>| {
+        let withdraw = move |readers: Vec<ReaderName>| {
             for reader in readers {
-                memory.withdraw(&scope, Subject::Access(reader), at);
+                memory.withdraw(&scope, Subject::Access(reader.in_repository), at);
             }
         };
         if let Some(readers) = self.hasher.known_readers(repository, identity) {
@@ -167,7 +219,7 @@ impl OutageRights {
         identity: OutageIdentity,
         classes: Vec<String>,
     ) -> Option<Admission> {
-        let mut readers = vec![Reader::Bare, Reader::AnonymousToken];
+        let mut readers = vec![Reader::Bare.into(), Reader::AnonymousToken.into()];
         match repository.policy {
             WhenRegistryDown::Deny => return None,
             _ if identity.is_anonymous() => {}
@@ -179,15 +231,108 @@ impl OutageRights {
             scope: repository.scope(),
             readers,
             classes,
+            images: Vec::new(),
         })
+    }
+
+    /// Decides under `policy` about the content with `digest`. `subject` is the fact that the
+    /// repository has it, unless every repository does.
+    pub(crate) async fn cover(
+        &self,
+        repository: &Repository,
+        policy: WhenRegistryDown,
+        identity: OutageIdentity,
+        subject: Option<Subject>,
+        digest: Digest,
+    ) -> Cover {
+        let Some(mut admission) = self.admission(repository, identity, Vec::new()).await else {
+            return Cover::Withheld;
+        };
+        admission.policy = policy;
+        // A blob is listed by a manifest, and that by an index.
+        let parent = |part: &Digest| self.parents.get(&(repository.clone(), identity, *part));
+        let is_blob = matches!(subject, Some(Subject::Blob(_)));
+        let images = std::iter::successors(Some(digest), parent).take(3);
+        admission.images = images.skip(usize::from(is_blob)).collect();
+        // A blob is usually known through its manifest. A member may have seen a manifest deleted.
+        let is_unsure = |it: &Subject| !is_blob || self.get(repository, it).answer().is_none();
+        let subjects = Vec::from_iter(subject.clone().filter(is_unsure));
+        admission.recall(&self.memory, subjects).await;
+        let fact = subject.map(|it| self.get(repository, &it));
+        if fact.as_ref().is_some_and(|it| it.answer().is_none()) {
+            return Cover::Unknown;
+        }
+        let fact = fact.unwrap_or_default();
+        match admission.allows(&self.memory, &fact) {
+            true => Cover::Granted(fact),
+            false => Cover::Withheld,
+        }
+    }
+
+    /// Notes what the manifest `digest` lists, for a client that has got it in an outage.
+    pub(super) fn record_parts(
+        &self,
+        repository: &Repository,
+        identity: OutageIdentity,
+        digest: Digest,
+        body: &[u8],
+    ) {
+        let (OutageIdentity::Login(_), Ok(manifest)) = (identity, Manifest::parse(body)) else {
+            return;
+        };
+        let entries = manifest
+            .manifests
+            .into_iter()
+            .chain(manifest.config)
+            .chain(manifest.layers);
+        let parts = entries.filter_map(|it| it.digest.parse().ok());
+        for part in parts.take(MANIFEST_PARTS_MAX) {
+            self.parents
+                .insert((repository.clone(), identity, part), digest);
+        }
+    }
+
+    /// Returns whether the source's last word to `identity` was a grant, however old.
+    pub(crate) async fn is_accepted(
+        &self,
+        repository: &Repository,
+        identity: OutageIdentity,
+    ) -> bool {
+        let readers = self.readers(repository, identity).await;
+        self.has_any_access(repository, &readers).await
+    }
+
+    /// Like [`Self::is_accepted`], for a client that could also have come without credentials.
+    pub(crate) async fn was_let_in(
+        &self,
+        repository: &Repository,
+        identity: OutageIdentity,
+    ) -> bool {
+        match self.admission(repository, identity, Vec::new()).await {
+            Some(admission) => self.has_any_access(repository, &admission.readers).await,
+            None => false,
+        }
+    }
+
+    async fn has_any_access(&self, repository: &Repository, readers: &[ReaderName]) -> bool {
+        let rights: Vec<_> = readers
+            .iter()
+            .map(|it| Subject::Access(it.in_repository))
+            .collect();
+        self.memory
+            .recall(&repository.scope(), rights.clone())
+            .await;
+        rights
+            .iter()
+            .any(|it| self.get(repository, it).answer().is_some())
     }
 
     /// Returns whether a fact about a login still counts.
     pub(crate) fn is_recent(&self, fact: &Fact) -> bool {
-        fact.answer().is_some() && fact.said_at.age() < self.login_ttl
+        fact.answer().is_some() && self.login_ttl.is_none_or(|it| fact.said_at.age() < it)
     }
 
-    async fn readers(&self, repository: &Repository, identity: OutageIdentity) -> Vec<Reader> {
+    async fn readers(&self, repository: &Repository, identity: OutageIdentity) -> Vec<ReaderName> {
         if !self.stores(repository, identity) {
             return Vec::new();
         }
@@ -197,20 +342,29 @@ impl OutageRights {
 
     fn stores(&self, repository: &Repository, identity: OutageIdentity) -> bool {
         repository.policy != WhenRegistryDown::Deny
-            && (identity.is_anonymous() || !self.login_ttl.is_zero())
+            && (identity.is_anonymous() || self.login_ttl != Some(Duration::ZERO))
     }
 }
 
 impl Admission {
-    /// Learns the cluster's newest facts about these rights, and about `subjects`. Returns `false`
-    /// if a member has not answered.
-    pub(crate) async fn recall(&self, memory: &SourceMemory, mut subjects: Vec<Subject>) -> bool {
-        for reader in &self.readers {
-            subjects.push(Subject::Access(*reader));
+    /// Learns the cluster's newest facts about these rights, and about `subjects`.
+    pub(crate) async fn recall(&self, memory: &SourceMemory, mut subjects: Vec<Subject>) {
+        for reader in self.readers.iter().map(|it| it.in_repository) {
+            subjects.push(Subject::Access(reader));
             let files = self.classes.iter().cloned();
-            subjects.extend(files.map(|class| Subject::FileAccess(*reader, class)));
+            subjects.extend(files.map(|class| Subject::FileAccess(reader, class)));
         }
-        memory.recall(&self.scope, subjects).await
+        subjects.extend(self.image_rights());
+        let passwords: Vec<_> = self
+            .logins()
+            .map(|it| Subject::Access(it.at_registry))
+            .collect();
+        let rejections = async {
+            if !passwords.is_empty() {
+                memory.recall(&self.scope.root(), passwords).await;
+            }
+        };
+        tokio::join!(memory.recall(&self.scope, subjects), rejections);
     }
 
     /// Returns whether the policy gives the client the content that `content` is about.
@@ -220,24 +374,35 @@ impl Admission {
 
     /// Returns whether the source has let the client in, and has not refused it since.
     ///
-    /// A login counts for the whole repository, for a limited time. An anonymous grant has no
-    /// limit, but counts only for content that was there by then: the repository may be private
-    /// now.
+    /// A login counts for the images that it has pulled, and for a limited time for the whole
+    /// repository. An anonymous grant has no limit, but counts only for content that was there by
+    /// then: the repository may be private now.
     pub(crate) fn was_granted(&self, memory: &SourceMemory, content: &Fact) -> bool {
-        let is_login = |reader: &Reader| matches!(reader, Reader::Login(_) | Reader::Token(_));
         let access = |reader: &Reader| memory.get(&self.scope, &Subject::Access(*reader));
         // A login has a name under each of the cluster's secrets, and a refusal under any counts.
-        let logins = self.readers.iter().filter(|it| is_login(it));
-        let login_refused_at = logins.map(|it| access(it).withdrawn_at).max();
-        self.readers.iter().any(|reader| {
+        let refusals = self.logins().map(|name| {
+            let password = memory.get(&self.scope.root(), &Subject::Access(name.at_registry));
+            password
+                .withdrawn_at
+                .max(access(&name.in_repository).withdrawn_at)
+        });
+        let login_refused_at = refusals.max();
+        let lasts = |right: &Fact, by_default: Duration| {
+            right.said_at.age() < self.login_ttl.unwrap_or(by_default)
+                && Some(right.said_at) > login_refused_at
+        };
+        let mut pulled = self.image_rights().map(|it| memory.get(&self.scope, &it));
+        if pulled.any(|it| lasts(&it, Duration::MAX)) {
+            return true;
+        }
+        self.readers.iter().any(|name| {
+            let reader = &name.in_repository;
             let access = access(reader);
             let holds = |right: &Fact| match right.answer() {
                 None => false,
                 Some(_) if right.said_at <= access.withdrawn_at => false,
                 Some(Answer::Until(end)) => WallTime::now() < *end,
-                Some(_) if is_login(reader) => {
-                    right.said_at.age() < self.login_ttl && Some(right.said_at) > login_refused_at
-                }
+                Some(_) if is_login(reader) => lasts(right, LOGIN_TTL),
                 Some(_) => right.said_at >= content.first_said_at,
             };
             let file_access = |class: &String| {
@@ -249,4 +414,19 @@ impl Admission {
             }
         })
     }
+
+    fn logins(&self) -> impl Iterator<Item = &ReaderName> {
+        self.readers.iter().filter(|it| is_login(&it.in_repository))
+    }
+
+    fn image_rights(&self) -> impl Iterator<Item = Subject> {
+        self.logins().flat_map(|name| {
+            let images = self.images.iter();
+            images.map(|it| Subject::image_access(name.in_repository, *it))
+        })
+    }
+}
+
+fn is_login(reader: &Reader) -> bool {
+    matches!(reader, Reader::Login(_) | Reader::Token(_))
 }

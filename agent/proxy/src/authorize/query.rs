@@ -24,6 +24,19 @@ pub(crate) struct Repository {
 }
 
 impl Repository {
+    /// Returns the registry as a whole.
+    pub(crate) fn root(&self) -> Self {
+        Self {
+            name: String::new(),
+            ..self.clone()
+        }
+    }
+
+    /// Returns whether the cluster may stand in for it.
+    pub(crate) fn is_covered(&self) -> bool {
+        self.policy != WhenRegistryDown::Deny
+    }
+
     /// Returns its place in the cluster's memory.
     pub(crate) fn scope(&self) -> Scope {
         Scope {
@@ -87,6 +100,13 @@ pub(crate) enum AccessVerdict {
     PassThrough,
     /// The registry is down, so the check has no result.
     Unavailable(Arc<SourceError>),
+}
+
+impl AccessVerdict {
+    /// Returns whether the registry objects to the form of one request, and not to its credentials.
+    pub(super) fn is_about_request(&self) -> bool {
+        matches!(self, Self::Refused(it) if !matches!(it.status().as_u16(), 300..=399 | 401 | 403 | 404))
+    }
 }
 
 /// The key of an authorization check: a client, a repository and a digest.

@@ -74,13 +74,42 @@ impl AuthorizerFixture {
 
     async fn ask(&self, client: &[(&str, &str)], name: &str, letter: char) -> AccessVerdict {
         let url = format!("{}/v2/{name}/blobs/{}", self.base, digest(letter));
-        self.authorizer
-            .check(
-                &origin(&url, client),
-                &self.repository(name),
-                RepositoryItem::blob(digest(letter)),
-            )
-            .await
+        self.check(
+            &origin(&url, client),
+            name,
+            RepositoryItem::blob(digest(letter)),
+        )
+        .await
+    }
+
+    /// Asks the registry, and the outage policy if that fails.
+    async fn check(&self, origin: &BlobOrigin, name: &str, item: RepositoryItem) -> AccessVerdict {
+        let repository = self.repository(name);
+        let verdict = self.authorizer.check(origin, &repository, item).await;
+        if !matches!(verdict, AccessVerdict::Unavailable(_)) {
+            return verdict;
+        }
+        let identity = Principal::of(&origin.headers).identity;
+        let rights = &self.authorizer.rights;
+        let cover = rights.cover(
+            &repository,
+            self.policy,
+            identity,
+            Some(item.subject()),
+            item.digest,
+        );
+        let Cover::Granted(fact) = cover.await else {
+            return verdict;
+        };
+        let (length, headers) = match fact.answer() {
+            Some(Answer::Manifest(it)) => (
+                it.length,
+                default_manifest_headers(&it.digest, it.media_type),
+            ),
+            Some(Answer::Blob(_, length)) => (*length, HeaderMap::new()),
+            other => panic!("{other:?}"),
+        };
+        AccessVerdict::Granted { length, headers }
     }
 
     fn show_manifest(&self, client: &[(&str, &str)], name: &str, letter: char, size: u64) {
@@ -285,33 +314,26 @@ async fn a_missing_blob_is_cached_for_five_seconds() {
 
 /// Nexus fetches the layer even before it answers a HEAD.
 #[tokio::test]
-async fn known_clients_do_not_wait_for_a_slow_registry() {
-    for policy in [WhenRegistryDown::Seen, WhenRegistryDown::Deny] {
-        let fixture = AuthorizerFixture::start(policy, |_| ScriptedReply::Hang(Vec::new())).await;
-        fixture.show_manifest(ALICE, "a", 'd', 5);
-        advance_clock(GRANT_TTL).await;
-        let mut pending = std::pin::pin!(fixture.ask(ALICE, "a", 'd'));
-        while fixture.request_count() == 0 {
-            tokio::select! {
-                _ = &mut pending => panic!("it was answered"),
-                () = tokio::task::yield_now() => {}
-            }
-        }
-        // No more data will arrive, so the clock can jump to the next timer.
-        tokio::time::pause();
-        let (began, verdict) = (Instant::now(), pending.await);
-        assert!(
-            began.elapsed() < 2 * FIXED_PATIENCE,
-            "timers are rounded up"
-        );
-        tokio::time::resume();
-        match policy {
-            WhenRegistryDown::Deny => {
-                assert!(matches!(verdict, AccessVerdict::PassThrough), "{verdict:?}")
-            }
-            _ => assert_eq!(granted(&verdict), 5),
+async fn a_slow_check_gives_way_to_the_request_under_deny() {
+    let fixture =
+        AuthorizerFixture::start(WhenRegistryDown::Deny, |_| ScriptedReply::Hang(Vec::new())).await;
+    fixture.show_manifest(ALICE, "a", 'd', 5);
+    advance_clock(GRANT_TTL).await;
+    let mut pending = std::pin::pin!(fixture.ask(ALICE, "a", 'd'));
+    while fixture.request_count() == 0 {
+        tokio::select! {
+            _ = &mut pending => panic!("it was answered"),
+            () = tokio::task::yield_now() => {}
         }
     }
+    // No more data will arrive, so the clock can jump to the next timer.
+    tokio::time::pause();
+    let (began, verdict) = (Instant::now(), pending.await);
+    assert!(
+        began.elapsed() < 2 * CHECK_PATIENCE,
+        "timers are rounded up"
+    );
+    assert!(matches!(verdict, AccessVerdict::PassThrough), "{verdict:?}");
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
+use darter_images::fact::Scope;
 use darter_images::manifest::Descriptor;
 use darter_tracker::Digest;
 use http::HeaderValue;
@@ -33,9 +34,8 @@ const RESPONSE_BYTES_MAX: usize = 2048;
 /// A cached result.
 struct CachedVerdict {
     verdict: AccessVerdict,
-    /// When the registry was asked, or the result was decided without it.
+    /// When the registry was asked.
     decided_at: Instant,
-    is_offline: bool,
     expires: Instant,
 }
 
@@ -43,7 +43,7 @@ struct CachedVerdict {
 pub(super) struct VerdictCache {
     verdicts: LruCache<AccessQuery, CachedVerdict>,
     /// When each client was last refused. No earlier grant counts.
-    refused: LruCache<(Repository, OutageIdentity), Instant>,
+    refused: LruCache<(Scope, OutageIdentity), Instant>,
     /// The lengths of blobs by the registry's own word.
     lengths: LruCache<(Repository, Digest), u64>,
 }
@@ -80,6 +80,7 @@ impl VerdictCache {
         let verdict = compact(verdict).unwrap_or(AccessVerdict::PassThrough);
         let expires = match &verdict {
             AccessVerdict::Granted { .. } => requested_at + GRANT_TTL,
+            _ if verdict.is_about_request() => return,
             // This includes a missing blob. If it is pushed right afterwards, its manifest grants
             // it.
             AccessVerdict::Refused(_) => now + REFUSAL_TTL,
@@ -90,24 +91,7 @@ impl VerdictCache {
         let entry = CachedVerdict {
             verdict,
             decided_at: requested_at,
-            is_offline: false,
             expires,
-        };
-        self.verdicts.put(query, entry);
-    }
-
-    /// Caches a result decided at `now` without the registry. It expires as quickly as a refusal.
-    pub(super) fn insert_offline(
-        &mut self,
-        query: AccessQuery,
-        verdict: AccessVerdict,
-        now: Instant,
-    ) {
-        let entry = CachedVerdict {
-            verdict,
-            decided_at: now,
-            is_offline: true,
-            expires: now + REFUSAL_TTL,
         };
         self.verdicts.put(query, entry);
     }
@@ -119,13 +103,13 @@ impl VerdictCache {
         identity: OutageIdentity,
         now: Instant,
     ) {
-        self.refused.put((repository.clone(), identity), now);
+        self.refused.put((repository.scope(), identity), now);
     }
 
     /// Returns when this node last had the registry's word on a query, or its refusal of the
     /// client.
     pub(super) fn last_word_at(&self, query: &AccessQuery) -> Option<Instant> {
-        let verdict = self.verdicts.peek(query).filter(|it| !it.is_offline);
+        let verdict = self.verdicts.peek(query);
         verdict.map(|it| it.decided_at).max(self.refused_at(query))
     }
 
@@ -141,10 +125,10 @@ impl VerdictCache {
         }
     }
 
-    /// Returns when the registry was asked, if the cached result is a grant from the registry.
+    /// Returns when the registry was asked, if the cached result is a grant.
     pub(super) fn granted_at(&self, query: &AccessQuery) -> Option<Instant> {
         let entry = self.verdicts.peek(query)?;
-        let is_grant = matches!(entry.verdict, AccessVerdict::Granted { .. }) && !entry.is_offline;
+        let is_grant = matches!(entry.verdict, AccessVerdict::Granted { .. });
         is_grant.then_some(entry.decided_at)
     }
 
@@ -161,8 +145,9 @@ impl VerdictCache {
     }
 
     fn refused_at(&self, query: &AccessQuery) -> Option<Instant> {
-        let client = (query.repository.clone(), query.identity);
-        self.refused.peek(&client).copied()
+        let scope = query.repository.scope();
+        let refusals = [scope.root(), scope].map(|it| self.refused.peek(&(it, query.identity)));
+        refusals.into_iter().flatten().max().copied()
     }
 }
 

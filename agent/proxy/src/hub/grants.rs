@@ -16,14 +16,10 @@ use tokio::time::Instant;
 use super::metadata::HubFile;
 use super::pin;
 use super::prepare::Preparation;
-use super::silence::HubSilences;
 use crate::background::BackgroundTasks;
 
 /// Number of cached files: enough for several models.
 const FILES_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
-
-/// The overdue requests whose answers are still awaited.
-const LATE_ANSWERS_MAX: usize = 16;
 
 /// The commits that are prepared for an outage at once. A further one waits for its next download.
 const PREPARATIONS_MAX: usize = 8;
@@ -34,7 +30,7 @@ const PREPARATION_INTERVAL: Duration = Duration::from_secs(600);
 /// The listings that are searched at once. Further requests wait.
 const READERS_MAX: usize = 8;
 
-/// The hub's recent answers to each client, and the lack of them.
+/// The hub's recent answers to each client.
 pub(crate) struct HubGrants {
     /// Files by their URL and the client's credentials.
     files: Mutex<LruCache<(Uri, Credential), (HubFile, Instant)>>,
@@ -42,9 +38,6 @@ pub(crate) struct HubGrants {
     prepared: Arc<Expiring<(String, String, Credential)>>,
     preparations: BackgroundTasks,
     pub(super) readers: Semaphore,
-    pub(super) silences: HubSilences,
-    /// The requests whose clients have got a copy, in case the hub is only slow.
-    pub(super) late_answers: BackgroundTasks,
 }
 
 impl HubGrants {
@@ -54,8 +47,6 @@ impl HubGrants {
             prepared: Arc::new(Expiring::new(FILES_MAX, PREPARATION_INTERVAL)),
             preparations: BackgroundTasks::new(PREPARATIONS_MAX),
             readers: Semaphore::new(READERS_MAX),
-            silences: HubSilences::new(),
-            late_answers: BackgroundTasks::new(LATE_ANSWERS_MAX),
         }
     }
 

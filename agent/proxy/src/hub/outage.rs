@@ -10,24 +10,20 @@ use darter_common::clock::WallTime;
 use darter_config::WhenRegistryDown;
 use darter_images::fact::{Answer, Fact, SavedResponse, Subject};
 use darter_tracker::TaskId;
-use darter_upstream::{BlobOrigin, ProxyBody, Upstream};
 use http::header::{ETAG, LOCATION};
-use http::{HeaderMap, Method, Response, StatusCode};
-use http_body_util::{BodyExt as _, Limited};
+use http::{HeaderMap, Response, StatusCode};
 use serde::Deserialize;
 
 use super::metadata::{ENTRY_MISSING, ERROR_CODE, HubFile};
 use super::pin::{self, COMMIT};
 use super::place::{HubItem, HubPlace};
-use super::redirect::{REDIRECTS_MAX, renamed};
 use super::refs::{HubRefs, described_commit};
 use crate::adapter::Services;
 use crate::authorize::{Authorizer, OutageIdentity, Principal, Repository};
 use crate::body::{self, AnswerBody};
+use crate::documents;
 use crate::endpoint::Endpoint;
-use crate::forward::Forwarder;
 use crate::wanted::Wanted;
-use crate::{documents, rewrite};
 
 /// The start of a hash in a gated model's listing, for a client without the right to its files.
 const MASKED_HASH: &str = "\"********************************";
@@ -139,48 +135,6 @@ impl HubRecord {
             rights.refuse(&self.repository, self.identity).await;
         }
         is_refused
-    }
-
-    /// Repeats a request that has got a copy, and learns from the answer. A hub that is always slow
-    /// would otherwise never be heard.
-    pub(super) async fn ask_again(
-        self,
-        hub: Arc<Endpoint>,
-        upstream: Arc<Upstream>,
-        forwarder: Arc<Forwarder>,
-        mut origin: BlobOrigin,
-        was_there: bool,
-    ) {
-        let is_revision = self.place.item == HubItem::Revision;
-        let method = if is_revision {
-            Method::GET
-        } else {
-            Method::HEAD
-        };
-        rewrite::ask_readable(&mut origin.headers);
-        let mut redirects = 0..REDIRECTS_MAX;
-        let answer = loop {
-            let Ok(answer) = forwarder.send(&method, &origin, ProxyBody::empty()).await else {
-                return;
-            };
-            let names_commit = answer.response.headers().contains_key(COMMIT);
-            match renamed(&hub, &upstream, &self.place, &answer) {
-                Some(url) if !names_commit && redirects.next().is_some() => origin.url = url,
-                _ => break answer,
-            }
-        };
-        let (head, body) = answer.response.into_parts();
-        self.learn(head.status, &head.headers, async { was_there })
-            .await;
-        if is_revision
-            && head.status == StatusCode::OK
-            && let Ok(body) = Limited::new(body, documents::DOCUMENT_BYTES_MAX)
-                .collect()
-                .await
-            && let Some(sha) = described_commit(&body.to_bytes())
-        {
-            self.record_commit(&self.place.revision, &sha);
-        }
     }
 
     /// Records a file that the hub has granted the client.

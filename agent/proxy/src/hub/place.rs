@@ -7,8 +7,8 @@ use http::Uri;
 use percent_encoding::percent_decode_str;
 
 use super::{paths, pin};
-use crate::authorize::{FIXED_PATIENCE, MOVABLE_PATIENCE};
 use crate::endpoint::{Endpoint, has_dot_segments};
+use crate::outage::{PATIENCE, SHORT_PATIENCE};
 
 /// The parameters that such reads have. Any other may be a credential.
 const PARAMETERS: [&str; 8] = [
@@ -118,8 +118,8 @@ impl HubPlace {
     pub(super) fn patience(&self) -> Duration {
         let names_commit = matches!(self.item, HubItem::Revision | HubItem::Refs);
         match names_commit && !pin::is_commit(&self.revision) {
-            true => MOVABLE_PATIENCE,
-            false => FIXED_PATIENCE,
+            true => PATIENCE,
+            false => SHORT_PATIENCE,
         }
     }
 

@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::outcome::Refusal;
 
-/// Timeout for connecting to a tunnel's target, as in Dragonfly v1.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for connecting to a tunnel's target.
+const DIAL_TIMEOUT: Duration = darter_upstream::dial::ATTEMPT_TIMEOUT;
 
 /// Idle timeout of a tunnel. Docker and containerd keep idle connections for a minute or two. After
 /// much longer, one end has vanished and would hold its slot for ever.

@@ -9,13 +9,14 @@ use std::time::Duration;
 use darter_common::lock::lock;
 use darter_common::registry::{RegistryPath, Resource};
 use darter_common::server::Server;
-use darter_upstream::Credential;
-use http::HeaderMap;
+use darter_upstream::{Credential, token};
 use http::header::{AUTHORIZATION, HeaderValue, WWW_AUTHENTICATE};
+use http::{HeaderMap, Uri};
 use lru::LruCache;
 use regex::Regex;
 use tokio::time::Instant;
 
+use crate::outage::probe::{Source, SourceRole};
 use crate::wanted::Wanted;
 
 /// API roots and repositories whose challenges are stored. The least recently used is evicted, and
@@ -38,6 +39,8 @@ pub(crate) struct Challenges {
     /// Whether the agent fetches a registry's tokens from a token service, and until when that
     /// holds.
     realms: Mutex<LruCache<(Server, Server), (bool, Instant)>>,
+    /// The URL of an anonymous token, at the token service that each registry has last named.
+    token_urls: Mutex<LruCache<Server, Uri>>,
 }
 
 /// Returns whether a request is a client's first for the root or for a repository's content.
@@ -65,6 +68,7 @@ impl Challenges {
     pub(crate) fn new() -> Self {
         Self {
             last: Mutex::new(LruCache::new(PLACES_MAX)),
+            token_urls: Mutex::new(LruCache::new(PLACES_MAX)),
             realms: Mutex::new(LruCache::new(PLACES_MAX)),
         }
     }
@@ -80,6 +84,9 @@ impl Challenges {
     pub(super) fn record(&self, wanted: &Wanted, path: &RegistryPath, headers: &HeaderMap) {
         let challenges = headers.get_all(WWW_AUTHENTICATE);
         let challenges: Vec<HeaderValue> = challenges.iter().filter_map(without_scope).collect();
+        if let Some(url) = token_url(headers) {
+            lock(&self.token_urls).put(wanted.contacted.clone(), url);
+        }
         if let (Some([key, root]), false) = (keys(wanted, path), challenges.is_empty()) {
             let mut last = lock(&self.last);
             // This stands for the root's challenge until a client requests the root.
@@ -93,6 +100,14 @@ impl Challenges {
         let keys = keys(wanted, path)?;
         keys.iter()
             .find_map(|key| lock(&self.last).get(key).cloned())
+    }
+
+    pub(super) fn token_service(&self, registry: &Server) -> Option<Source> {
+        Some(Source {
+            server: registry.clone(),
+            url: lock(&self.token_urls).get(registry)?.clone(),
+            role: SourceRole::Tokens,
+        })
     }
 
     /// Records whether the agent fetches a registry's tokens from `realm`, for the next `lifetime`.
@@ -112,6 +127,12 @@ impl Challenges {
         let (is_used, until) = *lock(&self.realms).get(&(registry.clone(), realm.clone()))?;
         (Instant::now() < until).then_some(is_used)
     }
+}
+
+/// Returns the URL of a token without any right, if a response has a Bearer challenge.
+pub(super) fn token_url(headers: &HeaderMap) -> Option<Uri> {
+    let mut challenges = headers.get_all(WWW_AUTHENTICATE).iter();
+    challenges.find_map(|it| token::server_without_scope(it.to_str().ok()?))
 }
 
 /// Removes the scope, so that the challenge fits any repository of the registry. Other clients must

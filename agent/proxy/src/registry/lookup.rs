@@ -12,7 +12,6 @@ use darter_upstream::SourceError;
 use http::{Method, StatusCode};
 use tokio::time::Instant;
 
-use super::earlier;
 use super::manifest::{self, ServedManifest};
 use super::read::RegistryRequest;
 use super::tags::TagQuery;
@@ -67,7 +66,6 @@ pub(super) async fn find(request: &RegistryRequest<'_>) -> Result<ServedManifest
     let Some((meaning, age)) = tags.homes().ask(entry.id, entry.variant, entry.ttl).await else {
         let requested_at = Instant::now();
         let result = with_own_grant(request, &query).await;
-        // A manifest that the outage policy allowed has no grant.
         let grant = result.as_ref().ok().and_then(|served| {
             let meaning = served.meaning?;
             let granted_at = authorizer.manifest_granted_at(repository, client, meaning.digest)?;
@@ -132,16 +130,7 @@ async fn by_digest(request: &RegistryRequest<'_>, digest: Digest) -> Found {
     let Some(meaning) = manifest::granted(digest, length, &headers) else {
         return Ok(None);
     };
-    let served = manifest::from_swarm(request, origin, meaning, headers).await?;
-    let granted_at = request.services.authorizer.granted_at(
-        origin,
-        &request.repository,
-        RepositoryItem::manifest(digest),
-    );
-    if let (Some(_), Some(granted_at)) = (&served, granted_at) {
-        earlier::report_manifest(request, (meaning, granted_at));
-    }
-    Ok(served)
+    Ok(manifest::from_swarm(request, origin, meaning, headers).await?)
 }
 
 /// Resolves a tag at its home, or else with a HEAD. Concurrent clients share the result regardless

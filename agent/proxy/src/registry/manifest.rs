@@ -18,9 +18,9 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use http_body_util::BodyExt as _;
 use tokio::time::Instant;
 
+use super::complete;
 use super::read::{RegistryRequest, tag_subjects};
 use super::tags::TagQuery;
-use super::{complete, earlier};
 use crate::authorize::DIGEST;
 use crate::authorize::headers::{known_manifest_type, named_digest};
 use crate::body;
@@ -105,9 +105,7 @@ pub(super) async fn from_registry(
     {
         request.services.blobs.clone().keep(task, bytes);
     }
-    if query.age_max.is_zero() {
-        earlier::report(request, query, (meaning, requested_at));
-    } else {
+    if !query.age_max.is_zero() {
         let news = query.news((meaning, requested_at));
         tags.homes().tell(query.tag, news).await;
     }
@@ -165,7 +163,7 @@ fn record(
         announce(request, &manifest, meaning.map(|it| it.digest), bytes);
     }
     if let Some(meaning) = meaning {
-        earlier::report_manifest(request, (meaning, requested_at));
+        request.record_served();
         authorizer.record_manifest_head(
             &request.repository,
             client,

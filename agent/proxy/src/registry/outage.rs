@@ -1,4 +1,4 @@
-//! Serves manifests from the cluster while their registry is down, rate limiting or overloaded.
+//! Offers the cluster's manifests and blobs while their registry is down or limits a client.
 //! `when_registry_down` decides which clients are served.
 //!
 //! This costs the registry no extra requests, because its responses are recorded as they pass. A
@@ -15,79 +15,54 @@ use darter_common::hash::sha256;
 use darter_common::metrics::MissReason;
 use darter_common::registry::Resource;
 use darter_config::WhenRegistryDown;
-use darter_images::fact::{Fact, Subject};
+use darter_images::fact::{Answer, Fact, Subject};
 use darter_swarm::tags::{ManifestType, TagMeaning};
+use darter_tracker::Digest;
 use http::header::ACCEPT;
 use http::{HeaderMap, StatusCode};
 
 use super::lookup::query_of;
-use super::read::{RegistryRequest, tag_subjects};
-use super::{earlier, manifest, referrers};
+use super::read::RegistryRequest;
+use super::{manifest, referrers};
+use crate::adapter::Grant;
 use crate::authorize::headers::{accepts, accepts_index_for};
 use crate::authorize::headers::{default_blob_headers, default_manifest_headers};
-use crate::authorize::{Admission, RepositoryItem};
-use crate::documents;
-use crate::outcome::{Refusal, Reply};
-use crate::wanted::list;
+use crate::authorize::{Cover, RepositoryItem};
+use crate::outage::Offer;
+use crate::outcome::{Failure, Reply};
+use crate::wanted::{CONDITIONS, list};
+use crate::{documents, open};
 
-/// The cluster's answer in the place of a registry.
-pub(super) enum OutageCopy {
-    Served(Box<Reply>),
-    /// The policy does not give it to this client.
-    Withheld,
-    /// The cluster does not have it.
-    Missing,
-}
-
-impl From<Option<Reply>> for OutageCopy {
-    fn from(reply: Option<Reply>) -> Self {
-        reply.map_or(Self::Missing, |it| Self::Served(it.into()))
+/// Returns the cluster's copy of what was requested, if `policy` gives it to the client.
+pub(super) async fn offer<'a>(
+    request: &'a RegistryRequest<'_>,
+    policy: WhenRegistryDown,
+) -> Option<Offer<'a>> {
+    let wanted = request.wanted;
+    match request.path.resource {
+        Resource::Blob(digest) => blob(request, policy, digest).await,
+        _ if !wanted.is_plain() || wanted.is_no_cache() => None,
+        Resource::Referrers(digest) => document(request, policy, digest).await,
+        _ => manifest_copy(request, policy).await,
     }
 }
 
-/// Returns the cluster's copy of what was requested. For a blob, `authorize` has looked already.
-pub(super) async fn copy(request: &RegistryRequest<'_>) -> Result<OutageCopy, Refusal> {
-    let (wanted, rights) = (request.wanted, &request.services.authorizer.rights);
-    let is_empty = |digest| digest == sha256([]);
-    let is_covered = match request.path.resource {
-        Resource::Blob(digest) => is_empty(digest) && wanted.is_get() && request.is_exact(),
-        Resource::Referrers(digest) => referrers::subject(request, digest).is_some(),
-        _ => query_of(request).is_some(),
-    };
-    if !is_covered || !wanted.is_plain() || wanted.is_no_cache() {
-        return Ok(OutageCopy::Missing);
-    }
-    let identity = request.principal().identity;
-    let Some(admission) = rights
-        .admission(&request.repository, identity, Vec::new())
-        .await
-    else {
-        return Ok(OutageCopy::Withheld);
-    };
-    Ok(match request.path.resource {
-        Resource::Blob(digest) => {
-            admission.recall(&rights.memory, Vec::new()).await;
-            let is_allowed = admission.allows(&rights.memory, &Fact::default());
-            is_allowed
-                .then(|| Reply::head(default_blob_headers(&digest), 0))
-                .into()
-        }
-        Resource::Referrers(digest) => match referrers::subject(request, digest) {
-            Some(subject) => document(request, &admission, subject).await,
-            None => OutageCopy::Missing,
-        },
-        _ => manifest_copy(request, &admission).await?,
-    })
-}
-
-/// Records why a client gets the registry's failure, for `darter why`.
+/// Records for `darter why` if only the policy has left the client with the registry's failure.
 pub(super) fn explain_withheld(request: &RegistryRequest<'_>) {
+    if !request.wanted.notes.is_withheld.load(Ordering::Relaxed) {
+        return;
+    }
     let detail = match request.repository.policy {
         WhenRegistryDown::Deny => "the registry is down, and when_registry_down is deny",
-        _ => {
+        WhenRegistryDown::Allow => {
+            "the registry fails this client but is not down, so when_registry_down counts as seen, \
+             and the registry has not given the image to this login"
+        }
+        WhenRegistryDown::Seen => {
             "the registry is down. The cluster knows the image, but when_registry_down is seen, \
-             and the registry has not let this login into the repository within login_ttl, or has \
-             refused it since. If each node has a login of its own, set allow for that registry"
+             and this login has neither pulled it nor been let into the repository within \
+             login_ttl, or was refused since. If each node has a login of its own, set allow for \
+             that registry"
         }
     };
     let services = request.services;
@@ -97,79 +72,119 @@ pub(super) fn explain_withheld(request: &RegistryRequest<'_>) {
         .metrics
         .misses
         .note(&subject, MissReason::Denied, detail);
-    request.wanted.is_withheld.store(true, Ordering::Relaxed);
 }
 
-async fn document(
+/// Returns the registry's last word on `subject`, which is or belongs to the content with `digest`.
+async fn covered(
     request: &RegistryRequest<'_>,
-    admission: &Admission,
-    subject: Subject,
-) -> OutageCopy {
-    let memory = &request.services.authorizer.rights.memory;
-    admission.recall(memory, vec![subject.clone()]).await;
-    let fact = request.fact(&subject);
-    match fact.response() {
-        Some(saved) if admission.allows(memory, &fact) => {
-            let body = documents::read(request.services, &request.repository, saved).await;
-            body.map(|it| Reply::small(StatusCode::OK, documents::headers(saved), it))
-                .into()
+    policy: WhenRegistryDown,
+    subject: Option<Subject>,
+    digest: Digest,
+) -> Option<Fact> {
+    let wanted = request.wanted;
+    let principal = match request.path.resource {
+        Resource::Blob(_) => request.principal().with_query(wanted.url().query()),
+        _ => request.principal(),
+    };
+    let rights = &request.services.authorizer.rights;
+    let cover = rights.cover(
+        &request.repository,
+        policy,
+        principal.identity,
+        subject,
+        digest,
+    );
+    match cover.await {
+        Cover::Granted(fact) => Some(fact),
+        Cover::Withheld => withhold(request),
+        Cover::Unknown => None,
+    }
+}
+
+fn withhold<T>(request: &RegistryRequest<'_>) -> Option<T> {
+    let notes = &request.wanted.notes;
+    notes.is_withheld.store(true, Ordering::Relaxed);
+    None
+}
+
+async fn blob<'a>(
+    request: &'a RegistryRequest<'_>,
+    policy: WhenRegistryDown,
+    digest: Digest,
+) -> Option<Offer<'a>> {
+    let wanted = request.wanted;
+    if !wanted.is_get() || wanted.bypass.is_some() || wanted.has_any(&CONDITIONS) {
+        return None;
+    }
+    let headers = default_blob_headers(&digest);
+    if digest == sha256([]) && wanted.is_plain() {
+        covered(request, policy, None, digest).await?;
+        return Some(Offer::ready(Ok(Reply::head(headers, 0))));
+    }
+    let fact = covered(request, policy, Some(Subject::Blob(digest)), digest).await?;
+    let &Answer::Blob(_, length) = fact.answer()? else {
+        return None;
+    };
+    let length = Some(length);
+    let content = request.blob(digest, Ok(Grant { length, headers }));
+    Some(Offer::new(Some(fact.said_at), async move {
+        match open::open(request.services, &content).await {
+            Err(Failure::Answered { .. } | Failure::Source(_)) => None,
+            outcome => Some(outcome),
         }
-        Some(_) => OutageCopy::Withheld,
-        None => OutageCopy::Missing,
-    }
+    }))
 }
 
-async fn manifest_copy(
-    request: &RegistryRequest<'_>,
-    admission: &Admission,
-) -> Result<OutageCopy, Refusal> {
-    let memory = &request.services.authorizer.rights.memory;
-    let digest = match request.item() {
-        Some(item) => Some(item.digest),
-        None => resolve_tag(request).await.map(|it| it.digest),
+async fn document<'a>(
+    request: &'a RegistryRequest<'_>,
+    policy: WhenRegistryDown,
+    digest: Digest,
+) -> Option<Offer<'a>> {
+    let subject = referrers::subject(request, digest)?;
+    let fact = covered(request, policy, Some(subject), digest).await?;
+    Some(Offer::new(Some(fact.said_at), async move {
+        let saved = fact.response()?;
+        let body = documents::read(request.services, &request.repository, saved).await?;
+        let headers = documents::headers(saved);
+        Some(Ok(Reply::small(StatusCode::OK, headers, body)))
+    }))
+}
+
+async fn manifest_copy<'a>(
+    request: &'a RegistryRequest<'_>,
+    policy: WhenRegistryDown,
+) -> Option<Offer<'a>> {
+    query_of(request)?;
+    let (digest, tagged_at) = match request.item() {
+        _ if policy == WhenRegistryDown::Deny => return withhold(request),
+        Some(item) => (item.digest, None),
+        None => {
+            let (meaning, said_at) = resolve_tag(request).await?;
+            (meaning.digest, Some(said_at))
+        }
     };
-    let Some(item) = digest.map(RepositoryItem::manifest) else {
-        return Ok(OutageCopy::Missing);
-    };
-    if !admission.recall(memory, vec![item.subject()]).await {
-        earlier::adopt_manifest(request, item.digest).await;
-    }
-    let fact = request.fact(&item.subject());
-    let Some((meaning, origin)) = fact.manifest().zip(request.origin_of(item)) else {
-        return Ok(OutageCopy::Missing);
-    };
-    if !admission.allows(memory, &fact) {
-        return Ok(OutageCopy::Withheld);
-    }
-    let headers = default_manifest_headers(&item.digest, meaning.media_type);
-    let served = match manifest::granted(item.digest, meaning.length, &headers) {
-        Some(meaning) => manifest::from_swarm(request, &origin, meaning, headers).await?,
-        None => None,
-    };
-    if served.is_some() {
-        request.record_name(item.digest);
+    let fact = covered(request, policy, Some(Subject::Manifest(digest)), digest).await?;
+    let meaning = fact.manifest()?;
+    let origin = request.origin_of(RepositoryItem::manifest(digest))?;
+    let headers = default_manifest_headers(&digest, meaning.media_type);
+    let meaning = manifest::granted(digest, meaning.length, &headers)?;
+    Some(Offer::new(tagged_at.or(Some(fact.said_at)), async move {
+        let served = match manifest::from_swarm(request, &origin, meaning, headers).await {
+            Ok(served) => served?,
+            Err(refusal) => return Some(Err(refusal.into())),
+        };
+        request.record_name(digest);
         request.record_repository();
-        request.record_stand_in(item.digest);
-    }
-    Ok(served.map(|it| it.reply).into())
+        request.record_stand_in(digest);
+        Some(Ok(served.reply))
+    }))
 }
 
-/// Returns the manifest that the registry last gave for the requested tag, unless it has taken that
-/// back.
-async fn resolve_tag(request: &RegistryRequest<'_>) -> Option<TagMeaning> {
-    let memory = &request.services.authorizer.rights.memory;
-    let subjects = tag_subjects(request.tag()?);
-    let newest = || {
-        let [any, narrow] = subjects.each_ref().map(|it| request.fact(it));
-        newest_word(&any, &narrow, request.wanted.headers())
-    };
-    if !memory
-        .recall(&request.repository.scope(), subjects.to_vec())
-        .await
-    {
-        earlier::adopt_tag(request, &query_of(request)?, newest()).await;
-    }
-    newest().map(|(meaning, _)| meaning)
+/// Returns the manifest that the registry last gave for the requested tag, and when, unless it has
+/// taken that back.
+async fn resolve_tag(request: &RegistryRequest<'_>) -> Option<(TagMeaning, WallTime)> {
+    let [any, narrow] = request.recall_tag(request.tag()?).await;
+    newest_word(&any, &narrow, request.wanted.headers())
 }
 
 /// Returns the newer of a tag's two facts with its time, if it suits the client.

@@ -7,8 +7,10 @@ use std::time::Duration;
 use darter_common::clock::WallTime;
 use darter_common::expiring::Expiring;
 use darter_common::host::host_aliases;
+use darter_common::metrics::MissReason;
 use darter_common::registry::{RegistryPath, Resource, sibling};
 use darter_common::server::Server;
+use darter_exchange::pull::ClientIdentity;
 use darter_images::fact::{Answer, Fact, Subject};
 use darter_images::{ImageName, Images};
 use darter_swarm::tags::TagNews;
@@ -19,7 +21,7 @@ use super::challenges::Challenges;
 use super::grants::GrantSharing;
 use super::platforms::PlatformChecks;
 use super::tags::{ResolvedTag, TagQuery, TagResolver};
-use crate::adapter::{Services, claimed_task};
+use crate::adapter::{Adapter as _, Content, ContentKind, Grant, Services, claimed_task};
 use crate::authorize::headers::accepts_index_for;
 use crate::authorize::{AccessVerdict, Principal, Repository, RepositoryItem};
 use crate::background::BackgroundTasks;
@@ -36,9 +38,6 @@ const STAND_IN_TTL: Duration = Duration::from_secs(60);
 /// again.
 const COMPLETIONS_MAX: usize = 16;
 
-/// The overdue requests for tokens whose answers are still awaited.
-const LATE_TOKENS_MAX: usize = 64;
-
 /// This process's memory of registries. The facts that outlast it are in `SourceMemory`.
 pub(crate) struct RegistryMemory {
     pub(crate) tags: TagResolver,
@@ -47,8 +46,6 @@ pub(crate) struct RegistryMemory {
     pub(crate) challenges: Challenges,
     pub(crate) images: Option<Arc<Images>>,
     pub(crate) completions: BackgroundTasks,
-    /// The requests for tokens whose clients have got a stand-in.
-    pub(crate) late_tokens: BackgroundTasks,
     /// The manifests that were recently an outage copy for a tag, whose client may delete them next.
     stand_ins: Expiring<(Repository, Digest)>,
 }
@@ -62,7 +59,6 @@ impl RegistryMemory {
             challenges: Challenges::new(),
             images: None,
             completions: BackgroundTasks::new(COMPLETIONS_MAX),
-            late_tokens: BackgroundTasks::new(LATE_TOKENS_MAX),
             stand_ins: Expiring::new(STAND_INS_MAX, STAND_IN_TTL),
         }
     }
@@ -251,10 +247,54 @@ impl<'a> RegistryRequest<'a> {
         authorizer.check(origin, &self.repository, item).await
     }
 
+    /// Describes the requested blob.
+    pub(super) fn blob(&self, digest: Digest, grant: Result<Grant, MissReason>) -> Content {
+        let Self {
+            wanted, repository, ..
+        } = self;
+        let granted_at = self.services.authorizer.granted_at(
+            &wanted.origin,
+            repository,
+            RepositoryItem::blob(digest),
+        );
+        let client =
+            || ClientIdentity::new(&repository.registry, &repository.name, wanted.headers());
+        Content {
+            kind: ContentKind::Blob {
+                client: self.is_exact().then(client),
+                is_vouched: self.is_exact() && granted_at.is_some(),
+            },
+            origin: wanted.origin.clone(),
+            task: self.task(digest),
+            digest: Some(digest),
+            grant,
+            guard: None,
+        }
+    }
+
+    /// Records that the registry itself has served the request.
+    pub(super) fn record_served(&self) {
+        if let Some(watch) = self.watch() {
+            self.services.sources.record_served(&watch);
+        }
+    }
+
     /// Returns what this node knows about the repository.
     pub(super) fn fact(&self, subject: &Subject) -> Fact {
         let rights = &self.services.authorizer.rights;
         rights.get(&self.repository, subject)
+    }
+
+    /// Returns what the cluster knows about a tag, in the order of [`tag_subjects`].
+    pub(super) async fn recall_tag(&self, tag: &str) -> [Fact; 2] {
+        let subjects = tag_subjects(tag);
+        if self.repository.is_covered() {
+            let memory = &self.services.authorizer.rights.memory;
+            memory
+                .recall(&self.repository.scope(), subjects.to_vec())
+                .await;
+        }
+        subjects.map(|it| self.fact(&it))
     }
 
     /// Records what the requested tag has meant to this kind of client.
@@ -270,14 +310,6 @@ impl<'a> RegistryRequest<'a> {
         );
         let rights = &self.services.authorizer.rights;
         rights.record(&self.repository, subject, answer, WallTime::of(at));
-    }
-
-    /// Records that the requested tag no longer means what it did.
-    pub(super) fn withdraw_tag(&self) {
-        for subject in self.tag().into_iter().flat_map(tag_subjects) {
-            let rights = &self.services.authorizer.rights;
-            rights.withdraw(&self.repository, subject);
-        }
     }
 
     /// Records that the cluster, and not the registry, has resolved the client's name.

@@ -39,11 +39,11 @@ pub(super) async fn fetch(request: &RegistryRequest<'_>, subject: Subject) -> Ou
     {
         let (authorizer, repository) = (services.authorizer.clone(), request.repository.clone());
         let principal = request.principal();
-        authorizer.record_admitted(&repository, &principal, requested_at);
+        authorizer.record_admitted(&repository, &principal, None, requested_at);
         response = documents::saving(services, &request.repository, response, move |saved| {
             let rights = &authorizer.rights;
             let Ok((saved, _)) = saved else {
-                return rights.withdraw(&repository, subject);
+                return;
             };
             for at in principal.knew_at(requested_at).map(WallTime::of) {
                 rights.record(

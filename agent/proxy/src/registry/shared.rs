@@ -17,6 +17,7 @@ use crate::authorize::Principal;
 use crate::authorize::headers::{accepts, default_blob_headers, default_manifest_headers};
 use crate::body;
 use crate::open::{ranged_response, resolve_ranges};
+use crate::outage::Offer;
 use crate::outcome::{Basis, Failure, Refusal, Reply};
 use crate::range;
 use crate::wanted::is_from;
@@ -58,7 +59,9 @@ pub(crate) fn is_pull(method: &Method, headers: &HeaderMap, is_manifest: bool) -
 /// missing repository.
 pub(super) fn is_missing(request: &RegistryRequest<'_>, failure: &Failure) -> bool {
     let Some(response) = failure.challenge() else {
-        return failure.is_outage() || failure.refusal().is_some_and(|it| it == 403 || it == 404);
+        // In an outage, a tag waits for the verdict.
+        return failure.is_outage() && request.tag().is_none()
+            || failure.refusal().is_some_and(|it| it == 403 || it == 404);
     };
     let challenge = response.headers().get(WWW_AUTHENTICATE);
     let challenge = challenge
@@ -80,10 +83,25 @@ pub(super) async fn recent(request: &RegistryRequest<'_>) -> Result<Option<Reply
 pub(super) async fn search(request: &RegistryRequest<'_>) -> Result<Option<Reply>, Refusal> {
     match shared_name(request) {
         Some((images, name)) if images.find_recent(&name).is_none() => {
-            serve(request, images, images.find(&name).await).await
+            serve(
+                request,
+                images,
+                images.find(&name).await.map(|(part, _)| part),
+            )
+            .await
         }
         _ => Ok(None),
     }
+}
+
+/// Returns the part that [`search`] would serve.
+pub(super) async fn offer<'a>(request: &'a RegistryRequest<'_>) -> Option<Offer<'a>> {
+    let (images, name) = shared_name(request)?;
+    let (part, named_at) = images.find(&name).await?;
+    Some(Offer::new(Some(named_at.into()), async move {
+        let reply = serve(request, images, Some(part)).await;
+        reply.map_err(Failure::from).transpose()
+    }))
 }
 
 /// Returns the part's name, if a client pulls it from a shared repository.

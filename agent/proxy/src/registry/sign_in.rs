@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::clock::WallTime;
+use darter_common::headers::STAND_IN;
 use darter_common::registry::Resource;
 use darter_common::server::Server;
 use darter_config::WhenRegistryDown;
@@ -27,10 +28,12 @@ use tokio::time::timeout;
 
 use super::challenges::is_first;
 use super::read::RegistryRequest;
-use crate::authorize::FIXED_PATIENCE;
 use crate::authorize::headers::API_VERSION;
 use crate::outcome::{Failure, Outcome, Reply};
 use crate::realm::{REALM_PATH, RealmTarget};
+
+/// How long a challenge waits for the request that shows whether the agent can reach its realm.
+const REACH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a token service counts as reachable after a response.
 const REACHABLE_TTL: Duration = Duration::from_secs(3600);
@@ -65,8 +68,9 @@ pub(super) async fn name_own_realm(request: &RegistryRequest<'_>, failure: &mut 
         .iter()
         .cloned()
         .collect();
+    let is_stand_in = response.headers().contains_key(STAND_IN);
     for challenge in &mut challenges {
-        if let Some(own) = with_own_realm(request, challenge).await {
+        if let Some(own) = with_own_realm(request, challenge, is_stand_in).await {
             *challenge = own;
             break;
         }
@@ -79,16 +83,21 @@ pub(super) async fn name_own_realm(request: &RegistryRequest<'_>, failure: &mut 
 async fn with_own_realm(
     request: &RegistryRequest<'_>,
     challenge: &HeaderValue,
+    is_stand_in: bool,
 ) -> Option<HeaderValue> {
     let challenge = challenge.to_str().ok()?;
     let realm: Uri = token::realm(challenge)?.parse().ok()?;
     let own = own_realm(request, Some(realm.clone()))?;
     // A client may refuse to send its password in the clear, and must be able to.
-    let is_downgrade = request.wanted.contacted.is_https() && !Server::of(&realm).ok()?.is_https();
-    if is_downgrade
-        || realm.path().starts_with(REALM_PATH)
-        || !uses_realm(request, token::server_without_scope(challenge)?).await?
-    {
+    let registry = request.services.upstream.server_of(request.wanted.url());
+    let is_downgrade = registry.ok()?.is_https() && !Server::of(&realm).ok()?.is_https();
+    if is_downgrade || realm.path().starts_with(REALM_PATH) {
+        return None;
+    }
+    // Without its registry, a token from elsewhere gets the client nothing.
+    let is_used = is_stand_in && was_reached(request, &Server::of(&realm).ok()?).await
+        || uses_realm(request, token::server_without_scope(challenge)?).await?;
+    if !is_used {
         return None;
     }
     let parameter = format!("realm=\"{own}\"");
@@ -129,7 +138,7 @@ async fn uses_realm(request: &RegistryRequest<'_>, url: Uri) -> Option<bool> {
     );
     let probe = Request::get(url).body(Bytes::new()).ok()?;
     let probe = request.services.upstream.send_to_realm(wanted.url(), probe);
-    let (is_down, lifetime) = match timeout(FIXED_PATIENCE, probe).await {
+    let (is_down, lifetime) = match timeout(REACH_TIMEOUT, probe).await {
         Ok(Ok(it)) if keeps_agent_out(&it) => (false, SILENT_TTL),
         Ok(Ok(it)) if trouble_of(&it).is_some_and(Trouble::is_outage) => (true, FAILED_TTL),
         Ok(Ok(_)) => {
@@ -137,18 +146,23 @@ async fn uses_realm(request: &RegistryRequest<'_>, url: Uri) -> Option<bool> {
             memory.record(&root, subject, Answer::Yes, WallTime::now());
             return Some(true);
         }
-        Ok(Err(error)) => (error.trouble().is_outage(), FAILED_TTL),
+        Ok(Err(error)) => (error.is_outage(), FAILED_TTL),
         Err(_) => (true, SILENT_TTL),
     };
-    let is_used = is_down && {
-        memory.recall(&root, vec![subject.clone()]).await;
-        memory.get(&root, &subject).said_at.age() < KNOWN_REALM_TTL
-    };
+    let is_used = is_down && was_reached(request, &realm).await;
     if !is_used {
         tracing::debug!(%realm, "a token service is out of reach, so clients go there directly");
     }
     challenges.record_realm(&wanted.contacted, &realm, is_used, lifetime);
     Some(is_used)
+}
+
+/// Returns whether any agent has reached a token service lately.
+async fn was_reached(request: &RegistryRequest<'_>, realm: &Server) -> bool {
+    let rights = &request.services.authorizer.rights;
+    let registry = request.repository.root();
+    let reached = rights.recall(&registry, Subject::Realm(realm.to_string()));
+    reached.await.said_at.age() < KNOWN_REALM_TTL
 }
 
 /// Returns whether a response comes from a filter on the way, or sends the client on. A client
@@ -164,12 +178,15 @@ fn keeps_agent_out<B>(response: &Response<B>) -> bool {
 }
 
 /// Answers a client's first request in the place of a registry that is down.
-pub(super) async fn stand_in(request: &RegistryRequest<'_>) -> Option<Outcome> {
+pub(super) async fn stand_in(
+    request: &RegistryRequest<'_>,
+    policy: WhenRegistryDown,
+) -> Option<Outcome> {
     let challenges = match request.path.resource {
-        Resource::Root => at_root(request)
+        Resource::Root => at_root(request, policy)
             .await
             .or_else(|| has_images(request).then(Vec::new))?,
-        _ => in_repository(request).await?,
+        _ => in_repository(request, policy).await?,
     };
     let mut headers =
         HeaderMap::from_iter([(API_VERSION, HeaderValue::from_static("registry/2.0"))]);
@@ -198,8 +215,11 @@ fn has_images(request: &RegistryRequest<'_>) -> bool {
 
 /// Returns the challenges for the root, if the cluster knows the registry. An empty list means a
 /// 200.
-async fn at_root(request: &RegistryRequest<'_>) -> Option<Vec<HeaderValue>> {
-    let (wanted, policy) = (request.wanted, request.repository.policy);
+async fn at_root(
+    request: &RegistryRequest<'_>,
+    policy: WhenRegistryDown,
+) -> Option<Vec<HeaderValue>> {
+    let wanted = request.wanted;
     if policy == WhenRegistryDown::Deny || !is_first(wanted, request.path) {
         return None;
     }
@@ -233,9 +253,12 @@ async fn at_root(request: &RegistryRequest<'_>) -> Option<Vec<HeaderValue>> {
 }
 
 /// Returns the challenges for a repository that has let a login in, and that needs one.
-async fn in_repository(request: &RegistryRequest<'_>) -> Option<Vec<HeaderValue>> {
+async fn in_repository(
+    request: &RegistryRequest<'_>,
+    policy: WhenRegistryDown,
+) -> Option<Vec<HeaderValue>> {
     let (wanted, rights) = (request.wanted, &request.services.authorizer.rights);
-    if request.repository.policy != WhenRegistryDown::Seen || !is_first(wanted, request.path) {
+    if policy != WhenRegistryDown::Seen || !is_first(wanted, request.path) {
         return None;
     }
     let (schemes, open) = (

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use darter_common::single_flight::SingleFlight;
 use darter_exchange::gossip::tracker;
-use darter_swarm::tags::{AcceptHash, TTL_MAX, TagId, TagMeaning, TagNews};
+use darter_swarm::tags::{AcceptHash, TagId, TagMeaning, TagNews};
 use darter_upstream::SourceError;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -23,14 +23,9 @@ use http::header::ACCEPT;
 use tokio::time::Instant;
 
 use crate::authorize::Repository;
-use crate::background::BackgroundTasks;
 use crate::join::JOIN_TIMEOUT;
 use crate::per_registry::PerRegistry;
 use crate::wanted::Wanted;
-
-/// Maximum number of background reports, each of which takes half a second at most. Further ones
-/// are dropped, and the home learns the result with the next request for the tag.
-const REPORTS_MAX: usize = 1024;
 
 /// How long a resolved tag may be reused, by registry.
 pub type TagTtls = PerRegistry<Duration>;
@@ -53,12 +48,6 @@ pub trait TagHomes: Send + Sync {
 
     /// See [`tracker::tags::TagHomeClient::tell`].
     fn tell(&self, tag: TagId, news: TagNews) -> BoxFuture<'_, bool>;
-
-    /// See [`tracker::tags::TagHomeClient::has_withdrawn`].
-    fn has_withdrawn(&self, tag: TagId, accepts: AcceptHash, news: TagNews) -> BoxFuture<'_, bool> {
-        async move { self.tell(tag, news).await && self.ask(tag, accepts, TTL_MAX).await.is_none() }
-            .boxed()
-    }
 }
 
 impl TagHomes for tracker::tags::TagHomeClient {
@@ -73,10 +62,6 @@ impl TagHomes for tracker::tags::TagHomeClient {
 
     fn tell(&self, tag: TagId, news: TagNews) -> BoxFuture<'_, bool> {
         Self::tell(self, tag, news).boxed()
-    }
-
-    fn has_withdrawn(&self, tag: TagId, accepts: AcceptHash, news: TagNews) -> BoxFuture<'_, bool> {
-        Self::has_withdrawn(self, tag, accepts, news).boxed()
     }
 }
 
@@ -104,7 +89,6 @@ pub(crate) struct TagResolver {
     homes: Arc<dyn TagHomes>,
     /// Coalesces identical lookups by this agent's clients.
     pub(crate) in_flight: SingleFlight<(TagId, AcceptHash), SharedLookup>,
-    reports: BackgroundTasks,
 }
 
 /// A tag lookup.
@@ -146,17 +130,13 @@ impl TagResolver {
             ttls: TagTtls::default(),
             homes: Arc::new(NoTagHomes),
             in_flight: SingleFlight::new(JOIN_TIMEOUT),
-            reports: BackgroundTasks::new(REPORTS_MAX),
         }
     }
 
     /// Connects it to the cluster.
-    pub(crate) fn with(self, ttls: TagTtls, homes: Arc<dyn TagHomes>) -> Self {
-        Self {
-            ttls,
-            homes,
-            ..self
-        }
+    pub(crate) fn connect(&mut self, ttls: TagTtls, homes: Arc<dyn TagHomes>) {
+        self.ttls = ttls;
+        self.homes = homes;
     }
 
     /// Returns the link to the homes.
@@ -201,11 +181,5 @@ impl TagResolver {
     pub(crate) async fn report_failure(&self, query: &TagQuery) {
         let TagQuery { tag, accepts, .. } = *query;
         self.homes.tell(tag, TagNews::Failed { accepts }).await;
-    }
-
-    pub(crate) fn report_in_background(&self, tag: TagId, news: TagNews) {
-        let homes = self.homes.clone();
-        self.reports
-            .spawn(async move { _ = homes.tell(tag, news).await });
     }
 }

@@ -3,12 +3,10 @@
 //! It passes a request on to the registry's token service, and notes whose login the token stands
 //! for. While that service is down, a pull gets a stand-in token. That opens nothing by itself.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use darter_common::registry::RegistryPath;
 use darter_common::server::Server;
 use darter_config::WhenRegistryDown;
@@ -17,12 +15,15 @@ use http::header::{ACCEPT_ENCODING, AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Limited};
 use serde_json::{Value, json};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
+use super::password::{self, LoginTest};
 use super::read::RegistryMemory;
 use crate::adapter::{Adapter, Description, Services};
-use crate::authorize::{Authorizer, FIXED_PATIENCE, IssuedToken, OutageIdentity, Repository};
+use crate::authorize::{IssuedToken, OutageIdentity, Repository};
 use crate::forward::Answer;
+use crate::outage::probe::{Source, SourceRole};
+use crate::outage::{Offer, SHORT_PATIENCE, Watch};
 use crate::outcome::{Basis, Failure, Outcome, Refusal, Reply};
 use crate::realm::{RealmTarget, STAND_IN_TTL};
 use crate::wanted::Wanted;
@@ -52,6 +53,7 @@ const HARMLESS: [&str; 7] = [
 pub(crate) struct TokenRequest<'a> {
     services: &'a Services,
     memory: &'a RegistryMemory,
+    wanted: &'a Wanted,
     target: &'a RealmTarget,
 }
 
@@ -70,45 +72,70 @@ struct TokenForm {
 
 impl Adapter for TokenRequest<'_> {
     async fn describe(&self, wanted: &Wanted) -> Result<Description, Failure> {
-        let body = Limited::new(wanted.take_body(), FORM_BYTES_MAX)
-            .collect()
-            .await;
-        let body = body
-            .map_err(|_| Refusal::Malformed("the request for a token is too long, or broke off"))?;
-        let body = body.to_bytes();
-        let form = TokenForm::parse(wanted, &body);
-        let Some(realm) = &self.target.realm else {
-            return Ok(self.stand_in(&form).ok_or(Refusal::PullsOnly)?.into());
-        };
-        let failure = match self.fetch(wanted, realm, body, &form).await {
-            Ok(reply) => return Ok(reply.into()),
-            Err(failure) => failure,
-        };
-        if failure.is_outage() {
-            return Ok(self.stand_in(&form).ok_or(failure)?.into());
+        if wanted.notes.form.get().is_none() {
+            let body = Limited::new(wanted.take_body(), FORM_BYTES_MAX).collect();
+            let broken = Refusal::Malformed("the request for a token is too long, or broke off");
+            let body = body.await.map_err(|_| broken)?;
+            wanted.notes.form.get_or_init(|| body.to_bytes());
         }
-        if let Some((rights, status)) = self.rights(wanted, &form).zip(failure.refusal()) {
-            rights.end_if_refused(status).await;
-        }
-        Err(failure)
+        let form = TokenForm::parse(wanted);
+        let reply = match &self.target.realm {
+            Some(realm) => self.fetch(wanted, realm, &form).await?,
+            None => self.stand_in(&form).ok_or(Refusal::PullsOnly)?,
+        };
+        Ok(reply.into())
     }
-}
 
-/// The rights that a request for a token puts to the test.
-struct TestedRights {
-    authorizer: Arc<Authorizer>,
-    identity: OutageIdentity,
-    repositories: Vec<Repository>,
-    /// The statuses that mean a refusal.
-    refusals: Vec<u16>,
-}
+    fn watch(&self) -> Option<Watch> {
+        Some(Watch {
+            source: self.source()?,
+            token_service: None,
+            fallback: None,
+            is_named: self.wanted.is_trusted,
+            repository: self.repository(self.target.name.clone()),
+            identity: OutageIdentity::at_realm(self.wanted.headers()),
+            movable: None,
+            patience: SHORT_PATIENCE,
+        })
+    }
 
-impl TestedRights {
-    async fn end_if_refused(self, status: StatusCode) {
-        if self.refusals.contains(&status.as_u16()) {
-            for repository in &self.repositories {
-                self.authorizer.revoke(repository, &[self.identity]).await;
+    async fn offer(&self, _: WhenRegistryDown) -> Option<Offer<'_>> {
+        let reply = self.stand_in(&TokenForm::parse(self.wanted))?;
+        Some(Offer::ready(Ok(reply)))
+    }
+
+    async fn learn(&self, failure: &mut Failure) {
+        let form = TokenForm::parse(self.wanted);
+        let Some((identity, status)) = self.identity(&form).zip(failure.refusal()) else {
+            return;
+        };
+        // After a 400 or 401 to a password by POST, clients try a GET. A refusal of several
+        // repositories does not say which, unless it is that of a login.
+        let is_last_try = self.wanted.method == Method::GET || form.has_refresh_token;
+        let is_single = form.names.len() <= 1;
+        let has_login = form.headers.contains_key(AUTHORIZATION);
+        let is_refused = match status {
+            // This is the refusal of a refresh token (RFC 6749, 5.2).
+            StatusCode::BAD_REQUEST => form.has_refresh_token,
+            StatusCode::UNAUTHORIZED => is_last_try && (is_single || has_login),
+            StatusCode::FORBIDDEN => is_single,
+            _ => false,
+        };
+        if is_refused && form.is_pull {
+            for name in self.repositories(&form) {
+                let authorizer = &self.services.authorizer;
+                authorizer.revoke(&self.repository(name), &[identity]).await;
             }
+        }
+        if is_refused && has_login {
+            let source = self.source().filter(|_| !form.has_refresh_token);
+            let test = source.map(|source| LoginTest {
+                url: source.url,
+                headers: form.headers,
+                may_be_open: false,
+            });
+            let registry = self.repository(String::new());
+            password::end_if_rejected(self.services, &registry, identity, test).await;
         }
     }
 }
@@ -117,45 +144,35 @@ impl<'a> TokenRequest<'a> {
     pub(crate) fn new(
         services: &'a Services,
         memory: &'a RegistryMemory,
+        wanted: &'a Wanted,
         target: &'a RealmTarget,
     ) -> Self {
         Self {
             services,
             memory,
+            wanted,
             target,
         }
     }
 
-    /// Passes the request on to `realm`. If that is slow, the client may get a stand-in token.
-    async fn fetch(&self, wanted: &Wanted, realm: &Uri, body: Bytes, form: &TokenForm) -> Outcome {
+    /// Passes the request on to `realm`.
+    async fn fetch(&self, wanted: &Wanted, realm: &Uri, form: &TokenForm) -> Outcome {
         let url = match (wanted.requested.query(), realm.query()) {
             (None, _) => Ok(realm.clone()),
             (Some(query), None) => format!("{realm}?{query}").parse(),
             (Some(query), Some(_)) => format!("{realm}&{query}").parse(),
         };
         let url: Uri = url.map_err(|_| Refusal::Malformed("the query is invalid"))?;
-        let mut request = Request::new(body);
+        let mut request = Request::new(wanted.notes.form.get().cloned().unwrap_or_default());
         (*request.method_mut(), *request.uri_mut()) = (wanted.method.clone(), url.clone());
         *request.headers_mut() = wanted.headers().clone();
         request.headers_mut().remove(ACCEPT_ENCODING);
         let (forwarder, requested_at) = (&self.services.forwarder, Instant::now());
-        let (upstream, registry) = (self.services.upstream.clone(), wanted.url().clone());
-        let mut sent = Box::pin(async move { upstream.send_to_realm(&registry, request).await });
-        let response = match timeout(FIXED_PATIENCE, &mut sent).await {
-            Ok(response) => response,
-            Err(_) => match self.stand_in(form).zip(self.rights(wanted, form)) {
-                Some((reply, rights)) => {
-                    // Some services delay only their refusals.
-                    self.memory.late_tokens.spawn(async move {
-                        if let Ok(status) = sent.await.map(|it| it.status()) {
-                            rights.end_if_refused(status).await;
-                        }
-                    });
-                    return Ok(reply);
-                }
-                None => sent.await,
-            },
-        };
+        let response = self
+            .services
+            .upstream
+            .send_to_realm(wanted.url(), request)
+            .await;
         if let (Ok(realm), Err(SourceError::Dial(_))) = (Server::of(realm), &response) {
             // The next challenge finds out whether only the client can get there.
             let challenges = &self.memory.challenges;
@@ -180,6 +197,9 @@ impl<'a> TokenRequest<'a> {
         else {
             return;
         };
+        if let Some(watch) = self.watch() {
+            self.services.sources.record_served(&watch);
+        }
         let lifetime = response["expires_in"]
             .as_u64()
             .map_or(LIFETIME, Duration::from_secs);
@@ -203,37 +223,27 @@ impl<'a> TokenRequest<'a> {
         }
     }
 
-    /// Returns the rights that a refusal of this request would end.
-    fn rights(&self, wanted: &Wanted, form: &TokenForm) -> Option<TestedRights> {
-        // After a 400 or 401 to a password by POST, clients try a GET. A refusal of several
-        // repositories does not say which, unless it is that of a login.
-        let is_last_try = wanted.method == Method::GET || form.has_refresh_token;
-        let is_single = form.names.len() <= 1;
-        let has_login = form.headers.contains_key(AUTHORIZATION);
-        let refusals = [
-            form.has_refresh_token.then_some(400),
-            (is_last_try && (is_single || has_login)).then_some(401),
-            is_single.then_some(403),
-        ];
-        let repository = |name| Repository {
+    /// Returns the token service, with the parameters of the registry's challenge if those are known.
+    fn source(&self) -> Option<Source> {
+        let realm = self.target.realm.as_ref()?;
+        let known = self.memory.challenges.token_service(&self.target.registry);
+        let known = known.filter(|it| {
+            it.url.path() == realm.path() && self.services.upstream.is_same_server(&it.url, realm)
+        });
+        Some(known.unwrap_or_else(|| Source {
+            server: self.target.registry.clone(),
+            url: realm.clone(),
+            role: SourceRole::Tokens,
+        }))
+    }
+
+    fn repository(&self, name: String) -> Repository {
+        Repository {
             registry: self.target.registry.clone(),
             name,
             // No challenge names this realm under `deny`.
             policy: WhenRegistryDown::Seen,
-        };
-        if !form.is_pull {
-            return None;
         }
-        Some(TestedRights {
-            authorizer: self.services.authorizer.clone(),
-            identity: self.identity(form)?,
-            repositories: self
-                .repositories(form)
-                .into_iter()
-                .map(repository)
-                .collect(),
-            refusals: refusals.into_iter().flatten().collect(),
-        })
     }
 
     /// Returns a stand-in token, if the request is for a pull and the agent can sign in for it.
@@ -294,17 +304,20 @@ impl<'a> TokenRequest<'a> {
 }
 
 impl TokenForm {
-    fn parse(wanted: &Wanted, body: &[u8]) -> Self {
+    fn parse(wanted: &Wanted) -> Self {
+        let body = wanted.notes.form.get();
         let query = wanted.requested.query().unwrap_or_default().as_bytes();
         let mut form = Self {
             headers: wanted.headers().clone(),
-            is_understood: matches!(wanted.method, Method::GET | Method::POST),
+            is_understood: body.is_some() && matches!(wanted.method, Method::GET | Method::POST),
             has_refresh_token: false,
             names: Vec::new(),
             is_pull: true,
         };
         let (mut user, mut secret) = (None, None);
-        for (name, value) in form_urlencoded::parse(query).chain(form_urlencoded::parse(body)) {
+        for (name, value) in
+            form_urlencoded::parse(query).chain(form_urlencoded::parse(body.map_or(&[], |it| it)))
+        {
             match &*name {
                 "scope" => value.split_whitespace().for_each(|it| form.add_scope(it)),
                 "username" if user.is_none() => user = Some(value),

@@ -3,7 +3,8 @@
 //! A refusal ends the client's access, and a 404 ends a tag or manifest, on all nodes. Some
 //! registries also answer 404 to hide a repository, and 403 to block a single image. The agent
 //! tells these apart by asking, with the client's credentials, for a *witness*: a blob that the
-//! repository is known to have.
+//! repository is known to have. Such requests have no other header of the client, so that one
+//! client's odd request takes nothing from the others.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -11,18 +12,23 @@ use std::time::Duration;
 use bytes::Bytes;
 use darter_common::registry::Resource;
 use darter_config::WhenRegistryDown;
-use darter_images::fact::{Answer, Fact, Subject};
+use darter_images::fact::{Answer, Fact, Reader, Subject};
 use darter_images::manifest::MANIFEST_TYPES;
-use darter_upstream::SourceError;
+use darter_swarm::tags::TagNews;
+use darter_upstream::{BlobOrigin, SourceError, keep_credentials, retain, undelegated};
 use futures_util::future::join_all;
-use http::{Method, Response, StatusCode};
+use http::header::{ACCEPT, AUTHORIZATION, USER_AGENT, WWW_AUTHENTICATE};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use tokio::time::timeout;
 
-use super::earlier;
-use super::read::{RegistryRequest, tag_subjects};
-use crate::authorize::headers::accepts;
-use crate::authorize::{AccessVerdict, OutageIdentity, RepositoryItem};
+use super::challenges::token_url;
+use super::password::{self, LoginTest};
+use super::read::RegistryRequest;
+use super::tags::TagQuery;
+use crate::authorize::headers::named_digest;
+use crate::authorize::{AccessVerdict, OutageIdentity, Proof, RepositoryItem};
 use crate::outcome::Failure;
+use crate::wanted::list;
 
 /// How long a refused client waits for the request for a witness.
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,8 +47,6 @@ pub(super) enum Denial {
     Forbidden,
     /// The item is blocked, as Harbor does with vulnerable images.
     Blocked,
-    /// The request is wrong, or the client is refused.
-    Other,
 }
 
 impl Denial {
@@ -71,7 +75,6 @@ impl Denial {
             404 | 410 if !is_before_push => Some(Self::Missing),
             403 | 451 => Some(Self::Forbidden),
             412 if wanted.is_plain() => Some(Self::Blocked),
-            400 => Some(Self::Other),
             401 => Some(Self::Refused(match failure.challenge() {
                 Some(challenge) => principal.refused_by(challenge.headers()),
                 None => principal.identity.equals(),
@@ -90,7 +93,6 @@ pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
         _ => has_access(request).await,
     };
     let is_gone = match (&denial, has_access) {
-        (Denial::Other, _) => false,
         (_, Some(true)) => true,
         // A stranger to a hidden repository tells nothing about its tags.
         (Denial::Missing, None) => {
@@ -106,7 +108,7 @@ pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
     if !has_access.unwrap_or(denial != Denial::Forbidden) && principal.speaks_for_identity() {
         revoke(request, &principal.identity.equals()).await;
     }
-    if !is_gone {
+    if !is_gone || is_own_fault(request).await {
         return;
     }
     let Some(tag) = request.tag() else {
@@ -114,15 +116,14 @@ pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
     };
     if denial != Denial::Missing {
         // A block is meant for the image, whatever its name.
-        for meaning in recall_tag(request, tag)
+        for meaning in request
+            .recall_tag(tag)
             .await
             .iter()
             .filter_map(Fact::manifest)
         {
             forget_item(request, RepositoryItem::manifest(meaning.digest)).await;
         }
-    } else if hides_for_its_type(request, tag).await {
-        return;
     }
     forget(request).await;
 }
@@ -168,25 +169,66 @@ async fn forget_item(request: &RegistryRequest<'_>, item: RepositoryItem) {
 }
 
 async fn revoke(request: &RegistryRequest<'_>, identities: &[OutageIdentity]) {
-    earlier::report_refusal(request, identities);
+    let was_open = request
+        .fact(&Subject::Access(Reader::Bare))
+        .answer()
+        .is_some();
     let authorizer = &request.services.authorizer;
     authorizer.revoke(&request.repository, identities).await;
+    let closes = identities.contains(&OutageIdentity::AnonymousToken)
+        || was_open && identities.contains(&OutageIdentity::Bare);
+    if closes && request.repository.is_covered() {
+        // Agents of 13a7c7a know a public repository as a tag without a name.
+        let public = TagQuery::plain(&request.repository, "").tag;
+        request
+            .memory
+            .tags
+            .homes()
+            .tell(public, TagNews::Forget)
+            .await;
+    }
+}
+
+/// Ends the client's login for the whole registry, if a 401 with these headers has rejected it.
+pub(super) async fn learn_of_password(request: &RegistryRequest<'_>, challenge: &HeaderMap) {
+    let (wanted, principal) = (request.wanted, request.principal());
+    let is_about_scope =
+        list(challenge, &WWW_AUTHENTICATE).any(|it| it.contains("insufficient_scope"));
+    if !matches!(principal.proof, Proof::Password | Proof::Delegated { .. })
+        || is_about_scope
+        || principal.refused_by(challenge).is_empty()
+    {
+        return;
+    }
+    let mut headers = undelegated(wanted.headers()).unwrap_or_else(|| wanted.headers().clone());
+    let realm = token_url(challenge);
+    retain(&mut headers, |it| realm.is_none() || it == AUTHORIZATION);
+    let may_be_open = realm.is_none();
+    let root = || {
+        wanted
+            .contacted
+            .url(&format!("{}/v2/", request.path.prefix))
+    };
+    let test = realm.or_else(root).map(|url| LoginTest {
+        url,
+        headers,
+        may_be_open,
+    });
+    password::end_if_rejected(
+        request.services,
+        &request.repository,
+        principal.identity,
+        test,
+    )
+    .await;
 }
 
 /// Returns whether the registry has let this client into the repository before.
 async fn was_reader(request: &RegistryRequest<'_>) -> bool {
-    let (rights, identity) = (
-        &request.services.authorizer.rights,
-        request.principal().identity,
-    );
-    let Some(admission) = rights
-        .admission(&request.repository, identity, Vec::new())
+    let rights = &request.services.authorizer.rights;
+    rights
+        .was_let_in(&request.repository, request.principal().identity)
         .await
-    else {
-        return false;
-    };
-    admission.recall(&rights.memory, Vec::new()).await;
-    admission.was_granted(&rights.memory, &Fact::default())
 }
 
 /// Asks the registry whether the client may read the repository's witness. Returns `None` if there is
@@ -203,7 +245,7 @@ async fn has_access(request: &RegistryRequest<'_>) -> Option<bool> {
     let Answer::Blob(digest, _) = witness.answer()? else {
         return None;
     };
-    let origin = request.origin_of(RepositoryItem::blob(*digest))?;
+    let origin = neutral(request.origin_of(RepositoryItem::blob(*digest))?);
     match timeout(WITNESS_TIMEOUT, authorizer.file(&origin))
         .await
         .ok()?
@@ -226,34 +268,44 @@ async fn has_access(request: &RegistryRequest<'_>) -> Option<bool> {
     }
 }
 
-/// Returns whether the registry may have answered 404 only because the client does not accept the
-/// tag's type of manifest, as the reference registry does.
-async fn hides_for_its_type(request: &RegistryRequest<'_>, tag: &str) -> bool {
-    let client = request.wanted.headers();
-    if MANIFEST_TYPES
-        .iter()
-        .all(|(_, kind)| accepts(client, *kind))
-    {
+/// Returns whether the registry still serves what the cluster knows, to the same credentials in an
+/// ordinary request. The reference registry answers 404 to an `Accept` without the manifest's type.
+async fn is_own_fault(request: &RegistryRequest<'_>) -> bool {
+    let services = request.services;
+    let known = match (request.tag(), request.item()) {
+        _ if !request.repository.is_covered() => return false,
+        (Some(tag), _) => request.recall_tag(tag).await.into(),
+        (_, Some(item)) => {
+            let rights = &services.authorizer.rights;
+            vec![rights.recall(&request.repository, item.subject()).await]
+        }
+        _ => Vec::new(),
+    };
+    if known.iter().all(|it| it.answer().is_none()) {
         return false;
     }
-    let [any, narrow] = recall_tag(request, tag).await;
-    narrow.answer().is_none()
-        && any
-            .manifest()
-            .is_some_and(|it| !accepts(client, it.media_type))
+    let origin = neutral(request.wanted.origin.clone());
+    let answer = services
+        .forwarder
+        .read(&request.wanted.method, &origin, true);
+    let Ok(Ok(answer)) = timeout(WITNESS_TIMEOUT, answer).await else {
+        return false;
+    };
+    let mut meanings = known.iter().filter_map(Fact::manifest);
+    let has_moved = request.tag().is_some()
+        && named_digest(answer.response.headers())
+            .is_some_and(|now| meanings.all(|it| it.digest != now));
+    answer.response.status().is_success() && !has_moved
 }
 
-async fn recall_tag(request: &RegistryRequest<'_>, tag: &str) -> [Fact; 2] {
-    let (memory, subjects) = (
-        &request.services.authorizer.rights.memory,
-        tag_subjects(tag),
-    );
-    if request.repository.policy != WhenRegistryDown::Deny {
-        memory
-            .recall(&request.repository.scope(), subjects.to_vec())
-            .await;
-    }
-    subjects.map(|it| request.fact(&it))
+/// Leaves only the client's credentials in a request.
+fn neutral(mut origin: BlobOrigin) -> BlobOrigin {
+    let headers = &mut origin.headers;
+    keep_credentials(headers);
+    headers.insert(USER_AGENT, HeaderValue::from_static("darter"));
+    let types = MANIFEST_TYPES.map(|(name, _)| name).join(", ");
+    headers.extend(HeaderValue::try_from(types + ", */*").map(|it| (ACCEPT, it)));
+    origin
 }
 
 /// Returns whether a response has the distribution specification's error for a missing blob. That

@@ -175,7 +175,7 @@ async fn a_mismatched_key_is_rejected_at_startup() {
         .await;
     let made = Proxy::new(
         &settings,
-        running.proxy.pipeline.services.upstream.clone(),
+        running.proxy.pipeline.services().upstream.clone(),
         running.blobs,
         darter_images::SourceMemory::alone().into(),
         running.metrics,

@@ -51,6 +51,9 @@ pub(super) fn endpoints_setup(
 /// deleted file, 8 a refusal and 9 an outage.
 async fn moving_hub(version: Arc<AtomicU8>) -> RecordingRegistry {
     RecordingRegistry::start(None, move |seen| {
+        if seen.is_probe() && version.load(Ordering::SeqCst) != 9 {
+            return ScriptedReply::Say(answer(seen, 401, &[], b""));
+        }
         let version = version.load(Ordering::SeqCst).to_string();
         let pinned = seen.path.split('/').find(|it| it.len() == 40);
         let commit = pinned.map_or_else(|| version.repeat(40), str::to_owned);

@@ -57,6 +57,15 @@ pub(super) async fn advance_clock(time: Duration) {
     tokio::time::resume();
 }
 
+/// Keeps a paused clock from jumping far ahead of a packet that is on its way.
+pub(super) fn bound_clock_jumps() {
+    tokio::spawn(async {
+        loop {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    });
+}
+
 /// The media type of an image manifest.
 pub(super) const IMAGE: &str = "application/vnd.oci.image.manifest.v1+json";
 
@@ -519,7 +528,7 @@ impl RunningProxy {
             policy: self.policy,
         };
         let client = testing::origin("http://client/", client).headers;
-        self.proxy.pipeline.services.authorizer.record_manifest(
+        self.proxy.pipeline.services().authorizer.record_manifest(
             &repository,
             &client,
             IMAGE,

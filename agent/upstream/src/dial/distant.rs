@@ -1,13 +1,15 @@
 //! Tracks the hosts that are too far away for a small receive buffer, which limits a connection to
 //! one buffer per round trip.
 
+use std::num::NonZeroUsize;
 use std::sync::Mutex;
 use std::time::Duration;
 
 use darter_common::lock::lock;
 use lru::LruCache;
 
-use super::silent::HOSTS_MAX;
+/// The number of hosts tracked. The least recently dialled is measured again.
+const HOSTS_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
 const NEAR_MAX: Duration = Duration::from_millis(10);
 

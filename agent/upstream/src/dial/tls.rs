@@ -18,9 +18,9 @@ use tokio::io::BufReader;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
+use super::ATTEMPT_TIMEOUT;
 use super::DialError;
 use super::link::UpstreamStream;
-use super::silent::ATTEMPT_TIMEOUT;
 use super::trust::{TrustedCertVerifier, is_untrusted};
 
 /// Size of the read buffer under TLS: four records.

@@ -1,15 +1,10 @@
 //! Requests a tunnel from a proxy (RFC 9110, 9.3.6).
 
-use std::time::Duration;
-
 use http::{HeaderValue, StatusCode};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
 
-use super::DialError;
-
-/// How long a proxy may take to reach the target. The agent's own tunnels have the same timeout.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+use super::{ATTEMPT_TIMEOUT, DialError};
 
 /// Maximum size of a proxy's response head. A refusal's head has a few hundred bytes, and its body
 /// is only for browsers.
@@ -35,7 +30,7 @@ pub enum TunnelError {
     #[error("it answered {0}")]
     Answered(StatusCode),
     /// The proxy did not respond in time.
-    #[error("it did not answer within {} s", RESPONSE_TIMEOUT.as_secs())]
+    #[error("it did not answer within {} s", ATTEMPT_TIMEOUT.as_secs())]
     Silent,
     /// The proxy sent something other than HTTP, or closed the connection.
     #[error("it sent no valid HTTP response")]
@@ -70,7 +65,7 @@ pub(super) async fn request_tunnel(
             .is_complete()
             .then_some(response.code?)
     };
-    let code = timeout(RESPONSE_TIMEOUT, exchange)
+    let code = timeout(ATTEMPT_TIMEOUT, exchange)
         .await
         .map_err(|_| TunnelError::Silent)?;
     match code

@@ -22,7 +22,7 @@ use crate::gossip::{Gossip, GossipSettings};
 #[derive(Clone, Copy, PartialEq)]
 enum Manner {
     Current,
-    /// It knows only sessions.
+    /// It does not know the question.
     Earlier,
     Mute,
 }
@@ -66,15 +66,6 @@ async fn answer(search: Arc<HolderSearch>, mut stream: PeerStream, manner: Manne
         (Ok(Some(Open::Search { task, members })), Manner::Current) => {
             search.serve(task, members, stream).await
         }
-        (Ok(Some(Open::Session(theirs))), Manner::Earlier) => {
-            let (geometry, have) = search.store.look(&theirs.task).unzip();
-            let ours = Offer {
-                geometry,
-                have,
-                ..theirs
-            };
-            stream.send_last(&SessionFrame::Offer(ours)).await
-        }
         _ => Ok(()),
     };
 }
@@ -95,7 +86,7 @@ async fn every_holder_is_found_past_earlier_and_mute_members() {
             (1, _) => Manner::Earlier,
             _ => Manner::Current,
         };
-        holders.extend((number % 3 == 0).then(|| key.id()));
+        holders.extend((number % 3 == 0 && manner == Manner::Current).then(|| key.id()));
         mute.extend((manner == Manner::Mute).then(|| key.id()));
         let transport =
             Transport::bind(any, TransportMode::Quic, keys.clone(), &key, Arc::default());

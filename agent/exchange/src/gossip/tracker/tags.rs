@@ -1,13 +1,12 @@
 //! Resolves tags at their homes, and keeps those homes up to date.
 //!
 //! A tag's home is chosen like a blob's. If it does not respond, the registry is asked. The next
-//! member in rank receives the same updates, so the tag still resolves if the home dies and the
-//! registry then goes down.
+//! member in rank receives the same updates, so the tag still resolves if the home dies.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use darter_swarm::tags::{AcceptHash, TTL_MAX, TagAnswer, TagId, TagMeaning, TagNews};
+use darter_swarm::tags::{AcceptHash, TagAnswer, TagId, TagMeaning, TagNews};
 use darter_swarm::times;
 use darter_swarm::wire::{Call, Reply};
 use darter_tracker::NodeId;
@@ -76,25 +75,6 @@ impl TagHomeClient {
             .take(NOTIFIED_HOMES);
         let replies = join_all(homes.map(|home| self.call(home, Call::TellTag { tag, news })));
         replies.await.first().is_some_and(Option::is_some)
-    }
-
-    /// Returns whether a tag's home has seen a result taken back: it receives `news`, and then has
-    /// no meaning for `accepts`. A home that does not respond has seen nothing.
-    pub async fn has_withdrawn(&self, tag: TagId, accepts: AcceptHash, news: TagNews) -> bool {
-        // Both calls must go to the same member, even if the ranking changes between them.
-        let Some(&home) = self.tracker.homes(&tag.task()).first() else {
-            return false;
-        };
-        let ask = Call::AskTag {
-            tag,
-            accepts,
-            fresh: TTL_MAX,
-        };
-        self.call(home, Call::TellTag { tag, news }).await.is_some()
-            && matches!(
-                self.call(home, ask).await,
-                Some(Reply::Tag(TagAnswer::Ask | TagAnswer::Wait { .. }))
-            )
     }
 
     async fn call(&self, home: NodeId, call: Call) -> Option<Reply> {

@@ -16,13 +16,8 @@ impl AuthorizerFixture {
     }
 
     async fn ask_manifest(&self, client: &[(&str, &str)], letter: char) -> AccessVerdict {
-        self.authorizer
-            .check(
-                &self.manifest(client, letter),
-                &self.repository("a"),
-                RepositoryItem::manifest(digest(letter)),
-            )
-            .await
+        let item = RepositoryItem::manifest(digest(letter));
+        self.check(&self.manifest(client, letter), "a", item).await
     }
 
     fn hold_manifest(&self, client: &[(&str, &str)], letter: char, listed: char) {

@@ -1,0 +1,68 @@
+//! Decides when the cluster answers in the place of a source, alike for registries, their token
+//! services and caches, and the hub. An adapter only says what the cluster could offer.
+//!
+//! `darter_swarm::verdict` has the rules. `ways` repeats a client's request until they give a
+//! verdict, `sources` has the state of each source, and `probe` sends the agent's own requests.
+//! `gateway` recognises answers that are not the source's own.
+
+pub(crate) mod gateway;
+pub(crate) mod probe;
+pub(crate) mod sources;
+pub(crate) mod ways;
+
+use std::time::Duration;
+
+use darter_common::clock::WallTime;
+use futures_util::future::BoxFuture;
+
+use self::probe::Source;
+use crate::authorize::{OutageIdentity, Repository};
+use crate::outcome::Outcome;
+
+/// How long a source may be silent. containerd waits for 30 s.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+
+/// The same where clients are hasty: docker waits 15 s for `/v2/` and for a token, and
+/// huggingface_hub 10 s for a file.
+pub(crate) const SHORT_PATIENCE: Duration = Duration::from_secs(8);
+
+/// What a verdict on a request depends on.
+#[derive(Clone)]
+pub(crate) struct Watch {
+    pub(crate) source: Source,
+    /// Where the agent signs in for the client, if it does.
+    pub(crate) token_service: Option<Source>,
+    /// Where the client goes by itself after a failure, and may get a newer answer.
+    pub(crate) fallback: Option<Source>,
+    /// Whether the operator has named the source. Any other is probed only for the sake of an offer.
+    pub(crate) is_named: bool,
+    pub(crate) repository: Repository,
+    pub(crate) identity: OutageIdentity,
+    /// The tag or branch, if the request has one.
+    pub(crate) movable: Option<String>,
+    pub(crate) patience: Duration,
+}
+
+/// What the cluster could answer. Nothing happens unless it is served.
+pub(crate) struct Offer<'a> {
+    /// When the source last said so. A challenge or a token has no age.
+    pub(crate) said_at: Option<WallTime>,
+    /// Yields `None` if no node has the bytes.
+    pub(crate) serve: BoxFuture<'a, Option<Outcome>>,
+}
+
+impl<'a> Offer<'a> {
+    pub(crate) fn new(
+        said_at: Option<WallTime>,
+        serve: impl Future<Output = Option<Outcome>> + Send + 'a,
+    ) -> Self {
+        Self {
+            said_at,
+            serve: Box::pin(serve),
+        }
+    }
+
+    pub(crate) fn ready(outcome: Outcome) -> Self {
+        Self::new(None, async { Some(outcome) })
+    }
+}

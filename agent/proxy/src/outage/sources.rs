@@ -1,0 +1,256 @@
+//! The state of each source. One that is in doubt has a task that probes it until it answers.
+
+use std::future::pending;
+use std::num::NonZeroUsize;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use darter_common::clock::{self, WallTime};
+use darter_common::expiring::Expiring;
+use darter_common::lock::lock;
+use darter_common::metrics::Metrics;
+use darter_images::SourceMemory;
+use darter_swarm::verdict::{Limit, SourceHealth};
+use darter_upstream::Upstream;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use http::StatusCode;
+use lru::LruCache;
+use tokio::sync::{Notify, watch};
+use tokio::time::sleep_until;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::probe::{ProbeError, Prober, Source, SourceRole};
+use super::{PATIENCE, Watch};
+use crate::authorize::{OutageIdentity, Repository};
+use crate::background::BackgroundTasks;
+
+/// The sources whose state is kept. The least recently used starts afresh.
+const SOURCES_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
+
+/// The limited clients that are remembered, and for how long. Any other waits in full.
+const LIMITS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+const LIMIT_TTL: Duration = Duration::from_secs(60);
+
+/// A source that no client has asked for in this time is no longer probed.
+const INTEREST_TTL: Duration = Duration::from_secs(24 * 3600);
+
+/// How often a source that serves clients is asked for its usual answer to a probe.
+const USUAL_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// A client in a repository, and its tag or branch. `None` stands for all content that cannot move.
+type LimitKey = (Source, Repository, OutageIdentity, Option<String>);
+
+/// What is known of one source.
+#[derive(Clone, Default)]
+struct SourceState {
+    health: SourceHealth,
+    /// The failure of the last probe, unless the source has answered since.
+    error: Option<ProbeError>,
+}
+
+/// A source that has been in doubt, and the task that probes it.
+type Monitored = (watch::Sender<SourceState>, AbortOnDropHandle<()>);
+
+pub(crate) struct Sources {
+    prober: Arc<Prober>,
+    metrics: Arc<Metrics>,
+    states: Mutex<LruCache<Source, Monitored>>,
+    /// Notified when any source's state changes.
+    pub(super) changed: Arc<Notify>,
+    limits: Expiring<LimitKey, Limit>,
+    has_usual: Arc<Expiring<Source>>,
+    usual_probes: BackgroundTasks,
+}
+
+impl Sources {
+    pub(crate) fn new(
+        upstream: Arc<Upstream>,
+        memory: Arc<SourceMemory>,
+        metrics: Arc<Metrics>,
+    ) -> Self {
+        Self {
+            prober: Arc::new(Prober { upstream, memory }),
+            metrics,
+            states: Mutex::new(LruCache::new(SOURCES_MAX)),
+            changed: Arc::default(),
+            limits: Expiring::new(LIMITS_MAX, LIMIT_TTL),
+            has_usual: Arc::new(Expiring::new(SOURCES_MAX, USUAL_INTERVAL)),
+            usual_probes: BackgroundTasks::new(SOURCES_MAX.get()),
+        }
+    }
+
+    pub(super) fn health(&self, source: &Source) -> SourceHealth {
+        let mut states = lock(&self.states);
+        let health = states.get(source).map(|(state, _)| state.borrow().health);
+        health.unwrap_or_default()
+    }
+
+    /// Has the source probed until it answers.
+    pub(super) fn doubt(&self, source: &Source) {
+        let mut states = lock(&self.states);
+        let (state, _) = states.get_or_insert_ref(source, || {
+            let monitor = SourceMonitor {
+                source: source.clone(),
+                state: watch::Sender::default(),
+                changed: self.changed.clone(),
+                metrics: self.metrics.clone(),
+                is_reported: false,
+            };
+            let state = monitor.state.clone();
+            let task = tokio::spawn(monitor.run(self.prober.clone()));
+            (state, AbortOnDropHandle::new(task))
+        });
+        state.send_modify(|it| it.health.on_doubt(clock::now()));
+    }
+
+    /// Records that the source itself has served a client, and no cache or gateway.
+    pub(crate) fn record_served(&self, watch: &Watch) {
+        let source = watch.source.clone();
+        let was_mistaken = self.has_gateway(&source);
+        if let Some((state, _)) = lock(&self.states).get(&source) {
+            state.send_modify(|it| it.on_result(Ok(()), clock::now()));
+        }
+        self.end_limit(watch);
+        if watch.repository.is_covered()
+            && (self.has_usual.insert_new(source.clone()) || was_mistaken)
+        {
+            let prober = self.prober.clone();
+            let has_usual = self.has_usual.clone();
+            self.usual_probes.spawn(async move {
+                if prober.record_usual(&source).await.is_err() {
+                    has_usual.remove(&source);
+                }
+            });
+        }
+    }
+
+    /// Returns whether a gateway has answered the last probe.
+    pub(crate) fn has_gateway(&self, source: &Source) -> bool {
+        let mut states = lock(&self.states);
+        let state = states.get(source);
+        state.is_some_and(|(it, _)| matches!(it.borrow().error, Some(ProbeError::Gateway(_))))
+    }
+
+    /// Returns the status with which a gateway answers a probe now, if one does.
+    pub(crate) async fn gateway(&self, source: &Source) -> Option<StatusCode> {
+        self.prober.gateway(source).await
+    }
+
+    pub(super) fn limit(&self, watch: &Watch) -> Option<Limit> {
+        let [own, _] = limit_keys(watch);
+        self.limits.get(&own)
+    }
+
+    pub(super) fn record_limit(&self, watch: &Watch, limit: Limit) {
+        for key in limit_keys(watch) {
+            self.limits.insert(key, limit);
+        }
+    }
+
+    /// Records that the source has answered the client.
+    pub(crate) fn end_limit(&self, watch: &Watch) {
+        for key in limit_keys(watch) {
+            self.limits.remove(&key);
+        }
+    }
+}
+
+/// A limit at a tag holds for the content behind it. Trouble with anything else never shortens the
+/// wait for a tag.
+fn limit_keys(watch: &Watch) -> [LimitKey; 2] {
+    [watch.movable.clone(), None].map(|name| {
+        let repository = watch.repository.clone();
+        (watch.source.clone(), repository, watch.identity, name)
+    })
+}
+
+impl SourceState {
+    fn on_result(&mut self, result: Result<(), ProbeError>, sent_at: Instant) {
+        match &result {
+            Ok(()) => self.health.on_answer(clock::now()),
+            Err(_) => self.health.on_failure(sent_at, clock::now()),
+        }
+        self.error = result.err();
+    }
+}
+
+/// Probes one source, and tells the operator of its outages.
+struct SourceMonitor {
+    source: Source,
+    state: watch::Sender<SourceState>,
+    changed: Arc<Notify>,
+    metrics: Arc<Metrics>,
+    is_reported: bool,
+}
+
+impl SourceMonitor {
+    async fn run(mut self, prober: Arc<Prober>) {
+        let source = self.source.clone();
+        let mut changes = self.state.subscribe();
+        // Probes overlap, so that a source that hangs is heard as soon as it is back.
+        let mut probes = FuturesUnordered::new();
+        loop {
+            let state = changes.borrow_and_update().clone();
+            self.report(&state);
+            self.changed.notify_waiters();
+            match state.health.doubted_at().map(clock::since) {
+                None => probes.clear(),
+                Some(idle) if idle > INTEREST_TTL => {
+                    self.state.send_replace(SourceState::default());
+                }
+                Some(_) => {}
+            }
+            tokio::select! {
+                biased;
+                _ = changes.changed() => {}
+                Some((result, sent_at)) = probes.next() => {
+                    self.state.send_modify(|it| it.on_result(result, sent_at));
+                }
+                () = wait_until(state.health.next_probe()) => {
+                    let sent_at = clock::now();
+                    self.state.send_modify(|it| it.health.on_probe(sent_at));
+                    let probe = prober.probe(&source);
+                    probes.push(async move { (probe.await, sent_at) });
+                }
+            }
+        }
+    }
+
+    fn report(&mut self, state: &SourceState) {
+        // Many networks never let their nodes reach the registry behind a cache.
+        if self.source.role == SourceRole::Fallback {
+            return;
+        }
+        let source = self.source.name();
+        let down_since = state.health.down_since(PATIENCE, clock::now());
+        if let Some(since) = down_since {
+            let cause = state.error.as_ref().unwrap_or(&ProbeError::Silent);
+            let since = WallTime::of(since.into());
+            let outages = &self.metrics.outages;
+            outages.record_down(&source, since, &cause.to_string());
+            if !self.is_reported {
+                tracing::warn!(source, %cause, "a source is down");
+            }
+        } else if self.is_reported {
+            self.metrics.outages.record_up(&source);
+            tracing::info!(source, "a source no longer counts as down");
+        }
+        self.is_reported = down_since.is_some();
+    }
+}
+
+impl Drop for SourceMonitor {
+    fn drop(&mut self) {
+        if self.is_reported {
+            self.metrics.outages.record_up(&self.source.name());
+        }
+    }
+}
+
+pub(super) async fn wait_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline.into()).await,
+        None => pending().await,
+    }
+}

@@ -1,0 +1,277 @@
+//! Tries a request on each way that its client has, until a source answers or a condition holds.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use darter_common::clock;
+use darter_swarm::source::Trouble;
+use darter_swarm::verdict::{SourceHealth, Tries, Verdict};
+use darter_upstream::SourceError;
+use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use http::StatusCode;
+
+use super::Watch;
+use super::probe::Source;
+use super::sources::{Sources, wait_until};
+use crate::adapter::Description;
+use crate::outcome::Failure;
+use crate::wanted::Wanted;
+
+/// The result of a try. Anything but an outage is the source's word.
+pub(crate) type Tried = (Arc<Wanted>, Result<Description, Failure>);
+
+/// A try that can outlive its client.
+pub(crate) type Try = BoxFuture<'static, Tried>;
+
+/// A request at one server.
+struct Way {
+    wanted: Arc<Wanted>,
+    watch: Watch,
+    tries: Tries,
+    failure: Option<Failure>,
+    /// Whether the sources have been doubted since the last try or failure.
+    has_doubted: bool,
+    verdict: Verdict,
+}
+
+/// The ways of one request, in their order. The next one begins when the last is in trouble.
+pub(crate) struct Ways<'a, F> {
+    sources: &'a Sources,
+    send: F,
+    begun: Vec<Way>,
+    waiting: Option<(Arc<Wanted>, Watch)>,
+    pub(crate) pending: FuturesUnordered<Try>,
+    /// Whether failed tries are repeated.
+    retries: bool,
+}
+
+impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
+    pub(crate) fn new(
+        sources: &'a Sources,
+        send: F,
+        first: (Arc<Wanted>, Watch),
+        second: Option<(Arc<Wanted>, Watch)>,
+    ) -> Self {
+        let mut ways = Self {
+            sources,
+            send,
+            begun: Vec::new(),
+            waiting: second,
+            pending: FuturesUnordered::new(),
+            retries: false,
+        };
+        ways.begin(first);
+        ways
+    }
+
+    /// Goes on until `holds`. The error is the word of a source that has answered before.
+    pub(crate) async fn until(&mut self, holds: fn(&Self) -> bool) -> Result<(), Tried> {
+        loop {
+            let changed = self.sources.changed.notified();
+            let now = clock::now();
+            self.advance(now);
+            if holds(self) {
+                return Ok(());
+            }
+            let deadline = self.begun.iter().filter_map(|way| {
+                let all = way.needed().chain(&way.watch.fallback);
+                way.tries.deadline(&health_of(self.sources, all), now)
+            });
+            let deadline = deadline.min();
+            tokio::select! {
+                biased;
+                Some(tried) = self.pending.next() => self.on_tried(tried).map_err(|it| *it)?,
+                () = changed => {}
+                () = wait_until(deadline) => {}
+            }
+        }
+    }
+
+    /// Like [`Self::until`], for the end of `work`.
+    pub(crate) async fn beside<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Tried> {
+        tokio::select! {
+            biased;
+            Err(word) = self.until(|_| false) => Err(word),
+            result = work => Ok(result),
+        }
+    }
+
+    pub(crate) fn are_doubtful(&self) -> bool {
+        self.begun.iter().all(|it| it.verdict != Verdict::Healthy)
+    }
+
+    /// Returns whether every way has its verdict, and the client has no other.
+    pub(crate) fn are_lost(&self) -> bool {
+        self.begun.iter().all(|way| {
+            let is_down = |it| way.tries.finds_down(&self.sources.health(it), clock::now());
+            way.verdict.is_final() && way.watch.fallback.as_ref().is_none_or(is_down)
+        })
+    }
+
+    /// Returns whether the client can get an answer by itself.
+    pub(crate) fn have_fallback(&self) -> bool {
+        self.begun.iter().any(|way| {
+            let health = way
+                .watch
+                .fallback
+                .as_ref()
+                .map(|it| self.sources.health(it));
+            health.is_some_and(|it| it.has_answered_since(way.tries.began()))
+        })
+    }
+
+    /// Returns each request with its verdict, or else with the gravest that it may still get.
+    pub(crate) fn prospects(&self) -> Vec<(Arc<Wanted>, Verdict)> {
+        let begun = self.begun.iter().map(|way| {
+            let verdict = match way.verdict == Verdict::Limiting || way.tries.is_rate_limited() {
+                true => Verdict::Limiting,
+                false => Verdict::Down,
+            };
+            (way.wanted.clone(), verdict)
+        });
+        let waiting = self.waiting.iter().filter(|_| !self.are_lost());
+        let waiting = waiting.map(|(wanted, _)| (wanted.clone(), Verdict::Down));
+        begun.chain(waiting).collect()
+    }
+
+    /// Spares the next requests of a limited client the wait.
+    pub(crate) fn record_limits(&self) {
+        for way in &self.begun {
+            if way.verdict == Verdict::Limiting {
+                let limit = way.tries.limit(clock::now());
+                self.sources.record_limit(&way.watch, limit);
+            }
+        }
+    }
+
+    /// Waits for the tries that are left, for as long as the client does. Without a source's word,
+    /// the result is the last failure of `own`.
+    pub(crate) async fn finish(mut self, own: &Arc<Wanted>) -> Tried {
+        self.retries = false;
+        if let Err(word) = self.until(Self::are_over).await {
+            return word;
+        }
+        let way = self
+            .begun
+            .into_iter()
+            .find(|it| Arc::ptr_eq(&it.wanted, own));
+        let failure = way.and_then(|it| it.failure);
+        let unasked = || SourceError::Broken("it was not asked").into();
+        (own.clone(), Err(failure.unwrap_or_else(unasked)))
+    }
+
+    fn are_over(&self) -> bool {
+        // The client does not know of a cache, and would not wait for one that is down.
+        let is_over = |way: &Way| match way.wanted.is_anonymized {
+            true => way.verdict == Verdict::Down,
+            false => way.failure.is_some(),
+        };
+        self.pending.is_empty() || self.begun.len() > 1 && self.begun.iter().all(is_over)
+    }
+
+    fn begin(&mut self, (wanted, watch): (Arc<Wanted>, Watch)) {
+        let limit = self.sources.limit(&watch);
+        let way = Way {
+            tries: Tries::new(watch.patience, watch.movable.is_some(), limit, clock::now()),
+            wanted,
+            watch,
+            failure: None,
+            has_doubted: false,
+            verdict: Verdict::Healthy,
+        };
+        let mut is_troubled = limit.is_some();
+        // The last probe of an outage may be old.
+        for source in way.needed() {
+            if self.sources.health(source).doubted_at().is_some() {
+                self.sources.doubt(source);
+                is_troubled = true;
+            }
+        }
+        way.wanted
+            .notes
+            .goes_alone
+            .store(is_troubled, Ordering::Relaxed);
+        self.pending.push((self.send)(way.wanted.clone()));
+        self.begun.push(way);
+    }
+
+    /// Updates the verdicts, and sends the probes and tries that are due.
+    fn advance(&mut self, now: Instant) {
+        for way in &mut self.begun {
+            let health = health_of(self.sources, way.needed());
+            way.verdict = way.tries.verdict(&health, now);
+            let is_probed = way.watch.is_named || self.retries;
+            if way.verdict != Verdict::Healthy && is_probed && !way.has_doubted {
+                way.has_doubted = true;
+                if !way.tries.is_rate_limited() {
+                    way.needed().for_each(|it| self.sources.doubt(it));
+                }
+            }
+            if self.retries && way.tries.is_due(now) && !way.verdict.is_final() {
+                way.tries.on_try(now);
+                way.has_doubted = false;
+                way.wanted.notes.goes_alone.store(true, Ordering::Relaxed);
+                self.pending.push((self.send)(way.wanted.clone()));
+            }
+        }
+        let is_due = |(next, _): &mut (Arc<Wanted>, Watch)| {
+            let gives_way = |it: &Way| it.gives_way(next, self.sources, now);
+            self.begun.iter().all(gives_way)
+        };
+        if let Some(next) = self.waiting.take_if(is_due) {
+            self.begin(next);
+        }
+    }
+
+    /// Repeats failed tries from now on, and finds out whether the client has a way of its own.
+    pub(crate) fn insist(&mut self) {
+        self.retries = true;
+        for fallback in self.begun.iter().flat_map(|it| &it.watch.fallback) {
+            self.sources.doubt(fallback);
+        }
+    }
+
+    fn on_tried(&mut self, (wanted, result): Tried) -> Result<(), Box<Tried>> {
+        let mut ways = self.begun.iter_mut();
+        match (ways.find(|it| Arc::ptr_eq(&it.wanted, &wanted)), result) {
+            (Some(way), Err(failure)) if failure.is_outage() => {
+                let pause = failure.trouble().and_then(Trouble::pause);
+                let is_rate_limited = failure.status() == Some(StatusCode::TOO_MANY_REQUESTS);
+                way.tries
+                    .on_failure(pause.unwrap_or_default(), is_rate_limited, clock::now());
+                way.failure = Some(failure);
+                way.has_doubted = false;
+                Ok(())
+            }
+            (_, result) => Err(Box::new((wanted, result))),
+        }
+    }
+}
+
+impl Way {
+    /// Returns the sources that a try needs.
+    fn needed(&self) -> impl Iterator<Item = &Source> {
+        std::iter::once(&self.watch.source).chain(&self.watch.token_service)
+    }
+
+    /// Returns whether `next` is tried too. A cache that answers probes may be fetching the content.
+    fn gives_way(&self, next: &Wanted, sources: &Sources, now: Instant) -> bool {
+        let hangs = sources.health(&self.watch.source).is_silent(now);
+        match &self.failure {
+            // A registry that still answers may also accept a deletion.
+            Some(failure) if next.is_last_resort => {
+                matches!(failure, Failure::Source(it) if matches!(**it, SourceError::Dial(_)))
+            }
+            None if next.is_last_resort => self.verdict == Verdict::Down,
+            Some(_) => true,
+            None => self.verdict.is_final() || self.verdict == Verdict::Doubtful && hangs,
+        }
+    }
+}
+
+fn health_of<'a>(sources: &Sources, all: impl Iterator<Item = &'a Source>) -> Vec<SourceHealth> {
+    all.map(|it| sources.health(it)).collect()
+}

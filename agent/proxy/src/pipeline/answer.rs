@@ -1,0 +1,169 @@
+//! Gets a request its answer: a source's word if there is one, and else the cluster's offer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use darter_swarm::verdict::Verdict;
+use futures_util::FutureExt as _;
+use http_body_util::BodyExt as _;
+use tokio::time::timeout;
+
+use super::adapters::Adapters;
+use crate::adapter::Description;
+use crate::background::BackgroundTasks;
+use crate::outage::gateway;
+use crate::outage::ways::{Tried, Try, Ways};
+use crate::outcome::{Basis, Failure, Outcome};
+use crate::wanted::Wanted;
+use crate::{open, respond};
+
+/// The tries whose answers are still awaited, after their clients have got a stand-in. A further one
+/// is dropped.
+const LATE_TRIES_MAX: usize = 1024;
+
+/// How long such an answer is awaited.
+const LATE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// An outcome, and the request that has led to it.
+pub(super) type Answered = (Arc<Wanted>, Outcome);
+
+pub(crate) struct Answerer {
+    pub(crate) adapters: Arc<Adapters>,
+    late_tries: BackgroundTasks,
+}
+
+impl Answerer {
+    pub(super) fn new(adapters: Adapters) -> Self {
+        Self {
+            adapters: Arc::new(adapters),
+            late_tries: BackgroundTasks::new(LATE_TRIES_MAX),
+        }
+    }
+
+    /// Answers a request. `via` is the same request to a cache, whose failure is never the last word.
+    pub(super) async fn answer(&self, own: &Arc<Wanted>, mut via: Option<Arc<Wanted>>) -> Answered {
+        loop {
+            let (wanted, result) = match self.stand_in_or_hear(own, via.take()).await {
+                Ok(stand_in) => return stand_in,
+                Err(tried) => tried,
+            };
+            match self.open(&wanted, result).await {
+                Err(failure) if Arc::ptr_eq(&wanted, own) => {
+                    return (wanted, self.adapters.recover(own, failure).await);
+                }
+                Err(failure) if failure.is_of_source() => {}
+                outcome => return (wanted, outcome),
+            }
+        }
+    }
+
+    /// Asks the source once, without the cluster's help.
+    pub(super) async fn ask(&self, wanted: Arc<Wanted>) -> Outcome {
+        let (wanted, result) = self.send(wanted).await;
+        self.open(&wanted, result).await
+    }
+
+    /// Returns the cluster's answer. The error is the result of the try that the client gets instead.
+    async fn stand_in_or_hear(
+        &self,
+        own: &Arc<Wanted>,
+        via: Option<Arc<Wanted>>,
+    ) -> Result<Answered, Tried> {
+        let way = |wanted: Arc<Wanted>| self.adapters.watch(&wanted).map(|it| (wanted, it));
+        let (first, second) = match (way(own.clone()), via.and_then(way)) {
+            (None, _) => return Err(self.send(own.clone()).await),
+            (Some(own), Some(via)) if !via.0.is_last_resort => (via, Some(own)),
+            (Some(own), via) => (own, via),
+        };
+        let sources = &self.adapters.services.sources;
+        let mut ways = Ways::new(sources, |it| self.send(it), first, second);
+        ways.until(Ways::are_doubtful).await?;
+        if ways.are_lost() || ways.beside(self.has_offer(ways.prospects())).await? {
+            ways.insist();
+            ways.until(|it| it.are_lost() || it.have_fallback()).await?;
+            if ways.are_lost()
+                && let Some(answered) = ways.beside(self.stand_in(ways.prospects())).await?
+            {
+                ways.record_limits();
+                ways.pending.into_iter().for_each(|it| self.hear_late(it));
+                return Ok(answered);
+            }
+        }
+        Err(ways.finish(own).await)
+    }
+
+    fn send(&self, wanted: Arc<Wanted>) -> Try {
+        let adapters = self.adapters.clone();
+        let sent = async move {
+            let mut result = adapters.describe(&wanted).await;
+            if let Some(watch) = adapters.watch(&wanted) {
+                result = gateway::unmask(&adapters.services.sources, &watch, result).await;
+            }
+            (wanted, result)
+        };
+        sent.boxed()
+    }
+
+    async fn has_offer(&self, ways: Vec<(Arc<Wanted>, Verdict)>) -> bool {
+        for (wanted, verdict) in ways {
+            if self.adapters.has_offer(&wanted, verdict).await {
+                return true;
+            }
+        }
+        false
+    }
+
+    async fn stand_in(&self, ways: Vec<(Arc<Wanted>, Verdict)>) -> Option<Answered> {
+        for (wanted, verdict) in ways {
+            if let Some((mut outcome, said_at)) = self.adapters.stand_in(&wanted, verdict).await {
+                let services = &self.adapters.services;
+                let item = wanted.subject(services.blobs.names());
+                respond::record_stand_in(&item, verdict, said_at, &mut outcome, &services.metrics);
+                return Some((wanted, outcome));
+            }
+        }
+        None
+    }
+
+    /// Learns from the answer to a try whose client has gone. Some sources delay only their refusals.
+    fn hear_late(&self, sent: Try) {
+        let adapters = self.adapters.clone();
+        let heard = async move {
+            let (wanted, result) = sent.await;
+            if !result.as_ref().is_err_and(Failure::is_outage)
+                && let Some(watch) = adapters.watch(&wanted)
+            {
+                adapters.services.sources.end_limit(&watch);
+            }
+            match result {
+                Err(mut failure) => adapters.learn(&wanted, &mut failure).await,
+                // A document is learnt from as it passes.
+                Ok(Description::Reply(mut reply)) if reply.basis == Basis::Other => {
+                    while let Some(Ok(_)) = reply.response.frame().await {}
+                }
+                Ok(_) => {}
+            }
+        };
+        self.late_tries
+            .spawn(timeout(LATE_TIMEOUT, heard).map(drop));
+    }
+
+    /// Opens what a source has described, and learns from a failure.
+    async fn open(&self, wanted: &Wanted, result: Result<Description, Failure>) -> Outcome {
+        let services = &self.adapters.services;
+        let mut failure = match result {
+            Ok(Description::Reply(reply)) => return Ok(*reply),
+            Ok(Description::Content(content)) => match open::open(services, &content).boxed().await
+            {
+                Ok(reply) => return Ok(reply),
+                Err(failure) => match self.adapters.watch(wanted) {
+                    Some(it) => gateway::unmask_failure(&services.sources, &it, failure).await,
+                    None => failure,
+                },
+            },
+            Err(failure) => failure,
+        };
+        self.adapters.learn(wanted, &mut failure).await;
+        Err(failure)
+    }
+}

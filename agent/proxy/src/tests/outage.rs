@@ -1,0 +1,259 @@
+//! When the cluster stands in for a registry, and for whom. These tests run in virtual time.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use darter_common::hash::sha256;
+use darter_common::headers::STAND_IN;
+use darter_config::WhenRegistryDown::{self, Allow, Seen};
+use darter_testing::{ScriptedReply, SeenRequest};
+use tokio::time::{Instant, advance, sleep};
+
+use super::support::{
+    BLOB, IMAGE, ProxySetup, RecordingRegistry, RunningProxy, SwarmBehaviour, answer, blob_bytes,
+    bound_clock_jumps, exchange, manifest, request,
+};
+
+type Headers<'a> = &'a [(&'a str, &'a str)];
+type Trouble = Box<dyn FnMut(&SeenRequest) -> Option<ScriptedReply> + Send>;
+
+const ALICE: Headers = &[("authorization", "Basic alice")];
+const BOB: Headers = &[("authorization", "Basic bob")];
+const STRANGER: Headers = &[("authorization", "Basic stranger")];
+const PAGE: Headers = &[("content-type", "text/html")];
+const CHALLENGE: Headers = &[("www-authenticate", "Basic realm=\"r\"")];
+
+const SECOND: Duration = Duration::from_secs(1);
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
+/// A registry for alice and bob, whose repositories all have the tags 1 and 2.
+struct Scene {
+    registry: RecordingRegistry,
+    proxy: RunningProxy,
+    trouble: Arc<Mutex<Trouble>>,
+}
+
+fn image(tag: &str) -> String {
+    manifest() + if tag.ends_with('2') { " " } else { "" }
+}
+
+fn say(seen: &SeenRequest, status: u16, headers: Headers) -> Option<ScriptedReply> {
+    Some(ScriptedReply::Say(answer(seen, status, headers, b"")))
+}
+
+fn healthy(seen: &SeenRequest) -> Vec<u8> {
+    let is_user = matches!(seen.header(ALICE[0].0), Some("Basic alice" | "Basic bob"));
+    match &seen.path {
+        _ if !is_user => answer(seen, 401, CHALLENGE, b""),
+        path if path.contains("/manifests/") => answer(
+            seen,
+            200,
+            &[("content-type", IMAGE)],
+            image(path).as_bytes(),
+        ),
+        _ => answer(seen, 200, &[], &blob_bytes()),
+    }
+}
+
+impl Scene {
+    async fn empty(policy: WhenRegistryDown, login_ttl: Option<Duration>) -> Self {
+        bound_clock_jumps();
+        let trouble = Arc::new(Mutex::new(Box::new(|_: &SeenRequest| None) as Trouble));
+        let shared = trouble.clone();
+        let registry = RecordingRegistry::start(None, move |seen| {
+            shared.lock().unwrap()(seen).unwrap_or_else(|| ScriptedReply::Say(healthy(seen)))
+        })
+        .await;
+        let mut blobs = BTreeMap::from(["1", "2"].map(image).map(|it| (sha256(&it), it.into())));
+        blobs.insert(BLOB, blob_bytes().into());
+        let mut setup = ProxySetup::of(&registry);
+        setup.granted = false;
+        setup.swarm = SwarmBehaviour::Images(blobs, false.into());
+        setup.settings.when_registry_down = policy.into();
+        setup.settings.login_ttl = login_ttl;
+        Self {
+            proxy: setup.start().await,
+            registry,
+            trouble,
+        }
+    }
+
+    /// Alice has pulled `app:1`.
+    async fn start(policy: WhenRegistryDown) -> Self {
+        let scene = Self::empty(policy, None).await;
+        scene.prepare("app:1", ALICE).await;
+        scene
+    }
+
+    /// Pulls from the registry, and lets its grants run out.
+    async fn prepare(&self, image: &str, client: Headers<'_>) {
+        assert_eq!(self.pull(image, client).await, "200");
+        sleep(61 * SECOND).await;
+    }
+
+    fn set(&self, trouble: impl FnMut(&SeenRequest) -> Option<ScriptedReply> + Send + 'static) {
+        *self.trouble.lock().unwrap() = Box::new(trouble);
+    }
+
+    /// Returns the manifest's status, and the verdict of a stand-in. Its layer must follow a 200.
+    async fn pull(&self, image: &str, client: Headers<'_>) -> String {
+        let (name, tag) = image.split_once(':').unwrap();
+        let path = format!("/v2/{name}/manifests/{tag}");
+        let response = exchange(self.proxy.dial().await, request("GET", &path, client));
+        let (head, _) = response.await.unwrap().into_parts();
+        if head.status == 200 {
+            let layer = format!("/v2/{name}/blobs/{BLOB}");
+            assert_eq!(self.proxy.get(&layer, client).await.1, blob_bytes());
+        }
+        let status = head.status.as_str();
+        match head.headers.get(STAND_IN).map(|it| it.to_str().unwrap()) {
+            Some(mark) => format!("{status} {}", mark.split_once("; age=").unwrap().0),
+            None => status.to_owned(),
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_registry_answers_after_a_hiccup() {
+    let scene = Scene::start(Allow).await;
+    for statuses in [&[503][..], &[429], &[502, 504, 500]] {
+        for headers in [&[][..], &[("retry-after", "1")]] {
+            let mut left = VecDeque::from(statuses.to_vec());
+            scene.set(move |seen| match seen.is_probe() {
+                true => say(seen, *left.front()?, headers),
+                false => say(seen, left.pop_front()?, headers),
+            });
+            assert_eq!(scene.pull("app:1", ALICE).await, "200", "{statuses:?}");
+        }
+    }
+    let mut hang = Some(ScriptedReply::Hang(Vec::new()));
+    scene.set(move |seen| hang.take_if(|_| !seen.is_probe()));
+    assert_eq!(scene.pull("app:1", ALICE).await, "200");
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_an_offer_the_client_gets_the_first_failure_or_a_late_answer() {
+    let scene = Scene::start(Seen).await;
+    scene.registry.take();
+    scene.set(|seen| say(seen, 502, &[]));
+    assert_eq!(scene.pull("app:2", ALICE).await, "502");
+    scene.registry.one();
+    scene.set(|seen| {
+        Some(ScriptedReply::Late(90 * SECOND, healthy(seen))).filter(|_| seen.path.ends_with("/2"))
+    });
+    assert_eq!(scene.pull("app:2", ALICE).await, "200");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_first_pull_waits_for_a_registry_that_hangs() {
+    for verdict in ["200 down", "200 limiting"] {
+        let scene = Scene::start(Seen).await;
+        scene.set(move |seen| {
+            (verdict == "200 down" || !seen.is_probe()).then(|| ScriptedReply::Hang(Vec::new()))
+        });
+        for seconds in [20..22, 0..1] {
+            let began = Instant::now();
+            assert_eq!(scene.pull("app:1", ALICE).await, verdict);
+            assert!(seconds.contains(&began.elapsed().as_secs()), "{seconds:?}");
+        }
+        scene.set(|_| None);
+        assert_eq!(scene.pull("app:1", ALICE).await, "200");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_that_a_client_can_cause_opens_nothing_beyond_seen() {
+    let scene = Scene::start(Allow).await;
+    for status in [429, 500, 503] {
+        scene.set(move |seen| say(seen, status, &[]).filter(|_| status == 429 || !seen.is_probe()));
+        assert_eq!(scene.pull("app:1", STRANGER).await, status.to_string());
+        assert_eq!(scene.pull("app:1", ALICE).await, "200 limiting");
+    }
+    sleep(2 * SECOND).await;
+    scene.set(|seen| say(seen, 503, &[]));
+    assert_eq!(scene.pull("app:1", STRANGER).await, "200 down");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_odd_request_withdraws_nothing() {
+    let scene = Scene::start(Seen).await;
+    for status in [400, 403, 404, 406, 431] {
+        scene.set(move |seen| say(seen, status, PAGE).filter(|_| seen.header("baggage").is_some()));
+        let odd = [ALICE[0], ("baggage", "odd")];
+        assert_eq!(scene.pull("app:1", &odd).await, status.to_string());
+    }
+    scene.set(|seen| say(seen, 502, &[]));
+    assert_eq!(scene.pull("app:1", ALICE).await, "200 down");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_gateway_in_the_place_of_the_registry_is_an_outage() {
+    for status in [404, 403, 200] {
+        let scene = Scene::start(Seen).await;
+        scene.set(move |seen| say(seen, status, PAGE));
+        assert_eq!(scene.pull("app:1", ALICE).await, "200 down", "{status}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_registry_that_refuses_everybody_is_not_down() {
+    for status in [401, 403, 404] {
+        let scene = Scene::empty(Seen, None).await;
+        scene.set(move |seen| say(seen, status, PAGE).filter(|_| seen.is_probe()));
+        scene.prepare("app:1", ALICE).await;
+        for status in [status, 502] {
+            scene.set(move |seen| say(seen, status, PAGE));
+            assert_eq!(scene.pull("app:1", ALICE).await, status.to_string());
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rejected_password_ends_the_login_but_a_closed_repository_does_not() {
+    for (refused, other) in [("/v2/", "502"), ("/v2/app/", "200 down")] {
+        let scene = Scene::start(Seen).await;
+        scene.prepare("other:1", ALICE).await;
+        scene.set(move |seen| say(seen, 401, CHALLENGE).filter(|_| seen.path.contains(refused)));
+        assert_eq!(scene.pull("app:1", ALICE).await, "401");
+        scene.set(|seen| say(seen, 502, &[]));
+        assert_eq!(scene.pull("app:1", ALICE).await, "502");
+        assert_eq!(scene.pull("other:1", ALICE).await, other);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_refusal_counts() {
+    for (delay, first) in [(6 * SECOND, "401"), (25 * SECOND, "200 limiting")] {
+        let scene = Scene::start(Seen).await;
+        scene.set(move |seen| {
+            seen.header(ALICE[0].0)?;
+            Some(ScriptedReply::Late(
+                delay,
+                answer(seen, 401, CHALLENGE, b""),
+            ))
+        });
+        assert_eq!(scene.pull("app:1", ALICE).await, first);
+        sleep(delay).await;
+        scene.set(|seen| say(seen, 502, &[]));
+        assert_eq!(scene.pull("app:1", ALICE).await, "502");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_login_keeps_its_own_images_unless_the_operator_bounds_that() {
+    for (login_ttl, days, own, other) in [
+        (None, 0, "200 down", "200 down"),
+        (None, 400, "200 down", "502"),
+        (Some(7 * DAY), 6, "200 down", "200 down"),
+        (Some(7 * DAY), 8, "502", "502"),
+    ] {
+        let scene = Scene::empty(Seen, login_ttl).await;
+        scene.prepare("app:1", ALICE).await;
+        scene.prepare("app:2", BOB).await;
+        advance(days * DAY).await;
+        scene.set(|seen| say(seen, 502, &[]));
+        assert_eq!(scene.pull("app:1", ALICE).await, own, "{days}");
+        assert_eq!(scene.pull("app:2", ALICE).await, other, "{days}");
+    }
+}

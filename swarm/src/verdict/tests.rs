@@ -1,0 +1,136 @@
+//! Requests and probes against a scripted source, in steps of 50 ms.
+
+use super::*;
+
+const PATIENCE: Duration = Duration::from_secs(20);
+const STEP: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Copy)]
+enum Reaction {
+    Answers,
+    /// It asks for a pause of so many seconds.
+    Fails(u64),
+    RateLimits(u64),
+    Hangs,
+}
+use Reaction::{Answers, Fails, Hangs, RateLimits};
+
+struct World {
+    now: Instant,
+    health: SourceHealth,
+    limit: Option<Limit>,
+}
+
+impl World {
+    // Virtual time needs an origin.
+    #[allow(clippy::disallowed_methods)]
+    fn new() -> Self {
+        Self {
+            now: Instant::now(),
+            health: SourceHealth::default(),
+            limit: None,
+        }
+    }
+
+    /// Requests a tag. The source's reactions to `tries` end in one that it repeats. Returns the
+    /// verdict, which is `Healthy` if the source has answered, and the milliseconds until then.
+    fn request(&mut self, script: &[Reaction], probes: Reaction) -> (Verdict, u128) {
+        let began = self.now;
+        let mut tries = Tries::new(PATIENCE, true, self.limit, began);
+        let mut sent = 0;
+        loop {
+            let now = self.now;
+            let took = (now - began).as_millis();
+            assert!(now <= began + PATIENCE, "no verdict");
+            if sent == 0 || tries.is_due(now) {
+                tries.on_try(now);
+                match script[sent.min(script.len() - 1)] {
+                    Answers => return (Verdict::Healthy, took),
+                    Fails(pause) => tries.on_failure(Duration::from_secs(pause), false, now),
+                    RateLimits(pause) => tries.on_failure(Duration::from_secs(pause), true, now),
+                    Hangs => {}
+                }
+                sent += 1;
+            }
+            if tries.verdict(&[self.health], now) != Verdict::Healthy {
+                self.health.on_doubt(now);
+            }
+            self.probe(probes);
+            let verdict = tries.verdict(&[self.health], now);
+            if verdict.is_final() {
+                self.limit = (verdict == Verdict::Limiting).then(|| tries.limit(now));
+                return (verdict, took);
+            }
+            self.now += STEP;
+        }
+    }
+
+    fn probe(&mut self, reaction: Reaction) {
+        if self.health.next_probe().is_some_and(|it| it <= self.now) {
+            self.health.on_probe(self.now);
+            match reaction {
+                Answers | RateLimits(_) => self.health.on_answer(self.now),
+                Fails(_) => self.health.on_failure(self.now, self.now),
+                Hangs => {}
+            }
+        }
+    }
+}
+
+#[test]
+fn a_hiccup_is_ridden_out() {
+    for (script, probes, took) in [
+        (&[Fails(0), Answers][..], Answers, 1000),
+        (&[Fails(0), Fails(0), Fails(0), Answers], Fails(0), 3000),
+        (&[RateLimits(8), Answers], Answers, 8000),
+        (&[Fails(8), Answers], Fails(8), 8000),
+        (&[Hangs, Answers], Answers, 5000),
+        (&[Hangs, Hangs, Hangs, Answers], Hangs, 15_000),
+    ] {
+        let result = World::new().request(script, probes);
+        assert_eq!(result, (Verdict::Healthy, took));
+    }
+}
+
+#[test]
+fn only_probes_show_an_outage_and_only_the_first_request_waits() {
+    for (tries, probes, verdict, first, second) in [
+        (Fails(0), Fails(0), Verdict::Down, 4000, 0),
+        (Fails(60), Fails(60), Verdict::Down, 4000, 0),
+        (Hangs, Hangs, Verdict::Down, 20_000, 250),
+        (Fails(0), Answers, Verdict::Limiting, 4000, 0),
+        (Hangs, Answers, Verdict::Limiting, 20_000, 250),
+        (RateLimits(0), Fails(0), Verdict::Limiting, 4000, 0),
+        (RateLimits(60), Answers, Verdict::Limiting, 0, 0),
+    ] {
+        let mut world = World::new();
+        assert_eq!(world.request(&[tries], probes), (verdict, first));
+        assert_eq!(world.request(&[tries], probes), (verdict, second));
+    }
+}
+
+#[test]
+fn a_hiccup_after_an_outage_is_ridden_out() {
+    for probes in [Fails(0), Answers] {
+        let mut world = World::new();
+        assert!(world.request(&[Fails(0)], probes).0.is_final());
+        world.now += LIMIT_TTL;
+        let result = world.request(&[Fails(0), Answers], Answers);
+        assert_eq!(result, (Verdict::Healthy, 1000));
+        assert_eq!(world.health.down_since(PATIENCE, world.now), None);
+    }
+}
+
+#[test]
+fn probes_grow_rare_while_nobody_asks_and_end_with_the_outage() {
+    let mut world = World::new();
+    let began = world.now;
+    world.request(&[Fails(0)], Fails(0));
+    world.now += Duration::from_secs(600);
+    world.probe(Fails(0));
+    assert_eq!(world.health.down_since(PATIENCE, world.now), Some(began));
+    world.now += PROBE_PAUSE_MAX;
+    assert_eq!(world.health.next_probe(), Some(world.now));
+    world.probe(Answers);
+    assert_eq!(world.health.next_probe(), None);
+}
