@@ -16,7 +16,7 @@ use crate::stage::{MIB, Stage, StagePlan, ask, private, published, run};
 use crate::{wait, wire};
 
 /// Starts a registry with the stage's image in every repository. If `status` is not 200, every
-/// request fails with it.
+/// request but that for the root fails with it.
 async fn fickle_registry(stage: &Stage, status: Arc<AtomicU16>) -> ScriptedServer {
     let image = stage.image.clone();
     let digest = image.manifest_digest().to_string();
@@ -25,6 +25,7 @@ async fn fickle_registry(stage: &Stage, status: Arc<AtomicU16>) -> ScriptedServe
             .blobs()
             .find(|blob| seen.path.ends_with(&blob.digest().hex()));
         match (status.load(Ordering::SeqCst), blob) {
+            _ if seen.path == "/v2/" => serve(seen, b"{}", &[]),
             (200, Some(blob)) => serve(seen, &blob.read(0..blob.length()), &[]),
             (200, None) => serve(
                 seen,

@@ -3,6 +3,7 @@
 
 mod before;
 mod forecast;
+mod shown;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -58,12 +58,16 @@ impl CoverGap {
 impl fmt::Display for CoverGap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Deny => "when_registry_down is deny. Set seen for the registry, and pull the image again",
+            Self::Deny => {
+                "when_registry_down is deny. Set seen for the registry, and pull the image again"
+            }
             Self::Direct => {
                 "its pulls bypass the swarm. Remove `direct`, or add a rule that matches it, and \
                  pull the image again"
             }
-            Self::LoginsOff => "it needs a login, and login_ttl is 0. Remove that key, and pull the image again",
+            Self::LoginsOff => {
+                "it needs a login, and login_ttl is 0. Remove that key, and pull the image again"
+            }
             Self::Unnamed => {
                 "containerd's blobs are not served for its registry. Name that under `registries`"
             }
@@ -85,7 +89,7 @@ impl fmt::Display for CoverGap {
                  `darter preheat IMAGE` for the other"
             }
             Self::NoReader => {
-                "no client has a right to it: the registry has refused its clients since, login_ttl \
+                "no client has a right to it: the registry has refused its clients, login_ttl \
                  has passed, or they fetched their tokens without the agent. Run \
                  `darter preheat IMAGE` with the pods' login, or set when_registry_down to allow \
                  for the registry"

@@ -45,7 +45,7 @@ impl SourceMemory {
         let ask = |member| async move {
             let request = ImageRequest::SelectFacts(filter.clone());
             let mut stream = members.send(member, request).await?;
-            // Frames may wait in the stream, so only the first one's arrival shows the clocks' offset.
+            // Frames may wait in the stream, so only the first one shows the clocks' offset.
             let mut arrived_at = None;
             while let Some((scope, facts)) = stream
                 .receive::<Option<(Scope, SentFacts)>>()

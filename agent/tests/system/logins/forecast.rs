@@ -225,7 +225,9 @@ async fn the_policy_of_the_registry_counts() {
 async fn an_image_is_covered_only_behind_the_cache_that_has_served_it() {
     let mut scene = LoginScene::start(json!({})).await;
     let cache = scene.server.url("/v2");
-    let registry = scene.stage.registry.address().to_string();
+    let behind = scene.stage.site(&[], None).await;
+    let registry = behind.address().to_string();
+    behind.stop().await;
     let front = |config: &mut Value, via: &str| {
         config["registry_mirror"]["remote"] = format!("https://{registry}").into();
         config["registries"][&registry] = json!({"via": via});

@@ -1,0 +1,84 @@
+//! What an operator sees of an outage.
+
+use serde_json::{Value, json};
+
+use super::{LoginScene, NOBODY, Runtime};
+use crate::browser::Browser;
+use crate::stage::{log, metric, run};
+use crate::wait;
+
+const HEADER: &str = "x-darter-stand-in";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_stand_in_is_silent() {
+    let scene = LoginScene::start(json!({})).await;
+    let agent = scene.stage.agent(1);
+    let image = format!("{}/public:1", scene.server.address);
+    let down = format!("{} is down, since ", scene.server.address);
+    let header = async || {
+        let mut client = scene.client(1, Runtime::Containerd, "public", NOBODY);
+        client.pull("1").await.unwrap();
+        let reply = client.send("/v2/public/manifests/1").await;
+        reply
+            .headers
+            .get(HEADER)
+            .map(|it| it.to_str().unwrap().to_owned())
+    };
+    scene.deploy("public", "1", NOBODY).await;
+    assert_eq!(scene.stage.sum("darter_stand_ins_total").await, 0);
+
+    scene.registry().is_down = true;
+    let marked = header().await.unwrap();
+    let age: u64 = marked.strip_prefix("down; age=").unwrap().parse().unwrap();
+    assert!((1..120).contains(&age), "{marked}");
+    let logged = log(agent);
+    assert!(
+        logged
+            .lines()
+            .any(|it| it.contains(&image) && it.contains(" age")),
+        "{logged}"
+    );
+    assert_eq!(metric(agent, "darter_sources_down").await, 1);
+    assert!(metric(agent, "darter_stand_ins_total{reason=\"Down\"}").await >= 2);
+    assert!(metric(agent, "darter_stand_in_age_seconds_sum").await >= age);
+    for words in [["why", &image], ["status", "--check"]] {
+        let (passed, text) = scene.command(&words).await;
+        println!("{text}");
+        assert!(passed && text.contains(&down));
+        assert!(text.contains(&format!("the oldest answer, for {image}, was ")));
+    }
+    assert!(!scene.command(&["why", "other:1"]).await.1.contains("down"));
+    let status: Value =
+        serde_json::from_str(&scene.command(&["status", "--json"]).await.1).unwrap();
+    assert!(
+        status["sources_down"][0]["cause"]
+            .as_str()
+            .unwrap()
+            .contains("503"),
+        "{status}"
+    );
+    let cluster = run(scene.stage.agent(2), &["status", "--cluster", "--check"]).await;
+    let text = String::from_utf8_lossy(&cluster.stdout);
+    assert!(cluster.status.success() && text.contains(&down), "{text}");
+    if let Some(browser) = Browser::open().await {
+        browser
+            .go(&format!("http://{}/", agent.addresses().admin))
+            .await;
+        wait::until(
+            "the notice and the node's row name the source",
+            async || {
+                let text = browser.run("return document.body.innerText").await;
+                text.to_string().matches(&down).count() == 2
+            },
+        )
+        .await;
+    }
+
+    scene.registry().is_down = false;
+    wait::until("a probe ends the outage", async || {
+        metric(agent, "darter_sources_down").await == 0
+    })
+    .await;
+    assert!(!scene.command(&["status"]).await.1.contains(&down));
+    assert_eq!(header().await, None);
+}
