@@ -17,6 +17,11 @@ pub(crate) const TICK: Duration = Duration::from_millis(5);
 /// Longer times are skipped rather than lived through, as on machines that were suspended.
 const LIVED_MAX: Duration = Duration::from_secs(120);
 
+/// The end of a skipped time is lived through, so that the agents catch up on their timers.
+const WAKING: Duration = Duration::from_secs(20);
+
+pub(crate) const DAY_S: u64 = 24 * 3600;
+
 /// Runs `future` in virtual time on a new runtime, and ends every task that it leaves behind.
 pub(crate) fn run<T>(future: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -34,8 +39,13 @@ pub(crate) fn run<T>(future: impl Future<Output = T>) -> T {
 
 /// Lets time pass.
 pub(crate) async fn pass(duration: Duration) {
-    time::advance(duration.saturating_sub(LIVED_MAX)).await;
-    sleep(duration.min(LIVED_MAX)).await;
+    let lived = if duration > LIVED_MAX {
+        WAKING
+    } else {
+        duration
+    };
+    time::advance(duration - lived).await;
+    sleep(lived).await;
 }
 
 /// Runs `future` in real time, which another process needs.

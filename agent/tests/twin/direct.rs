@@ -43,6 +43,7 @@ pub(crate) fn stand_in(talk: &TwinConversation) -> Program {
 pub(crate) fn play(talk: &TwinConversation, world: &TwinWorld) -> DirectPlay {
     let sources = Sources::shared(world.clone());
     sources.lock().unwrap().mishap = talk.twists.mishap;
+    sources.lock().unwrap().hiccup = talk.twists.hiccup;
     let interlude = talk.twists.interlude.as_ref().map(|(moment, steps)| {
         let changes = async { change(&sources, steps) };
         (*moment, changes.boxed_local())

@@ -8,6 +8,8 @@ pub(crate) enum Letdown {
     Status {
         status: StatusCode,
         has_retry_after: bool,
+        /// Whether it came with a gateway's page.
+        is_page: bool,
     },
     /// No response came.
     Silence,
@@ -25,6 +27,9 @@ impl Letdown {
         (!status.is_success()).then(|| Self::Status {
             status,
             has_retry_after: headers.contains_key("retry-after"),
+            is_page: headers
+                .get("content-type")
+                .is_some_and(|it| it == "text/html"),
         })
     }
 
@@ -37,7 +42,11 @@ impl Letdown {
 
     /// Returns whether the source is down, overloaded or limiting the rate.
     pub(crate) fn is_trouble(&self) -> bool {
-        *self == Self::Silence || matches!(self.status(), Some(429 | 500..))
+        *self == Self::Silence || self.is_page() || matches!(self.status(), Some(429 | 500..))
+    }
+
+    pub(crate) fn is_page(&self) -> bool {
+        matches!(self, Self::Status { is_page: true, .. })
     }
 
     pub(crate) fn is_pause(&self) -> bool {

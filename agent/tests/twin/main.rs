@@ -5,7 +5,7 @@
 //! - A seed stands for a [`script`]: a [`layout`] of sources, the agents' [`settings`], and steps.
 //! - The steps change the [`world`], with its [`users`] and [`content`], which [`sources`] serve.
 //! - [`clients`] talk over a [`wire`], to the [`cluster`] or [`direct`], and may meet a
-//!   [`letdown`]. [`scenes`] checks them against recordings.
+//!   [`hiccup`] or a [`letdown`]. [`scenes`] checks them against recordings.
 //! - [`play`] takes the steps under a virtual [`clock`], and keeps a [`journal`] and a [`tally`].
 //! - The [`oracle`] judges. Unless its finding is [`known`], [`shrink`] shortens the script.
 
@@ -16,6 +16,7 @@ mod clock;
 mod cluster;
 mod content;
 mod direct;
+mod hiccup;
 mod journal;
 mod known;
 mod layout;

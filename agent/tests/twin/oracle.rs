@@ -163,10 +163,13 @@ impl Trial<'_> {
         let heard = || (self.visits.iter()).filter(|it| it.is_from_agent && it.project == project);
         // Otherwise the requests may be another client's, or hidden from the agent.
         let is_clear = self.is_alone() && !self.is_blind();
-        let is_refused = matches!(
-            self.letdown().and_then(Letdown::status),
-            Some(401 | 403 | 404)
-        );
+        let is_refused = self
+            .letdown()
+            .is_some_and(|it| !it.is_page() && matches!(it.status(), Some(401 | 403 | 404)));
+        // A tunnel to the token service hides its answer, unless the client asks the agent for tokens.
+        let is_rejection = |it: &Visit| {
+            it.is_from_agent && it.is_rejected_password && !self.has_asked(Site::Tokens)
+        };
         let is_word =
             |it: &Visit| it.is_admitted == Some(true) && it.reference.as_deref() == self.talk.tag();
         let is_refusal = |it: &Visit| it.is_admitted == Some(false) && it.user == self.talk.user;
@@ -178,6 +181,9 @@ impl Trial<'_> {
                 && is_refused
                 && !self.world.admits(self.talk.project, self.talk.user)
                 && heard().any(is_refusal),
+            has_rejection: is_clear && self.visits.iter().any(is_rejection),
+            is_troubled: self.sightings.has_stand_in
+                || self.direct.outcome.as_ref().is_err_and(Letdown::is_trouble),
             cached: match self.outcome.is_ok()
                 && self.is_alone()
                 && self.counts.misses == 0
@@ -191,9 +197,17 @@ impl Trial<'_> {
         }
     }
 
-    /// Returns whether rule g requires this conversation to succeed.
-    pub(crate) fn is_covered(&self) -> bool {
-        cover::applies(self)
+    /// Returns the age of the success after which rule g requires this one.
+    pub(crate) fn cover_age(&self) -> Option<Duration> {
+        cover::precedent(self).map(|it| self.began - it.at)
+    }
+
+    /// Returns whether the `via` cache has failed this client, while its registry is healthy.
+    pub(crate) fn is_cache_alone_down(&self) -> bool {
+        self.talk.project.site == Site::Fronted
+            && self.settings.via != Via::Unset
+            && self.world.is_down(Site::Cache)
+            && !self.world.is_down(Site::Fronted)
     }
 
     pub(crate) fn letdown(&self) -> Option<&Letdown> {
@@ -203,6 +217,15 @@ impl Trial<'_> {
     /// Returns whether the twin finds the source in trouble, now or so lately that it still counts.
     pub(crate) fn is_outage(&self) -> bool {
         self.recent_failures().iter().any(Letdown::is_trouble)
+    }
+
+    /// Returns whether the client has itself addressed a request to `host`.
+    fn has_asked(&self, host: Site) -> bool {
+        let url = self.world.layout.url(host);
+        self.sightings
+            .exchanges
+            .iter()
+            .any(|(request, _)| request.uri().to_string().starts_with(&url))
     }
 
     /// Returns whether the client looks for images behind the endpoints.
@@ -254,13 +277,16 @@ impl Trial<'_> {
     /// Returns the twin's failures in the states that may still bind the agent: those since the
     /// conversation began, and those whose refusal or pause has not run out.
     fn recent_failures(&self) -> Vec<Letdown> {
-        let calm = self.twin.undisturbed();
-        let failures = |age: Duration| {
-            let worlds = self.history.worlds_since(self.began, age + TRAVEL);
-            worlds.filter_map(|world| direct::play(&calm, world).outcome.err())
-        };
+        let failures = |age| self.failures_within(age + TRAVEL);
         let pauses = failures(RETRY_AFTER).filter(Letdown::is_pause);
         failures(REFUSAL_TTL).chain(pauses).collect()
+    }
+
+    /// Returns the undisturbed twin's failures in the states since `age` before the conversation.
+    fn failures_within(&self, age: Duration) -> impl Iterator<Item = Letdown> {
+        let calm = self.twin.undisturbed();
+        let worlds = self.history.worlds_since(self.began, age);
+        worlds.filter_map(move |world| direct::play(&calm, world).outcome.err())
     }
 
     fn finding(&self, breach: Breach, variety: &str, detail: impl fmt::Display) -> Finding {
@@ -271,7 +297,7 @@ impl Trial<'_> {
             class: class.trim_end_matches('/').to_owned(),
             detail: format!(
                 "{detail}\n  in {:?}\n  directly: {direct}\n  through the agent: {outcome}",
-                self.talk.undisturbed()
+                self.talk
             ),
         }
     }

@@ -30,7 +30,7 @@ use crate::settings::AgentPort;
 use crate::sources::{SharedSources, Sources, listen};
 use crate::tally::Tally;
 use crate::wire::{AgentLink, Sightings, Wire};
-use crate::world::{Change, ProjectId, TwinWorld};
+use crate::world::{Change, ProjectId, SHORT_RETRY_AFTER, TwinWorld};
 use crate::{direct, known};
 
 /// More requests than an agent sends to one host at once.
@@ -119,6 +119,7 @@ impl<'a> Player<'a> {
                     Step::Talk(talk) => self.talk(talk, is_inside).await,
                     Step::Change(change) => self.change(change),
                     Step::Wait(duration) => clock::pass(*duration).await,
+                    Step::ShutDown(duration) => self.shut_down(*duration).await,
                     Step::Start(node) => self.start_node(*node).await,
                     Step::Stop(node) => self.stop_node(*node, false).await,
                     Step::Kill(node) => self.stop_node(*node, true).await,
@@ -153,6 +154,20 @@ impl<'a> Player<'a> {
         self.cluster.start_node(node).await;
         self.cluster.agree().await;
         self.history.borrow_mut().note_membership(node);
+    }
+
+    async fn shut_down(&self, duration: Duration) {
+        let running = self.cluster.running();
+        for &node in &running {
+            self.inspect(node).await;
+            self.cluster.remove(node).stop().await;
+        }
+        clock::pass(duration).await;
+        for node in running {
+            self.cluster.start_node(node).await;
+            self.history.borrow_mut().note_membership(node);
+        }
+        self.cluster.agree().await;
     }
 
     /// Stops an agent, unless it is the last. The script goes on before a death is noticed.
@@ -191,7 +206,7 @@ impl<'a> Player<'a> {
         talk.node = self.cluster.running_from(talk.node);
         let twin = direct::twin_of(&talk, &self.script.settings);
         let direct = direct::play(&twin, &self.world());
-        if talk.program == Program::Get && direct.outcome == Err(Letdown::Silence) {
+        if talk.program == Program::Get && direct.outcome.as_ref().is_err_and(Letdown::is_trouble) {
             // Its timeouts and retries would pass in real time.
             talk.program = twin.program;
         }
@@ -199,8 +214,9 @@ impl<'a> Player<'a> {
         let (began, before, first_line) = (Instant::now(), counts(), self.journal.len());
         let (first_visit, outer) = {
             let mut sources = self.sources.lock().unwrap();
-            let outer = (sources.mishap, sources.is_slow);
+            let outer = (sources.mishap, sources.hiccup, sources.is_slow);
             sources.mishap = talk.twists.mishap;
+            sources.hiccup = talk.twists.hiccup;
             sources.is_slow |= talk.twists.is_slow;
             (sources.visits.len(), outer)
         };
@@ -209,7 +225,7 @@ impl<'a> Player<'a> {
             .note(format!("  {}", oracle::describe(&outcome)));
         {
             let mut sources = self.sources.lock().unwrap();
-            (sources.mishap, sources.is_slow) = outer;
+            (sources.mishap, sources.hiccup, sources.is_slow) = outer;
             let history = self.history.borrow();
             let trial = Trial {
                 talk: &talk,
@@ -239,6 +255,10 @@ impl<'a> Player<'a> {
             let lesson = trial.lesson();
             drop(history);
             self.history.borrow_mut().note_lesson(lesson);
+        }
+        // The next twin knows nothing of a pause that this hiccup has asked for.
+        if talk.twists.hiccup.is_some() {
+            sleep(SHORT_RETRY_AFTER).await;
         }
         if let Some(steps) = late_interlude {
             steps.await;

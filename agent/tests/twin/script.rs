@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::content::Content;
+use crate::hiccup::Hiccup;
 use crate::layout::Layout;
 use crate::settings::Settings;
 use crate::sources::Mishap;
@@ -29,6 +30,8 @@ pub(crate) enum Step {
     Talk(Box<TwinConversation>),
     Change(Change),
     Wait(Duration),
+    /// Stops all agents for this long. Running ones would catch up on weeks of timers.
+    ShutDown(Duration),
     /// Starts an agent, which joins or rejoins.
     Start(usize),
     Stop(usize),
@@ -128,6 +131,7 @@ pub(crate) struct Twists {
     /// The path leads through this other project, and out again with dot segments.
     pub(crate) decoy: Option<ProjectId>,
     pub(crate) mishap: Option<Mishap>,
+    pub(crate) hiccup: Option<Hiccup>,
     pub(crate) is_slow: bool,
     pub(crate) interlude: Option<(Moment, Vec<Step>)>,
 }
@@ -157,6 +161,7 @@ impl TwinConversation {
     pub(crate) fn undisturbed(&self) -> Self {
         let mut calm = self.clone();
         calm.twists.mishap = None;
+        calm.twists.hiccup = None;
         calm.twists.is_slow = false;
         calm.twists.interlude = None;
         calm
@@ -184,6 +189,7 @@ impl fmt::Debug for TwinConversation {
             twists.claim.as_ref().map(|it| format!("claiming {it:?}")),
             twists.decoy.map(|it| format!("by dots through {it:?}")),
             twists.mishap.map(|it| format!("mishap {it:?}")),
+            twists.hiccup.map(|it| format!("{it:?}")),
             twists.is_slow.then(|| "slow source".to_owned()),
             twists.interlude.as_ref().map(|it| format!("during {it:?}")),
         ];

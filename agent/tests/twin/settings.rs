@@ -10,6 +10,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use serde_json::{Value, json};
 
+use crate::clock::DAY_S;
 use crate::layout::{Layout, Site, VIA_PATH};
 use crate::world::{PROJECT_NAMES, ProjectId};
 
@@ -93,6 +94,7 @@ pub(crate) struct Settings {
     pub(crate) rules: RuleSet,
     pub(crate) hijacks: bool,
     pub(crate) when_down: WhenRegistryDown,
+    pub(crate) login_ttl: Option<Duration>,
     pub(crate) shared: Option<ProjectId>,
     pub(crate) kept: Option<ProjectId>,
     pub(crate) tag_ttl: TagTtlScope,
@@ -127,6 +129,10 @@ impl Settings {
                 .unwrap(),
             hijacks: rng.random_ratio(3, 4),
             when_down: *[Seen, Seen, Seen, Seen, Allow, Deny].choose(rng).unwrap(),
+            login_ttl: [None, None, None, None, Some(3600), Some(7 * DAY_S)]
+                .choose(rng)
+                .unwrap()
+                .map(Duration::from_secs),
             shared: some_project(rng),
             kept: some_project(rng),
             tag_ttl: *[ttls, [Nowhere; 4]].concat().choose(rng).unwrap(),
@@ -190,6 +196,9 @@ impl Settings {
             "piece_size": self.piece_size,
             "verify": self.verify,
         });
+        if let Some(ttl) = self.login_ttl {
+            config["login_ttl"] = ttl.as_secs().into();
+        }
         if self.hijacks {
             let hosts: Vec<_> = hosts(layout)
                 .filter(|host| self.is_hijacked(*host))

@@ -82,6 +82,7 @@ fn replacements(step: &Step) -> Vec<Vec<Step>> {
         }
     }
     all.extend(twists.mishap.map(|_| with(&|it| it.mishap = None)));
+    all.extend(twists.hiccup.map(|_| with(&|it| it.hiccup = None)));
     all.extend(twists.is_slow.then(|| with(&|it| it.is_slow = false)));
     all.extend(twists.no_cache.then(|| with(&|it| it.no_cache = false)));
     all

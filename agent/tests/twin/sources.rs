@@ -22,10 +22,11 @@ use percent_encoding::percent_decode_str;
 use tokio::time::Instant;
 
 use crate::content::{Content, DAMAGE, SHARED_BYTES_MIN};
+use crate::hiccup::{Fault, Hiccup, RequestKind};
 use crate::layout::{INDEX_PATH, SignIn, Site, SiteKind, SiteStyle};
 use crate::letdown::Letdown;
 use crate::users::{User, UserSecret};
-use crate::world::{ProjectId, RETRY_AFTER, Trouble, TwinWorld};
+use crate::world::{ProjectId, RETRY_AFTER, SHORT_RETRY_AFTER, Trouble, TwinWorld};
 
 /// Mishaps and interludes happen to bodies of at least this length, and never to a manifest.
 pub(crate) const LONG_BYTES_MIN: usize = 8 << 10;
@@ -69,6 +70,11 @@ pub(crate) struct Visit {
     pub(crate) is_admitted: Option<bool>,
     /// Whether the password of [`User::Robot`] was wrong.
     pub(crate) is_failed_login: bool,
+    /// Whether the source rejected the password of a disabled account.
+    pub(crate) is_rejected_password: bool,
+    /// The manifest or index that the response is about, or that of a hub's commit.
+    pub(crate) manifest: Option<u32>,
+    pub(crate) hiccup: Option<Hiccup>,
     /// The content in the response's body.
     pub(crate) content: Option<u32>,
     /// The length of that body, if the content is long enough to be shared.
@@ -81,6 +87,7 @@ pub(crate) struct Visit {
 pub(crate) struct Sources {
     pub(crate) world: TwinWorld,
     pub(crate) mishap: Option<Mishap>,
+    pub(crate) hiccup: Option<Hiccup>,
     /// Whether long bodies take seconds.
     pub(crate) is_slow: bool,
     pub(crate) visits: Vec<Visit>,
@@ -91,6 +98,7 @@ impl Sources {
         Arc::new(Mutex::new(Self {
             world,
             mishap: None,
+            hiccup: None,
             is_slow: false,
             visits: Vec::new(),
         }))
@@ -106,9 +114,16 @@ impl Sources {
         secrets.extend(UserSecret::all_in(&request.uri().to_string()));
         let path = normalize(request.uri().path());
         let is_shared_host = host == Site::Cache && self.world.layout.is_one_host;
+        let site = match path.as_str() {
+            path if is_shared_host && path.starts_with(INDEX_PATH) => Site::Index,
+            path if is_shared_host && !path.starts_with("/v2/") => Site::Hub,
+            _ => host,
+        };
         let mut desk = Desk {
             world: &self.world,
             mishap: &mut self.mishap,
+            hiccup: &mut self.hiccup,
+            kind: RequestKind::of(site, &path),
             request,
             serial: self.visits.len(),
             visit: Visit {
@@ -121,16 +136,14 @@ impl Sources {
                 reference: None,
                 is_admitted: None,
                 is_failed_login: false,
+                is_rejected_password: false,
+                manifest: None,
+                hiccup: None,
                 content: None,
                 sent_bytes: 0,
                 mishap: None,
                 letdown: None,
             },
-        };
-        let site = match path.as_str() {
-            path if is_shared_host && path.starts_with(INDEX_PATH) => Site::Index,
-            path if is_shared_host && !path.starts_with("/v2/") => Site::Hub,
-            _ => host,
         };
         let response = match (site, site.kind()) {
             (Site::Tokens, _) => registry::token(&mut desk),
@@ -170,6 +183,7 @@ type Handled = Result<Response<Bytes>, Rejection>;
 
 impl Rejection {
     const NOT_FOUND: Self = Self::Status(StatusCode::NOT_FOUND, None);
+    const UNAUTHORIZED: Self = Self::Status(StatusCode::UNAUTHORIZED, None);
 
     fn answer(self) -> Answer {
         let head = match self {
@@ -180,6 +194,13 @@ impl Rejection {
             Self::Trouble(Trouble::Status(status)) => head(status),
             Self::Trouble(Trouble::Pause(status)) => {
                 head(status).header("retry-after", RETRY_AFTER.as_secs())
+            }
+            Self::Trouble(Trouble::ShortPause(status)) => {
+                head(status).header("retry-after", SHORT_RETRY_AFTER.as_secs())
+            }
+            Self::Trouble(Trouble::Gateway(status)) => {
+                let head = head(status).header("content-type", "text/html");
+                return Answer::Response(finish(head, "<html>No back end</html>"));
             }
             Self::Trouble(Trouble::Disconnect) => return Answer::Disconnect,
             Self::Trouble(Trouble::Hang) => return Answer::Hang,
@@ -192,6 +213,8 @@ impl Rejection {
 struct Desk<'a> {
     world: &'a TwinWorld,
     mishap: &'a mut Option<Mishap>,
+    hiccup: &'a mut Option<Hiccup>,
+    kind: Option<RequestKind>,
     request: &'a Request<()>,
     /// A number that no other request has, for tokens and signatures.
     serial: usize,
@@ -224,26 +247,52 @@ impl Desk<'_> {
         if let Some(trouble) = self.world.trouble(site, project, user) {
             return Err(Rejection::Trouble(trouble));
         }
+        let is_disabled = self.world.is_disabled(site, user);
         let is_admitted = match project {
+            _ if is_disabled => false,
             _ if credentials.is_none() && sign_in.always_challenges() => false,
             Some(project) => self.world.admits(project, user),
             None => !self.visit.is_failed_login,
         };
+        self.meet_hiccup(project.is_some() && credentials.is_none() && !is_admitted)?;
         self.visit.is_admitted = Some(is_admitted);
+        self.visit.is_rejected_password = is_disabled
+            && credentials
+                .as_ref()
+                .is_some_and(|it| it.starts_with("Basic"));
         let challenge = match sign_in {
             _ if is_admitted => return Ok(()),
             SignIn::PasswordIfPrivate | SignIn::Password | SignIn::NodePassword => {
                 r#"Basic realm="twin""#.to_owned()
             }
             _ if sign_in.has_token_service() => registry::challenge(self, site, project),
+            _ if is_disabled => return Err(Rejection::UNAUTHORIZED),
             _ => return Err(Rejection::Status(refusal, None)),
         };
-        let is_known = credentials.is_some() && !self.visit.is_failed_login;
+        let is_known = credentials.is_some() && !self.visit.is_failed_login && !is_disabled;
         Err(if is_known && refusal != StatusCode::UNAUTHORIZED {
             Rejection::Status(refusal, None)
         } else {
             Rejection::Status(StatusCode::UNAUTHORIZED, Some(challenge))
         })
+    }
+
+    /// Takes a hiccup that is due. [`listen`] delays a slow answer.
+    fn meet_hiccup(&mut self, is_challenged: bool) -> Result<(), Rejection> {
+        let is_due = |it: &mut Hiccup| {
+            Some(it.request) == self.kind && !(it.spares_challenges && is_challenged)
+        };
+        self.visit.hiccup = self.hiccup.take_if(is_due);
+        match self.visit.hiccup.map(|it| it.fault) {
+            Some(Fault::Fails(trouble)) => Err(Rejection::Trouble(trouble)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Rejects a path that the site does not have. The site's trouble comes first.
+    fn unknown_path(&self, site: Site) -> Rejection {
+        let trouble = self.world.trouble(site, None, User::Anonymous);
+        trouble.map_or(Rejection::NOT_FOUND, Rejection::Trouble)
     }
 
     /// Returns the user whose secret for `site` is in `credentials`.

@@ -4,14 +4,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use darter_config::WhenRegistryDown;
+
+use crate::clock::DAY_S;
+use crate::hiccup::{Fault, RequestKind};
 use crate::known::{KNOWN_FAILURES, KnownFailure};
+use crate::layout::Site;
+use crate::letdown::Letdown;
 use crate::oracle::Trial;
 use crate::script::Way;
+use crate::users::User;
 
 /// A kind of conversation, the share of it that a full run must have in thousandths, and its test.
+/// A run must have at least one of each kind.
 type ConversationKind = (&'static str, usize, fn(&Trial<'_>) -> bool);
 
-const KINDS: [ConversationKind; 8] = [
+const KINDS: [ConversationKind; 13] = [
     ("succeeded", 350, |it| it.outcome.is_ok()),
     ("failed on both sides", 150, |it| {
         it.outcome.is_err() && it.direct.outcome.is_err()
@@ -20,7 +28,25 @@ const KINDS: [ConversationKind; 8] = [
     ("were served in an outage", 5, |it| {
         it.outcome.is_ok() && it.direct.outcome.is_err() && it.is_outage()
     }),
-    ("had to be", 2, |it| it.is_covered()),
+    ("had to be", 5, |it| it.cover_age().is_some()),
+    ("had to be behind a gateway", 1, |it| {
+        it.cover_age().is_some() && it.direct.outcome.as_ref().is_err_and(Letdown::is_page)
+    }),
+    ("had to be for a login after weeks", 0, |it| {
+        it.cover_age().is_some_and(|age| age.as_secs() > 14 * DAY_S)
+            && !it.world.admits(it.talk.project, User::Anonymous)
+    }),
+    ("were a disabled account's in an outage", 3, |it| {
+        it.world.is_disabled(it.talk.project.site, it.talk.user) && it.is_outage()
+    }),
+    ("were a limited stranger's under allow", 0, |it| {
+        it.settings.when_down == WhenRegistryDown::Allow
+            && !it.world.admits(it.talk.project, it.talk.user)
+            && it.letdown().and_then(Letdown::status) == Some(429)
+    }),
+    ("found only the cache down", 2, |it| {
+        it.is_cache_alone_down()
+    }),
     ("were inside another", 30, |it| it.is_inside),
     ("met a mishap", 10, |it| {
         it.visits.iter().any(|visit| visit.mishap.is_some())
@@ -33,7 +59,7 @@ const KINDS: [ConversationKind; 8] = [
 #[derive(Clone, Default)]
 pub(crate) struct Tally {
     pub(crate) conversations: usize,
-    counts: BTreeMap<&'static str, usize>,
+    counts: BTreeMap<String, usize>,
     /// The seeds in which each known failure has occurred.
     known: BTreeMap<&'static str, BTreeSet<u64>>,
 }
@@ -42,7 +68,14 @@ impl Tally {
     pub(crate) fn count(&mut self, trial: &Trial<'_>) {
         self.conversations += 1;
         for (kind, _, applies) in KINDS {
-            *self.counts.entry(kind).or_default() += usize::from(applies(trial));
+            *self.counts.entry(kind.to_owned()).or_default() += usize::from(applies(trial));
+        }
+        for visit in trial.visits.iter().filter(|it| it.is_from_agent) {
+            let Some(hiccup) = visit.hiccup else { continue };
+            let is_via = (visit.host, trial.talk.project.site) == (Site::Cache, Site::Fronted);
+            let request = (!is_via).then_some(hiccup.request);
+            let kind = hiccup_kind(request, matches!(hiccup.fault, Fault::Slow(_)));
+            *self.counts.entry(kind).or_default() += 1;
         }
     }
 
@@ -56,7 +89,7 @@ impl Tally {
     pub(crate) fn add(&mut self, other: &Self) {
         self.conversations += other.conversations;
         for (kind, count) in &other.counts {
-            *self.counts.entry(kind).or_default() += count;
+            *self.counts.entry(kind.clone()).or_default() += count;
         }
         for (description, seeds) in &other.known {
             self.known.entry(description).or_default().extend(seeds);
@@ -65,8 +98,8 @@ impl Tally {
 
     /// Returns what a full run should have met, and this one has not.
     pub(crate) fn gaps(&self) -> Vec<String> {
-        let rare = (KINDS.iter())
-            .filter(|(kind, share, _)| self.of(kind) * 1000 < share * self.conversations)
+        let rare = shares()
+            .filter(|(kind, share)| self.of(kind) * 1000 <= share * self.conversations)
             .map(|(kind, ..)| format!("too few conversations {kind}"));
         let mended = (KNOWN_FAILURES.iter())
             .filter(|known| !self.known.contains_key(known.description))
@@ -86,8 +119,8 @@ impl Tally {
 
 impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (kind, ..) in KINDS {
-            writeln!(f, "{:7} {kind}", self.of(kind))?;
+        for (kind, _) in shares() {
+            writeln!(f, "{:7} {kind}", self.of(&kind))?;
         }
         for (description, seeds) in &self.known {
             let first: Vec<_> = seeds.iter().take(5).collect();
@@ -98,5 +131,26 @@ impl fmt::Display for Tally {
             )?;
         }
         Ok(())
+    }
+}
+
+/// Returns each kind with its share: those of [`KINDS`], and each hiccup of each request.
+fn shares() -> impl Iterator<Item = (String, usize)> {
+    let requests = RequestKind::OF_REGISTRY
+        .into_iter()
+        .chain(RequestKind::OF_HUB);
+    let requests = requests.map(Some).chain([None]);
+    let hiccups =
+        requests.flat_map(|it| [false, true].map(|is_slow| (hiccup_kind(it, is_slow), 0)));
+    let listed = KINDS.map(|(kind, share, _)| (kind.to_owned(), share));
+    listed.into_iter().chain(hiccups)
+}
+
+/// Names a hiccup. `None` is any request to the `via` cache.
+fn hiccup_kind(request: Option<RequestKind>, is_slow: bool) -> String {
+    let fault = if is_slow { "slow answer" } else { "failure" };
+    match request {
+        Some(request) => format!("met one {fault} for a {request:?}"),
+        None => format!("met one {fault} of the via cache"),
     }
 }

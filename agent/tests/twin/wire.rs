@@ -70,6 +70,8 @@ pub(crate) struct Sightings {
     pub(crate) exchanges: Vec<(Request<()>, Option<RequestFate>)>,
     pub(crate) contents: BTreeSet<u32>,
     pub(crate) secrets: BTreeSet<UserSecret>,
+    /// Whether a response said that the cluster stood in for its source.
+    pub(crate) has_stand_in: bool,
 }
 
 /// A client's means to reach an agent.
@@ -215,6 +217,7 @@ impl<'a> Wire<'a> {
         let sightings = &mut self.sightings;
         if let Some(Arrival { headers, body, .. }) = arrival {
             sightings.contents.extend(marks(body));
+            sightings.has_stand_in |= headers.contains_key("x-darter-stand-in");
             sightings
                 .secrets
                 .extend(UserSecret::all_in_headers(headers));

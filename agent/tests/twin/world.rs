@@ -19,6 +19,7 @@ pub(crate) const PUBLIC_NAME: &str = "team/app";
 
 /// The pause that a source asks for.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(15);
+pub(crate) const SHORT_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// A tag, a branch, a package's version or a file's name.
 pub(crate) type Tag = &'static str;
@@ -84,6 +85,10 @@ pub(crate) enum TroubleScope {
     User(Site, User),
     /// Only the site's token service.
     Tokens(Site),
+    /// One user's requests to that service.
+    SignIns(Site, User),
+    /// The cache, but not the registry behind it.
+    CacheAlone,
 }
 
 /// The way in which a troubled source fails.
@@ -92,6 +97,10 @@ pub(crate) enum Trouble {
     Status(u16),
     /// This status, with [`RETRY_AFTER`].
     Pause(u16),
+    /// This status, with [`SHORT_RETRY_AFTER`].
+    ShortPause(u16),
+    /// A gateway sends a page with this status, whatever the path.
+    Gateway(u16),
     /// It closes the connection without a response.
     Disconnect,
     Hang,
@@ -104,6 +113,10 @@ pub(crate) enum Change {
     DeleteTag(ProjectId, Tag),
     Grant(ProjectId, User),
     Revoke(ProjectId, User),
+    /// The site rejects all credentials of this user.
+    Disable(Site, User),
+    /// Enables all accounts.
+    Enable,
     MakePublic(ProjectId),
     MakePrivate(ProjectId),
     Begin(TroubleScope, Trouble),
@@ -118,6 +131,7 @@ pub(crate) struct TwinWorld {
     pub(crate) layout: Arc<Layout>,
     projects: BTreeMap<ProjectId, Arc<Project>>,
     troubles: Vec<(TroubleScope, Trouble)>,
+    disabled: BTreeSet<(Site, User)>,
     /// The serial number of the password that the cache accepts for [`User::Robot`].
     pub(crate) login_serial: usize,
 }
@@ -137,6 +151,7 @@ impl TwinWorld {
             layout,
             projects: ids.map(|id| (id, Arc::new(project(id)))).collect(),
             troubles: Vec::new(),
+            disabled: BTreeSet::new(),
             login_serial: 0,
         }
     }
@@ -151,6 +166,8 @@ impl TwinWorld {
             Change::DeleteTag(id, tag) => _ = self.project_mut(id).tags.remove(tag),
             Change::Grant(id, user) => _ = self.project_mut(id).readers.insert(user),
             Change::Revoke(id, user) => _ = self.project_mut(id).readers.remove(&user),
+            Change::Disable(site, user) => _ = self.disabled.insert((site, user)),
+            Change::Enable => self.disabled.clear(),
             Change::MakePublic(id) => self.project_mut(id).is_public = true,
             Change::MakePrivate(id) => self.project_mut(id).is_public = false,
             Change::Begin(scope, trouble) => self.troubles.push((scope, trouble)),
@@ -164,6 +181,7 @@ impl TwinWorld {
     pub(crate) fn opened(&self, id: ProjectId) -> Self {
         let mut opened = self.clone();
         opened.apply(&Change::Recover);
+        opened.apply(&Change::Enable);
         opened.apply(&Change::MakePublic(id));
         opened
     }
@@ -188,8 +206,26 @@ impl TwinWorld {
             User::Anonymous => {
                 project.is_public && !self.layout.style(id.site).sign_in.needs_login()
             }
+            user if self.is_disabled(id.site, user) => self.admits(id, User::Anonymous),
             user => project.is_public || project.readers.contains(&user),
         }
+    }
+
+    pub(crate) fn is_disabled(&self, site: Site, user: User) -> bool {
+        self.disabled.contains(&(site, user))
+    }
+
+    /// Returns whether the site or its token service fails for everybody, in a way that no client
+    /// can cause.
+    pub(crate) fn is_down(&self, site: Site) -> bool {
+        let troubles = [
+            self.trouble(site, None, User::Anonymous),
+            self.token_trouble(site, User::Anonymous),
+        ];
+        troubles
+            .into_iter()
+            .flatten()
+            .any(|it| !matches!(it, Trouble::Status(429) | Trouble::Pause(429)))
     }
 
     /// Returns the trouble that a request to `site` meets.
@@ -205,7 +241,8 @@ impl TwinWorld {
             TroubleScope::User(down, limited) => {
                 self.layout.fail_together(down, site) && limited == user
             }
-            TroubleScope::Blobs(_) | TroubleScope::Tokens(_) => false,
+            TroubleScope::CacheAlone => self.layout.host(site) == Site::Cache,
+            TroubleScope::Blobs(_) | TroubleScope::Tokens(_) | TroubleScope::SignIns(..) => false,
         })
     }
 
@@ -215,9 +252,13 @@ impl TwinWorld {
     }
 
     /// Returns the trouble that a request to the token service of `site` meets.
-    pub(crate) fn token_trouble(&self, site: Site) -> Option<Trouble> {
-        self.latest_trouble(|scope| {
-            matches!(scope, TroubleScope::Tokens(down) if self.layout.fail_together(down, site))
+    pub(crate) fn token_trouble(&self, site: Site, user: User) -> Option<Trouble> {
+        self.latest_trouble(|scope| match scope {
+            TroubleScope::Tokens(down) => self.layout.fail_together(down, site),
+            TroubleScope::SignIns(down, limited) => {
+                self.layout.fail_together(down, site) && limited == user
+            }
+            _ => false,
         })
     }
 

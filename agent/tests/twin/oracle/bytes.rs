@@ -9,6 +9,7 @@ use super::{Breach, Finding, TRAVEL, Trial};
 use crate::content::{DAMAGE, marks};
 use crate::direct;
 use crate::layout::SiteKind;
+use crate::letdown::Letdown;
 use crate::script::Program;
 use crate::sources::Mishap;
 use crate::users::User;
@@ -38,7 +39,11 @@ pub(super) fn check(trial: &Trial<'_>) -> Option<Finding> {
         return None;
     }
     Some(if was_right_within(trial, saved, FOR_EVER) {
-        let variety = if trial.is_outage() { "outage" } else { "" };
+        let variety = match () {
+            () if trial.talk.twists.hiccup.is_some() => "hiccup",
+            () if trial.direct.outcome.is_err() => "outage",
+            () => "",
+        };
         trial.finding(Breach::StaleBytes, variety, "it saved an earlier version")
     } else {
         trial.finding(Breach::WrongBytes, "", "the name never stood for this")
@@ -54,10 +59,17 @@ fn age_max(trial: &Trial<'_>) -> Duration {
         SiteKind::Files if talk.twists.range.is_some() && !talk.twists.no_cache => FILE_CHECK_TTL,
         _ => Duration::ZERO,
     };
-    if trial.is_shared_repository() && !trial.recent_failures().is_empty() {
+    // Neither a hiccup nor trouble that has ended excuses an old version.
+    let failures: Vec<_> = match trial.direct.outcome {
+        Ok(_) => Vec::new(),
+        Err(_) => trial.failures_within(Duration::ZERO).collect(),
+    };
+    if trial.is_shared_repository() && !failures.is_empty() {
         return FOR_EVER;
     }
-    if trial.settings.when_down == WhenRegistryDown::Deny || !trial.is_outage() {
+    if trial.settings.when_down == WhenRegistryDown::Deny
+        || !failures.iter().any(Letdown::is_trouble)
+    {
         return if ttl.is_zero() { ttl } else { ttl + TRAVEL };
     }
     // The source's newest word wins.

@@ -96,10 +96,11 @@ fn is_without_faults(trial: &Trial<'_>) -> bool {
     let project = trial.world.project(trial.talk.project);
     let is_fault = |visit: &Visit| match visit.mishap {
         Some(Mishap::Damage) => visit.content.is_some_and(|id| project.holds(id)),
-        mishap => mishap.is_some() && visit.at + SETTLING > trial.began,
+        mishap => (mishap.is_some() || visit.hiccup.is_some()) && visit.at + SETTLING > trial.began,
     };
     trial.outcome.is_ok()
         && trial.direct.outcome.is_ok()
+        && !trial.is_cache_alone_down()
         && trial.is_alone()
         && trial.talk.twists.claim.is_none()
         && !trial.is_astray()

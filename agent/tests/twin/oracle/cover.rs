@@ -1,21 +1,18 @@
 //! Rule g: a pull or a download that has succeeded on one node succeeds on every node in an outage,
-//! also after restarts and joins.
-
-use std::time::Duration;
+//! also after restarts, joins and weeks.
 
 use darter_config::WhenRegistryDown;
 
 use super::history::{Lesson, SETTLING};
+use super::rights::LOGIN_TTL;
 use super::{Breach, Finding, Trial};
 use crate::layout::{SignIn, Site};
 use crate::letdown::Letdown;
 use crate::script::{Program, TwinConversation};
-
-/// A time after which no cache has evicted an idle blob.
-const CACHED: Duration = Duration::from_secs(1800);
+use crate::users::User;
 
 pub(super) fn check(trial: &Trial<'_>) -> Option<Finding> {
-    let letdown = trial.letdown().filter(|_| applies(trial))?;
+    let letdown = trial.letdown().filter(|_| precedent(trial).is_some())?;
     Some(trial.finding(
         Breach::Uncovered,
         &letdown.name(),
@@ -23,7 +20,8 @@ pub(super) fn check(trial: &Trial<'_>) -> Option<Finding> {
     ))
 }
 
-pub(super) fn applies(trial: &Trial<'_>) -> bool {
+/// Returns the earlier success after which this conversation must succeed.
+pub(super) fn precedent<'a>(trial: &Trial<'a>) -> Option<&'a Lesson> {
     let Trial {
         talk,
         history,
@@ -45,12 +43,12 @@ pub(super) fn applies(trial: &Trial<'_>) -> bool {
         && trial.world.layout.style(talk.project.site).sign_in != SignIn::NodePassword
         // These have a second source with a word of its own.
         && ![Site::Fronted, Site::Cache].contains(&talk.project.site)
-        && !settings.has_small_cache
+        && !trial.world.is_disabled(talk.project.site, talk.user) && !settings.has_small_cache
         && trial.is_alone()
-        && !talk.twists.no_cache
+&& talk.twists.hiccup.is_none() && !talk.twists.no_cache
         && !history.has_membership_changed(trial.began, SETTLING);
     if !is_down || !is_coverable {
-        return false;
+        return None;
     }
     let text = |talk: &TwinConversation| {
         format!(
@@ -63,14 +61,16 @@ pub(super) fn applies(trial: &Trial<'_>) -> bool {
     };
     let is_news = |it: &&Lesson| {
         it.talk.project == talk.project
-            && (it.talk.user == talk.user || !it.has_succeeded && it.has_refusal)
+            && (it.talk.user == talk.user && !it.is_troubled || !it.has_succeeded && it.has_refusal)
     };
     let last = history.stored_lessons().find(is_news);
-    last.is_some_and(|it| {
+    let ttl = settings.login_ttl.or(is_hub_client.then_some(LOGIN_TTL));
+    let ttl = ttl.filter(|_| talk.user != User::Anonymous);
+    last.filter(|it| {
         it.has_succeeded
             && !it.cached.is_empty()
             && text(&it.talk) == text(talk)
-            && it.at + CACHED > trial.began
+            && ttl.is_none_or(|ttl| it.at.elapsed() < ttl)
             && history.is_unedited_since(it.at)
     })
 }

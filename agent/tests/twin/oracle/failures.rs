@@ -6,7 +6,7 @@ use super::history::SETTLING;
 use super::{Breach, Finding, TRAVEL, Trial};
 use crate::layout::{Site, SiteKind};
 use crate::letdown::Letdown;
-use crate::script::Program;
+use crate::script::{Program, Way};
 use crate::sources::{Mishap, Visit};
 use crate::users::User;
 use crate::wire::Sightings;
@@ -112,7 +112,7 @@ fn is_replayed_challenge(trial: &Trial<'_>, letdown: &Letdown) -> bool {
     });
     letdown.status() == Some(401)
         && trial.kind() == SiteKind::Registry
-        && trial.settings.when_down == WhenRegistryDown::Seen
+        && trial.settings.when_down != WhenRegistryDown::Deny
         && has_login
         && trial.is_outage()
 }
@@ -152,6 +152,8 @@ fn is_excused(trial: &Trial<'_>) -> bool {
         talk.program == Program::Preheat && history.has_membership_changed(trial.began, SETTLING);
     history.has_stopped(talk.node, trial.began)
         || has_lost_target
+// A real runtime then turns from its mirror to the registry.
+|| talk.way == Way::Mirror && trial.is_cache_alone_down()
         || talk.program == Program::Preheat && trial.is_direct_by_rule()
         || trial
             .letdown()

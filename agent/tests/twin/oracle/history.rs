@@ -19,6 +19,10 @@ pub(crate) struct Lesson {
     pub(super) has_word: bool,
     /// The source refused the client.
     pub(super) has_refusal: bool,
+    /// The registry rejected the client's password.
+    pub(super) has_rejection: bool,
+    /// The source was in trouble.
+    pub(super) is_troubled: bool,
     /// The contents that the agent has served from the swarm.
     pub(super) cached: BTreeSet<u32>,
     pub(super) has_failed_login: bool,

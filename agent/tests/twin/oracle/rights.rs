@@ -6,16 +6,18 @@ use std::time::Duration;
 use darter_config::WhenRegistryDown;
 
 use super::history::Lesson;
-use super::{Breach, Finding, TRAVEL, Trial};
+use super::{Breach, Finding, REFUSAL_TTL, TRAVEL, Trial};
+use crate::clock::DAY_S;
 use crate::layout::{SignIn, SiteKind};
 use crate::script::Program;
+use crate::sources::Visit;
 use crate::users::User;
 
 /// How long a source's grant holds.
 const GRANT_TTL: Duration = Duration::from_secs(60);
 
-/// How long a login counts in an outage.
-const LOGIN_TTL: Duration = Duration::from_secs(24 * 3600);
+/// How long a login opens its whole repository in an outage, unless the operator sets that.
+pub(super) const LOGIN_TTL: Duration = Duration::from_secs(DAY_S);
 
 pub(super) fn check(trial: &Trial<'_>) -> Option<Finding> {
     let (received, project) = (&trial.sightings.contents, trial.talk.project);
@@ -55,37 +57,56 @@ fn is_entitled(trial: &Trial<'_>) -> bool {
     if was_granted || trial.is_shared_repository() || trial.tries_login_first() {
         return true;
     }
+    let mut worlds = trial
+        .history
+        .worlds_since(trial.began, REFUSAL_TTL + TRAVEL);
     trial.is_outage()
         && match trial.settings.when_down {
-            WhenRegistryDown::Allow => true,
-            WhenRegistryDown::Seen => is_seen(trial, user) || is_seen(trial, User::Anonymous),
             WhenRegistryDown::Deny => false,
+            WhenRegistryDown::Allow if worlds.any(|world| world.is_down(project.site)) => true,
+            _ => is_seen(trial, user) || is_seen(trial, User::Anonymous),
         }
 }
 
-/// Returns whether the source has admitted `user`, and no agent knows of a refusal since.
+/// Returns whether the source's grants to `user` cover all that the client has received. A recent
+/// one covers the project, and an older one the release that it was for.
 fn is_seen(trial: &Trial<'_>, user: User) -> bool {
+    let grants = standing_grants(trial, user);
+    let login_ttl = trial.settings.login_ttl;
+    let is_recent = |it: &&Visit| {
+        user == User::Anonymous || it.at + login_ttl.unwrap_or(LOGIN_TTL) > trial.began
+    };
+    let releases = &trial.world.project(trial.talk.project).releases;
+    let is_granted = |id| grants.iter().any(|it| it.manifest == Some(id));
+    let own = releases
+        .iter()
+        .filter(|release| release.manifests().any(|it| is_granted(it.id)));
+    let own = own.flat_map(|it| it.contents()).map(|it| it.id).collect();
+    grants.iter().any(is_recent) || login_ttl.is_none() && trial.sightings.contents.is_subset(&own)
+}
+
+/// Returns the requests in which the source has admitted `user` to the project, since an agent last
+/// heard a refusal there, or a rejection of the password anywhere at the site.
+fn standing_grants<'a>(trial: &Trial<'a>, user: User) -> Vec<&'a Visit> {
     let talk = trial.talk;
     let sign_in = trial.world.layout.style(talk.project.site).sign_in;
     let is_per_node = sign_in == SignIn::NodePassword && user != User::Anonymous;
-    let grant = trial.all_visits.iter().rfind(|visit| {
+    // A program's headers are part of its credentials.
+    let ends_grants = |lesson: &&Lesson| {
+        let other = &lesson.talk;
+        let is_refusal = lesson.has_refusal && other.project == talk.project;
+        let is_rejection = lesson.has_rejection && other.project.site == talk.project.site;
+        (is_refusal || is_rejection)
+            && (other.user, other.program, other.way) == (user, talk.program, talk.way)
+            && (other.node == talk.node || !is_per_node)
+    };
+    let end = trial.history.stored_lessons().find(ends_grants);
+    let is_grant = |visit: &&Visit| {
         visit.is_from_agent
             && (visit.project, visit.user) == (Some(talk.project), user)
             && visit.is_admitted == Some(true)
             && (!is_per_node || visit.secrets.iter().any(|it| it.serial == talk.node))
-    });
-    let counts = |at| user == User::Anonymous || at + LOGIN_TTL > trial.began;
-    let Some(grant) = grant.filter(|grant| counts(grant.at)) else {
-        return false;
+            && end.is_none_or(|end| end.at <= visit.at)
     };
-    // A program's headers are part of its credentials.
-    let ends_grant = |lesson: &Lesson| {
-        let other = &lesson.talk;
-        lesson.has_refusal
-            && lesson.at > grant.at
-            && (other.project, other.user) == (talk.project, user)
-            && (other.program, other.way) == (talk.program, talk.way)
-            && (other.node == talk.node || !is_per_node)
-    };
-    !trial.history.stored_lessons().any(ends_grant)
+    trial.all_visits.iter().filter(is_grant).collect()
 }

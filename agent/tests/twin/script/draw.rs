@@ -26,9 +26,9 @@ use crate::world::{
     Change, PROJECT_NAMES, PUBLIC_NAME, ProjectId, TAGS, Tag, Trouble, TroubleScope,
 };
 
-const EPISODES: usize = 6;
+const EPISODES: usize = 5;
 const EPISODE_STEPS: usize = 18;
-const DRILLS_PER_SCRIPT: usize = 18;
+const DRILLS_PER_SCRIPT: usize = 24;
 
 /// Longer than a refusal, a pause, `tag_ttl`, a grant and an outage's grant last, in turn.
 const WAITS_S: [(u64, u32); 5] = [(6, 40), (17, 12), (37, 4), (65, 8), (90_000, 1)];
@@ -287,14 +287,19 @@ impl Author<'_> {
     }
 
     fn trouble(&mut self, project: ProjectId) -> Change {
-        use Trouble::{Disconnect, Hang, Pause, Status};
+        use Trouble::{Disconnect, Gateway, Hang, Pause, Status};
         self.is_troubled = true;
         let (site, user) = (project.site, self.user(project));
         let (limit, failure) = (
             self.pick(&[Status(429), Pause(429)]),
             self.pick(&[Status(502), Status(503), Pause(503), Disconnect]),
         );
+        let gateway = Gateway(self.pick(&[403, 404]));
         let (scope, trouble) = self.pick(&[
+            (TroubleScope::Site(site), gateway),
+            (TroubleScope::Site(site), gateway),
+            (TroubleScope::Site(site), Hang),
+            (TroubleScope::SignIns(site, user), limit),
             (TroubleScope::Site(site), failure),
             (TroubleScope::Site(site), failure),
             (TroubleScope::Site(site), limit),

@@ -8,6 +8,7 @@ use serde_json::json;
 use super::{Desk, Handled, Rejection, document, finish, head};
 use crate::content::{Content, Release, SHARED_BYTES_MIN};
 use crate::layout::{Offload, Site};
+use crate::users::User;
 use crate::world::ProjectId;
 
 pub(super) fn answer(desk: &mut Desk<'_>, path: &str) -> Handled {
@@ -49,7 +50,14 @@ pub(super) fn answer(desk: &mut Desk<'_>, path: &str) -> Handled {
             };
             Ok(finish(head, ""))
         }
-        _ => Err(Rejection::NOT_FOUND),
+        ["api", "whoami-v2"] => {
+            desk.admit(Site::Hub, None)?;
+            match desk.visit.user {
+                User::Anonymous => Err(Rejection::UNAUTHORIZED),
+                user => Ok(document(&json!({"name": format!("{user:?}")}))),
+            }
+        }
+        _ => Err(desk.unknown_path(Site::Hub)),
     }
 }
 
@@ -64,6 +72,7 @@ fn release<'a>(
     let project = desk.world.project(id);
     let pinned = || project.releases.iter().find(|it| it.commit() == revision);
     let release = project.tags.get(revision).or_else(pinned);
+    desk.visit.manifest = release.map(|it| it.manifest.id);
     release.map(|it| &**it).ok_or(Rejection::NOT_FOUND)
 }
 

@@ -17,8 +17,9 @@ use tokio::net::TcpListener;
 use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
 
-use super::{Answer, BrokenBody, LONG_BYTES_MIN, SharedSources};
+use super::{Answer, BrokenBody, LONG_BYTES_MIN, SharedSources, Visit};
 use crate::clock::TICK;
+use crate::hiccup::Fault;
 use crate::journal::Journal;
 use crate::layout::{Layout, Site};
 
@@ -83,10 +84,14 @@ impl SiteServer {
 
     async fn respond(&self, request: Request<Incoming>) -> io::Result<Response<PacedBody>> {
         let request = request.map(drop);
-        let (answer, is_slow, user) = {
+        let (answer, is_slow, Visit { user, hiccup, .. }) = {
             let mut sources = self.sources.lock().unwrap();
             let answer = sources.answer(self.host, &request, true);
-            (answer, sources.is_slow, sources.visits.last().unwrap().user)
+            (
+                answer,
+                sources.is_slow,
+                sources.visits.last().unwrap().clone(),
+            )
         };
         let note = |result: &str| {
             let (host, method, path) = (self.host, request.method(), request.uri());
@@ -95,6 +100,10 @@ impl SiteServer {
             let line = format!("    {host:?}: {method} {path}{range} by {user:?} -> {result}");
             self.journal.note(line);
         };
+        if let Some(Fault::Slow(delay)) = hiccup.map(|it| it.fault) {
+            note("is slow");
+            sleep(delay).await;
+        }
         match answer {
             Answer::Response(response) => {
                 note(response.status().as_str());

@@ -2,8 +2,8 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use http::Method;
 use http::header::AUTHORIZATION;
-use http::{Method, StatusCode};
 use serde_json::json;
 
 use super::{Desk, Handled, Rejection, document, finish, head};
@@ -22,7 +22,7 @@ pub(super) fn answer(desk: &mut Desk<'_>, host: Site, path: &str) -> Handled {
         let page = "<script src=read.js></script>";
         return Ok(finish(head.header("content-type", "text/html"), page));
     }
-    let (id, kind, reference) = parse(host, path).ok_or(Rejection::NOT_FOUND)?;
+    let (id, kind, reference) = parse(host, path).ok_or_else(|| desk.unknown_path(host))?;
     let is_manifest = kind == "manifests";
     desk.visit.reference = is_manifest.then(|| reference.to_owned());
     desk.admit(host, Some(id))?;
@@ -33,6 +33,7 @@ pub(super) fn answer(desk: &mut Desk<'_>, host: Site, path: &str) -> Handled {
     }
     let project = desk.world.project(id);
     let content = find(project, is_manifest, reference).ok_or(Rejection::NOT_FOUND)?;
+    desk.visit.manifest = is_manifest.then_some(content.id);
     if desk.visit.user != User::Anonymous {
         let session = secret(desk, host).text();
         head = head.header("set-cookie", format!("session={session}"));
@@ -87,16 +88,17 @@ pub(super) fn token(desk: &mut Desk<'_>) -> Handled {
         .find(|(name, _)| name == "service")
         .and_then(|(_, service)| named(Site::ALL, &service))
         .ok_or(Rejection::NOT_FOUND)?;
-    if let Some(trouble) = desk.world.token_trouble(site) {
+    let login = desk.header(AUTHORIZATION).map(str::to_owned);
+    let user = desk.identify(site, login.as_deref());
+    if let Some(trouble) = desk.world.token_trouble(site, user) {
         return Err(Rejection::Trouble(trouble));
     }
-    let login = desk.header(AUTHORIZATION).map(str::to_owned);
-    let (user, sign_in) = (
-        desk.identify(site, login.as_deref()),
-        desk.style(site).sign_in,
-    );
-    if user == User::Anonymous && (login.is_some() || sign_in.needs_login()) {
-        return Err(Rejection::Status(StatusCode::UNAUTHORIZED, None));
+    desk.meet_hiccup(false)?;
+    desk.visit.is_rejected_password = desk.world.is_disabled(site, user);
+    let sign_in = desk.style(site).sign_in;
+    let is_unknown = user == User::Anonymous && (login.is_some() || sign_in.needs_login());
+    if is_unknown || desk.visit.is_rejected_password {
+        return Err(Rejection::UNAUTHORIZED);
     }
     let (subject, signature) = match user {
         User::Anonymous => (String::new(), "unsigned".to_owned()),

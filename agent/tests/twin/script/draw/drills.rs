@@ -9,13 +9,14 @@ use rand::RngExt as _;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 
 use super::{Author, Episode, Feature};
+use crate::clock::DAY_S;
 use crate::direct;
 use crate::layout::Site::{self, Bucket, Cache, Files, Fronted, Hub, Index, Registry, Second};
-use crate::script::{Moment, Program, Step, TwinConversation};
+use crate::script::{Moment, Program, Step, TwinConversation, Wish};
 use crate::settings::NODES;
 use crate::sources::Mishap;
 use crate::users::User;
-use crate::world::{Change, PROJECT_NAMES, PUBLIC_NAME, ProjectId, TAGS};
+use crate::world::{Change, PROJECT_NAMES, PUBLIC_NAME, ProjectId, TAGS, Trouble, TroubleScope};
 
 /// The plot of a drill.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -37,12 +38,25 @@ enum Drill {
     Revocation,
     /// All agents restart, one joins, and then the source fails.
     Restarts,
+    /// The name moves several times, and each time one request fails or is slow.
+    Hiccups,
+    /// The name moves, and the cache in front of its healthy registry fails.
+    CacheOutage,
+    /// The user reads two projects, is disabled and tries one. Then the source fails.
+    DisabledAccount,
+    /// Two users read a release each. Days or weeks later the source fails. It needs a cache
+    /// that keeps them.
+    Weeks,
+    /// A stranger trips a rate limit, and asks for what the user has read.
+    OwnLimit,
+    /// The source fails and recovers, and the name moves at once.
+    Recovery,
 }
 
 const REGISTRIES: &[Site] = &[Registry, Second, Fronted, Cache];
 
 /// Each plot with its weight, and its sites.
-const DRILLS: [(Drill, u32, &[Site]); 8] = [
+const DRILLS: [(Drill, u32, &[Site]); 14] = [
     (
         Drill::Move,
         6,
@@ -59,7 +73,19 @@ const DRILLS: [(Drill, u32, &[Site]); 8] = [
         &[Registry, Second, Fronted, Hub, Bucket],
     ),
     (Drill::Restarts, 4, &[Registry, Second, Second, Hub]),
+    (
+        Drill::Hiccups,
+        10,
+        &[Registry, Second, Second, Fronted, Fronted, Hub, Hub],
+    ),
+    (Drill::CacheOutage, 2, &[Fronted]),
+    (Drill::DisabledAccount, 3, &[Registry, Second, Second, Hub]),
+    (Drill::Weeks, 10, &[Registry, Registry, Second, Second, Hub]),
+    (Drill::Recovery, 6, &[Registry, Second, Fronted, Hub]),
+    (Drill::OwnLimit, 2, &[Registry, Second, Hub]),
 ];
+
+const HICCUPS_PER_DRILL: usize = 4;
 
 /// More attempts than a wrong password may cost.
 const FAILED_LOGINS: usize = 5;
@@ -68,7 +94,12 @@ impl Author<'_> {
     pub(super) fn drill(&mut self) -> Vec<Step> {
         let has_small_cache = self.settings.has_small_cache;
         let drawn = DRILLS.choose_weighted(&mut self.rng, |&(drill, weight, _)| {
-            weight * u32::from(has_small_cache || drill != Drill::BusyNeighbour)
+            let pointless = if has_small_cache {
+                Drill::Weeks
+            } else {
+                Drill::BusyNeighbour
+            };
+            weight * u32::from(drill != pointless)
         });
         let (drill, _, sites) = *drawn.unwrap();
         let mut episode = self.stage(sites);
@@ -87,6 +118,12 @@ impl Author<'_> {
             Drill::Withdrawal => self.withdrawn(&episode, &talk),
             Drill::Revocation => self.revoked(&episode, &talk),
             Drill::Restarts => self.restarted(&episode, talk),
+            Drill::Hiccups => self.with_hiccups(&episode, talk),
+            Drill::CacheOutage => self.without_cache(&episode, &talk),
+            Drill::DisabledAccount => self.disabled(&episode, talk),
+            Drill::Weeks => self.weeks_later(&episode, talk),
+            Drill::Recovery => self.recovered(&episode, talk),
+            Drill::OwnLimit => self.beside_limited_stranger(talk),
         });
         steps.extend(self.closing());
         steps
@@ -178,10 +215,12 @@ impl Author<'_> {
         steps.extend(changes.map(Step::Change));
         // Another node may be the one that sees the refusal.
         let node = self.rng.random_range(0..NODES);
-        steps.push(step(&TwinConversation {
+        let mut refused = TwinConversation {
             node,
             ..talk.clone()
-        }));
+        };
+        refused.twists.hiccup = self.hiccup(talk).filter(|_| self.chance(40));
+        steps.push(step(&refused));
         steps.extend(self.in_outage(episode, talk, 65));
         steps
     }
@@ -193,6 +232,138 @@ impl Author<'_> {
         talk.node = self.rng.random_range(0..NODES);
         steps.extend(self.in_outage(episode, &talk, 11));
         steps
+    }
+
+    fn with_hiccups(&mut self, episode: &Episode, mut talk: TwinConversation) -> Vec<Step> {
+        // A hiccup right after an outage would be a part of it.
+        let mut steps = vec![Step::Wait(Duration::from_secs(6)), step(&talk)];
+        for _ in 0..HICCUPS_PER_DRILL {
+            talk.node = self.node(episode);
+            talk.twists.hiccup = self.hiccup(&talk);
+            steps.extend([self.push(episode, talk.project, TAGS[0]), step(&talk)]);
+        }
+        steps
+    }
+
+    fn recovered(&mut self, episode: &Episode, talk: TwinConversation) -> Vec<Step> {
+        let mut steps = vec![
+            step(&talk),
+            Step::Change(self.trouble(talk.project)),
+            step(&talk),
+        ];
+        steps.extend([
+            Step::Change(Change::Recover),
+            self.push(episode, talk.project, TAGS[0]),
+        ]);
+
+        steps.push(step(&talk));
+        steps
+    }
+
+    fn without_cache(&mut self, episode: &Episode, talk: &TwinConversation) -> Vec<Step> {
+        let push = self.push(episode, talk.project, TAGS[0]);
+        let trouble = self.pick(&[
+            Trouble::Status(503),
+            Trouble::Disconnect,
+            Trouble::Gateway(404),
+        ]);
+        let begin = self.begin(TroubleScope::CacheAlone, trouble);
+        vec![step(talk), push, begin, step(talk), step(talk)]
+    }
+
+    fn disabled(&mut self, episode: &Episode, mut talk: TwinConversation) -> Vec<Step> {
+        talk.user = talk.project.owner();
+        let (site, user) = (talk.project.site, talk.user);
+        let mut other = TwinConversation {
+            project: episode.projects[1],
+            node: self.node(episode),
+            ..talk.clone()
+        };
+        let mut steps = vec![Step::Change(Change::Grant(other.project, user))];
+        steps.extend(
+            episode
+                .projects
+                .map(|it| Step::Change(Change::MakePrivate(it))),
+        );
+        steps.extend([
+            step(&talk),
+            step(&other),
+            Step::Change(Change::Disable(site, user)),
+        ]);
+        other.twists.hiccup = self.hiccup(&other).filter(|_| self.chance(30));
+        steps.push(step(&other));
+        let [wait, mut trouble] = self.outage(talk.project, 65);
+        if self.layout.style(site).sign_in.has_token_service() && self.chance(50) {
+            trouble = self.begin(TroubleScope::SignIns(site, user), Trouble::Status(429));
+        }
+        steps.extend([
+            wait,
+            trouble,
+            step(&talk),
+            step(&other),
+            Step::Change(Change::Enable),
+        ]);
+        steps
+    }
+
+    fn weeks_later(&mut self, episode: &Episode, mut talk: TwinConversation) -> Vec<Step> {
+        let project = talk.project;
+        let is_private = self.chance(75);
+        if is_private {
+            talk.user = project.owner();
+        }
+        let mut theirs = TwinConversation {
+            user: other_than(talk.user),
+            ..talk.clone()
+        };
+        if let Wish::Named(tag) | Wish::OneFile(tag) = &mut theirs.wish {
+            *tag = TAGS[1];
+        }
+        let rights = if is_private {
+            Change::MakePrivate
+        } else {
+            Change::MakePublic
+        };
+        let mut steps = vec![
+            Step::Change(rights(project)),
+            Step::Change(Change::Grant(project, theirs.user)),
+            self.push(episode, project, TAGS[1]),
+            step(&theirs),
+            step(&talk),
+        ];
+        let days = self.pick(&[2, 21, 21, 45]);
+        steps.push(Step::ShutDown(Duration::from_secs(days * DAY_S)));
+        steps.push(Step::Wait(Duration::from_secs(11)));
+        let trouble = self.pick(&[
+            Trouble::Status(503),
+            Trouble::Status(429),
+            Trouble::Gateway(403),
+            Trouble::Gateway(404),
+        ]);
+        steps.push(self.begin(TroubleScope::Site(project.site), trouble));
+        talk.node = self.node(episode);
+        theirs.user = talk.user;
+        steps.extend([step(&talk), step(&theirs)]);
+        steps
+    }
+
+    fn beside_limited_stranger(&mut self, mut talk: TwinConversation) -> Vec<Step> {
+        let project = talk.project;
+        talk.user = project.owner();
+        let user = self.pick(&[User::Anonymous, other_than(talk.user)]);
+        let limit = self.pick(&[Trouble::Status(429), Trouble::Pause(429)]);
+        vec![
+            Step::Change(Change::MakePrivate(project)),
+            Step::Change(Change::Revoke(project, user)),
+            step(&talk),
+            self.begin(TroubleScope::User(project.site, user), limit),
+            step(&TwinConversation { user, ..talk }),
+        ]
+    }
+
+    fn begin(&mut self, scope: TroubleScope, trouble: Trouble) -> Step {
+        self.is_troubled = true;
+        Step::Change(Change::Begin(scope, trouble))
     }
 
     /// Repeats a conversation in an outage, and then tries both projects without credentials.
@@ -220,6 +391,14 @@ impl Author<'_> {
             user: self.user(project),
             ..talk.clone()
         }
+    }
+}
+
+fn other_than(user: User) -> User {
+    if user == User::Bob {
+        User::Alice
+    } else {
+        User::Bob
     }
 }
 

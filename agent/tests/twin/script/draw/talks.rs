@@ -1,15 +1,18 @@
 //! Draws conversations, and the accidents that happen to them.
 
+use std::time::Duration;
+
 use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;
 
 use super::releases::USUAL_BYTES;
 use super::{Author, Episode, Feature};
+use crate::hiccup::{Fault, Hiccup, RequestKind};
 use crate::layout::SiteKind;
 use crate::script::{Moment, Program, Ranges, Step, TwinConversation, Twists, Way, Wish};
 use crate::sources::Mishap;
 use crate::users::User;
-use crate::world::{ProjectId, TAGS};
+use crate::world::{ProjectId, TAGS, Trouble};
 
 impl Author<'_> {
     /// Draws a conversation, with the pushes that it needs.
@@ -45,12 +48,57 @@ impl Author<'_> {
         talk.twists.mishap =
             has_mishap.then(|| self.pick(&[Mishap::Break, Mishap::Damage, Mishap::Busy]));
         talk.twists.is_slow = is_slow;
+        let is_calm = is_model && depth == 0 && !has_mishap && !has_interlude;
+        if episode.allows(Feature::Mishaps) && is_calm && self.chance(40) {
+            talk.twists.hiccup = self.hiccup(&talk);
+        }
         let step = Step::Talk(Box::new(talk));
         steps.extend(match has_mishap {
             true => self.with_witness(episode, project, step),
             false => vec![step],
         });
         steps
+    }
+
+    /// Draws a hiccup for a conversation with a registry or the hub.
+    pub(super) fn hiccup(&mut self, talk: &TwinConversation) -> Option<Hiccup> {
+        use Trouble::{Disconnect, ShortPause, Status};
+        let site = talk.project.site;
+        let request = match site.kind() {
+            SiteKind::Registry => self.pick(&RequestKind::OF_REGISTRY),
+            SiteKind::Hub => self.pick(&RequestKind::OF_HUB),
+            _ => return None,
+        };
+        let request = match request {
+            RequestKind::Token if !self.layout.style(site).sign_in.has_token_service() => {
+                RequestKind::Tag
+            }
+            RequestKind::Root if talk.program == Program::Containerd => RequestKind::Manifest,
+            RequestKind::Manifest if talk.program == Program::Podman => RequestKind::Root,
+            request => request,
+        };
+        // huggingface_hub waits 10 s for a file.
+        let longest_s = if request == RequestKind::HubFile {
+            7
+        } else {
+            15
+        };
+        let fault = match self.chance(40) {
+            true => Fault::Slow(Duration::from_secs(self.pick(&[2, 6, longest_s]))),
+            false => Fault::Fails(self.pick(&[
+                Status(429),
+                Status(502),
+                Status(503),
+                ShortPause(429),
+                ShortPause(503),
+                Disconnect,
+            ])),
+        };
+        Some(Hiccup {
+            request,
+            fault,
+            spares_challenges: self.chance(70),
+        })
     }
 
     fn interlude(
