@@ -27,6 +27,15 @@ pub const FETCHES_MAX: usize = 16;
 /// may then see twice the limit until its old requests end, or one request during its backoff.
 const SCOPES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
+tokio::task_local! {
+    static ENDS_PAUSES: ();
+}
+
+/// Runs `requests`, and ends each backoff that would hold one back. Its source may ask for it anew.
+pub fn ending_pauses<F: Future>(requests: F) -> impl Future<Output = F::Output> {
+    ENDS_PAUSES.scope((), requests)
+}
+
 /// A hash of a client's credentials and a place on a source.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct LimitScope(blake3::Hash);
@@ -111,6 +120,11 @@ impl SourceLimits {
     ) -> Option<SourcePause> {
         let scopes = [LimitScope::repository, LimitScope::url].map(|it| it(target, credential));
         let mut pauses = lock(&self.pauses);
+        if ENDS_PAUSES.try_with(|()| ()).is_ok() {
+            for scope in &scopes {
+                pauses.pop(scope);
+            }
+        }
         scopes
             .iter()
             .filter_map(|scope| pauses.get(scope).copied())

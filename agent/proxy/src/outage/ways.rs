@@ -7,7 +7,7 @@ use std::time::Instant;
 use darter_common::clock;
 use darter_swarm::source::Trouble;
 use darter_swarm::verdict::{SourceHealth, Tries, Verdict};
-use darter_upstream::SourceError;
+use darter_upstream::{SourceError, ending_pauses};
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -137,6 +137,21 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
         begun.chain(waiting).collect()
     }
 
+    /// Returns whether only an earlier `Retry-After` has failed the request for a tag or branch.
+    pub(crate) fn have_unasked(&self) -> bool {
+        self.begun.iter().any(Way::is_unasked)
+    }
+
+    /// Gives each such request one try that reaches the source. It may be back early.
+    pub(crate) fn ask_unasked(&mut self) {
+        for way in self.begun.iter_mut().filter(|it| it.is_unasked()) {
+            let limit = way.tries.limit(clock::now());
+            way.tries = Tries::new(way.watch.patience, true, Some(limit), clock::now());
+            let sent = ending_pauses((self.send)(way.wanted.clone()));
+            self.pending.push(Box::pin(sent));
+        }
+    }
+
     /// Spares the next requests of a limited client the wait.
     pub(crate) fn record_limits(&self) {
         for way in &self.begun {
@@ -252,6 +267,12 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
 }
 
 impl Way {
+    fn is_unasked(&self) -> bool {
+        let is_held_back = |it: &SourceError| matches!(it, SourceError::Busy { answer: None, .. });
+        self.watch.movable.is_some()
+            && matches!(&self.failure, Some(Failure::Source(it)) if is_held_back(it))
+    }
+
     /// Returns the sources that a try needs.
     fn needed(&self) -> impl Iterator<Item = &Source> {
         std::iter::once(&self.watch.source).chain(&self.watch.token_service)

@@ -81,6 +81,10 @@ impl Answerer {
         if ways.are_lost() || ways.beside(self.has_offer(ways.prospects())).await? {
             ways.insist();
             ways.until(|it| it.are_lost() || it.have_fallback()).await?;
+            if ways.have_unasked() && ways.beside(self.has_offer(ways.prospects())).await? {
+                ways.ask_unasked();
+                ways.until(|it| it.are_lost() || it.have_fallback()).await?;
+            }
             if ways.are_lost()
                 && let Some(answered) = ways.beside(self.stand_in(ways.prospects())).await?
             {

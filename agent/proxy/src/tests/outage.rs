@@ -176,6 +176,17 @@ async fn a_failure_that_a_client_can_cause_opens_nothing_beyond_seen() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_registry_that_is_back_before_its_retry_after_resolves_the_tag() {
+    let scene = Scene::start(Seen).await;
+    scene.set(|seen| say(seen, 429, &[("retry-after", "100")]));
+    for _ in 0..2 {
+        assert_eq!(scene.pull("app:1", ALICE).await, "200 limiting");
+    }
+    scene.set(|_| None);
+    assert_eq!(scene.pull("app:1", ALICE).await, "200");
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_odd_request_withdraws_nothing() {
     let scene = Scene::start(Seen).await;
     for status in [400, 403, 404, 406, 431] {
