@@ -140,7 +140,7 @@ async fn uses_realm(request: &RegistryRequest<'_>, url: Uri) -> Option<bool> {
     let probe = request.services.upstream.send_to_realm(wanted.url(), probe);
     let (is_down, lifetime) = match timeout(REACH_TIMEOUT, probe).await {
         Ok(Ok(it)) if keeps_agent_out(&it) => (false, SILENT_TTL),
-        Ok(Ok(it)) if trouble_of(&it).is_some_and(Trouble::is_outage) => (true, FAILED_TTL),
+        Ok(Ok(it)) if may_be_from_proxy(&realm, &it) => (true, FAILED_TTL),
         Ok(Ok(_)) => {
             challenges.record_realm(&wanted.contacted, &realm, true, REACHABLE_TTL);
             memory.record(&root, subject, Answer::Yes, WallTime::now());
@@ -155,6 +155,13 @@ async fn uses_realm(request: &RegistryRequest<'_>, url: Uri) -> Option<bool> {
     }
     challenges.record_realm(&wanted.contacted, &realm, is_used, lifetime);
     Some(is_used)
+}
+
+/// Returns whether a failure may be that of a proxy which cannot reach `realm`.
+fn may_be_from_proxy<B>(realm: &Server, response: &Response<B>) -> bool {
+    trouble_of(response).is_some_and(Trouble::is_outage)
+        && response.status() != StatusCode::TOO_MANY_REQUESTS
+        && !realm.is_https()
 }
 
 /// Returns whether any agent has reached a token service lately.
