@@ -268,9 +268,12 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
 
 impl Way {
     fn is_unasked(&self) -> bool {
-        let is_held_back = |it: &SourceError| matches!(it, SourceError::Busy { answer: None, .. });
         self.watch.movable.is_some()
-            && matches!(&self.failure, Some(Failure::Source(it)) if is_held_back(it))
+            && self
+                .failure
+                .as_ref()
+                .and_then(Failure::held_back_for)
+                .is_some()
     }
 
     /// Returns the sources that a try needs.

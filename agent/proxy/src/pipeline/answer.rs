@@ -6,13 +6,13 @@ use std::time::Duration;
 use darter_swarm::verdict::Verdict;
 use futures_util::FutureExt as _;
 use http_body_util::BodyExt as _;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::adapters::Adapters;
 use crate::adapter::Description;
 use crate::background::BackgroundTasks;
-use crate::outage::gateway;
 use crate::outage::ways::{Tried, Try, Ways};
+use crate::outage::{SHORT_PATIENCE, gateway};
 use crate::outcome::{Basis, Failure, Outcome};
 use crate::wanted::Wanted;
 use crate::{open, respond};
@@ -93,7 +93,15 @@ impl Answerer {
                 return Ok(answered);
             }
         }
-        Err(ways.finish(own).await)
+        let (wanted, result) = ways.finish(own).await;
+        // docker follows a failed HEAD with a GET at once, and gives up if that fails too.
+        match result.as_ref().err().and_then(Failure::held_back_for) {
+            Some(pause) if pause <= SHORT_PATIENCE => {
+                sleep(pause).await;
+                Err(self.send(wanted).await)
+            }
+            _ => Err((wanted, result)),
+        }
     }
 
     fn send(&self, wanted: Arc<Wanted>) -> Try {

@@ -187,6 +187,15 @@ async fn a_registry_that_is_back_before_its_retry_after_resolves_the_tag() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn without_an_offer_a_hasty_retry_waits_out_a_short_pause() {
+    let scene = Scene::start(Seen).await;
+    scene.set(|seen| say(seen, 429, &[("retry-after", "3")]));
+    assert_eq!(scene.pull("app:2", ALICE).await, "429");
+    scene.set(|_| None);
+    assert_eq!(scene.pull("app:2", ALICE).await, "200");
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_odd_request_withdraws_nothing() {
     let scene = Scene::start(Seen).await;
     for status in [400, 403, 404, 406, 431] {
