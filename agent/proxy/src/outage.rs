@@ -34,7 +34,8 @@ pub(crate) struct Watch {
     pub(crate) token_service: Option<Source>,
     /// Where the client goes by itself after a failure, and may get a newer answer.
     pub(crate) fallback: Option<Source>,
-    /// Whether the operator has named the source. Any other is probed only for the sake of an offer.
+    /// Whether the operator has named the source. The outage of any other is shown only if the
+    /// cluster has something to offer, since its name may be a typing mistake.
     pub(crate) is_named: bool,
     pub(crate) repository: Repository,
     pub(crate) identity: OutageIdentity,

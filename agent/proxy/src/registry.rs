@@ -114,8 +114,7 @@ impl Adapter for RegistryRequest<'_> {
             _ => None,
         };
         // A mirror's client asks the registry itself when the cache in front of it fails.
-        let is_at_cache =
-            wanted.links.is_some() && !wanted.is_anonymized && wanted.named != wanted.contacted;
+        let is_at_cache = wanted.is_mirrored() && wanted.named != wanted.contacted;
         let fallback = match is_at_cache && self.tag().is_some() {
             true => Source::new(&wanted.named, "/v2/", SourceRole::Fallback),
             false => None,

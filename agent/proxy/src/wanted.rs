@@ -146,6 +146,11 @@ impl Wanted {
         list(self.headers(), &CACHE_CONTROL).any(|directive| directive == "no-cache")
     }
 
+    /// Returns whether the client uses the agent as a mirror of a registry.
+    pub(crate) fn is_mirrored(&self) -> bool {
+        self.resource().is_some() && self.links.is_some() && !self.is_anonymized
+    }
+
     pub(crate) fn resource(&self) -> Option<&Resource> {
         match &self.item {
             Item::Registry(path) => Some(&path.resource),

@@ -13,18 +13,20 @@ use darter_common::server::Server;
 use darter_images::SourceMemory;
 use darter_images::fact::{Answer, Scope, Subject};
 use darter_swarm::source::Trouble;
-use darter_upstream::{Upstream, trouble_of};
+use darter_upstream::{SourceError, Upstream, trouble_of};
 use http::header::USER_AGENT;
 use http::{HeaderValue, Request, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Limited};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::PATIENCE;
 use crate::authorize::headers::is_page;
 
 /// The longest body that is read. A registry's error has under 1 KiB.
 const BODY_BYTES_MAX: usize = 16 * 1024;
+
+/// How long a probe waits. That is longer than a dial takes to fail.
+const TIMEOUT: Duration = Duration::from_secs(35);
 
 /// How long a refused client waits for the probe that could show a gateway.
 const GATEWAY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -78,8 +80,10 @@ impl Source {
 pub(super) enum ProbeError {
     #[error("a gateway answers {0} in its place")]
     Gateway(StatusCode),
-    #[error("{0}")]
-    Failed(String),
+    #[error("it answers {0}")]
+    Status(StatusCode),
+    #[error("{}", chain(&**.0))]
+    Failed(Arc<SourceError>),
     #[error("it does not answer")]
     Silent,
 }
@@ -140,19 +144,19 @@ impl Prober {
             let response = match self.upstream.send_to_realm(&server, request).await {
                 Ok(response) => response,
                 Err(error) if error.status() == StatusCode::TOO_MANY_REQUESTS => return Ok(None),
-                Err(error) => return Err(ProbeError::Failed(chain(&error))),
+                Err(error) => return Err(ProbeError::Failed(error.into())),
             };
             let status = response.status();
             let is_own = matches!(status.as_u16(), 401 | 429)
                 || status.is_success() && !is_page(response.headers());
             if !is_own && trouble_of(&response).is_some_and(Trouble::is_outage) {
-                return Err(ProbeError::Failed(format!("it answers {status}")));
+                return Err(ProbeError::Status(status));
             }
             let body = Limited::new(response, BODY_BYTES_MAX).collect().await;
             let is_own = is_own || body.is_ok_and(|it| is_registry_error(&it.to_bytes()));
             Ok((!is_own).then_some(status))
         };
-        let result = timeout(PATIENCE, exchange).await;
+        let result = timeout(TIMEOUT, exchange).await;
         result.unwrap_or(Err(ProbeError::Silent))
     }
 }

@@ -11,7 +11,7 @@ use darter_common::lock::lock;
 use darter_common::metrics::Metrics;
 use darter_images::SourceMemory;
 use darter_swarm::verdict::{Limit, SourceHealth};
-use darter_upstream::Upstream;
+use darter_upstream::{SourceError, Upstream};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use http::StatusCode;
@@ -20,7 +20,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::sleep_until;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::probe::{ProbeError, Prober, Source, SourceRole};
+use super::probe::{ProbeError, Prober, Source};
 use super::{PATIENCE, Watch};
 use crate::authorize::{OutageIdentity, Repository};
 use crate::background::BackgroundTasks;
@@ -34,6 +34,7 @@ const LIMIT_TTL: Duration = Duration::from_secs(60);
 
 /// A source that no client has asked for in this time is no longer probed.
 const INTEREST_TTL: Duration = Duration::from_secs(24 * 3600);
+const UNSHOWN_INTEREST_TTL: Duration = Duration::from_secs(3600);
 
 /// How often a source that serves clients is asked for its usual answer to a probe.
 const USUAL_INTERVAL: Duration = Duration::from_secs(3600);
@@ -47,6 +48,8 @@ struct SourceState {
     health: SourceHealth,
     /// The failure of the last probe, unless the source has answered since.
     error: Option<ProbeError>,
+    /// Whether the operator is told of its outages.
+    is_shown: bool,
 }
 
 /// A source that has been in doubt, and the task that probes it.
@@ -87,7 +90,7 @@ impl Sources {
     }
 
     /// Has the source probed until it answers.
-    pub(super) fn doubt(&self, source: &Source) {
+    pub(super) fn doubt(&self, source: &Source, is_shown: bool) {
         let mut states = lock(&self.states);
         let (state, _) = states.get_or_insert_ref(source, || {
             let monitor = SourceMonitor {
@@ -101,7 +104,10 @@ impl Sources {
             let task = tokio::spawn(monitor.run(self.prober.clone()));
             (state, AbortOnDropHandle::new(task))
         });
-        state.send_modify(|it| it.health.on_doubt(clock::now()));
+        state.send_modify(|it| {
+            it.health.on_doubt(clock::now());
+            it.is_shown |= is_shown;
+        });
     }
 
     /// Records that the source itself has served a client, and no cache or gateway.
@@ -130,6 +136,14 @@ impl Sources {
         let mut states = lock(&self.states);
         let state = states.get(source);
         state.is_some_and(|(it, _)| matches!(it.borrow().error, Some(ProbeError::Gateway(_))))
+    }
+
+    /// Returns the error of the last probe, if that has got no connection.
+    pub(super) fn dial_error(&self, source: &Source) -> Option<Arc<SourceError>> {
+        match lock(&self.states).get(source)?.0.borrow().error.clone()? {
+            ProbeError::Failed(error) if matches!(*error, SourceError::Dial(_)) => Some(error),
+            _ => None,
+        }
     }
 
     /// Returns the status with which a gateway answers a probe now, if one does.
@@ -196,7 +210,9 @@ impl SourceMonitor {
             self.changed.notify_waiters();
             match state.health.doubted_at().map(clock::since) {
                 None => probes.clear(),
-                Some(idle) if idle > INTEREST_TTL => {
+                Some(idle)
+                    if idle > INTEREST_TTL || idle > UNSHOWN_INTEREST_TTL && !state.is_shown =>
+                {
                     self.state.send_replace(SourceState::default());
                 }
                 Some(_) => {}
@@ -218,12 +234,9 @@ impl SourceMonitor {
     }
 
     fn report(&mut self, state: &SourceState) {
-        // Many networks never let their nodes reach the registry behind a cache.
-        if self.source.role == SourceRole::Fallback {
-            return;
-        }
         let source = self.source.name();
         let down_since = state.health.down_since(PATIENCE, clock::now());
+        let down_since = down_since.filter(|_| state.is_shown);
         if let Some(since) = down_since {
             let cause = state.error.as_ref().unwrap_or(&ProbeError::Silent);
             let since = WallTime::of(since.into());

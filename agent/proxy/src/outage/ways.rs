@@ -173,7 +173,8 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
             .begun
             .into_iter()
             .find(|it| Arc::ptr_eq(&it.wanted, own));
-        let failure = way.and_then(|it| it.failure);
+        let failure =
+            way.and_then(|mut it| it.failure.take().or_else(|| it.dead_end(self.sources)));
         let unasked = || SourceError::Broken("it was not asked").into();
         (own.clone(), Err(failure.unwrap_or_else(unasked)))
     }
@@ -184,7 +185,12 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
             true => way.verdict == Verdict::Down,
             false => way.failure.is_some(),
         };
-        self.pending.is_empty() || self.begun.len() > 1 && self.begun.iter().all(is_over)
+        self.pending.is_empty()
+            || self
+                .begun
+                .iter()
+                .all(|it| it.dead_end(self.sources).is_some())
+            || self.begun.len() > 1 && self.begun.iter().all(is_over)
     }
 
     fn begin(&mut self, (wanted, watch): (Arc<Wanted>, Watch)) {
@@ -201,7 +207,7 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
         // The last probe of an outage may be old.
         for source in way.needed() {
             if self.sources.health(source).doubted_at().is_some() {
-                self.sources.doubt(source);
+                self.sources.doubt(source, false);
                 is_troubled = true;
             }
         }
@@ -218,11 +224,11 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
         for way in &mut self.begun {
             let health = health_of(self.sources, way.needed());
             way.verdict = way.tries.verdict(&health, now);
-            let is_probed = way.watch.is_named || self.retries;
-            if way.verdict != Verdict::Healthy && is_probed && !way.has_doubted {
+            let is_shown = way.watch.is_named || self.retries;
+            if way.verdict != Verdict::Healthy && !way.has_doubted {
                 way.has_doubted = true;
                 if !way.tries.is_rate_limited() {
-                    way.needed().for_each(|it| self.sources.doubt(it));
+                    way.needed().for_each(|it| self.sources.doubt(it, is_shown));
                 }
             }
             if self.retries && way.tries.is_due(now) && !way.verdict.is_final() {
@@ -244,8 +250,10 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
     /// Repeats failed tries from now on, and finds out whether the client has a way of its own.
     pub(crate) fn insist(&mut self) {
         self.retries = true;
+        self.begun.iter_mut().for_each(|it| it.has_doubted = false);
         for fallback in self.begun.iter().flat_map(|it| &it.watch.fallback) {
-            self.sources.doubt(fallback);
+            // Many networks never let their nodes reach the registry behind a cache.
+            self.sources.doubt(fallback, false);
         }
     }
 
@@ -279,6 +287,13 @@ impl Way {
     /// Returns the sources that a try needs.
     fn needed(&self) -> impl Iterator<Item = &Source> {
         std::iter::once(&self.watch.source).chain(&self.watch.token_service)
+    }
+
+    /// Returns the failure for a mirror's client, if the agent keeps getting no connection. That client
+    /// then tries by itself, and may have a route that the agent lacks.
+    fn dead_end(&self, sources: &Sources) -> Option<Failure> {
+        let error = sources.dial_error(&self.watch.source)?;
+        (self.verdict == Verdict::Down && self.wanted.is_mirrored()).then(|| error.into())
     }
 
     /// Returns whether `next` is tried too. A cache that answers probes may be fetching the content.
