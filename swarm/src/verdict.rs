@@ -247,8 +247,12 @@ impl Tries {
     #[must_use]
     pub fn verdict(&self, sources: &[SourceHealth], now: Instant) -> Verdict {
         let has_failed = self.streak.failures > 0;
-        let is_still_limited =
-            |limit: Limit| has_failed || limit.is_silent && now >= self.began() + GRACE;
+        let is_still_limited = |limit: Limit| match limit.is_silent {
+            // The source is up, so an ordinary answer about a name must be in time.
+            true if self.is_movable => !has_failed && now >= self.began() + PAUSE,
+            true => !has_failed && now >= self.began() + GRACE,
+            false => has_failed,
+        };
         let is_lost =
             self.streak.lost_at(self.patience) <= now || self.earlier.is_some_and(is_still_limited);
         let since = self.limit(now).since;

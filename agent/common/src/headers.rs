@@ -15,4 +15,4 @@ pub const HUB_NAME: HeaderName = HeaderName::from_static("darter-hub");
 
 /// Marks a response that the cluster has given in the place of its source. The value is `down` or
 /// `limiting`, and for content `; age=` with the seconds since the source last confirmed it.
-pub const STAND_IN: HeaderName = HeaderName::from_static("x-darter-stand-in");
+pub const STAND_IN: HeaderName = HeaderName::from_static("darter-stand-in");

@@ -127,17 +127,7 @@ impl SourceMemory {
         Box::pin(self.exchange.recall(scope, subjects)).await
     }
 
-    /// Returns whether this node knows a login that would get the manifest in an outage.
-    pub async fn has_login_for(&self, scope: &Scope, manifest: Digest) -> bool {
-        let logins = self.logins_for(scope, manifest);
-        if logins.is_empty() {
-            return false;
-        }
-        self.recall(scope, logins.into_iter().map(Subject::Access).collect())
-            .await;
-        !self.logins_for(scope, manifest).is_empty()
-    }
-
+    /// Returns the logins that would get the manifest in an outage.
     fn logins_for(&self, scope: &Scope, manifest: Digest) -> BTreeSet<Reader> {
         let table = lock(&self.exchange.table);
         let facts = table.scopes().get(scope).into_iter().flatten();

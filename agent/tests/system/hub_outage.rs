@@ -64,6 +64,8 @@ impl GatedHub {
         let is_member = token.starts_with(MEMBER[0].1) && !self.is_closed;
         if self.is_down {
             reply(429, &[], b"")
+        } else if seen.is_probe() {
+            reply(401, &json, b"{}")
         } else if path == "/login" {
             right(
                 seen,
@@ -200,7 +202,7 @@ async fn start(agents: usize) -> (Stage, Arc<Mutex<GatedHub>>, ScriptedServer) {
     let shared = hub.clone();
     let answer = move |seen: &SeenRequest| {
         let mut hub = shared.lock().unwrap();
-        if hub.hanging_requests > 0 {
+        if hub.hanging_requests > 1 || hub.hanging_requests == 1 && seen.path.ends_with(TOKENIZER) {
             hub.hanging_requests -= 1;
             return ScriptedReply::Hang(Vec::new());
         }
@@ -246,7 +248,7 @@ async fn a_preheated_model_loads_by_its_old_name_while_the_hub_hangs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_answer_of_a_slow_hub_counts_for_the_next_download() {
+async fn one_request_that_hangs_does_not_give_the_old_commit() {
     let (stage, hub, _server) = start(1).await;
     assert_eq!(snapshot_of(&stage, 0, OLD_NAME, MEMBER).await, Ok(0));
     let file = format!("{OLD_NAME}/resolve/main/{TOKENIZER}");
@@ -254,7 +256,7 @@ async fn the_answer_of_a_slow_hub_counts_for_the_next_download() {
         let mut hub = hub.lock().unwrap();
         (hub.version, hub.hanging_requests) = (1, 1);
     }
-    assert!(get(&stage, 0, &file, MEMBER).await == Ok(content(TOKENIZER, 0)));
+    assert!(get(&stage, 0, &file, MEMBER).await == Ok(content(TOKENIZER, 1)));
     wait::until("the hub has answered", async || {
         hub.lock().unwrap().answered_version == 1
     })

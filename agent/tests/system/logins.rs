@@ -44,6 +44,8 @@ struct LoginRegistry {
     has_lasting_tokens: bool,
     /// Whether only the root challenges a client without a token. Other paths then give a 404.
     hides_repositories: bool,
+    /// Whether a request for a token gets 403 if it names a repository.
+    forbids_scopes: bool,
     /// The response to every request for a token.
     token_response: Option<Vec<u8>>,
 }
@@ -62,6 +64,9 @@ impl LoginRegistry {
         let may_read = |login: &str| self.readers.contains(&(name.to_owned(), login.to_owned()));
         match self.content.get(&seen.path) {
             _ if self.is_down => reply(503, &[], b""),
+            _ if name.is_empty() && [ALICE, BOB].contains(&password(given).as_deref()) => {
+                reply(200, &[], b"{}")
+            }
             _ if self.hides_repositories && given.is_empty() && !name.is_empty() => {
                 reply(404, &[], b"")
             }
@@ -85,6 +90,9 @@ impl LoginRegistry {
             return response.clone();
         }
         let form: BTreeMap<_, _> = form_urlencoded::parse(&seen.body).collect();
+        if self.forbids_scopes && (form.contains_key("scope") || seen.path.contains("scope=")) {
+            return reply(403, &[], b"");
+        }
         let login = match form.get("username") {
             Some(user) => format!("{user}:{}", form["password"]),
             None => password(seen.header("authorization").unwrap_or_default()).unwrap_or_default(),
@@ -537,9 +545,9 @@ async fn one_token_for_all_repositories_counts_in_each_until_a_403() {
     for client in &mut clients {
         client.pull("1").await.unwrap();
     }
-    scene.registry().token_response = Some(reply(403, &[], b""));
+    scene.registry().forbids_scopes = true;
     assert_eq!(scene.pull(0, "b:1", ALICE).await, Err(403));
-    scene.registry().token_response = None;
+    scene.registry().forbids_scopes = false;
     scene.set_down(true);
     scene.serves(1, "a:1", ALICE).await;
     assert_eq!(scene.pull(1, "b:1", ALICE).await, Err(503));

@@ -217,7 +217,7 @@ impl<'a> Wire<'a> {
         let sightings = &mut self.sightings;
         if let Some(Arrival { headers, body, .. }) = arrival {
             sightings.contents.extend(marks(body));
-            sightings.has_stand_in |= headers.contains_key("x-darter-stand-in");
+            sightings.has_stand_in |= headers.contains_key("darter-stand-in");
             sightings
                 .secrets
                 .extend(UserSecret::all_in_headers(headers));

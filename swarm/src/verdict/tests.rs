@@ -99,7 +99,7 @@ fn only_probes_show_an_outage_and_only_the_first_request_waits() {
         (Fails(60), Fails(60), Verdict::Down, 4000, 0),
         (Hangs, Hangs, Verdict::Down, 20_000, 250),
         (Fails(0), Answers, Verdict::Limiting, 4000, 0),
-        (Hangs, Answers, Verdict::Limiting, 20_000, 250),
+        (Hangs, Answers, Verdict::Limiting, 20_000, 1000),
         (RateLimits(0), Fails(0), Verdict::Limiting, 4000, 0),
         (RateLimits(60), Answers, Verdict::Limiting, 0, 0),
     ] {
@@ -111,9 +111,9 @@ fn only_probes_show_an_outage_and_only_the_first_request_waits() {
 
 #[test]
 fn a_hiccup_after_an_outage_is_ridden_out() {
-    for probes in [Fails(0), Answers] {
+    for (tries, probes) in [(Fails(0), Fails(0)), (Fails(0), Answers), (Hangs, Answers)] {
         let mut world = World::new();
-        assert!(world.request(&[Fails(0)], probes).0.is_final());
+        assert!(world.request(&[tries], probes).0.is_final());
         world.now += LIMIT_TTL;
         let result = world.request(&[Fails(0), Answers], Answers);
         assert_eq!(result, (Verdict::Healthy, 1000));

@@ -59,7 +59,7 @@ pub(super) fn explain_withheld(request: &RegistryRequest<'_>) {
              and the registry has not given the image to this login"
         }
         WhenRegistryDown::Seen => {
-            "the registry is down. The cluster knows the image, but when_registry_down is seen, \
+            "the registry has failed. The cluster knows the image, but when_registry_down is seen, \
              and this login has neither pulled it nor been let into the repository within \
              login_ttl, or was refused since. If each node has a login of its own, set allow for \
              that registry"

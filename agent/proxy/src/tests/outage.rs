@@ -152,7 +152,7 @@ async fn only_the_first_pull_waits_for_a_registry_that_hangs() {
         scene.set(move |seen| {
             (verdict == "200 down" || !seen.is_probe()).then(|| ScriptedReply::Hang(Vec::new()))
         });
-        for seconds in [20..22, 0..1] {
+        for seconds in [20..22, 0..2] {
             let began = Instant::now();
             assert_eq!(scene.pull("app:1", ALICE).await, verdict);
             assert!(seconds.contains(&began.elapsed().as_secs()), "{seconds:?}");

@@ -7,7 +7,7 @@ use crate::browser::Browser;
 use crate::stage::{log, metric, run};
 use crate::wait;
 
-const HEADER: &str = "x-darter-stand-in";
+const HEADER: &str = "darter-stand-in";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_stand_in_is_silent() {
