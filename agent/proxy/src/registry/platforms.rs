@@ -3,11 +3,6 @@
 //! containerd then asks only for the index, but a new node also needs its platform's manifest. An
 //! index may list any digest, so the registry is asked for each, with the client's credentials.
 
-use std::num::NonZeroUsize;
-use std::sync::Arc;
-use std::time::Duration;
-
-use darter_common::expiring::Expiring;
 use darter_common::image::accept;
 use darter_config::WhenRegistryDown;
 use darter_swarm::tags::TagMeaning;
@@ -15,29 +10,7 @@ use http::header::ACCEPT;
 use http::{HeaderValue, Method};
 
 use super::read::RegistryRequest;
-use crate::authorize::{OutageIdentity, Repository, RepositoryItem};
-use crate::background::BackgroundTasks;
-
-/// The manifests that are checked at once. A further one waits for its client's next request.
-const CHECKS_MAX: usize = 64;
-
-/// The confirmations that are remembered, and for how long. Any other is repeated.
-const CONFIRMED_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
-const CONFIRMED_TTL: Duration = Duration::from_secs(3600);
-
-pub(super) struct PlatformChecks {
-    tasks: BackgroundTasks,
-    confirmed: Arc<Expiring<(Repository, OutageIdentity, RepositoryItem)>>,
-}
-
-impl PlatformChecks {
-    pub(super) fn new() -> Self {
-        Self {
-            tasks: BackgroundTasks::new(CHECKS_MAX),
-            confirmed: Arc::new(Expiring::new(CONFIRMED_MAX, CONFIRMED_TTL)),
-        }
-    }
-}
+use crate::authorize::{OutageIdentity, RepositoryItem};
 
 /// Starts the checks, if the registry itself has answered a client's HEAD with `index`.
 pub(super) async fn confirm(request: &RegistryRequest<'_>, index: TagMeaning) {
@@ -55,14 +28,14 @@ pub(super) async fn confirm(request: &RegistryRequest<'_>, index: TagMeaning) {
     let Some(images) = request.memory.images.as_ref().filter(|_| applies) else {
         return;
     };
-    let checks = &request.memory.platforms;
+    let memory = request.memory;
     let identity = request.principal().identity;
     for digest in images.confirmer().platforms(index.into()).await {
         let item = RepositoryItem::manifest(digest);
         let key = (repository.clone(), identity, item);
         // A login's lasting right is one to each manifest.
         let is_confirmed = match identity {
-            OutageIdentity::Login(_) => checks.confirmed.contains(&key),
+            OutageIdentity::Login(_) => memory.confirmed_platforms.contains(&key),
             _ => authorizer.knows(repository, item),
         };
         let Some(mut origin) = request.origin_of(item).filter(|_| !is_confirmed) else {
@@ -71,8 +44,8 @@ pub(super) async fn confirm(request: &RegistryRequest<'_>, index: TagMeaning) {
         let any_type = HeaderValue::try_from(accept());
         origin.headers.extend(any_type.map(|it| (ACCEPT, it)));
         let authorizer = authorizer.clone();
-        let confirmed = checks.confirmed.clone();
-        checks.tasks.spawn(async move {
+        let confirmed = memory.confirmed_platforms.clone();
+        memory.platform_checks.spawn(async move {
             let (repository, ..) = &key;
             authorizer.check(&origin, repository, item).await;
             if authorizer.granted_at(&origin, repository, item).is_some() {

@@ -19,11 +19,10 @@ use darter_upstream::BlobOrigin;
 
 use super::challenges::Challenges;
 use super::grants::GrantSharing;
-use super::platforms::PlatformChecks;
 use super::tags::{ResolvedTag, TagQuery, TagResolver};
 use crate::adapter::{Adapter as _, Content, ContentKind, Grant, Services, claimed_task};
 use crate::authorize::headers::accepts_index_for;
-use crate::authorize::{AccessVerdict, Principal, Repository, RepositoryItem};
+use crate::authorize::{AccessVerdict, OutageIdentity, Principal, Repository, RepositoryItem};
 use crate::background::BackgroundTasks;
 use crate::wanted::Wanted;
 
@@ -38,10 +37,18 @@ const STAND_IN_TTL: Duration = Duration::from_secs(60);
 /// again.
 const COMPLETIONS_MAX: usize = 16;
 
+/// The manifests below an index that are checked at once. A further one waits for its client's next request.
+const CHECKS_MAX: usize = 64;
+
+/// The confirmations that are remembered, and for how long. Any other is repeated.
+const CONFIRMED_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+const CONFIRMED_TTL: Duration = Duration::from_secs(3600);
+
 /// This process's memory of registries. The facts that outlast it are in `SourceMemory`.
 pub(crate) struct RegistryMemory {
     pub(crate) tags: TagResolver,
-    pub(super) platforms: PlatformChecks,
+    pub(super) platform_checks: BackgroundTasks,
+    pub(super) confirmed_platforms: Arc<Expiring<(Repository, OutageIdentity, RepositoryItem)>>,
     pub(crate) grants: Option<GrantSharing>,
     pub(crate) challenges: Challenges,
     pub(crate) images: Option<Arc<Images>>,
@@ -54,7 +61,8 @@ impl RegistryMemory {
     pub(crate) fn new(grants: Option<GrantSharing>) -> Self {
         Self {
             tags: TagResolver::new(),
-            platforms: PlatformChecks::new(),
+            platform_checks: BackgroundTasks::new(CHECKS_MAX),
+            confirmed_platforms: Arc::new(Expiring::new(CONFIRMED_MAX, CONFIRMED_TTL)),
             grants,
             challenges: Challenges::new(),
             images: None,

@@ -367,14 +367,14 @@ async fn a_registry_that_fetches_before_it_answers_is_waited_for() {
         minutes(time_until_timeout(&registry, pass("/v2/a/blobs/b")).await),
         10
     );
-    // The registry can answer these without fetching a layer.
+    // The client decides how long it waits for these too.
     assert_eq!(
         minutes(time_until_timeout(&registry, upstream.follow(&Method::HEAD, &from, None)).await),
-        1
+        10
     );
     assert_eq!(
         minutes(time_until_timeout(&registry, pass("/v2/a/manifests/1")).await),
-        1
+        10
     );
 }
 
