@@ -248,9 +248,7 @@ impl Tries {
     pub fn verdict(&self, sources: &[SourceHealth], now: Instant) -> Verdict {
         let has_failed = self.streak.failures > 0;
         let is_still_limited = |limit: Limit| match limit.is_silent {
-            // The source is up, so an ordinary answer about a name must be in time.
-            true if self.is_movable => !has_failed && now >= self.began() + PAUSE,
-            true => !has_failed && now >= self.began() + GRACE,
+            true => !has_failed && now >= self.began() + self.grace(),
             false => has_failed,
         };
         let is_lost =
@@ -278,8 +276,24 @@ impl Tries {
         let is_pausing = self.streak.failures == 1 && now < self.streak.lost_at(self.patience);
         let is_confirmed = self.streak.failures > 0
             && source.failed_probe_at.is_some_and(|it| it + PAUSE >= began);
-        let grace = if source.is_silent(now) { GRACE } else { PAUSE };
+        let grace = if source.is_silent(now) {
+            self.grace()
+        } else {
+            PAUSE
+        };
         (down_at <= began || !is_pausing) && (is_confirmed || now >= began + grace)
+    }
+
+    /// Returns the wait for a source that is known to hang. If it is back, an ordinary answer about
+    /// a name that can move must be in time.
+    fn grace(&self) -> Duration {
+        if self.is_movable { PAUSE } else { GRACE }
+    }
+
+    /// Returns whether a single failure has ended the tries, by asking for a long pause.
+    #[must_use]
+    pub fn rests_on_one_answer(&self) -> bool {
+        self.streak.failures == 1 && self.streak.confirmed_at.is_some() && self.earlier.is_none()
     }
 
     /// Returns the limit that a [`Verdict::Limiting`] means.

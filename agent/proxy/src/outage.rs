@@ -44,6 +44,13 @@ pub(crate) struct Watch {
     pub(crate) patience: Duration,
 }
 
+impl Watch {
+    /// Returns the sources that a try needs.
+    fn needed(&self) -> impl Iterator<Item = &Source> {
+        std::iter::once(&self.source).chain(&self.token_service)
+    }
+}
+
 /// What the cluster could answer. Nothing happens unless it is served.
 pub(crate) struct Offer<'a> {
     /// When the source last said so. A challenge or a token has no age.

@@ -23,7 +23,7 @@ struct FakeHub {
     hub: ScriptedServer,
     storage: ScriptedServer,
     weights: Bytes,
-    /// The status of every response of the hub, unless it is 0.
+    /// The status of every response of the hub, unless it is 0. A refusal leaves out the probes.
     status: Arc<AtomicU16>,
 }
 
@@ -50,6 +50,7 @@ impl FakeHub {
         let forced = status.clone();
         let respond = move |seen: &SeenRequest| match forced.load(Ordering::SeqCst) {
             0 => answer(seen, &sha256, &place),
+            403 | 404 if seen.is_probe() => answer(seen, &sha256, &place),
             status => ScriptedReply::Say(said(seen, reply(status, &[], b""))),
         };
         let hub = stage.origin(respond).await;

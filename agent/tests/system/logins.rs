@@ -40,6 +40,8 @@ struct LoginRegistry {
     issued: usize,
     is_down: bool,
     are_tokens_down: bool,
+    /// Whether an agent has probed the token service.
+    was_probed: bool,
     /// Whether each login gets the same token every time.
     has_lasting_tokens: bool,
     /// Whether only the root challenges a client without a token. Other paths then give a 404.
@@ -86,6 +88,7 @@ impl LoginRegistry {
     }
 
     fn issue(&mut self, seen: &SeenRequest) -> Vec<u8> {
+        self.was_probed |= seen.is_probe();
         if let Some(response) = &self.token_response {
             return response.clone();
         }
@@ -639,5 +642,21 @@ async fn a_registry_can_have_a_policy_of_its_own() {
                 "{policy}"
             );
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_gateway_in_the_place_of_the_token_service_is_an_outage() {
+    let scene = LoginScene::start(json!({})).await;
+    scene.registry().push("app", "1", ALICE);
+    scene.pull(0, "app:1", ALICE).await.unwrap();
+    wait::until("the agent has seen the service work", async || {
+        scene.registry().was_probed
+    })
+    .await;
+    for status in [404, 403] {
+        scene.registry().token_response = Some(reply(status, &[], b"no route"));
+        scene.serves(1, "app:1", ALICE).await;
+        assert!(scene.pull(1, "app:1", BOB).await.is_err());
     }
 }

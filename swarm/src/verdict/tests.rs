@@ -97,7 +97,7 @@ fn only_probes_show_an_outage_and_only_the_first_request_waits() {
     for (tries, probes, verdict, first, second) in [
         (Fails(0), Fails(0), Verdict::Down, 4000, 0),
         (Fails(60), Fails(60), Verdict::Down, 4000, 0),
-        (Hangs, Hangs, Verdict::Down, 20_000, 250),
+        (Hangs, Hangs, Verdict::Down, 20_000, 1000),
         (Fails(0), Answers, Verdict::Limiting, 4000, 0),
         (Hangs, Answers, Verdict::Limiting, 20_000, 1000),
         (RateLimits(0), Fails(0), Verdict::Limiting, 4000, 0),

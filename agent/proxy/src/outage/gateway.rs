@@ -3,7 +3,7 @@
 use darter_common::metrics::MissReason;
 use darter_swarm::source::Trouble;
 use darter_upstream::{SourceError, is_redirect};
-use http::header::CONTENT_TYPE;
+use http::header::{CONTENT_TYPE, WWW_AUTHENTICATE};
 use http::{HeaderMap, StatusCode};
 
 use super::Watch;
@@ -37,10 +37,10 @@ pub(crate) async fn unmask(
             }
             Ok(Description::Reply(reply))
         }
-        // The check has got a page instead of the blob.
+        // The check has got a page instead of the blob or its token.
         Ok(Description::Content(content))
             if matches!(content.grant, Err(MissReason::Unsuited))
-                && sources.has_gateway(&watch.source) =>
+                && watch.needed().any(|it| sources.has_gateway(it)) =>
         {
             Err(bad_gateway())
         }
@@ -48,15 +48,17 @@ pub(crate) async fn unmask(
     }
 }
 
-/// Turns a refusal into an outage if the agent's own probe gets the same. A 401 is always the
-/// source's word.
+/// Turns a refusal into an outage if the agent's own probe gets the same. A 401 is the
+/// source's word, unless it asks for a token that the agent could not fetch.
 pub(crate) async fn unmask_failure(
     sources: &Sources,
     watch: &Watch,
     mut failure: Failure,
 ) -> Failure {
-    let is_without_token =
-        failure.challenge().is_some() || failure.trouble() == Some(Trouble::Broken);
+    let is_without_token = failure
+        .challenge()
+        .is_some_and(|it| asks_for_token(it.headers()))
+        || failure.trouble() == Some(Trouble::Broken);
     if let (Some(token_service), true) = (&watch.token_service, is_without_token)
         && sources.gateway(token_service).await.is_some()
     {
@@ -82,6 +84,11 @@ fn is_from_source(headers: &HeaderMap) -> bool {
     let is_json = list(headers, &CONTENT_TYPE).any(|it| it.contains("json"));
     is_json && headers.contains_key(API_VERSION)
         || OF_HUB.iter().any(|it| headers.contains_key(*it))
+}
+
+fn asks_for_token(challenge: &HeaderMap) -> bool {
+    let says = |word| list(challenge, &WWW_AUTHENTICATE).any(|it| it.contains(word));
+    says("bearer ") && !says("insufficient_scope")
 }
 
 fn bad_gateway() -> Failure {

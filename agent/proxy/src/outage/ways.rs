@@ -77,7 +77,7 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
                 return Ok(());
             }
             let deadline = self.begun.iter().filter_map(|way| {
-                let all = way.needed().chain(&way.watch.fallback);
+                let all = way.watch.needed().chain(&way.watch.fallback);
                 way.tries.deadline(&health_of(self.sources, all), now)
             });
             let deadline = deadline.min();
@@ -137,7 +137,7 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
         begun.chain(waiting).collect()
     }
 
-    /// Returns whether only an earlier `Retry-After` has failed the request for a tag or branch.
+    /// Returns whether only one `Retry-After` has failed the request for a tag or branch.
     pub(crate) fn have_unasked(&self) -> bool {
         self.begun.iter().any(Way::is_unasked)
     }
@@ -205,7 +205,7 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
         };
         let mut is_troubled = limit.is_some();
         // The last probe of an outage may be old.
-        for source in way.needed() {
+        for source in way.watch.needed() {
             if self.sources.health(source).doubted_at().is_some() {
                 self.sources.doubt(source, false);
                 is_troubled = true;
@@ -222,13 +222,15 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
     /// Updates the verdicts, and sends the probes and tries that are due.
     fn advance(&mut self, now: Instant) {
         for way in &mut self.begun {
-            let health = health_of(self.sources, way.needed());
+            let health = health_of(self.sources, way.watch.needed());
             way.verdict = way.tries.verdict(&health, now);
             let is_shown = way.watch.is_named || self.retries;
             if way.verdict != Verdict::Healthy && !way.has_doubted {
                 way.has_doubted = true;
                 if !way.tries.is_rate_limited() {
-                    way.needed().for_each(|it| self.sources.doubt(it, is_shown));
+                    way.watch
+                        .needed()
+                        .for_each(|it| self.sources.doubt(it, is_shown));
                 }
             }
             if self.retries && way.tries.is_due(now) && !way.verdict.is_final() {
@@ -276,17 +278,12 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
 
 impl Way {
     fn is_unasked(&self) -> bool {
-        self.watch.movable.is_some()
-            && self
-                .failure
-                .as_ref()
-                .and_then(Failure::held_back_for)
-                .is_some()
-    }
-
-    /// Returns the sources that a try needs.
-    fn needed(&self) -> impl Iterator<Item = &Source> {
-        std::iter::once(&self.watch.source).chain(&self.watch.token_service)
+        let is_held_back = self
+            .failure
+            .as_ref()
+            .and_then(Failure::held_back_for)
+            .is_some();
+        self.watch.movable.is_some() && (is_held_back || self.tries.rests_on_one_answer())
     }
 
     /// Returns the failure for a mirror's client, if the agent keeps getting no connection. That client

@@ -127,6 +127,15 @@ async fn the_registry_answers_after_a_hiccup() {
             assert_eq!(scene.pull("app:1", ALICE).await, "200", "{statuses:?}");
         }
     }
+    let mut limit = Some(429);
+    scene.set(move |seen| {
+        say(
+            seen,
+            limit.take_if(|_| !seen.is_probe())?,
+            &[("retry-after", "60")],
+        )
+    });
+    assert_eq!(scene.pull("app:1", ALICE).await, "200");
     let mut hang = Some(ScriptedReply::Hang(Vec::new()));
     scene.set(move |seen| hang.take_if(|_| !seen.is_probe()));
     assert_eq!(scene.pull("app:1", ALICE).await, "200");

@@ -65,7 +65,9 @@ struct RegistryBehaviour {
 impl RegistryBehaviour {
     fn answer(&self, seen: &SeenRequest) -> ScriptedReply {
         match self.prompt_answer(seen) {
-            ScriptedReply::Say(bytes) if self.is_slow_once.swap(false, Ordering::SeqCst) => {
+            ScriptedReply::Say(bytes)
+                if !seen.is_probe() && self.is_slow_once.swap(false, Ordering::SeqCst) =>
+            {
                 ScriptedReply::Dribble {
                     step: bytes.len() / 2 + 1,
                     bytes,
