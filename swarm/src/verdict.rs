@@ -180,6 +180,14 @@ pub struct Limit {
     is_silent: bool,
 }
 
+impl Limit {
+    /// Returns whether the source has left the client waiting.
+    #[must_use]
+    pub fn is_silent(&self) -> bool {
+        self.is_silent
+    }
+}
+
 /// The tries of one request.
 #[derive(Clone, Copy, Debug)]
 pub struct Tries {
@@ -274,14 +282,13 @@ impl Tries {
         };
         let began = self.began();
         let is_pausing = self.streak.failures == 1 && now < self.streak.lost_at(self.patience);
-        let is_confirmed = self.streak.failures > 0
-            && source.failed_probe_at.is_some_and(|it| it + PAUSE >= began);
-        let grace = if source.is_silent(now) {
-            self.grace()
-        } else {
-            PAUSE
-        };
-        (down_at <= began || !is_pausing) && (is_confirmed || now >= began + grace)
+        let still_fails = source.failed_probe_at.is_some_and(|it| it + PAUSE >= began)
+            && (self.streak.failures > 0 || now >= began + PAUSE);
+        let still_hangs = source
+            .silent_since
+            .is_some_and(|it| now >= it + FAILING_MIN)
+            && now >= began + self.grace();
+        (down_at <= began || !is_pausing) && (still_fails || still_hangs)
     }
 
     /// Returns the wait for a source that is known to hang. If it is back, an ordinary answer about
@@ -311,8 +318,11 @@ impl Tries {
     pub fn deadline(&self, sources: &[SourceHealth], now: Instant) -> Option<Instant> {
         let own = [GRACE, PAUSE, DOUBT_AFTER, self.patience].map(|it| self.began() + it);
         let theirs = sources.iter().flat_map(|source| {
-            let silent_at = source.silent_since.map(|it| it + PAUSE);
-            silent_at.into_iter().chain(source.down_at(self.patience))
+            let silent_at = source.silent_since.map(|it| [it + PAUSE, it + FAILING_MIN]);
+            silent_at
+                .into_iter()
+                .flatten()
+                .chain(source.down_at(self.patience))
         });
         let all = theirs.chain(own).chain(self.next_try);
         all.filter(|it| *it > now).min()

@@ -138,6 +138,13 @@ impl Adapter for RegistryRequest<'_> {
         if let Some(offer) = outage::offer(self, policy).await {
             return Some(offer);
         }
+        let configured = self.repository.policy;
+        if policy != configured
+            && let Some(offer) = outage::offer(self, configured).await
+            && outage::is_back_end_down(self).await
+        {
+            return Some(offer);
+        }
         sign_in::stand_in(self, policy).await.map(Offer::ready)
     }
 

@@ -91,6 +91,7 @@ pub(crate) fn record_stand_in(
     subject: &RequestedItem,
     verdict: Verdict,
     said_at: Option<WallTime>,
+    is_logged: bool,
     outcome: &mut Outcome,
     metrics: &Metrics,
 ) {
@@ -109,6 +110,9 @@ pub(crate) fn record_stand_in(
     };
     headers.extend(HeaderValue::try_from(value).map(|it| (STAND_IN, it)));
     metrics.outages.record_stand_in(subject, is_down, age);
+    if !is_logged {
+        return;
+    }
     tracing::warn!(
         source = subject.host,
         verdict,

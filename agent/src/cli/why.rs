@@ -72,7 +72,7 @@ pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
         let host = down.source.split('/').next().unwrap_or_default();
         wanted.names_host(host) || outages.stand_ins.iter().any(|it| it.host == host)
     });
-    if lines.is_empty() && outages.stand_ins.is_empty() {
+    if lines.is_empty() && outages.stand_ins.is_empty() && outages.sources_down.is_empty() {
         let (tasks, tunnels) = (
             args.agent.get("/api/v1/tasks").await?,
             args.agent.get("/api/v1/tunnels").await?,

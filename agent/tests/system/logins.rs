@@ -42,6 +42,8 @@ struct LoginRegistry {
     are_tokens_down: bool,
     /// Whether an agent has probed the token service.
     was_probed: bool,
+    /// Whether all accounts are disabled as in Harbor, which then gives a scope an anonymous token.
+    has_no_users: bool,
     /// Whether each login gets the same token every time.
     has_lasting_tokens: bool,
     /// Whether only the root challenges a client without a token. Other paths then give a 404.
@@ -95,6 +97,12 @@ impl LoginRegistry {
         let form: BTreeMap<_, _> = form_urlencoded::parse(&seen.body).collect();
         if self.forbids_scopes && (form.contains_key("scope") || seen.path.contains("scope=")) {
             return reply(403, &[], b"");
+        }
+        if self.has_no_users {
+            return match form.contains_key("scope") || seen.path.contains("scope=") {
+                true => reply(200, &[], br#"{"token": "e30.e30.c2ln"}"#),
+                false => reply(401, &[], b""),
+            };
         }
         let login = match form.get("username") {
             Some(user) => format!("{user}:{}", form["password"]),
@@ -659,4 +667,17 @@ async fn a_gateway_in_the_place_of_the_token_service_is_an_outage() {
         scene.serves(1, "app:1", ALICE).await;
         assert!(scene.pull(1, "app:1", BOB).await.is_err());
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_anonymous_token_for_a_disabled_account_ends_its_login() {
+    let scene = LoginScene::start(json!({})).await;
+    for name in ["a", "b"] {
+        scene.registry().push(name, "1", BOB);
+        scene.pull(0, &format!("{name}:1"), BOB).await.unwrap();
+    }
+    scene.registry().has_no_users = true;
+    assert_eq!(scene.pull(0, "a:1", BOB).await, Err(401));
+    scene.set_down(true);
+    assert_eq!(scene.pull(1, "b:1", BOB).await, Err(503));
 }

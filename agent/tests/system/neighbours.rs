@@ -90,7 +90,9 @@ impl LayerRegistry {
             }
             match trouble.filter(|_| is_bob) {
                 Some(trouble) => trouble(seen),
-                None if hangs.swap(false, Ordering::SeqCst) => ScriptedReply::Hang(Vec::new()),
+                None if !seen.is_probe() && hangs.swap(false, Ordering::SeqCst) => {
+                    ScriptedReply::Hang(Vec::new())
+                }
                 None if slow.load(Ordering::SeqCst) => ScriptedReply::Dribble {
                     bytes: right(seen, &held, &[]),
                     step: 256 << 10,

@@ -3,11 +3,13 @@
 //! A gateway without a back end answers too, with a 404, a 403 or a page. So do some working sources.
 //! The two differ in what the probe got while the source was serving, which is stored as a fact.
 
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::clock::WallTime;
+use darter_common::expiring::Expiring;
 use darter_common::readable::chain;
 use darter_common::server::Server;
 use darter_images::SourceMemory;
@@ -30,6 +32,10 @@ const TIMEOUT: Duration = Duration::from_secs(35);
 
 /// How long a refused client waits for the probe that could show a gateway.
 const GATEWAY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A foreign answer replaces the usual one once so many probes in a row have got it, each right after
+/// the source has served a client. A source that keeps crashing serves one now and then.
+const CHANGES_MIN: u8 = 5;
 
 /// A registry, a token service or a hub.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -89,11 +95,25 @@ pub(super) enum ProbeError {
 }
 
 pub(super) struct Prober {
-    pub(super) upstream: Arc<Upstream>,
-    pub(super) memory: Arc<SourceMemory>,
+    upstream: Arc<Upstream>,
+    memory: Arc<SourceMemory>,
+    /// See [`CHANGES_MIN`].
+    changes: Expiring<Source, u8>,
 }
 
 impl Prober {
+    pub(super) fn new(
+        upstream: Arc<Upstream>,
+        memory: Arc<SourceMemory>,
+        sources_max: NonZeroUsize,
+    ) -> Self {
+        Self {
+            upstream,
+            memory,
+            changes: Expiring::new(sources_max, Duration::MAX),
+        }
+    }
+
     /// Finds out whether the source is there.
     pub(super) async fn probe(&self, source: &Source) -> Result<(), ProbeError> {
         let Some(status) = self.send(source).await? else {
@@ -119,7 +139,16 @@ impl Prober {
 
     /// Records what a probe gets from a source that has just served a client.
     pub(super) async fn record_usual(&self, source: &Source) -> Result<(), ProbeError> {
-        let answer = answer_of(self.send(source).await?);
+        let foreign = self.send(source).await?;
+        let answer = answer_of(foreign);
+        if let Some(status) = foreign
+            && self.usual(source).await.is_some_and(|it| it != answer)
+            && let changes @ ..CHANGES_MIN = self.changes.get(source).unwrap_or(0) + 1
+        {
+            self.changes.insert(source.clone(), changes);
+            return Err(ProbeError::Gateway(status));
+        }
+        self.changes.remove(source);
         let (scope, subject) = source.usual_answer();
         self.memory.record(&scope, subject, answer, WallTime::now());
         Ok(())

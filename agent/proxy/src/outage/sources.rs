@@ -73,7 +73,7 @@ impl Sources {
         metrics: Arc<Metrics>,
     ) -> Self {
         Self {
-            prober: Arc::new(Prober { upstream, memory }),
+            prober: Arc::new(Prober::new(upstream, memory, SOURCES_MAX)),
             metrics,
             states: Mutex::new(LruCache::new(SOURCES_MAX)),
             changed: Arc::default(),
@@ -152,12 +152,19 @@ impl Sources {
     }
 
     pub(super) fn limit(&self, watch: &Watch) -> Option<Limit> {
-        let [own, _] = limit_keys(watch);
-        self.limits.get(&own)
+        let [own, _, everywhere] = limit_keys(watch);
+        self.limits
+            .get(&own)
+            .or_else(|| self.limits.get(&everywhere))
     }
 
     pub(super) fn record_limit(&self, watch: &Watch, limit: Limit) {
-        for key in limit_keys(watch) {
+        let [own, content, everywhere] = limit_keys(watch);
+        let hangs = limit.is_silent() && watch.movable.is_some();
+        for key in [own, content]
+            .into_iter()
+            .chain(hangs.then_some(everywhere))
+        {
             self.limits.insert(key, limit);
         }
     }
@@ -170,13 +177,15 @@ impl Sources {
     }
 }
 
-/// A limit at a tag holds for the content behind it. Trouble with anything else never shortens the
-/// wait for a tag.
-fn limit_keys(watch: &Watch) -> [LimitKey; 2] {
-    [watch.movable.clone(), None].map(|name| {
-        let repository = watch.repository.clone();
-        (watch.source.clone(), repository, watch.identity, name)
-    })
+/// A limit at a tag holds for the content behind it, and silence there for all of the client's
+/// repositories. Trouble with anything else never shortens the wait for a tag.
+fn limit_keys(watch: &Watch) -> [LimitKey; 3] {
+    let places = [
+        (watch.repository.clone(), watch.movable.clone()),
+        (watch.repository.clone(), None),
+        (watch.repository.root(), Some(String::new())),
+    ];
+    places.map(|(repository, name)| (watch.source.clone(), repository, watch.identity, name))
 }
 
 impl SourceState {

@@ -1,8 +1,10 @@
 //! Gets a request its answer: a source's word if there is one, and else the cluster's offer.
 
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
+use darter_common::expiring::Expiring;
 use darter_swarm::verdict::Verdict;
 use futures_util::FutureExt as _;
 use http_body_util::BodyExt as _;
@@ -24,12 +26,17 @@ const LATE_TRIES_MAX: usize = 1024;
 /// How long such an answer is awaited.
 const LATE_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// One line in the log stands for all content of a name in this time, for so many names.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+const LOGGED_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
+
 /// An outcome, and the request that has led to it.
 pub(super) type Answered = (Arc<Wanted>, Outcome);
 
 pub(crate) struct Answerer {
     pub(crate) adapters: Arc<Adapters>,
     late_tries: BackgroundTasks,
+    logged: Expiring<String>,
 }
 
 impl Answerer {
@@ -37,6 +44,7 @@ impl Answerer {
         Self {
             adapters: Arc::new(adapters),
             late_tries: BackgroundTasks::new(LATE_TRIES_MAX),
+            logged: Expiring::new(LOGGED_MAX, LOG_INTERVAL),
         }
     }
 
@@ -130,7 +138,22 @@ impl Answerer {
             if let Some((mut outcome, said_at)) = self.adapters.stand_in(&wanted, verdict).await {
                 let services = &self.adapters.services;
                 let item = wanted.subject(services.blobs.names());
-                respond::record_stand_in(&item, verdict, said_at, &mut outcome, &services.metrics);
+                let is_movable = self
+                    .adapters
+                    .watch(&wanted)
+                    .is_some_and(|it| it.movable.is_some());
+                let is_logged = match said_at {
+                    Some(_) => self.logged.insert_new(item.name.clone()) || is_movable,
+                    None => self.logged.insert_new(item.host.clone()),
+                };
+                respond::record_stand_in(
+                    &item,
+                    verdict,
+                    said_at,
+                    is_logged,
+                    &mut outcome,
+                    &services.metrics,
+                );
                 return Some((wanted, outcome));
             }
         }

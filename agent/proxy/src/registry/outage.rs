@@ -18,17 +18,20 @@ use darter_config::WhenRegistryDown;
 use darter_images::fact::{Answer, Fact, Subject};
 use darter_swarm::tags::{ManifestType, TagMeaning};
 use darter_tracker::Digest;
-use http::header::ACCEPT;
-use http::{HeaderMap, StatusCode};
+use darter_upstream::{Trouble, retain};
+use http::header::{ACCEPT, AUTHORIZATION};
+use http::{HeaderMap, Method, StatusCode};
+use tokio::time::timeout;
 
 use super::lookup::query_of;
 use super::read::RegistryRequest;
+use super::withdraw::neutral;
 use super::{manifest, referrers};
 use crate::adapter::Grant;
 use crate::authorize::headers::{accepts, accepts_index_for};
 use crate::authorize::headers::{default_blob_headers, default_manifest_headers};
-use crate::authorize::{Cover, RepositoryItem};
-use crate::outage::Offer;
+use crate::authorize::{Cover, Proof, RepositoryItem};
+use crate::outage::{Offer, PATIENCE};
 use crate::outcome::{Failure, Reply};
 use crate::wanted::{CONDITIONS, list};
 use crate::{documents, open};
@@ -45,6 +48,37 @@ pub(super) async fn offer<'a>(
         Resource::Referrers(digest) => document(request, policy, digest).await,
         _ => manifest_copy(request, policy).await,
     }
+}
+
+/// Returns whether the registry cannot serve the item although its root answers, as without its
+/// storage. The client must have no part in that: the request has only credentials that the registry
+/// has issued or accepted, and a limiter's 503 does not count.
+pub(super) async fn is_back_end_down(request: &RegistryRequest<'_>) -> bool {
+    let services = request.services;
+    let principal = request.principal();
+    let is_genuine = match principal.proof {
+        Proof::Nothing | Proof::IssuedToken { .. } => true,
+        Proof::ForeignToken { .. } => false,
+        Proof::Password | Proof::Delegated { .. } => {
+            let rights = &services.authorizer.rights;
+            principal.identity.is_anonymous()
+                || rights
+                    .is_accepted(&request.repository.root(), principal.identity)
+                    .await
+        }
+    };
+    if !is_genuine || !request.is_exact() {
+        return false;
+    }
+    let mut origin = request.wanted.origin.clone();
+    retain(&mut origin.headers, |it| it == AUTHORIZATION);
+    let origin = neutral(origin);
+    let answer = timeout(
+        PATIENCE,
+        services.forwarder.read(&Method::HEAD, &origin, true),
+    )
+    .await;
+    matches!(answer, Ok(Ok(it)) if matches!(it.error, Some((Trouble::Down, _))))
 }
 
 /// Records for `darter why` if only the policy has left the client with the registry's failure.

@@ -1,17 +1,18 @@
-//! Finds out whether a 401 rejects a password, or only its right to one repository.
+//! Finds out whether a refusal rejects a password, or only its right to one repository.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_upstream::keep_credentials;
+use darter_swarm::times;
+use darter_upstream::{Trouble, keep_credentials, trouble_of};
 use http::{HeaderMap, Request, StatusCode, Uri};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::adapter::Services;
 use crate::authorize::{OutageIdentity, Repository};
 
-/// How long a refused client waits for the test. Registries delay only their rejections.
-const TEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a refused client waits for the test, which is repeated while the registry fails.
+const TEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A request that needs a valid password and no further right, as that of `docker login`.
 pub(super) struct LoginTest {
@@ -21,13 +22,23 @@ pub(super) struct LoginTest {
     pub(super) may_be_open: bool,
 }
 
-/// Ends a login for the whole registry, unless it passes `test`.
+/// The reason to test a password.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Suspicion {
+    /// It has got a 401, so it must pass the test.
+    Rejected,
+    /// It has got less than a user gets, so only a failed test counts.
+    Slighted,
+}
+
+/// Ends a login for the whole registry, if that has rejected its password.
 ///
 /// Only a password that has been valid is tested, so a wrong one costs no further failed login.
 pub(super) async fn end_if_rejected(
     services: &Services,
     repository: &Repository,
     identity: OutageIdentity,
+    suspicion: Suspicion,
     test: Option<LoginTest>,
 ) {
     let registry = repository.root();
@@ -35,27 +46,45 @@ pub(super) async fn end_if_rejected(
         return;
     }
     let authorizer = &services.authorizer;
-    if let Some(test) = test
-        && authorizer.rights.is_accepted(&registry, identity).await
-        && timeout(TEST_TIMEOUT, passes(services, &registry, test)).await == Ok(true)
-    {
-        return;
+    let is_valid = match test {
+        Some(test) if authorizer.rights.is_accepted(&registry, identity).await => {
+            timeout(TEST_TIMEOUT, passes(services, &registry, test))
+                .await
+                .ok()
+                .flatten()
+        }
+        _ => None,
+    };
+    if !is_valid.unwrap_or(suspicion == Suspicion::Slighted) {
+        authorizer.revoke(&registry, &[identity]).await;
     }
-    authorizer.revoke(&registry, &[identity]).await;
 }
 
-async fn passes(services: &Services, registry: &Repository, mut test: LoginTest) -> bool {
-    let server = registry.registry.url("/").unwrap_or_default();
-    let status = async |headers| {
+/// Returns `None` if the test says nothing.
+async fn passes(services: &Services, registry: &Repository, mut test: LoginTest) -> Option<bool> {
+    let upstream = &services.upstream;
+    let server = registry.registry.url("/")?;
+    if upstream.server_of(&server).ok()?.is_https()
+        && !upstream.server_of(&test.url).ok()?.is_https()
+    {
+        return None;
+    }
+    let status = async |headers: HeaderMap| loop {
         let mut request = Request::new(Bytes::new());
         *request.uri_mut() = test.url.clone();
-        *request.headers_mut() = headers;
-        let response = services.upstream.send_to_realm(&server, request).await;
-        response.ok().map(|it| it.status())
+        *request.headers_mut() = headers.clone();
+        match upstream.send_to_realm(&server, request).await {
+            Ok(it) if !trouble_of(&it).is_some_and(Trouble::is_outage) => return it.status(),
+            _ => sleep(times::PAUSE).await,
+        }
     };
     keep_credentials(&mut test.headers);
-    if test.may_be_open && status(HeaderMap::new()).await != Some(StatusCode::UNAUTHORIZED) {
-        return false;
+    if test.may_be_open && status(HeaderMap::new()).await != StatusCode::UNAUTHORIZED {
+        return None;
     }
-    status(test.headers).await == Some(StatusCode::OK)
+    match status(test.headers).await {
+        StatusCode::OK => Some(true),
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Some(false),
+        _ => None,
+    }
 }

@@ -17,10 +17,10 @@ use http_body_util::{BodyExt as _, Limited};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::password::{self, LoginTest};
+use super::password::{self, LoginTest, Suspicion};
 use super::read::RegistryMemory;
 use crate::adapter::{Adapter, Description, Services};
-use crate::authorize::{IssuedToken, OutageIdentity, Repository};
+use crate::authorize::{IssuedToken, OutageIdentity, Repository, names_nobody};
 use crate::forward::Answer;
 use crate::outage::probe::{Source, SourceRole};
 use crate::outage::{Offer, SHORT_PATIENCE, Watch};
@@ -127,15 +127,12 @@ impl Adapter for TokenRequest<'_> {
                 authorizer.revoke(&self.repository(name), &[identity]).await;
             }
         }
-        if is_refused && has_login {
-            let source = self.source().filter(|_| !form.has_refresh_token);
-            let test = source.map(|source| LoginTest {
-                url: source.url,
-                headers: form.headers,
-                may_be_open: false,
-            });
-            let registry = self.repository(String::new());
-            password::end_if_rejected(self.services, &registry, identity, test).await;
+        if is_refused {
+            let suspicion = match status {
+                StatusCode::FORBIDDEN => Suspicion::Slighted,
+                _ => Suspicion::Rejected,
+            };
+            self.test_password(&form, suspicion).await;
         }
     }
 }
@@ -185,6 +182,11 @@ impl<'a> TokenRequest<'a> {
             && answer.response.status() == StatusCode::OK
         {
             self.record_tokens(form, &body, requested_at);
+            // Harbor answers a wrong password with an anonymous token.
+            let response: Value = serde_json::from_slice(&body).unwrap_or_default();
+            if response["token"].as_str().is_some_and(names_nobody) {
+                self.test_password(form, Suspicion::Slighted).await;
+            }
         }
         Ok(Reply::new(answer.response, Basis::Other))
     }
@@ -221,6 +223,23 @@ impl<'a> TokenRequest<'a> {
                 tokens.insert(&self.target.registry, &repositories, credential, issued);
             }
         }
+    }
+
+    async fn test_password(&self, form: &TokenForm, suspicion: Suspicion) {
+        let (Some(identity), true) = (
+            self.identity(form),
+            form.headers.contains_key(AUTHORIZATION),
+        ) else {
+            return;
+        };
+        let source = self.source().filter(|_| !form.has_refresh_token);
+        let test = source.map(|source| LoginTest {
+            url: source.url,
+            headers: form.headers.clone(),
+            may_be_open: false,
+        });
+        let registry = self.repository(String::new());
+        password::end_if_rejected(self.services, &registry, identity, suspicion, test).await;
     }
 
     /// Returns the token service, with the parameters of the registry's challenge if those are known.

@@ -22,7 +22,7 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use tokio::time::timeout;
 
 use super::challenges::token_url;
-use super::password::{self, LoginTest};
+use super::password::{self, LoginTest, Suspicion};
 use super::read::RegistryRequest;
 use super::tags::TagQuery;
 use crate::authorize::headers::named_digest;
@@ -218,6 +218,7 @@ pub(super) async fn learn_of_password(request: &RegistryRequest<'_>, challenge: 
         request.services,
         &request.repository,
         principal.identity,
+        Suspicion::Rejected,
         test,
     )
     .await;
@@ -299,7 +300,7 @@ async fn is_own_fault(request: &RegistryRequest<'_>) -> bool {
 }
 
 /// Leaves only the client's credentials in a request.
-fn neutral(mut origin: BlobOrigin) -> BlobOrigin {
+pub(super) fn neutral(mut origin: BlobOrigin) -> BlobOrigin {
     let headers = &mut origin.headers;
     keep_credentials(headers);
     headers.insert(USER_AGENT, HeaderValue::from_static("darter"));

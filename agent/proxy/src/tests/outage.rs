@@ -158,12 +158,13 @@ async fn without_an_offer_the_client_gets_the_first_failure_or_a_late_answer() {
 async fn only_the_first_pull_waits_for_a_registry_that_hangs() {
     for verdict in ["200 down", "200 limiting"] {
         let scene = Scene::start(Seen).await;
+        scene.prepare("other:1", ALICE).await;
         scene.set(move |seen| {
             (verdict == "200 down" || !seen.is_probe()).then(|| ScriptedReply::Hang(Vec::new()))
         });
-        for seconds in [20..22, 0..2] {
+        for (image, seconds) in [("app:1", 20..22), ("app:1", 0..2), ("other:1", 0..2)] {
             let began = Instant::now();
-            assert_eq!(scene.pull("app:1", ALICE).await, verdict);
+            assert_eq!(scene.pull(image, ALICE).await, verdict);
             assert!(seconds.contains(&began.elapsed().as_secs()), "{seconds:?}");
         }
         scene.set(|_| None);
@@ -285,4 +286,48 @@ async fn a_login_keeps_its_own_images_unless_the_operator_bounds_that() {
         assert_eq!(scene.pull("app:1", ALICE).await, own, "{days}");
         assert_eq!(scene.pull("app:2", ALICE).await, other, "{days}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_registry_that_is_back_but_slow_is_waited_for() {
+    let scene = Scene::start(Allow).await;
+    scene.set(|seen| say(seen, 502, &[]));
+    assert_eq!(scene.pull("app:1", ALICE).await, "200 down");
+    advance(100 * SECOND).await;
+    sleep(3 * SECOND).await;
+    scene.set(|seen| Some(ScriptedReply::Late(2 * SECOND, healthy(seen))));
+    assert_eq!(scene.pull("app:1", STRANGER).await, "401");
+}
+
+#[tokio::test(start_paused = true)]
+async fn allow_covers_a_registry_without_its_storage() {
+    let scene = Scene::start(Allow).await;
+    scene.prepare("other:1", BOB).await;
+    for (status, expected) in [(503, "503"), (500, "200 limiting")] {
+        scene.set(move |seen| say(seen, status, &[]).filter(|_| !seen.is_probe()));
+        assert_eq!(scene.pull("app:1", BOB).await, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_answer_through_a_gateway_does_not_make_its_404_usual() {
+    let scene = Scene::start(Seen).await;
+    scene.set(|seen| say(seen, 404, PAGE).filter(|_| !seen.path.contains("/other/")));
+    for _ in 0..2 {
+        assert_eq!(scene.pull("app:1", ALICE).await, "200 down");
+        scene.prepare("other:1", ALICE).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hiccup_in_the_test_of_a_password_ends_no_login() {
+    let scene = Scene::start(Seen).await;
+    let mut hiccups = vec![429, 503];
+    scene.set(move |seen| match seen.path.contains("/typo/") {
+        true => say(seen, 401, CHALLENGE),
+        false => say(seen, hiccups.pop()?, &[]),
+    });
+    assert_eq!(scene.pull("typo:1", ALICE).await, "401");
+    scene.set(|seen| say(seen, 502, &[]));
+    assert_eq!(scene.pull("app:1", ALICE).await, "200 down");
 }
