@@ -39,7 +39,7 @@ use self::headers::{default_blob_headers, default_manifest_headers, known_manife
 pub(crate) use self::issued::IssuedToken;
 use self::issued::IssuedTokens;
 pub(crate) use self::outage::{Cover, OutageRights};
-pub(crate) use self::principal::{OutageIdentity, Principal, Proof, names_nobody};
+pub(crate) use self::principal::{OutageIdentity, Principal, Proof};
 use self::query::AccessQuery;
 pub(crate) use self::query::{AccessVerdict, Repository, RepositoryItem};
 pub(crate) use self::verdicts::GRANT_TTL;

@@ -116,7 +116,11 @@ pub(crate) fn record_stand_in(
     tracing::warn!(
         source = subject.host,
         verdict,
-        name = subject.name,
+        name = if subject.name.is_empty() {
+            "(sign-in)"
+        } else {
+            &subject.name
+        },
         age_seconds,
         "the cluster stands in for a source"
     );

@@ -89,7 +89,7 @@ impl fmt::Display for StandInView {
         let [last, host, name] = [&self.last, &self.host, &self.name].map(|it| plain(it));
         let state = match self.reason {
             StandInReason::Down => "was down",
-            StandInReason::Limiting => "was limiting a client",
+            StandInReason::Limiting => "was failing or limiting a client",
         };
         let requests = self.requests;
         let plural = if requests == 1 { "" } else { "s" };

@@ -100,7 +100,7 @@ impl LoginRegistry {
         }
         if self.has_no_users {
             return match form.contains_key("scope") || seen.path.contains("scope=") {
-                true => reply(200, &[], br#"{"token": "e30.e30.c2ln"}"#),
+                true => reply(200, &[], br#"{"token": "anonymous"}"#),
                 false => reply(401, &[], b""),
             };
         }

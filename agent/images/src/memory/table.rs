@@ -164,7 +164,7 @@ impl FactTable {
                 let digest = digest((subject, fact));
                 let is_needed = match digest {
                     Some(digest) => is_held(&digest),
-                    None => fact.last_answer.is_some() && (has_content || is_server),
+                    None => is_server || fact.last_answer.is_some() && has_content,
                 };
                 let is_for_image = is_needed && (has_images || is_server);
                 // Rights and names are few, and content is of no use without them.

@@ -224,11 +224,6 @@ fn claims(token: &str) -> Option<TokenClaims> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()
 }
 
-/// Returns whether a token has claims, but no subject.
-pub(crate) fn names_nobody(token: &str) -> bool {
-    claims(token).is_some_and(|it| it.sub.is_none_or(|sub| sub.is_empty()))
-}
-
 /// Returns whether the client's only credential is a token that says that it is anonymous.
 ///
 /// Token servers mark anonymous tokens in many ways, and some tokens without a subject do belong to

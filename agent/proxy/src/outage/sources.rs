@@ -62,6 +62,8 @@ pub(crate) struct Sources {
     /// Notified when any source's state changes.
     pub(super) changed: Arc<Notify>,
     limits: Expiring<LimitKey, Limit>,
+    /// The repository in which a tag has last hung for each client.
+    hung: Expiring<(Source, OutageIdentity), Repository>,
     has_usual: Arc<Expiring<Source>>,
     usual_probes: BackgroundTasks,
 }
@@ -78,6 +80,7 @@ impl Sources {
             states: Mutex::new(LruCache::new(SOURCES_MAX)),
             changed: Arc::default(),
             limits: Expiring::new(LIMITS_MAX, LIMIT_TTL),
+            hung: Expiring::new(LIMITS_MAX, LIMIT_TTL),
             has_usual: Arc::new(Expiring::new(SOURCES_MAX, USUAL_INTERVAL)),
             usual_probes: BackgroundTasks::new(SOURCES_MAX.get()),
         }
@@ -160,25 +163,32 @@ impl Sources {
 
     pub(super) fn record_limit(&self, watch: &Watch, limit: Limit) {
         let [own, content, everywhere] = limit_keys(watch);
-        let hangs = limit.is_silent() && watch.movable.is_some();
-        for key in [own, content]
-            .into_iter()
-            .chain(hangs.then_some(everywhere))
-        {
-            self.limits.insert(key, limit);
+        self.limits.insert(own, limit);
+        self.limits.insert(content, limit);
+        if limit.is_silent() && watch.movable.is_some() {
+            let client = (watch.source.clone(), watch.identity);
+            if self
+                .hung
+                .get(&client)
+                .is_some_and(|it| it != watch.repository)
+            {
+                self.limits.insert(everywhere, limit);
+            }
+            self.hung.insert(client, watch.repository.clone());
         }
     }
 
     /// Records that the source has answered the client.
     pub(crate) fn end_limit(&self, watch: &Watch) {
+        self.hung.remove(&(watch.source.clone(), watch.identity));
         for key in limit_keys(watch) {
             self.limits.remove(&key);
         }
     }
 }
 
-/// A limit at a tag holds for the content behind it, and silence there for all of the client's
-/// repositories. Trouble with anything else never shortens the wait for a tag.
+/// A limit at a tag holds for the content behind it, and silence in two repositories for all of the
+/// client's. Trouble with anything else never shortens the wait for a tag.
 fn limit_keys(watch: &Watch) -> [LimitKey; 3] {
     let places = [
         (watch.repository.clone(), watch.movable.clone()),

@@ -9,6 +9,7 @@
 //! known through their manifest.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use darter_common::clock::WallTime;
 use darter_common::hash::sha256;
@@ -18,10 +19,10 @@ use darter_config::WhenRegistryDown;
 use darter_images::fact::{Answer, Fact, Subject};
 use darter_swarm::tags::{ManifestType, TagMeaning};
 use darter_tracker::Digest;
-use darter_upstream::{Trouble, retain};
+use darter_upstream::{Trouble, delegate, retain};
 use http::header::{ACCEPT, AUTHORIZATION};
 use http::{HeaderMap, Method, StatusCode};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::lookup::query_of;
 use super::read::RegistryRequest;
@@ -35,6 +36,9 @@ use crate::outage::{Offer, PATIENCE};
 use crate::outcome::{Failure, Reply};
 use crate::wanted::{CONDITIONS, list};
 use crate::{documents, open};
+
+/// The pauses before the requests that show a dead back end. A stray failure must open nothing.
+const BACK_END_PAUSES_MS: [u64; 4] = [0, 200, 300, 500];
 
 /// Returns the cluster's copy of what was requested, if `policy` gives it to the client.
 pub(super) async fn offer<'a>(
@@ -51,34 +55,39 @@ pub(super) async fn offer<'a>(
 }
 
 /// Returns whether the registry cannot serve the item although its root answers, as without its
-/// storage. The client must have no part in that: the request has only credentials that the registry
-/// has issued or accepted, and a limiter's 503 does not count.
+/// storage. The client must have no part in that: the requests have no credentials but a password
+/// that the registry has accepted, and a limiter's 503 does not count.
 pub(super) async fn is_back_end_down(request: &RegistryRequest<'_>) -> bool {
     let services = request.services;
     let principal = request.principal();
-    let is_genuine = match principal.proof {
-        Proof::Nothing | Proof::IssuedToken { .. } => true,
-        Proof::ForeignToken { .. } => false,
-        Proof::Password | Proof::Delegated { .. } => {
-            let rights = &services.authorizer.rights;
-            principal.identity.is_anonymous()
-                || rights
-                    .is_accepted(&request.repository.root(), principal.identity)
-                    .await
-        }
-    };
-    if !is_genuine || !request.is_exact() {
+    if !request.is_exact() {
         return false;
     }
+    let rights = &services.authorizer.rights;
+    let has_password = matches!(principal.proof, Proof::Password | Proof::Delegated { .. })
+        && rights
+            .is_accepted(&request.repository.root(), principal.identity)
+            .await;
     let mut origin = request.wanted.origin.clone();
-    retain(&mut origin.headers, |it| it == AUTHORIZATION);
+    retain(&mut origin.headers, |it| {
+        has_password && it == AUTHORIZATION
+    });
+    if !has_password {
+        delegate(&mut origin.headers);
+    }
     let origin = neutral(origin);
-    let answer = timeout(
-        PATIENCE,
-        services.forwarder.read(&Method::HEAD, &origin, true),
-    )
-    .await;
-    matches!(answer, Ok(Ok(it)) if matches!(it.error, Some((Trouble::Down, _))))
+    for pause in BACK_END_PAUSES_MS.map(Duration::from_millis) {
+        sleep(pause).await;
+        let answer = timeout(
+            PATIENCE,
+            services.forwarder.read(&Method::HEAD, &origin, true),
+        )
+        .await;
+        if !matches!(answer, Ok(Ok(it)) if matches!(it.error, Some((Trouble::Down, _)))) {
+            return false;
+        }
+    }
+    true
 }
 
 /// Records for `darter why` if only the policy has left the client with the registry's failure.

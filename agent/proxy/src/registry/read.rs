@@ -16,6 +16,7 @@ use darter_images::{ImageName, Images};
 use darter_swarm::tags::TagNews;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::BlobOrigin;
+use http::Uri;
 
 use super::challenges::Challenges;
 use super::grants::GrantSharing;
@@ -44,6 +45,11 @@ const CHECKS_MAX: usize = 64;
 const CONFIRMED_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 const CONFIRMED_TTL: Duration = Duration::from_secs(3600);
 
+/// The logins that are held after they have got a token, and for how long. A client uses its token
+/// at once. The refusal of any other counts only for its repository.
+const SEALED_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
+const SEALED_TTL: Duration = Duration::from_secs(60);
+
 /// This process's memory of registries. The facts that outlast it are in `SourceMemory`.
 pub(crate) struct RegistryMemory {
     pub(crate) tags: TagResolver,
@@ -53,6 +59,8 @@ pub(crate) struct RegistryMemory {
     pub(crate) challenges: Challenges,
     pub(crate) images: Option<Arc<Images>>,
     pub(crate) completions: BackgroundTasks,
+    /// Each login as a stand-in token, and the token service that it was sent to.
+    pub(super) sealed_logins: Expiring<(Server, OutageIdentity), (Uri, String)>,
     /// The manifests that were recently an outage copy for a tag, whose client may delete them next.
     stand_ins: Expiring<(Repository, Digest)>,
 }
@@ -67,6 +75,7 @@ impl RegistryMemory {
             challenges: Challenges::new(),
             images: None,
             completions: BackgroundTasks::new(COMPLETIONS_MAX),
+            sealed_logins: Expiring::new(SEALED_MAX, SEALED_TTL),
             stand_ins: Expiring::new(STAND_INS_MAX, STAND_IN_TTL),
         }
     }

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::password::{self, LoginTest, Suspicion};
 use super::read::RegistryMemory;
 use crate::adapter::{Adapter, Description, Services};
-use crate::authorize::{IssuedToken, OutageIdentity, Repository, names_nobody};
+use crate::authorize::{IssuedToken, OutageIdentity, Repository};
 use crate::forward::Answer;
 use crate::outage::probe::{Source, SourceRole};
 use crate::outage::{Offer, SHORT_PATIENCE, Watch};
@@ -182,11 +182,6 @@ impl<'a> TokenRequest<'a> {
             && answer.response.status() == StatusCode::OK
         {
             self.record_tokens(form, &body, requested_at);
-            // Harbor answers a wrong password with an anonymous token.
-            let response: Value = serde_json::from_slice(&body).unwrap_or_default();
-            if response["token"].as_str().is_some_and(names_nobody) {
-                self.test_password(form, Suspicion::Slighted).await;
-            }
         }
         Ok(Reply::new(answer.response, Basis::Other))
     }
@@ -201,6 +196,19 @@ impl<'a> TokenRequest<'a> {
         };
         if let Some(watch) = self.watch() {
             self.services.sources.record_served(&watch);
+        }
+        if let Some(login) = form
+            .headers
+            .get(AUTHORIZATION)
+            .filter(|_| !form.has_refresh_token)
+            && let Some(sealed) = self
+                .services
+                .realm
+                .stand_in(&self.target.registry, Some(login))
+            && let Some(source) = self.source()
+        {
+            let key = (source.server, identity);
+            self.memory.sealed_logins.insert(key, (source.url, sealed));
         }
         let lifetime = response["expires_in"]
             .as_u64()

@@ -192,6 +192,25 @@ async fn revoke(request: &RegistryRequest<'_>, identities: &[OutageIdentity]) {
 /// Ends the client's login for the whole registry, if a 401 with these headers has rejected it.
 pub(super) async fn learn_of_password(request: &RegistryRequest<'_>, challenge: &HeaderMap) {
     let (wanted, principal) = (request.wanted, request.principal());
+    // Harbor answers a wrong password with an anonymous token, which it then refuses.
+    if matches!(principal.proof, Proof::IssuedToken { .. })
+        && !principal.refused_by(challenge).is_empty()
+    {
+        let test = test_behind_token(request, principal.identity);
+        let RegistryRequest {
+            services,
+            repository,
+            ..
+        } = request;
+        return password::end_if_rejected(
+            services,
+            repository,
+            principal.identity,
+            Suspicion::Slighted,
+            test,
+        )
+        .await;
+    }
     let is_about_scope =
         list(challenge, &WWW_AUTHENTICATE).any(|it| it.contains("insufficient_scope"));
     if !matches!(principal.proof, Proof::Password | Proof::Delegated { .. })
@@ -222,6 +241,23 @@ pub(super) async fn learn_of_password(request: &RegistryRequest<'_>, challenge: 
         test,
     )
     .await;
+}
+
+/// Returns the test of the password for which the client has just got its token.
+fn test_behind_token(request: &RegistryRequest<'_>, identity: OutageIdentity) -> Option<LoginTest> {
+    let registry = &request.wanted.contacted;
+    let (url, sealed) = request
+        .memory
+        .sealed_logins
+        .get(&(registry.clone(), identity))?;
+    let mut headers = request.wanted.headers().clone();
+    headers.insert(AUTHORIZATION, format!("Bearer {sealed}").try_into().ok()?);
+    request.services.realm.redeem(registry, &mut headers);
+    Some(LoginTest {
+        url,
+        headers: undelegated(&headers)?,
+        may_be_open: false,
+    })
 }
 
 /// Returns whether the registry has let this client into the repository before.

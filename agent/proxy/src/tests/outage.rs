@@ -156,13 +156,19 @@ async fn without_an_offer_the_client_gets_the_first_failure_or_a_late_answer() {
 
 #[tokio::test(start_paused = true)]
 async fn only_the_first_pull_waits_for_a_registry_that_hangs() {
-    for verdict in ["200 down", "200 limiting"] {
+    for (verdict, other) in [("200 down", 0..2), ("200 limiting", 20..22)] {
         let scene = Scene::start(Seen).await;
         scene.prepare("other:1", ALICE).await;
+        scene.prepare("third:1", ALICE).await;
         scene.set(move |seen| {
             (verdict == "200 down" || !seen.is_probe()).then(|| ScriptedReply::Hang(Vec::new()))
         });
-        for (image, seconds) in [("app:1", 20..22), ("app:1", 0..2), ("other:1", 0..2)] {
+        for (image, seconds) in [
+            ("app:1", 20..22),
+            ("app:1", 0..2),
+            ("other:1", other),
+            ("third:1", 0..2),
+        ] {
             let began = Instant::now();
             assert_eq!(scene.pull(image, ALICE).await, verdict);
             assert!(seconds.contains(&began.elapsed().as_secs()), "{seconds:?}");
@@ -176,7 +182,9 @@ async fn only_the_first_pull_waits_for_a_registry_that_hangs() {
 async fn a_failure_that_a_client_can_cause_opens_nothing_beyond_seen() {
     let scene = Scene::start(Allow).await;
     for status in [429, 500, 503] {
-        scene.set(move |seen| say(seen, status, &[]).filter(|_| status == 429 || !seen.is_probe()));
+        scene.set(move |seen| {
+            say(seen, status, &[]).filter(|_| status == 429 || seen.header(ALICE[0].0).is_some())
+        });
         assert_eq!(scene.pull("app:1", STRANGER).await, status.to_string());
         assert_eq!(scene.pull("app:1", ALICE).await, "200 limiting");
     }
@@ -306,6 +314,7 @@ async fn allow_covers_a_registry_without_its_storage() {
     for (status, expected) in [(503, "503"), (500, "200 limiting")] {
         scene.set(move |seen| say(seen, status, &[]).filter(|_| !seen.is_probe()));
         assert_eq!(scene.pull("app:1", BOB).await, expected);
+        assert_eq!(scene.pull("app:1", STRANGER).await, expected);
     }
 }
 
