@@ -228,6 +228,13 @@ impl TwinWorld {
             .any(|it| !matches!(it, Trouble::Status(429) | Trouble::Pause(429)))
     }
 
+    /// Returns whether a project fails for everybody, with a status that no limiter sends.
+    pub(crate) fn has_dead_back_end(&self, project: ProjectId) -> bool {
+        let trouble =
+            self.latest_trouble(|it| matches!(it, TroubleScope::Project(it) if it == project));
+        matches!(trouble, Some(Trouble::Status(500 | 502 | 504)))
+    }
+
     /// Returns the trouble that a request to `site` meets.
     pub(crate) fn trouble(
         &self,

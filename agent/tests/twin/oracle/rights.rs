@@ -60,10 +60,11 @@ fn is_entitled(trial: &Trial<'_>) -> bool {
     let mut worlds = trial
         .history
         .worlds_since(trial.began, REFUSAL_TTL + TRAVEL);
+    let is_down = worlds.any(|it| it.is_down(project.site) || it.has_dead_back_end(project));
     trial.is_outage()
         && match trial.settings.when_down {
             WhenRegistryDown::Deny => false,
-            WhenRegistryDown::Allow if worlds.any(|world| world.is_down(project.site)) => true,
+            WhenRegistryDown::Allow if is_down => true,
             _ => is_seen(trial, user) || is_seen(trial, User::Anonymous),
         }
 }
