@@ -121,10 +121,9 @@ impl SourceMemory {
         self.add(scope, subject, Fact::withdrawn(at));
     }
 
-    /// Learns the cluster's newest facts about up to 32 subjects. Returns `false` if a member has
-    /// not answered, as those of earlier releases never do.
-    pub async fn recall(&self, scope: &Scope, subjects: Vec<Subject>) -> bool {
-        Box::pin(self.exchange.recall(scope, subjects)).await
+    /// Learns the cluster's newest facts about up to 32 subjects.
+    pub async fn recall(&self, scope: &Scope, subjects: Vec<Subject>) {
+        Box::pin(self.exchange.recall(scope, subjects)).await;
     }
 
     /// Returns the logins that would get the manifest in an outage.

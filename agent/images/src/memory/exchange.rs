@@ -98,19 +98,18 @@ impl FactExchange {
         }
     }
 
-    /// Learns the cluster's newest facts about `subjects`. Returns whether every member has
-    /// answered.
-    pub(super) async fn recall(&self, scope: &Scope, mut subjects: Vec<Subject>) -> bool {
+    /// Learns the cluster's newest facts about `subjects`.
+    pub(super) async fn recall(&self, scope: &Scope, mut subjects: Vec<Subject>) {
         subjects.retain(|it| text_bytes(scope, it, &Fact::default()) <= TEXT_BYTES_MAX);
         subjects.truncate(MESSAGE_FACTS_MAX);
         if let Some(Some(home)) = self.homes(scope).first() {
             let reply = self.send(*home, FactPurpose::Survey, scope, &subjects);
-            if let Ok(Some((facts, is_complete))) = timeout(SURVEY_TIMEOUT, reply).await {
+            if let Ok(Some(facts)) = timeout(SURVEY_TIMEOUT, reply).await {
                 self.merge(scope, facts);
-                return is_complete;
+                return;
             }
         }
-        self.survey(scope, &subjects).await
+        self.survey(scope, &subjects).await;
     }
 
     /// Sends changed facts to their homes, and to all members those that take something back.
@@ -147,7 +146,7 @@ impl FactExchange {
         let mut known = Vec::new();
         for subjects in subjects.chunks(MESSAGE_FACTS_MAX) {
             let reply = self.send(member, FactPurpose::Store, scope, subjects);
-            known.extend(timeout(REPLY_TIMEOUT, reply).await.ok()??.0);
+            known.extend(timeout(REPLY_TIMEOUT, reply).await.ok()??);
         }
         Some(known)
     }
@@ -217,7 +216,7 @@ impl FactExchange {
         let compare = |member| self.send(member, FactPurpose::Compare, scope, subjects);
         let replies = self.members.query_all(REPLY_TIMEOUT, compare).await;
         let is_complete = replies.len() >= members;
-        self.merge(scope, replies.into_iter().flat_map(|(facts, _)| facts));
+        self.merge(scope, replies.into_iter().flatten());
         is_complete
     }
 
@@ -228,7 +227,7 @@ impl FactExchange {
         purpose: FactPurpose,
         scope: &Scope,
         subjects: &[Subject],
-    ) -> Option<(Facts, bool)> {
+    ) -> Option<Facts> {
         let request = || {
             let facts = lock(&self.table).facts(scope, subjects.iter().cloned());
             FactRequest {
@@ -241,7 +240,7 @@ impl FactExchange {
         let reply = self.members.facts(member, request).await?;
         let mut facts = reply.facts.receive(WallTime::now());
         facts.retain(|(subject, _)| subjects.contains(subject));
-        Some((facts, reply.is_complete))
+        Some(facts)
     }
 
     /// Returns the scope's homes in rank order. `None` is this node.

@@ -1,9 +1,8 @@
 //! Offers the cluster's manifests and blobs while their registry is down or limits a client.
 //! `when_registry_down` decides which clients are served.
 //!
-//! This costs the registry no extra requests, because its responses are recorded as they pass. A
-//! node asks the cluster for the newest of these facts, so it can serve an image even if it has
-//! never seen the image or the client.
+//! The registry's responses are recorded as they pass. A node asks the cluster for the newest of
+//! these facts, so it can serve an image even if it has never seen the image or the client.
 //!
 //! See `withdraw` for what a registry takes back, and `authorize` for access checks. Blobs become
 //! known through their manifest.

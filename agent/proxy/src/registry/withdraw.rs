@@ -10,10 +10,10 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
+use darter_common::image::accept;
 use darter_common::registry::Resource;
 use darter_config::WhenRegistryDown;
 use darter_images::fact::{Answer, Fact, Reader, Subject};
-use darter_images::manifest::MANIFEST_TYPES;
 use darter_swarm::tags::TagNews;
 use darter_upstream::{BlobOrigin, SourceError, keep_credentials, retain, undelegated};
 use futures_util::future::join_all;
@@ -340,8 +340,7 @@ pub(super) fn neutral(mut origin: BlobOrigin) -> BlobOrigin {
     let headers = &mut origin.headers;
     keep_credentials(headers);
     headers.insert(USER_AGENT, HeaderValue::from_static("darter"));
-    let types = MANIFEST_TYPES.map(|(name, _)| name).join(", ");
-    headers.extend(HeaderValue::try_from(types + ", */*").map(|it| (ACCEPT, it)));
+    headers.extend(HeaderValue::try_from(accept() + ", */*").map(|it| (ACCEPT, it)));
     origin
 }
 
