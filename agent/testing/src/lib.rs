@@ -24,6 +24,12 @@ use darter_upstream::dial::proxies::Proxies;
 use darter_upstream::{BlobOrigin, ConnectionPolicy, Upstream, UpstreamSettings};
 pub use server::{ScriptedReply, ScriptedServer, SeenRequest, reply};
 
+/// Returns whether seeded tests play their long series, as they do in CI.
+#[must_use]
+pub fn is_long_run() -> bool {
+    std::env::var_os("CI").is_some()
+}
+
 /// Returns a registry client that may connect to 127.0.0.1, and its metrics.
 pub fn upstream() -> (Arc<Upstream>, Arc<Metrics>) {
     upstream_with(&[("127.0.0.1", ConnectionPolicy::default())])
