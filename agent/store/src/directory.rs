@@ -241,10 +241,10 @@ impl CacheDirectory {
         ))
     }
 
-    /// Returns whether the runtime has a file for a blob.
-    pub(super) fn runtime_has(&self, digest: &Digest) -> bool {
+    /// Returns whether the runtime has a whole file for a blob. A shorter one may still grow.
+    pub(super) fn runtime_has(&self, digest: &Digest, length: u64) -> bool {
         let path = self.runtime_blob_path(digest);
-        path.is_ok_and(|path| rustix::fs::lstat(path).is_ok())
+        path.is_ok_and(|path| path.symlink_metadata().is_ok_and(|it| it.len() == length))
     }
 
     /// The runtime names a file by its content, while a task's name may include its source.

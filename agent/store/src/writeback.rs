@@ -160,7 +160,8 @@ impl WritebackJob {
         if context.directory.runtime().is_none() || task.content().is_none() {
             return false;
         }
-        let look = move || context.directory.runtime_has(task.digest());
+        let length = self.files.geometry.length();
+        let look = move || context.directory.runtime_has(task.digest(), length);
         self.context.blocking(look).await.unwrap_or_default()
     }
 

@@ -121,6 +121,18 @@ async fn a_layer_goes_from_memory_to_the_runtime_unwritten() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_file_that_the_runtime_is_still_writing_is_awaited() {
+    let ((disk, store), content) = (NodeDisk::new(2 * MIB), layer(1));
+    pull(&store, &content).await;
+    fs::write(disk.runtime_file(&content), &content.bytes[..5]).unwrap();
+    sleep(MOMENT).await;
+    assert_eq!(store.borrowed(), 0);
+    disk.commit(&content);
+    sleep(MOMENT).await;
+    assert_eq!((store.borrowed(), store.buffered_bytes()), (1, 0));
+}
+
+#[tokio::test(start_paused = true)]
 async fn pieces_beyond_the_budget_go_to_disk() {
     let (disk, store) = NodeDisk::new(MIB + MIB / 2 + 9);
     let contents = [layer(1), layer(2), layer(3)];
