@@ -23,8 +23,11 @@ const DOUBT_AFTER: Duration = Duration::from_secs(2);
 /// The silence after which a name that can move is requested again, beside the first request.
 const REPEAT_AFTER: Duration = Duration::from_secs(5);
 
-/// How long a request waits for a source that is known to hang. A pull has about ten in a row.
-const GRACE: Duration = Duration::from_millis(250);
+/// How long a request waits for a source that is known to hang. A pull may have dozens in a row.
+const GRACE: Duration = Duration::from_millis(25);
+
+/// Before an answer that may be out of date, the wait is the client's patience divided by this.
+const STALE_GRACE_DIVISOR: u32 = 8;
 
 /// The longest pause between two probes of a source that nobody asks for.
 const PROBE_PAUSE_MAX: Duration = Duration::from_secs(30);
@@ -93,6 +96,8 @@ pub struct SourceHealth {
     doubted_at: Option<Instant>,
     answered_at: Option<Instant>,
     probed_at: Option<Instant>,
+    /// Since when probes have followed each other without an idle pause.
+    watched_since: Option<Instant>,
     streak: Option<Streak>,
     /// When the newest probe that has failed was sent.
     failed_probe_at: Option<Instant>,
@@ -124,6 +129,7 @@ impl SourceHealth {
 
     /// Records that a probe is sent.
     pub fn on_probe(&mut self, now: Instant) {
+        self.watched_since = self.watched_since(now).or(Some(now));
         self.probed_at = Some(now);
         self.streak.get_or_insert(Streak::new(now));
         self.silent_since.get_or_insert(now);
@@ -167,6 +173,11 @@ impl SourceHealth {
         self.silent_since.is_some_and(|it| now >= it + PAUSE)
     }
 
+    fn watched_since(&self, now: Instant) -> Option<Instant> {
+        self.watched_since
+            .filter(|_| self.probed_at.is_some_and(|it| now < it + 2 * PAUSE))
+    }
+
     fn down_at(&self, patience: Duration) -> Option<Instant> {
         Some(self.streak?.lost_at(patience.saturating_sub(DOUBT_AFTER)))
     }
@@ -194,6 +205,8 @@ pub struct Tries {
     /// How long the source may be silent, which is less than the client would wait.
     patience: Duration,
     is_movable: bool,
+    /// The wait for a source that is known to hang.
+    grace: Duration,
     earlier: Option<Limit>,
     streak: Streak,
     next_try: Option<Instant>,
@@ -207,6 +220,7 @@ impl Tries {
         let mut tries = Self {
             patience,
             is_movable,
+            grace: GRACE,
             earlier: earlier.filter(|it| it.is_silent || now < it.renewed_at + LIMIT_TTL),
             streak: Streak::new(now),
             next_try: None,
@@ -256,7 +270,7 @@ impl Tries {
     pub fn verdict(&self, sources: &[SourceHealth], now: Instant) -> Verdict {
         let has_failed = self.streak.failures > 0;
         let is_still_limited = |limit: Limit| match limit.is_silent {
-            true => !has_failed && now >= self.began() + self.grace(),
+            true => !has_failed && now >= self.began() + self.grace,
             false => has_failed,
         };
         let is_lost =
@@ -283,18 +297,21 @@ impl Tries {
         let began = self.began();
         let is_pausing = self.streak.failures == 1 && now < self.streak.lost_at(self.patience);
         let still_fails = source.failed_probe_at.is_some_and(|it| it + PAUSE >= began)
-            && (self.streak.failures > 0 || now >= began + PAUSE);
+            && (self.streak.failures > 0 || now >= began + self.grace.max(PAUSE));
         let still_hangs = source
             .silent_since
             .is_some_and(|it| now >= it + FAILING_MIN)
-            && now >= began + self.grace();
+            && source
+                .watched_since(now)
+                .is_some_and(|it| now >= it + PAUSE)
+            && now >= began + self.grace;
         (down_at <= began || !is_pausing) && (still_fails || still_hangs)
     }
 
-    /// Returns the wait for a source that is known to hang. If it is back, an ordinary answer about
-    /// a name that can move must be in time.
-    fn grace(&self) -> Duration {
-        if self.is_movable { PAUSE } else { GRACE }
+    /// Records that the cluster's answer may be out of date. A source that has just stopped hanging
+    /// is often slow, and gets time to answer first.
+    pub fn on_stale_offer(&mut self) {
+        self.grace = self.patience / STALE_GRACE_DIVISOR;
     }
 
     /// Returns whether a single failure has ended the tries, by asking for a long pause.
@@ -316,7 +333,7 @@ impl Tries {
     /// Returns the next time at which a try is due, or the verdict may change without an event.
     #[must_use]
     pub fn deadline(&self, sources: &[SourceHealth], now: Instant) -> Option<Instant> {
-        let own = [GRACE, PAUSE, DOUBT_AFTER, self.patience].map(|it| self.began() + it);
+        let own = [self.grace, PAUSE, DOUBT_AFTER, self.patience].map(|it| self.began() + it);
         let theirs = sources.iter().flat_map(|source| {
             let silent_at = source.silent_since.map(|it| [it + PAUSE, it + FAILING_MIN]);
             silent_at

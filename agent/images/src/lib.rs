@@ -16,6 +16,7 @@
 //! 6. `unpack` writes the layers of a `plan` into containerd's snapshots.
 //! 7. [`confirm`] asks registries for the images that containerd has [`listed`], and `unseen`
 //!    remembers that.
+//! 8. [`opinion`] asks members whether a source is down for them too.
 //!
 //! The `exchange` crate transfers blobs, and `proxy::registry::shared` serves clients.
 
@@ -23,6 +24,7 @@ pub mod confirm;
 pub mod fact;
 pub mod listed;
 pub mod manifest;
+pub mod opinion;
 
 mod containerd;
 mod content;
@@ -72,6 +74,7 @@ use listing::Lister;
 pub use listing::{ImageListing, ListedImage};
 use members::{CONCURRENT_QUERIES_MAX, ImageRequest, MemberClient};
 pub use memory::SourceMemory;
+use opinion::SecondOpinion;
 pub use plan::{PlanError, UnpackPlan, UnpackState, own_architecture};
 use search::ImageSearch;
 use unpack::{Rollouts, Unpacker};
@@ -85,6 +88,7 @@ pub struct Images {
     search: ImageSearch,
     keeper: Keeper,
     members: MemberClient,
+    opinion: Arc<SecondOpinion>,
     unpacker: Unpacker,
     rollouts: Rollouts,
     agent_image: Option<ImageName>,
@@ -124,6 +128,7 @@ impl Images {
                 store,
                 pulls.clone(),
             ),
+            opinion: SecondOpinion::new(members.clone()).into(),
             unpacker: Unpacker::new(config, pulls.clone()),
             rollouts: Rollouts::new(
                 config.repositories.clone(),
@@ -147,6 +152,12 @@ impl Images {
     #[must_use]
     pub fn memory(&self) -> &Arc<SourceMemory> {
         &self.inventory.memory
+    }
+
+    /// Returns what asks the members about a source.
+    #[must_use]
+    pub fn opinion(&self) -> &Arc<SecondOpinion> {
+        &self.opinion
     }
 
     /// Returns what confirms containerd's images.
@@ -351,6 +362,10 @@ impl Images {
                 }
                 Some(ImageRequest::SourcesDown) => {
                     stream.send_last(&self.metrics.outages.down()).await
+                }
+                Some(ImageRequest::Probe(request)) => {
+                    let is_up = self.opinion.serve(request).await;
+                    stream.send_last(&is_up.unwrap_or_default()).await
                 }
                 Some(ImageRequest::Ahead(plan)) => {
                     stream.send_last(&self.rollouts.receive(&plan)).await

@@ -69,6 +69,17 @@ pub(crate) enum ImageRequest {
     /// Requests the receiver's facts about many images. The reply is a `Some((Scope, SentFacts))`
     /// for each group of them, then `None`.
     SelectFacts(FactFilter),
+    /// Has the receiver probe a source. The reply is whether that has answered.
+    Probe(ProbeRequest),
+}
+
+/// A source that a member cannot get an answer from.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct ProbeRequest {
+    /// `scheme://host:port` of the server whose CA counts.
+    pub server: String,
+    /// A URL that the source answers for anybody.
+    pub url: String,
 }
 
 /// A member's answer to a [`KeepOrder`].
@@ -220,7 +231,7 @@ impl MemberClient {
         BTreeMap::from_iter(self.query_all(SOURCES_DOWN_TIMEOUT, ask).await)
     }
 
-    /// Sends `Announce` or `Ahead`.
+    /// Sends `Announce`, `Ahead` or `Probe`.
     pub(crate) async fn tell(&self, member: Member, request: ImageRequest) -> Option<bool> {
         self.send(member, request).await?.receive().await.ok()?
     }

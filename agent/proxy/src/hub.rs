@@ -142,7 +142,8 @@ impl Adapter for HubRequest<'_> {
         Some(Watch {
             source: Source::new(&self.hub.server, &whoami, SourceRole::Content)?,
             token_service: None,
-            fallback: None,
+            signs_in: false,
+            fallback: Vec::new(),
             is_named: true,
             repository: record.repository.clone(),
             identity: record.identity,

@@ -137,6 +137,8 @@ impl Proxy {
     /// Serves shared repositories from `images`, and completes the images that it keeps.
     #[must_use]
     pub fn with_images(mut self, images: Arc<Images>) -> Self {
+        let sources = &self.pipeline.services().sources;
+        sources.consult(images.opinion());
         self.pipeline.set_up(|it| it.images = Some(images));
         self
     }

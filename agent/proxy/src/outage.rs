@@ -30,10 +30,12 @@ pub(crate) const SHORT_PATIENCE: Duration = Duration::from_secs(8);
 #[derive(Clone)]
 pub(crate) struct Watch {
     pub(crate) source: Source,
-    /// Where the agent signs in for the client, if it does.
+    /// It is probed along with its registry, so that no pull waits for one after the other.
     pub(crate) token_service: Option<Source>,
-    /// Where the client goes by itself after a failure, and may get a newer answer.
-    pub(crate) fallback: Option<Source>,
+    /// Whether the agent signs in there for the client.
+    pub(crate) signs_in: bool,
+    /// What the client needs when it goes on by itself after a failure, for a newer answer.
+    pub(crate) fallback: Vec<Source>,
     /// Whether the operator has named the source. The outage of any other is shown only if the
     /// cluster has something to offer, since its name may be a typing mistake.
     pub(crate) is_named: bool,
@@ -47,6 +49,10 @@ pub(crate) struct Watch {
 impl Watch {
     /// Returns the sources that a try needs.
     fn needed(&self) -> impl Iterator<Item = &Source> {
+        self.probed().take(1 + usize::from(self.signs_in))
+    }
+
+    fn probed(&self) -> impl Iterator<Item = &Source> {
         std::iter::once(&self.source).chain(&self.token_service)
     }
 }

@@ -109,20 +109,11 @@ impl Adapter for RegistryRequest<'_> {
         };
         let root = format!("{}/v2/", self.path.prefix);
         let principal = self.principal();
-        let token_service = match principal.proof {
-            Proof::Delegated { .. } => self.memory.challenges.token_service(&wanted.contacted),
-            _ => None,
-        };
-        // A mirror's client asks the registry itself when the cache in front of it fails.
-        let is_at_cache = wanted.is_mirrored() && wanted.named != wanted.contacted;
-        let fallback = match is_at_cache && self.tag().is_some() {
-            true => Source::new(&wanted.named, "/v2/", SourceRole::Fallback),
-            false => None,
-        };
         Some(Watch {
             source: Source::new(&wanted.contacted, &root, SourceRole::Content)?,
-            token_service,
-            fallback,
+            token_service: self.memory.challenges.token_service(&wanted.contacted),
+            signs_in: matches!(principal.proof, Proof::Delegated { .. }),
+            fallback: self.fallback().unwrap_or_default(),
             is_named: wanted.is_trusted,
             repository: self.repository.clone(),
             identity: principal.identity,
@@ -161,6 +152,23 @@ impl Adapter for RegistryRequest<'_> {
 }
 
 impl RegistryRequest<'_> {
+    /// A mirror's client asks the registry itself for a tag when the cache in front of it fails.
+    fn fallback(&self) -> Option<Vec<Source>> {
+        let wanted = self.wanted;
+        self.tag()?;
+        if !wanted.is_mirrored() || wanted.named == wanted.contacted {
+            return None;
+        }
+        Some(vec![
+            Source::new(&wanted.named, "/v2/", SourceRole::Fallback)?,
+            Source::new(
+                &wanted.named,
+                wanted.requested.path(),
+                SourceRole::FallbackTag,
+            )?,
+        ])
+    }
+
     /// See [`sign_in::name_own_realm`].
     pub(crate) async fn name_own_realm(&self, failure: &mut Failure) {
         sign_in::name_own_realm(self, failure).await;

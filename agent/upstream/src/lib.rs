@@ -40,7 +40,7 @@ pub use fetch::RangeBody;
 pub use fetch::{content_length, content_range, is_encoded};
 pub use headers::{Credential, RedactedHeaders};
 pub use headers::{keep_credentials, retain, strip_credentials, strip_hop_by_hop};
-pub use limit::{FETCHES_MAX, ending_pauses};
+pub use limit::{FETCHES_MAX, ending_pauses, ignoring_pauses};
 pub use login::{CREDENTIALS_BYTES_MAX, basic_credentials};
 pub use origin::{BlobOrigin, FilePart, MayLogIn, Verbatim};
 pub use redirect::ProbeResponse;

@@ -28,12 +28,18 @@ pub const FETCHES_MAX: usize = 16;
 const SCOPES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 tokio::task_local! {
-    static ENDS_PAUSES: ();
+    /// If set, no backoff holds a request back. The value is whether the backoff also ends.
+    static ENDS_PAUSES: bool;
+}
+
+/// Runs `requests` despite any backoff, which stays for others.
+pub fn ignoring_pauses<F: Future>(requests: F) -> impl Future<Output = F::Output> {
+    ENDS_PAUSES.scope(false, requests)
 }
 
 /// Runs `requests`, and ends each backoff that would hold one back. Its source may ask for it anew.
 pub fn ending_pauses<F: Future>(requests: F) -> impl Future<Output = F::Output> {
-    ENDS_PAUSES.scope((), requests)
+    ENDS_PAUSES.scope(true, requests)
 }
 
 /// A hash of a client's credentials and a place on a source.
@@ -120,10 +126,11 @@ impl SourceLimits {
     ) -> Option<SourcePause> {
         let scopes = [LimitScope::repository, LimitScope::url].map(|it| it(target, credential));
         let mut pauses = lock(&self.pauses);
-        if ENDS_PAUSES.try_with(|()| ()).is_ok() {
-            for scope in &scopes {
+        if let Ok(ends) = ENDS_PAUSES.try_with(|it| *it) {
+            for scope in scopes.iter().filter(|_| ends) {
                 pauses.pop(scope);
             }
+            return None;
         }
         scopes
             .iter()

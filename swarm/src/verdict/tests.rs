@@ -37,6 +37,7 @@ impl World {
     fn request(&mut self, script: &[Reaction], probes: Reaction) -> (Verdict, u128) {
         let began = self.now;
         let mut tries = Tries::new(PATIENCE, true, self.limit, began);
+        tries.on_stale_offer();
         let mut sent = 0;
         loop {
             let now = self.now;
@@ -97,9 +98,9 @@ fn only_probes_show_an_outage_and_only_the_first_request_waits() {
     for (tries, probes, verdict, first, second) in [
         (Fails(0), Fails(0), Verdict::Down, 4000, 0),
         (Fails(60), Fails(60), Verdict::Down, 4000, 0),
-        (Hangs, Hangs, Verdict::Down, 20_000, 1000),
+        (Hangs, Hangs, Verdict::Down, 20_000, 2500),
         (Fails(0), Answers, Verdict::Limiting, 4000, 0),
-        (Hangs, Answers, Verdict::Limiting, 20_000, 1000),
+        (Hangs, Answers, Verdict::Limiting, 20_000, 2500),
         (RateLimits(0), Fails(0), Verdict::Limiting, 4000, 0),
         (RateLimits(60), Answers, Verdict::Limiting, 0, 0),
     ] {

@@ -59,7 +59,7 @@ pub(crate) async fn unmask_failure(
         .challenge()
         .is_some_and(|it| asks_for_token(it.headers()))
         || failure.trouble() == Some(Trouble::Broken);
-    if let (Some(token_service), true) = (&watch.token_service, is_without_token)
+    if let (Some(token_service), true) = (&watch.token_service, watch.signs_in && is_without_token)
         && sources.gateway(token_service).await.is_some()
     {
         return bad_gateway();

@@ -14,10 +14,11 @@ use darter_common::readable::chain;
 use darter_common::server::Server;
 use darter_images::SourceMemory;
 use darter_images::fact::{Answer, Scope, Subject};
+use darter_images::opinion::ProbeRequest;
 use darter_swarm::source::Trouble;
-use darter_upstream::{SourceError, Upstream, trouble_of};
+use darter_upstream::{ProxyBody, SourceError, Upstream, delegate, ignoring_pauses, trouble_of};
 use http::header::USER_AGENT;
-use http::{HeaderValue, Request, StatusCode, Uri};
+use http::{HeaderValue, Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Limited};
 use serde_json::Value;
 use tokio::time::timeout;
@@ -53,6 +54,8 @@ pub(crate) enum SourceRole {
     Tokens,
     /// Only clients go there.
     Fallback,
+    /// A tag there. Only a failure or a 429 counts, since a refusal may not apply to a login.
+    FallbackTag,
 }
 
 impl Source {
@@ -69,6 +72,13 @@ impl Source {
         match (self.role, Server::of(&self.url)) {
             (SourceRole::Tokens, Ok(own)) => format!("{}{}", own.authority(), self.url.path()),
             _ => self.server.authority(),
+        }
+    }
+
+    pub(super) fn for_member(&self) -> ProbeRequest {
+        ProbeRequest {
+            server: self.server.to_string(),
+            url: self.url.to_string(),
         }
     }
 
@@ -92,6 +102,17 @@ pub(super) enum ProbeError {
     Failed(Arc<SourceError>),
     #[error("it does not answer")]
     Silent,
+}
+
+impl ProbeError {
+    /// Returns whether the way to the source is broken, which is nothing that a limiter does.
+    pub(super) fn is_of_route(&self) -> bool {
+        match self {
+            Self::Status(status) => matches!(status.as_u16(), 502 | 504),
+            Self::Failed(error) => matches!(**error, SourceError::Dial(_)),
+            Self::Gateway(_) | Self::Silent => false,
+        }
+    }
 }
 
 pub(super) struct Prober {
@@ -126,6 +147,16 @@ impl Prober {
             true => Err(ProbeError::Gateway(status)),
             false => Ok(()),
         }
+    }
+
+    /// Returns whether a source that fails a member answers this node.
+    pub(super) async fn probe_for_member(&self, request: ProbeRequest) -> Option<bool> {
+        let source = Source {
+            server: Server::of(&request.server.parse().ok()?).ok()?,
+            url: request.url.parse().ok()?,
+            role: SourceRole::Content,
+        };
+        Some(self.probe(&source).await.is_ok())
     }
 
     /// Returns the status with which a gateway answers in the source's place, if one does.
@@ -170,22 +201,31 @@ impl Prober {
         request.headers_mut().insert(USER_AGENT, program);
         let server = source.server.url("/").unwrap_or_default();
         let exchange = async {
-            let response = match self.upstream.send_to_realm(&server, request).await {
-                Ok(response) => response,
-                Err(error) if error.status() == StatusCode::TOO_MANY_REQUESTS => return Ok(None),
-                Err(error) => return Err(ProbeError::Failed(error.into())),
+            let is_tag = source.role == SourceRole::FallbackTag;
+            let response = if is_tag {
+                *request.method_mut() = Method::HEAD;
+                delegate(request.headers_mut());
+                self.upstream
+                    .send(request.map(|_| ProxyBody::empty()))
+                    .await
+            } else {
+                self.upstream.send_to_realm(&server, request).await
+            };
+            let response = match response {
+                Err(error) if is_tag && !error.trouble().is_outage() => return Ok(None),
+                response => response.map_err(|error| ProbeError::Failed(error.into()))?,
             };
             let status = response.status();
             let is_own = matches!(status.as_u16(), 401 | 429)
                 || status.is_success() && !is_page(response.headers());
-            if !is_own && trouble_of(&response).is_some_and(Trouble::is_outage) {
+            if (is_tag || !is_own) && trouble_of(&response).is_some_and(Trouble::is_outage) {
                 return Err(ProbeError::Status(status));
             }
             let body = Limited::new(response, BODY_BYTES_MAX).collect().await;
-            let is_own = is_own || body.is_ok_and(|it| is_registry_error(&it.to_bytes()));
+            let is_own = is_own || is_tag || body.is_ok_and(|it| is_registry_error(&it.to_bytes()));
             Ok((!is_own).then_some(status))
         };
-        let result = timeout(TIMEOUT, exchange).await;
+        let result = timeout(TIMEOUT, ignoring_pauses(exchange)).await;
         result.unwrap_or(Err(ProbeError::Silent))
     }
 }

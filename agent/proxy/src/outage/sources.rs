@@ -2,7 +2,7 @@
 
 use std::future::pending;
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use darter_common::clock::{self, WallTime};
@@ -10,6 +10,7 @@ use darter_common::expiring::Expiring;
 use darter_common::lock::lock;
 use darter_common::metrics::Metrics;
 use darter_images::SourceMemory;
+use darter_images::opinion::SecondOpinion;
 use darter_swarm::verdict::{Limit, SourceHealth};
 use darter_upstream::{SourceError, Upstream};
 use futures_util::StreamExt as _;
@@ -20,7 +21,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::sleep_until;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::probe::{ProbeError, Prober, Source};
+use super::probe::{ProbeError, Prober, Source, SourceRole};
 use super::{PATIENCE, Watch};
 use crate::authorize::{OutageIdentity, Repository};
 use crate::background::BackgroundTasks;
@@ -35,9 +36,13 @@ const LIMIT_TTL: Duration = Duration::from_secs(60);
 /// A source that no client has asked for in this time is no longer probed.
 const INTEREST_TTL: Duration = Duration::from_secs(24 * 3600);
 const UNSHOWN_INTEREST_TTL: Duration = Duration::from_secs(3600);
+const TAG_INTEREST_TTL: Duration = Duration::from_secs(300);
 
 /// How often a source that serves clients is asked for its usual answer to a probe.
 const USUAL_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// The shortest time between two questions to the members about one source.
+const OPINION_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A client in a repository, and its tag or branch. `None` stands for all content that cannot move.
 type LimitKey = (Source, Repository, OutageIdentity, Option<String>);
@@ -50,6 +55,9 @@ struct SourceState {
     error: Option<ProbeError>,
     /// Whether the operator is told of its outages.
     is_shown: bool,
+    /// Whether its outage opens content to anybody, so that the members are asked too.
+    needs_opinion: bool,
+    answers_member: bool,
 }
 
 /// A source that has been in doubt, and the task that probes it.
@@ -57,6 +65,7 @@ type Monitored = (watch::Sender<SourceState>, AbortOnDropHandle<()>);
 
 pub(crate) struct Sources {
     prober: Arc<Prober>,
+    opinion: OnceLock<Arc<SecondOpinion>>,
     metrics: Arc<Metrics>,
     states: Mutex<LruCache<Source, Monitored>>,
     /// Notified when any source's state changes.
@@ -76,6 +85,7 @@ impl Sources {
     ) -> Self {
         Self {
             prober: Arc::new(Prober::new(upstream, memory, SOURCES_MAX)),
+            opinion: OnceLock::new(),
             metrics,
             states: Mutex::new(LruCache::new(SOURCES_MAX)),
             changed: Arc::default(),
@@ -104,7 +114,7 @@ impl Sources {
                 is_reported: false,
             };
             let state = monitor.state.clone();
-            let task = tokio::spawn(monitor.run(self.prober.clone()));
+            let task = tokio::spawn(monitor.run(self.prober.clone(), self.opinion.get().cloned()));
             (state, AbortOnDropHandle::new(task))
         });
         state.send_modify(|it| {
@@ -136,14 +146,12 @@ impl Sources {
 
     /// Returns whether a gateway has answered the last probe.
     pub(crate) fn has_gateway(&self, source: &Source) -> bool {
-        let mut states = lock(&self.states);
-        let state = states.get(source);
-        state.is_some_and(|(it, _)| matches!(it.borrow().error, Some(ProbeError::Gateway(_))))
+        matches!(self.error(source), Some(ProbeError::Gateway(_)))
     }
 
     /// Returns the error of the last probe, if that has got no connection.
     pub(super) fn dial_error(&self, source: &Source) -> Option<Arc<SourceError>> {
-        match lock(&self.states).get(source)?.0.borrow().error.clone()? {
+        match self.error(source)? {
             ProbeError::Failed(error) if matches!(*error, SourceError::Dial(_)) => Some(error),
             _ => None,
         }
@@ -152,6 +160,35 @@ impl Sources {
     /// Returns the status with which a gateway answers a probe now, if one does.
     pub(crate) async fn gateway(&self, source: &Source) -> Option<StatusCode> {
         self.prober.gateway(source).await
+    }
+
+    /// Exchanges opinions on sources with the other members from now on.
+    pub(crate) fn consult(&self, opinion: &Arc<SecondOpinion>) {
+        self.opinion.get_or_init(|| opinion.clone());
+        let prober = self.prober.clone();
+        opinion.give(move |request| {
+            let prober = prober.clone();
+            Box::pin(async move { prober.probe_for_member(request).await })
+        });
+    }
+
+    /// Returns whether what looks like an outage is a limit on this node, which a client can cause.
+    pub(super) fn limits_this_node(&self, source: &Source) -> bool {
+        lock(&self.states).get(source).is_some_and(|(state, _)| {
+            let state = state.borrow();
+            state.answers_member && !state.error.as_ref().is_some_and(ProbeError::is_of_route)
+        })
+    }
+
+    /// Has the members probe a source too, whenever it is in doubt.
+    pub(super) fn require_opinion(&self, source: &Source) {
+        if let Some((state, _)) = lock(&self.states).get(source) {
+            state.send_modify(|it| it.needs_opinion = true);
+        }
+    }
+
+    fn error(&self, source: &Source) -> Option<ProbeError> {
+        lock(&self.states).get(source)?.0.borrow().error.clone()
     }
 
     pub(super) fn limit(&self, watch: &Watch) -> Option<Limit> {
@@ -204,6 +241,7 @@ impl SourceState {
             Ok(()) => self.health.on_answer(clock::now()),
             Err(_) => self.health.on_failure(sent_at, clock::now()),
         }
+        self.answers_member &= result.is_err();
         self.error = result.err();
     }
 }
@@ -218,20 +256,30 @@ struct SourceMonitor {
 }
 
 impl SourceMonitor {
-    async fn run(mut self, prober: Arc<Prober>) {
+    async fn run(mut self, prober: Arc<Prober>, opinion: Option<Arc<SecondOpinion>>) {
         let source = self.source.clone();
+        let request = source.for_member();
         let mut changes = self.state.subscribe();
         // Probes overlap, so that a source that hangs is heard as soon as it is back.
         let mut probes = FuturesUnordered::new();
+        let mut opinions = FuturesUnordered::new();
+        let mut next_opinion = clock::now();
         loop {
             let state = changes.borrow_and_update().clone();
             self.report(&state);
             self.changed.notify_waiters();
+            let interest_ttl = match source.role {
+                SourceRole::FallbackTag => TAG_INTEREST_TTL,
+                _ if state.is_shown => INTEREST_TTL,
+                _ => UNSHOWN_INTEREST_TTL,
+            };
             match state.health.doubted_at().map(clock::since) {
-                None => probes.clear(),
-                Some(idle)
-                    if idle > INTEREST_TTL || idle > UNSHOWN_INTEREST_TTL && !state.is_shown =>
-                {
+                None => {
+                    probes.clear();
+                    opinions.clear();
+                    next_opinion = clock::now();
+                }
+                Some(idle) if idle > interest_ttl => {
                     self.state.send_replace(SourceState::default());
                 }
                 Some(_) => {}
@@ -242,11 +290,20 @@ impl SourceMonitor {
                 Some((result, sent_at)) = probes.next() => {
                     self.state.send_modify(|it| it.on_result(result, sent_at));
                 }
+                Some(is_up) = opinions.next() => {
+                    self.state.send_modify(|it| it.answers_member = is_up);
+                }
                 () = wait_until(state.health.next_probe()) => {
                     let sent_at = clock::now();
                     self.state.send_modify(|it| it.health.on_probe(sent_at));
                     let probe = prober.probe(&source);
                     probes.push(async move { (probe.await, sent_at) });
+                    let is_due = state.needs_opinion && sent_at >= next_opinion;
+                    let is_due = is_due && opinions.is_empty();
+                    if let Some(opinion) = opinion.as_ref().filter(|_| is_due) {
+                        next_opinion = sent_at + OPINION_INTERVAL;
+                        opinions.push(opinion.finds_up(&request));
+                    }
                 }
             }
         }

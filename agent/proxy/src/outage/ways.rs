@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use darter_common::clock;
+use darter_config::WhenRegistryDown;
 use darter_swarm::source::Trouble;
 use darter_swarm::verdict::{SourceHealth, Tries, Verdict};
 use darter_upstream::{SourceError, ending_pauses};
@@ -107,26 +108,33 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
     pub(crate) fn are_lost(&self) -> bool {
         self.begun.iter().all(|way| {
             let is_down = |it| way.tries.finds_down(&self.sources.health(it), clock::now());
-            way.verdict.is_final() && way.watch.fallback.as_ref().is_none_or(is_down)
+            let fallback = &way.watch.fallback;
+            way.verdict.is_final() && (fallback.is_empty() || fallback.iter().any(is_down))
         })
     }
 
     /// Returns whether the client can get an answer by itself.
     pub(crate) fn have_fallback(&self) -> bool {
         self.begun.iter().any(|way| {
-            let health = way
-                .watch
-                .fallback
-                .as_ref()
-                .map(|it| self.sources.health(it));
-            health.is_some_and(|it| it.has_answered_since(way.tries.began()))
+            let answers = |it| {
+                self.sources
+                    .health(it)
+                    .has_answered_since(way.tries.began())
+            };
+            !way.watch.fallback.is_empty() && way.watch.fallback.iter().all(answers)
         })
     }
 
     /// Returns each request with its verdict, or else with the gravest that it may still get.
     pub(crate) fn prospects(&self) -> Vec<(Arc<Wanted>, Verdict)> {
         let begun = self.begun.iter().map(|way| {
-            let verdict = match way.verdict == Verdict::Limiting || way.tries.is_rate_limited() {
+            let is_limited = way.verdict == Verdict::Limiting
+                || way.tries.is_rate_limited()
+                || way
+                    .watch
+                    .needed()
+                    .any(|it| self.sources.limits_this_node(it));
+            let verdict = match is_limited {
                 true => Verdict::Limiting,
                 false => Verdict::Down,
             };
@@ -137,18 +145,21 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
         begun.chain(waiting).collect()
     }
 
-    /// Returns whether only one `Retry-After` has failed the request for a tag or branch.
-    pub(crate) fn have_unasked(&self) -> bool {
-        self.begun.iter().any(Way::is_unasked)
+    /// Returns whether a tag or branch has its verdict although its source has hardly been asked.
+    pub(crate) fn are_hasty(&self) -> bool {
+        self.are_lost() && self.begun.iter().any(Way::is_hasty)
     }
 
-    /// Gives each such request one try that reaches the source. It may be back early.
-    pub(crate) fn ask_unasked(&mut self) {
-        for way in self.begun.iter_mut().filter(|it| it.is_unasked()) {
-            let limit = way.tries.limit(clock::now());
-            way.tries = Tries::new(way.watch.patience, true, Some(limit), clock::now());
-            let sent = ending_pauses((self.send)(way.wanted.clone()));
-            self.pending.push(Box::pin(sent));
+    /// Gives each such source, which may be back, a try that reaches it and the time to answer.
+    pub(crate) fn make_sure(&mut self) {
+        for way in self.begun.iter_mut().filter(|it| it.is_hasty()) {
+            if way.failure.is_some() {
+                let limit = way.tries.limit(clock::now());
+                way.tries = Tries::new(way.watch.patience, true, Some(limit), clock::now());
+                let sent = ending_pauses((self.send)(way.wanted.clone()));
+                self.pending.push(Box::pin(sent));
+            }
+            way.tries.on_stale_offer();
         }
     }
 
@@ -203,14 +214,13 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
             has_doubted: false,
             verdict: Verdict::Healthy,
         };
-        let mut is_troubled = limit.is_some();
+        let is_doubted = |source: &&Source| self.sources.health(source).doubted_at().is_some();
+        let is_failing = way.watch.needed().any(|it| is_doubted(&it));
         // The last probe of an outage may be old.
-        for source in way.watch.needed() {
-            if self.sources.health(source).doubted_at().is_some() {
-                self.sources.doubt(source, false);
-                is_troubled = true;
-            }
+        for source in way.watch.probed().filter(|it| is_failing && is_doubted(it)) {
+            self.sources.doubt(source, false);
         }
+        let is_troubled = is_failing || limit.is_some();
         way.wanted
             .notes
             .goes_alone
@@ -227,10 +237,19 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
             let is_shown = way.watch.is_named || self.retries;
             if way.verdict != Verdict::Healthy && !way.has_doubted {
                 way.has_doubted = true;
-                if !way.tries.is_rate_limited() {
-                    way.watch
-                        .needed()
-                        .for_each(|it| self.sources.doubt(it, is_shown));
+                for source in way.watch.probed().filter(|_| !way.tries.is_rate_limited()) {
+                    let is_needed = way.watch.needed().any(|it| it == source);
+                    self.sources.doubt(source, is_shown && is_needed);
+                    if way.wanted.outage_policy == WhenRegistryDown::Allow {
+                        self.sources.require_opinion(source);
+                    }
+                }
+            }
+            for fallback in way.watch.fallback.iter().filter(|_| self.retries) {
+                let (health, began) = (self.sources.health(fallback), way.tries.began());
+                if !health.has_answered_since(began) && health.doubted_at() < Some(began) {
+                    // Many networks never let their nodes reach the registry behind a cache.
+                    self.sources.doubt(fallback, false);
                 }
             }
             if self.retries && way.tries.is_due(now) && !way.verdict.is_final() {
@@ -253,10 +272,6 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
     pub(crate) fn insist(&mut self) {
         self.retries = true;
         self.begun.iter_mut().for_each(|it| it.has_doubted = false);
-        for fallback in self.begun.iter().flat_map(|it| &it.watch.fallback) {
-            // Many networks never let their nodes reach the registry behind a cache.
-            self.sources.doubt(fallback, false);
-        }
     }
 
     fn on_tried(&mut self, (wanted, result): Tried) -> Result<(), Box<Tried>> {
@@ -277,20 +292,23 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
 }
 
 impl Way {
-    fn is_unasked(&self) -> bool {
-        let is_held_back = self
-            .failure
-            .as_ref()
-            .and_then(Failure::held_back_for)
-            .is_some();
-        self.watch.movable.is_some() && (is_held_back || self.tries.rests_on_one_answer())
+    fn is_hasty(&self) -> bool {
+        let is_pause =
+            |it: &Failure| it.held_back_for().is_some() || self.tries.rests_on_one_answer();
+        self.watch.movable.is_some() && self.failure.as_ref().is_none_or(is_pause)
     }
 
-    /// Returns the failure for a mirror's client, if the agent keeps getting no connection. That client
-    /// then tries by itself, and may have a route that the agent lacks.
+    /// Returns the failure for a mirror's client that may do better by itself: it may have a route
+    /// that the agent lacks, and it needs no cache.
     fn dead_end(&self, sources: &Sources) -> Option<Failure> {
-        let error = sources.dial_error(&self.watch.source)?;
-        (self.verdict == Verdict::Down && self.wanted.is_mirrored()).then(|| error.into())
+        if self.verdict != Verdict::Down || !self.wanted.is_mirrored() {
+            return None;
+        }
+        let is_at_cache = self.wanted.named != self.wanted.contacted;
+        match sources.dial_error(&self.watch.source) {
+            Some(error) => Some(error.into()),
+            None => is_at_cache.then(|| SourceError::Stalled.into()),
+        }
     }
 
     /// Returns whether `next` is tried too. A cache that answers probes may be fetching the content.

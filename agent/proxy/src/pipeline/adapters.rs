@@ -56,6 +56,15 @@ macro_rules! with_adapter {
     }};
 }
 
+/// What the cluster would answer with.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OfferKind {
+    /// Something that the source has said, which may be out of date.
+    Content,
+    /// A challenge or a token.
+    SignIn,
+}
+
 /// The state of all adapters. See [`crate::adapter::Adapter`] for the steps.
 pub(crate) struct Adapters {
     pub(crate) services: Services,
@@ -92,9 +101,10 @@ impl Adapters {
         with_adapter!(self, wanted, |it| it.recover(wanted, failure).boxed().await)
     }
 
-    pub(super) async fn has_offer(&self, wanted: &Wanted, verdict: Verdict) -> bool {
+    pub(super) async fn preview(&self, wanted: &Wanted, verdict: Verdict) -> Option<OfferKind> {
         let policy = policy(wanted, verdict);
-        with_adapter!(self, wanted, |it| it.offer(policy).boxed().await.is_some())
+        let said_at = with_adapter!(self, wanted, |it| it.offer(policy).boxed().await?.said_at);
+        Some(said_at.map_or(OfferKind::SignIn, |_| OfferKind::Content))
     }
 
     /// Serves the cluster's offer, and returns when its source last said so.

@@ -10,7 +10,7 @@ use futures_util::FutureExt as _;
 use http_body_util::BodyExt as _;
 use tokio::time::{sleep, timeout};
 
-use super::adapters::Adapters;
+use super::adapters::{Adapters, OfferKind};
 use crate::adapter::Description;
 use crate::background::BackgroundTasks;
 use crate::outage::ways::{Tried, Try, Ways};
@@ -86,11 +86,13 @@ impl Answerer {
         let sources = &self.adapters.services.sources;
         let mut ways = Ways::new(sources, |it| self.send(it), first, second);
         ways.until(Ways::are_doubtful).await?;
-        if ways.are_lost() || ways.beside(self.has_offer(ways.prospects())).await? {
+        if ways.are_lost() || ways.beside(self.preview(ways.prospects())).await?.is_some() {
             ways.insist();
             ways.until(|it| it.are_lost() || it.have_fallback()).await?;
-            if ways.have_unasked() && ways.beside(self.has_offer(ways.prospects())).await? {
-                ways.ask_unasked();
+            if ways.are_hasty()
+                && ways.beside(self.preview(ways.prospects())).await? == Some(OfferKind::Content)
+            {
+                ways.make_sure();
                 ways.until(|it| it.are_lost() || it.have_fallback()).await?;
             }
             if ways.are_lost()
@@ -124,13 +126,13 @@ impl Answerer {
         sent.boxed()
     }
 
-    async fn has_offer(&self, ways: Vec<(Arc<Wanted>, Verdict)>) -> bool {
+    async fn preview(&self, ways: Vec<(Arc<Wanted>, Verdict)>) -> Option<OfferKind> {
         for (wanted, verdict) in ways {
-            if self.adapters.has_offer(&wanted, verdict).await {
-                return true;
+            if let Some(kind) = self.adapters.preview(&wanted, verdict).await {
+                return Some(kind);
             }
         }
-        false
+        None
     }
 
     async fn stand_in(&self, ways: Vec<(Arc<Wanted>, Verdict)>) -> Option<Answered> {

@@ -18,7 +18,7 @@ use darter_config::WhenRegistryDown;
 use darter_images::fact::{Answer, Fact, Subject};
 use darter_swarm::tags::{ManifestType, TagMeaning};
 use darter_tracker::Digest;
-use darter_upstream::{Trouble, delegate, retain};
+use darter_upstream::{Trouble, delegate};
 use http::header::{ACCEPT, AUTHORIZATION};
 use http::{HeaderMap, Method, StatusCode};
 use tokio::time::{sleep, timeout};
@@ -26,11 +26,11 @@ use tokio::time::{sleep, timeout};
 use super::lookup::query_of;
 use super::read::RegistryRequest;
 use super::withdraw::neutral;
-use super::{manifest, referrers};
+use super::{manifest, password, referrers};
 use crate::adapter::Grant;
 use crate::authorize::headers::{accepts, accepts_index_for};
 use crate::authorize::headers::{default_blob_headers, default_manifest_headers};
-use crate::authorize::{Cover, Proof, RepositoryItem};
+use crate::authorize::{Cover, RepositoryItem};
 use crate::outage::{Offer, PATIENCE};
 use crate::outcome::{Failure, Reply};
 use crate::wanted::{CONDITIONS, list};
@@ -55,23 +55,16 @@ pub(super) async fn offer<'a>(
 
 /// Returns whether the registry cannot serve the item although its root answers, as without its
 /// storage. The client must have no part in that: the requests have no credentials but a password
-/// that the registry has accepted, and a limiter's 503 does not count.
+/// that the registry accepts, and a limiter's 503 does not count.
 pub(super) async fn is_back_end_down(request: &RegistryRequest<'_>) -> bool {
     let services = request.services;
-    let principal = request.principal();
     if !request.is_exact() {
         return false;
     }
-    let rights = &services.authorizer.rights;
-    let has_password = matches!(principal.proof, Proof::Password | Proof::Delegated { .. })
-        && rights
-            .is_accepted(&request.repository.root(), principal.identity)
-            .await;
     let mut origin = request.wanted.origin.clone();
-    retain(&mut origin.headers, |it| {
-        has_password && it == AUTHORIZATION
-    });
-    if !has_password {
+    let login = password::accepted(request).await;
+    origin.headers = HeaderMap::from_iter(login.map(|it| (AUTHORIZATION, it)));
+    if origin.headers.is_empty() {
         delegate(&mut origin.headers);
     }
     let origin = neutral(origin);

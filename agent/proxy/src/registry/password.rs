@@ -1,15 +1,17 @@
-//! Finds out whether a refusal rejects a password, or only its right to one repository.
+//! Finds out whether a registry accepts a password, apart from its right to any repository.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use darter_swarm::times;
-use darter_upstream::{Trouble, keep_credentials, trouble_of};
-use http::{HeaderMap, Request, StatusCode, Uri};
+use darter_upstream::{Trouble, keep_credentials, trouble_of, undelegated};
+use http::header::AUTHORIZATION;
+use http::{HeaderMap, HeaderValue, Request, StatusCode, Uri};
 use tokio::time::{sleep, timeout};
 
+use super::read::RegistryRequest;
 use crate::adapter::Services;
-use crate::authorize::{OutageIdentity, Repository};
+use crate::authorize::{OutageIdentity, Proof, Repository};
 
 /// How long a refused client waits for the test, which is repeated while the registry fails.
 const TEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -20,6 +22,17 @@ pub(super) struct LoginTest {
     pub(super) headers: HeaderMap,
     /// Whether the URL may be open to anybody without looking at the password, as `/v2/` may.
     pub(super) may_be_open: bool,
+}
+
+impl LoginTest {
+    /// Returns the test of a `delegated` login at its token service.
+    pub(super) fn at_realm(url: Uri, delegated: &HeaderMap) -> Option<Self> {
+        Some(Self {
+            url,
+            headers: undelegated(delegated)?,
+            may_be_open: false,
+        })
+    }
 }
 
 /// The reason to test a password.
@@ -58,6 +71,54 @@ pub(super) async fn end_if_rejected(
     if !is_valid.unwrap_or(suspicion == Suspicion::Slighted) {
         authorizer.revoke(&registry, &[identity]).await;
     }
+}
+
+/// Returns the token service and the delegated login for which the client has just got its token.
+pub(super) fn behind_token(request: &RegistryRequest<'_>) -> Option<(Uri, HeaderMap)> {
+    let registry = &request.wanted.contacted;
+    let key = (registry.clone(), request.principal().identity);
+    let (url, sealed) = request.memory.sealed_logins.get(&key)?;
+    let mut headers = request.wanted.headers().clone();
+    headers.insert(AUTHORIZATION, format!("Bearer {sealed}").try_into().ok()?);
+    request.services.realm.redeem(registry, &mut headers);
+    Some((url, headers))
+}
+
+/// Returns the client's password as an `Authorization`, if the registry has accepted it or does now.
+pub(super) async fn accepted(request: &RegistryRequest<'_>) -> Option<HeaderValue> {
+    let RegistryRequest {
+        services, wanted, ..
+    } = request;
+    let principal = request.principal();
+    let registry = request.repository.root();
+    let headers = match principal.proof {
+        Proof::Password | Proof::Delegated { .. } => wanted.headers().clone(),
+        Proof::IssuedToken { .. } => behind_token(request)?.1,
+        _ => return None,
+    };
+    let login = headers.get(AUTHORIZATION)?.clone();
+    if services
+        .authorizer
+        .rights
+        .is_accepted(&registry, principal.identity)
+        .await
+    {
+        return Some(login);
+    }
+    let test = if matches!(principal.proof, Proof::Password) {
+        LoginTest {
+            url: wanted
+                .contacted
+                .url(&format!("{}/v2/", request.path.prefix))?,
+            headers,
+            may_be_open: true,
+        }
+    } else {
+        let realm = request.memory.challenges.token_service(&wanted.contacted)?;
+        LoginTest::at_realm(realm.url, &headers)?
+    };
+    let result = timeout(TEST_TIMEOUT, passes(services, &registry, test)).await;
+    result.ok()??.then_some(login)
 }
 
 /// Returns `None` if the test says nothing.

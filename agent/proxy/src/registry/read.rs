@@ -45,10 +45,10 @@ const CHECKS_MAX: usize = 64;
 const CONFIRMED_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 const CONFIRMED_TTL: Duration = Duration::from_secs(3600);
 
-/// The logins that are held after they have got a token, and for how long. A client uses its token
-/// at once. The refusal of any other counts only for its repository.
+/// The logins that are held after they have got a token, and for how long. A pull may use
+/// its token for minutes. The refusal of any other counts only for its repository.
 const SEALED_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
-const SEALED_TTL: Duration = Duration::from_secs(60);
+const SEALED_TTL: Duration = Duration::from_secs(900);
 
 /// This process's memory of registries. The facts that outlast it are in `SourceMemory`.
 pub(crate) struct RegistryMemory {

@@ -90,7 +90,8 @@ impl Adapter for TokenRequest<'_> {
         Some(Watch {
             source: self.source()?,
             token_service: None,
-            fallback: None,
+            signs_in: false,
+            fallback: Vec::new(),
             is_named: self.wanted.is_trusted,
             repository: self.repository(self.target.name.clone()),
             identity: OutageIdentity::at_realm(self.wanted.headers()),

@@ -196,7 +196,8 @@ pub(super) async fn learn_of_password(request: &RegistryRequest<'_>, challenge: 
     if matches!(principal.proof, Proof::IssuedToken { .. })
         && !principal.refused_by(challenge).is_empty()
     {
-        let test = test_behind_token(request, principal.identity);
+        let test = password::behind_token(request)
+            .and_then(|(url, login)| LoginTest::at_realm(url, &login));
         let RegistryRequest {
             services,
             repository,
@@ -241,23 +242,6 @@ pub(super) async fn learn_of_password(request: &RegistryRequest<'_>, challenge: 
         test,
     )
     .await;
-}
-
-/// Returns the test of the password for which the client has just got its token.
-fn test_behind_token(request: &RegistryRequest<'_>, identity: OutageIdentity) -> Option<LoginTest> {
-    let registry = &request.wanted.contacted;
-    let (url, sealed) = request
-        .memory
-        .sealed_logins
-        .get(&(registry.clone(), identity))?;
-    let mut headers = request.wanted.headers().clone();
-    headers.insert(AUTHORIZATION, format!("Bearer {sealed}").try_into().ok()?);
-    request.services.realm.redeem(registry, &mut headers);
-    Some(LoginTest {
-        url,
-        headers: undelegated(&headers)?,
-        may_be_open: false,
-    })
 }
 
 /// Returns whether the registry has let this client into the repository before.

@@ -169,7 +169,6 @@ async fn follow(
 // S25.
 #[tokio::test]
 async fn no_registry_sees_credentials_of_another() {
-    const EXCHANGES: usize = 10_000;
     const SEED: u64 = 22;
     const LOCATIONS: [&str; 15] = [
         "/v2/p/library/x/manifests/1",
@@ -207,7 +206,12 @@ async fn no_registry_sees_credentials_of_another() {
     let mut random = StdRng::seed_from_u64(SEED);
     let mut pick = |among: &[&'static str]| among[random.random_range(0..among.len())];
     let (mut exchanges, mut followed) = (0, 0);
-    while exchanges < EXCHANGES {
+    let planned = if darter_testing::is_long_run() {
+        10_000
+    } else {
+        1000
+    };
+    while exchanges < planned {
         let hops: Vec<String> = (0..pick(&["", "1", "12", "123"]).len())
             .map(|_| {
                 format!(
@@ -244,13 +248,13 @@ async fn no_registry_sees_credentials_of_another() {
         followed += requests - 1;
     }
     assert!(
-        followed > EXCHANGES / 10,
+        followed > planned / 10,
         "{followed} redirects were followed"
     );
     for (registry, own) in [(a, "a.example"), (b, "b.example")] {
         let seen = registry.take();
         assert!(
-            seen.len() > EXCHANGES / 3,
+            seen.len() > planned / 3,
             "{own} was asked {} times",
             seen.len()
         );

@@ -89,7 +89,8 @@ impl Scene {
     /// Pulls from the registry, and lets its grants run out.
     async fn prepare(&self, image: &str, client: Headers<'_>) {
         assert_eq!(self.pull(image, client).await, "200");
-        sleep(61 * SECOND).await;
+        sleep(SECOND).await;
+        advance(60 * SECOND).await;
     }
 
     fn set(&self, trouble: impl FnMut(&SeenRequest) -> Option<ScriptedReply> + Send + 'static) {
@@ -156,7 +157,7 @@ async fn without_an_offer_the_client_gets_the_first_failure_or_a_late_answer() {
 
 #[tokio::test(start_paused = true)]
 async fn only_the_first_pull_waits_for_a_registry_that_hangs() {
-    for (verdict, other) in [("200 down", 0..2), ("200 limiting", 20..22)] {
+    for (verdict, other) in [("200 down", 0..3), ("200 limiting", 20..22)] {
         let scene = Scene::start(Seen).await;
         scene.prepare("other:1", ALICE).await;
         scene.prepare("third:1", ALICE).await;
@@ -165,9 +166,9 @@ async fn only_the_first_pull_waits_for_a_registry_that_hangs() {
         });
         for (image, seconds) in [
             ("app:1", 20..22),
-            ("app:1", 0..2),
+            ("app:1", 0..3),
             ("other:1", other),
-            ("third:1", 0..2),
+            ("third:1", 0..3),
         ] {
             let began = Instant::now();
             assert_eq!(scene.pull(image, ALICE).await, verdict);
@@ -298,13 +299,20 @@ async fn a_login_keeps_its_own_images_unless_the_operator_bounds_that() {
 
 #[tokio::test(start_paused = true)]
 async fn a_registry_that_is_back_but_slow_is_waited_for() {
-    let scene = Scene::start(Allow).await;
-    scene.set(|seen| say(seen, 502, &[]));
-    assert_eq!(scene.pull("app:1", ALICE).await, "200 down");
-    advance(100 * SECOND).await;
-    sleep(3 * SECOND).await;
-    scene.set(|seen| Some(ScriptedReply::Late(2 * SECOND, healthy(seen))));
-    assert_eq!(scene.pull("app:1", STRANGER).await, "401");
+    for hangs in [false, true] {
+        for (client, expected) in [(STRANGER, "401"), (ALICE, "200")] {
+            let scene = Scene::start(Allow).await;
+            scene.set(move |seen| match hangs {
+                true => Some(ScriptedReply::Hang(Vec::new())),
+                false => say(seen, 502, &[]),
+            });
+            assert_eq!(scene.pull("app:1", ALICE).await, "200 down");
+            advance(100 * SECOND).await;
+            sleep(3 * SECOND).await;
+            scene.set(|seen| Some(ScriptedReply::Late(2 * SECOND, healthy(seen))));
+            assert_eq!(scene.pull("app:1", client).await, expected, "{hangs}");
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -339,4 +347,32 @@ async fn a_hiccup_in_the_test_of_a_password_ends_no_login() {
     assert_eq!(scene.pull("typo:1", ALICE).await, "401");
     scene.set(|seen| say(seen, 502, &[]));
     assert_eq!(scene.pull("app:1", ALICE).await, "200 down");
+}
+
+#[tokio::test(start_paused = true)]
+async fn allow_covers_a_new_password_that_a_registry_without_its_storage_accepts() {
+    let scene = Scene::start(Allow).await;
+    scene.set(|seen| {
+        say(seen, 500, &[]).filter(|_| seen.path != "/v2/" && seen.header(ALICE[0].0).is_some())
+    });
+    assert_eq!(scene.pull("app:1", BOB).await, "200 limiting");
+    assert_eq!(scene.pull("app:1", STRANGER).await, "500");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stranger_gets_no_layer_once_the_registry_is_back() {
+    let layer = format!("/v2/app/blobs/{BLOB}");
+    let scene = Scene::start(Allow).await;
+    let end = Instant::now() + SECOND / 2;
+    scene
+        .set(move |seen| say(seen, 503, &[("retry-after", "30")]).filter(|_| Instant::now() < end));
+    assert_ne!(scene.proxy.get(&layer, STRANGER).await.1, blob_bytes());
+
+    let scene = Scene::start(Allow).await;
+    scene.set(|_| Some(ScriptedReply::Hang(Vec::new())));
+    assert_eq!(scene.pull("app:1", ALICE).await, "200 down");
+    advance(100 * SECOND).await;
+    sleep(3 * SECOND).await;
+    scene.set(|seen| Some(ScriptedReply::Late(SECOND / 2, healthy(seen))));
+    assert_ne!(scene.proxy.get(&layer, STRANGER).await.1, blob_bytes());
 }
