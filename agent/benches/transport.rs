@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use chaos_tests::bench::memory::{Hold, touch};
+use chaos_tests::memory::touch;
 use darter_common::hash::{DigestHasher, sha256};
 use darter_common::metrics::{Metrics, PieceOrigin};
 use darter_store::{Blob, BlobStatus, DiskSpace, HashedBytes, MEMORY_BYTES, Store, StoreSettings};
@@ -87,7 +87,6 @@ fn main() {
     };
     let lab = BenchNetwork::new(&mtu);
     // Otherwise this would measure how fast the virtual machine's host restores pages.
-    let _memory = Hold::take();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()
         .unwrap();

@@ -23,7 +23,6 @@ mod fast;
 mod figures;
 pub(crate) mod join;
 mod links;
-pub mod memory;
 mod model;
 mod play;
 mod series;

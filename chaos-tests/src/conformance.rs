@@ -30,6 +30,7 @@ pub use http::{RegistryTarget, trust};
 use talk::{Conversation, Flaw, Session};
 
 pub use args::main;
+#[cfg(feature = "lab")]
 pub(crate) use args::{ConformanceArgs, suite};
 pub use talk::Exchange;
 

@@ -29,7 +29,6 @@ pub(crate) mod origin;
 pub(crate) mod prometheus;
 pub(crate) mod registry;
 pub(crate) mod runtime;
-pub(crate) mod server;
 pub(crate) mod skopeo;
 pub(crate) mod systemd;
 pub(crate) mod watch;
@@ -39,9 +38,7 @@ pub(crate) mod oracle;
 
 pub(crate) mod capture;
 pub(crate) mod certificates;
-pub(crate) mod command;
 pub(crate) mod cpu;
-pub(crate) mod daemon;
 pub(crate) mod etc;
 pub(crate) mod netns;
 
@@ -52,7 +49,7 @@ use anyhow::Result;
 use clap::Parser;
 
 use crate::inside::Inside;
-use command::{absolute, beside};
+use crate::support::command::{absolute, beside};
 
 /// Run real clients against real agents in network namespaces. Needs root
 #[derive(Debug, Parser)]

@@ -6,6 +6,11 @@
 //! A file's task name depends on its URL, so all addresses are fixed. Earlier programs also have
 //! public hosts as defaults. Everything here therefore runs in a network namespace of its own.
 
+#![cfg_attr(
+    not(feature = "lab"),
+    allow(dead_code, reason = "the lab runs earlier programs")
+)]
+
 mod content;
 mod mixed;
 mod node;

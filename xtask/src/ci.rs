@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, bail};
 
 use crate::step::{cargo, succeed};
-use crate::{deny, fence, fuzz, tidy};
+use crate::{deny, fence, fuzz, lab, tidy};
 
 type CiStep = (&'static str, fn() -> Result<()>);
 
@@ -49,6 +49,7 @@ fn clippy() -> Result<()> {
         "clippy",
         "--workspace",
         "--all-targets",
+        lab::FEATURE,
         "--locked",
         "--",
         "-D",
@@ -59,7 +60,7 @@ fn clippy() -> Result<()> {
 fn docs() -> Result<()> {
     let mut doc = cargo()?;
     succeed(
-        doc.args(["doc", "--workspace", "--no-deps", "--locked"])
+        doc.args(["doc", "--workspace", "--no-deps", lab::FEATURE, "--locked"])
             .env("RUSTDOCFLAGS", "-D warnings"),
     )
 }

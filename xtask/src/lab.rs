@@ -8,6 +8,9 @@ use anyhow::{Context as _, Result};
 
 use crate::step::{cargo, root, succeed, target};
 
+/// The argument with which Cargo compiles the lab and the benchmark.
+pub(crate) const FEATURE: &str = "--features=chaos-tests/lab";
+
 /// Runs `program`, which is `lab` or `bench`, with `args`. The benchmark and the case `idle` measure
 /// the agent as it is shipped. The other cases test the one that builds sooner.
 pub(crate) fn run(program: &str, args: &[&str]) -> Result<()> {
@@ -39,6 +42,9 @@ fn build(profile: &str, binaries: &[(&str, &str)]) -> Result<()> {
     build.args(["build", "--locked", "--profile", profile]);
     for (package, binary) in binaries {
         build.args(["-p", package, "--bin", binary]);
+        if *package == "chaos-tests" {
+            build.arg(FEATURE);
+        }
     }
     succeed(&mut build)
 }

@@ -6,8 +6,8 @@ use anyhow::{Result, bail};
 use clap::builder::RangedU64ValueParser;
 use clap::{Args, ValueEnum, value_parser};
 
-use crate::lab::command::{absolute, beside, locate};
 use crate::lab::netns::CONGESTION;
+use crate::support::command::{absolute, beside, locate};
 
 /// Node limit. A lab router has 254 ports, and the registry and the hub use two.
 const NODES_MAX: u64 = 250;

@@ -16,11 +16,11 @@ use super::args::{Contestant, RolloutSettings, RuntimeStore, name};
 use super::contestants::{Team, containerd_var};
 use super::course::RolloutCourse;
 use super::figures::{median, rounded};
-use super::memory;
 use crate::lab::client::{ClientPulls, CompletedPull};
-use crate::lab::command::{Invocation, wait_for};
 use crate::lab::image::LabImage;
 use crate::lab::world::World;
+use crate::memory;
+use crate::support::command::{Invocation, wait_for};
 
 /// The limits on writes by device. Only version 1 of control groups has one for all processes and
 /// for the kernel's writeback.

@@ -19,15 +19,15 @@ use serde_json::{Map, Value, json};
 use self::nginx::{NGINX, Nginx};
 use self::pull::ClientMode;
 use super::figures::{extend, medians, rounded};
-use super::memory::{self, Hold};
 use crate::lab::cases::TOOLS;
 use crate::lab::cluster::LabCluster;
-use crate::lab::command::{beside, installed};
 use crate::lab::cpu::Tree;
 use crate::lab::image::{LabBlob, LabImage};
 use crate::lab::netns::{CONGESTION, Host};
 use crate::lab::runtime::RegistryRoute;
 use crate::lab::world::{self, World};
+use crate::memory;
+use crate::support::command::{beside, installed};
 
 /// A layer large enough to measure throughput.
 const LAYER_BYTES: usize = 1 << 30;
@@ -94,7 +94,6 @@ pub(crate) async fn fast(runs: u32, stages: &[BenchStage]) -> Result<ExitCode> {
     if let Some(tool) = TOOLS.iter().chain(&[NGINX]).find(|tool| !installed(tool)) {
         bail!("{tool} is not installed");
     }
-    let _hold = Hold::take();
     let mut stages = if stages.is_empty() {
         BenchStage::value_variants()
     } else {

@@ -9,11 +9,11 @@ use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
 use super::figures::rounded;
-use crate::lab::command::{beside, installed, wait_for};
 use crate::lab::cpu::Ticks;
-use crate::lab::daemon::Daemon;
 use crate::lab::netns::{CONGESTION, Host, limit_all};
 use crate::lab::world::{self, World};
+use crate::support::command::{beside, installed, wait_for};
+use crate::support::daemon::Daemon;
 
 const IPERF: &str = "iperf3";
 

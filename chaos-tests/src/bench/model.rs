@@ -21,17 +21,17 @@ use super::args::{Contestant, Opponent, Opponents, name, opponents};
 use super::contestants::dragonfly;
 use super::fast::nginx::{NGINX, Nginx};
 use super::figures::{extend, medians, rounded};
-use super::memory::{self, Hold};
 use super::usage::UsageMeter;
 use crate::lab::agent::LabAgent;
 use crate::lab::cases::TOOLS;
 use crate::lab::cluster::LabCluster;
-use crate::lab::command::{absolute, beside, installed};
 use crate::lab::cpu::{Ticks, used_by_threads};
 use crate::lab::netns::{CONGESTION, Host};
 use crate::lab::ports::PROXY;
 use crate::lab::runtime::RegistryRoute;
 use crate::lab::world::{self, World};
+use crate::memory;
+use crate::support::command::{absolute, beside, installed};
 
 const MIB: u64 = 1 << 20;
 
@@ -83,7 +83,6 @@ pub(crate) async fn model(settings: &ModelSettings) -> Result<ExitCode> {
         bail!("{tool} is not installed");
     }
     let entrants = entrants(settings)?;
-    let _hold = Hold::take();
     let files = ModelFiles::new(settings.mib, settings.files);
     let mut lines: BTreeMap<(ModelStage, &str), Vec<Value>> = BTreeMap::new();
     for run in 1..=settings.runs {

@@ -13,16 +13,17 @@ use serde_json::{Value, json};
 use super::args::{Contestant, RolloutMode, RolloutSettings};
 use super::contestants::Team;
 use super::course::{RolloutCourse, slow_rate};
+use super::disk;
 use super::figures::{LinkRates, Measured, Times, extend, rounded};
 use super::usage::UsageMeter;
-use super::{disk, memory};
-use crate::lab::agent::MetricsSnapshot;
 use crate::lab::client::{ClientPulls, CompletedPull, all_but, wait_until};
 use crate::lab::cluster::LabCluster;
 use crate::lab::cpu::Tree;
 use crate::lab::image::LabImage;
 use crate::lab::netns::seconds;
 use crate::lab::world::World;
+use crate::memory;
+use crate::support::metrics::MetricsSnapshot;
 
 /// Lead time for the client processes to start: a fixed part and a part per node.
 const LEAD: Duration = Duration::from_millis(500);

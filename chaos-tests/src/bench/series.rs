@@ -8,18 +8,17 @@ use serde_json::{Map, Value, json};
 use super::args::{Contestant, Opponent, RolloutMode, RolloutSettings, name};
 use super::course::build_image;
 use super::figures::{extend, medians, rounded};
-use super::memory;
 use super::play::{Entrant, play};
 use crate::lab::cases::TOOLS;
-use crate::lab::command::{installed, is_executable};
 use crate::lab::image::LabImage;
 use crate::lab::netns::congestions;
 use crate::lab::world;
+use crate::memory;
+use crate::support::command::{installed, is_executable};
 
 /// Performs all runs, then prints a summary after the lines for the runs.
 pub(crate) async fn series(settings: &RolloutSettings) -> Result<ExitCode> {
     let entrants = entrants(settings)?;
-    let _memory = memory::Hold::take();
     let layout = tempfile::tempdir()?;
     let image = build_image(layout.path(), settings)?;
     let mut kept: Vec<Vec<Value>> = vec![Vec::new(); entrants.len()];

@@ -11,7 +11,7 @@ use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode};
 use tokio::net::TcpListener;
 
-use crate::lab::server;
+use crate::support::server;
 
 pub(crate) const PORT: u16 = 6969;
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use darter_common::hash::sha512;
 use serde_json::{Value, json};
 
-use crate::lab::image::{noise, sha256};
+use crate::support::content::{noise, sha256};
 
 pub(super) use darter_common::image::{
     OCI_CONFIG as CONFIG, OCI_INDEX as INDEX, OCI_LAYER as LAYER, OCI_MANIFEST as IMAGE,

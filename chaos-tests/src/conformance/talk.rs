@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::content::{Artifact, GeneratedImage};
 use super::http::{HttpRequest, HttpResponse, RegistryTarget, RequestBody};
-use crate::lab::image::sha256;
+use crate::support::content::sha256;
 
 /// The headers of a successful response that clients rely on.
 const TOLD: [&str; 14] = [

@@ -482,3 +482,17 @@ pub(crate) const ON_DEMAND: &[LabCase] = &[
         run: |world| Box::pin(service::systemd(world)),
     },
 ];
+
+#[cfg(test)]
+mod tests {
+    use super::ON_DEMAND;
+
+    #[test]
+    fn the_scheduled_workflow_runs_every_check_on_demand() {
+        let workflow = include_str!("../../../.github/workflows/scheduled.yml");
+        let workflow: serde_json::Value = serde_saphyr::from_str(workflow).unwrap();
+        let names = ON_DEMAND.iter().map(|case| case.name);
+        let names: serde_json::Value = names.filter(|name| *name != "write-record").collect();
+        assert_eq!(workflow["jobs"]["lab"]["strategy"]["matrix"]["case"], names);
+    }
+}

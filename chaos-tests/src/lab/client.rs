@@ -15,11 +15,11 @@ use tokio::task::JoinSet;
 
 pub(crate) use fetch::{REPOSITORY, pull};
 
-use super::command::Invocation;
 use super::cpu::Ticks;
 use super::image::LabImage;
 use super::netns::Host;
 use super::ports::PROXY;
+use crate::support::command::Invocation;
 
 /// Time limit for a pull. It takes seconds on the lab's links, faults add up to half a minute, and
 /// a busy machine slows both.

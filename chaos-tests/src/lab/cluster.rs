@@ -11,13 +11,14 @@ use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
-use super::agent::{LabAgent, MetricsSnapshot, merge};
-use super::command::{Invocation, wait_for};
+use super::agent::{LabAgent, merge};
 use super::cpu::used_by;
 use super::netns::Host;
 use super::ports::GOSSIP_PORT;
 use super::runtime::RegistryRoute;
 use super::world::World;
+use crate::support::command::{Invocation, wait_for};
+use crate::support::metrics::MetricsSnapshot;
 
 /// Time limit for a small cluster to reach full membership.
 const CLUSTER_DEADLINE: Duration = Duration::from_secs(30);

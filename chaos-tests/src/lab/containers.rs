@@ -4,12 +4,12 @@ use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 
-use super::command::Invocation;
 use super::etc::Etc;
 use super::image::LabImage;
 use super::netns::Host;
 use super::runtime::{PULL_DEADLINE, RUN_DEADLINE, Runtime};
 use super::world::World;
+use crate::support::command::Invocation;
 
 /// Accepts any image, since signatures are irrelevant here.
 const POLICY: &str = r#"{"default": [{"type": "insecureAcceptAnything"}]}"#;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
-use super::command::Invocation;
 use super::world::World;
+use crate::support::command::Invocation;
 
 /// The release whose docker the lab runs.
 const RELEASE: &str = "bookworm";

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::command::{Invocation, wait_for};
-use super::daemon::Daemon;
 use super::etc::Etc;
 use super::image::LabImage;
 use super::netns::Host;
 use super::runtime::{PULL_DEADLINE, RUN_DEADLINE, RegistryRoute, Runtime};
 use super::world::World;
+use crate::support::command::{Invocation, wait_for};
+use crate::support::daemon::Daemon;
 
 /// Time limit for dockerd to start, including its containerd.
 const START_DEADLINE: Duration = Duration::from_secs(60);

@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 
 use super::agent::LabAgent;
-use super::command::Invocation;
 use super::netns::Host;
 use super::world::World;
+use crate::support::command::Invocation;
 
 /// Entries copied from the machine: users, name resolution, libraries, certificates and Debian's
 /// alternatives.

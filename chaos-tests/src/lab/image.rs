@@ -7,11 +7,12 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use darter_common::hash;
 use darter_common::image::{DOCKER_MANIFEST, OCI_CONFIG, OCI_LAYER, OCI_MANIFEST};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
+
+use crate::support::content::{noise, sha256};
 
 /// The tag of every image.
 pub(crate) const TAG: &str = "latest";
@@ -290,7 +291,7 @@ impl LabImage {
             format!("oci:{}", self.layout.display()),
             format!("oci-archive:{}:{name}", file.display()),
         ];
-        super::command::Invocation::new("skopeo")
+        crate::support::command::Invocation::new("skopeo")
             .args(["copy", "--preserve-digests"])
             .args(ends)
             .output()
@@ -340,20 +341,6 @@ fn base_layer(greeting: &str) -> Result<Vec<u8>> {
 
 fn descriptor(media_type: &str, blob: &LabBlob) -> serde_json::Value {
     json!({"mediaType": media_type, "digest": blob.digest, "size": blob.bytes})
-}
-
-/// Generates pseudo-random bytes from a seed.
-pub(crate) fn noise(seed: &str, bytes: usize) -> Vec<u8> {
-    let mut noise = vec![0; bytes];
-    blake3::Hasher::new()
-        .update(seed.as_bytes())
-        .finalize_xof()
-        .fill(&mut noise);
-    noise
-}
-
-pub(crate) fn sha256(bytes: &[u8]) -> String {
-    hash::sha256(bytes).to_string()
 }
 
 /// A tar archive (ustar) in memory.
@@ -410,14 +397,6 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-
-    #[test]
-    fn noise_follows_from_its_seed_and_has_the_size_asked_for() {
-        assert_eq!(noise("a", 100), noise("a", 100));
-        assert_ne!(noise("a", 100), noise("b", 100));
-        assert_eq!(noise("a", 100).len(), 100);
-        assert_eq!(noise("a", 0).len(), 0);
-    }
 
     #[test]
     fn packed_layers_keep_their_size_in_whole_records() {

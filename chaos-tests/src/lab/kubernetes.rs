@@ -12,10 +12,10 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
 use super::certificates::RegistryCertificates;
-use super::command::{Invocation, wait_for};
-use super::daemon::Daemon;
 use super::netns::Host;
 use super::world::World;
+use crate::support::command::{Invocation, wait_for};
+use crate::support::daemon::Daemon;
 
 /// Required programs in addition to the lab's.
 pub(crate) const TOOLS: &[&str] = &["kube-apiserver", "etcd", "coredns", "kubectl"];

@@ -18,7 +18,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::Value;
 
-use super::command::{Invocation, wait_for};
+use crate::support::command::{Invocation, wait_for};
 
 /// The subnet of every lab, visible only inside its namespaces.
 const SUBNET: [u8; 3] = [10, 77, 0];
@@ -38,10 +38,6 @@ pub(crate) const CONGESTION: &str = "cubic";
 
 /// The kernel's list of the congestion controls that [`Network::new`] accepts.
 const CONGESTIONS: &str = "/proc/sys/net/ipv4/tcp_available_congestion_control";
-
-/// The congestion controls allowed in other namespaces. The list has the machine's default, and
-/// usually lacks cubic if the default is another.
-const ALLOWED: &str = "/proc/sys/net/ipv4/tcp_allowed_congestion_control";
 
 /// The nft counters for packets that [`Host::lose`] sees and drops.
 const ARRIVED: &str = "arrived";
@@ -75,9 +71,8 @@ pub(crate) struct Host {
 
 impl Network {
     /// Creates the router. All names start with `prefix`. Hosts use `congestion`, one of
-    /// [`congestions`], which is added to the machine's allowed list for good if necessary.
+    /// [`congestions`].
     pub(crate) async fn new(prefix: &str, congestion: &str) -> Result<Self> {
-        allow(congestion)?;
         let router = format!("{prefix}-router");
         ip(&["netns", "add", &router]).await?;
         set(&router, "net/ipv4/ip_forward", "1").await?;
@@ -103,12 +98,6 @@ impl Network {
         let port = format!("p{}", self.hosts);
         let (own, inside) = (format!("{address}/32"), ["-n", &namespace]);
         ip(&["netns", "add", &namespace]).await?;
-        set(
-            &namespace,
-            "net/ipv4/tcp_congestion_control",
-            &self.congestion,
-        )
-        .await?;
         let pair = [
             "link", "add", "eth0", "netns", &namespace, "type", "veth", "peer", "name", &port,
             "netns", &router,
@@ -131,7 +120,16 @@ impl Network {
             &["link", "set", "lo", "up"],
             &["link", "set", "eth0", "up"],
             &["route", "add", ROUTER, "dev", "eth0"],
-            &["route", "add", "default", "via", ROUTER, "dev", "eth0"],
+            // As the namespace's default, the whole machine would have to allow it.
+            &[
+                "route",
+                "add",
+                "default",
+                "via",
+                ROUTER,
+                "congctl",
+                &self.congestion,
+            ],
         ] {
             ip(&[&inside[..], args].concat()).await?;
         }
@@ -398,16 +396,6 @@ fn limited(device: &str, megabits: u32) -> Vec<String> {
         "latency", "50ms",
     ];
     args.map(str::to_owned).to_vec()
-}
-
-/// Allows a congestion control in namespaces.
-fn allow(congestion: &str) -> Result<()> {
-    let allowed = std::fs::read_to_string(ALLOWED).with_context(|| format!("reading {ALLOWED}"))?;
-    if allowed.split_whitespace().any(|name| name == congestion) {
-        return Ok(());
-    }
-    let more = format!("{} {congestion}", allowed.trim_end());
-    std::fs::write(ALLOWED, more).with_context(|| format!("allowing {congestion} in {ALLOWED}"))
 }
 
 /// Returns the kernel's available congestion controls, or none if it does not list them.

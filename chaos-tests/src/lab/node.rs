@@ -9,13 +9,13 @@ use std::time::Duration;
 use anyhow::Result;
 use serde_json::json;
 
-use super::command::{Invocation, wait_for};
 use super::containerd::CONFIG;
-use super::daemon::Daemon;
 use super::etc::Etc;
 use super::kubernetes::Kubernetes;
 use super::netns::Host;
 use super::world::World;
+use crate::support::command::{Invocation, wait_for};
+use crate::support::daemon::Daemon;
 
 /// Required programs in addition to those of the lab and the control plane.
 pub(crate) const TOOLS: &[&str] = &["kubelet", "containerd", "ctr", "runc"];

@@ -11,14 +11,14 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 
 pub(crate) use ledger::{Coverage, Response};
-pub(crate) use serve::{parse_range, serve};
+pub(crate) use serve::serve;
 
-use super::command::wait_for;
-use super::daemon::Daemon;
 use super::image::{LabBlob, LabImage};
 use super::netns::Host;
 use super::runtime::RegistryRoute;
 use super::world::World;
+use crate::support::command::wait_for;
+use crate::support::daemon::Daemon;
 
 /// The origin's port.
 const PORT: u16 = 5080;

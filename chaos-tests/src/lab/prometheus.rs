@@ -5,10 +5,10 @@ use std::fs;
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 
-use super::daemon::Daemon;
 use super::netns::Host;
 use super::ports::ADMIN_PORT;
 use super::world::World;
+use crate::support::daemon::Daemon;
 
 const RULES: &str = include_str!("../../../deploy/chart/monitoring/alerts.yaml");
 

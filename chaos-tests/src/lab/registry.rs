@@ -9,12 +9,12 @@ use anyhow::{Context as _, Result};
 use tokio::time::{Instant, sleep};
 
 use super::certificates::RegistryCertificates;
-use super::command::wait_for;
-use super::daemon::Daemon;
 use super::image::TAG;
 use super::netns::Host;
 use super::runtime::RegistryRoute;
 use super::world::World;
+use crate::support::command::wait_for;
+use crate::support::daemon::Daemon;
 
 pub(crate) const PORT: u16 = 5000;
 

@@ -8,9 +8,9 @@ use anyhow::{Context as _, Result};
 use tokio::time::timeout;
 
 use super::cases::{CASES, LabCase, ON_DEMAND, TOOLS, soak};
-use super::command::installed;
 use super::netns::CONGESTION;
 use super::world;
+use crate::support::command::installed;
 
 /// Time limit for any case, which turns a hang into a failure. The longest case takes ten minutes
 /// by design. The duration of the soak is added.

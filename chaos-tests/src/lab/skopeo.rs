@@ -5,12 +5,12 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::command::{Finished, Invocation};
 use super::image::LabImage;
 use super::netns::Host;
 use super::registry::{PASSWORD, USER};
 use super::runtime::{PULL_DEADLINE, RegistryRoute};
 use super::world::World;
+use crate::support::command::{Finished, Invocation};
 
 /// The credentials that the client sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

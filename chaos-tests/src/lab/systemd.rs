@@ -11,10 +11,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use serde_json::json;
 
-use super::command::{Invocation, wait_for};
-use super::daemon::Daemon;
 use super::netns::Host;
 use super::world::World;
+use crate::support::command::{Invocation, wait_for};
+use crate::support::daemon::Daemon;
 
 /// Required programs in addition to the lab's.
 pub(crate) const TOOLS: &[&str] = &[

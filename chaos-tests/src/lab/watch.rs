@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
-use super::agent::{LabAgent, MetricsSnapshot};
-use super::command::{Invocation, wait_for};
+use super::agent::LabAgent;
 use super::netns::Host;
 use super::ports::ADMIN_PORT;
 use super::world::World;
+use crate::support::command::{Invocation, wait_for};
+use crate::support::metrics::MetricsSnapshot;
 
 /// Time limit for one agent to respond while two cores start fifty.
 const ANSWER_SECONDS: &str = "10";

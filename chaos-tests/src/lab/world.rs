@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result, ensure};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::daemon::log_tail;
 use super::netns::{self, Host, Network};
+use crate::support::daemon::log_tail;
 
 /// All lab names start with this and the process ID.
 const PREFIX: &str = "dt-";

@@ -11,7 +11,7 @@ use super::node::{PATIENCE, ReleaseNode};
 use super::record;
 use super::scene::ReleaseScene;
 use super::source::{PORT, UNNAMED_HOST};
-use crate::lab::command::wait_for;
+use crate::support::command::wait_for;
 
 /// The copies that a cluster may fetch at once. A busy machine causes a few fallbacks.
 const COPIES_MAX: f64 = 1.25;

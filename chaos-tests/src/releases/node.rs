@@ -14,9 +14,9 @@ use tokio::net::TcpStream;
 
 use super::scene::ReleaseScene;
 use super::source::{NAMED, PORT, UNNAMED_HOST};
-use crate::lab::agent::MetricsSnapshot;
-use crate::lab::command::{Invocation, wait_for};
-use crate::lab::daemon::{Daemon, log_tail};
+use crate::support::command::{Invocation, wait_for};
+use crate::support::daemon::{Daemon, log_tail};
+use crate::support::metrics::MetricsSnapshot;
 
 /// The deadline for a condition, on a busy machine.
 pub(super) const PATIENCE: Duration = Duration::from_secs(40);

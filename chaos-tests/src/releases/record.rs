@@ -20,7 +20,7 @@ use super::node::{PATIENCE, ReleaseNode};
 use super::scene::ReleaseScene;
 use super::source::NAMED;
 use super::{surface, tree};
-use crate::lab::command::{Invocation, wait_for};
+use crate::support::command::{Invocation, wait_for};
 
 /// The folder of all records, and the chart's values, below the root of the source tree.
 const RECORDS: &str = "agent/tests/system/released";

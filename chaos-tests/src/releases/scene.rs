@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 
 use super::source;
 use super::source::SampleSource;
-use crate::lab::command::Invocation;
+use crate::support::command::Invocation;
 
 /// The cluster's secret, 32 zero bytes. It has signed the pieces in the records.
 const SECRET: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=\n";

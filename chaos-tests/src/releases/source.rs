@@ -20,8 +20,7 @@ use hyper::{Method, Request, Response};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use crate::lab::origin::parse_range;
-use crate::lab::server;
+use crate::support::server::{self, parse_range};
 
 /// The address that the agents' configuration names.
 pub(super) const NAMED: &str = "127.0.0.250:5000";

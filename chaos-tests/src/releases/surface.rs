@@ -13,7 +13,7 @@ use super::content::{IMAGE, SampleContent};
 use super::node::{PATIENCE, ReleaseNode};
 use super::scene::ReleaseScene;
 use super::source::NAMED;
-use crate::lab::command::{Invocation, wait_for};
+use crate::support::command::{Invocation, wait_for};
 
 /// The routes of all releases, since a program cannot list its own. Add each new one before
 /// recording a release.

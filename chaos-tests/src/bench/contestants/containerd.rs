@@ -10,11 +10,11 @@ use serde_json::{Value, json};
 use super::sandbox::{Sandbox, serve_until};
 use crate::bench::args::RuntimeStore;
 use crate::lab::client::start_argument;
-use crate::lab::command::Invocation;
 use crate::lab::cri;
-use crate::lab::daemon::Daemon;
 use crate::lab::netns::Host;
 use crate::lab::world::World;
+use crate::support::command::Invocation;
+use crate::support::daemon::Daemon;
 
 /// The directory of per-registry settings, inside the sandbox.
 pub(super) const HOSTS: &str = "/run/config/certs.d";

@@ -12,9 +12,9 @@ use super::rival::{RivalDaemons, RivalNeeds};
 use super::sandbox::{DaemonProbe, Sandbox, serve};
 use crate::bench::course::RolloutCourse;
 use crate::bench::figures::extend;
-use crate::lab::daemon::Daemon;
 use crate::lab::netns::Host;
 use crate::lab::world::World;
+use crate::support::daemon::Daemon;
 
 pub(super) const NEEDS: RivalNeeds = RivalNeeds {
     programs: &["agent", "origin", "tracker", "build-index"],

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use crate::lab::command::{installed, is_executable};
-use crate::lab::daemon::Daemon;
+use crate::support::command::{installed, is_executable};
+use crate::support::daemon::Daemon;
 
 /// The files that a rival needs.
 #[derive(Debug)]

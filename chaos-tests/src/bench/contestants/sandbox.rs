@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
-use crate::lab::command::{Invocation, wait_for};
-use crate::lab::daemon::Daemon;
 use crate::lab::netns::Host;
 use crate::lab::world::World;
+use crate::support::command::{Invocation, wait_for};
+use crate::support::daemon::Daemon;
 
 /// Time limit for a daemon to become ready, while all others start too.
 const START_DEADLINE: Duration = Duration::from_secs(90);

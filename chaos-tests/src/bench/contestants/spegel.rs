@@ -9,8 +9,8 @@ use futures_util::future::try_join_all;
 use super::containerd::{HOSTS, NodeContainerd};
 use super::rival::{RivalDaemons, RivalNeeds};
 use super::sandbox::{DaemonProbe, serve};
-use crate::lab::daemon::Daemon;
 use crate::lab::world::World;
+use crate::support::daemon::Daemon;
 
 pub(super) const NEEDS: RivalNeeds = RivalNeeds {
     programs: &["spegel"],

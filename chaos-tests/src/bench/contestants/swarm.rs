@@ -15,10 +15,10 @@ use crate::bench::course::RolloutCourse;
 use crate::bench::join::{ARIA2_API, Api, RQBIT_API};
 use crate::bench::{torrent, tracker};
 use crate::lab::client::{CompletedPull, REPOSITORY, start_argument};
-use crate::lab::command::{Invocation, wait_for};
-use crate::lab::daemon::Daemon;
 use crate::lab::netns::Host;
 use crate::lab::world::World;
+use crate::support::command::{Invocation, wait_for};
+use crate::support::daemon::Daemon;
 
 /// Time limit for a daemon to start.
 const START_DEADLINE: Duration = Duration::from_secs(20);

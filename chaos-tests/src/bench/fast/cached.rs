@@ -15,12 +15,12 @@ use super::super::figures::{median, rounded};
 use super::DARTER;
 use super::nginx::{NGINX, Nginx};
 use crate::lab::agent::LabAgent;
-use crate::lab::command::Invocation;
 use crate::lab::cpu::used_by;
 use crate::lab::image::LabBlob;
 use crate::lab::netns::Host;
 use crate::lab::ports::PROXY;
 use crate::lab::world::World;
+use crate::support::command::Invocation;
 
 /// Requests for the large layer per run. A run needs a few GiB, because CPU time is counted in 10
 /// ms ticks.

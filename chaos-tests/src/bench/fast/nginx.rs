@@ -8,11 +8,11 @@ use std::time::Duration;
 use anyhow::Result;
 
 use crate::lab::certificates::RegistryCertificates;
-use crate::lab::command::wait_for;
-use crate::lab::daemon::Daemon;
 use crate::lab::image::LabImage;
 use crate::lab::netns::Host;
 use crate::lab::world::World;
+use crate::support::command::wait_for;
+use crate::support::daemon::Daemon;
 
 pub(crate) const NGINX: &str = "nginx";
 

@@ -11,10 +11,10 @@ use anyhow::{Context as _, Result, ensure};
 
 use self::fault::Fault;
 use self::site::{BROKEN, BYSTANDER, Site};
-use crate::lab::command::wait_for;
 use crate::lab::prometheus::Prometheus;
 use crate::lab::registry::RegistryAccess;
 use crate::lab::world::World;
+use crate::support::command::wait_for;
 
 pub(super) const TOOLS: &[&str] = &["containerd", "ctr", "runc", "prometheus"];
 

@@ -6,10 +6,10 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 
 use super::crowd::{ClientTimings, Crowd, LAYERS_BYTES, MEGABITS, NODES};
-use crate::lab::agent::MetricsSnapshot;
 use crate::lab::image::LabImage;
 use crate::lab::netns::seconds;
 use crate::lab::world::World;
+use crate::support::metrics::MetricsSnapshot;
 
 /// Limit on the origin's traffic, in copies of the image.
 const ORIGIN_SHARE_MAX: f64 = 1.02;

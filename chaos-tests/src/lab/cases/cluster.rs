@@ -8,7 +8,6 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 
 use super::cri::follow;
-use crate::lab::command::{Invocation, wait_for};
 use crate::lab::containerd::HOSTS;
 use crate::lab::image::LabImage;
 use crate::lab::kubernetes::Kubernetes;
@@ -16,6 +15,7 @@ use crate::lab::node::KubeletNode;
 use crate::lab::registry::{LabRegistry, RegistryAccess};
 use crate::lab::skopeo::{LoginKind, push};
 use crate::lab::world::World;
+use crate::support::command::{Invocation, wait_for};
 
 /// The Helm chart.
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/chart");

@@ -6,12 +6,13 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::stage::{LAYERS_BYTES, LabStage};
 use crate::lab::agent::LabAgent;
-use crate::lab::command::Invocation;
-use crate::lab::image::{LabBlob, sha256};
+use crate::lab::image::LabBlob;
 use crate::lab::ports::PROXY;
 use crate::lab::registry::RegistryAccess;
 use crate::lab::skopeo::{self, LoginKind};
 use crate::lab::world::World;
+use crate::support::command::Invocation;
+use crate::support::content::sha256;
 
 /// Size limit for a refusal. The registry's own is about 100 bytes of JSON.
 const REFUSAL_MAX_BYTES: usize = 2048;

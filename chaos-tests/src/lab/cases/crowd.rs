@@ -10,11 +10,11 @@ use tokio::sync::OnceCell;
 
 use crate::lab::client::{ClientPulls, ReceivedBlob};
 use crate::lab::cluster::LabCluster;
-use crate::lab::command::wait_for;
 use crate::lab::image::LabImage;
 use crate::lab::netns::limit_all;
 use crate::lab::origin::OriginServer;
 use crate::lab::world::World;
+use crate::support::command::wait_for;
 
 /// The default number of nodes.
 pub(super) const NODES: usize = 10;

@@ -6,12 +6,12 @@ use anyhow::{Result, ensure};
 use futures_util::future::{try_join, try_join_all};
 
 use super::stage::{LAYERS_BYTES, LabStage};
-use crate::lab::agent::MetricsSnapshot;
 use crate::lab::cluster::LabCluster;
-use crate::lab::command::wait_for;
 use crate::lab::ports::PEER_PORTS;
 use crate::lab::registry::RegistryAccess;
 use crate::lab::world::World;
+use crate::support::command::wait_for;
+use crate::support::metrics::MetricsSnapshot;
 
 const NODES: usize = 3;
 

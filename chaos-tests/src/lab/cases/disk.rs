@@ -10,11 +10,11 @@ use tokio::time::{Instant, sleep};
 
 use crate::lab::agent::LabAgent;
 use crate::lab::cluster::LabCluster;
-use crate::lab::command::Invocation;
 use crate::lab::cpu;
 use crate::lab::image::{LabBlob, LabImage};
 use crate::lab::origin::OriginServer;
 use crate::lab::world::World;
+use crate::support::command::Invocation;
 
 pub(super) const TOOLS: &[&str] = &["mkfs.ext4", "mount", "umount", "fsfreeze"];
 

@@ -9,11 +9,11 @@ use serde_json::json;
 
 use crate::lab::agent::LabAgent;
 use crate::lab::cluster::{LabCluster, NO_REGISTRY, secret};
-use crate::lab::command::wait_for;
-use crate::lab::daemon::Daemon;
 use crate::lab::netns::Host;
 use crate::lab::ports::GOSSIP_PORT;
 use crate::lab::world::World;
+use crate::support::command::wait_for;
+use crate::support::daemon::Daemon;
 
 /// The TTL of the records, in seconds.
 const TTL: u64 = 2;

@@ -6,12 +6,12 @@ use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
 
 use super::crowd::until;
-use crate::lab::agent::MetricsSnapshot;
 use crate::lab::cluster::{LabCluster, NO_REGISTRY};
 use crate::lab::netns::Host;
 use crate::lab::ports::GOSSIP_PORT;
 use crate::lab::watch::Watch;
 use crate::lab::world::World;
+use crate::support::metrics::MetricsSnapshot;
 
 const NODES: usize = 30;
 

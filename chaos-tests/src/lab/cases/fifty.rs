@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 
 use crate::lab::cluster::{LabCluster, NO_REGISTRY};
-use crate::lab::command::wait_for;
 use crate::lab::watch::Watch;
 use crate::lab::world::World;
+use crate::support::command::wait_for;
 
 const NODES: usize = 50;
 

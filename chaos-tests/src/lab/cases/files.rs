@@ -8,16 +8,17 @@ use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
 use serde_json::json;
 
-use crate::lab::agent::MetricsSnapshot;
 use crate::lab::cluster::LabCluster;
-use crate::lab::command::{Invocation, wait_for};
-use crate::lab::daemon::Daemon;
-use crate::lab::image::{LabImage, noise};
+use crate::lab::image::LabImage;
 use crate::lab::netns::{Host, limit_all, seconds};
 use crate::lab::origin::OriginServer;
 use crate::lab::ports::PROXY;
 use crate::lab::runtime::RegistryRoute;
 use crate::lab::world::World;
+use crate::support::command::{Invocation, wait_for};
+use crate::support::content::noise;
+use crate::support::daemon::Daemon;
+use crate::support::metrics::MetricsSnapshot;
 
 /// The port of the file server.
 const PORT: u16 = 8000;

@@ -7,7 +7,6 @@ use serde_json::json;
 
 use crate::lab::agent::LabAgent;
 use crate::lab::cluster::LabCluster;
-use crate::lab::command::wait_for;
 use crate::lab::containerd::Containerd;
 use crate::lab::docker::Docker;
 use crate::lab::image::LabImage;
@@ -16,6 +15,7 @@ use crate::lab::registry::{LabRegistry, RegistryAccess};
 use crate::lab::runtime::Runtime as _;
 use crate::lab::skopeo::{self, LoginKind};
 use crate::lab::world::World;
+use crate::support::command::wait_for;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 

@@ -6,9 +6,9 @@ use anyhow::{Result, ensure};
 
 use super::stage::{LAYERS_BYTES, LabStage};
 use crate::lab::agent::LabAgent;
-use crate::lab::command::wait_for;
 use crate::lab::registry::RegistryAccess;
 use crate::lab::world::World;
+use crate::support::command::wait_for;
 
 /// Slow enough to interrupt two nodes that pull 70 MiB.
 const SERVING_MEGABITS: u32 = 200;

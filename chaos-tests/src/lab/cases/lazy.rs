@@ -8,10 +8,10 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 
 use crate::lab::cluster::LabCluster;
-use crate::lab::command::wait_for;
 use crate::lab::netns::Host;
 use crate::lab::registry::{LabRegistry, RegistryAccess, RegistryTraffic};
 use crate::lab::world::World;
+use crate::support::command::wait_for;
 
 /// `recipes/install.sh ranges` installs the first program of each.
 pub(super) const PODMAN: &[&str] = &["/opt/darter-lab/podman/bin/podman", "python3"];

@@ -8,10 +8,10 @@ use futures_util::future::{try_join, try_join_all};
 use serde_json::json;
 
 use crate::lab::cluster::LabCluster;
-use crate::lab::command::wait_for;
 use crate::lab::image::LabImage;
 use crate::lab::origin::{Coverage, OriginServer};
 use crate::lab::world::World;
+use crate::support::command::wait_for;
 
 /// Nodes that pull at the same time.
 const NODES: usize = 5;

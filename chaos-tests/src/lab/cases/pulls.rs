@@ -7,12 +7,12 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 
 use super::stage::{LAYERS_BYTES, LabStage, summary};
-use crate::lab::command::wait_for;
 use crate::lab::containerd::Containerd;
 use crate::lab::docker::Docker;
 use crate::lab::ports::PROXY;
 use crate::lab::registry::RegistryAccess;
 use crate::lab::world::World;
+use crate::support::command::wait_for;
 
 /// Nodes that pull at the same time.
 const NODES: usize = 3;

@@ -15,12 +15,12 @@ use serde_json::json;
 use super::files::{all_get, compare};
 use crate::lab::certificates::RegistryCertificates;
 use crate::lab::cluster::LabCluster;
-use crate::lab::command::wait_for;
-use crate::lab::daemon::Daemon;
-use crate::lab::image::noise;
 use crate::lab::netns::Host;
 use crate::lab::runtime::RegistryRoute;
 use crate::lab::world::World;
+use crate::support::command::wait_for;
+use crate::support::content::noise;
+use crate::support::daemon::Daemon;
 
 /// Programs for the Python recipes. `recipes/install.sh` installs the second.
 pub(super) const PYTHON: &[&str] = &["nginx", "/opt/darter-lab/hub-0.36/bin/hf"];

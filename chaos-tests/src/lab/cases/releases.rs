@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
-use crate::lab::command::{Invocation, absolute};
 use crate::lab::world::World;
+use crate::support::command::{Invocation, absolute};
 
 /// The variable with the paths of the earlier programs, separated by colons.
 const PROGRAMS: &str = "EARLIER";

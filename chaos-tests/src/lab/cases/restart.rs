@@ -9,10 +9,10 @@ use serde_json::json;
 
 use crate::lab::agent::LabAgent;
 use crate::lab::cluster::LabCluster;
-use crate::lab::command::wait_for;
 use crate::lab::image::{LabBlob, LabImage};
 use crate::lab::origin::OriginServer;
 use crate::lab::world::World;
+use crate::support::command::wait_for;
 
 const KILLS: u64 = 20;
 

@@ -11,10 +11,10 @@ use serde_json::json;
 
 use crate::lab::certificates::RegistryCertificates;
 use crate::lab::cluster::{LabCluster, NO_REGISTRY};
-use crate::lab::command::{Invocation, wait_for};
-use crate::lab::daemon::Daemon;
 use crate::lab::netns::Host;
 use crate::lab::world::World;
+use crate::support::command::{Invocation, wait_for};
+use crate::support::daemon::Daemon;
 
 /// `recipes/install-s3.sh` installs the first two.
 pub(super) const TOOLS: &[&str] = &[

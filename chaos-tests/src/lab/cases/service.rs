@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::lab::command::wait_for;
 use crate::lab::netns::Host;
 use crate::lab::ports::PROXY;
 use crate::lab::systemd::{SERVICE, Systemd};
 use crate::lab::world::World;
+use crate::support::command::wait_for;
 
 const CRASHES: u32 = 3;
 

@@ -10,13 +10,13 @@ use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::Pid;
 use tokio::time::timeout;
 
-use crate::lab::command::Invocation;
 use crate::lab::cpu;
 use crate::lab::debian::Debian;
 use crate::lab::docker::Docker;
 use crate::lab::etc::Etc;
 use crate::lab::netns::Host;
 use crate::lab::world::World;
+use crate::support::command::Invocation;
 
 use super::installed::demo;
 

@@ -6,7 +6,7 @@ use anyhow::Result;
 use futures_util::future::try_join_all;
 use serde_json::Value;
 
-use crate::lab::agent::{LabAgent, MetricsSnapshot};
+use crate::lab::agent::LabAgent;
 use crate::lab::cluster::LabCluster;
 use crate::lab::image::LabImage;
 use crate::lab::oracle::ColdPull;
@@ -14,6 +14,7 @@ use crate::lab::registry::{LabRegistry, RegistryAccess};
 use crate::lab::runtime::Runtime;
 use crate::lab::skopeo::{self, LoginKind};
 use crate::lab::world::World;
+use crate::support::metrics::MetricsSnapshot;
 
 /// The default image's random layers. The largest exceeds 64 MiB and is not a multiple of any piece
 /// size. The smallest is 300 KiB.

@@ -11,14 +11,15 @@ use serde_json::{Value, json};
 
 use crate::lab::agent::LabAgent;
 use crate::lab::cluster::LabCluster;
-use crate::lab::command::{Invocation, wait_for};
 use crate::lab::containerd::{CONFIG, Containerd, HOSTS};
 use crate::lab::etc::Etc;
-use crate::lab::image::{LabImage, sha256};
+use crate::lab::image::LabImage;
 use crate::lab::ports::PROXY;
 use crate::lab::registry::{LabRegistry, RegistryAccess};
 use crate::lab::skopeo::{self, LoginKind};
 use crate::lab::world::World;
+use crate::support::command::{Invocation, wait_for};
+use crate::support::content::sha256;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 

@@ -5,7 +5,6 @@ use futures_util::future::{try_join, try_join_all};
 
 use super::stage::LabStage;
 use crate::lab::agent::LabAgent;
-use crate::lab::command::wait_for;
 use crate::lab::containerd::Containerd;
 use crate::lab::docker::Docker;
 use crate::lab::image::LabImage;
@@ -14,6 +13,7 @@ use crate::lab::registry::RegistryAccess;
 use crate::lab::runtime::{PULL_DEADLINE, Runtime as _};
 use crate::lab::skopeo::{self, LoginKind};
 use crate::lab::world::World;
+use crate::support::command::wait_for;
 
 const AGENTS: usize = 20;
 

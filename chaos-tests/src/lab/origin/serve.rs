@@ -18,7 +18,8 @@ use hyper::{Method, Request, Response, StatusCode};
 use tokio::net::TcpSocket;
 
 use super::ledger::ResponseLedger;
-use crate::lab::server::{self, CHUNK_BYTES};
+use crate::support::server::parse_range;
+use crate::support::server::{self, CHUNK_BYTES};
 
 /// The URL path of the ledger.
 pub(super) const LEDGER_PATH: &str = "/ledger";
@@ -184,18 +185,6 @@ fn stream(
         response.headers_mut().insert(ETAG, tag);
     }
     response
-}
-
-/// Parses and clips `bytes=a-b`, `bytes=a-` or `bytes=-n`. Returns `None` for any other or
-/// unsatisfiable range.
-pub(crate) fn parse_range(range: &str, length: u64) -> Option<Range<u64>> {
-    let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;
-    let range = match (first, last) {
-        ("", last) => length.saturating_sub(last.parse().ok()?)..length,
-        (first, "") => first.parse().ok()?..length,
-        (first, last) => first.parse().ok()?..last.parse::<u64>().ok()?.checked_add(1)?.min(length),
-    };
-    (range.start < range.end).then_some(range)
 }
 
 fn whole(status: StatusCode, bytes: Bytes) -> Response<Counted> {

@@ -8,7 +8,6 @@ use serde_json::json;
 
 use crate::lab::agent::LabAgent;
 use crate::lab::cluster::LabCluster;
-use crate::lab::command::{Invocation, wait_for};
 use crate::lab::containerd::{CONFIG, Containerd};
 use crate::lab::etc::Etc;
 use crate::lab::image::LabImage;
@@ -16,6 +15,7 @@ use crate::lab::ports::{ADMIN_PORT, GOSSIP_PORT};
 use crate::lab::registry::{LabRegistry, PASSWORD, RegistryAccess, USER};
 use crate::lab::skopeo::{self, LoginKind};
 use crate::lab::world::World;
+use crate::support::command::{Invocation, wait_for};
 
 /// A node that pulls nothing.
 pub(super) const BYSTANDER: usize = 1;

@@ -11,15 +11,15 @@ use serde_json::json;
 
 use super::scene::{LabScene, MIRROR, SNAPSHOT, SceneKind, SceneSignIn};
 use super::source::{SceneSource, TOKEN, USER};
-use crate::lab::command::{Invocation, wait_for};
 use crate::lab::containerd::{CONFIG, Containerd};
 use crate::lab::containers::{Containers, Tool};
-use crate::lab::daemon::Daemon;
 use crate::lab::docker::Docker;
 use crate::lab::etc::Etc;
 use crate::lab::netns::Host;
 use crate::lab::runtime::PULL_DEADLINE;
 use crate::lab::world::World;
+use crate::support::command::{Invocation, wait_for};
+use crate::support::daemon::Daemon;
 
 const PYTHON: &str = "/opt/darter-lab/newest/bin/python";
 const OLDER_PYTHON: &str = "/opt/darter-lab/hub-0.36/bin/python";

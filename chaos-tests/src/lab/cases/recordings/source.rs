@@ -21,11 +21,11 @@ use tokio::task::JoinSet;
 
 use super::scene::{LabScene, NO_METADATA, SceneFault, SceneKind, SceneSignIn};
 use crate::lab::cases::files::{WHEEL, write_wheel};
-use crate::lab::image::{LabImage, noise, sha256};
+use crate::lab::image::LabImage;
 use crate::lab::netns::Host;
-use crate::lab::origin::parse_range;
-use crate::lab::server;
 use crate::recording::SceneRequest;
+use crate::support::content::{noise, sha256};
+use crate::support::server::{self, parse_range};
 
 /// The hosts' roles. Each has its own address, since clients compare hosts before they follow a
 /// redirect with a credential.

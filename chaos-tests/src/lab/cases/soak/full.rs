@@ -20,8 +20,8 @@ use super::judge::Judge;
 use super::registry::SoakRegistry;
 use crate::lab::agent::{LabAgent, published_path};
 use crate::lab::cluster::LabCluster;
-use crate::lab::command::wait_for;
 use crate::lab::world::World;
+use crate::support::command::wait_for;
 
 const OPEN_FILES: u32 = 4096;
 

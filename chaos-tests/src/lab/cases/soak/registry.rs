@@ -20,10 +20,9 @@ use tokio::task::JoinSet;
 use super::catalogue::{Catalogue, MANIFEST_TYPE, is_private};
 use super::judge::Judge;
 use crate::lab::netns::Host;
-use crate::lab::origin::parse_range;
 use crate::lab::runtime::RegistryRoute;
-use crate::lab::server;
 use crate::lab::world::World;
+use crate::support::server::{self, parse_range};
 
 const PORT: u16 = 5080;
 

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::ops::Range;
 
 use anyhow::Result;
 use bytes::Bytes;
@@ -45,4 +46,16 @@ where
             let _ = server.serve_connection(TokioIo::new(stream), service).await;
         });
     }
+}
+
+/// Parses and clips `bytes=a-b`, `bytes=a-` or `bytes=-n`. Returns `None` for any other or
+/// unsatisfiable range.
+pub(crate) fn parse_range(range: &str, length: u64) -> Option<Range<u64>> {
+    let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;
+    let range = match (first, last) {
+        ("", last) => length.saturating_sub(last.parse().ok()?)..length,
+        (first, "") => first.parse().ok()?..length,
+        (first, last) => first.parse().ok()?..last.parse::<u64>().ok()?.checked_add(1)?.min(length),
+    };
+    (range.start < range.end).then_some(range)
 }

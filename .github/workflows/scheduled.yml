@@ -1,0 +1,56 @@
+# Runs the lab cases that a push does not, and looks for advisories about the dependencies.
+name: scheduled
+
+on:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  advisories:
+    uses: ./.github/workflows/job.yml
+    with:
+      command: ADVISORY_DB=https://github.com/RustSec/advisory-db cargo xtask ci deny
+
+  lab:
+    strategy:
+      fail-fast: false
+      matrix:
+        case:
+          - many
+          - one-blob
+          - dfget
+          - extraction-killed
+          - unmeasured
+          - s3-small
+          - s3-large-endpoint
+          - s3-large-proxy
+          - recipe-npm
+          - recipe-go
+          - recipe-conda
+          - recipe-maven
+          - recipe-podman
+          - recipe-stargz
+          - idle
+          - view
+          - broken-nodes
+          - broken-login
+          - hundred-thousand
+          - upgrade
+          - releases-mixed
+          - releases-large
+          - disk-stalls
+          - drops
+          - installed
+          - shipped
+          - kubernetes
+          - cluster
+          - systemd
+    uses: ./.github/workflows/job.yml
+    with:
+      command: .ci/run lab ${{ matrix.case }}
+      # The case `cluster` needs a machine with version 1 of control groups.
+      runner: ${{ vars.LAB_RUNNER || 'ubuntu-latest' }}
