@@ -1,4 +1,4 @@
-//! Sets a linker option and the number of test threads, and locates the file that names the commit.
+//! Sets a linker option, and locates the file that names the commit.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
@@ -14,9 +14,6 @@ fn main() -> io::Result<()> {
     if is_native && env::var("CARGO_CFG_TARGET_ENV").is_ok_and(|libc| libc == "musl") {
         println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
     }
-    // The system tests mostly wait, so more run at once than a small machine has cores. Cargo passes
-    // this to the tests of this package alone.
-    println!("cargo::rustc-env=RUST_TEST_THREADS=8");
     // No `DARTER_` prefix: Cargo passes this to the programs it runs, and the agent would read it
     // as a setting.
     println!("cargo::rustc-env=COMMITS_FILE={}", commits()?.display());

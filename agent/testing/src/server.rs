@@ -134,6 +134,8 @@ impl ScriptedServer {
             let mut clients = JoinSet::new();
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
+                // A paused clock would run on while the kernel holds a segment back.
+                let _ = stream.set_nodelay(true);
                 // Keep the raw socket, to reset the connection underneath TLS.
                 let stream = stream.into_std().unwrap();
                 let socket = stream.try_clone().unwrap();

@@ -17,7 +17,7 @@ const UNREAD_PERMILLE_MAX: u64 = 10;
 /// Time limit for abandoned bytes to show in the metrics; see `swarm::ahead`.
 const COUNTED_MAX: Duration = Duration::from_secs(40);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn next_layers_are_prefetched() {
     // The registry needs a second per layer, whether it serves three at a time or six.
     let registry = at_rate(MIB);
@@ -37,7 +37,7 @@ async fn next_layers_are_prefetched() {
     assert_eq!(stage.sum("darter_unread_bytes_total").await, 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn sixteen_clients_missing_one_layer_fetch_only_that_layer() {
     let stage = Stage::start(StagePlan {
         agents: 16,
@@ -73,9 +73,10 @@ async fn sixteen_clients_missing_one_layer_fetch_only_that_layer() {
     assert_eq!(stage.sum("darter_layers_ahead_total").await, 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn unused_prefetches_are_abandoned_and_counted() {
-    let registry = at_rate(256 * KIB);
+    // A layer takes longer than a prefetch waits for its client.
+    let registry = at_rate(192 * KIB);
     let stage = Stage::start(StagePlan {
         agents: 1,
         layers: LAYERS.to_vec(),
@@ -130,7 +131,7 @@ async fn unused_prefetches_are_abandoned_and_counted() {
 
 /// containerd can read a layer in chunks. Each request is for the rest of the layer, and is closed
 /// after its chunk.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_layer_that_is_read_in_chunks_is_fetched_whole() {
     let stage = Stage::start(StagePlan {
         agents: 1,

@@ -3,7 +3,7 @@
 use crate::stage::{MIB, Stage, StagePlan, metric};
 use crate::wait;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn runtime_blobs_are_served_without_the_registry() {
     let mut stage = Stage::start(StagePlan {
         agents: 3,

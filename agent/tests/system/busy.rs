@@ -19,7 +19,7 @@ const FETCHERS_MAX: usize = 4;
 /// Concurrent fetches per agent and registry, not counting one for each layer that a client reads.
 const FETCHES_MAX: u64 = 16;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn one_rate_limit_response_pauses_the_whole_cluster() {
     let plan = StagePlan {
         agents: 5,
@@ -51,7 +51,7 @@ async fn one_rate_limit_response_pauses_the_whole_cluster() {
 }
 
 /// The client requests three of forty layers at a time, and the agent prefetches three more.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn concurrent_registry_requests_are_bounded() {
     const AGENTS: u64 = 3;
     let registry = at_rate(2 * MIB);

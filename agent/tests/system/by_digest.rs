@@ -5,7 +5,7 @@ use http::StatusCode;
 use crate::stage::{MIB, Stage, StagePlan, private, puller};
 use crate::wire;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_manifest_is_fetched_once_and_served_to_authorized_clients() {
     const AGENTS: usize = 3;
     let stage = Stage::start(StagePlan {

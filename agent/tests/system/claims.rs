@@ -20,7 +20,7 @@ async fn stage() -> Stage {
     .await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn only_a_registry_that_the_operator_named_opens_a_cached_layer() {
     let mut stage = stage().await;
     let zeros = |seen: &SeenRequest| serve(seen, &vec![0; LENGTH], &[]);
@@ -60,7 +60,7 @@ async fn only_a_registry_that_the_operator_named_opens_a_cached_layer() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_huge_claimed_size_leaves_the_client_with_its_sources_answer() {
     let stage = stage().await;
     for (fill, size) in [(1, 1 << 42), (2, 1 << 60), (3, u64::MAX - 2)] {

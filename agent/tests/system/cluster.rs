@@ -12,6 +12,7 @@ async fn shows(stage: &Stage, expected: &str, is_well: bool) -> String {
     wait::within(wait::PATIENCE, expected, async || {
         let output = run(stage.agent(0), &["status", "--cluster", "--check"]).await;
         let text = String::from_utf8(output.stdout).unwrap();
+        println!("{text}");
         (text.contains(expected) && output.status.success() == is_well).then_some(text)
     })
     .await
@@ -71,6 +72,11 @@ async fn every_node_is_shown_with_its_gain_and_its_problems() {
         text.contains(" silent ") && text.contains(": no answer"),
         "{text}"
     );
+    wait::until("the others give it up", async || {
+        samples(stage.agent(0)).await["darter_members"] == 2
+    })
+    .await;
+    shows(&stage, "2 of 3 nodes are well", false).await;
     signal(stage.agent(2).process_id(), Signal::CONT);
     shows(&stage, "3 of 3 nodes are well", true).await;
 }

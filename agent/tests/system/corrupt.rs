@@ -11,7 +11,7 @@ use crate::stage::{MIB, Stage, StagePlan, homes, metric, pieces, published, writ
 use crate::wait;
 use crate::wire;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn corrupt_registry_data_is_rejected() {
     let stage = Stage::start(StagePlan {
         agents: 3,
@@ -74,7 +74,7 @@ async fn corrupt_registry_data_is_rejected() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn no_byte_of_a_corrupt_single_piece_blob_is_served() {
     let stage = Stage::start(StagePlan {
         agents: 2,
@@ -106,13 +106,13 @@ async fn no_byte_of_a_corrupt_single_piece_blob_is_served() {
     stage.pull_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_corrupt_cache_does_not_affect_clients() {
     rotten_cache(false).await;
 }
 
 /// The home counts itself as a holder until it learns otherwise.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_corrupt_cache_on_the_home_does_not_affect_clients() {
     rotten_cache(true).await;
 }
@@ -189,7 +189,7 @@ fn is_open(path: &Path) -> bool {
 }
 
 /// The scrubber finds the flipped bit, and peers supply the piece again.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn scrubbing_replaces_a_corrupt_piece() {
     let overrides = json!({"cache": {"scrub": "1s", "write_delay": "0s"}});
     let stage = Stage::start(StagePlan {
@@ -217,7 +217,7 @@ async fn scrubbing_replaces_a_corrupt_piece() {
 }
 
 /// The only holder's cache files are deleted while another node pulls from it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_pull_outlives_its_source_files() {
     let overrides = json!({"limits": {"upload": "3M"}, "cache": {"write_delay": "0s"}});
     let stage = Stage::start(StagePlan {

@@ -123,7 +123,7 @@ impl DamageRig {
 
 const MODEL: &str = "/hf/org/model/resolve/main/weights";
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_aborted_download_cannot_be_resumed_on_any_node() {
     let rig = DamageRig::start(NODES, 6 * MIB).await;
     rig.stalls.store(true, Ordering::SeqCst);
@@ -155,7 +155,7 @@ async fn an_aborted_download_cannot_be_resumed_on_any_node() {
     assert!(rig.get(0, &rig.blob(), &chunk).await.whole().await == rig.good[5..]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_download_that_broke_before_the_mismatch_was_known_does_not_complete() {
     let rig = DamageRig::start(2, 12 * MIB).await;
     rig.stalls.store(true, Ordering::SeqCst);
@@ -170,7 +170,7 @@ async fn a_download_that_broke_before_the_mismatch_was_known_does_not_complete()
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_short_rest_is_checked_with_the_pieces_before_it() {
     let rig = DamageRig::start(1, 2 * MIB).await;
     let start = rig.get(0, MODEL, &[("range", "bytes=0-1200000")]).await;
@@ -179,7 +179,7 @@ async fn a_short_rest_is_checked_with_the_pieces_before_it() {
     assert!(!rig.resumes(0, MODEL, offset).await);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_undamaged_download_can_be_resumed_on_any_node() {
     let rig = DamageRig::start(2, 12 * MIB).await;
     rig.heal();
@@ -190,7 +190,7 @@ async fn an_undamaged_download_can_be_resumed_on_any_node() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_download_that_passed_through_cannot_be_resumed_either() {
     // A conditional request for a blob passes through, and so does a small file.
     for length in [2 * MIB, 60 * KIB] {
@@ -207,7 +207,7 @@ async fn a_download_that_passed_through_cannot_be_resumed_either() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_refusal_outlives_a_restart_and_names_the_remedy() {
     let mut rig = DamageRig::start(1, 2 * MIB).await;
     assert!(rig.get(0, MODEL, &[]).await.end().await.cut);
@@ -233,7 +233,7 @@ impl DamageRig {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn no_cache_replaces_a_wrong_range_on_every_node() {
     let rig = DamageRig::start(3, 12 * MIB).await;
     // The last client asks a node that has not read the range before.
@@ -252,7 +252,7 @@ async fn no_cache_replaces_a_wrong_range_on_every_node() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn no_cache_harms_neither_a_running_pull_nor_a_verified_blob() {
     let rig = DamageRig::start(2, 12 * MIB).await;
     let path = rig.blob();
@@ -281,14 +281,14 @@ async fn no_cache_harms_neither_a_running_pull_nor_a_verified_blob() {
     assert_eq!(rig.source.seen().len(), requests);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn no_cache_gets_the_cached_range_if_the_source_has_no_ranges() {
     let rig = DamageRig::start(1, 2 * MIB).await;
     rig.get(0, "/whole", &[FILE]).await.whole().await;
     assert!(rig.is_right(0, "/whole", &[FILE, NO_CACHE]).await);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_range_is_served_if_the_whole_blob_is_verified_first() {
     let mut rig = DamageRig::start(1, 2 * MIB).await;
     rig.heal();
@@ -297,7 +297,7 @@ async fn a_range_is_served_if_the_whole_blob_is_verified_first() {
     assert!(rig.is_right(0, &rig.blob(), &[]).await);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn no_cache_replaces_a_whole_file_without_a_digest() {
     let rig = DamageRig::start(2, 2 * MIB).await;
     let is_right = async |at, client: &[(&'static str, &str)]| {
@@ -312,7 +312,7 @@ async fn no_cache_replaces_a_whole_file_without_a_digest() {
     assert!(is_right(0, &[]).await);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_download_that_was_cut_by_a_new_version_cannot_be_resumed() {
     let plan = StagePlan {
         layers: vec![64 * KIB],

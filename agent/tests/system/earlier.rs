@@ -105,7 +105,7 @@ impl EarlierMember {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_large_file_is_shared_in_parts_beside_an_earlier_member() {
     let stage = stage().await;
     let source = large_source(&stage).await;
@@ -114,7 +114,7 @@ async fn a_large_file_is_shared_in_parts_beside_an_earlier_member() {
     assert_eq!(cached(&stage, 0, 1).await, [128 * MIB]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_digest_finds_and_removes_the_tasks_of_every_source() {
     let mut stage = stage().await;
     let bytes = vec![7; 100 * KIB as usize];
@@ -155,7 +155,7 @@ async fn a_digest_finds_and_removes_the_tasks_of_every_source() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_earlier_member_gets_no_order_for_a_task_of_one_source() {
     let mut stage = stage().await;
     let bytes = vec![7; 100 * KIB as usize];
@@ -190,7 +190,7 @@ async fn an_earlier_member_gets_no_order_for_a_task_of_one_source() {
     assert_eq!(earlier.commands.load(Ordering::SeqCst), 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_local_client_may_use_any_name_over_tls() {
     let mut stage = stage().await;
     let proxy = stage.agent(0).addresses().proxy;

@@ -12,7 +12,7 @@ use crate::wait;
 use crate::wire;
 
 /// A member that never requested a blob learns of its download and its eviction.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn new_and_evicted_blobs_are_announced() {
     // The cache fits one of the two layers at a time.
     let overrides = json!({"cache": {"max_size": "24MiB", "write_delay": "0s"}});
@@ -42,7 +42,7 @@ async fn new_and_evicted_blobs_are_announced() {
 }
 
 /// An operator can remove a blob from a node, but a foreign web page cannot.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn manual_removals_are_announced() {
     let stage = Stage::start(StagePlan {
         agents: 2,
@@ -68,7 +68,7 @@ async fn manual_removals_are_announced() {
 }
 
 /// Idle blobs are evicted.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn idle_evictions_are_announced() {
     let overrides = json!({"cache": {"idle": "3s", "write_delay": "0s"}});
     let stage = Stage::start(StagePlan {
@@ -127,7 +127,7 @@ async fn an_unannounced_holder_is_found_when_the_others_are_gone() {
     stage.pull([silent]).await;
     stage.settled().await;
     for at in announced {
-        stage.agent_mut(at).kill().await;
+        stage.kill(at).await;
     }
     for at in [silent, newcomer] {
         wait::until("the dead are known", async || {

@@ -56,7 +56,7 @@ async fn copies(stage: &Stage) -> f64 {
     stage.sum("darter_registry_received_bytes_total").await as f64 / FILE_BYTES as f64
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_file_is_fetched_once_per_version() {
     let stage = stage(3).await;
     let versions = [content(1), content(2)];
@@ -107,7 +107,7 @@ async fn a_file_is_fetched_once_per_version() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn versions_are_not_mixed_if_a_file_changes_mid_download() {
     let stage = stage(2).await;
     let versions = [content(1), content(2)];
@@ -146,7 +146,7 @@ async fn versions_are_not_mixed_if_a_file_changes_mid_download() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn private_files_are_not_served_to_other_clients() {
     let stage = stage(2).await;
     let (ours, theirs) = (content(1), content(2));
@@ -177,7 +177,7 @@ async fn private_files_are_not_served_to_other_clients() {
 }
 
 /// Streaming servers send no length in response to HEAD, even if they know it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_length_from_range_responses_is_enough() {
     let (stage, file) = (stage(2).await, content(5));
     let held = file.clone();
@@ -227,7 +227,7 @@ fn stream(seen: &SeenRequest, file: &[u8]) -> ScriptedReply {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_file_of_unknown_length_has_one_fetcher_and_survives_its_loss() {
     let (mut stage, file) = (stage(3).await, content(8));
     let held = file.clone();
@@ -283,7 +283,7 @@ async fn a_file_of_unknown_length_has_one_fetcher_and_survives_its_loss() {
         let first = reply.next().await.unwrap().unwrap();
         replies.push((first, reply));
     }
-    stage.agent_mut(0).kill().await;
+    stage.kill(0).await;
     assert!(replies.remove(0).1.end().await.cut);
     for (first, rest) in join_all(
         replies
@@ -307,7 +307,7 @@ async fn a_file_of_unknown_length_has_one_fetcher_and_survives_its_loss() {
 }
 
 /// The first response is truncated. A response delimited by connection close might be too.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_truncated_file_of_unknown_length_is_not_treated_as_complete() {
     let (stage, file) = (stage(2).await, content(10));
     let (held, asked) = (file.clone(), AtomicUsize::new(0));
@@ -345,7 +345,7 @@ async fn a_truncated_file_of_unknown_length_is_not_treated_as_complete() {
 }
 
 /// Simple servers do not support ranges, and object stores sign a different URL for each client.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_marked_request_uses_the_swarm_with_any_source() {
     let stage = stage(3).await;
     let (file, held) = (content(3), content(3));
@@ -473,7 +473,7 @@ fn serve_large(seen: &SeenRequest, file: &DemoBlob) -> ScriptedReply {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_home_that_joins_during_the_pull_of_a_part_learns_its_holder() {
     let mut stage = stage(2).await;
-    stage.agent_mut(1).stop().await;
+    stage.stop(1).await;
     let (open, gate) = std::sync::mpsc::sync_channel::<()>(1);
     let (gate, file) = (std::sync::Mutex::new(gate), DemoBlob::layer(7, LARGE_BYTES));
     let (last_part, right) = (10 * PART, file.read(10 * PART..LARGE_BYTES));
@@ -511,7 +511,7 @@ async fn a_home_that_joins_during_the_pull_of_a_part_learns_its_holder() {
 }
 
 /// The file is split into parts, and each node stores only the parts that it reads.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_file_larger_than_the_caches_leaves_its_source_once() {
     let mut stage = stage(3).await;
     stage
@@ -541,7 +541,7 @@ async fn a_file_larger_than_the_caches_leaves_its_source_once() {
     assert!(sent <= 1.1, "{sent} copies\n{}", stage.logs());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_client_that_holds_all_the_space_does_not_stop_another() {
     let mut stage = stage(1).await;
     stage

@@ -105,7 +105,7 @@ fn answer(seen: &SeenRequest, sha256: &str, storage: &str) -> ScriptedReply {
     ))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_gated_file_is_fetched_once_and_served_to_authorized_clients() {
     let FakeHub {
         stage,
@@ -182,7 +182,7 @@ async fn a_gated_file_is_fetched_once_and_served_to_authorized_clients() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn listings_link_only_to_the_agent() {
     let FakeHub {
         stage,
@@ -200,7 +200,7 @@ async fn listings_link_only_to_the_agent() {
     assert_eq!(list, json!([{"path": "weights", "size": FILE_BYTES}]));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_hub_outage_does_not_admit_refused_clients() {
     let hub = FakeHub::start(1).await;
     let way = hub.stage.mirror(0);
@@ -219,7 +219,7 @@ async fn a_hub_outage_does_not_admit_refused_clients() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_client_that_resumes_at_a_branch_gets_no_outage_copy_there() {
     let hub = FakeHub::start(1).await;
     let (way, path) = (hub.stage.mirror(0), |it| {

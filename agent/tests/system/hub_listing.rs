@@ -166,7 +166,7 @@ impl ListingStage {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn one_download_covers_folders_absent_files_refs_and_ranges_for_its_login() {
     let hub = ListingHub {
         is_private: true,
@@ -215,7 +215,7 @@ async fn one_download_covers_folders_absent_files_refs_and_ranges_for_its_login(
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_new_commit_has_only_the_unchanged_files_of_the_old_one() {
     let it = ListingStage::start(ListingHub::default()).await;
     it.call("/refs").await;
@@ -231,7 +231,7 @@ async fn a_new_commit_has_only_the_unchanged_files_of_the_old_one() {
     assert_eq!(refs["tags"][0]["targetCommit"], commit(0));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_part_of_a_listing_shows_no_file_to_be_absent() {
     let hub = ListingHub {
         lacks_last_page: true,
@@ -245,7 +245,7 @@ async fn a_part_of_a_listing_shows_no_file_to_be_absent() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn neither_a_full_buffer_nor_a_disliked_client_ends_the_cover() {
     let it = ListingStage::start(ListingHub::default()).await;
     let card = file("main", CARD);

@@ -6,7 +6,7 @@ use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, digest, reply, 
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::stage::{KIB, Stage, StagePlan, command, program};
+use crate::stage::{KIB, Stage, StagePlan, command, outside, program};
 use crate::{wait, wire};
 
 const MEMBER: &[(&str, &str)] = &[("authorization", "Bearer accepted")];
@@ -219,7 +219,7 @@ async fn start(agents: usize) -> (Stage, Arc<Mutex<GatedHub>>, ScriptedServer) {
     (stage, hub, server)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_preheated_model_loads_by_its_old_name_while_the_hub_hangs() {
     let (stage, hub, _server) = start(2).await;
     let agent = stage.agent(0).addresses();
@@ -229,9 +229,8 @@ async fn a_preheated_model_loads_by_its_old_name_while_the_hub_hangs() {
         .env("HF_ENDPOINT", format!("http://{}/hf", agent.proxy))
         .env("DARTER_AGENT", agent.proxy.to_string())
         .env("HF_TOKEN", "accepted")
-        .output()
-        .await
-        .unwrap();
+        .output();
+    let output = outside(output).await.unwrap();
     assert!(output.status.success(), "{output:?}");
     hub.lock().unwrap().is_down = true;
     wait::until("the login is known", async || {
@@ -247,7 +246,7 @@ async fn a_preheated_model_loads_by_its_old_name_while_the_hub_hangs() {
     get(&stage, 1, &revision, MEMBER).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn one_request_that_hangs_does_not_give_the_old_commit() {
     let (stage, hub, _server) = start(1).await;
     assert_eq!(snapshot_of(&stage, 0, OLD_NAME, MEMBER).await, Ok(0));
@@ -268,7 +267,7 @@ async fn one_request_that_hangs_does_not_give_the_old_commit() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_model_loads_on_any_node_for_the_clients_that_the_hub_has_let_in() {
     let (mut stage, hub, _server) = start(3).await;
     let at_main = |file| format!("org/model/resolve/main/{file}");
@@ -344,7 +343,7 @@ async fn a_model_loads_on_any_node_for_the_clients_that_the_hub_has_let_in() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_login_page_is_no_grant_and_every_refusal_ends_one() {
     let (stage, hub, _server) = start(1).await;
     let config = format!("{NAME}/resolve/{}/config.json", commit(0));
@@ -384,7 +383,7 @@ async fn a_login_page_is_no_grant_and_every_refusal_ends_one() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_login_page_in_the_place_of_a_listing_is_no_grant() {
     let (stage, hub, _server) = start(1).await;
     let listing = format!("api/models/{NAME}/tree/{}?recursive=true", commit(0));

@@ -41,7 +41,7 @@ async fn fickle_registry(stage: &Stage, status: Arc<AtomicU16>) -> ScriptedServe
     stage.origin(answer).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_deleted_image_is_served_only_in_a_shared_repository() {
     let mut stage = Stage::start(StagePlan {
         agents: 3,
@@ -137,7 +137,7 @@ async fn listed(stage: &Stage, at: usize) -> Vec<Value> {
 /// Waits until exactly `copies` running agents store the layer and keep the image. Returns them.
 async fn keepers(stage: &Stage, copies: usize) -> Vec<usize> {
     let running: Vec<usize> = (0..stage.agents().len())
-        .filter(|at| stage.agent(*at).process_id().is_some())
+        .filter(|at| stage.is_running(*at))
         .collect();
     let layer = stage.image.layers()[0].digest();
     wait::within(
@@ -160,7 +160,7 @@ async fn keepers(stage: &Stage, copies: usize) -> Vec<usize> {
     .await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_rule_keeps_copies_beyond_their_idle_time_and_replaces_a_lost_one() {
     let overrides = json!({
         "repositories": {"{registry}/demo/*": {"shared": true, "keep": 2}},
@@ -176,13 +176,13 @@ async fn a_rule_keeps_copies_beyond_their_idle_time_and_replaces_a_lost_one() {
     stage.pull_all().await;
     let before = keepers(&stage, 2).await;
     let sent = stage.registry.stats().blob_bytes();
-    stage.agent_mut(before[0]).kill().await;
+    stage.kill(before[0]).await;
     let after = keepers(&stage, 2).await;
     assert!(after.contains(&before[1]), "{before:?}, then {after:?}");
     assert_eq!(stage.registry.stats().blob_bytes(), sent);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_kept_image_survives_a_cluster_restart_until_released() {
     let overrides = json!({"repositories": {"{registry}/demo/app": {"shared": true}}});
     let mut stage = Stage::start(StagePlan {
@@ -202,7 +202,7 @@ async fn a_kept_image_survives_a_cluster_restart_until_released() {
     assert!(kept.status.success(), "{kept:?}");
 
     for at in 0..3 {
-        stage.agent_mut(at).stop().await;
+        stage.stop(at).await;
     }
     stage.restart_all(|_| {}).await;
     wait::until("two nodes keep it", async || {
@@ -237,7 +237,7 @@ async fn a_kept_image_survives_a_cluster_restart_until_released() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn via_credentials_are_used_below_their_path_and_reloaded() {
     for token_life in [None, Some(Duration::from_secs(60))] {
         let registry = darter_tools::demo::registry::RegistryOptions {

@@ -1,8 +1,9 @@
 //! Rate limits between agents.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::json;
+use tokio::time::Instant;
 
 use crate::stage::{MIB, Stage, StagePlan, metric};
 
@@ -16,13 +17,12 @@ fn most(took: Duration) -> f64 {
     RATE as f64 * took.as_secs_f64() * 1.05 + IN_FLIGHT as f64
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn download_and_upload_limits_are_enforced() {
     let overrides = json!({"limits": {"download": "4M", "upload": "4M"}});
     let stage = Stage::start(StagePlan {
         layers: vec![LAYER],
         overrides,
-        is_alone: true,
         ..StagePlan::default()
     })
     .await;

@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::stage::{KIB, Stage, StagePlan, private};
 use crate::wire;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_endpoints_never_use_the_login() {
     let mut stage = Stage::start(StagePlan {
         agents: 1,

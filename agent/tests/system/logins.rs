@@ -40,6 +40,8 @@ struct LoginRegistry {
     issued: usize,
     is_down: bool,
     are_tokens_down: bool,
+    /// Whether both leave every request waiting.
+    hangs: bool,
     /// Whether an agent has probed the token service.
     was_probed: bool,
     /// Whether all accounts are disabled as in Harbor, which then gives a scope an anonymous token.
@@ -55,6 +57,13 @@ struct LoginRegistry {
 }
 
 impl LoginRegistry {
+    fn unless_hung(&mut self, answer: impl FnOnce(&mut Self) -> Vec<u8>) -> ScriptedReply {
+        match self.hangs {
+            true => ScriptedReply::Hang(Vec::new()),
+            false => ScriptedReply::Say(answer(self)),
+        }
+    }
+
     fn answer(&self, seen: &SeenRequest) -> Vec<u8> {
         let name = seen.path.split('/').nth(2).unwrap_or_default();
         let given = seen.header("authorization").unwrap_or_default();
@@ -273,10 +282,14 @@ impl LoginScene {
         let registry = Arc::new(Mutex::new(LoginRegistry::default()));
         let (one, other) = (registry.clone(), registry.clone());
         let server = stage
-            .origin(move |seen| ScriptedReply::Say(said(seen, one.lock().unwrap().answer(seen))))
+            .origin(move |seen| {
+                one.lock()
+                    .unwrap()
+                    .unless_hung(|it| said(seen, it.answer(seen)))
+            })
             .await;
         let tokens = stage
-            .origin(move |seen| ScriptedReply::Say(other.lock().unwrap().issue(seen)))
+            .origin(move |seen| other.lock().unwrap().unless_hung(|it| it.issue(seen)))
             .await;
         registry.lock().unwrap().realm = tokens.url("/token");
         let (address, url) = (server.address.to_string(), server.url(""));
@@ -333,10 +346,9 @@ impl LoginScene {
 
     /// Replaces an agent by one with an empty disk.
     async fn replace(&mut self, at: usize) {
-        let agent = self.stage.agent_mut(at);
-        agent.stop().await;
-        std::fs::remove_dir_all(agent.cache_dir()).unwrap();
-        agent.start().unwrap();
+        self.stage.stop(at).await;
+        std::fs::remove_dir_all(self.stage.agent(at).cache_dir()).unwrap();
+        self.stage.launch(at).await;
         self.stage.ready().await;
     }
 
@@ -402,7 +414,7 @@ async fn a_new_node_lets_in_the_same_clients_after_all_agents_have_restarted() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn only_a_refusal_of_the_same_secret_ends_a_login() {
     let mut scene = LoginScene::start(json!({})).await;
     for name in ["app", "basic", "second"] {
@@ -453,7 +465,7 @@ async fn only_a_refusal_of_the_same_secret_ends_a_login() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_pull_outlasts_an_outage_of_the_token_service() {
     let scene = LoginScene::start(json!({})).await;
     scene.registry().push("app", "1", ALICE);
@@ -484,7 +496,7 @@ async fn a_pull_outlasts_an_outage_of_the_token_service() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_stand_in_token_signs_in_at_the_root_and_revives_no_refused_login() {
     let scene = LoginScene::start(json!({})).await;
     for (name, tag) in [("app", "1"), ("app", "2"), ("other", "1")] {
@@ -509,7 +521,7 @@ async fn a_stand_in_token_signs_in_at_the_root_and_revives_no_refused_login() {
     assert_eq!(scene.pull(0, "app:2", ALICE).await, Err(503));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_public_image_opens_no_later_one_and_keeps_its_referrers() {
     let scene = LoginScene::start(json!({})).await;
     scene.registry().push("app", "1", NOBODY);
@@ -538,7 +550,7 @@ async fn a_public_image_opens_no_later_one_and_keeps_its_referrers() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn one_token_for_all_repositories_counts_in_each_until_a_403() {
     let scene = LoginScene::start(json!({})).await;
     scene.registry().has_lasting_tokens = true;
@@ -564,7 +576,7 @@ async fn one_token_for_all_repositories_counts_in_each_until_a_403() {
     assert_eq!(scene.pull(1, "b:1", ALICE).await, Err(503));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_preheated_image_is_served_to_the_login_of_its_preheat() {
     let mut scene = LoginScene::start(json!({})).await;
     scene.registry().push("app", "1", ALICE);
@@ -597,7 +609,7 @@ async fn a_preheated_image_is_served_to_the_login_of_its_preheat() {
     assert_eq!(scene.pull(0, "app:1", BOB).await, Err(503));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_challenge_is_left_alone_where_the_agents_realm_would_not_work() {
     let scene = LoginScene::start(json!({})).await;
     scene.registry().push("app", "1", ALICE);
@@ -633,7 +645,7 @@ async fn a_challenge_is_left_alone_where_the_agents_realm_would_not_work() {
     assert_eq!(realm_for(&[]).await, gone.url("/token"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_registry_can_have_a_policy_of_its_own() {
     for (policy, is_served) in [("allow", true), ("deny", false)] {
         let scene = LoginScene::start(json!({"when_registry_down": policy})).await;
@@ -653,7 +665,7 @@ async fn a_registry_can_have_a_policy_of_its_own() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_gateway_in_the_place_of_the_token_service_is_an_outage() {
     let scene = LoginScene::start(json!({})).await;
     scene.registry().push("app", "1", ALICE);
@@ -669,7 +681,7 @@ async fn a_gateway_in_the_place_of_the_token_service_is_an_outage() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_anonymous_token_for_a_disabled_account_ends_its_login() {
     let scene = LoginScene::start(json!({})).await;
     for name in ["a", "b"] {
@@ -680,4 +692,20 @@ async fn an_anonymous_token_for_a_disabled_account_ends_its_login() {
     assert_eq!(scene.pull(0, "a:1", BOB).await, Err(401));
     scene.set_down(true);
     assert_eq!(scene.pull(1, "b:1", BOB).await, Err(503));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_second_pull_from_a_hanging_registry_does_not_wait_for_its_token_service() {
+    let scene = LoginScene::start(json!({})).await;
+    scene.registry().push("private", "1", ALICE);
+    scene.serves(0, "private:1", ALICE).await;
+    scene.registry().hangs = true;
+    let first = scene.client(0, Runtime::Containerd, "private", NOBODY);
+    assert_eq!(first.send("/v2/private/manifests/1").await.status, 401);
+    for pause in [0, 65] {
+        tokio::time::sleep(std::time::Duration::from_secs(pause)).await;
+        let began = tokio::time::Instant::now();
+        scene.pull(0, "private:1", ALICE).await.unwrap();
+        assert!(began.elapsed().as_secs() < 5, "{:?}", began.elapsed());
+    }
 }

@@ -1,8 +1,10 @@
-//! System tests: real `darter agent` processes on loopback addresses, a registry that counts what
-//! it sends, and clients that verify every byte.
+//! System tests: real agents on loopback addresses, a registry that counts what it sends, and
+//! clients that verify every byte.
 //!
-//! All tests share one binary, because linking is slow. [`stage`] runs several clusters at a time,
-//! or fewer if a test depends on the speed of the machine. Tests never sleep: [`wait`] polls
+//! A test of logic has `start_paused`, and [`stage`] then runs its agents in this process. A test of
+//! signals, logs, commands or the data path is `multi_thread`, and gets `darter agent` processes.
+//!
+//! All tests share one binary, because linking is slow. Tests never sleep: [`wait`] polls
 //! a condition until a deadline. [`wire`] sends one request and exposes the whole response, and
 //! [`member`] is a scripted cluster member.
 //!
@@ -11,12 +13,12 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod browser;
+#[path = "../common/in_process.rs"]
+mod in_process;
 mod member;
 mod stage;
 mod wait;
 mod wire;
-mod withdrawn;
-mod writeback;
 
 mod about;
 mod activation;
@@ -85,3 +87,5 @@ mod turn_streams;
 mod unpack;
 mod unruly;
 mod verbose;
+mod withdrawn;
+mod writeback;

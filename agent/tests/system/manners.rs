@@ -17,7 +17,7 @@ use crate::wire::{self, RequestPath};
 const DROPPED_BYTES_MAX: u64 = 8 * MIB;
 
 /// On a cache miss, Distribution and Harbor respond to any range with the whole blob.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_cold_cache_sends_a_layer_once_whatever_the_number_of_nodes() {
     let registry = registry::RegistryOptions {
         cold: true,
@@ -48,7 +48,7 @@ async fn a_cold_cache_sends_a_layer_once_whatever_the_number_of_nodes() {
 }
 
 /// Nexus responds only once it has the whole layer, and would fetch it again for each request.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_registry_that_is_slow_to_answer_is_asked_once() {
     let blob_delay = Duration::from_secs(12);
     let registry = registry::RegistryOptions {
@@ -74,7 +74,7 @@ async fn a_registry_that_is_slow_to_answer_is_asked_once() {
 }
 
 /// A direct download would complete, because a token is only checked at the start of a response.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_layer_survives_token_expiry_on_all_nodes() {
     let (credentials, token_life) = (Some(puller("right")), Some(Duration::from_secs(3)));
     let registry = registry::RegistryOptions {
@@ -117,7 +117,7 @@ async fn a_layer_survives_token_expiry_on_all_nodes() {
 }
 
 /// Lazy snapshotters read a layer's first bytes, then single files as they are opened.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_read_of_two_bytes_costs_one_piece() {
     // The piece of an excerpt.
     let piece = 4 * KIB;
@@ -157,7 +157,7 @@ async fn a_read_of_two_bytes_costs_one_piece() {
 
 /// containerd 2 reads a layer in chunks. It requests an open-ended range for each and disconnects
 /// at the chunk's end.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn concurrent_open_ranges_fetch_a_layer_once() {
     const CHUNK: u64 = 4 * MIB;
     const PARALLEL: usize = 3;
@@ -218,7 +218,7 @@ async fn concurrent_open_ranges_fetch_a_layer_once() {
 }
 
 /// Many small sites have a registry with TLS and storage without it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn blob_redirects_to_storage_are_followed() {
     let image = DemoImage::new("demo/app", "latest", &[8 * MIB], 1);
     let storage = DemoRegistry::start(

@@ -141,10 +141,7 @@ impl TestMember {
 
     /// Joins the stage's cluster, which already has `others` members besides the agents.
     pub(crate) async fn join(stage: &Stage, others: u64) -> Self {
-        let running = stage
-            .agents()
-            .iter()
-            .filter(|agent| agent.process_id().is_some());
+        let running = stage.running();
         let seeds = running
             .clone()
             .map(|agent| agent.addresses().gossip)

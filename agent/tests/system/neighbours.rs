@@ -145,7 +145,7 @@ impl LayerRegistry {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_user_in_trouble_who_joins_does_not_fail_the_pull() {
     let stage = start(2, json!({})).await;
     for ((name, trouble), bobs_node) in TROUBLES.into_iter().flat_map(|it| [(it, 0), (it, 1)]) {
@@ -159,7 +159,7 @@ async fn a_user_in_trouble_who_joins_does_not_fail_the_pull() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_user_in_trouble_who_came_first_does_not_fail_the_pull() {
     let stage = start(2, json!({})).await;
     for ((name, trouble), bobs_node) in TROUBLES.into_iter().flat_map(|it| [(it, 0), (it, 1)]) {
@@ -176,7 +176,7 @@ async fn a_user_in_trouble_who_came_first_does_not_fail_the_pull() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_limited_user_gets_the_status_on_every_node() {
     let stage = start(2, json!({})).await;
     let registry = LayerRegistry::start(&stage, (4 * MIB, 4 * MIB), Some(TROUBLES[0].1)).await;
@@ -207,7 +207,7 @@ async fn a_limited_user_gets_the_status_on_every_node() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_claimed_size_evicts_nothing() {
     let stage = start(1, json!({"cache": {"max_size": "20MiB"}})).await;
     let cached = LayerRegistry::start(&stage, (4 * MIB, 4 * MIB), None).await;
@@ -235,7 +235,7 @@ async fn a_claimed_size_evicts_nothing() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_claimed_size_does_not_fail_a_pull_with_the_true_one() {
     let stage = start(2, json!({})).await;
     for (claimed, bobs_node) in [(MIB, 0), (MIB, 1), (90 * MIB, 0), (90 * MIB, 1)] {
@@ -251,7 +251,7 @@ async fn a_claimed_size_does_not_fail_a_pull_with_the_true_one() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_retry_does_not_wait_for_a_request_that_hangs() {
     let stage = start(2, json!({})).await;
     let case = async |retry_node| {

@@ -1,6 +1,10 @@
 //! Registry outages, including clients that send credentials only after a challenge.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+
 use bytes::Bytes;
+use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, manifest, reply, right};
 use darter_tools::client::MANIFEST_TYPE;
 use http::{Method, StatusCode};
 use serde_json::json;
@@ -11,7 +15,7 @@ use crate::wire::{self, RequestPath};
 
 /// One node has pulled the image, by tag or by digest as containerd does. The others have never
 /// seen it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn by_default_peers_serve_a_public_image_by_tag() {
     for by_digest in [false, true] {
         let stage = Stage::start(StagePlan {
@@ -72,7 +76,7 @@ async fn by_default_peers_serve_a_public_image_by_tag() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_preheated_image_is_served_by_the_mirror_of_a_plain_registry() {
     let mut stage = Stage::start(StagePlan {
         agents: 1,
@@ -108,7 +112,7 @@ async fn get(way: &RequestPath, path: &str, credentials: &str) -> (String, Statu
     (challenge, status, answer.end().await.bytes)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_known_client_is_challenged_and_served() {
     let credentials = puller("right").authorization();
     let overrides = json!({"tag_ttl": "1h", "registry_mirror": {"remote": "https://{registry}"}});
@@ -181,4 +185,102 @@ async fn a_known_client_is_challenged_and_served() {
             )
         );
     }
+}
+
+const HANGS: u16 = 1;
+
+const TAG_PATH: &str = "/v2/app/manifests/1";
+
+/// Starts a registry with one manifest for anybody with a login. It answers with the returned
+/// status instead, unless that is 0 or `is_spared` holds.
+async fn troubled_registry(
+    stage: &Stage,
+    is_spared: fn(&SeenRequest) -> bool,
+) -> (ScriptedServer, Arc<AtomicU16>) {
+    let trouble = Arc::new(AtomicU16::new(0));
+    let status = trouble.clone();
+    let server = stage.origin(move |seen| {
+        if status.load(Ordering::Relaxed) == HANGS {
+            return ScriptedReply::Hang(Vec::new());
+        }
+        ScriptedReply::Say(match status.load(Ordering::Relaxed) {
+            status @ 1.. if !is_spared(seen) => reply(status, &[], b""),
+            _ if seen.header("authorization").is_none() => {
+                reply(401, &[("www-authenticate", "Basic realm=\"r\"")], b"")
+            }
+            _ => right(
+                seen,
+                &manifest([].into_iter()),
+                &[("content-type", MANIFEST_TYPE)],
+            ),
+        })
+    });
+    (server.await, trouble)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_limit_on_one_node_opens_nothing_beyond_seen() {
+    let mut stage = Stage::start(StagePlan::default()).await;
+    let (registry, trouble) = troubled_registry(&stage, |_| false).await;
+    let (limited, limit) = troubled_registry(&stage, |_| false).await;
+    // The two servers are the registry as each node sees it, through its proxy.
+    for (at, proxy) in [(0, &limited), (1, &registry)] {
+        let configure = |config: &mut serde_json::Value| {
+            config["registry_mirror"] = json!({"remote": "http://registry.invalid"});
+            config["when_registry_down"] = "allow".into();
+        };
+        stage
+            .restart(at, &[("http_proxy", &proxy.url(""))], configure)
+            .await;
+    }
+    stage.ready().await;
+    let way = stage.mirror(0);
+    let status = async |login| {
+        wire::get(&way, TAG_PATH, &[("authorization", login)])
+            .await
+            .status
+    };
+    assert_eq!(status("Basic owner").await, 200);
+    limit.store(503, Ordering::Relaxed);
+    wait::until("the owner is covered", async || {
+        status("Basic owner").await == 200
+    })
+    .await;
+    assert_eq!(status("Basic stranger").await, 503);
+    trouble.store(503, Ordering::Relaxed);
+    wait::until("an outage opens it", async || {
+        status("Basic stranger").await == 200
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_mirrors_client_is_sent_past_a_dead_cache_only_if_the_registry_takes_its_request() {
+    let mut stage = Stage::start(StagePlan::default()).await;
+    let (registry, trouble) = troubled_registry(&stage, |it| it.path == "/v2/").await;
+    let (cache, cache_trouble) = troubled_registry(&stage, |_| false).await;
+    let registries = json!({
+        registry.address.to_string(): {"insecure_http": true, "via": cache.url("")},
+        cache.address.to_string(): {"insecure_http": true},
+    });
+    stage
+        .restart_all(|config| config["registries"] = registries.clone())
+        .await;
+    let path = format!("{TAG_PATH}?ns={}", registry.address);
+    let status = async || {
+        wire::get(&stage.mirror(0), &path, &[("authorization", "Basic a")])
+            .await
+            .status
+    };
+    assert_eq!(status().await, 200);
+    cache_trouble.store(502, Ordering::Relaxed);
+    for (at_registry, expected) in [(0, 502), (429, 200), (0, 502), (500, 200)] {
+        trouble.store(at_registry, Ordering::Relaxed);
+        tokio::time::sleep(wait::PATIENCE).await;
+        assert_eq!(status().await, expected, "{at_registry}");
+    }
+    trouble.store(0, Ordering::Relaxed);
+    cache_trouble.store(HANGS, Ordering::Relaxed);
+    tokio::time::sleep(wait::PATIENCE).await;
+    assert!(status().await.is_server_error());
 }

@@ -9,7 +9,7 @@ use crate::member::{Liar, LiarBehaviour, TestMember, hear, keys, ticket};
 use crate::stage::{KIB, MIB, Stage, StagePlan, pieces};
 use crate::wait;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_peer_gets_each_piece_with_its_proof_and_nothing_else() {
     let plan = StagePlan {
         agents: 1,
@@ -67,7 +67,7 @@ fn many_pieces() -> StagePlan {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_batch_ends_at_its_limit_or_with_the_blob() {
     let stage = Stage::start(many_pieces()).await;
     stage.pull([0]).await;
@@ -105,7 +105,7 @@ async fn a_batch_ends_at_its_limit_or_with_the_blob() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn every_piece_of_a_batch_is_checked() {
     // One complaint does not delist the liar, so the rest comes from the registry piece by piece.
     let layers = vec![384 * KIB];

@@ -66,7 +66,7 @@ async fn pull(stage: &Stage, at: usize, authorization: &str) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn harbor_preheats_an_image() {
     let authorization = puller("right").authorization();
     let registry = RegistryOptions {
@@ -174,7 +174,7 @@ async fn harbor_preheats_an_image() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_image_is_preheated_and_removed_on_all_nodes() {
     let stage = Stage::start(StagePlan {
         agents: 4,
@@ -252,7 +252,7 @@ async fn an_image_is_preheated_and_removed_on_all_nodes() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_preheat_command_fetches_an_image() {
     let stage = Stage::start(StagePlan {
         layers: vec![2 * MIB],
@@ -282,7 +282,7 @@ async fn the_preheat_command_fetches_an_image() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn many_logins_give_a_member_no_more_orders_at_once_than_one() {
     let stage = Stage::start(StagePlan {
         agents: 1,

@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::stage::{MIB, Stage, StagePlan, log, private, puller};
 use crate::wire;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn nothing_is_served_without_registry_authorization() {
     let overrides = json!({"registry_mirror": {"remote": "https://{registry}"}});
     let plan = StagePlan {

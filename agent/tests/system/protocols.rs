@@ -82,7 +82,7 @@ fn layer_path() -> String {
     format!("/v2/app/blobs/{}", digest("sha256", &content(0)))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_name_that_redirects_to_another_registry_is_one_like_any_other() {
     let mut stage = stage(json!([])).await;
     let mut real = stage.origin(token_registry).await;
@@ -123,7 +123,7 @@ async fn a_name_that_redirects_to_another_registry_is_one_like_any_other() {
     assert_eq!(get(1, "/v2/app/manifests/1").await.status, 200);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_redirects_target_may_pause_the_agent_or_close_the_repository() {
     let mut stage = stage(json!([])).await;
     let statuses = [200, 302].map(|it| Arc::new(AtomicU16::new(it)));
@@ -167,7 +167,7 @@ async fn a_redirects_target_may_pause_the_agent_or_close_the_repository() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_anonymous_token_is_renewed_without_a_challenge() {
     let mut stage = stage(json!([])).await;
     let is_expired = Arc::new(AtomicBool::new(false));
@@ -192,7 +192,7 @@ async fn an_anonymous_token_is_renewed_without_a_challenge() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_folder_named_like_a_registrys_root_gets_no_stand_in() {
     let stage = stage(json!([])).await;
     let state = Arc::new(Mutex::new("sign-in"));
@@ -213,7 +213,7 @@ async fn a_folder_named_like_a_registrys_root_gets_no_stand_in() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn ollama_reads_ranges_of_one_private_blob_without_its_login() {
     let stage = Stage::start(StagePlan {
         agents: 1,
@@ -244,7 +244,7 @@ async fn ollama_reads_ranges_of_one_private_blob_without_its_login() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_proxy_client_and_a_preheat_pull_through_the_cache_and_push_past_it() {
     let mut stage = stage(json!([])).await;
     let cache = stage.origin(token_registry).await;
@@ -320,7 +320,7 @@ fn moody(state: &Arc<Mutex<&'static str>>) -> impl Fn(&SeenRequest) -> ScriptedR
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_cluster_stands_in_for_a_cache_only_if_the_registry_is_down_too() {
     let mut stage = stage(json!([])).await;
     let states = ["", ""].map(|it| Arc::new(Mutex::new(it)));
@@ -375,7 +375,7 @@ async fn the_cluster_stands_in_for_a_cache_only_if_the_registry_is_down_too() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_preheat_succeeds_only_if_its_image_stays_in_the_cache() {
     let mut stage = Stage::start(StagePlan {
         agents: 1,
@@ -413,7 +413,7 @@ async fn a_preheat_succeeds_only_if_its_image_stays_in_the_cache() {
     assert_eq!(stage.settled().await.blob_bytes(), before);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_file_that_is_replaced_during_its_download_arrives_whole() {
     let stage = stage(json!([{"regex": "[.]bin"}])).await;
     let is_replaced = AtomicBool::new(false);
@@ -428,7 +428,7 @@ async fn a_file_that_is_replaced_during_its_download_arrives_whole() {
     assert!(file.whole().await == content(0).repeat(8));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_file_may_look_like_a_token_and_its_request_may_be_signed() {
     let stage = stage(json!([{"regex": "[.]bin"}])).await;
     let source = stage

@@ -2,13 +2,13 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Instant;
 
 use darter_tools::demo::image::DemoImage;
 use darter_tools::demo::registry::DemoRegistry;
 use futures_util::future::join_all;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use crate::stage::{MIB, Stage, StagePlan, at_rate, log, metric};
 use crate::wire::{self, RequestPath};
@@ -17,7 +17,7 @@ use crate::wire::{self, RequestPath};
 type RequestSpec<'a> = (Method, &'a str, Vec<(&'static str, &'a str)>);
 
 /// Compares statuses, headers and bodies with a cold and a warm cache.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn responses_match_the_registry() {
     let stage = Stage::start(StagePlan {
         agents: 2,
@@ -111,7 +111,7 @@ async fn responses_match_the_registry() {
     assert_eq!(stage.settled().await.blob_bytes(), before);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn invalid_requests_are_refused_like_a_registry_would() {
     let stage = Stage::start(StagePlan {
         agents: 1,
@@ -272,7 +272,7 @@ async fn tunnels_are_opaque_unless_hijacked() {
     crate::wait::until("it is told whom clients have to trust", line).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_mirror_serves_the_requested_registry() {
     let mut stage = Stage::start(StagePlan {
         agents: 2,
@@ -334,7 +334,7 @@ async fn a_mirror_serves_the_requested_registry() {
 }
 
 /// CRI-O, podman and others do not name the registry, so the port selects it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn each_extra_port_mirrors_its_registry() {
     let mut stage = Stage::start(StagePlan {
         agents: 2,
@@ -399,7 +399,7 @@ async fn each_extra_port_mirrors_its_registry() {
     assert!(own.whole().await == layer.read(0..layer.length()));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn absolute_form_goes_to_the_swarm() {
     let stage = Stage::start(StagePlan {
         agents: 3,
@@ -412,7 +412,7 @@ async fn absolute_form_goes_to_the_swarm() {
     stage.sent_once().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_registry_with_an_unknown_certificate_is_refused() {
     let mut stage = Stage::start(StagePlan {
         agents: 1,
@@ -444,7 +444,7 @@ async fn a_registry_with_an_unknown_certificate_is_refused() {
 }
 
 /// v1 stored a whole layer before it sent the first byte.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_first_byte_comes_long_before_the_last() {
     let registry = at_rate(4 * MIB);
     let stage = Stage::start(StagePlan {
@@ -473,7 +473,7 @@ async fn the_first_byte_comes_long_before_the_last() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn ten_clients_share_one_pull() {
     let registry = at_rate(16 * MIB);
     let stage = Stage::start(StagePlan {

@@ -46,7 +46,7 @@ async fn a_seed_introduces_nodes_and_can_then_leave() {
         });
     }
     for at in 0..3 {
-        stage.agent_mut(at).start().unwrap();
+        stage.launch(at).await;
     }
     // All three find each other, although the nodes only know the seed's address.
     stage.ready().await;
@@ -82,13 +82,13 @@ async fn a_seed_introduces_nodes_and_can_then_leave() {
     once(&stage, &alone);
 
     // The restarted seed rejoins and becomes the home again.
-    stage.agent_mut(seed).start().unwrap();
+    stage.launch(seed).await;
     stage.ready().await;
     every_home_is(&stage, stage.agent(seed).addresses().peer).await;
 }
 
 /// The second node finds the blob in the swarm after the first has left.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_seed_keeps_blobs_for_others() {
     let mut stage = Stage::start(StagePlan {
         agents: 3,
@@ -104,7 +104,7 @@ async fn a_seed_keeps_blobs_for_others() {
         published(stage.agent(0), &layer.digest()).exists()
     })
     .await;
-    stage.agent_mut(1).stop().await;
+    stage.stop(1).await;
     stage.get(2, &layer).await;
     assert_eq!(
         stage.sent(&layer).body_bytes,

@@ -24,11 +24,14 @@ use crate::wait;
 use crate::wire::{self, RequestPath};
 
 mod agent;
+mod local;
 
 pub(crate) use agent::{
     WHOLE, admin, ask, command, holders, homes, is_ready, log, metric, program, published,
     reconfigure, run, samples, signal,
 };
+use local::{LocalAgents, is_paused};
+pub(crate) use local::{outside, tick};
 
 /// Clusters that may run at a time. They mostly wait, but agents that lack CPU time behave as if
 /// the network were slow.
@@ -74,6 +77,7 @@ impl StagePlan {
     /// Returns the number of clusters that this one counts as.
     fn turns(&self) -> u32 {
         match (self.is_alone, self.registry.blob_rate) {
+            _ if is_paused() => 1,
             (true, _) => CLUSTERS_MAX,
             (false, Some(_)) => PACED_TURNS,
             (false, None) => 1,
@@ -132,6 +136,8 @@ pub(crate) async fn is_confined() -> bool {
 
 /// A running fixture. Everything stops when it is dropped.
 pub(crate) struct Stage {
+    /// `None` if the agents are processes.
+    local: Option<LocalAgents>,
     pub(crate) cluster: LocalCluster,
     pub(crate) registry: DemoRegistry,
     pub(crate) image: DemoImage,
@@ -191,8 +197,9 @@ impl Stage {
             registry: upstream,
             overrides,
         };
-        let cluster = LocalCluster::start(&options, &subnet).unwrap();
-        Self {
+        let cluster = LocalCluster::prepare(&options, &subnet).unwrap();
+        let mut stage = Self {
+            local: is_paused().then(LocalAgents::new),
             cluster,
             registry,
             image,
@@ -202,7 +209,48 @@ impl Stage {
             credentials,
             subnet,
             _turn: turn,
+        };
+        for at in 0..plan.agents {
+            stage.launch(at).await;
         }
+        stage
+    }
+
+    /// Starts an agent that is not running.
+    pub(crate) async fn launch(&mut self, at: usize) {
+        match &mut self.local {
+            Some(local) => local.start(at, &self.cluster.agents()[at]).await,
+            None => self.agent_mut(at).start().unwrap(),
+        }
+    }
+
+    /// Stops an agent in order, if it is running.
+    pub(crate) async fn stop(&mut self, at: usize) {
+        match self.local.as_mut().map(|it| it.running.remove(&at)) {
+            Some(Some(agent)) => agent.stop().await,
+            Some(None) => {}
+            None => self.agent_mut(at).stop().await,
+        }
+    }
+
+    /// Ends an agent without a goodbye. Only a process also loses what it has not written.
+    pub(crate) async fn kill(&mut self, at: usize) {
+        match &mut self.local {
+            Some(local) => local.running.remove(&at).unwrap().vanish().await,
+            None => self.agent_mut(at).kill().await,
+        }
+    }
+
+    pub(crate) fn is_running(&self, at: usize) -> bool {
+        match &self.local {
+            Some(local) => local.running.contains_key(&at),
+            None => self.agent(at).process_id().is_some(),
+        }
+    }
+
+    pub(crate) fn running(&self) -> impl Iterator<Item = &AgentProcess> + Clone {
+        let running = (0..self.agents().len()).filter(|at| self.is_running(*at));
+        running.map(|at| self.agent(at))
     }
 
     /// Waits until every agent counts all others as members.
@@ -225,10 +273,12 @@ impl Stage {
         environment: &[(&str, &str)],
         change: impl FnOnce(&mut Value),
     ) {
-        let agent = self.agent_mut(at);
-        agent.stop().await;
-        reconfigure(agent, change);
-        agent.start_with(environment).unwrap();
+        self.stop(at).await;
+        reconfigure(self.agent(at), change);
+        match environment {
+            [] => self.launch(at).await,
+            _ => self.agent_mut(at).start_with(environment).unwrap(),
+        }
     }
 
     /// Restarts all agents with a changed configuration and waits until they find each other.
@@ -275,6 +325,7 @@ impl Stage {
     }
 
     pub(crate) fn agent_mut(&mut self, at: usize) -> &mut AgentProcess {
+        assert!(self.local.is_none(), "the agent is no process");
         self.cluster.agent_mut(at).unwrap()
     }
 
@@ -457,11 +508,7 @@ impl Stage {
 
     /// Sums a counter or gauge over all running agents and all labels.
     pub(crate) async fn sum(&self, name: &str) -> u64 {
-        let running = self
-            .agents()
-            .iter()
-            .filter(|agent| agent.process_id().is_some());
-        join_all(running.map(|agent| metric(agent, name)))
+        join_all(self.running().map(|agent| metric(agent, name)))
             .await
             .into_iter()
             .sum()

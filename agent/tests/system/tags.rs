@@ -87,7 +87,7 @@ async fn gets(stage: &Stage, to: SocketAddr, at: usize, manifest: &Bytes) {
     assert!(answer.whole().await == manifest, "{at}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_tag_is_resolved_once_and_survives_a_registry_outage() {
     let (mut stage, mut registry) = start(AGENTS).await;
     let to = registry.address;
@@ -149,12 +149,12 @@ async fn a_tag_is_resolved_once_and_survives_a_registry_outage() {
         }
         let other = wire::get(&stage.way(dead, to), "/v2/team/app/manifests/other", &ALICE).await;
         assert_eq!(other.status, StatusCode::SERVICE_UNAVAILABLE);
-        stage.agent_mut(dead).kill().await;
+        stage.kill(dead).await;
     }
 }
 
 /// The tag is overwritten directly at the registry, so the agents cannot notice.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_client_or_operator_can_refresh_a_tag() {
     let (stage, registry) = start(3).await;
     let to = registry.address;
@@ -183,7 +183,7 @@ async fn a_client_or_operator_can_refresh_a_tag() {
 }
 
 /// A tag's home may ignore tag calls. The caller then acts as the tag's home for a while.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_tag_is_resolved_once_if_its_home_is_unresponsive() {
     let (stage, registry) = start(1).await;
     let member = Arc::new(TestMember::join(&stage, 0).await);
@@ -241,7 +241,7 @@ async fn a_tag_is_resolved_once_if_its_home_is_unresponsive() {
 }
 
 /// Mirror clients name no scheme, so the agent knows their registry by HTTPS.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_push_over_http_updates_the_tag_for_mirror_clients_and_the_reverse() {
     let (stage, registry) = start(1).await;
     let proxy = (stage.way(0, registry.address), TAG.to_owned());

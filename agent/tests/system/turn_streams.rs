@@ -68,7 +68,7 @@ impl Given {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn turns_follow_each_other_on_one_stream() {
     let given = Given::start().await;
     let mut line = given.line().await;
@@ -95,7 +95,7 @@ async fn turns_follow_each_other_on_one_stream() {
     wait::until("the turn is over", async || !given.take(3, left).await).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_refused_turn_leaves_the_previous_one_intact() {
     let given = Given::start().await;
     // One member cannot hold all turns, so another takes the rest.

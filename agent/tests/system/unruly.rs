@@ -53,7 +53,7 @@ impl ExpectedOutcome {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn bad_registry_data_is_never_cached_or_served_as_valid() {
     let stage = stage().await;
     let unruly = Unruly::start(&stage).await;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The polling interval. All checks are local.
+/// The first polling interval. It grows with the wait, since checks take the agents' CPU time.
 const ASK_EVERY: Duration = Duration::from_millis(20);
 
 /// The default deadline. Most conditions take milliseconds, but a busy machine can be this slow.
@@ -16,13 +16,13 @@ pub(crate) async fn within<T>(
     what: &str,
     mut ask: impl AsyncFnMut() -> Option<T>,
 ) -> T {
-    let end = Instant::now() + within;
+    let began = Instant::now();
     loop {
         if let Some(answer) = ask().await {
             return answer;
         }
-        assert!(Instant::now() < end, "within {within:?}: {what}");
-        tokio::time::sleep(ASK_EVERY).await;
+        assert!(began.elapsed() < within, "within {within:?}: {what}");
+        tokio::time::sleep(ASK_EVERY + began.elapsed() / 20).await;
     }
 }
 

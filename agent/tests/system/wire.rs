@@ -103,6 +103,7 @@ pub(crate) async fn try_send(
     headers: &[(&'static str, &str)],
     body: Bytes,
 ) -> Result<StreamingReply, hyper::Error> {
+    crate::stage::tick().await;
     let exchange = async {
         let (stream, certificate, uri, host) = connect(way, path).await;
         let mut request = Request::new(Full::new(body));

@@ -150,7 +150,7 @@ impl OutageScene {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn content_that_only_looks_like_an_image_opens_no_layer() {
     let scene = OutageScene::start().await;
     let secret = scene.registry().push("alice", "1", "secret");
@@ -177,7 +177,7 @@ async fn content_that_only_looks_like_an_image_opens_no_layer() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_repository_that_was_made_private_closes_on_all_nodes() {
     let scene = OutageScene::start().await;
     let refusals = [
@@ -215,7 +215,7 @@ async fn a_repository_that_was_made_private_closes_on_all_nodes() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_tag_means_what_the_registry_said_last() {
     let scene = OutageScene::start().await;
     let push = |tag, text| scene.registry().push("app", tag, text);
@@ -275,7 +275,7 @@ async fn a_tag_means_what_the_registry_said_last() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_challenge_is_replayed_only_where_a_login_helps() {
     let scene = OutageScene::start().await;
     for (name, challenge) in [("used", BASIC), ("unused", BEARER)] {
@@ -305,7 +305,7 @@ async fn a_challenge_is_replayed_only_where_a_login_helps() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_image_that_was_deleted_with_its_blobs_stays_deleted() {
     let scene = OutageScene::start().await;
     let image = scene.registry().push("app", "1", "deleted");
@@ -316,7 +316,7 @@ async fn an_image_that_was_deleted_with_its_blobs_stays_deleted() {
     scene.all_give(&image.tag, ALICE, None).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_page_in_place_of_a_blob_fails_no_other_download() {
     let scene = OutageScene::start().await;
     let image = scene.registry().push("alice", "1", "layer");
@@ -329,7 +329,7 @@ async fn a_page_in_place_of_a_blob_fails_no_other_download() {
     assert_eq!(scene.get(0, &image.layer, &resumption).await.0, 206);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_known_blob_that_is_hidden_ends_access_even_for_a_head() {
     let scene = OutageScene::start().await;
     let image = scene.registry().push("app", "1", "text");
@@ -344,7 +344,7 @@ async fn a_known_blob_that_is_hidden_ends_access_even_for_a_head() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_digest_from_an_outage_copy_is_not_deleted() {
     let scene = OutageScene::start().await;
     let image = scene.registry().push("app", "1", "text");

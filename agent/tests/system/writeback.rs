@@ -45,15 +45,15 @@ async fn peers_get_a_layer_from_memory_and_then_from_the_runtime() {
     wait::until("the memory is free", async || buffered(&stage).await == 0).await;
     assert_eq!(metric(stage.agent(0), "darter_cache_bytes").await, 0);
     // The other holder has lost the layer with its memory.
-    stage.agent_mut(1).kill().await;
-    stage.agent_mut(1).start().unwrap();
+    stage.kill(1).await;
+    stage.launch(1).await;
     stage.ready().await;
     assert_eq!(metric(stage.agent(1), "darter_cache_bytes").await, 0);
     pull_layer(&stage, 2, &[CONTAINERD]).await;
     assert_eq!(stage.settled().await.blob_bytes(), layer.length());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn three_nodes_keep_a_layer_for_runtimes_and_each_for_other_clients() {
     let stage = Stage::start(StagePlan {
         agents: 5,

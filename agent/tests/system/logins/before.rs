@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use darter_common::hash::sha256;
 use darter_common::image::{OCI_INDEX, OCI_MANIFEST, accept};
@@ -10,6 +10,7 @@ use darter_images::listed::FILE_NAME;
 use darter_testing::{ScriptedReply, SeenRequest, reply};
 use http::Method;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::{ALICE, BOB, LoginScene, NOBODY, Runtime};
 use crate::stage::{ask, run};
@@ -132,7 +133,7 @@ impl OldNode {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_outage_covers_what_the_registry_has_confirmed() {
     let mut node = OldNode::new().await;
     let private = node.add("private", "1", ALICE);
@@ -178,7 +179,7 @@ async fn an_outage_covers_what_the_registry_has_confirmed() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_failure_is_retried_and_an_answer_outlasts_a_restart() {
     let mut node = OldNode::new().await;
     node.add("public", "1", NOBODY);
@@ -203,7 +204,7 @@ async fn a_failure_is_retried_and_an_answer_outlasts_a_restart() {
     assert_eq!(count(&node), before);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn only_images_that_could_be_covered_are_confirmed_and_at_their_cache() {
     let mut node = OldNode::new().await;
     let address = node.scene.server.address.to_string();
@@ -242,14 +243,14 @@ async fn only_images_that_could_be_covered_are_confirmed_and_at_their_cache() {
             .iter()
             .all(|it| it.path.contains("/cached/"))
     );
-    let agent = node.scene.stage.agent_mut(0);
-    agent.stop().await;
+    node.scene.stage.stop(0).await;
+    let agent = node.scene.stage.agent(0);
     let pending = fs::read(agent.cache_dir().join("unseen")).unwrap();
     let pending = String::from_utf8_lossy(&pending);
     assert!(pending.contains("/cached") && !pending.contains("/unnamed"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn confirmations_are_paced_and_displace_no_kept_image() {
     let mut node = OldNode::new().await;
     for tag in 1..=7 {

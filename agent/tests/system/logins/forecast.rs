@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::{ALICE, BOB, LoginScene, NOBODY, Runtime};
-use crate::stage::{ask, command, program, run};
+use crate::stage::{ask, command, outside, program, run};
 use crate::wait;
 
 impl LoginScene {
@@ -115,7 +115,7 @@ impl LoginScene {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn each_kind_of_image_fares_as_forecast() {
     let mut scene = LoginScene::start(json!({})).await;
     scene.set_rule("shared", json!({"shared": true})).await;
@@ -127,7 +127,7 @@ async fn each_kind_of_image_fares_as_forecast() {
     }
     scene.deploy("closed", "2", ALICE).await;
     // The only node with the blobs misses what follows.
-    scene.stage.agent_mut(0).stop().await;
+    scene.stage.stop(0).await;
     scene.refuse_alice("refused").await;
     scene.registry().content.remove("/v2/deleted/manifests/1");
     assert_eq!(scene.pull(1, "deleted:1", NOBODY).await, Err(404));
@@ -147,7 +147,7 @@ async fn each_kind_of_image_fares_as_forecast() {
             it["node"]["image"] = "own.example/darter:1".into()
         })
         .await;
-    scene.stage.agent_mut(0).start().unwrap();
+    scene.stage.launch(0).await;
     scene.stage.ready().await;
 
     let (_, text) = scene.command(&["images"]).await;
@@ -175,7 +175,7 @@ async fn each_kind_of_image_fares_as_forecast() {
         .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn images_of_containerd_are_covered_once_their_registry_has_confirmed_them() {
     let mut scene = LoginScene::start(json!({})).await;
     scene.set_rule("shared", json!({"shared": true})).await;
@@ -212,7 +212,7 @@ async fn images_of_containerd_are_covered_once_their_registry_has_confirmed_them
         .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_policy_of_the_registry_counts() {
     for (policy, expected) in [("allow", "anybody"), ("deny", "deny")] {
         let mut scene = LoginScene::start(json!({"when_registry_down": policy})).await;
@@ -221,7 +221,7 @@ async fn the_policy_of_the_registry_counts() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_image_is_covered_only_behind_the_cache_that_has_served_it() {
     let mut scene = LoginScene::start(json!({})).await;
     let cache = scene.server.url("/v2");
@@ -242,7 +242,7 @@ async fn an_image_is_covered_only_behind_the_cache_that_has_served_it() {
     scene.comes_true(&[("basic:1", "unconfirmed")]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_kept_image_without_cover_fails_the_check_until_it_is_preheated() {
     let mut scene = LoginScene::start(json!({})).await;
     scene.set_rule("private", json!({"keep": 2})).await;
@@ -264,12 +264,12 @@ async fn a_kept_image_without_cover_fails_the_check_until_it_is_preheated() {
         .arg(format!("{}/private:1", scene.server.address))
         .stdin(fs::File::open(file).unwrap())
         .output();
-    assert!(preheat.await.unwrap().status.success());
+    assert!(outside(preheat).await.unwrap().status.success());
     scene.check(true).await;
     scene.comes_true(&[("private:1", "login")]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_gap_that_the_operator_has_chosen_fails_no_check() {
     let mut scene = LoginScene::start(json!({})).await;
     scene

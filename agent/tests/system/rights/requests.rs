@@ -141,7 +141,7 @@ impl Rollout {
 }
 
 /// The manifest itself may cost one request beyond those for the tag.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_pull_costs_one_request_per_node_or_with_manifest_ttl_per_credential() {
     for agents in SIZES {
         for (manifest_ttl, expected) in [("0s", agents), ("30s", 1)] {
@@ -163,7 +163,7 @@ async fn a_pull_costs_one_request_per_node_or_with_manifest_ttl_per_credential()
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn other_credentials_gain_nothing_from_a_shared_grant() {
     let agents = SIZES[0];
     let rollout = Rollout::start(agents, "30s").await;

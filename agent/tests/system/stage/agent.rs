@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::process::Command;
 
+use super::local::{is_paused, outside};
 use crate::wait;
 
 /// The binary under test.
@@ -35,11 +36,8 @@ pub(crate) async fn run(agent: &AgentProcess, words: &[&str]) -> Output {
     command
         .args(words)
         .args(["--admin", &agent.addresses().admin.to_string()]);
-    command
-        .env("DOCKER_CONFIG", "/nonexistent")
-        .output()
-        .await
-        .unwrap()
+    command.env("DOCKER_CONFIG", "/nonexistent");
+    outside(command.output()).await.unwrap()
 }
 
 /// Sends a signal to a process of this test.
@@ -131,6 +129,7 @@ pub(crate) async fn metric(agent: &AgentProcess, name: &str) -> u64 {
 
 /// Returns an agent's whole log.
 pub(crate) fn log(agent: &AgentProcess) -> String {
+    assert!(!is_paused(), "only a process has a log of its own");
     std::fs::read_to_string(agent.log_file()).unwrap_or_default()
 }
 

@@ -77,6 +77,19 @@ impl LocalCluster {
     /// Fails if a file, a port or the binary is unavailable. [`LocalCluster::ready`] detects later
     /// failures.
     pub fn start(options: &ClusterOptions, subnet: &Subnet) -> anyhow::Result<Self> {
+        let mut cluster = Self::prepare(options, subnet)?;
+        cluster
+            .agents
+            .iter_mut()
+            .try_for_each(AgentProcess::start)?;
+        Ok(cluster)
+    }
+
+    /// Only writes the files.
+    ///
+    /// # Errors
+    /// Fails if a file or a port is unavailable.
+    pub fn prepare(options: &ClusterOptions, subnet: &Subnet) -> anyhow::Result<Self> {
         if !(1..=AGENTS_MAX).contains(&options.agents) {
             bail!(
                 "cannot start {} agents: the range is 1 to {AGENTS_MAX}",
@@ -126,9 +139,8 @@ impl LocalCluster {
             };
             let yaml = rendered.yaml().context("cannot render a configuration")?;
             write(&home.join("darter.yaml"), &yaml, PUBLIC_MODE)?;
-            let mut agent =
+            let agent =
                 AgentProcess::new(name, *own, home, options.program.clone(), hijack.client()?);
-            agent.start()?;
             cluster.agents.push(agent);
         }
         Ok(cluster)

@@ -10,7 +10,7 @@
 use super::net::{Net, NetEvent};
 use super::*;
 
-/// Seeds per scenario, unless the environment overrides it.
+/// Seeds per scenario in the long series, unless the environment overrides it.
 const SEEDS: u64 = 500;
 const SEEDS_VARIABLE: &str = "DARTER_SEEDS";
 
@@ -80,7 +80,7 @@ fn play(disturb: impl Fn(&mut Net) -> Vec<usize>) -> LossStats {
         stalls: Vec::new(),
     };
     let only = number_from(SEED_VARIABLE);
-    let all = 0..number_from(SEEDS_VARIABLE).unwrap_or(SEEDS);
+    let all = number_from(SEEDS_VARIABLE).map_or_else(|| seeds(SEEDS), |count| 0..count);
     for seed in only.map_or(all, |seed| seed..seed + 1) {
         let mut net = Net::new(NODES, PIECES, seed);
         net.is_traced = only.is_some();

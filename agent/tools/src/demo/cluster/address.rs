@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::sync::atomic::{AtomicU8, Ordering};
 
 /// The ports of an agent with its own address.
 const PROXY_PORT: u16 = 65_001;
@@ -49,7 +50,9 @@ impl Subnet {
     /// # Errors
     /// Fails on an unexpected socket error. If all ranges are taken, it falls back to 127.0.0.1.
     pub fn claim() -> io::Result<Self> {
-        for network in NETWORKS {
+        // A range rests after its use, so that late packets reach no other cluster.
+        static NEXT: AtomicU8 = AtomicU8::new(0);
+        for network in NETWORKS.map(|_| NEXT.fetch_add(1, Ordering::Relaxed)) {
             match TcpListener::bind((host(Some(network), 1), CLAIM_PORT)) {
                 Ok(claim) => {
                     return Ok(Self {

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darter_common::lock::lock;
 use darter_tracker::Digest;
@@ -13,6 +13,7 @@ use http::header::{
 };
 use http::response::Builder;
 use http::{Method, Request, Response, StatusCode};
+use tokio::time::Instant;
 
 use super::body::{RangeStream, ResponseBody};
 use super::{DemoRepository, RegistryState, ServedBlob, token};

@@ -1,12 +1,14 @@
 //! Bearer tokens like a registry's: JSON web tokens (RFC 7519) with an expiry, but unsigned.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use darter_common::clock::WallTime;
 use http::Request;
 use http::header::HOST;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::RegistryState;
 
@@ -23,7 +25,7 @@ struct DemoClaims {
 
 /// Returns a token server's response.
 pub(super) fn make(started: Instant, life: Duration) -> String {
-    let end = SystemTime::now() + life;
+    let end = SystemTime::from(WallTime::now()) + life;
     let exp = end.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let claims = serde_json::json!(DemoClaims {
         made: started.elapsed().as_millis() as u64,

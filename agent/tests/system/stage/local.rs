@@ -1,0 +1,59 @@
+//! The agents of a test on the paused clock, which run in its own process.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::time::Duration;
+
+use darter_agent::app::RunningAgent;
+use darter_tools::demo::cluster::AgentProcess;
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio_util::task::AbortOnDropHandle;
+use tracing::subscriber::DefaultGuard;
+
+use crate::in_process;
+
+/// Returns whether the test has `start_paused`. Any other test with a stage is `multi_thread`.
+pub(super) fn is_paused() -> bool {
+    Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread
+}
+
+/// Waits for another process, which needs the real clock.
+pub(crate) async fn outside<T>(future: impl Future<Output = T>) -> T {
+    match is_paused() {
+        true => in_process::in_real_time(future).await,
+        false => future.await,
+    }
+}
+
+/// Lets a moment pass on the paused clock, so that one request is later than the one before.
+pub(crate) async fn tick() {
+    if is_paused() {
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+}
+
+pub(super) struct LocalAgents {
+    pub(super) running: BTreeMap<usize, RunningAgent>,
+    _ticker: AbortOnDropHandle<()>,
+    _log: DefaultGuard,
+}
+
+impl LocalAgents {
+    /// All agents log to the test's output.
+    pub(super) fn new() -> Self {
+        let filter = std::env::var("DARTER_LOG").unwrap_or_else(|_| "warn,darter=info".to_owned());
+        let log = tracing_subscriber::fmt()
+            .with_env_filter(filter)
+            .with_ansi(false);
+        Self {
+            running: BTreeMap::new(),
+            _ticker: AbortOnDropHandle::new(tokio::spawn(in_process::bound_jumps())),
+            _log: tracing::subscriber::set_default(log.with_test_writer().finish()),
+        }
+    }
+
+    pub(super) async fn start(&mut self, at: usize, files: &AgentProcess) {
+        let config = fs::read_to_string(files.config_file()).unwrap();
+        self.running.insert(at, in_process::start(&config).await);
+    }
+}
