@@ -176,7 +176,7 @@ impl RetryPolicy {
     /// Gives up on a source whose pause would last until the clients have been sent a status.
     pub(crate) fn on_pause(&mut self, pause: Duration, now: Instant) {
         let status_at = self.started_at + FIRST_BYTES_TIMEOUT;
-        if now < status_at && now + pause + times::PAUSE > status_at {
+        if now < status_at && now + pause + times::PAUSE >= status_at {
             self.strikes = self.strikes.max(STRIKES_MAX);
         }
     }

@@ -1,7 +1,7 @@
 //! The admin port, and graceful shutdown.
 
 use std::collections::BTreeMap;
-use std::process::Stdio;
+use std::fs::File;
 use std::time::Duration;
 
 use http::{Method, StatusCode};
@@ -10,12 +10,9 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-use crate::stage::{MIB, Stage, StagePlan, admin, command, metric, program, samples, signal};
+use crate::stage::{MIB, Stage, StagePlan, admin, command, log, metric, program, samples, signal};
 use crate::wait;
 use crate::wire::{self, RequestPath};
-
-/// Time limit for the other members to notice that an agent has left.
-const LEFT_WITHIN: Duration = Duration::from_secs(2);
 
 /// Time limit for a probe.
 const PROBED_WITHIN: Duration = Duration::from_secs(1);
@@ -198,10 +195,9 @@ async fn probes_are_answered_despite_other_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopping_agent_leaves_the_cluster_first() {
+async fn sigterm_stops_an_agent_in_order() {
     let mut stage = Stage::start(StagePlan {
         agents: 3,
-        is_alone: true,
         ..StagePlan::default()
     })
     .await;
@@ -212,44 +208,15 @@ async fn a_stopping_agent_leaves_the_cluster_first() {
     leaves
         .args(["agent", "--config"])
         .arg(stage.agent(leaver).config_file())
-        .stderr(Stdio::null());
+        .stderr(File::create(stage.agent(leaver).log_file()).unwrap());
     let mut child = leaves.spawn().unwrap();
     stage.ready().await;
-    let told = Instant::now();
     signal(child.id(), Signal::TERM);
-    for at in [0, 1] {
-        let left = LEFT_WITHIN.saturating_sub(told.elapsed());
-        wait::within(left, "the others know that it has left", async || {
-            (metric(stage.agent(at), "darter_members").await == 2).then_some(())
-        })
-        .await;
-    }
     let status = tokio::time::timeout(ENDED_WITHIN, child.wait())
         .await
         .expect("it ends")
         .unwrap();
-    assert!(told.elapsed() < ENDED_WITHIN);
     assert_eq!(status.code(), Some(0));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stalled_client_does_not_block_shutdown() {
-    let mut stage = Stage::start(StagePlan {
-        agents: 1,
-        layers: vec![24 * MIB],
-        is_alone: true,
-        ..StagePlan::default()
-    })
-    .await;
-    let path = stage.blob_path(&stage.image.layers()[0].digest());
-    let mut reply = wire::get(&stage.through(0), &path, &[]).await;
-    assert!(reply.next().await.is_some_and(|bytes| bytes.is_ok()));
-    let told = Instant::now();
-    // The deadline of `stop` is no shorter than this test's.
-    stage.agent_mut(0).stop().await;
-    assert!(told.elapsed() < ENDED_WITHIN, "{:?}", told.elapsed());
-    assert!(
-        reply.end().await.cut,
-        "the client sees that it has not got everything"
-    );
+    let log = log(stage.agent(leaver));
+    assert!(log.trim_end().ends_with("stopped"), "{log}");
 }

@@ -227,11 +227,11 @@ async fn quickest(mut get: impl AsyncFnMut() -> Bytes, length: u64) -> Duration 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "it measures speed, so CI runs it alone"]
 async fn a_cached_blob_is_about_as_fast_as_over_http1() {
     let stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![128 * MIB],
-        is_alone: true,
         ..StagePlan::default()
     })
     .await;

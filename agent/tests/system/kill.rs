@@ -20,7 +20,6 @@ async fn everybody_finishes_when_the_agent_that_serves_is_killed() {
         layers: vec![MIB, 14 * MIB, 18 * MIB],
         // The server needs several seconds for one copy, so the kill comes in time.
         overrides: serde_json::json!({"limits": {"upload": "6M"}}),
-        is_alone: true,
         ..StagePlan::default()
     })
     .await;

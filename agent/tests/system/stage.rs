@@ -19,6 +19,7 @@ use futures_util::future::join_all;
 use http::StatusCode;
 use serde_json::Value;
 use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::task::JoinHandle;
 
 use crate::wait;
 use crate::wire::{self, RequestPath};
@@ -69,18 +70,14 @@ pub(crate) struct StagePlan {
     /// Merged into the agents' configuration. `{registry}` expands to the registry's address,
     /// `{host}` to the same without the port.
     pub(crate) overrides: Value,
-    /// Whether the test has a short time limit, so that no other cluster may run.
-    pub(crate) is_alone: bool,
 }
 
 impl StagePlan {
     /// Returns the number of clusters that this one counts as.
     fn turns(&self) -> u32 {
-        match (self.is_alone, self.registry.blob_rate) {
-            _ if is_paused() => 1,
-            (true, _) => CLUSTERS_MAX,
-            (false, Some(_)) => PACED_TURNS,
-            (false, None) => 1,
+        match self.registry.blob_rate {
+            Some(_) if !is_paused() => PACED_TURNS,
+            _ => 1,
         }
     }
 }
@@ -99,7 +96,6 @@ impl Default for StagePlan {
             piece_bytes: None,
             registry: registry::RegistryOptions::default(),
             overrides: Value::Null,
-            is_alone: false,
         }
     }
 }
@@ -231,6 +227,12 @@ impl Stage {
             Some(None) => {}
             None => self.agent_mut(at).stop().await,
         }
+    }
+
+    /// Has an agent in this process stop, as SIGTERM does.
+    pub(crate) fn begin_stop(&mut self, at: usize) -> JoinHandle<()> {
+        let running = &mut self.local.as_mut().unwrap().running;
+        tokio::spawn(running.remove(&at).unwrap().stop())
     }
 
     /// Ends an agent without a goodbye. Only a process also loses what it has not written.

@@ -1,15 +1,14 @@
-//! On a stop signal, an agent finishes its uploads, hands over its leases and exits.
+//! An agent that stops finishes its uploads, hands over its leases and exits.
 
 use std::time::Duration;
 
 use darter_swarm::wire::PieceReply;
 use darter_tracker::{PieceIndex, PullPieceResponse, TaskId};
-use rustix::process::Signal;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use crate::member::{TestMember, ticket};
-use crate::stage::{MIB, Stage, StagePlan, at_rate, log, signal};
+use crate::stage::{MIB, Stage, StagePlan, at_rate, metric};
 use crate::wait;
 use crate::wire;
 
@@ -26,12 +25,12 @@ const FREE_WITHIN: Duration = Duration::from_secs(2);
 /// The largest piece size. It far exceeds a stream's window, so an unread piece blocks its upload.
 const PIECE_BYTES: u64 = 16 * MIB;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_upload_ends_before_the_agent_does() {
     stopped_while_giving(true).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_stalled_peer_does_not_block_shutdown() {
     stopped_while_giving(false).await;
 }
@@ -41,7 +40,6 @@ async fn stopped_while_giving(reads: bool) {
         agents: 2,
         layers: vec![20 * MIB],
         piece_bytes: Some(PIECE_BYTES),
-        is_alone: true,
         ..StagePlan::default()
     };
     let mut stage = Stage::start(plan).await;
@@ -61,7 +59,7 @@ async fn stopped_while_giving(reads: bool) {
 
     let admin = stage.agent(0).addresses().admin;
     let told = Instant::now();
-    signal(stage.agent(0).process_id(), Signal::TERM);
+    let stopped = stage.begin_stop(0);
     let left = LEFT_WITHIN.saturating_sub(told.elapsed());
     tokio::time::timeout(left, reader.sees_leave(giver.id))
         .await
@@ -81,14 +79,8 @@ async fn stopped_while_giving(reads: bool) {
             "the piece has come as a whole"
         );
     }
-    // `stop` reaps the process. Its deadline is no shorter than this test's.
-    stage.agent_mut(0).stop().await;
+    stopped.await.unwrap();
     assert!(told.elapsed() < ENDED_WITHIN, "{:?}", told.elapsed());
-    assert!(
-        log(stage.agent(0)).trim_end().ends_with("stopped"),
-        "{}",
-        stage.agent(0).log_tail()
-    );
     if !reads {
         assert!(
             stream.receive_bytes(length as usize).await.is_err(),
@@ -99,7 +91,7 @@ async fn stopped_while_giving(reads: bool) {
 
 /// The fetcher lives a few more seconds for its client, but its lease does not have to expire
 /// first.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leaving_member_frees_its_lease_at_once() {
     // One piece, which takes the registry a minute.
     let (registry, piece_bytes) = (at_rate(PIECE_BYTES / 60), Some(PIECE_BYTES));
@@ -108,7 +100,6 @@ async fn a_leaving_member_frees_its_lease_at_once() {
         layers: vec![PIECE_BYTES],
         piece_bytes,
         registry,
-        is_alone: true,
         ..StagePlan::default()
     };
     let mut stage = Stage::start(plan).await;
@@ -133,7 +124,7 @@ async fn a_leaving_member_frees_its_lease_at_once() {
     );
 
     let told = Instant::now();
-    signal(stage.agent(1).process_id(), Signal::TERM);
+    let stopped = stage.begin_stop(1);
     let lease = wait::within(FREE_WITHIN, "the lease is free", async || {
         match other.pull_piece(task, geometry).await {
             PullPieceResponse::Lease(lease) => Some(lease),
@@ -148,7 +139,47 @@ async fn a_leaving_member_frees_its_lease_at_once() {
             .is_ok(),
         "the leaver was still there"
     );
-    stage.agent_mut(1).stop().await;
+    stopped.await.unwrap();
     assert!(told.elapsed() < ENDED_WITHIN, "{:?}", told.elapsed());
     client.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stopping_agent_leaves_the_cluster_first() {
+    let mut stage = Stage::start(StagePlan {
+        agents: 3,
+        ..StagePlan::default()
+    })
+    .await;
+    let told = Instant::now();
+    let stopped = stage.begin_stop(2);
+    for at in [0, 1] {
+        let left = LEFT_WITHIN.saturating_sub(told.elapsed());
+        wait::within(left, "the others know that it has left", async || {
+            (metric(stage.agent(at), "darter_members").await == 2).then_some(())
+        })
+        .await;
+    }
+    stopped.await.unwrap();
+    assert!(told.elapsed() < ENDED_WITHIN);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stalled_client_does_not_block_shutdown() {
+    let mut stage = Stage::start(StagePlan {
+        agents: 1,
+        layers: vec![24 * MIB],
+        ..StagePlan::default()
+    })
+    .await;
+    let path = stage.blob_path(&stage.image.layers()[0].digest());
+    let mut reply = wire::get(&stage.through(0), &path, &[]).await;
+    assert!(reply.next().await.is_some_and(|bytes| bytes.is_ok()));
+    let told = Instant::now();
+    stage.stop(0).await;
+    assert!(told.elapsed() < ENDED_WITHIN, "{:?}", told.elapsed());
+    assert!(
+        reply.end().await.cut,
+        "the client sees that it has not got everything"
+    );
 }

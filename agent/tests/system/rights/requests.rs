@@ -143,7 +143,12 @@ impl Rollout {
 /// The manifest itself may cost one request beyond those for the tag.
 #[tokio::test(start_paused = true)]
 async fn a_pull_costs_one_request_per_node_or_with_manifest_ttl_per_credential() {
-    for agents in SIZES {
+    let sizes = if darter_testing::is_long_run() {
+        SIZES.len()
+    } else {
+        1
+    };
+    for agents in SIZES.into_iter().take(sizes) {
         for (manifest_ttl, expected) in [("0s", agents), ("30s", 1)] {
             let rollout = Rollout::start(agents, manifest_ttl).await;
             for image in [(NAMES[0], PullOpening::Head), (NAMES[1], PullOpening::Get)] {
