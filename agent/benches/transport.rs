@@ -294,6 +294,7 @@ fn store(dir: &Path, end: &str) -> Arc<Store> {
         verify_before_stream: false,
         memory_bytes: MEMORY_BYTES,
         write_buffer: 0,
+        buffered_bytes_min: 1 << 20,
         write_delay: Duration::ZERO,
     };
     Store::open(settings, Arc::new(Metrics::default())).unwrap()

@@ -8,7 +8,8 @@
 //!   secrets and the program's [`version`].
 //! - Networking: [`host`] names, darter's own [`headers`] and its [`proxy_status`], one-off
 //!   [`http`] requests, a way to [`resolve`] names and the [`route`] to other hosts.
-//! - Content: [`image`] names and manifests, [`model`] names, and a way to [`hash`] bytes.
+//! - Content: [`image`] names and manifests, [`model`] names, a way to [`hash`] bytes, and the
+//!   [`sizes`] that decide its path.
 //!
 //! Code that only one crate needs does not belong here.
 
@@ -31,6 +32,7 @@ pub mod resolve;
 pub mod route;
 pub mod server;
 pub mod single_flight;
+pub mod sizes;
 pub mod terminal;
 pub mod url;
 pub mod version;

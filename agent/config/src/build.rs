@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darter_common::host::{HostPattern, HostPort};
+use darter_common::sizes::Sizes;
 use darter_store::{self as store, DiskSpace};
 
 use super::check::{self, ListenAddresses};
@@ -183,6 +184,7 @@ pub(super) fn config(reader: &mut TreeReader<'_>) -> Option<Config> {
         tag_ttl: tag_ttl?,
         manifest_ttl: manifest_ttl?,
         piece_size: piece_size?,
+        sizes: Sizes::DEFAULT,
         verify: verify?,
         drain: drain?,
         log,

@@ -45,6 +45,7 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use darter_common::sizes::Sizes;
 use darter_discovery::SeedSource;
 use darter_swarm::identity::{ClusterKeys, KeyError};
 use darter_tracker::PieceSizeRule;
@@ -116,6 +117,8 @@ pub struct Config {
     pub manifest_ttl: Duration,
     /// The rule for piece sizes.
     pub piece_size: PieceSizeRule,
+    /// Thresholds and table limits. They have no key, and only tests change them.
+    pub sizes: Sizes,
     /// The verification required before bytes are sent to a client.
     pub verify: VerifyMode,
     /// The time that clients get to finish at shutdown.

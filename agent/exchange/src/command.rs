@@ -15,6 +15,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use darter_common::sizes::Sizes;
 use darter_store::{Removal, Store};
 use darter_swarm::rendezvous;
 use darter_swarm::wire::{Command, CommandReply, Open};
@@ -111,6 +112,7 @@ pub struct Commander {
     transport: Transport,
     roster: watch::Receiver<Arc<Roster>>,
     store: Arc<Store>,
+    sizes: Sizes,
 }
 
 impl Commander {
@@ -120,11 +122,13 @@ impl Commander {
         transport: Transport,
         roster: watch::Receiver<Arc<Roster>>,
         store: Arc<Store>,
+        sizes: Sizes,
     ) -> Self {
         Self {
             transport,
             roster,
             store,
+            sizes,
         }
     }
 
@@ -146,7 +150,7 @@ impl Commander {
         for &(whole, length) in tasks {
             let shared = match self.store.look(&whole) {
                 Some((_, held)) if held.is_full() => vec![(whole, length)],
-                _ => tasks_of(whole, length),
+                _ => tasks_of(whole, length, &self.sizes),
             };
             // An earlier member has no use for parts, and takes a claim for a SHA-512 digest.
             let is_claim = whole.content().is_some_and(|it| it != *whole.digest());
@@ -411,6 +415,7 @@ mod tests {
             verify_before_stream: false,
             memory_bytes: 0,
             write_buffer: 0,
+            buffered_bytes_min: 1 << 20,
             write_delay: Duration::ZERO,
         };
         Store::open(settings, Arc::default()).unwrap()
@@ -427,7 +432,12 @@ mod tests {
             };
             let cache = tempfile::tempdir().unwrap();
             let store = empty_store(&cache);
-            let commander = Commander::new(own, watch::channel(Arc::new(roster)).1, store);
+            let commander = Commander::new(
+                own,
+                watch::channel(Arc::new(roster)).1,
+                store,
+                Sizes::DEFAULT,
+            );
             let old_reply = async {
                 let mut stream = old.accept().await.unwrap().stream;
                 stream.receive::<LegacyOpen>().await.unwrap_err();

@@ -84,6 +84,6 @@ pub use self::error::PullError;
 pub use self::handle::{PullContext, Pulls};
 pub use self::live::{PieceHolder, PullSnapshot};
 pub use self::names::TaskNames;
-pub use self::parts::{is_large, tasks_of};
+pub(crate) use self::parts::tasks_of;
 pub use self::request::{BlobRequest, BlobStream, ClientIdentity};
 pub use self::withhold::withhold_end;

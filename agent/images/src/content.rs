@@ -247,6 +247,7 @@ pub(crate) mod tests {
             verify_before_stream: false,
             memory_bytes: 0,
             write_buffer: 0,
+            buffered_bytes_min: 1 << 20,
             write_delay: Duration::ZERO,
         };
         ContentStore::new(

@@ -113,6 +113,7 @@ impl Images {
             Some(directory.clone()),
             config.stored_login_ttl(),
             members.clone(),
+            config.sizes,
         );
         let inventory = Arc::new(Inventory::new(content, memory.into(), socket, directory));
         let agent_image = config.node.image.as_ref().and_then(|it| it.parse().ok());

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use darter_common::clock::WallTime;
 use darter_common::lock::lock;
+use darter_common::sizes::Sizes;
 use darter_exchange::gossip::Member;
 use darter_store::SavedFile;
 use darter_swarm::tags::TagMeaning;
@@ -72,7 +73,7 @@ impl SourceMemory {
     /// Creates the memory of a node without members or a disk.
     #[must_use]
     pub fn alone() -> Self {
-        Self::open(None, None, MemberClient::new(None))
+        Self::open(None, None, MemberClient::new(None), Sizes::DEFAULT)
     }
 
     /// Reads the facts in `directory`. Blocking.
@@ -80,9 +81,11 @@ impl SourceMemory {
         directory: Option<PathBuf>,
         login_ttl: Option<Duration>,
         members: MemberClient,
+        sizes: Sizes,
     ) -> Self {
         let stored = directory.as_ref().map(|it| saved::read(FILE, it));
-        let exchange = FactExchange::new(FactTable::new(stored.unwrap_or_default()), members);
+        let exchange =
+            FactExchange::new(FactTable::new(stored.unwrap_or_default(), sizes), members);
         if lock(&exchange.table).expire(login_ttl, WallTime::now()) {
             exchange.changed.notify_one();
         }

@@ -23,6 +23,7 @@ use std::time::Duration;
 use darter_common::clock::WallTime;
 use darter_common::lock::lock;
 use darter_common::single_flight::{JoinOutcome, SingleFlight};
+use darter_common::sizes::Sizes;
 use darter_config::{Redacted, WhenRegistryDown};
 use darter_images::SourceMemory;
 use darter_images::fact::{Answer, SignInScheme, Subject};
@@ -67,10 +68,11 @@ impl Authorizer {
         memory: Arc<SourceMemory>,
         secrets: &[Redacted<Vec<u8>>],
         login_ttl: Option<Duration>,
+        sizes: &Sizes,
     ) -> Self {
         Self {
             upstream,
-            cache: Mutex::new(VerdictCache::new()),
+            cache: Mutex::new(VerdictCache::new(sizes)),
             in_flight: SingleFlight::new(JOIN_TIMEOUT),
             files: FileChecks::new(),
             issued: IssuedTokens::new(),

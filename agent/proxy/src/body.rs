@@ -152,7 +152,7 @@ pub(crate) fn verified(chunks: Chunks, digest: Digest, length: Option<u64>) -> C
         }
     };
     let state = (chunks, BlobHasher::new(&digest), length.unwrap_or(u64::MAX));
-    withhold_end(stream::try_unfold(state, step).boxed(), None)
+    withhold_end(stream::try_unfold(state, step).boxed(), None, 0)
 }
 
 /// Wraps a body so that `report` runs before the client sees an error that `is_reported`.

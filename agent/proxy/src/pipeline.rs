@@ -59,6 +59,7 @@ impl Pipeline {
             memory.clone(),
             &settings.secrets,
             settings.login_ttl,
+            &settings.sizes,
         );
         let identifier = Identifier::new(settings, upstream.clone(), realm.clone())?;
         let services = Services {
@@ -73,7 +74,7 @@ impl Pipeline {
         let registries = RegistryMemory::new(settings.grants.clone());
         Ok(Self {
             identifier,
-            answerer: Answerer::new(Adapters::new(services, registries)),
+            answerer: Answerer::new(Adapters::new(services, registries, &settings.sizes)),
             admin: settings.admin,
         })
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use darter_common::host::host_aliases;
 use darter_common::server::{Server, ServerError};
+use darter_common::sizes::Sizes;
 use darter_config::{
     Config, HostNames, HostPattern, HostPort, Redacted, RegistryConfig, RuleConfig, TlsIdentity,
     WhenRegistryDown,
@@ -49,6 +50,8 @@ pub struct ProxySettings {
     pub when_registry_down: PerRegistry<WhenRegistryDown>,
     /// How long a login counts in an outage.
     pub login_ttl: Option<Duration>,
+    /// The limits of the tables of grants.
+    pub sizes: Sizes,
     /// The secrets under which logins are hashed and sealed. There is at least one.
     pub secrets: Vec<Redacted<Vec<u8>>>,
     /// Shares the registry's grants for manifests among nodes.
@@ -238,6 +241,7 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
             it.when_registry_down
         }),
         login_ttl: config.login_ttl,
+        sizes: config.sizes,
         // Without a cluster's secret, nothing that is stored is of use after this process.
         secrets: match config.secrets.is_empty() {
             true => vec![Redacted::new(rand::random::<[u8; 32]>().into())],

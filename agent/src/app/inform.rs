@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use darter_exchange::gossip::Gossip;
 use darter_exchange::gossip::tracker::GossipTracker;
-use darter_exchange::pull::{BlobBorrower, Pulls, is_large};
+use darter_exchange::pull::{BlobBorrower, Pulls};
 use darter_store::Store;
 use darter_swarm::holdings::QUARTERS_ALL;
 use darter_swarm::home::swarm::ADVERTISERS;
@@ -123,7 +123,8 @@ impl Informer {
             let Some(home) = self.tracker.homes(&task).first().copied() else {
                 continue;
             };
-            let is_large_file = task.content().is_none() && is_large(geometry.length());
+            let is_large_file =
+                task.content().is_none() && self.pulls.sizes().is_large(geometry.length());
             // A running pull has already registered and keeps its home.
             if is_selected(home, is_large_file) && !self.pulls.active().contains(&task) {
                 self.pulls.announce_stored(home, task, true).await;

@@ -96,6 +96,7 @@ pub(super) async fn start(
         node: node.clone(),
         limits: wiring::limits(config),
         piece_size: config.piece_size,
+        sizes: config.sizes,
         metrics: metrics.clone(),
         tally: tally.clone(),
         traces: traces(config, &node, &upstream, &tasks),
@@ -359,7 +360,12 @@ impl RunningAgent {
             peer_tasks,
         } = &self.tasks;
         let commander = self.peers.as_ref().map(|(gossip, transport)| {
-            Commander::new(transport.clone(), gossip.roster(), self.store.clone())
+            Commander::new(
+                transport.clone(),
+                gossip.roster(),
+                self.store.clone(),
+                config.sizes,
+            )
         });
         let admin = Arc::new(AdminState {
             metrics: self.metrics.clone(),

@@ -22,6 +22,7 @@ pub fn store(config: &Config) -> store::StoreSettings {
         verify_before_stream: config.verify == VerifyMode::BeforeStream,
         memory_bytes: store::MEMORY_BYTES,
         write_buffer: config.cache.write_buffer,
+        buffered_bytes_min: config.sizes.buffered_bytes_min,
         write_delay: config.cache.write_delay,
     }
 }

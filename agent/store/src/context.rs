@@ -43,6 +43,8 @@ pub struct StoreSettings {
     pub memory_bytes: u64,
     /// The most bytes of new blobs to hold in memory instead of on disk.
     pub write_buffer: u64,
+    /// Smaller blobs bypass the write buffer, and every node keeps them.
+    pub buffered_bytes_min: u64,
     /// How long no piece must have arrived before new blobs are written. With zero they are written
     /// at once, even if the runtime stores them too.
     pub write_delay: Duration,

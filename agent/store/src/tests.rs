@@ -135,6 +135,7 @@ fn settings(dir: &Path) -> StoreSettings {
         // Disable the memory cache so that disk corruption is visible. It has its own tests.
         memory_bytes: 0,
         write_buffer: 0,
+        buffered_bytes_min: 1 << 20,
         write_delay: Duration::ZERO,
     }
 }

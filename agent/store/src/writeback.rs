@@ -29,9 +29,6 @@ use super::state::{BlobProgress, BlobStatus};
 use super::write_buffer::WriteBuffer;
 use crate::context::{Store, StoreContext};
 
-/// Smaller blobs cost the disk little. They bypass the buffer, and every node keeps them.
-const SMALL_BYTES: u64 = 1 << 20;
-
 /// How often a job looks at its blob.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -63,7 +60,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 pub(super) fn begin_buffering(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
     let context = &blob.context;
     if context.settings.write_delay.is_zero()
-        || blob.geometry().length() < SMALL_BYTES
+        || blob.geometry().length() < context.settings.buffered_bytes_min
         || context.stopping.load(Ordering::Relaxed)
         || blob.with_state(|state| state.awaits_writeback || !state.held().is_empty())
     {
@@ -183,8 +180,9 @@ impl WritebackJob {
         let jobs = context.writeback_jobs.load(Ordering::Relaxed);
         let watches = context.runtime_watches.load(Ordering::Relaxed);
         let is_pinned = store.is_pinned(blob.task());
-        let may_leave =
-            status == BlobStatus::Complete && !is_pinned && blob.geometry().length() >= SMALL_BYTES;
+        let may_leave = status == BlobStatus::Complete
+            && !is_pinned
+            && blob.geometry().length() >= context.settings.buffered_bytes_min;
         match self.handed_over_at {
             _ if is_stopping && (self.has_failed || area == CacheArea::Borrowed) => {
                 return WritebackStep::End;

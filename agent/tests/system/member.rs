@@ -112,6 +112,7 @@ impl TestMember {
             verify_before_stream: false,
             memory_bytes: 0,
             write_buffer: 0,
+            buffered_bytes_min: 1 << 20,
             write_delay: std::time::Duration::ZERO,
         };
         let store = Store::open(settings, metrics.clone()).unwrap();

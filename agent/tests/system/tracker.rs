@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use darter_common::rate::RateLimits;
+use darter_common::sizes::Sizes;
 use darter_exchange::gossip::tracker::GossipTracker;
 use darter_exchange::introductions::MemberNames;
 use darter_exchange::pull::{BlobRequest, PullContext, Pulls};
@@ -56,6 +57,7 @@ impl TrackerNode {
             node: member.key.clone(),
             limits: RateLimits::new(0, 0, 0),
             piece_size: PieceSizeRule::Auto,
+            sizes: Sizes::DEFAULT,
             metrics: member.metrics.clone(),
             tally: Arc::default(),
             traces: darter_exchange::traces::Traces::default(),

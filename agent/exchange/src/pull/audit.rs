@@ -76,7 +76,8 @@ impl Pulls {
                     suspects.iter().map(|copy| all_pieces(copy)).collect()
                 });
                 let wrong: Vec<_> = wrong.await.unwrap_or_default();
-                self.report_damage(task, reach(excerpt.geometry())).await;
+                self.report_damage(task, reach(excerpt.geometry(), self.sizes()))
+                    .await;
                 self.discard_wrong(&wrong).await;
                 lock(&self.ranges.reads).pop(&task);
                 self.report_wrong(&wrong).await;

@@ -17,8 +17,8 @@ use super::excerpt;
 use super::handle::Pulls;
 use super::parts::parts_of;
 
-/// A removal looks for parts up to this offset if it does not know the length.
-const SEARCHED_BYTES_MAX: u64 = 1 << 40;
+/// A removal looks for this many parts, or 1 TiB, if it does not know the length.
+const SEARCHED_PARTS_MAX: u64 = 8192;
 
 /// Excerpts come in crowds, and each save writes the whole list. A crash forgets the newest.
 const SAVE_DELAY: Duration = Duration::from_secs(5);
@@ -32,7 +32,7 @@ pub fn is_claim_of(task: &TaskId, name: &TaskId) -> bool {
 impl Pulls {
     /// Records that a task is read in parts.
     pub(super) fn record_split(self: &Arc<Self>, task: TaskId, length: u64) {
-        if task.content().is_some() && self.split.insert(task, length) {
+        if task.content().is_some() && self.split.insert(task, length, self.sizes()) {
             let pulls = self.clone();
             self.loops.spawn_blocking(move || pulls.split.save());
         }
@@ -42,7 +42,7 @@ impl Pulls {
     pub(super) fn record_excerpt(self: &Arc<Self>, task: TaskId, length: u64) {
         let is_claim = task.content().is_some_and(|it| it != *task.digest());
         if is_claim
-            && self.split.insert(task, length)
+            && self.split.insert(task, length, self.sizes())
             && !self.split.is_save_due.swap(true, Ordering::SeqCst)
         {
             let pulls = self.clone();
@@ -94,7 +94,12 @@ impl Pulls {
     fn stored_parts(&self, task: TaskId) -> Vec<TaskId> {
         // A source can claim any length.
         let length = self.split.length(&task).unwrap_or(u64::MAX);
-        let parts = parts_of(task, length.min(SEARCHED_BYTES_MAX));
+        let sizes = self.sizes();
+        let parts = parts_of(
+            task,
+            length.min(SEARCHED_PARTS_MAX * sizes.part_bytes),
+            sizes,
+        );
         let is_stored = |part: &TaskId| self.context.store.look(part).is_some();
         parts.map(|(part, _)| part).filter(is_stored).collect()
     }

@@ -7,7 +7,7 @@ use darter_tracker::{RegisterRequest, ServiceDownRequest, TaskId, Tracker as _};
 use tokio::time::timeout;
 
 use super::handle::Pulls;
-use super::parts::{is_large, part_at};
+use super::parts::part_at;
 use super::request::BlobRequest;
 
 impl Pulls {
@@ -26,7 +26,7 @@ impl Pulls {
     /// Returns whether a file is shared in parts. A large one is not if some member has it whole.
     pub(super) async fn shares_in_parts(&self, request: &BlobRequest) -> bool {
         let (task, length) = (&request.task, request.length);
-        if !is_large(length) {
+        if !self.sizes().is_large(length) {
             return false;
         }
         // No earlier release has a task of this kind.
@@ -36,7 +36,7 @@ impl Pulls {
         if self.find_complete(task).is_some() || self.active().contains(task) {
             return false;
         }
-        let part = part_at(task, request.range.start);
+        let part = part_at(task, request.range.start, self.sizes());
         if self.large_file(task).is_some() || self.find_complete(&part).is_some() {
             return true;
         }

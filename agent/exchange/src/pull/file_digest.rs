@@ -8,11 +8,11 @@
 //! - The bytes that the client gets have the same checksum. So the disk has not changed them,
 //!   which the store does not notice while it trusts an earlier check.
 
-use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use darter_common::lock::lock;
+use darter_common::sizes::{LOG_TARGET, Sizes};
 use darter_store::verify::BlobHasher;
 use darter_store::{Blob, BlobVersion};
 use darter_tracker::{Digest, TaskId};
@@ -20,9 +20,6 @@ use lru::LruCache;
 use tokio::task::JoinHandle;
 
 use super::error::PullError;
-
-/// Parts to remember: 1 TiB of files in about 5 MiB. The least recently used is hashed again.
-const VERIFIED_PARTS_MAX: NonZeroUsize = NonZeroUsize::new(8192).unwrap();
 
 /// The bytes of one hashing job. A client holds one job that runs and one that fills.
 const JOB_BYTES: usize = 512 << 10;
@@ -33,9 +30,9 @@ const JOB_CHUNKS_MAX: usize = 16;
 /// The parts of files that have matched their digest on this node.
 pub(super) struct VerifiedParts(Mutex<LruCache<TaskId, HashedPart>>);
 
-impl Default for VerifiedParts {
-    fn default() -> Self {
-        Self(Mutex::new(LruCache::sparse(VERIFIED_PARTS_MAX)))
+impl VerifiedParts {
+    pub(super) fn new(sizes: &Sizes) -> Self {
+        Self(Mutex::new(LruCache::sparse(sizes.verified_parts_max)))
     }
 }
 
@@ -144,7 +141,7 @@ impl FileDigest {
         let after = self.finish_job().await?;
         let before = std::mem::replace(&mut self.hasher, after.clone());
         if let Some((task, version)) = unchanged
-            && self.hashed.len() < VERIFIED_PARTS_MAX.get()
+            && self.hashed.len() < lock(&self.verified.0).cap().get()
         {
             let part = HashedPart {
                 version,
@@ -164,6 +161,9 @@ impl FileDigest {
             let mut verified = lock(&self.verified.0);
             for (task, part) in self.hashed {
                 verified.put(task, part);
+            }
+            if verified.len() == verified.cap().get() {
+                tracing::debug!(target: LOG_TARGET, "the table of verified parts is full");
             }
         }
         matches

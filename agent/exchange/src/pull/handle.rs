@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use darter_common::lock::lock;
 use darter_common::metrics::{FallbackReason, Metrics};
 use darter_common::rate::RateLimits;
+use darter_common::sizes::Sizes;
 use darter_store::{Blob, BlobStatus, Store, StoreError};
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_swarm::task::ReaderId;
@@ -37,7 +38,7 @@ use super::prefetch::state::Prefetcher;
 use super::range_memory::{RangeLimits, RangeMemory};
 use super::request::BlobRequest;
 use super::segments::readers::SourceReaders;
-use super::spans::{WantedPieces, is_splittable, pieces_of};
+use super::spans::{WantedPieces, pieces_of};
 use super::split_tasks::SplitTasks;
 use super::task::{PullEvent, PullId, PullIo, PullQueue, PullSender};
 use crate::gossip::Gossip;
@@ -81,6 +82,8 @@ pub struct PullContext {
     pub limits: Arc<RateLimits>,
     /// Chooses the piece size of blobs that have no layout yet.
     pub piece_size: PieceSizeRule,
+    /// The sizes that decide how content is read.
+    pub sizes: Sizes,
     /// Counters.
     pub metrics: Arc<Metrics>,
     /// Bytes received per source.
@@ -199,6 +202,7 @@ impl Pulls {
         Arc::new(Self {
             damage: Arc::new(DamageLog::open(context.store.path())),
             split: SplitTasks::open(context.store.path()),
+            verified_parts: Arc::new(VerifiedParts::new(&context.sizes)),
             context,
             pulls: Mutex::default(),
             start_lock: tokio::sync::Mutex::default(),
@@ -211,13 +215,18 @@ impl Pulls {
             prefetch: Prefetcher::default(),
             past: PullHistory::default(),
             files: RecentFiles::default(),
-            verified_parts: Arc::default(),
             names: TaskNames::default(),
             uses: LayerUses::default(),
             sources: SourceReaders::default(),
             ranges: RangeMemory::default(),
             range_limits: RangeLimits::default(),
         })
+    }
+
+    /// Returns the sizes that decide how content is read.
+    #[must_use]
+    pub fn sizes(&self) -> &Sizes {
+        &self.context.sizes
     }
 
     /// Returns the requested excerpt if it has the range, which then needs no pull.
@@ -331,7 +340,7 @@ impl Pulls {
             pieces.filter(|it| stored.as_ref().is_none_or(|(_, held)| !held.contains(*it)));
         let bytes: u64 = missing.map(|it| u64::from(geometry.piece_length(it))).sum();
         // A blob that cannot fit is better read in parts, even if this client wants little of it.
-        match bytes > 0 && is_splittable(length) && !is_excerpt(task) {
+        match bytes > 0 && self.sizes().is_splittable(length) && !is_excerpt(task) {
             true => length,
             false => bytes,
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use darter_common::sizes::LOG_TARGET;
 use darter_swarm::task::ReaderId;
 use darter_swarm::times;
 use darter_tracker::TaskId;
@@ -66,7 +67,8 @@ impl Pulls {
         if let Some(blob) = self.find_excerpt(&request) {
             return Ok(PullReader::stored(&blob, request.range).stream(None));
         }
-        let needed = [if is_long_tail(&request) {
+        let needed = [if is_long_tail(&request, self.sizes()) {
+            tracing::debug!(target: LOG_TARGET, task = %request.task, "reading a long tail");
             0..request.length
         } else {
             request.range.clone()

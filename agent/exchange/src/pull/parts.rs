@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::lock::lock;
+use darter_common::sizes::{LOG_TARGET, Sizes};
 use darter_swarm::times;
 use darter_tracker::TaskId;
 use darter_upstream::{BlobOrigin, FilePart, RangeBody, SourceError};
@@ -27,11 +28,7 @@ use super::handle::Pulls;
 use super::origins;
 use super::refresh::wants_fresh_range;
 use super::request::{BlobRequest, BlobStream};
-use super::spans::{PART_BYTES, is_splittable};
 use super::withhold::withhold_end;
-
-/// Files up to this length are one task.
-const WHOLE_BYTES_MAX: u64 = 1 << 30;
 
 /// Separates part ids from every other use of the hash, and from parts of a different length.
 const CONTEXT: &str = "darter: a part of a large file";
@@ -60,7 +57,7 @@ impl Pulls {
     /// Returns whether parts need less space than the whole, and may be streamed before the whole
     /// is verified.
     pub(super) fn can_split(&self, request: &BlobRequest) -> bool {
-        is_splittable(request.length) && !self.context.store.verifies_before_stream()
+        self.sizes().is_splittable(request.length) && !self.context.store.verifies_before_stream()
     }
 
     /// Opens a file or blob in parts. The first part waits up to `space_timeout` for cache space.
@@ -69,6 +66,7 @@ impl Pulls {
         request: BlobRequest,
         space_timeout: Duration,
     ) -> Result<BlobStream, PullError> {
+        tracing::debug!(target: LOG_TARGET, task = %request.task, "reading in parts");
         let inflow = Inflow::new(&self.context.limits);
         self.record_file(&request, &inflow);
         self.record_split(request.task, request.length);
@@ -87,9 +85,11 @@ impl Pulls {
         let (current, copy) = file.open(at, space_timeout).await?;
         let digest = digest.map(|it| FileDigest::new(it, self.verified_parts.clone(), copy));
         let reading = PartsReader {
-            next: file.clone().prefetch_part(part_end(at), times::TIMEOUT),
+            next: file
+                .clone()
+                .prefetch_part(part_end(at, self.sizes()), times::TIMEOUT),
             space_timeout: times::TIMEOUT,
-            next_offset: part_end(at),
+            next_offset: part_end(at, self.sizes()),
             current: current.fuse(),
             digest,
             started_at: Instant::now(),
@@ -114,7 +114,7 @@ impl Pulls {
         if self.is_complete_in_the_end(&task).await {
             return true;
         }
-        for (part, _) in tasks_of(task, length) {
+        for (part, _) in tasks_of(task, length, self.sizes()) {
             if !self.is_complete_in_the_end(&part).await {
                 return false;
             }
@@ -133,43 +133,46 @@ impl Pulls {
     }
 }
 
-/// Returns whether a file of this length is normally shared in parts.
-#[must_use]
-pub fn is_large(length: u64) -> bool {
-    length > WHOLE_BYTES_MAX
-}
-
 /// Returns the id of the part that contains `offset`.
-pub(super) fn part_at(file: &TaskId, offset: u64) -> TaskId {
-    part(file, part_end(offset) - PART_BYTES)
+pub(super) fn part_at(file: &TaskId, offset: u64, sizes: &Sizes) -> TaskId {
+    part(file, part_end(offset, sizes) - sizes.part_bytes)
 }
 
 /// Returns the end of the part that contains `offset`, ignoring the end of the file.
-fn part_end(offset: u64) -> u64 {
-    (offset / PART_BYTES + 1) * PART_BYTES
+fn part_end(offset: u64, sizes: &Sizes) -> u64 {
+    (offset / sizes.part_bytes + 1) * sizes.part_bytes
 }
 
 /// Returns the tasks of a file with their lengths: the file itself, or its parts.
-#[must_use]
-pub fn tasks_of(file: TaskId, length: u64) -> Vec<(TaskId, u64)> {
-    if !is_large(length) {
+pub(crate) fn tasks_of(file: TaskId, length: u64, sizes: &Sizes) -> Vec<(TaskId, u64)> {
+    if !sizes.is_large(length) {
         return vec![(file, length)];
     }
-    parts_of(file, length).collect()
+    parts_of(file, length, sizes).collect()
 }
 
 /// Returns the task that has the start of a file.
-pub(super) fn first_task(file: TaskId, length: u64) -> TaskId {
-    if is_large(length) {
+pub(super) fn first_task(file: TaskId, length: u64, sizes: &Sizes) -> TaskId {
+    if sizes.is_large(length) {
         part(&file, 0)
     } else {
         file
     }
 }
 
-pub(super) fn parts_of(file: TaskId, length: u64) -> impl Iterator<Item = (TaskId, u64)> {
-    let (name, starts) = (file.to_string(), (0..length).step_by(PART_BYTES as usize));
-    starts.map(move |start| (part_of_name(&name, start), PART_BYTES.min(length - start)))
+pub(super) fn parts_of(
+    file: TaskId,
+    length: u64,
+    sizes: &Sizes,
+) -> impl Iterator<Item = (TaskId, u64)> {
+    let name = file.to_string();
+    let starts = (0..length).step_by(sizes.part_bytes as usize);
+    starts.map(move |start| {
+        (
+            part_of_name(&name, start),
+            sizes.part_bytes.min(length - start),
+        )
+    })
 }
 
 /// Returns the parts that a range of a file lies in, each with its length and its share of the range.
@@ -177,11 +180,16 @@ pub(super) fn split_range(
     file: &TaskId,
     length: u64,
     range: &Range<u64>,
+    sizes: &Sizes,
 ) -> Vec<((TaskId, u64), Range<u64>)> {
-    let starts = (part_end(range.start) - PART_BYTES..range.end).step_by(PART_BYTES as usize);
+    let starts = (part_end(range.start, sizes) - sizes.part_bytes..range.end)
+        .step_by(sizes.part_bytes as usize);
     let share = |start: u64| {
-        let share = range.start.saturating_sub(start)..PART_BYTES.min(range.end - start);
-        ((part(file, start), PART_BYTES.min(length - start)), share)
+        let share = range.start.saturating_sub(start)..sizes.part_bytes.min(range.end - start);
+        (
+            (part(file, start), sizes.part_bytes.min(length - start)),
+            share,
+        )
     };
     starts.map(share).collect()
 }
@@ -216,8 +224,9 @@ impl LargeFile {
             origin,
             ..
         } = &*self.request;
-        let end = part_end(offset);
-        let bytes = end - PART_BYTES..end.min(*length);
+        let sizes = self.pulls.sizes();
+        let end = part_end(offset, sizes);
+        let bytes = end - sizes.part_bytes..end.min(*length);
         let part = BlobRequest {
             task: part(&self.request.task, bytes.start),
             length: bytes.end - bytes.start,
@@ -262,7 +271,7 @@ impl LargeFile {
             origin,
             ..
         } = &*self.request;
-        let bytes = start..part_end(start).min(range.end);
+        let bytes = start..part_end(start, self.pulls.sizes()).min(range.end);
         let upstream = &self.pulls.context.upstream;
         let body = upstream.fetch_urgent(origin, bytes, *length).await?;
         let read = |(mut body, inflow): (RangeBody, Arc<Inflow>)| async move {
@@ -320,6 +329,7 @@ struct PartsReader {
 impl PartsReader {
     fn stream(self) -> BlobStream {
         let (is_checked, length) = (self.digest.is_some(), self.remaining_bytes);
+        let withheld_bytes = self.file.pulls.sizes().withheld_bytes;
         let bytes = stream::unfold(Some(self), |reading| async {
             let mut reading = reading?;
             match reading.next_verified().await {
@@ -336,7 +346,7 @@ impl PartsReader {
             }
         });
         match is_checked {
-            true => withhold_end(bytes.boxed(), Some(length)),
+            true => withhold_end(bytes.boxed(), Some(length), withheld_bytes),
             false => bytes.boxed(),
         }
     }
@@ -384,7 +394,7 @@ impl PartsReader {
             if let Some(digest) = &mut self.digest {
                 digest.begin_part(copy);
             }
-            self.next_offset += PART_BYTES;
+            self.next_offset += self.file.pulls.sizes().part_bytes;
             let file = self.file.clone();
             self.next = file.prefetch_part(self.next_offset, self.space_timeout);
         }
@@ -408,7 +418,7 @@ impl PartsReader {
 impl LargeFile {
     /// Discards all parts, because the corrupt one cannot be identified.
     fn distrust(&self) {
-        for (part, _) in parts_of(self.request.task, self.request.length) {
+        for (part, _) in parts_of(self.request.task, self.request.length, self.pulls.sizes()) {
             match self.pulls.find_complete(&part) {
                 Some(part) => self.pulls.distrust(&part),
                 // It was evicted here, but peers may hold it.
@@ -449,15 +459,22 @@ impl Drop for PartsReader {
 mod tests {
     use super::*;
 
+    const SIZES: &Sizes = &Sizes::DEFAULT;
+    const PART_BYTES: u64 = SIZES.part_bytes;
+    const WHOLE_BYTES_MAX: u64 = SIZES.whole_bytes_max;
+
     #[test]
     fn parts_are_contiguous_and_cover_the_file() {
         assert_eq!(
-            [0, PART_BYTES - 1, PART_BYTES].map(part_end),
+            [0, PART_BYTES - 1, PART_BYTES].map(|it| part_end(it, SIZES)),
             [PART_BYTES, PART_BYTES, 2 * PART_BYTES]
         );
         let file = TaskId::file([1; 32]);
-        assert_eq!(tasks_of(file, WHOLE_BYTES_MAX), [(file, WHOLE_BYTES_MAX)]);
-        let parts = tasks_of(file, WHOLE_BYTES_MAX + 1);
+        assert_eq!(
+            tasks_of(file, WHOLE_BYTES_MAX, SIZES),
+            [(file, WHOLE_BYTES_MAX)]
+        );
+        let parts = tasks_of(file, WHOLE_BYTES_MAX + 1, SIZES);
         assert_eq!(
             parts.iter().map(|(_, length)| length).sum::<u64>(),
             WHOLE_BYTES_MAX + 1

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use darter_common::clock;
 use darter_common::lock::lock;
+use darter_common::sizes::Sizes;
 use darter_swarm::holdings::QUARTERS_ALL;
 use darter_swarm::node::Finding;
 use darter_swarm::times;
@@ -23,18 +24,15 @@ use super::excerpt;
 use super::execute::bytes_of;
 use super::handle::{PULLS_MAX, Pulls};
 use super::origins::PullClient;
-use super::parts::{is_large, split_range};
+use super::parts::split_range;
 use super::range_memory::{RecentReads, Survey};
 use super::refresh::wants_fresh_range;
 use super::request::{BlobRequest, BlobStream};
 use super::resume::is_long_tail;
-use super::spans::{TAIL_BYTES_MAX, pieces_of};
+use super::spans::pieces_of;
 
 /// A range may cost its source this part of its length more, if that lets it use the blob.
 const SURPLUS_DIVISOR: u64 = 4;
-
-/// One of several ranges uses the blob only from this length. The others share one request.
-const SCATTERED_BYTES_MAX: u64 = 64 << 20;
 
 /// Consecutive ranges after which a client is expected to read on.
 const SCAN_READS_MIN: u32 = 3;
@@ -188,6 +186,10 @@ struct RangeRead {
 }
 
 impl RangeRead {
+    fn sizes(&self) -> &Sizes {
+        self.pulls.sizes()
+    }
+
     fn with_reads<T>(&self, f: impl FnOnce(&mut RecentReads) -> T) -> T {
         let mut reads = lock(&self.pulls.ranges.reads);
         f(reads.get_or_insert_mut(self.request.task, RecentReads::default))
@@ -216,8 +218,8 @@ impl RangeRead {
     /// Returns the tasks of the blob that `range` lies in, each with its length and its share.
     fn places(&self, range: &Range<u64>) -> Vec<((TaskId, u64), Range<u64>)> {
         let BlobRequest { task, length, .. } = *self.request;
-        match self.is_file && is_large(length) {
-            true => split_range(&task, length, range),
+        match self.is_file && self.sizes().is_large(length) {
+            true => split_range(&task, length, range, self.sizes()),
             false => vec![((task, length), range.clone())],
         }
     }
@@ -252,12 +254,14 @@ impl RangeRead {
         let bytes = range.end - range.start;
         let BlobRequest { task, length, .. } = *self.request;
         // This may begin a download that resumes, and no audit covers a file in parts.
-        let needs_digest =
-            range.start == 0 && self.is_file && is_large(length) && task.content().is_some();
-        (1..=SCATTERED_BYTES_MAX).contains(&bytes)
+        let needs_digest = range.start == 0
+            && self.is_file
+            && self.sizes().is_large(length)
+            && task.content().is_some();
+        (1..=self.sizes().excerpt_bytes_max).contains(&bytes)
             && bytes != length
             && !needs_digest
-            && !is_long_tail(&self.request)
+            && !is_long_tail(&self.request, self.sizes())
             && self.request.origin.part.is_none()
             && !self.pulls.context.store.verifies_before_stream()
     }
@@ -289,7 +293,8 @@ impl RangeRead {
             in_blob <= in_excerpt.max(bytes + bytes / SURPLUS_DIVISOR + scanned)
         });
         let may_use_excerpt = !prefers_blob && !self.is_whole_only()
-            || bytes <= TAIL_BYTES_MAX && pulls.holds(Scope::Cluster, excerpt, range).await;
+            || bytes <= self.sizes().tail_bytes_max
+                && pulls.holds(Scope::Cluster, excerpt, range).await;
         may_use_excerpt && !self.is_in_blob(Scope::Cluster, range).await
     }
 
@@ -310,7 +315,7 @@ impl RangeRead {
             },
         ) = (&self.pulls, &*self.request);
         let task = if of_excerpt { excerpt::of(task) } else { *task };
-        let is_split = !of_excerpt && self.is_file && is_large(*length);
+        let is_split = !of_excerpt && self.is_file && self.sizes().is_large(*length);
         if is_split || wants_fresh_range(&origin.headers) {
             return None;
         }
@@ -418,7 +423,7 @@ impl RangeRead {
             PullError::Unavailable { .. } | PullError::Full { .. } => {}
             _ => return Err(error),
         }
-        let parts = split_range(task, *length, &rest);
+        let parts = split_range(task, *length, &rest, self.sizes());
         for task in parts
             .iter()
             .map(|it| it.0.0)

@@ -46,7 +46,7 @@ impl Pulls {
         let Some(blob) = self.context.store.find(&task) else {
             return Ok(cached);
         };
-        let is_whole = request.range == (0..request.length) || is_long_tail(&request);
+        let is_whole = request.range == (0..request.length) || is_long_tail(&request, self.sizes());
         if is_verified(&blob) || task.content().is_some() && is_whole {
             return Ok(cached);
         }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use darter_common::CONTENT_BYTES_MAX;
+use darter_common::sizes::Sizes;
 use darter_swarm::holdings::{QUARTERS_ALL, quarters};
 use darter_swarm::node::Finding;
 use darter_swarm::rendezvous;
@@ -25,8 +26,7 @@ use super::error::PullError;
 use super::handle::Pulls;
 use super::parts::first_task;
 use super::request::{BlobRequest, BlobStream};
-use super::spans::TAIL_BYTES_MAX;
-use super::withhold::{WITHHELD_BYTES, withhold_end};
+use super::withhold::withhold_end;
 
 /// The names of clients that verify what they download, or that seek in a file and keep nothing.
 /// Some read a layer in several open-ended ranges.
@@ -47,8 +47,8 @@ const VERIFYING_CLIENTS: [&str; 10] = [
 const RESUMES_WITH_CLOSED_RANGE: &str = "aria2/";
 
 /// Returns the offset up to which a download of an unverified blob can get.
-pub(super) fn reach(geometry: &Geometry) -> u64 {
-    let resumed = geometry.length().saturating_sub(WITHHELD_BYTES);
+pub(super) fn reach(geometry: &Geometry, sizes: &Sizes) -> u64 {
+    let resumed = geometry.length().saturating_sub(sizes.withheld_bytes);
     resumed.max(geometry.offset(geometry.last()))
 }
 
@@ -62,7 +62,7 @@ enum Resumption {
 }
 
 impl Resumption {
-    fn of(client: &HeaderMap, range: &Range<u64>, length: u64) -> Option<Self> {
+    fn of(client: &HeaderMap, range: &Range<u64>, length: u64, sizes: &Sizes) -> Option<Self> {
         if range.start == 0 || range.end < length {
             return None;
         }
@@ -74,7 +74,7 @@ impl Resumption {
         } else if requested.trim_end().ends_with('-') {
             Some(Self::Open(range.start))
         } else {
-            let is_long = length - range.start > TAIL_BYTES_MAX;
+            let is_long = length - range.start > sizes.tail_bytes_max;
             (is_long || name.starts_with(RESUMES_WITH_CLOSED_RANGE)).then_some(Self::Closed)
         }
     }
@@ -82,7 +82,7 @@ impl Resumption {
 
 /// Returns whether a range counts as a request for the whole blob, which its digest then verifies.
 /// It is a resumed download, or one of containerd's parallel requests for a layer.
-pub(super) fn is_long_tail(request: &BlobRequest) -> bool {
+pub(super) fn is_long_tail(request: &BlobRequest, sizes: &Sizes) -> bool {
     let BlobRequest {
         task,
         length,
@@ -93,7 +93,7 @@ pub(super) fn is_long_tail(request: &BlobRequest) -> bool {
     let is_open = |it: &HeaderValue| it.as_bytes().trim_ascii_end().ends_with(b"-");
     task.content().is_some()
         && range.end == *length
-        && range.end - range.start > TAIL_BYTES_MAX
+        && range.end - range.start > sizes.tail_bytes_max
         && origin.headers.get(RANGE).is_some_and(is_open)
 }
 
@@ -109,7 +109,7 @@ impl Pulls {
         client: &HeaderMap,
         range: &Range<u64>,
     ) -> Result<(), PullError> {
-        let offset = match Resumption::of(client, range, length) {
+        let offset = match Resumption::of(client, range, length, self.sizes()) {
             Some(Resumption::Open(offset)) => Some(offset),
             Some(Resumption::Closed) => None,
             None => return Ok(()),
@@ -133,7 +133,12 @@ impl Pulls {
                 reason: "it is too long".to_owned(),
             });
         }
-        let resumption = Resumption::of(&request.origin.headers, &request.range, request.length);
+        let resumption = Resumption::of(
+            &request.origin.headers,
+            &request.range,
+            request.length,
+            self.sizes(),
+        );
         let Some(resumption) = resumption else {
             return self.open_ranges(request, is_file).await;
         };
@@ -147,7 +152,11 @@ impl Pulls {
             .clone()
             .check(request, resumption, in_parts, was_served);
         let check = stream::once(check).map_ok(|()| Bytes::new());
-        Ok(withhold_end(bytes.chain(check).boxed(), Some(length)))
+        Ok(withhold_end(
+            bytes.chain(check).boxed(),
+            Some(length),
+            self.sizes().withheld_bytes,
+        ))
     }
 
     pub(super) async fn open_reporting(
@@ -159,7 +168,7 @@ impl Pulls {
         let may_split = in_parts || self.can_split(&request);
         let bytes = self.open_unchecked(request, in_parts).await?;
         let reach = match self.context.store.look(&task) {
-            Some((geometry, _)) if !may_split => reach(&geometry),
+            Some((geometry, _)) if !may_split => reach(&geometry, self.sizes()),
             _ => u64::MAX,
         };
         let report = move |error: PullError| {
@@ -187,7 +196,7 @@ impl Pulls {
             // This may be the last tensor of a large model.
             Resumption::Closed if in_parts => false,
             _ => {
-                length - request.range.start > TAIL_BYTES_MAX
+                length - request.range.start > self.sizes().tail_bytes_max
                     || was_served
                     || self.finds_server(&request).await
             }
@@ -209,7 +218,7 @@ impl Pulls {
 
     /// Returns whether a node is known to hold about as much of a file as lies before the range.
     fn may_have_served(&self, request: &BlobRequest) -> bool {
-        let first = first_task(request.task, request.length);
+        let first = first_task(request.task, request.length, self.sizes());
         let stored = self.context.store.look(&first);
         let own = stored.map(|(_, held)| quarters(&held));
         let holders = self.context.gossip.iter().flat_map(|it| it.holders(&first));
@@ -219,7 +228,7 @@ impl Pulls {
 
     /// Like [`Self::may_have_served`], but asks the members, because gossip may have dropped that.
     async fn finds_server(&self, request: &BlobRequest) -> bool {
-        let first = first_task(request.task, request.length);
+        let first = first_task(request.task, request.length, self.sizes());
         let is_server = |finding| {
             ready(matches!(finding, Finding::Holder(it) if reaches(quarters(&it.have), request)))
         };
@@ -255,7 +264,7 @@ mod tests {
             let client = [(USER_AGENT, name), (RANGE, header)];
             let client = HeaderMap::from_iter(client.map(|(key, it)| (key, it.parse().unwrap())));
             assert_eq!(
-                Resumption::of(&client, &range, LENGTH),
+                Resumption::of(&client, &range, LENGTH, &Sizes::DEFAULT),
                 expected,
                 "{header}"
             );

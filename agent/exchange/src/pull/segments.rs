@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::lock::lock;
+use darter_common::sizes::Sizes;
 use darter_store::Blob;
 use darter_swarm::times;
 use darter_tracker::{RegisterRequest, TaskId, Tracker as _};
@@ -37,9 +38,9 @@ use super::request::BlobStream;
 /// Pairs of a limit and the length of the segments that begin below it. Early segments are short,
 /// so that clients get their first bytes soon. Later ones are longer, so that a large file has only
 /// a few thousand. All releases must split alike, so new values need a new [`CONTEXT`].
-const LENGTHS: [(u64, u64); 3] = [(MIB, MIB / 4), (8 * MIB, MIB), (1024 * MIB, 2 * MIB)];
-const LENGTH_MAX: u64 = 4 * MIB;
-const MIB: u64 = 1 << 20;
+/// The unit is [`Sizes::segment_bytes`].
+const LENGTHS: [(u64, u64); 3] = [(4, 1), (32, 4), (4096, 8)];
+const LENGTH_MAX: u64 = 16;
 
 /// Separates segment ids from every other use of the hash, and from segments of different lengths.
 const CONTEXT: &str = "darter: a segment of a file of unknown length";
@@ -76,11 +77,12 @@ impl Pulls {
 }
 
 /// Returns the length of the segment at `offset`, unless it is the last.
-fn segment_length(offset: u64) -> u64 {
-    LENGTHS
+fn segment_length(offset: u64, sizes: &Sizes) -> u64 {
+    let units = LENGTHS
         .iter()
-        .find(|(before, _)| offset < *before)
-        .map_or(LENGTH_MAX, |(_, length)| *length)
+        .find(|(before, _)| offset < before * sizes.segment_bytes)
+        .map_or(LENGTH_MAX, |(_, length)| *length);
+    units * sizes.segment_bytes
 }
 
 /// A file that a client has requested.
@@ -175,7 +177,8 @@ impl SegmentDelivery {
                 let Some(offset) = offset else {
                     return Ok(None);
                 };
-                let (length, full_length) = (this.find(offset).await?, segment_length(offset));
+                let length = this.find(offset).await?;
+                let full_length = segment_length(offset, this.file.pulls.sizes());
                 if length > full_length {
                     return Err(PullError::Unsuited {
                         reason: "members split the file differently".to_owned(),
@@ -330,6 +333,8 @@ mod tests {
 
     use super::*;
 
+    const MIB: u64 = 1 << 20;
+
     proptest! {
         /// Every member computes the same segments, and only the last is shorter than its offset
         /// implies.
@@ -337,7 +342,7 @@ mod tests {
         fn segments_say_where_the_next_begins_and_which_is_the_last(length in 0..64 * MIB) {
             let (mut offset, mut count) = (0, 0);
             loop {
-                let full_length = segment_length(offset);
+                let full_length = segment_length(offset, &Sizes::DEFAULT);
                 let segment = full_length.min(length - offset + 1);
                 offset += segment - 1;
                 count += 1;

@@ -6,10 +6,9 @@ use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
 
 use darter_common::lock::lock;
+use darter_common::sizes::Sizes;
 use darter_store::SavedFile;
 use darter_tracker::TaskId;
-
-use super::spans::is_splittable;
 
 /// Each line has a task and its length.
 const FILE: SavedFile = SavedFile {
@@ -45,13 +44,13 @@ impl SplitTasks {
     }
 
     /// Returns whether the task is new.
-    pub(super) fn insert(&self, task: TaskId, length: u64) -> bool {
+    pub(super) fn insert(&self, task: TaskId, length: u64, sizes: &Sizes) -> bool {
         let mut tasks = lock(&self.tasks);
         if tasks.contains(&(task, length)) {
             return false;
         }
         if tasks.len() >= SPLIT_TASKS_MAX {
-            let oldest_small = tasks.iter().position(|it| !is_splittable(it.1));
+            let oldest_small = tasks.iter().position(|it| !sizes.is_splittable(it.1));
             tasks.remove(oldest_small.unwrap_or(0));
         }
         tasks.push_back((task, length));
@@ -83,9 +82,9 @@ mod tests {
     fn small_tasks_do_not_displace_a_large_one() {
         let list = SplitTasks::open(Path::new("/nonexistent"));
         let task = |number: usize| TaskId::file(blake3::hash(&number.to_le_bytes()).into());
-        list.insert(task(0), 1 << 40);
+        list.insert(task(0), 1 << 40, &Sizes::DEFAULT);
         for number in 1..=SPLIT_TASKS_MAX {
-            list.insert(task(number), 1);
+            list.insert(task(number), 1, &Sizes::DEFAULT);
         }
         let lengths = [0, 1, 2].map(|number| list.length(&task(number)));
         assert_eq!(lengths, [Some(1 << 40), None, Some(1)]);

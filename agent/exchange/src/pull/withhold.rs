@@ -9,23 +9,21 @@ use futures_util::stream::{self, BoxStream, Fuse};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::time::timeout;
 
-/// The last bytes of a stream of known length. They cover the footers of zip and Parquet files, so
-/// a reader of those is not mistaken for a client with wrong bytes.
-pub(super) const WITHHELD_BYTES: u64 = 128 << 10;
-
-/// The bytes before those. One is sent every [`times::GONE`] during the check, which keeps a client
-/// from timing out for over two hours.
+/// The bytes before the end. One is sent every [`times::GONE`] during the check, which keeps a
+/// client from timing out for over two hours.
 const TRICKLED_BYTES: u64 = 4096;
 
-/// Passes on the end of `chunks` only once they have ended without an error. Without a `length`,
-/// the end is the last chunk.
+/// Passes on the end of `chunks` only once they have ended without an error. The end is the last
+/// `end_bytes` of `length`, or without a `length` the last chunk.
 pub fn withhold_end<E: Send + 'static>(
     chunks: BoxStream<'static, Result<Bytes, E>>,
     length: Option<u64>,
+    end_bytes: u64,
 ) -> BoxStream<'static, Result<Bytes, E>> {
     let state = Withholding {
         chunks: chunks.fuse(),
-        free_bytes: length.map(|it| it.saturating_sub(WITHHELD_BYTES + TRICKLED_BYTES)),
+        free_bytes: length.map(|it| it.saturating_sub(end_bytes + TRICKLED_BYTES)),
+        end_bytes,
         withheld: Bytes::new(),
     };
     let next = |mut state: Withholding<E>| async move {
@@ -38,6 +36,7 @@ struct Withholding<E> {
     chunks: Fuse<BoxStream<'static, Result<Bytes, E>>>,
     /// The number of bytes that may still pass at once, if the length is known.
     free_bytes: Option<u64>,
+    end_bytes: u64,
     withheld: Bytes,
 }
 
@@ -45,7 +44,7 @@ impl<E> Withholding<E> {
     async fn next(&mut self) -> Result<Option<Bytes>, E> {
         loop {
             let next = self.chunks.try_next();
-            let next = if self.free_bytes.is_some() && self.withheld.len() as u64 > WITHHELD_BYTES {
+            let next = if self.free_bytes.is_some() && self.withheld.len() as u64 > self.end_bytes {
                 match timeout(times::GONE, next).await {
                     Ok(next) => next?,
                     Err(_) => return Ok(Some(self.withheld.split_to(1))),
@@ -85,6 +84,7 @@ impl<E> Withholding<E> {
 mod tests {
     use super::*;
 
+    const WITHHELD_BYTES: u64 = 128 << 10;
     const END_BYTES: usize = (WITHHELD_BYTES + TRICKLED_BYTES) as usize;
 
     /// Returns the chunks that pass and the error, if `check` follows `bytes`.
@@ -96,7 +96,9 @@ mod tests {
         let chunks = Vec::from_iter(bytes.chunks(chunk_bytes).map(Bytes::copy_from_slice));
         let chunks = stream::iter(chunks).map(Ok).chain(stream::once(check));
         let length = Some(bytes.len() as u64);
-        withhold_end(chunks.boxed(), length).collect().await
+        withhold_end(chunks.boxed(), length, WITHHELD_BYTES)
+            .collect()
+            .await
     }
 
     #[tokio::test]

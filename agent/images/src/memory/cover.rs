@@ -24,7 +24,8 @@ const COLLECT_TIMEOUT: Duration = Duration::from_secs(10);
 impl SourceMemory {
     /// Returns the cluster's facts that pass the filter.
     pub(crate) async fn collect(&self, filter: &FactFilter) -> Self {
-        let collected = Self::open(None, self.login_ttl, MemberClient::new(None));
+        let sizes = lock(&self.exchange.table).sizes;
+        let collected = Self::open(None, self.login_ttl, MemberClient::new(None), sizes);
         // A rejected password ends only the rights that are there already, so it is added last.
         let passwords = Mutex::new(FactTable::default());
         let add = |scope: Scope, facts: Facts| {

@@ -5,23 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use darter_common::clock::WallTime;
+use darter_common::sizes::{LOG_TARGET, Sizes};
 use darter_tracker::Digest;
 
 use crate::fact::{Answer, Fact, Facts, LOGIN_TTL, Reader, Scope, Subject};
-
-/// The memory for facts: about 130,000 of the usual size. Past it, an eighth is evicted. Until that
-/// has happened, new subjects are accepted up to twice this.
-const BYTES_MAX: usize = 32 << 20;
 
 /// The memory that a fact takes besides its texts.
 const FACT_BYTES: usize = 250;
 
 /// The most text in one fact with its scope. A longer one is not recorded.
 pub(super) const TEXT_BYTES_MAX: usize = 3500;
-
-/// The rights per repository, so that a flood in one displaces none of another. Rights to images
-/// are not counted, and go with their login.
-const RIGHTS_MAX: usize = 1024;
 
 /// How long a node stores a login's right to an image that only other nodes may have, and the
 /// refusal that has ended a right.
@@ -34,11 +27,16 @@ pub(super) type ScopedFacts = BTreeMap<Scope, BTreeMap<Subject, Fact>>;
 pub(super) struct FactTable {
     scopes: ScopedFacts,
     bytes: usize,
+    pub(super) sizes: Sizes,
 }
 
 impl FactTable {
-    pub(super) fn new(scopes: ScopedFacts) -> Self {
-        let mut table = Self { scopes, bytes: 0 };
+    pub(super) fn new(scopes: ScopedFacts, sizes: Sizes) -> Self {
+        let mut table = Self {
+            scopes,
+            bytes: 0,
+            sizes,
+        };
         table.retain(|_, _, _| true);
         table
     }
@@ -48,7 +46,7 @@ impl FactTable {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.bytes > BYTES_MAX
+        self.bytes > self.sizes.facts_bytes_max
     }
 
     pub(super) fn get(&self, scope: &Scope, subject: &Subject) -> Option<&Fact> {
@@ -84,8 +82,8 @@ impl FactTable {
         let mut merged = before.clone().unwrap_or_default();
         merged.limit_to(now);
         merged.merge(fact);
-        let has_room =
-            self.bytes < 2 * BYTES_MAX && text_bytes(scope, &subject, &merged) <= TEXT_BYTES_MAX;
+        let has_room = self.bytes < 2 * self.sizes.facts_bytes_max
+            && text_bytes(scope, &subject, &merged) <= TEXT_BYTES_MAX;
         if merged.is_empty() || before.as_ref().map_or(!has_room, |it| *it == merged) {
             return false;
         }
@@ -150,6 +148,7 @@ impl FactTable {
     /// Evicts facts until an eighth is free: first those without content that `is_held`, and last
     /// those of images. Within each class, the largest repositories lose their oldest facts.
     pub(super) fn evict(&mut self, is_held: impl Fn(&Digest) -> bool) {
+        tracing::debug!(target: LOG_TARGET, "the table of facts is full");
         let digest = |(subject, fact): (&Subject, &Fact)| {
             let named = fact.last_answer.as_ref().and_then(Answer::digest);
             named.or_else(|| subject.pulled_image())
@@ -175,7 +174,7 @@ impl FactTable {
         }
         ranked.sort_unstable_by_key(|(rank, ..)| *rank);
         for (_, scope, subject) in ranked {
-            if self.bytes <= BYTES_MAX / 8 * 7 {
+            if self.bytes <= self.sizes.facts_bytes_max / 8 * 7 {
                 return;
             }
             self.remove(&scope, &subject);
@@ -219,9 +218,10 @@ impl FactTable {
         let facts = self.scopes.get(scope).into_iter().flatten();
         let rights = facts.take_while(|(subject, _)| subject.reader().is_some());
         let counted = rights.clone().filter(|(it, _)| it.pulled_image().is_none());
-        if counted.clone().count() < RIGHTS_MAX {
+        if counted.clone().count() < self.sizes.rights_max {
             return;
         }
+        tracing::debug!(target: LOG_TARGET, "the table of rights is full");
         let is_class = |subject: &&Subject| match subject {
             Subject::FileAccess(_, class) => !class.starts_with('/'),
             _ => false,
@@ -297,6 +297,9 @@ pub(super) fn text_bytes(scope: &Scope, subject: &Subject, fact: &Fact) -> usize
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const BYTES_MAX: usize = Sizes::DEFAULT.facts_bytes_max;
+    const RIGHTS_MAX: usize = Sizes::DEFAULT.rights_max;
 
     const DAY: Duration = Duration::from_secs(24 * 3600);
 

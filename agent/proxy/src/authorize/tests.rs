@@ -38,7 +38,13 @@ fn digest(letter: char) -> Digest {
 
 fn authorizer(upstream: Arc<Upstream>) -> Authorizer {
     let (memory, secret) = (SourceMemory::alone(), Redacted::new(b"secret".into()));
-    Authorizer::new(upstream, memory.into(), &[secret], Some(LOGIN_TTL))
+    Authorizer::new(
+        upstream,
+        memory.into(),
+        &[secret],
+        Some(LOGIN_TTL),
+        &Sizes::DEFAULT,
+    )
 }
 
 /// One agent's authorizer in front of one registry.

@@ -3,6 +3,7 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
+use darter_common::sizes::{LOG_TARGET, Sizes};
 use darter_images::fact::Scope;
 use darter_images::manifest::Descriptor;
 use darter_tracker::Digest;
@@ -19,10 +20,6 @@ pub(crate) const GRANT_TTL: Duration = Duration::from_secs(60);
 
 /// Lifetime of a refusal. It keeps a client that retries at once from hammering the registry.
 pub(super) const REFUSAL_TTL: Duration = Duration::from_secs(5);
-
-/// Cached results: enough for 1000 images of 8 blobs within a minute, in 32 MiB at most. The least
-/// recently used is evicted and checked again.
-const VERDICTS_MAX: NonZeroUsize = NonZeroUsize::new(8192).unwrap();
 
 /// Refused clients, and lengths from registries. Without the least recently used, a grant runs out
 /// by itself, and a manifest's length counts.
@@ -49,9 +46,9 @@ pub(super) struct VerdictCache {
 }
 
 impl VerdictCache {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(sizes: &Sizes) -> Self {
         Self {
-            verdicts: LruCache::new(VERDICTS_MAX),
+            verdicts: LruCache::new(sizes.verdicts_max),
             refused: LruCache::new(REMEMBERED_MAX),
             lengths: LruCache::new(REMEMBERED_MAX),
         }
@@ -94,6 +91,9 @@ impl VerdictCache {
             expires,
         };
         self.verdicts.put(query, entry);
+        if self.verdicts.len() == self.verdicts.cap().get() {
+            tracing::debug!(target: LOG_TARGET, "the table of verdicts is full");
+        }
     }
 
     /// Ends a client's grants.

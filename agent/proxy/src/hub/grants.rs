@@ -1,12 +1,12 @@
 //! Caches the hub's description of a file at a commit, per client. A GET after a HEAD thus needs no
 //! second check.
 
-use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use darter_common::expiring::Expiring;
 use darter_common::lock::lock;
+use darter_common::sizes::{LOG_TARGET, Sizes};
 use darter_upstream::{BlobOrigin, Credential};
 use http::{HeaderMap, Uri};
 use lru::LruCache;
@@ -17,9 +17,6 @@ use super::metadata::HubFile;
 use super::pin;
 use super::prepare::Preparation;
 use crate::background::BackgroundTasks;
-
-/// Number of cached files: enough for several models.
-const FILES_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
 /// The commits that are prepared for an outage at once. A further one waits for its next download.
 const PREPARATIONS_MAX: usize = 8;
@@ -41,10 +38,10 @@ pub(crate) struct HubGrants {
 }
 
 impl HubGrants {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(sizes: &Sizes) -> Self {
         Self {
-            files: Mutex::new(LruCache::new(FILES_MAX)),
-            prepared: Arc::new(Expiring::new(FILES_MAX, PREPARATION_INTERVAL)),
+            files: Mutex::new(LruCache::new(sizes.hub_grants_max)),
+            prepared: Arc::new(Expiring::new(sizes.hub_grants_max, PREPARATION_INTERVAL)),
             preparations: BackgroundTasks::new(PREPARATIONS_MAX),
             readers: Semaphore::new(READERS_MAX),
         }
@@ -61,7 +58,11 @@ impl HubGrants {
     pub(super) fn insert(&self, head: &BlobOrigin, file: &HubFile) {
         if let Some(url) = pin::at_commit(&head.url, &file.headers) {
             let key = (url, Credential::of(&head.headers));
-            lock(&self.files).put(key, (file.clone(), Instant::now()));
+            let mut grants = lock(&self.files);
+            grants.put(key, (file.clone(), Instant::now()));
+            if grants.len() == grants.cap().get() {
+                tracing::debug!(target: LOG_TARGET, "the table of hub grants is full");
+            }
         }
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use darter_common::clock::WallTime;
+use darter_common::sizes::Sizes;
 use darter_config::WhenRegistryDown;
 use darter_swarm::verdict::Verdict;
 use futures_util::FutureExt as _;
@@ -75,11 +76,11 @@ pub(crate) struct Adapters {
 }
 
 impl Adapters {
-    pub(super) fn new(services: Services, registries: RegistryMemory) -> Self {
+    pub(super) fn new(services: Services, registries: RegistryMemory, sizes: &Sizes) -> Self {
         Self {
             services,
             registries,
-            hub: HubGrants::new(),
+            hub: HubGrants::new(sizes),
             index: Arc::new(LinkedHosts::new()),
             s3: S3Memory::new(),
         }

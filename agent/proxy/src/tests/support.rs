@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::metrics::Metrics;
+use darter_common::sizes::Sizes;
 use darter_config::{HostNames, WhenRegistryDown};
 use darter_exchange::pull::{BlobRequest, BlobStream, ClientIdentity, PullError};
 use darter_testing::{self as testing, ScriptedReply, ScriptedServer, SeenRequest, reply};
@@ -92,6 +93,7 @@ pub(super) fn mirror_of(registry: String) -> ProxySettings {
         port_remotes: Vec::new(),
         when_registry_down: WhenRegistryDown::Seen.into(),
         login_ttl: Some(LOGIN_TTL),
+        sizes: Sizes::DEFAULT,
         secrets: vec![Redacted::new(b"secret".into())],
         grants: None,
         admin: None,

@@ -46,6 +46,7 @@ async fn store(dir: &Path, key: &NodeKey, holds: bool) -> Arc<Store> {
         verify_before_stream: false,
         memory_bytes: 0,
         write_buffer: 0,
+        buffered_bytes_min: 1 << 20,
         write_delay: Duration::ZERO,
     };
     let store = Store::open(settings, Arc::default()).unwrap();

@@ -37,13 +37,14 @@ impl PartsRig {
             verify_before_stream: false,
             memory_bytes: 0,
             write_buffer: 0,
+            buffered_bytes_min: 1 << 20,
             // The files stay in `partial`, and open.
             write_delay: Duration::from_secs(3600),
         };
         let mut rig = Self {
             directory,
             store: Store::open(settings, Arc::default()).unwrap(),
-            verified: Arc::default(),
+            verified: VerifiedParts::new(&Sizes::DEFAULT).into(),
             parts: Vec::new(),
         };
         rig.parts = vec![rig.fetch(0, RIGHT).await, rig.fetch(1, END).await];
@@ -157,7 +158,8 @@ async fn every_byte_counts_whatever_the_chunks() {
     let expected = darter_testing::digest("sha256", &bytes).parse().unwrap();
     for chunk_bytes in [1000, JOB_BYTES, bytes.len()] {
         for (length, is_whole) in [(bytes.len(), true), (bytes.len() - 1, false)] {
-            let mut digest = FileDigest::new(expected, Arc::default(), None);
+            let verified = VerifiedParts::new(&Sizes::DEFAULT).into();
+            let mut digest = FileDigest::new(expected, verified, None);
             for chunk in bytes[..length].chunks(chunk_bytes) {
                 digest.update(Bytes::copy_from_slice(chunk)).await.unwrap();
             }

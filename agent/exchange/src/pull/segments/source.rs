@@ -176,7 +176,7 @@ impl SegmentedFile {
         let (mut offset, mut bytes) = (0, self.read_segment(&mut body, 0).await?);
         loop {
             let (at, length) = (offset, bytes.len() as u64);
-            let is_last = length < segment_length(at);
+            let is_last = length < segment_length(at, self.pulls.sizes());
             if is_last && at < from {
                 // The file is shorter than it was for other members.
                 return Err(SourceError::Changed.into());
@@ -208,7 +208,8 @@ impl SegmentedFile {
 
     /// Reads the segment at `offset` from `body`.
     async fn read_segment(&self, body: &mut RangeBody, offset: u64) -> Result<Bytes, PullError> {
-        let (inflow, capacity) = (&self.inflow, segment_length(offset) as usize - 1);
+        let inflow = &self.inflow;
+        let capacity = segment_length(offset, self.pulls.sizes()) as usize - 1;
         let mut bytes = BytesMut::new();
         while bytes.len() < capacity {
             inflow.limit.clear().await;

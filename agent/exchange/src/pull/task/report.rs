@@ -121,7 +121,7 @@ impl PullIo {
         };
         if *outcome == Err(PullError::Poisoned) {
             let (pulls, task) = (self.entry.pulls.clone(), self.id().task);
-            let reach = resume::reach(self.shared().blob.geometry());
+            let reach = resume::reach(self.shared().blob.geometry(), pulls.sizes());
             pulls.damage.record(task, reach, step.now);
             pulls.distrust(&self.shared().blob);
             // A client whose connection broke earlier has no response that would report this.
