@@ -103,7 +103,8 @@ impl TwinCluster {
     pub(crate) async fn start_node(&self, node: usize) {
         let text = self.settings.config(&self.layout, node, self.dir());
         let config = Config::parse("twin", &text.to_string(), std::iter::empty());
-        let config = config.unwrap_or_else(|problems| panic!("{problems}"));
+        let mut config = config.unwrap_or_else(|problems| panic!("{problems}"));
+        config.sizes = self.settings.sizes;
         // Tasks of its last run may still hold the lock on that directory, and their sockets.
         if config.cache.dir.exists() {
             let old = tempfile::tempdir_in(self.dir()).unwrap();

@@ -17,6 +17,9 @@ pub(crate) const INDEX_TYPE: &str = "application/vnd.oci.image.index.v1+json";
 /// Shorter files are not shared, and a hub reports no digest for them.
 pub(crate) const SHARED_BYTES_MIN: usize = 64 << 10;
 
+/// Most contents have one length, because a false claim must match in length to be dangerous.
+pub(crate) const USUAL_BYTES: usize = 80_000;
+
 /// A source damages a byte by turning it into this one, which no content has.
 pub(crate) const DAMAGE: u8 = b'!';
 

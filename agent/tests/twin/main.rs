@@ -2,7 +2,8 @@
 //! same seeded world, straight at the sources and through real agents. `docs/dev/twin.md` is the
 //! manual.
 //!
-//! - A seed stands for a [`script`]: a [`layout`] of sources, the agents' [`settings`], and steps.
+//! - A seed stands for a [`script`]: a [`layout`] of sources, the agents' [`settings`] and
+//!   [`sizes`], and steps.
 //! - The steps change the [`world`], with its [`users`] and [`content`], which [`sources`] serve.
 //! - [`clients`] talk over a [`wire`], to the [`cluster`] or [`direct`], and may meet a
 //!   [`hiccup`] or a [`letdown`]. [`scenes`] checks them against recordings.
@@ -27,6 +28,7 @@ mod scenes;
 mod script;
 mod settings;
 mod shrink;
+mod sizes;
 mod sources;
 mod tally;
 mod users;
@@ -47,6 +49,9 @@ use tally::Tally;
 /// The number of conversations in a full run.
 const CONVERSATIONS: usize = 3600;
 
+/// The number of conversations outside CI.
+const SHORT_CONVERSATIONS: usize = 400;
+
 /// A world waits for other threads and for `darter get`, so more run at once than there are cores.
 const WORLDS_PER_CORE: usize = 2;
 
@@ -54,14 +59,15 @@ const WORLDS_PER_CORE: usize = 2;
 fn every_conversation_is_as_good_as_its_twin() {
     let plan = RunPlan::from_environment();
     let (began, run) = (Instant::now(), Mutex::new(TwinRun::default()));
-    let seeds = Mutex::new(plan.seeds());
+    let scripts = Mutex::new(plan.scripts());
     thread::scope(|scope| {
         for _ in 0..plan.threads {
             scope.spawn(|| {
-                while !plan.is_met_by(&run.lock().unwrap()) {
-                    let seed = seeds.lock().unwrap().next().unwrap();
-                    let script = Script::draw(seed);
-                    let _seed = SeedOnPanic(seed);
+                while plan.is_survey || run.lock().unwrap().failures.is_empty() {
+                    let Some(script) = scripts.lock().unwrap().next() else {
+                        break;
+                    };
+                    let _seed = SeedOnPanic(script.seed);
                     let report = play::play(&script);
                     run.lock().unwrap().add(&script, &report);
                 }
@@ -84,6 +90,9 @@ fn every_conversation_is_as_good_as_its_twin() {
         count_of_classes, 0,
         "the classes of failure are listed above"
     );
+    if plan.is_full() || plan.first_seed == 0 && plan.conversations >= SHORT_CONVERSATIONS {
+        assert_eq!(tally.missed_large_cases(), [""; 0]);
+    }
     if plan.is_full() {
         assert_eq!(tally.gaps(), [""; 0]);
     }
@@ -104,7 +113,11 @@ impl RunPlan {
     fn from_environment() -> Self {
         let number = |name| env::var(name).ok().map(|it| it.parse::<usize>().unwrap());
         let (seed, survey) = (number("DARTER_SEED"), env::var("DARTER_SURVEY").ok());
-        let default = if seed.is_some() { 1 } else { CONVERSATIONS };
+        let default = match seed {
+            Some(_) => 1,
+            None if darter_testing::is_long_run() => CONVERSATIONS,
+            None => SHORT_CONVERSATIONS,
+        };
         let conversations = number("DARTER_CONVERSATIONS").unwrap_or(default);
         let cores = thread::available_parallelism().map_or(1, usize::from);
         Self {
@@ -131,9 +144,13 @@ impl RunPlan {
         known.into_iter().chain(others)
     }
 
-    fn is_met_by(&self, run: &TwinRun) -> bool {
-        run.tally.conversations >= self.conversations
-            || !(self.is_survey || run.failures.is_empty())
+    /// Returns the scripts of the run, which are the same on every machine.
+    fn scripts(&self) -> impl Iterator<Item = Script> + use<> {
+        self.seeds().scan(self.conversations, |missing, seed| {
+            let script = (*missing > 0).then(|| Script::draw(seed))?;
+            *missing = missing.saturating_sub(script.conversations());
+            Some(script)
+        })
     }
 }
 

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use crate::clients::{self, Outcome, own};
 use crate::clock::{self, TICK};
 use crate::cluster::TwinCluster;
-use crate::content::{SHARED_BYTES_MIN, marks};
+use crate::content::{SHARED_BYTES_MIN, USUAL_BYTES, marks};
 use crate::journal::Journal;
 use crate::layout::{Layout, Site};
 use crate::letdown::Letdown;
@@ -27,6 +27,7 @@ use crate::oracle::history::History;
 use crate::oracle::{self, AgentCounts, Finding, Trial};
 use crate::script::{Program, Script, Step, TwinConversation, Way};
 use crate::settings::AgentPort;
+use crate::sizes::{BUFFER_IS_FULL, WRITE_BUFFER_BYTES};
 use crate::sources::{SharedSources, Sources, listen};
 use crate::tally::Tally;
 use crate::wire::{AgentLink, Sightings, Wire};
@@ -67,7 +68,9 @@ pub(crate) fn play(script: &Script) -> PlayReport {
         for node in player.cluster.running() {
             player.inspect(node).await;
         }
-        player.report.into_inner()
+        let mut report = player.report.into_inner();
+        report.tally.count_large_cases(&report.journal.text());
+        report
     })
 }
 
@@ -297,11 +300,21 @@ impl<'a> Player<'a> {
         (outcome, sightings, interlude)
     }
 
-    /// Has the oracle read what an agent's admin port tells.
+    /// Has the oracle read what an agent's admin port tells, and notes a write buffer that has no
+    /// room for a layer.
     async fn inspect(&self, node: usize) {
         for (route, text) in self.cluster.reports(node).await {
             let found = oracle::secrets::printed(route, &text);
             self.report.borrow_mut().findings.extend(found);
+        }
+        let buffered = self
+            .cluster
+            .metrics(node, |it| it.write_buffer_bytes.get() as usize);
+        if self.script.settings.has_small_sizes()
+            && buffered > Some(WRITE_BUFFER_BYTES - USUAL_BYTES)
+        {
+            self.journal
+                .note(format!("  node {node}: {BUFFER_IS_FULL}"));
         }
     }
 }

@@ -25,6 +25,16 @@ pub(crate) struct Script {
     pub(crate) steps: Vec<Step>,
 }
 
+impl Script {
+    /// Returns the number of conversations that are not inside another.
+    pub(crate) fn conversations(&self) -> usize {
+        self.steps
+            .iter()
+            .filter(|it| matches!(it, Step::Talk(_)))
+            .count()
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
     Talk(Box<TwinConversation>),
@@ -109,6 +119,8 @@ pub(crate) enum Ranges {
     Listed(Vec<Range<usize>>),
     /// This many bytes at the end.
     Suffix(usize),
+    /// An open-ended range from this offset.
+    From(usize),
 }
 
 impl Ranges {
@@ -117,6 +129,7 @@ impl Ranges {
         match self {
             Self::Listed(ranges) => ranges.iter().map(|it| it.end).max().unwrap(),
             Self::Suffix(count) => *count,
+            Self::From(start) => start + 1,
         }
     }
 }

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use darter_common::sizes::Sizes;
 use darter_config::WhenRegistryDown;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -12,6 +13,7 @@ use serde_json::{Value, json};
 
 use crate::clock::DAY_S;
 use crate::layout::{Layout, Site, VIA_PATH};
+use crate::sizes::WRITE_BUFFER_BYTES;
 use crate::world::{PROJECT_NAMES, ProjectId};
 
 /// The most agents in a cluster.
@@ -102,6 +104,7 @@ pub(crate) struct Settings {
     pub(crate) has_small_cache: bool,
     pub(crate) piece_size: &'static str,
     pub(crate) verify: &'static str,
+    pub(crate) sizes: Sizes,
 }
 
 impl Settings {
@@ -144,7 +147,12 @@ impl Settings {
             } else {
                 "streaming"
             },
+            sizes: Sizes::DEFAULT,
         }
+    }
+
+    pub(crate) fn has_small_sizes(&self) -> bool {
+        self.sizes != Sizes::DEFAULT
     }
 
     /// Returns how old a registry's answer about a tag may be.
@@ -198,6 +206,9 @@ impl Settings {
         });
         if let Some(ttl) = self.login_ttl {
             config["login_ttl"] = ttl.as_secs().into();
+        }
+        if self.has_small_sizes() {
+            config["cache"]["write_buffer"] = WRITE_BUFFER_BYTES.into();
         }
         if self.hijacks {
             let hosts: Vec<_> = hosts(layout)

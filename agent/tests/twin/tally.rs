@@ -13,6 +13,7 @@ use crate::layout::Site;
 use crate::letdown::Letdown;
 use crate::oracle::Trial;
 use crate::script::Way;
+use crate::sizes::LARGE_CASES;
 use crate::users::User;
 
 /// A kind of conversation, the share of it that a full run must have in thousandths, and its test.
@@ -79,6 +80,12 @@ impl Tally {
         }
     }
 
+    pub(crate) fn count_large_cases(&mut self, journal: &str) {
+        for case in LARGE_CASES {
+            *self.counts.entry(case.to_owned()).or_default() += journal.matches(case).count();
+        }
+    }
+
     pub(crate) fn count_known(&mut self, known: &KnownFailure, seed: u64) {
         self.known
             .entry(known.description)
@@ -112,6 +119,14 @@ impl Tally {
         rare.chain(mended).collect()
     }
 
+    /// Returns the large cases that have not occurred.
+    pub(crate) fn missed_large_cases(&self) -> Vec<&str> {
+        LARGE_CASES
+            .into_iter()
+            .filter(|it| self.of(it) == 0)
+            .collect()
+    }
+
     fn of(&self, kind: &str) -> usize {
         self.counts.get(kind).copied().unwrap_or(0)
     }
@@ -121,6 +136,9 @@ impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (kind, _) in shares() {
             writeln!(f, "{:7} {kind}", self.of(&kind))?;
+        }
+        for case in LARGE_CASES {
+            writeln!(f, "{:7} times: {case}", self.of(case))?;
         }
         for (description, seeds) in &self.known {
             let first: Vec<_> = seeds.iter().take(5).collect();

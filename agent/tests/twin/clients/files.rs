@@ -34,6 +34,7 @@ impl ModelClient<'_, '_> {
             }
             Some(Ranges::Listed(ranges)) => headers.extend(range_header(&ranges[0])),
             Some(Ranges::Suffix(count)) => insert(&mut headers, RANGE, format!("bytes=-{count}")),
+            Some(Ranges::From(start)) => insert(&mut headers, RANGE, format!("bytes={start}-")),
             None => {}
         }
         if headers.is_empty() {

@@ -21,6 +21,7 @@ use super::{Program, Script, Step, TwinConversation, Way};
 use crate::content::Release;
 use crate::layout::{Layout, Site, SiteKind};
 use crate::settings::{NODES, Settings, Via};
+use crate::sizes;
 use crate::users::User;
 use crate::world::{
     Change, PROJECT_NAMES, PUBLIC_NAME, ProjectId, TAGS, Tag, Trouble, TroubleScope,
@@ -87,7 +88,11 @@ const FEATURES: [(Feature, u32, u32); 12] = [
 impl Script {
     pub(crate) fn draw(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let (layout, settings) = (Layout::draw(&mut rng), Settings::draw(&mut rng));
+        let layout = Layout::draw(&mut rng);
+        let mut settings = Settings::draw(&mut rng);
+        if seed.is_multiple_of(2) {
+            settings.sizes = sizes::draw_small(&mut rng, settings.has_small_cache);
+        }
         let mut author = Author {
             rng,
             layout: &layout,
@@ -99,6 +104,9 @@ impl Script {
         };
         let mut steps: Vec<_> = (0..EPISODES).flat_map(|_| author.episode()).collect();
         steps.extend((0..DRILLS_PER_SCRIPT).flat_map(|_| author.drill()));
+        if settings.has_small_sizes() {
+            steps.extend(author.large_drills());
+        }
         Self {
             seed,
             layout,

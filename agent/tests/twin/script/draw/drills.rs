@@ -12,7 +12,7 @@ use super::{Author, Episode, Feature};
 use crate::clock::DAY_S;
 use crate::direct;
 use crate::layout::Site::{self, Bucket, Cache, Files, Fronted, Hub, Index, Registry, Second};
-use crate::script::{Moment, Program, Step, TwinConversation, Wish};
+use crate::script::{Moment, Program, Ranges, Step, TwinConversation, Twists, Way, Wish};
 use crate::settings::NODES;
 use crate::sources::Mishap;
 use crate::users::User;
@@ -129,6 +129,39 @@ impl Author<'_> {
         steps
     }
 
+    /// Draws the drills that small sizes are for: a file in parts is damaged on its way to a client
+    /// that checks nothing, and a client reads a layer's long tail. Another node repeats each.
+    pub(super) fn large_drills(&mut self) -> Vec<Step> {
+        let mut steps = Vec::new();
+        for site in [Hub, Registry] {
+            let episode = self.stage(&[site]);
+            let project = episode.projects[0];
+            steps.extend(self.opening(&episode));
+            let mut twists = Twists::default();
+            let (program, way, wish) = if site == Hub {
+                twists.mishap = Some(Mishap::Damage);
+                (Program::HubClient, Way::Endpoint, Wish::OneFile(TAGS[0]))
+            } else {
+                let layer = self.latest(project).unwrap().files[0].clone();
+                twists.range = Some(Ranges::From(layer.bytes.len() / 4));
+                (Program::Curl, Way::Mirror, Wish::Blob(layer))
+            };
+            let talk = TwinConversation {
+                program,
+                user: project.owner(),
+                node: episode.node,
+                way,
+                project,
+                wish,
+                twists,
+            };
+            let mut again = talk.undisturbed();
+            again.node = (talk.node + 1) % NODES;
+            steps.extend([step(&talk), step(&again)]);
+        }
+        steps
+    }
+
     fn stage(&mut self, sites: &[Site]) -> Episode {
         let (site, any) = (self.pick(sites), self.pick(&PROJECT_NAMES));
         let name = self.pick_if(40, PUBLIC_NAME).unwrap_or(any);
@@ -156,7 +189,7 @@ impl Author<'_> {
     fn moved(&mut self, episode: &Episode, mut talk: TwinConversation) -> Vec<Step> {
         let moment = self.pick(&[Moment::MidBody, Moment::MidBodyCut, Moment::MidBodyCut]);
         talk.twists.interlude = Some((moment, vec![self.push(episode, talk.project, TAGS[0])]));
-        talk.twists.is_slow = self.chance(30);
+        talk.twists.is_slow = self.chance(30) && !self.has_late_parts(talk.project);
         vec![step(&talk)]
     }
 

@@ -5,15 +5,13 @@ use std::sync::Arc;
 use rand::seq::{IteratorRandom as _, SliceRandom as _};
 
 use super::{Author, Episode, Feature};
-use crate::content::{Content, Release};
+use crate::content::{Content, Release, USUAL_BYTES};
 use crate::layout::{Site, SiteKind};
 use crate::script::Step;
 use crate::settings::SMALL_CACHE_BYTES;
 use crate::world::{Change, ProjectId, TAGS, Tag};
 
-/// Most contents have one length, because a false claim must match in length to be dangerous.
 const SMALL_BYTES: usize = 2_000;
-pub(super) const USUAL_BYTES: usize = 80_000;
 const LARGE_BYTES: usize = 1_500_000;
 
 impl Author<'_> {
@@ -52,9 +50,13 @@ impl Author<'_> {
     }
 
     fn release(&mut self, episode: &Episode, project: ProjectId) -> Release {
+        let is_registry = project.site.kind() == SiteKind::Registry;
+        // A slow source would take minutes for so many parts.
+        let may_be_large = is_registry || !self.settings.has_small_sizes();
         let large_chance = if self.settings.has_small_cache { 12 } else { 1 };
         let first = self
             .pick_if(large_chance, LARGE_BYTES)
+            .filter(|_| may_be_large)
             .unwrap_or(USUAL_BYTES);
         let mut files = vec![self.data(first)];
         if self.chance(40) {
@@ -62,7 +64,6 @@ impl Author<'_> {
             files.push(self.data(length));
         }
         let config = self.data(SMALL_BYTES);
-        let is_registry = project.site.kind() == SiteKind::Registry;
         let mut claimed_size = None;
         let theirs = self.latest(episode.other(project));
         let theirs = theirs.map(|release| release.files[0].clone());

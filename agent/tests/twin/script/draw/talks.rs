@@ -5,8 +5,8 @@ use std::time::Duration;
 use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;
 
-use super::releases::USUAL_BYTES;
 use super::{Author, Episode, Feature};
+use crate::content::USUAL_BYTES;
 use crate::hiccup::{Fault, Hiccup, RequestKind};
 use crate::layout::SiteKind;
 use crate::script::{Moment, Program, Ranges, Step, TwinConversation, Twists, Way, Wish};
@@ -47,7 +47,7 @@ impl Author<'_> {
         talk.twists.interlude = has_interlude.then(|| self.interlude(episode, &talk, depth));
         talk.twists.mishap =
             has_mishap.then(|| self.pick(&[Mishap::Break, Mishap::Damage, Mishap::Busy]));
-        talk.twists.is_slow = is_slow;
+        talk.twists.is_slow = is_slow && !(has_interlude && self.has_late_parts(project));
         let is_calm = is_model && depth == 0 && !has_mishap && !has_interlude;
         if episode.allows(Feature::Mishaps) && is_calm && self.chance(40) {
             talk.twists.hiccup = self.hiccup(&talk);
@@ -58,6 +58,13 @@ impl Author<'_> {
             false => vec![step],
         });
         steps
+    }
+
+    /// Returns whether a slow download requests parts so late that a push can have replaced them.
+    /// That aborts it, as `docs/limits.md` says.
+    pub(super) fn has_late_parts(&self, project: ProjectId) -> bool {
+        matches!(project.site.kind(), SiteKind::Files | SiteKind::Bucket)
+            && self.settings.sizes.is_splittable(USUAL_BYTES as u64)
     }
 
     /// Draws a hiccup for a conversation with a registry or the hub.
