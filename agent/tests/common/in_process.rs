@@ -8,6 +8,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use darter_agent::app::RunningAgent;
+use darter_common::sizes::Sizes;
 use darter_config::Config;
 use tokio::time::{self, Instant, sleep};
 
@@ -33,9 +34,10 @@ pub(crate) async fn in_real_time<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Starts an agent with this configuration. It finds the cache that it has left.
-pub(crate) async fn start(config: &str) -> RunningAgent {
+pub(crate) async fn start(config: &str, sizes: Sizes) -> RunningAgent {
     let config = Config::parse("test", config, std::iter::empty());
-    let config = config.unwrap_or_else(|problems| panic!("{problems}"));
+    let mut config = config.unwrap_or_else(|problems| panic!("{problems}"));
+    config.sizes = sizes;
     // Tasks of its last run may still hold the lock on that directory, and their sockets.
     let cache = &config.cache.dir;
     if cache.exists() {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use darter_common::sizes::Sizes;
 use tokio::time::MissedTickBehavior;
 
 use crate::stage::{KIB, MIB, Stage, StagePlan, WHOLE, at_rate, holders, metric, pieces};
@@ -192,12 +193,15 @@ fn children(parent: u32) -> Vec<u32> {
     numbers.filter(is_child).collect()
 }
 
-/// The layer also exceeds the amount that a node relays beyond its cache.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_layer_larger_than_the_cache_leaves_the_registry_once() {
-    let overrides = serde_json::json!({"cache": {"max_size": "600MiB"}});
+    let overrides = serde_json::json!({"cache": {"max_size": "38MiB"}});
     let stage = Stage::start(StagePlan {
-        layers: vec![1030 * MIB],
+        layers: vec![64 * MIB + 400 * KIB],
+        sizes: Sizes {
+            part_bytes: 8 * MIB,
+            ..Sizes::DEFAULT
+        },
         tls: false,
         overrides,
         ..StagePlan::default()
@@ -206,5 +210,5 @@ async fn a_layer_larger_than_the_cache_leaves_the_registry_once() {
     stage.pull_all().await;
     let copies = stage.settled().await.blob_bytes() as f64 / stage.image.blob_bytes() as f64;
     assert!(copies <= 1.1, "{copies} copies\n{}", stage.logs());
-    assert!(stage.sum("darter_cache_bytes").await <= 2 * 600 * MIB);
+    assert!(stage.sum("darter_cache_bytes").await <= 2 * 38 * MIB);
 }

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use darter_common::sizes::Sizes;
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest};
 use darter_tools::client::{
     BasicCredentials, ImagePullError, PulledImage, RegistryClient, TransferProgress,
@@ -70,6 +71,8 @@ pub(crate) struct StagePlan {
     /// Merged into the agents' configuration. `{registry}` expands to the registry's address,
     /// `{host}` to the same without the port.
     pub(crate) overrides: Value,
+    /// Only agents on the paused clock use these.
+    pub(crate) sizes: Sizes,
 }
 
 impl StagePlan {
@@ -96,6 +99,7 @@ impl Default for StagePlan {
             piece_bytes: None,
             registry: registry::RegistryOptions::default(),
             overrides: Value::Null,
+            sizes: Sizes::DEFAULT,
         }
     }
 }
@@ -195,7 +199,7 @@ impl Stage {
         };
         let cluster = LocalCluster::prepare(&options, &subnet).unwrap();
         let mut stage = Self {
-            local: is_paused().then(LocalAgents::new),
+            local: is_paused().then(|| LocalAgents::new(plan.sizes)),
             cluster,
             registry,
             image,

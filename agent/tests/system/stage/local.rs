@@ -5,6 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use darter_agent::app::RunningAgent;
+use darter_common::sizes::Sizes;
 use darter_tools::demo::cluster::AgentProcess;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio_util::task::AbortOnDropHandle;
@@ -34,19 +35,21 @@ pub(crate) async fn tick() {
 
 pub(super) struct LocalAgents {
     pub(super) running: BTreeMap<usize, RunningAgent>,
+    sizes: Sizes,
     _ticker: AbortOnDropHandle<()>,
     _log: DefaultGuard,
 }
 
 impl LocalAgents {
     /// All agents log to the test's output.
-    pub(super) fn new() -> Self {
+    pub(super) fn new(sizes: Sizes) -> Self {
         let filter = std::env::var("DARTER_LOG").unwrap_or_else(|_| "warn,darter=info".to_owned());
         let log = tracing_subscriber::fmt()
             .with_env_filter(filter)
             .with_ansi(false);
         Self {
             running: BTreeMap::new(),
+            sizes,
             _ticker: AbortOnDropHandle::new(tokio::spawn(in_process::bound_jumps())),
             _log: tracing::subscriber::set_default(log.with_test_writer().finish()),
         }
@@ -54,6 +57,7 @@ impl LocalAgents {
 
     pub(super) async fn start(&mut self, at: usize, files: &AgentProcess) {
         let config = fs::read_to_string(files.config_file()).unwrap();
-        self.running.insert(at, in_process::start(&config).await);
+        self.running
+            .insert(at, in_process::start(&config, self.sizes).await);
     }
 }
