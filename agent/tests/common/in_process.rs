@@ -12,6 +12,10 @@ use darter_common::sizes::Sizes;
 use darter_config::Config;
 use tokio::time::{self, Instant, sleep};
 
+/// The program's allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The longest jump, far below the shortest timeout between members.
 const JUMP_MAX: Duration = Duration::from_millis(50);
 

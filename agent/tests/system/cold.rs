@@ -17,7 +17,7 @@ const AGAIN_MAX: usize = 2;
 /// Layer sizes, from two pieces to many.
 const LAYERS: [u64; 4] = [300 * KIB, 3 * MIB + 17, 9 * MIB, 16 * MIB];
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn each_piece_leaves_the_registry_once() {
     let stage = Stage::start(StagePlan {
         agents: 5,
@@ -59,14 +59,14 @@ async fn each_piece_leaves_the_registry_once() {
 }
 
 /// If the home knows the blob, a newcomer does not even request its length from the registry.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_latecomer_needs_no_registry() {
     late(false).await;
 }
 
 /// The newcomer is the home of every layer and missed the announcements, so the holders repeat
 /// them. This takes a few milliseconds, during which it would fetch from the registry.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_latecomer_that_is_home_needs_no_registry() {
     late(true).await;
 }
@@ -83,7 +83,7 @@ async fn late(is_home: bool) {
     if !is_home {
         stage.make_home(0).await;
     }
-    stage.agent_mut(late).stop().await;
+    stage.stop(late).await;
     stage.pull(0..late).await;
     let before = stage.sent_once().await;
     if is_home {
@@ -100,7 +100,7 @@ async fn late(is_home: bool) {
             .await;
         }
     } else {
-        stage.agent_mut(late).start().unwrap();
+        stage.launch(late).await;
         stage.ready().await;
     }
     stage.pull([late]).await;
@@ -117,7 +117,7 @@ async fn late(is_home: bool) {
 
 /// A lease that makes progress is not a stall, even if the registry is slower than any reader's
 /// timeout.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_slow_registry_sends_each_piece_once() {
     let registry = at_rate(2 * MIB);
     let plan = StagePlan {

@@ -20,19 +20,22 @@ use crate::wire::{self, EndedBody};
 const FILE_BYTES: u64 = 8 * MIB;
 
 /// Starts a stage with a rule for all files and with access to the sources' host.
-async fn stage(agents: usize) -> Stage {
+fn plan(agents: usize) -> StagePlan {
     let overrides = json!({
         "registries": {"{host}": {"insecure_http": true}},
         "rules": [{"regex": "/files/", "filter": "Expires&Signature"}, {"regex": "blobs/sha256"}],
     });
-    Stage::start(StagePlan {
+    StagePlan {
         agents,
         layers: vec![64 * KIB],
         tls: false,
         overrides,
         ..StagePlan::default()
-    })
-    .await
+    }
+}
+
+async fn stage(agents: usize) -> Stage {
+    Stage::start(plan(agents)).await
 }
 
 fn content(seed: u64) -> Bytes {
@@ -451,12 +454,27 @@ const PART: u64 = 128 * MIB;
 /// The length of a file in parts, of which the last is short.
 const LARGE_BYTES: u64 = 10 * PART + MIB;
 
+/// The same for agents in this process.
+const SHORT_PART: u64 = 8 * MIB;
+const SHORT_LARGE_BYTES: u64 = 10 * SHORT_PART + MIB;
+
+/// Starts agents with short parts, of which two fit into a cache.
+async fn tight_stage(agents: usize) -> Stage {
+    let mut plan = plan(agents);
+    plan.sizes.part_bytes = SHORT_PART;
+    plan.sizes.whole_bytes_max = 8 * SHORT_PART;
+    plan.sizes.excerpt_bytes_max = SHORT_PART / 2;
+    plan.overrides["cache"]["max_size"] = (SHORT_PART * 7 / 3).into();
+    Stage::start(plan).await
+}
+
 fn serve_large(seen: &SeenRequest, file: &DemoBlob) -> ScriptedReply {
-    let range = seen.range().map_or(0..LARGE_BYTES, |range| {
-        range.start as u64..(range.end as u64).min(LARGE_BYTES)
+    let total = file.length();
+    let range = seen.range().map_or(0..total, |range| {
+        range.start as u64..(range.end as u64).min(total)
     });
-    let span = format!("bytes {}-{}/{LARGE_BYTES}", range.start, range.end - 1);
-    let length = LARGE_BYTES.to_string();
+    let span = format!("bytes {}-{}/{total}", range.start, range.end - 1);
+    let length = total.to_string();
     match seen.method.as_str() {
         "HEAD" => ScriptedReply::Say(said(
             seen,
@@ -513,14 +531,11 @@ async fn a_home_that_joins_during_the_pull_of_a_part_learns_its_holder() {
 /// The file is split into parts, and each node stores only the parts that it reads.
 #[tokio::test(start_paused = true)]
 async fn a_file_larger_than_the_caches_leaves_its_source_once() {
-    let mut stage = stage(3).await;
-    stage
-        .restart_all(|config| config["cache"]["max_size"] = "300MiB".into())
-        .await;
-    let file = DemoBlob::layer(7, LARGE_BYTES);
+    let stage = tight_stage(3).await;
+    let file = DemoBlob::layer(7, SHORT_LARGE_BYTES);
     let source = stage.origin(move |seen| serve_large(seen, &file)).await;
     // The range spans two parts.
-    let range = 3 * PART - 4 * MIB..3 * PART + 4 * MIB;
+    let range = 3 * SHORT_PART - 2 * MIB..3 * SHORT_PART + 2 * MIB;
     let wanted = format!("bytes={}-{}", range.start, range.end - 1);
     let downloads = (0..3).map(|at| {
         let (way, wanted) = (stage.way(at, source.address), wanted.clone());
@@ -531,7 +546,7 @@ async fn a_file_larger_than_the_caches_leaves_its_source_once() {
                 .await
         }
     });
-    let right = DemoBlob::layer(7, LARGE_BYTES).read(range.clone());
+    let right = DemoBlob::layer(7, SHORT_LARGE_BYTES).read(range.clone());
     for came in join_all(downloads).await {
         assert!(came == right, "{}", stage.logs());
     }
@@ -543,18 +558,15 @@ async fn a_file_larger_than_the_caches_leaves_its_source_once() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_holds_all_the_space_does_not_stop_another() {
-    let mut stage = stage(1).await;
-    stage
-        .restart_all(|config| config["cache"]["max_size"] = "300MiB".into())
-        .await;
-    let file = DemoBlob::layer(7, LARGE_BYTES);
+    let stage = tight_stage(1).await;
+    let file = DemoBlob::layer(7, SHORT_LARGE_BYTES);
     let source = stage.origin(move |seen| serve_large(seen, &file)).await;
     let way = stage.way(0, source.address);
     let _unread = wire::get(&way, "/files/model", &[]).await;
     // The first part of this range is one of the two that the other client holds.
-    let range = 2 * PART - MIB..3 * PART;
+    let range = 2 * SHORT_PART - MIB..3 * SHORT_PART;
     let wanted = format!("bytes={}-{}", range.start, range.end - 1);
     let reply = wire::get(&way, "/files/model", &[("range", &wanted)]).await;
-    let right = DemoBlob::layer(7, LARGE_BYTES).read(range);
+    let right = DemoBlob::layer(7, SHORT_LARGE_BYTES).read(range);
     assert!(reply.whole().await == right, "{}", stage.logs());
 }

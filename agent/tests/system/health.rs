@@ -8,7 +8,7 @@ use http::{Method, StatusCode};
 use rustix::process::Signal;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::stage::{MIB, Stage, StagePlan, admin, command, log, metric, program, samples, signal};
 use crate::wait;
@@ -20,7 +20,7 @@ const PROBED_WITHIN: Duration = Duration::from_secs(1);
 /// Time limit for an agent to exit.
 const ENDED_WITHIN: Duration = Duration::from_secs(10);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_admin_port_serves_operator_routes() {
     let stage = Stage::start(StagePlan {
         agents: 2,
@@ -163,7 +163,7 @@ async fn the_cluster_is_seen_from_any_node() {
 }
 
 /// A kubelet kills an agent that fails its probes.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn probes_are_answered_despite_other_clients() {
     let stage = Stage::start(StagePlan {
         agents: 1,

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::member::{TestMember, ticket};
 use crate::stage::{MIB, Stage, StagePlan, at_rate, metric};
 use crate::wait;
-use crate::wire;
+use crate::wire::{self, StreamingReply};
 
 /// Time limit for the other members to notice that an agent is leaving.
 const LEFT_WITHIN: Duration = Duration::from_secs(2);
@@ -164,8 +164,8 @@ async fn a_stopping_agent_leaves_the_cluster_first() {
     assert!(told.elapsed() < ENDED_WITHIN);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_stalled_client_does_not_block_shutdown() {
+/// Stops an agent whose client reads nothing. Returns how long that took, and the response.
+async fn stopped_while_stalled() -> (Duration, StreamingReply) {
     let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![24 * MIB],
@@ -177,9 +177,17 @@ async fn a_stalled_client_does_not_block_shutdown() {
     assert!(reply.next().await.is_some_and(|bytes| bytes.is_ok()));
     let told = Instant::now();
     stage.stop(0).await;
-    assert!(told.elapsed() < ENDED_WITHIN, "{:?}", told.elapsed());
-    assert!(
-        reply.end().await.cut,
-        "the client sees that it has not got everything"
-    );
+    (told.elapsed(), reply)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stalled_client_does_not_block_shutdown() {
+    let (took, _) = stopped_while_stalled().await;
+    assert!(took < ENDED_WITHIN, "{took:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stalled_client_sees_that_it_has_not_got_everything() {
+    let (_, reply) = stopped_while_stalled().await;
+    assert!(reply.end().await.cut);
 }

@@ -1,15 +1,8 @@
 //! Virtual time for agents that use real sockets.
-//!
-//! A paused runtime jumps to its next timer whenever no task, socket or blocking thread has work.
-//! So the network and the disk take no time, and a minute passes in milliseconds. A busy kernel may
-//! deliver a packet late, so a ticker bounds each jump.
 
 use std::time::Duration;
 
 use tokio::time::{self, sleep};
-
-/// The longest jump, far below the shortest timeout between members.
-const JUMP_MAX: Duration = Duration::from_millis(50);
 
 /// A pause in which every other task runs until it has to wait.
 pub(crate) const TICK: Duration = Duration::from_millis(5);
@@ -29,11 +22,7 @@ pub(crate) fn run<T>(future: impl Future<Output = T>) -> T {
         .start_paused(true)
         .build()
         .unwrap();
-    runtime.spawn(async {
-        loop {
-            sleep(JUMP_MAX).await;
-        }
-    });
+    runtime.spawn(crate::in_process::bound_jumps());
     runtime.block_on(future)
 }
 
@@ -46,12 +35,4 @@ pub(crate) async fn pass(duration: Duration) {
     };
     time::advance(duration - lived).await;
     sleep(lived).await;
-}
-
-/// Runs `future` in real time, which another process needs.
-pub(crate) async fn in_real_time<T>(future: impl Future<Output = T>) -> T {
-    time::resume();
-    let output = future.await;
-    time::pause();
-    output
 }

@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 use std::fs::{self, OpenOptions};
-use std::io::{self, Write as _};
+use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -13,22 +13,21 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use darter_agent::app::RunningAgent;
 use darter_common::metrics::Metrics;
-use darter_config::Config;
 use darter_tools::demo::authority::CertificateAuthority;
 use http::{Method, Request};
 use http_body_util::{BodyExt as _, Full};
 use serde_json::Value;
 use tempfile::TempDir;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use crate::layout::{Layout, Site};
 use crate::settings::{AgentPort, CA_FILE, CA_KEY_FILE, LOGIN_FILE, NODES, SECRET_FILE, Settings};
 use crate::users::{User, UserSecret};
-use crate::wire;
+use crate::{in_process, wire};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The time in which an agent must start, and members must agree on who is running.
+/// The time in which members must agree on who is running.
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The routes of the admin port that describe requests.
@@ -102,23 +101,7 @@ impl TwinCluster {
     /// Starts an agent that is not running. It finds the cache that it left.
     pub(crate) async fn start_node(&self, node: usize) {
         let text = self.settings.config(&self.layout, node, self.dir());
-        let config = Config::parse("twin", &text.to_string(), std::iter::empty());
-        let mut config = config.unwrap_or_else(|problems| panic!("{problems}"));
-        config.sizes = self.settings.sizes;
-        // Tasks of its last run may still hold the lock on that directory, and their sockets.
-        if config.cache.dir.exists() {
-            let old = tempfile::tempdir_in(self.dir()).unwrap();
-            fs::rename(&config.cache.dir, old.path()).unwrap();
-            copy_tree(old.path(), &config.cache.dir).unwrap();
-        }
-        let deadline = Instant::now() + AGREEMENT_TIMEOUT;
-        let agent = loop {
-            match RunningAgent::start(&config).await {
-                Ok(agent) => break agent,
-                Err(error) => assert!(Instant::now() < deadline, "{error:#}"),
-            }
-            sleep(POLL_INTERVAL).await;
-        };
+        let agent = in_process::start(&text.to_string(), self.settings.sizes).await;
         self.agents.borrow_mut()[node] = Some(agent);
     }
 
@@ -186,16 +169,4 @@ impl TwinCluster {
         file.unwrap().write_all(text.as_bytes()).unwrap();
         fs::rename(new, self.dir().join(name)).unwrap();
     }
-}
-
-fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
-    if from.is_file() {
-        return fs::copy(from, to).map(drop);
-    }
-    fs::create_dir(to)?;
-    fs::set_permissions(to, from.metadata()?.permissions())?;
-    fs::read_dir(from)?.try_for_each(|entry| {
-        let name = entry?.file_name();
-        copy_tree(&from.join(&name), &to.join(&name))
-    })
 }

@@ -18,6 +18,8 @@ mod cluster;
 mod content;
 mod direct;
 mod hiccup;
+#[path = "../common/in_process.rs"]
+mod in_process;
 mod journal;
 mod known;
 mod layout;

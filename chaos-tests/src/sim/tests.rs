@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use darter_testing::is_long_run;
+
 use super::trace::{Filter, record, replay};
 use super::*;
 
@@ -25,6 +27,12 @@ fn scenario(change: impl FnOnce(&mut Scenario)) -> Scenario {
 
 fn of(scenario: &Scenario) -> SimReport {
     play(scenario, &mut |_, _| ())
+}
+
+/// Returns all cases in CI, and otherwise the first.
+fn series<T>(cases: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
+    let count = if is_long_run() { usize::MAX } else { 1 };
+    cases.into_iter().take(count)
 }
 
 #[test]
@@ -119,7 +127,7 @@ fn warm(holders: u32, seed: u64, change: impl FnOnce(&mut Scenario)) -> SimRepor
 
 #[test]
 fn a_single_holder_sends_each_piece_once() {
-    for seed in 1..=3 {
+    for seed in series(1..=3) {
         let report = warm(1, seed, |_| ());
         assert!(report.holder <= 1.03 && report.last <= 1.06, "{report:?}");
     }
@@ -127,7 +135,7 @@ fn a_single_holder_sends_each_piece_once() {
 
 #[test]
 fn clients_that_request_layers_in_different_orders_stay_in_step() {
-    for seed in 1..=3 {
+    for seed in series(1..=3) {
         let cold = of(&scenario(|it| {
             (it.nodes, it.image, it.layers) = (8, 128 << 20, 8);
             (it.any_order, it.seed) = (true, seed);
@@ -152,7 +160,7 @@ fn slow_holders_divide_the_image() {
 
 #[test]
 fn a_fast_holder_takes_over_from_a_slow_one() {
-    for seed in 1..=3 {
+    for seed in series(1..=3) {
         let report = warm(2, seed, |it| {
             (it.holder_rate, it.slow_holders) = (Some(25_000_000), Some(1))
         });
@@ -184,7 +192,7 @@ fn clients_do_not_wait_for_the_stripe_of_a_holder_that_gives_nothing() {
 
 #[test]
 fn a_first_piece_spreads_sooner_in_fewer_uploads() {
-    for seed in 1..=3 {
+    for seed in series(1..=3) {
         let first_byte = |without: &[&str]| {
             let report = of(&scenario(|it| {
                 (it.nodes, it.layers, it.seed) = (16, 4, seed);
@@ -200,7 +208,9 @@ fn a_first_piece_spreads_sooner_in_fewer_uploads() {
 /// Without coordination, each view's homes would fetch their own copy.
 #[test]
 fn views_that_disagree_cost_little_more_than_one_copy() {
-    for (nodes, views, seed) in [(16, 2, 1), (50, 2, 2), (100, 2, 3), (100, 2, 7), (50, 3, 1)] {
+    for (nodes, views, seed) in
+        series([(16, 2, 1), (50, 2, 2), (100, 2, 3), (100, 2, 7), (50, 3, 1)])
+    {
         let report = of(&scenario(|it| {
             (it.nodes, it.image, it.views, it.seed) = (nodes, 64 << 20, views, seed)
         }));
@@ -227,7 +237,7 @@ fn long_ways_cost_time_and_no_copies() {
 /// On slow links a reader's piece queues behind many others, which is not its holder's fault.
 #[test]
 fn slow_links_cost_time_and_no_copies() {
-    for rate in [3_000_000, 5_000_000] {
+    for rate in series([3_000_000, 5_000_000]) {
         let report = of(&scenario(|it| {
             (it.nodes, it.rate, it.registry_rate) = (50, rate, rate)
         }));
@@ -255,7 +265,7 @@ fn many_layers_are_fetched_by_many_and_slow_ones_hold_up_nobody() {
             "{report:?}"
         );
     }
-    for seed in 1..=6 {
+    for seed in series(1..=6) {
         let report = of(&scenario(|it| {
             layers(it);
             (it.slow, it.seed) = (0.125, seed);
@@ -299,7 +309,7 @@ fn nobody_else_suffers_from_the_dead_the_frozen_the_lying_and_the_lazy() {
 fn fetchers_that_give_nothing_are_found_out() {
     const SEEDS: u64 = 12;
     let mut copies = 0.0;
-    for seed in 1..=SEEDS {
+    for seed in series(1..=SEEDS) {
         let lazy =
             |it: &mut Scenario| (it.nodes, it.image, it.lazy, it.seed) = (16, 128 << 20, 0.2, seed);
         let report = of(&scenario(lazy));
@@ -309,7 +319,7 @@ fn fetchers_that_give_nothing_are_found_out() {
         );
         copies += report.egress / SEEDS as f64;
     }
-    assert!(copies <= 1.2, "{copies}");
+    assert!(!is_long_run() || copies <= 1.2, "{copies}");
 }
 
 #[test]

@@ -14,7 +14,8 @@ use http_body_util::BodyExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::support::{
-    BLOB_LENGTH, ProxySetup, RecordingRegistry, RunningProxy, answer, hello, request,
+    BLOB_LENGTH, ProxySetup, RecordingRegistry, RunningProxy, answer, bound_clock_jumps, hello,
+    request,
 };
 use crate::settings::EndpointSettings;
 
@@ -185,8 +186,9 @@ async fn web_pages_can_neither_use_the_agent_nor_run_from_it() {
     assert!(head.status == 200 && !head.headers.contains_key("content-security-policy"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_download_stays_at_its_commit_and_a_branch_is_never_stale() {
+    bound_clock_jumps();
     let version = Arc::new(AtomicU8::new(1));
     let server = moving_hub(version.clone()).await;
     let proxy = endpoints(&server, "hub.example").await;
@@ -265,8 +267,9 @@ async fn an_index_page_is_passed_on_before_it_has_ended() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_the_hub_api_takes_back_is_not_served_in_an_outage() {
+    bound_clock_jumps();
     let version = Arc::new(AtomicU8::new(1));
     let server = moving_hub(version.clone()).await;
     let proxy = endpoints(&server, "hub.example").await;

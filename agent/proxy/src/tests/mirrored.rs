@@ -8,7 +8,7 @@ use http::header::{AUTHORIZATION, LOCATION, USER_AGENT};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use super::support::{ProxySetup, RecordingRegistry, RunningProxy, blob_path};
+use super::support::{ProxySetup, RecordingRegistry, RunningProxy, blob_path, bound_clock_jumps};
 use crate::settings::MirrorSettings;
 
 /// The header that scripts a registry's responses: the status and `Location` of each hop, in order.
@@ -286,8 +286,9 @@ fn open(_: &SeenRequest) -> ScriptedReply {
     ScriptedReply::Say(reply(200, &[], b"{}"))
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn challenges_are_replayed_during_an_outage() {
+    bound_clock_jumps();
     use StatusCode as Status;
     let basic = Some("Basic realm=\"r\"");
     let cases = [

@@ -353,7 +353,8 @@ async fn a_hiccup_in_the_test_of_a_password_ends_no_login() {
 async fn allow_covers_a_new_password_that_a_registry_without_its_storage_accepts() {
     let scene = Scene::start(Allow).await;
     scene.set(|seen| {
-        say(seen, 500, &[]).filter(|_| seen.path != "/v2/" && seen.header(ALICE[0].0).is_some())
+        say(seen, 500, &[])
+            .filter(|_| seen.path.contains("/app/") && seen.header(ALICE[0].0).is_some())
     });
     assert_eq!(scene.pull("app:1", BOB).await, "200 limiting");
     assert_eq!(scene.pull("app:1", STRANGER).await, "500");

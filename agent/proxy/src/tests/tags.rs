@@ -29,7 +29,7 @@ use http_body_util::BodyExt as _;
 
 use super::support::{
     IMAGE, LOGIN_TTL, ProxySetup, RecordingRegistry, RunningProxy, SwarmBehaviour, advance_clock,
-    mirror_of, request,
+    bound_clock_jumps, mirror_of, request,
 };
 use crate::settings::GrantSharing;
 use crate::settings::ProxySettings;
@@ -319,8 +319,9 @@ async fn without_a_ttl_every_tag_is_asked_for() {
 }
 
 /// Responses are recorded as they pass, without extra requests.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn without_a_ttl_tags_are_known_while_the_registry_is_down() {
+    bound_clock_jumps();
     let cluster = TagCluster::start(2, WhenRegistryDown::Seen, |_| TagTtls::default()).await;
     let [first, second] = &cluster.agents[..] else {
         unreachable!()
@@ -351,7 +352,7 @@ async fn without_a_ttl_tags_are_known_while_the_registry_is_down() {
         StatusCode::SERVICE_UNAVAILABLE
     );
     // A login expires after a day.
-    advance_clock(LOGIN_TTL).await;
+    tokio::time::advance(LOGIN_TTL).await;
     assert_eq!(
         first.get_tag("Basic alice").await.0,
         StatusCode::SERVICE_UNAVAILABLE
@@ -545,8 +546,9 @@ async fn tags_are_cached_per_accept_header() {
     assert_eq!(cluster.request_counts().0, asked + 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn outage_policy_decides_who_gets_a_cached_tag() {
+    bound_clock_jumps();
     for (policy, alice, bob) in [
         (WhenRegistryDown::Seen, true, false),
         (WhenRegistryDown::Allow, true, true),
@@ -562,7 +564,7 @@ async fn outage_policy_decides_who_gets_a_cached_tag() {
                 *cluster.home.tags.lock().unwrap() = TagCache::default();
             }
             // Let the registry's one-minute grant expire.
-            advance_clock(Duration::from_secs(60)).await;
+            tokio::time::advance(Duration::from_secs(60)).await;
             for (client, allowed) in [("Basic alice", alice), ("Basic bob", bob)] {
                 for unresponsive in [false, true] {
                     cluster
@@ -593,7 +595,7 @@ async fn outage_policy_decides_who_gets_a_cached_tag() {
             }
             // Logins expire after a day, unlike names. A tag that was never resolved is not served.
             cluster.home.unresponsive.store(false, Ordering::SeqCst);
-            advance_clock(LOGIN_TTL - Duration::from_secs(60)).await;
+            tokio::time::advance(LOGIN_TTL - Duration::from_secs(60)).await;
             let is_served = agent.get_tag("Basic alice").await.0 == StatusCode::OK;
             assert_eq!(is_served, policy == WhenRegistryDown::Allow);
             let other = agent

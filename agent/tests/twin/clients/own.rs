@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep};
 
 use super::files::file_path;
 use super::{Outcome, json, secret, text, unasked_credentials};
-use crate::clock;
 use crate::cluster::TwinCluster;
+use crate::in_process;
 use crate::layout::{Layout, SignIn, Site, SiteKind};
 use crate::letdown::Letdown;
 use crate::script::{TwinConversation, Wish};
@@ -94,7 +94,7 @@ pub(crate) async fn get(
             }
         }
     }
-    let output = clock::in_real_time(command.output()).await.unwrap();
+    let output = in_process::in_real_time(command.output()).await.unwrap();
     if !output.status.success() {
         let message = String::from_utf8_lossy(&output.stderr);
         return Err(Letdown::Other(message.trim().into()));

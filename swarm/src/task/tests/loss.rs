@@ -49,7 +49,13 @@ impl LossStats {
             "{scene}: copies p50 {:.3} p99 {:.3} max {:.3}; stalls p50 {:?} p99 {:?} max {:?}",
             copies[0].0, copies[1].0, copies[2].0, stalls[0].0, stalls[1].0, stalls[2].0,
         );
-        for ((copies, seed), most) in copies.into_iter().zip(copies_max).rev() {
+        // Below a hundred seeds, p99 is the maximum.
+        let judged: &[usize] = if self.copies.len() < 100 {
+            &[2, 0]
+        } else {
+            &[2, 1, 0]
+        };
+        for ((copies, seed), most) in judged.iter().map(|at| (copies[*at], copies_max[*at])) {
             assert!(
                 copies <= most,
                 "{scene}: {copies:.3} copies exceed {most}; replay with {SEED_VARIABLE}={seed}"

@@ -92,12 +92,13 @@ async fn pushes_deletions_and_no_cache_bypass_shared_grants() {
     assert_eq!(cluster.request_counts().1, 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_grant_of_the_outage_policy_is_not_shared() {
+    crate::tests::support::bound_clock_jumps();
     let cluster = sharing(&["s"; 2]).await;
     let path = by_digest(0);
     cluster.agents[0].assert_gets("Basic alice", 0).await;
-    advance_clock(SECOND * 60).await;
+    tokio::time::advance(SECOND * 60).await;
     cluster.behaviour.down.store(true, Ordering::SeqCst);
     for path in [TAG, &path] {
         assert_eq!(
