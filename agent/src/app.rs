@@ -157,6 +157,7 @@ impl RunningAgent {
     /// # Errors
     /// Fails if a component cannot start.
     pub async fn start(config: &Config) -> anyhow::Result<Self> {
+        descriptors::raise();
         start::start(config, InheritedListeners::new()).await
     }
 

@@ -110,7 +110,7 @@ impl DamageRig {
     async fn break_off(&self, at: usize, path: &str) -> usize {
         let (mut reply, mut bytes) = (self.get(at, path, &[]).await, Vec::new());
         while bytes.len() as u64 <= MIB {
-            bytes.extend(reply.next().await.unwrap().unwrap());
+            bytes.extend_from_slice(&reply.next().await.unwrap().unwrap());
         }
         assert_ne!(bytes[DAMAGED_AT], self.good[DAMAGED_AT]);
         bytes.len()

@@ -220,9 +220,9 @@ fn stream(seen: &SeenRequest, file: &[u8]) -> ScriptedReply {
         return ScriptedReply::Say(reply(200, &headers, b""));
     }
     let chunks = file.chunks(64 * KIB as usize);
-    let chunks = chunks
-        .flat_map(|chunk| [format!("{:x}\r\n", chunk.len()).as_bytes(), chunk, b"\r\n"].concat());
-    let body: Vec<u8> = chunks.chain(*b"0\r\n\r\n").collect();
+    let chunks =
+        chunks.map(|chunk| [format!("{:x}\r\n", chunk.len()).as_bytes(), chunk, b"\r\n"].concat());
+    let body = Vec::from_iter(chunks.chain([b"0\r\n\r\n".to_vec()])).concat();
     ScriptedReply::Dribble {
         bytes: reply(200, &headers, &body),
         step: 256 * KIB as usize,

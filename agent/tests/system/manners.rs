@@ -190,7 +190,7 @@ async fn concurrent_open_ranges_fetch_a_layer_once() {
         );
         let (mut bytes, wanted) = (Vec::new(), CHUNK.min(layer.length() - start) as usize);
         while bytes.len() < wanted {
-            bytes.extend(reply.next().await.expect("more bytes").expect("no break"));
+            bytes.extend_from_slice(&reply.next().await.expect("more bytes").expect("no break"));
         }
         assert!(
             bytes[..wanted] == layer.read(start..start + wanted as u64)[..],

@@ -131,5 +131,5 @@ async fn authorization_is_per_client() {
 }
 
 fn contains(needle: &[u8], bytes: &[u8]) -> bool {
-    bytes.windows(needle.len()).any(|window| window == needle)
+    memchr::memmem::find(bytes, needle).is_some()
 }

@@ -13,7 +13,6 @@ use crate::lab::cases::TOOLS;
 use crate::lab::image::LabImage;
 use crate::lab::netns::congestions;
 use crate::lab::world;
-use crate::memory;
 use crate::support::command::{installed, is_executable};
 
 /// Performs all runs, then prints a summary after the lines for the runs.

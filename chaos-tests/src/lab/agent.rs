@@ -1,7 +1,6 @@
 //! An agent on a host, run as `darter agent --config` like an installed one.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener};
 use std::path::{Path, PathBuf};

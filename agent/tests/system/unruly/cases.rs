@@ -163,7 +163,7 @@ fn whole(asked: &UnrulyRequest<'_>, headers: &[(&str, &str)]) -> Vec<u8> {
 fn chunks(bytes: &[u8]) -> Vec<u8> {
     let chunk =
         |bytes: &[u8]| [format!("{:x}\r\n", bytes.len()).as_bytes(), bytes, b"\r\n"].concat();
-    let mut body: Vec<u8> = bytes.chunks(100_000).flat_map(chunk).collect();
+    let mut body = Vec::from_iter(bytes.chunks(100_000).map(chunk)).concat();
     body.extend_from_slice(b"0\r\n\r\n");
     body
 }
