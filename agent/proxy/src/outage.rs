@@ -34,8 +34,10 @@ pub(crate) struct Watch {
     pub(crate) token_service: Option<Source>,
     /// Whether the agent signs in there for the client.
     pub(crate) signs_in: bool,
-    /// What the client needs when it goes on by itself after a failure, for a newer answer.
-    pub(crate) fallback: Vec<Source>,
+    /// Where the client goes by itself after a failure.
+    pub(crate) fallback: Option<Source>,
+    /// Its tag there, which may have a newer answer.
+    pub(crate) fallback_tag: Option<Source>,
     /// Whether the operator has named the source. The outage of any other is shown only if the
     /// cluster has something to offer, since its name may be a typing mistake.
     pub(crate) is_named: bool,
@@ -50,6 +52,12 @@ impl Watch {
     /// Returns the sources that a try needs.
     fn needed(&self) -> impl Iterator<Item = &Source> {
         self.probed().take(1 + usize::from(self.signs_in))
+    }
+
+    /// Returns what the client needs for a newer answer than the cluster's, if it can get one.
+    fn newer(&self) -> impl Iterator<Item = &Source> {
+        let both = self.fallback.as_ref().zip(self.fallback_tag.as_ref());
+        both.into_iter().flat_map(<[&Source; 2]>::from)
     }
 
     fn probed(&self) -> impl Iterator<Item = &Source> {

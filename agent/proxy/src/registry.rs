@@ -109,11 +109,17 @@ impl Adapter for RegistryRequest<'_> {
         };
         let root = format!("{}/v2/", self.path.prefix);
         let principal = self.principal();
+        // A mirror's client asks the registry itself when the cache in front of it fails.
+        let is_at_cache = wanted.is_mirrored() && wanted.named != wanted.contacted;
+        let fallback = |path, role| is_at_cache.then(|| Source::new(&wanted.named, path, role))?;
         Some(Watch {
             source: Source::new(&wanted.contacted, &root, SourceRole::Content)?,
             token_service: self.memory.challenges.token_service(&wanted.contacted),
             signs_in: matches!(principal.proof, Proof::Delegated { .. }),
-            fallback: self.fallback().unwrap_or_default(),
+            fallback: fallback("/v2/", SourceRole::Fallback),
+            fallback_tag: self
+                .tag()
+                .and_then(|_| fallback(wanted.requested.path(), SourceRole::FallbackTag)),
             is_named: wanted.is_trusted,
             repository: self.repository.clone(),
             identity: principal.identity,
@@ -152,23 +158,6 @@ impl Adapter for RegistryRequest<'_> {
 }
 
 impl RegistryRequest<'_> {
-    /// A mirror's client asks the registry itself for a tag when the cache in front of it fails.
-    fn fallback(&self) -> Option<Vec<Source>> {
-        let wanted = self.wanted;
-        self.tag()?;
-        if !wanted.is_mirrored() || wanted.named == wanted.contacted {
-            return None;
-        }
-        Some(vec![
-            Source::new(&wanted.named, "/v2/", SourceRole::Fallback)?,
-            Source::new(
-                &wanted.named,
-                wanted.requested.path(),
-                SourceRole::FallbackTag,
-            )?,
-        ])
-    }
-
     /// See [`sign_in::name_own_realm`].
     pub(crate) async fn name_own_realm(&self, failure: &mut Failure) {
         sign_in::name_own_realm(self, failure).await;

@@ -283,4 +283,9 @@ async fn a_mirrors_client_is_sent_past_a_dead_cache_only_if_the_registry_takes_i
     cache_trouble.store(HANGS, Ordering::Relaxed);
     tokio::time::sleep(wait::PATIENCE).await;
     assert!(status().await.is_server_error());
+    // With nowhere to go and nothing on offer, the client waits for the cache.
+    trouble.store(HANGS, Ordering::Relaxed);
+    let (way, unknown) = (stage.mirror(0), path.replace("/1?", "/2?"));
+    let request = wire::get(&way, &unknown, &[("authorization", "Basic a")]);
+    assert!(tokio::time::timeout(wait::PATIENCE, request).await.is_err());
 }

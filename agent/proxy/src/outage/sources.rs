@@ -36,7 +36,7 @@ const LIMIT_TTL: Duration = Duration::from_secs(60);
 /// A source that no client has asked for in this time is no longer probed.
 const INTEREST_TTL: Duration = Duration::from_secs(24 * 3600);
 const UNSHOWN_INTEREST_TTL: Duration = Duration::from_secs(3600);
-const TAG_INTEREST_TTL: Duration = Duration::from_secs(300);
+const TAG_INTEREST_TTL: Duration = Duration::from_secs(30);
 
 /// How often a source that serves clients is asked for its usual answer to a probe.
 const USUAL_INTERVAL: Duration = Duration::from_secs(3600);
@@ -57,7 +57,8 @@ struct SourceState {
     is_shown: bool,
     /// Whether its outage opens content to anybody, so that the members are asked too.
     needs_opinion: bool,
-    answers_member: bool,
+    /// `None` until they have replied.
+    answers_member: Option<bool>,
 }
 
 /// A source that has been in doubt, and the task that probes it.
@@ -172,18 +173,23 @@ impl Sources {
         });
     }
 
-    /// Returns whether what looks like an outage is a limit on this node, which a client can cause.
-    pub(super) fn limits_this_node(&self, source: &Source) -> bool {
+    /// Returns whether what looks like an outage may be a limit on this node.
+    pub(super) fn may_limit_this_node(&self, source: &Source) -> bool {
         lock(&self.states).get(source).is_some_and(|(state, _)| {
             let state = state.borrow();
-            state.answers_member && !state.error.as_ref().is_some_and(ProbeError::is_of_route)
+            match &state.error {
+                Some(error) if error.is_of_route() => false,
+                Some(_) => state.answers_member.unwrap_or(state.needs_opinion),
+                // Silence becomes an outage only after the members have had their time.
+                None => state.answers_member == Some(true),
+            }
         })
     }
 
     /// Has the members probe a source too, whenever it is in doubt.
     pub(super) fn require_opinion(&self, source: &Source) {
         if let Some((state, _)) = lock(&self.states).get(source) {
-            state.send_modify(|it| it.needs_opinion = true);
+            state.send_modify(|it| it.needs_opinion = self.opinion.get().is_some());
         }
     }
 
@@ -241,7 +247,7 @@ impl SourceState {
             Ok(()) => self.health.on_answer(clock::now()),
             Err(_) => self.health.on_failure(sent_at, clock::now()),
         }
-        self.answers_member &= result.is_err();
+        self.answers_member.take_if(|_| result.is_ok());
         self.error = result.err();
     }
 }
@@ -291,7 +297,7 @@ impl SourceMonitor {
                     self.state.send_modify(|it| it.on_result(result, sent_at));
                 }
                 Some(is_up) = opinions.next() => {
-                    self.state.send_modify(|it| it.answers_member = is_up);
+                    self.state.send_modify(|it| it.answers_member = Some(is_up));
                 }
                 () = wait_until(state.health.next_probe()) => {
                     let sent_at = clock::now();

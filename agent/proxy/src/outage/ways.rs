@@ -78,7 +78,7 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
                 return Ok(());
             }
             let deadline = self.begun.iter().filter_map(|way| {
-                let all = way.watch.needed().chain(&way.watch.fallback);
+                let all = way.watch.needed().chain(way.watch.newer());
                 way.tries.deadline(&health_of(self.sources, all), now)
             });
             let deadline = deadline.min();
@@ -108,33 +108,23 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
     pub(crate) fn are_lost(&self) -> bool {
         self.begun.iter().all(|way| {
             let is_down = |it| way.tries.finds_down(&self.sources.health(it), clock::now());
-            let fallback = &way.watch.fallback;
-            way.verdict.is_final() && (fallback.is_empty() || fallback.iter().any(is_down))
+            way.verdict.is_final()
+                && (way.watch.fallback_tag.is_none() || way.watch.newer().any(is_down))
         })
     }
 
     /// Returns whether the client can get an answer by itself.
     pub(crate) fn have_fallback(&self) -> bool {
         self.begun.iter().any(|way| {
-            let answers = |it| {
-                self.sources
-                    .health(it)
-                    .has_answered_since(way.tries.began())
-            };
-            !way.watch.fallback.is_empty() && way.watch.fallback.iter().all(answers)
+            way.watch.fallback_tag.is_some()
+                && way.watch.newer().all(|it| way.has_heard(it, self.sources))
         })
     }
 
     /// Returns each request with its verdict, or else with the gravest that it may still get.
     pub(crate) fn prospects(&self) -> Vec<(Arc<Wanted>, Verdict)> {
         let begun = self.begun.iter().map(|way| {
-            let is_limited = way.verdict == Verdict::Limiting
-                || way.tries.is_rate_limited()
-                || way
-                    .watch
-                    .needed()
-                    .any(|it| self.sources.limits_this_node(it));
-            let verdict = match is_limited {
+            let verdict = match way.is_limited(self.sources) {
                 true => Verdict::Limiting,
                 false => Verdict::Down,
             };
@@ -245,7 +235,12 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
                     }
                 }
             }
-            for fallback in way.watch.fallback.iter().filter(|_| self.retries) {
+            let way_out = way
+                .watch
+                .fallback
+                .iter()
+                .filter(|_| way.verdict == Verdict::Down && way.failure.is_none());
+            for fallback in way.watch.newer().filter(|_| self.retries).chain(way_out) {
                 let (health, began) = (self.sources.health(fallback), way.tries.began());
                 if !health.has_answered_since(began) && health.doubted_at() < Some(began) {
                     // Many networks never let their nodes reach the registry behind a cache.
@@ -292,6 +287,33 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
 }
 
 impl Way {
+    fn has_heard(&self, source: &Source, sources: &Sources) -> bool {
+        sources
+            .health(source)
+            .has_answered_since(self.tries.began())
+    }
+
+    fn reaches_fallback(&self, sources: &Sources) -> bool {
+        self.watch
+            .fallback
+            .iter()
+            .any(|it| self.has_heard(it, sources))
+    }
+
+    /// Returns whether the client could have caused the failures.
+    fn is_limited(&self, sources: &Sources) -> bool {
+        match self.verdict {
+            Verdict::Limiting => true,
+            Verdict::Down => {
+                self.watch
+                    .needed()
+                    .any(|it| sources.may_limit_this_node(it))
+                    || self.watch.movable.is_some() && self.reaches_fallback(sources)
+            }
+            Verdict::Healthy | Verdict::Doubtful => self.tries.is_rate_limited(),
+        }
+    }
+
     fn is_hasty(&self) -> bool {
         let is_pause =
             |it: &Failure| it.held_back_for().is_some() || self.tries.rests_on_one_answer();
@@ -304,10 +326,11 @@ impl Way {
         if self.verdict != Verdict::Down || !self.wanted.is_mirrored() {
             return None;
         }
-        let is_at_cache = self.wanted.named != self.wanted.contacted;
         match sources.dial_error(&self.watch.source) {
             Some(error) => Some(error.into()),
-            None => is_at_cache.then(|| SourceError::Stalled.into()),
+            None => self
+                .reaches_fallback(sources)
+                .then(|| SourceError::Stalled.into()),
         }
     }
 
