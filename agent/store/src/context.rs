@@ -98,6 +98,8 @@ pub(crate) struct StoreContext {
     pub(crate) memory: PieceCache,
     /// Buffers for client reads.
     pub(crate) buffers: Arc<BufferPool>,
+    /// The turns for blocking reads.
+    pub(crate) reads: tokio::sync::Semaphore,
     pub(crate) buffer_usage: BufferUsage,
     /// The time at which any blob last got a piece.
     pub(crate) written_at: Mutex<Instant>,

@@ -133,6 +133,7 @@ impl Store {
                 metrics,
                 memory: PieceCache::new(settings.memory_bytes),
                 buffers: Arc::default(),
+                reads: tokio::sync::Semaphore::new(read::READS_MAX),
                 buffer_usage: BufferUsage::default(),
                 written_at: Mutex::new(clock::now()),
                 writeback_jobs: AtomicUsize::new(0),

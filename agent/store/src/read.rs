@@ -19,6 +19,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use darter_tracker::PieceIndex;
 use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::blob::Blob;
 use super::error::StoreError;
@@ -26,6 +27,10 @@ use super::partial::BlobFiles;
 use super::publish;
 use super::state::{BlobProgress, BlobStatus};
 use super::verify::{self, VerifiedRange};
+
+/// The chunks that are read from disk at once. Further readers wait, so that a crowd does not take
+/// a thread and a chunk each.
+pub(crate) const READS_MAX: usize = 32;
 
 /// Reads a range of a blob in order, waiting for missing pieces. It holds at most one chunk in
 /// memory, and keeps the blob from being evicted.
@@ -223,7 +228,8 @@ impl BlobReader {
         remaining: u64,
     ) -> Result<Bytes, StoreError> {
         let (blob, files) = (Arc::clone(&self.blob), Arc::clone(files));
-        let chunk = self.blob.context.blocking(move || {
+        let context = Arc::clone(&blob.context);
+        let read = move || {
             verify::read_range(&files, piece, offset, remaining)
                 .map(VerifiedRange::into_bytes)
                 .map_err(|_| {
@@ -232,8 +238,13 @@ impl BlobReader {
                     }
                     StoreError::Lost
                 })
-        });
-        chunk.await?
+        };
+        // In a task of its own, a reader that is no longer polled holds no turn.
+        let chunk = AbortOnDropHandle::new(tokio::spawn(async move {
+            let _turn = context.reads.acquire().await;
+            context.blocking(read).await?
+        }));
+        chunk.await.map_err(|_| StoreError::Stopped)?
     }
 
     async fn files(&mut self) -> Result<Arc<BlobFiles>, StoreError> {
