@@ -59,7 +59,7 @@ install_for_lab() {
 # The further needs of the cases on demand.
 install_for_case() {
     case $1 in
-        s3-*) chaos-tests/recipes/install-s3.sh ;;
+        s3*) chaos-tests/recipes/install-s3.sh ;;
         recipe-npm) debian npm ;;
         recipe-maven) debian mvn=maven ;;
         recipe-go)
@@ -70,8 +70,8 @@ install_for_case() {
             install_go
             chaos-tests/recipes/install.sh ranges
             ;;
-        broken-*) debian prometheus ;;
-        releases-*) build_earlier_releases ;;
+        broken*) debian prometheus ;;
+        releases*) build_earlier_releases ;;
         shipped)
             debian debootstrap dh=debhelper musl-gcc=musl-tools build-essential
             rustup target add x86_64-unknown-linux-musl

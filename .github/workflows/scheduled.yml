@@ -49,8 +49,10 @@ jobs:
           - kubernetes
           - cluster
           - systemd
+        exclude:
+          # It needs version 1 of control groups, which GitHub's own runners lack.
+          - case: ${{ !vars.LAB_RUNNER && 'cluster' }}
     uses: ./.github/workflows/job.yml
     with:
       command: .ci/run lab ${{ matrix.case }}
-      # The case `cluster` needs a machine with version 1 of control groups.
       runner: ${{ vars.LAB_RUNNER || 'ubuntu-latest' }}

@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use crate::member::{TestMember, ticket};
-use crate::stage::{MIB, Stage, StagePlan, at_rate, metric};
+use crate::stage::{MIB, Stage, StagePlan, at_rate, log, metric};
 use crate::wait;
 use crate::wire::{self, StreamingReply};
 
@@ -165,7 +165,7 @@ async fn a_stopping_agent_leaves_the_cluster_first() {
 }
 
 /// Stops an agent whose client reads nothing. Returns how long that took, and the response.
-async fn stopped_while_stalled() -> (Duration, StreamingReply) {
+async fn stopped_while_stalled() -> (Stage, Duration, StreamingReply) {
     let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![24 * MIB],
@@ -177,17 +177,19 @@ async fn stopped_while_stalled() -> (Duration, StreamingReply) {
     assert!(reply.next().await.is_some_and(|bytes| bytes.is_ok()));
     let told = Instant::now();
     stage.stop(0).await;
-    (told.elapsed(), reply)
+    (stage, told.elapsed(), reply)
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_stalled_client_does_not_block_shutdown() {
-    let (took, _) = stopped_while_stalled().await;
+    let (_, took, _) = stopped_while_stalled().await;
     assert!(took < ENDED_WITHIN, "{took:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stalled_client_sees_that_it_has_not_got_everything() {
-    let (_, reply) = stopped_while_stalled().await;
+    let (stage, _, reply) = stopped_while_stalled().await;
+    // A process that does not end in time is killed.
+    assert!(log(stage.agent(0)).trim_end().ends_with("stopped"));
     assert!(reply.end().await.cut);
 }

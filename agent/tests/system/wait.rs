@@ -22,7 +22,8 @@ pub(crate) async fn within<T>(
             return answer;
         }
         assert!(began.elapsed() < within, "within {within:?}: {what}");
-        tokio::time::sleep(ASK_EVERY + began.elapsed() / 20).await;
+        let next = Instant::now() + ASK_EVERY + began.elapsed() / 20;
+        tokio::time::sleep_until(next.min(began + within)).await;
     }
 }
 

@@ -56,7 +56,10 @@ impl TwinCluster {
         authority: &CertificateAuthority,
     ) -> Self {
         // Syncing a real disk would take most of the time.
-        let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
+        let dir = match rustix::fs::statvfs("/dev/shm") {
+            Ok(it) if it.f_bavail * it.f_frsize >= 1 << 30 => tempfile::tempdir_in("/dev/shm"),
+            _ => tempfile::tempdir(),
+        };
         let cluster = Self {
             layout,
             settings,

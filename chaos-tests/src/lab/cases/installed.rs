@@ -1,7 +1,7 @@
 //! Installs darter with cargo from a repository and runs it in an empty directory, without the
 //! sources.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -32,20 +32,24 @@ pub(super) async fn installed(world: &mut World) -> Result<String> {
         .parent()
         .and_then(Path::parent)
         .context("the agent is in no target directory")?;
-    let home = std::env::var_os("HOME")
-        .map(PathBuf::from)
-        .context("cargo needs HOME")?;
     let folder = world.directory("installed")?;
     let cargo = std::env::var_os("CARGO").context("the lab was not started by cargo")?;
     let install = Invocation::new(cargo)
         .args(["install", "--locked", "--git"])
         .arg(format!("file://{}", sources.display()));
     let install = install.arg("--root").arg(&folder).arg("darter-agent");
-    let path = std::env::var("PATH").context("there is no PATH")?;
-    let install = install
-        .env("HOME", &home)
-        .env("PATH", path)
-        .env("CARGO_TARGET_DIR", target);
+    let mut install = install.env("CARGO_TARGET_DIR", target);
+    for name in [
+        "HOME",
+        "PATH",
+        "CARGO_HOME",
+        "RUSTUP_HOME",
+        "RUSTUP_TOOLCHAIN",
+    ] {
+        if let Some(value) = std::env::var_os(name) {
+            install = install.env(name, value);
+        }
+    }
     install.within(BUILD_DEADLINE).output().await?;
     let copies = demo(
         Invocation::new("env")

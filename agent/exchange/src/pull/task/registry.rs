@@ -1,8 +1,8 @@
 //! A pull's requests to the registry: the choice of headers, and the handling of failures.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
-use darter_common::clock;
+use darter_common::clock::{self, WallTime};
 use darter_common::metrics::FallbackReason;
 use darter_common::readable::chain;
 use darter_swarm::node::Node;
@@ -262,7 +262,7 @@ impl PullIo {
         match call {
             Call::PullPiece(request) => {
                 request.registry = Added(self.origins.best().map(|best| best.tag));
-                if request.can_fetch && self.origins.may_be_last(SystemTime::now()) {
+                if request.can_fetch && self.origins.may_be_last(WallTime::now().into()) {
                     Mark::Last.put(&mut request.lacking);
                 }
             }
