@@ -34,6 +34,8 @@ pub mod node;
 pub mod pull;
 pub mod rendezvous;
 pub mod scatter;
+#[cfg(test)]
+mod series;
 pub mod source;
 pub mod tags;
 pub mod task;

@@ -40,6 +40,8 @@ pub struct Sizes {
     /// The rights per repository, so that a flood in one displaces none of another. Rights to
     /// images are not counted, and go with their login.
     pub rights_max: usize,
+    /// The memory for the slow hash of a login. Stored logins depend on it.
+    pub login_hash_kib: u32,
 }
 
 impl Sizes {
@@ -61,6 +63,8 @@ impl Sizes {
         // About 130,000 facts of the usual size.
         facts_bytes_max: 32 << 20,
         rights_max: 1024,
+        // OWASP's figure for Argon2id with two passes.
+        login_hash_kib: 19 * 1024,
     };
 
     /// Returns whether a file of this length is normally shared in parts.

@@ -76,7 +76,7 @@ impl Authorizer {
             in_flight: SingleFlight::new(JOIN_TIMEOUT),
             files: FileChecks::new(),
             issued: IssuedTokens::new(),
-            rights: OutageRights::new(memory, secrets, login_ttl),
+            rights: OutageRights::new(memory, secrets, login_ttl, sizes),
         }
     }
 

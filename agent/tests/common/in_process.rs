@@ -41,7 +41,11 @@ pub(crate) async fn in_real_time<T>(future: impl Future<Output = T>) -> T {
 pub(crate) async fn start(config: &str, sizes: Sizes) -> RunningAgent {
     let config = Config::parse("test", config, std::iter::empty());
     let mut config = config.unwrap_or_else(|problems| panic!("{problems}"));
-    config.sizes = sizes;
+    // Tests use hundreds of passwords.
+    config.sizes = Sizes {
+        login_hash_kib: 8,
+        ..sizes
+    };
     // Tasks of its last run may still hold the lock on that directory, and their sockets.
     let cache = &config.cache.dir;
     if cache.exists() {

@@ -35,8 +35,8 @@ pub(crate) use agent::{
 use local::{LocalAgents, is_paused};
 pub(crate) use local::{outside, tick};
 
-/// Clusters that may run at a time. They mostly wait, but agents that lack CPU time behave as if
-/// the network were slow.
+/// Clusters of processes that may run at a time. They mostly wait, but agents that lack CPU time
+/// behave as if the network were slow.
 const CLUSTERS_MAX: u32 = 7;
 
 /// The turns that a cluster takes if its registry has a rate, since its test must act while the
@@ -79,8 +79,9 @@ impl StagePlan {
     /// Returns the number of clusters that this one counts as.
     fn turns(&self) -> u32 {
         match self.registry.blob_rate {
-            Some(_) if !is_paused() => PACED_TURNS,
-            _ => 1,
+            _ if is_paused() => 0,
+            Some(_) => PACED_TURNS,
+            None => 1,
         }
     }
 }

@@ -232,7 +232,13 @@ fn ten_percent_loss_causes_no_false_deaths() {
 #[test]
 fn a_cold_start_at_ten_percent_loss_takes_seconds() {
     // Without view comparisons, 100 members take up to half a minute, and 300 more than a minute.
-    for (count, seed) in [(20, 21), (100, 22), (100, 23), (100, 24), (300, 25)] {
+    let cases = [(20, 21), (100, 22), (100, 23), (100, 24), (300, 25)];
+    let played = if crate::series::is_long_run() {
+        cases.len()
+    } else {
+        2
+    };
+    for (count, seed) in cases.into_iter().take(played) {
         let mut network = VirtualNetwork::new(seed);
         network.loss = 0.1;
         for number in 0..count {

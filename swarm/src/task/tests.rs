@@ -15,28 +15,11 @@ mod warm;
 use net::{Net, ORIGIN};
 
 use super::*;
+use crate::series::seeds;
 use darter_tracker::ServiceDownRequest;
 use rand::RngExt as _;
 use std::collections::BTreeSet;
 use std::time::Duration;
-
-/// Returns whether seeded tests play their long series, as they do in CI.
-#[allow(
-    clippy::disallowed_methods,
-    reason = "only the tests read the environment"
-)]
-fn is_long_run() -> bool {
-    std::env::var_os("CI").is_some()
-}
-
-/// Returns the seeds of a long series, or else the first tenth of them.
-fn seeds(long: u64) -> std::ops::Range<u64> {
-    0..if is_long_run() {
-        long
-    } else {
-        long.div_ceil(10)
-    }
-}
 
 #[test]
 fn a_cold_pull_costs_the_registry_one_copy() {

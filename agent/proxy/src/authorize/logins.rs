@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use argon2::Argon2;
 use darter_common::lock::lock;
 use darter_common::server::Server;
+use darter_common::sizes::Sizes;
 use darter_config::Redacted;
 use darter_images::fact::Reader;
 use darter_upstream::Credential;
@@ -46,6 +47,7 @@ type Deferred = (Repository, Box<dyn FnOnce(Vec<ReaderName>) + Send>);
 pub(super) struct LoginHasher {
     /// A key for each of the cluster's secrets, so that logins outlast a rotation.
     keys: Vec<[u8; 32]>,
+    memory_kib: u32,
     hashes: Mutex<LruCache<(Server, Credential), [u8; 32]>>,
     /// Held during a slow hash, so that a flood of passwords takes one core and 19 MiB at most.
     turn: Arc<tokio::sync::Mutex<()>>,
@@ -56,11 +58,12 @@ pub(super) struct LoginHasher {
 }
 
 impl LoginHasher {
-    pub(super) fn new(secrets: &[Redacted<Vec<u8>>]) -> Self {
+    pub(super) fn new(secrets: &[Redacted<Vec<u8>>], sizes: &Sizes) -> Self {
         let key =
             |secret: &Redacted<Vec<u8>>| blake3::derive_key("darter login v1", secret.expose());
         Self {
             keys: secrets.iter().map(key).collect(),
+            memory_kib: sizes.login_hash_kib,
             hashes: Mutex::new(LruCache::new(HASHES_MAX)),
             turn: Arc::default(),
             background_turn: tokio::sync::Mutex::default(),
@@ -127,8 +130,11 @@ impl LoginHasher {
 
     async fn hash(&self, login: (Server, Credential), turn: OwnedMutexGuard<()>) {
         let salt = blake3::derive_key("darter login salt v1", login.0.to_string().as_bytes());
+        let memory_kib = self.memory_kib;
         // The hash goes on if this call is cancelled, and so must its turn.
-        let hashed = tokio::task::spawn_blocking(move || (slow_hash(login.1, &salt), turn)).await;
+        let hashed =
+            tokio::task::spawn_blocking(move || (slow_hash(login.1, &salt, memory_kib), turn))
+                .await;
         let mut deferred = lock(&self.deferred);
         let work = deferred.remove(&login).unwrap_or_default();
         if let Ok((Some(hash), _turn)) = hashed {
@@ -154,9 +160,9 @@ impl LoginHasher {
     }
 }
 
-/// The parameters are OWASP's: 19 MiB and two passes. Stored logins depend on them.
-fn slow_hash(credential: Credential, salt: &[u8]) -> Option<[u8; 32]> {
-    let parameters = argon2::Params::new(19 * 1024, 2, 1, None).ok()?;
+/// Stored logins depend on the parameters.
+fn slow_hash(credential: Credential, salt: &[u8], memory_kib: u32) -> Option<[u8; 32]> {
+    let parameters = argon2::Params::new(memory_kib, 2, 1, None).ok()?;
     let argon2 = Argon2::new(
         argon2::Algorithm::Argon2id,
         argon2::Version::V0x13,
@@ -178,7 +184,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_waiting_client_overtakes_deferred_work_except_its_own() {
-        let hasher = LoginHasher::new(&[Redacted::new(b"secret".into())]);
+        let hasher = LoginHasher::new(&[Redacted::new(b"secret".into())], &Sizes::DEFAULT);
         let repository = Repository {
             registry: "https://r.example".parse().unwrap(),
             name: "app".into(),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use darter_common::clock::WallTime;
 use darter_common::expiring::Expiring;
 use darter_common::image::Manifest;
+use darter_common::sizes::Sizes;
 use darter_config::{Redacted, WhenRegistryDown};
 use darter_images::SourceMemory;
 use darter_images::fact::{Answer, Fact, LOGIN_TTL, Reader, Scope, Subject};
@@ -75,10 +76,11 @@ impl OutageRights {
         memory: Arc<SourceMemory>,
         secrets: &[Redacted<Vec<u8>>],
         login_ttl: Option<Duration>,
+        sizes: &Sizes,
     ) -> Self {
         Self {
             memory,
-            hasher: Arc::new(LoginHasher::new(secrets)),
+            hasher: Arc::new(LoginHasher::new(secrets, sizes)),
             login_ttl,
             parents: Expiring::new(PARTS_MAX, Duration::MAX),
             grants: BackgroundTasks::new(WAITING_GRANTS_MAX),
