@@ -119,7 +119,7 @@ impl Invocation {
     }
 
     /// Spawns the command with both outputs appended to `log`. The caller owns the process; see
-    /// [`crate::lab::daemon`].
+    /// [`super::daemon`].
     pub(super) fn spawn(mut self, log: &Path) -> Result<tokio::process::Child> {
         let file = std::fs::File::options()
             .create(true)
