@@ -180,7 +180,7 @@ impl Sources {
             match &state.error {
                 Some(error) if error.is_of_route() => false,
                 Some(_) => state.answers_member.unwrap_or(state.needs_opinion),
-                // Silence becomes an outage only after the members have had their time.
+                // The members have had seconds to reply by the time that silence is an outage.
                 None => state.answers_member == Some(true),
             }
         })
