@@ -58,6 +58,6 @@ mod wanted;
 
 pub use body::AnswerBody;
 pub use identify::node_login::{LoginSealer, SEALED_LOGIN};
-pub use listener::transfers::{NEXT_REQUEST_MAX, Transfer, Transfers};
+pub use listener::transfers::{NEXT_REQUEST_MAX, Purpose, Transfer, Transfers};
 pub use listener::{ListenerKind, Proxy};
 pub use outcome::{Basis, Failure, Reply};

@@ -11,6 +11,7 @@ pub(crate) mod transfers;
 mod tunnel;
 mod unread;
 
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -38,7 +39,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use self::limits::{CONNECTION_LIMITS, CONNECTIONS_MAX};
-use self::transfers::Transfers;
+use self::transfers::{Purpose, Transfers};
 use self::tunnel::RESTRICTED_PORTS;
 use crate::body::{self, AnswerBody};
 use crate::clients::activity::{Activity, WatchedConnection};
@@ -75,13 +76,14 @@ pub enum ListenerKind {
 /// The use of a client's connection after a CONNECT.
 enum Upgrade {
     /// A blind tunnel to an established connection.
-    Tunnel(UpstreamStream, TunnelGuard),
+    Tunnel(UpstreamStream, TunnelGuard, Purpose),
     /// TLS termination for this host.
     Hijack(Server),
 }
 
 /// A client's connection, or the one inside its tunnel.
 struct Connection {
+    client: IpAddr,
     entrance: Entrance,
     /// Tracks whether the client is reading.
     activity: Activity,
@@ -90,8 +92,9 @@ struct Connection {
 }
 
 impl Connection {
-    fn new(entrance: Entrance, activity: Activity) -> Arc<Self> {
+    fn new(client: IpAddr, entrance: Entrance, activity: Activity) -> Arc<Self> {
         Arc::new(Self {
+            client,
             entrance,
             activity,
             upgrade: Mutex::default(),
@@ -237,7 +240,7 @@ impl Proxy {
                         ..port.clone()
                     };
                     let (proxy, stop) = (Arc::clone(&self), stop.clone());
-                    async move { proxy.accept(stream, entrance, &stop).await }
+                    async move { proxy.accept(stream, client.ip(), entrance, &stop).await }
                 },
             )
             .await;
@@ -264,6 +267,7 @@ impl Proxy {
     async fn accept(
         self: &Arc<Self>,
         mut stream: WatchedConnection<TcpStream>,
+        client: IpAddr,
         entrance: Entrance,
         stop: &CancellationToken,
     ) {
@@ -273,7 +277,7 @@ impl Proxy {
             _ = SockRef::from(stream.get_ref()).set_send_buffer_size(LOCAL_SEND_BUFFER_BYTES);
         }
         stream.on_abort(|socket| _ = socket.set_zero_linger());
-        let conn = Connection::new(entrance, stream.activity());
+        let conn = Connection::new(client, entrance, stream.activity());
         let handle = |request| self.clone().handle(request, conn.clone());
         match &self.tls {
             None => http1::serve(stream, &conn.activity, stop, handle).await,
@@ -287,8 +291,8 @@ impl Proxy {
             return;
         };
         match (client.await.map(TokioIo::new), upgrade) {
-            (Ok(client), Upgrade::Tunnel(server, guard)) => {
-                let _transfer = self.transfers.begin();
+            (Ok(client), Upgrade::Tunnel(server, guard, purpose)) => {
+                let _transfer = self.transfers.begin(purpose);
                 tunnel::relay(client, server, &guard, &self.transfers.stopping).await
             }
             (Ok(client), Upgrade::Hijack(host)) => {
@@ -306,7 +310,8 @@ impl Proxy {
         conn: Arc<Connection>,
     ) -> BoxFuture<'static, Response<AnswerBody>> {
         Box::pin(async move {
-            let mut transfer = self.transfers.begin();
+            let purpose = Purpose::of_request(conn.client, &request);
+            let mut transfer = self.transfers.begin(purpose);
             let is_blob = request.uri().path().contains("/blobs/");
             let can_close =
                 request.version() < Version::HTTP_2 && request.method() != Method::CONNECT;
@@ -372,7 +377,12 @@ impl Proxy {
             Upgrade::Hijack(server)
         } else if is_local || self.pipeline.identifier.is_configured(&server) {
             let stream = tunnel::dial(&services.upstream, &server).await?;
-            Upgrade::Tunnel(stream, services.metrics.tunnel(&server.authority()))
+            let guard = services.metrics.tunnel(&server.authority());
+            Upgrade::Tunnel(
+                stream,
+                guard,
+                Purpose::of_request(conn.client, request).of_tunnel(),
+            )
         } else {
             let host = server.address().to_string();
             return Err(Refusal::Forbidden { host }.into());
@@ -414,7 +424,7 @@ impl Proxy {
             hijacked: Some(host),
             ..outer.entrance.clone()
         };
-        let conn = Connection::new(entrance, outer.activity.clone());
+        let conn = Connection::new(outer.client, entrance, outer.activity.clone());
         let handle = |request| self.clone().handle(request, conn.clone());
         if negotiated_http2(&client) {
             let mut is_paused = self.transfers.is_paused.subscribe();

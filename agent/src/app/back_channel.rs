@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use darter_exchange::pull::Pulls;
 use darter_images::SourceMemory;
-use darter_proxy::Transfers;
+use darter_proxy::{Purpose, Transfers};
 use darter_swarm::times;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::UnixStream;
@@ -97,7 +97,7 @@ async fn learn(connection: UnixStream, memory: Arc<SourceMemory>) {
 }
 
 async fn count_as_transfer(mut connection: UnixStream, transfers: Transfers) {
-    let _transfer = transfers.begin();
+    let _transfer = transfers.begin(Purpose::default());
     let closed = transfers
         .stopping
         .run_until_cancelled(connection.read_u8())

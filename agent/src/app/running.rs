@@ -353,8 +353,8 @@ impl RunningAgent {
         tracing::info!("the replaced agent has ended");
     }
 
-    /// Serves until no transfer runs. Where systemd holds all listeners, clients can wait in them
-    /// for the next agent, so steady load does not keep this one.
+    /// Serves until the running pulls and pushes have ended. Where systemd holds all listeners, the
+    /// rest of those waits in them for the next agent.
     pub(super) fn transfers_ended(&self) -> impl Future<Output = ()> + use<> {
         let transfers = self.proxy.transfers.clone();
         let can_wait = self.inheritance.activated().len() == self.roles.len();
@@ -363,7 +363,7 @@ impl RunningAgent {
         async move {
             match can_wait {
                 true => transfers.end_by_pausing(QUEUE_TIME_MAX).await,
-                false => transfers.ended().await,
+                false => transfers.jobs_ended().await,
             }
         }
     }
@@ -377,8 +377,8 @@ impl RunningAgent {
         self.stop_by(Instant::now() + DRAIN).await;
     }
 
-    /// Serves until no transfer runs or `drain` has passed. Then leaves the cluster, and closes
-    /// everything.
+    /// Serves until the running pulls and pushes have ended, and finishes the responses that it has
+    /// begun by then, all within `drain`. Then leaves the cluster, and closes everything.
     pub async fn stop(self) {
         let deadline = Instant::now() + self.setup.config.drain;
         self.stop_by(deadline).await;
@@ -406,7 +406,7 @@ impl Backend {
     async fn drain(&self, proxy: &Proxy, deadline: Instant) {
         proxy.transfers.stopping.cancel();
         let mut finished = pin!(maybe_done(async {
-            proxy.transfers.ended().await;
+            proxy.transfers.jobs_ended().await;
             self.tasks.stop_accepting();
             self.tasks.finish_clients(proxy).await;
         }));

@@ -15,6 +15,7 @@ use http::{HeaderMap, Method};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 
 use crate::stage::{KIB, MIB, Stage, StagePlan, admin, ask, at_rate, metric, puller};
 use crate::{wait, wire};
@@ -218,7 +219,7 @@ async fn the_agent_goes_on_if_its_successor_fails_early_or_late() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stopping_agent_serves_new_clients_until_no_transfer_is_left() {
+async fn a_stopping_agent_serves_new_clients_until_the_running_pull_has_ended() {
     let mut stage = Stage::start(slow_plan(2)).await;
     let layer = stage.image.layers()[0].clone();
     let path = stage.blob_path(&layer.digest());
@@ -379,6 +380,40 @@ async fn a_stop_waits_for_a_pull_of_quick_layers_but_not_for_a_client_that_polls
         stopped.is_finished()
     })
     .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn steady_load_neither_holds_up_a_stop_nor_is_cut() {
+    let mut plan = slow_plan(1);
+    plan.layers = vec![KIB; 300];
+    plan.registry.delay = Duration::from_millis(200);
+    let mut stage = Stage::start(plan).await;
+    let (client, layers) = (stage.client(0), stage.image.layers().to_vec());
+    let paths = Vec::from_iter(layers.iter().map(|it| stage.blob_path(&it.digest())));
+    // One image again and again, beside a new repository for each request.
+    let load = async |path: &dyn Fn(usize) -> String| {
+        for at in 0.. {
+            if let Err(error) = client
+                .request(Method::GET, &path(at), HeaderMap::new())
+                .await
+            {
+                let error = darter_common::readable::chain(&error);
+                return assert!(error.starts_with("cannot connect"), "{error}");
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let told = Instant::now();
+    let stopped = stage.begin_stop(0);
+    let same = |at: usize| paths[at % 3].clone();
+    let new = |at: usize| paths[at].replace("/blobs/", &format!("{at}/blobs/"));
+    tokio::join!(load(&same), load(&new));
+    stopped.await.unwrap();
+    assert!(
+        told.elapsed() < Duration::from_secs(15),
+        "{:?}",
+        told.elapsed()
+    );
 }
 
 #[tokio::test(start_paused = true)]

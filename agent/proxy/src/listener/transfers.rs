@@ -1,7 +1,12 @@
 //! Counts the requests and tunnels for which a stopping agent stays.
 
+use std::collections::{HashMap, HashSet};
+use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::net::IpAddr;
 use std::time::Duration;
 
+use http::Request;
+use http::header::RANGE;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -13,6 +18,41 @@ pub const NEXT_REQUEST_MAX: Duration = Duration::from_secs(1);
 /// that only poll hold up a stop no longer.
 const SEQUEL_MAX: Duration = Duration::from_secs(5);
 
+/// In a path, these follow the name of a repository.
+const REPOSITORY_ENDS: [&str; 3] = ["/blobs/", "/manifests/", "/resolve/"];
+
+/// What a transfer is for, as hashes.
+#[derive(Clone, Copy, Default)]
+pub struct Purpose {
+    /// The pull or push: a client's requests to one repository, or else to one host.
+    job: u64,
+    /// The request, if it can be seen. A job makes each one once.
+    step: Option<u64>,
+}
+
+impl Purpose {
+    pub(super) fn of_request<B>(client: IpAddr, request: &Request<B>) -> Self {
+        let (uri, path) = (request.uri(), request.uri().path());
+        let end = REPOSITORY_ENDS.iter().find_map(|it| path.find(it));
+        let range = request.headers().get(RANGE);
+        Self {
+            job: hash((client, uri.host(), &path[..end.unwrap_or(0)])),
+            step: Some(hash((client, request.method(), uri, range))),
+        }
+    }
+
+    /// The tunnel that this CONNECT has opened.
+    pub(super) fn of_tunnel(self) -> Self {
+        Self { step: None, ..self }
+    }
+}
+
+fn hash(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
 /// The transfers of one agent.
 #[derive(Clone, Default)]
 pub struct Transfers {
@@ -23,19 +63,40 @@ pub struct Transfers {
     pub(super) is_paused: watch::Sender<bool>,
 }
 
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 struct TransferState {
-    running: usize,
+    /// The number of transfers by job.
+    running: HashMap<u64, usize>,
+    /// The jobs for which a stop waits, once it does, and the number of their transfers.
+    last_jobs: Option<LastJobs>,
+    awaited: usize,
     /// How often [`Transfers::present_ended`] has begun, and how many of the transfers from before
     /// the last time still run.
     round: u64,
     earlier: usize,
-    /// The end of the last transfer that was long or carried content.
+    /// The end of the last awaited transfer that was long or carried content.
     worked_at: Option<Instant>,
     /// The end of the last transfer of any kind.
     ended_at: Option<Instant>,
     /// When the wait for the end began.
     awaited_at: Option<Instant>,
+}
+
+/// The jobs that were running when the agent was told to stop.
+struct LastJobs {
+    since: Instant,
+    jobs: HashSet<u64>,
+    steps: HashSet<u64>,
+}
+
+impl LastJobs {
+    /// Returns whether a new transfer continues one of them. A job may have been between two.
+    fn include(&mut self, purpose: Purpose) -> bool {
+        if self.since.elapsed() <= NEXT_REQUEST_MAX {
+            self.jobs.insert(purpose.job);
+        }
+        self.jobs.contains(&purpose.job) && purpose.step.is_none_or(|it| self.steps.insert(it))
+    }
 }
 
 impl TransferState {
@@ -51,6 +112,8 @@ pub struct Transfer {
     state: watch::Sender<TransferState>,
     began: Instant,
     round: u64,
+    job: u64,
+    is_awaited: bool,
     /// Whether it is a blob, a range or a file, and so probably one of several.
     pub(super) is_content: bool,
 }
@@ -58,16 +121,21 @@ pub struct Transfer {
 impl Transfers {
     /// Counts a transfer.
     #[must_use]
-    pub fn begin(&self) -> Transfer {
+    pub fn begin(&self, purpose: Purpose) -> Transfer {
         let mut round = 0;
+        let mut is_awaited = true;
         self.state.send_modify(|it| {
-            it.running += 1;
+            *it.running.entry(purpose.job).or_default() += 1;
+            is_awaited = it.last_jobs.as_mut().is_none_or(|it| it.include(purpose));
+            it.awaited += usize::from(is_awaited);
             round = it.round;
         });
         Transfer {
             state: self.state.clone(),
             began: Instant::now(),
             round,
+            job: purpose.job,
+            is_awaited,
             is_content: false,
         }
     }
@@ -75,27 +143,40 @@ impl Transfers {
     /// Returns the number of transfers.
     #[must_use]
     pub fn running(&self) -> usize {
-        self.state.borrow().running
+        self.state.borrow().running.values().sum()
     }
 
     /// Waits for a moment without any.
     pub async fn ended(&self) {
+        self.quiet(|it| it.running.is_empty()).await;
+    }
+
+    /// Waits for the jobs that were running at the first call. Later ones do not count.
+    pub async fn jobs_ended(&self) {
+        self.state.send_modify(|it| {
+            it.last_jobs.get_or_insert_with(|| LastJobs {
+                since: Instant::now(),
+                jobs: it.running.keys().copied().collect(),
+                steps: HashSet::new(),
+            });
+        });
+        self.quiet(|it| it.awaited == 0).await;
+    }
+
+    /// Waits until `is_idle` holds, and no next request is due.
+    async fn quiet(&self, is_idle: fn(&TransferState) -> bool) {
         self.state
             .send_modify(|it| _ = it.awaited_at.get_or_insert_with(Instant::now));
         let mut state = self.state.subscribe();
-        while let Ok(Some(at)) = state
-            .wait_for(|it| it.running == 0)
-            .await
-            .map(|it| it.next_request_by())
-        {
+        while let Ok(Some(at)) = state.wait_for(is_idle).await.map(|it| it.next_request_by()) {
             if at <= Instant::now() || timeout_at(at, state.changed()).await.is_err() {
                 return;
             }
         }
     }
 
-    /// Brings that moment about, which steady load would never do. Once the present transfers have
-    /// ended, new clients wait in the kernel for up to `pause`, and stay there if the moment comes.
+    /// Brings about a moment without any transfer. Once the present ones have ended, new clients
+    /// wait in the kernel for up to `pause`, and stay there if the moment comes.
     ///
     /// If this is cancelled, call [`Self::resume`].
     pub async fn end_by_pausing(&self, pause: Duration) {
@@ -118,7 +199,7 @@ impl Transfers {
     async fn present_ended(&self) {
         self.state.send_modify(|it| {
             it.round += 1;
-            it.earlier = it.running;
+            it.earlier = it.running.values().sum();
         });
         let _ = self.state.subscribe().wait_for(|it| it.earlier == 0).await;
     }
@@ -127,10 +208,13 @@ impl Transfers {
 impl Drop for Transfer {
     fn drop(&mut self) {
         self.state.send_modify(|it| {
-            it.running -= 1;
+            if let Some(count @ 2..) = it.running.remove(&self.job) {
+                it.running.insert(self.job, count - 1);
+            }
+            it.awaited -= usize::from(self.is_awaited);
             it.earlier -= usize::from(self.round < it.round);
             let now = Instant::now();
-            if self.is_content || now >= self.began + NEXT_REQUEST_MAX {
+            if self.is_awaited && (self.is_content || now >= self.began + NEXT_REQUEST_MAX) {
                 it.worked_at = Some(now);
             }
             it.ended_at = Some(now);
@@ -152,15 +236,15 @@ mod tests {
             tokio::time::sleep_until(start + Duration::from_millis(millis)).await;
             *transfers.is_paused.borrow()
         };
-        let first = transfers.begin();
+        let first = transfers.begin(Purpose::default());
         let clients = async {
             assert!(!is_paused_at(60_000).await);
-            let long = transfers.begin();
+            let long = transfers.begin(Purpose::default());
             drop(first);
             assert!(is_paused_at(63_900).await);
             assert!(!is_paused_at(64_100).await);
             assert!(!is_paused_at(120_000).await);
-            let short = transfers.begin();
+            let short = transfers.begin(Purpose::default());
             drop(long);
             assert!(is_paused_at(122_000).await);
             drop(short);
