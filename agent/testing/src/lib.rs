@@ -9,6 +9,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod answers;
+mod clock;
 mod confine;
 mod server;
 
@@ -18,6 +19,7 @@ use std::sync::Arc;
 use http::{HeaderName, HeaderValue};
 
 pub use answers::{digest, manifest, part, right, said, serve};
+pub use clock::bound_jumps;
 pub use confine::is_confined;
 use darter_common::metrics::Metrics;
 use darter_upstream::dial::proxies::Proxies;

@@ -3,26 +3,14 @@
 //! A paused runtime jumps to its next timer whenever no task, socket or blocking thread has work.
 //! So the network and the disk take no time, and a minute passes in milliseconds.
 
-use std::time::Duration;
-
 use darter_agent::app::RunningAgent;
 use darter_common::sizes::Sizes;
 use darter_config::Config;
-use tokio::time::{self, sleep};
+use tokio::time;
 
 /// The program's allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
-/// The longest jump, far below the shortest timeout between members.
-const JUMP_MAX: Duration = Duration::from_millis(50);
-
-/// Bounds each jump of the clock, because a busy kernel may deliver a packet late. Never returns.
-pub(crate) async fn bound_jumps() {
-    loop {
-        sleep(JUMP_MAX).await;
-    }
-}
 
 /// Runs `future` in real time, which another process needs.
 pub(crate) async fn in_real_time<T>(future: impl Future<Output = T>) -> T {

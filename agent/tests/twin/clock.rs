@@ -22,7 +22,7 @@ pub(crate) fn run<T>(future: impl Future<Output = T>) -> T {
         .start_paused(true)
         .build()
         .unwrap();
-    runtime.spawn(crate::in_process::bound_jumps());
+    runtime.spawn(darter_testing::bound_jumps());
     runtime.block_on(future)
 }
 

@@ -239,8 +239,9 @@ async fn nodes_are_seeds_and_lists_come_in_pages() {
     discovery.shutdown().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_zone_comes_from_the_node_label_with_retries() {
+    tokio::spawn(darter_testing::bound_jumps());
     let server = FakeApiServer::start().await;
     let kubeconfig = server.kubeconfig();
     let zone = |node| tokio::time::timeout(DEADLINE, super::zone(node, Some(&kubeconfig)));
@@ -456,8 +457,9 @@ async fn a_malformed_event_triggers_a_relist() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_failing_server_is_retried() {
+    tokio::spawn(darter_testing::bound_jumps());
     let server = FakeApiServer::start().await;
     server.put("darter-a", endpoints(&["10.0.0.1"]));
     server.state().list_faults.extend([
@@ -521,8 +523,9 @@ async fn seeds_outlive_the_server_and_nothing_waits_for_it() {
     discovery.shutdown().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_slow_server_times_out_and_is_retried() {
+    tokio::spawn(darter_testing::bound_jumps());
     let server = FakeApiServer::start().await;
     server.put("darter-a", endpoints(&["10.0.0.1"]));
     server.state().list_faults.push_back(InjectedFault::Hangs);

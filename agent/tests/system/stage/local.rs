@@ -50,7 +50,7 @@ impl LocalAgents {
         Self {
             running: BTreeMap::new(),
             sizes,
-            _ticker: AbortOnDropHandle::new(tokio::spawn(in_process::bound_jumps())),
+            _ticker: AbortOnDropHandle::new(tokio::spawn(darter_testing::bound_jumps())),
             _log: tracing::subscriber::set_default(log.with_test_writer().finish()),
         }
     }

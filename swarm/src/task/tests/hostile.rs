@@ -7,7 +7,7 @@ use super::*;
 /// longest stall on another node, each the worst over several seeds.
 fn worst(scene: &str, pieces: u32, disturb: impl Fn(&mut Net, usize)) -> (f64, Duration) {
     let (mut copies, mut stall) = (0.0_f64, Duration::ZERO);
-    for seed in seeds(8) {
+    for seed in 0..if crate::series::is_long_run() { 8 } else { 2 } {
         let mut net = Net::new(10, pieces, seed);
         net.run_until(pieces / 10);
         let home = net.index(net.homes(0)[0]);
