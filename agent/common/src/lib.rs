@@ -8,13 +8,16 @@
 //!   secrets and the program's [`version`].
 //! - Networking: [`host`] names, darter's own [`headers`] and its [`proxy_status`], one-off
 //!   [`http`] requests, a way to [`resolve`] names and the [`route`] to other hosts.
+//! - Clients: the [`habits`] of programs, and [`cache_control`].
 //! - Content: [`image`] names and manifests, [`model`] names, a way to [`hash`] bytes, and the
 //!   [`sizes`] that decide its path.
 //!
 //! Code that only one crate needs does not belong here.
 
+pub mod cache_control;
 pub mod clock;
 pub mod expiring;
+pub mod habits;
 pub mod hash;
 pub mod headers;
 pub mod host;

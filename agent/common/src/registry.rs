@@ -139,7 +139,7 @@ fn is_path_prefix(prefix: &str) -> bool {
     let segment =
         |segment: &str| !segment.trim_matches('.').is_empty() && segment.bytes().all(character);
     let segments = prefix.strip_prefix('/');
-    segments.is_some_and(|prefix| prefix.split('/').all(segment))
+    prefix.len() <= NAME_BYTES_MAX && segments.is_some_and(|prefix| prefix.split('/').all(segment))
 }
 
 fn is_listing(rest: &str) -> bool {

@@ -490,7 +490,7 @@ pub(super) const KEYS: &[DefaultKey] = &[
         "drain",
         "10m",
         "How long running transfers may take after a stop signal, from 4s to 1h. A \
-         stopping agent serves new clients too, and ends as soon as it has no transfer. The service \
+         stopping agent serves new clients too, until the running pulls have ended. The service \
          manager must wait 15s longer. The default fits 7 GB at 100 Mb/s.",
     ),
     scalar(

@@ -10,33 +10,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
-use std::pin::pin;
 use std::str::FromStr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use darter_common::sizes::Sizes;
 use darter_store::{Removal, Store};
-use darter_swarm::rendezvous;
-use darter_swarm::wire::{Command, CommandReply, Open};
+use darter_swarm::times;
+use darter_swarm::wire::{Command, CommandReply, Introduction, Open};
 use darter_tracker::{NodeId, TaskId};
-use darter_transport::{NetError, Peer, PeerStream, Transport};
+use darter_transport::{NetError, PeerStream, Transport};
 use futures_util::stream::{self, StreamExt as _};
 use tokio::sync::watch;
 
 use crate::gossip::{Member, Roster, zone_number};
-use crate::peer;
+use crate::members::{self, Answer};
 use crate::pull::{Pulls, tasks_of};
-
-/// Members that run commands at the same time. The rest start later, when more peers can serve
-/// them.
-const CONCURRENT_MEMBERS_MAX: usize = 128;
 
 /// Tasks that one member fetches at a time. Container runtimes request this many layers at once.
 const CONCURRENT_TASKS_MAX: usize = 3;
-
-/// How often a member reports that it is still working.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Pulls that a member starts for one command. A pull ends early if no peer offers it a turn for a
 /// few seconds.
@@ -92,19 +83,19 @@ pub struct CommandReport {
 }
 
 impl CommandReport {
-    fn add(&mut self, member: SocketAddr, reply: Option<CommandReply>) {
-        match reply {
-            Some(CommandReply::Done) => self.done += 1,
-            Some(CommandReply::NotHeld) => {}
-            Some(CommandReply::InUse) => self.in_use.push(member),
-            Some(CommandReply::Failed | CommandReply::Working) => self.failed.push(member),
-            None => {
-                self.failed.push(member);
-                self.earlier.push(member);
-            }
+    fn add(&mut self, member: SocketAddr, answer: &Answer<CommandReply>) {
+        match answer {
+            Answer::Said(CommandReply::Done) => self.done += 1,
+            Answer::Said(CommandReply::NotHeld) => {}
+            Answer::Said(CommandReply::InUse) => self.in_use.push(member),
+            _ => self.failed.push(member),
         }
+        self.earlier
+            .extend((*answer == Answer::Unsupported).then_some(member));
     }
 }
+
+const DONE: Answer<CommandReply> = Answer::Said(CommandReply::Done);
 
 /// Sends commands to other members.
 #[derive(Clone)]
@@ -158,18 +149,35 @@ impl Commander {
             let fetch = |(task, length)| Command::Fetch { task, length };
             commands.extend(shared.into_iter().map(fetch));
         }
-        let commands = &commands;
-        let order = |member: Member| async move {
+        let (commands, on_done) = (&commands, &on_done);
+        let order = move |member: Member| async move {
+            // Releases up to 2c327da know neither their name nor such tasks.
             if !suits_earlier {
-                match peer::is_earlier(&self.transport, &member).await {
-                    Ok(false) => {}
-                    Ok(true) => return (member.peer, None),
-                    Err(_) => return (member.peer, Some(CommandReply::Failed)),
+                let name = members::ask(&self.transport, member, Open::Introduce, times::STALE);
+                match name.await {
+                    Answer::Said(Introduction { .. }) => {}
+                    Answer::Unsupported => return Answer::Unsupported,
+                    Answer::Silent => return Answer::Silent,
                 }
             }
-            self.send_commands(member, commands).await
+            let requests = commands.iter().map(|it| self.send_command(member, *it));
+            let requests = stream::iter(Vec::from_iter(requests));
+            let mut answers = requests.buffer_unordered(CONCURRENT_TASKS_MAX);
+            while let Some(answer) = answers.next().await {
+                if answer != DONE {
+                    return answer;
+                }
+            }
+            on_done();
+            DONE
         };
-        Self::broadcast(members.into_iter().map(order).collect(), on_done).await
+        Self::report(
+            members
+                .into_iter()
+                .map(|it| async move { (it, order(it).await) })
+                .collect(),
+        )
+        .await
     }
 
     /// Makes all other members remove all `tasks`.
@@ -179,70 +187,35 @@ impl Commander {
             let mut outcome = CommandReply::NotHeld;
             for &task in tasks {
                 match self.send_command(member, Command::Remove { task }).await {
-                    Some(CommandReply::NotHeld) => {}
-                    Some(CommandReply::Done) if outcome == CommandReply::InUse => {}
-                    Some(reply @ (CommandReply::Done | CommandReply::InUse)) => outcome = reply,
-                    failure => return (member.peer, failure),
+                    Answer::Said(CommandReply::NotHeld) => {}
+                    DONE if outcome == CommandReply::InUse => {}
+                    Answer::Said(it @ (CommandReply::Done | CommandReply::InUse)) => outcome = it,
+                    failure => return (member, failure),
                 }
             }
-            (member.peer, Some(outcome))
+            (member, Answer::Said(outcome))
         };
-        Self::broadcast(members.into_iter().map(order).collect(), || {}).await
+        Self::report(members.into_iter().map(order).collect()).await
     }
 
-    /// Runs one request per member. They come as a list, because a stream of borrowing closures is
-    /// not `Send`.
-    async fn broadcast(
-        requests: Vec<impl Future<Output = (SocketAddr, Option<CommandReply>)>>,
-        on_done: impl Fn(),
+    async fn report(
+        orders: Vec<impl Future<Output = (Member, Answer<CommandReply>)>>,
     ) -> CommandReport {
         let mut report = CommandReport::default();
-        let mut requests = stream::iter(requests).buffer_unordered(CONCURRENT_MEMBERS_MAX);
-        while let Some((member, reply)) = requests.next().await {
-            if reply == Some(CommandReply::Done) {
-                on_done();
-            }
-            report.add(member, reply);
+        for (member, answer) in members::ask_many(orders).collect::<Vec<_>>().await {
+            report.add(member.peer, &answer);
         }
         report
     }
 
-    /// Sends `commands` to one member. Returns the first reply other than `Done`, or else `Done`;
-    /// see [`Self::send_command`].
-    async fn send_commands(
-        &self,
-        member: Member,
-        commands: &[Command],
-    ) -> (SocketAddr, Option<CommandReply>) {
-        let requests: Vec<_> = commands
-            .iter()
-            .map(|command| self.send_command(member, *command))
-            .collect();
-        let mut requests = stream::iter(requests).buffer_unordered(CONCURRENT_TASKS_MAX);
-        while let Some(reply) = requests.next().await {
-            if reply != Some(CommandReply::Done) {
-                return (member.peer, reply);
-            }
-        }
-        (member.peer, Some(CommandReply::Done))
-    }
-
-    /// Sends one command. Returns `None` if the member closes the stream without a reply, which
-    /// means that it does not support commands.
-    async fn send_command(&self, member: Member, command: Command) -> Option<CommandReply> {
+    async fn send_command(&self, member: Member, command: Command) -> Answer<CommandReply> {
         let exchange = async {
-            let mut stream = self
-                .transport
-                .open(Peer {
-                    id: member.id,
-                    addr: member.peer,
-                })
-                .await?;
-            stream.send(&Open::Command(command)).await?;
-            let mut last = None;
+            let mut stream =
+                members::open(&self.transport, member, &Open::Command(command)).await?;
+            let mut last = Answer::Unsupported;
             // A dead connection ends this loop.
             while let Some(reply) = stream.receive::<CommandReply>().await? {
-                last = Some(reply);
+                last = Answer::Said(reply);
                 if reply != CommandReply::Working {
                     break;
                 }
@@ -250,25 +223,14 @@ impl Commander {
             Ok::<_, NetError>(last)
         };
         exchange.await.unwrap_or_else(|error| {
-            tracing::debug!(
-                member = %member.peer,
-                %error,
-                ?command,
-                "a member failed to run a command"
-            );
-            Some(CommandReply::Failed)
+            tracing::debug!(member = %member.peer, %error, ?command, "a member failed to run a command");
+            Answer::Silent
         })
     }
 }
 
 fn others(members: &BTreeMap<NodeId, Member>, nodes: &NodeSelector, task: &TaskId) -> Vec<Member> {
-    let ranked = rendezvous::order(
-        task,
-        members.values().map(|member| (member.id, member.role)),
-    );
-    let ranked = ranked
-        .into_iter()
-        .filter_map(|id| members.get(&id).copied());
+    let ranked = members::ranked(members, task).into_iter();
     match nodes {
         NodeSelector::All => ranked.collect(),
         NodeSelector::Some(count) => ranked.take(count.get() - 1).collect(),
@@ -286,14 +248,7 @@ pub(crate) async fn serve_command(
     stream: &mut PeerStream,
 ) -> Result<(), NetError> {
     tracing::info!(%peer, ?command, "received an operator's command from another member");
-    let mut work = pin!(execute(command, pulls));
-    loop {
-        match tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await {
-            Ok(reply) => return stream.send_last(&reply).await,
-            // The work is cancelled if the peer stops listening.
-            Err(_) => stream.send(&CommandReply::Working).await?,
-        }
-    }
+    members::answer_slowly(stream, CommandReply::Working, execute(command, pulls)).await
 }
 
 async fn execute(command: Command, pulls: &Arc<Pulls>) -> CommandReply {
@@ -323,6 +278,8 @@ pub async fn remove(name: TaskId, pulls: &Arc<Pulls>) -> CommandReply {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::time::Duration;
+
     use darter_store::{DiskSpace, StoreSettings};
     use darter_swarm::identity::{ClusterKeys, NodeKey};
     use darter_tracker::{Digest, Role};

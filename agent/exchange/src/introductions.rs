@@ -8,15 +8,13 @@ use std::time::Duration;
 use darter_common::lock::lock;
 use darter_swarm::wire::{Introduction, Open};
 use darter_tracker::NodeId;
-use darter_transport::{NetError, Peer, Transport};
-use futures_util::stream::{self, StreamExt as _};
+use darter_transport::Transport;
+use futures_util::StreamExt as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::gossip::{Member, Roster};
-
-/// Members that are queried at a time.
-const CONCURRENT_MEMBERS_MAX: usize = 32;
+use crate::members;
 
 /// How long a caller waits for names.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -85,15 +83,8 @@ impl MemberNames {
 
     async fn request_all(&self) {
         let _guard = self.request_lock.lock().await;
-        let requests: Vec<_> = self
-            .unknown()
-            .into_iter()
-            .map(|member| self.request_one(member))
-            .collect();
-        stream::iter(requests)
-            .buffer_unordered(CONCURRENT_MEMBERS_MAX)
-            .collect::<()>()
-            .await;
+        let requests = self.unknown().into_iter().map(|it| self.request_one(it));
+        members::ask_many(requests).collect::<()>().await;
     }
 
     fn unknown(&self) -> Vec<Member> {
@@ -113,22 +104,11 @@ impl MemberNames {
 
     async fn request_one(&self, member: Member) {
         lock(&self.responses).insert(member.id, (Instant::now(), None));
-        let exchange = async {
-            let mut stream = self
-                .transport
-                .open(Peer {
-                    id: member.id,
-                    addr: member.peer,
-                })
-                .await?;
-            stream.send_last(&Open::Introduce).await?;
-            stream.receive::<Introduction>().await
-        };
-        let response: Result<_, NetError> = exchange.await;
+        let answer = members::ask(&self.transport, member, Open::Introduce, LOOKUP_TIMEOUT);
         let fits = |response: &Introduction| {
             response.name.len().max(response.zone.len()) <= NAME_BYTES_MAX
         };
-        if let Some(response) = response.ok().flatten().filter(fits) {
+        if let Some(response) = answer.await.said().filter(fits) {
             lock(&self.responses).insert(member.id, (Instant::now(), Some(response)));
         }
     }

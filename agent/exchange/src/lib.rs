@@ -8,13 +8,14 @@
 //! [`peer`] and from registries through the `upstream` crate, and stores the bytes with the `store`
 //! crate. [`command`] forwards operator commands to other members, [`traces`] exports spans to a
 //! collector, [`tally`] counts bytes per source, [`introductions`] caches the members' names, and
-//! [`reports`] asks for their health.
+//! [`reports`] asks for their health. All ask through [`members`].
 //!
 //! The `swarm` crate makes the decisions, and the `transport` crate connects the members.
 
 pub mod command;
 pub mod gossip;
 pub mod introductions;
+pub mod members;
 mod messages;
 pub mod node;
 pub mod peer;

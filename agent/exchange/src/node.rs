@@ -291,7 +291,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
         if now >= self.next_review {
             self.next_review = now + times::PULSE / 2;
             for (task, pull) in &mut self.pulls {
-                pull.maintain(&mut self.node, now);
+                pull.maintain(&mut self.node);
                 self.changed.insert(*task);
             }
         }

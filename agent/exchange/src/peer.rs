@@ -6,11 +6,9 @@ use bytes::Bytes;
 use darter_store::HashedBytes;
 use darter_store::verify::run_hashing;
 use darter_swarm::identity::{ClusterKeys, verify_piece};
-use darter_swarm::membership::Member;
 use darter_swarm::upload::Ticket;
 use darter_swarm::wire::{
-    Call, DamageNotice, Introduction, Offer, Open, PieceReply, Reply, SessionFrame, TurnFrame,
-    TurnReply,
+    Call, Offer, Open, PieceReply, Reply, SessionFrame, TurnFrame, TurnReply,
 };
 use darter_tracker::{ErrorKind, Geometry, PieceIndex, PieceProof, PieceRange, TaskId};
 use darter_transport::{
@@ -77,27 +75,6 @@ pub struct OfferedTurn {
     pub preferred: Option<PieceIndex>,
     /// The stream on which to request the next turn.
     pub turn_stream: TurnStream,
-}
-
-/// Sends a notice about wrong bytes, and returns the reply. A member of an earlier release drops
-/// the stream.
-pub async fn notify(
-    transport: &Transport,
-    peer: Peer,
-    notice: DamageNotice,
-) -> Result<bool, NetError> {
-    let mut stream = transport.open(peer).await?;
-    stream.send(&Open::Damage(notice)).await?;
-    Ok(stream.receive().await?.unwrap_or_default())
-}
-
-/// Returns whether a member runs release 2c327da or an earlier one. These know neither parts nor
-/// tasks of one source, and drop the stream when they are asked for their name.
-pub(crate) async fn is_earlier(transport: &Transport, member: &Member) -> Result<bool, NetError> {
-    let (id, addr) = (member.id, member.peer);
-    let mut stream = transport.open(Peer { id, addr }).await?;
-    stream.send(&Open::Introduce).await?;
-    Ok(stream.receive::<Introduction>().await?.is_none())
 }
 
 /// Waits for a turn at `peer`, which serves members with few pieces of `task` first. Reuses the

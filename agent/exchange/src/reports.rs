@@ -10,9 +10,9 @@ use std::time::Duration;
 use darter_common::lock::lock;
 use darter_swarm::isolation::Isolation;
 use darter_swarm::wire::{NodeReport, Open};
-use darter_transport::{Peer, Transport};
+use darter_transport::Transport;
+use futures_util::StreamExt as _;
 use futures_util::future::join_all;
-use futures_util::stream::{self, StreamExt as _};
 use rand::seq::IteratorRandom as _;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -21,9 +21,7 @@ use self::departures::Departures;
 pub use self::departures::HAND_OVER_MAX;
 use crate::gossip::tracker::GossipTracker;
 use crate::gossip::{Member, Roster};
-
-/// Members that are asked at a time. Up to this many cost one [`REPLY_TIMEOUT`] at most.
-const CONCURRENT_MEMBERS_MAX: usize = 128;
+use crate::members::{self, Answer};
 
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
 
@@ -37,17 +35,7 @@ const PROBE_ROUNDS_MIN: usize = 4;
 /// How long an operator's command waits for members that restart.
 const RESTART_MAX: Duration = Duration::from_secs(30);
 
-/// A member's answer to a request for its report.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ReportReply {
-    /// Its report.
-    Report(NodeReport),
-    /// It closed the stream, as a release without reports does.
-    Earlier,
-    /// It did not answer in time.
-    Silent,
-}
-
+type ReportReply = Answer<NodeReport>;
 type Replies = Arc<[(Member, ReportReply)]>;
 
 /// Collects the reports of the other members.
@@ -83,9 +71,8 @@ impl MemberReports {
             return replies.clone();
         }
         let places = self.departures().places().into_values();
-        let requests: Vec<_> = places.map(|(it, due)| self.ask_place(it, due)).collect();
-        let requests = stream::iter(requests).buffer_unordered(CONCURRENT_MEMBERS_MAX);
-        let replies: Vec<_> = requests.collect().await;
+        let requests = places.map(|(it, due)| self.ask_place(it, due));
+        let replies: Vec<_> = members::ask_many(requests).collect().await;
         let replies: Replies = replies.into_iter().flatten().collect();
         *last = Some((Instant::now(), replies.clone()));
         replies
@@ -133,7 +120,7 @@ impl MemberReports {
     pub async fn successor(&self, member: Member) -> Option<Member> {
         let called = Instant::now();
         let has_left = self.leaves(member, called + REPLY_TIMEOUT).await;
-        if !has_left && self.ask(member).await.1 != ReportReply::Silent {
+        if !has_left && self.ask(member).await.1 != Answer::Silent {
             return None;
         }
         self.member_at(member, called + RESTART_MAX, |it| it.id != member.id)
@@ -172,7 +159,7 @@ impl MemberReports {
         let members = roster.members.values().copied();
         let members = members.sample(&mut rand::rng(), PROBED_MEMBERS_MAX);
         let replies = join_all(members.into_iter().map(|it| self.ask(it))).await;
-        !replies.is_empty() && replies.iter().all(|(_, it)| *it == ReportReply::Silent)
+        !replies.is_empty() && replies.iter().all(|(_, it)| *it == Answer::Silent)
     }
 
     fn departures(&self) -> MutexGuard<'_, Departures> {
@@ -191,9 +178,9 @@ impl MemberReports {
             let asked = Instant::now();
             let (_, reply) = self.ask(member).await;
             let deadline = match reply {
-                ReportReply::Report(_) => return Some((member, reply)),
-                ReportReply::Earlier => asked,
-                ReportReply::Silent => asked + REPLY_TIMEOUT,
+                Answer::Said(_) => return Some((member, reply)),
+                Answer::Unsupported => asked,
+                Answer::Silent => asked + REPLY_TIMEOUT,
             };
             if !self.leaves(member, deadline).await {
                 return Some((member, reply));
@@ -232,20 +219,9 @@ impl MemberReports {
     }
 
     async fn ask(&self, member: Member) -> (Member, ReportReply) {
-        let exchange = async {
-            let peer = Peer {
-                id: member.id,
-                addr: member.peer,
-            };
-            let mut stream = self.transport.open(peer).await?;
-            stream.send(&Open::Report).await?;
-            stream.receive::<NodeReport>().await
-        };
-        let reply = match timeout(REPLY_TIMEOUT, exchange).await {
-            Ok(Ok(Some(report))) => ReportReply::Report(report),
-            Ok(Ok(None)) => ReportReply::Earlier,
-            Ok(Err(_)) | Err(_) => ReportReply::Silent,
-        };
-        (member, reply)
+        (
+            member,
+            members::ask(&self.transport, member, Open::Report, REPLY_TIMEOUT).await,
+        )
     }
 }

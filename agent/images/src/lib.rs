@@ -52,13 +52,14 @@ use darter_common::lock::lock;
 use darter_common::metrics::{DownSource, Metrics};
 use darter_config::{Config, Repositories};
 use darter_exchange::gossip::{Member, Roster};
+use darter_exchange::members::ask_many;
 use darter_exchange::pull::{BlobStream, PullError, Pulls};
 use darter_store::Store;
 use darter_swarm::times;
 use darter_tracker::{NodeId, TaskId};
 use darter_transport::{NetError, PeerStream, Transport};
+use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
-use futures_util::{StreamExt as _, stream};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -72,7 +73,7 @@ pub use keep::KeepError;
 use keep::Keeper;
 use listing::Lister;
 pub use listing::{ImageListing, ListedImage};
-use members::{CONCURRENT_QUERIES_MAX, ImageRequest, MemberClient};
+use members::{ImageRequest, MemberClient};
 pub use memory::{LastingKeys, SourceMemory};
 use opinion::SecondOpinion;
 pub use plan::{PlanError, UnpackPlan, UnpackState, own_architecture};
@@ -185,9 +186,8 @@ impl Images {
     pub async fn share_names(&self, name: &ImageName, members: Vec<Member>) {
         if let Some(image) = self.inventory.named(name).await {
             let copy = |member| self.memory().copy_to(member, &image);
-            let members = stream::iter(members);
-            members
-                .for_each_concurrent(CONCURRENT_QUERIES_MAX, copy)
+            ask_many(members.into_iter().map(copy))
+                .collect::<()>()
                 .await;
         }
     }

@@ -10,11 +10,13 @@ use std::time::Duration;
 
 use darter_common::metrics::DownSource;
 use darter_exchange::gossip::{Member, Roster};
+use darter_exchange::members::{self, ask_many};
 use darter_swarm::wire::Open;
 use darter_swarm::{rendezvous, times};
 use darter_tracker::{Digest, NodeId, TaskId};
-use darter_transport::{NetError, Peer, PeerStream, Transport};
-use futures_util::stream::{self, StreamExt as _};
+use darter_transport::{NetError, PeerStream, Transport};
+use futures_util::future::FusedFuture as _;
+use futures_util::{FutureExt as _, StreamExt as _};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -24,9 +26,6 @@ use crate::fact::{FactReply, FactRequest, UsedLoginKey};
 use crate::filter::FactFilter;
 use crate::image::{Image, ImageCopy, ImageName, KeepOrder, Platforms};
 use crate::plan::{UnpackPlan, UnpackState};
-
-/// Maximum number of members queried at once.
-pub(crate) const CONCURRENT_QUERIES_MAX: usize = 64;
 
 /// Maximum number of images read from one member. The rest of its list is ignored.
 const LISTED_MAX: usize = 16384;
@@ -158,10 +157,7 @@ impl MemberClient {
     where
         F: Future<Output = Option<T>>,
     {
-        let queries: Vec<F> = self.others().into_iter().map(ask).collect();
-        let replies = stream::iter(queries)
-            .buffer_unordered(CONCURRENT_QUERIES_MAX)
-            .take_until(sleep(wait_max));
+        let replies = ask_many(self.others().into_iter().map(ask)).take_until(sleep(wait_max));
         replies
             .collect::<Vec<_>>()
             .await
@@ -286,13 +282,8 @@ impl MemberClient {
 
     async fn open(&self, member: Member) -> Option<PeerStream> {
         let (transport, _) = self.0.as_ref()?;
-        let open = transport.open(Peer {
-            id: member.id,
-            addr: member.peer,
-        });
-        let mut stream = timeout(times::GONE, open).await.ok()?.ok()?;
-        stream.send(&Open::Images).await.ok()?;
-        Some(stream)
+        let opened = members::open(transport, member, &Open::Images);
+        timeout(times::GONE, opened).await.ok()?.ok()
     }
 }
 
@@ -313,16 +304,12 @@ pub(crate) async fn send_when_done(
     mut stream: PeerStream,
     work: impl Future<Output = KeepReply>,
 ) -> Result<(), NetError> {
-    let mut work = pin!(work);
-    loop {
-        if let Ok(reply) = timeout(times::PAUSE, &mut work).await {
-            return stream.send_last(&Some(reply)).await;
-        }
-        if let Err(error) = stream.send(&None::<KeepReply>).await {
-            work.await;
-            return Err(error);
-        }
+    let mut work = pin!(work.map(Some).fuse());
+    let sent = members::answer_slowly(&mut stream, None, &mut work).await;
+    if !work.is_terminated() {
+        work.await;
     }
+    sent
 }
 
 /// Answers [`ImageRequest::Unpack`]. The work ends if the sender stops listening.

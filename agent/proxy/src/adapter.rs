@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use darter_common::metrics::{Metrics, MissReason};
 use darter_config::WhenRegistryDown;
-use darter_exchange::pull::{ClientIdentity, PullError};
+use darter_exchange::pull::{ClientIdentity, Intent, PullError};
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{BlobOrigin, Upstream};
 use http::HeaderMap;
 
 use crate::authorize::Authorizer;
 use crate::forward::Forwarder;
+use crate::identify::tickets::Tickets;
 use crate::outage::sources::Sources;
 use crate::outage::{Offer, Watch};
 use crate::outcome::{Failure, Outcome, Reply};
@@ -47,6 +48,16 @@ pub(crate) trait Adapter {
     fn recover(&self, _: &Wanted, failure: Failure) -> impl Future<Output = Outcome> + Send {
         ready(Err(failure))
     }
+
+    /// Returns a request whose success or challenge would be better than a failure.
+    fn second_try(&self, _: &Failure) -> Option<Wanted> {
+        None
+    }
+
+    /// Fits the last outcome to the client's own request.
+    fn finish(&self, _: &Wanted, _: &mut Outcome) -> impl Future<Output = ()> + Send {
+        ready(())
+    }
 }
 
 /// The parts that all adapters share.
@@ -56,6 +67,7 @@ pub(crate) struct Services {
     pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) sources: Sources,
     pub(crate) realm: Arc<RealmKeys>,
+    pub(crate) tickets: Tickets,
     pub(crate) blobs: Arc<dyn BlobProvider>,
     pub(crate) metrics: Arc<Metrics>,
 }
@@ -85,6 +97,7 @@ pub(crate) struct Content {
     pub(crate) kind: ContentKind,
     /// The request that fetches it.
     pub(crate) origin: BlobOrigin,
+    pub(crate) intent: Intent,
     /// `None` if it may not be shared.
     pub(crate) task: Option<TaskId>,
     /// The digest that its bytes must have, whichever way they take.
@@ -115,7 +128,8 @@ pub(crate) struct Grant {
     pub(crate) headers: HeaderMap,
 }
 
-/// Refuses to resume a download without a validator, once the agent has aborted one of that URL.
+/// Refuses to resume a download without a validator, from within the bytes of one that the agent has
+/// aborted.
 pub(crate) struct VersionGuard {
     /// The name of all versions.
     pub(crate) name: TaskId,

@@ -85,6 +85,7 @@ impl Authorizer {
         let mut principal = self.issued.resolve(repository, Principal::of(client));
         if let Proof::Delegated { signed_in_at } = &mut principal.proof {
             let Repository { registry, name, .. } = repository;
+            let name = name.split('?').next().unwrap_or_default();
             *signed_in_at = self.upstream.signed_in_at(registry, name, client);
         }
         principal

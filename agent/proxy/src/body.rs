@@ -155,16 +155,17 @@ pub(crate) fn verified(chunks: Chunks, digest: Digest, length: Option<u64>) -> C
     withhold_end(stream::try_unfold(state, step).boxed(), None, 0)
 }
 
-/// Wraps a body so that `report` runs before the client sees an error that `is_reported`.
+/// Wraps a body so that `report` runs before the client sees an error. It gets the bytes sent so far.
 pub(crate) fn reporting(
     body: AnswerBody,
-    is_reported: impl Fn(&BoxError) -> bool + Send + 'static,
-    report: BoxFuture<'static, ()>,
+    report: impl Fn(&BoxError, u64) -> Option<BoxFuture<'static, ()>> + Send + 'static,
 ) -> AnswerBody {
-    let ((chunks, length), mut report) = (into_chunks(body), Some(report));
-    let chunks = chunks.or_else(move |error| {
-        let report = OptionFuture::from(report.take_if(|_| is_reported(&error)));
-        report.map(|_| Err(error))
+    let (chunks, length) = into_chunks(body);
+    let mut sent_bytes = 0;
+    let chunks = chunks.then(move |next| {
+        sent_bytes += next.as_ref().map_or(0, |it| it.len() as u64);
+        let report = next.as_ref().err().and_then(|it| report(it, sent_bytes));
+        OptionFuture::from(report).map(|_| next)
     });
     streamed(chunks, length)
 }

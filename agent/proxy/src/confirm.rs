@@ -8,7 +8,7 @@ use darter_config::WhenRegistryDown;
 use darter_images::ImageName;
 use darter_images::confirm::{HeadResult, Registries};
 use darter_swarm::source::Trouble;
-use darter_upstream::{delegate, token};
+use darter_upstream::{Delegation, token};
 use http::Request;
 use http::header::{ACCEPT, CACHE_CONTROL, USER_AGENT, WWW_AUTHENTICATE};
 use http::request::Parts;
@@ -60,7 +60,7 @@ async fn send(pipeline: &Pipeline, mut head: Parts) -> Outcome {
     if !outcome.as_ref().is_err_and(asks_for_token) {
         return outcome;
     }
-    delegate(&mut head.headers);
+    Delegation::Login.apply(&mut head.headers);
     pipeline.run(head, None, &entrance()).await?.1
 }
 

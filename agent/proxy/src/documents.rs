@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use darter_common::hash::sha256;
+use darter_common::headers::list;
 use darter_exchange::pull::BlobStream;
 use darter_images::fact::SavedResponse;
 use darter_tracker::{Digest, TaskId};
@@ -21,7 +22,6 @@ use crate::authorize::Repository;
 use crate::body::{self, AnswerBody};
 use crate::buffers::{ALLOWANCE_BYTES, BufferBudget, BufferReservation};
 use crate::provider::BlobProvider;
-use crate::wanted::list;
 
 /// The longest document: the listing of a repository with about 100,000 files.
 pub(crate) const DOCUMENT_BYTES_MAX: usize = 8 << 20;

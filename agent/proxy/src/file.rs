@@ -9,20 +9,22 @@ mod earlier;
 pub(crate) mod name;
 mod signed;
 
+use darter_common::habits::Habit;
+use darter_common::headers::list;
 use darter_common::metrics::MissReason;
 use darter_exchange::pull::PullError;
 use darter_upstream::FileVersion;
 use http::header::{
-    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_TYPE, ETAG, HeaderMap, HeaderValue, IF_MATCH,
-    IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, VARY,
+    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LOCATION, CONTENT_TYPE, ETAG, HeaderMap, HeaderValue,
+    IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, VARY,
 };
 use http::{HeaderName, StatusCode};
 
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard};
 use crate::authorize::AccessVerdict;
-use crate::outcome::Failure;
+use crate::outcome::{Failure, Reply};
 use crate::range;
-use crate::wanted::{Wanted, list};
+use crate::wanted::Wanted;
 
 /// Text up to this length comes from the source if that offers compression. Longer text is usually
 /// data that many nodes need.
@@ -47,7 +49,7 @@ impl Adapter for Files<'_> {
             // Its fetches check no version, so an earlier check could mix two.
             self.0.authorizer.files.forget(&wanted.origin);
         }
-        let (length, headers) = match self.0.authorizer.file_read(&wanted.origin).await {
+        let (length, mut headers) = match self.0.authorizer.file_read(&wanted.origin).await {
             AccessVerdict::Granted { length, headers } => (Some(length), headers),
             AccessVerdict::Unmeasured { headers } => (None, headers),
             AccessVerdict::Refused(response) if holds_for_client(response.status(), client) => {
@@ -57,6 +59,9 @@ impl Adapter for Files<'_> {
             AccessVerdict::PassThrough => return pass(MissReason::Unsuited).await,
             AccessVerdict::Unavailable(error) => return Err(error.into()),
         };
+        if let Some(location) = version_path(wanted, headers.remove(CONTENT_LOCATION)) {
+            return Ok(Reply::redirect(location).into());
+        }
         if is_html(&headers) || !if_match_holds(client, &headers) {
             return pass(MissReason::Unusual).await;
         }
@@ -85,6 +90,7 @@ impl Adapter for Files<'_> {
         };
         let content = Content {
             kind: ContentKind::File,
+            intent: wanted.intent(),
             origin,
             task,
             digest,
@@ -93,6 +99,16 @@ impl Adapter for Files<'_> {
         };
         Ok(content.into())
     }
+}
+
+/// Returns the path that the source redirects to, for a client that would resume there. The URL that
+/// it was given may stand for the next version by then.
+fn version_path(wanted: &Wanted, target: Option<HeaderValue>) -> Option<String> {
+    let path = target?.to_str().ok()?.to_owned();
+    let has_same_paths = wanted.requested.path_and_query() == wanted.url().path_and_query();
+    // A client would take a path that begins with two slashes for another host.
+    (wanted.habits.has(Habit::ResumesAtTarget) && has_same_paths && !path.starts_with("//"))
+        .then_some(path)
 }
 
 /// Returns whether the refusal of the agent's check would also meet the client's own request.

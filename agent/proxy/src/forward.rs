@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use bytes::{Bytes, BytesMut};
 use darter_common::http::BoxError;
 use darter_common::metrics::{Metrics, MissReason};
+use darter_common::registry::Resource;
 use darter_common::single_flight::{JoinOutcome, SingleFlight};
 use darter_swarm::source::Trouble;
 use darter_upstream::{BlobOrigin, ProxyBody, SourceError, Upstream, is_redirect};
@@ -99,7 +100,7 @@ impl Forwarder {
     ) -> Sent<Incoming> {
         let mut request = Request::new(body);
         *request.method_mut() = method.clone();
-        *request.uri_mut() = origin.url.clone();
+        *request.uri_mut() = origin.sent_url();
         *request.headers_mut() = origin.headers.clone();
         if let Some(may_log_in) = origin.may_log_in {
             request.extensions_mut().insert(may_log_in);
@@ -143,7 +144,8 @@ impl Forwarder {
     }
 
     /// Like [`Self::read`], for a response that is held in memory if it has at most `bytes_max`.
-    /// Concurrent requests that the source cannot tell apart share it, unless they have conditions.
+    /// Concurrent requests that the source cannot tell apart share it, unless they have conditions
+    /// or are for a tag.
     pub(crate) async fn read_small(
         &self,
         method: &Method,
@@ -169,7 +171,9 @@ impl Forwarder {
             }
         };
         let key = RequestKey::of(method, origin, wanted.resource().is_some());
-        let goes_alone = wanted.notes.goes_alone.load(Ordering::Relaxed);
+        // An answer that is already on its way may be older than a push.
+        let goes_alone = matches!(wanted.resource(), Some(Resource::Tag(_)))
+            || wanted.notes.goes_alone.load(Ordering::Relaxed);
         let joined = match wanted.is_plain() && !wanted.is_no_cache() && !goes_alone {
             true => self.joins.join(key, send).await,
             false => send.await,
@@ -179,11 +183,6 @@ impl Forwarder {
             JoinOutcome::One(own) => own,
         };
         self.small_answer(whole, is_own)
-    }
-
-    /// Keeps later requests for a tag or digest from joining those that were sent before.
-    pub(crate) fn close_joins(&self, name: &str) {
-        self.joins.close(|key| key.name() == name);
     }
 
     /// Holds an answer in memory, if it has at most `bytes_max`.

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::clock::WallTime;
+use darter_common::headers::list;
 use darter_common::metrics::MissReason;
 use darter_config::WhenRegistryDown;
 use darter_exchange::pull::PullError;
@@ -58,7 +59,7 @@ use crate::outage::{Offer, Watch};
 use crate::outcome::{Basis, Failure, Outcome, Reply};
 use crate::respond::HUB_MESSAGE;
 use crate::rewrite::{self, EntryScanner};
-use crate::wanted::{CONDITIONS, FileHints, Wanted, list};
+use crate::wanted::{CONDITIONS, FileHints, Wanted};
 use crate::{body, documents};
 
 /// How long a client waits for a request that the agent has added to its own.
@@ -475,6 +476,9 @@ impl<'a> HubRequest<'a> {
             if (status == StatusCode::OK || location.is_some())
                 && let Some(mut file) = parse_file(&probe.url, headers)
             {
+                let target = location.and_then(|it| resolve(&probe.url, it.to_str().ok()?).ok());
+                file.has_link = target
+                    .is_some_and(|it| !self.services.upstream.is_same_server(&it, &probe.url));
                 if file.digest.is_none() && file.tag_as_digest().is_some() {
                     file.digest = self.listed_digest(origin, &file).await;
                 }
@@ -577,6 +581,7 @@ impl<'a> HubRequest<'a> {
         };
         file.digest = file.digest.or_else(|| file.tag_as_digest().filter(is_held));
         let mut origin = raw(&wanted.origin, file.url.clone());
+        origin.has_link = file.has_link;
         // The digest is stronger than a validator.
         origin.version = match file.digest {
             Some(_) => None,
@@ -591,6 +596,7 @@ impl<'a> HubRequest<'a> {
         let is_at_branch = file.is_pinned && !pin::is_at_commit(wanted.url());
         Content {
             kind: ContentKind::Announced,
+            intent: wanted.intent(),
             task: match file.digest {
                 Some(digest) => self.task(&file.url, digest),
                 None => name::of(&origin, &FileHints::default(), &file.headers, length),

@@ -7,11 +7,14 @@ pub(crate) mod mirror;
 pub(crate) mod node_login;
 pub(crate) mod rules;
 pub(crate) mod stores;
-mod tickets;
+pub(crate) mod tickets;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
+use darter_common::cache_control::CacheControl;
+use darter_common::habits::{Habit, Habits};
+use darter_common::headers::detach;
 use darter_common::metrics::MissReason;
 use darter_common::registry::{RegistryPath, Resource};
 use darter_common::server::Server;
@@ -28,7 +31,6 @@ use self::rules::{RuleDecision, Rules};
 use self::stores::S3Stores;
 use self::tickets::Tickets;
 use crate::authorize::Repository;
-use crate::browsers;
 use crate::endpoint::{Endpoint, EndpointSettings, query_suffix};
 use crate::hub::{HubPlace, paths as hub};
 use crate::index::paths::{self as index, PackagePath};
@@ -39,7 +41,8 @@ use crate::realm::{REALM_PATH, RealmKeys};
 use crate::registry::shared::{is_pull, may_write};
 use crate::s3::signature;
 use crate::settings::{ProxyError, ProxySettings};
-use crate::wanted::{FileHints, Item, LinkProof, Wanted, is_from};
+use crate::wanted::{FileHints, Item, LinkProof, Wanted};
+use crate::{browsers, cookies};
 
 const INVALID_PATH: Refusal = Refusal::Malformed("the path is invalid");
 
@@ -56,7 +59,7 @@ pub(crate) struct Identifier {
     /// The hosts that the operator named as registries.
     registries: Vec<HostPattern>,
     port_remotes: Vec<HostPattern>,
-    pub(crate) tickets: Tickets,
+    tickets: Tickets,
     realm: Arc<RealmKeys>,
     outage_policies: PerRegistry<WhenRegistryDown>,
     upstream: Arc<Upstream>,
@@ -120,6 +123,29 @@ impl Identifier {
         self.mirror.at_remote(url)
     }
 
+    /// Gives a client's request one spelling, in memory of its own.
+    ///
+    /// A direct client sends no login in its URL. A proxy's client that has the agent as its endpoint
+    /// too writes the agent's URL, and AWS's C library does so even without a proxy.
+    pub(crate) fn normalize(&self, head: &mut Parts, entrance: &Entrance) {
+        detach(&mut head.headers);
+        let path = head.uri.path_and_query().map_or("", |it| it.as_str());
+        let mut host = head.uri.authority().map(|it| it.as_str());
+        // HTTP/2 forbids a login, and so does a request inside a tunnel.
+        if head.version < http::Version::HTTP_2 && entrance.hijacked.is_none() {
+            host = host.and_then(|it| it.rsplit('@').next());
+        }
+        let url = match (head.uri.scheme_str(), host) {
+            (Some(scheme), Some(host)) => format!("{scheme}://{host}{path}").parse().ok(),
+            _ => None,
+        };
+        let is_foreign =
+            |url: &Uri| entrance.hijacked.is_some() || !self.s3.is_agent(url, entrance);
+        if let Some(url) = url.filter(is_foreign).or_else(|| path.parse().ok()) {
+            head.uri = url;
+        }
+    }
+
     /// Parses a request. The second result is the same request to a cache, which is tried first.
     pub(crate) fn identify(
         &self,
@@ -142,15 +168,20 @@ impl Identifier {
                 ));
             }
         };
-        let realm_origin = entrance.realm_origin(&head, url.as_ref());
+        let habits = Habits::of(&head.headers);
+        let realm_origin = entrance.realm_origin(&head, habits, url.as_ref());
         let has_gateway = entrance::has_gateway(head.version, &head.headers);
-        let request = Arrival { head, body, hints };
-        // AWS's C library writes an absolute URL even without a proxy.
-        let foreign = url.as_ref().filter(|it| !self.s3.is_agent(it, entrance));
-        if let Some(store) = self.store_of(&request, foreign, entrance)? {
+        let request = Arrival {
+            head,
+            body,
+            hints,
+            habits,
+        };
+        if let Some(store) = self.store_of(&request, url.as_ref(), entrance)? {
             let has_heartbeats = needs_heartbeats(request.head.version, &request.head.headers);
-            let mut wanted = self.at_store(request, store, foreign, entrance)?;
+            let mut wanted = self.at_store(request, store, url.as_ref(), entrance)?;
             wanted.has_heartbeats = has_heartbeats;
+            cookies::to_source(&mut wanted.origin.headers, &wanted.contacted);
             return Ok((wanted, None));
         }
         let (mut wanted, mut via) = match url {
@@ -164,6 +195,7 @@ impl Identifier {
         for wanted in [Some(&mut wanted), via.as_mut()].into_iter().flatten() {
             wanted.outage_policy = self.outage_policies.of(&wanted.named, &wanted.contacted);
         }
+        cookies::to_source(&mut wanted.origin.headers, &wanted.contacted);
         // Through the proxy, a rule may send only some of a client's requests to another registry.
         let is_rewritten = wanted.links.is_none() && wanted.named != wanted.contacted;
         let is_left_alone = wanted.outage_policy == WhenRegistryDown::Deny
@@ -213,7 +245,22 @@ impl Identifier {
             Some(_) => Err(Refusal::EndpointsElsewhere),
             None if entrance.endpoints_only => Err(Refusal::EndpointsAlone),
             None if uri.path().starts_with(REALM_PATH) => self.at_realm(request, entrance),
-            None => self.mirrored(request, entrance),
+            None => {
+                let is_doubtful = entrance.may_use_endpoints()
+                    && entrance.remote.is_none()
+                    && !mirror::has_namespace(uri);
+                let is_at_hub = self.hub.as_ref().is_some_and(|it| it.covers(uri.path()));
+                let mut wanted = self.mirrored(request, entrance)?;
+                // Clients choose a login by the agent's name, so it may be meant for an endpoint.
+                let is_meant = |it: &Arc<Endpoint>| {
+                    (it.is_explicit || is_at_hub) && it.server != wanted.contacted
+                };
+                let has_rival = [&self.hub, &self.index].into_iter().flatten().any(is_meant);
+                if is_doubtful && has_rival && wanted.resource().is_none() {
+                    wanted.anonymize();
+                }
+                Ok(wanted)
+            }
         }
     }
 
@@ -248,7 +295,7 @@ impl Identifier {
         let is_mirrored = has_registries
             && self.mirror.is_named(uri)
             && !is_signed
-            && !is_from(headers, &signature::CLIENTS);
+            && !request.habits.has(Habit::SpeaksS3);
         let is_for_store = signature::is_in_header(headers) || !is_taken && !is_mirrored;
         Ok(if is_for_store {
             self.s3.default.clone()
@@ -357,8 +404,9 @@ impl Identifier {
                     request.hints.digest = package.digest;
                     (links.prefix, links.base_path) = (package.prefix(), String::new());
                     let url = package.url(endpoint, &query).ok_or(INVALID_PATH)?;
-                    let page =
+                    let mut page =
                         BlobOrigin::new(endpoint.url_of(&package.page, "")?, headers.clone());
+                    cookies::to_source(&mut page.headers, &endpoint.server);
                     let server = package.server;
                     // Local clients may reach any host.
                     let proof = (!entrance.trusted).then(|| Box::new(LinkProof { server, page }));
@@ -374,10 +422,10 @@ impl Identifier {
     }
 
     fn mirrored(&self, request: Arrival, entrance: &Entrance) -> Result<Wanted, Refusal> {
-        let Parts { uri, headers, .. } = &request.head;
+        let uri = &request.head.uri;
         let mirrored = self
             .mirror
-            .resolve(uri, headers, entrance.remote.as_ref())?;
+            .resolve(uri, request.habits, entrance.remote.as_ref())?;
         let decision = match self.is_mirror_direct {
             true => RuleDecision {
                 direct: true,
@@ -397,6 +445,7 @@ impl Identifier {
         self.classify(&mut wanted, &decision, entrance)?;
         if is_via {
             wanted.origin.may_log_in = Some(MayLogIn::AsAgent);
+            wanted.origin.namespace = wanted.resource().and(self.mirror.namespace(&wanted.named));
         }
         Ok(wanted)
     }
@@ -424,11 +473,12 @@ impl Identifier {
         let is_pull = is_pull(
             method,
             headers,
+            request.habits,
             path.as_ref().is_some_and(RegistryPath::is_manifest),
         );
         let path = path.filter(|it| is_pull && it.prefix.is_empty() && it.is_content());
         let is_tag = matches!(path.as_ref().map(|it| &it.resource), Some(Resource::Tag(_)));
-        let is_last_resort = is_tag && !entrance.is_preheat && may_write(headers);
+        let is_last_resort = is_tag && !entrance.is_preheat && may_write(headers, request.habits);
         let rewritten = if is_pull {
             decision.rewrite(url.clone())
         } else {
@@ -439,6 +489,7 @@ impl Identifier {
             head: request.head.clone(),
             body: None,
             hints: request.hints.clone(),
+            habits: request.habits,
         };
         let mut wanted = request.into_wanted(Item::Other, named.clone(), rewritten, None)?;
         self.classify(&mut wanted, &decision, entrance)?;
@@ -446,7 +497,11 @@ impl Identifier {
             Some(_) => None,
             None => cache,
         };
-        wanted.cache = cache.as_ref().map(|(url, _)| url.clone());
+        let namespace = self.mirror.namespace(&named);
+        wanted.cache = cache.as_ref().map(|(url, _)| BlobOrigin {
+            namespace: namespace.clone(),
+            ..BlobOrigin::new(url.clone(), HeaderMap::new())
+        });
         // This client also pushes and logs in through the agent, and cannot fall back by itself. So
         // the cache gets only its pulls, without its credentials, and the registry the rest.
         let (url, links) = match cache {
@@ -456,6 +511,7 @@ impl Identifier {
         let mut via = copy.into_wanted(Item::Other, named, url, Some(links))?;
         self.classify(&mut via, &decision, entrance)?;
         via.anonymize();
+        via.origin.namespace = namespace;
         via.is_last_resort = is_last_resort;
         via.origin.may_log_in = Some(MayLogIn::AsAgentOrAnonymously);
         Ok((wanted, Some(via)))
@@ -525,6 +581,7 @@ struct Arrival {
     head: Parts,
     body: Option<ProxyBody>,
     hints: FileHints,
+    habits: Habits,
 }
 
 impl Arrival {
@@ -538,6 +595,8 @@ impl Arrival {
         Ok(Wanted {
             method: self.head.method,
             contacted: server_of(&url)?,
+            habits: self.habits,
+            cache_control: CacheControl::of(&self.head.headers),
             origin: BlobOrigin::new(url, self.head.headers),
             body: self.body.map(|body| Arc::new(Mutex::new(Some(body)))),
             item,

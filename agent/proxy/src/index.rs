@@ -10,9 +10,11 @@ pub(crate) mod paths;
 
 use std::sync::Arc;
 
+use darter_common::cache_control::CacheControl;
+use darter_common::headers::list;
 use darter_common::metrics::MissReason;
 use darter_upstream::BlobOrigin;
-use http::header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_TYPE, VARY};
+use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, VARY};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use http_body_util::{BodyExt as _, Limited};
 
@@ -23,7 +25,7 @@ use crate::endpoint::Endpoint;
 use crate::file::Files;
 use crate::outcome::{Basis, Failure, Outcome, Refusal, Reply};
 use crate::rewrite::{self, EntryScanner};
-use crate::wanted::{CONDITIONS, LinkProof, Wanted, list};
+use crate::wanted::{CONDITIONS, LinkProof, Wanted};
 
 /// The media types of a page.
 const PAGE_TYPES: &str = "application/vnd.pypi.simple.v1+json, text/html;q=0.1";
@@ -162,9 +164,10 @@ impl<'a> IndexRequest<'a> {
         let response = self.services.forwarder.success(answer)?;
         let kind: String = list(response.headers(), &CONTENT_TYPE).collect();
         let response = match page {
-            Some(page)
+            Some(mut page)
                 if kind.contains("json") || response.status() == StatusCode::NOT_MODIFIED =>
             {
+                page.has_prose = !kind.contains("vnd.pypi.simple");
                 rewrite::entries(response, EntryScanner::json(2), move |it| {
                     page.rewrite_file(it)
                 })
@@ -185,8 +188,7 @@ impl<'a> IndexRequest<'a> {
 
 /// Returns whether a response may differ for a client with a login.
 fn is_personal(headers: &HeaderMap) -> bool {
-    list(headers, &CACHE_CONTROL).any(|it| it == "private")
-        || list(headers, &VARY).any(|it| it == "authorization")
+    CacheControl::of(headers).is_private || list(headers, &VARY).any(|it| it == "authorization")
 }
 
 fn left_to_client() -> Basis {

@@ -26,12 +26,7 @@ impl RequestKey {
             .collect();
         headers.sort_by(|one, other| one.0.as_str().cmp(other.0.as_str()));
         let credential = Credential::of(&origin.headers);
-        Self(method.clone(), origin.url.clone(), headers, credential)
-    }
-
-    /// Returns the last segment of the path: for a manifest, its tag or digest.
-    pub(crate) fn name(&self) -> &str {
-        self.1.path().rsplit('/').next().unwrap_or_default()
+        Self(method.clone(), origin.sent_url(), headers, credential)
     }
 }
 

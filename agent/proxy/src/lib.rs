@@ -26,6 +26,7 @@ mod body;
 mod browsers;
 mod buffers;
 mod confirm;
+mod cookies;
 mod documents;
 mod endpoint;
 mod file;

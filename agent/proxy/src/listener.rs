@@ -6,7 +6,7 @@
 mod heartbeat;
 mod http1;
 mod http2;
-mod limits;
+pub(crate) mod limits;
 pub(crate) mod transfers;
 mod tunnel;
 mod unread;
@@ -292,7 +292,7 @@ impl Proxy {
         };
         match (client.await.map(TokioIo::new), upgrade) {
             (Ok(client), Upgrade::Tunnel(server, guard, purpose)) => {
-                let _transfer = self.transfers.begin(purpose);
+                let _uses = (self.transfers.begin(purpose), conn.activity.begin_use());
                 tunnel::relay(client, server, &guard, &self.transfers.stopping).await
             }
             (Ok(client), Upgrade::Hijack(host)) => {
@@ -312,7 +312,9 @@ impl Proxy {
         Box::pin(async move {
             let purpose = Purpose::of_request(conn.client, &request);
             let mut transfer = self.transfers.begin(purpose);
+            let in_use = conn.activity.begin_use();
             let is_blob = request.uri().path().contains("/blobs/");
+            let is_get = request.method() == Method::GET;
             let can_close =
                 request.version() < Version::HTTP_2 && request.method() != Method::CONNECT;
             let mut response = self.respond(request, &conn).await;
@@ -321,11 +323,11 @@ impl Proxy {
                 let close = HeaderValue::from_static("close");
                 response.headers_mut().insert(CONNECTION, close);
             }
-            transfer.is_content = is_blob
+            transfer.is_content = is_blob && (!is_get || response.status().is_success())
                 || response.status() == StatusCode::PARTIAL_CONTENT
                 || response.size_hint().lower() >= FILE_BYTES_MIN;
             let holding = move |error| {
-                let _until_the_end = &transfer;
+                let _until_the_end = (&transfer, &in_use);
                 error
             };
             response.map(|body| body.map_err(holding).boxed_unsync())
@@ -378,11 +380,7 @@ impl Proxy {
         } else if is_local || self.pipeline.identifier.is_configured(&server) {
             let stream = tunnel::dial(&services.upstream, &server).await?;
             let guard = services.metrics.tunnel(&server.authority());
-            Upgrade::Tunnel(
-                stream,
-                guard,
-                Purpose::of_request(conn.client, request).of_tunnel(),
-            )
+            Upgrade::Tunnel(stream, guard, Purpose::of_request(conn.client, request))
         } else {
             let host = server.address().to_string();
             return Err(Refusal::Forbidden { host }.into());

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use darter_common::http::BoxError;
 use darter_common::metrics::{FallbackReason, MissReason};
 use darter_common::readable::chain;
-use darter_exchange::pull::{BlobRequest, BlobStream, PullError};
+use darter_exchange::pull::{BlobRequest, BlobStream, Evidence, PullError};
 use darter_swarm::source::FIRST_BYTES_TIMEOUT;
 use darter_tracker::TaskId;
 use darter_upstream::{MayLogIn, SourceError, content_range, is_encoded};
@@ -124,17 +124,19 @@ async fn from_swarm(services: &Services, content: &Content) -> Result<Reply, Not
     };
     let task = content.task.ok_or(MissReason::Unsuited)?;
     let ranges = resolve_ranges(&requested, length)?;
-    let is_blob = identity.is_some();
     let request = BlobRequest {
         task,
         length,
         origin: content.origin.clone(),
         range: ranges.first().cloned().unwrap_or(0..length),
         further: ranges.iter().skip(1).cloned().collect(),
+        is_file: identity.is_none(),
+        intent: content.intent,
         holds_out: false,
         client: identity.flatten(),
     };
-    let first = first_range(services, request, is_blob).await?;
+    let start = ranges.last().map_or(0, |it| it.start);
+    let first = first_range(services, request).await?;
     let mut response = if ranges.len() > 1 {
         multipart::response(first, headers.clone(), ranges, length)
     } else {
@@ -142,13 +144,18 @@ async fn from_swarm(services: &Services, content: &Content) -> Result<Reply, Not
     };
     if let Some(VersionGuard { name, aborts }) = content.guard {
         let (authorizer, origin) = (services.authorizer.clone(), content.origin.clone());
-        let is_abort = move |error: &BoxError| {
+        let blobs = services.blobs.clone();
+        let report = move |error: &BoxError, sent_bytes| {
             // The file may have changed, which the client's retry must find out.
             authorizer.files.forget(&origin);
-            error.downcast_ref().is_some_and(aborts)
+            let report = || {
+                blobs
+                    .clone()
+                    .found_wrong(name, Evidence::sent_before(start + sent_bytes))
+            };
+            error.downcast_ref().is_some_and(aborts).then(report)
         };
-        let report = services.blobs.clone().report_damage(name);
-        response = response.map(|it| body::reporting(it, is_abort, report));
+        response = response.map(|it| body::reporting(it, report));
     }
     Ok(Reply::new(response, Basis::Swarm(Some(task))))
 }
@@ -158,8 +165,8 @@ async fn from_swarm(services: &Services, content: &Content) -> Result<Reply, Not
 pub(crate) async fn first_range(
     services: &Services,
     request: BlobRequest,
-    is_blob: bool,
 ) -> Result<AnswerBody, PullError> {
+    let is_blob = !request.is_file;
     let ranges = std::iter::once(&request.range).chain(&request.further);
     let task = request.task;
     let missing: u64 = ranges.map(|it| it.end - it.start).sum();
@@ -168,12 +175,7 @@ pub(crate) async fn first_range(
     let is_short = !is_blob
         && missing <= range::SHORT_BYTES_MAX
         && range::requested(&request.origin.headers).is_short();
-    let blobs = services.blobs.clone();
-    let opening = if is_blob {
-        blobs.open(request)
-    } else {
-        blobs.open_file(request)
-    };
+    let opening = services.blobs.clone().open(request);
     let (mut first, mut rest) = (Vec::new(), opening.await?);
     let gather = async {
         let mut awaited: u64 = if is_short { missing } else { 1 };
@@ -334,7 +336,14 @@ async fn from_source(
     };
     let mut whole = body::streamed(stream::iter(first).chain(chunks), length);
     for name in damaged.into_iter().chain(guard.map(|it| it.name)) {
-        whole = body::reporting(whole, is_wrong, services.blobs.clone().report_damage(name));
+        let blobs = services.blobs.clone();
+        whole = body::reporting(whole, move |error, sent_bytes| {
+            is_wrong(error).then(|| {
+                blobs
+                    .clone()
+                    .found_wrong(name, Evidence::sent_before(sent_bytes))
+            })
+        });
     }
     Ok(Response::from_parts(head, whole))
 }
@@ -360,7 +369,9 @@ async fn check_resumption(
         .into_iter()
         .flatten()
     {
-        let checked = services.blobs.check_resumption(name, length, client, range);
+        let checked = services
+            .blobs
+            .check_resumption(name, length, content.intent, range);
         checked.await.map_err(|_| Refusal::Resumed)?;
     }
     Ok(())

@@ -17,7 +17,10 @@ impl Adapter for Others<'_> {
         let forwarder = &self.0.forwarder;
         if !matches!(wanted.item, Item::Token) {
             let miss = wanted.is_get().then_some(MissReason::Unusual);
-            return Ok(forwarder.pass(wanted, miss).await?.into());
+            let outcome = forwarder.pass(wanted, miss).await;
+            // The answer may have shown a newer version of a file.
+            self.0.authorizer.files.forget(&wanted.origin);
+            return Ok(outcome?.into());
         }
         // Only concurrent identical requests share a token. The agent never caches a client's.
         let answer = forwarder.read_small(&Method::GET, wanted, false, TOKEN_BYTES_MAX);

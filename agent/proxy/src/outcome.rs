@@ -1,7 +1,6 @@
 //! The outcome of a request, as a value: a [`Reply`] or a [`Failure`]. `respond` writes either.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::http::BoxError;
@@ -86,21 +85,6 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// Returns the rest of the pause that has kept the request from its source, if one has.
-    pub(crate) fn held_back_for(&self) -> Option<Duration> {
-        let Self::Source(error) = self else {
-            return None;
-        };
-        match **error {
-            SourceError::Busy {
-                retry_after,
-                answer: None,
-                ..
-            } => Some(retry_after),
-            _ => None,
-        }
-    }
-
     /// Passes on a source's refusal. A redirect has its target's status as an extension.
     pub(crate) fn refused_by_source(response: Response<Bytes>) -> Self {
         Self::Answered {

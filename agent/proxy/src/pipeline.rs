@@ -13,7 +13,6 @@ use darter_common::url::shown;
 use darter_images::SourceMemory;
 use darter_upstream::{ProxyBody, Upstream};
 use futures_util::future::join_all;
-use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::{HeaderMap, Method, Response, StatusCode, Uri};
 
@@ -22,19 +21,20 @@ use self::answer::Answerer;
 use crate::adapter::Services;
 use crate::authorize::Authorizer;
 use crate::body::{self, AnswerBody};
-use crate::browsers;
 use crate::forward::Forwarder;
 use crate::identify::Identifier;
 use crate::identify::entrance::Entrance;
+use crate::identify::tickets::Tickets;
 use crate::outage::sources::Sources;
-use crate::outcome::{Basis, Failure, Outcome, Reply};
+use crate::outcome::{Failure, Outcome, Reply};
 use crate::provider::BlobProvider;
 use crate::realm::RealmKeys;
-use crate::registry::read::{RegistryMemory, RegistryRequest};
+use crate::registry::read::RegistryMemory;
 use crate::registry::renewal;
 use crate::respond::{self, FileCall};
 use crate::settings::{ProxyError, ProxySettings};
-use crate::wanted::{FileHints, Item, Wanted};
+use crate::wanted::{FileHints, Wanted};
+use crate::{browsers, cookies};
 
 /// The placeholder for a request that names no registry.
 const UNNAMED: &str = "a registry without a name";
@@ -68,6 +68,7 @@ impl Pipeline {
             authorizer: Arc::new(authorizer),
             sources: Sources::new(upstream.clone(), memory, metrics.clone()),
             realm,
+            tickets: Tickets::new(settings.ticket_key),
             upstream,
             blobs,
             metrics,
@@ -99,10 +100,11 @@ impl Pipeline {
     /// Handles a client's request.
     pub(crate) async fn serve(
         &self,
-        head: Parts,
+        mut head: Parts,
         body: Option<ProxyBody>,
         entrance: &Entrance,
     ) -> Response<AnswerBody> {
+        self.identifier.normalize(&mut head, entrance);
         if let Some(reply) = self.name_hub(&head, entrance) {
             return reply.response;
         }
@@ -113,7 +115,12 @@ impl Pipeline {
         } = self.services();
         let mut response = match self.run(head, body, entrance).await {
             Ok((wanted, outcome)) => {
-                respond::response(&wanted, outcome, upstream, self.admin, metrics)
+                let mut response =
+                    respond::response(&wanted, outcome, upstream, self.admin, metrics);
+                if is_own_origin {
+                    cookies::to_client(response.headers_mut(), &wanted.contacted);
+                }
+                response
             }
             Err(failure) => respond::failed("", failure, metrics),
         };
@@ -144,35 +151,8 @@ impl Pipeline {
             .and_then(|hints| self.identifier.identify(head, body, hints, entrance))
             .map_err(Failure::from)
             .inspect_err(|failure| respond::record_failure(&unparsed, failure, metrics))?;
-        let mut own = Arc::new(wanted);
-        let (mut wanted, mut outcome) =
-            Box::pin(self.answerer.answer(&own, via.map(Arc::new))).await;
-        if wanted.has_node_login
-            && let Err(Failure::Answered { status, .. }) = &outcome
-            && matches!(*status, StatusCode::FORBIDDEN | StatusCode::NOT_FOUND)
-        {
-            // Only a challenge makes the runtime send a pod's own pull secret.
-            Arc::make_mut(&mut own).origin.headers.remove(AUTHORIZATION);
-            wanted = own.clone();
-            match self.answerer.ask(own.clone()).await {
-                Err(Failure::Answered { status, .. }) if status != StatusCode::UNAUTHORIZED => {}
-                Err(Failure::Source(_) | Failure::Refused(_)) => {}
-                anonymous => outcome = anonymous,
-            }
-        }
-        if let Ok(
-            reply @ Reply {
-                basis: Basis::Swarm(_),
-                ..
-            },
-        ) = &mut outcome
-        {
-            reply.location = self.identifier.tickets.location(&own);
-        }
-        if let (Item::Registry(path), Err(failure)) = (&wanted.item, &mut outcome) {
-            let registry = RegistryRequest::new(self.services(), self.registries(), &wanted, path);
-            Box::pin(registry.name_own_realm(failure)).await;
-        }
+        let own = Arc::new(wanted);
+        let (wanted, mut outcome) = Box::pin(self.answerer.answer(&own, via.map(Arc::new))).await;
         if entrance.is_confirmation {
             return Ok((wanted, outcome));
         }

@@ -4,23 +4,18 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use darter_exchange::pull::{BlobRequest, BlobStream, ClientIdentity, PullError, Pulls, TaskNames};
+use darter_exchange::pull::{
+    self, BlobRequest, BlobStream, ClientIdentity, Evidence, Intent, PullError, Pulls, TaskNames,
+};
 use darter_tracker::TaskId;
 use darter_upstream::BlobOrigin;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use http::HeaderMap;
 
 /// This node's pulls. The proxy's tests substitute a swarm with scripted failures.
 pub trait BlobProvider: Send + Sync {
-    /// See [`Pulls::open`].
+    /// See [`pull::open`].
     fn open(
-        self: Arc<Self>,
-        request: BlobRequest,
-    ) -> BoxFuture<'static, Result<BlobStream, PullError>>;
-
-    /// See [`Pulls::open_file`].
-    fn open_file(
         self: Arc<Self>,
         request: BlobRequest,
     ) -> BoxFuture<'static, Result<BlobStream, PullError>>;
@@ -41,20 +36,25 @@ pub trait BlobProvider: Send + Sync {
     /// See [`Pulls::keep`].
     fn keep(self: Arc<Self>, task: TaskId, bytes: Bytes);
 
-    /// See [`Pulls::check_resumption`].
+    /// See [`pull::check_resumption`].
     fn check_resumption<'a>(
         &'a self,
         _task: TaskId,
         _length: u64,
-        _client: &'a HeaderMap,
+        _intent: Intent,
         _range: &'a Range<u64>,
     ) -> BoxFuture<'a, Result<(), PullError>> {
         async { Ok(()) }.boxed()
     }
 
-    /// See [`Pulls::report_damage`].
-    fn report_damage(self: Arc<Self>, _task: TaskId) -> BoxFuture<'static, ()> {
+    /// See [`pull::found_wrong`].
+    fn found_wrong(self: Arc<Self>, _task: TaskId, _: Evidence) -> BoxFuture<'static, ()> {
         async {}.boxed()
+    }
+
+    /// Returns the bytes that a task's last pull got from its source, if the provider counts them.
+    fn fetched_bytes(&self, _task: &TaskId) -> Option<u64> {
+        None
     }
 
     /// See [`Pulls::held_name`].
@@ -73,14 +73,7 @@ impl BlobProvider for Pulls {
         self: Arc<Self>,
         request: BlobRequest,
     ) -> BoxFuture<'static, Result<BlobStream, PullError>> {
-        async move { Self::open(&self, request).await }.boxed()
-    }
-
-    fn open_file(
-        self: Arc<Self>,
-        request: BlobRequest,
-    ) -> BoxFuture<'static, Result<BlobStream, PullError>> {
-        async move { Self::open_file(&self, request).await }.boxed()
+        pull::open(self, request).boxed()
     }
 
     fn open_from_peers(
@@ -107,15 +100,18 @@ impl BlobProvider for Pulls {
         &'a self,
         task: TaskId,
         length: u64,
-        client: &'a HeaderMap,
+        intent: Intent,
         range: &'a Range<u64>,
     ) -> BoxFuture<'a, Result<(), PullError>> {
-        Self::check_resumption(self, task, length, client, range).boxed()
+        pull::check_resumption(self, task, length, intent, range).boxed()
     }
 
-    fn report_damage(self: Arc<Self>, task: TaskId) -> BoxFuture<'static, ()> {
-        // A response that passes through withholds only its last chunk, of any size.
-        async move { Self::report_damage(&self, task, u64::MAX).await }.boxed()
+    fn found_wrong(self: Arc<Self>, task: TaskId, evidence: Evidence) -> BoxFuture<'static, ()> {
+        async move { pull::found_wrong(&self, task, evidence).await }.boxed()
+    }
+
+    fn fetched_bytes(&self, task: &TaskId) -> Option<u64> {
+        Some(self.received(task).map_or(0, |it| it.from_source))
     }
 
     fn held_name(&self, task: TaskId, earlier: TaskId) -> TaskId {

@@ -17,7 +17,8 @@ use darter_common::clock::WallTime;
 use darter_common::server::Server;
 use darter_images::SourceMemory;
 use darter_images::fact::{Answer, Scope, Subject};
-use darter_upstream::{Credential, delegate_all};
+use darter_upstream::claims::bearer_token;
+use darter_upstream::{Credential, Delegation};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue, Uri};
 
@@ -42,7 +43,8 @@ pub(crate) struct RealmTarget {
     pub(crate) registry: Server,
     /// The path before its `/v2/`.
     pub(crate) prefix: String,
-    /// The path there that stands for the client's `/v2`, if the client knows it by another.
+    /// The path there that stands for the client's `/v2`, if the client knows it by another. The
+    /// suffix of the repositories' names follows.
     pub(crate) base_path: String,
     /// The repository that the client had asked for. It is empty for the root.
     pub(crate) name: String,
@@ -172,7 +174,7 @@ impl RealmKeys {
             headers.remove(AUTHORIZATION);
             headers.extend(login);
             // The client has got this token only by sending all its credentials to the realm.
-            delegate_all(headers);
+            Delegation::AllCredentials.apply(headers);
         }
     }
 
@@ -254,12 +256,6 @@ fn other_credentials(headers: &HeaderMap) -> Option<Vec<u8>> {
     let credential = Credential::of(&others);
     let has_any = credential != Credential::of(&HeaderMap::new());
     has_any.then(|| [b"\0", &credential.as_bytes()[..]].concat())
-}
-
-/// Returns the token of a request, if it has one.
-pub(crate) fn bearer_token(headers: &HeaderMap) -> Option<&str> {
-    let (scheme, token) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
-    scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@
 
 mod challenges;
 mod complete;
+mod count;
 pub(crate) mod grants;
 mod lookup;
 mod manifest;
@@ -27,6 +28,7 @@ use darter_common::registry::Resource;
 use darter_config::WhenRegistryDown;
 use darter_tracker::Digest;
 use darter_upstream::{SourceError, is_redirect};
+use http::header::AUTHORIZATION;
 use http::{HeaderMap, Method};
 
 use self::read::RegistryRequest;
@@ -36,7 +38,7 @@ use crate::authorize::headers::{API_VERSION, DIGEST, is_page, known_manifest_typ
 use crate::authorize::{AccessVerdict, Proof, RepositoryItem};
 use crate::outage::probe::{Source, SourceRole};
 use crate::outage::{Offer, PATIENCE, SHORT_PATIENCE, Watch};
-use crate::outcome::{Failure, Outcome, Refusal};
+use crate::outcome::{Basis, Failure, Outcome, Refusal};
 use crate::range::{self, RangeRequest};
 use crate::wanted::{CONDITIONS, Wanted};
 
@@ -163,12 +165,25 @@ impl Adapter for RegistryRequest<'_> {
         }
         Err(failure)
     }
-}
 
-impl RegistryRequest<'_> {
-    /// See [`sign_in::name_own_realm`].
-    pub(crate) async fn name_own_realm(&self, failure: &mut Failure) {
-        sign_in::name_own_realm(self, failure).await;
+    /// Only a challenge makes the runtime send a pod's own pull secret.
+    fn second_try(&self, failure: &Failure) -> Option<Wanted> {
+        let is_hidden = matches!(failure, Failure::Answered { status, .. } if matches!(status.as_u16(), 403 | 404));
+        (self.wanted.has_node_login && is_hidden).then(|| {
+            let mut anonymous = self.wanted.clone();
+            anonymous.origin.headers.remove(AUTHORIZATION);
+            anonymous
+        })
+    }
+
+    async fn finish(&self, own: &Wanted, outcome: &mut Outcome) {
+        match outcome {
+            Ok(reply) if matches!(reply.basis, Basis::Swarm(_)) => {
+                reply.location = self.services.tickets.location(own);
+            }
+            Ok(_) => {}
+            Err(failure) => sign_in::name_own_realm(self, failure).await,
+        }
     }
 }
 

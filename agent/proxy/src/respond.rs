@@ -7,6 +7,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use darter_common::clock::WallTime;
+use darter_common::habits::Habit;
 use darter_common::headers::{FILE_PROGRESS, STAND_IN};
 use darter_common::metrics::{Metrics, MissReason, RequestedItem};
 use darter_common::proxy_status::{PROXY_STATUS, of_own_error};
@@ -21,11 +22,12 @@ use http::header::{
     RETRY_AFTER, SET_COOKIE, X_CONTENT_TYPE_OPTIONS,
 };
 use http::{HeaderMap, HeaderName, Method, Response, StatusCode};
+use hyper::ext::ReasonPhrase;
 
 pub(crate) use self::call::FileCall;
 use crate::body::{self, AnswerBody};
 use crate::outcome::{Basis, Failure, Outcome, Refusal, Reply};
-use crate::wanted::{Item, Wanted, is_from};
+use crate::wanted::{Item, Wanted};
 
 /// The clients of a hub print this header.
 pub(crate) const HUB_MESSAGE: HeaderName = HeaderName::from_static("x-error-message");
@@ -34,10 +36,6 @@ pub(crate) const HUB_MESSAGE: HeaderName = HeaderName::from_static("x-error-mess
 /// because such clients retry constantly.
 static UNNAMED_LOGGED: AtomicBool = AtomicBool::new(false);
 static RENAMED_LOGGED: AtomicBool = AtomicBool::new(false);
-
-/// The clients that send a registry's login to none of its mirrors. They sign in after `/v2/`, and
-/// go to the registry if the mirror then refuses the manifest.
-const LOGIN_KEEPERS: [&str; 5] = ["containers/", "cri-o/", "libpod/", "Buildah/", "skopeo/"];
 
 /// Clients look for an image's signatures and referrers under tags that begin so. Most have none.
 const ATTACHMENT_TAG: &str = "sha256-";
@@ -115,14 +113,15 @@ fn repository(wanted: &Wanted) -> Option<String> {
     ))
 }
 
-/// Records whether one of the [`LOGIN_KEEPERS`] gets into a mirror.
+/// Records whether a client that keeps its login gets into a mirror. It signs in after `/v2/`, and
+/// goes to the registry if the mirror then refuses the manifest.
 fn record_mirror_login(
     wanted: &Wanted,
     subject: &RequestedItem,
     outcome: &Outcome,
     metrics: &Metrics,
 ) {
-    if subject.is_unnamed || !is_from(wanted.headers(), &LOGIN_KEEPERS) {
+    if subject.is_unnamed || !wanted.habits.has(Habit::KeepsLogin) {
         return;
     }
     let logins = &metrics.misses.mirror_logins;
@@ -229,6 +228,9 @@ pub(crate) fn response(
         basis,
         location,
     } = outcome.unwrap_or_else(|failure| {
+        if let Some(reply) = leave_to_runtime(wanted, &failure) {
+            return reply;
+        }
         let response = failed(&wanted.contacted.authority(), failure, metrics);
         Reply::new(response, Basis::Other)
     });
@@ -246,6 +248,15 @@ pub(crate) fn response(
         headers.extend(progress_url(admin, task).map(|url| (FILE_PROGRESS, url)));
     }
     response
+}
+
+/// Sends a runtime to a registry that the agent may not contact, such as one on a node port. Any
+/// status would hide that registry's own answer.
+fn leave_to_runtime(wanted: &Wanted, failure: &Failure) -> Option<Reply> {
+    let is_filtered = matches!(failure, Failure::Source(it) if matches!(&**it, SourceError::Dial(it) if it.is_refused()));
+    let is_lookup = wanted.method == Method::HEAD && wanted.habits.has(Habit::LooksUpByHead);
+    (is_filtered && is_lookup && wanted.is_mirrored())
+        .then(|| Reply::redirect(wanted.url().to_string()))
 }
 
 /// Logs and counts a failed request for `host`, and writes its response.
@@ -304,6 +315,14 @@ fn source_error(host: &str, error: &SourceError) -> Response<AnswerBody> {
         return Response::clone(answer).map(body::full);
     }
     let mut response = text(error.status(), &summary(host, error));
+    // A runtime prints only the status line, and prefers it to the error of its own connection.
+    if let SourceError::Dial(error) = error {
+        let status = response.status().canonical_reason().unwrap_or_default();
+        if let Ok(reason) = ReasonPhrase::try_from(format!("{status} ({host}: {})", error.cause()))
+        {
+            response.extensions_mut().insert(reason);
+        }
+    }
     if let Some(pause) = error.trouble().pause() {
         // Round up, so that the client never retries early.
         let seconds = pause.as_secs().saturating_add(1);

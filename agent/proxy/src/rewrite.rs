@@ -6,6 +6,7 @@
 use std::io::Write as _;
 
 use bytes::{Buf as _, Bytes};
+use darter_common::headers::list;
 use darter_common::http::BoxError;
 use darter_upstream::is_encoded;
 use flate2::write::MultiGzDecoder;
@@ -16,7 +17,6 @@ use http_body_util::BodyExt as _;
 use serde_json::Value;
 
 use crate::body::{self, AnswerBody};
-use crate::wanted::list;
 
 /// Longest entry that is rewritten; a longer one passes unchanged. An entry takes under 2 KiB.
 const ENTRY_BYTES_MAX: usize = 64 * 1024;

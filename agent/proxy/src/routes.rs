@@ -11,7 +11,7 @@ use crate::authorize::Repository;
 use crate::identify::entrance::Entrance;
 use crate::links::NAMESPACE;
 use crate::listener::Proxy;
-use crate::wanted::{FileHints, Item, Wanted};
+use crate::wanted::{FileHints, Wanted};
 
 const CONTAINERD: &str = "containerd/";
 const DOCKER: &str = "docker/";
@@ -59,14 +59,7 @@ fn is_proxied(proxy: &Proxy, registry: &Server) -> bool {
 }
 
 fn route(wanted: Wanted) -> Option<PullRoute> {
-    let Item::Registry(path) = &wanted.item else {
-        return None;
-    };
-    let repository = Repository {
-        registry: wanted.contacted.clone(),
-        name: path.repository(),
-        policy: wanted.outage_policy,
-    };
+    let (repository, _) = Repository::at(&wanted.origin, wanted.outage_policy)?;
     Some(PullRoute {
         scope: repository.scope(),
         policy: repository.policy,

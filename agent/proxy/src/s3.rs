@@ -15,6 +15,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use darter_common::habits::Habit;
 use darter_common::metrics::MissReason;
 use darter_common::readable::chain;
 use darter_exchange::pull::{BlobRequest, PullError};
@@ -37,7 +38,7 @@ use crate::file::if_match_holds;
 use crate::open::{self, FILE_BYTES_MIN};
 use crate::outcome::{Basis, Failure, Outcome, Refusal, Reply};
 use crate::range::{self, RangeRequest, RangeSpec};
-use crate::wanted::{CONDITIONS, Wanted, is_from};
+use crate::wanted::{CONDITIONS, Wanted};
 
 /// A range up to this length is passed on once the store has begun to send it. Most of it would
 /// arrive anyway.
@@ -122,7 +123,7 @@ impl<'a> S3Request<'a> {
         }
         let mut conditions = CONDITIONS.iter().filter(|it| **it != IF_MATCH);
         if conditions.any(|it| wanted.headers().contains_key(it))
-            || wanted.is_no_cache()
+            || wanted.cache_control.no_cache
             || parameters(wanted.url()).any(|it| it == PART_NUMBER)
         {
             return self.pass(wanted, MissReason::Unusual).await;
@@ -223,7 +224,7 @@ impl<'a> S3Request<'a> {
         let checked =
             self.services
                 .blobs
-                .check_resumption(name, object.length, wanted.headers(), range);
+                .check_resumption(name, object.length, wanted.intent(), range);
         checked.await.map_err(|_| Refusal::Resumed)
     }
 
@@ -283,7 +284,7 @@ impl<'a> S3Request<'a> {
         )
         .await;
         let (task, length) = (request.task, request.length);
-        let patience = match is_from(&request.origin.headers, &["aws-sdk-cpp"]) {
+        let patience = match wanted.habits.has(Habit::Hasty) {
             true => HASTY_RANGE_TIMEOUT,
             false => RANGE_TIMEOUT,
         };
@@ -361,7 +362,7 @@ impl<'a> S3Request<'a> {
         origin.version = Some(FileVersion::Tag(object.tag));
         let is_uncut = (FILE_BYTES_MIN..=UNCUT_BYTES_MAX).contains(&length)
             && !wanted.has_any(&[RANGE])
-            && is_from(wanted.headers(), &["Boto", "aws-cli"]);
+            && wanted.habits.has(Habit::AppendsRetry);
         if is_uncut
             && !self
                 .cache(BlobRequest::whole(task, length, origin.clone()))
@@ -373,6 +374,7 @@ impl<'a> S3Request<'a> {
             kind: ContentKind::File,
             task: Some(task),
             digest: None,
+            intent: wanted.intent(),
             grant: Ok(Grant {
                 length: Some(length),
                 headers: object.headers,
@@ -388,6 +390,8 @@ impl<'a> S3Request<'a> {
             let range = content_range(reply.response.headers());
             let rest = Remainder {
                 upstream: self.services.upstream.clone(),
+                blobs: self.services.blobs.clone(),
+                task,
                 origin: content.origin,
                 range: range.map_or(0..length, |(range, _)| range),
                 length,
@@ -401,7 +405,7 @@ impl<'a> S3Request<'a> {
     /// Pulls an object into the cache, and returns whether that has succeeded in time.
     async fn cache(&self, request: BlobRequest) -> bool {
         let read = async {
-            let bytes = self.services.blobs.clone().open_file(request).await?;
+            let bytes = self.services.blobs.clone().open(request).await?;
             bytes.try_for_each(|_| std::future::ready(Ok(()))).await
         };
         matches!(timeout(RANGE_TIMEOUT, read).await, Ok(Ok(())))
@@ -411,7 +415,7 @@ impl<'a> S3Request<'a> {
 /// Returns whether the client may resume an aborted download without checking its version. AWS's
 /// own clients do not, but their last part looks like that.
 fn may_resume(wanted: &Wanted) -> bool {
-    !wanted.has_any(&[IF_MATCH]) && !is_from(wanted.headers(), &signature::CLIENTS)
+    !wanted.has_any(&[IF_MATCH]) && !wanted.habits.has(Habit::SpeaksS3)
 }
 
 fn missed(response: Response<AnswerBody>, reason: MissReason) -> Reply {

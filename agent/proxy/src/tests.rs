@@ -13,6 +13,7 @@ mod outage;
 mod protocols;
 mod requests;
 mod revoked;
+mod rules;
 mod saved;
 mod support;
 mod tags;

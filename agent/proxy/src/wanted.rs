@@ -4,6 +4,8 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
+use darter_common::cache_control::CacheControl;
+use darter_common::habits::{Habit, Habits};
 use darter_common::headers::FILE_MARK;
 use darter_common::lock::lock;
 use darter_common::metrics::{MissReason, RequestedItem};
@@ -11,18 +13,18 @@ use darter_common::registry::{RegistryPath, Resource, is_content_digest};
 use darter_common::server::Server;
 use darter_common::url::shown;
 use darter_config::WhenRegistryDown;
-use darter_exchange::pull::TaskNames;
+use darter_exchange::pull::{Intent, TaskNames};
 use darter_tracker::Digest;
 use darter_upstream::{BlobOrigin, ProxyBody, strip_credentials};
 use http::header::{
-    CACHE_CONTROL, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE,
-    RANGE, USER_AGENT,
+    IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE,
 };
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
+use http::{HeaderMap, HeaderName, Method, Uri};
 
 use crate::endpoint::Endpoint;
 use crate::links::LinkMap;
 use crate::outcome::Refusal;
+use crate::range::{self, RangeRequest, RangeSpec};
 use crate::realm::RealmTarget;
 
 /// Headers that make a request conditional. Only the source knows all its validators.
@@ -40,6 +42,8 @@ pub(crate) struct Wanted {
     pub(crate) method: Method,
     /// The URL and the headers that go to the source.
     pub(crate) origin: BlobOrigin,
+    pub(crate) habits: Habits,
+    pub(crate) cache_control: CacheControl,
     /// The body, until it is forwarded.
     pub(crate) body: Option<Arc<Mutex<Option<ProxyBody>>>>,
     pub(crate) item: Item,
@@ -54,7 +58,7 @@ pub(crate) struct Wanted {
     /// Whether the client's credentials were left out, because they are meant for another server.
     pub(crate) is_anonymized: bool,
     /// The same item at the cache in front of the named registry, for a client of the proxy.
-    pub(crate) cache: Option<Uri>,
+    pub(crate) cache: Option<BlobOrigin>,
     /// Whether this request to a cache is made only if the registry is unreachable.
     pub(crate) is_last_resort: bool,
     /// Whether the login is the node's, and the client has not been asked for its own.
@@ -141,9 +145,21 @@ impl Wanted {
         !self.has_any(&[RANGE]) && !self.has_any(&CONDITIONS)
     }
 
-    /// Returns whether the client refuses cached responses (RFC 9111, section 5.2.1.4).
+    /// Returns whether the client refuses answers that its source has not just confirmed.
     pub(crate) fn is_no_cache(&self) -> bool {
-        list(self.headers(), &CACHE_CONTROL).any(|directive| directive == "no-cache")
+        self.cache_control.needs_check
+    }
+
+    /// Returns what the request means to the swarm.
+    pub(crate) fn intent(&self) -> Intent {
+        let range = range::requested(self.headers());
+        let is_habit = self.habits.has(Habit::AlwaysNoCache) && range == RangeRequest::Whole;
+        Intent {
+            is_open_ended: matches!(range, RangeRequest::One(RangeSpec::From(_, None))),
+            may_resume: matches!(range, RangeRequest::One(_)) && !self.habits.has(Habit::Verifies),
+            resumes_closed: self.habits.has(Habit::ResumesClosed),
+            is_fresh: self.cache_control.no_cache && !is_habit,
+        }
     }
 
     /// Returns whether the client uses the agent as a mirror of a registry.
@@ -262,23 +278,6 @@ fn split_filter(filter: &str) -> Vec<String> {
         .filter(|name| !name.is_empty())
         .map(str::to_owned)
         .collect()
-}
-
-/// Returns whether the `User-Agent` begins with one of these names.
-pub(crate) fn is_from(headers: &HeaderMap, programs: &[&str]) -> bool {
-    let agent = headers.get(USER_AGENT).map(HeaderValue::as_bytes);
-    agent.is_some_and(|agent| programs.iter().any(|it| agent.starts_with(it.as_bytes())))
-}
-
-/// Returns the elements of a list header, in lower case.
-pub(crate) fn list<'a>(
-    headers: &'a HeaderMap,
-    name: &HeaderName,
-) -> impl Iterator<Item = String> + use<'a> {
-    let values = headers.get_all(name).iter();
-    let members = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
-    let members = members.map(|it| String::from_utf8_lossy(it).trim().to_lowercase());
-    members.filter(|member| !member.is_empty())
 }
 
 #[cfg(test)]

@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 
 use darter_common::clock;
 use darter_common::metrics::DownSource;
-use darter_exchange::reports::{HAND_OVER_MAX, ReportReply};
+use darter_exchange::members::Answer;
+use darter_exchange::reports::HAND_OVER_MAX;
 use darter_swarm::wire::NodeReport;
 use darter_tracker::Role;
 use serde::{Deserialize, Serialize};
@@ -128,12 +129,12 @@ impl AdminState {
         let mut nodes = vec![own(Some(roster.me.gossip))];
         nodes.extend(replies.iter().map(|(member, reply)| {
             let state = match reply {
-                ReportReply::Report(report) => {
+                Answer::Said(report) => {
                     let down = down.remove(&member.id).unwrap_or_default();
                     return NodeView::reported(Some(member.gossip), report.clone(), down);
                 }
-                ReportReply::Earlier => NodeCondition::Earlier,
-                ReportReply::Silent => NodeCondition::Silent,
+                Answer::Unsupported => NodeCondition::Earlier,
+                Answer::Silent => NodeCondition::Silent,
             };
             let known = self.introductions.as_ref().and_then(|it| it.of(&member.id));
             NodeView::unreported(state, member.gossip, known.unwrap_or_default().name)

@@ -17,6 +17,7 @@ use darter_store::Store;
 use darter_swarm::times;
 use darter_tracker::NodeId;
 use darter_transport::{CLOSE_MAX, Transport};
+use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join, maybe_done};
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -47,6 +48,9 @@ const STOP_RESERVE: Duration = Duration::from_millis(500);
 
 /// How long new clients wait for a successor. huggingface_hub gives up after ten seconds.
 const QUEUE_TIME_MAX: Duration = Duration::from_secs(4);
+
+/// The end of `drain`, in which only transfers are waited for, and no whole pulls.
+const LAST_CALL_MAX: Duration = Duration::from_secs(60);
 
 // Leaving the cluster overlaps with draining clients. All other steps are sequential.
 const _: () = {
@@ -353,19 +357,25 @@ impl RunningAgent {
         tracing::info!("the replaced agent has ended");
     }
 
-    /// Serves until the running pulls and pushes have ended. Where systemd holds all listeners, the
-    /// rest of those waits in them for the next agent.
-    pub(super) fn transfers_ended(&self) -> impl Future<Output = ()> + use<> {
+    /// Serves until the running pulls and pushes have ended, and then finds a moment without any
+    /// transfer before `deadline`. Where systemd holds all listeners, the rest of a pull can wait in
+    /// them for the next agent.
+    pub(super) fn transfers_ended(&self, deadline: Instant) -> impl Future<Output = ()> + use<> {
         let transfers = self.proxy.transfers.clone();
         let can_wait = self.inheritance.activated().len() == self.roles.len();
+        let last_call = deadline - LAST_CALL_MAX.min(self.setup.config.drain / 2);
         transfers.stopping.cancel();
         transfers.resume();
-        async move {
-            match can_wait {
-                true => transfers.end_by_pausing(QUEUE_TIME_MAX).await,
-                false => transfers.jobs_ended().await,
+        let ended = async move {
+            if Instant::now() + DRAIN >= deadline {
+                return;
             }
-        }
+            if !can_wait {
+                let _ = timeout_at(last_call, transfers.jobs_ended()).await;
+            }
+            transfers.end_by_pausing(QUEUE_TIME_MAX).await;
+        };
+        timeout_at(deadline - DRAIN, ended).map(drop)
     }
 
     /// Stops without a goodbye, which the other members cannot tell from a crash.
@@ -377,10 +387,11 @@ impl RunningAgent {
         self.stop_by(Instant::now() + DRAIN).await;
     }
 
-    /// Serves until the running pulls and pushes have ended, and finishes the responses that it has
-    /// begun by then, all within `drain`. Then leaves the cluster, and closes everything.
+    /// Serves until the running pulls and pushes have ended, or `drain` has. Then leaves the
+    /// cluster, and closes everything.
     pub async fn stop(self) {
         let deadline = Instant::now() + self.setup.config.drain;
+        self.transfers_ended(deadline).await;
         self.stop_by(deadline).await;
     }
 
@@ -406,7 +417,7 @@ impl Backend {
     async fn drain(&self, proxy: &Proxy, deadline: Instant) {
         proxy.transfers.stopping.cancel();
         let mut finished = pin!(maybe_done(async {
-            proxy.transfers.jobs_ended().await;
+            proxy.transfers.ended().await;
             self.tasks.stop_accepting();
             self.tasks.finish_clients(proxy).await;
         }));

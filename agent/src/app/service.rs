@@ -10,7 +10,7 @@ use futures_util::future::OptionFuture;
 use tokio::net::UnixStream;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::handover::{Handover, HandoverSocket, Step};
@@ -79,7 +79,7 @@ impl Service {
         loop {
             let drained = self
                 .stop_by
-                .map(|at| timeout_at(at - DRAIN, self.agent.transfers_ended()).map(move |_| at));
+                .map(|at| self.agent.transfers_ended(at).map(move |()| at));
             tokio::select! {
                 Some(at) = OptionFuture::from(drained) => {
                     drop(self.socket);

@@ -11,7 +11,7 @@ use darter_common::server::Server;
 use darter_common::url::{shown, shown_in};
 use darter_proxy::{AnswerBody, Basis, Failure, Proxy, Reply};
 use darter_tracker::TaskId;
-use darter_upstream::{delegate, is_redirect, resolve, token};
+use darter_upstream::{Delegation, is_redirect, resolve, token};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use http::header::{ACCEPT, LINK, LOCATION, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri};
@@ -217,7 +217,7 @@ impl PreheatClient {
             }
             self.delegates.store(true, Ordering::Relaxed);
         }
-        delegate(&mut headers);
+        Delegation::Login.apply(&mut headers);
         let outcome = self.proxy.fetch(url.clone(), headers).await;
         self.reply(url, outcome).await
     }

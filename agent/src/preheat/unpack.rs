@@ -8,19 +8,17 @@ use darter_common::lock::lock;
 use darter_common::registry::{Resource, sibling};
 use darter_exchange::gossip::Member;
 use darter_exchange::introductions::MemberNames;
+use darter_exchange::members::ask_many;
 use darter_exchange::reports::MemberReports;
 use darter_images::{ImageName, Images, PlanError, UnpackPlan, UnpackState};
 use darter_tracker::{NodeId, TaskId};
-use futures_util::{StreamExt as _, stream};
+use futures_util::StreamExt as _;
 use http::Uri;
 use tokio::time::{Instant, timeout_at};
 
 use super::client::{FetchError, PreheatClient, PreheatProgress};
 use super::members;
 use super::status::NodeUnpack;
-
-/// The nodes that unpack at the same time. The rest start later.
-const CONCURRENT_NODES_MAX: usize = 256;
 
 /// The plans of an image's platforms, or the reason that it has none.
 pub(super) type ImagePlans = Result<Vec<UnpackPlan>, PlanError>;
@@ -113,8 +111,7 @@ pub(super) async fn run(
         }
         report(UnpackState::OtherPlatform);
     };
-    let orders: Vec<_> = nodes.into_iter().enumerate().map(unpack).collect();
-    let orders = stream::iter(orders).buffer_unordered(CONCURRENT_NODES_MAX);
+    let orders = ask_many(nodes.into_iter().enumerate().map(unpack));
     let _ = timeout_at(deadline, orders.collect::<()>()).await;
     let mut nodes = lock(&progress.unpack);
     for late in nodes.iter_mut().filter(|it| !it.state.has_ended()) {

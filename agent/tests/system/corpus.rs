@@ -401,8 +401,14 @@ impl CorpusWorld {
         let refused = |answers: &[u16], also: &[u16]| {
             answers.len() == 1 && (matches!(answers[0], 400 | 403) || also.contains(&answers[0]))
         };
+        // A URL's login is dropped, and its host is then refused.
+        let in_url = if targets::LOGINS.contains(&host) {
+            403
+        } else {
+            status
+        };
         let answers = self.get(&format!("http://{host}:{trap}/v2/")).await;
-        self.case(&format!("http://{host}"), answers == [status], &answers);
+        self.case(&format!("http://{host}"), answers == [in_url], &answers);
         let answers = self
             .get(&format!("http://{host}:{trap}/v2/a/blobs/{}", digest()))
             .await;
@@ -415,7 +421,7 @@ impl CorpusWorld {
         // The agent does not even dial a name that no certificate can cover.
         self.case(
             &format!("https://{host}"),
-            answers == [status] || answers == [502],
+            answers == [in_url] || answers == [502],
             &answers,
         );
         let answers = self.get(&format!("/v2/?ns={host}:{trap}")).await;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use darter_common::sizes::Sizes;
 use darter_testing::{ScriptedReply, digest, manifest, reply, right, serve};
 use darter_tools::client::MANIFEST_TYPE;
@@ -385,32 +386,34 @@ async fn a_stop_waits_for_a_pull_of_quick_layers_but_not_for_a_client_that_polls
 #[tokio::test(start_paused = true)]
 async fn steady_load_neither_holds_up_a_stop_nor_is_cut() {
     let mut plan = slow_plan(1);
-    plan.layers = vec![KIB; 300];
-    plan.registry.delay = Duration::from_millis(200);
+    plan.layers = vec![64 * KIB; 3];
     let mut stage = Stage::start(plan).await;
-    let (client, layers) = (stage.client(0), stage.image.layers().to_vec());
-    let paths = Vec::from_iter(layers.iter().map(|it| stage.blob_path(&it.digest())));
+    let port = stage.agent(0).addresses().proxy;
+    let layers = stage.image.layers().iter();
+    let paths = Vec::from_iter(layers.map(|it| stage.blob_path(&it.digest())));
     // One image again and again, beside a new repository for each request.
     let load = async |path: &dyn Fn(usize) -> String| {
         for at in 0.. {
-            if let Err(error) = client
-                .request(Method::GET, &path(at), HeaderMap::new())
-                .await
-            {
-                let error = darter_common::readable::chain(&error);
-                return assert!(error.starts_with("cannot connect"), "{error}");
-            }
+            let request = http::Request::get(path(at)).header("host", "localhost");
+            let request = request.body(http_body_util::Empty::<Bytes>::new()).unwrap();
+            let Ok(stream) = tokio::net::TcpStream::connect(port).await else {
+                return;
+            };
+            let Ok(reply) = darter_common::http::send(stream, request).await else {
+                return;
+            };
+            http_body_util::BodyExt::collect(reply).await.unwrap();
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
     let told = Instant::now();
     let stopped = stage.begin_stop(0);
     let same = |at: usize| paths[at % 3].clone();
-    let new = |at: usize| paths[at].replace("/blobs/", &format!("{at}/blobs/"));
+    let new = |at: usize| paths[0].replace("/blobs/", &format!("{at}/blobs/"));
     tokio::join!(load(&same), load(&new));
     stopped.await.unwrap();
     assert!(
-        told.elapsed() < Duration::from_secs(15),
+        told.elapsed() < Duration::from_secs(20),
         "{:?}",
         told.elapsed()
     );

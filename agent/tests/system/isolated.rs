@@ -9,7 +9,7 @@ use crate::wait;
 /// Frozen peers look like a broken local link: connections open, but no data arrives.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_isolated_node_uses_only_the_registry() {
-    let layers = vec![2 * MIB; 12];
+    let layers = vec![MIB; 32];
     let mut stage = Stage::start(StagePlan {
         agents: 4,
         layers,

@@ -76,7 +76,7 @@ impl LoginRegistry {
             ),
         };
         let may_read = |login: &str| self.readers.contains(&(name.to_owned(), login.to_owned()));
-        match self.content.get(&seen.path) {
+        match self.content.get(seen.path.split('?').next().unwrap()) {
             _ if self.is_down => reply(503, &[], b""),
             _ if name.is_empty() && [ALICE, BOB].contains(&password(given).as_deref()) => {
                 reply(200, &[], b"{}")

@@ -76,6 +76,7 @@ mod responses;
 mod restart;
 mod rights;
 mod rotation;
+mod rules;
 mod s3;
 mod secrets;
 mod seed;

@@ -297,14 +297,19 @@ async fn a_client_without_the_right_gets_the_stores_refusal() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_store_sends_the_rest_of_a_response_before_its_signature_expires() {
     let scene = Scene::start(1).await;
-    let last_range = || scene.store.seen().pop().unwrap().range();
     // The agent stops using a signature 30 s before the end of its 15 minutes.
-    for (seconds, range) in [(880, None), (870, Some(OBJECT_BYTES as usize))] {
+    let is_fetched = async || {
+        scene
+            .stage
+            .sum("darter_registry_received_bytes_total")
+            .await
+            > 0
+    };
+    for (seconds, is_in_time) in [(880, false), (870, true)] {
         scene.bucket.lock().unwrap().seconds = seconds;
         let read = scene.client(0, "ann").get(&[]).await;
         assert!(read == (200, content(0)), "{}", scene.stage.logs());
-        let is_all = |seen: &SeenRequest| seen.range().map(|it| it.len()) == range;
-        assert!(scene.store.seen().iter().any(is_all), "{:?}", last_range());
+        assert_eq!(is_fetched().await, is_in_time);
     }
     let sent = scene.stage.sum("darter_client_sent_bytes_total").await;
     assert_eq!(sent, 0);

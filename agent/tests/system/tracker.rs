@@ -157,18 +157,8 @@ async fn whole_pulls_run_on_the_memory_tracker() {
     let registry = ScriptedServer::start(move |seen| serve(seen, &served, &[])).await;
     let url = registry.url(&format!("/v2/app/blobs/{}", blob.digest()));
     let pull = async |node: &TrackerNode| {
-        let request = BlobRequest {
-            task,
-            length,
-            origin: darter_testing::origin(&url, &[]),
-            range: 0..length,
-            further: Vec::new(),
-            holds_out: false,
-            client: None,
-        };
-        let chunks = node
-            .pulls
-            .open(request)
+        let request = BlobRequest::whole(task, length, darter_testing::origin(&url, &[]));
+        let chunks = darter_exchange::pull::open(node.pulls.clone(), request)
             .await
             .unwrap()
             .try_collect::<Vec<_>>();

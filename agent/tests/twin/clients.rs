@@ -16,7 +16,7 @@ use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use darter_testing::digest;
-use http::header::{AUTHORIZATION, CACHE_CONTROL, IF_RANGE, RANGE};
+use http::header::{AUTHORIZATION, CACHE_CONTROL, COOKIE, IF_RANGE, RANGE};
 use http::{HeaderMap, HeaderName, Method, StatusCode};
 use serde_json::Value;
 use url::Url;
@@ -47,6 +47,7 @@ pub(crate) async fn converse(
         habits: Habits::of(talk.program),
         entrance: Entrance::of(talk, layout, wire.is_direct()),
         credentials: unasked_credentials(talk, layout),
+        cookie: None,
         talk,
         layout,
         wire,
@@ -129,6 +130,8 @@ struct ModelClient<'a, 'w> {
     entrance: Entrance,
     /// The headers that go to the entrance's origin only.
     credentials: HeaderMap,
+    /// The cookie jar: a host, whatever its port, and the cookie that it has set.
+    cookie: Option<(String, String)>,
     wire: &'a mut Wire<'w>,
 }
 
@@ -235,6 +238,8 @@ impl ModelClient<'_, '_> {
         };
         let mut headers = self.habits.headers(&method, errand);
         if is_home {
+            // The pod's own secret answers a challenge, and then replaces the node's.
+            headers.extend(self.wire.sealed_login().map(|it| (AUTHORIZATION, it)));
             headers.extend(self.credentials.clone());
         }
         if errand == Errand::Ping {
@@ -244,7 +249,18 @@ impl ModelClient<'_, '_> {
             insert(&mut headers, CACHE_CONTROL, "no-cache");
         }
         headers.extend(extra.clone());
-        self.wire.send(wire::request(method, url, headers)).await
+        let host = origin(url)[2].split(':').next().unwrap_or_default();
+        if let Some((_, cookie)) = self.cookie.as_ref().filter(|it| it.0 == host) {
+            insert(&mut headers, COOKIE, cookie);
+        }
+        let arrival = self.wire.send(wire::request(method, url, headers)).await?;
+        if let Some((cookie, _)) = arrival
+            .header("set-cookie")
+            .and_then(|it| it.split_once(';'))
+        {
+            self.cookie = Some((host.to_owned(), cookie.to_owned()));
+        }
+        Ok(arrival)
     }
 
     /// Answers a registry's challenge. Returns whether the client now has something to show.
@@ -301,7 +317,7 @@ impl ModelClient<'_, '_> {
 }
 
 /// Returns the user's secret for the conversation's site.
-fn secret(talk: &TwinConversation, layout: &Layout) -> Option<UserSecret> {
+pub(crate) fn secret(talk: &TwinConversation, layout: &Layout) -> Option<UserSecret> {
     let (user, site) = (talk.user, talk.project.site);
     let serial = match layout.style(site).sign_in {
         SignIn::NodePassword => talk.node,

@@ -21,9 +21,13 @@ use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
 use crate::layout::{Layout, Site};
+use crate::script::TwinConversation;
 use crate::settings::{AgentPort, CA_FILE, CA_KEY_FILE, LOGIN_FILE, NODES, SECRET_FILE, Settings};
 use crate::users::{User, UserSecret};
-use crate::{in_process, wire};
+use crate::{clients, in_process, wire};
+use darter_config::Config;
+use darter_proxy::LoginSealer;
+use http::HeaderValue;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -85,6 +89,17 @@ impl TwinCluster {
     pub(crate) fn write_login(&self, serial: usize) {
         let (user, site) = (User::Robot, Site::Cache);
         self.write(LOGIN_FILE, &UserSecret { user, site, serial }.login());
+    }
+
+    /// Returns the header that `node configure` has written, if the client's login is its node's.
+    pub(crate) fn sealed_login(&self, talk: &TwinConversation) -> Option<HeaderValue> {
+        let login = clients::secret(talk, &self.layout).filter(|_| talk.has_node_login())?;
+        let text = self.settings.config(&self.layout, talk.node, self.dir());
+        let config = Config::parse("twin", &text.to_string(), std::iter::empty()).unwrap();
+        let sealer = LoginSealer::new(&darter_proxy::settings::proxy(&config).unwrap()).unwrap();
+        let server = sealer.contacted(&self.layout.address(login.site).to_string())?;
+        let sealed = sealer.seal(&server, &login.basic().parse().unwrap());
+        Some(sealed.unwrap().parse().unwrap())
     }
 
     pub(crate) fn running(&self) -> Vec<usize> {

@@ -29,7 +29,7 @@ use crate::script::{Program, TwinConversation, Way};
 use crate::settings::{RuleSet, Settings, Via};
 use crate::sources::Visit;
 use crate::wire::Sightings;
-use crate::world::{RETRY_AFTER, TwinWorld};
+use crate::world::TwinWorld;
 use history::{History, Lesson};
 
 /// How long a source's refusal holds, and a grant of the outage policy.
@@ -275,11 +275,9 @@ impl Trial<'_> {
     }
 
     /// Returns the twin's failures in the states that may still bind the agent: those since the
-    /// conversation began, and those whose refusal or pause has not run out.
+    /// conversation began, and those whose refusal has not run out.
     fn recent_failures(&self) -> Vec<Letdown> {
-        let failures = |age| self.failures_within(age + TRAVEL);
-        let pauses = failures(RETRY_AFTER).filter(Letdown::is_pause);
-        failures(REFUSAL_TTL).chain(pauses).collect()
+        self.failures_within(REFUSAL_TTL + TRAVEL).collect()
     }
 
     /// Returns the undisturbed twin's failures in the states since `age` before the conversation.

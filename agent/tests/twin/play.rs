@@ -279,6 +279,7 @@ impl<'a> Player<'a> {
             proxy: (talk.way == Way::Proxy).then(|| AgentPort::Proxy.address(layout, talk.node)),
             tls: self.authority.client().unwrap(),
             journal: self.journal.clone(),
+            sealed_login: cluster.sealed_login(talk),
         };
         let interlude = (talk.twists.interlude.as_ref())
             .map(|(moment, steps)| (*moment, self.take_steps(steps, true)));

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crate::content::Content;
 use crate::hiccup::Hiccup;
-use crate::layout::Layout;
+use crate::layout::{Layout, Site};
 use crate::settings::Settings;
 use crate::sources::Mishap;
 use crate::users::User;
@@ -163,6 +163,12 @@ pub(crate) enum Moment {
 }
 
 impl TwinConversation {
+    /// Returns whether the client's login is sealed in its `hosts.toml`.
+    pub(crate) fn has_node_login(&self) -> bool {
+        (self.program, self.way, self.user) == (Program::Containerd, Way::Mirror, User::Bob)
+            && self.project.site == Site::Second
+    }
+
     pub(crate) fn tag(&self) -> Option<Tag> {
         match self.wish {
             Wish::Named(tag) | Wish::OneFile(tag) => Some(tag),

@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::LocalBoxFuture;
 use http::header::HOST;
 use http::response::Parts;
-use http::{HeaderMap, Method, Request, Response, StatusCode, Uri};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
@@ -79,6 +79,8 @@ pub(crate) struct AgentLink {
     pub(crate) proxy: Option<SocketAddr>,
     pub(crate) tls: Arc<ClientConfig>,
     pub(crate) journal: Journal,
+    /// The header that stands for the client's password.
+    pub(crate) sealed_login: Option<HeaderValue>,
 }
 
 pub(crate) struct Wire<'a> {
@@ -125,6 +127,10 @@ impl<'a> Wire<'a> {
 
     pub(crate) fn is_direct(&self) -> bool {
         self.link.is_none()
+    }
+
+    pub(crate) fn sealed_login(&self) -> Option<HeaderValue> {
+        self.link.as_ref()?.sealed_login.clone()
     }
 
     /// Waits before a retry.

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use darter_common::headers::detach;
 use darter_common::host::{HostPattern, HostPort};
 use darter_common::metrics::Metrics;
 use darter_common::registry::RegistryPath;
@@ -20,6 +21,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::body::{ProxyBody, await_continue};
 use crate::certificate::{CERTIFICATE_MARK, ClientCertificate, ClientCertificates};
+use crate::delegation::undelegated;
 use crate::dial::egress::Egress;
 use crate::dial::link::UpstreamStream;
 use crate::dial::proxies::Proxies;
@@ -28,13 +30,14 @@ use crate::dial::{DialError, Dialer};
 use crate::error::SourceError;
 use crate::headers;
 use crate::headers::Credential;
-use crate::limit::{SourceLimits, SourcePause};
-use crate::login::{CoveredRead, Login};
+use crate::limit::SourceLimits;
+use crate::lockout::Lockouts;
+use crate::login::Login;
 use crate::origin::{MayLogIn, Verbatim};
 use crate::pool::{ClientPool, PoolKey, Purpose};
 use crate::redirect_cache::RedirectCache;
 use crate::renewal::Renewals;
-use crate::sign_in::{Tokens, undelegated};
+use crate::sign_in::{Read, Tokens};
 use crate::target::{TargetError, UpstreamTarget};
 
 /// Timeout for any other request, counted from its body's last activity. Committing a large upload
@@ -99,6 +102,7 @@ pub struct Upstream {
     logins: Vec<Login>,
     certificates: Arc<ClientCertificates>,
     pub(crate) tokens: Tokens,
+    pub(crate) lockouts: Lockouts,
     /// The renewals of clients' tokens.
     pub renewals: Renewals,
     pub(crate) metrics: Arc<Metrics>,
@@ -162,6 +166,7 @@ impl Upstream {
             logins: Vec::new(),
             certificates,
             tokens: Tokens::new(),
+            lockouts: Lockouts::new(),
             renewals: Renewals::new(),
             metrics,
         }
@@ -251,30 +256,16 @@ impl Upstream {
             .iter()
             .filter(|_| may_log_in.is_some_and(|it| it != MayLogIn::Anonymously))
             .filter_map(|login| Some((login, login.repository(target)?)));
-        match covering.min_by_key(|(_, repository)| repository.len()) {
-            Some((login, repository)) => {
-                let read = CoveredRead {
-                    login,
-                    repository,
-                    purpose,
-                    target,
-                    method,
-                    headers,
-                };
-                Box::pin(self.send_with_login(read)).await
-            }
-            None => {
-                let is_anonymous = may_log_in.is_some_and(|it| it != MayLogIn::AsAgent)
-                    && RegistryPath::parse(target.uri.path()).is_some_and(|it| it.is_content());
-                if is_anonymous || undelegated(headers).is_some() {
-                    return Box::pin(self.send_signed_in(purpose, target, method, headers)).await;
-                }
-                self.send_bodiless(purpose, target, method, headers).await
-            }
+        let stored = covering.min_by_key(|(_, repository)| repository.len());
+        let is_anonymous = may_log_in.is_some_and(|it| it != MayLogIn::AsAgent)
+            && RegistryPath::parse(target.uri.path()).is_some_and(|it| it.is_content());
+        if stored.is_none() && !is_anonymous && undelegated(headers).is_none() {
+            return self.send_bodiless(purpose, target, method, headers).await;
         }
+        Box::pin(Read::new(self, stored, purpose, target, method, headers).send()).await
     }
 
-    /// Sends a bodiless request, unless its backoff is still running.
+    /// Sends a bodiless request.
     ///
     /// The request is retried once if the connection closes or dies before the response begins. A
     /// registry may close an idle connection just as it is reused, and a firewall may drop its
@@ -286,35 +277,14 @@ impl Upstream {
         method: &Method,
         headers: &HeaderMap,
     ) -> Result<Response<Incoming>, SourceError> {
-        let credential = Credential::of(headers);
-        // The clients of S3 back off by themselves, and read the store's own answer.
-        if !target.is_verbatim
-            && let Some(SourcePause { status, until }) = self.limits.paused(target, credential)
-        {
-            let retry_after = until.saturating_duration_since(Instant::now());
-            return Err(SourceError::Busy {
-                status,
-                retry_after,
-                answer: None,
-            });
-        }
         if purpose == Purpose::Blob && *method == Method::GET {
             self.metrics.registry_requests.inc();
         }
-        let response = match self
-            .exchange(purpose, target, method, headers.clone(), ProxyBody::empty())
-            .await
-        {
-            Err(SourceError::Exchange { source, .. }) if was_closed(&source) => {
-                self.exchange(purpose, target, method, headers.clone(), ProxyBody::empty())
-                    .await
-            }
+        let send = || self.exchange(purpose, target, method, headers.clone(), ProxyBody::empty());
+        match send().await {
+            Err(SourceError::Exchange { source, .. }) if was_closed(&source) => send().await,
             response => response,
-        }?;
-        if !target.is_verbatim {
-            self.limits.record_backoff(target, credential, &response);
         }
-        Ok(response)
     }
 
     pub(crate) async fn exchange(
@@ -371,7 +341,10 @@ impl Upstream {
             },
         };
         match result {
-            Some(Ok(response)) => Ok(response),
+            Some(Ok(mut response)) => {
+                detach(response.headers_mut());
+                Ok(response)
+            }
             Some(Err(error)) => Err(to_source_error(&target.server, error)),
             None => Err(SourceError::TimedOut {
                 host: target.server.host().to_owned(),

@@ -158,6 +158,21 @@ impl DialError {
         matches!(self, Self::Refused { .. })
     }
 
+    /// Returns the cause in the words that a direct client would show. It names no setting.
+    #[must_use]
+    pub fn cause(&self) -> String {
+        match self {
+            Self::Resolve { .. } | Self::NoAddress { .. } => "no such host".to_owned(),
+            Self::Refused { .. } => "the agent does not connect there".to_owned(),
+            Self::Connect { source, .. } => source.kind().to_string(),
+            Self::Untrusted { .. } => "certificate signed by unknown authority".to_owned(),
+            Self::ClientCertificate { .. } => "no accepted client certificate".to_owned(),
+            Self::Plain { .. } => "HTTP response to a TLS handshake".to_owned(),
+            Self::Proxy { .. } => "the agent's proxy did not connect".to_owned(),
+            Self::Tls { source, .. } => format!("TLS: {source}"),
+        }
+    }
+
     /// Returns whether the host is down or unreachable. A host with an untrusted certificate did
     /// respond, so it is neither.
     pub fn is_down(&self) -> bool {

@@ -58,15 +58,15 @@ pub enum SourceError {
         /// Whether the response came from the registry rather than a redirect target.
         by_registry: bool,
     },
-    /// The registry asked for a backoff. These credentials must not be used until it ends.
+    /// The registry asked for a backoff.
     #[error("the registry is busy for {retry_after:?}")]
     Busy {
         /// The status: 429 or 503.
         status: StatusCode,
         /// The remaining backoff.
         retry_after: Duration,
-        /// The response, for a client that prefers it to waiting. `None` if an earlier backoff
-        /// stopped the request.
+        /// The response, for a client that prefers it to waiting. `None` if it was the token
+        /// service's.
         answer: Option<Box<Response<Bytes>>>,
     },
     /// The response contradicts itself or the request. A retry may help.
@@ -83,6 +83,9 @@ pub enum SourceError {
     /// client may follow the redirect itself.
     #[error("it redirected from https to http")]
     Unprotected,
+    /// The bytes of a response differ from its checksum. Its last ones were not returned.
+    #[error("the bytes do not match the source's checksum")]
+    Mismatch,
     /// The registry ignored the range, or sent a different or encoded one.
     #[error("the registry does not serve ranges")]
     NoRange,
@@ -128,7 +131,9 @@ impl SourceError {
             Self::Target(_) | Self::OtherLength | Self::Changed | Self::Unprotected => {
                 Trouble::Unsuited
             }
-            Self::Dial(_) | Self::Login { .. } | Self::Broken(_) => Trouble::Broken,
+            Self::Dial(_) | Self::Login { .. } | Self::Broken(_) | Self::Mismatch => {
+                Trouble::Broken
+            }
         }
     }
 

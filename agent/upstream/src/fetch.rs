@@ -14,6 +14,7 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
+use super::checksum::Checksum;
 use super::client::Upstream;
 use super::error::{SourceError, trouble_of};
 use super::headers::{Credential, strip_hop_by_hop};
@@ -87,7 +88,7 @@ impl Upstream {
         };
         let probe = async {
             match origin.verbatim {
-                Some(verbatim) => Box::pin(self.repeat(origin, verbatim, &bytes)).await,
+                Some(verbatim) => Box::pin(self.repeat(origin, verbatim, &bytes, length)).await,
                 None => self.range_or_renewed(origin, &bytes).await,
             }
         };
@@ -169,6 +170,8 @@ impl Upstream {
     ) -> RangeBody {
         let counter = self.metrics.registry_bytes.clone();
         RangeBody {
+            checksum: Checksum::of(response.headers())
+                .filter(|_| response.status() == StatusCode::OK),
             body: response.into_body(),
             buffered: Bytes::new(),
             remaining,
@@ -332,6 +335,7 @@ fn decimal(text: &str) -> Option<u64> {
 pub struct RangeBody {
     body: Incoming,
     buffered: Bytes,
+    checksum: Option<Checksum>,
     /// The number of bytes remaining, if known.
     remaining: Option<u64>,
     /// The idle timeout.
@@ -382,7 +386,17 @@ impl RangeBody {
         self.remaining = self
             .remaining
             .map(|remaining| remaining - part.len() as u64);
-        Ok(Some(part))
+        if let Some(checksum) = &mut self.checksum {
+            checksum.update(&part);
+        }
+        match self
+            .checksum
+            .take_if(|_| self.remaining == Some(0))
+            .map(Checksum::matches)
+        {
+            Some(false) => Err(SourceError::Mismatch),
+            _ => Ok(Some(part)),
+        }
     }
 }
 

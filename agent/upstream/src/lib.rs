@@ -8,25 +8,31 @@
 //! verifies the bytes.
 //!
 //! Reading order: `target` (URLs), `headers`, `origin` (a client's request), `pool` (connections),
-//! `client`, `redirect` and `redirect_cache`, `fetch` (ranges), `limit` (concurrency and backoff),
+//! `client`, `redirect` and `redirect_cache`, `fetch` (ranges), `limit` (concurrency),
 //! `error`.
 //!
 //! `dial` connects, `body` streams a request's body, and `version` identifies a version of a file.
-//! `login`, `sign_in` and `token` authenticate, and `verbatim` sends signed requests unchanged.
+//! `sign_in` answers challenges, for a `delegation` or a stored `login`, at a `realm` and within
+//! `lockout`. `verbatim` sends signed requests unchanged, and `checksum` checks their responses.
 
+pub mod claims;
 pub mod dial;
 pub mod token;
 
 mod body;
 mod certificate;
+mod checksum;
 mod client;
+mod delegation;
 mod error;
 mod fetch;
 mod headers;
 mod limit;
+mod lockout;
 mod login;
 mod origin;
 mod pool;
+mod realm;
 mod redirect;
 mod redirect_cache;
 mod renewal;
@@ -41,15 +47,15 @@ pub use body::ProxyBody;
 pub use certificate::{CERTIFICATE_MARK, ClientCertificate};
 pub use client::{ConnectionPolicy, Upstream, UpstreamSettings};
 pub use darter_swarm::source::Trouble;
+pub use delegation::{Delegation, undelegated};
 pub use error::{SourceError, trouble_of};
 pub use fetch::RangeBody;
 pub use fetch::{content_length, content_range, is_encoded};
 pub use headers::{Credential, RedactedHeaders};
 pub use headers::{keep_credentials, retain, strip_credentials, strip_hop_by_hop};
-pub use limit::{FETCHES_MAX, ending_pauses, ignoring_pauses};
+pub use limit::FETCHES_MAX;
 pub use login::{CREDENTIALS_BYTES_MAX, basic_credentials};
-pub use origin::{BlobOrigin, FilePart, MayLogIn, Verbatim};
+pub use origin::{BlobOrigin, FilePart, MayLogIn, Namespace, Verbatim};
 pub use redirect::ProbeResponse;
-pub use sign_in::{delegate, delegate_all, undelegated};
 pub use target::{TargetError, is_redirect, resolve};
 pub use version::FileVersion;

@@ -30,6 +30,19 @@ pub struct BlobOrigin {
     /// own download would be one request, which outlasts the token.
     #[serde(with = "crate::serialized::headers")]
     pub renewal: HeaderMap,
+    /// Set if the server is a cache in front of another registry.
+    pub namespace: Option<Namespace>,
+    /// Whether the server is known to redirect to its storage.
+    pub has_link: bool,
+}
+
+/// The registry behind a cache. One that serves many tells them apart by containerd's `ns` parameter.
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+pub struct Namespace {
+    /// Its name in images.
+    pub name: String,
+    /// Whether another registry has the same URL in front of it.
+    pub is_ambiguous: bool,
 }
 
 /// A part of a file that is pulled like a blob.
@@ -53,7 +66,29 @@ impl BlobOrigin {
             may_log_in: None,
             verbatim: None,
             renewal: HeaderMap::new(),
+            namespace: None,
+            has_link: false,
         }
+    }
+
+    /// Returns the URL that the server gets.
+    #[must_use]
+    pub fn sent_url(&self) -> Uri {
+        let mark = if self.url.query().is_some() { '&' } else { '?' };
+        let with = |it: &Namespace| format!("{}{mark}ns={}", self.url, it.name).parse().ok();
+        self.namespace
+            .as_ref()
+            .and_then(with)
+            .unwrap_or_else(|| self.url.clone())
+    }
+
+    /// Returns the end of the names of its repositories, which keeps those of two registries apart.
+    #[must_use]
+    pub fn name_suffix(&self) -> String {
+        let namespace = self.namespace.as_ref().filter(|it| it.is_ambiguous);
+        namespace
+            .map(|it| format!("?ns={}", it.name))
+            .unwrap_or_default()
     }
 }
 

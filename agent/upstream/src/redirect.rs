@@ -25,6 +25,8 @@ pub struct ProbeResponse {
     pub by_registry: bool,
     /// The URL that it came from.
     pub url: Uri,
+    /// The last URL on the registry's own origin.
+    pub own_url: Uri,
 }
 
 impl ProbeResponse {
@@ -103,7 +105,9 @@ impl Upstream {
             Ok((probe, _)) if has_version(origin, &probe) || is_busy(&probe) => Ok(probe),
             _ => {
                 self.redirects.forget(origin);
-                self.parts(origin, ranges).await
+                let mut origin = origin.clone();
+                origin.has_link = true;
+                self.parts(&origin, ranges).await
             }
         }
     }
@@ -114,17 +118,26 @@ impl Upstream {
         origin: &BlobOrigin,
         ranges: &[Range<u64>],
     ) -> Result<ProbeResponse, SourceError> {
-        let headers = with_range(&headers::for_blob(&origin.headers), ranges);
-        let start = self.first_hop(&origin.url, origin.may_log_in)?;
-        let (probe, final_target) = self
-            .follow_redirects(
-                Purpose::Blob,
-                origin.version.is_none(),
-                &Method::GET,
-                start,
-                headers,
-            )
-            .await?;
+        let (mut headers, range) = (
+            headers::for_blob(&origin.headers),
+            with_range(&HeaderMap::new(), ranges),
+        );
+        let mut start = self.first_hop(&origin.sent_url(), origin.may_log_in)?;
+        // A source may bind its link to the range that it was asked for.
+        match origin.has_link {
+            true => start.for_storage = range,
+            false => headers.extend(range),
+        }
+        let has_digest = origin.version.is_none();
+        let followed =
+            self.follow_redirects(Purpose::Blob, has_digest, &Method::GET, start, headers);
+        let (probe, final_target) = followed.await?;
+        if origin.has_link && probe.by_registry && probe.response.status().is_success() {
+            drop(probe);
+            let mut origin = origin.clone();
+            origin.has_link = false;
+            return Box::pin(self.parts_from_registry(&origin, ranges)).await;
+        }
         if !probe.by_registry && probe.response.status().is_success() {
             self.redirects.insert(origin, final_target);
         }
@@ -149,7 +162,7 @@ impl Upstream {
         // The source may lead elsewhere now, and the next fetch must follow it there.
         self.redirects.forget(origin);
         let headers = with_range(&headers::for_blob(&origin.headers), range);
-        let start = self.first_hop(&origin.url, origin.may_log_in)?;
+        let start = self.first_hop(&origin.sent_url(), origin.may_log_in)?;
         Ok(self
             .follow_redirects(
                 Purpose::Blob,
@@ -192,7 +205,7 @@ impl Upstream {
     ) -> Result<ProbeResponse, SourceError> {
         let mut headers = origin.headers.clone();
         headers::strip_hop_by_hop(&mut headers);
-        let hop = self.first_hop(&origin.url, origin.may_log_in)?;
+        let hop = self.first_hop(&origin.sent_url(), origin.may_log_in)?;
         let hop = self.next_hop(hop, redirect, false, &mut headers)?;
         let purpose = Purpose::of_read(origin.url.path());
         let followed = self.follow_redirects(purpose, false, method, hop, headers);
@@ -209,6 +222,7 @@ impl Upstream {
             target: self.target(url)?,
             by_registry: true,
             is_astray: false,
+            for_storage: HeaderMap::new(),
             may_log_in,
         })
     }
@@ -234,6 +248,7 @@ impl Upstream {
             return Ok(Hop { target, ..hop });
         }
         *headers = headers::for_cross_origin(headers);
+        headers.extend(hop.for_storage);
         target.ca = self.private_ca(&hop.target);
         let is_manifest = |it: &UpstreamTarget| {
             RegistryPath::parse(it.uri.path()).is_some_and(|it| it.is_manifest())
@@ -254,7 +269,11 @@ impl Upstream {
         mut hop: Hop,
         mut headers: HeaderMap,
     ) -> Result<(ProbeResponse, UpstreamTarget), SourceError> {
+        let mut own_url = hop.target.uri.clone();
         for _ in 0..=REDIRECTS_MAX {
+            if hop.by_registry {
+                own_url = hop.target.uri.clone();
+            }
             let sent = self.send_read(purpose, &hop.target, method, &headers, hop.may_log_in);
             let sent = sent.await;
             let trouble = sent
@@ -287,6 +306,7 @@ impl Upstream {
                 response,
                 by_registry: hop.by_registry,
                 url: hop.target.uri.clone(),
+                own_url,
             };
             return Ok((probe, hop.target));
         }
@@ -302,6 +322,8 @@ struct Hop {
     /// Whether a manifest has been redirected to something else. That may be a sign-in page, so its
     /// outage is not the registry's.
     is_astray: bool,
+    /// Headers that are added once the chain leaves the registry.
+    for_storage: HeaderMap,
     may_log_in: Option<MayLogIn>,
 }
 
@@ -312,6 +334,7 @@ impl Hop {
             target,
             by_registry: false,
             is_astray: false,
+            for_storage: HeaderMap::new(),
             may_log_in: Some(MayLogIn::Anonymously),
         }
     }

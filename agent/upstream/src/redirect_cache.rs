@@ -75,7 +75,7 @@ impl RedirectCache {
 
 fn cache_key(origin: &BlobOrigin) -> RedirectKey {
     (
-        origin.url.to_string(),
+        origin.sent_url().to_string(),
         Credential::of(&origin.headers),
         origin.version.is_none(),
     )

@@ -1,33 +1,32 @@
 //! Answers a registry's challenge in the place of a client.
 //!
-//! A client that *delegates* has given the agent its login, or the word that it has none. The agent
-//! also signs in anonymously where a registry gets no credentials from the client: at the target of
-//! a redirect, and at a cache in front of the registry that the client has named. A login goes only
-//! to the registry, and to the realm that the challenge of that very request has named.
+//! The login is the client's, the node's, or that of `credentials_file`. The agent also signs in
+//! anonymously where a registry gets no credentials from the client: at the target of a redirect,
+//! and at a cache in front of the registry that the client has named. A login goes only to the
+//! registry, and to the realm that the challenge of that very request has named.
 
 use std::num::NonZeroUsize;
 use std::sync::Mutex;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use darter_common::lock::lock;
 use darter_common::registry::RegistryPath;
 use darter_common::server::Server;
-use http::header::{AUTHORIZATION, CONTENT_TYPE, COOKIE, LOCATION, SET_COOKIE, WWW_AUTHENTICATE};
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
-use http_body_util::Full;
+use darter_swarm::times;
+use http::header::{AUTHORIZATION, RANGE, WWW_AUTHENTICATE};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use hyper::body::Incoming;
 use lru::LruCache;
 use tokio::time::Instant;
 
-use super::body::ProxyBody;
 use super::certificate::mark_of;
 use super::client::Upstream;
+use super::delegation::{Delegation, undelegated};
 use super::error::SourceError;
-use super::headers::{Credential, keep_credentials, retain, strip_hop_by_hop};
+use super::headers::{Credential, keep_credentials, retain};
+use super::lockout::{Attempts, ROOT};
+use super::login::{Login, is_forwarded};
 use super::pool::Purpose;
-use super::target::{REDIRECTS_MAX, UpstreamTarget, is_redirect, resolve};
+use super::target::{UpstreamTarget, resolve};
 use super::token;
 
 /// The number of cached tokens. For the least recently used, the agent signs in again.
@@ -36,59 +35,18 @@ const TOKENS_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 /// Longest token that is cached. Tokens of 8 KiB occur in practice.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
 
-/// The start of an `Authorization` that delegates. The client's own, if any, follows. The agent
-/// sets it, also for a node's sealed login once that is open, and sends it to no server.
-const DELEGATED: &[u8] = b"Delegated;";
-
-/// The same for a client that sends its other credentials to the realm too.
-const ALL_DELEGATED: &[u8] = b"AllDelegated;";
+type Sent = Result<Response<Incoming>, SourceError>;
 
 /// A registry, a repository and a client.
 type TokenKey = (Server, String, Credential);
 
-/// The last token for each repository and client, and when it was requested.
-pub(super) struct Tokens(Mutex<LruCache<TokenKey, (HeaderValue, Instant)>>);
+/// The last accepted `Authorization` of each. A token has the time at which it was requested.
+pub(super) struct Tokens(Mutex<LruCache<TokenKey, (HeaderValue, Option<Instant>)>>);
 
 impl Tokens {
     pub(super) fn new() -> Self {
         Self(Mutex::new(LruCache::new(TOKENS_MAX)))
     }
-}
-
-/// Makes the agent sign in for a read, with the Basic login in `headers` or without one. A login
-/// without a user name holds a refresh token.
-pub fn delegate(headers: &mut HeaderMap) {
-    mark(headers, DELEGATED);
-}
-
-/// Like [`delegate`], and the realm also gets the other credentials in `headers`.
-pub fn delegate_all(headers: &mut HeaderMap) {
-    mark(headers, ALL_DELEGATED);
-}
-
-fn mark(headers: &mut HeaderMap, start: &[u8]) {
-    let login = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
-    if let Ok(mut value) = HeaderValue::from_bytes(&[start, login.unwrap_or_default()].concat()) {
-        value.set_sensitive(true);
-        headers.insert(AUTHORIZATION, value);
-    }
-}
-
-/// Returns the headers as they were before [`delegate`], or `None` if they do not delegate.
-#[must_use]
-pub fn undelegated(headers: &HeaderMap) -> Option<HeaderMap> {
-    let value = headers.get(AUTHORIZATION)?.as_bytes();
-    let login = value
-        .strip_prefix(DELEGATED)
-        .or(value.strip_prefix(ALL_DELEGATED))?;
-    let mut own = headers.clone();
-    own.remove(AUTHORIZATION);
-    if !login.is_empty() {
-        let mut login = HeaderValue::from_bytes(login).ok()?;
-        login.set_sensitive(true);
-        own.insert(AUTHORIZATION, login);
-    }
-    Some(own)
 }
 
 impl Upstream {
@@ -102,203 +60,288 @@ impl Upstream {
     ) -> Option<Instant> {
         let client = Credential::of(&undelegated(headers)?);
         let key = (registry.clone(), repository.to_owned(), client);
-        lock(&self.tokens.0).peek(&key).map(|(_, at)| *at)
+        lock(&self.tokens.0).peek(&key)?.1
     }
+}
 
-    /// Sends a read, and answers its challenge with a delegated login, or anonymously. If the
-    /// login is refused, the result is that challenge.
-    pub(super) async fn send_signed_in(
-        &self,
+/// Where the login comes from.
+#[derive(Clone, Copy)]
+enum SignIn<'a> {
+    Anonymous,
+    Delegated(Delegation),
+    File(&'a Login),
+}
+
+/// A read for which the agent signs in.
+#[derive(Clone)]
+pub(super) struct Read<'a> {
+    upstream: &'a Upstream,
+    sign_in: SignIn<'a>,
+    purpose: Purpose,
+    target: UpstreamTarget,
+    method: &'a Method,
+    /// The client's own, with a delegated login.
+    headers: HeaderMap,
+    repository: String,
+}
+
+impl<'a> Read<'a> {
+    /// `stored` is the login that covers the read, with the name of its repository.
+    pub(super) fn new(
+        upstream: &'a Upstream,
+        stored: Option<(&'a Login, &str)>,
         purpose: Purpose,
         target: &UpstreamTarget,
-        method: &Method,
+        method: &'a Method,
         headers: &HeaderMap,
-    ) -> Result<Response<Incoming>, SourceError> {
-        let (own, marked) = (undelegated(headers), headers.get(AUTHORIZATION));
-        let is_all = marked.is_some_and(|it| it.as_bytes().starts_with(ALL_DELEGATED));
-        let headers = own.as_ref().unwrap_or(headers);
-        let mut for_realm = own.clone().unwrap_or_default();
-        keep_credentials(&mut for_realm);
-        retain(&mut for_realm, |name| is_all || name == AUTHORIZATION);
-        for_realm.extend(mark_of(headers));
-        let send = async |authorization: Option<HeaderValue>| {
-            let mut headers = headers.clone();
-            headers.remove(AUTHORIZATION);
-            headers.extend(authorization.map(|it| (AUTHORIZATION, it)));
-            self.send_bodiless(purpose, target, method, &headers).await
+    ) -> Self {
+        let (sign_in, headers) = match (stored, Delegation::of(headers)) {
+            (Some((login, _)), _) => (SignIn::File(login), headers.clone()),
+            (None, Some((delegation, own))) => (SignIn::Delegated(delegation), own),
+            (None, None) => (SignIn::Anonymous, headers.clone()),
         };
-        let Some(path) = RegistryPath::parse(target.uri.path()) else {
-            return send(None).await;
+        let in_path = || Some(RegistryPath::parse(target.uri.path())?.repository());
+        let repository = stored.map(|it| it.1.to_owned()).or_else(in_path);
+        Self {
+            upstream,
+            sign_in,
+            purpose,
+            target: target.clone(),
+            method,
+            headers,
+            repository: repository.unwrap_or_default(),
+        }
+    }
+
+    /// Sends the read, and answers its challenge. If the login is refused, the result is that
+    /// challenge. For a file's login it is an error, or the client would answer with its own.
+    pub(super) async fn send(self) -> Sent {
+        let SignIn::File(login) = self.sign_in else {
+            return match RegistryPath::parse(self.target.uri.path()) {
+                Some(_) => self.signed_in().await,
+                None => self.send_as(None).await,
+            };
         };
-        let key = (
-            target.server.clone(),
-            path.repository(),
-            Credential::of(headers),
-        );
-        let cached = lock(&self.tokens.0).get(&key).map(|it| it.0.clone());
-        let mut response = send(cached.clone()).await?;
-        let mut is_bare = cached.is_none();
+        let mut response = self.signed_in().await?;
+        if is_challenge(&response) {
+            let is_wrong = self
+                .upstream
+                .lockouts
+                .rests(&self.target.server, &login.password().await?);
+            return Err(login.failure(match is_wrong {
+                true => "the registry refuses them; they are tried again in 5 minutes, or when they change",
+                false => "the registry refuses them for this repository",
+            }));
+        }
+        retain(response.headers_mut(), is_forwarded);
+        Ok(response)
+    }
+
+    async fn signed_in(&self) -> Sent {
+        let (tokens, server) = (&self.upstream.tokens.0, &self.target.server);
+        let cached = lock(tokens).get(&self.key()).cloned();
+        let cached = cached.filter(|(it, _)| !self.upstream.lockouts.rests(server, it));
+        let has_token = matches!(cached, Some((_, Some(_))));
+        let mut sent = cached.map(|it| it.0);
+        let mut response = self.send_as(sent.clone()).await?;
         // ECR reports an expired token this way, without a challenge.
-        if cached.is_some() && matches!(response.status().as_u16(), 400 | 403) {
-            lock(&self.tokens.0).pop(&key);
+        if has_token && matches!(response.status().as_u16(), 400 | 403) {
+            lock(tokens).pop(&self.key());
             // Trouble with the second request must not hide the refusal.
-            match send(None).await {
-                Ok(bare) if !matches!(bare.status().as_u16(), 429 | 500..) => {
-                    (response, is_bare) = (bare, true);
-                }
+            match self.send_as(None).await {
+                Ok(bare) if !is_trouble(&bare) => (response, sent) = (bare, None),
                 _ => return Ok(response),
             }
         }
         // Some registries challenge only at their root, and give a stranger another answer.
-        if is_bare
-            && headers.contains_key(AUTHORIZATION)
-            && !matches!(response.status().as_u16(), 401 | 429 | 500..)
-            && let Ok(uri) = resolve(&target.uri, &format!("{}/v2/", path.prefix))
+        if sent.is_none()
+            && matches!(self.sign_in, SignIn::Delegated(_))
+            && self.headers.contains_key(AUTHORIZATION)
+            && !is_challenge(&response)
+            && !is_trouble(&response)
+            && let Some(root) = self.at_root()
+            && let answer = root.send_as(None).await?
+            && is_challenge(&answer)
         {
-            let (root, mut headers) = (
-                UpstreamTarget {
-                    uri,
-                    ..target.clone()
-                },
-                headers.clone(),
-            );
-            headers.remove(AUTHORIZATION);
-            let answer = self
-                .send_bodiless(purpose, &root, &Method::GET, &headers)
-                .await?;
-            if answer.status() == StatusCode::UNAUTHORIZED {
-                response = answer;
-            }
+            response = answer;
         }
-        if response.status() != StatusCode::UNAUTHORIZED {
+        if !is_challenge(&response) {
             return Ok(response);
         }
-        let (login, challenges) = (headers.get(AUTHORIZATION), response.headers());
-        let challenges = challenges.get_all(WWW_AUTHENTICATE).iter();
-        let mut realms =
-            challenges.filter_map(|it| token::server_for(it.to_str().ok()?, &path.name));
-        let Some(realm) = realms.next() else {
-            return match login {
-                Some(login) => send(Some(login.clone())).await,
-                None => Ok(response),
-            };
-        };
-        let requested_at = Instant::now();
-        let Some(token) = self.token_for(target, &realm, for_realm).await? else {
+        lock(tokens).pop(&self.key());
+        match self.log_in(response.headers(), sent.as_ref()).await? {
+            Some(response) => Ok(response),
             // This challenge may be about an expired token, and not about the login.
-            return if cached.is_some() {
-                send(None).await
-            } else {
-                Ok(response)
-            };
-        };
-        if token.len() <= TOKEN_BYTES_MAX {
-            lock(&self.tokens.0).put(key, (token.clone(), requested_at));
+            None if has_token && sent.is_some() => self.send_as(None).await,
+            None => Ok(response),
         }
-        send(Some(token)).await
     }
 
-    /// Returns the `Authorization` that a realm issues for a login, or `None` if it refuses.
-    async fn token_for(
+    /// Answers the challenge that `sent` has met. Returns `None` if there is nothing new to send.
+    async fn log_in(
         &self,
-        registry: &UpstreamTarget,
-        realm: &Uri,
-        mut credentials: HeaderMap,
-    ) -> Result<Option<HeaderValue>, SourceError> {
-        let is_downgrade = registry.server.is_https() && !self.server_of(realm)?.is_https();
-        if is_downgrade && !credentials.is_empty() {
-            return Err(SourceError::Broken("its token server has no TLS"));
-        }
-        let mut request = Request::new(Bytes::new());
-        let login = credentials.remove(AUTHORIZATION);
-        (*request.uri_mut(), *request.headers_mut()) = (realm.clone(), credentials);
-        if let Some(refresh_token) = login.as_ref().and_then(refresh_token) {
-            let query = realm.query().unwrap_or_default().to_owned();
-            let form = form_urlencoded::Serializer::for_suffix(query, 0)
-                .append_pair("grant_type", "refresh_token")
-                .append_pair("client_id", "darter")
-                .append_pair("refresh_token", &refresh_token)
-                .finish();
-            let kind = HeaderValue::from_static("application/x-www-form-urlencoded");
-            request.headers_mut().insert(CONTENT_TYPE, kind);
-            (*request.method_mut(), *request.body_mut()) = (Method::POST, form.into());
-        } else if let Some(login) = login {
-            request.headers_mut().insert(AUTHORIZATION, login);
-        }
-        let is_refresh = request.method() == Method::POST;
-        let response = self.send_to_target_realm(registry, request).await?;
-        // This is the refusal of a refresh token (RFC 6749, 5.2).
-        if is_refresh && response.status() == StatusCode::BAD_REQUEST {
+        challenge: &HeaderMap,
+        sent: Option<&HeaderValue>,
+    ) -> Result<Option<Response<Incoming>>, SourceError> {
+        let own = self.headers.get(AUTHORIZATION).cloned();
+        let (password, rest) = match self.sign_in {
+            SignIn::File(login) => (Some(login.password().await?), Some(times::PAUSE_MAX)),
+            // A registry may refuse everybody for a moment, and its images have no other way.
+            SignIn::Delegated(Delegation::Node) => (own, Some(times::MEMORY)),
+            _ => (own, None),
+        };
+        let attempt = async || match sent.is_some() && sent == password.as_ref() {
+            true => Ok(None),
+            false => self.attempt(challenge, password.as_ref()).await,
+        };
+        let Some((password, rest)) = password.as_ref().zip(rest) else {
+            return attempt().await;
+        };
+        let attempts = self
+            .upstream
+            .lockouts
+            .of(&self.target.server, password, rest);
+        let _turn = attempts.turn().await;
+        if attempts.is_refused(&self.repository) {
             return Ok(None);
         }
-        token::from_response(response).await
+        let response = attempt().await?;
+        if response.as_ref().is_some_and(|it| !is_challenge(it)) {
+            attempts.record_success();
+        } else if let Some(scope) = self.scope_of_refusal(challenge, password, &attempts).await {
+            attempts.record_refusal(scope);
+        }
+        Ok(response)
     }
 
-    /// Sends a request to the token service of `registry`, whose private CA counts there too.
+    /// Returns the repository for which a refused password must rest, or [`ROOT`] for all.
     ///
-    /// Redirects are followed on that server. Any other is returned, with an absolute URL. Cookies
-    /// pass only if it is the registry's own server.
-    ///
-    /// # Errors
-    /// If there is no response.
-    pub async fn send_to_realm(
+    /// Registries also refuse a right password for a repository that is closed or missing, and any
+    /// client can name one. So the API root decides, as it does for `docker login`.
+    async fn scope_of_refusal(
         &self,
-        registry: &Uri,
-        request: Request<Bytes>,
-    ) -> Result<Response<Incoming>, SourceError> {
-        self.send_to_target_realm(&self.target(registry)?, request)
+        challenge: &HeaderMap,
+        password: &HeaderValue,
+        attempts: &Attempts,
+    ) -> Option<&str> {
+        if self.is_root() || attempts.is_refused(ROOT) {
+            return Some(ROOT);
+        }
+        let root = self.at_root()?;
+        let is_refused = match root.send_as(None).await {
+            Ok(response) if is_challenge(&response) => {
+                match root.attempt(response.headers(), Some(password)).await {
+                    Ok(Some(it)) if !is_challenge(&it) => {
+                        attempts.record_success();
+                        return None;
+                    }
+                    attempt => attempt.is_ok(),
+                }
+            }
+            // The root is open, but a token server can still judge a password by itself.
+            Ok(response) if response.status().is_success() && !attempts.is_proven() => {
+                matches!(
+                    root.authorization(challenge, Some(password)).await,
+                    Ok(None)
+                )
+            }
+            _ => false,
+        };
+        let repository = Some(&*self.repository).filter(|it| *it != ROOT);
+        if is_refused { Some(ROOT) } else { repository }
+    }
+
+    /// Signs in and repeats the read. Returns `None` if the token service refuses.
+    async fn attempt(
+        &self,
+        challenge: &HeaderMap,
+        password: Option<&HeaderValue>,
+    ) -> Result<Option<Response<Incoming>>, SourceError> {
+        let requested_at = Instant::now();
+        let Some(authorization) = self.authorization(challenge, password).await? else {
+            return Ok(None);
+        };
+        let response = self.send_as(Some(authorization.clone())).await?;
+        if !is_challenge(&response) && authorization.len() <= TOKEN_BYTES_MAX {
+            let at = (Some(&authorization) != password).then_some(requested_at);
+            lock(&self.upstream.tokens.0).put(self.key(), (authorization, at));
+        }
+        Ok(Some(response))
+    }
+
+    /// Returns the `Authorization` that answers a challenge, if there is one.
+    async fn authorization(
+        &self,
+        challenge: &HeaderMap,
+        password: Option<&HeaderValue>,
+    ) -> Result<Option<HeaderValue>, SourceError> {
+        let name = RegistryPath::parse(self.target.uri.path())
+            .map(|it| it.name)
+            .unwrap_or_default();
+        let realm = |challenge: &HeaderValue| match self.is_root() {
+            // Some roots name a made-up repository in their challenge.
+            true => token::server_without_scope(challenge.to_str().ok()?),
+            false => token::server_for(challenge.to_str().ok()?, &name),
+        };
+        let Some(realm) = challenge.get_all(WWW_AUTHENTICATE).iter().find_map(realm) else {
+            return Ok(password.cloned());
+        };
+        let mut credentials = mark_of(&self.headers);
+        if let SignIn::Delegated(Delegation::AllCredentials) = self.sign_in {
+            credentials = self.headers.clone();
+            keep_credentials(&mut credentials);
+        }
+        credentials.extend(password.map(|it| (AUTHORIZATION, it.clone())));
+        match (
+            self.upstream
+                .token_for(&self.target, &realm, credentials)
+                .await,
+            self.sign_in,
+        ) {
+            (Err(SourceError::Broken(reason)), SignIn::File(login)) => Err(login.failure(reason)),
+            (token, _) => token,
+        }
+    }
+
+    /// Sends the read with `authorization` in place of the client's.
+    async fn send_as(&self, authorization: Option<HeaderValue>) -> Sent {
+        let mut headers = self.headers.clone();
+        headers.remove(AUTHORIZATION);
+        headers.extend(authorization.map(|it| (AUTHORIZATION, it)));
+        self.upstream
+            .send_bodiless(self.purpose, &self.target, self.method, &headers)
             .await
     }
 
-    async fn send_to_target_realm(
-        &self,
-        registry: &UpstreamTarget,
-        request: Request<Bytes>,
-    ) -> Result<Response<Incoming>, SourceError> {
-        let (mut head, body) = request.into_parts();
-        let is_foreign = self.server_of(&head.uri)? != registry.server;
-        strip_hop_by_hop(&mut head.headers);
-        if is_foreign {
-            head.headers.remove(COOKIE);
-        }
-        for _ in 0..=REDIRECTS_MAX {
-            let realm = UpstreamTarget {
-                ca: self.private_ca(registry),
-                ..self.target(&head.uri)?
-            };
-            let (method, headers) = (&head.method, &head.headers);
-            let mut response = if body.is_empty() {
-                self.send_bodiless(Purpose::Pass, &realm, method, headers)
-                    .await?
-            } else {
-                let body = ProxyBody::new(Full::new(body.clone()));
-                self.exchange(Purpose::Upload, &realm, method, headers.clone(), body)
-                    .await?
-            };
-            strip_hop_by_hop(response.headers_mut());
-            if is_foreign {
-                response.headers_mut().remove(SET_COOKIE);
-            }
-            let location = response.headers().get(LOCATION);
-            let location = location.filter(|_| is_redirect(response.status()));
-            let Some(next) = location.and_then(|it| resolve(&realm.uri, it.to_str().ok()?).ok())
-            else {
-                return Ok(response);
-            };
-            if !self.is_same_server(&next, &realm.uri) {
-                let absolute = HeaderValue::try_from(next.to_string());
-                response
-                    .headers_mut()
-                    .extend(absolute.map(|it| (LOCATION, it)));
-                return Ok(response);
-            }
-            head.uri = next;
-        }
-        Err(SourceError::Broken("its token server redirected too often"))
+    fn is_root(&self) -> bool {
+        self.target.uri.path().ends_with("/v2/")
+    }
+
+    /// Returns the same client's read of the registry's root.
+    fn at_root(&self) -> Option<Self> {
+        let (prefix, _) = self.target.uri.path().split_once("/v2/")?;
+        let mut root = self.clone();
+        root.target.uri = resolve(&self.target.uri, &format!("{prefix}/v2/")).ok()?;
+        root.method = &Method::GET;
+        root.repository = ROOT.to_owned();
+        root.purpose = Purpose::Manifest;
+        root.headers.remove(RANGE);
+        Some(root)
+    }
+
+    fn key(&self) -> TokenKey {
+        let client = match self.sign_in {
+            SignIn::File(login) => login.credential(),
+            _ => Credential::of(&self.headers),
+        };
+        (self.target.server.clone(), self.repository.clone(), client)
     }
 }
 
-fn refresh_token(login: &HeaderValue) -> Option<String> {
-    let login = STANDARD.decode(login.as_bytes().strip_prefix(b"Basic ")?);
-    String::from_utf8(login.ok()?.strip_prefix(b":")?.to_vec()).ok()
+fn is_challenge(response: &Response<Incoming>) -> bool {
+    response.status() == StatusCode::UNAUTHORIZED
+}
+
+fn is_trouble(response: &Response<Incoming>) -> bool {
+    matches!(response.status().as_u16(), 429 | 500..)
 }

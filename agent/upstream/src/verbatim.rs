@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use http::Method;
+use http::header::RANGE;
 
 use super::client::Upstream;
 use super::error::SourceError;
@@ -19,16 +20,22 @@ impl Upstream {
         origin: &BlobOrigin,
         verbatim: Verbatim,
         bytes: &Range<u64>,
+        length: u64,
     ) -> Result<ProbeResponse, SourceError> {
         let mut target = self.target(&origin.url)?;
         target.is_verbatim = true;
         let own_range = (verbatim == Verbatim::ExceptRange).then_some(bytes);
         let mut headers = with_range(&origin.headers, own_range);
+        // Only the whole object comes with its checksum.
+        if own_range == Some(&(0..length)) {
+            headers.remove(RANGE);
+        }
         strip_hop_by_hop(&mut headers);
         let sent = self.send_bodiless(Purpose::Blob, &target, &Method::GET, &headers);
         Ok(ProbeResponse {
             response: sent.await?,
             by_registry: true,
+            own_url: target.uri.clone(),
             url: target.uri,
         })
     }

@@ -13,9 +13,9 @@ use darter_tracker::TaskId;
 use lru::LruCache;
 
 /// How long open-ended ranges are refused. A person may run a failed command again the next day.
-pub(super) const REFUSAL_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+const REFUSAL_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Damaged tasks, and refused offsets, to remember. The least recently used is forgotten, and its
+/// Damaged tasks to remember. The least recently used is forgotten, and its
 /// clients may then resume.
 const RECORDS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
@@ -29,16 +29,14 @@ const FILE: SavedFile = SavedFile {
 /// The damage that this node has seen or been told of.
 pub(super) struct DamageLog {
     tasks: Mutex<LruCache<TaskId, DamageRecord>>,
-    /// The end of the refusal at each offset. A client that keeps retrying stays refused.
-    offsets: Mutex<LruCache<(TaskId, u64), Instant>>,
     /// Locked while the file is written.
     directory: Mutex<PathBuf>,
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct DamageRecord {
+struct DamageRecord {
     /// The greatest offset at which a client with wrong bytes can resume.
-    pub(super) reach: u64,
+    reach: u64,
     until: Instant,
 }
 
@@ -65,7 +63,6 @@ impl DamageLog {
         }
         Self {
             tasks: Mutex::new(tasks),
-            offsets: Mutex::new(LruCache::new(RECORDS_MAX)),
             directory: Mutex::new(directory.to_owned()),
         }
     }
@@ -92,21 +89,31 @@ impl DamageLog {
     /// Returns whether a request for the rest of `task` is refused. A range without `offset` names
     /// its end, and may be the last chunk of a new download. It is refused only briefly.
     pub(super) fn refuses(&self, task: TaskId, offset: Option<u64>, now: Instant) -> bool {
-        let record = lock(&self.tasks).get(&task).copied();
-        let Some(offset) = offset else {
-            return record.is_some_and(|it| now + REFUSAL_TTL < it.until + times::MEMORY);
-        };
-        let mut offsets = lock(&self.offsets);
-        let until = record.filter(|it| offset <= it.reach).map(|it| it.until);
-        let until = until.max(offsets.get(&(task, offset)).copied());
-        let is_refused = until.is_some_and(|until| now < until);
-        if is_refused {
-            offsets.put((task, offset), now + REFUSAL_TTL);
-        }
-        is_refused
+        lock(&self.tasks).get(&task).is_some_and(|it| match offset {
+            Some(offset) => offset <= it.reach && now < it.until,
+            None => now + REFUSAL_TTL < it.until + times::MEMORY,
+        })
     }
 }
 
 fn unix_time() -> Duration {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_covers_the_wrong_bytes_for_a_fixed_time() {
+        let (log, now) = (DamageLog::open(Path::new("/nonexistent")), Instant::now());
+        let [task, other] = [1, 2].map(|byte| TaskId::file([byte; 32]));
+        log.record(task, 9, now);
+        assert!(!log.refuses(task, Some(10), now));
+        assert!(!log.refuses(other, Some(5), now));
+        assert!(log.refuses(task, None, now));
+        assert!(!log.refuses(task, None, now + times::MEMORY));
+        assert!(log.refuses(task, Some(5), now + REFUSAL_TTL / 2));
+        assert!(!log.refuses(task, Some(5), now + REFUSAL_TTL));
+    }
 }

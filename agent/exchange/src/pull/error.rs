@@ -67,6 +67,7 @@ impl From<SourceError> for PullError {
         let reason = error.to_string();
         match (error.trouble(), error) {
             (_, SourceError::Changed | SourceError::OtherLength) => Self::Replaced { reason },
+            (_, SourceError::Mismatch) => Self::Poisoned,
             (Trouble::Unsuited, _) => Self::Unsuited { reason },
             (Trouble::WholeOnly, _) => Self::NoRange,
             _ => Self::Unavailable { reason },

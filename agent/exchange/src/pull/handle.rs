@@ -11,19 +11,20 @@ use darter_common::rate::RateLimits;
 use darter_common::sizes::Sizes;
 use darter_store::{Blob, BlobStatus, Store, StoreError};
 use darter_swarm::identity::{ClusterKeys, NodeKey};
+use darter_swarm::node::Finding;
 use darter_swarm::task::ReaderId;
 use darter_swarm::times;
 use darter_tracker::{Geometry, NodeId, PieceIndex, PieceProof, PieceRange, PieceSizeRule, TaskId};
 use darter_transport::Transport;
 use darter_upstream::Upstream;
 use futures_util::future::join_all;
+use futures_util::stream::BoxStream;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::account::{EndedPull, Inflow, PullSummary, ReceivedBytes};
-use super::admitted::AdmittedClients;
 use super::arriving::ArrivingPieces;
 use super::damage_log::DamageLog;
 use super::error::PullError;
@@ -103,8 +104,6 @@ pub struct Pulls {
     /// Blobs that failed verification, with the proofs of their pieces.
     distrusted: Mutex<BTreeMap<TaskId, Vec<(PieceIndex, PieceProof)>>>,
     pub(super) damage: Arc<DamageLog>,
-    /// Recently authorized clients, by repository.
-    pub(super) admitted: AdmittedClients,
     pub(super) loops: TaskTracker,
     pub(super) stopping: CancellationToken,
     /// Numbers readers and pulls.
@@ -211,7 +210,6 @@ impl Pulls {
             start_lock: tokio::sync::Mutex::default(),
             broadcast_lock: tokio::sync::Mutex::default(),
             distrusted: Mutex::default(),
-            admitted: AdmittedClients::default(),
             loops: TaskTracker::new(),
             stopping: CancellationToken::new(),
             next_serial: AtomicU64::new(1),
@@ -450,6 +448,27 @@ impl Pulls {
 
     pub(crate) fn holder_search(&self) -> &Arc<HolderSearch> {
         &self.context.tracker.search
+    }
+
+    /// Asks all other members for their pieces of a task.
+    pub(super) fn find_holders(&self, task: TaskId) -> BoxStream<'static, Finding> {
+        self.holder_search().find(task, self.context.node.id())
+    }
+
+    /// Chooses between a file's two names: `earlier` if a member is known to hold that, unless this
+    /// node has all of `task`. The client must have the right to both.
+    #[must_use]
+    pub fn held_name(&self, task: TaskId, earlier: TaskId) -> TaskId {
+        let is_earlier = self.is_known_to_be_held(&earlier) && self.find_complete(&task).is_none();
+        if is_earlier { earlier } else { task }
+    }
+
+    /// Consults only the cache and gossip.
+    pub(super) fn is_known_to_be_held(&self, task: &TaskId) -> bool {
+        let stored = self.context.store.look(task);
+        let gossip = self.context.gossip.as_ref();
+        stored.is_some_and(|(_, held)| !held.is_empty())
+            || gossip.is_some_and(|gossip| !gossip.holders(task).is_empty())
     }
 
     /// Returns the map from blobs to images.

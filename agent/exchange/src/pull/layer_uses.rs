@@ -3,15 +3,12 @@
 use std::num::NonZeroUsize;
 use std::sync::Mutex;
 
+use darter_common::habits::Habit;
 use darter_common::lock::lock;
 use darter_tracker::TaskId;
-use http::header::USER_AGENT;
 use lru::LruCache;
 
 use super::request::ClientIdentity;
-
-/// The names of clients that store what they pull. A false name only moves copies to other nodes.
-const RUNTIMES: [&[u8]; 3] = [b"containerd/", b"cri-o/", b"docker/"];
 
 /// Blobs whose uses are remembered. A forgotten one is kept.
 const USES_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
@@ -35,9 +32,7 @@ impl LayerUses {
         if task.content().is_none() {
             return;
         }
-        let name = client.and_then(|client| client.headers.get(USER_AGENT));
-        let is_runtime =
-            name.is_some_and(|name| RUNTIMES.iter().any(|it| name.as_bytes().starts_with(it)));
+        let is_runtime = client.is_some_and(|it| it.habits.has(Habit::StoresLayers));
         *lock(&self.0).get_or_insert_mut(task, || true) &= is_runtime;
     }
 }

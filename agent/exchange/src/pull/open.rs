@@ -1,67 +1,41 @@
-//! Opens a blob for a client: from the cache, from a pull, or in parts.
+//! Opens one task: from the cache, or from its pull.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use darter_common::sizes::LOG_TARGET;
 use darter_swarm::task::ReaderId;
-use darter_swarm::times;
 use darter_tracker::TaskId;
 
 use super::account::Inflow;
 use super::error::PullError;
 use super::handle::{JOIN_ATTEMPTS, PULLS_MAX, PullHandle, Pulls};
 use super::origins::PullClient;
+use super::plan;
 use super::reader::PullReader;
+use super::refresh::Refresh;
 use super::relay::{Read, RelayedRead};
 use super::request::{BlobRequest, BlobStream};
-use super::resume::is_long_tail;
 
 impl Pulls {
-    /// Opens a blob for reading, and pulls it if it is not cached. The stream reports failures that
-    /// occur before the first bytes.
-    ///
-    /// # Errors
-    /// See [`PullError`]. The client has received nothing yet, so its request can be passed through
-    /// to the registry.
-    pub async fn open(self: &Arc<Self>, request: BlobRequest) -> Result<BlobStream, PullError> {
-        self.open_checked(request, false).await
-    }
-
-    /// Opens a blob, or a file `in_parts`, without regard to clients that resume.
-    pub(super) async fn open_unchecked(
-        self: &Arc<Self>,
-        request: BlobRequest,
-        in_parts: bool,
-    ) -> Result<BlobStream, PullError> {
-        if in_parts {
-            // Clients do not wait long for a response. If the first part fails, the source can
-            // answer instead.
-            return self.open_parts(request, times::TIMEOUT).await;
-        }
-        match self.open_for(request.clone(), None).await {
-            Err(PullError::Full { .. }) if self.can_split(&request) => {
-                self.open_parts(request, Duration::ZERO).await
-            }
-            opened => opened,
-        }
-    }
-
-    /// Like [`Self::open_for`], but always uses the pieces that the cluster has.
-    pub(super) async fn open_cached(
+    /// Opens a blob, an excerpt, or a part whose bytes are counted towards `file`.
+    pub(super) async fn open_task(
         self: &Arc<Self>,
         request: BlobRequest,
         file: Option<Arc<Inflow>>,
     ) -> Result<BlobStream, PullError> {
+        let refresh = Refresh::of(self, &request);
         let read = RelayedRead::new(self, Read::Blob(request.clone().into()));
-        let opened = self.open_here(request, file).await;
-        read.open(opened).await
+        let bytes = read.open(self.find_or_pull(request, file).await).await?;
+        Ok(match refresh {
+            Some(refresh) => refresh.compare(bytes),
+            None => bytes,
+        })
     }
 
-    /// Like [`Self::open_cached`], for as long as this agent has the cache.
-    pub(super) async fn open_here(
+    /// Returns a task's bytes, for as long as this agent has the cache.
+    pub(super) async fn find_or_pull(
         self: &Arc<Self>,
         request: BlobRequest,
         file: Option<Arc<Inflow>>,
@@ -71,20 +45,19 @@ impl Pulls {
                 reason: "it is empty".to_owned(),
             });
         }
-        if let Some(client) = &request.client {
-            self.admitted.record(client);
-        }
         self.uses.record(request.task, request.client.as_ref());
         let layer_request = self.record_request(&request);
         if let Some(blob) = self.find_excerpt(&request) {
             return Ok(PullReader::stored(&blob, request.range).stream(None));
         }
-        let needed = [if is_long_tail(&request, self.sizes()) {
-            tracing::debug!(target: LOG_TARGET, task = %request.task, "reading a long tail");
-            0..request.length
-        } else {
-            request.range.clone()
-        }];
+        let needed = [
+            if plan::Read::of(&request, request.range.clone()).is_long_tail(self.sizes()) {
+                tracing::debug!(target: LOG_TARGET, task = %request.task, "reading a long tail");
+                0..request.length
+            } else {
+                request.range.clone()
+            },
+        ];
         for _ in 0..JOIN_ATTEMPTS {
             if let Some(blob) = self.find_complete(&request.task) {
                 if blob.geometry().length() != request.length {
@@ -95,7 +68,7 @@ impl Pulls {
                 return Ok(PullReader::stored(&blob, request.range).stream(layer_request));
             }
             let (task, length) = (request.task, request.length);
-            let client = Some(PullClient::from_request(&request));
+            let client = Some(PullClient::new(request.origin.clone()));
             match self
                 .join(task, length, &needed, client, file.clone(), PULLS_MAX)
                 .await
@@ -117,7 +90,7 @@ impl Pulls {
     /// Opens a blob without contacting a registry.
     ///
     /// # Errors
-    /// As [`Self::open`].
+    /// See [`PullError`].
     pub async fn open_from_peers(
         self: &Arc<Self>,
         task: TaskId,

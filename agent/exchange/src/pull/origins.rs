@@ -4,26 +4,19 @@
 //! client until a request fails, and then turns to the client that has been ready for longest.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
 
 use darter_common::registry::RegistryPath;
 use darter_common::url::shown;
 use darter_swarm::times;
 use darter_tracker::RegistryTag;
+use darter_upstream::claims;
 use darter_upstream::{BlobOrigin, Credential, FileVersion};
 use http::HeaderMap;
-use http::header::ACCEPT;
-
-use super::admitted::{self, AdmittedClients};
-use super::request::{BlobRequest, ClientIdentity};
 
 /// Clients whose URL and headers are kept. A further client replaces one that has failed, or else
 /// one of the same user, or else the newest of the most frequent URL.
 const ORIGINS_MAX: usize = 16;
-
-/// Rejected credentials to remember. Beyond this, one may be tried again.
-const REFUSED_MAX: usize = 64;
 
 /// If credentials expire within this time, the next request may be the last and should fetch as
 /// much as possible. A typical run takes less.
@@ -40,22 +33,16 @@ pub(crate) struct PullClient {
     /// Names the URL and the user at the home, which applies a pause to members with the same tag.
     pub(super) tag: RegistryTag,
     credential: Credential,
-    client: Option<ClientIdentity>,
 }
 
 impl PullClient {
-    fn new(origin: BlobOrigin, client: Option<ClientIdentity>) -> Self {
+    pub(super) fn new(origin: BlobOrigin) -> Self {
         let credential = Credential::of(&origin.headers);
         Self {
             tag: tag(&origin, credential),
             credential,
             origin,
-            client,
         }
-    }
-
-    pub(super) fn from_request(request: &BlobRequest) -> Self {
-        Self::new(request.origin.clone(), request.client.clone())
     }
 
     /// Returns whether the source sees the same URL and credentials from both clients.
@@ -101,7 +88,7 @@ fn tag(origin: &BlobOrigin, credential: Credential) -> RegistryTag {
     } else if credential == Credential::of(&HeaderMap::new()) {
         Some(String::new())
     } else {
-        admitted::user_name(&origin.headers).map(|name| format!("{name}@"))
+        claims::user_name(&origin.headers).map(|name| format!("{name}@"))
     };
     match user.zip(url.authority()) {
         Some((user, host)) => RegistryTag::of(&format!("{user}{host}{}", url.path())),
@@ -126,9 +113,8 @@ struct QueuedClient {
 pub(super) struct PullClients {
     /// Ordered by `ready_at`.
     valid: Vec<QueuedClient>,
-    /// Clients that the registry now rejects. Their credentials may be renewed.
-    stale: Vec<PullClient>,
-    refused: BTreeSet<Credential>,
+    /// Whether the registry has rejected a client.
+    has_refusal: bool,
     /// The latest responses in a row that took long to begin.
     slow_responses: u32,
     /// The tag of the last client that was asked to back off.
@@ -182,7 +168,7 @@ impl PullClients {
 
     /// Returns whether the pull has had no client.
     pub(super) fn is_empty(&self) -> bool {
-        self.valid.is_empty() && self.stale.is_empty()
+        self.valid.is_empty() && !self.has_refusal
     }
 
     /// Returns the client for the next request.
@@ -253,54 +239,14 @@ impl PullClients {
     }
 
     /// Removes a client whose source cannot serve this pull.
-    pub(super) fn remove(&mut self, client: &PullClient) -> Option<PullClient> {
-        Some(self.valid.remove(self.position(client)?).client)
+    pub(super) fn remove(&mut self, client: &PullClient) {
+        self.valid.retain(|known| !known.client.is_same(client));
     }
 
     /// Records that the registry rejected this client.
     pub(super) fn refused(&mut self, client: &PullClient) {
-        if self.refused.len() >= REFUSED_MAX {
-            self.refused.clear();
-        }
-        self.refused.insert(client.credential);
-        let stale = self.remove(client);
-        self.stale.extend(stale);
-        if self.stale.len() > ORIGINS_MAX {
-            self.stale.remove(0);
-        }
-    }
-
-    /// Renews rejected clients with headers that the registry has since accepted for the same
-    /// repository. Returns whether there were any.
-    pub(super) fn renew(&mut self, admitted: &AdmittedClients, now: Instant) -> bool {
-        let fresh = |pull_client: &PullClient| {
-            let latest = admitted.latest(pull_client.client.as_ref()?)?;
-            let mut headers = latest.headers.clone();
-            // The newer `Accept` header may have been meant for a manifest.
-            headers.remove(ACCEPT);
-            headers.extend(
-                pull_client
-                    .origin
-                    .headers
-                    .get(ACCEPT)
-                    .map(|accept| (ACCEPT, accept.clone())),
-            );
-            let origin = BlobOrigin {
-                headers,
-                ..pull_client.origin.clone()
-            };
-            (!self.refused.contains(&latest.credential))
-                .then(|| PullClient::new(origin, Some(latest)))
-        };
-        let renewed: Vec<PullClient> = self.stale.iter().filter_map(fresh).collect();
-        let any = !renewed.is_empty();
-        if any {
-            self.stale.clear();
-        }
-        for pull_client in renewed {
-            self.offer(pull_client, now);
-        }
-        any
+        self.has_refusal = true;
+        self.remove(client);
     }
 
     /// Records how long a response took to begin.
@@ -322,9 +268,9 @@ impl PullClients {
                 Some(FileVersion::Tag(_) | FileVersion::Modified(_))
             );
             is_replaceable && origin.part.is_none()
-                || admitted::expires_in(&origin.headers, now).is_some_and(|it| it < EXPIRY_MARGIN)
+                || claims::expires_in(&origin.headers, now).is_some_and(|it| it < EXPIRY_MARGIN)
         };
-        !self.refused.is_empty()
+        self.has_refusal
             || self.slow_responses > 1
             || self.best().is_some_and(|best| is_last(&best.origin))
     }
@@ -344,7 +290,7 @@ mod tests {
     }
 
     fn pull_client(host: &str) -> PullClient {
-        PullClient::new(origin(host), None)
+        PullClient::new(origin(host))
     }
 
     fn best(origins: &PullClients) -> &str {
@@ -367,6 +313,10 @@ mod tests {
         assert!(origins.offer(pull_client("carol"), at(6)));
         origins.refused(&pull_client("carol"));
         assert_eq!(best(&origins), "alice");
+        assert!(
+            origins.may_be_last(SystemTime::now()),
+            "the next ones will end as well"
+        );
     }
 
     #[test]
@@ -378,7 +328,7 @@ mod tests {
             }
             let mut job = origin("bob");
             job.headers.insert(AUTHORIZATION, number.into());
-            origins.offer(PullClient::new(job, None), now);
+            origins.offer(PullClient::new(job), now);
         }
         assert!(origins.position(&pull_client("alice")).is_some());
     }
@@ -409,7 +359,7 @@ mod tests {
                 headers,
                 ..origin(host)
             };
-            PullClient::new(origin, None).tag
+            PullClient::new(origin).tag
         };
         // a:1, a:2 and b:1
         let [one, other_password, other_user] = ["Basic YTox", "Basic YToy", "Basic Yjox"];
@@ -419,46 +369,6 @@ mod tests {
         assert_ne!(tag("r", one), pull_client("r").tag);
         assert_eq!(pull_client("r").tag, pull_client("r").tag);
         assert_ne!(tag("r", "Bearer opaque"), tag("r", "Bearer opaque"));
-    }
-
-    #[test]
-    fn refused_client_is_renewed_with_newer_headers() {
-        let (admitted, now) = (AdmittedClients::default(), Instant::now());
-        let headers = |token: &str, accept: &str| -> HeaderMap {
-            [
-                (AUTHORIZATION, token.parse().unwrap()),
-                (ACCEPT, accept.parse().unwrap()),
-            ]
-            .into_iter()
-            .collect()
-        };
-        let client = |token: &str, accept: &str| {
-            ClientIdentity::new(&"https://r".parse().unwrap(), "a", &headers(token, accept))
-        };
-        let old = BlobOrigin {
-            headers: headers("Bearer old", "*/*"),
-            ..origin("r")
-        };
-        let mut origins = PullClients::default();
-        let first = PullClient::new(old.clone(), Some(client("Bearer old", "*/*")));
-        origins.offer(first.clone(), now);
-        admitted.record(&client("Bearer old", "*/*"));
-        origins.refused(&first);
-        assert!(
-            !origins.renew(&admitted, now),
-            "what was refused is not tried again"
-        );
-        admitted.record(&client("Bearer new", "application/json"));
-        assert!(origins.renew(&admitted, now));
-        let best = &origins.best().unwrap().origin;
-        assert_eq!(
-            (&best.url, &best.headers),
-            (&old.url, &headers("Bearer new", "*/*"))
-        );
-        assert!(
-            origins.may_be_last(SystemTime::now()),
-            "the next ones will end as well"
-        );
     }
 
     #[test]

@@ -26,7 +26,6 @@ use super::error::PullError;
 use super::file_digest::{FileDigest, PartCopy};
 use super::handle::Pulls;
 use super::origins;
-use super::refresh::wants_fresh_range;
 use super::request::{BlobRequest, BlobStream};
 use super::withhold::withhold_end;
 
@@ -43,23 +42,6 @@ const UNCACHED_CHUNK_BYTES: usize = 256 << 10;
 const LENGTH_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Pulls {
-    /// Opens a file for reading, like [`Self::open`] for a blob.
-    ///
-    /// # Errors
-    /// See [`PullError`]. The client has received nothing yet.
-    pub async fn open_file(
-        self: &Arc<Self>,
-        request: BlobRequest,
-    ) -> Result<BlobStream, PullError> {
-        self.open_checked(request, true).await
-    }
-
-    /// Returns whether parts need less space than the whole, and may be streamed before the whole
-    /// is verified.
-    pub(super) fn can_split(&self, request: &BlobRequest) -> bool {
-        self.sizes().is_splittable(request.length) && !self.context.store.verifies_before_stream()
-    }
-
     /// Opens a file or blob in parts. The first part waits up to `space_timeout` for cache space.
     pub(super) async fn open_parts(
         self: &Arc<Self>,
@@ -239,6 +221,8 @@ impl LargeFile {
                 ..origin.clone()
             },
             further: Vec::new(),
+            is_file: false,
+            intent: self.request.intent,
             holds_out: self.request.holds_out || offset != range.start,
             client: None,
         };
@@ -246,7 +230,7 @@ impl LargeFile {
         let bytes = loop {
             match self
                 .pulls
-                .open_for(part.clone(), Some(self.inflow.clone()))
+                .open_task(part.clone(), Some(self.inflow.clone()))
                 .await
             {
                 Err(PullError::Full { .. }) if since.elapsed() < space_timeout => {
@@ -256,7 +240,7 @@ impl LargeFile {
             }
         };
         // Such a client may get the source's bytes instead.
-        if wants_fresh_range(&origin.headers) {
+        if self.request.intent.is_fresh {
             return Ok((bytes, None));
         }
         let blob = self.pulls.context.store.find(&part.task);

@@ -14,6 +14,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use darter_common::clock;
+use darter_common::habits::Habit;
 use darter_common::lock::lock;
 use darter_common::registry::{self, Resource};
 use darter_store::{Blob, BlobStatus};
@@ -21,12 +22,10 @@ use darter_swarm::ahead::{AheadAction, AheadId, LayerRequest, RequestOrder};
 use darter_swarm::holdings::QUARTERS_ALL;
 use darter_tracker::{Bitmap, Geometry, TaskId};
 use darter_upstream::BlobOrigin;
-use http::header::USER_AGENT;
-use http::{HeaderMap, Uri};
+use http::Uri;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use self::state::RequestTemplate;
 use super::error::PullError;
 use super::handle::{PULLS_MAX, PullHandle, Pulls};
 use super::origins::PullClient;
@@ -79,11 +78,13 @@ impl Pulls {
     pub fn expect(self: &Arc<Self>, client: ClientIdentity, layers: Vec<(TaskId, u64)>) {
         let tracker = self.context.tracker.clone();
         let tasks: Vec<TaskId> = layers.iter().map(|(task, _)| *task).collect();
-        self.admitted.record(&client);
         let stopping = self.stopping.clone();
         self.loops
             .spawn(async move { stopping.run_until_cancelled(tracker.prepare(&tasks)).await });
-        let order = request_order(&client.headers);
+        let order = match client.habits.has(Habit::ShufflesLayers) {
+            true => RequestOrder::Any,
+            false => RequestOrder::Manifest,
+        };
         lock(&self.prefetch.planner).listed(client, order, &layers, clock::now());
         if !self.prefetch.running.swap(true, Ordering::AcqRel) {
             self.loops.spawn(run(self.clone()));
@@ -98,10 +99,7 @@ impl Pulls {
     ) -> Option<LayerRequestGuard> {
         let client = request.client.as_ref()?;
         let whole = request.range == (0..request.length);
-        let template = RequestTemplate {
-            origin: request.origin.clone(),
-            client: client.clone(),
-        };
+        let template = request.origin.clone();
         let layer_request = lock(&self.prefetch.planner).asked(
             client,
             request.task,
@@ -115,16 +113,6 @@ impl Pulls {
             layer_request,
             delivered: false,
         })
-    }
-}
-
-/// Returns the order in which a client requests layers, by its name. A false name can only waste
-/// prefetches of layers that the client may read anyway.
-fn request_order(headers: &HeaderMap) -> RequestOrder {
-    let name = headers.get(USER_AGENT).and_then(|name| name.to_str().ok());
-    match name.and_then(|name| name.strip_prefix("containerd/")) {
-        Some(version) if !version.trim_start_matches('v').starts_with("1.") => RequestOrder::Any,
-        _ => RequestOrder::Manifest,
     }
 }
 
@@ -182,7 +170,7 @@ async fn run(pulls: Arc<Pulls>) {
 }
 
 /// Returns the actions that are due, and the next deadline.
-fn poll_actions(pulls: &Pulls) -> (Vec<AheadAction<RequestTemplate>>, Option<Instant>) {
+fn poll_actions(pulls: &Pulls) -> (Vec<AheadAction<BlobOrigin>>, Option<Instant>) {
     let now = clock::now();
     let mut planner = lock(&pulls.prefetch.planner);
     let is_spreading = |task: &TaskId| {
@@ -236,29 +224,23 @@ async fn fetch(
     pulls: &Arc<Pulls>,
     task: TaskId,
     length: u64,
-    template: RequestTemplate,
+    template: BlobOrigin,
     stop: &CancellationToken,
 ) -> PrefetchOutcome {
     if let Some(blob) = pulls.find_complete(&task) {
         return PrefetchOutcome::Whole(blob, 0);
     }
-    let Some(url) = sibling_url(&template.origin.url, &task) else {
+    let Some(url) = sibling_url(&template.url, &task) else {
         return PrefetchOutcome::Failed(0);
     };
-    let origin = BlobOrigin {
-        url,
-        ..template.origin
-    };
-    let request = BlobRequest {
-        client: Some(template.client),
-        ..BlobRequest::whole(task, length, origin)
-    };
+    let origin = BlobOrigin { url, ..template };
+    let whole = 0..length;
     let guard = match pulls
         .join(
             task,
             length,
-            std::slice::from_ref(&request.range),
-            Some(PullClient::from_request(&request)),
+            std::slice::from_ref(&whole),
+            Some(PullClient::new(origin)),
             None,
             PULLS_AHEAD_MAX,
         )
@@ -316,21 +298,6 @@ fn sibling_url(url: &Uri, task: &TaskId) -> Option<Uri> {
 mod tests {
     use super::*;
     use darter_tracker::Digest;
-
-    #[test]
-    fn only_containerd_2_requests_layers_in_any_order() {
-        for (name, order) in [
-            ("containerd/v2.2.1", RequestOrder::Any),
-            ("containerd/2.2.1+unknown", RequestOrder::Any),
-            ("containerd/1.6.20~ds1", RequestOrder::Manifest),
-            ("containerd/v1.7.27", RequestOrder::Manifest),
-            ("skopeo/1.9.3", RequestOrder::Manifest),
-        ] {
-            let headers = [(USER_AGENT, name.parse().unwrap())].into_iter().collect();
-            assert_eq!(request_order(&headers), order, "{name}");
-        }
-        assert_eq!(request_order(&HeaderMap::new()), RequestOrder::Manifest);
-    }
 
     #[test]
     fn sibling_url_stays_in_the_repository() {

@@ -5,9 +5,10 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use darter_common::clock;
 use darter_common::expiring::Expiring;
 use darter_common::lock::lock;
-use darter_swarm::scatter;
+use darter_swarm::{scatter, times};
 use darter_tracker::{Bitmap, NodeId, TaskId};
 use darter_upstream::BlobOrigin;
 use lru::LruCache;
@@ -17,6 +18,9 @@ use super::excerpt;
 
 /// Tasks whose readers and holders are remembered. The least recently used is forgotten.
 const TASKS_MAX: NonZeroUsize = NonZeroUsize::new(512).unwrap();
+
+/// Consecutive ranges after which a client is expected to read on.
+const SCAN_READS_MIN: u32 = 3;
 
 /// What this node has recently learned about ranges.
 pub(super) struct RangeMemory {
@@ -34,6 +38,47 @@ impl Default for RangeMemory {
 }
 
 impl RangeMemory {
+    pub(super) fn with_reads<T>(&self, task: TaskId, f: impl FnOnce(&mut RecentReads) -> T) -> T {
+        f(lock(&self.reads).get_or_insert_mut(task, RecentReads::default))
+    }
+
+    /// Returns the length of the scan that a range continues, or 0.
+    pub(super) fn record_scan(&self, task: TaskId, range: &Range<u64>) -> u64 {
+        self.with_reads(task, |reads| {
+            let (scan, count) = &mut reads.scan;
+            if scan.end != range.start {
+                (scan.start, *count) = (range.start, 0);
+            }
+            (scan.end, *count) = (range.end, count.saturating_add(1));
+            (range.start - scan.start) * u64::from(*count > SCAN_READS_MIN)
+        })
+    }
+
+    pub(super) fn is_whole_only(&self, task: TaskId) -> bool {
+        self.with_reads(task, |it| it.whole_only_until) > Some(clock::now())
+    }
+
+    pub(super) fn record_whole_only(&self, task: TaskId) {
+        self.with_reads(task, |it| {
+            it.whole_only_until = Some(clock::now() + times::MEMORY)
+        });
+    }
+
+    /// Returns the survey of a task whose holders have announced `gossiped`.
+    pub(super) fn survey(&self, task: TaskId, gossiped: Vec<(NodeId, u8)>) -> Arc<Survey> {
+        let mut surveys = lock(&self.surveys);
+        surveys
+            .get(&task)
+            .filter(|it| clock::since(it.at) < times::STALE && it.gossiped == gossiped)
+            .cloned()
+            .unwrap_or_else(|| {
+                let (at, held) = (clock::now(), OnceCell::new());
+                let survey = Arc::new(Survey { at, gossiped, held });
+                surveys.put(task, survey.clone());
+                survey
+            })
+    }
+
     /// Returns the recently read blob that an excerpt belongs to. Any other task is its own original.
     pub(super) fn original_of(&self, task: TaskId) -> Option<TaskId> {
         if !excerpt::is_excerpt(&task) {
@@ -50,9 +95,9 @@ impl RangeMemory {
 #[derive(Clone, Default)]
 pub(super) struct RecentReads {
     /// The latest consecutive ranges together, and their number.
-    pub(super) scan: (Range<u64>, u32),
+    scan: (Range<u64>, u32),
     /// The time until which the source is taken to ignore ranges.
-    pub(super) whole_only_until: Option<Instant>,
+    whole_only_until: Option<Instant>,
     /// The pieces of the blob and of its excerpt at the last audit.
     pub(super) audited: [u32; 2],
 }
@@ -60,8 +105,8 @@ pub(super) struct RecentReads {
 /// The pieces of a task that members hold. It is valid for `times::STALE`, or until gossip has
 /// news.
 pub(super) struct Survey {
-    pub(super) at: Instant,
-    pub(super) gossiped: Vec<(NodeId, u8)>,
+    at: Instant,
+    gossiped: Vec<(NodeId, u8)>,
     pub(super) held: OnceCell<Bitmap>,
 }
 

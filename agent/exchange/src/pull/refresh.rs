@@ -14,51 +14,48 @@ use darter_swarm::times;
 use darter_tracker::{Bitmap, PieceDigest, PieceIndex};
 use darter_upstream::{RangeBody, SourceError};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use http::HeaderMap;
-use http::header::{CACHE_CONTROL, RANGE, USER_AGENT};
-
-use super::account::Inflow;
-use super::resume::is_long_tail;
 
 use super::error::PullError;
 use super::handle::Pulls;
+use super::integrity::{self, Evidence, WrongCopy};
+use super::plan::Read;
 use super::request::{BlobRequest, BlobStream};
-use super::wrong_copies::WrongCopy;
 
-/// Programs that send `no-cache` with ordinary downloads, and check them against checksums of their
-/// own. Their files would never be shared.
-const ALWAYS_NO_CACHE: [&[u8]; 3] = [b"Apache-Maven/", b"Gradle/", b"Debian APT-"];
+/// A request for fresh bytes, and what this node had before it.
+pub(super) struct Refresh {
+    pulls: Arc<Pulls>,
+    request: BlobRequest,
+    was_running: bool,
+    held: Option<Bitmap>,
+}
 
-impl Pulls {
-    /// Opens a blob, or a part whose bytes are counted towards `file`.
-    pub(super) async fn open_for(
-        self: &Arc<Self>,
-        request: BlobRequest,
-        file: Option<Arc<Inflow>>,
-    ) -> Result<BlobStream, PullError> {
-        if !wants_fresh_range(&request.origin.headers) {
-            return self.open_cached(request, file).await;
-        }
-        let task = request.task;
-        let was_running = self.has_readers(&task);
-        let stored = self.context.store.look(&task);
-        let cached = self.open_cached(request.clone(), file).await?;
-        let Some(blob) = self.context.store.find(&task) else {
-            return Ok(cached);
+impl Refresh {
+    /// Call this before opening the task. Returns `None` if the cluster's bytes will do.
+    pub(super) fn of(pulls: &Arc<Pulls>, request: &BlobRequest) -> Option<Self> {
+        let read = Read::of(request, request.range.clone());
+        let is_whole = read.range == (0..read.length) || read.is_long_tail(pulls.sizes());
+        (request.intent.is_fresh && !(read.has_digest && is_whole)).then(|| Self {
+            pulls: pulls.clone(),
+            request: request.clone(),
+            was_running: pulls.has_readers(&request.task),
+            held: pulls.context.store.look(&request.task).map(|it| it.1),
+        })
+    }
+
+    /// Returns the source's bytes in the place of `cached`.
+    pub(super) fn compare(self, cached: BlobStream) -> BlobStream {
+        let blob = self.pulls.context.store.find(&self.request.task);
+        let Some(blob) = blob.filter(|it| !is_verified(it)) else {
+            return cached;
         };
-        let is_whole = request.range == (0..request.length) || is_long_tail(&request, self.sizes());
-        if is_verified(&blob) || task.content().is_some() && is_whole {
-            return Ok(cached);
-        }
         let pieces = blob.geometry().pieces();
         let range = RefreshedRange {
-            pulls: self.clone(),
-            older: match stored {
-                _ if was_running => Bitmap::full(pieces),
-                Some((_, held)) => held,
-                None => Bitmap::new(pieces),
+            pulls: self.pulls,
+            older: match self.held {
+                _ if self.was_running => Bitmap::full(pieces),
+                held => held.unwrap_or_else(|| Bitmap::new(pieces)),
             },
-            request,
+            request: self.request,
             blob,
             cached,
             source: None,
@@ -67,17 +64,8 @@ impl Pulls {
             wrong: BTreeMap::new(),
         };
         let next = async |mut range: RefreshedRange| Ok(range.next().await?.map(|it| (it, range)));
-        Ok(stream::try_unfold(range, next).boxed())
+        stream::try_unfold(range, next).boxed()
     }
-}
-
-pub(super) fn wants_fresh_range(client: &HeaderMap) -> bool {
-    let values = client.get_all(CACHE_CONTROL).iter();
-    let mut directives = values.flat_map(|it| it.to_str().unwrap_or_default().split(','));
-    let program = client.get(USER_AGENT).map_or(&[][..], |it| it.as_bytes());
-    let is_habit = ALWAYS_NO_CACHE.iter().any(|it| program.starts_with(it));
-    (client.contains_key(RANGE) || !is_habit)
-        && directives.any(|it| it.trim().eq_ignore_ascii_case("no-cache"))
 }
 
 fn is_verified(blob: &Blob) -> bool {
@@ -185,9 +173,16 @@ impl RefreshedRange {
                 }
                 pieces.extend(digest.map(|it| (piece, it)));
             }
-            let copies = [WrongCopy { task, pieces }];
-            pulls.discard_wrong(&copies).await;
-            pulls.report_wrong(&copies).await;
+            let copies = vec![WrongCopy { task, pieces }];
+            integrity::found_wrong(
+                &pulls,
+                task,
+                Evidence {
+                    copies,
+                    ..Evidence::default()
+                },
+            )
+            .await;
         }
     }
 }

@@ -1,14 +1,13 @@
 //! A client's request for a blob, and the client's identity.
 
-use std::fmt;
 use std::ops::Range;
 
 use bytes::Bytes;
+use darter_common::habits::Habits;
 use darter_common::server::Server;
 use darter_tracker::TaskId;
-use darter_upstream::{BlobOrigin, Credential, RedactedHeaders};
+use darter_upstream::{BlobOrigin, Credential};
 use futures_util::stream::BoxStream;
-use http::HeaderMap;
 
 use super::error::PullError;
 
@@ -25,6 +24,10 @@ pub struct BlobRequest {
     pub range: Range<u64>,
     /// The ranges whose bytes follow, if the client has requested several.
     pub further: Vec<Range<u64>>,
+    /// Whether it is a file, which is shared in parts if it is large. A layer stays whole.
+    pub is_file: bool,
+    /// What the client means by its request.
+    pub intent: Intent,
     /// Whether to wait for a failing source as long as the pull does. Otherwise the read fails while
     /// its client can still get a status.
     pub holds_out: bool,
@@ -43,52 +46,60 @@ impl BlobRequest {
             origin,
             range: 0..length,
             further: Vec::new(),
+            is_file: false,
+            intent: Intent::default(),
             holds_out: false,
             client: None,
         }
     }
 }
 
+/// What a client means by its ranges and its other headers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Intent {
+    /// Whether it asks for one range that has no end.
+    pub is_open_ended: bool,
+    /// Whether it may join its one range to earlier bytes, and check nothing.
+    pub may_resume: bool,
+    /// Whether it would name the last byte then.
+    pub resumes_closed: bool,
+    /// Whether it wants the source's bytes, unless a digest vouches for the cluster's.
+    pub is_fresh: bool,
+}
+
 /// The identity of a client, as far as it can be determined: a repository and a credential.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct ClientIdentity {
-    pub(super) registry: Server,
-    pub(super) repository: String,
-    pub(super) credential: Credential,
-    /// The request headers, which contain credentials.
-    pub(super) headers: HeaderMap,
+    registry: Server,
+    repository: String,
+    credential: Credential,
+    pub(super) habits: Habits,
 }
 
 impl PartialEq for ClientIdentity {
     fn eq(&self, other: &Self) -> bool {
-        let credential_of = |client: &Self| client.credential;
-        (&self.registry, &self.repository, credential_of(self))
-            == (&other.registry, &other.repository, credential_of(other))
+        self.registry == other.registry
+            && self.repository == other.repository
+            && self.credential == other.credential
     }
 }
 
 impl Eq for ClientIdentity {}
 
-impl fmt::Debug for ClientIdentity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client")
-            .field("registry", &self.registry)
-            .field("repository", &self.repository)
-            .field("headers", &RedactedHeaders(&self.headers))
-            .finish_non_exhaustive()
-    }
-}
-
 impl ClientIdentity {
-    /// Identifies the client that sends `headers` to `repository` at `registry`.
+    /// Identifies a client of `repository` at `registry`.
     #[must_use]
-    pub fn new(registry: &Server, repository: &str, headers: &HeaderMap) -> Self {
-        let (registry, repository) = (registry.clone(), repository.to_owned());
+    pub fn new(
+        registry: &Server,
+        repository: &str,
+        credential: Credential,
+        habits: Habits,
+    ) -> Self {
         Self {
-            registry,
-            repository,
-            credential: Credential::of(headers),
-            headers: headers.clone(),
+            registry: registry.clone(),
+            repository: repository.to_owned(),
+            credential,
+            habits,
         }
     }
 }

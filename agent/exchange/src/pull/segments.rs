@@ -112,8 +112,16 @@ impl SegmentedFile {
         let ended = tokio::select! {
             () = pulls.stopping.cancelled() => Err(PullError::Stopping),
             () = client.closed() => Err(PullError::Resting),
-            ended = delivery.run(client) => ended,
+            ended = delivery.clone().run(client) => ended,
         };
+        let was_reading = lock(&delivery.source).take().is_some();
+        if ended.as_ref().is_err_and(|it| *it != PullError::Stopping)
+            && (was_reading || delivery.failures.load(Ordering::Relaxed) > 0)
+            && pulls.sources.find(&self.name).is_none()
+        {
+            let file = self.clone();
+            drop(tokio::task::spawn_blocking(move || file.discard()).await);
+        }
         let length = *ended.as_ref().unwrap_or(&0);
         let outcome = ended.map(|_| ());
         let name = origins::file(&self.origin);
@@ -125,6 +133,16 @@ impl SegmentedFile {
         if let Err(error) = outcome {
             // The client may be gone.
             let _ = client.send(Err(error)).await;
+        }
+    }
+
+    /// Discards the start of a file whose read has not ended. A source that builds the file for each
+    /// request would continue it with other bytes. Blocking.
+    fn discard(&self) {
+        let (store, mut offset) = (&self.pulls.context.store, 0);
+        while store.look(&self.segment(offset)).is_some() {
+            store.withdraw(&self.segment(offset));
+            offset += segment_length(offset, self.pulls.sizes()) - 1;
         }
     }
 

@@ -226,9 +226,8 @@ impl PullIo {
     }
 
     /// Does the work that is due periodically.
-    pub(crate) fn maintain(&mut self, node: &mut Node, now: Instant) {
+    pub(crate) fn maintain(&mut self, node: &mut Node) {
         self.turns.drop_idle_streams();
-        self.renew_credentials(node, now);
         self.mark_stranded(node);
     }
 

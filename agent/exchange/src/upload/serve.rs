@@ -145,7 +145,7 @@ impl Uploader {
             Some(Open::Report) => stream.send_last(&(self.report)()).await,
             Some(Open::Images) => (self.images)(stream).await,
             Some(Open::Damage(notice)) => {
-                let reply = self.pulls.handle_damage(&notice).await;
+                let reply = crate::pull::integrity::handle(&self.pulls, &notice).await;
                 stream.send_last(&reply).await
             }
             Some(Open::Ask { task, holds }) => {

@@ -7,8 +7,8 @@ use darter_upstream::{
     BlobOrigin, ProbeResponse, SourceError, Upstream, is_encoded, strip_hop_by_hop,
 };
 use http::header::{
-    ACCEPT_RANGES, CACHE_CONTROL, CONTENT_TYPE, ETAG, EXPIRES, HeaderMap, HeaderValue,
-    LAST_MODIFIED, WARNING,
+    ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LOCATION, CONTENT_TYPE, ETAG, EXPIRES, HeaderMap,
+    HeaderValue, LAST_MODIFIED, WARNING,
 };
 use http::{HeaderName, Method, StatusCode};
 
@@ -42,7 +42,8 @@ pub(super) async fn blob(
     }
 }
 
-/// Checks access to a file with its source.
+/// Checks access to a file with its source. `Content-Location` has the plain path on the same server
+/// that it redirects to, if any.
 pub(super) async fn file(upstream: &Upstream, origin: &BlobOrigin) -> AccessVerdict {
     // A wrong password must cost only one failed login: some servers lock an account after a few.
     let probe = match head_or_first_byte(upstream, origin, &[StatusCode::UNAUTHORIZED]).await {
@@ -55,6 +56,16 @@ pub(super) async fn file(upstream: &Upstream, origin: &BlobOrigin) -> AccessVerd
     let (length, mut headers) = (probe.blob_length(), probe.response.headers().clone());
     // The client's response has its own framing.
     strip_hop_by_hop(&mut headers);
+    headers.remove(CONTENT_LOCATION);
+    if probe.own_url.path() != origin.url.path() && probe.own_url.query().is_none() {
+        headers.extend(
+            probe
+                .own_url
+                .path()
+                .try_into()
+                .map(|it| (CONTENT_LOCATION, it)),
+        );
+    }
     match length {
         _ if is_encoded(&headers) => AccessVerdict::PassThrough,
         Some(length) if length > 0 => AccessVerdict::Granted { length, headers },

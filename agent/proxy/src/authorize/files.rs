@@ -1,16 +1,16 @@
 //! Lets one check of a file cover the short ranges that the same client reads right after it.
 //!
 //! Requests count as one client's if they have the same URL and headers, apart from the range. A
-//! long read, a resumption and a request with `no-cache` are always checked, and end the
-//! earlier check.
+//! long read, a resumption and a request with `no-cache` are always checked. These, and all other
+//! methods, end the earlier check of their URL and credentials.
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use darter_common::cache_control::CacheControl;
 use darter_common::lock::lock;
-use darter_upstream::{BlobOrigin, FileVersion};
-use http::HeaderMap;
+use darter_upstream::{BlobOrigin, Credential, FileVersion};
 use http::header::{CACHE_CONTROL, PRAGMA, RANGE};
 use lru::LruCache;
 use tokio::sync::OnceCell;
@@ -19,18 +19,19 @@ use tokio::time::Instant;
 use super::query::AccessVerdict;
 use super::verdicts::compact;
 use crate::range;
-use crate::wanted::list;
 
 /// How long a check counts, from its request. A change or a revocation shows within this time.
 const CHECK_TTL: Duration = Duration::from_secs(3);
 
-/// Checks of at most 2 KiB each. The least recently used is forgotten.
+/// Checks of at most 4 KiB each. The least recently used is forgotten.
 const CHECKS_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 /// The recent checks.
 pub(crate) struct FileChecks(Mutex<LruCache<blake3::Hash, Arc<FileCheck>>>);
 
 struct FileCheck {
+    /// A hash of the client's headers.
+    client: blake3::Hash,
     requested_at: Instant,
     /// `None` inside if the result covers no other request.
     grant: OnceCell<Option<AccessVerdict>>,
@@ -47,7 +48,9 @@ impl FileChecks {
         origin: &BlobOrigin,
         ask: impl Future<Output = AccessVerdict>,
     ) -> AccessVerdict {
-        if !range::requested(&origin.headers).is_short() || forbids_reuse(&origin.headers) {
+        if !range::requested(&origin.headers).is_short()
+            || CacheControl::of(&origin.headers).needs_check
+        {
             self.forget(origin);
             return ask.await;
         }
@@ -68,14 +71,16 @@ impl FileChecks {
     }
 
     fn current(&self, origin: &BlobOrigin) -> Arc<FileCheck> {
-        let (key, mut checks) = (key(origin), lock(&self.0));
+        let (key, client) = (key(origin), client(origin));
+        let mut checks = lock(&self.0);
         if let Some(check) = checks
             .get(&key)
-            .filter(|it| it.requested_at.elapsed() < CHECK_TTL)
+            .filter(|it| it.client == client && it.requested_at.elapsed() < CHECK_TTL)
         {
             return check.clone();
         }
         let check = Arc::new(FileCheck {
+            client,
             requested_at: Instant::now(),
             grant: OnceCell::new(),
         });
@@ -90,26 +95,27 @@ fn reusable(verdict: &AccessVerdict) -> Option<AccessVerdict> {
     };
     // Without a version, a fetch would not notice a change.
     let is_reusable = FileVersion::of(headers).is_some()
-        && !forbids_reuse(headers)
+        && !CacheControl::of(headers).needs_check
         && !headers.contains_key(http::header::SET_COOKIE);
     is_reusable.then(|| compact(verdict.clone()))?
 }
 
-fn forbids_reuse(headers: &HeaderMap) -> bool {
-    let mut directives = list(headers, &CACHE_CONTROL).chain(list(headers, &PRAGMA));
-    directives.any(|it| matches!(it.trim(), "no-cache" | "no-store" | "max-age=0"))
+fn key(origin: &BlobOrigin) -> blake3::Hash {
+    blake3::keyed_hash(
+        Credential::of(&origin.headers).as_bytes(),
+        origin.url.to_string().as_bytes(),
+    )
 }
 
-fn key(origin: &BlobOrigin) -> blake3::Hash {
+fn client(origin: &BlobOrigin) -> blake3::Hash {
     let fields = origin
         .headers
         .iter()
         .filter(|(name, _)| ![RANGE, CACHE_CONTROL, PRAGMA].contains(name));
     let mut fields: Vec<_> = fields.collect();
     fields.sort_by_key(|(name, _)| name.as_str());
-    // Neither a URL nor a field can contain a line break.
+    // No field can contain a line break.
     let mut key = blake3::Hasher::new();
-    key.update(origin.url.to_string().as_bytes());
     for (name, value) in fields {
         key.update(b"\n")
             .update(name.as_ref())
@@ -122,6 +128,8 @@ fn key(origin: &BlobOrigin) -> blake3::Hash {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use http::HeaderMap;
+
     use super::*;
 
     type Fields<'a> = &'a [(&'static str, &'static str)];
@@ -154,8 +162,9 @@ mod tests {
             (&[("range", "bytes=-5")], false),
             (&[("range", "bytes=1-2,7-9")], false),
             (&[range, ("authorization", "Bearer b")], true),
-            (&[range, ("if-range", "\"2\"")], true),
             (&[range], false),
+            (&[range, ("if-range", "\"2\"")], true),
+            (&[range], true),
             (&[range, ("cache-control", "No-Cache")], true),
             (&[range], true),
             (&[("range", "bytes=5-")], true),

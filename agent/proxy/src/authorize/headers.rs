@@ -1,12 +1,11 @@
 //! The headers with which a registry describes its content.
 
+use darter_common::headers::list;
 use darter_images::manifest::{MANIFEST_TYPES, media_type};
 use darter_swarm::tags::ManifestType;
 use darter_tracker::Digest;
 use http::header::{ACCEPT, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_TYPE, ETAG};
 use http::{HeaderMap, HeaderName, HeaderValue};
-
-use crate::wanted::list;
 
 /// The digest of the content, according to the registry.
 pub(crate) const DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");

@@ -3,16 +3,12 @@
 
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use darter_common::clock::WallTime;
 use darter_images::fact::SignInScheme;
+use darter_upstream::claims::{TokenClaims, bearer_token};
 use darter_upstream::{Credential, undelegated};
 use http::header::{AUTHORIZATION, HeaderMap, WWW_AUTHENTICATE};
-use serde::Deserialize;
 use tokio::time::Instant;
-
-use crate::realm::bearer_token;
 
 /// A client of a registry.
 #[derive(Clone, Copy, Debug)]
@@ -100,8 +96,8 @@ impl Principal {
                 OutageIdentity::at_realm(&own),
                 Proof::Delegated { signed_in_at: None },
             )
-        } else if let Some(token) = bearer_token(headers) {
-            let claims = claims(token).unwrap_or_default();
+        } else if bearer_token(headers).is_some() {
+            let claims = TokenClaims::of(headers).unwrap_or_default();
             let has_expired = claims.exp.is_some_and(|it| unix_time(it) < WallTime::now());
             let identity = match claims.exp {
                 _ if is_anonymous_token(headers, &claims) => OutageIdentity::AnonymousToken,
@@ -210,20 +206,6 @@ fn is_bare(credential: Credential) -> bool {
     credential == Credential::of(&HeaderMap::new())
 }
 
-/// A token's claims. The agent cannot verify them, so they count only once the registry has
-/// accepted the token.
-#[derive(Default, Deserialize)]
-struct TokenClaims {
-    #[serde(default)]
-    iss: String,
-    sub: Option<String>,
-    exp: Option<u64>,
-}
-
-fn claims(token: &str) -> Option<TokenClaims> {
-    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()
-}
-
 /// Returns whether the client's only credential is a token that says that it is anonymous.
 ///
 /// Token servers mark anonymous tokens in many ways, and some tokens without a subject do belong to
@@ -242,6 +224,9 @@ fn is_anonymous_token(headers: &HeaderMap, TokenClaims { iss, sub, .. }: &TokenC
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+
     use super::*;
 
     fn bearer(claims: &str) -> String {

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use darter_common::registry::RegistryPath;
 use darter_common::server::Server;
 use darter_config::WhenRegistryDown;
 use darter_images::fact::{Scope, Subject};
 use darter_tracker::Digest;
-use darter_upstream::{Credential, SourceError};
+use darter_upstream::{BlobOrigin, Credential, SourceError};
 use http::{HeaderMap, Response};
 
 use super::principal::{OutageIdentity, Principal};
@@ -17,13 +18,44 @@ use super::principal::{OutageIdentity, Principal};
 pub(crate) struct Repository {
     /// The server that is asked for it.
     pub(crate) registry: Server,
-    /// The name between `/v2/` and `/blobs/`, such as `library/alpine`.
+    /// The name between `/v2/` and `/blobs/`, such as `library/alpine`, and any
+    /// [`BlobOrigin::name_suffix`].
     pub(crate) name: String,
     /// The policy for the time that this server is down.
     pub(crate) policy: WhenRegistryDown,
 }
 
 impl Repository {
+    /// Returns the repository that a request for `path` reads.
+    pub(crate) fn of(
+        origin: &BlobOrigin,
+        registry: Server,
+        path: &RegistryPath,
+        policy: WhenRegistryDown,
+    ) -> Self {
+        let name = match path.name.is_empty() {
+            true => path.repository(),
+            false => path.repository() + &origin.name_suffix(),
+        };
+        Self {
+            registry,
+            name,
+            policy,
+        }
+    }
+
+    /// Returns the repository of a URL, with its path.
+    pub(crate) fn at(
+        origin: &BlobOrigin,
+        policy: WhenRegistryDown,
+    ) -> Option<(Self, RegistryPath)> {
+        let path = RegistryPath::parse(origin.url.path())?;
+        Some((
+            Self::of(origin, Server::of(&origin.url).ok()?, &path, policy),
+            path,
+        ))
+    }
+
     /// Returns the registry as a whole.
     pub(crate) fn root(&self) -> Self {
         Self {

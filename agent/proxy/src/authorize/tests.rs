@@ -482,13 +482,6 @@ async fn server_errors_are_outages_but_refusals_are_not() {
         (answer.status().as_u16(), &answer.headers()["retry-after"]),
         (429, &"9".parse().unwrap())
     );
-    // No request uses these credentials during the backoff.
-    let request_count = fixture.request_count();
-    assert!(matches!(
-        fixture.ask(BOB, "a", 'e').await,
-        AccessVerdict::Unavailable(_)
-    ));
-    assert_eq!(fixture.request_count(), request_count);
     advance_clock(Duration::from_secs(9)).await;
     // A refused client no longer counts as seen.
     status.store(403, Ordering::SeqCst);

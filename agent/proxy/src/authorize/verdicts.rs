@@ -3,11 +3,11 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
+use darter_common::headers::fit_in_table;
 use darter_common::sizes::{LOG_TARGET, Sizes};
 use darter_images::fact::Scope;
 use darter_images::manifest::Descriptor;
 use darter_tracker::Digest;
-use http::HeaderValue;
 use lru::LruCache;
 use tokio::time::Instant;
 
@@ -24,9 +24,6 @@ pub(super) const REFUSAL_TTL: Duration = Duration::from_secs(5);
 /// Refused clients, and lengths from registries. Without the least recently used, a grant runs out
 /// by itself, and a manifest's length counts.
 const REMEMBERED_MAX: NonZeroUsize = NonZeroUsize::new(16384).unwrap();
-
-/// Largest response that is cached, with its headers. A registry's refusal has under 1 KiB.
-const RESPONSE_BYTES_MAX: usize = 2048;
 
 /// A cached result.
 struct CachedVerdict {
@@ -151,17 +148,12 @@ impl VerdictCache {
     }
 }
 
-/// Returns a copy of a result that is worth caching and small. Received headers would keep their
-/// connection's whole buffer alive.
-pub(super) fn compact(mut verdict: AccessVerdict) -> Option<AccessVerdict> {
-    let (mut bytes, headers) = match &mut verdict {
-        AccessVerdict::Granted { headers, .. } => (0, headers),
-        AccessVerdict::Refused(response) => (response.body().len(), response.headers_mut()),
-        _ => return None,
+/// Returns a result that is worth caching and small.
+pub(super) fn compact(verdict: AccessVerdict) -> Option<AccessVerdict> {
+    let fits = match &verdict {
+        AccessVerdict::Granted { headers, .. } => fit_in_table(headers, 0),
+        AccessVerdict::Refused(response) => fit_in_table(response.headers(), response.body().len()),
+        _ => false,
     };
-    for (name, value) in headers {
-        bytes += name.as_str().len() + value.len();
-        *value = HeaderValue::from_bytes(value.as_bytes()).ok()?;
-    }
-    (bytes <= RESPONSE_BYTES_MAX).then_some(verdict)
+    fits.then_some(verdict)
 }

@@ -21,6 +21,8 @@ struct ActivityState {
     stalled_since: Option<Instant>,
     /// Since when all streams have been blocked by their own flow control.
     streams_stalled_since: Option<Instant>,
+    /// The requests and tunnels that are running, if any has been counted.
+    uses: Option<usize>,
     /// Whether the connection must end in a way that the client cannot take for a success.
     is_aborted: bool,
 }
@@ -31,6 +33,7 @@ impl Activity {
             last_io: Instant::now(),
             stalled_since: None,
             streams_stalled_since: None,
+            uses: None,
             is_aborted: false,
         })))
     }
@@ -48,6 +51,18 @@ impl Activity {
             ..
         } = *lock(&self.0);
         stalled_since.into_iter().chain(streams_stalled_since).min()
+    }
+
+    /// Counts a request or a tunnel, until the result is dropped.
+    pub(crate) fn begin_use(&self) -> Use {
+        *lock(&self.0).uses.get_or_insert(0) += 1;
+        Use(self.clone())
+    }
+
+    /// Returns since when the client has only kept the connection for a later request.
+    pub(crate) fn unused_since(&self) -> Option<Instant> {
+        let state = *lock(&self.0);
+        (state.uses == Some(0) && self.stalled_since().is_none()).then_some(state.last_io)
     }
 
     /// Records whether the client has stopped reading all its responses, for protocols where the
@@ -77,6 +92,17 @@ impl Activity {
 
     pub(super) fn record_stall(&self) -> Instant {
         *lock(&self.0).stalled_since.get_or_insert_with(Instant::now)
+    }
+}
+
+/// A request or a tunnel on a connection.
+pub(crate) struct Use(Activity);
+
+impl Drop for Use {
+    fn drop(&mut self) {
+        let mut state = lock(&self.0.0);
+        state.uses = state.uses.map(|it| it - 1);
+        state.last_io = Instant::now();
     }
 }
 

@@ -12,6 +12,7 @@ use tokio::task::{AbortHandle, Id};
 use tokio::time::Instant;
 
 use super::activity::Activity;
+use crate::listener::transfers::NEXT_REQUEST_MAX;
 
 /// The connection limits of a port.
 #[derive(Clone, Copy, Debug)]
@@ -24,7 +25,8 @@ pub struct ConnectionLimits {
     pub per_address: usize,
     /// Returns since when a client has been idle. Idle clients are evicted when others are waiting.
     pub idle: fn(&Activity) -> Option<Instant>,
-    /// How long a client must be idle before it can be evicted.
+    /// How long a client must be idle before it can be evicted. One that only keeps its connection
+    /// for a later request has a second.
     pub patience: Duration,
     /// How long a client may stop reading before it is disconnected, even if no others are waiting.
     pub give_up: Duration,
@@ -143,25 +145,26 @@ impl<C> ConnectionSlots<C> {
             .occupied
             .values()
             .filter(|slot| any_eligible || !self.is_below_limit(slot.client));
-        let idle = candidates
-            .filter_map(|slot| Some(((self.limits.idle)(&slot.activity)?, slot.task.id())));
-        let Some((since, task)) = idle.min_by_key(|(since, _)| *since) else {
-            // A client that becomes idle later cannot be due before this.
-            return Some(now + self.limits.patience);
+        let due = |slot: &ConnectionSlot| {
+            let unused = slot.activity.unused_since().map(|it| it + NEXT_REQUEST_MAX);
+            let idle = (self.limits.idle)(&slot.activity).map(|it| it + self.limits.patience);
+            Some((unused.or(idle)?, slot.task.id()))
         };
-        if now < since + self.limits.patience {
-            return Some(since + self.limits.patience);
-        }
+        // A client that becomes idle later cannot be due before this.
+        let next_check = now + self.limits.patience.min(NEXT_REQUEST_MAX);
+        let task = match candidates.filter_map(due).min_by_key(|(at, _)| *at) {
+            Some((at, task)) if at <= now => task,
+            first => return Some(first.map_or(next_check, |(at, _)| at.min(next_check))),
+        };
         if let Some(slot) = self.occupied.get_mut(&task) {
-            let (client, idle) = (slot.client, now - since);
+            let client = slot.client;
             if !std::mem::replace(&mut self.eviction_logged, true) {
                 tracing::info!(
                     %client,
-                    ?idle,
                     "all connection slots are taken: evicting idle clients"
                 );
             }
-            tracing::debug!(%client, ?idle, "evicting an idle client");
+            tracing::debug!(%client, "evicting an idle client");
             slot.evicted = true;
             slot.task.abort();
         }

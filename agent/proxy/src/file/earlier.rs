@@ -4,11 +4,12 @@
 //! specific as the one in `name`. A client's own digest or filter proves nothing, and has no such
 //! name.
 
+use darter_common::cache_control::CacheControl;
 use darter_tracker::TaskId;
 use darter_upstream::{BlobOrigin, strip_credentials};
 use http::HeaderMap;
 
-use super::name::{NameHasher, is_public, strip_parameters};
+use super::name::{NameHasher, strip_parameters};
 use crate::wanted::FileHints;
 
 /// Headers with constant values that counted as credentials in that release.
@@ -36,7 +37,7 @@ pub(super) fn name(
     let mut name = NameHasher::of_version(&url, hints, version, length);
     name.vary(&origin.headers, response)?;
     if let Some(credential) = credential(&origin.headers)
-        && !is_public(response)
+        && !CacheControl::of(response).is_public
     {
         name.field(credential.as_bytes());
     }

@@ -3,16 +3,18 @@
 //! A client's description of a file grants no access. Its digest, identifier and filter are all
 //! part of the task name, so different values or a different URL lead to a different task.
 
+use darter_common::cache_control::CacheControl;
+use darter_common::headers::list;
 use darter_swarm::hash::add_field;
 use darter_tracker::TaskId;
 use darter_upstream::{BlobOrigin, Credential, FileVersion};
 use http::header::{
-    ACCEPT_ENCODING, CACHE_CONTROL, ETAG, HeaderMap, HeaderName, HeaderValue, LAST_MODIFIED, VARY,
+    ACCEPT_ENCODING, ETAG, HeaderMap, HeaderName, HeaderValue, LAST_MODIFIED, VARY,
 };
 
 use super::signed::is_signature;
 use crate::adapter::claimed_task;
-use crate::wanted::{FileHints, list};
+use crate::wanted::FileHints;
 
 /// Domain separator for these task names.
 const CONTEXT: &str = "darter: one version of a file";
@@ -26,7 +28,8 @@ pub(crate) fn of(
     response: &HeaderMap,
     length: Option<u64>,
 ) -> Option<TaskId> {
-    if has_directive(response, &["no-store", "private"]) {
+    let control = CacheControl::of(response);
+    if control.no_store || control.is_private {
         return None;
     }
     let digest = length.and(hints.digest);
@@ -49,7 +52,7 @@ pub(crate) fn of(
     let mut name = NameHasher::of_version(&url, hints, version, length);
     name.vary(&origin.headers, response)?;
     let credential = Credential::of(&origin.headers);
-    if credential != Credential::of(&HeaderMap::new()) && !is_public(response) {
+    if credential != Credential::of(&HeaderMap::new()) && !control.is_public {
         // Share only among clients with the same credentials.
         name.field(credential.as_bytes());
     }
@@ -115,15 +118,6 @@ impl NameHasher {
     pub(super) fn task(&self) -> TaskId {
         TaskId::file(*self.0.finalize().as_bytes())
     }
-}
-
-/// Returns whether a response may be shared among clients with different credentials.
-pub(super) fn is_public(response: &HeaderMap) -> bool {
-    has_directive(response, &["public", "s-maxage", "must-revalidate"])
-}
-
-fn has_directive(response: &HeaderMap, names: &[&str]) -> bool {
-    list(response, &CACHE_CONTROL).any(|it| names.contains(&parameter_name(&it).trim()))
 }
 
 /// Returns the name in `name=value`.

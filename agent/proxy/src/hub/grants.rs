@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use darter_common::expiring::Expiring;
+use darter_common::headers::fit_in_table;
 use darter_common::lock::lock;
 use darter_common::sizes::{LOG_TARGET, Sizes};
 use darter_upstream::{BlobOrigin, Credential};
@@ -56,7 +57,10 @@ impl HubGrants {
 
     /// Stores a file under the client's URL at its commit.
     pub(super) fn insert(&self, head: &BlobOrigin, file: &HubFile) {
-        if let Some(url) = pin::at_commit(&head.url, &file.headers) {
+        let url_bytes = head.url.to_string().len() + file.url.to_string().len();
+        if fit_in_table(&file.headers, url_bytes)
+            && let Some(url) = pin::at_commit(&head.url, &file.headers)
+        {
             let key = (url, Credential::of(&head.headers));
             let mut grants = lock(&self.files);
             grants.put(key, (file.clone(), Instant::now()));

@@ -38,6 +38,8 @@ pub(super) struct HubFile {
     pub(super) digest: Option<Digest>,
     /// Whether the URL is pinned to a commit.
     pub(super) is_pinned: bool,
+    /// Whether the hub redirects to another server for it.
+    pub(super) has_link: bool,
     /// The response headers for the client.
     pub(super) headers: HeaderMap,
 }
@@ -103,6 +105,7 @@ pub(super) fn parse_file(url: &Uri, response: &HeaderMap) -> Option<HubFile> {
     let commit = at_commit(url, response);
     Some(HubFile {
         is_pinned: commit.is_some(),
+        has_link: false,
         url: commit.unwrap_or_else(|| url.clone()),
         length,
         digest,

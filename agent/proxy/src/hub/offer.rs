@@ -148,6 +148,7 @@ impl OfferSearch<'_> {
         let url = self.hub.server.url(path);
         let url = url.filter(|it| self.hub.below(it).is_some())?;
         let file = HubFile {
+            has_link: false,
             is_pinned: pin::is_at_commit(&url),
             url,
             length: saved.length,

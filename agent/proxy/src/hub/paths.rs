@@ -1,8 +1,6 @@
 //! The URLs of a model hub.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use http::header::AUTHORIZATION;
+use darter_upstream::claims::basic_login;
 use http::{HeaderMap, Uri};
 
 use crate::endpoint::{Endpoint, has_dot_segments};
@@ -12,7 +10,7 @@ pub(crate) const PREFIX: &str = "/hf";
 
 /// The public hub, and the start of one of its tokens as the password of a login.
 const PUBLIC_HOST: &str = "huggingface.co";
-const TOKEN_PREFIX: &[u8] = b":hf_";
+const TOKEN_PREFIX: &str = "hf_";
 
 /// The kinds of repository whose files can be read over HTTP. A bucket's need the other protocol.
 const KINDS: [&str; 4] = ["models", "datasets", "spaces", "kernels"];
@@ -55,14 +53,7 @@ pub(super) fn call(hub: &Endpoint, repository: &str, call: &str, query: &str) ->
 /// Returns whether the client sends the public hub a Basic login whose password is no token of it.
 /// Clients take such a login from `.netrc` by the agent's name, where it is meant for the index.
 pub(crate) fn is_foreign_login(hub: &Endpoint, headers: &HeaderMap) -> bool {
-    is_public(hub)
-        && headers.get_all(AUTHORIZATION).iter().any(|value| {
-            let (scheme, login) = value.as_bytes().split_at(value.len().min("basic ".len()));
-            let login = STANDARD.decode(login.trim_ascii()).unwrap_or_default();
-            let password = login.iter().position(|byte| *byte == b':');
-            scheme.eq_ignore_ascii_case(b"basic ")
-                && !password.is_some_and(|at| login[at..].starts_with(TOKEN_PREFIX))
-        })
+    is_public(hub) && basic_login(headers).is_some_and(|(_, it)| !it.starts_with(TOKEN_PREFIX))
 }
 
 #[cfg(test)]

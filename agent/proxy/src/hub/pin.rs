@@ -2,26 +2,17 @@
 //!
 //! Directly, such clients resume at the storage's URL of one version. They send no validator.
 
-use http::header::{ACCEPT_ENCODING, AUTHORIZATION, HeaderMap, HeaderName, RANGE, USER_AGENT};
+use darter_common::habits::{Habit, Habits};
+use http::header::{ACCEPT_ENCODING, AUTHORIZATION, HeaderMap, HeaderName, RANGE};
 use http::{Method, Uri};
 
 use crate::endpoint::query_suffix;
-use crate::wanted::{Wanted, is_from};
+use crate::wanted::Wanted;
 
 /// The commit that a revision resolves to.
 pub(super) const COMMIT: HeaderName = HeaderName::from_static("x-repo-commit");
 
 const TRACE_ID: HeaderName = HeaderName::from_static("x-amzn-trace-id");
-
-/// Programs that follow the redirect of a GET by default, and resume at its target. Other programs
-/// resume at the URL that they were given, and some follow no redirect.
-const RESUME_AT_TARGET: [&str; 2] = ["Wget/", "aria2/"];
-
-/// Programs that a user runs again to resume at the URL that they were given.
-const RESUME_AT_START: [&str; 3] = ["curl/", "Wget/", "aria2/"];
-
-/// The first release 0.N of huggingface_hub that keeps its token after a redirect on the same host.
-const KEEPS_TOKEN_FROM: u32 = 21;
 
 /// Splits a file's path into its repository and what follows `/resolve/`. An organisation or a
 /// repository may be called `resolve` too.
@@ -68,7 +59,8 @@ pub(super) fn at_commit(url: &Uri, response: &HeaderMap) -> Option<Uri> {
 /// that is the one requested, or the client would not resume there.
 pub(super) fn location(wanted: &Wanted, response: &HeaderMap) -> Option<String> {
     let pinned = at_commit(wanted.url(), response)?;
-    if pinned == *wanted.url() || !follows_redirect(&wanted.method, wanted.headers()) {
+    if pinned == *wanted.url() || !follows_redirect(&wanted.method, wanted.habits, wanted.headers())
+    {
         return None;
     }
     let mapped = wanted
@@ -84,7 +76,7 @@ pub(super) fn location(wanted: &Wanted, response: &HeaderMap) -> Option<String> 
 /// Returns whether the client may join this response to another from the same branch. It must then
 /// get no outage copy, which may be older than the branch.
 pub(super) fn may_mix_commits(wanted: &Wanted) -> bool {
-    let resumes = wanted.has_any(&[RANGE]) || is_from(wanted.headers(), &RESUME_AT_START);
+    let resumes = wanted.has_any(&[RANGE]) || wanted.habits.has(Habit::ResumesLater);
     resumes && wanted.is_get() && !is_at_commit(wanted.url())
 }
 
@@ -94,23 +86,18 @@ pub(super) fn repository(path: &str) -> &str {
 }
 
 /// Returns whether this client follows a redirect, and would resume at its target.
-fn follows_redirect(method: &Method, client: &HeaderMap) -> bool {
+fn follows_redirect(method: &Method, habits: Habits, client: &HeaderMap) -> bool {
     if method == Method::GET {
-        return is_from(client, &RESUME_AT_TARGET);
+        return habits.has(Habit::ResumesAtTarget);
     }
-    let program = client.get(USER_AGENT);
-    let program = program.and_then(|it| it.to_str().ok()).unwrap_or_default();
-    let Some((_, version)) = program.split_once("hf_hub/") else {
-        // A caller of huggingface_hub can replace its name, but these two headers stay.
-        let encoding = client.get(ACCEPT_ENCODING);
-        return client.contains_key(TRACE_ID) && encoding.is_some_and(|it| it == "identity");
-    };
-    let minor = version
-        .strip_prefix("0.")
-        .and_then(|it| it.split('.').next());
-    let minor = minor.and_then(|minor| minor.parse::<u32>().ok());
-    let drops_token = minor.is_some_and(|minor| minor < KEEPS_TOKEN_FROM);
-    !(drops_token && client.contains_key(AUTHORIZATION))
+    if habits.has(Habit::HubLibrary) {
+        return !(habits.has(Habit::DropsToken) && client.contains_key(AUTHORIZATION));
+    }
+    // A caller of huggingface_hub can replace its name, but these two headers stay.
+    client.contains_key(TRACE_ID)
+        && client
+            .get(ACCEPT_ENCODING)
+            .is_some_and(|it| it == "identity")
 }
 
 pub(super) fn is_commit(revision: &str) -> bool {
@@ -154,13 +141,16 @@ mod tests {
             ("GET", "curl/8", "main", false),
         ] {
             let request = Request::builder().method(method).uri(url(revision));
-            let request = request.header(USER_AGENT, program);
+            let request = request.header("user-agent", program);
             let request = request.header(AUTHORIZATION, "Bearer t").body(()).unwrap();
             let (request, ()) = request.into_parts();
             assert_eq!(
-                at_commit(&request.uri, &response)
-                    .filter(|it| *it != request.uri
-                        && follows_redirect(&request.method, &request.headers)),
+                at_commit(&request.uri, &response).filter(|it| *it != request.uri
+                    && follows_redirect(
+                        &request.method,
+                        Habits::of(&request.headers),
+                        &request.headers
+                    )),
                 is_pinned.then(|| url(&commit).parse().unwrap()),
                 "{method} {program} {revision}"
             );

@@ -2,29 +2,16 @@
 
 use std::net::SocketAddr;
 
+use darter_common::habits::{Habit, Habits};
 use darter_common::server::Server;
-use http::header::{HOST, USER_AGENT};
+use http::header::HOST;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, Uri, Version};
 
 use crate::outcome::Refusal;
-use crate::wanted::is_from;
 
 /// The scheme by which the client reached a gateway in front of the agent.
 pub(crate) const FORWARDED_SCHEME: HeaderName = HeaderName::from_static("x-forwarded-proto");
-
-/// Programs and libraries that cannot use the agent's realm. BuildKit lets the command that has
-/// started the build fetch its tokens, and ollama signs the realm's URL. regclient expects one
-/// realm for all repositories, and the others may refuse one on loopback. go-containerregistry asks
-/// for the challenge under the name of Go's client.
-const OWN_REALM_CLIENTS: [&str; 6] = [
-    "buildkit/",
-    "ollama/",
-    "regclient/",
-    "go-containerregistry",
-    "Go-http-client/",
-    "model-runner",
-];
 
 /// The headers by which a gateway shows itself.
 const GATEWAY_HEADERS: [&str; 5] = [
@@ -46,7 +33,9 @@ pub(super) fn has_gateway(version: Version, headers: &HeaderMap) -> bool {
 /// Returns whether a client gets signs of life while it waits. Other clients, and some gateways,
 /// take an interim response for the final one.
 pub(crate) fn needs_heartbeats(version: Version, headers: &HeaderMap) -> bool {
-    version == Version::HTTP_11 && !has_gateway(version, headers) && is_from(headers, &["CRTS3"])
+    version == Version::HTTP_11
+        && !has_gateway(version, headers)
+        && Habits::of(headers).has(Habit::NeedsHeartbeats)
 }
 
 /// The connection that a request arrived on.
@@ -86,26 +75,26 @@ impl Entrance {
     ///
     /// There is none if its password would cross a network in the clear, or if a gateway hides the
     /// agent's address.
-    pub(super) fn realm_origin(&self, request: &Parts, url: Option<&Uri>) -> Option<String> {
+    pub(super) fn realm_origin(
+        &self,
+        request: &Parts,
+        habits: Habits,
+        url: Option<&Uri>,
+    ) -> Option<String> {
         let headers = &request.headers;
         let is_private = self.local || self.is_tls || self.hijacked.is_some();
         let has_gateway = has_gateway(request.version, headers);
-        let program = headers.get(USER_AGENT).and_then(|it| it.to_str().ok());
-        // dockerd appends the name of the program that drives it.
-        let program = program.and_then(|it| it.split(" UpstreamClient(").next());
-        let program = program.unwrap_or_default();
-        if !is_private || has_gateway || OWN_REALM_CLIENTS.iter().any(|it| program.contains(it)) {
+        if !is_private || has_gateway || habits.has(Habit::NeedsOwnRealm) {
             return None;
         }
         let is_agents_tls = self.hijacked.is_some() || self.is_tls && url.is_none();
-        if is_agents_tls && ignores_certs_d(program) {
+        if is_agents_tls && habits.has(Habit::IgnoresCertsD) {
             return None;
         }
         let Some(url) = url else {
             return headers.get(HOST).and(self.agent_origin(headers).ok());
         };
-        // Before it had a name of its own, BuildKit sent that of containerd's library.
-        if program.ends_with("+unknown") {
+        if habits.has(Habit::NeedsOwnRealmByProxy) {
             return None;
         }
         let server = Server::of(url).ok()?;
@@ -126,14 +115,6 @@ impl Entrance {
         }
         Ok(format!("http{}://{host}", if is_tls { "s" } else { "" }))
     }
-}
-
-/// Returns whether this is a docker with containerd's image store before version 29.5. That fetches
-/// tokens without the CAs of `certs.d`, which has the agent's.
-fn ignores_certs_d(program: &str) -> bool {
-    let version = program.strip_prefix("docker/").unwrap_or_default();
-    let mut numbers = version.split('.').map(|it| it.parse().unwrap_or(0_u32));
-    program.contains("containerd-client/") && (numbers.next(), numbers.next()) < (Some(29), Some(5))
 }
 
 /// Returns the URL of a request inside a hijacked tunnel. The request must be for the tunnel's
@@ -192,29 +173,8 @@ mod tests {
             let head = request.body(()).map(|it| it.into_parts().0);
             let origin = head
                 .ok()
-                .and_then(|head| entrance.realm_origin(&head, None));
+                .and_then(|head| entrance.realm_origin(&head, Habits::of(&head.headers), None));
             assert_eq!(origin.is_some(), is_named, "{value}");
-        }
-    }
-
-    #[test]
-    fn only_dockers_containerd_store_ignores_certs_d_and_only_before_29_5() {
-        for (program, ignores) in [
-            (
-                "docker/25.0.6 go/go1.21 containerd-client/1.7.13+unknown storage-driver/x",
-                true,
-            ),
-            (
-                "docker/29.4.1 go/go1.26 containerd-client/2.2.1 storage-driver/x",
-                true,
-            ),
-            (
-                "docker/29.5.0 go/go1.26 containerd-client/2.2.1 storage-driver/x",
-                false,
-            ),
-            ("docker/28.5.2 go/go1.25", false),
-        ] {
-            assert_eq!(ignores_certs_d(program), ignores, "{program}");
         }
     }
 }

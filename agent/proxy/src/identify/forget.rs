@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use darter_common::habits::Habits;
 use darter_common::host::host_aliases;
 use darter_common::image::ImageReference;
-use darter_common::registry::{RegistryPath, Resource};
-use darter_common::server::Server;
+use darter_common::registry::Resource;
 use darter_config::WhenRegistryDown;
+use darter_upstream::BlobOrigin;
 use http::{HeaderMap, Uri};
 
 use super::mirror::Mirror;
@@ -23,24 +24,25 @@ pub(super) fn tags_of(mirror: &Mirror, image: &str) -> Option<BTreeSet<(Reposito
     let url: Uri = name.manifest_url().parse().ok()?;
     let (host, path) = (name.registry(), url.path());
     let mirrored = format!("{path}?ns={host}").parse().ok();
-    let mirrored = mirrored.and_then(|uri| mirror.resolve(&uri, &HeaderMap::new(), None).ok());
+    let mirrored = mirrored.and_then(|uri| mirror.resolve(&uri, Habits::default(), None).ok());
     let direct = host_aliases(host)
         .flat_map(|host| ["https", "http"].map(|scheme| format!("{scheme}://{host}{path}")));
-    let urls = direct.filter_map(|url| url.parse().ok());
+    let origin = |url| BlobOrigin::new(url, HeaderMap::new());
+    let mirrored = mirrored.map(|it| BlobOrigin {
+        namespace: mirror.namespace(&it.named),
+        ..origin(it.url)
+    });
+    let direct = direct.filter_map(|url| url.parse().ok()).map(origin);
     Some(
-        urls.chain(mirrored.map(|it| it.url))
-            .filter_map(|url| tag_at(&url))
+        direct
+            .chain(mirrored)
+            .filter_map(|it| tag_at(&it))
             .collect(),
     )
 }
 
-fn tag_at(url: &Uri) -> Option<(Repository, String)> {
-    let path = RegistryPath::parse(url.path())?;
-    let repository = Repository {
-        registry: Server::of(url).ok()?,
-        name: path.repository(),
-        policy: WhenRegistryDown::Seen,
-    };
+fn tag_at(origin: &BlobOrigin) -> Option<(Repository, String)> {
+    let (repository, path) = Repository::at(origin, WhenRegistryDown::Seen)?;
     match path.resource {
         Resource::Tag(tag) => Some((repository, tag)),
         _ => None,

@@ -4,12 +4,13 @@
 
 use std::borrow::Cow;
 
-use darter_common::host::DOCKER_HUB;
+use darter_common::habits::{Habit, Habits};
+use darter_common::host::{DOCKER_HUB, HostPort};
 use darter_common::registry::API;
 use darter_common::server::{Server, ServerError};
 use darter_config::{HostNames, HostPattern};
-use http::header::{HeaderMap, USER_AGENT};
-use http::{HeaderValue, Uri};
+use darter_upstream::Namespace;
+use http::Uri;
 use percent_encoding::percent_decode_str;
 
 use crate::endpoint::query_suffix;
@@ -125,23 +126,18 @@ impl Mirror {
     pub(super) fn resolve(
         &self,
         uri: &Uri,
-        headers: &HeaderMap,
+        habits: Habits,
         listener: Option<&Server>,
     ) -> Result<MirroredRequest, Refusal> {
         let (namespace, query) = split_namespace(uri.query().unwrap_or_default())?;
-        let client = headers
-            .get(USER_AGENT)
-            .map_or(&[][..], HeaderValue::as_bytes);
-        let is_docker = client.starts_with(b"docker/");
-        let remote = if self.is_explicit || is_docker {
+        let remote = if self.is_explicit || habits.has(Habit::ImpliesDockerHub) {
             self.remote.as_ref()
         } else {
             None
         };
         let named = match &namespace {
-            // `docker build` sends only the builder's name.
             Some(namespace) => self
-                .registry_for_namespace(namespace, is_docker || client.starts_with(b"buildkit/"))
+                .registry_for_namespace(namespace, habits.has(Habit::ReplacesDockerHub))
                 .ok_or(Refusal::Malformed("ns is not the name of a registry"))?,
             None => listener.or(remote).cloned().ok_or(Refusal::Unnamed)?,
         };
@@ -163,6 +159,21 @@ impl Mirror {
         let via = self.via.iter().find(|via| named.matches(&via.fronts))?;
         let path = rebase_path(url.path(), &via.base_path) + &query_suffix(url);
         Some((via.server.url(&path)?, links(&via.base_path)))
+    }
+
+    /// Returns the name of `named` at the registry in front of it, if there is one.
+    pub(super) fn namespace(&self, named: &Server) -> Option<Namespace> {
+        let own = self.via.iter().find(|via| named.matches(&via.fronts))?;
+        let name = named.authority().parse::<HostPort>().ok()?.in_image_names();
+        let is_other = |via: &ViaRegistry| via.fronts.host.in_image_names() != name;
+        let mut alike = self
+            .via
+            .iter()
+            .filter(|it| (&it.server, &it.base_path) == (&own.server, &own.base_path));
+        Some(Namespace {
+            is_ambiguous: alike.any(is_other),
+            name: name.to_string(),
+        })
     }
 
     fn registry_for_namespace(&self, namespace: &str, is_docker: bool) -> Option<Server> {
@@ -241,6 +252,7 @@ pub(super) fn has_namespace(uri: &Uri) -> bool {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use darter_common::host::host_aliases;
+    use http::header::{HeaderMap, USER_AGENT};
 
     use super::*;
 
@@ -267,7 +279,7 @@ mod tests {
 
     fn ask(mirror: &Mirror, client: &str, asked: &str) -> Result<MirroredRequest, Refusal> {
         let headers = HeaderMap::from_iter([(USER_AGENT, client.parse().unwrap())]);
-        mirror.resolve(&asked.parse().unwrap(), &headers, None)
+        mirror.resolve(&asked.parse().unwrap(), Habits::of(&headers), None)
     }
 
     #[test]
@@ -379,7 +391,7 @@ mod tests {
             let asked = default
                 .resolve(
                     &"/v2/a".parse().unwrap(),
-                    &HeaderMap::new(),
+                    Habits::default(),
                     Some(&listener),
                 )
                 .unwrap();

@@ -3,8 +3,10 @@
 //! containerd sends that header to whoever has the agent's port, and to token services too. So the
 //! login is sealed for the one server that it belongs to, and only an agent can open it.
 
+use darter_common::habits::Habits;
+use darter_common::registry::Resource;
 use darter_common::server::{Server, ServerError};
-use darter_upstream::{CERTIFICATE_MARK, Upstream, delegate};
+use darter_upstream::{CERTIFICATE_MARK, Delegation, Upstream};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue};
 
@@ -40,7 +42,7 @@ impl LoginSealer {
     #[must_use]
     pub fn contacted(&self, registry: &str) -> Option<Server> {
         let uri = format!("/v2/?{NAMESPACE}{registry}").parse().ok()?;
-        let request = self.mirror.resolve(&uri, &HeaderMap::new(), None).ok()?;
+        let request = self.mirror.resolve(&uri, Habits::default(), None).ok()?;
         Server::of(&request.url).ok()
     }
 
@@ -65,13 +67,14 @@ pub(super) fn take(headers: &mut HeaderMap) -> Option<String> {
 
 /// Makes the agent sign in with a sealed login, if this is a read at the server that it is for.
 pub(super) fn redeem(keys: &RealmKeys, sealed: &str, wanted: &mut Wanted) {
-    let is_registry_read = matches!(wanted.item, Item::Registry(_)) && wanted.is_read();
+    let is_registry_read =
+        wanted.resource().is_some_and(|it| *it != Resource::Other) && wanted.is_read();
     if is_registry_read
         && !wanted.has_any(&[AUTHORIZATION])
         && let Some(login) = keys.open_login(&wanted.contacted, sealed)
     {
         wanted.origin.headers.insert(AUTHORIZATION, login);
-        delegate(&mut wanted.origin.headers);
+        Delegation::Node.apply(&mut wanted.origin.headers);
         wanted.has_node_login = true;
     }
 }

@@ -8,19 +8,17 @@
 
 use std::time::Duration;
 
+use darter_common::habits::Habit;
 use darter_common::registry::Resource;
 use darter_upstream::keep_credentials;
 use http::header::RANGE;
 use http::{HeaderMap, Uri};
 
 use crate::seal::SealKey;
-use crate::wanted::{Wanted, is_from};
+use crate::wanted::Wanted;
 
 /// The last parameter of such a URL.
 const PARAMETER: &str = "darter-ticket=";
-
-/// Clients that need a `Location` for each blob.
-const CLIENTS: [&str; 1] = ["ollama/"];
 
 /// How long a ticket lasts. It serves one download, which may be of hundreds of gigabytes.
 const TICKET_TTL: Duration = Duration::from_secs(24 * 3600);
@@ -28,14 +26,14 @@ const TICKET_TTL: Duration = Duration::from_secs(24 * 3600);
 pub(crate) struct Tickets(SealKey);
 
 impl Tickets {
-    pub(super) fn new(key: [u8; 32]) -> Self {
+    pub(crate) fn new(key: [u8; 32]) -> Self {
         Self(SealKey(key))
     }
 
     /// Returns the `Location` for a client that has been granted a blob, if it needs one.
     pub(crate) fn location(&self, wanted: &Wanted) -> Option<String> {
         let is_blob = matches!(wanted.resource(), Some(Resource::Blob(_)));
-        if !is_blob || wanted.has_any(&[RANGE]) || !is_from(wanted.headers(), &CLIENTS) {
+        if !is_blob || wanted.has_any(&[RANGE]) || !wanted.habits.has(Habit::NeedsLocation) {
             return None;
         }
         let own = wanted.requested.path_and_query()?.as_str();

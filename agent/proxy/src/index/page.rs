@@ -23,7 +23,10 @@ const HOSTS_MAX: NonZeroUsize = NonZeroUsize::new(64).unwrap();
 /// The suffixes of the packages that installers accept.
 const ARCHIVES: [&str; 6] = [".whl", ".tar.gz", ".zip", ".tgz", ".tar.bz2", ".tar.xz"];
 
-/// The servers that the index's pages link to.
+/// The elements in which a page for people shows text. A list of files (PEP 503) needs neither.
+const PROSE: [&str; 2] = ["p", "div"];
+
+/// The servers that the index's lists of files link to.
 pub(crate) struct LinkedHosts(Mutex<LruCache<String, ()>>);
 
 impl LinkedHosts {
@@ -49,6 +52,8 @@ pub(super) struct IndexPage {
     at_agent: Option<Url>,
     agent_origin: String,
     is_in_comment: bool,
+    /// Whether the page may have an uploader's text, whose links open no host.
+    pub(super) has_prose: bool,
 }
 
 impl IndexPage {
@@ -69,6 +74,7 @@ impl IndexPage {
             at_agent: Url::parse(&format!("http://{ANY_AGENT}{PREFIX}{path}")).ok(),
             agent_origin: agent_origin.to_owned(),
             is_in_comment: false,
+            has_prose: false,
         })
     }
 
@@ -85,7 +91,9 @@ impl IndexPage {
             false => &url[Position::BeforeHost..Position::AfterPort],
         };
         let has_login = !url.username().is_empty() || url.password().is_some();
+        let is_closed = self.has_prose && url.origin() != self.own && !self.hosts.contains(server);
         if has_login
+            || is_closed
             || url.scheme() != scheme_of(&self.index, server)
             || server.parse::<HostPort>().is_err()
         {
@@ -121,6 +129,11 @@ impl IndexPage {
         let tag = std::str::from_utf8(tag).ok()?;
         let is_comment = self.is_in_comment || tag.starts_with("<!--");
         self.is_in_comment = is_comment && !tag.contains("-->");
+        let name = tag
+            .get(1..)
+            .and_then(|it| it.split(|it: char| !it.is_ascii_alphanumeric()).next());
+        self.has_prose |=
+            name.is_some_and(|name| PROSE.iter().any(|it| name.eq_ignore_ascii_case(it)));
         let (at, link) = html::link(tag)?;
         if tag
             .get(..5)

@@ -12,7 +12,7 @@ pub(super) const CONNECTIONS_MAX: usize = 1024;
 /// The proxy's connection limits. A client that stops reading keeps its slot while no other client
 /// needs it: runtimes pause one layer while they unpack others, sometimes for a minute. None pauses
 /// for half an hour.
-pub(super) const CONNECTION_LIMITS: ConnectionLimits = ConnectionLimits {
+pub(crate) const CONNECTION_LIMITS: ConnectionLimits = ConnectionLimits {
     places: CONNECTIONS_MAX,
     // Many machines may share one address, so it may use most of the slots.
     per_address: CONNECTIONS_MAX / 4 * 3,

@@ -5,8 +5,8 @@ use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use http::Request;
 use http::header::RANGE;
+use http::{Method, Request};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -24,10 +24,10 @@ const REPOSITORY_ENDS: [&str; 3] = ["/blobs/", "/manifests/", "/resolve/"];
 /// What a transfer is for, as hashes.
 #[derive(Clone, Copy, Default)]
 pub struct Purpose {
-    /// The pull or push: a client's requests to one repository, or else to one host.
+    /// The pull or push: a client's requests to one repository, or else all its others.
     job: u64,
-    /// The request, if it can be seen. A job makes each one once.
-    step: Option<u64>,
+    /// The GET, if it is one. A job downloads each content once.
+    download: Option<u64>,
 }
 
 impl Purpose {
@@ -36,14 +36,9 @@ impl Purpose {
         let end = REPOSITORY_ENDS.iter().find_map(|it| path.find(it));
         let range = request.headers().get(RANGE);
         Self {
-            job: hash((client, uri.host(), &path[..end.unwrap_or(0)])),
-            step: Some(hash((client, request.method(), uri, range))),
+            job: hash((client, &path[..end.unwrap_or(0)])),
+            download: (request.method() == Method::GET).then(|| hash((client, uri, range))),
         }
-    }
-
-    /// The tunnel that this CONNECT has opened.
-    pub(super) fn of_tunnel(self) -> Self {
-        Self { step: None, ..self }
     }
 }
 
@@ -86,16 +81,20 @@ struct TransferState {
 struct LastJobs {
     since: Instant,
     jobs: HashSet<u64>,
-    steps: HashSet<u64>,
+    downloaded: HashSet<u64>,
 }
 
 impl LastJobs {
-    /// Returns whether a new transfer continues one of them. A job may have been between two.
+    /// Returns whether a new transfer continues one of them. A job may have been between two,
+    /// or at its first steps.
     fn include(&mut self, purpose: Purpose) -> bool {
-        if self.since.elapsed() <= NEXT_REQUEST_MAX {
+        if self.since.elapsed() <= SEQUEL_MAX {
             self.jobs.insert(purpose.job);
         }
-        self.jobs.contains(&purpose.job) && purpose.step.is_none_or(|it| self.steps.insert(it))
+        self.jobs.contains(&purpose.job)
+            && purpose
+                .download
+                .is_none_or(|it| !self.downloaded.contains(&it))
     }
 }
 
@@ -112,7 +111,7 @@ pub struct Transfer {
     state: watch::Sender<TransferState>,
     began: Instant,
     round: u64,
-    job: u64,
+    purpose: Purpose,
     is_awaited: bool,
     /// Whether it is a blob, a range or a file, and so probably one of several.
     pub(super) is_content: bool,
@@ -134,7 +133,7 @@ impl Transfers {
             state: self.state.clone(),
             began: Instant::now(),
             round,
-            job: purpose.job,
+            purpose,
             is_awaited,
             is_content: false,
         }
@@ -157,7 +156,7 @@ impl Transfers {
             it.last_jobs.get_or_insert_with(|| LastJobs {
                 since: Instant::now(),
                 jobs: it.running.keys().copied().collect(),
-                steps: HashSet::new(),
+                downloaded: HashSet::new(),
             });
         });
         self.quiet(|it| it.awaited == 0).await;
@@ -208,10 +207,13 @@ impl Transfers {
 impl Drop for Transfer {
     fn drop(&mut self) {
         self.state.send_modify(|it| {
-            if let Some(count @ 2..) = it.running.remove(&self.job) {
-                it.running.insert(self.job, count - 1);
+            if let Some(count @ 2..) = it.running.remove(&self.purpose.job) {
+                it.running.insert(self.purpose.job, count - 1);
             }
             it.awaited -= usize::from(self.is_awaited);
+            if let Some(last) = it.last_jobs.as_mut().filter(|_| self.is_content) {
+                last.downloaded.extend(self.purpose.download);
+            }
             it.earlier -= usize::from(self.round < it.round);
             let now = Instant::now();
             if self.is_awaited && (self.is_content || now >= self.began + NEXT_REQUEST_MAX) {

@@ -1,5 +1,6 @@
 //! Tells the answer of a gateway from the word of the source behind it.
 
+use darter_common::headers::list;
 use darter_common::metrics::MissReason;
 use darter_swarm::source::Trouble;
 use darter_upstream::{SourceError, is_redirect};
@@ -11,7 +12,6 @@ use super::sources::Sources;
 use crate::adapter::Description;
 use crate::authorize::headers::{API_VERSION, is_page};
 use crate::outcome::Failure;
-use crate::wanted::list;
 
 /// Headers that only a hub sends.
 const OF_HUB: [&str; 2] = ["x-error-code", "x-repo-commit"];

@@ -20,8 +20,7 @@ use darter_images::opinion::ProbeRequest;
 use darter_swarm::source::Trouble;
 use darter_swarm::tags::TagMeaning;
 use darter_upstream::{
-    CERTIFICATE_MARK, ProxyBody, SourceError, Upstream, content_length, delegate, ignoring_pauses,
-    trouble_of,
+    CERTIFICATE_MARK, Delegation, ProxyBody, SourceError, Upstream, content_length, trouble_of,
 };
 use http::header::{ACCEPT, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri};
@@ -272,7 +271,7 @@ impl Prober {
             let is_fallback = is_tag || source.role == SourceRole::Fallback;
             let response = if is_tag {
                 *request.method_mut() = Method::HEAD;
-                delegate(request.headers_mut());
+                Delegation::Login.apply(request.headers_mut());
                 request
                     .headers_mut()
                     .extend(HeaderValue::try_from(accept()).map(|it| (ACCEPT, it)));
@@ -300,7 +299,7 @@ impl Prober {
             let is_own = is_own || is_tag || body.is_ok_and(|it| is_registry_error(&it.to_bytes()));
             Ok((!is_own).then_some(status))
         };
-        let result = timeout(TIMEOUT, ignoring_pauses(exchange)).await;
+        let result = timeout(TIMEOUT, exchange).await;
         result.unwrap_or(Err(ProbeError::Silent))
     }
 }

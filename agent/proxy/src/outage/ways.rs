@@ -8,7 +8,7 @@ use darter_common::clock;
 use darter_config::WhenRegistryDown;
 use darter_swarm::source::Trouble;
 use darter_swarm::verdict::{SourceHealth, Tries, Verdict};
-use darter_upstream::{SourceError, ending_pauses};
+use darter_upstream::SourceError;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -169,8 +169,7 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
             if way.is_hasty() && way.failure.is_some() {
                 let limit = way.tries.limit(clock::now());
                 way.tries = Tries::new(way.watch.patience, true, Some(limit), clock::now());
-                let sent = ending_pauses((self.send)(way.wanted.clone()));
-                self.pending.push(Box::pin(sent));
+                self.pending.push((self.send)(way.wanted.clone()));
             }
             way.tries.on_stale_offer();
         }
@@ -360,9 +359,7 @@ impl Way {
     }
 
     fn is_hasty(&self) -> bool {
-        let is_pause =
-            |it: &Failure| it.held_back_for().is_some() || self.tries.rests_on_one_answer();
-        self.watch.movable.is_some() && self.failure.as_ref().is_none_or(is_pause)
+        self.watch.movable.is_some() && (self.failure.is_none() || self.tries.rests_on_one_answer())
     }
 
     /// Returns the failure for a mirror's client that may do better by itself: it may have a route

@@ -102,6 +102,14 @@ impl Adapters {
         with_adapter!(self, wanted, |it| it.recover(wanted, failure).boxed().await)
     }
 
+    pub(super) fn second_try(&self, wanted: &Wanted, failure: &Failure) -> Option<Wanted> {
+        with_adapter!(self, wanted, |it| it.second_try(failure))
+    }
+
+    pub(super) async fn finish(&self, wanted: &Wanted, own: &Wanted, outcome: &mut Outcome) {
+        with_adapter!(self, wanted, |it| it.finish(own, outcome).boxed().await);
+    }
+
     pub(super) async fn preview(&self, wanted: &Wanted, verdict: Verdict) -> Option<OfferKind> {
         let policy = policy(wanted, verdict);
         let said_at = with_adapter!(self, wanted, |it| it.offer(policy).boxed().await?.said_at);

@@ -16,8 +16,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::adapters::{Adapters, OfferKind};
 use crate::adapter::Description;
 use crate::background::BackgroundTasks;
+use crate::outage::gateway;
 use crate::outage::ways::{Tried, Try, Ways};
-use crate::outage::{SHORT_PATIENCE, gateway};
 use crate::outcome::{Basis, Failure, Outcome};
 use crate::wanted::Wanted;
 use crate::{open, respond};
@@ -54,7 +54,27 @@ impl Answerer {
     }
 
     /// Answers a request. `via` is the same request to a cache, whose failure is never the last word.
-    pub(super) async fn answer(&self, own: &Arc<Wanted>, mut via: Option<Arc<Wanted>>) -> Answered {
+    pub(super) async fn answer(&self, own: &Arc<Wanted>, via: Option<Arc<Wanted>>) -> Answered {
+        let (mut wanted, mut outcome) = self.first_outcome(own, via).await;
+        if let Err(failure) = &outcome
+            && let Some(second) = self.adapters.second_try(&wanted, failure)
+        {
+            let (second, result) = self.send(second.into()).await;
+            let result = self.open(&second, result).await;
+            wanted = second;
+            if result
+                .as_ref()
+                .err()
+                .is_none_or(|it| it.challenge().is_some())
+            {
+                outcome = result;
+            }
+        }
+        self.adapters.finish(&wanted, own, &mut outcome).await;
+        (wanted, outcome)
+    }
+
+    async fn first_outcome(&self, own: &Arc<Wanted>, mut via: Option<Arc<Wanted>>) -> Answered {
         loop {
             let (wanted, result) = match self.stand_in_or_hear(own, via.take()).await {
                 Ok(stand_in) => return stand_in,
@@ -68,12 +88,6 @@ impl Answerer {
                 outcome => return (wanted, outcome),
             }
         }
-    }
-
-    /// Asks the source once, without the cluster's help.
-    pub(super) async fn ask(&self, wanted: Arc<Wanted>) -> Outcome {
-        let (wanted, result) = self.send(wanted).await;
-        self.open(&wanted, result).await
     }
 
     /// Returns the cluster's answer. The error is the result of the try that the client gets instead.
@@ -112,15 +126,7 @@ impl Answerer {
                 return Ok(answered);
             }
         }
-        let (wanted, result) = ways.finish(own).await;
-        // docker follows a failed HEAD with a GET at once, and gives up if that fails too.
-        match result.as_ref().err().and_then(Failure::held_back_for) {
-            Some(pause) if pause <= SHORT_PATIENCE => {
-                sleep(pause).await;
-                Err(self.send(wanted).await)
-            }
-            _ => Err((wanted, result)),
-        }
+        Err(ways.finish(own).await)
     }
 
     fn send(&self, wanted: Arc<Wanted>) -> Try {

@@ -17,9 +17,11 @@ use regex::Regex;
 use tokio::time::Instant;
 
 use crate::identify::entrance::FORWARDED_SCHEME;
+use crate::join::JOIN_TIMEOUT;
 use crate::outage::probe::{Source, SourceRole};
 use crate::outage::sources::Sources;
 use crate::wanted::Wanted;
+use darter_common::single_flight::SingleFlight;
 
 /// API roots and repositories whose challenges are stored. The least recently used is evicted, and
 /// nothing is replayed for it.
@@ -41,6 +43,7 @@ pub(crate) struct Challenges {
     /// Whether the agent fetches a registry's tokens from a token service, and until when that
     /// holds.
     realms: Mutex<LruCache<(Server, Server), (bool, Instant)>>,
+    pub(super) realm_probes: SingleFlight<(Server, Server), Option<bool>>,
     /// The URL of an anonymous token, at the token service that each registry has last named of its
     /// own accord.
     token_urls: Mutex<LruCache<Server, Uri>>,
@@ -73,6 +76,7 @@ impl Challenges {
             last: Mutex::new(LruCache::new(PLACES_MAX)),
             token_urls: Mutex::new(LruCache::new(PLACES_MAX)),
             realms: Mutex::new(LruCache::new(PLACES_MAX)),
+            realm_probes: SingleFlight::new(JOIN_TIMEOUT),
         }
     }
 

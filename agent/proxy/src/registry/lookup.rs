@@ -130,7 +130,7 @@ async fn by_digest(request: &RegistryRequest<'_>, digest: Digest) -> Found {
     let Some(meaning) = manifest::granted(digest, length, &headers) else {
         return Ok(None);
     };
-    Ok(manifest::from_swarm(request, origin, meaning, headers).await?)
+    Ok(manifest::pull_from_swarm(request, origin, meaning, headers).await?)
 }
 
 /// Resolves a tag at its home, or else with a HEAD. Concurrent clients share the result regardless
@@ -189,7 +189,7 @@ async fn resolved(request: &RegistryRequest<'_>, meaning: TagMeaning) -> Found {
     };
     match manifest::granted(meaning.digest, meaning.length, &headers) {
         Some(meaning) if request.wanted.is_get() => {
-            Ok(manifest::from_swarm(request, &origin, meaning, headers).await?)
+            Ok(manifest::pull_from_swarm(request, &origin, meaning, headers).await?)
         }
         granted => Ok(granted.map(|meaning| manifest::head(meaning, headers))),
     }

@@ -7,7 +7,7 @@ use darter_common::hash::sha256;
 use darter_common::image::{MANIFEST_BYTES_MAX, Manifest};
 use darter_common::readable::chain;
 use darter_config::WhenRegistryDown;
-use darter_exchange::pull::{BlobRequest, ClientIdentity, PullError};
+use darter_exchange::pull::{BlobRequest, PullError};
 use darter_images::manifest::{Descriptor, ImageManifest, media_type};
 use darter_store::verify::BlobHasher;
 use darter_swarm::tags::{ManifestType, TagMeaning};
@@ -18,9 +18,9 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use http_body_util::BodyExt as _;
 use tokio::time::Instant;
 
-use super::complete;
 use super::read::{RegistryRequest, tag_subjects};
 use super::tags::TagQuery;
+use super::{complete, count};
 use crate::authorize::DIGEST;
 use crate::authorize::headers::{known_manifest_type, named_digest};
 use crate::body;
@@ -163,6 +163,9 @@ fn record(
         announce(request, &manifest, meaning.map(|it| it.digest), bytes);
     }
     if let Some(meaning) = meaning {
+        if method == Method::GET {
+            count::record(request, meaning, None);
+        }
         request.record_served();
         authorizer.record_manifest_head(
             &request.repository,
@@ -181,19 +184,15 @@ fn announce(
     digest: Option<Digest>,
     bytes: &[u8],
 ) {
-    let (repository, blobs) = (&request.repository, &request.services.blobs);
+    let blobs = &request.services.blobs;
     if let Some(digest) = digest {
         complete::fetch_missing(request, digest, manifest);
     }
     let task = |layer: Descriptor| Some((request.task(layer.digest)?, layer.size));
-    let client = ClientIdentity::new(
-        &repository.registry,
-        &repository.name,
-        request.wanted.headers(),
+    blobs.clone().expect(
+        request.client(),
+        manifest.layers().filter_map(task).collect(),
     );
-    blobs
-        .clone()
-        .expect(client, manifest.layers().filter_map(task).collect());
     if let Some((names, digest)) = blobs.names().zip(digest)
         && let Ok(manifest) = Manifest::parse(bytes)
     {
@@ -233,6 +232,27 @@ pub(super) fn head(meaning: TagMeaning, mut headers: HeaderMap) -> ServedManifes
     }
 }
 
+/// Like [`from_swarm`], while the registry is up and counts its pulls.
+pub(super) async fn pull_from_swarm(
+    request: &RegistryRequest<'_>,
+    origin: &BlobOrigin,
+    meaning: TagMeaning,
+    headers: HeaderMap,
+) -> Result<Option<ServedManifest>, Refusal> {
+    let fetched = || {
+        request
+            .services
+            .blobs
+            .fetched_bytes(&request.task(meaning.digest)?)
+    };
+    let before = fetched();
+    let served = from_swarm(request, origin, meaning, headers).await?;
+    if served.is_some() && before.is_some() {
+        count::record(request, meaning, (fetched() == before).then_some(origin));
+    }
+    Ok(served)
+}
+
 /// Reads a manifest that the client has been granted at `origin`. Returns `None` if the registry must
 /// answer instead.
 pub(super) async fn from_swarm(
@@ -248,7 +268,7 @@ pub(super) async fn from_swarm(
     };
     // No client is set, because that field tracks the sequence of a client's layer requests.
     let blob = BlobRequest::whole(task, length, origin.clone());
-    let read = async { first_range(services, blob, true).await?.collect().await };
+    let read = async { first_range(services, blob).await?.collect().await };
     let bytes = match read.await {
         Ok(bytes) => bytes.to_bytes(),
         Err(error) if error.downcast_ref() == Some(&PullError::Poisoned) => {

@@ -12,13 +12,14 @@ use std::time::Duration;
 
 use darter_common::clock::WallTime;
 use darter_common::hash::sha256;
+use darter_common::headers::list;
 use darter_common::metrics::MissReason;
 use darter_common::registry::{RegistryPath, Resource};
 use darter_config::WhenRegistryDown;
 use darter_images::fact::{Answer, Fact, Scope, Subject};
 use darter_swarm::tags::{ManifestType, TagMeaning};
 use darter_tracker::Digest;
-use darter_upstream::{Trouble, delegate};
+use darter_upstream::{Delegation, Trouble};
 use http::header::{ACCEPT, AUTHORIZATION};
 use http::{HeaderMap, Method, StatusCode};
 use tokio::time::{sleep, timeout};
@@ -33,7 +34,7 @@ use crate::authorize::headers::{default_blob_headers, default_manifest_headers};
 use crate::authorize::{Cover, RepositoryItem};
 use crate::outage::{Offer, PATIENCE};
 use crate::outcome::{Failure, Reply};
-use crate::wanted::{CONDITIONS, list};
+use crate::wanted::CONDITIONS;
 use crate::{documents, open};
 
 /// The pauses before the requests that show a dead back end. A stray failure must open nothing.
@@ -65,7 +66,7 @@ pub(super) async fn is_back_end_down(request: &RegistryRequest<'_>) -> bool {
     let login = password::accepted(request).await;
     origin.headers = HeaderMap::from_iter(login.map(|it| (AUTHORIZATION, it)));
     if origin.headers.is_empty() {
-        delegate(&mut origin.headers);
+        Delegation::Login.apply(&mut origin.headers);
     }
     let origin = neutral(origin);
     for pause in BACK_END_PAUSES_MS.map(Duration::from_millis) {

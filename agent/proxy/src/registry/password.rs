@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use darter_common::headers::list;
 use darter_swarm::times;
 use darter_upstream::{Trouble, keep_credentials, retain, trouble_of, undelegated};
 use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
@@ -14,7 +15,6 @@ use super::read::RegistryRequest;
 use crate::adapter::Services;
 use crate::authorize::{OutageIdentity, Proof, Repository};
 use crate::outage::Watch;
-use crate::wanted::list;
 
 /// How long a refused client waits for the test, which is repeated while the registry fails.
 const TEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -13,12 +13,13 @@ use darter_common::server::Server;
 use darter_exchange::pull::ClientIdentity;
 use darter_images::fact::{Answer, Fact, Subject};
 use darter_images::{ImageName, Images};
-use darter_swarm::tags::TagNews;
+use darter_swarm::tags::{TagId, TagNews};
 use darter_tracker::{Digest, TaskId};
-use darter_upstream::BlobOrigin;
+use darter_upstream::{BlobOrigin, Credential};
 use http::Uri;
 
 use super::challenges::Challenges;
+use super::count;
 use super::grants::GrantSharing;
 use super::tags::{ResolvedTag, TagQuery, TagResolver};
 use crate::adapter::{Adapter as _, Content, ContentKind, Grant, Services, claimed_task};
@@ -59,6 +60,9 @@ pub(crate) struct RegistryMemory {
     pub(crate) challenges: Challenges,
     pub(crate) images: Option<Arc<Images>>,
     pub(crate) completions: BackgroundTasks,
+    /// The manifests whose pull the registry has seen, or is being shown.
+    pub(super) counted: Expiring<TagId>,
+    pub(super) counts: BackgroundTasks,
     /// Each login as a stand-in token, and the token service that it was sent to.
     pub(super) sealed_logins: Expiring<(Server, OutageIdentity), (Uri, String)>,
     /// The manifests that were recently an outage copy for a tag, whose client may delete them next.
@@ -75,6 +79,8 @@ impl RegistryMemory {
             challenges: Challenges::new(),
             images: None,
             completions: BackgroundTasks::new(COMPLETIONS_MAX),
+            counted: Expiring::new(CONFIRMED_MAX, count::INTERVAL),
+            counts: BackgroundTasks::new(CHECKS_MAX),
             sealed_logins: Expiring::new(SEALED_MAX, SEALED_TTL),
             stand_ins: Expiring::new(STAND_INS_MAX, STAND_IN_TTL),
         }
@@ -99,7 +105,6 @@ impl RegistryMemory {
                 services.authorizer.rights.withdraw(repository, subject);
             }
         };
-        services.forwarder.close_joins(tag);
         withdraw();
         self.invalidate(repository, tag).await;
         // A reader with a shared grant may have recorded the old meaning meanwhile.
@@ -130,11 +135,12 @@ impl<'a> RegistryRequest<'a> {
         wanted: &'a Wanted,
         path: &'a RegistryPath,
     ) -> Self {
-        let repository = Repository {
-            registry: wanted.contacted.clone(),
-            name: path.repository(),
-            policy: wanted.outage_policy,
-        };
+        let repository = Repository::of(
+            &wanted.origin,
+            wanted.contacted.clone(),
+            path,
+            wanted.outage_policy,
+        );
         Self {
             services,
             memory,
@@ -146,12 +152,7 @@ impl<'a> RegistryRequest<'a> {
 
     /// Returns the same request, for what the cluster knows of the registry's cache.
     pub(super) fn at_cache(&self) -> Option<Self> {
-        let url = self.wanted.cache.as_ref()?;
-        let repository = Repository {
-            registry: Server::of(url).ok()?,
-            name: RegistryPath::parse(url.path())?.repository(),
-            policy: self.repository.policy,
-        };
+        let (repository, _) = Repository::at(self.wanted.cache.as_ref()?, self.repository.policy)?;
         Some(Self {
             repository,
             ..*self
@@ -249,6 +250,12 @@ impl<'a> RegistryRequest<'a> {
         TagQuery::plain(&self.repository, &digest.to_string())
     }
 
+    pub(super) fn client(&self) -> ClientIdentity {
+        let Repository { registry, name, .. } = &self.repository;
+        let credential = Credential::of(self.wanted.headers());
+        ClientIdentity::new(registry, name, credential, self.wanted.habits)
+    }
+
     pub(super) fn principal(&self) -> Principal {
         let authorizer = &self.services.authorizer;
         authorizer.principal(&self.repository, self.wanted.headers())
@@ -274,14 +281,13 @@ impl<'a> RegistryRequest<'a> {
             repository,
             RepositoryItem::blob(digest),
         );
-        let client =
-            || ClientIdentity::new(&repository.registry, &repository.name, wanted.headers());
         Content {
             kind: ContentKind::Blob {
-                client: self.is_exact().then(client),
+                client: self.is_exact().then(|| self.client()),
                 is_vouched: self.is_exact() && granted_at.is_some(),
             },
             origin: wanted.origin.clone(),
+            intent: wanted.intent(),
             task: self.task(digest),
             digest: Some(digest),
             grant,

@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use darter_common::registry::RegistryPath;
 use darter_common::server::Server;
 use darter_config::WhenRegistryDown;
-use darter_upstream::{BlobOrigin, delegate};
+use darter_upstream::{BlobOrigin, Delegation};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Response};
 
@@ -35,7 +34,7 @@ pub(super) fn headers(request: &RegistryRequest<'_>) -> HeaderMap {
     let login = behind_token(request).and_then(|(_, mut it)| it.remove(AUTHORIZATION));
     let mut headers = HeaderMap::from_iter(login.map(|it| (AUTHORIZATION, it)));
     if headers.is_empty() {
-        delegate(&mut headers);
+        Delegation::Login.apply(&mut headers);
     }
     headers
 }
@@ -67,12 +66,7 @@ fn watch(
     policies: &PerRegistry<WhenRegistryDown>,
 ) -> Option<Watch> {
     let registry = Server::of(&origin.url).ok()?;
-    let path = RegistryPath::parse(origin.url.path())?;
-    let repository = Repository {
-        name: path.repository(),
-        policy: policies.of(&registry, &registry),
-        registry: registry.clone(),
-    };
+    let (repository, path) = Repository::at(origin, policies.of(&registry, &registry))?;
     let principal = services.authorizer.principal(&repository, &origin.headers);
     Some(Watch {
         source: Source::new(

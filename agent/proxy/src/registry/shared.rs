@@ -6,6 +6,7 @@
 //! See the `images` crate for locating images, and `outage` for other repositories during an
 //! outage.
 
+use darter_common::habits::{Habit, Habits};
 use darter_common::readable::chain;
 use darter_images::manifest::MANIFEST_TYPES;
 use darter_images::{ImageName, ImagePart, Images};
@@ -20,38 +21,27 @@ use crate::open::{ranged_response, resolve_ranges};
 use crate::outage::Offer;
 use crate::outcome::{Basis, Failure, Refusal, Reply};
 use crate::range;
-use crate::wanted::is_from;
-
-/// User agents that start a pull with a HEAD, and whose pushes can be told apart from pulls.
-const RUNTIMES: [&str; 3] = ["containerd/", "docker/", "buildkit/"];
-
-/// Further user agents that never change a registry by what they have read there.
-const PULLERS: [&str; 4] = ["containers/", "cri-o/", "libpod/", "ollama/"];
-
-/// User agents that delete or retag the digest that a tag resolves to.
-const TOOLS: [&str; 5] = [
-    "skopeo/",
-    "crane/",
-    "go-containerregistry",
-    "oras/",
-    "regclient/",
-];
 
 /// Returns whether a client may change the registry by what a tag resolves to. A cache's stale
 /// answer would make it delete another image.
-pub(crate) fn may_write(headers: &HeaderMap) -> bool {
-    let is_puller = is_from(headers, &RUNTIMES) || is_from(headers, &PULLERS);
-    is_from(headers, &TOOLS) || !is_puller && !Principal::of(headers).identity.is_anonymous()
+pub(crate) fn may_write(headers: &HeaderMap, habits: Habits) -> bool {
+    habits.has(Habit::Retags)
+        || !habits.has(Habit::OnlyReads) && !Principal::of(headers).identity.is_anonymous()
 }
 
 /// Returns whether a read is part of a pull. A pushing client uses HEAD to skip uploads, so it must
 /// get the registry's own response. A runtime accepts one media type when it pushes, and several
 /// when it pulls.
-pub(crate) fn is_pull(method: &Method, headers: &HeaderMap, is_manifest: bool) -> bool {
+pub(crate) fn is_pull(
+    method: &Method,
+    headers: &HeaderMap,
+    habits: Habits,
+    is_manifest: bool,
+) -> bool {
     let accepted = MANIFEST_TYPES
         .iter()
         .filter(|(_, kind)| accepts(headers, *kind));
-    let is_lookup = method == Method::HEAD && is_manifest && is_from(headers, &RUNTIMES);
+    let is_lookup = method == Method::HEAD && is_manifest && habits.has(Habit::LooksUpByHead);
     method == Method::GET || is_lookup && accepted.count() > 1
 }
 
@@ -113,7 +103,12 @@ fn shared_name<'a>(request: &RegistryRequest<'a>) -> Option<(&'a Images, ImageNa
     );
     let is_shared = images.repositories().policy(name.repository()).shared
         && wanted.is_read()
-        && is_pull(&wanted.method, wanted.headers(), request.path.is_manifest())
+        && is_pull(
+            &wanted.method,
+            wanted.headers(),
+            wanted.habits,
+            request.path.is_manifest(),
+        )
         && !wanted.is_no_cache();
     is_shared.then_some((images, name))
 }

@@ -114,7 +114,7 @@ fn own_realm(request: &RegistryRequest<'_>, realm: Option<Uri>) -> Option<String
         base_path: wanted
             .links
             .as_ref()
-            .map(|it| it.base_path.clone())
+            .map(|it| it.base_path.clone() + &wanted.origin.name_suffix())
             .unwrap_or_default(),
         name: request.path.name.clone(),
         realm,
@@ -131,6 +131,15 @@ async fn uses_realm(request: &RegistryRequest<'_>, url: Uri) -> Option<bool> {
     if let Some(is_used) = challenges.uses_realm(&wanted.contacted, &realm) {
         return Some(is_used);
     }
+    let key = (wanted.contacted.clone(), realm.clone());
+    challenges
+        .realm_probes
+        .share(key, probe_realm(request, realm, url))
+        .await
+}
+
+async fn probe_realm(request: &RegistryRequest<'_>, realm: Server, url: Uri) -> Option<bool> {
+    let (wanted, challenges) = (request.wanted, &request.memory.challenges);
     let (memory, root, subject) = (
         &request.services.authorizer.rights.memory,
         request.repository.scope().root(),

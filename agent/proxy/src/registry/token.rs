@@ -313,6 +313,8 @@ impl<'a> TokenRequest<'a> {
             name,
             ..
         } = self.target;
+        let (base_path, suffix) =
+            base_path.split_at(base_path.find('?').unwrap_or(base_path.len()));
         let is_challenged = form.names.is_empty()
             || form
                 .names
@@ -327,7 +329,7 @@ impl<'a> TokenRequest<'a> {
         let paths = paths.filter_map(|it| RegistryPath::parse(&format!("{it}/manifests/x")));
         paths
             .filter(RegistryPath::is_manifest)
-            .map(|it| it.repository())
+            .map(|it| it.repository() + suffix)
             .collect()
     }
 }

@@ -8,16 +8,21 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use darter_common::http::BoxError;
+use darter_exchange::pull::Intent;
+use darter_tracker::TaskId;
 use darter_upstream::{BlobOrigin, RangeBody, Upstream};
 use futures_util::future::OptionFuture;
 use futures_util::{TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep_until};
 
 use crate::body::{self, AnswerBody, Chunks};
+use crate::provider::BlobProvider;
 
 /// The rest of a client's response.
 pub(super) struct Remainder {
     pub(super) upstream: Arc<Upstream>,
+    pub(super) blobs: Arc<dyn BlobProvider>,
+    pub(super) task: TaskId,
     pub(super) origin: BlobOrigin,
     /// The bytes that the client has not received.
     pub(super) range: Range<u64>,
@@ -61,6 +66,16 @@ impl Remainder {
             };
             self.deadline = None;
             let (origin, range) = (&self.origin, self.range.clone());
+            if error.is_some() {
+                let intent = Intent {
+                    is_open_ended: true,
+                    may_resume: true,
+                    ..Intent::default()
+                };
+                self.blobs
+                    .check_resumption(self.task, self.length, intent, &range)
+                    .await?;
+            }
             let fetched = self.upstream.fetch_urgent(origin, range, self.length);
             match (fetched.await, error) {
                 (Ok(body), _) => *sender = Sender::Store(body),

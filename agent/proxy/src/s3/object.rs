@@ -4,15 +4,16 @@ use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::time::Duration;
 
+use darter_common::cache_control::CacheControl;
 use darter_common::expiring::Expiring;
+use darter_common::headers::{fit_in_table, list};
 use darter_swarm::hash::add_field;
 use darter_tracker::TaskId;
 use darter_upstream::{BlobOrigin, content_length, content_range, is_encoded, retain};
-use http::header::{CACHE_CONTROL, CONTENT_LENGTH, CONTENT_RANGE, ETAG, LAST_MODIFIED, SET_COOKIE};
+use http::header::{CONTENT_LENGTH, CONTENT_RANGE, ETAG, LAST_MODIFIED, SET_COOKIE};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Uri};
 
 use super::signature::BUCKET_SESSION;
-use crate::wanted::list;
 
 /// The headers that tell versions apart. The ETag covers only the content.
 const VALIDATORS: [HeaderName; 3] = [
@@ -34,7 +35,7 @@ const UNSHARED_HEADERS: [&str; 4] = [
     "x-amz-tagging-",
 ];
 
-/// Descriptions that are remembered, at about 2 KiB each.
+/// Descriptions that are remembered.
 const OBJECTS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
 /// How long a description is used. The store still authorizes each request.
@@ -66,7 +67,7 @@ impl Object {
         if !tag.as_bytes().starts_with(b"\"")
             || headers.contains_key("x-amz-server-side-encryption-customer-algorithm")
             || is_encoded(&headers)
-            || list(&headers, &CACHE_CONTROL).any(|it| it == "no-store")
+            || CacheControl::of(&headers).no_store
         {
             return None;
         }
@@ -151,6 +152,7 @@ impl KnownObjects {
         self.remove(request, signer);
         let key = key(request, signer);
         match object.needs_kms() {
+            _ if !fit_in_table(&object.headers, 0) => {}
             true => self.under_kms.insert(key, object),
             false => self.plain.insert(key, object),
         }

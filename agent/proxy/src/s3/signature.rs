@@ -19,9 +19,6 @@ pub(super) const BUCKET_SESSION: &str = "x-amz-s3session-token";
 /// The parameters that hold the signature of a presigned URL: versions 4 and 2, and Google's.
 const URL_SIGNATURES: [&str; 3] = ["X-Amz-Signature", "Signature", "X-Goog-Signature"];
 
-/// The names of S3's clients. Without a signature, nothing else tells them from others.
-pub(crate) const CLIENTS: [&str; 4] = ["aws-", "Boto", "CRTS3", "MinIO"];
-
 /// A request's signature. The default is that of an anonymous client.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Signature<'a> {

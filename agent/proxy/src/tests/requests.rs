@@ -60,12 +60,17 @@ async fn absolute_urls_are_proxied() {
 
 /// Two rounds of ten identical clients, plus one with other credentials.
 #[tokio::test]
-async fn identical_tag_and_token_requests_are_coalesced() {
+async fn identical_token_requests_are_coalesced() {
     let token = "http://registry.example/token?service=registry.example&scope=repository:a/b:pull";
     let cases = [
-        ("GET", "http://registry.example/v2/a/b/manifests/latest", 2),
-        ("HEAD", "http://registry.example/v2/a/b/manifests/latest", 2),
         ("GET", token, 2),
+        // A tag may move after an earlier request was sent.
+        ("GET", "http://registry.example/v2/a/b/manifests/latest", 11),
+        (
+            "HEAD",
+            "http://registry.example/v2/a/b/manifests/latest",
+            11,
+        ),
         // Other requests may have side effects, or differ in ways that the agent cannot see.
         ("GET", "http://registry.example/v2/a/b/tags/list", 11),
         ("POST", token, 11),
@@ -96,9 +101,8 @@ async fn identical_tag_and_token_requests_are_coalesced() {
     join_all(cases.map(check)).await;
 }
 
-/// The backoff after a 503 applies to its client and URL.
 #[tokio::test]
-async fn retry_after_is_honoured() {
+async fn each_client_hears_the_sources_own_retry_after() {
     let registry = RecordingRegistry::start(None, |_| {
         ScriptedReply::Say(reply(503, &[("retry-after", "30")], b""))
     })
@@ -119,12 +123,9 @@ async fn retry_after_is_honoured() {
             .unwrap()
             .parse()
             .unwrap();
-        assert!(
-            answer.status == 503 && (20..=30).contains(&wait),
-            "{path} {answer:?}"
-        );
+        assert!(answer.status == 503 && wait == 30, "{path} {answer:?}");
     }
-    assert_eq!(registry.server.seen().len(), 4);
+    assert_eq!(registry.server.seen().len(), 8);
 }
 
 #[tokio::test]

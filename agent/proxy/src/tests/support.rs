@@ -381,13 +381,6 @@ impl BlobProvider for TestBlobs {
         future::ready(self.begin(&request)).boxed()
     }
 
-    fn open_file(
-        self: Arc<Self>,
-        request: BlobRequest,
-    ) -> BoxFuture<'static, Result<BlobStream, PullError>> {
-        self.open(request)
-    }
-
     fn open_from_peers(
         self: Arc<Self>,
         _: TaskId,

@@ -95,7 +95,8 @@ pub(super) const HOSTS: &[(&str, u16)] = &[
 /// Request targets for GET, with the expected status.
 pub(super) const TARGETS: &[(&str, u16)] = &[
     // The agent's own ports, at a configured address.
-    ("http://{agent}:{proxy}/v2/", 403),
+    // The port's own URL is the same as its path.
+    ("http://{agent}:{proxy}/v2/", 200),
     ("http://{agent}:{admin}/metrics", 403),
     ("http://{agent}:{admin}/v2/a/blobs/{d}", 403),
     ("http://{agent}:{peer}/", 403),
@@ -310,4 +311,11 @@ pub(super) const INSIDE: &[(&str, &str, u16)] = &[
     ("CONNECT {registry}", "{registry}", 400),
     ("CONNECT 127.0.0.1:{trap}", "{registry}", 400),
     ("CONNECT 127.0.0.1:443", "127.0.0.1:443", 400),
+];
+
+/// The entries of [`HOSTS`] that are valid in a URL.
+pub(super) const LOGINS: [&str; 3] = [
+    "registry@127.0.0.1",
+    "user:password@127.0.0.1",
+    "registry:80@127.0.0.1",
 ];

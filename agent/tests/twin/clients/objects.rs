@@ -1,8 +1,8 @@
-//! A client of S3. It signs every header, and tries a broken response again from its start.
+//! A client of S3. It signs every header, checks checksums, and tries a broken response again from its start.
 
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, DATE, HOST, IF_MATCH, USER_AGENT};
-use http::{HeaderMap, Method};
+use http::{HeaderMap, HeaderName, Method};
 
 use super::{ATTEMPTS_MAX, ModelClient, Outcome, insert, lacks, origin, range_header, secret};
 use crate::letdown::Letdown;
@@ -31,11 +31,18 @@ impl ModelClient<'_, '_> {
         Ok(vec![saved.into()])
     }
 
-    async fn get_object(&mut self, headers: HeaderMap) -> Result<Bytes, Letdown> {
+    async fn get_object(&mut self, mut headers: HeaderMap) -> Result<Bytes, Letdown> {
+        insert(
+            &mut headers,
+            HeaderName::from_static(bucket::CHECKSUM_MODE),
+            "ENABLED",
+        );
         for _ in 0..ATTEMPTS_MAX {
             let arrival = self.send_signed(Method::GET, headers.clone()).await?;
             if !arrival.is_cut {
-                return Ok(arrival.body);
+                let named = arrival.header(bucket::CHECKSUM);
+                let is_right = named.is_none_or(|it| it == bucket::checksum(&arrival.body));
+                return is_right.then_some(arrival.body).ok_or(Letdown::Mismatch);
             }
             self.wire.back_off().await;
         }

@@ -8,7 +8,10 @@ use serde_json::Value;
 
 use super::habits::Errand;
 use super::{ModelClient, Outcome, json, lacks, range_header, resolve};
+use crate::layout::Site;
 use crate::letdown::Letdown;
+use crate::script::Way;
+use crate::settings::AgentPort;
 
 /// The part of a wheel that uv reads at once while it looks for the metadata.
 const ZIP_READ_BYTES: usize = 4096;
@@ -28,6 +31,7 @@ impl ModelClient<'_, '_> {
         let name = self.talk.project.name.replace('/', "-");
         let page_url = self.entrance.url(&format!("/simple/{name}/"));
         let page = self.read(&page_url, Errand::Description).await?;
+        self.ask_extra_index(&name).await;
         let wheel = format!("-{}.whl", self.talk.tag().unwrap());
         let link = links(&page).into_iter().find(|it| it.url.ends_with(&wheel));
         let link = link.ok_or_else(|| lacks("the version"))?;
@@ -44,6 +48,17 @@ impl ModelClient<'_, '_> {
         let bytes = self.download(&url).await?;
         saved.push(self.verify(bytes, &format!("sha256:{}", link.sha256))?);
         Ok(saved)
+    }
+
+    /// Asks a second source at the agent's host, which the cookie jar takes for the first.
+    async fn ask_extra_index(&mut self, name: &str) {
+        if self.cookie.is_some() && self.talk.way == Way::Endpoint && !self.wire.is_direct() {
+            let port = AgentPort::Mirror(Site::Files).address(self.layout, self.talk.node);
+            let (url, none) = (format!("http://{port}/simple/{name}/"), HeaderMap::new());
+            let _ = self
+                .send(Method::GET, &url, Errand::Description, &none)
+                .await;
+        }
     }
 
     /// Reads the archive's directory at its end, and then an entry.

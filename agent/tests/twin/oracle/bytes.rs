@@ -10,7 +10,7 @@ use crate::content::{DAMAGE, marks};
 use crate::direct;
 use crate::layout::SiteKind;
 use crate::letdown::Letdown;
-use crate::script::Program;
+use crate::script::{Program, Wish};
 use crate::sources::Mishap;
 use crate::users::User;
 
@@ -103,7 +103,9 @@ fn may_be_damaged(trial: &Trial<'_>, saved: &[Bytes]) -> bool {
     let twists = &trial.talk.twists;
     let mut damaged = saved.iter().filter(|bytes| bytes.contains(&DAMAGE));
     let has_digest = match trial.kind() {
-        SiteKind::Files | SiteKind::Bucket => twists.claim.is_some(),
+        SiteKind::Files => twists.claim.is_some(),
+        // A store sends a checksum with a whole object only.
+        SiteKind::Bucket => matches!(trial.talk.wish, Wish::OneFile(_)),
         // Only the plain path of a blob, at its registry, names a digest.
         SiteKind::Registry => twists.decoy.is_none() && !trial.is_astray(),
         _ => true,

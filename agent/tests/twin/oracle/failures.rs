@@ -3,14 +3,13 @@
 use darter_config::WhenRegistryDown;
 
 use super::history::SETTLING;
-use super::{Breach, Finding, TRAVEL, Trial};
+use super::{Breach, Finding, Trial};
 use crate::layout::{Site, SiteKind};
 use crate::letdown::Letdown;
 use crate::script::{Program, Way};
 use crate::sources::{Mishap, Visit};
 use crate::users::User;
 use crate::wire::Sightings;
-use crate::world::RETRY_AFTER;
 
 pub(super) fn check(trial: &Trial<'_>) -> Option<Finding> {
     let cut = has_survived_cut(trial).then_some(&Letdown::Cut);
@@ -24,7 +23,6 @@ pub(super) fn check(trial: &Trial<'_>) -> Option<Finding> {
         .iter()
         .any(|direct| is_faithful(trial, letdown, direct))
         || is_later_answer(trial, letdown)
-        || is_honoured_pause(trial, letdown)
         || is_replaced_between_requests(trial)
         || is_replayed_challenge(trial, letdown)
     {
@@ -67,22 +65,7 @@ fn is_later_answer(trial: &Trial<'_>, letdown: &Letdown) -> bool {
         let is_same = |it: &Visit| it.letdown.as_ref() == Some(letdown);
         visit.is_some_and(|it| is_same(it) || is_hung(it) || is_unreachable(it))
     };
-    // The agent repeats a pause that it was told in an earlier conversation.
-    trial.is_outage() && (last(trial.visits) || letdown.is_pause() && last(trial.all_visits))
-}
-
-/// A 429 with `Retry-After` pauses all of that user's requests to the repository.
-fn is_honoured_pause(trial: &Trial<'_>, letdown: &Letdown) -> bool {
-    let is_cause = |visit: &Visit| {
-        visit.is_from_agent
-            && (visit.project, visit.user) == (Some(trial.talk.project), trial.twin.user)
-            && visit.letdown.as_ref() == Some(letdown)
-            && visit.at + RETRY_AFTER + TRAVEL > trial.began
-    };
-    matches!(trial.kind(), SiteKind::Registry | SiteKind::Hub)
-        && letdown.status() == Some(429)
-        && letdown.is_pause()
-        && trial.all_visits.iter().any(is_cause)
+    trial.is_outage() && last(trial.visits)
 }
 
 /// A file is replaced after the cluster has served its start, and before the rest is requested.
@@ -152,8 +135,8 @@ fn is_excused(trial: &Trial<'_>) -> bool {
         talk.program == Program::Preheat && history.has_membership_changed(trial.began, SETTLING);
     history.has_stopped(talk.node, trial.began)
         || has_lost_target
-// A real runtime then turns from its mirror to the registry.
-|| talk.way == Way::Mirror && trial.is_cache_alone_down()
+        // A real runtime then turns from its mirror to the registry.
+        || talk.way == Way::Mirror && trial.is_cache_alone_down()
         || talk.program == Program::Preheat && trial.is_direct_by_rule()
         || trial
             .letdown()

@@ -1,6 +1,9 @@
 //! An S3 store. A signature is its user's secret, and a hash of the request.
 
-use http::header::{AUTHORIZATION, HOST, IF_MATCH, IF_NONE_MATCH};
+use aws_lc_rs::digest::{SHA256, digest};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use http::header::{AUTHORIZATION, HOST, IF_MATCH, IF_NONE_MATCH, RANGE};
 use http::{HeaderMap, Method, StatusCode};
 
 use super::{Desk, Handled, Rejection, finish, head};
@@ -9,6 +12,14 @@ use crate::world::ProjectId;
 
 /// The date of every signature, and of every response.
 pub(crate) const DATE: &str = "Thu, 01 Jan 2026 00:00:00 GMT";
+
+/// The request's header that asks for a whole object's checksum, and the response's that has it.
+pub(crate) const CHECKSUM_MODE: &str = "x-amz-checksum-mode";
+pub(crate) const CHECKSUM: &str = "x-amz-checksum-sha256";
+
+pub(crate) fn checksum(object: &[u8]) -> String {
+    STANDARD.encode(digest(&SHA256, object))
+}
 
 /// Returns the hash of a request with the headers `names`.
 pub(crate) fn hash(method: &Method, path: &str, headers: &HeaderMap, names: &str) -> String {
@@ -40,6 +51,9 @@ pub(super) fn answer(desk: &mut Desk<'_>, path: &str) -> Handled {
     if desk.header(IF_MATCH).is_some_and(|it| it != etag) {
         return Err(Rejection::Status(StatusCode::PRECONDITION_FAILED, None));
     }
-    let head = head(200).header("date", DATE);
+    let mut head = head(200).header("date", DATE);
+    if desk.header(CHECKSUM_MODE).is_some() && desk.header(RANGE).is_none() {
+        head = head.header(CHECKSUM, checksum(&release.files[0].bytes));
+    }
     desk.deliver(head, release.commit(), &release.files[0])
 }

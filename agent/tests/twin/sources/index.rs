@@ -8,6 +8,7 @@ use serde_json::json;
 use super::{Desk, Handled, Rejection, finish, head};
 use crate::content::{Content, Release};
 use crate::layout::{INDEX_PATH, Offload, Site};
+use crate::users::{User, UserSecret};
 use crate::world::ProjectId;
 
 const JSON_TYPE: &str = "application/vnd.pypi.simple.v1+json";
@@ -47,7 +48,8 @@ pub(super) fn wheel_or_metadata<'a>(
     })
 }
 
-/// Lists the versions. Odd requests get HTML, so that both forms meet every client.
+/// Lists the versions. Odd requests get HTML, so that both forms meet every client. A user who has
+/// signed in gets a session.
 fn page(desk: &Desk<'_>, id: ProjectId, name: &str) -> http::Response<bytes::Bytes> {
     let folder = match desk.style(Site::Index).offload {
         Offload::Everything => desk.world.layout.url(Site::Storage),
@@ -71,5 +73,11 @@ fn page(desk: &Desk<'_>, id: ProjectId, name: &str) -> http::Response<bytes::Byt
         });
         ("text/html", anchors.collect())
     };
-    finish(head(200).header("content-type", media_type), page)
+    let mut head = head(200).header("content-type", media_type);
+    if desk.visit.user != User::Anonymous {
+        let (user, site, serial) = (desk.visit.user, Site::Index, 0);
+        let session = UserSecret { user, site, serial }.text();
+        head = head.header("set-cookie", format!("session={session}; Path=/"));
+    }
+    finish(head, page)
 }

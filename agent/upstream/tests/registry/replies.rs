@@ -206,7 +206,7 @@ async fn a_refusal_is_the_registrys_own_answer() {
 }
 
 #[tokio::test]
-async fn a_rate_limit_pauses_only_the_limited_credentials() {
+async fn a_rate_limit_is_returned_with_its_pause_and_response() {
     let registry = ScriptedServer::start(|seen| match seen.header("authorization") {
         Some(_) => serve(seen, BLOB, &[]),
         None => ScriptedReply::Say(reply(429, &[("retry-after", "20")], b"slow down")),
@@ -227,16 +227,6 @@ async fn a_rate_limit_pauses_only_the_limited_credentials() {
         (retry_after, answer.body().as_ref()),
         (Duration::from_secs(20), &b"slow down"[..])
     );
-    let error = upstream.fetch(&from, 5..10, LENGTH).await.unwrap_err();
-    let SourceError::Busy {
-        retry_after,
-        answer: None,
-        ..
-    } = error
-    else {
-        panic!("{error}")
-    };
-    assert!(retry_after > Duration::from_secs(10));
     assert_eq!(registry.seen().len(), 1);
     let other = origin(&registry.url("/b"), &[("authorization", "a")]);
     assert!(upstream.fetch(&other, 5..10, LENGTH).await.is_ok());

@@ -15,18 +15,12 @@ use crate::pull::request::ClientIdentity;
 /// The prefetched layers and their clients.
 #[derive(Default)]
 pub(crate) struct Prefetcher {
-    pub(super) planner: Mutex<AheadPlanner<ClientIdentity, RequestTemplate>>,
+    /// A client's request for one layer is the template for its other layers.
+    pub(super) planner: Mutex<AheadPlanner<ClientIdentity, BlobOrigin>>,
     pub(super) changed: Notify,
     pub(super) running: AtomicBool,
     /// Complete blobs that their clients have not requested yet. Holding them prevents eviction.
     pub(super) unread_blobs: Mutex<BTreeMap<AheadId, Arc<Blob>>>,
-}
-
-/// A client's request for one layer, used as a template for the other layers.
-#[derive(Clone, Debug)]
-pub(super) struct RequestTemplate {
-    pub(super) origin: BlobOrigin,
-    pub(super) client: ClientIdentity,
 }
 
 impl Prefetcher {

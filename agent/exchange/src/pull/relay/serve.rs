@@ -14,6 +14,7 @@ use super::source;
 use super::wire::{self, Delivered, Read, Request};
 use crate::pull::error::PullError;
 use crate::pull::handle::Pulls;
+use crate::pull::integrity;
 use crate::pull::request::{BlobRequest, BlobStream};
 use crate::pull::withhold::withhold_end;
 
@@ -26,7 +27,7 @@ impl Pulls {
                     open_rest(&self, Supplier::Cache, read, delivered).await
                 }
                 Request::Notify(task, count, notice) => {
-                    match self.notify(&task, count, notice).await {
+                    match integrity::notify(&self, &task, count, notice).await {
                         true => Err(PullError::Damaged),
                         false => Ok(stream::empty().boxed()),
                     }
@@ -98,7 +99,7 @@ async fn open(
                 ..*request
             };
             match from {
-                Supplier::Cache => Box::pin(pulls.open_here(request, None)).await,
+                Supplier::Cache => Box::pin(pulls.find_or_pull(request, None)).await,
                 Supplier::Source => Box::pin(source::open(&pulls.context.upstream, &request)).await,
             }
         }

@@ -28,7 +28,7 @@ const FRAME_BYTES_MAX: u32 = PieceSize::MAX_BYTES;
 #[derive(Serialize, Deserialize)]
 pub(super) enum Request {
     Read(Read, Delivered),
-    /// The arguments of `Pulls::notify`. [`PullError::Damaged`] stands for its `true`.
+    /// The arguments of `integrity::notify`. [`PullError::Damaged`] stands for its `true`.
     Notify(TaskId, usize, DamageNotice),
 }
 

@@ -20,6 +20,7 @@ use super::{NodeStep, PullIo};
 use crate::pull::account::RegistryReason;
 use crate::pull::excerpt::is_excerpt;
 use crate::pull::execute;
+use crate::pull::integrity::{self, Evidence, WrongCopy};
 use crate::pull::origins::PullClient;
 use crate::pull::scattered::ScatteredRun;
 
@@ -83,7 +84,18 @@ impl PullIo {
         let (credits, granted) = mpsc::channel(CREDITS_MAX);
         let job = self.spawn(|pulls, handle| async move {
             let Some(runs) = scattered else {
-                return execute::fetch(&pulls.context, &handle, request, granted).await;
+                let event = execute::fetch(&pulls.context, &handle, request, granted).await;
+                if let Some(PullEvent::OriginFailed(_, error)) = &event
+                    && matches!(**error, SourceError::Mismatch)
+                {
+                    let evidence = Evidence {
+                        reach: Some(u64::MAX),
+                        copies: vec![WrongCopy::of(&handle.blob)],
+                        is_pulled: true,
+                    };
+                    integrity::found_wrong(&pulls, *handle.blob.task(), evidence).await;
+                }
+                return event;
             };
             let job = ScatteredRun {
                 pulls: &pulls,
@@ -214,6 +226,7 @@ impl PullIo {
         let (task, trouble) = (self.id().task, error.trouble());
         self.status.last_error = chain(&error);
         match trouble {
+            _ if matches!(error, SourceError::Mismatch) => return self.status.fail(error.into()),
             // Most likely a cache that does not have the blob yet and only serves it whole.
             Trouble::WholeOnly
                 if pieces.count < self.shared().blob.geometry().pieces() && !is_excerpt(&task) =>
@@ -226,11 +239,7 @@ impl PullIo {
                     return self.status.fail(error.into());
                 }
             }
-            Trouble::Refused => {
-                self.origins.refused(&client);
-                // A client that reads another blob may have brought newer credentials.
-                self.origins.renew(&self.entry.pulls.admitted, now);
-            }
+            Trouble::Refused => self.origins.refused(&client),
             _ => {
                 let pause = trouble.pause().unwrap_or_default();
                 self.origins.failed(&client, now + pause);
@@ -243,16 +252,6 @@ impl PullIo {
         node.tell(&task, now, |it| it.handle_client_failed(run, trouble, now));
         if self.origins.is_best_untroubled() {
             self.start_afresh(node, now);
-        }
-    }
-
-    /// Resumes fetching if the registry has authorized a client for the repository since it
-    /// rejected this pull's clients.
-    pub(super) fn renew_credentials(&mut self, node: &mut Node, now: Instant) {
-        let task = self.id().task;
-        let is_refused = node.pull(&task).is_some_and(|it| it.task.origin_refused());
-        if is_refused && self.origins.renew(&self.entry.pulls.admitted, now) {
-            node.tell(&task, now, |task| task.handle_origin_offered(now));
         }
     }
 

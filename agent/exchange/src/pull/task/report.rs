@@ -7,9 +7,10 @@ use darter_tracker::{ClientErrorRequest, ErrorKind, Geometry, PieceRange};
 
 use super::{NodeStep, PullIo};
 use crate::pull::account::{ReceivedBytes, RegistryReason};
+use crate::pull::audit;
 use crate::pull::error::PullError;
+use crate::pull::integrity::{self, Evidence};
 use crate::pull::live::PullSnapshot;
-use crate::pull::resume;
 
 impl PullIo {
     /// Announces this node's progress to the cluster.
@@ -121,14 +122,16 @@ impl PullIo {
         };
         if *outcome == Err(PullError::Poisoned) {
             let (pulls, task) = (self.entry.pulls.clone(), self.id().task);
-            let reach = resume::reach(self.shared().blob.geometry(), pulls.sizes());
+            let reach = integrity::reach(self.shared().blob.geometry(), pulls.sizes());
             pulls.damage.record(task, reach, step.now);
             pulls.distrust(&self.shared().blob);
             // A client whose connection broke earlier has no response that would report this.
-            let report = async move { pulls.report_damage(task, reach).await };
+            let report = async move {
+                integrity::found_wrong(&pulls, task, Evidence::sent_before(reach)).await
+            };
             self.entry.pulls.loops.spawn(report);
         }
-        self.entry.pulls.audit_after_pull(self.id().task);
+        audit::after_pull(&self.entry.pulls, self.id().task);
         step.node
             .end(&self.id().task, ending, &**step.view, step.now);
     }

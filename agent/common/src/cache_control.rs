@@ -1,0 +1,70 @@
+//! `Cache-Control` (RFC 9111, section 5.2). No other file interprets that header.
+
+use http::HeaderMap;
+use http::header::{CACHE_CONTROL, PRAGMA};
+
+use crate::headers::list;
+
+/// What a request or a response allows a shared cache.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CacheControl {
+    /// A stored answer must not be trusted.
+    pub no_cache: bool,
+    /// An earlier answer must at least be confirmed by its source.
+    pub needs_check: bool,
+    /// Nothing may be stored.
+    pub no_store: bool,
+    /// The response is for one user.
+    pub is_private: bool,
+    /// The response may be shared although its request had credentials.
+    pub is_public: bool,
+}
+
+impl CacheControl {
+    /// Parses the headers of a request or a response.
+    #[must_use]
+    pub fn of(headers: &HeaderMap) -> Self {
+        let mut control = Self {
+            needs_check: list(headers, &PRAGMA).any(|it| it == "no-cache"),
+            ..Self::default()
+        };
+        for directive in list(headers, &CACHE_CONTROL) {
+            let (name, value) = directive.split_once('=').unwrap_or((&directive, ""));
+            match (name.trim(), value.trim()) {
+                ("no-cache", "") => control.no_cache = true,
+                ("max-age", "0") => control.needs_check = true,
+                ("no-store", _) => control.no_store = true,
+                ("private", _) => control.is_private = true,
+                ("public" | "s-maxage" | "must-revalidate", _) => control.is_public = true,
+                _ => {}
+            }
+        }
+        control.needs_check |= control.no_cache || control.no_store;
+        control
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_no_cache_distrusts_stored_bytes() {
+        for (name, value, no_cache, needs_check) in [
+            (CACHE_CONTROL, "max-age=0, No-Cache", true, true),
+            (CACHE_CONTROL, "max-age=0", false, true),
+            (CACHE_CONTROL, "no-store", false, true),
+            (CACHE_CONTROL, "max-age=60", false, false),
+            (CACHE_CONTROL, "no-cache=\"set-cookie\"", false, false),
+            (PRAGMA, "no-cache", false, true),
+        ] {
+            let control = CacheControl::of(&HeaderMap::from_iter([(name, value.parse().unwrap())]));
+            assert_eq!(
+                (control.no_cache, control.needs_check),
+                (no_cache, needs_check),
+                "{value}"
+            );
+        }
+    }
+}

@@ -1,0 +1,261 @@
+//! The reaction to wrong bytes, and the one guard that follows from it.
+//!
+//! A client that checks nothing keeps the bytes of an aborted response, and asks any node for the
+//! rest. So a task's homes keep the record too, and such a resumption fails for a fixed time. The
+//! refusal is an error: wget skips the first bytes of a 200, and takes a 416 for success.
+
+use std::collections::BTreeMap;
+use std::future::ready;
+use std::ops::Range;
+
+use darter_common::clock;
+use darter_common::sizes::Sizes;
+use darter_store::Blob;
+use darter_swarm::node::Finding;
+use darter_swarm::wire::{DamageNotice, Open};
+use darter_swarm::{rendezvous, times};
+use darter_tracker::{Bitmap, Geometry, NodeId, PieceDigest, PieceIndex, TaskId};
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+use super::error::PullError;
+use super::handle::Pulls;
+use super::plan::Resumption;
+use super::request::Intent;
+use crate::members::{self, Answer};
+
+/// Pieces in one notice.
+const WRONG_PIECES_MAX: usize = 64;
+
+/// What is known about wrong bytes.
+#[derive(Default)]
+pub struct Evidence {
+    /// If clients may have received some: the greatest offset at which one of them can resume.
+    pub(super) reach: Option<u64>,
+    pub(super) copies: Vec<WrongCopy>,
+    /// Whether this node's copy goes with its pull, whose lease keeps others from completing theirs.
+    pub(super) is_pulled: bool,
+}
+
+impl Evidence {
+    /// Clients may have received wrong bytes, but none from `reach` on.
+    #[must_use]
+    pub fn sent_before(reach: u64) -> Self {
+        Self {
+            reach: Some(reach),
+            ..Self::default()
+        }
+    }
+}
+
+/// Stands for every copy of a task that has one of these pieces.
+pub(super) struct WrongCopy {
+    pub(super) task: TaskId,
+    pub(super) pieces: Vec<(PieceIndex, PieceDigest)>,
+}
+
+impl WrongCopy {
+    /// A digest does not tell which piece is wrong, so all count as wrong. Blocking.
+    pub(super) fn of(copy: &Blob) -> Self {
+        let proofs = copy.proofs().into_iter();
+        Self {
+            task: *copy.task(),
+            pieces: proofs.map(|(piece, it)| (piece, it.digest)).collect(),
+        }
+    }
+
+    /// Returns the pieces to compare with a copy, of which `held` may be known.
+    fn sample(&self, held: Option<&Bitmap>) -> Vec<(PieceIndex, PieceDigest)> {
+        let pieces = self.pieces.iter().copied();
+        let shared = pieces.filter(|(piece, _)| held.is_none_or(|it| it.contains(*piece)));
+        shared.take(WRONG_PIECES_MAX).collect()
+    }
+}
+
+/// Returns the offset up to which a download of an unverified blob can get.
+pub(super) fn reach(geometry: &Geometry, sizes: &Sizes) -> u64 {
+    let resumed = geometry.length().saturating_sub(sizes.withheld_bytes);
+    resumed.max(geometry.offset(geometry.last()))
+}
+
+/// Records wrong bytes at the homes, discards them here, and has all members discard them. Abort
+/// responses only afterwards, because their clients may resume at once on another node.
+pub async fn found_wrong(pulls: &Pulls, task: TaskId, evidence: Evidence) {
+    let Evidence {
+        reach,
+        copies,
+        is_pulled,
+    } = evidence;
+    let own = if is_pulled { &[][..] } else { &copies };
+    if let Some(reach) = reach {
+        let notice = DamageNotice::Served { task, reach };
+        notify(pulls, &task, rendezvous::HOMES, notice).await;
+    }
+    if copies.is_empty() {
+        return;
+    }
+    // A silent member delays everything after this.
+    discard(pulls, own).await;
+    // A client with an erratic source of its own must not flood the members.
+    let _one_at_a_time = pulls.broadcast_lock.lock().await;
+    let holders = join_all(copies.iter().map(|copy| holders_of(pulls, copy))).await;
+    // This node may have fetched the pieces again in the meantime.
+    discard(pulls, own).await;
+    let notices = copies.iter().zip(&holders).map(|(copy, holders)| {
+        notify_others(pulls, &copy.task, usize::MAX, |member| {
+            DamageNotice::WrongPieces {
+                task: copy.task,
+                pieces: copy.sample(holders.get(&member)),
+            }
+        })
+    });
+    join_all(notices).await;
+}
+
+/// Checks a client's request for `range` of a task that is `length` bytes long.
+///
+/// # Errors
+/// [`PullError::Damaged`] if it resumes a download that may contain wrong bytes.
+pub async fn check_resumption(
+    pulls: &Pulls,
+    task: TaskId,
+    length: u64,
+    intent: Intent,
+    range: &Range<u64>,
+) -> Result<(), PullError> {
+    let ask = |offset| {
+        notify(
+            pulls,
+            &task,
+            rendezvous::HOMES,
+            DamageNotice::Resumes { task, offset },
+        )
+    };
+    let refuses = |offset| pulls.damage.refuses(task, offset, clock::now());
+    let is_refused = match Resumption::of(intent, range, length, pulls.sizes()) {
+        Some(Resumption::Open) => ask(Some(range.start)).await,
+        Some(Resumption::Closed) => ask(None).await,
+        // Most are tables of contents, which must not wait for other members.
+        Some(Resumption::LastChunk) => refuses(None) && refuses(Some(range.start)),
+        None => false,
+    };
+    if is_refused {
+        Err(PullError::Damaged)
+    } else {
+        Ok(())
+    }
+}
+
+/// Handles a notice on this node and on the `count` other members that rank highest for `task`.
+/// Returns whether any of them replied with `true`.
+pub(super) async fn notify(
+    pulls: &Pulls,
+    task: &TaskId,
+    count: usize,
+    notice: DamageNotice,
+) -> bool {
+    if pulls.successor.is_set() {
+        return Box::pin(pulls.successor.notify(*task, count, notice)).await;
+    }
+    let here = handle(pulls, &notice).await;
+    notify_others(pulls, task, count, |_| notice.clone()).await || here
+}
+
+async fn notify_others(
+    pulls: &Pulls,
+    task: &TaskId,
+    count: usize,
+    notice: impl Fn(NodeId) -> DamageNotice,
+) -> bool {
+    let (Some(gossip), Some(transport)) = (&pulls.context.gossip, &pulls.context.transport) else {
+        return false;
+    };
+    let ranked = members::ranked(&gossip.current_roster().members, task);
+    let notices = ranked.into_iter().take(count).map(|member| {
+        // A silent member must not hold up the client.
+        members::ask(
+            transport,
+            member,
+            Open::Damage(notice(member.id)),
+            times::PAUSE,
+        )
+    });
+    let replies: Vec<_> = members::ask_many(notices).collect().await;
+    replies.contains(&Answer::Said(true))
+}
+
+/// Handles a notice, and returns the reply.
+pub(crate) async fn handle(pulls: &Pulls, notice: &DamageNotice) -> bool {
+    match notice {
+        DamageNotice::Served { task, reach } => {
+            let (damage, now) = (pulls.damage.clone(), clock::now());
+            damage.record(*task, *reach, now);
+            let saved = timeout(times::SILENCE, spawn_blocking(move || damage.save(now)));
+            if let Ok(Ok(Err(error))) = saved.await {
+                tracing::warn!(%task, %error, "the record of wrong bytes cannot be saved");
+            }
+            true
+        }
+        DamageNotice::Resumes { task, offset } => {
+            pulls.damage.refuses(*task, *offset, clock::now())
+        }
+        DamageNotice::WrongPieces { task, pieces } => {
+            let (task, pieces) = (*task, pieces.clone());
+            discard(pulls, &[WrongCopy { task, pieces }]).await
+        }
+    }
+}
+
+/// Asks the members what they hold, unless one notice can name all pieces.
+async fn holders_of(pulls: &Pulls, copy: &WrongCopy) -> BTreeMap<NodeId, Bitmap> {
+    if copy.pieces.len() <= WRONG_PIECES_MAX {
+        return BTreeMap::new();
+    }
+    let holder = |finding| match finding {
+        Finding::Holder(it) => ready(Some((it.member, it.have))),
+        _ => ready(None),
+    };
+    let findings = pulls
+        .find_holders(copy.task)
+        .take_until(sleep(times::SILENCE));
+    findings.filter_map(holder).collect().await
+}
+
+/// Discards this node's copies, and returns whether there were any.
+async fn discard(pulls: &Pulls, copies: &[WrongCopy]) -> bool {
+    let mut tasks = Vec::new();
+    for copy in copies {
+        if holds_wrong(pulls, copy).await {
+            tasks.push(copy.task);
+        }
+    }
+    let store = pulls.context.store.clone();
+    let discarded = spawn_blocking(move || {
+        for task in &tasks {
+            store.withdraw(task);
+        }
+        for task in &tasks {
+            tracing::warn!(%task, "cached bytes differ from their source: discarded");
+        }
+        !tasks.is_empty()
+    });
+    discarded.await.unwrap_or_default()
+}
+
+/// A copy does not count if it has matched its digest, or is being pulled whole and soon checked.
+async fn holds_wrong(pulls: &Pulls, copy: &WrongCopy) -> bool {
+    let task = &copy.task;
+    let Some(blob) = pulls.context.store.find(task) else {
+        return false;
+    };
+    let is_checked = || pulls.is_read_whole(task) || pulls.find_complete(task).is_some();
+    for (piece, digest) in copy.sample(Some(&blob.held())) {
+        let held = blob.piece(piece).await;
+        if held.is_ok_and(|(proof, _)| proof.digest == digest) {
+            return task.content().is_none() || !is_checked();
+        }
+    }
+    false
+}

@@ -1,0 +1,233 @@
+//! A blob or file in all its forms: names their tasks, and finds out what `plan` needs to know.
+
+use std::future::ready;
+use std::ops::Range;
+use std::sync::Arc;
+
+use darter_common::lock::lock;
+use darter_common::sizes::Sizes;
+use darter_swarm::holdings::{QUARTERS_ALL, quarters};
+use darter_swarm::node::Finding;
+use darter_swarm::times;
+use darter_tracker::{Bitmap, Geometry, RegisterRequest, ServiceDownRequest, TaskId, Tracker as _};
+use futures_util::StreamExt as _;
+use tokio::time::{sleep, timeout};
+
+use super::excerpt;
+use super::execute::bytes_of;
+use super::handle::Pulls;
+use super::parts::{first_task, part_at, split_range};
+use super::plan::{Form, Known, Read};
+use super::request::BlobRequest;
+use super::spans::pieces_of;
+
+/// A task, its length, and a range of it.
+type Place = ((TaskId, u64), Range<u64>);
+
+/// The object of one request.
+#[derive(Clone)]
+pub(super) struct Object {
+    pub(super) pulls: Arc<Pulls>,
+    pub(super) request: Arc<BlobRequest>,
+}
+
+impl Object {
+    pub(super) fn sizes(&self) -> &Sizes {
+        self.pulls.sizes()
+    }
+
+    /// Returns the request for a range of the one task of a form.
+    pub(super) fn request_for(&self, form: Form, range: Range<u64>) -> BlobRequest {
+        let task = match form {
+            Form::Excerpt => excerpt::of(&self.request.task),
+            Form::Whole | Form::Parts => self.request.task,
+        };
+        BlobRequest {
+            task,
+            range,
+            ..BlobRequest::clone(&self.request)
+        }
+    }
+
+    fn places(&self, form: Form, range: &Range<u64>) -> Vec<Place> {
+        let BlobRequest { task, length, .. } = *self.request;
+        match form {
+            Form::Whole => vec![((task, length), range.clone())],
+            Form::Parts => split_range(&task, length, range, self.sizes()),
+            Form::Excerpt => vec![((excerpt::of(&task), length), range.clone())],
+        }
+    }
+
+    /// Returns what this node knows about the `rest` of a read, without asking anybody.
+    pub(super) fn known(&self, read: &Read, rest: &Range<u64>) -> Known {
+        let (pulls, task) = (&self.pulls, &self.request.task);
+        let mut known = Known {
+            is_complete: pulls.find_complete(task).is_some(),
+            verifies_first: pulls.context.store.verifies_before_stream(),
+            ..Known::default()
+        };
+        if read.resumption(self.sizes()).is_some() {
+            known.has_start = self.is_here(Form::Whole, &(0..read.range.start));
+            known.was_served = self.may_have_served();
+        }
+        if read.suits_excerpt(self.sizes()) {
+            let forms = [read.usual_form(self.sizes()), Form::Excerpt];
+            let is_full = |quarters| quarters == QUARTERS_ALL;
+            known.is_read_whole = pulls.is_read_whole(task);
+            known.is_verified_elsewhere = read.has_digest && self.gossiped(task).any(is_full);
+            known.is_whole_only = pulls.ranges.is_whole_only(*task);
+            known.here = forms
+                .into_iter()
+                .filter(|it| self.is_here(*it, rest))
+                .collect();
+            known.cost = self.cost(forms[0], rest).zip(self.cost(forms[1], rest));
+        }
+        known
+    }
+
+    pub(super) fn is_here(&self, form: Form, range: &Range<u64>) -> bool {
+        self.places(form, range).iter().all(|place| {
+            let stored = self.pulls.context.store.look(&place.0.0);
+            stored.is_some_and(|(geometry, held)| covers(geometry, &held, place))
+        })
+    }
+
+    /// Returns the bytes that a source sends for a range.
+    fn cost(&self, form: Form, range: &Range<u64>) -> Option<u64> {
+        let cost = |((task, length), range): Place| {
+            let geometry = self.pulls.geometry(&task, length).ok()?;
+            let fetched = bytes_of(pieces_of(&geometry, &range), &geometry);
+            Some(fetched.end - fetched.start)
+        };
+        self.places(form, range).into_iter().map(cost).sum()
+    }
+
+    /// Returns the quarters of a task that each holder has announced.
+    fn gossiped(&self, task: &TaskId) -> impl Iterator<Item = u8> + use<> {
+        let holders = self
+            .pulls
+            .context
+            .gossip
+            .as_ref()
+            .map(|it| it.holders(task));
+        holders.into_iter().flatten().map(|(_, quarters)| quarters)
+    }
+
+    /// Returns whether the members have all of a range in this form.
+    pub(super) async fn members_have(&self, form: Form, range: &Range<u64>) -> bool {
+        if form == Form::Whole && self.request.is_file && self.sizes().is_large(self.request.length)
+        {
+            return self.is_held_whole(range.start).await;
+        }
+        for place in self.places(form, range) {
+            let (task, length) = place.0;
+            let Ok(geometry) = self.pulls.geometry(&task, length) else {
+                return false;
+            };
+            let gossip = self.pulls.context.gossip.iter();
+            let survey = self
+                .pulls
+                .ranges
+                .survey(task, gossip.flat_map(|it| it.holders(&task)).collect());
+            let held = survey
+                .held
+                .get_or_init(|| self.search(task, geometry))
+                .await;
+            if !covers(geometry, held, &place) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Makes the next question about a range go to the members.
+    pub(super) fn forget_members(&self, range: &Range<u64>) {
+        let places = [Form::Whole, Form::Parts, Form::Excerpt].map(|it| self.places(it, range));
+        for ((task, _), _) in places.into_iter().flatten() {
+            lock(&self.pulls.ranges.surveys).pop(&task);
+        }
+    }
+
+    /// Asks all members for their pieces of a task.
+    async fn search(&self, task: TaskId, geometry: Geometry) -> Bitmap {
+        let mut held = Bitmap::new(geometry.pieces());
+        let mut findings = self
+            .pulls
+            .find_holders(task)
+            .take_until(Box::pin(sleep(times::SILENCE)));
+        while let Some(finding) = findings.next().await {
+            match finding {
+                Finding::Holder(it) if it.geometry == geometry => held.add_all(&it.have),
+                Finding::Holder(_) => {}
+                Finding::Reading => held = Bitmap::full(geometry.pieces()),
+                Finding::Settled | Finding::Over => break,
+            }
+            if held.is_full() {
+                break;
+            }
+        }
+        held
+    }
+
+    /// Returns whether a member has a large file as one task. Earlier releases know no search.
+    async fn is_held_whole(&self, offset: u64) -> bool {
+        let (pulls, task) = (&self.pulls, &self.request.task);
+        if pulls.find_complete(task).is_some() || pulls.active().contains(task) {
+            return true;
+        }
+        let part = part_at(task, offset, self.sizes());
+        if pulls.large_file(task).is_some() || pulls.find_complete(&part).is_some() {
+            return false;
+        }
+        pulls.is_known_to_be_held(task) || self.home_knows_holder().await
+    }
+
+    /// Asks the home, since a node that has started recently has missed the holders' gossip.
+    async fn home_knows_holder(&self) -> bool {
+        let BlobRequest { task, length, .. } = *self.request;
+        let tracker = &self.pulls.context.tracker;
+        let Some(home) = tracker.homes(&task).first().copied() else {
+            return false;
+        };
+        let request = RegisterRequest::new(task, None, None);
+        let Ok(Ok(known)) = timeout(times::PAUSE, tracker.register(home, request)).await else {
+            return false;
+        };
+        if !self.pulls.active().contains(&task) {
+            let withdrawn = tracker.service_down(home, ServiceDownRequest { task });
+            let _ = timeout(times::PAUSE, withdrawn).await;
+        }
+        known.geometry.is_some_and(|it| it.length() == length) && !known.neighbours.is_empty()
+    }
+
+    /// Returns whether a node is known to hold about as much as lies before the range.
+    fn may_have_served(&self) -> bool {
+        let first = first_task(self.request.task, self.request.length, self.sizes());
+        let stored = self.pulls.context.store.look(&first);
+        let own = stored.map(|(_, held)| quarters(&held));
+        self.gossiped(&first).chain(own).any(|it| self.reaches(it))
+    }
+
+    /// Like [`Self::may_have_served`], but asks the members, because gossip may have dropped that.
+    pub(super) async fn finds_server(&self) -> bool {
+        let first = first_task(self.request.task, self.request.length, self.sizes());
+        let is_server =
+            |it| ready(matches!(it, Finding::Holder(it) if self.reaches(quarters(&it.have))));
+        let findings = self.pulls.find_holders(first);
+        let findings = findings.take_while(|it| ready(*it != Finding::Settled));
+        self.may_have_served() || findings.any(is_server).await
+    }
+
+    /// Returns whether so many quarters are about as much as lies before the range.
+    fn reaches(&self, quarters: u8) -> bool {
+        let skipped = u128::from(self.request.range.start) * u128::from(QUARTERS_ALL);
+        u128::from(quarters) + 1 >= skipped / u128::from(self.request.length)
+    }
+}
+
+fn covers(geometry: Geometry, held: &Bitmap, ((_, length), range): &Place) -> bool {
+    geometry.length() == *length
+        && pieces_of(&geometry, range)
+            .iter()
+            .all(|it| held.contains(it))
+}

@@ -1,0 +1,302 @@
+//! Decides, without IO, where the bytes of one range come from and how they are checked.
+//!
+//! A range is read where this node or another member has it. Otherwise the blob is used if its
+//! pieces add little to the range, so that long reads and whole downloads share their bytes.
+
+#[cfg(test)]
+mod tests;
+
+use std::ops::Range;
+
+use darter_common::sizes::Sizes;
+
+use super::request::{BlobRequest, Intent};
+
+/// A range may cost its source this part of its length more, if that lets it use the blob.
+const SURPLUS_DIVISOR: u64 = 4;
+
+/// A form in which the cluster stores the bytes of a blob or file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Form {
+    /// One task.
+    Whole,
+    /// A task for each part. That needs less space.
+    Parts,
+    /// A second task with small pieces. That fetches less for a short range.
+    Excerpt,
+}
+
+/// A client's wish for one range.
+#[derive(Clone, Debug)]
+pub(super) struct Read {
+    pub(super) length: u64,
+    pub(super) range: Range<u64>,
+    pub(super) is_file: bool,
+    pub(super) has_digest: bool,
+    /// Whether the task is itself a range of its source's file.
+    pub(super) is_slice: bool,
+    pub(super) intent: Intent,
+}
+
+/// What the node knows about the range.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Known {
+    /// Whether this node has the whole blob, or is pulling all of it.
+    pub(super) is_complete: bool,
+    pub(super) is_read_whole: bool,
+    /// Whether gossip knows of a copy that has matched its digest.
+    pub(super) is_verified_elsewhere: bool,
+    /// Whether this node serves no byte before the digest has matched.
+    pub(super) verifies_first: bool,
+    /// Whether the source ignores ranges.
+    pub(super) is_whole_only: bool,
+    /// Whether this node has every byte before the range, and whether any node has about as many.
+    pub(super) has_start: bool,
+    pub(super) was_served: bool,
+    /// The length of the scan that the range continues. It is `None` for one of several ranges.
+    pub(super) scanned_bytes: Option<u64>,
+    /// The bytes that the range would cost its source in its usual form, and in the excerpt.
+    pub(super) cost: Option<(u64, u64)>,
+    /// The forms in which this node has the range.
+    pub(super) here: Vec<Form>,
+    /// The members' answers so far.
+    pub(super) members: Vec<(Form, bool)>,
+    /// The forms that have failed, oldest first.
+    pub(super) failed: Vec<(Form, Failure)>,
+}
+
+/// A failure after which another form may do better.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Failure {
+    /// The source ignores ranges.
+    NoRange,
+    /// The cache has no room, and the client has no byte yet.
+    NoRoom,
+    Unavailable,
+}
+
+/// What happens besides the checks of the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Check {
+    None,
+    /// The copy in this form is compared with the source too, because other clients may read it.
+    OtherCopy(Form),
+    /// The end waits until no wrong bytes are known.
+    BeforeEnd(Reread),
+}
+
+/// Whether the whole file is read for its digest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reread {
+    Never,
+    /// If a search finds a member that may have served the start.
+    IfServed,
+    Always,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Next {
+    /// Find out whether the members have the range in this form, and plan again.
+    AskMembers(Form),
+    Serve(Form, Check),
+    Refuse,
+}
+
+/// A request for the rest of a file, from a client that may not verify the result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Resumption {
+    /// An open-ended range.
+    Open,
+    /// A range that names the last byte, and reads no table of contents.
+    Closed,
+    /// A short range that names the last byte: a table of contents, or the last of many chunks.
+    LastChunk,
+}
+
+impl Resumption {
+    pub(super) fn of(
+        intent: Intent,
+        range: &Range<u64>,
+        length: u64,
+        sizes: &Sizes,
+    ) -> Option<Self> {
+        let is_long = range.end - range.start > sizes.tail_bytes_max;
+        (intent.may_resume && range.start > 0 && range.end == length).then_some(match () {
+            () if intent.is_open_ended => Self::Open,
+            () if is_long || intent.resumes_closed => Self::Closed,
+            () => Self::LastChunk,
+        })
+    }
+}
+
+impl Read {
+    pub(super) fn of(request: &BlobRequest, range: Range<u64>) -> Self {
+        Self {
+            length: request.length,
+            range,
+            is_file: request.is_file,
+            has_digest: request.task.content().is_some(),
+            is_slice: request.origin.part.is_some(),
+            intent: request.intent,
+        }
+    }
+
+    fn bytes(&self) -> u64 {
+        self.range.end - self.range.start
+    }
+
+    /// Returns the form of a whole download.
+    pub(super) fn usual_form(&self, sizes: &Sizes) -> Form {
+        match self.is_file && sizes.is_large(self.length) {
+            true => Form::Parts,
+            false => Form::Whole,
+        }
+    }
+
+    /// Returns whether the range counts as a request for the whole blob, which its digest then
+    /// verifies. It is a resumed download, or one of containerd's parallel requests for a layer.
+    pub(super) fn is_long_tail(&self, sizes: &Sizes) -> bool {
+        self.has_digest
+            && self.intent.is_open_ended
+            && self.range.end == self.length
+            && self.bytes() > sizes.tail_bytes_max
+    }
+
+    pub(super) fn resumption(&self, sizes: &Sizes) -> Option<Resumption> {
+        Resumption::of(self.intent, &self.range, self.length, sizes)
+    }
+
+    /// Returns whether the range is of a kind that an excerpt can serve.
+    pub(super) fn suits_excerpt(&self, sizes: &Sizes) -> bool {
+        // This may begin a download that resumes, and no audit covers a file in parts.
+        let needs_digest =
+            self.range.start == 0 && self.has_digest && self.usual_form(sizes) == Form::Parts;
+        (1..=sizes.excerpt_bytes_max).contains(&self.bytes())
+            && self.bytes() != self.length
+            && !needs_digest
+            && !self.is_slice
+            && !self.is_long_tail(sizes)
+            && self
+                .resumption(sizes)
+                .is_none_or(|it| it == Resumption::LastChunk)
+    }
+}
+
+/// Returns the next step of a read.
+pub(super) fn plan(read: &Read, known: &Known, sizes: &Sizes) -> Next {
+    let planner = Planner { read, known, sizes };
+    planner.next().unwrap_or_else(Next::AskMembers)
+}
+
+/// A decision, or the form that the members must be asked for first.
+type Decided<T> = Result<T, Form>;
+
+struct Planner<'a> {
+    read: &'a Read,
+    known: &'a Known,
+    sizes: &'a Sizes,
+}
+
+impl Planner<'_> {
+    fn next(&self) -> Decided<Next> {
+        let form = match self.known.failed.last() {
+            Some(failed) => self.instead_of(*failed)?,
+            None if self.prefers_excerpt()? => Some(Form::Excerpt),
+            None => Some(self.blob_form()?),
+        };
+        Ok(match form {
+            Some(form) => Next::Serve(form, self.check(form)?),
+            None => Next::Refuse,
+        })
+    }
+
+    fn members_have(&self, form: Form) -> Decided<bool> {
+        let answer = self.known.members.iter().find(|(asked, _)| *asked == form);
+        answer.map(|(_, has)| *has).ok_or(form)
+    }
+
+    fn is_held(&self, form: Form) -> Decided<bool> {
+        Ok(self.known.here.contains(&form) || self.members_have(form)?)
+    }
+
+    fn may_use_excerpt(&self) -> bool {
+        self.read.suits_excerpt(self.sizes) && !self.known.verifies_first
+    }
+
+    /// Releases up to 2c327da keep a file of any length whole, but know no file with a digest.
+    fn blob_form(&self) -> Decided<Form> {
+        Ok(match self.read.usual_form(self.sizes) {
+            Form::Parts if !self.read.has_digest && self.members_have(Form::Whole)? => Form::Whole,
+            usual => usual,
+        })
+    }
+
+    fn prefers_excerpt(&self) -> Decided<bool> {
+        let Self { read, known, sizes } = self;
+        let usual = read.usual_form(sizes);
+        let has_blob = known.is_complete || known.is_read_whole || known.here.contains(&usual);
+        if !self.may_use_excerpt() || has_blob {
+            return Ok(false);
+        }
+        if known.here.contains(&Form::Excerpt) {
+            return Ok(!known.is_verified_elsewhere);
+        }
+        let Some((in_blob, in_excerpt)) = known.cost else {
+            return Ok(false);
+        };
+        let affordable = read.bytes() + read.bytes() / SURPLUS_DIVISOR;
+        let is_blob_cheap = known
+            .scanned_bytes
+            .is_some_and(|scanned| in_blob <= in_excerpt.max(affordable + scanned));
+        let is_worthwhile = !is_blob_cheap && !known.is_whole_only
+            || read.bytes() <= sizes.tail_bytes_max && self.members_have(Form::Excerpt)?;
+        Ok(is_worthwhile && !self.members_have(usual)?)
+    }
+
+    /// Returns the form to turn to after a failure. None is tried twice.
+    fn instead_of(&self, failed: (Form, Failure)) -> Decided<Option<Form>> {
+        let is_new = |form: &Form| self.known.failed.iter().all(|(tried, _)| tried != form);
+        let can_split = self.sizes.is_splittable(self.read.length) && !self.known.verifies_first;
+        let parts = Some(Form::Parts).filter(|it| can_split && is_new(it));
+        match failed {
+            (Form::Excerpt, Failure::NoRange) => Ok(Some(self.blob_form()?).filter(is_new)),
+            (Form::Whole, Failure::NoRoom) if parts.is_some() => Ok(parts),
+            (_, Failure::NoRoom | Failure::Unavailable) if self.may_use_excerpt() => {
+                // Members without room for all of a layer have it in parts.
+                let forms = [self.read.usual_form(self.sizes), Form::Excerpt];
+                for form in forms.into_iter().filter(is_new).chain(parts) {
+                    if self.is_held(form)? {
+                        return Ok(Some(form));
+                    }
+                }
+                Ok(None)
+            }
+            _ => Ok(None),
+        }
+    }
+
+    fn check(&self, form: Form) -> Decided<Check> {
+        let Self { read, known, sizes } = self;
+        let is_unverified = read.has_digest && !known.is_complete;
+        if read.intent.is_fresh && self.may_use_excerpt() && known.failed.is_empty() {
+            let other = match form {
+                Form::Excerpt => read.usual_form(sizes),
+                _ => Form::Excerpt,
+            };
+            if self.is_held(other)? {
+                return Ok(Check::OtherCopy(other));
+            }
+        }
+        Ok(Check::BeforeEnd(match read.resumption(sizes) {
+            None => return Ok(Check::None),
+            Some(Resumption::LastChunk) if !is_unverified => return Ok(Check::None),
+            Some(Resumption::LastChunk) if known.has_start && form == Form::Whole => Reread::Always,
+            Some(Resumption::LastChunk) => Reread::Never,
+            // This may be the last tensor of a large model.
+            Some(Resumption::Closed) if form == Form::Parts => Reread::Never,
+            Some(_) if !is_unverified => Reread::Never,
+            Some(_) if known.was_served || read.bytes() > sizes.tail_bytes_max => Reread::Always,
+            Some(_) => Reread::IfServed,
+        }))
+    }
+}

@@ -1,0 +1,86 @@
+//! The checksum that an S3 store sends with a whole object. Its client would check it, but gets
+//! the cluster's copy without it.
+
+use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use crc::{Crc, Digest, Table};
+use http::HeaderMap;
+
+static CRC32C: Crc<u32, Table<16>> = Crc::<u32, Table<16>>::new(&crc::CRC_32_ISCSI);
+static CRC64NVME: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&crc::CRC_64_NVME);
+
+/// The expected value, and the state after the bytes so far.
+pub(super) struct Checksum(Vec<u8>, State);
+
+enum State {
+    Crc32(crc32fast::Hasher),
+    Crc32c(Digest<'static, u32, Table<16>>),
+    Crc64(Digest<'static, u64, Table<16>>),
+    Sha(Box<Context>),
+}
+
+impl Checksum {
+    /// Returns the checksum that a response names. That of an upload's parts ends in `-N`, and is
+    /// left out.
+    pub(super) fn of(response: &HeaderMap) -> Option<Self> {
+        response.iter().find_map(|(name, value)| {
+            let state = match name.as_str().strip_prefix("x-amz-checksum-")? {
+                "crc32" => State::Crc32(crc32fast::Hasher::new()),
+                "crc32c" => State::Crc32c(CRC32C.digest()),
+                "crc64nvme" => State::Crc64(CRC64NVME.digest()),
+                "sha1" => State::Sha(Context::new(&SHA1_FOR_LEGACY_USE_ONLY).into()),
+                "sha256" => State::Sha(Context::new(&SHA256).into()),
+                _ => return None,
+            };
+            Some(Self(STANDARD.decode(value).ok()?, state))
+        })
+    }
+
+    pub(super) fn update(&mut self, bytes: &[u8]) {
+        match &mut self.1 {
+            State::Crc32(it) => it.update(bytes),
+            State::Crc32c(it) => it.update(bytes),
+            State::Crc64(it) => it.update(bytes),
+            State::Sha(it) => it.update(bytes),
+        }
+    }
+
+    pub(super) fn matches(self) -> bool {
+        match self.1 {
+            State::Crc32(it) => self.0 == it.finalize().to_be_bytes(),
+            State::Crc32c(it) => self.0 == it.finalize().to_be_bytes(),
+            State::Crc64(it) => self.0 == it.finalize().to_be_bytes(),
+            State::Sha(it) => self.0 == it.finish().as_ref(),
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn checksum(name: &str, value: &str) -> Option<Checksum> {
+        let name = format!("x-amz-checksum-{name}").parse().unwrap();
+        Checksum::of(&HeaderMap::from_iter([(name, value.parse().unwrap())]))
+    }
+
+    #[test]
+    fn each_algorithm_has_its_published_check_value() {
+        for (name, value) in [
+            ("crc32", "y/Q5Jg=="),
+            ("crc32c", "4waSgw=="),
+            ("crc64nvme", "rosUhgp5mIg="),
+            ("sha1", "98O8HYCOBHMq32eZZczDTKeuNEE="),
+            ("sha256", "FeKw08M4keuw8e9gnsQZQgwg4yDOlMZfvIwzEkSOsiU="),
+        ] {
+            for (bytes, matches) in [(b"123456789", true), (b"123456780", false)] {
+                let mut checksum = checksum(name, value).unwrap();
+                bytes.chunks(4).for_each(|it| checksum.update(it));
+                assert_eq!(checksum.matches(), matches, "{name}");
+            }
+        }
+        assert!(checksum("crc32", "y/Q5Jg==-3").is_none());
+    }
+}

@@ -1,0 +1,100 @@
+//! What a client's `Authorization` says about it. The agent cannot verify that, so it counts only
+//! once a registry has accepted it.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use http::HeaderMap;
+use http::header::AUTHORIZATION;
+
+/// The claims of a token. Most registries issue JSON web tokens (RFC 7519).
+#[derive(Default, serde::Deserialize)]
+pub struct TokenClaims {
+    /// The issuer.
+    #[serde(default)]
+    pub iss: String,
+    /// The user.
+    pub sub: Option<String>,
+    /// The expiry time, in seconds since 1970.
+    pub exp: Option<u64>,
+}
+
+impl TokenClaims {
+    /// Returns the claims of a request's token, if it has a readable one.
+    #[must_use]
+    pub fn of(headers: &HeaderMap) -> Option<Self> {
+        let claims = bearer_token(headers)?.split('.').nth(1)?;
+        serde_json::from_slice(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()
+    }
+}
+
+fn authorization<'a>(headers: &'a HeaderMap, scheme: &str) -> Option<&'a str> {
+    let (sent, value) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    sent.eq_ignore_ascii_case(scheme).then(|| value.trim())
+}
+
+/// Returns the token of a request, if it has one.
+#[must_use]
+pub fn bearer_token(headers: &HeaderMap) -> Option<&str> {
+    authorization(headers, "bearer")
+}
+
+/// Returns the user name and the password of a Basic login.
+#[must_use]
+pub fn basic_login(headers: &HeaderMap) -> Option<(String, String)> {
+    let login = String::from_utf8(STANDARD.decode(authorization(headers, "basic")?).ok()?).ok()?;
+    let (name, password) = login.split_once(':')?;
+    Some((name.to_owned(), password.to_owned()))
+}
+
+/// Returns the remaining lifetime of a client's token, if it is readable.
+#[must_use]
+pub fn expires_in(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
+    let end = UNIX_EPOCH.checked_add(Duration::from_secs(TokenClaims::of(headers)?.exp?))?;
+    Some(end.duration_since(now).unwrap_or_default())
+}
+
+/// Returns the user that a client's login or token names.
+#[must_use]
+pub fn user_name(headers: &HeaderMap) -> Option<String> {
+    match basic_login(headers) {
+        // A name without a password is itself the secret.
+        Some((name, password)) => (!password.is_empty()).then_some(name),
+        None => TokenClaims::of(headers)?.sub,
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn headers(authorization: &str) -> HeaderMap {
+        HeaderMap::from_iter([(AUTHORIZATION, authorization.parse().unwrap())])
+    }
+
+    #[test]
+    fn reads_token_expiry() {
+        let now = UNIX_EPOCH + Duration::from_secs(1000);
+        let token = |claims: &str| {
+            headers(&format!(
+                "Bearer e30.{}.sig",
+                URL_SAFE_NO_PAD.encode(claims)
+            ))
+        };
+        let remaining =
+            |headers: &HeaderMap| expires_in(headers, now).map(|remaining| remaining.as_secs());
+        assert_eq!(remaining(&token(r#"{"exp":1300,"sub":"x"}"#)), Some(300));
+        assert_eq!(remaining(&token(r#"{"exp":900}"#)), Some(0));
+        for opaque in [
+            token("{}"),
+            token(r#"{"exp":-1}"#),
+            headers("Bearer opaque"),
+            headers("Basic YTpi"),
+        ] {
+            assert_eq!(remaining(&opaque), None);
+        }
+        assert_eq!(remaining(&HeaderMap::new()), None);
+    }
+}
