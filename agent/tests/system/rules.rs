@@ -241,3 +241,45 @@ async fn a_replaced_file_can_be_read_beyond_the_bytes_that_were_cut() {
     assert_eq!(get(1, &[("range", "bytes=1000-")]).await.status, 502);
     assert_eq!(get(1, &[("range", "bytes=3000000-")]).await.status, 206);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_resumes_at_a_redirects_target_gets_that_redirect() {
+    let stage = start(1).await;
+    let file = content(MIB);
+    let respond = move |seen: &SeenRequest| match &*seen.path {
+        "/latest.bin" => ScriptedReply::Say(said(seen, reply(302, &[("location", "/1.bin")], b""))),
+        _ => serve(seen, &file, &[("etag", "\"1\"")]),
+    };
+    let server = stage.origin(respond).await;
+    let way = stage.way(0, server.address);
+    let get = async |program| wire::get(&way, "/latest.bin", &[("user-agent", program)]).await;
+    assert_eq!(get("Wget/1.21").await.header("location"), "/1.bin");
+    assert!(get("curl/8").await.whole().await == content(MIB));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_range_is_not_older_than_the_head_before_it() {
+    let stage = start(1).await;
+    let version = Arc::new(AtomicU8::new(1));
+    let current = version.clone();
+    let respond = move |seen: &SeenRequest| {
+        let version = current.load(Ordering::SeqCst);
+        serve(
+            seen,
+            &vec![version; MIB as usize],
+            &[("etag", &format!("\"{version}\""))],
+        )
+    };
+    let server = stage.origin(respond).await;
+    let way = stage.way(0, server.address);
+    let read = async || {
+        wire::get(&way, "/t.bin", &[("range", "bytes=0-1")])
+            .await
+            .whole()
+            .await
+    };
+    assert_eq!(read().await, [1, 1][..]);
+    version.store(2, Ordering::SeqCst);
+    wire::send(&way, http::Method::HEAD, "/t.bin", &[]).await;
+    assert_eq!(read().await, [2, 2][..]);
+}

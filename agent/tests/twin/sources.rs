@@ -110,6 +110,8 @@ impl Sources {
         request: &Request<()>,
         is_from_agent: bool,
     ) -> Answer {
+        // nginx refuses such a request.
+        assert!(request.headers().get_all(AUTHORIZATION).iter().count() <= 1);
         let mut secrets = UserSecret::all_in_headers(request.headers());
         secrets.extend(UserSecret::all_in(&request.uri().to_string()));
         let path = normalize(request.uri().path());

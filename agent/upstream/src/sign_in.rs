@@ -290,6 +290,7 @@ impl<'a> Read<'a> {
         if let SignIn::Delegated(Delegation::AllCredentials) = self.sign_in {
             credentials = self.headers.clone();
             keep_credentials(&mut credentials);
+            credentials.remove(AUTHORIZATION);
         }
         credentials.extend(password.map(|it| (AUTHORIZATION, it.clone())));
         match (

@@ -1,10 +1,8 @@
 //! What a client has directly, and keeps through the proxy. Each test names its rule's case.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use darter_config::{Redacted, RuleConfig};
+use darter_config::Redacted;
 use darter_testing::{ScriptedReply, SeenRequest, reply, serve};
 use http::HeaderValue;
 use hyper::ext::ReasonPhrase;
@@ -21,61 +19,6 @@ const LOGIN: (&str, &str) = ("authorization", "Basic bWU6cHc=");
 
 fn say(seen: &SeenRequest, status: u16, headers: &[(&str, &str)], body: &str) -> ScriptedReply {
     ScriptedReply::Say(answer(seen, status, headers, body.as_bytes()))
-}
-
-async fn file_proxy(server: &RecordingRegistry) -> super::support::RunningProxy {
-    let mut setup = ProxySetup::of(server);
-    setup.settings.rules = vec![RuleConfig {
-        regex: "bin$".parse().unwrap(),
-        direct: false,
-        use_https: false,
-        redirect: None,
-        filter: None,
-    }];
-    setup.start().await
-}
-
-#[tokio::test]
-async fn a_client_that_resumes_at_a_redirects_target_gets_that_redirect() {
-    let server = RecordingRegistry::start(None, |seen| {
-        match seen.path.rsplit(".example").next().unwrap() {
-            "/latest.bin" => say(seen, 302, &[("location", "/1.bin")], ""),
-            _ => serve(seen, &[1; BLOB_LENGTH as usize], &[("etag", "\"1\"")]),
-        }
-    })
-    .await;
-    let proxy = file_proxy(&server).await;
-    for (program, location) in [("Wget/1.21", Some("/1.bin")), ("curl/8", None)] {
-        let url = "http://registry.example/latest.bin";
-        let response = proxy
-            .send(request("GET", url, &[("user-agent", program)]))
-            .await;
-        let sent = response
-            .headers()
-            .get("location")
-            .map(|it| it.to_str().unwrap());
-        assert_eq!(sent, location, "{program}");
-    }
-}
-
-#[tokio::test]
-async fn a_range_is_not_older_than_the_head_before_it() {
-    let version = Arc::new(AtomicUsize::new(1));
-    let current = version.clone();
-    let server = RecordingRegistry::start(None, move |seen| {
-        let tag = format!("\"{}\"", current.load(Ordering::SeqCst));
-        serve(seen, &[1; BLOB_LENGTH as usize], &[("etag", &tag)])
-    })
-    .await;
-    let proxy = file_proxy(&server).await;
-    let url = "http://registry.example/t.bin";
-    proxy.get(url, &[("range", "bytes=0-9")]).await;
-    version.store(2, Ordering::SeqCst);
-    proxy
-        .send(request("HEAD", url, &[("accept-encoding", "identity")]))
-        .await;
-    let (head, _) = proxy.get(url, &[("range", "bytes=0-9")]).await;
-    assert_eq!(head.headers["etag"], "\"2\"");
 }
 
 #[tokio::test]
