@@ -68,6 +68,7 @@ pub(crate) struct Services {
     pub(crate) sources: Sources,
     pub(crate) realm: Arc<RealmKeys>,
     pub(crate) tickets: Tickets,
+    pub(crate) versions: crate::file::Versions,
     pub(crate) blobs: Arc<dyn BlobProvider>,
     pub(crate) metrics: Arc<Metrics>,
 }

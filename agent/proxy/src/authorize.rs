@@ -45,7 +45,7 @@ use self::query::AccessQuery;
 pub(crate) use self::query::{AccessVerdict, Repository, RepositoryItem};
 pub(crate) use self::verdicts::GRANT_TTL;
 use self::verdicts::VerdictCache;
-use crate::join::JOIN_TIMEOUT;
+use crate::JOIN_TIMEOUT;
 
 /// How long the check of known content may take under `deny`. Some pull-through caches, such as
 /// Nexus, fetch the whole layer before they answer even a HEAD.

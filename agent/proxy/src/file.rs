@@ -9,10 +9,14 @@ mod earlier;
 pub(crate) mod name;
 mod signed;
 
+use std::num::NonZeroUsize;
+
+use darter_common::expiring::Expiring;
 use darter_common::habits::Habit;
 use darter_common::headers::list;
 use darter_common::metrics::MissReason;
 use darter_exchange::pull::PullError;
+use darter_swarm::times;
 use darter_upstream::FileVersion;
 use http::header::{
     ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LOCATION, CONTENT_TYPE, ETAG, HeaderMap, HeaderValue,
@@ -25,6 +29,8 @@ use crate::authorize::AccessVerdict;
 use crate::outcome::{Failure, Reply};
 use crate::range;
 use crate::wanted::Wanted;
+
+const VERSIONS_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 /// Text up to this length comes from the source if that offers compression. Longer text is usually
 /// data that many nodes need.
@@ -39,7 +45,15 @@ impl Adapter for Files<'_> {
     async fn describe(&self, wanted: &Wanted) -> Result<Description, Failure> {
         let (client, hints) = (wanted.headers(), &wanted.hints);
         let pass = async |reason| Ok(self.0.forwarder.pass(wanted, Some(reason)).await?.into());
-        if let Some(reason) = wanted.bypass {
+        let is_version = || {
+            self.0
+                .versions
+                .contains(&target_key(wanted, wanted.url().path()))
+        };
+        if let Some(reason) = wanted
+            .bypass
+            .filter(|it| *it != MissReason::Unruled || !is_version())
+        {
             return pass(reason).await;
         }
         if !range::requested(client).is_plain() || wanted.has_any(&CONDITIONS) {
@@ -60,6 +74,7 @@ impl Adapter for Files<'_> {
             AccessVerdict::Unavailable(error) => return Err(error.into()),
         };
         if let Some(location) = version_path(wanted, headers.remove(CONTENT_LOCATION)) {
+            self.0.versions.insert(target_key(wanted, &location), ());
             return Ok(Reply::redirect(location).into());
         }
         if is_html(&headers) || !if_match_holds(client, &headers) {
@@ -99,6 +114,17 @@ impl Adapter for Files<'_> {
         };
         Ok(content.into())
     }
+}
+
+/// The targets of such redirects. Each is shared like the file that led to it, whatever the rules.
+pub(crate) type Versions = Expiring<blake3::Hash>;
+
+pub(crate) fn versions() -> Versions {
+    Expiring::new(VERSIONS_MAX, times::WORK_MAX)
+}
+
+fn target_key(wanted: &Wanted, path: &str) -> blake3::Hash {
+    blake3::hash(format!("{}{path}", wanted.contacted).as_bytes())
 }
 
 /// Returns the path that the source redirects to, for a client that would resume there. The URL that

@@ -1,32 +1,27 @@
 //! Sends a client's request to its source, and classifies the answer.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::{Bytes, BytesMut};
 use darter_common::http::BoxError;
 use darter_common::metrics::{Metrics, MissReason};
-use darter_common::registry::Resource;
-use darter_common::single_flight::{JoinOutcome, SingleFlight};
 use darter_swarm::source::Trouble;
 use darter_upstream::{BlobOrigin, ProxyBody, SourceError, Upstream, is_redirect};
 use darter_upstream::{strip_hop_by_hop, trouble_of};
 use futures_util::{StreamExt as _, future, stream};
-use http::header::{CONTENT_LENGTH, SET_COOKIE};
+use http::header::CONTENT_LENGTH;
 use http::{Method, Request, Response, StatusCode, Uri, Version};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 
 use crate::body::{self, AnswerBody};
 use crate::buffers::{ALLOWANCE_BYTES, BufferBudget};
-use crate::join::{JOIN_TIMEOUT, RequestKey};
 use crate::outcome::{Basis, Failure, Outcome, Reply};
 use crate::wanted::Wanted;
 
 type Sent<B> = Result<Answer<B>, Arc<SourceError>>;
 
 /// A source's response.
-#[derive(Clone)]
 pub(crate) struct Answer<B = Incoming> {
     pub(crate) response: Response<B>,
     /// The URL that it came from, after redirects.
@@ -57,21 +52,14 @@ impl<B> Answer<B> {
     }
 }
 
-/// A response that is no error.
-pub(crate) struct SmallAnswer {
-    pub(crate) response: Response<AnswerBody>,
-    /// A copy of the body, unless that is too long to hold.
-    pub(crate) bytes: Option<Bytes>,
-    /// Whether this client's own request got it, and not an identical one.
-    pub(crate) is_own: bool,
-}
+/// A response that is no error, and a copy of its body unless that is too long to hold.
+type SmallAnswer = (Response<AnswerBody>, Option<Bytes>);
 
 /// The way to the sources for everything but pieces.
 pub(crate) struct Forwarder {
     upstream: Arc<Upstream>,
     metrics: Arc<Metrics>,
     pub(crate) buffers: BufferBudget,
-    joins: SingleFlight<RequestKey, Sent<Bytes>>,
 }
 
 impl Forwarder {
@@ -80,7 +68,6 @@ impl Forwarder {
             upstream,
             metrics,
             buffers: BufferBudget::new(),
-            joins: SingleFlight::new(JOIN_TIMEOUT),
         }
     }
 
@@ -143,77 +130,12 @@ impl Forwarder {
         Ok(Answer { error, ..first })
     }
 
-    /// Like [`Self::read`], for a response that is held in memory if it has at most `bytes_max`.
-    /// Concurrent requests that the source cannot tell apart share it, unless they have conditions
-    /// or are for a tag.
-    pub(crate) async fn read_small(
-        &self,
-        method: &Method,
-        wanted: &Wanted,
-        follows: bool,
-        bytes_max: usize,
-    ) -> Result<SmallAnswer, Failure> {
-        let (origin, mut is_own) = (&wanted.origin, false);
-        let send = async {
-            is_own = true;
-            let buffered = async {
-                self.buffer(self.read(method, origin, follows).await?, bytes_max)
-                    .await
-            };
-            match buffered.await {
-                // A cookie is private to one client.
-                Ok(Ok(whole)) if whole.response.headers().contains_key(SET_COOKIE) => {
-                    JoinOutcome::One(Ok(whole))
-                }
-                Ok(Ok(whole)) => JoinOutcome::All(Ok(whole)),
-                Ok(Err(streamed)) => JoinOutcome::One(Err(streamed)),
-                Err(error) => JoinOutcome::All(Err(error)),
-            }
-        };
-        let key = RequestKey::of(method, origin, wanted.resource().is_some());
-        // An answer that is already on its way may be older than a push.
-        let goes_alone = matches!(wanted.resource(), Some(Resource::Tag(_)))
-            || wanted.notes.goes_alone.load(Ordering::Relaxed);
-        let joined = match wanted.is_plain() && !wanted.is_no_cache() && !goes_alone {
-            true => self.joins.join(key, send).await,
-            false => send.await,
-        };
-        let whole = match joined {
-            JoinOutcome::All(shared) => Ok(shared?),
-            JoinOutcome::One(own) => own,
-        };
-        self.small_answer(whole, is_own)
-    }
-
-    /// Holds an answer in memory, if it has at most `bytes_max`.
+    /// Holds a successful answer in memory, if it has at most `bytes_max`.
     pub(crate) async fn hold(
-        &self,
-        answer: Answer,
-        bytes_max: usize,
-    ) -> Result<SmallAnswer, Failure> {
-        self.small_answer(self.buffer(answer, bytes_max).await?, true)
-    }
-
-    fn small_answer(
-        &self,
-        whole: Result<Answer<Bytes>, Answer<AnswerBody>>,
-        is_own: bool,
-    ) -> Result<SmallAnswer, Failure> {
-        let bytes = whole.as_ref().ok().map(|it| it.response.body().clone());
-        let answer = whole.map_or_else(|streamed| streamed, |whole| whole.map(body::full));
-        Ok(SmallAnswer {
-            response: self.success(answer)?,
-            bytes,
-            is_own,
-        })
-    }
-
-    /// Reads a response into memory. The inner error is the same response, if that is too long.
-    async fn buffer(
         &self,
         mut answer: Answer,
         bytes_max: usize,
-    ) -> Result<Result<Answer<Bytes>, Answer<AnswerBody>>, Arc<SourceError>> {
+    ) -> Result<SmallAnswer, Failure> {
         let (mut buffer, mut held) = (BytesMut::new(), None);
         let length = answer.response.size_hint().exact().map(|it| it as usize);
         // A body of unknown length is taken for small, until it turns out otherwise.
@@ -224,7 +146,9 @@ impl Forwarder {
             };
             while buffer.len() <= limit {
                 let Some(frame) = answer.response.body_mut().frame().await else {
-                    return Ok(Ok(answer.map(|_| reservation.hold(buffer.freeze()))));
+                    let bytes = reservation.hold(buffer.freeze());
+                    let whole = answer.map(|_| body::full(bytes.clone()));
+                    return Ok((self.success(whole)?, Some(bytes)));
                 };
                 // Clients do not use trailers.
                 let frame = frame.map_err(SourceError::Cut)?;
@@ -238,7 +162,7 @@ impl Forwarder {
         };
         let first = stream::once(future::ready(Ok(first)));
         let all = |rest| body::streamed(first.chain(body::into_chunks(rest).0), None);
-        Ok(Err(answer.map(all)))
+        Ok((self.success(answer.map(all))?, None))
     }
 
     /// Returns the response for the client, as a failure if it reports trouble.

@@ -35,7 +35,6 @@ mod framing;
 mod hub;
 mod identify;
 mod index;
-mod join;
 mod links;
 mod listener;
 mod open;
@@ -62,3 +61,6 @@ pub use identify::node_login::{LoginSealer, SEALED_LOGIN};
 pub use listener::transfers::{NEXT_REQUEST_MAX, Purpose, Transfer, Transfers};
 pub use listener::{ListenerKind, Proxy};
 pub use outcome::{Basis, Failure, Reply};
+
+/// How long a client waits for a check that another has begun; longer than a healthy registry takes.
+const JOIN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);

@@ -292,7 +292,10 @@ impl Proxy {
         };
         match (client.await.map(TokioIo::new), upgrade) {
             (Ok(client), Upgrade::Tunnel(server, guard, purpose)) => {
-                let _uses = (self.transfers.begin(purpose), conn.activity.begin_use());
+                let (mut transfer, _in_use) =
+                    (self.transfers.begin(purpose), conn.activity.begin_use());
+                // It may carry one layer of many.
+                transfer.is_content = true;
                 tunnel::relay(client, server, &guard, &self.transfers.stopping).await
             }
             (Ok(client), Upgrade::Hijack(host)) => {

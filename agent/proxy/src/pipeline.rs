@@ -69,6 +69,7 @@ impl Pipeline {
             sources: Sources::new(upstream.clone(), memory, metrics.clone()),
             realm,
             tickets: Tickets::new(settings.ticket_key),
+            versions: crate::file::versions(),
             upstream,
             blobs,
             metrics,

@@ -82,8 +82,6 @@ pub(crate) struct Wanted {
 pub(crate) struct RequestNotes {
     /// Whether the outage policy has kept the client out.
     pub(crate) is_withheld: AtomicBool,
-    /// Whether an earlier request may hang, so that this one must not join it.
-    pub(crate) goes_alone: AtomicBool,
     /// The body of a request for a token, which each try sends.
     pub(crate) form: OnceLock<Bytes>,
 }
@@ -156,7 +154,8 @@ impl Wanted {
         let is_habit = self.habits.has(Habit::AlwaysNoCache) && range == RangeRequest::Whole;
         Intent {
             is_open_ended: matches!(range, RangeRequest::One(RangeSpec::From(_, None))),
-            may_resume: matches!(range, RangeRequest::One(_)) && !self.habits.has(Habit::Verifies),
+            may_resume: matches!(range, RangeRequest::One(RangeSpec::From(..)))
+                && !self.habits.has(Habit::Verifies),
             resumes_closed: self.habits.has(Habit::ResumesClosed),
             is_fresh: self.cache_control.no_cache && !is_habit,
         }

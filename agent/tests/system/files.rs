@@ -291,7 +291,7 @@ async fn a_file_of_unknown_length_has_one_fetcher_and_survives_its_loss() {
     for (first, rest) in join_all(
         replies
             .into_iter()
-            .map(async |(first, rest)| (first, rest.end().await)),
+            .map(|(first, rest)| async move { (first, rest.end().await) }),
     )
     .await
     {

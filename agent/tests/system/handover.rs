@@ -406,6 +406,7 @@ async fn steady_load_neither_holds_up_a_stop_nor_is_cut() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
+    stage.get(0, &stage.image.layers()[0]).await;
     let told = Instant::now();
     let stopped = stage.begin_stop(0);
     let same = |at: usize| paths[at % 3].clone();
@@ -413,10 +414,56 @@ async fn steady_load_neither_holds_up_a_stop_nor_is_cut() {
     tokio::join!(load(&same), load(&new));
     stopped.await.unwrap();
     assert!(
-        told.elapsed() < Duration::from_secs(20),
+        (5..20).contains(&told.elapsed().as_secs()),
         "{:?}",
         told.elapsed()
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stop_waits_for_a_pull_through_one_short_tunnel_after_the_other() {
+    let mut stage = Stage::start(slow_plan(1)).await;
+    let server = stage
+        .origin(|seen| darter_testing::serve(seen, b"layer", &[]))
+        .await;
+    let to = server.address.to_string();
+    stage
+        .restart_all(|it| it["registries"][&to] = json!({}))
+        .await;
+    let proxy = stage.agent(0).addresses().proxy;
+    let fetch = async || {
+        let (_, stream) = wire::tunnel(proxy, &to).await;
+        let request = http::Request::get("/").body(http_body_util::Empty::<Bytes>::new());
+        let reply = darter_common::http::send(stream, request.unwrap()).await;
+        assert_eq!(reply.unwrap().status(), 200);
+        tokio::time::sleep(Duration::from_millis(400)).await;
+    };
+    fetch().await;
+    let stopped = stage.begin_stop(0);
+    for _ in 0..30 {
+        fetch().await;
+    }
+    stopped.await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stop_waits_for_the_slower_of_two_readers_at_one_address() {
+    let mut plan = slow_plan(1);
+    plan.layers = vec![64 * KIB; 30];
+    let mut stage = Stage::start(plan).await;
+    let way = stage.through(0);
+    let layers = stage.image.layers().iter();
+    let paths = Vec::from_iter(layers.map(|it| stage.blob_path(&it.digest())));
+    let read = async |pause_ms| {
+        for path in &paths {
+            wire::get(&way, path, &[]).await.whole().await;
+            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+        }
+    };
+    wire::get(&way, &paths[0], &[]).await.whole().await;
+    let stopped = stage.begin_stop(0);
+    tokio::join!(read(100), read(500));
+    stopped.await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

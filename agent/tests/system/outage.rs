@@ -416,7 +416,7 @@ async fn a_refused_renewal_ends_just_what_the_source_has_refused() {
         ..StagePlan::default()
     })
     .await;
-    // The paths that are refused once the layer has broken off, the status, the tries of the
+    // The paths that are refused once the layer has begun, the status, the tries of the
     // password from then on, and whether the two repositories stay covered.
     for (at, (prefix, status, tries, covered)) in (0..).zip([
         ("/", 401, 2, [false, false]),
@@ -425,7 +425,8 @@ async fn a_refused_renewal_ends_just_what_the_source_has_refused() {
     ]) {
         let layer = stage.image.layers()[0].read(at..at + MIB);
         let blob = format!("/v2/app/blobs/{}", digest("sha256", &layer));
-        let has_changed = AtomicBool::new(false);
+        let change = Arc::new(AtomicBool::new(false));
+        let has_changed = change.clone();
         let registry = stage.origin(move |seen| {
             let host = seen.header("host").unwrap();
             let challenge = format!("Bearer realm=\"http://{host}/token\"");
@@ -443,7 +444,6 @@ async fn a_refused_renewal_ends_just_what_the_source_has_refused() {
                 Some(_) if seen.path.contains("manifests") => image(seen, &layer),
                 Some(_) => {
                     let mut answer = right(seen, &layer, &[]);
-                    has_changed.fetch_or(answer.len() > 100_000, Ordering::Relaxed);
                     answer.truncate(100_000);
                     ScriptedReply::Close(answer)
                 }
@@ -461,6 +461,7 @@ async fn a_refused_renewal_ends_just_what_the_source_has_refused() {
         assert_eq!(serves(&token).await, [true, true]);
         wait::until("the usual answer is known", async || registry.was_probed()).await;
         let response = wire::get(&way, &blob, &[("authorization", &token)]).await;
+        change.store(true, Ordering::Relaxed);
         assert!(response.end().await.cut);
         let password = puller("a").authorization();
         let seen = registry.seen();

@@ -147,11 +147,10 @@ async fn an_unauthorized_client_gets_no_byte_in_a_thousand_attempts() {
     scene.nothing_leaks(&ear).await;
 }
 
-/// Agents neither obtain nor store tokens. Each client requests its own once. Identical concurrent
-/// requests are coalesced, which leaves at least one per user. The manifest authorizes its blobs,
-/// and the registry sends the blob once.
+/// Each client requests its own token once, and the agent probes the token server once. The manifest
+/// authorizes its blobs, and the registry sends the blob once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fifty_pulls_cost_the_token_server_one_request_each_at_most() {
+async fn fifty_pulls_cost_the_token_server_one_request_each() {
     const PULLS: usize = 50;
     let scene = RightsScene::start(1).await;
     let name = "shared/both";
@@ -186,7 +185,7 @@ async fn fifty_pulls_cost_the_token_server_one_request_each_at_most() {
     let before = scene.guarded.token_server.seen().len();
     join_all((0..PULLS).map(pull)).await;
     let tokens = scene.guarded.token_server.seen().len() - before;
-    assert!((2..=PULLS).contains(&tokens), "{tokens}");
+    assert_eq!(tokens, PULLS + 1);
     let asked = scene.guarded.registry(AuthScheme::Bearer).seen();
     let count = |method: &str, kind: &str| {
         asked

@@ -90,8 +90,9 @@ async fn an_object_that_fails_its_checksum_reaches_nobody_as_a_success() {
 
 #[tokio::test(start_paused = true)]
 async fn the_last_chunk_of_a_damaged_download_fails() {
-    for chunk_bytes in [MIB, 100 * KIB] {
-        let mut stage = start(2).await;
+    // Some of eight members are no homes.
+    for (chunk_bytes, agents) in [(MIB, 8), (100 * KIB, 2)] {
+        let mut stage = start(agents).await;
         let good = content(4 * MIB);
         let mut bad = good.to_vec();
         bad[9] ^= 1;
@@ -110,11 +111,9 @@ async fn the_last_chunk_of_a_damaged_download_fails() {
             }
             ends_well
         };
-        assert_eq!(
-            join_all([0, 1].map(ends_well)).await,
-            [false; 2],
-            "{chunk_bytes}"
-        );
+        let readers = (0..agents).chain([0]);
+        let ends = join_all(readers.map(ends_well)).await;
+        assert!(!ends.contains(&true), "{chunk_bytes}: {ends:?}");
     }
 }
 
@@ -247,13 +246,16 @@ async fn a_client_that_resumes_at_a_redirects_target_gets_that_redirect() {
     let stage = start(1).await;
     let file = content(MIB);
     let respond = move |seen: &SeenRequest| match &*seen.path {
-        "/latest.bin" => ScriptedReply::Say(said(seen, reply(302, &[("location", "/1.bin")], b""))),
+        "/latest.bin" => ScriptedReply::Say(said(seen, reply(302, &[("location", "/v1")], b""))),
         _ => serve(seen, &file, &[("etag", "\"1\"")]),
     };
     let server = stage.origin(respond).await;
     let way = stage.way(0, server.address);
     let get = async |program| wire::get(&way, "/latest.bin", &[("user-agent", program)]).await;
-    assert_eq!(get("Wget/1.21").await.header("location"), "/1.bin");
+    assert_eq!(get("Wget/1.21").await.header("location"), "/v1");
+    let target = wire::get(&way, "/v1", &[("user-agent", "Wget/1.21")]).await;
+    assert!(target.whole().await == content(MIB));
+    assert_eq!(stage.sum("darter_client_sent_bytes_total").await, MIB);
     assert!(get("curl/8").await.whole().await == content(MIB));
 }
 
@@ -282,4 +284,44 @@ async fn a_range_is_not_older_than_the_head_before_it() {
     version.store(2, Ordering::SeqCst);
     wire::send(&way, http::Method::HEAD, "/t.bin", &[]).await;
     assert_eq!(read().await, [2, 2][..]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_layer_outlasts_a_token_that_the_agent_can_neither_read_nor_renew() {
+    let stage = start(1).await;
+    let layer = content(24 * MIB);
+    let (held, has_ended) = (layer.clone(), AtomicBool::new(false));
+    let respond = move |seen: &SeenRequest| match seen.method == "GET"
+        && seen.path.contains("/blobs/")
+        && has_ended.swap(true, Ordering::SeqCst)
+    {
+        true => ScriptedReply::Say(reply(401, &[], b"")),
+        false => serve(seen, &held, &[]),
+    };
+    let registry = stage.origin(respond).await;
+    let path = format!("/v2/app/blobs/{}", digest("sha256", &layer));
+    let way = stage.way(0, registry.address);
+    let reply = wire::get(&way, &path, &[("authorization", "Bearer opaque")]).await;
+    assert!(reply.whole().await == layer);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_session_cookie_does_not_keep_a_package_from_being_shared() {
+    let mut stage = start(2).await;
+    let wheel = content(MIB);
+    let held = wheel.clone();
+    let index = stage
+        .origin(move |seen| serve(seen, &held, &[("etag", "\"1\"")]))
+        .await;
+    set_endpoint(&mut stage, "pypi", &index.url("/")).await;
+    let path = format!(
+        "/pypi/files/{}/{}/a.whl",
+        digest("sha256", &wheel).replace("sha256:", ""),
+        index.address
+    );
+    for (at, cookie) in [(0, "lb=a"), (1, "lb=b")] {
+        let reply = wire::get(&stage.mirror(at), &path, &[("cookie", cookie)]).await;
+        assert!(reply.whole().await == wheel);
+    }
+    assert_eq!(stage.sum("darter_registry_received_bytes_total").await, MIB);
 }

@@ -106,7 +106,7 @@ pub(crate) async fn stage() -> Stage {
 async fn run(stage: &Stage, unruly: &Unruly, repository: &CaseRepository) -> Vec<String> {
     let (started, case) = (tokio::time::Instant::now(), repository.case);
     let [first, second] = [0, 1].map(|at| stage.way(at, unruly.registry.address));
-    let credential = format!("Bearer {}", case.name);
+    let credential = format!("Basic {}", case.name);
     let who = [("authorization", credential.as_str())];
     let listed = async {
         assert_eq!(
@@ -154,7 +154,7 @@ async fn run(stage: &Stage, unruly: &Unruly, repository: &CaseRepository) -> Vec
 }
 
 async fn pull(repository: &CaseRepository, way: &RequestPath) -> ObservedOutcome {
-    let credential = format!("Bearer {}", repository.case.name);
+    let credential = format!("Basic {}", repository.case.name);
     let reply = wire::get(
         way,
         &repository.blob_path(),

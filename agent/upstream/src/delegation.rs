@@ -32,6 +32,12 @@ impl Delegation {
         set_authorization(headers, &[self.mark(), login.unwrap_or_default()].concat());
     }
 
+    /// Returns whether an `Authorization` has this mark.
+    #[must_use]
+    pub fn marks(self, authorization: &HeaderValue) -> bool {
+        authorization.as_bytes().starts_with(self.mark())
+    }
+
     /// Returns a request's delegation, and its headers as they were before.
     pub(super) fn of(headers: &HeaderMap) -> Option<(Self, HeaderMap)> {
         let value = headers.get(AUTHORIZATION)?.as_bytes();

@@ -16,19 +16,21 @@ use super::target::{REDIRECTS_MAX, UpstreamTarget, is_redirect, resolve};
 use super::token;
 
 impl Upstream {
-    /// Returns the `Authorization` that a realm issues for a login, or `None` if it refuses.
+    /// Returns the `Authorization` that a realm issues for a login, or `None` if it refuses. With
+    /// `may_refresh`, a login without a user name holds a refresh token.
     pub(super) async fn token_for(
         &self,
         registry: &UpstreamTarget,
         realm: &Uri,
         credentials: HeaderMap,
+        may_refresh: bool,
     ) -> Result<Option<HeaderValue>, SourceError> {
         let is_downgrade = registry.server.is_https() && !self.server_of(realm)?.is_https();
         if is_downgrade && !credentials.is_empty() {
             return Err(SourceError::Broken("its token server has no TLS"));
         }
         let mut request = Request::new(Bytes::new());
-        let login = basic_login(&credentials).filter(|(user, _)| user.is_empty());
+        let login = basic_login(&credentials).filter(|(user, _)| may_refresh && user.is_empty());
         (*request.uri_mut(), *request.headers_mut()) = (realm.clone(), credentials);
         if let Some((_, refresh_token)) = login {
             request.headers_mut().remove(AUTHORIZATION);
@@ -103,10 +105,9 @@ impl Upstream {
                 return Ok(response);
             };
             if !self.is_same_server(&next, &realm.uri) {
-                let absolute = HeaderValue::try_from(next.to_string());
-                response
-                    .headers_mut()
-                    .extend(absolute.map(|it| (LOCATION, it)));
+                if let Ok(absolute) = HeaderValue::try_from(next.to_string()) {
+                    response.headers_mut().insert(LOCATION, absolute);
+                }
                 return Ok(response);
             }
             head.uri = next;

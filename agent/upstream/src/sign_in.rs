@@ -293,12 +293,11 @@ impl<'a> Read<'a> {
             credentials.remove(AUTHORIZATION);
         }
         credentials.extend(password.map(|it| (AUTHORIZATION, it.clone())));
-        match (
-            self.upstream
-                .token_for(&self.target, &realm, credentials)
-                .await,
-            self.sign_in,
-        ) {
+        let may_refresh = matches!(self.sign_in, SignIn::Delegated(_));
+        let token = self
+            .upstream
+            .token_for(&self.target, &realm, credentials, may_refresh);
+        match (token.await, self.sign_in) {
             (Err(SourceError::Broken(reason)), SignIn::File(login)) => Err(login.failure(reason)),
             (token, _) => token,
         }

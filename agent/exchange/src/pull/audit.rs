@@ -5,10 +5,10 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use darter_common::lock::lock;
 use darter_store::Blob;
 use darter_swarm::times;
 use darter_tracker::{Digest, PieceRange, TaskId};
+use futures_util::FutureExt as _;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -18,6 +18,7 @@ use super::execute::bytes_of;
 use super::file_digest::FileDigest;
 use super::handle::Pulls;
 use super::integrity::{self, Evidence, WrongCopy};
+use super::range_memory::Audit;
 use super::spans::pieces_of;
 
 /// Ranges of stored copies that together make up a blob.
@@ -25,34 +26,30 @@ type Patchwork = Vec<(Arc<Blob>, Range<u64>)>;
 
 /// Audits in the background, after the pull of a blob or excerpt has ended.
 pub(super) fn after_pull(pulls: &Arc<Pulls>, pulled: TaskId) {
-    if let Some(task) = pulls
-        .ranges
-        .original_of(pulled)
-        .filter(|it| is_due(pulls, *it))
-    {
-        let owned = pulls.clone();
-        let audit = async move { run(&owned, task).await };
-        pulls
-            .loops
-            .spawn(pulls.stopping.clone().run_until_cancelled_owned(audit));
+    if let Some(task) = pulls.ranges.original_of(pulled) {
+        drop(latest(pulls, task));
     }
 }
 
-/// Returns whether a task has an excerpt, and new pieces since the last call.
-pub(super) fn is_due(pulls: &Pulls, task: TaskId) -> bool {
+/// Returns a task's latest audit. A new one starts if it has an excerpt, and new pieces. No client
+/// can cancel it.
+pub(super) fn latest(pulls: &Arc<Pulls>, task: TaskId) -> Option<Audit> {
     let count = |task| pulls.context.store.look(&task).map_or(0, |it| it.1.count());
     let held = [task, excerpt::of(&task)].map(count);
-    let is_new = || {
-        pulls
-            .ranges
-            .with_reads(task, |it| std::mem::replace(&mut it.audited, held))
-            != held
-    };
-    task.content().is_some() && held[1] > 0 && is_new()
+    task.content()?;
+    pulls.ranges.with_reads(task, |reads| {
+        if held[1] > 0 && std::mem::replace(&mut reads.audited, held) != held {
+            let owned = pulls.clone();
+            let audit = async move { run(&owned, task).await };
+            let audit = pulls.stopping.clone().run_until_cancelled_owned(audit);
+            reads.audit = Some(pulls.loops.spawn(audit).map(drop).boxed().shared());
+        }
+        reads.audit.clone()
+    })
 }
 
 /// Reports and discards wrong bytes. Removes a right excerpt if the blob is complete.
-pub(super) async fn run(pulls: &Pulls, task: TaskId) {
+async fn run(pulls: &Pulls, task: TaskId) {
     let (store, name) = (pulls.context.store.clone(), excerpt::of(&task));
     let (Some(digest), Some(excerpt)) = (task.content(), store.find(&name)) else {
         return;
@@ -79,7 +76,7 @@ pub(super) async fn run(pulls: &Pulls, task: TaskId) {
             let copies =
                 spawn_blocking(move || suspects.iter().map(|it| WrongCopy::of(it)).collect());
             let copies = copies.await.unwrap_or_default();
-            lock(&pulls.ranges.reads).pop(&task);
+            pulls.ranges.with_reads(task, |it| it.audited = [0; 2]);
             integrity::found_wrong(
                 pulls,
                 task,

@@ -91,7 +91,13 @@ pub async fn found_wrong(pulls: &Pulls, task: TaskId, evidence: Evidence) {
     let own = if is_pulled { &[][..] } else { &copies };
     if let Some(reach) = reach {
         let notice = DamageNotice::Served { task, reach };
-        notify(pulls, &task, rendezvous::HOMES, notice).await;
+        // A member that discards its copy can no longer find the mismatch itself.
+        let count = if copies.is_empty() {
+            rendezvous::HOMES
+        } else {
+            usize::MAX
+        };
+        notify(pulls, &task, count, notice).await;
     }
     if copies.is_empty() {
         return;
@@ -250,6 +256,11 @@ async fn holds_wrong(pulls: &Pulls, copy: &WrongCopy) -> bool {
     let Some(blob) = pulls.context.store.find(task) else {
         return false;
     };
+    // After a wrong checksum, a running pull may have such a piece on its way.
+    let is_recent = pulls.damage.refuses(*task, None, clock::now());
+    if is_recent && task.content().is_none() && pulls.active().contains(task) {
+        return true;
+    }
     let is_checked = || pulls.is_read_whole(task) || pulls.find_complete(task).is_some();
     for (piece, digest) in copy.sample(Some(&blob.held())) {
         let held = blob.piece(piece).await;

@@ -267,8 +267,13 @@ impl PullClients {
                 origin.version,
                 Some(FileVersion::Tag(_) | FileVersion::Modified(_))
             );
+            // A registry's token may end at any time, unless it says when or can be renewed.
+            let may_expire = claims::bearer_token(&origin.headers).is_some()
+                && origin.renewal.is_empty()
+                && RegistryPath::parse(origin.url.path()).is_some();
+            let expires_in = claims::expires_in(&origin.headers, now);
             is_replaceable && origin.part.is_none()
-                || claims::expires_in(&origin.headers, now).is_some_and(|it| it < EXPIRY_MARGIN)
+                || expires_in.map_or(may_expire, |it| it < EXPIRY_MARGIN)
         };
         self.has_refusal
             || self.slow_responses > 1

@@ -295,7 +295,7 @@ impl Planner<'_> {
             // This may be the last tensor of a large model.
             Some(Resumption::Closed) if form == Form::Parts => Reread::Never,
             Some(_) if !is_unverified => Reread::Never,
-            Some(_) if known.was_served || read.bytes() > sizes.tail_bytes_max => Reread::Always,
+            Some(_) if known.was_served || read.is_long_tail(sizes) => Reread::Always,
             Some(_) => Reread::IfServed,
         }))
     }

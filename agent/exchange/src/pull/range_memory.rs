@@ -11,6 +11,7 @@ use darter_common::lock::lock;
 use darter_swarm::{scatter, times};
 use darter_tracker::{Bitmap, NodeId, TaskId};
 use darter_upstream::BlobOrigin;
+use futures_util::future::{BoxFuture, Shared};
 use lru::LruCache;
 use tokio::sync::OnceCell;
 
@@ -24,7 +25,7 @@ const SCAN_READS_MIN: u32 = 3;
 
 /// What this node has recently learned about ranges.
 pub(super) struct RangeMemory {
-    pub(super) reads: Mutex<LruCache<TaskId, RecentReads>>,
+    reads: Mutex<LruCache<TaskId, RecentReads>>,
     pub(super) surveys: Mutex<LruCache<TaskId, Arc<Survey>>>,
 }
 
@@ -100,7 +101,11 @@ pub(super) struct RecentReads {
     whole_only_until: Option<Instant>,
     /// The pieces of the blob and of its excerpt at the last audit.
     pub(super) audited: [u32; 2],
+    pub(super) audit: Option<Audit>,
 }
+
+/// Completes with the end of an audit.
+pub(super) type Audit = Shared<BoxFuture<'static, ()>>;
 
 /// The pieces of a task that members hold. It is valid for `times::STALE`, or until gossip has
 /// news.

@@ -327,8 +327,8 @@ async fn check_download(object: Object, reread: Reread) -> Result<(), PullError>
         while bytes.try_next().await?.is_some() {}
     }
     // The client may have its first bytes from the excerpt.
-    if pulls.find_complete(&task).is_some() || audit::is_due(pulls, task) {
-        audit::run(pulls, task).await;
+    if let Some(audit) = audit::latest(pulls, task) {
+        audit.await;
     }
     integrity::check_resumption(pulls, task, length, intent, &request.range).await
 }

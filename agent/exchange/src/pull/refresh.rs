@@ -20,6 +20,7 @@ use super::handle::Pulls;
 use super::integrity::{self, Evidence, WrongCopy};
 use super::plan::Read;
 use super::request::{BlobRequest, BlobStream};
+use super::spans::pieces_of;
 
 /// A request for fresh bytes, and what this node had before it.
 pub(super) struct Refresh {
@@ -81,8 +82,8 @@ struct RefreshedRange {
     /// The pieces that this node may have received before the request.
     older: Bitmap,
     cached: BlobStream,
-    /// The rest of the range, from the first piece that was not fetched for this request.
-    source: Option<RangeBody>,
+    /// The source's bytes from the first piece that was not fetched for this request, and their end.
+    source: Option<(RangeBody, u64)>,
     /// Whether the source may serve ranges.
     has_ranges: bool,
     /// The piece that is being compared.
@@ -117,6 +118,7 @@ impl RefreshedRange {
         let piece = self.blob.geometry().piece_at(rest.start);
         let received = self.pulls.received(self.blob.task());
         let is_fresh = !self.older.contains(piece) && received.is_some_and(|it| it.from_peers == 0);
+        self.source.take_if(|(_, end)| *end == rest.start);
         if self.source.is_none() && (is_fresh || !self.has_ranges) {
             return Ok(cached);
         }
@@ -124,9 +126,9 @@ impl RefreshedRange {
         if self.compared.is_none_or(|(last, _)| last != piece) {
             self.compared = digest_of(&self.blob, piece).await.map(|it| (piece, it));
         }
-        let mut source = match self.source.take() {
+        let (mut source, end) = match self.source.take() {
             Some(source) => source,
-            None => match self.fetch(rest.clone()).await {
+            None => match self.fetch_older(rest.clone()).await {
                 // The client would otherwise get the whole file for each range.
                 Err(SourceError::NoRange) => {
                     self.has_ranges = false;
@@ -136,7 +138,7 @@ impl RefreshedRange {
             },
         };
         let fresh = read_exactly(&mut source, cached.len()).await?;
-        self.source = Some(source);
+        self.source = Some((source, end));
         if fresh == cached || is_verified(&self.blob) {
             return Ok(cached);
         }
@@ -153,6 +155,16 @@ impl RefreshedRange {
         self.wrong
             .insert(piece, self.compared.map(|(_, digest)| digest));
         Ok(fresh)
+    }
+
+    /// Leaves out the end of the range if the pull fetches that anyway.
+    async fn fetch_older(&mut self, rest: Range<u64>) -> Result<(RangeBody, u64), SourceError> {
+        let geometry = self.blob.geometry();
+        let pieces = pieces_of(geometry, &rest).iter();
+        let last = pieces.filter(|it| self.older.contains(*it)).last();
+        let end = last.map(|it| geometry.offset(it) + u64::from(geometry.piece_length(it)));
+        let end = end.map_or(rest.end, |it| it.min(rest.end));
+        Ok((self.fetch(rest.start..end).await?, end))
     }
 
     /// Takes `&mut self` because a stream cannot be shared between threads.

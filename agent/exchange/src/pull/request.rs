@@ -25,8 +25,10 @@ pub struct BlobRequest {
     /// The ranges whose bytes follow, if the client has requested several.
     pub further: Vec<Range<u64>>,
     /// Whether it is a file, which is shared in parts if it is large. A layer stays whole.
+    #[serde(default)]
     pub is_file: bool,
     /// What the client means by its request.
+    #[serde(default)]
     pub intent: Intent,
     /// Whether to wait for a failing source as long as the pull does. Otherwise the read fails while
     /// its client can still get a status.
@@ -56,6 +58,7 @@ impl BlobRequest {
 
 /// What a client means by its ranges and its other headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(default)]
 pub struct Intent {
     /// Whether it asks for one range that has no end.
     pub is_open_ended: bool,

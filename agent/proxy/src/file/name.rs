@@ -9,7 +9,7 @@ use darter_swarm::hash::add_field;
 use darter_tracker::TaskId;
 use darter_upstream::{BlobOrigin, Credential, FileVersion};
 use http::header::{
-    ACCEPT_ENCODING, ETAG, HeaderMap, HeaderName, HeaderValue, LAST_MODIFIED, VARY,
+    ACCEPT_ENCODING, COOKIE, ETAG, HeaderMap, HeaderName, HeaderValue, LAST_MODIFIED, VARY,
 };
 
 use super::signed::is_signature;
@@ -51,7 +51,12 @@ pub(crate) fn of(
     let length = length.unwrap_or_default();
     let mut name = NameHasher::of_version(&url, hints, version, length);
     name.vary(&origin.headers, response)?;
-    let credential = Credential::of(&origin.headers);
+    let mut client = origin.headers.clone();
+    // No session changes a package that has a digest, and load balancers give each client one.
+    if digest.is_some() && !hints.is_marked {
+        client.remove(COOKIE);
+    }
+    let credential = Credential::of(&client);
     if credential != Credential::of(&HeaderMap::new()) && !control.is_public {
         // Share only among clients with the same credentials.
         name.field(credential.as_bytes());

@@ -56,6 +56,13 @@ impl LoginSealer {
 
 /// Removes all sealed logins from a request, so that none is forwarded, and returns the first.
 pub(super) fn take(headers: &mut HeaderMap) -> Option<String> {
+    // Only a seal makes a login the node's.
+    if headers
+        .get(AUTHORIZATION)
+        .is_some_and(|it| Delegation::Node.marks(it))
+    {
+        headers.remove(AUTHORIZATION);
+    }
     let is_sealed = |value: &&HeaderValue| value.as_bytes().starts_with(SEALED_LOGIN.as_bytes());
     let values = headers.get_all(AUTHORIZATION);
     let first = values.iter().find(is_sealed)?.clone();

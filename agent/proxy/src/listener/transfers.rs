@@ -18,6 +18,10 @@ pub const NEXT_REQUEST_MAX: Duration = Duration::from_secs(1);
 /// that only poll hold up a stop no longer.
 const SEQUEL_MAX: Duration = Duration::from_secs(5);
 
+/// The readers behind one address that may each download the same content, as the ranks of a pod do.
+/// More downloads of it are steady load.
+const READERS_MAX: usize = 16;
+
 /// In a path, these follow the name of a repository.
 const REPOSITORY_ENDS: [&str; 3] = ["/blobs/", "/manifests/", "/resolve/"];
 
@@ -26,7 +30,7 @@ const REPOSITORY_ENDS: [&str; 3] = ["/blobs/", "/manifests/", "/resolve/"];
 pub struct Purpose {
     /// The pull or push: a client's requests to one repository, or else all its others.
     job: u64,
-    /// The GET, if it is one. A job downloads each content once.
+    /// The GET, if it is one.
     download: Option<u64>,
 }
 
@@ -81,7 +85,8 @@ struct TransferState {
 struct LastJobs {
     since: Instant,
     jobs: HashSet<u64>,
-    downloaded: HashSet<u64>,
+    /// How often each download has ended since.
+    downloaded: HashMap<u64, usize>,
 }
 
 impl LastJobs {
@@ -91,10 +96,8 @@ impl LastJobs {
         if self.since.elapsed() <= SEQUEL_MAX {
             self.jobs.insert(purpose.job);
         }
-        self.jobs.contains(&purpose.job)
-            && purpose
-                .download
-                .is_none_or(|it| !self.downloaded.contains(&it))
+        let downloads = purpose.download.and_then(|it| self.downloaded.get(&it));
+        self.jobs.contains(&purpose.job) && downloads.is_none_or(|it| *it < READERS_MAX)
     }
 }
 
@@ -156,7 +159,7 @@ impl Transfers {
             it.last_jobs.get_or_insert_with(|| LastJobs {
                 since: Instant::now(),
                 jobs: it.running.keys().copied().collect(),
-                downloaded: HashSet::new(),
+                downloaded: HashMap::new(),
             });
         });
         self.quiet(|it| it.awaited == 0).await;
@@ -211,8 +214,9 @@ impl Drop for Transfer {
                 it.running.insert(self.purpose.job, count - 1);
             }
             it.awaited -= usize::from(self.is_awaited);
-            if let Some(last) = it.last_jobs.as_mut().filter(|_| self.is_content) {
-                last.downloaded.extend(self.purpose.download);
+            let download = self.purpose.download.filter(|_| self.is_content);
+            if let Some((last, download)) = it.last_jobs.as_mut().zip(download) {
+                *last.downloaded.entry(download).or_default() += 1;
             }
             it.earlier -= usize::from(self.round < it.round);
             let now = Instant::now();

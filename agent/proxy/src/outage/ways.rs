@@ -1,7 +1,6 @@
 //! Tries a request on each way that its client has, until a source answers or a condition holds.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use darter_common::clock;
@@ -232,11 +231,6 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
         for source in way.watch.probed().filter(|it| is_failing && is_doubted(it)) {
             self.sources.doubt(source, false);
         }
-        let is_troubled = is_failing || limit.is_some();
-        way.wanted
-            .notes
-            .goes_alone
-            .store(is_troubled, Ordering::Relaxed);
         self.pending.push((self.send)(way.wanted.clone()));
         self.begun.push(way);
     }
@@ -277,7 +271,6 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
             if self.retries && way.tries.is_due(now) && !way.verdict.is_final() {
                 way.tries.on_try(now);
                 way.has_doubted = false;
-                way.wanted.notes.goes_alone.store(true, Ordering::Relaxed);
                 self.pending.push((self.send)(way.wanted.clone()));
             }
         }

@@ -16,8 +16,8 @@ use lru::LruCache;
 use regex::Regex;
 use tokio::time::Instant;
 
+use crate::JOIN_TIMEOUT;
 use crate::identify::entrance::FORWARDED_SCHEME;
-use crate::join::JOIN_TIMEOUT;
 use crate::outage::probe::{Source, SourceRole};
 use crate::outage::sources::Sources;
 use crate::wanted::Wanted;

@@ -24,7 +24,6 @@ use super::{complete, count};
 use crate::authorize::DIGEST;
 use crate::authorize::headers::{known_manifest_type, named_digest};
 use crate::body;
-use crate::forward::SmallAnswer;
 use crate::open::first_range;
 use crate::outcome::{Basis, Failure, Refusal, Reply};
 
@@ -38,7 +37,7 @@ pub(super) struct ServedManifest {
 }
 
 /// Asks the registry, and learns from its answer. `query` is the client's lookup, if the cluster may
-/// answer such requests. Concurrent identical requests share the answer.
+/// answer such requests.
 pub(super) async fn from_registry(
     request: &RegistryRequest<'_>,
     method: &Method,
@@ -47,19 +46,11 @@ pub(super) async fn from_registry(
     let (wanted, tags, requested_at) = (request.wanted, &request.memory.tags, Instant::now());
     let follows = wanted.is_plain() && query.is_some();
     let forwarder = &request.services.forwarder;
-    let answer = forwarder.read_small(method, wanted, follows, MANIFEST_BYTES_MAX);
-    let SmallAnswer {
-        response,
-        bytes,
-        is_own,
-    } = answer.await?;
+    let answer = forwarder.read(method, &wanted.origin, follows).await?;
+    let (response, bytes) = forwarder.hold(answer, MANIFEST_BYTES_MAX).await?;
     let is_ok = response.status() == StatusCode::OK;
     let headers = response.headers().clone();
-    let bytes = if is_ok && !headers.contains_key(CONTENT_ENCODING) {
-        bytes
-    } else {
-        None
-    };
+    let bytes = bytes.filter(|_| is_ok && !headers.contains_key(CONTENT_ENCODING));
     let found = bytes.zip(known_manifest_type(&headers));
     let meaning = found
         .as_ref()
@@ -69,9 +60,6 @@ pub(super) async fn from_registry(
         meaning,
         looked_up_at: None,
     };
-    if !is_own {
-        return Ok(served);
-    }
     if let Some((bytes, kind)) = &found {
         record(
             request,

@@ -22,8 +22,8 @@ use futures_util::future::BoxFuture;
 use http::header::ACCEPT;
 use tokio::time::Instant;
 
+use crate::JOIN_TIMEOUT;
 use crate::authorize::Repository;
-use crate::join::JOIN_TIMEOUT;
 use crate::per_registry::PerRegistry;
 use crate::wanted::Wanted;
 

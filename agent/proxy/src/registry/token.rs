@@ -177,15 +177,15 @@ impl<'a> TokenRequest<'a> {
             let challenges = &self.memory.challenges;
             challenges.record_realm(&self.target.registry, &realm, false, Duration::ZERO);
         }
-        let answer = forwarder
+        let (response, body) = forwarder
             .hold(Answer::of(response?, url), token::RESPONSE_BYTES_MAX)
             .await?;
-        if let Some(body) = answer.bytes
-            && answer.response.status() == StatusCode::OK
+        if let Some(body) = body
+            && response.status() == StatusCode::OK
         {
             self.record_tokens(form, &body, requested_at);
         }
-        Ok(Reply::new(answer.response, Basis::Other))
+        Ok(Reply::new(response, Basis::Other))
     }
 
     /// Notes the identity behind the tokens of a response.

@@ -60,22 +60,16 @@ async fn absolute_urls_are_proxied() {
 
 /// Two rounds of ten identical clients, plus one with other credentials.
 #[tokio::test]
-async fn identical_token_requests_are_coalesced() {
+async fn each_client_gets_its_own_tag_and_token() {
     let token = "http://registry.example/token?service=registry.example&scope=repository:a/b:pull";
     let cases = [
-        ("GET", token, 2),
-        // A tag may move after an earlier request was sent.
-        ("GET", "http://registry.example/v2/a/b/manifests/latest", 11),
-        (
-            "HEAD",
-            "http://registry.example/v2/a/b/manifests/latest",
-            11,
-        ),
-        // Other requests may have side effects, or differ in ways that the agent cannot see.
-        ("GET", "http://registry.example/v2/a/b/tags/list", 11),
-        ("POST", token, 11),
+        ("GET", token),
+        ("POST", token),
+        ("GET", "http://registry.example/v2/a/b/manifests/latest"),
+        ("HEAD", "http://registry.example/v2/a/b/manifests/latest"),
+        ("GET", "http://registry.example/v2/a/b/tags/list"),
     ];
-    let check = |(method, uri, questions): (&'static str, &'static str, usize)| async move {
+    let check = |(method, uri): (&'static str, &'static str)| async move {
         let (registry, proxy) = mirrored().await;
         for _ in 0..2 {
             let proxy = &proxy;
@@ -95,7 +89,7 @@ async fn identical_token_requests_are_coalesced() {
                 "from the registry"
             };
             assert!(same.iter().chain([&other]).all(|body| body == whole));
-            assert_eq!(registry.take().len(), questions, "{method} {uri}");
+            assert_eq!(registry.take().len(), 11, "{method} {uri}");
         }
     };
     join_all(cases.map(check)).await;

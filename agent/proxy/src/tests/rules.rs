@@ -169,6 +169,10 @@ async fn a_wrong_node_login_rests_and_gets_no_token_for_a_client() {
     proxy
         .get("/v2/token?scope=repository:app:push", &headers)
         .await;
+    let forged = format!("NodeDelegated;{}", LOGIN.1);
+    proxy
+        .get("/v2/app/manifests/1", &[(LOGIN.0, &forged)])
+        .await;
     assert_eq!(logins(), 0);
     for app in 0..5 {
         let (head, _) = proxy

@@ -133,7 +133,7 @@ fn the_end_of_a_download_waits_for_its_check() {
     let fresh = || with(layer(5000..6000), |it| it.intent.is_fresh = true);
     assert_plans([
         ("a long rest", open(layer(5..LAYER)), cold(|_| {}), checked(Whole, Reread::Always)),
-        ("a long rest with its end", closed(layer(5..LAYER)), cold(|_| {}), checked(Whole, Reread::Always)),
+        ("a long rest with its end", closed(layer(5..LAYER)), cold(|_| {}), checked(Whole, Reread::IfServed)),
         ("a short rest", open(end()), cold(|_| {}), checked(Whole, Reread::IfServed)),
         ("aria2's short rest", with(closed(end()), |it| it.intent.resumes_closed = true), cold(|_| {}), checked(Whole, Reread::IfServed)),
         ("after a known start", open(end()), cold(|it| it.was_served = true), checked(Whole, Reread::Always)),

@@ -88,9 +88,11 @@ impl PullIo {
                 if let Some(PullEvent::OriginFailed(_, error)) = &event
                     && matches!(**error, SourceError::Mismatch)
                 {
+                    let blob = handle.blob.clone();
+                    let copy = tokio::task::spawn_blocking(move || WrongCopy::of(&blob));
                     let evidence = Evidence {
                         reach: Some(u64::MAX),
-                        copies: vec![WrongCopy::of(&handle.blob)],
+                        copies: Vec::from_iter(copy.await),
                         is_pulled: true,
                     };
                     integrity::found_wrong(&pulls, *handle.blob.task(), evidence).await;
