@@ -12,6 +12,9 @@ use tokio::time::timeout;
 
 use crate::lock::lock;
 
+/// How long a client waits for another's request; longer than a healthy source takes.
+pub const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The result of a request, and whether it may be shared.
 pub enum JoinOutcome<T, R> {
     /// Shared with all waiters.

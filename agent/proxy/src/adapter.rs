@@ -18,6 +18,7 @@ use crate::outage::{Offer, Watch};
 use crate::outcome::{Failure, Outcome, Reply};
 use crate::provider::BlobProvider;
 use crate::realm::RealmKeys;
+use crate::redirects::FileRedirects;
 use crate::wanted::Wanted;
 
 /// The protocol of one kind of source.
@@ -68,7 +69,7 @@ pub(crate) struct Services {
     pub(crate) sources: Sources,
     pub(crate) realm: Arc<RealmKeys>,
     pub(crate) tickets: Tickets,
-    pub(crate) versions: crate::file::Versions,
+    pub(crate) redirects: FileRedirects,
     pub(crate) blobs: Arc<dyn BlobProvider>,
     pub(crate) metrics: Arc<Metrics>,
 }
@@ -129,8 +130,8 @@ pub(crate) struct Grant {
     pub(crate) headers: HeaderMap,
 }
 
-/// Refuses to resume a download without a validator, from within the bytes of one that the agent has
-/// aborted.
+/// Refuses to resume a download without a validator, from within the bytes of one that the agent
+/// has aborted.
 pub(crate) struct VersionGuard {
     /// The name of all versions.
     pub(crate) name: TaskId,

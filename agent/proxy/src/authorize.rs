@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use darter_common::clock::WallTime;
 use darter_common::lock::lock;
-use darter_common::single_flight::{JoinOutcome, SingleFlight};
+use darter_common::single_flight::{JOIN_TIMEOUT, JoinOutcome, SingleFlight};
 use darter_common::sizes::Sizes;
 use darter_config::{Redacted, WhenRegistryDown};
 use darter_images::SourceMemory;
@@ -45,7 +45,6 @@ use self::query::AccessQuery;
 pub(crate) use self::query::{AccessVerdict, Repository, RepositoryItem};
 pub(crate) use self::verdicts::GRANT_TTL;
 use self::verdicts::VerdictCache;
-use crate::JOIN_TIMEOUT;
 
 /// How long the check of known content may take under `deny`. Some pull-through caches, such as
 /// Nexus, fetch the whole layer before they answer even a HEAD.

@@ -155,7 +155,8 @@ pub(crate) fn verified(chunks: Chunks, digest: Digest, length: Option<u64>) -> C
     withhold_end(stream::try_unfold(state, step).boxed(), None, 0)
 }
 
-/// Wraps a body so that `report` runs before the client sees an error. It gets the bytes sent so far.
+/// Wraps a body so that `report` runs before the client sees an error. It gets the bytes sent so
+/// far.
 pub(crate) fn reporting(
     body: AnswerBody,
     report: impl Fn(&BoxError, u64) -> Option<BoxFuture<'static, ()>> + Send + 'static,

@@ -1,7 +1,7 @@
 //! Keeps the cookies of sources apart that a client knows under the agent's one host name.
 //!
-//! A cookie's name gets a prefix for its source. A request loses that prefix, and the cookies of all
-//! other sources. A cookie without a prefix is the client's own.
+//! A cookie's name gets a prefix for its source. A request loses that prefix, and the cookies of
+//! all other sources. A cookie without a prefix is the client's own.
 
 use darter_common::server::Server;
 use http::header::{COOKIE, SET_COOKIE};

@@ -9,14 +9,10 @@ mod earlier;
 pub(crate) mod name;
 mod signed;
 
-use std::num::NonZeroUsize;
-
-use darter_common::expiring::Expiring;
 use darter_common::habits::Habit;
 use darter_common::headers::list;
 use darter_common::metrics::MissReason;
 use darter_exchange::pull::PullError;
-use darter_swarm::times;
 use darter_upstream::FileVersion;
 use http::header::{
     ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LOCATION, CONTENT_TYPE, ETAG, HeaderMap, HeaderValue,
@@ -29,8 +25,6 @@ use crate::authorize::AccessVerdict;
 use crate::outcome::{Failure, Reply};
 use crate::range;
 use crate::wanted::Wanted;
-
-const VERSIONS_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 /// Text up to this length comes from the source if that offers compression. Longer text is usually
 /// data that many nodes need.
@@ -45,14 +39,13 @@ impl Adapter for Files<'_> {
     async fn describe(&self, wanted: &Wanted) -> Result<Description, Failure> {
         let (client, hints) = (wanted.headers(), &wanted.hints);
         let pass = async |reason| Ok(self.0.forwarder.pass(wanted, Some(reason)).await?.into());
-        let is_version = || {
-            self.0
-                .versions
-                .contains(&target_key(wanted, wanted.url().path()))
-        };
+        let is_target = self
+            .0
+            .redirects
+            .lead_to(&wanted.contacted, wanted.url().path());
         if let Some(reason) = wanted
             .bypass
-            .filter(|it| *it != MissReason::Unruled || !is_version())
+            .filter(|it| *it != MissReason::Unruled || !is_target)
         {
             return pass(reason).await;
         }
@@ -74,7 +67,7 @@ impl Adapter for Files<'_> {
             AccessVerdict::Unavailable(error) => return Err(error.into()),
         };
         if let Some(location) = version_path(wanted, headers.remove(CONTENT_LOCATION)) {
-            self.0.versions.insert(target_key(wanted, &location), ());
+            self.0.redirects.record(&wanted.contacted, &location);
             return Ok(Reply::redirect(location).into());
         }
         if is_html(&headers) || !if_match_holds(client, &headers) {
@@ -116,19 +109,8 @@ impl Adapter for Files<'_> {
     }
 }
 
-/// The targets of such redirects. Each is shared like the file that led to it, whatever the rules.
-pub(crate) type Versions = Expiring<blake3::Hash>;
-
-pub(crate) fn versions() -> Versions {
-    Expiring::new(VERSIONS_MAX, times::WORK_MAX)
-}
-
-fn target_key(wanted: &Wanted, path: &str) -> blake3::Hash {
-    blake3::hash(format!("{}{path}", wanted.contacted).as_bytes())
-}
-
-/// Returns the path that the source redirects to, for a client that would resume there. The URL that
-/// it was given may stand for the next version by then.
+/// Returns the path that the source redirects to, for a client that would resume there. The URL
+/// that it was given may stand for the next version by then.
 fn version_path(wanted: &Wanted, target: Option<HeaderValue>) -> Option<String> {
     let path = target?.to_str().ok()?.to_owned();
     let has_same_paths = wanted.requested.path_and_query() == wanted.url().path_and_query();

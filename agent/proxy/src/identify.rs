@@ -125,8 +125,8 @@ impl Identifier {
 
     /// Gives a client's request one spelling, in memory of its own.
     ///
-    /// A direct client sends no login in its URL. A proxy's client that has the agent as its endpoint
-    /// too writes the agent's URL, and AWS's C library does so even without a proxy.
+    /// A direct client sends no login in its URL. A proxy's client that has the agent as its
+    /// endpoint too writes the agent's URL, and AWS's C library does so even without a proxy.
     pub(crate) fn normalize(&self, head: &mut Parts, entrance: &Entrance) {
         detach(&mut head.headers);
         let path = head.uri.path_and_query().map_or("", |it| it.as_str());

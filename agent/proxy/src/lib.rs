@@ -46,6 +46,7 @@ mod pipeline;
 mod provider;
 mod range;
 mod realm;
+mod redirects;
 mod registry;
 mod respond;
 mod rewrite;
@@ -61,6 +62,3 @@ pub use identify::node_login::{LoginSealer, SEALED_LOGIN};
 pub use listener::transfers::{NEXT_REQUEST_MAX, Purpose, Transfer, Transfers};
 pub use listener::{ListenerKind, Proxy};
 pub use outcome::{Basis, Failure, Reply};
-
-/// How long a client waits for a check that another has begun; longer than a healthy registry takes.
-const JOIN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);

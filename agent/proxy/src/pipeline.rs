@@ -29,6 +29,7 @@ use crate::outage::sources::Sources;
 use crate::outcome::{Failure, Outcome, Reply};
 use crate::provider::BlobProvider;
 use crate::realm::RealmKeys;
+use crate::redirects::FileRedirects;
 use crate::registry::read::RegistryMemory;
 use crate::registry::renewal;
 use crate::respond::{self, FileCall};
@@ -69,7 +70,7 @@ impl Pipeline {
             sources: Sources::new(upstream.clone(), memory, metrics.clone()),
             realm,
             tickets: Tickets::new(settings.ticket_key),
-            versions: crate::file::versions(),
+            redirects: FileRedirects::new(),
             upstream,
             blobs,
             metrics,

@@ -358,8 +358,8 @@ impl RunningAgent {
     }
 
     /// Serves until the running pulls and pushes have ended, and then finds a moment without any
-    /// transfer before `deadline`. Where systemd holds all listeners, the rest of a pull can wait in
-    /// them for the next agent.
+    /// transfer before `deadline`. Where systemd holds all listeners, the rest of a pull can wait
+    /// in them for the next agent.
     pub(super) fn transfers_ended(&self, deadline: Instant) -> impl Future<Output = ()> + use<> {
         let transfers = self.proxy.transfers.clone();
         let can_wait = self.inheritance.activated().len() == self.roles.len();

@@ -147,8 +147,8 @@ async fn an_unauthorized_client_gets_no_byte_in_a_thousand_attempts() {
     scene.nothing_leaks(&ear).await;
 }
 
-/// Each client requests its own token once, and the agent probes the token server once. The manifest
-/// authorizes its blobs, and the registry sends the blob once.
+/// Each client requests its own token once, and the agent probes the token server once. The
+/// manifest authorizes its blobs, and the registry sends the blob once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fifty_pulls_cost_the_token_server_one_request_each() {
     const PULLS: usize = 50;

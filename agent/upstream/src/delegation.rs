@@ -49,7 +49,8 @@ impl Delegation {
     }
 }
 
-/// Returns the headers as they were before [`Delegation::apply`], or `None` if they do not delegate.
+/// Returns the headers as they were before [`Delegation::apply`], or `None` if they do not
+/// delegate.
 #[must_use]
 pub fn undelegated(headers: &HeaderMap) -> Option<HeaderMap> {
     Some(Delegation::of(headers)?.1)

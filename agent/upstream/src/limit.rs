@@ -16,8 +16,8 @@ use super::target::UpstreamTarget;
 /// pull of ten layers needs about as many, and each holds a connection and its buffers.
 pub const FETCHES_MAX: usize = 16;
 
-/// The number of scopes whose slots are stored. The least recently used is evicted, and may then see
-/// twice the limit until its old requests end.
+/// The number of scopes whose slots are stored. The least recently used is evicted, and may then
+/// see twice the limit until its old requests end.
 const SCOPES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 /// The slots, by a hash of the credentials and the repository.

@@ -36,7 +36,8 @@ pub struct BlobOrigin {
     pub has_link: bool,
 }
 
-/// The registry behind a cache. One that serves many tells them apart by containerd's `ns` parameter.
+/// The registry behind a cache. One that serves many tells them apart by containerd's `ns`
+/// parameter.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Namespace {
     /// Its name in images.

@@ -35,7 +35,8 @@ pub struct Evidence {
     /// If clients may have received some: the greatest offset at which one of them can resume.
     pub(super) reach: Option<u64>,
     pub(super) copies: Vec<WrongCopy>,
-    /// Whether this node's copy goes with its pull, whose lease keeps others from completing theirs.
+    /// Whether this node's copy goes with its pull, whose lease keeps others from completing
+    /// theirs.
     pub(super) is_pulled: bool,
 }
 

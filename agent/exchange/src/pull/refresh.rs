@@ -82,7 +82,8 @@ struct RefreshedRange {
     /// The pieces that this node may have received before the request.
     older: Bitmap,
     cached: BlobStream,
-    /// The source's bytes from the first piece that was not fetched for this request, and their end.
+    /// The source's bytes from the first piece that was not fetched for this request, and their
+    /// end.
     source: Option<(RangeBody, u64)>,
     /// Whether the source may serve ranges.
     has_ranges: bool,

@@ -136,8 +136,8 @@ impl SegmentedFile {
         }
     }
 
-    /// Discards the start of a file whose read has not ended. A source that builds the file for each
-    /// request would continue it with other bytes. Blocking.
+    /// Discards the start of a file whose read has not ended. A source that builds the file for
+    /// each request would continue it with other bytes. Blocking.
     fn discard(&self) {
         let (store, mut offset) = (&self.pulls.context.store, 0);
         while store.look(&self.segment(offset)).is_some() {

@@ -42,8 +42,8 @@ pub(super) async fn blob(
     }
 }
 
-/// Checks access to a file with its source. `Content-Location` has the plain path on the same server
-/// that it redirects to, if any.
+/// Checks access to a file with its source. `Content-Location` has the plain path on the same
+/// server that it redirects to, if any.
 pub(super) async fn file(upstream: &Upstream, origin: &BlobOrigin) -> AccessVerdict {
     // A wrong password must cost only one failed login: some servers lock an account after a few.
     let probe = match head_or_first_byte(upstream, origin, &[StatusCode::UNAUTHORIZED]).await {

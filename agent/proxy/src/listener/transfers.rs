@@ -18,8 +18,8 @@ pub const NEXT_REQUEST_MAX: Duration = Duration::from_secs(1);
 /// that only poll hold up a stop no longer.
 const SEQUEL_MAX: Duration = Duration::from_secs(5);
 
-/// The readers behind one address that may each download the same content, as the ranks of a pod do.
-/// More downloads of it are steady load.
+/// The readers behind one address that may each download the same content, as the ranks of a pod
+/// do. More downloads of it are steady load.
 const READERS_MAX: usize = 16;
 
 /// In a path, these follow the name of a repository.

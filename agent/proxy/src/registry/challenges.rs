@@ -16,12 +16,11 @@ use lru::LruCache;
 use regex::Regex;
 use tokio::time::Instant;
 
-use crate::JOIN_TIMEOUT;
 use crate::identify::entrance::FORWARDED_SCHEME;
 use crate::outage::probe::{Source, SourceRole};
 use crate::outage::sources::Sources;
 use crate::wanted::Wanted;
-use darter_common::single_flight::SingleFlight;
+use darter_common::single_flight::{JOIN_TIMEOUT, SingleFlight};
 
 /// API roots and repositories whose challenges are stored. The least recently used is evicted, and
 /// nothing is replayed for it.

@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use darter_common::single_flight::SingleFlight;
+use darter_common::single_flight::{JOIN_TIMEOUT, SingleFlight};
 use darter_exchange::gossip::tracker;
 use darter_swarm::tags::{AcceptHash, TagId, TagMeaning, TagNews};
 use darter_upstream::SourceError;
@@ -22,7 +22,6 @@ use futures_util::future::BoxFuture;
 use http::header::ACCEPT;
 use tokio::time::Instant;
 
-use crate::JOIN_TIMEOUT;
 use crate::authorize::Repository;
 use crate::per_registry::PerRegistry;
 use crate::wanted::Wanted;

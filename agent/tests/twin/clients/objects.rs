@@ -1,4 +1,5 @@
-//! A client of S3. It signs every header, checks checksums, and tries a broken response again from its start.
+//! A client of S3. It signs every header, checks checksums, and tries a broken response again from
+//! its start.
 
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, DATE, HOST, IF_MATCH, USER_AGENT};
