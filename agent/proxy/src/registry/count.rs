@@ -3,8 +3,6 @@
 //! Harbor counts only the GET of a manifest as a pull, and its retention deletes images without
 //! any. Docker Hub counts each against a quota, so the cluster sends one per hour.
 
-use std::time::Duration;
-
 use darter_common::image::MANIFEST_BYTES_MAX;
 use darter_swarm::tags::TagMeaning;
 use darter_swarm::times;
@@ -13,10 +11,8 @@ use http::Method;
 use http_body_util::{BodyExt as _, Limited};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::read::RegistryRequest;
+use super::read::{COUNT_INTERVAL, RegistryRequest};
 use super::tags::TagQuery;
-
-pub(super) const INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Records a pull. `unsent` is the client's request, if the registry has not sent the manifest.
 pub(super) fn record(
@@ -36,7 +32,11 @@ pub(super) fn record(
         if unsent.is_some() {
             // A member that has just fetched the manifest goes first.
             sleep(times::MOMENT).await;
-            if homes.ask(turn.tag, turn.accepts, INTERVAL).await.is_some() {
+            if homes
+                .ask(turn.tag, turn.accepts, COUNT_INTERVAL)
+                .await
+                .is_some()
+            {
                 return;
             }
         }

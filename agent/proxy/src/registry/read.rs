@@ -19,7 +19,6 @@ use darter_upstream::{BlobOrigin, Credential};
 use http::Uri;
 
 use super::challenges::Challenges;
-use super::count;
 use super::grants::GrantSharing;
 use super::tags::{ResolvedTag, TagQuery, TagResolver};
 use crate::adapter::{Adapter as _, Content, ContentKind, Grant, Services, claimed_task};
@@ -27,6 +26,9 @@ use crate::authorize::headers::accepts_index_for;
 use crate::authorize::{AccessVerdict, OutageIdentity, Principal, Repository, RepositoryItem};
 use crate::background::BackgroundTasks;
 use crate::wanted::Wanted;
+
+/// How often a registry gets a GET for a manifest that is in use.
+pub(super) const COUNT_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Domain separator for the task names of registries that the operator has not named.
 const CONTEXT: &str = "darter: a repository of a registry that nobody named";
@@ -79,7 +81,7 @@ impl RegistryMemory {
             challenges: Challenges::new(),
             images: None,
             completions: BackgroundTasks::new(COMPLETIONS_MAX),
-            counted: Expiring::new(CONFIRMED_MAX, count::INTERVAL),
+            counted: Expiring::new(CONFIRMED_MAX, COUNT_INTERVAL),
             counts: BackgroundTasks::new(CHECKS_MAX),
             sealed_logins: Expiring::new(SEALED_MAX, SEALED_TTL),
             stand_ins: Expiring::new(STAND_INS_MAX, STAND_IN_TTL),
