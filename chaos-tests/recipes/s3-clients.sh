@@ -33,7 +33,9 @@ publish() {
 read_boto3() {
     python -c '
 import os, sys, boto3
-boto3.client("s3").download_fileobj("models", os.environ["KEY"], sys.stdout.buffer)'
+from boto3.s3.transfer import TransferConfig
+classic = TransferConfig(preferred_transfer_client="classic")
+boto3.client("s3").download_fileobj("models", os.environ["KEY"], sys.stdout.buffer, Config=classic)'
 }
 
 read_aws() {

@@ -6,7 +6,7 @@
 //! 1. `plan` decides, from what `object` knows, which form serves each range of a `request`: the
 //!    whole blob, its `parts` or its `excerpt`. `range_memory` has recent readers and holders.
 //! 2. `read` carries that out. `file_digest` checks a file in parts, `refresh` fetches a range
-//! again    for `no-cache`, and `withhold` holds back the end of a download until its check.
+//!    again for `no-cache`, and `withhold` holds back the end of a download until its check.
 //! 3. `open` finds one task in the cache, or joins its pull. `reader` streams it, and `relay`
 //!    finishes it through the successor after a hand-over.
 //!
@@ -17,7 +17,7 @@
 //!
 //! - [`task`] holds its streams and jobs for the node's loop, which makes the decisions.
 //! - `execute` has those jobs, one future per piece, run or session. `scattered` fetches many
-//! ranges   with one request, and `arriving` streams the registry's bytes as they arrive.
+//!   ranges with one request, and `arriving` streams the registry's bytes as they arrive.
 //! - `origins` chooses the URL and headers to fetch with, and `spans` the pieces.
 //! - `account` produces the log line at its end, and `error` lists the reasons for which it fails.
 //! - `live` is its view for the status pages, `history` records finished pulls, and `names` maps
