@@ -292,11 +292,10 @@ impl Proxy {
         };
         match (client.await.map(TokioIo::new), upgrade) {
             (Ok(client), Upgrade::Tunnel(server, guard, purpose)) => {
-                let (mut transfer, _in_use) =
-                    (self.transfers.begin(purpose), conn.activity.begin_use());
-                // It may carry one layer of many.
-                transfer.is_content = true;
-                tunnel::relay(client, server, &guard, &self.transfers.stopping).await
+                let mut transfer = self.transfers.begin(purpose);
+                let _in_use = conn.activity.begin_use();
+                let bytes = tunnel::relay(client, server, &guard, &self.transfers.stopping).await;
+                transfer.is_content = bytes >= FILE_BYTES_MIN;
             }
             (Ok(client), Upgrade::Hijack(host)) => {
                 self.serve_hijacked(client, host, &conn, stop).await

@@ -424,7 +424,7 @@ async fn steady_load_neither_holds_up_a_stop_nor_is_cut() {
 async fn a_stop_waits_for_a_pull_through_one_short_tunnel_after_the_other() {
     let mut stage = Stage::start(slow_plan(1)).await;
     let server = stage
-        .origin(|seen| darter_testing::serve(seen, b"layer", &[]))
+        .origin(|seen| darter_testing::serve(seen, &[0; 64 << 10], &[]))
         .await;
     let to = server.address.to_string();
     stage
@@ -435,7 +435,8 @@ async fn a_stop_waits_for_a_pull_through_one_short_tunnel_after_the_other() {
         let (_, stream) = wire::tunnel(proxy, &to).await;
         let request = http::Request::get("/").body(http_body_util::Empty::<Bytes>::new());
         let reply = darter_common::http::send(stream, request.unwrap()).await;
-        assert_eq!(reply.unwrap().status(), 200);
+        let body = http_body_util::BodyExt::collect(reply.unwrap()).await;
+        assert_eq!(body.unwrap().to_bytes().len(), 64 << 10);
         tokio::time::sleep(Duration::from_millis(400)).await;
     };
     fetch().await;

@@ -310,9 +310,13 @@ async fn a_session_cookie_does_not_keep_a_package_from_being_shared() {
     let mut stage = start(2).await;
     let wheel = content(MIB);
     let held = wheel.clone();
-    let index = stage
-        .origin(move |seen| serve(seen, &held, &[("etag", "\"1\"")]))
-        .await;
+    let respond = move |seen: &SeenRequest| match seen.header("cookie") {
+        None | Some("lb=stranger") if seen.method == "GET" => {
+            ScriptedReply::Say(reply(403, &[], b""))
+        }
+        _ => serve(seen, &held, &[("etag", "\"1\"")]),
+    };
+    let index = stage.origin(respond).await;
     set_endpoint(&mut stage, "pypi", &index.url("/")).await;
     let path = format!(
         "/pypi/files/{}/{}/a.whl",
@@ -324,4 +328,10 @@ async fn a_session_cookie_does_not_keep_a_package_from_being_shared() {
         assert!(reply.whole().await == wheel);
     }
     assert_eq!(stage.sum("darter_registry_received_bytes_total").await, MIB);
+    for stranger in [&[("cookie", "lb=stranger")][..], &[]] {
+        assert_eq!(
+            wire::get(&stage.mirror(0), &path, stranger).await.status,
+            403
+        );
+    }
 }

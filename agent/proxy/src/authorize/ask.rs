@@ -7,7 +7,7 @@ use darter_upstream::{
     BlobOrigin, ProbeResponse, SourceError, Upstream, is_encoded, strip_hop_by_hop,
 };
 use http::header::{
-    ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LOCATION, CONTENT_TYPE, ETAG, EXPIRES, HeaderMap,
+    ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LOCATION, CONTENT_TYPE, COOKIE, ETAG, EXPIRES, HeaderMap,
     HeaderValue, LAST_MODIFIED, WARNING,
 };
 use http::{HeaderName, Method, StatusCode};
@@ -46,7 +46,12 @@ pub(super) async fn blob(
 /// server that it redirects to, if any.
 pub(super) async fn file(upstream: &Upstream, origin: &BlobOrigin) -> AccessVerdict {
     // A wrong password must cost only one failed login: some servers lock an account after a few.
-    let probe = match head_or_first_byte(upstream, origin, &[StatusCode::UNAUTHORIZED]).await {
+    let probe = match origin.headers.contains_key(COOKIE) {
+        // Clients with different cookies may share, and a source may check them only for a GET.
+        true => upstream.part(origin, &(0..1)).await,
+        false => head_or_first_byte(upstream, origin, &[StatusCode::UNAUTHORIZED]).await,
+    };
+    let probe = match probe {
         Ok(probe) => probe,
         Err(error) => return error_verdict(error),
     };

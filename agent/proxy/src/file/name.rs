@@ -52,9 +52,10 @@ pub(crate) fn of(
     let mut name = NameHasher::of_version(&url, hints, version, length);
     name.vary(&origin.headers, response)?;
     let mut client = origin.headers.clone();
-    // No session changes a package that has a digest, and load balancers give each client one.
-    if digest.is_some() && !hints.is_marked {
-        client.remove(COOKIE);
+    // No session changes a package that has a digest, and load balancers give each client one. Such
+    // clients have proved their right with a GET.
+    if digest.is_some() && !hints.is_marked && client.contains_key(COOKIE) {
+        client.insert(COOKIE, HeaderValue::from_static("any"));
     }
     let credential = Credential::of(&client);
     if credential != Credential::of(&HeaderMap::new()) && !control.is_public {

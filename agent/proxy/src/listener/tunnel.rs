@@ -53,18 +53,20 @@ pub(super) async fn dial(
 }
 
 /// Copies both ways until both ends have closed or the tunnel is idle. Half-closes are propagated.
+/// Returns the number of bytes.
 pub(super) async fn relay<I>(
     client: I,
     server: UpstreamStream,
     guard: &TunnelGuard,
     stop: &CancellationToken,
-) where
+) -> u64
+where
     I: AsyncRead + AsyncWrite + Unpin,
 {
     let activity = TunnelActivity::new();
-    let mut client = InspectReader::new(client, |_: &[u8]| activity.touch());
+    let mut client = InspectReader::new(client, |bytes: &[u8]| activity.record(bytes));
     let mut server = InspectReader::new(server, |bytes: &[u8]| {
-        activity.touch();
+        activity.record(bytes);
         guard.received(bytes.len() as u64);
     });
     tokio::select! {
@@ -81,13 +83,15 @@ pub(super) async fn relay<I>(
             activity.wait_for_idle(SHUTDOWN_IDLE_TIMEOUT).await
         } => {}
     }
+    activity.bytes.load(Ordering::Relaxed)
 }
 
-/// The time of a tunnel's last traffic.
+/// A tunnel's traffic, and the time of its last.
 struct TunnelActivity {
     start: Instant,
     /// Milliseconds after `start`.
     last_millis: AtomicU64,
+    bytes: AtomicU64,
 }
 
 impl TunnelActivity {
@@ -95,10 +99,12 @@ impl TunnelActivity {
         Self {
             start: Instant::now(),
             last_millis: AtomicU64::new(0),
+            bytes: AtomicU64::new(0),
         }
     }
 
-    fn touch(&self) {
+    fn record(&self, bytes: &[u8]) {
+        self.bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         let millis = u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.last_millis.store(millis, Ordering::Relaxed);
     }
