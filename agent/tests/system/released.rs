@@ -111,8 +111,10 @@ fn assert_explained(exceptions: &[(&str, &str, &str)], found: &BTreeSet<(String,
     let page = include_str!("../../../docs/upgrading.md");
     let mut expected = BTreeSet::new();
     for (commit, broken, words) in exceptions {
+        let (table, _) = page.split_once(&format!(") | {commit} |")).unwrap();
+        let release = table.rsplit(['[', ']']).nth(1).unwrap();
         // The steps of a release include those of all later ones, which follow them.
-        let (_, steps) = page.split_once(&format!("## From {commit}")).unwrap();
+        let (_, steps) = page.split_once(&format!("## From {release}")).unwrap();
         assert!(steps.contains(words), "{commit} has no step for {words}");
         expected.insert(((*commit).to_owned(), (*broken).to_owned()));
     }

@@ -38,7 +38,7 @@ const UNSUPPORTED: [(&[&str], &str); 18] = [
     (&["dfpath"], "left out: no other program is run"),
     (
         &["maxprocs"],
-        "left out: the agent uses one worker thread per two cores, at most eight",
+        "left out: the agent uses one worker thread per two cores, at most 32",
     ),
     (
         &["verbose", "--verbose"],
