@@ -36,6 +36,7 @@ pub mod route;
 pub mod server;
 pub mod single_flight;
 pub mod sizes;
+pub mod table;
 pub mod terminal;
 pub mod url;
 pub mod version;

@@ -8,7 +8,7 @@
 //! 2. `read` carries that out. `file_digest` checks a file in parts, `refresh` fetches a range
 //!    again for `no-cache`, and `withhold` holds back the end of a download until its check.
 //! 3. `open` finds one task in the cache, or joins its pull. `reader` streams it, and `relay`
-//!    finishes it through the successor after a hand-over.
+//!    finishes it after a hand-over, or through `uncached` if the cache has no room.
 //!
 //! `segments` reads files of unknown length. `integrity` is the one reaction to wrong bytes, and
 //! `damage_log` its record. `audit` checks an excerpt, and `repair` replaces corrupted pieces.
@@ -74,6 +74,7 @@ mod segments;
 mod spans;
 mod spare;
 mod split_tasks;
+mod uncached;
 mod withhold;
 
 pub use self::account::{EndedPull, ReceivedBytes};

@@ -11,6 +11,7 @@ mod tests;
 
 use std::time::{Duration, SystemTime};
 
+use darter_tracker::PieceRange;
 use darter_tracker::{NodeId, TaskId};
 use rand::RngExt as _;
 use serde_json::Value;
@@ -88,6 +89,30 @@ pub struct FinishedSpan {
     pub attributes: Vec<(&'static str, Value)>,
     /// The error, if it failed.
     pub error: Option<String>,
+}
+
+impl FinishedSpan {
+    /// Describes a transfer of pieces. With a `server`, this node has asked for them.
+    pub(crate) fn of_pieces(
+        name: &'static str,
+        pieces: PieceRange,
+        server: Option<String>,
+        duration: Duration,
+    ) -> Self {
+        let mut attributes = vec![
+            ("darter.piece", pieces.first.0.into()),
+            ("darter.pieces", pieces.count.into()),
+        ];
+        let kind = server.as_ref().map_or(SpanKind::Gives, |_| SpanKind::Asks);
+        attributes.extend(server.map(|it| ("server.address", it.into())));
+        Self {
+            name,
+            kind,
+            duration,
+            attributes,
+            error: None,
+        }
+    }
 }
 
 impl Traces {

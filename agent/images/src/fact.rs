@@ -25,13 +25,18 @@ pub struct Scope {
 }
 
 impl Scope {
+    /// Returns the scope of a server.
+    pub fn of(server: impl ToString) -> Self {
+        Self {
+            server: server.to_string(),
+            repository: String::new(),
+        }
+    }
+
     /// Returns the scope of the server itself.
     #[must_use]
     pub fn root(&self) -> Self {
-        Self {
-            server: self.server.clone(),
-            repository: String::new(),
-        }
+        Self::of(&self.server)
     }
 }
 

@@ -1,8 +1,8 @@
 //! The trait for a kind of source, and the services that it may use.
 
-use std::future::ready;
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use darter_common::metrics::{Metrics, MissReason};
 use darter_config::WhenRegistryDown;
 use darter_exchange::pull::{ClientIdentity, Intent, PullError};
@@ -22,12 +22,10 @@ use crate::redirects::FileRedirects;
 use crate::wanted::Wanted;
 
 /// The protocol of one kind of source.
-pub(crate) trait Adapter {
+#[async_trait]
+pub(crate) trait Adapter: Send + Sync {
     /// Finds out what the client may have. The swarm has not been asked for content yet.
-    fn describe(
-        &self,
-        wanted: &Wanted,
-    ) -> impl Future<Output = Result<Description, Failure>> + Send;
+    async fn describe(&self, wanted: &Wanted) -> Result<Description, Failure>;
 
     /// Returns what a verdict depends on, if the request can be repeated and the cluster could
     /// answer its kind.
@@ -36,18 +34,16 @@ pub(crate) trait Adapter {
     }
 
     /// Returns what the cluster could answer under this policy, in the place of the source.
-    fn offer(&self, _: WhenRegistryDown) -> impl Future<Output = Option<Offer<'_>>> + Send {
-        ready(None)
+    async fn offer(&self, _: WhenRegistryDown) -> Option<Offer<'_>> {
+        None
     }
 
     /// Learns from a failure.
-    fn learn(&self, _: &mut Failure) -> impl Future<Output = ()> + Send {
-        ready(())
-    }
+    async fn learn(&self, _: &mut Failure) {}
 
     /// May find a reply in the place of a failure.
-    fn recover(&self, _: &Wanted, failure: Failure) -> impl Future<Output = Outcome> + Send {
-        ready(Err(failure))
+    async fn recover(&self, _: &Wanted, failure: Failure) -> Outcome {
+        Err(failure)
     }
 
     /// Returns a request whose success or challenge would be better than a failure.
@@ -56,9 +52,7 @@ pub(crate) trait Adapter {
     }
 
     /// Fits the last outcome to the client's own request.
-    fn finish(&self, _: &Wanted, _: &mut Outcome) -> impl Future<Output = ()> + Send {
-        ready(())
-    }
+    async fn finish(&self, _: &Wanted, _: &mut Outcome) {}
 }
 
 /// The parts that all adapters share.
@@ -137,16 +131,4 @@ pub(crate) struct VersionGuard {
     pub(crate) name: TaskId,
     /// Selects the errors after which the rest could be of another version.
     pub(crate) aborts: fn(&PullError) -> bool,
-}
-
-/// Returns the task for a digest at one source. The hasher `source` must contain everything that
-/// identifies that source.
-pub(crate) fn claimed_task(digest: Digest, source: &blake3::Hasher) -> Option<TaskId> {
-    let mut name = [0; 16];
-    source.finalize_xof().fill(&mut name);
-    match digest {
-        Digest::Sha256(sha256) => Some(TaskId::claimed(sha256, name)),
-        // A task ID is too short for both a SHA-512 and a source name.
-        Digest::Sha512(_) => None,
-    }
 }

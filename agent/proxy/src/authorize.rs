@@ -42,7 +42,7 @@ use self::issued::IssuedTokens;
 pub(crate) use self::outage::{Cover, OutageRights};
 pub(crate) use self::principal::{OutageIdentity, Principal, Proof};
 use self::query::AccessQuery;
-pub(crate) use self::query::{AccessVerdict, Repository, RepositoryItem};
+pub(crate) use self::query::{AccessVerdict, Repository, RepositoryItem, claimed_task};
 pub(crate) use self::verdicts::GRANT_TTL;
 use self::verdicts::VerdictCache;
 
@@ -73,8 +73,8 @@ impl Authorizer {
             upstream,
             cache: Mutex::new(VerdictCache::new(sizes)),
             in_flight: SingleFlight::new(JOIN_TIMEOUT),
-            files: FileChecks::new(),
-            issued: IssuedTokens::new(),
+            files: FileChecks::default(),
+            issued: IssuedTokens::default(),
             rights: OutageRights::new(memory, secrets, login_ttl, sizes),
         }
     }
@@ -189,13 +189,9 @@ impl Authorizer {
         if repository.policy == WhenRegistryDown::Deny {
             return;
         }
-        match image {
-            // Such a token may last for minutes, and nobody would see it refused.
-            Some(image) if !matches!(client.proof, Proof::ForeignToken { .. }) => {
-                rights.grant_image(repository, client.identity, image, at);
-            }
-            _ => rights.grant(repository, client.identity, None, at),
-        }
+        // Such a token may last for minutes, and nobody would see it refused.
+        let image = image.filter(|_| !matches!(client.proof, Proof::ForeignToken { .. }));
+        rights.grant(repository, client.identity, None, image, at);
         if !client.identity.is_anonymous() && scheme != SignInScheme::Open {
             rights.record(repository, Subject::SignIn(scheme), Answer::Yes, at);
         }

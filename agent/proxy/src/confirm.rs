@@ -8,9 +8,9 @@ use darter_config::WhenRegistryDown;
 use darter_images::ImageName;
 use darter_images::confirm::{HeadResult, Registries};
 use darter_swarm::source::Trouble;
-use darter_upstream::{Delegation, token};
+use darter_upstream::Delegation;
 use http::Request;
-use http::header::{ACCEPT, CACHE_CONTROL, USER_AGENT, WWW_AUTHENTICATE};
+use http::header::{ACCEPT, CACHE_CONTROL, USER_AGENT};
 use http::request::Parts;
 use tokio::time::timeout;
 
@@ -57,18 +57,11 @@ impl Registries for Proxy {
 /// Sends a request without credentials, and after a challenge with the token that anybody gets.
 async fn send(pipeline: &Pipeline, mut head: Parts) -> Outcome {
     let outcome = pipeline.run(head.clone(), None, &entrance()).await?.1;
-    if !outcome.as_ref().is_err_and(asks_for_token) {
+    if !outcome.as_ref().is_err_and(Failure::asks_for_token) {
         return outcome;
     }
     Delegation::Login.apply(&mut head.headers);
     pipeline.run(head, None, &entrance()).await?.1
-}
-
-fn asks_for_token(failure: &Failure) -> bool {
-    let challenges = failure.challenge().into_iter();
-    challenges
-        .flat_map(|it| it.headers().get_all(WWW_AUTHENTICATE))
-        .any(|it| it.to_str().ok().and_then(token::server).is_some())
 }
 
 fn request(name: &ImageName) -> Option<Parts> {

@@ -10,14 +10,14 @@ use darter_common::hash::sha256;
 use darter_common::headers::list;
 use darter_exchange::pull::BlobStream;
 use darter_images::fact::SavedResponse;
-use darter_tracker::{Digest, TaskId};
+use darter_tracker::Digest;
 use darter_upstream::is_encoded;
 use flate2::read::MultiGzDecoder;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::header::CONTENT_ENCODING;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 
-use crate::adapter::{Services, claimed_task};
+use crate::adapter::Services;
 use crate::authorize::Repository;
 use crate::body::{self, AnswerBody};
 use crate::buffers::{ALLOWANCE_BYTES, BufferBudget, BufferReservation};
@@ -89,9 +89,8 @@ pub(crate) fn saving(
     response: Response<AnswerBody>,
     record: impl FnOnce(Result<(SavedResponse, &[u8]), &[u8]>) + Send + 'static,
 ) -> Response<AnswerBody> {
-    let (head, source) = response.into_parts();
     let (blobs, repository) = (services.blobs.clone(), repository.clone());
-    let headers = head.headers.clone();
+    let headers = response.headers().clone();
     let finish = move |bytes, is_whole| match decoded(bytes, &headers) {
         Ok(bytes) if is_whole => {
             let saved = keep(&blobs, &repository, &headers, bytes.clone());
@@ -99,6 +98,16 @@ pub(crate) fn saving(
         }
         Ok(start) | Err(start) => record(Err(&start)),
     };
+    copying(services, response, finish)
+}
+
+/// Passes a response on. `finish` then gets a copy of its body, and whether that is whole.
+pub(crate) fn copying(
+    services: &Services,
+    response: Response<AnswerBody>,
+    finish: impl FnOnce(Bytes, bool) + Send + 'static,
+) -> Response<AnswerBody> {
+    let (head, source) = response.into_parts();
     let (chunks, length) = body::into_chunks(source);
     let copy = BodyCopy {
         bytes: BytesMut::new(),
@@ -129,7 +138,10 @@ pub(crate) fn keep(
 ) -> SavedResponse {
     let digest = sha256(&body);
     let saved = describe(StatusCode::OK, headers, body.len() as u64, Some(digest));
-    if let Some(task) = task(repository, digest).filter(|_| !body.is_empty()) {
+    if let Some(task) = repository
+        .task(CONTEXT, digest)
+        .filter(|_| !body.is_empty())
+    {
         blobs.clone().keep(task, body);
     }
     saved
@@ -145,7 +157,7 @@ pub(crate) async fn open(
     if length == 0 {
         return Some(Box::pin(stream::empty()));
     }
-    let task = task(repository, saved.digest?)?;
+    let task = repository.task(CONTEXT, saved.digest?)?;
     let mut chunks = blobs.clone().open_from_peers(task, length).await.ok()?;
     let first = chunks.next().await?.ok()?;
     Some(Box::pin(stream::iter([Ok(first)]).chain(chunks)))
@@ -217,13 +229,4 @@ fn decoded(bytes: Bytes, headers: &HeaderMap) -> Result<Bytes, Bytes> {
         Ok(..=DOCUMENT_BYTES_MAX) => Ok(plain.into()),
         _ => Err(plain.into()),
     }
-}
-
-fn task(repository: &Repository, digest: Digest) -> Option<TaskId> {
-    let Repository { registry, name, .. } = repository;
-    let mut source = blake3::Hasher::new_derive_key(CONTEXT);
-    claimed_task(
-        digest,
-        source.update(format!("{registry}/{name}").as_bytes()),
-    )
 }

@@ -9,6 +9,7 @@ mod earlier;
 pub(crate) mod name;
 mod signed;
 
+use async_trait::async_trait;
 use darter_common::habits::Habit;
 use darter_common::headers::list;
 use darter_common::metrics::MissReason;
@@ -35,6 +36,7 @@ const CONDITIONS: [HeaderName; 3] = [IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODI
 
 pub(crate) struct Files<'a>(pub(crate) &'a Services);
 
+#[async_trait]
 impl Adapter for Files<'_> {
     async fn describe(&self, wanted: &Wanted) -> Result<Description, Failure> {
         let (client, hints) = (wanted.headers(), &wanted.hints);

@@ -6,10 +6,12 @@ use bytes::{Bytes, BytesMut};
 use darter_common::http::BoxError;
 use darter_common::metrics::{Metrics, MissReason};
 use darter_swarm::source::Trouble;
+use darter_upstream::resolve;
 use darter_upstream::{BlobOrigin, ProxyBody, SourceError, Upstream, is_redirect};
 use darter_upstream::{strip_hop_by_hop, trouble_of};
 use futures_util::{StreamExt as _, future, stream};
 use http::header::CONTENT_LENGTH;
+use http::header::LOCATION;
 use http::{Method, Request, Response, StatusCode, Uri, Version};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
@@ -41,6 +43,14 @@ impl<B> Answer<B> {
             url,
             error,
         }
+    }
+
+    /// Returns the target, if this is a redirect.
+    pub(crate) fn location(&self) -> Option<Uri> {
+        let location = self.response.headers().get(LOCATION)?.to_str().ok()?;
+        resolve(&self.url, location)
+            .ok()
+            .filter(|_| self.response.status().is_redirection())
     }
 
     fn map<T>(self, body: impl FnOnce(B) -> T) -> Answer<T> {

@@ -22,6 +22,7 @@ mod tree;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use darter_common::clock::WallTime;
 use darter_common::headers::list;
@@ -29,7 +30,7 @@ use darter_common::metrics::MissReason;
 use darter_config::WhenRegistryDown;
 use darter_exchange::pull::PullError;
 use darter_tracker::{Digest, TaskId};
-use darter_upstream::{BlobOrigin, ProxyBody, SourceError, content_range, resolve};
+use darter_upstream::{BlobOrigin, ProxyBody, SourceError, content_range};
 use futures_util::TryStreamExt as _;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, ETAG, IF_RANGE, LOCATION, RANGE};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri};
@@ -46,10 +47,9 @@ use self::outage::HubRecord;
 pub(crate) use self::place::HubPlace;
 use self::prepare::Preparation;
 use self::redirect::REDIRECTS_MAX;
-use crate::adapter::{
-    Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard, claimed_task,
-};
+use crate::adapter::{Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard};
 use crate::authorize::GRANT_TTL;
+use crate::authorize::claimed_task;
 use crate::endpoint::{Endpoint, has_dot_segments};
 use crate::file::name;
 use crate::forward::{Answer, failure_of_head};
@@ -76,7 +76,7 @@ const BAD_TOKEN: &str = "invalid credentials in authorization header";
 
 /// A request to a hub.
 pub(crate) struct HubRequest<'a> {
-    services: &'a Services,
+    services: &'a Arc<Services>,
     grants: &'a HubGrants,
     hub: &'a Arc<Endpoint>,
     wanted: &'a Wanted,
@@ -101,6 +101,7 @@ impl HubRefusal {
     }
 }
 
+#[async_trait]
 impl Adapter for HubRequest<'_> {
     async fn describe(&self, wanted: &Wanted) -> Result<Description, Failure> {
         if !wanted.is_read() || !paths::is_file(self.hub, wanted.url()) {
@@ -119,11 +120,8 @@ impl Adapter for HubRequest<'_> {
         }
         Ok(match pin::location(wanted, &file.headers) {
             Some(location) => Reply::redirect(location).into(),
-            None if wanted.is_get() && file.length < FILE_BYTES_MIN => {
-                self.small_file(wanted, file).await?.into()
-            }
-            None if wanted.is_get() && file.digest.is_none() => {
-                self.undigested_file(wanted, file).await?.into()
+            None if wanted.is_get() && (file.length < FILE_BYTES_MIN || file.digest.is_none()) => {
+                self.saved_file(wanted, file).await?.into()
             }
             None if wanted.is_get() => {
                 let content = self.content(wanted, file.clone());
@@ -140,17 +138,11 @@ impl Adapter for HubRequest<'_> {
         let record = self.record.as_ref()?;
         let revision = &record.place.revision;
         let whoami = format!("{}/api/whoami-v2", self.hub.base_path());
+        let source = Source::new(&self.hub.server, &whoami, SourceRole::Content)?;
         Some(Watch {
-            source: Source::new(&self.hub.server, &whoami, SourceRole::Content)?,
-            token_service: None,
-            signs_in: false,
-            fallback: None,
-            fallback_tag: None,
-            is_named: true,
-            repository: record.repository.clone(),
-            identity: record.identity,
             movable: (!pin::is_commit(revision)).then(|| revision.clone()),
             patience: record.place.patience(),
+            ..Watch::new(source, record.repository.clone(), record.identity)
         })
     }
 
@@ -238,7 +230,7 @@ impl Adapter for HubRequest<'_> {
 
 impl<'a> HubRequest<'a> {
     pub(crate) fn new(
-        services: &'a Services,
+        services: &'a Arc<Services>,
         grants: &'a HubGrants,
         hub: &'a Arc<Endpoint>,
         wanted: &'a Wanted,
@@ -366,9 +358,7 @@ impl<'a> HubRequest<'a> {
         {
             self.grants.prepare(Preparation {
                 hub: self.hub.clone(),
-                upstream: self.services.upstream.clone(),
-                forwarder: self.services.forwarder.clone(),
-                blobs: self.services.blobs.clone(),
+                services: self.services.clone(),
                 record: record.clone(),
                 commit: commit.to_owned(),
                 headers: own_call(&self.wanted.origin, file.url.clone()).headers,
@@ -376,25 +366,17 @@ impl<'a> HubRequest<'a> {
         }
     }
 
-    /// Lets the hub serve a file that is too small for the swarm, and saves it for an outage.
-    async fn small_file(&self, wanted: &Wanted, file: HubFile) -> Outcome {
+    /// Serves a file that no SHA-256 leads to, and saves for an outage its body or else its task. That
+    /// name depends on the client's credentials and the hub's redirect, so it cannot be derived later.
+    async fn saved_file(&self, wanted: &Wanted, file: HubFile) -> Outcome {
         let mut reply = open::open(self.services, &self.content(wanted, file.clone())).await?;
         let is_whole = is_whole(&reply);
         if let Some(record) = self.record.clone().filter(|it| it.is_saved() && is_whole) {
-            reply.response = record.saving_file(self.services, &file, reply.response);
-        }
-        Ok(reply)
-    }
-
-    /// Serves a file whose SHA-256 is unknown, and records its task for an outage. That name
-    /// depends on the client's credentials and the hub's redirect, so it cannot be derived later.
-    async fn undigested_file(&self, wanted: &Wanted, file: HubFile) -> Outcome {
-        let mut reply = open::open(self.services, &self.content(wanted, file.clone())).await?;
-        let is_whole = is_whole(&reply);
-        if let Some(record) = self.record.clone().filter(|it| it.is_saved() && is_whole)
-            && let Basis::Swarm(Some(task)) = reply.basis
-        {
-            reply.response = record.saving_task(&file, task, reply.response);
+            if file.length < FILE_BYTES_MIN {
+                reply.response = record.saving_file(self.services, &file, reply.response);
+            } else if let Basis::Swarm(Some(task)) = reply.basis {
+                reply.response = record.saving_task(&file, task, reply.response);
+            }
         }
         Ok(reply)
     }
@@ -419,8 +401,7 @@ impl<'a> HubRequest<'a> {
             .await?;
         // The answer is saved under the name that the client uses, with the client's right to it.
         if let Some(HubRecord { place, .. }) = &record {
-            let upstream = &self.services.upstream;
-            answer = redirect::follow(hub, upstream, forwarder, place, &mut origin, answer).await?;
+            answer = redirect::follow(hub, self.services, place, &mut origin, answer).await?;
         }
         self.note(&answer);
         let refusal = self.refusal(&answer);
@@ -458,9 +439,7 @@ impl<'a> HubRequest<'a> {
         let mut commit: Option<HeaderValue> = None;
         for _ in 0..=REDIRECTS_MAX {
             let forwarder = &self.services.forwarder;
-            let mut answer = forwarder
-                .send(&Method::HEAD, &probe, ProxyBody::empty())
-                .await?;
+            let mut answer = forwarder.read(&Method::HEAD, &probe, false).await?;
             let response = &mut answer.response;
             // Only the first response of a chain may name the commit.
             let is_same_repository = pin::split_repository(probe.url.path())
@@ -472,13 +451,13 @@ impl<'a> HubRequest<'a> {
             }
             self.note(&answer);
             let (status, headers) = (answer.response.status(), answer.response.headers());
-            let location = headers.get(LOCATION).filter(|_| status.is_redirection());
-            if (status == StatusCode::OK || location.is_some())
+            let location = answer.location();
+            let is_near = |url: &Uri| self.services.upstream.is_same_server(url, &probe.url);
+            if (status == StatusCode::OK
+                || status.is_redirection() && headers.contains_key(LOCATION))
                 && let Some(mut file) = parse_file(&probe.url, headers)
             {
-                let target = location.and_then(|it| resolve(&probe.url, it.to_str().ok()?).ok());
-                file.has_link = target
-                    .is_some_and(|it| !self.services.upstream.is_same_server(&it, &probe.url));
+                file.has_link = location.is_some_and(|it| !is_near(&it));
                 if file.digest.is_none() && file.tag_as_digest().is_some() {
                     file.digest = self.listed_digest(origin, &file).await;
                 }
@@ -486,11 +465,9 @@ impl<'a> HubRequest<'a> {
                 self.record.iter().for_each(|it| it.record_file(&file));
                 return Ok(Ok(file));
             }
-            match location.and_then(|it| resolve(&probe.url, it.to_str().ok()?).ok()) {
-                Some(next) if self.services.upstream.is_same_server(&next, &probe.url) => {
-                    probe.url = next
-                }
-                _ => return Ok(Err(answer)),
+            match location.filter(is_near) {
+                Some(next) => probe.url = next,
+                None => return Ok(Err(answer)),
             }
         }
         Err(SourceError::Broken("it redirected too often").into())
@@ -553,9 +530,7 @@ impl<'a> HubRequest<'a> {
             // Neither a redirect nor an outage may hide the refusal.
             let mut origin = wanted.origin.clone();
             origin.url = probed.url.clone();
-            let answer = forwarder
-                .send(&Method::GET, &origin, ProxyBody::empty())
-                .await;
+            let answer = forwarder.read(&Method::GET, &origin, false).await;
             match answer.map(|it| forwarder.success(it)) {
                 Ok(Ok(response)) => {
                     let basis = Basis::Missed(MissReason::Unsuited, String::new());

@@ -10,6 +10,7 @@ pub(crate) mod paths;
 
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use darter_common::cache_control::CacheControl;
 use darter_common::headers::list;
 use darter_common::metrics::MissReason;
@@ -35,12 +36,13 @@ const SEARCHED_BYTES_MAX: usize = 256 << 20;
 
 /// A request to an index, or for one of its packages.
 pub(crate) struct IndexRequest<'a> {
-    services: &'a Services,
-    hosts: &'a Arc<LinkedHosts>,
-    index: &'a Arc<Endpoint>,
-    proof: Option<&'a LinkProof>,
+    pub(crate) services: &'a Services,
+    pub(crate) hosts: &'a Arc<LinkedHosts>,
+    pub(crate) index: &'a Arc<Endpoint>,
+    pub(crate) proof: Option<&'a LinkProof>,
 }
 
+#[async_trait]
 impl Adapter for IndexRequest<'_> {
     async fn describe(&self, wanted: &Wanted) -> Result<Description, Failure> {
         if let Some(proof) = self.unproven() {
@@ -85,20 +87,6 @@ impl Adapter for IndexRequest<'_> {
 }
 
 impl<'a> IndexRequest<'a> {
-    pub(crate) fn new(
-        services: &'a Services,
-        hosts: &'a Arc<LinkedHosts>,
-        index: &'a Arc<Endpoint>,
-        proof: Option<&'a LinkProof>,
-    ) -> Self {
-        Self {
-            services,
-            hosts,
-            index,
-            proof,
-        }
-    }
-
     fn unproven(&self) -> Option<&'a LinkProof> {
         self.proof.filter(|it| !self.hosts.contains(&it.server))
     }

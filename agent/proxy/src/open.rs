@@ -4,7 +4,6 @@
 //! their digest check. A later failure closes the connection, so a truncated response never looks
 //! like a success.
 
-mod late;
 mod multipart;
 
 use std::ops::Range;
@@ -166,13 +165,11 @@ pub(crate) async fn first_range(
     services: &Services,
     request: BlobRequest,
 ) -> Result<AnswerBody, PullError> {
-    let is_blob = !request.is_file;
     let ranges = std::iter::once(&request.range).chain(&request.further);
     let task = request.task;
     let missing: u64 = ranges.map(|it| it.end - it.start).sum();
-    let whole_blob =
-        (is_blob && request.range == (0..request.length)).then(|| request.origin.clone());
-    let is_short = !is_blob
+
+    let is_short = request.is_file
         && missing <= range::SHORT_BYTES_MAX
         && range::requested(&request.origin.headers).is_short();
     let opening = services.blobs.clone().open(request);
@@ -189,15 +186,10 @@ pub(crate) async fn first_range(
         }
         Ok(())
     };
-    let gathered = timeout(FIRST_BYTES_TIMEOUT, gather).await;
-    match (gathered, whole_blob) {
-        (Ok(gathered), _) => gathered?,
-        // The body keeps waiting.
-        (Err(_), Some(origin)) => {
-            rest = late::or_from_source(rest, services.forwarder.clone(), origin, task, missing);
-        }
-        (Err(_), None) => {}
-    }
+    // After a timeout, the body keeps waiting.
+    timeout(FIRST_BYTES_TIMEOUT, gather)
+        .await
+        .unwrap_or(Ok(()))?;
     let sent = services.metrics.client_bytes.clone();
     let bytes = stream::iter(first).chain(rest);
     Ok(body::of_swarm(bytes, Some(missing), task, sent))

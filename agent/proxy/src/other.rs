@@ -1,5 +1,6 @@
 //! Requests that no other adapter understands. They go to their source unchanged.
 
+use async_trait::async_trait;
 use darter_common::metrics::MissReason;
 
 use crate::adapter::{Adapter, Description, Services};
@@ -8,6 +9,7 @@ use crate::wanted::{Item, Wanted};
 
 pub(crate) struct Others<'a>(pub(crate) &'a Services);
 
+#[async_trait]
 impl Adapter for Others<'_> {
     async fn describe(&self, wanted: &Wanted) -> Result<Description, Failure> {
         let is_content = wanted.is_get() && !matches!(wanted.item, Item::Token);

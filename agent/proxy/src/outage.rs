@@ -50,6 +50,22 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
+    /// Watches content that cannot move, at a named source that needs no other.
+    pub(crate) fn new(source: Source, repository: Repository, identity: OutageIdentity) -> Self {
+        Self {
+            source,
+            token_service: None,
+            signs_in: false,
+            fallback: None,
+            fallback_tag: None,
+            is_named: true,
+            repository,
+            identity,
+            movable: None,
+            patience: PATIENCE,
+        }
+    }
+
     /// Returns the sources that a try needs.
     fn needed(&self) -> impl Iterator<Item = &Source> {
         self.probed().take(1 + usize::from(self.signs_in))

@@ -8,6 +8,7 @@ use darter_common::metrics::MissReason;
 use darter_swarm::source::Trouble;
 use darter_tracker::TaskId;
 use darter_upstream::SourceError;
+use darter_upstream::token;
 use http::header::CONTENT_LENGTH;
 use http::{HeaderMap, Response, StatusCode};
 
@@ -135,6 +136,13 @@ impl Failure {
             } => Some(*status),
             _ => None,
         }
+    }
+
+    /// Returns whether the source sends the client to a token service.
+    #[must_use]
+    pub fn asks_for_token(&self) -> bool {
+        self.challenge()
+            .is_some_and(|it| token::url(it.headers()).is_some())
     }
 
     /// Returns the source's 401, which the client can answer at the same URL.

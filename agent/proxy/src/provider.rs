@@ -39,33 +39,23 @@ pub trait BlobProvider: Send + Sync {
     /// See [`pull::check_resumption`].
     fn check_resumption<'a>(
         &'a self,
-        _task: TaskId,
-        _length: u64,
-        _intent: Intent,
-        _range: &'a Range<u64>,
-    ) -> BoxFuture<'a, Result<(), PullError>> {
-        async { Ok(()) }.boxed()
-    }
+        task: TaskId,
+        length: u64,
+        intent: Intent,
+        range: &'a Range<u64>,
+    ) -> BoxFuture<'a, Result<(), PullError>>;
 
     /// See [`pull::found_wrong`].
-    fn found_wrong(self: Arc<Self>, _task: TaskId, _: Evidence) -> BoxFuture<'static, ()> {
-        async {}.boxed()
-    }
+    fn found_wrong(self: Arc<Self>, task: TaskId, evidence: Evidence) -> BoxFuture<'static, ()>;
 
     /// Returns the bytes that a task's last pull got from its source, if the provider counts them.
-    fn fetched_bytes(&self, _task: &TaskId) -> Option<u64> {
-        None
-    }
+    fn fetched_bytes(&self, task: &TaskId) -> Option<u64>;
 
     /// See [`Pulls::held_name`].
-    fn held_name(&self, task: TaskId, _earlier: TaskId) -> TaskId {
-        task
-    }
+    fn held_name(&self, task: TaskId, earlier: TaskId) -> TaskId;
 
     /// See [`Pulls::names`].
-    fn names(&self) -> Option<&TaskNames> {
-        None
-    }
+    fn names(&self) -> Option<&TaskNames>;
 }
 
 impl BlobProvider for Pulls {

@@ -7,6 +7,7 @@
 
 use std::ops::Range;
 
+use darter_upstream::decimal;
 use http::header::{HeaderMap, RANGE};
 
 /// Maximum number of ranges per request. Snapshotters request all the ranges for one read at once.
@@ -126,21 +127,13 @@ pub(crate) fn parts(specs: &[RangeSpec], length: u64) -> Option<Vec<Range<u64>>>
 fn parse_spec(spec: &str) -> Option<RangeSpec> {
     let (first, last) = spec.split_once('-')?;
     match (first.trim(), last.trim()) {
-        ("", count) => Some(RangeSpec::Last(parse_number(count)?)),
-        (first, "") => Some(RangeSpec::From(parse_number(first)?, None)),
+        ("", count) => Some(RangeSpec::Last(decimal(count)?)),
+        (first, "") => Some(RangeSpec::From(decimal(first)?, None)),
         (first, last) => {
-            let (first, last) = (parse_number(first)?, parse_number(last)?);
+            let (first, last) = (decimal(first)?, decimal(last)?);
             (first <= last).then_some(RangeSpec::From(first, Some(last)))
         }
     }
-}
-
-/// Accepts only digits; `parse` would also accept a sign. Overflow is an error, as in the registry.
-fn parse_number(text: &str) -> Option<u64> {
-    text.bytes()
-        .all(|digit| digit.is_ascii_digit())
-        .then(|| text.parse().ok())
-        .flatten()
 }
 
 impl RangeSpec {

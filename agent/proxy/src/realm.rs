@@ -190,10 +190,7 @@ impl RealmKeys {
     /// The runtime's files keep their value when its secret is retired. So the node notes the key
     /// of the last value that it has opened, masked such that it opens no other value.
     pub(crate) fn open_login(&self, server: &Server, sealed: &str) -> Option<HeaderValue> {
-        let scope = Scope {
-            server: server.to_string(),
-            repository: String::new(),
-        };
+        let scope = Scope::of(server);
         let subject = Subject::Document("node login".to_owned());
         let noted = self.memory.get(&scope, &subject);
         let open = |key: &SealKey| key.open(sealed, &scope.server)?.remove(AUTHORIZATION);

@@ -23,6 +23,7 @@ pub(crate) mod tags;
 pub(crate) mod token;
 mod withdraw;
 
+use async_trait::async_trait;
 use darter_common::metrics::MissReason;
 use darter_common::registry::Resource;
 use darter_config::WhenRegistryDown;
@@ -42,6 +43,7 @@ use crate::outcome::{Basis, Failure, Outcome, Refusal};
 use crate::range::{self, RangeRequest};
 use crate::wanted::{CONDITIONS, Wanted};
 
+#[async_trait]
 impl Adapter for RegistryRequest<'_> {
     async fn describe(&self, wanted: &Wanted) -> Result<Description, Failure> {
         if let Some(reply) = shared::recent(self).await? {

@@ -3,9 +3,11 @@
 //! If the client has left `Range` unsigned, its request for the first byte is that proof, and the
 //! object is pulled like any file. Most clients sign their ranges, though. Such a request goes to the
 //! store with `If-None-Match`, and a 304 is the proof. It can fetch no other range, so each range is a
-//! task of its own, which clients share if they cut an object alike.
+//! task of its own, which clients share if they cut an object alike. `members` spares a node the
+//! first response with content, if another has had one for the same signer.
 
 mod handover;
+mod members;
 mod object;
 mod queue;
 pub(crate) mod signature;
@@ -15,6 +17,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use async_trait::async_trait;
 use darter_common::habits::Habit;
 use darter_common::metrics::MissReason;
 use darter_common::readable::chain;
@@ -29,19 +32,23 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use self::handover::Remainder;
+use self::members::SharedDescription;
 use self::object::{KnownObjects, Object, any_version};
 use self::queue::RangeQueues;
 use self::signature::Signature;
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard};
+use crate::background::BackgroundTasks;
 use crate::body::{self, AnswerBody};
+use crate::documents;
 use crate::file::if_match_holds;
 use crate::open::{self, FILE_BYTES_MIN};
 use crate::outcome::{Basis, Failure, Outcome, Refusal, Reply};
 use crate::range::{self, RangeRequest, RangeSpec};
+use crate::registry::tags::TagHomes;
 use crate::wanted::{CONDITIONS, Wanted};
 
 /// A range up to this length is passed on once the store has begun to send it. Most of it would
-/// arrive anyway.
+/// arrive anyway. The cache gets a copy.
 const BEGUN_BYTES_MAX: u64 = 4 << 20;
 
 /// The longest signed range that is shared. A pull fetches all of it, however little its client reads.
@@ -75,6 +82,7 @@ pub(crate) struct S3Memory {
     objects: KnownObjects,
     range_slots: Arc<Semaphore>,
     queues: RangeQueues,
+    reports: BackgroundTasks,
 }
 
 impl S3Memory {
@@ -83,33 +91,34 @@ impl S3Memory {
             objects: KnownObjects::new(),
             range_slots: Arc::new(Semaphore::new(RANGES_MAX)),
             queues: RangeQueues::new(),
+            reports: BackgroundTasks::new(RANGES_MAX),
         }
     }
 }
 
 /// A request to an S3 store.
 pub(crate) struct S3Request<'a> {
-    services: &'a Services,
-    memory: &'a S3Memory,
+    pub(crate) services: &'a Services,
+    pub(crate) memory: &'a S3Memory,
+    pub(crate) homes: &'a Arc<dyn TagHomes>,
 }
 
+#[async_trait]
 impl Adapter for S3Request<'_> {
     async fn describe(&self, wanted: &Wanted) -> Result<Description, Failure> {
         let reply = self.reply(wanted).await.inspect_err(|failure| {
             let signature = Signature::of(wanted.url(), wanted.headers());
             if let Some((_, signature)) = failure.refusal().zip(signature) {
                 self.memory.objects.remove(&wanted.origin, signature.signer);
+                let shared = self.shared(wanted, signature.signer);
+                self.memory.reports.spawn(shared.withdraw());
             }
         });
         Ok(reply?.into())
     }
 }
 
-impl<'a> S3Request<'a> {
-    pub(crate) fn new(services: &'a Services, memory: &'a S3Memory) -> Self {
-        Self { services, memory }
-    }
-
+impl S3Request<'_> {
     async fn reply(&self, wanted: &Wanted) -> Outcome {
         if !wanted.is_read() || !may_be_object(wanted.url()) {
             return self.services.forwarder.pass(wanted, None).await;
@@ -172,8 +181,13 @@ impl<'a> S3Request<'a> {
             RangeSpec::From(_, None) => OPEN_RANGE_BYTES_MAX,
             _ => RANGE_BYTES_MAX,
         };
+        let mut known = self.memory.objects.get(origin, signer);
+        let asks_members = known.is_none() && !RangeRequest::One(spec).is_short();
+        if asks_members {
+            known = self.shared(wanted, signer).find().await;
+        }
         // Stores differ in whether a 304 implies that `If-Match` holds.
-        let known = self.memory.objects.get(origin, signer).filter(|object| {
+        let known = known.filter(|object| {
             let range = spec.within(object.length);
             range.is_some_and(|it| (FILE_BYTES_MIN..=bytes_max).contains(&length_of(&it)))
                 && if_match_holds(&origin.headers, &object.headers)
@@ -193,13 +207,26 @@ impl<'a> S3Request<'a> {
             response = self.get(origin).await?;
         }
         let sent = content_range(response.headers()).map(|(range, _)| range);
-        let Some((object, range)) = Object::of(&response).zip(sent) else {
+        let object = Object::of(&response);
+        if asks_members {
+            let shown = object.clone().filter(Object::suits_members);
+            let report = self.shared(wanted, signer).publish(shown);
+            self.memory.reports.spawn(report);
+        }
+        let Some((object, range)) = object.zip(sent) else {
             return Ok(missed(response, MissReason::Unsuited));
         };
         self.memory.objects.insert(origin, signer, object.clone());
         self.check_resumption(wanted, signer, &object, &range)
             .await?;
         if length_of(&range) <= BEGUN_BYTES_MAX {
+            if asks_members && length_of(&range) >= FILE_BYTES_MIN {
+                let task = object.task(wanted.url(), Some(&range));
+                let blobs = self.services.blobs.clone();
+                let keep =
+                    move |bytes, is_whole: bool| _ = is_whole.then(|| blobs.keep(task, bytes));
+                response = documents::copying(self.services, response, keep);
+            }
             return Ok(missed(response, MissReason::Small));
         }
         if length_of(&range) > bytes_max {
@@ -207,6 +234,14 @@ impl<'a> S3Request<'a> {
         }
         drop(response);
         self.open_range(wanted, signer, object, range).await
+    }
+
+    fn shared(&self, wanted: &Wanted, signer: &str) -> SharedDescription {
+        SharedDescription {
+            homes: self.homes.clone(),
+            blobs: self.services.blobs.clone(),
+            key: object::key(&wanted.origin, signer),
+        }
     }
 
     /// Refuses a range that would join another version to a response that the agent has aborted.

@@ -66,7 +66,7 @@ pub(super) async fn run(
 
 /// Notifies a task's home that this node no longer holds it, so that it stops sending peers here.
 async fn leave_task(tracker: Arc<GossipTracker>, task: TaskId) {
-    let Some(home) = tracker.homes(&task).first().copied() else {
+    let Some(home) = tracker.home(&task) else {
         return;
     };
     if let Err(error) = tracker

@@ -120,7 +120,7 @@ impl Informer {
     /// the blob is a large file that is stored whole.
     async fn report_blobs(&self, is_selected: impl Fn(NodeId, bool) -> bool) {
         for (task, geometry) in self.store.recent_tasks(REREGISTER_MAX) {
-            let Some(home) = self.tracker.homes(&task).first().copied() else {
+            let Some(home) = self.tracker.home(&task) else {
                 continue;
             };
             let is_large_file =

@@ -10,7 +10,7 @@ use darter_common::metrics::Metrics;
 use darter_config::{Config, DRAIN, Redacted};
 use darter_discovery::{Discovery, Seeds};
 use darter_exchange::command::Commander;
-use darter_exchange::gossip::tracker::tags::TagHomeClient;
+
 use darter_exchange::gossip::{Gossip, GossipSettings, Roster};
 use darter_exchange::introductions::MemberNames;
 use darter_exchange::node::NodeHandle;
@@ -332,7 +332,7 @@ impl Backend {
             memory,
             self.metrics.clone(),
         )?;
-        let tag_homes = Arc::new(TagHomeClient::new(self.tracker.clone()));
+        let tag_homes = self.tracker.clone();
         Ok(proxy
             .with_tags(proxy_settings::tag_ttls(config), tag_homes)
             .with_images(self.images.clone()))

@@ -11,9 +11,9 @@ use darter_common::server::Server;
 use darter_common::url::{shown, shown_in};
 use darter_proxy::{AnswerBody, Basis, Failure, Proxy, Reply};
 use darter_tracker::TaskId;
-use darter_upstream::{Delegation, is_redirect, resolve, token};
+use darter_upstream::{Delegation, is_redirect, resolve};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use http::header::{ACCEPT, LINK, LOCATION, WWW_AUTHENTICATE};
+use http::header::{ACCEPT, LINK, LOCATION};
 use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Body as _;
@@ -209,10 +209,7 @@ impl PreheatClient {
     async fn get(&self, url: &Uri, mut headers: HeaderMap) -> Result<Reply, FetchError> {
         if !self.delegates.load(Ordering::Relaxed) {
             let outcome = self.proxy.fetch(url.clone(), headers.clone()).await;
-            let challenge = outcome.as_ref().err().and_then(Failure::challenge);
-            let challenge =
-                challenge.and_then(|it| it.headers().get(WWW_AUTHENTICATE)?.to_str().ok());
-            if challenge.and_then(token::server).is_none() {
+            if !outcome.as_ref().is_err_and(Failure::asks_for_token) {
                 return self.reply(url, outcome).await;
             }
             self.delegates.store(true, Ordering::Relaxed);

@@ -191,7 +191,7 @@ impl LoginClient<'_> {
         let basic = self
             .login
             .map(|it| format!("Basic {}", STANDARD.encode(it)));
-        let Some(realm) = darter_upstream::token::realm(challenge) else {
+        let Some(realm) = realm_of(challenge) else {
             self.authorization = basic;
             return Ok(());
         };
@@ -617,7 +617,7 @@ async fn a_challenge_is_left_alone_where_the_agents_realm_would_not_work() {
     scene.pull(0, "app:1", ALICE).await.unwrap();
     let realm_for = async |headers: &[(&'static str, &str)]| {
         let response = wire::get(&scene.stage.mirror(0), "/v2/", headers).await;
-        darter_upstream::token::realm(response.header("www-authenticate")).unwrap()
+        realm_of(response.header("www-authenticate")).unwrap()
     };
     let own = format!("http://{}/", scene.stage.agent(0).addresses().proxy);
     assert!(realm_for(&[]).await.starts_with(&own));
@@ -709,4 +709,9 @@ async fn the_second_pull_from_a_hanging_registry_does_not_wait_for_its_token_ser
         scene.pull(0, "private:1", ALICE).await.unwrap();
         assert!(began.elapsed().as_secs() < 5, "{:?}", began.elapsed());
     }
+}
+
+fn realm_of(challenge: &str) -> Option<String> {
+    let header = (http::header::WWW_AUTHENTICATE, challenge.parse().ok()?);
+    darter_upstream::token::parameters(&[header].into_iter().collect())?.remove("realm")
 }

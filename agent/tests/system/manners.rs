@@ -75,6 +75,35 @@ async fn a_registry_that_is_slow_to_answer_is_asked_once() {
 
 /// A direct download would complete, because a token is only checked at the start of a response.
 #[tokio::test(start_paused = true)]
+async fn the_registry_serves_a_blob_that_finds_no_room_after_its_headers() {
+    let mut plan = StagePlan {
+        agents: 1,
+        layers: vec![10 * MIB; 2],
+        overrides: serde_json::json!({"cache": {"max_size": "16MiB"}}),
+        ..StagePlan::default()
+    };
+    plan.registry.blob_delay = Duration::from_secs(6);
+    let stage = Stage::start(plan).await;
+    let layers = stage.image.layers();
+    let way = stage.through(0);
+    let headers = join_all(
+        layers
+            .iter()
+            .map(async |it| wire::get(&way, &stage.blob_path(&it.digest()), &[]).await),
+    );
+    // Each response holds its layer's space until it has been read.
+    let replies = headers.await;
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    for (reply, layer) in replies.into_iter().zip(layers) {
+        assert!(reply.whole().await == layer.read(0..layer.length()));
+    }
+    assert_eq!(
+        crate::stage::metric(stage.agent(0), "darter_cache_bytes").await / MIB,
+        10
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_layer_survives_token_expiry_on_all_nodes() {
     let (credentials, token_life) = (Some(puller("right")), Some(Duration::from_secs(3)));
     let registry = registry::RegistryOptions {

@@ -9,6 +9,7 @@ use darter_tools::demo::image::DemoBlob;
 use futures_util::future::join_all;
 use http::Method;
 use serde_json::json;
+use tokio::time::sleep;
 
 use crate::stage::{KIB, MIB, Stage, StagePlan, log};
 use crate::wire::{self, RequestPath, StreamingReply};
@@ -257,6 +258,40 @@ async fn an_object_leaves_its_store_once_per_version_and_cut() {
     }
     let connections = seen.iter().map(|it| it.connection).max().unwrap();
     assert!(connections < seen.len() / 2, "{connections} connections");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_range_without_a_head_leaves_its_store_once_for_each_signer() {
+    let scene = Scene::start(3).await;
+    let read = async |at, user| {
+        let answer = scene.client(at, user).get(&[FIRST_HALF]).await;
+        sleep(Duration::from_secs(1)).await;
+        answer
+    };
+    let half = content(0).slice(..4 * MIB as usize);
+    for at in 0..3 {
+        assert!(read(at, "ann").await == (206, half.clone()));
+    }
+    assert_eq!(scene.copies(), 0.5);
+    // This store would answer them with a 304.
+    for user in ["outsider", "anonymous"] {
+        assert!(read(1, user).await == (403, "AccessDenied".into()));
+    }
+    scene.bucket.lock().unwrap().version = 1;
+    let half = content(1).slice(..4 * MIB as usize);
+    for at in [2, 1] {
+        assert!(read(at, "ann").await == (206, half.clone()));
+    }
+    assert_eq!(scene.copies(), 0.5);
+    // A refusal on any node ends what the cluster knows of the signer.
+    let guesser = Client {
+        secret: "guessed",
+        ..scene.client(0, "ann")
+    };
+    assert_eq!(guesser.get(&[FIRST_HALF]).await.0, 403);
+    sleep(Duration::from_secs(1)).await;
+    assert!(read(1, "ann").await == (206, half));
+    assert_eq!(scene.copies(), 0.5);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

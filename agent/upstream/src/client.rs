@@ -161,13 +161,13 @@ impl Upstream {
             egress,
             insecure,
             pool,
-            limits: SourceLimits::new(),
+            limits: SourceLimits::default(),
             redirects: RedirectCache::new(),
             logins: Vec::new(),
             certificates,
-            tokens: Tokens::new(),
-            lockouts: Lockouts::new(),
-            renewals: Renewals::new(),
+            tokens: Tokens::default(),
+            lockouts: Lockouts::default(),
+            renewals: Renewals::default(),
             metrics,
         }
     }

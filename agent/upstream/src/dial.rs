@@ -243,7 +243,7 @@ impl Dialer {
         Self {
             listeners: listeners.into(),
             local_hosts: local_hosts.into_iter().collect(),
-            distant: Arc::new(DistantHosts::new()),
+            distant: Arc::new(DistantHosts::default()),
         }
     }
 

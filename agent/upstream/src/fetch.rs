@@ -44,18 +44,9 @@ impl Upstream {
         length: u64,
     ) -> Result<RangeBody, SourceError> {
         let permit = self.acquire_permit(origin).await?;
-        self.fetch_with_permit(origin, bytes, length, permit).await
-    }
-
-    /// Fetches bytes that a reader is waiting for, without waiting for a slot: the other fetches
-    /// may be throttled on purpose. The number of readers bounds these fetches.
-    pub async fn fetch_urgent(
-        &self,
-        origin: &BlobOrigin,
-        bytes: Range<u64>,
-        length: u64,
-    ) -> Result<RangeBody, SourceError> {
-        self.fetch_with_permit(origin, bytes, length, None).await
+        let mut body = self.fetch_urgent(origin, bytes, length).await?;
+        body._permit = permit;
+        Ok(body)
     }
 
     async fn acquire_permit(
@@ -67,12 +58,13 @@ impl Upstream {
         Ok(self.limits.acquire_fetch(&target, credential).await)
     }
 
-    async fn fetch_with_permit(
+    /// Fetches bytes that a reader is waiting for, without waiting for a slot: the other fetches
+    /// may be throttled on purpose. The number of readers bounds these fetches.
+    pub async fn fetch_urgent(
         &self,
         origin: &BlobOrigin,
         bytes: Range<u64>,
         length: u64,
-        permit: Option<OwnedSemaphorePermit>,
     ) -> Result<RangeBody, SourceError> {
         if bytes.is_empty() || bytes.end > length {
             return Err(SourceError::Broken(
@@ -94,12 +86,7 @@ impl Upstream {
         };
         let response = self.require_success(origin, probe).await?;
         check_range_response(&response, &bytes, length)?;
-        Ok(self.body(
-            response,
-            Some(bytes.end - bytes.start),
-            IDLE_TIMEOUT,
-            permit,
-        ))
+        Ok(self.body(response, Some(bytes.end - bytes.start), IDLE_TIMEOUT, None))
     }
 
     async fn range_or_renewed(
@@ -325,7 +312,8 @@ pub fn content_range(headers: &HeaderMap) -> Option<(Range<u64>, u64)> {
 }
 
 /// Accepts only digits; the standard parser would also accept a sign.
-fn decimal(text: &str) -> Option<u64> {
+#[must_use]
+pub fn decimal(text: &str) -> Option<u64> {
     text.bytes()
         .all(|byte| byte.is_ascii_digit())
         .then(|| text.parse().ok())?

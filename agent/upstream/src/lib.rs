@@ -36,7 +36,8 @@ mod realm;
 mod redirect;
 mod redirect_cache;
 mod renewal;
-mod serialized;
+#[doc(hidden)]
+pub mod serialized;
 mod sign_in;
 mod target;
 mod verbatim;
@@ -50,7 +51,7 @@ pub use darter_swarm::source::Trouble;
 pub use delegation::{Delegation, undelegated};
 pub use error::{SourceError, trouble_of};
 pub use fetch::RangeBody;
-pub use fetch::{content_length, content_range, is_encoded};
+pub use fetch::{content_length, content_range, decimal, is_encoded};
 pub use headers::{Credential, RedactedHeaders};
 pub use headers::{keep_credentials, retain, strip_credentials, strip_hop_by_hop};
 pub use limit::FETCHES_MAX;

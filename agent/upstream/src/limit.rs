@@ -1,12 +1,10 @@
 //! The limit on concurrent fetches. It applies to one client's credentials in one repository, so a
 //! repository that hangs holds up nobody else.
 
-use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use darter_common::lock::lock;
 use darter_common::registry::RegistryPath;
-use lru::LruCache;
+use darter_common::table::Table;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::headers::Credential;
@@ -18,16 +16,13 @@ pub const FETCHES_MAX: usize = 16;
 
 /// The number of scopes whose slots are stored. The least recently used is evicted, and may then
 /// see twice the limit until its old requests end.
-const SCOPES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
+const SCOPES_MAX: usize = 1024;
 
 /// The slots, by a hash of the credentials and the repository.
-pub(super) struct SourceLimits(Mutex<LruCache<blake3::Hash, Arc<Semaphore>>>);
+#[derive(Default)]
+pub(super) struct SourceLimits(Table<blake3::Hash, Arc<Semaphore>, SCOPES_MAX>);
 
 impl SourceLimits {
-    pub(super) fn new() -> Self {
-        Self(Mutex::new(LruCache::new(SCOPES_MAX)))
-    }
-
     /// Waits for a fetch slot. Dropping the permit frees it.
     pub(super) async fn acquire_fetch(
         &self,
@@ -40,9 +35,9 @@ impl SourceLimits {
             None => target.uri.to_string(),
         };
         let scope = blake3::keyed_hash(credential.as_bytes(), place.as_bytes());
-        let slots = lock(&self.0)
-            .get_or_insert(scope, || Arc::new(Semaphore::new(FETCHES_MAX)))
-            .clone();
+        let slots = self
+            .0
+            .get_or_insert(scope, || Semaphore::new(FETCHES_MAX).into());
         // The semaphore is never closed, so this cannot fail.
         slots.acquire_owned().await.ok()
     }
@@ -67,7 +62,7 @@ mod tests {
 
     #[test]
     fn hanging_fetches_block_only_their_user_and_repository() {
-        let limits = SourceLimits::new();
+        let limits = SourceLimits::default();
         let acquire = |url, name| {
             futures_util::FutureExt::now_or_never(limits.acquire_fetch(&target(url), user(name)))
         };

@@ -2,27 +2,30 @@
 //! that the registry refuses rests for a while, and a new one is tried by one request at a time.
 
 use std::num::NonZeroUsize;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use darter_common::expiring::Expiring;
-use darter_common::lock::lock;
 use darter_common::server::Server;
+use darter_common::table::Table;
 use darter_swarm::times;
 use http::HeaderValue;
-use lru::LruCache;
 use tokio::sync::MutexGuard;
 use tokio::time::timeout;
 
-/// The passwords, and the repositories of each, that are remembered. Any other is tried again.
-const REMEMBERED_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
+/// The passwords that are remembered. Any other is tried again.
+const PASSWORDS_MAX: usize = 256;
+
+/// The same for the repositories of each.
+const REPOSITORIES_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
 /// The name of the API root among the repositories. A password that it refuses is wrong for all.
 pub(super) const ROOT: &str = "";
 
 /// The stored passwords that have been tried, by registry.
-pub(super) struct Lockouts(Mutex<LruCache<(Server, HeaderValue), Arc<Attempts>>>);
+#[derive(Default)]
+pub(super) struct Lockouts(Table<(Server, HeaderValue), Arc<Attempts>, PASSWORDS_MAX>);
 
 /// A registry's answers to one password.
 pub(super) struct Attempts {
@@ -32,10 +35,6 @@ pub(super) struct Attempts {
 }
 
 impl Lockouts {
-    pub(super) fn new() -> Self {
-        Self(Mutex::new(LruCache::new(REMEMBERED_MAX)))
-    }
-
     /// Returns the record of a password, which rests for `rest` after a refusal.
     pub(super) fn of(
         &self,
@@ -46,21 +45,18 @@ impl Lockouts {
         let new = || {
             Arc::new(Attempts {
                 is_proven: AtomicBool::new(false),
-                refused: Expiring::new(REMEMBERED_MAX, rest),
+                refused: Expiring::new(REPOSITORIES_MAX, rest),
                 trial: tokio::sync::Mutex::default(),
             })
         };
-        lock(&self.0)
-            .get_or_insert((server.clone(), password.clone()), new)
-            .clone()
+        let key = (server.clone(), password.clone());
+        self.0.get_or_insert(key, new)
     }
 
     /// Returns whether an `Authorization` is a password that must not be sent now.
     pub(super) fn rests(&self, server: &Server, authorization: &HeaderValue) -> bool {
         let key = (server.clone(), authorization.clone());
-        lock(&self.0)
-            .get(&key)
-            .is_some_and(|it| it.is_refused(ROOT))
+        self.0.get(&key).is_some_and(|it| it.is_refused(ROOT))
     }
 }
 

@@ -4,7 +4,6 @@
 //! a registry or its proxy may tie state to the connection.
 
 use std::future::Future;
-use std::num::NonZeroUsize;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll};
@@ -13,11 +12,11 @@ use std::time::Duration;
 use darter_common::lock::lock;
 use darter_common::registry::{RegistryPath, Resource};
 use darter_common::server::Server;
+use darter_common::table::Table;
 use http::Uri;
 use hyper::rt::Executor;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use lru::LruCache;
 use tokio::task::JoinSet;
 
 use super::body::ProxyBody;
@@ -37,7 +36,7 @@ pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum number of pools. The least recently used is evicted, which closes its idle connections.
-const CLIENTS_MAX: NonZeroUsize = NonZeroUsize::new(64).unwrap();
+const CLIENTS_MAX: usize = 64;
 
 /// Idle connections kept per credential and host: as many as a pull of a few layers uses at a time.
 const IDLE_MAX: usize = 8;
@@ -99,7 +98,7 @@ pub(super) struct PoolKey {
 pub(super) struct ClientPool {
     egress: Arc<Egress>,
     certificates: Arc<ClientCertificates>,
-    clients: Mutex<LruCache<PoolKey, Client<Connector, ProxyBody>>>,
+    clients: Table<PoolKey, Client<Connector, ProxyBody>, CLIENTS_MAX>,
     connections: Arc<Mutex<JoinSet<()>>>,
 }
 
@@ -108,7 +107,7 @@ impl ClientPool {
         Self {
             egress,
             certificates,
-            clients: Mutex::new(LruCache::new(CLIENTS_MAX)),
+            clients: Table::default(),
             connections: Arc::default(),
         }
     }
@@ -133,7 +132,7 @@ impl ClientPool {
                     certificates: key.shows_certificate.then(|| self.certificates.clone()),
                 })
         };
-        lock(&self.clients).get_or_insert(key, build).clone()
+        self.clients.get_or_insert(key, build)
     }
 }
 

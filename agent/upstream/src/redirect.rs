@@ -27,6 +27,7 @@ pub struct ProbeResponse {
     pub url: Uri,
     /// The last URL on the registry's own origin.
     pub own_url: Uri,
+    pub(crate) target: UpstreamTarget,
 }
 
 impl ProbeResponse {
@@ -92,17 +93,10 @@ impl Upstream {
         let headers =
             headers::for_cross_origin(&with_range(&headers::for_blob(&origin.headers), ranges));
         let start = Hop::foreign(target);
-        match self
-            .follow_redirects(
-                Purpose::Blob,
-                origin.version.is_none(),
-                &Method::GET,
-                start,
-                headers,
-            )
-            .await
-        {
-            Ok((probe, _)) if has_version(origin, &probe) || is_busy(&probe) => Ok(probe),
+        let has_digest = origin.version.is_none();
+        let sent = self.follow_redirects(Purpose::Blob, has_digest, &Method::GET, start, headers);
+        match sent.await {
+            Ok(probe) if has_version(origin, &probe) || is_busy(&probe) => Ok(probe),
             _ => {
                 self.redirects.forget(origin);
                 let mut origin = origin.clone();
@@ -131,7 +125,7 @@ impl Upstream {
         let has_digest = origin.version.is_none();
         let followed =
             self.follow_redirects(Purpose::Blob, has_digest, &Method::GET, start, headers);
-        let (probe, final_target) = followed.await?;
+        let probe = followed.await?;
         if origin.has_link && probe.by_registry && probe.response.status().is_success() {
             drop(probe);
             let mut origin = origin.clone();
@@ -139,7 +133,7 @@ impl Upstream {
             return Box::pin(self.parts_from_registry(&origin, ranges)).await;
         }
         if !probe.by_registry && probe.response.status().is_success() {
-            self.redirects.insert(origin, final_target);
+            self.redirects.insert(origin, probe.target.clone());
         }
         Ok(probe)
     }
@@ -163,16 +157,9 @@ impl Upstream {
         self.redirects.forget(origin);
         let headers = with_range(&headers::for_blob(&origin.headers), range);
         let start = self.first_hop(&origin.sent_url(), origin.may_log_in)?;
-        Ok(self
-            .follow_redirects(
-                Purpose::Blob,
-                origin.version.is_none(),
-                method,
-                start,
-                headers,
-            )
-            .await?
-            .0)
+        let has_digest = origin.version.is_none();
+        self.follow_redirects(Purpose::Blob, has_digest, method, start, headers)
+            .await
     }
 
     /// Requests any file with exactly these headers. Redirects are handled as in [`Self::follow`]
@@ -183,16 +170,9 @@ impl Upstream {
         url: &Uri,
         headers: HeaderMap,
     ) -> Result<ProbeResponse, SourceError> {
-        Ok(self
-            .follow_redirects(
-                Purpose::Pass,
-                false,
-                method,
-                self.first_hop(url, None)?,
-                headers,
-            )
-            .await?
-            .0)
+        let start = self.first_hop(url, None)?;
+        self.follow_redirects(Purpose::Pass, false, method, start, headers)
+            .await
     }
 
     /// Follows the redirect with the headers `redirect`, which a read of `origin` has met. Further
@@ -208,8 +188,8 @@ impl Upstream {
         let hop = self.first_hop(&origin.sent_url(), origin.may_log_in)?;
         let hop = self.next_hop(hop, redirect, false, &mut headers)?;
         let purpose = Purpose::of_read(origin.url.path());
-        let followed = self.follow_redirects(purpose, false, method, hop, headers);
-        Ok(followed.await?.0)
+        self.follow_redirects(purpose, false, method, hop, headers)
+            .await
     }
 
     /// Makes the next fetch for this client ask the source where the file is.
@@ -219,11 +199,9 @@ impl Upstream {
 
     fn first_hop(&self, url: &Uri, may_log_in: Option<MayLogIn>) -> Result<Hop, SourceError> {
         Ok(Hop {
-            target: self.target(url)?,
             by_registry: true,
-            is_astray: false,
-            for_storage: HeaderMap::new(),
             may_log_in,
+            ..Hop::foreign(self.target(url)?)
         })
     }
 
@@ -268,7 +246,7 @@ impl Upstream {
         method: &Method,
         mut hop: Hop,
         mut headers: HeaderMap,
-    ) -> Result<(ProbeResponse, UpstreamTarget), SourceError> {
+    ) -> Result<ProbeResponse, SourceError> {
         let mut own_url = hop.target.uri.clone();
         for _ in 0..=REDIRECTS_MAX {
             if hop.by_registry {
@@ -302,13 +280,13 @@ impl Upstream {
                 response.headers_mut().remove(SET_COOKIE);
                 response.headers_mut().remove(WWW_AUTHENTICATE);
             }
-            let probe = ProbeResponse {
+            return Ok(ProbeResponse {
                 response,
                 by_registry: hop.by_registry,
                 url: hop.target.uri.clone(),
                 own_url,
-            };
-            return Ok((probe, hop.target));
+                target: hop.target,
+            });
         }
         Err(SourceError::Broken("it redirected too often"))
     }

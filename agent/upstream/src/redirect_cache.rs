@@ -2,12 +2,11 @@
 //! Model hubs count requests.
 
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use darter_common::expiring::Expiring;
-use darter_common::lock::lock;
-use lru::LruCache;
+use darter_common::table::Table;
 use tokio::sync::OnceCell;
 
 use super::headers::Credential;
@@ -28,14 +27,14 @@ type RedirectKey = (String, Credential, bool);
 /// The cached redirect targets.
 pub(super) struct RedirectCache {
     targets: Expiring<RedirectKey, UpstreamTarget>,
-    first_requests: Mutex<LruCache<RedirectKey, Arc<OnceCell<()>>>>,
+    first_requests: Table<RedirectKey, Arc<OnceCell<()>>, { FILES_MAX.get() }>,
 }
 
 impl RedirectCache {
     pub(super) fn new() -> Self {
         Self {
             targets: Expiring::new(FILES_MAX, TARGET_TTL),
-            first_requests: Mutex::new(LruCache::new(FILES_MAX)),
+            first_requests: Table::default(),
         }
     }
 
@@ -46,9 +45,8 @@ impl RedirectCache {
         origin: &BlobOrigin,
         request: impl Future<Output = T>,
     ) -> Option<T> {
-        let first = lock(&self.first_requests)
-            .get_or_insert(cache_key(origin), Arc::default)
-            .clone();
+        let key = cache_key(origin);
+        let first = self.first_requests.get_or_insert(key, Arc::default);
         let mut response = None;
         first
             .get_or_init(|| async { response = Some(request.await) })

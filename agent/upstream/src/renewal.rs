@@ -1,24 +1,22 @@
 //! Signs in again as a client whose token has expired within its download.
 
-use std::num::NonZeroUsize;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_common::lock::lock;
+use darter_common::table::Table;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, maybe_done};
 use http::Response;
-use lru::LruCache;
 use tokio::time::timeout;
 
 use super::headers::Credential;
 use super::origin::BlobOrigin;
 
 /// The expired tokens that are remembered, as many as a node has pulls.
-const TOKENS_MAX: NonZeroUsize = NonZeroUsize::new(512).unwrap();
+const TOKENS_MAX: usize = 512;
 
 /// How long the other requests of a token wait for its first renewal.
 const SIGN_IN_MAX: Duration = Duration::from_secs(2);
@@ -26,8 +24,9 @@ const SIGN_IN_MAX: Duration = Duration::from_secs(2);
 type OnRefusal = dyn Fn(BlobOrigin, Response<Bytes>) -> BoxFuture<'static, ()> + Send + Sync;
 
 /// The renewals of expired tokens.
+#[derive(Default)]
 pub struct Renewals {
-    tokens: Mutex<LruCache<Credential, Arc<Renewal>>>,
+    tokens: Table<Credential, Arc<Renewal>, TOKENS_MAX>,
     on_refusal: OnceLock<Box<OnRefusal>>,
 }
 
@@ -39,13 +38,6 @@ struct Renewal {
 }
 
 impl Renewals {
-    pub(super) fn new() -> Self {
-        Self {
-            tokens: Mutex::new(LruCache::new(TOKENS_MAX)),
-            on_refusal: OnceLock::new(),
-        }
-    }
-
     /// Sets who learns of a renewed request that is refused. Only the first call counts.
     pub fn on_refusal(
         &self,
@@ -68,9 +60,7 @@ impl Renewals {
             return None;
         }
         let token = Credential::of(&origin.headers);
-        let renewal = lock(&self.tokens)
-            .get_or_insert(token, Arc::default)
-            .clone();
+        let renewal = self.tokens.get_or_insert(token, Arc::default);
         let mut attempt = pin!(maybe_done(async {
             if renewal.is_refused.load(Ordering::Relaxed) {
                 return None;

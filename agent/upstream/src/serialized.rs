@@ -1,41 +1,41 @@
 //! The serialized forms of the HTTP types in a [`crate::BlobOrigin`].
 
-pub(crate) mod url {
+pub mod url {
     use http::Uri;
     use serde::de::Error;
     use serde::{Deserialize as _, Deserializer, Serializer};
 
-    pub(crate) fn serialize<S: Serializer>(url: &Uri, to: S) -> Result<S::Ok, S::Error> {
+    pub fn serialize<S: Serializer>(url: &Uri, to: S) -> Result<S::Ok, S::Error> {
         to.collect_str(url)
     }
 
-    pub(crate) fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<Uri, D::Error> {
+    pub fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<Uri, D::Error> {
         String::deserialize(from)?.parse().map_err(Error::custom)
     }
 }
 
-pub(crate) mod value {
+pub mod value {
     use http::HeaderValue;
     use serde::de::Error;
     use serde::{Deserialize as _, Deserializer, Serializer};
 
-    pub(crate) fn serialize<S: Serializer>(value: &HeaderValue, to: S) -> Result<S::Ok, S::Error> {
+    pub fn serialize<S: Serializer>(value: &HeaderValue, to: S) -> Result<S::Ok, S::Error> {
         to.collect_seq(value.as_bytes())
     }
 
-    pub(crate) fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<HeaderValue, D::Error> {
+    pub fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<HeaderValue, D::Error> {
         Vec::<u8>::deserialize(from)?
             .try_into()
             .map_err(Error::custom)
     }
 }
 
-pub(crate) mod headers {
+pub mod headers {
     use http::HeaderMap;
     use serde::de::Error;
     use serde::{Deserialize as _, Deserializer, Serializer};
 
-    pub(crate) fn serialize<S: Serializer>(headers: &HeaderMap, to: S) -> Result<S::Ok, S::Error> {
+    pub fn serialize<S: Serializer>(headers: &HeaderMap, to: S) -> Result<S::Ok, S::Error> {
         to.collect_seq(
             headers
                 .iter()
@@ -43,7 +43,7 @@ pub(crate) mod headers {
         )
     }
 
-    pub(crate) fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<HeaderMap, D::Error> {
+    pub fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<HeaderMap, D::Error> {
         let parse = |(name, value): (String, Vec<u8>)| Ok((name.try_into()?, value.try_into()?));
         let headers: http::Result<_> = Vec::deserialize(from)?.into_iter().map(parse).collect();
         headers.map_err(Error::custom)

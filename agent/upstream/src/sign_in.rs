@@ -5,17 +5,13 @@
 //! and at a cache in front of the registry that the client has named. A login goes only to the
 //! registry, and to the realm that the challenge of that very request has named.
 
-use std::num::NonZeroUsize;
-use std::sync::Mutex;
-
-use darter_common::lock::lock;
 use darter_common::registry::RegistryPath;
 use darter_common::server::Server;
+use darter_common::table::Table;
 use darter_swarm::times;
-use http::header::{AUTHORIZATION, RANGE, WWW_AUTHENTICATE};
+use http::header::{AUTHORIZATION, RANGE};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use hyper::body::Incoming;
-use lru::LruCache;
 use tokio::time::Instant;
 
 use super::certificate::mark_of;
@@ -30,7 +26,7 @@ use super::target::{UpstreamTarget, resolve};
 use super::token;
 
 /// The number of cached tokens. For the least recently used, the agent signs in again.
-const TOKENS_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
+const TOKENS_MAX: usize = 1024;
 
 /// Longest token that is cached. Tokens of 8 KiB occur in practice.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
@@ -41,13 +37,7 @@ type Sent = Result<Response<Incoming>, SourceError>;
 type TokenKey = (Server, String, Credential);
 
 /// The last accepted `Authorization` of each. A token has the time at which it was requested.
-pub(super) struct Tokens(Mutex<LruCache<TokenKey, (HeaderValue, Option<Instant>)>>);
-
-impl Tokens {
-    pub(super) fn new() -> Self {
-        Self(Mutex::new(LruCache::new(TOKENS_MAX)))
-    }
-}
+pub(super) type Tokens = Table<TokenKey, (HeaderValue, Option<Instant>), TOKENS_MAX>;
 
 impl Upstream {
     /// Returns when the agent requested the token that it has for a client that delegates.
@@ -60,7 +50,7 @@ impl Upstream {
     ) -> Option<Instant> {
         let client = Credential::of(&undelegated(headers)?);
         let key = (registry.clone(), repository.to_owned(), client);
-        lock(&self.tokens.0).peek(&key)?.1
+        self.tokens.get(&key)?.1
     }
 }
 
@@ -138,15 +128,15 @@ impl<'a> Read<'a> {
     }
 
     async fn signed_in(&self) -> Sent {
-        let (tokens, server) = (&self.upstream.tokens.0, &self.target.server);
-        let cached = lock(tokens).get(&self.key()).cloned();
+        let (tokens, server) = (&self.upstream.tokens, &self.target.server);
+        let cached = tokens.get(&self.key());
         let cached = cached.filter(|(it, _)| !self.upstream.lockouts.rests(server, it));
         let has_token = matches!(cached, Some((_, Some(_))));
         let mut sent = cached.map(|it| it.0);
         let mut response = self.send_as(sent.clone()).await?;
         // ECR reports an expired token this way, without a challenge.
         if has_token && matches!(response.status().as_u16(), 400 | 403) {
-            lock(tokens).pop(&self.key());
+            tokens.lock().pop(&self.key());
             // Trouble with the second request must not hide the refusal.
             match self.send_as(None).await {
                 Ok(bare) if !is_trouble(&bare) => (response, sent) = (bare, None),
@@ -168,7 +158,7 @@ impl<'a> Read<'a> {
         if !is_challenge(&response) {
             return Ok(response);
         }
-        lock(tokens).pop(&self.key());
+        tokens.lock().pop(&self.key());
         match self.log_in(response.headers(), sent.as_ref()).await? {
             Some(response) => Ok(response),
             // This challenge may be about an expired token, and not about the login.
@@ -264,7 +254,7 @@ impl<'a> Read<'a> {
         let response = self.send_as(Some(authorization.clone())).await?;
         if !is_challenge(&response) && authorization.len() <= TOKEN_BYTES_MAX {
             let at = (Some(&authorization) != password).then_some(requested_at);
-            lock(&self.upstream.tokens.0).put(self.key(), (authorization, at));
+            self.upstream.tokens.insert(self.key(), (authorization, at));
         }
         Ok(Some(response))
     }
@@ -278,12 +268,12 @@ impl<'a> Read<'a> {
         let name = RegistryPath::parse(self.target.uri.path())
             .map(|it| it.name)
             .unwrap_or_default();
-        let realm = |challenge: &HeaderValue| match self.is_root() {
+        let realm = match self.is_root() {
             // Some roots name a made-up repository in their challenge.
-            true => token::server_without_scope(challenge.to_str().ok()?),
-            false => token::server_for(challenge.to_str().ok()?, &name),
+            true => token::url(challenge),
+            false => token::url_for(challenge, &name),
         };
-        let Some(realm) = challenge.get_all(WWW_AUTHENTICATE).iter().find_map(realm) else {
+        let Some(realm) = realm else {
             return Ok(password.cloned());
         };
         let mut credentials = mark_of(&self.headers);

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use http::HeaderMap;
+use http::header::WWW_AUTHENTICATE;
 use http::{HeaderValue, Response, Uri};
+use http_auth::ChallengeParser;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
 use serde_json::Value;
@@ -14,32 +17,38 @@ use crate::pool::RESPONSE_TIMEOUT;
 /// Maximum size of a token server's response.
 pub const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// Returns the token URL of a Bearer challenge, or `None` for any other challenge.
+/// Returns the URL of a token that only proves the login, if a response has a Bearer challenge.
 #[must_use]
-pub fn server(challenge: &str) -> Option<Uri> {
-    server_with(&parameters(challenge)?, &["service", "scope"])
+pub fn url(response: &HeaderMap) -> Option<Uri> {
+    url_with(&parameters(response)?, &["service"])
 }
 
-/// Like [`server`], for a token that only proves the login.
-#[must_use]
-pub fn server_without_scope(challenge: &str) -> Option<Uri> {
-    server_with(&parameters(challenge)?, &["service"])
-}
-
-/// Like [`server`], for a pull from `repository` unless the challenge has a scope.
-pub(crate) fn server_for(challenge: &str, repository: &str) -> Option<Uri> {
-    let mut parameters = parameters(challenge)?;
+/// Like [`url`], for a pull from `repository` unless the challenge has a scope.
+pub(crate) fn url_for(response: &HeaderMap, repository: &str) -> Option<Uri> {
+    let mut parameters = parameters(response)?;
     if !repository.is_empty() {
         let scope = parameters.entry("scope".to_owned());
         scope.or_insert(format!("repository:{repository}:pull"));
     }
-    server_with(&parameters, &["service", "scope"])
+    url_with(&parameters, &["service", "scope"])
 }
 
-/// Returns the realm of a Bearer challenge.
+/// Returns whether a Bearer challenge reports this error (RFC 6750, 3.1).
 #[must_use]
-pub fn realm(challenge: &str) -> Option<String> {
-    parameters(challenge)?.remove("realm")
+pub fn has_error(response: &HeaderMap, code: &str) -> bool {
+    parameters(response).is_some_and(|it| it.get("error").is_some_and(|it| it == code))
+}
+
+fn url_with(params: &BTreeMap<String, String>, names: &[&str]) -> Option<Uri> {
+    let realm = params.get("realm")?;
+    let separator = if realm.contains('?') { '&' } else { '?' };
+    let pairs = names
+        .iter()
+        .filter_map(|name| Some((name, params.get(*name)?)));
+    let query = form_urlencoded::Serializer::new(String::new())
+        .extend_pairs(pairs)
+        .finish();
+    format!("{realm}{separator}{query}").parse().ok()
 }
 
 /// Returns the `Authorization` that a token server has issued, or `None` if it refuses.
@@ -66,18 +75,6 @@ pub(crate) async fn from_response(
     token.map(Some).ok_or(missing)
 }
 
-fn server_with(params: &BTreeMap<String, String>, names: &[&str]) -> Option<Uri> {
-    let realm = params.get("realm")?;
-    let separator = if realm.contains('?') { '&' } else { '?' };
-    let pairs = names
-        .iter()
-        .filter_map(|name| Some((name, params.get(*name)?)));
-    let query = form_urlencoded::Serializer::new(String::new())
-        .extend_pairs(pairs)
-        .finish();
-    format!("{realm}{separator}{query}").parse().ok()
-}
-
 /// Returns the `Authorization` for a token server's response, which may use either or both of two
 /// field names.
 #[must_use]
@@ -92,25 +89,20 @@ pub fn bearer(response: &[u8]) -> Option<HeaderValue> {
     Some(value)
 }
 
-/// Parses the parameters of a Bearer challenge (RFC 9110, 11.2). Quoted values may contain commas.
-fn parameters(challenge: &str) -> Option<BTreeMap<String, String>> {
-    let (scheme, mut rest) = challenge.trim().split_once(' ')?;
-    if !scheme.eq_ignore_ascii_case("bearer") {
-        return None;
-    }
-    let mut found = BTreeMap::new();
-    while let Some((name, value)) = rest.split_once('=') {
-        let (value, after) = match value.strip_prefix('"') {
-            Some(quoted) => quoted.split_once('"')?,
-            None => value.split_once(',').unwrap_or((value, "")),
-        };
-        found.insert(
-            name.trim_matches([',', ' ']).to_lowercase(),
-            value.to_owned(),
-        );
-        rest = after;
-    }
-    Some(found)
+/// Returns the parameters of a response's Bearer challenge. As for container runtimes, only the
+/// first challenge of each header counts.
+#[must_use]
+pub fn parameters(response: &HeaderMap) -> Option<BTreeMap<String, String>> {
+    let values = response.get_all(WWW_AUTHENTICATE).iter();
+    let mut challenges =
+        values.filter_map(|it| ChallengeParser::new(it.to_str().ok()?).next()?.ok());
+    let bearer = challenges.find(|it| it.scheme.eq_ignore_ascii_case("bearer"))?;
+    let pairs = bearer.params.iter();
+    Some(
+        pairs
+            .map(|(name, it)| (name.to_lowercase(), it.to_unescaped()))
+            .collect(),
+    )
 }
 
 #[cfg(test)]
@@ -150,6 +142,10 @@ mod tests {
                 Some(vec![("realm", "https://a/t"), ("service", "s")]),
             ),
             ("Bearer error=invalid", Some(vec![("error", "invalid")])),
+            (
+                r#"Bearer realm="a\"b", Basic realm="x""#,
+                Some(vec![("realm", "a\"b")]),
+            ),
             (r#"Basic realm="x""#, None),
             (r#"Bearer realm="x"#, None),
             ("", None),
@@ -160,7 +156,8 @@ mod tests {
                     .map(|(a, b)| (a.to_owned(), b.to_owned()))
                     .collect()
             });
-            assert_eq!(parameters(challenge), expected, "{challenge}");
+            let response = HeaderMap::from_iter([(WWW_AUTHENTICATE, challenge.parse().unwrap())]);
+            assert_eq!(parameters(&response), expected, "{challenge}");
         }
     }
 }

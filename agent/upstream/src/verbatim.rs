@@ -36,7 +36,8 @@ impl Upstream {
             response: sent.await?,
             by_registry: true,
             own_url: target.uri.clone(),
-            url: target.uri,
+            url: target.uri.clone(),
+            target,
         })
     }
 }

@@ -74,13 +74,19 @@ impl GossipTracker {
         reach.homes(self.view.me(), task, &*self.view, clock::now())
     }
 
+    /// Returns the first of [`Self::homes`].
+    #[must_use]
+    pub fn home(&self, task: &TaskId) -> Option<NodeId> {
+        self.homes(task).first().copied()
+    }
+
     /// Connects to the homes of tasks that may be requested soon, so that the first call needs no
     /// handshake. Nothing is sent about the tasks. Later calls detect an unresponsive home.
     pub async fn prepare(&self, tasks: &[TaskId]) {
         let homes = tasks
             .iter()
             .take(PREPARED_MAX)
-            .filter_map(|task| self.homes(task).first().copied());
+            .filter_map(|task| self.home(task));
         let unknown: BTreeSet<NodeId> = homes
             .filter(|home| self.view.received(*home) == 0)
             .collect();
@@ -161,12 +167,6 @@ impl GossipTracker {
             Ok(reply) => Ok(reply),
             Err(_) => Err(unreachable("the agent is stopping")),
         }
-    }
-}
-
-impl std::fmt::Debug for GossipTracker {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("GossipTracker").finish_non_exhaustive()
     }
 }
 

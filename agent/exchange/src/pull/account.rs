@@ -35,7 +35,7 @@ impl Inflow {
 #[derive(Debug, Default)]
 pub(super) struct ByteAccount(Mutex<BytesBySource>);
 
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 struct BytesBySource {
     registry: u64,
     peers: BTreeMap<NodeId, u64>,
@@ -98,24 +98,28 @@ impl ByteAccount {
         lock(&self.0).registry += bytes;
     }
 
-    /// Returns the final summary.
+    /// Returns the record of a pull that has just ended. `what` is its repository or file.
     pub(super) fn summarize(
         &self,
-        repository: String,
+        what: String,
         length: u64,
         duration: Duration,
         reason: Option<RegistryReason>,
-    ) -> PullSummary {
-        let counts = lock(&self.0).clone();
-        let reason = if counts.registry > 0 { reason } else { None };
-        PullSummary {
-            repository,
-            length,
-            duration,
+    ) -> EndedPull {
+        let counts = lock(&self.0);
+        EndedPull {
+            name: what.clone(),
+            what,
+            ended: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
+            bytes: length,
+            ms: duration.as_micros().div_ceil(1000) as u64,
+            from_peers: counts.peers.values().sum(),
+            from_source: counts.registry,
             peers: counts.peers.len(),
-            peer_bytes: counts.peers.values().sum(),
-            registry_bytes: counts.registry,
-            reason,
+            reason: reason
+                .filter(|_| counts.registry > 0)
+                .map(|it| it.to_string()),
+            ..EndedPull::default()
         }
     }
 }
@@ -148,75 +152,37 @@ pub struct EndedPull {
     pub error: Option<String>,
 }
 
-/// The summary of a pull.
-#[derive(Debug)]
-pub(super) struct PullSummary {
-    repository: String,
-    length: u64,
-    duration: Duration,
-    peers: usize,
-    peer_bytes: u64,
-    registry_bytes: u64,
-    reason: Option<RegistryReason>,
-}
-
-impl PullSummary {
-    /// Converts the summary to a record for the history.
-    pub(super) fn to_record(
-        &self,
-        task: &TaskId,
-        name: String,
-        outcome: &Result<(), PullError>,
-    ) -> EndedPull {
-        EndedPull {
-            task: task.to_string(),
-            what: self.repository.clone(),
-            name,
-            ended: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
-            bytes: self.length,
-            ms: self.duration.as_millis() as u64,
-            from_peers: self.peer_bytes,
-            from_source: self.registry_bytes,
-            peers: self.peers,
-            reason: self.reason.map(|reason| reason.to_string()),
-            error: outcome.as_ref().err().map(ToString::to_string),
-        }
-    }
-
-    /// Converts the summary to a trace span.
-    pub(super) fn to_span(&self, outcome: &Result<(), PullError>) -> FinishedSpan {
+impl EndedPull {
+    /// Converts the record to a trace span.
+    pub(super) fn to_span(&self) -> FinishedSpan {
         let mut attributes = vec![
-            ("darter.repository", self.repository.clone().into()),
-            ("darter.bytes", self.length.into()),
-            ("darter.bytes_from_peers", self.peer_bytes.into()),
-            ("darter.bytes_from_registry", self.registry_bytes.into()),
+            ("darter.repository", self.what.clone().into()),
+            ("darter.bytes", self.bytes.into()),
+            ("darter.bytes_from_peers", self.from_peers.into()),
+            ("darter.bytes_from_registry", self.from_source.into()),
         ];
-        attributes.extend(
-            self.reason
-                .map(|reason| ("darter.reason", reason.to_string().into())),
-        );
-        let error = outcome.as_ref().err().map(ToString::to_string);
+        attributes.extend(self.reason.clone().map(|it| ("darter.reason", it.into())));
         FinishedSpan {
             name: "pull",
             kind: SpanKind::Own,
-            duration: self.duration,
+            duration: Duration::from_millis(self.ms),
             attributes,
-            error,
+            error: self.error.clone(),
         }
     }
 
-    /// Logs the summary, as a readable message and as structured fields.
+    /// Logs the record, as a readable message and as structured fields.
     pub(super) fn log(&self, task: &TaskId, outcome: &Result<(), PullError>) {
         macro_rules! log_at {
             ($level:ident, $($text:tt)+) => {
                 tracing::$level!(
                     %task,
-                    bytes = self.length,
-                    ms = self.duration.as_millis() as u64,
-                    from_peers = self.peer_bytes,
-                    from_registry = self.registry_bytes,
+                    bytes = self.bytes,
+                    ms = self.ms,
+                    from_peers = self.from_peers,
+                    from_registry = self.from_source,
                     peers = self.peers,
-                    reason = self.reason.map(tracing::field::display),
+                    reason = self.reason.as_ref().map(tracing::field::display),
                     $($text)+
                 )
             };
@@ -230,22 +196,21 @@ impl PullSummary {
     }
 }
 
-impl fmt::Display for PullSummary {
+impl fmt::Display for EndedPull {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
             "{} {} in {:.1} s: ",
-            self.repository,
-            ByteSize(self.length),
-            self.duration.as_secs_f64()
+            self.what,
+            ByteSize(self.bytes),
+            self.ms as f64 / 1000.0
         )?;
-        let peers = if self.peers == 1 {
-            "1 peer".to_owned()
-        } else {
-            format!("{} peers", self.peers)
+        let peers = match self.peers {
+            1 => "1 peer".to_owned(),
+            count => format!("{count} peers"),
         };
-        let total = self.peer_bytes + self.registry_bytes;
-        match (self.peer_bytes, self.registry_bytes) {
+        let total = self.from_peers + self.from_source;
+        match (self.from_peers, self.from_source) {
             (0, 0) => f.write_str("nothing was fetched")?,
             (_, 0) => write!(f, "100 % from {peers}")?,
             (0, _) => f.write_str("100 % from the registry")?,
@@ -259,8 +224,8 @@ impl fmt::Display for PullSummary {
                 )?;
             }
         }
-        self.reason
-            .map_or(Ok(()), |reason| write!(f, " ({reason})"))
+        let reason = self.reason.as_ref();
+        reason.map_or(Ok(()), |it| write!(f, " ({it})"))
     }
 }
 

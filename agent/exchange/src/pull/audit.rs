@@ -77,16 +77,12 @@ async fn run(pulls: &Pulls, task: TaskId) {
                 spawn_blocking(move || suspects.iter().map(|it| WrongCopy::of(it)).collect());
             let copies = copies.await.unwrap_or_default();
             pulls.ranges.with_reads(task, |it| it.audited = [0; 2]);
-            integrity::found_wrong(
-                pulls,
-                task,
-                Evidence {
-                    reach,
-                    copies,
-                    is_pulled: false,
-                },
-            )
-            .await;
+            let evidence = Evidence {
+                reach,
+                copies,
+                is_pulled: false,
+            };
+            integrity::found_wrong(pulls, task, evidence).await;
         }
         _ => {}
     }

@@ -16,6 +16,7 @@ use tokio::time::sleep;
 use super::excerpt;
 use super::handle::Pulls;
 use super::parts::parts_of;
+use super::plan::Form;
 
 /// A removal looks for this many parts, or 1 TiB, if it does not know the length.
 const SEARCHED_PARTS_MAX: u64 = 8192;
@@ -30,29 +31,21 @@ pub fn is_claim_of(task: &TaskId, name: &TaskId) -> bool {
 }
 
 impl Pulls {
-    /// Records that a task is read in parts.
-    pub(super) fn record_split(self: &Arc<Self>, task: TaskId, length: u64) {
-        if task.content().is_some()
+    /// Records that a task with a digest is read in parts or through its excerpt.
+    pub(super) fn record_split(self: &Arc<Self>, task: TaskId, length: u64, form: Form) {
+        // A digest alone leads to its excerpt.
+        let is_listed = |digest| form == Form::Parts || digest != *task.digest();
+        if task.content().is_some_and(is_listed)
             && !self.stopping.is_cancelled()
             && self.split.insert(task, length, self.sizes())
-        {
-            let pulls = self.clone();
-            self.loops.spawn_blocking(move || pulls.split.save());
-        }
-    }
-
-    /// Records that a task is read through its excerpt, unless its digest alone leads there.
-    pub(super) fn record_excerpt(self: &Arc<Self>, task: TaskId, length: u64) {
-        let is_claim = task.content().is_some_and(|it| it != *task.digest());
-        if is_claim
-            && !self.stopping.is_cancelled()
-            && self.split.insert(task, length, self.sizes())
-            && !self.split.is_save_due.swap(true, Ordering::SeqCst)
+            && (form == Form::Parts || !self.split.is_save_due.swap(true, Ordering::SeqCst))
         {
             let pulls = self.clone();
             self.loops.spawn(async move {
-                pulls.stopping.run_until_cancelled(sleep(SAVE_DELAY)).await;
-                pulls.split.is_save_due.store(false, Ordering::SeqCst);
+                if form == Form::Excerpt {
+                    pulls.stopping.run_until_cancelled(sleep(SAVE_DELAY)).await;
+                    pulls.split.is_save_due.store(false, Ordering::SeqCst);
+                }
                 drop(spawn_blocking(move || pulls.split.save()).await);
             });
         }

@@ -1,23 +1,22 @@
 //! The saved record of wrong bytes that clients may have received.
 
-use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 
 use darter_common::clock;
 use darter_common::lock::lock;
+use darter_common::table::Table;
 use darter_store::SavedFile;
 use darter_swarm::times;
 use darter_tracker::TaskId;
-use lru::LruCache;
 
 /// How long open-ended ranges are refused. A person may run a failed command again the next day.
 const REFUSAL_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Damaged tasks to remember. The least recently used is forgotten, and its
 /// clients may then resume.
-const RECORDS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+const RECORDS_MAX: usize = 4096;
 
 /// Carries the damaged tasks over a restart. Each line has a task, its reach, and the end of its
 /// refusal in seconds since 1970.
@@ -28,7 +27,7 @@ const FILE: SavedFile = SavedFile {
 
 /// The damage that this node has seen or been told of.
 pub(super) struct DamageLog {
-    tasks: Mutex<LruCache<TaskId, DamageRecord>>,
+    tasks: Table<TaskId, DamageRecord, RECORDS_MAX>,
     /// Locked while the file is written.
     directory: Mutex<PathBuf>,
 }
@@ -54,21 +53,21 @@ impl DamageLog {
         };
         let parse = |_, body: &[u8]| str::from_utf8(body).ok()?.lines().map(parse_line).collect();
         let saved: Vec<_> = FILE.read(directory, parse).unwrap_or_default();
-        let mut tasks = LruCache::new(RECORDS_MAX);
+        let tasks = Table::default();
         for (task, reach, end) in saved {
             if let Some(left) = end.checked_sub(unix_time()) {
                 let until = clock::now() + left.min(REFUSAL_TTL);
-                tasks.put(task, DamageRecord { reach, until });
+                tasks.insert(task, DamageRecord { reach, until });
             }
         }
         Self {
-            tasks: Mutex::new(tasks),
+            tasks,
             directory: Mutex::new(directory.to_owned()),
         }
     }
 
     pub(super) fn record(&self, task: TaskId, reach: u64, now: Instant) {
-        let mut tasks = lock(&self.tasks);
+        let mut tasks = self.tasks.lock();
         let earlier = tasks.get(&task).filter(|record| now < record.until);
         let reach = earlier.map_or(reach, |record| record.reach.max(reach));
         let until = now + REFUSAL_TTL;
@@ -82,14 +81,14 @@ impl DamageLog {
             let end = unix_time() + record.until.checked_duration_since(now)?;
             Some(format!("{task} {} {}\n", record.reach, end.as_secs()))
         };
-        let lines: String = lock(&self.tasks).iter().rev().filter_map(line).collect();
+        let lines: String = self.tasks.lock().iter().rev().filter_map(line).collect();
         FILE.write(&directory, lines.as_bytes())
     }
 
     /// Returns whether a request for the rest of `task` is refused. A range without `offset` names
     /// its end, and may be the last chunk of a new download. It is refused only briefly.
     pub(super) fn refuses(&self, task: TaskId, offset: Option<u64>, now: Instant) -> bool {
-        lock(&self.tasks).get(&task).is_some_and(|it| match offset {
+        self.tasks.get(&task).is_some_and(|it| match offset {
             Some(offset) => offset <= it.reach && now < it.until,
             None => now + REFUSAL_TTL < it.until + times::MEMORY,
         })

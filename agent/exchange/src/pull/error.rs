@@ -1,5 +1,6 @@
 //! The reasons for which a pull fails.
 
+use darter_store::Blob;
 use darter_store::StoreError;
 use darter_swarm::source::Trouble;
 use darter_upstream::SourceError;
@@ -60,6 +61,27 @@ pub enum PullError {
     /// The agent is stopping.
     #[error("the agent is stopping")]
     Stopping,
+}
+
+impl PullError {
+    pub(super) fn unsuited(reason: impl ToString) -> Self {
+        let reason = reason.to_string();
+        Self::Unsuited { reason }
+    }
+
+    pub(super) fn unavailable(reason: impl ToString) -> Self {
+        let reason = reason.to_string();
+        Self::Unavailable { reason }
+    }
+
+    pub(super) fn check_length(blob: &Blob, length: u64) -> Result<(), Self> {
+        match blob.geometry().length() == length {
+            true => Ok(()),
+            false => Err(Self::unsuited(
+                "its length differs from the expected length",
+            )),
+        }
+    }
 }
 
 impl From<SourceError> for PullError {

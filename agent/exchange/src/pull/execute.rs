@@ -24,7 +24,7 @@ use super::arriving::PieceArrival;
 use super::handle::{PullContext, PullHandle};
 use super::task::{PullEvent, PullSender};
 use crate::peer::{self, PeerError};
-use crate::traces::{FinishedSpan, SpanKind};
+use crate::traces::FinishedSpan;
 
 /// The size of one read from the registry. It keeps progress reports frequent and a fetcher's
 /// buffer small.
@@ -50,19 +50,14 @@ pub(super) async fn fetch_pieces(
     }
     let (started_at, keys) = (clock::now(), &context.keys);
     let result = peer::pieces(transport, keys, peer, ticket, task, geometry, pieces).await;
-    context
-        .traces
-        .record_step(&task, context.node.id(), || FinishedSpan {
-            name: "get a piece",
-            kind: SpanKind::Asks,
-            duration: clock::since(started_at),
-            attributes: vec![
-                ("darter.piece", first.0.into()),
-                ("darter.pieces", pieces.count.into()),
-                ("server.address", peer.addr.to_string().into()),
-            ],
+    let span = || {
+        let (server, took) = (peer.addr.to_string(), clock::since(started_at));
+        FinishedSpan {
             error: result.as_ref().err().map(ToString::to_string),
-        });
+            ..FinishedSpan::of_pieces("get a piece", pieces, Some(server), took)
+        }
+    };
+    context.traces.record_step(&task, context.node.id(), span);
     let (received, way) = match result {
         Ok(received) => received,
         Err(error) => {
@@ -186,34 +181,17 @@ pub(super) async fn fetch(
     credits: mpsc::Receiver<()>,
 ) -> Option<PullEvent> {
     let (started_at, pieces) = (clock::now(), request.pieces);
-    let server = request.origin.url.authority().cloned();
-    let event = read_run(context, handle, request, credits)
-        .await
-        .err()
-        .flatten();
-    context
-        .traces
-        .record_step(handle.blob.task(), context.node.id(), || FinishedSpan {
-            name: "ask the registry",
-            kind: SpanKind::Asks,
-            duration: clock::since(started_at),
-            attributes: vec![
-                ("darter.piece", pieces.first.0.into()),
-                ("darter.pieces", pieces.count.into()),
-                (
-                    "server.address",
-                    server
-                        .map(|server| server.to_string())
-                        .unwrap_or_default()
-                        .into(),
-                ),
-            ],
-            error: if let Some(PullEvent::OriginFailed(_, error)) = &event {
-                Some(error.to_string())
-            } else {
-                None
-            },
-        });
+    let server = request.origin.url.authority().map(ToString::to_string);
+    let read = read_run(context, handle, request, credits);
+    let (event, task) = (read.await.err().flatten(), handle.blob.task());
+    let span = || FinishedSpan {
+        error: match &event {
+            Some(PullEvent::OriginFailed(_, error)) => Some(error.to_string()),
+            _ => None,
+        },
+        ..FinishedSpan::of_pieces("ask the registry", pieces, server, clock::since(started_at))
+    };
+    context.traces.record_step(task, context.node.id(), span);
     event
 }
 
@@ -235,18 +213,12 @@ async fn read_run(
     // Send the request only with the first credit, so that a delayed run does not keep the registry
     // waiting.
     credits.recv().await.ok_or(None)?;
+    let (upstream, length) = (&context.upstream, geometry.length());
     let fetched = async {
         // Bytes that a client is waiting for must not queue behind prefetches.
-        if awaited {
-            context
-                .upstream
-                .fetch_urgent(&origin, range, geometry.length())
-                .await
-        } else {
-            context
-                .upstream
-                .fetch(&origin, range, geometry.length())
-                .await
+        match awaited {
+            true => upstream.fetch_urgent(&origin, range, length).await,
+            false => upstream.fetch(&origin, range, length).await,
         }
     };
     let to_event = |error| Some(origin_failed(run, handle.blob.task(), error));

@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::account::{EndedPull, Inflow, PullSummary, ReceivedBytes};
+use super::account::{EndedPull, Inflow, ReceivedBytes};
 use super::arriving::ArrivingPieces;
 use super::damage_log::DamageLog;
 use super::error::PullError;
@@ -260,11 +260,7 @@ impl Pulls {
         let running = lock(&self.pulls).get(&task).cloned();
         if let Some(handle) = running.filter(|handle| !handle.events.is_closed()) {
             drop(start_guard);
-            if handle.blob.geometry().length() != length {
-                return Err(PullError::Unsuited {
-                    reason: "its length differs from the expected length".to_owned(),
-                });
-            }
+            PullError::check_length(&handle.blob, length)?;
             if handle.began_partly && ranges.contains(&(0..length)) && !self.is_read_whole(&task) {
                 self.claim(task, *handle.blob.geometry(), length).await?;
             }
@@ -275,9 +271,7 @@ impl Pulls {
             return Ok(handle);
         }
         if lock(&self.pulls).len() >= pulls_max {
-            return Err(PullError::Unsuited {
-                reason: "too many pulls at a time".to_owned(),
-            });
+            return Err(PullError::unsuited("too many pulls at a time"));
         }
         let geometry = self.geometry(&task, length)?;
         let bytes = self.bytes_to_claim(&task, geometry, ranges);
@@ -398,9 +392,7 @@ impl Pulls {
             true => excerpt::piece_size(length),
             false => self.context.piece_size.piece_size(length),
         };
-        Geometry::new(length, piece_size).map_err(|error| PullError::Unsuited {
-            reason: error.to_string(),
-        })
+        Geometry::new(length, piece_size).map_err(PullError::unsuited)
     }
 
     /// Records that a piece was uploaded to `peer`, for the map of pieces.
@@ -534,20 +526,20 @@ impl Pulls {
         self.past.ended()
     }
 
-    /// Reports the outcome of a file, whose parts do not report their own.
-    pub(super) fn report_file(
+    /// Reports the end of a pull, or of a file whose parts do not report their own.
+    pub(super) fn report(
         &self,
         task: &TaskId,
-        name: String,
-        summary: &PullSummary,
+        mut ended: EndedPull,
         outcome: &Result<(), PullError>,
+        snapshot: Option<PullSnapshot>,
     ) {
-        summary.log(task, outcome);
-        self.context
-            .traces
-            .record_pull(task, self.context.node.id(), || summary.to_span(outcome));
-        self.past
-            .record(summary.to_record(task, name, outcome), None);
+        ended.task = task.to_string();
+        ended.error = outcome.as_ref().err().map(ToString::to_string);
+        ended.log(task, outcome);
+        let PullContext { traces, node, .. } = &self.context;
+        traces.record_pull(task, node.id(), || ended.to_span());
+        self.past.record(ended, snapshot);
     }
 
     /// Returns the tasks that are being pulled.
@@ -613,13 +605,5 @@ impl Pulls {
                 .is_some_and(|verified| verified.digest != proof.digest)
         };
         before.into_iter().filter(differs).collect()
-    }
-}
-
-impl std::fmt::Debug for Pulls {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Pulls")
-            .field("active", &lock(&self.pulls).len())
-            .finish_non_exhaustive()
     }
 }

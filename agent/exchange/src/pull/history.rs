@@ -1,12 +1,11 @@
 //! The history of finished pulls, for users and for the task status.
 
 use std::collections::VecDeque;
-use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
 
 use darter_common::lock::lock;
+use darter_common::table::Table;
 use darter_tracker::TaskId;
-use lru::LruCache;
 
 use super::account::{EndedPull, Inflow, ReceivedBytes};
 use super::live::PullSnapshot;
@@ -15,7 +14,7 @@ use super::live::PullSnapshot;
 pub(super) type RecentFiles = Mutex<Vec<(TaskId, u64, Arc<Inflow>)>>;
 
 /// Finished pulls whose byte counts are kept. Older ones are not reported.
-const RECEIVED_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
+const RECEIVED_MAX: usize = 1024;
 
 /// Finished pulls whose records are kept, enough for a few images.
 const ENDED_MAX: usize = 256;
@@ -24,23 +23,14 @@ const ENDED_MAX: usize = 256;
 const SNAPSHOTS_MAX: usize = 4;
 
 /// The finished pulls.
+#[derive(Default)]
 pub(super) struct PullHistory {
     /// Bytes by source.
-    received: Mutex<LruCache<TaskId, ReceivedBytes>>,
+    received: Table<TaskId, ReceivedBytes, RECEIVED_MAX>,
     /// The records, oldest first.
     ended: Mutex<VecDeque<EndedPull>>,
     /// The final snapshots of the latest pulls, oldest first.
     snapshots: Mutex<VecDeque<PullSnapshot>>,
-}
-
-impl Default for PullHistory {
-    fn default() -> Self {
-        Self {
-            received: Mutex::new(LruCache::new(RECEIVED_MAX)),
-            ended: Mutex::default(),
-            snapshots: Mutex::default(),
-        }
-    }
 }
 
 impl PullHistory {
@@ -55,7 +45,7 @@ impl PullHistory {
 
     /// Stores the bytes by source of a task's last pull.
     pub(super) fn record_bytes(&self, task: TaskId, received: ReceivedBytes) {
-        lock(&self.received).put(task, received);
+        self.received.insert(task, received);
     }
 
     /// Returns the name of a task's last pull.
@@ -69,7 +59,7 @@ impl PullHistory {
     }
 
     pub(super) fn received(&self, task: &TaskId) -> Option<ReceivedBytes> {
-        lock(&self.received).get(task).copied()
+        self.received.get(task)
     }
 
     /// Returns the records, newest first.

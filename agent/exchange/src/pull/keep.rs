@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use darter_store::Blob;
 use darter_store::BlobStatus;
 use darter_tracker::{PieceIndex, PieceRange, TaskId};
 
@@ -20,35 +21,35 @@ impl Pulls {
         }
         let pulls = self.clone();
         self.loops.spawn(async move {
-            let kept = pulls
-                .stopping
-                .run_until_cancelled(pulls.put(task, &bytes))
-                .await;
-            if let Some(Err(error)) = kept {
-                tracing::debug!(
-                    %task,
-                    %error,
-                    "a blob that bypassed the swarm could not be cached"
-                );
+            let kept = pulls.stopping.run_until_cancelled(pulls.put(task, bytes));
+            if let Some(Err(error)) = kept.await {
+                tracing::debug!(%task, %error, "a blob that bypassed the swarm is not cached");
             }
         });
     }
 
-    async fn put(&self, task: TaskId, bytes: &Bytes) -> Result<(), PullError> {
+    async fn put(&self, task: TaskId, bytes: Bytes) -> Result<(), PullError> {
         let geometry = self.geometry(&task, bytes.len() as u64)?;
         let blob = self.create(task, geometry).await?;
-        let all = PieceRange {
-            first: PieceIndex(0),
-            count: geometry.pieces(),
-        };
-        sign_and_store(&self.context, &blob, all, bytes.clone()).await?;
-        let mut state = blob.state();
-        let outcome = state
-            .wait_for(|progress| progress.outcome != BlobStatus::Incomplete)
-            .await;
-        if outcome.is_ok_and(|progress| progress.outcome == BlobStatus::Complete) {
+        if self.fill(&blob, geometry.pieces(), bytes).await? {
             self.announce_to_home(task).await;
         }
         Ok(())
+    }
+
+    /// Stores the first `count` pieces of a blob, and returns whether it ends up complete.
+    pub(super) async fn fill(
+        &self,
+        blob: &Arc<Blob>,
+        count: u32,
+        bytes: Bytes,
+    ) -> Result<bool, PullError> {
+        let first = PieceIndex(0);
+        sign_and_store(&self.context, blob, PieceRange { first, count }, bytes).await?;
+        let mut state = blob.state();
+        let ended = state.wait_for(|it| it.outcome != BlobStatus::Incomplete);
+        Ok(ended
+            .await
+            .is_ok_and(|it| it.outcome == BlobStatus::Complete))
     }
 }

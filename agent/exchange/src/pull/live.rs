@@ -43,32 +43,9 @@ pub struct PieceHolder {
     node: String,
     /// The number of pieces that it has.
     held: u32,
-    /// One letter per displayed piece, in order; see [`PieceProvenance`].
+    /// One letter per displayed piece: `r` from the registry, `m` from another member, `u` of unknown
+    /// origin, or `-` if it is missing.
     map: String,
-}
-
-/// The origin of a member's copy of a piece.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum PieceProvenance {
-    /// The member does not have the piece.
-    Missing,
-    /// The member fetched it from the registry.
-    Registry,
-    /// Another member sent it.
-    Member,
-    /// It predates this pull, or its origin was not reported.
-    Unknown,
-}
-
-impl PieceProvenance {
-    fn letter(self) -> char {
-        match self {
-            Self::Missing => '-',
-            Self::Registry => 'r',
-            Self::Member => 'm',
-            Self::Unknown => 'u',
-        }
-    }
 }
 
 /// The piece history of one pull, at a few bytes per piece.
@@ -106,14 +83,12 @@ impl PieceLog {
             held.insert(piece);
         }
         let origin = |piece| match state.fetchers.get(&piece) {
-            _ if !held.contains(piece) => PieceProvenance::Missing,
-            Some(fetcher) if *fetcher == node => PieceProvenance::Registry,
-            Some(_) => PieceProvenance::Member,
-            None => PieceProvenance::Unknown,
+            _ if !held.contains(piece) => '-',
+            Some(fetcher) if *fetcher == node => 'r',
+            Some(_) => 'm',
+            None => 'u',
         };
-        let map = cells(held.pieces())
-            .map(|piece| origin(piece).letter())
-            .collect();
+        let map = cells(held.pieces()).map(origin).collect();
         PieceHolder {
             node: node.to_string(),
             held: held.count(),

@@ -1,16 +1,14 @@
 //! Maps blobs to the image names that clients requested, so that users see names instead of
 //! digests.
 
-use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use darter_common::lock::lock;
+use darter_common::table::Table;
 use darter_tracker::Digest;
-use lru::LruCache;
 
 /// Named manifests and blobs, enough for a few hundred images. The least recently used entry is
 /// evicted.
-const NAMES_MAX: NonZeroUsize = NonZeroUsize::new(8192).unwrap();
+const NAMES_MAX: usize = 8192;
 
 /// Entries per manifest that get a name. Images have up to 127 layers.
 const PARTS_MAX: usize = 256;
@@ -27,25 +25,19 @@ enum TaskName {
 }
 
 /// The names of recently requested images.
-#[derive(Debug)]
-pub struct TaskNames(Mutex<LruCache<Digest, TaskName>>);
-
-impl Default for TaskNames {
-    fn default() -> Self {
-        Self(Mutex::new(LruCache::new(NAMES_MAX)))
-    }
-}
+#[derive(Debug, Default)]
+pub struct TaskNames(Table<Digest, TaskName, NAMES_MAX>);
 
 impl TaskNames {
     /// Records that a client received `manifest` under `name`.
     pub fn name(&self, manifest: Digest, name: &str) {
-        lock(&self.0).put(manifest, TaskName::Image(name.into()));
+        self.0.insert(manifest, TaskName::Image(name.into()));
     }
 
     /// Records the entries of a manifest. A shared layer belongs to the image that was requested
     /// last.
     pub fn list(&self, manifest: Digest, parts: impl IntoIterator<Item = Digest>) {
-        let mut named = lock(&self.0);
+        let mut named = self.0.lock();
         for part in parts.into_iter().take(PARTS_MAX) {
             // An entry's own name is more specific.
             if !matches!(named.get(&part), Some(TaskName::Image(_))) {
@@ -57,7 +49,7 @@ impl TaskNames {
     /// Returns the image that a blob or manifest belongs to.
     #[must_use]
     pub fn of(&self, digest: &Digest) -> Option<String> {
-        let named = lock(&self.0);
+        let named = self.0.lock();
         let mut at = *digest;
         for _ in 0..=CHAIN_LENGTH_MAX {
             match named.peek(&at)? {

@@ -4,7 +4,6 @@ use std::future::ready;
 use std::ops::Range;
 use std::sync::Arc;
 
-use darter_common::lock::lock;
 use darter_common::sizes::Sizes;
 use darter_swarm::holdings::{QUARTERS_ALL, quarters};
 use darter_swarm::node::Finding;
@@ -144,7 +143,7 @@ impl Object {
     pub(super) fn forget_members(&self, range: &Range<u64>) {
         let places = [Form::Whole, Form::Parts, Form::Excerpt].map(|it| self.places(it, range));
         for ((task, _), _) in places.into_iter().flatten() {
-            lock(&self.pulls.ranges.surveys).pop(&task);
+            self.pulls.ranges.surveys.lock().pop(&task);
         }
     }
 
@@ -186,7 +185,7 @@ impl Object {
     async fn home_knows_holder(&self) -> bool {
         let BlobRequest { task, length, .. } = *self.request;
         let tracker = &self.pulls.context.tracker;
-        let Some(home) = tracker.homes(&task).first().copied() else {
+        let Some(home) = tracker.home(&task) else {
             return false;
         };
         let request = RegisterRequest::new(task, None, None);

@@ -41,9 +41,7 @@ impl Pulls {
         file: Option<Arc<Inflow>>,
     ) -> Result<BlobStream, PullError> {
         if request.length == 0 || request.range.is_empty() {
-            return Err(PullError::Unsuited {
-                reason: "it is empty".to_owned(),
-            });
+            return Err(PullError::unsuited("it is empty"));
         }
         self.uses.record(request.task, request.client.as_ref());
         let layer_request = self.record_request(&request);
@@ -60,11 +58,7 @@ impl Pulls {
         ];
         for _ in 0..JOIN_ATTEMPTS {
             if let Some(blob) = self.find_complete(&request.task) {
-                if blob.geometry().length() != request.length {
-                    return Err(PullError::Unsuited {
-                        reason: "its length differs from the expected length".to_owned(),
-                    });
-                }
+                PullError::check_length(&blob, request.length)?;
                 return Ok(PullReader::stored(&blob, request.range).stream(layer_request));
             }
             let (task, length) = (request.task, request.length);
@@ -82,9 +76,9 @@ impl Pulls {
                 }
             }
         }
-        Err(PullError::Unavailable {
-            reason: "the pull ended repeatedly before the client could join".to_owned(),
-        })
+        Err(PullError::unavailable(
+            "the pull ended repeatedly before the client could join",
+        ))
     }
 
     /// Opens a blob without contacting a registry.

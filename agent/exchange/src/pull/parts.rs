@@ -15,7 +15,7 @@ use darter_common::lock::lock;
 use darter_common::sizes::{LOG_TARGET, Sizes};
 use darter_swarm::times;
 use darter_tracker::TaskId;
-use darter_upstream::{BlobOrigin, FilePart, RangeBody, SourceError};
+use darter_upstream::{FilePart, SourceError};
 use futures_util::stream::Fuse;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::{Instant, sleep, timeout};
@@ -27,6 +27,7 @@ use super::file_digest::{FileDigest, PartCopy};
 use super::handle::Pulls;
 use super::origins;
 use super::request::{BlobRequest, BlobStream};
+use super::uncached;
 use super::withhold::withhold_end;
 
 /// Separates part ids from every other use of the hash, and from parts of a different length.
@@ -34,9 +35,6 @@ const CONTEXT: &str = "darter: a part of a large file";
 
 /// Large files whose status is available while they are read and for some time afterwards.
 const RECENT_FILES_MAX: usize = 64;
-
-/// The most bytes of one chunk of a part that bypasses the cache.
-const UNCACHED_CHUNK_BYTES: usize = 256 << 10;
 
 /// How long the source may take to show whether it has another length.
 const LENGTH_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,13 +49,9 @@ impl Pulls {
         tracing::debug!(target: LOG_TARGET, task = %request.task, "reading in parts");
         let inflow = Inflow::new(&self.context.limits);
         self.record_file(&request, &inflow);
-        self.record_split(request.task, request.length);
+
         let is_whole = request.range == (0..request.length);
-        let digest = if is_whole {
-            request.task.content()
-        } else {
-            None
-        };
+        let digest = request.task.content().filter(|_| is_whole);
         let file = LargeFile {
             pulls: self.clone(),
             request: Arc::new(request),
@@ -147,14 +141,8 @@ pub(super) fn parts_of(
     length: u64,
     sizes: &Sizes,
 ) -> impl Iterator<Item = (TaskId, u64)> {
-    let name = file.to_string();
     let starts = (0..length).step_by(sizes.part_bytes as usize);
-    starts.map(move |start| {
-        (
-            part_of_name(&name, start),
-            sizes.part_bytes.min(length - start),
-        )
-    })
+    starts.map(move |start| (part(&file, start), sizes.part_bytes.min(length - start)))
 }
 
 /// Returns the parts that a range of a file lies in, each with its length and its share of the range.
@@ -178,12 +166,9 @@ pub(super) fn split_range(
 
 /// Returns the id of the part that begins at `start`.
 fn part(file: &TaskId, start: u64) -> TaskId {
-    part_of_name(&file.to_string(), start)
-}
-
-fn part_of_name(file: &str, start: u64) -> TaskId {
     let mut name = blake3::Hasher::new_derive_key(CONTEXT);
-    name.update(file.as_bytes()).update(&start.to_le_bytes());
+    name.update(file.to_string().as_bytes())
+        .update(&start.to_le_bytes());
     TaskId::file(*name.finalize().as_bytes())
 }
 
@@ -197,36 +182,29 @@ struct LargeFile {
 }
 
 impl LargeFile {
-    /// Opens the part that contains `offset`, starting there. Cache space frees up as clients read
-    /// the parts held for them.
-    async fn open(&self, offset: u64, space_timeout: Duration) -> Result<OpenPart, PullError> {
-        let BlobRequest {
-            length,
-            range,
-            origin,
-            ..
-        } = &*self.request;
+    /// Returns the request for the part that contains `offset`, starting there.
+    fn part_request(&self, offset: u64) -> BlobRequest {
+        let BlobRequest { length, range, .. } = &*self.request;
         let sizes = self.pulls.sizes();
         let end = part_end(offset, sizes);
         let bytes = end - sizes.part_bytes..end.min(*length);
-        let part = BlobRequest {
-            task: part(&self.request.task, bytes.start),
-            length: bytes.end - bytes.start,
+        let mut origin = self.request.origin.clone();
+        origin.part = Some(FilePart {
+            start: bytes.start,
+            of: *length,
+        });
+        let task = part(&self.request.task, bytes.start);
+        BlobRequest {
             range: offset - bytes.start..range.end.min(bytes.end) - bytes.start,
-            origin: BlobOrigin {
-                part: Some(FilePart {
-                    start: bytes.start,
-                    of: *length,
-                }),
-                ..origin.clone()
-            },
-            further: Vec::new(),
-            is_file: false,
             intent: self.request.intent,
             holds_out: self.request.holds_out || offset != range.start,
-            client: None,
-        };
-        let since = Instant::now();
+            ..BlobRequest::whole(task, bytes.end - bytes.start, origin)
+        }
+    }
+
+    /// Opens that part. Cache space frees up as clients read the parts held for them.
+    async fn open(&self, offset: u64, space_timeout: Duration) -> Result<OpenPart, PullError> {
+        let (part, since) = (self.part_request(offset), Instant::now());
         let bytes = loop {
             match self
                 .pulls
@@ -245,29 +223,6 @@ impl LargeFile {
         }
         let blob = self.pulls.context.store.find(&part.task);
         Ok((bytes, blob.map(PartCopy::new)))
-    }
-
-    /// Reads the part that begins at `start` from the source, past the cache.
-    async fn open_uncached(&self, start: u64) -> Result<BlobStream, PullError> {
-        let BlobRequest {
-            length,
-            range,
-            origin,
-            ..
-        } = &*self.request;
-        let bytes = start..part_end(start, self.pulls.sizes()).min(range.end);
-        let upstream = &self.pulls.context.upstream;
-        let body = upstream.fetch_urgent(origin, bytes, *length).await?;
-        let read = |(mut body, inflow): (RangeBody, Arc<Inflow>)| async move {
-            inflow.limit.clear().await;
-            let Some(bytes) = body.read(UNCACHED_CHUNK_BYTES).await? else {
-                return Ok(None);
-            };
-            inflow.limit.count(bytes.len() as u64);
-            inflow.account.add_registry(bytes.len() as u64);
-            Ok(Some((bytes, (body, inflow))))
-        };
-        Ok(stream::try_unfold((body, self.inflow.clone()), read).boxed())
     }
 
     /// Starts fetching the next part while the client reads the current one.
@@ -391,7 +346,11 @@ impl PartsReader {
         }
         if let Err(PullError::Full { .. }) = opened {
             self.space_timeout = Duration::ZERO;
-            return Ok((self.file.open_uncached(self.next_offset).await?, None));
+            let (file, part) = (&self.file, self.file.part_request(self.next_offset));
+            return Ok((
+                uncached::open(&file.pulls, &part, file.inflow.clone()).await?,
+                None,
+            ));
         }
         self.space_timeout = times::TIMEOUT;
         opened
@@ -413,28 +372,18 @@ impl LargeFile {
 
 impl Drop for PartsReader {
     fn drop(&mut self) {
-        let LargeFile {
-            pulls,
-            request,
-            inflow,
-        } = &self.file;
-        let BlobRequest {
-            task,
-            range: Range { start, end },
-            origin,
-            ..
-        } = &**request;
-        let name = origins::file(origin);
-        let summary =
-            inflow
-                .account
-                .summarize(name.clone(), end - start, self.started_at.elapsed(), None);
+        let (request, account) = (&self.file.request, &self.file.inflow.account);
+        let (name, length) = (
+            origins::file(&request.origin),
+            request.range.end - request.range.start,
+        );
+        let ended = account.summarize(name, length, self.started_at.elapsed(), None);
         let outcome = match self.failed.take() {
             Some(error) => Err(error),
             None if self.remaining_bytes > 0 || self.digest.is_some() => Err(PullError::Resting),
             None => Ok(()),
         };
-        pulls.report_file(task, name, &summary, &outcome);
+        self.file.pulls.report(&request.task, ended, &outcome, None);
     }
 }
 

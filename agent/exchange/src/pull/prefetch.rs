@@ -9,6 +9,7 @@
 pub(super) mod state;
 
 use std::collections::BTreeMap;
+use std::slice::from_ref;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -146,11 +147,11 @@ async fn run(pulls: Arc<Pulls>) {
                 }
             }
         }
-        let wake = deadline.map(tokio::time::Instant::from_std);
+
         tokio::select! {
             () = pulls.stopping.cancelled() => break,
             () = prefetch.changed.notified() => {}
-            () = sleep_until(wake) => {}
+            () = clock::wait_until(deadline) => {}
             Some(Ok((id, end))) = jobs.join_next() => {
                 stop_tokens.remove(&id);
                 let mut planner = lock(&prefetch.planner);
@@ -187,13 +188,6 @@ fn poll_actions(pulls: &Pulls) -> (Vec<AheadAction<BlobOrigin>>, Option<Instant>
         pulls.context.metrics.unread_bytes.inc_by(unread);
     }
     (actions, deadline)
-}
-
-async fn sleep_until(wake: Option<tokio::time::Instant>) {
-    match wake {
-        Some(wake) => tokio::time::sleep_until(wake).await,
-        None => std::future::pending().await,
-    }
 }
 
 /// Keeps a pull running without a reader until it is dropped.
@@ -234,18 +228,9 @@ async fn fetch(
         return PrefetchOutcome::Failed(0);
     };
     let origin = BlobOrigin { url, ..template };
-    let whole = 0..length;
-    let guard = match pulls
-        .join(
-            task,
-            length,
-            std::slice::from_ref(&whole),
-            Some(PullClient::new(origin)),
-            None,
-            PULLS_AHEAD_MAX,
-        )
-        .await
-    {
+    let (whole, client) = (&(0..length), Some(PullClient::new(origin)));
+    let joined = pulls.join(task, length, from_ref(whole), client, None, PULLS_AHEAD_MAX);
+    let guard = match joined.await {
         Ok(handle) => BackgroundGuard::new(handle),
         Err(error) => {
             // Another client's pull may have completed in the meantime.

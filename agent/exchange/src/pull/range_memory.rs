@@ -2,45 +2,39 @@
 
 use std::num::NonZeroUsize;
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use darter_common::clock;
 use darter_common::expiring::Expiring;
-use darter_common::lock::lock;
+use darter_common::table::Table;
 use darter_swarm::{scatter, times};
 use darter_tracker::{Bitmap, NodeId, TaskId};
 use darter_upstream::BlobOrigin;
 use futures_util::future::{BoxFuture, Shared};
-use lru::LruCache;
 use tokio::sync::OnceCell;
 
 use super::excerpt;
 
 /// Tasks whose readers and holders are remembered. The least recently used is forgotten.
-const TASKS_MAX: NonZeroUsize = NonZeroUsize::new(512).unwrap();
+const TASKS_MAX: usize = 512;
 
 /// Consecutive ranges after which a client is expected to read on.
 const SCAN_READS_MIN: u32 = 3;
 
 /// What this node has recently learned about ranges.
+#[derive(Default)]
 pub(super) struct RangeMemory {
-    reads: Mutex<LruCache<TaskId, RecentReads>>,
-    pub(super) surveys: Mutex<LruCache<TaskId, Arc<Survey>>>,
-}
-
-impl Default for RangeMemory {
-    fn default() -> Self {
-        Self {
-            reads: Mutex::new(LruCache::new(TASKS_MAX)),
-            surveys: Mutex::new(LruCache::new(TASKS_MAX)),
-        }
-    }
+    reads: Table<TaskId, RecentReads, TASKS_MAX>,
+    pub(super) surveys: Table<TaskId, Arc<Survey>, TASKS_MAX>,
 }
 
 impl RangeMemory {
     pub(super) fn with_reads<T>(&self, task: TaskId, f: impl FnOnce(&mut RecentReads) -> T) -> T {
-        f(lock(&self.reads).get_or_insert_mut(task, RecentReads::default))
+        f(self
+            .reads
+            .lock()
+            .get_or_insert_mut(task, RecentReads::default))
     }
 
     /// Returns the length of the scan that a range continues, or 0.
@@ -67,7 +61,7 @@ impl RangeMemory {
 
     /// Returns the survey of a task whose holders have announced `gossiped`.
     pub(super) fn survey(&self, task: TaskId, gossiped: Vec<(NodeId, u8)>) -> Arc<Survey> {
-        let mut surveys = lock(&self.surveys);
+        let mut surveys = self.surveys.lock();
         surveys
             .get(&task)
             .filter(|it| clock::since(it.at) < times::STALE && it.gossiped == gossiped)
@@ -85,7 +79,7 @@ impl RangeMemory {
         if !excerpt::is_excerpt(&task) {
             return Some(task);
         }
-        let reads = lock(&self.reads);
+        let reads = self.reads.lock();
         reads
             .iter()
             .map(|(it, _)| *it)

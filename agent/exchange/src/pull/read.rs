@@ -33,8 +33,7 @@ const LOOKUPS_MAX: usize = 32;
 /// See [`PullError`]. The client has received nothing yet, so its source can answer instead.
 pub async fn open(pulls: Arc<Pulls>, mut request: BlobRequest) -> Result<BlobStream, PullError> {
     if request.length > CONTENT_BYTES_MAX {
-        let reason = "it is too long".to_owned();
-        return Err(PullError::Unsuited { reason });
+        return Err(PullError::unsuited("it is too long"));
     }
     let further = std::mem::take(&mut request.further);
     let range = request.range.clone();
@@ -221,8 +220,10 @@ impl RangeReader {
         loop {
             let request = self.object.request_for(self.form, self.rest.clone());
             let (task, length) = (self.object.request.task, request.length);
+            if self.form != Form::Whole {
+                pulls.record_split(task, length, self.form);
+            }
             if self.form == Form::Excerpt {
-                pulls.record_excerpt(task, length);
                 drop(pulls.record_request(&self.object.request));
             }
             // Clients do not wait long for a response, and their source can answer instead.
@@ -308,21 +309,10 @@ async fn check_download(object: Object, reread: Reread) -> Result<(), PullError>
     let rereads = pulls.find_complete(&task).is_none()
         && (reread == Reread::Always || reread == Reread::IfServed && object.finds_server().await);
     if rereads {
-        let whole = BlobRequest {
-            range: 0..length,
-            intent: Intent::default(),
-            holds_out: true,
-            ..BlobRequest::clone(request)
-        };
-        let request = Arc::new(whole);
-        let whole = RangeReader::plan(
-            Object {
-                request,
-                ..object.clone()
-            },
-            0..length,
-            None,
-        );
+        let mut whole = object.request_for(Form::Whole, 0..length);
+        (whole.intent, whole.holds_out) = (Intent::default(), true);
+        let (pulls, request) = (pulls.clone(), Arc::new(whole));
+        let whole = RangeReader::plan(Object { pulls, request }, 0..length, None);
         let mut bytes = whole.await.into_stream().await?;
         while bytes.try_next().await?.is_some() {}
     }

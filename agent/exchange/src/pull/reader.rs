@@ -168,18 +168,14 @@ impl PullReader {
                 return Ok(Some(self.reader.run_ahead(bytes)));
             }
             ended = handle.end() => ended,
-            () = stranded => Some(PullError::Unavailable {
-                reason: "the source keeps failing, and no peer has the first bytes".to_owned(),
-            }),
+            () = stranded => Some(PullError::unavailable("the source keeps failing, and no peer has the first bytes")),
         };
         match ended {
             Some(error) => Err(error),
             // The pull ended without an error, and everything is stored.
             None if self.reader.is_complete() => Ok(self.reader.next().await?),
             // The node failed unexpectedly, so no more bytes will arrive.
-            None => Err(PullError::Unavailable {
-                reason: "the pull ended unexpectedly".to_owned(),
-            }),
+            None => Err(PullError::unavailable("the pull ended unexpectedly")),
         }
     }
 }

@@ -186,16 +186,9 @@ impl RefreshedRange {
                 }
                 pieces.extend(digest.map(|it| (piece, it)));
             }
-            let copies = vec![WrongCopy { task, pieces }];
-            integrity::found_wrong(
-                &pulls,
-                task,
-                Evidence {
-                    copies,
-                    ..Evidence::default()
-                },
-            )
-            .await;
+            let mut evidence = Evidence::default();
+            evidence.copies.push(WrongCopy { task, pieces });
+            integrity::found_wrong(&pulls, task, evidence).await;
         }
     }
 }

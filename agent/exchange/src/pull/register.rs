@@ -8,7 +8,7 @@ use super::handle::Pulls;
 impl Pulls {
     /// Registers a stored blob with its current home, and announces it if the home requests that.
     pub async fn announce_to_home(&self, task: TaskId) {
-        if let Some(home) = self.context.tracker.homes(&task).first().copied() {
+        if let Some(home) = self.context.tracker.home(&task) {
             self.announce_stored(home, task, true).await;
         }
     }

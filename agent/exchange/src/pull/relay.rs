@@ -3,10 +3,11 @@
 //! A read that fails after the hand-over asks for its rest, and again whenever the successor is
 //! itself replaced. Everything above one blob or part, such as the digest of a large file, stays
 //! with the agent that has the client. `serve` is the successor's side, and `wire` has the
-//! messages. If the successor cannot deliver, the `source` does.
+//! messages. If the successor cannot deliver, the source does. It also serves a read that finds
+//! no room when its client has the headers: a slow source confirms the length only after them.
 
 mod serve;
-mod source;
+
 pub(super) mod successor;
 mod wire;
 
@@ -14,8 +15,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use darter_swarm::source::FIRST_BYTES_TIMEOUT;
 use darter_swarm::times;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use tokio::time::Instant;
 use tokio::time::timeout;
 
 use self::serve::{Supplier, open_rest};
@@ -33,6 +36,7 @@ pub(super) struct RelayedRead {
     pulls: Arc<Pulls>,
     read: Read,
     leg: Leg,
+    began: Instant,
     length: u64,
     checksum: Option<crc32fast::Hasher>,
 }
@@ -54,6 +58,7 @@ impl RelayedRead {
             checksum: is_unverified.then(crc32fast::Hasher::new),
             read,
             leg: Leg::Here,
+            began: Instant::now(),
             length: 0,
         }
     }
@@ -94,9 +99,13 @@ impl RelayedRead {
         }
     }
 
-    /// Opens the rest after an error that a hand-over may have caused.
+    /// Opens the rest after an error that somebody else may not have.
     async fn go_on(&mut self, error: PullError) -> Result<BlobStream, PullError> {
+        let is_late = self.length == 0 && self.began.elapsed() >= FIRST_BYTES_TIMEOUT;
         match (self.leg, &error) {
+            (Leg::Here, PullError::Full { .. } | PullError::Store { .. }) if is_late => {
+                self.ask_source().await.or(Err(error))
+            }
             _ if !self.pulls.successor.is_set() => Err(error),
             (_, PullError::Poisoned | PullError::Damaged) | (Leg::Source, _) => Err(error),
             (Leg::Here, _) | (Leg::Successor, PullError::Stopping) => {

@@ -4,7 +4,7 @@
 //! The registry is not used, because no client has supplied credentials. Pieces that no peer has
 //! are fetched when the next client requests the blob.
 
-use std::slice;
+use std::slice::from_ref;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -92,16 +92,9 @@ impl Pulls {
         if self.context.transport.is_none() {
             return Ok(false);
         }
-        let handle = self
-            .join(
-                task,
-                length,
-                slice::from_ref(&(0..length)),
-                None,
-                file,
-                PULLS_AHEAD_MAX,
-            )
-            .await?;
+        let whole = &(0..length);
+        let joined = self.join(task, length, from_ref(whole), None, file, PULLS_AHEAD_MAX);
+        let handle = joined.await?;
         Ok(BackgroundGuard::new(handle).end().await.is_none()
             && self.find_complete(&task).is_some())
     }

@@ -124,12 +124,9 @@ impl SegmentedFile {
         }
         let length = *ended.as_ref().unwrap_or(&0);
         let outcome = ended.map(|_| ());
-        let name = origins::file(&self.origin);
-        let summary =
-            self.inflow
-                .account
-                .summarize(name.clone(), length, started_at.elapsed(), None);
-        pulls.report_file(&self.name, name, &summary, &outcome);
+        let (name, account) = (origins::file(&self.origin), &self.inflow.account);
+        let ended = account.summarize(name, length, started_at.elapsed(), None);
+        pulls.report(&self.name, ended, &outcome, None);
         if let Err(error) = outcome {
             // The client may be gone.
             let _ = client.send(Err(error)).await;
@@ -160,7 +157,7 @@ impl SegmentedFile {
         if let Some(blob) = self.pulls.find_complete(&segment) {
             return Some(blob.geometry().length());
         }
-        let home = context.tracker.homes(&segment).first().copied()?;
+        let home = context.tracker.home(&segment)?;
         let known = context
             .tracker
             .register(home, RegisterRequest::new(segment, None, None))
@@ -208,9 +205,7 @@ impl SegmentDelivery {
                 let length = this.find(offset).await?;
                 let full_length = segment_length(offset, this.file.pulls.sizes());
                 if length > full_length {
-                    return Err(PullError::Unsuited {
-                        reason: "members split the file differently".to_owned(),
-                    });
+                    return Err(PullError::unsuited("members split the file differently"));
                 }
                 // Spawned so that it continues while the client is not reading. Other jobs may be
                 // waiting for resources that it holds.

@@ -177,20 +177,20 @@ impl PullIo {
                 node.handle_session_ended(peer, task, serving, now);
             }
             PullEvent::Turn(peer, turn) => {
-                self.turns.request_finished(peer);
+                self.turns.requests.remove(&peer);
                 self.turns.keep_stream(peer, turn.turn_stream, now);
                 node.handle_turn(peer, task, turn.ticket, turn.preferred, now);
             }
             PullEvent::NoTurn(peer, refusal) => {
-                self.turns.request_finished(peer);
+                self.turns.requests.remove(&peer);
                 node.handle_no_turn(peer, task, refusal, view, now);
             }
             PullEvent::Pieces(peer, pieces) => {
-                self.turns.piece_received(peer, pieces.first);
+                self.turns.pieces.remove(&(peer, pieces.first));
                 node.handle_pieces(peer, task, pieces, now);
             }
             PullEvent::ThrottledPieces(peer, pieces) => {
-                self.turns.piece_received(peer, pieces.first);
+                self.turns.pieces.remove(&(peer, pieces.first));
                 node.handle_throttled_pieces(peer, task, pieces, now);
             }
             PullEvent::ThrottleOver(peer, piece) => {

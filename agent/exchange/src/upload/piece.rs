@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 
 use super::Uploader;
 use super::requests::PeerRequest;
-use crate::traces::{FinishedSpan, SpanKind};
+use crate::traces::FinishedSpan;
 
 impl Uploader {
     pub(super) async fn serve_pieces(
@@ -102,16 +102,8 @@ impl Uploader {
         stream.deliver().await?;
         let duration = since.map_or(Duration::ZERO, |since| since.elapsed());
         self.limits.upload.count(sent_bytes);
-        self.traces.record_step(&task, peer, || FinishedSpan {
-            name: "give a piece",
-            kind: SpanKind::Gives,
-            duration,
-            attributes: vec![
-                ("darter.piece", pieces.first.0.into()),
-                ("darter.pieces", pieces.count.into()),
-            ],
-            error: None,
-        });
+        let span = || FinishedSpan::of_pieces("give a piece", pieces, None, duration);
+        self.traces.record_step(&task, peer, span);
         self.metrics.sent(stream.way(), sent_bytes);
         for piece in pieces.iter() {
             tracing::debug!(%task, piece = piece.0, %peer, "a piece was uploaded");

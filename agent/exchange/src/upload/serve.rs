@@ -198,11 +198,3 @@ impl Uploader {
         Ok(())
     }
 }
-
-impl std::fmt::Debug for Uploader {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Uploader")
-            .field("active", &self.active.len())
-            .finish_non_exhaustive()
-    }
-}

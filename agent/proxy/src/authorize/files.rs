@@ -4,15 +4,13 @@
 //! long read, a resumption and a request with `no-cache` are always checked. These, and all other
 //! methods, end the earlier check of their URL and credentials.
 
-use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use darter_common::cache_control::CacheControl;
-use darter_common::lock::lock;
+use darter_common::table::Table;
 use darter_upstream::{BlobOrigin, Credential, FileVersion};
 use http::header::{CACHE_CONTROL, PRAGMA, RANGE};
-use lru::LruCache;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
@@ -24,10 +22,11 @@ use crate::range;
 const CHECK_TTL: Duration = Duration::from_secs(3);
 
 /// Checks of at most 4 KiB each. The least recently used is forgotten.
-const CHECKS_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
+const CHECKS_MAX: usize = 1024;
 
 /// The recent checks.
-pub(crate) struct FileChecks(Mutex<LruCache<blake3::Hash, Arc<FileCheck>>>);
+#[derive(Default)]
+pub(crate) struct FileChecks(Table<blake3::Hash, Arc<FileCheck>, CHECKS_MAX>);
 
 struct FileCheck {
     /// A hash of the client's headers.
@@ -38,10 +37,6 @@ struct FileCheck {
 }
 
 impl FileChecks {
-    pub(super) fn new() -> Self {
-        Self(Mutex::new(LruCache::new(CHECKS_MAX)))
-    }
-
     /// Returns a grant that covers the request, or else the result of `ask`.
     pub(super) async fn check(
         &self,
@@ -67,12 +62,12 @@ impl FileChecks {
 
     /// Ends the check of a client's file.
     pub(crate) fn forget(&self, origin: &BlobOrigin) {
-        lock(&self.0).pop(&key(origin));
+        self.0.lock().pop(&key(origin));
     }
 
     fn current(&self, origin: &BlobOrigin) -> Arc<FileCheck> {
         let (key, client) = (key(origin), client(origin));
-        let mut checks = lock(&self.0);
+        let mut checks = self.0.lock();
         if let Some(check) = checks
             .get(&key)
             .filter(|it| it.client == client && it.requested_at.elapsed() < CHECK_TTL)
@@ -156,7 +151,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_check_covers_only_the_next_ranges_of_its_client() {
-        let (checks, range) = (FileChecks::new(), ("range", "bytes=0-1"));
+        let (checks, range) = (FileChecks::default(), ("range", "bytes=0-1"));
         for (request, is_asked) in [
             (&[range][..], true),
             (&[("range", "bytes=-5")], false),

@@ -1,14 +1,11 @@
 //! The tokens that clients have fetched through the agent, and the identity behind each. It holds
 //! only hashes.
 
-use std::num::NonZeroUsize;
-use std::sync::Mutex;
 use std::time::Duration;
 
-use darter_common::lock::lock;
 use darter_common::server::Server;
+use darter_common::table::Table;
 use darter_upstream::Credential;
-use lru::LruCache;
 use tokio::time::Instant;
 
 use super::principal::{OutageIdentity, Principal, Proof};
@@ -16,7 +13,7 @@ use super::query::Repository;
 
 /// The entries, of which a token has two as a rule. The least recently used token counts as one
 /// that was fetched elsewhere.
-const TOKENS_MAX: NonZeroUsize = NonZeroUsize::new(16384).unwrap();
+const TOKENS_MAX: usize = 16384;
 
 /// How long a token stands for its login after it has expired. Clients renew one only when they are
 /// challenged, and no registry does that in an outage.
@@ -35,13 +32,10 @@ pub(crate) struct IssuedToken {
 type TokenKey = (Server, Credential, Option<String>);
 
 /// The tokens, and whether the registry has accepted each.
-pub(crate) struct IssuedTokens(Mutex<LruCache<TokenKey, (IssuedToken, bool)>>);
+#[derive(Default)]
+pub(crate) struct IssuedTokens(Table<TokenKey, (IssuedToken, bool), TOKENS_MAX>);
 
 impl IssuedTokens {
-    pub(super) fn new() -> Self {
-        Self(Mutex::new(LruCache::new(TOKENS_MAX)))
-    }
-
     pub(crate) fn insert(
         &self,
         registry: &Server,
@@ -49,7 +43,7 @@ impl IssuedTokens {
         credential: Credential,
         token: IssuedToken,
     ) {
-        let mut tokens = lock(&self.0);
+        let mut tokens = self.0.lock();
         for name in repositories.iter().cloned().map(Some).chain([None]) {
             tokens.put((registry.clone(), credential, name), (token, false));
         }
@@ -57,7 +51,7 @@ impl IssuedTokens {
 
     pub(super) fn record_accepted(&self, repository: &Repository, credential: Credential) {
         let Repository { registry, name, .. } = repository.clone();
-        if let Some((_, was_accepted)) = lock(&self.0).get_mut(&(registry, credential, Some(name)))
+        if let Some((_, was_accepted)) = self.0.lock().get_mut(&(registry, credential, Some(name)))
         {
             *was_accepted = true;
         }
@@ -65,7 +59,7 @@ impl IssuedTokens {
 
     /// Gives a client the identity behind its token, if that is known.
     pub(super) fn resolve(&self, repository: &Repository, principal: Principal) -> Principal {
-        let (mut tokens, now) = (lock(&self.0), Instant::now());
+        let (mut tokens, now) = (self.0.lock(), Instant::now());
         let mut find = |name| {
             let key = (repository.registry.clone(), principal.credential, name);
             let found = tokens.get(&key).copied();

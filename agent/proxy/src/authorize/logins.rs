@@ -5,25 +5,24 @@
 //! use, and with it each guess costs the slow hash.
 
 use std::collections::HashMap;
-use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
 
 use argon2::Argon2;
 use darter_common::lock::lock;
 use darter_common::server::Server;
 use darter_common::sizes::Sizes;
+use darter_common::table::Table;
 use darter_config::Redacted;
 use darter_images::SourceMemory;
 use darter_images::fact::{Reader, login_key};
 use darter_upstream::Credential;
-use lru::LruCache;
 use tokio::sync::OwnedMutexGuard;
 
 use super::principal::OutageIdentity;
 use super::query::Repository;
 
 /// The logins whose slow hash is cached. The least recently used is hashed again.
-const HASHES_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+const HASHES_MAX: usize = 4096;
 
 /// An identity's name under one of the cluster's secrets.
 #[derive(Clone, Copy, Debug)]
@@ -54,7 +53,7 @@ pub(super) struct LoginHasher {
     /// Has the keys of former secrets.
     memory: Arc<SourceMemory>,
     memory_kib: u32,
-    hashes: Mutex<LruCache<(Server, Credential), [u8; 32]>>,
+    hashes: Table<(Server, Credential), [u8; 32], HASHES_MAX>,
     /// Held during a slow hash, so that a flood of passwords takes one core and 19 MiB at most.
     turn: Arc<tokio::sync::Mutex<()>>,
     /// Held before that by work that no client waits for, so that it takes one place in the queue.
@@ -73,7 +72,7 @@ impl LoginHasher {
             keys: secrets.iter().map(|it| login_key(it.expose())).collect(),
             memory,
             memory_kib: sizes.login_hash_kib,
-            hashes: Mutex::new(LruCache::new(HASHES_MAX)),
+            hashes: Table::default(),
             turn: Arc::default(),
             background_turn: tokio::sync::Mutex::default(),
             deferred: Mutex::default(),
@@ -92,7 +91,7 @@ impl LoginHasher {
             // Nobody can guess a signed token.
             OutageIdentity::Token(it, _) => self.keyed(Reader::Token, it.as_bytes(), repository),
             OutageIdentity::Login(it) => {
-                let hash = *lock(&self.hashes).get(&(repository.registry.clone(), it))?;
+                let hash = self.hashes.get(&(repository.registry.clone(), it))?;
                 self.keyed(Reader::Login, &hash, repository)
             }
         })
@@ -150,7 +149,7 @@ impl LoginHasher {
             for (repository, then) in work {
                 then(self.keyed(Reader::Login, &hash, &repository));
             }
-            lock(&self.hashes).put(login, hash);
+            self.hashes.insert(login, hash);
         }
     }
 

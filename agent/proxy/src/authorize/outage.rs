@@ -127,29 +127,8 @@ impl OutageRights {
     }
 
     /// Records that the source has served a request of `identity` that was sent `at`. `class` is
-    /// that of a hub's file.
+    /// that of a hub's file. A login keeps the `image` whose manifest it has got.
     pub(crate) fn grant(
-        &self,
-        repository: &Repository,
-        identity: OutageIdentity,
-        class: Option<String>,
-        at: WallTime,
-    ) {
-        self.record_grant(repository, identity, class, None, at);
-    }
-
-    /// Like [`Self::grant`], for a manifest. A login keeps that image.
-    pub(super) fn grant_image(
-        &self,
-        repository: &Repository,
-        identity: OutageIdentity,
-        image: Digest,
-        at: WallTime,
-    ) {
-        self.record_grant(repository, identity, None, Some(image), at);
-    }
-
-    fn record_grant(
         &self,
         repository: &Repository,
         identity: OutageIdentity,

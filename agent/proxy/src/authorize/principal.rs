@@ -6,8 +6,9 @@ use std::time::Duration;
 use darter_common::clock::WallTime;
 use darter_images::fact::SignInScheme;
 use darter_upstream::claims::{TokenClaims, bearer_token};
+use darter_upstream::token;
 use darter_upstream::{Credential, undelegated};
-use http::header::{AUTHORIZATION, HeaderMap, WWW_AUTHENTICATE};
+use http::header::{AUTHORIZATION, HeaderMap};
 use tokio::time::Instant;
 
 /// A client of a registry.
@@ -174,12 +175,8 @@ impl Principal {
     /// A Bearer challenge refuses clients without credentials, but they may still get a token. A
     /// token that was accepted has probably expired, and its client's next one will tell.
     pub(crate) fn refused_by(&self, response: &HeaderMap) -> Vec<OutageIdentity> {
-        let challenges = response.get_all(WWW_AUTHENTICATE).iter();
-        let challenges: Vec<String> = challenges
-            .map(|it| String::from_utf8_lossy(it.as_bytes()).to_ascii_lowercase())
-            .collect();
-        let says = |word: &str| challenges.iter().any(|it| it.contains(word));
-        let wants_token = challenges.iter().any(|it| it.starts_with("bearer"));
+        let says = |error| token::has_error(response, error);
+        let wants_token = token::parameters(response).is_some();
         match self.proof {
             Proof::Nothing if wants_token => vec![self.identity],
             Proof::Password if wants_token => Vec::new(),
@@ -226,6 +223,8 @@ fn is_anonymous_token(headers: &HeaderMap, TokenClaims { iss, sub, .. }: &TokenC
 mod tests {
     use base64::Engine as _;
     use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+
+    use http::header::WWW_AUTHENTICATE;
 
     use super::*;
 

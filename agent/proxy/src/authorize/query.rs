@@ -8,6 +8,7 @@ use darter_common::server::Server;
 use darter_config::WhenRegistryDown;
 use darter_images::fact::{Scope, Subject};
 use darter_tracker::Digest;
+use darter_tracker::TaskId;
 use darter_upstream::{BlobOrigin, Credential, SourceError};
 use http::{HeaderMap, Response};
 
@@ -67,6 +68,13 @@ impl Repository {
     /// Returns whether the cluster may stand in for it.
     pub(crate) fn is_covered(&self) -> bool {
         self.policy != WhenRegistryDown::Deny
+    }
+
+    /// Returns its own task for a digest. `context` separates the uses.
+    pub(crate) fn task(&self, context: &str, digest: Digest) -> Option<TaskId> {
+        let mut source = blake3::Hasher::new_derive_key(context);
+        source.update(format!("{}/{}", self.registry, self.name).as_bytes());
+        claimed_task(digest, &source)
     }
 
     /// Returns its place in the cluster's memory.
@@ -163,5 +171,17 @@ impl AccessQuery {
             identity: principal.identity,
             item,
         }
+    }
+}
+
+/// Returns the task for a digest at one source. The hasher `source` must contain everything that
+/// identifies that source.
+pub(crate) fn claimed_task(digest: Digest, source: &blake3::Hasher) -> Option<TaskId> {
+    let mut name = [0; 16];
+    source.finalize_xof().fill(&mut name);
+    match digest {
+        Digest::Sha256(sha256) => Some(TaskId::claimed(sha256, name)),
+        // A task ID is too short for both a SHA-512 and a source name.
+        Digest::Sha512(_) => None,
     }
 }

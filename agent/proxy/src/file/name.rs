@@ -13,7 +13,7 @@ use http::header::{
 };
 
 use super::signed::is_signature;
-use crate::adapter::claimed_task;
+use crate::authorize::claimed_task;
 use crate::wanted::FileHints;
 
 /// Domain separator for these task names.

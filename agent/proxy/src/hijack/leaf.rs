@@ -1,12 +1,9 @@
 //! Leaf certificates, one per hijacked host, signed by the operator's CA.
 
-use std::num::NonZeroUsize;
 use std::ops::Range;
-use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
-use darter_common::lock::lock;
-use lru::LruCache;
+use darter_common::table::Table;
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PublicKeyData,
@@ -30,7 +27,7 @@ const CLOCK_SLACK: Duration = Duration::from_secs(60);
 
 /// Number of cached leaves. The least recently used is evicted; minting takes well under a
 /// millisecond.
-const LEAVES_MAX: NonZeroUsize = NonZeroUsize::new(100).unwrap();
+const LEAVES_MAX: usize = 100;
 
 /// An unusable CA or leaf. Mostly a configuration error, with exceptions such as
 /// [`LeafError::Mint`].
@@ -60,7 +57,7 @@ pub(super) struct LeafIssuer {
     /// The key of all leaves, generated at startup and never stored. It is used in every handshake,
     /// whereas the CA's key only signs certificates.
     leaf_key: KeyPair,
-    leaves: Mutex<LruCache<String, Leaf>>,
+    leaves: Table<String, Leaf, LEAVES_MAX>,
 }
 
 struct Leaf {
@@ -88,7 +85,7 @@ impl LeafIssuer {
             issuer,
             chain: pair.chain.clone(),
             leaf_key,
-            leaves: Mutex::new(LruCache::new(LEAVES_MAX)),
+            leaves: Table::default(),
         }))
     }
 
@@ -97,7 +94,7 @@ impl LeafIssuer {
     pub(super) fn leaf(&self, host: &str, now: SystemTime) -> Result<ServerIdentity, LeafError> {
         // Minting is quick and synchronous. Holding the lock lets concurrent handshakes share one
         // leaf.
-        let mut leaves = lock(&self.leaves);
+        let mut leaves = self.leaves.lock();
         if let Some(leaf) = leaves.get(host).filter(|leaf| leaf.in_use.contains(&now)) {
             return Ok(leaf.identity.clone());
         }
@@ -220,10 +217,10 @@ mod tests {
             .unwrap();
         let now = SystemTime::now();
         let first = authority.leaf("h.example", now).unwrap();
-        for host in 0..LEAVES_MAX.get() {
+        for host in 0..LEAVES_MAX {
             authority.leaf(&format!("h{host}.example"), now).unwrap();
         }
-        assert_eq!(authority.leaves.lock().unwrap().len(), LEAVES_MAX.get());
+        assert_eq!(authority.leaves.lock().len(), LEAVES_MAX);
         assert!(!first.ptr_eq(&authority.leaf("h.example", now).unwrap()));
     }
 

@@ -247,7 +247,7 @@ impl HubRecord {
         if self.is_saved() {
             self.record_response(self.subject(revision), saved);
             let rights = &self.authorizer.rights;
-            rights.grant(&self.repository, self.identity, class, self.at);
+            rights.grant(&self.repository, self.identity, class, None, self.at);
         }
     }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darter_images::fact::SavedResponse;
-use darter_upstream::{BlobOrigin, ProxyBody, Upstream};
+use darter_upstream::{BlobOrigin, ProxyBody};
 use futures_util::{TryStreamExt as _, future};
 use http::{HeaderMap, Method, StatusCode};
 use http_body_util::{BodyExt as _, Limited};
@@ -19,10 +19,9 @@ use super::place::{DESCRIPTIONS, HubItem, HubPlace};
 use super::refs::described_commit;
 use super::tree::{FIRST_PAGE, NextPage};
 use super::{listing, paths, redirect};
+use crate::adapter::Services;
 use crate::documents::{self, DOCUMENT_BYTES_MAX};
 use crate::endpoint::Endpoint;
-use crate::forward::Forwarder;
-use crate::provider::BlobProvider;
 use crate::rewrite::{self, EntryScanner};
 
 /// Each page counts against the client's quota, so a longer listing is left to a preheat.
@@ -34,9 +33,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The work for one commit.
 pub(super) struct Preparation {
     pub(super) hub: Arc<Endpoint>,
-    pub(super) upstream: Arc<Upstream>,
-    pub(super) forwarder: Arc<Forwarder>,
-    pub(super) blobs: Arc<dyn BlobProvider>,
+    pub(super) services: Arc<Services>,
     pub(super) record: HubRecord,
     pub(super) commit: String,
     /// The headers of the requests.
@@ -66,7 +63,8 @@ impl Preparation {
         for query in queries {
             // The read leaves a copy on this node, which then stays as long as the files do.
             if let Some(saved) = record.document(item.subject(query, &self.commit)).await
-                && let Some(chunks) = documents::open(&self.blobs, &record.repository, &saved).await
+                && let Some(chunks) =
+                    documents::open(&self.services.blobs, &record.repository, &saved).await
                 && chunks.try_for_each(|_| future::ok(())).await.is_ok()
             {
                 return Some(saved);
@@ -76,14 +74,8 @@ impl Preparation {
     }
 
     async fn fetch(&self, item: HubItem, query: &str) -> Option<SavedResponse> {
-        let Self {
-            hub,
-            upstream,
-            forwarder,
-            record,
-            commit,
-            ..
-        } = self;
+        let (hub, record, commit) = (&self.hub, &self.record, &self.commit);
+        let forwarder = &self.services.forwarder;
         let is_tree = item == HubItem::ROOT;
         let call = format!("{}/{commit}", if is_tree { "tree" } else { "revision" });
         let url = paths::call(hub, &record.place.repository, &call, &format!("?{query}"))?;
@@ -91,7 +83,7 @@ impl Preparation {
         let mut origin = BlobOrigin::new(url, self.headers.clone());
         let first = forwarder.send(&Method::GET, &origin, ProxyBody::empty());
         let first = first.await.ok()?;
-        let answer = redirect::follow(hub, upstream, forwarder, &place, &mut origin, first);
+        let answer = redirect::follow(hub, &self.services, &place, &mut origin, first);
         let mut response = forwarder.success(answer.await.ok()?).ok()?;
         if is_tree {
             listing::keep_pages_at(hub, &origin.url, response.headers_mut());
@@ -107,7 +99,12 @@ impl Preparation {
         if head.status != StatusCode::OK || !is_valid || is_masked(&body) {
             return None;
         }
-        let saved = documents::keep(&self.blobs, &record.repository, &head.headers, body);
+        let saved = documents::keep(
+            &self.services.blobs,
+            &record.repository,
+            &head.headers,
+            body,
+        );
         record.record_response(item.subject(query, commit), saved.clone());
         Some(saved)
     }

@@ -1,12 +1,10 @@
 //! Points the links of an index page at the agent.
 
-use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use darter_common::host::HostPort;
-use darter_common::lock::lock;
+use darter_common::table::Table;
 use http::Uri;
-use lru::LruCache;
 use url::{Origin, Position, Url};
 
 use super::html;
@@ -18,7 +16,7 @@ use crate::rewrite;
 const ANY_AGENT: &str = "agent.invalid";
 
 /// The number of linked servers that are remembered. For another, the index is asked again.
-const HOSTS_MAX: NonZeroUsize = NonZeroUsize::new(64).unwrap();
+const HOSTS_MAX: usize = 64;
 
 /// The suffixes of the packages that installers accept.
 const ARCHIVES: [&str; 6] = [".whl", ".tar.gz", ".zip", ".tgz", ".tar.bz2", ".tar.xz"];
@@ -27,15 +25,12 @@ const ARCHIVES: [&str; 6] = [".whl", ".tar.gz", ".zip", ".tgz", ".tar.bz2", ".ta
 const PROSE: [&str; 2] = ["p", "div"];
 
 /// The servers that the index's lists of files link to.
-pub(crate) struct LinkedHosts(Mutex<LruCache<String, ()>>);
+#[derive(Default)]
+pub(crate) struct LinkedHosts(Table<String, (), HOSTS_MAX>);
 
 impl LinkedHosts {
-    pub(crate) fn new() -> Self {
-        Self(Mutex::new(LruCache::new(HOSTS_MAX)))
-    }
-
     pub(super) fn contains(&self, server: &str) -> bool {
-        lock(&self.0).get(server).is_some()
+        self.0.get(server).is_some()
     }
 }
 
@@ -101,7 +96,7 @@ impl IndexPage {
         }
         // A page may also link to its help, or be a sign-in page.
         if digest.is_some() || ARCHIVES.iter().any(|it| url.path().ends_with(it)) {
-            lock(&self.hosts.0).put(server.to_owned(), ());
+            self.hosts.0.insert(server.to_owned(), ());
         }
         let package = PackagePath {
             digest,
@@ -176,7 +171,7 @@ mod tests {
         let [url, base] = [&url, redirect.unwrap_or(&url)].map(|it| it.parse().unwrap());
         IndexPage::new(
             &index,
-            &Arc::new(LinkedHosts::new()),
+            &Arc::new(LinkedHosts::default()),
             [&url, &base],
             "http://h:1",
         )

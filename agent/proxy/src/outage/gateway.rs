@@ -3,8 +3,9 @@
 use darter_common::headers::list;
 use darter_common::metrics::MissReason;
 use darter_swarm::source::Trouble;
+use darter_upstream::token;
 use darter_upstream::{SourceError, is_redirect};
-use http::header::{CONTENT_TYPE, WWW_AUTHENTICATE};
+use http::header::CONTENT_TYPE;
 use http::{HeaderMap, StatusCode};
 
 use super::Watch;
@@ -87,8 +88,7 @@ fn is_from_source(headers: &HeaderMap) -> bool {
 }
 
 fn asks_for_token(challenge: &HeaderMap) -> bool {
-    let says = |word| list(challenge, &WWW_AUTHENTICATE).any(|it| it.contains(word));
-    says("bearer ") && !says("insufficient_scope")
+    token::url(challenge).is_some() && !token::has_error(challenge, "insufficient_scope")
 }
 
 fn bad_gateway() -> Failure {

@@ -56,9 +56,6 @@ pub(super) fn read(memory: &SourceMemory) -> Vec<(Source, WallTime)> {
 }
 
 fn place() -> (Scope, Subject) {
-    let scope = Scope {
-        server: String::new(),
-        repository: String::new(),
-    };
+    let scope = Scope::of("");
     (scope, Subject::Document("sources down".to_owned()))
 }

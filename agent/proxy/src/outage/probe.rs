@@ -91,10 +91,7 @@ impl Source {
     }
 
     fn usual_answer(&self) -> (Scope, Subject) {
-        let scope = Scope {
-            server: self.server.to_string(),
-            repository: String::new(),
-        };
+        let scope = Scope::of(&self.server);
         (scope, Subject::Realm(self.url.path().to_owned()))
     }
 }

@@ -1,6 +1,5 @@
 //! The state of each source. One that is in doubt has a task that probes it until it answers.
 
-use std::future::pending;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
@@ -18,7 +17,6 @@ use futures_util::stream::FuturesUnordered;
 use http::{HeaderMap, StatusCode};
 use lru::LruCache;
 use tokio::sync::{Notify, watch};
-use tokio::time::sleep_until;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::probe::{ProbeError, Prober, Source, SourceRole};
@@ -361,7 +359,7 @@ impl SourceMonitor {
                     newest_opinion = asked_at;
                     self.state.send_modify(|it| it.answers_member = Some(is_up));
                 },
-                () = wait_until(state.health.next_probe()) => {
+                () = clock::wait_until(state.health.next_probe()) => {
                     let sent_at = clock::now();
                     self.state.send_modify(|it| it.health.on_probe(sent_at));
                     let probe = prober.probe(&source);
@@ -400,13 +398,6 @@ impl Drop for SourceMonitor {
         if self.is_reported {
             self.metrics.outages.record_up(&self.source.name());
         }
-    }
-}
-
-pub(super) async fn wait_until(deadline: Option<Instant>) {
-    match deadline {
-        Some(deadline) => sleep_until(deadline.into()).await,
-        None => pending().await,
     }
 }
 

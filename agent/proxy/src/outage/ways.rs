@@ -15,7 +15,7 @@ use http::StatusCode;
 
 use super::Watch;
 use super::probe::Source;
-use super::sources::{Sources, wait_until};
+use super::sources::Sources;
 use crate::adapter::Description;
 use crate::outcome::Failure;
 use crate::wanted::Wanted;
@@ -85,7 +85,7 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
                 biased;
                 Some(tried) = self.pending.next() => self.on_tried(tried).map_err(|it| *it)?,
                 () = changed => {}
-                () = wait_until(deadline) => {}
+                () = clock::wait_until(deadline) => {}
             }
         }
     }

@@ -13,9 +13,10 @@ use futures_util::FutureExt as _;
 use http_body_util::BodyExt as _;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::adapters::{Adapters, OfferKind};
+use super::adapters::Adapters;
 use crate::adapter::Description;
 use crate::background::BackgroundTasks;
+use crate::outage::Offer;
 use crate::outage::gateway;
 use crate::outage::ways::{Tried, Try, Ways};
 use crate::outcome::{Basis, Failure, Outcome};
@@ -35,6 +36,15 @@ const LOGGED_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 /// An outcome, and the request that has led to it.
 pub(super) type Answered = (Arc<Wanted>, Outcome);
+
+/// What the cluster would answer with.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OfferKind {
+    /// Something that the source has said, which may be out of date.
+    Content,
+    /// A challenge or a token.
+    SignIn,
+}
 
 pub(crate) struct Answerer {
     pub(crate) adapters: Arc<Adapters>,
@@ -56,9 +66,8 @@ impl Answerer {
     /// Answers a request. `via` is the same request to a cache, whose failure is never the last word.
     pub(super) async fn answer(&self, own: &Arc<Wanted>, via: Option<Arc<Wanted>>) -> Answered {
         let (mut wanted, mut outcome) = self.first_outcome(own, via).await;
-        if let Err(failure) = &outcome
-            && let Some(second) = self.adapters.second_try(&wanted, failure)
-        {
+        let failure = outcome.as_ref().err();
+        if let Some(second) = failure.and_then(|it| self.adapters.of(&wanted).second_try(it)) {
             let (second, result) = self.send(second.into()).await;
             let result = self.open(&second, result).await;
             wanted = second;
@@ -70,7 +79,7 @@ impl Answerer {
                 outcome = result;
             }
         }
-        self.adapters.finish(&wanted, own, &mut outcome).await;
+        self.adapters.of(&wanted).finish(own, &mut outcome).await;
         (wanted, outcome)
     }
 
@@ -82,7 +91,7 @@ impl Answerer {
             };
             match self.open(&wanted, result).await {
                 Err(failure) if Arc::ptr_eq(&wanted, own) => {
-                    return (wanted, self.adapters.recover(own, failure).await);
+                    return (wanted, self.adapters.of(own).recover(own, failure).await);
                 }
                 Err(failure) if failure.is_of_source() => {}
                 outcome => return (wanted, outcome),
@@ -96,7 +105,7 @@ impl Answerer {
         own: &Arc<Wanted>,
         via: Option<Arc<Wanted>>,
     ) -> Result<Answered, Tried> {
-        let way = |wanted: Arc<Wanted>| self.adapters.watch(&wanted).map(|it| (wanted, it));
+        let way = |it: Arc<Wanted>| Some((it.clone(), self.adapters.of(&it).watch()?));
         let (first, second) = match (way(own.clone()), via.and_then(way)) {
             (None, _) => return Err(self.send(own.clone()).await),
             (Some(own), Some(via)) if !via.0.is_last_resort => (via, Some(own)),
@@ -132,8 +141,8 @@ impl Answerer {
     fn send(&self, wanted: Arc<Wanted>) -> Try {
         let adapters = self.adapters.clone();
         let sent = async move {
-            let mut result = adapters.describe(&wanted).await;
-            if let Some(watch) = adapters.watch(&wanted) {
+            let mut result = adapters.of(&wanted).describe(&wanted).await;
+            if let Some(watch) = adapters.of(&wanted).watch() {
                 result = gateway::unmask(&adapters.services.sources, &watch, result).await;
             }
             (wanted, result)
@@ -143,8 +152,17 @@ impl Answerer {
 
     async fn preview(&self, ways: Vec<(Arc<Wanted>, Verdict)>) -> Option<OfferKind> {
         for (wanted, verdict) in ways {
-            if let Some(kind) = self.adapters.preview(&wanted, verdict).await {
-                return Some(kind);
+            if let Some(offer) = self
+                .adapters
+                .of(&wanted)
+                .offer(policy(&wanted, verdict))
+                .await
+            {
+                return Some(
+                    offer
+                        .said_at
+                        .map_or(OfferKind::SignIn, |_| OfferKind::Content),
+                );
             }
         }
         None
@@ -169,13 +187,13 @@ impl Answerer {
 
     async fn serve_offer(&self, ways: Vec<(Arc<Wanted>, Verdict)>) -> Option<Answered> {
         for (wanted, verdict) in ways {
-            if let Some((mut outcome, said_at)) = self.adapters.stand_in(&wanted, verdict).await {
+            let adapter = self.adapters.of(&wanted);
+            if let Some(Offer { said_at, serve }) = adapter.offer(policy(&wanted, verdict)).await
+                && let Some(mut outcome) = serve.await
+            {
                 let services = &self.adapters.services;
                 let item = wanted.subject(services.blobs.names());
-                let is_movable = self
-                    .adapters
-                    .watch(&wanted)
-                    .is_some_and(|it| it.movable.is_some());
+                let is_movable = adapter.watch().is_some_and(|it| it.movable.is_some());
                 let is_logged = match said_at {
                     Some(_) => self.logged.insert_new(item.name.clone()) || is_movable,
                     None => self.logged.insert_new(item.host.clone()),
@@ -188,7 +206,7 @@ impl Answerer {
                     &mut outcome,
                     &services.metrics,
                 );
-                return Some((wanted, outcome));
+                return Some((wanted.clone(), outcome));
             }
         }
         None
@@ -200,12 +218,12 @@ impl Answerer {
         let heard = async move {
             let (wanted, result) = sent.await;
             if !result.as_ref().is_err_and(Failure::is_outage)
-                && let Some(watch) = adapters.watch(&wanted)
+                && let Some(watch) = adapters.of(&wanted).watch()
             {
                 adapters.services.sources.end_limit(&watch);
             }
             match result {
-                Err(mut failure) => adapters.learn(&wanted, &mut failure).await,
+                Err(mut failure) => adapters.of(&wanted).learn(&mut failure).await,
                 // A document is learnt from as it passes.
                 Ok(Description::Reply(mut reply)) if reply.basis == Basis::Other => {
                     while let Some(Ok(_)) = reply.response.frame().await {}
@@ -225,14 +243,22 @@ impl Answerer {
             Ok(Description::Content(content)) => match open::open(services, &content).boxed().await
             {
                 Ok(reply) => return Ok(reply),
-                Err(failure) => match self.adapters.watch(wanted) {
+                Err(failure) => match self.adapters.of(wanted).watch() {
                     Some(it) => gateway::unmask_failure(&services.sources, &it, failure).await,
                     None => failure,
                 },
             },
             Err(failure) => failure,
         };
-        self.adapters.learn(wanted, &mut failure).await;
+        self.adapters.of(wanted).learn(&mut failure).await;
         Err(failure)
+    }
+}
+
+/// A client can bring a limit on itself, so that opens nothing beyond `seen`.
+fn policy(wanted: &Wanted, verdict: Verdict) -> WhenRegistryDown {
+    match wanted.outage_policy {
+        WhenRegistryDown::Allow if verdict != Verdict::Down => WhenRegistryDown::Seen,
+        policy => policy,
     }
 }

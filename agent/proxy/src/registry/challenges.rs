@@ -2,17 +2,15 @@
 //! reach the token services that they name. Neither is taken from another member, because a client
 //! sends its password where a challenge says.
 
-use std::num::NonZeroUsize;
-use std::sync::{LazyLock, Mutex};
+use std::sync::LazyLock;
 use std::time::Duration;
 
-use darter_common::lock::lock;
 use darter_common::registry::{RegistryPath, Resource};
 use darter_common::server::Server;
+use darter_common::table::Table;
 use darter_upstream::{CERTIFICATE_MARK, Credential, keep_credentials, token};
 use http::header::{AUTHORIZATION, HeaderValue, WWW_AUTHENTICATE};
 use http::{HeaderMap, Uri};
-use lru::LruCache;
 use regex::Regex;
 use tokio::time::Instant;
 
@@ -24,7 +22,7 @@ use darter_common::single_flight::{JOIN_TIMEOUT, SingleFlight};
 
 /// API roots and repositories whose challenges are stored. The least recently used is evicted, and
 /// nothing is replayed for it.
-const PLACES_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+const PLACES_MAX: usize = 4096;
 
 /// Matches the `scope` parameter of a challenge, which names a repository, and the adjacent comma
 /// (RFC 9110, 11.2).
@@ -38,14 +36,14 @@ type ChallengeKey = (Server, String, String, Credential);
 pub(crate) struct Challenges {
     /// The latest challenges to clients without `Authorization`. An empty list means that they were
     /// served.
-    last: Mutex<LruCache<ChallengeKey, Vec<HeaderValue>>>,
+    last: Table<ChallengeKey, Vec<HeaderValue>, PLACES_MAX>,
     /// Whether the agent fetches a registry's tokens from a token service, and until when that
     /// holds.
-    realms: Mutex<LruCache<(Server, Server), (bool, Instant)>>,
+    realms: Table<(Server, Server), (bool, Instant), PLACES_MAX>,
     pub(super) realm_probes: SingleFlight<(Server, Server), Option<bool>>,
     /// The URL of an anonymous token, at the token service that each registry has last named of its
     /// own accord.
-    token_urls: Mutex<LruCache<Server, Uri>>,
+    token_urls: Table<Server, Uri, PLACES_MAX>,
 }
 
 /// Returns whether a request is a client's first for the root or for a repository's content.
@@ -72,9 +70,9 @@ fn keys(wanted: &Wanted, path: &RegistryPath) -> Option<[ChallengeKey; 2]> {
 impl Challenges {
     pub(crate) fn new() -> Self {
         Self {
-            last: Mutex::new(LruCache::new(PLACES_MAX)),
-            token_urls: Mutex::new(LruCache::new(PLACES_MAX)),
-            realms: Mutex::new(LruCache::new(PLACES_MAX)),
+            last: Table::default(),
+            token_urls: Table::default(),
+            realms: Table::default(),
             realm_probes: SingleFlight::new(JOIN_TIMEOUT),
         }
     }
@@ -82,7 +80,7 @@ impl Challenges {
     /// Records that the registry has served the request.
     pub(super) fn record_served(&self, wanted: &Wanted, path: &RegistryPath) {
         if let Some([key, _]) = keys(wanted, path) {
-            lock(&self.last).put(key, Vec::new());
+            self.last.insert(key, Vec::new());
         }
     }
 
@@ -91,7 +89,7 @@ impl Challenges {
         let challenges = headers.get_all(WWW_AUTHENTICATE);
         let challenges: Vec<HeaderValue> = challenges.iter().filter_map(without_scope).collect();
         if let (Some([key, root]), false) = (keys(wanted, path), challenges.is_empty()) {
-            let mut last = lock(&self.last);
+            let mut last = self.last.lock();
             // This stands for the root's challenge until a client requests the root.
             last.get_or_insert(root, || challenges.clone());
             last.put(key, challenges);
@@ -107,26 +105,25 @@ impl Challenges {
         wanted: &Wanted,
         challenge: &HeaderMap,
     ) -> Option<()> {
-        let mut url = token_url(challenge)?;
-        let is_known = lock(&self.token_urls).get(&wanted.contacted) == Some(&url);
+        let mut url = token::url(challenge)?;
+        let is_known = self.token_urls.get(&wanted.contacted).as_ref() == Some(&url);
         if !is_known && may_steer_realm(wanted.headers()) {
-            url = token_url(&sources.probe_headers(&root?).await?)?;
+            url = token::url(&sources.probe_headers(&root?).await?)?;
         }
-        lock(&self.token_urls).put(wanted.contacted.clone(), url);
+        self.token_urls.insert(wanted.contacted.clone(), url);
         Some(())
     }
 
     /// Returns the latest challenges for such a request. An empty list means a 200.
     pub(super) fn last(&self, wanted: &Wanted, path: &RegistryPath) -> Option<Vec<HeaderValue>> {
         let keys = keys(wanted, path)?;
-        keys.iter()
-            .find_map(|key| lock(&self.last).get(key).cloned())
+        keys.iter().find_map(|key| self.last.get(key))
     }
 
     pub(super) fn token_service(&self, registry: &Server) -> Option<Source> {
         Some(Source {
             server: registry.clone(),
-            url: lock(&self.token_urls).get(registry)?.clone(),
+            url: self.token_urls.get(registry)?,
             role: SourceRole::Tokens,
         })
     }
@@ -140,12 +137,13 @@ impl Challenges {
         lifetime: Duration,
     ) {
         let key = (registry.clone(), realm.clone());
-        lock(&self.realms).put(key, (is_used, Instant::now() + lifetime));
+        self.realms
+            .insert(key, (is_used, Instant::now() + lifetime));
     }
 
     /// Returns what [`Self::record_realm`] has recorded, if that still holds.
     pub(super) fn uses_realm(&self, registry: &Server, realm: &Server) -> Option<bool> {
-        let (is_used, until) = *lock(&self.realms).get(&(registry.clone(), realm.clone()))?;
+        let (is_used, until) = self.realms.get(&(registry.clone(), realm.clone()))?;
         (Instant::now() < until).then_some(is_used)
     }
 }
@@ -158,12 +156,6 @@ fn may_steer_realm(request: &HeaderMap) -> bool {
     others.remove(AUTHORIZATION);
     others.remove(CERTIFICATE_MARK);
     !others.is_empty() || request.contains_key(FORWARDED_SCHEME)
-}
-
-/// Returns the URL of a token without any right, if a response has a Bearer challenge.
-pub(super) fn token_url(headers: &HeaderMap) -> Option<Uri> {
-    let mut challenges = headers.get_all(WWW_AUTHENTICATE).iter();
-    challenges.find_map(|it| token::server_without_scope(it.to_str().ok()?))
 }
 
 /// Removes the scope, so that the challenge fits any repository of the registry. Other clients must

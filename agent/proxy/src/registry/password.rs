@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_common::headers::list;
 use darter_swarm::times;
+use darter_upstream::token;
 use darter_upstream::{Trouble, keep_credentials, retain, trouble_of, undelegated};
-use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
+use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, Uri};
 use tokio::time::{sleep, timeout};
 
-use super::challenges::token_url;
 use super::read::RegistryRequest;
 use crate::adapter::Services;
 use crate::authorize::{OutageIdentity, Proof, Repository};
@@ -83,11 +82,11 @@ pub(super) async fn test_after(
     client: &HeaderMap,
     challenge: &HeaderMap,
 ) {
-    if list(challenge, &WWW_AUTHENTICATE).any(|it| it.contains("insufficient_scope")) {
+    if token::has_error(challenge, "insufficient_scope") {
         return;
     }
     let mut headers = undelegated(client).unwrap_or_else(|| client.clone());
-    let realm = token_url(challenge);
+    let realm = token::url(challenge);
     retain(&mut headers, |it| realm.is_none() || it == AUTHORIZATION);
     let test = LoginTest {
         may_be_open: realm.is_none(),

@@ -21,7 +21,7 @@ use http::Uri;
 use super::challenges::Challenges;
 use super::grants::GrantSharing;
 use super::tags::{ResolvedTag, TagQuery, TagResolver};
-use crate::adapter::{Adapter as _, Content, ContentKind, Grant, Services, claimed_task};
+use crate::adapter::{Adapter as _, Content, ContentKind, Grant, Services};
 use crate::authorize::headers::accepts_index_for;
 use crate::authorize::{AccessVerdict, OutageIdentity, Principal, Repository, RepositoryItem};
 use crate::background::BackgroundTasks;
@@ -227,12 +227,7 @@ impl<'a> RegistryRequest<'a> {
         if self.wanted.is_trusted {
             return Some(TaskId::blob(digest));
         }
-        let Repository { registry, name, .. } = &self.repository;
-        let mut source = blake3::Hasher::new_derive_key(CONTEXT);
-        claimed_task(
-            digest,
-            source.update(format!("{registry}/{name}").as_bytes()),
-        )
+        self.repository.task(CONTEXT, digest)
     }
 
     /// Returns the client's request for other content of the same repository.

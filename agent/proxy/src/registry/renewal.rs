@@ -5,18 +5,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use darter_common::server::Server;
 use darter_config::WhenRegistryDown;
+use darter_upstream::token;
 use darter_upstream::{BlobOrigin, Delegation};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Response};
 
-use super::challenges::token_url;
 use super::password::{self, behind_token};
 use super::read::RegistryRequest;
 use crate::adapter::Services;
 use crate::authorize::{Proof, Repository};
+use crate::outage::Watch;
 use crate::outage::gateway::unmask_failure;
 use crate::outage::probe::{Source, SourceRole};
-use crate::outage::{PATIENCE, Watch};
 use crate::outcome::Failure;
 use crate::per_registry::PerRegistry;
 
@@ -68,25 +68,16 @@ fn watch(
     let registry = Server::of(&origin.url).ok()?;
     let (repository, path) = Repository::at(origin, policies.of(&registry, &registry))?;
     let principal = services.authorizer.principal(&repository, &origin.headers);
+    let root = format!("{}/v2/", path.prefix);
+    let source = Source::new(&registry, &root, SourceRole::Content)?;
     Some(Watch {
-        source: Source::new(
-            &registry,
-            &format!("{}/v2/", path.prefix),
-            SourceRole::Content,
-        )?,
-        token_service: token_url(refusal).map(|url| Source {
+        token_service: token::url(refusal).map(|url| Source {
             server: registry,
             url,
             role: SourceRole::Tokens,
         }),
         signs_in: true,
-        fallback: None,
-        fallback_tag: None,
-        is_named: true,
-        repository,
-        identity: principal.identity,
-        movable: None,
-        patience: PATIENCE,
+        ..Watch::new(source, repository, principal.identity)
     })
 }
 

@@ -10,7 +10,8 @@ use darter_common::habits::{Habit, Habits};
 use darter_common::readable::chain;
 use darter_images::manifest::MANIFEST_TYPES;
 use darter_images::{ImageName, ImagePart, Images};
-use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
+use darter_upstream::token;
+use http::header::AUTHORIZATION;
 use http::{HeaderMap, Method};
 
 use super::read::RegistryRequest;
@@ -53,11 +54,8 @@ pub(super) fn is_missing(request: &RegistryRequest<'_>, failure: &Failure) -> bo
         return failure.is_outage() && request.tag().is_none()
             || failure.refusal().is_some_and(|it| it == 403 || it == 404);
     };
-    let challenge = response.headers().get(WWW_AUTHENTICATE);
-    let challenge = challenge
-        .and_then(|it| it.to_str().ok())
-        .unwrap_or_default();
-    request.wanted.has_any(&[AUTHORIZATION]) && !challenge.contains("invalid_token")
+    request.wanted.has_any(&[AUTHORIZATION])
+        && !token::has_error(response.headers(), "invalid_token")
 }
 
 /// Serves a part that a node has supplied recently. An unreachable registry may take seconds to fail

@@ -23,7 +23,7 @@ use darter_swarm::source::Trouble;
 use darter_upstream::{token, trouble_of};
 use http::header::{CONTENT_TYPE, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri};
-use regex::{NoExpand, Regex};
+use regex::Regex;
 use tokio::time::timeout;
 
 use super::challenges::is_first;
@@ -52,9 +52,9 @@ const SCHEMES: [SignInScheme; 3] = [
     SignInScheme::Bearer,
 ];
 
-/// Matches the `realm` parameter of a challenge (RFC 9110, 11.2).
+/// Matches the `realm` parameter of a Bearer challenge (RFC 9110, 11.2).
 static REALM: LazyLock<Option<Regex>> =
-    LazyLock::new(|| Regex::new(r#"(?i)\brealm=("[^"]*"|[^,]*)"#).ok());
+    LazyLock::new(|| Regex::new(r#"(?i)^(bearer.*?)\brealm\s*=\s*"[^"]*""#).ok());
 
 /// Makes the Bearer challenge of a failure name the agent's realm.
 pub(super) async fn name_own_realm(request: &RegistryRequest<'_>, failure: &mut Failure) {
@@ -62,31 +62,25 @@ pub(super) async fn name_own_realm(request: &RegistryRequest<'_>, failure: &mut 
     let (Failure::Answered { response, .. }, true) = (failure, is_challenge) else {
         return;
     };
-    let mut challenges: Vec<_> = response
-        .headers()
-        .get_all(WWW_AUTHENTICATE)
-        .iter()
-        .cloned()
-        .collect();
-    let is_stand_in = response.headers().contains_key(STAND_IN);
-    for challenge in &mut challenges {
-        if let Some(own) = with_own_realm(request, challenge, is_stand_in).await {
-            *challenge = own;
-            break;
-        }
-    }
     let headers = response.headers_mut();
-    headers.remove(WWW_AUTHENTICATE);
-    headers.extend(challenges.into_iter().map(|it| (WWW_AUTHENTICATE, it)));
+    let Some(own) = realm_instead(request, headers).await else {
+        return;
+    };
+    let parameter = format!("${{1}}realm=\"{}\"", own.replace('$', "$$"));
+    let edited = |challenge: &HeaderValue| {
+        let text = REALM
+            .as_ref()?
+            .replace(challenge.to_str().ok()?, &parameter);
+        HeaderValue::try_from(text.as_ref()).ok()
+    };
+    for (_, value) in headers.iter_mut().filter(|it| it.0 == WWW_AUTHENTICATE) {
+        *value = edited(value).unwrap_or_else(|| value.clone());
+    }
 }
 
-async fn with_own_realm(
-    request: &RegistryRequest<'_>,
-    challenge: &HeaderValue,
-    is_stand_in: bool,
-) -> Option<HeaderValue> {
-    let challenge = challenge.to_str().ok()?;
-    let realm: Uri = token::realm(challenge)?.parse().ok()?;
+/// Returns the agent's realm, if it takes the place of the one in a challenge.
+async fn realm_instead(request: &RegistryRequest<'_>, challenge: &HeaderMap) -> Option<String> {
+    let realm: Uri = token::parameters(challenge)?.get("realm")?.parse().ok()?;
     let own = own_realm(request, Some(realm.clone()))?;
     // A client may refuse to send its password in the clear, and must be able to.
     let registry = request.services.upstream.server_of(request.wanted.url());
@@ -95,14 +89,10 @@ async fn with_own_realm(
         return None;
     }
     // Without its registry, a token from elsewhere gets the client nothing.
-    let is_used = is_stand_in && was_reached(request, &Server::of(&realm).ok()?).await
-        || uses_realm(request, token::server_without_scope(challenge)?).await?;
-    if !is_used {
-        return None;
-    }
-    let parameter = format!("realm=\"{own}\"");
-    let edited = REALM.as_ref()?.replace(challenge, NoExpand(&parameter));
-    HeaderValue::try_from(edited.as_ref()).ok()
+    let is_used = challenge.contains_key(STAND_IN)
+        && was_reached(request, &Server::of(&realm).ok()?).await
+        || uses_realm(request, token::url(challenge)?).await?;
+    is_used.then_some(own)
 }
 
 /// Returns the URL at which this client fetches its tokens from `realm` through the agent.

@@ -13,12 +13,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use darter_common::single_flight::{JOIN_TIMEOUT, SingleFlight};
-use darter_exchange::gossip::tracker;
+pub use darter_exchange::gossip::tracker::tags::TagHomes;
 use darter_swarm::tags::{AcceptHash, TagId, TagMeaning, TagNews};
 use darter_upstream::SourceError;
-use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
 use http::header::ACCEPT;
 use tokio::time::Instant;
 
@@ -35,50 +34,17 @@ pub(crate) type ResolvedTag = (TagMeaning, Instant);
 /// The result of a lookup that several clients wait for, with the time at which it began.
 type SharedLookup = Result<(ResolvedTag, Instant), Arc<SourceError>>;
 
-/// The members that store resolved tags for the cluster. The proxy's tests substitute their own.
-pub trait TagHomes: Send + Sync {
-    /// See [`tracker::tags::TagHomeClient::ask`].
-    fn ask(
-        &self,
-        tag: TagId,
-        accepts: AcceptHash,
-        age_max: Duration,
-    ) -> BoxFuture<'_, Option<(TagMeaning, Duration)>>;
-
-    /// See [`tracker::tags::TagHomeClient::tell`].
-    fn tell(&self, tag: TagId, news: TagNews) -> BoxFuture<'_, bool>;
-}
-
-impl TagHomes for tracker::tags::TagHomeClient {
-    fn ask(
-        &self,
-        tag: TagId,
-        accepts: AcceptHash,
-        age_max: Duration,
-    ) -> BoxFuture<'_, Option<(TagMeaning, Duration)>> {
-        Self::ask(self, tag, accepts, age_max).boxed()
-    }
-
-    fn tell(&self, tag: TagId, news: TagNews) -> BoxFuture<'_, bool> {
-        Self::tell(self, tag, news).boxed()
-    }
-}
-
 /// The homes of an agent without a cluster.
 struct NoTagHomes;
 
+#[async_trait]
 impl TagHomes for NoTagHomes {
-    fn ask(
-        &self,
-        _: TagId,
-        _: AcceptHash,
-        _: Duration,
-    ) -> BoxFuture<'_, Option<(TagMeaning, Duration)>> {
-        async { None }.boxed()
+    async fn ask(&self, _: TagId, _: AcceptHash, _: Duration) -> Option<(TagMeaning, Duration)> {
+        None
     }
 
-    fn tell(&self, _: TagId, _: TagNews) -> BoxFuture<'_, bool> {
-        async { false }.boxed()
+    async fn tell(&self, _: TagId, _: TagNews) -> bool {
+        false
     }
 }
 

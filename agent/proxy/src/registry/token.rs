@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use async_trait::async_trait;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use darter_common::registry::RegistryPath;
@@ -51,10 +52,10 @@ const HARMLESS: [&str; 7] = [
 
 /// A request at the agent's realm.
 pub(crate) struct TokenRequest<'a> {
-    services: &'a Services,
-    memory: &'a RegistryMemory,
-    wanted: &'a Wanted,
-    target: &'a RealmTarget,
+    pub(crate) services: &'a Services,
+    pub(crate) memory: &'a RegistryMemory,
+    pub(crate) wanted: &'a Wanted,
+    pub(crate) target: &'a RealmTarget,
 }
 
 /// A request for a token, by GET or by POST.
@@ -70,6 +71,7 @@ struct TokenForm {
     is_pull: bool,
 }
 
+#[async_trait]
 impl Adapter for TokenRequest<'_> {
     async fn describe(&self, wanted: &Wanted) -> Result<Description, Failure> {
         if wanted.notes.form.get().is_none() {
@@ -87,17 +89,12 @@ impl Adapter for TokenRequest<'_> {
     }
 
     fn watch(&self) -> Option<Watch> {
+        let repository = self.repository(self.target.name.clone());
+        let identity = OutageIdentity::at_realm(self.wanted.headers());
         Some(Watch {
-            source: self.source()?,
-            token_service: None,
-            signs_in: false,
-            fallback: None,
-            fallback_tag: None,
             is_named: self.wanted.is_trusted,
-            repository: self.repository(self.target.name.clone()),
-            identity: OutageIdentity::at_realm(self.wanted.headers()),
-            movable: None,
             patience: SHORT_PATIENCE,
+            ..Watch::new(self.source()?, repository, identity)
         })
     }
 
@@ -139,21 +136,7 @@ impl Adapter for TokenRequest<'_> {
     }
 }
 
-impl<'a> TokenRequest<'a> {
-    pub(crate) fn new(
-        services: &'a Services,
-        memory: &'a RegistryMemory,
-        wanted: &'a Wanted,
-        target: &'a RealmTarget,
-    ) -> Self {
-        Self {
-            services,
-            memory,
-            wanted,
-            target,
-        }
-    }
-
+impl TokenRequest<'_> {
     /// Passes the request on to `realm`.
     async fn fetch(&self, wanted: &Wanted, realm: &Uri, form: &TokenForm) -> Outcome {
         let url = match (wanted.requested.query(), realm.query()) {

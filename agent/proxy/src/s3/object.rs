@@ -14,6 +14,7 @@ use http::header::{CONTENT_LENGTH, CONTENT_RANGE, ETAG, LAST_MODIFIED, SET_COOKI
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Uri};
 
 use super::signature::BUCKET_SESSION;
+use crate::open::FILE_BYTES_MIN;
 
 /// The headers that tell versions apart. The ETag covers only the content.
 const VALIDATORS: [HeaderName; 3] = [
@@ -39,17 +40,19 @@ const UNSHARED_HEADERS: [&str; 4] = [
 const OBJECTS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
 /// How long a description is used. The store still authorizes each request.
-const LIFETIME: Duration = Duration::from_secs(15 * 60);
+pub(super) const LIFETIME: Duration = Duration::from_secs(15 * 60);
 
 /// The same for an object under a KMS key. Only a response with content shows the right to that.
 const KMS_LIFETIME: Duration = Duration::from_secs(60);
 
 /// An object that may be shared.
-#[derive(Clone)]
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
 pub(super) struct Object {
     pub(super) length: u64,
+    #[serde(with = "darter_upstream::serialized::value")]
     pub(super) tag: HeaderValue,
     /// The headers that hold for any range of it.
+    #[serde(with = "darter_upstream::serialized::headers")]
     pub(super) headers: HeaderMap,
 }
 
@@ -86,6 +89,11 @@ impl Object {
 
     pub(super) fn needs_kms(&self) -> bool {
         list(&self.headers, &ENCRYPTION).any(|it| it.starts_with("aws:kms"))
+    }
+
+    /// Returns whether other members may learn of it. A KMS key's right must be shown on each node.
+    pub(super) fn suits_members(&self) -> bool {
+        self.length >= FILE_BYTES_MIN && !self.needs_kms() && fit_in_table(&self.headers, 0)
     }
 
     /// Returns the object with the date and the request ID of a 304, if that is of this version.
@@ -169,7 +177,7 @@ fn validator<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a Header
     headers.get(name).filter(|it| *it != "null")
 }
 
-fn key(request: &BlobOrigin, signer: &str) -> blake3::Hash {
+pub(super) fn key(request: &BlobOrigin, signer: &str) -> blake3::Hash {
     let mut key = hasher("darter: an S3 object for one signer", &request.url);
     add(&mut key, Some(signer));
     // A parameter may choose a version or a header. This one only names the operation.

@@ -4,17 +4,15 @@
 //! its peers. The client can wait, because it gets heartbeats. Each signer has its own queue, so
 //! that one user cannot stop another.
 
-use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
-use darter_common::lock::lock;
-use lru::LruCache;
+use darter_common::table::Table;
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Beyond this, the least recent signer gets a new queue.
-const SIGNERS_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
+const SIGNERS_MAX: usize = 256;
 
 /// Ranges of one signer that are pulled at a time: 128 MiB at the client's default size.
 const PLACES: usize = 16;
@@ -28,14 +26,14 @@ const NODE_PLACES: usize = 3 * PLACES;
 const PLACE_TTL: Duration = Duration::from_secs(10);
 
 pub(super) struct RangeQueues {
-    signers: Mutex<LruCache<String, Arc<Semaphore>>>,
+    signers: Table<String, Arc<Semaphore>, SIGNERS_MAX>,
     node: Arc<Semaphore>,
 }
 
 impl RangeQueues {
     pub(super) fn new() -> Self {
         Self {
-            signers: Mutex::new(LruCache::new(SIGNERS_MAX)),
+            signers: Table::default(),
             node: Arc::new(Semaphore::new(NODE_PLACES)),
         }
     }
@@ -43,7 +41,7 @@ impl RangeQueues {
     /// Waits for a place, which is held until the result is dropped or [`PLACE_TTL`] has passed.
     pub(super) async fn enter(&self, signer: &str) -> AbortOnDropHandle<()> {
         let empty = || Arc::new(Semaphore::new(PLACES));
-        let queue = lock(&self.signers).get_or_insert_ref(signer, empty).clone();
+        let queue = self.signers.get_or_insert(signer.to_owned(), empty);
         let place = queue.clone().acquire_owned().await;
         let place = match queue.available_permits() == PLACES - 1 {
             true => (place, None),

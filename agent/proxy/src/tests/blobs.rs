@@ -413,23 +413,6 @@ async fn a_failure_midway_cuts_the_connection() {
 }
 
 #[tokio::test]
-async fn the_registry_serves_a_blob_that_finds_no_room_after_its_headers() {
-    let blob = |seen: &_| ScriptedReply::Say(answer(seen, 200, &[], &blob_bytes()));
-    let registry = RecordingRegistry::start(None, blob).await;
-    let digest = sha256(blob_bytes());
-    let (sender, receiver) = mpsc::channel(1);
-    let mut setup = ProxySetup::of(&registry);
-    setup.swarm = SwarmBehaviour::Waits(Mutex::new(Some(receiver)));
-    let proxy = setup.start().await;
-    let path = format!("/v2/library/busybox/blobs/{digest}");
-    let answer = proxy.send(request("GET", &path, &[])).await;
-    let reason = "no space".to_owned();
-    sender.send(Err(PullError::Full { reason })).await.unwrap();
-    let body = timeout(TIMEOUT, answer.into_body().collect()).await;
-    assert_eq!(body.unwrap().unwrap().to_bytes(), blob_bytes());
-}
-
-#[tokio::test]
 async fn bytes_reach_the_client_while_others_are_awaited() {
     let registry = RecordingRegistry::start(None, hello).await;
     let (proxy, chunk_tx) = ProxySetup::of(&registry).start_slow().await;

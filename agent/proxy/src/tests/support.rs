@@ -12,6 +12,7 @@ use darter_common::metrics::Metrics;
 use darter_common::sizes::Sizes;
 use darter_config::{HostNames, WhenRegistryDown};
 use darter_exchange::pull::{BlobRequest, BlobStream, ClientIdentity, PullError};
+use darter_exchange::pull::{Evidence, Intent, TaskNames};
 use darter_testing::{self as testing, ScriptedReply, ScriptedServer, SeenRequest, reply};
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::dial::proxies::Proxies;
@@ -396,6 +397,32 @@ impl BlobProvider for TestBlobs {
     fn expect(self: Arc<Self>, _: ClientIdentity, _: Vec<(TaskId, u64)>) {}
 
     fn keep(self: Arc<Self>, _: TaskId, _: Bytes) {}
+
+    fn check_resumption<'a>(
+        &'a self,
+        _: TaskId,
+        _: u64,
+        _: Intent,
+        _: &'a std::ops::Range<u64>,
+    ) -> BoxFuture<'a, Result<(), PullError>> {
+        future::ready(Ok(())).boxed()
+    }
+
+    fn found_wrong(self: Arc<Self>, _: TaskId, _: Evidence) -> BoxFuture<'static, ()> {
+        future::ready(()).boxed()
+    }
+
+    fn fetched_bytes(&self, _: &TaskId) -> Option<u64> {
+        None
+    }
+
+    fn held_name(&self, task: TaskId, _: TaskId) -> TaskId {
+        task
+    }
+
+    fn names(&self) -> Option<&TaskNames> {
+        None
+    }
 }
 
 /// A running proxy.

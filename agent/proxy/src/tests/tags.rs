@@ -22,8 +22,7 @@ use darter_swarm::tags::{
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, reply};
 use darter_tracker::{Digest, NodeId};
 use darter_upstream::ConnectionPolicy;
-use futures_util::FutureExt as _;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::join_all;
 use http::{HeaderMap, StatusCode};
 use http_body_util::BodyExt as _;
 
@@ -162,45 +161,41 @@ fn now() -> std::time::Instant {
     tokio::time::Instant::now().into_std()
 }
 
+#[async_trait::async_trait]
 impl TagHomes for HomeConnection {
-    fn ask(
+    async fn ask(
         &self,
         tag: TagId,
         accepts: AcceptHash,
         age_max: Duration,
-    ) -> BoxFuture<'_, Option<(TagMeaning, Duration)>> {
-        async move {
-            while !self.home.unresponsive.load(Ordering::SeqCst) {
-                let answer =
-                    self.home
-                        .tags
-                        .lock()
-                        .unwrap()
-                        .ask(self.agent, tag, accepts, age_max, now());
-                match answer {
-                    TagAnswer::Means { meaning, age } => return Some((meaning, age)),
-                    TagAnswer::Ask => return None,
-                    TagAnswer::Wait { retry_after } => tokio::time::sleep(retry_after).await,
-                }
+    ) -> Option<(TagMeaning, Duration)> {
+        while !self.home.unresponsive.load(Ordering::SeqCst) {
+            let answer =
+                self.home
+                    .tags
+                    .lock()
+                    .unwrap()
+                    .ask(self.agent, tag, accepts, age_max, now());
+            match answer {
+                TagAnswer::Means { meaning, age } => return Some((meaning, age)),
+                TagAnswer::Ask => return None,
+                TagAnswer::Wait { retry_after } => tokio::time::sleep(retry_after).await,
             }
-            None
         }
-        .boxed()
+        None
     }
 
-    fn tell(&self, tag: TagId, news: TagNews) -> BoxFuture<'_, bool> {
+    async fn tell(&self, tag: TagId, news: TagNews) -> bool {
         let delay = self.home.delay.lock().unwrap().take();
-        Box::pin(async move {
-            if let Some(delay) = delay {
-                delay.await.unwrap();
-            }
-            let responds = !self.home.unresponsive.load(Ordering::SeqCst);
-            if responds {
-                let mut tags = self.home.tags.lock().unwrap();
-                tags.tell(self.agent, tag, news, now());
-            }
-            responds
-        })
+        if let Some(delay) = delay {
+            delay.await.unwrap();
+        }
+        let responds = !self.home.unresponsive.load(Ordering::SeqCst);
+        if responds {
+            let mut tags = self.home.tags.lock().unwrap();
+            tags.tell(self.agent, tag, news, now());
+        }
+        responds
     }
 }
 

@@ -277,7 +277,13 @@ fn links(url: &Url, below: &Path, html: &str) -> BTreeSet<IndexLink> {
         .captures_iter(html)
         .filter_map(|found| found.iter().skip(1).flatten().next());
     targets
-        .filter_map(|target| link(url, below, &unescaped(target.as_str())))
+        .filter_map(|target| {
+            link(
+                url,
+                below,
+                &html_escape::decode_html_entities(target.as_str()),
+            )
+        })
         .collect()
 }
 
@@ -311,25 +317,6 @@ pub fn leads(url: &Url, html: &str) -> Vec<(Url, PathBuf)> {
         .collect()
 }
 
-/// Decodes the entities that web servers use in links.
-fn unescaped(text: &str) -> String {
-    let entities = [
-        ("&quot;", "\""),
-        ("&#34;", "\""),
-        ("&#x27;", "'"),
-        ("&#39;", "'"),
-        ("&lt;", "<"),
-        ("&gt;", ">"),
-    ];
-    let text = entities
-        .iter()
-        .fold(text.to_owned(), |text, (entity, character)| {
-            text.replace(entity, character)
-        });
-    // This comes last, or `&amp;lt;` would become `<`.
-    text.replace("&amp;", "&")
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -342,6 +329,14 @@ mod tests {
             .into_iter()
             .map(|link| (link.path.display().to_string(), link.is_folder))
             .collect()
+    }
+
+    #[test]
+    fn an_escaped_ampersand_is_not_unescaped_twice() {
+        assert_eq!(
+            found("<a href='a&amp;lt;b&lt;'>"),
+            [("in/a&lt;b<".to_owned(), false)]
+        );
     }
 
     #[test]
@@ -364,10 +359,5 @@ mod tests {
             found,
             expected.map(|(path, is_folder)| (path.to_owned(), is_folder))
         );
-    }
-
-    #[test]
-    fn an_escaped_ampersand_is_not_unescaped_twice() {
-        assert_eq!(unescaped("a&amp;lt;b&lt;"), "a&lt;b<");
     }
 }

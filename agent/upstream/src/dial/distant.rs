@@ -1,33 +1,26 @@
 //! Tracks the hosts that are too far away for a small receive buffer, which limits a connection to
 //! one buffer per round trip.
 
-use std::num::NonZeroUsize;
-use std::sync::Mutex;
 use std::time::Duration;
 
-use darter_common::lock::lock;
-use lru::LruCache;
+use darter_common::table::Table;
 
 /// The number of hosts tracked. The least recently dialled is measured again.
-const HOSTS_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
+const HOSTS_MAX: usize = 256;
 
 const NEAR_MAX: Duration = Duration::from_millis(10);
 
 /// The shortest time that a connection to each host has taken. Queues only ever add to it.
-#[derive(Debug)]
-pub(super) struct DistantHosts(Mutex<LruCache<String, Duration>>);
+#[derive(Debug, Default)]
+pub(super) struct DistantHosts(Table<String, Duration, HOSTS_MAX>);
 
 impl DistantHosts {
-    pub(super) fn new() -> Self {
-        Self(Mutex::new(LruCache::new(HOSTS_MAX)))
-    }
-
     pub(super) fn contains(&self, host: &str) -> bool {
-        lock(&self.0).get(host).is_some_and(|it| *it > NEAR_MAX)
+        self.0.get(host).is_some_and(|it| it > NEAR_MAX)
     }
 
     pub(super) fn record(&self, host: &str, took: Duration) {
-        let mut hosts = lock(&self.0);
+        let mut hosts = self.0.lock();
         let shortest = hosts.get_or_insert_mut(host.to_owned(), || took);
         *shortest = took.min(*shortest);
     }
@@ -39,7 +32,7 @@ mod tests {
 
     #[test]
     fn a_host_is_distant_until_one_connection_is_quick() {
-        let hosts = DistantHosts::new();
+        let hosts = DistantHosts::default();
         assert!(!hosts.contains("a"));
         for (ms, is_distant) in [(80, true), (20, true), (2, false), (80, false)] {
             hosts.record("a", Duration::from_millis(ms));

@@ -3,9 +3,9 @@
 //! A tag's home is chosen like a blob's. If it does not respond, the registry is asked. The next
 //! member in rank receives the same updates, so the tag still resolves if the home dies.
 
-use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use darter_swarm::tags::{AcceptHash, TagAnswer, TagId, TagMeaning, TagNews};
 use darter_swarm::times;
 use darter_swarm::wire::{Call, Reply};
@@ -18,40 +18,39 @@ use super::GossipTracker;
 /// Members that receive updates: the home and its successor.
 const NOTIFIED_HOMES: usize = 2;
 
-/// The client for the homes of tags.
-pub struct TagHomeClient {
-    tracker: Arc<GossipTracker>,
-}
-
-impl TagHomeClient {
-    /// Creates a client that finds homes through `tracker`.
-    #[must_use]
-    pub fn new(tracker: Arc<GossipTracker>) -> Self {
-        Self { tracker }
-    }
-
+/// The members that store resolved tags for the cluster.
+#[async_trait]
+pub trait TagHomes: Send + Sync {
     /// Returns a tag's meaning and its age, which is below `fresh`. On `None`, ask the registry and
     /// then call [`tell`](Self::tell).
-    pub async fn ask(
+    async fn ask(
+        &self,
+        tag: TagId,
+        accepts: AcceptHash,
+        fresh: Duration,
+    ) -> Option<(TagMeaning, Duration)>;
+
+    /// Sends news about a tag to its homes. Returns whether the first of them has received it.
+    async fn tell(&self, tag: TagId, news: TagNews) -> bool;
+}
+
+#[async_trait]
+impl TagHomes for GossipTracker {
+    async fn ask(
         &self,
         tag: TagId,
         accepts: AcceptHash,
         fresh: Duration,
     ) -> Option<(TagMeaning, Duration)> {
-        let home = *self.tracker.homes(&tag.task()).first()?;
+        let home = self.home(&tag.task())?;
         let lookup = async {
             loop {
-                match self
-                    .call(
-                        home,
-                        Call::AskTag {
-                            tag,
-                            accepts,
-                            fresh,
-                        },
-                    )
-                    .await?
-                {
+                let question = Call::AskTag {
+                    tag,
+                    accepts,
+                    fresh,
+                };
+                match self.call_briefly(home, question).await? {
                     // This node applies its own age limit, whatever the home considers fresh.
                     Reply::Tag(TagAnswer::Means { meaning, age }) => {
                         return (age < fresh).then_some((meaning, age));
@@ -66,21 +65,19 @@ impl TagHomeClient {
         timeout(times::GONE, lookup).await.ok().flatten()
     }
 
-    /// Sends news about a tag to its homes. Returns whether the first of them has received it.
-    pub async fn tell(&self, tag: TagId, news: TagNews) -> bool {
-        let homes = self
-            .tracker
-            .homes(&tag.task())
-            .into_iter()
-            .take(NOTIFIED_HOMES);
-        let replies = join_all(homes.map(|home| self.call(home, Call::TellTag { tag, news })));
+    async fn tell(&self, tag: TagId, news: TagNews) -> bool {
+        let homes = self.homes(&tag.task()).into_iter().take(NOTIFIED_HOMES);
+        let replies =
+            join_all(homes.map(|home| self.call_briefly(home, Call::TellTag { tag, news })));
         replies.await.first().is_some_and(Option::is_some)
     }
+}
 
-    async fn call(&self, home: NodeId, call: Call) -> Option<Reply> {
+impl GossipTracker {
+    async fn call_briefly(&self, home: NodeId, call: Call) -> Option<Reply> {
         // Members respond in a millisecond. A frozen one must not delay every pull by more than
         // this.
-        let response = timeout(times::SILENCE, self.tracker.call(home, call)).await;
+        let response = timeout(times::SILENCE, self.call(home, call)).await;
         let error = match response {
             Ok(Ok(reply)) => return Some(reply),
             Ok(Err(error)) => error.to_string(),

@@ -10,12 +10,13 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::net::UnixStream;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::source;
 use super::wire::{self, Delivered, Read, Request};
+use crate::pull::account::Inflow;
 use crate::pull::error::PullError;
 use crate::pull::handle::Pulls;
 use crate::pull::integrity;
 use crate::pull::request::{BlobRequest, BlobStream};
+use crate::pull::uncached;
 use crate::pull::withhold::withhold_end;
 
 impl Pulls {
@@ -100,7 +101,10 @@ async fn open(
             };
             match from {
                 Supplier::Cache => Box::pin(pulls.find_or_pull(request, None)).await,
-                Supplier::Source => Box::pin(source::open(&pulls.context.upstream, &request)).await,
+                Supplier::Source => {
+                    let inflow = Inflow::new(&pulls.context.limits);
+                    Box::pin(uncached::open(pulls, &request, inflow)).await
+                }
             }
         }
         _ if from == Supplier::Source => Err(PullError::Stopping),

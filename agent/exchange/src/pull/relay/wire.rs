@@ -137,8 +137,8 @@ where
 }
 
 fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T, PullError> {
-    serde_json::from_slice(json).map_err(|_| PullError::Unsuited {
-        reason: "this agent and its successor do not understand each other".to_owned(),
+    serde_json::from_slice(json).map_err(|_| {
+        PullError::unsuited("this agent and its successor do not understand each other")
     })
 }
 

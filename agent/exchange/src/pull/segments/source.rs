@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::{Bytes, BytesMut};
 use darter_common::lock::lock;
-use darter_store::{Blob, BlobStatus, HashedBytes};
+use darter_store::{Blob, HashedBytes};
 use darter_swarm::times;
 use darter_tracker::{
     Geometry, Mark, PieceIndex, PieceRange, PieceSizeRule, RegisterRequest, ServiceDownRequest,
@@ -24,7 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::readers::{HeldSegments, SourceReader, SourceReaders};
 use super::{SegmentedFile, segment_length};
 use crate::pull::error::PullError;
-use crate::pull::execute::{READ_BYTES, sign_and_store};
+use crate::pull::execute::READ_BYTES;
 
 /// Files that one node reads at a time. Requests for further files are passed through to their
 /// sources.
@@ -48,9 +48,9 @@ impl SourceReaders {
         }
         // A client that has received the first bytes cannot be passed through to the source.
         if offset == 0 && reading.len() >= SOURCES_MAX {
-            return Err(PullError::Unsuited {
-                reason: "too many files of unknown length are being read".to_owned(),
-            });
+            return Err(PullError::unsuited(
+                "too many files of unknown length are being read",
+            ));
         }
         claim.is_used = true;
         let ((sender, stored), held) = (watch::channel(Ok(offset)), Arc::<HeldSegments>::default());
@@ -112,7 +112,7 @@ impl SourceClaim {
 
     async fn register(&self) -> bool {
         let (tracker, name) = (&self.file.pulls.context.tracker, self.file.name);
-        let Some(home) = tracker.homes(&name).first().copied() else {
+        let Some(home) = tracker.home(&name) else {
             return true;
         };
         let Ok(geometry) = Geometry::new(1, PieceSizeRule::Auto.piece_size(1)) else {
@@ -151,15 +151,12 @@ impl Drop for SourceClaim {
         let (pulls, task) = (self.file.pulls.clone(), self.file.name);
         let loops = pulls.loops.clone();
         loops.spawn(async move {
-            let Some(home) = pulls.context.tracker.homes(&task).first().copied() else {
-                return;
-            };
-            // If the call is lost, the home notices that the claim is no longer renewed.
-            let _ = pulls
-                .context
-                .tracker
-                .service_down(home, ServiceDownRequest { task })
-                .await;
+            let tracker = &pulls.context.tracker;
+            if let Some(home) = tracker.home(&task) {
+                // If the call is lost, the home notices that the claim is no longer renewed.
+                let request = ServiceDownRequest { task };
+                let _ = tracker.service_down(home, request).await;
+            }
         });
     }
 }
@@ -262,17 +259,8 @@ impl SegmentedFile {
                 created => break created?,
             }
         };
-        let geometry = *blob.geometry();
-        let all = PieceRange {
-            first: PieceIndex(0),
-            count: pieces(geometry, bytes).count() as u32,
-        };
-        sign_and_store(&pulls.context, &blob, all, bytes.clone()).await?;
-        // This fails only if the blob is gone.
-        let _ = blob
-            .state()
-            .wait_for(|progress| progress.outcome != BlobStatus::Incomplete)
-            .await;
+        let count = pieces(*blob.geometry(), bytes).count() as u32;
+        pulls.fill(&blob, count, bytes.clone()).await?;
         pulls.sources.record_stored(task);
         self.register_segments().await;
         Ok(blob)
@@ -286,14 +274,8 @@ impl SegmentedFile {
             .map(|recent| (recent.segment, recent.registered_home))
             .collect();
         for (segment, before) in recent {
-            let home = pulls
-                .context
-                .tracker
-                .homes(&segment)
-                .first()
-                .copied()
-                .filter(|home| before != Some(*home));
-            if let Some(home) = home
+            if let Some(home) = pulls.context.tracker.home(&segment)
+                && before != Some(home)
                 && pulls.announce_stored(home, segment, false).await
             {
                 registered.push((segment, home));

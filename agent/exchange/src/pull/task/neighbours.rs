@@ -82,7 +82,7 @@ impl Sessions {
 #[derive(Default)]
 pub(super) struct PendingTurns {
     /// Pending requests for turns.
-    requests: BTreeMap<NodeId, AbortHandle>,
+    pub(super) requests: BTreeMap<NodeId, AbortHandle>,
     /// Turn streams kept for reuse, with the time since which each is idle.
     streams: BTreeMap<NodeId, (TurnStream, Instant)>,
     /// Batches in transit, by their first piece.
@@ -90,31 +90,11 @@ pub(super) struct PendingTurns {
 }
 
 impl PendingTurns {
-    /// Records that `job` waits for a turn at `peer`.
-    pub(super) fn track_request(&mut self, peer: NodeId, job: AbortHandle) {
-        self.requests.insert(peer, job);
-    }
-
-    /// Records that the request for a turn has succeeded or failed.
-    pub(super) fn request_finished(&mut self, peer: NodeId) {
-        self.requests.remove(&peer);
-    }
-
     /// Cancels the request for a turn.
     pub(super) fn decline(&mut self, peer: NodeId) {
         if let Some(job) = self.requests.remove(&peer) {
             job.abort();
         }
-    }
-
-    /// Records that `job` fetches a piece.
-    pub(super) fn track_piece(&mut self, peer: NodeId, piece: PieceIndex, job: AbortHandle) {
-        self.pieces.insert((peer, piece), job);
-    }
-
-    /// Records that a piece has arrived.
-    pub(super) fn piece_received(&mut self, peer: NodeId, piece: PieceIndex) {
-        self.pieces.remove(&(peer, piece));
     }
 
     /// Records that a piece has failed. Closes the turn stream to release any unused turn, unless

@@ -60,7 +60,7 @@ impl PullIo {
                         Err(error) => PullEvent::NoTurn(to, error.kind()),
                     }
                 });
-                self.turns.track_request(to, job);
+                self.turns.requests.insert(to, job);
             }
             NodeMessage::Take(ticket, pieces) => {
                 let job = self.spawn(|pulls, handle| async move {
@@ -70,7 +70,7 @@ impl PullIo {
                     execute::fetch_pieces(&pulls.context, &handle, transport, peer, ticket, pieces)
                         .await
                 });
-                self.turns.track_piece(to, pieces.first, job);
+                self.turns.pieces.insert((to, pieces.first), job);
             }
             NodeMessage::Pass(_) => {
                 if let Some(stream) = self.turns.take_stream(to).and_then(|it| it.pass()) {

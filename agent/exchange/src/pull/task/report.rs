@@ -49,40 +49,25 @@ impl PullIo {
             .reason
             .or((!has_members).then_some(RegistryReason::Alone));
         let blob = &self.shared().blob;
-        let summary = self.shared().inflow.account.summarize(
+        let mut ended = self.shared().inflow.account.summarize(
             self.status.repository_name(),
             blob.geometry().length(),
             clock::since(self.status.started_at),
             reason,
         );
-        summary.log(blob.task(), outcome);
-        let context = self.context();
-        context
-            .traces
-            .record_pull(blob.task(), context.node.id(), || summary.to_span(outcome));
-        let ended = summary.to_record(blob.task(), self.name(), outcome);
-        self.entry
-            .pulls
-            .past
-            .record(ended, Some(self.snapshot(node, outcome.as_ref().err())));
+        ended.name = self.name();
+        let snapshot = Some(self.snapshot(node, outcome.as_ref().err()));
+        let pulls = &self.entry.pulls;
+        pulls.report(blob.task(), ended, outcome, snapshot);
     }
 
     /// Returns the readable name of the image or file.
     fn name(&self) -> String {
-        let named = self
-            .shared()
-            .blob
-            .task()
-            .content()
-            .and_then(|digest| self.entry.pulls.names().of(&digest));
-        let repository_names = || {
-            self.status
-                .repository_names
-                .as_ref()
-                .map(|[_, whole]| whole.clone())
-        };
+        let digest = self.id().task.content();
+        let named = digest.and_then(|it| self.entry.pulls.names().of(&it));
+        let qualified = self.status.repository_names.clone().map(|[_, it]| it);
         named
-            .or_else(repository_names)
+            .or(qualified)
             .unwrap_or_else(|| self.status.repository_name())
     }
 

@@ -1,0 +1,48 @@
+//! Reads from the source what the cache cannot deliver.
+
+use std::sync::Arc;
+
+use darter_store::verify::BlobHasher;
+use darter_upstream::RangeBody;
+use futures_util::{StreamExt as _, stream};
+
+use super::account::Inflow;
+use super::error::PullError;
+use super::execute::READ_BYTES;
+use super::handle::Pulls;
+use super::request::{BlobRequest, BlobStream};
+use super::withhold::withhold_end;
+
+/// Opens a range, and counts it towards `inflow`. A whole blob ends only if it matches its digest.
+pub(super) async fn open(
+    pulls: &Pulls,
+    request: &BlobRequest,
+    inflow: Arc<Inflow>,
+) -> Result<BlobStream, PullError> {
+    let (range, length) = (request.range.clone(), request.length);
+    let digest = request.task.content().filter(|_| range == (0..length));
+    let upstream = &pulls.context.upstream;
+    let body = upstream
+        .fetch_urgent(&request.origin, range, length)
+        .await?;
+    let hasher = digest.as_ref().map(BlobHasher::new);
+    let next = move |(mut body, mut hasher, inflow): (
+        RangeBody,
+        Option<BlobHasher>,
+        Arc<Inflow>,
+    )| async move {
+        inflow.limit.clear().await;
+        let Some(bytes) = body.read(READ_BYTES).await? else {
+            let is_wrong = hasher
+                .zip(digest)
+                .is_some_and(|(it, all)| !it.matches(&all));
+            return (!is_wrong).then_some(None).ok_or(PullError::Poisoned);
+        };
+        inflow.limit.count(bytes.len() as u64);
+        inflow.account.add_registry(bytes.len() as u64);
+        hasher.iter_mut().for_each(|it| it.update(&bytes));
+        Ok(Some((bytes, (body, hasher, inflow))))
+    };
+    let bytes = stream::try_unfold((body, hasher, inflow), next);
+    Ok(withhold_end(bytes.boxed(), None, 0))
+}
