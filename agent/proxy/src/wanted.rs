@@ -82,6 +82,8 @@ pub(crate) struct Wanted {
 pub(crate) struct RequestNotes {
     /// Whether the outage policy has kept the client out.
     pub(crate) is_withheld: AtomicBool,
+    /// Whether a try has ended in an outage, and not only in silence.
+    pub(crate) has_failed: AtomicBool,
     /// The body of a request for a token, which each try sends.
     pub(crate) form: OnceLock<Bytes>,
 }

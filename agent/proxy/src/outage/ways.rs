@@ -1,6 +1,7 @@
 //! Tries a request on each way that its client has, until a source answers or a condition holds.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use darter_common::clock;
@@ -298,6 +299,7 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
                 way.tries
                     .on_failure(pause.unwrap_or_default(), is_rate_limited, clock::now());
                 way.failure = Some(failure);
+                wanted.notes.has_failed.store(true, Ordering::Relaxed);
                 way.has_doubted = false;
                 Ok(())
             }

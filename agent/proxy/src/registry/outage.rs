@@ -59,7 +59,8 @@ pub(super) async fn offer<'a>(
 /// that the registry accepts, and a limiter's 503 does not count.
 pub(super) async fn is_back_end_down(request: &RegistryRequest<'_>) -> bool {
     let services = request.services;
-    if !request.is_exact() {
+    // Silence shows no dead back end, and the client has no time left to wait for it again.
+    if !request.is_exact() || !request.wanted.notes.has_failed.load(Ordering::Relaxed) {
         return false;
     }
     let mut origin = request.wanted.origin.clone();
