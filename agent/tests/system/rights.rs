@@ -51,7 +51,7 @@ const REPOSITORIES: [&str; 5] = [
     "nobody/at-all",
 ];
 
-/// The minimum number of refused attempts that the project promises.
+/// The minimum number of refused attempts that the project promises, in the long series.
 const REFUSED_MIN: usize = 1000;
 
 /// Concurrent attempts.
@@ -98,9 +98,10 @@ struct RightsScene {
 async fn an_unauthorized_client_gets_no_byte_in_a_thousand_attempts() {
     let mut scene = RightsScene::start(20_261_126).await;
     let ear = Eavesdropper::listen(&scene).await;
+    let divisor = if darter_testing::is_long_run() { 1 } else { 4 };
 
     // All caches are empty. Refused attempts must not trigger a fetch.
-    let before = scene.attempts(250, |attempt| attempt.refused.is_some());
+    let before = scene.attempts(250 / divisor, |attempt| attempt.refused.is_some());
     scene.run(before).await;
     for name in [
         "darter_registry_received_bytes_total",
@@ -111,7 +112,7 @@ async fn an_unauthorized_client_gets_no_byte_in_a_thousand_attempts() {
     // Alice's pull does not authorize Bob on that agent, and the other agent fetches nothing for
     // him.
     scene.pull_all(0).await;
-    let half = scene.attempts(400, |attempt| attempt.refused.is_some());
+    let half = scene.attempts(400 / divisor, |attempt| attempt.refused.is_some());
     scene.run(half).await;
     assert_eq!(
         metric(scene.stage.agent(1), "darter_peer_received_bytes_total").await,
@@ -123,8 +124,8 @@ async fn an_unauthorized_client_gets_no_byte_in_a_thousand_attempts() {
     );
     // Both agents have the blobs. Mix authorized and unauthorized attempts.
     scene.pull_all(1).await;
-    let mut mixed = scene.attempts(400, |attempt| attempt.refused.is_some());
-    mixed.extend(scene.attempts(200, |attempt| attempt.refused.is_none()));
+    let mut mixed = scene.attempts(400 / divisor, |attempt| attempt.refused.is_some());
+    mixed.extend(scene.attempts(200 / divisor, |attempt| attempt.refused.is_none()));
     mixed.sort_by_key(|_| scene.rng.random::<u32>());
     scene.run(mixed).await;
     println!(
@@ -132,7 +133,7 @@ async fn an_unauthorized_client_gets_no_byte_in_a_thousand_attempts() {
         scene.refused, scene.granted
     );
     assert!(
-        scene.refused >= REFUSED_MIN && scene.granted == 200,
+        scene.refused >= REFUSED_MIN / divisor && scene.granted == 200 / divisor,
         "{} {}",
         scene.refused,
         scene.granted

@@ -43,7 +43,10 @@ fn authorizer(upstream: Arc<Upstream>) -> Authorizer {
         memory.into(),
         &[secret],
         Some(LOGIN_TTL),
-        &Sizes::DEFAULT,
+        &Sizes {
+            login_hash_kib: 8,
+            ..Sizes::DEFAULT
+        },
     )
 }
 

@@ -95,7 +95,10 @@ pub(super) fn mirror_of(registry: String) -> ProxySettings {
         port_remotes: Vec::new(),
         when_registry_down: WhenRegistryDown::Seen.into(),
         login_ttl: Some(LOGIN_TTL),
-        sizes: Sizes::DEFAULT,
+        sizes: Sizes {
+            login_hash_kib: 8,
+            ..Sizes::DEFAULT
+        },
         secrets: vec![Redacted::new(b"secret".into())],
         grants: None,
         admin: None,
