@@ -48,3 +48,21 @@ fn run(args: &[&str]) -> Result<String> {
     }
     Ok(told)
 }
+
+#[cfg(test)]
+mod tests {
+    /// With another profile, CI would build every dependency twice.
+    #[test]
+    fn the_fuzz_targets_have_the_profile_of_the_tests() {
+        let profile = |manifest: &'static str| -> Vec<&str> {
+            let lines = manifest.lines().skip_while(|it| *it != "[profile.dev]");
+            let lines = lines.take_while(|it| *it != "[profile.release]");
+            lines
+                .filter(|it| !it.is_empty() && !it.starts_with('#'))
+                .collect()
+        };
+        let own = profile(include_str!("../../fuzz/Cargo.toml"));
+        assert!(!own.is_empty());
+        assert_eq!(own, profile(include_str!("../../Cargo.toml")));
+    }
+}

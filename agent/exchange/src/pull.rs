@@ -11,7 +11,8 @@
 //!    finishes it after a hand-over, or through `uncached` if the cache has no room.
 //!
 //! `segments` reads files of unknown length. `integrity` is the one reaction to wrong bytes, and
-//! `damage_log` its record. `audit` checks an excerpt, and `repair` replaces corrupted pieces.
+//! `damage_log` its record. `audit` checks an excerpt, `distrust` finds the member to blame, and
+//! `repair` replaces corrupted pieces.
 //!
 //! **A pull** is found or started by [`handle`]:
 //!
@@ -45,6 +46,7 @@ mod audit;
 mod borrow;
 mod claims;
 mod damage_log;
+mod distrust;
 mod error;
 mod excerpt;
 mod execute;

@@ -15,6 +15,7 @@ pub(crate) mod paths;
 mod pin;
 mod place;
 mod prepare;
+mod probe;
 mod redirect;
 mod refs;
 mod tree;
@@ -30,29 +31,26 @@ use darter_common::metrics::MissReason;
 use darter_config::WhenRegistryDown;
 use darter_exchange::pull::PullError;
 use darter_tracker::{Digest, TaskId};
-use darter_upstream::{BlobOrigin, ProxyBody, SourceError, content_range};
+use darter_upstream::{BlobOrigin, ProxyBody, content_range};
 use futures_util::TryStreamExt as _;
-use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, ETAG, IF_RANGE, LOCATION, RANGE};
+use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, RANGE};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri};
-use http_body_util::{BodyExt as _, Full, Limited};
-use percent_encoding::percent_decode_str;
-use serde_json::Value;
+use http_body_util::BodyExt as _;
 use tokio::time::timeout;
 
 pub(crate) use self::grants::HubGrants;
-use self::metadata::{ERROR_CODE, HubFile, parse_file};
+use self::metadata::{ERROR_CODE, HubFile};
 use self::offer::HubOffer;
 use self::offer::{FileBody, HubCopy, OfferSearch};
 use self::outage::HubRecord;
 pub(crate) use self::place::HubPlace;
 use self::prepare::Preparation;
-use self::redirect::REDIRECTS_MAX;
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard};
 use crate::authorize::GRANT_TTL;
 use crate::authorize::claimed_task;
 use crate::endpoint::{Endpoint, has_dot_segments};
 use crate::file::name;
-use crate::forward::{Answer, failure_of_head};
+use crate::forward::Answer;
 use crate::open::{self, FILE_BYTES_MIN};
 use crate::outage::probe::{Source, SourceRole};
 use crate::outage::{Offer, Watch};
@@ -67,9 +65,6 @@ const API_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Domain separator for these task names.
 const CONTEXT: &str = "darter: a repository of a hub of models";
-
-/// Maximum size of the hub's description of one file.
-const ENTRY_BYTES_MAX: usize = 64 * 1024;
 
 /// The hub's message for a token that it does not know.
 const BAD_TOKEN: &str = "invalid credentials in authorization header";
@@ -427,124 +422,6 @@ impl<'a> HubRequest<'a> {
             false => Basis::Other,
         };
         Ok(Reply::new(response, basis))
-    }
-
-    /// Requests the metadata of a file. The inner error is the hub's answer if that
-    /// describes no file.
-    async fn probe(&self, wanted: &Wanted) -> Result<Result<HubFile, Answer>, Failure> {
-        let origin = &wanted.origin;
-        let mut probe = raw(origin, origin.url.clone());
-        probe.headers.remove(RANGE);
-        probe.headers.remove(IF_RANGE);
-        let mut commit: Option<HeaderValue> = None;
-        for _ in 0..=REDIRECTS_MAX {
-            let forwarder = &self.services.forwarder;
-            let mut answer = forwarder.read(&Method::HEAD, &probe, false).await?;
-            let response = &mut answer.response;
-            // Only the first response of a chain may name the commit.
-            let is_same_repository = pin::split_repository(probe.url.path())
-                .is_none_or(|(name, _)| name == pin::repository(origin.url.path()));
-            let earlier = if is_same_repository { commit } else { None };
-            commit = response.headers().get(pin::COMMIT).cloned().or(earlier);
-            if let Some(commit) = &commit {
-                response.headers_mut().insert(pin::COMMIT, commit.clone());
-            }
-            self.note(&answer);
-            let (status, headers) = (answer.response.status(), answer.response.headers());
-            let location = answer.location();
-            let is_near = |url: &Uri| self.services.upstream.is_same_server(url, &probe.url);
-            if (status == StatusCode::OK
-                || status.is_redirection() && headers.contains_key(LOCATION))
-                && let Some(mut file) = parse_file(&probe.url, headers)
-            {
-                file.has_link = location.is_some_and(|it| !is_near(&it));
-                if file.digest.is_none() && file.tag_as_digest().is_some() {
-                    file.digest = self.listed_digest(origin, &file).await;
-                }
-                self.grants.insert(origin, &file);
-                self.record.iter().for_each(|it| it.record_file(&file));
-                return Ok(Ok(file));
-            }
-            match location.filter(is_near) {
-                Some(next) => probe.url = next,
-                None => return Ok(Err(answer)),
-            }
-        }
-        Err(SourceError::Broken("it redirected too often").into())
-    }
-
-    /// Asks the hub's API for a file's SHA-256. A mirror that sends the bytes itself may send any
-    /// entity tag, even one that looks like a SHA-256.
-    async fn listed_digest(&self, origin: &BlobOrigin, file: &HubFile) -> Option<Digest> {
-        let known = self.grants.get(&file.url, &origin.headers, Duration::MAX);
-        let known = known.filter(|it| it.headers.get(ETAG) == file.headers.get(ETAG));
-        if let Some(digest) = known.and_then(|it| it.digest) {
-            return Some(digest);
-        }
-        if !file.is_pinned {
-            return None;
-        }
-        let (repository, revision, path) = pin::split(file.url.path())?;
-        let url = paths::call(self.hub, repository, &format!("paths-info/{revision}"), "")?;
-        let mut call = own_call(origin, url);
-        call.headers.insert(
-            CONTENT_TYPE,
-            HeaderValue::from_static("application/x-www-form-urlencoded"),
-        );
-        let path = percent_decode_str(path).decode_utf8().ok()?;
-        let form = form_urlencoded::Serializer::new(String::new())
-            .append_pair("paths", &path)
-            .finish();
-        let read = async {
-            let form = ProxyBody::new(Full::new(Bytes::from(form)));
-            let answer = self
-                .services
-                .forwarder
-                .send(&Method::POST, &call, form)
-                .await
-                .ok()?;
-            Limited::new(answer.response, ENTRY_BYTES_MAX)
-                .collect()
-                .await
-                .ok()
-        };
-        let entries = timeout(API_TIMEOUT, read).await.ok()??.to_bytes();
-        let entries: Vec<Value> = serde_json::from_slice(&entries).ok()?;
-        let entry = entries.iter().find(|entry| entry["path"] == *path)?;
-        if entry["size"] != file.length {
-            return None;
-        }
-        let oid = entry["lfs"]["oid"].as_str()?;
-        format!("sha256:{oid}").parse().ok()
-    }
-
-    /// Returns the hub's own response for a file that the swarm cannot serve.
-    async fn pass(&self, wanted: &Wanted, probed: Answer) -> Outcome {
-        let forwarder = &self.services.forwarder;
-        let refusal = self.refusal(&probed);
-        // Do not repeat these: the hub counts both bad tokens and requests.
-        if wanted.is_get() && !matches!(probed.response.status().as_u16(), 401 | 429) {
-            if refusal.is_none() {
-                return forwarder.pass(wanted, Some(MissReason::Unsuited)).await;
-            }
-            // Neither a redirect nor an outage may hide the refusal.
-            let mut origin = wanted.origin.clone();
-            origin.url = probed.url.clone();
-            let answer = forwarder.read(&Method::GET, &origin, false).await;
-            match answer.map(|it| forwarder.success(it)) {
-                Ok(Ok(response)) => {
-                    let basis = Basis::Missed(MissReason::Unsuited, String::new());
-                    return Ok(Reply::new(response, basis));
-                }
-                Ok(Err(failure)) if failure.refusal().is_some() => {
-                    return Err(HubRefusal::attach(refusal, failure));
-                }
-                _ => {}
-            }
-        }
-        let failed = |it| HubRefusal::attach(refusal, failure_of_head(it, &wanted.method));
-        let response = forwarder.success(probed).map_err(failed)?;
-        Ok(Reply::new(response, Basis::Other))
     }
 
     fn content(&self, wanted: &Wanted, mut file: HubFile) -> Content {

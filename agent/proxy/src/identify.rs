@@ -13,15 +13,15 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
 use darter_common::cache_control::CacheControl;
-use darter_common::habits::{Habit, Habits};
+use darter_common::habits::Habits;
 use darter_common::headers::detach;
 use darter_common::metrics::MissReason;
 use darter_common::registry::{RegistryPath, Resource};
 use darter_common::server::Server;
 use darter_config::{HostNames, HostPattern, WhenRegistryDown};
-use darter_upstream::{BlobOrigin, MayLogIn, ProxyBody, Upstream, Verbatim};
-use darter_upstream::{CERTIFICATE_MARK, strip_credentials, strip_hop_by_hop};
-use http::header::{AUTHORIZATION, HOST, RANGE};
+use darter_upstream::{BlobOrigin, MayLogIn, ProxyBody, Upstream};
+use darter_upstream::{CERTIFICATE_MARK, strip_credentials};
+use http::header::{AUTHORIZATION, RANGE};
 use http::request::Parts;
 use http::{HeaderMap, Method, Uri};
 
@@ -39,7 +39,6 @@ use crate::outcome::Refusal;
 use crate::per_registry::PerRegistry;
 use crate::realm::{REALM_PATH, RealmKeys};
 use crate::registry::shared::{is_pull, may_write};
-use crate::s3::signature;
 use crate::settings::{ProxyError, ProxySettings};
 use crate::wanted::{FileHints, Item, LinkProof, Wanted};
 use crate::{browsers, cookies};
@@ -262,76 +261,6 @@ impl Identifier {
                 Ok(wanted)
             }
         }
-    }
-
-    /// Returns the S3 store that a request is for. `url` is that of a client of the proxy.
-    fn store_of(
-        &self,
-        request: &Arrival,
-        url: Option<&Uri>,
-        entrance: &Entrance,
-    ) -> Result<Option<Server>, Refusal> {
-        // These name their file by URL and digest, also for clients that do not speak S3.
-        let is_file = entrance.is_preheat || request.hints.is_marked && !entrance.endpoints_only;
-        if !entrance.may_use_endpoints() || is_file {
-            return Ok(None);
-        }
-        let Parts { uri, headers, .. } = &request.head;
-        let has_registries = !entrance.endpoints_only;
-        let is_signed = signature::is_in(uri, headers);
-        // A key may look like the path of an image.
-        let is_image = has_registries && !is_signed && RegistryPath::parse(uri.path()).is_some();
-        if let Some(url) = url {
-            let store = self.s3.named_by(url, is_signed)?;
-            return Ok(if is_image { None } else { store });
-        }
-        // The links of an index, and those of a mirrored server, may be presigned too.
-        let mut endpoints = [&self.hub, &self.index].into_iter().flatten();
-        let is_taken = is_image
-            || has_registries && (entrance.remote.is_some() || mirror::has_namespace(uri))
-            || has_registries && uri.path().starts_with("/v2/")
-            || uri.path().starts_with(REALM_PATH)
-            || endpoints.any(|it| it.covers(uri.path()));
-        let is_mirrored = has_registries
-            && self.mirror.is_named(uri)
-            && !is_signed
-            && !request.habits.has(Habit::SpeaksS3);
-        let is_for_store = signature::is_in_header(headers) || !is_taken && !is_mirrored;
-        Ok(if is_for_store {
-            self.s3.default.clone()
-        } else {
-            None
-        })
-    }
-
-    fn at_store(
-        &self,
-        mut request: Arrival,
-        store: Server,
-        url: Option<&Uri>,
-        entrance: &Entrance,
-    ) -> Result<Wanted, Refusal> {
-        let Parts { uri, headers, .. } = &mut request.head;
-        // The agent must read the same signature as the store.
-        strip_hop_by_hop(headers);
-        match url {
-            Some(url) => stores::check_host(url, headers)?,
-            None => {
-                self.check_browser(headers, entrance)?;
-                match signature::is_in(uri, headers) {
-                    true => self.s3.check_own_host(headers)?,
-                    false => _ = headers.remove(HOST),
-                }
-            }
-        }
-        let path = uri.path_and_query().map_or("/", |it| it.as_str());
-        let url = store.url(path).ok_or(INVALID_PATH)?;
-        let is_direct = self.rules.decide_proxied(&url).direct;
-        request.hints = FileHints::default();
-        let mut wanted = request.into_wanted(Item::S3, store, url, None)?;
-        wanted.origin.verbatim = Some(Verbatim::ExceptRange);
-        (wanted.is_trusted, wanted.bypass) = (true, is_direct.then_some(MissReason::Direct));
-        Ok(wanted)
     }
 
     /// Refuses a request for the agent's own origin that a web page may have caused.

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use darter_common::lock::lock;
-use darter_common::metrics::{FallbackReason, Metrics};
+use darter_common::metrics::Metrics;
 use darter_common::rate::RateLimits;
 use darter_common::sizes::Sizes;
 use darter_store::{Blob, BlobStatus, Store, StoreError};
@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::account::{EndedPull, Inflow, ReceivedBytes};
+use super::account::{Inflow, ReceivedBytes};
 use super::arriving::ArrivingPieces;
 use super::damage_log::DamageLog;
 use super::error::PullError;
@@ -58,9 +58,6 @@ pub(super) const JOIN_ATTEMPTS: usize = 3;
 
 /// Pulls in progress that are displayed at a time.
 const LIVE_MAX: usize = 50;
-
-/// Blobs that failed verification and are fetched only from the registry for now.
-const DISTRUSTED_MAX: usize = 1024;
 
 /// The services that all pulls of this node share.
 pub struct PullContext {
@@ -102,7 +99,7 @@ pub struct Pulls {
     /// Held while all members are told of wrong pieces.
     pub(super) broadcast_lock: tokio::sync::Mutex<()>,
     /// Blobs that failed verification, with the proofs of their pieces.
-    distrusted: Mutex<BTreeMap<TaskId, Vec<(PieceIndex, PieceProof)>>>,
+    pub(super) distrusted: Mutex<BTreeMap<TaskId, Vec<(PieceIndex, PieceProof)>>>,
     pub(super) damage: Arc<DamageLog>,
     pub(super) loops: TaskTracker,
     pub(super) stopping: CancellationToken,
@@ -469,14 +466,6 @@ impl Pulls {
         &self.names
     }
 
-    /// Returns a task's readable name: its image, or its file if that was pulled recently.
-    #[must_use]
-    pub fn name(&self, task: &TaskId) -> Option<String> {
-        task.content()
-            .and_then(|digest| self.names.of(&digest))
-            .or_else(|| self.past.name(task))
-    }
-
     /// Returns this node's download and upload rate limits.
     #[must_use]
     pub fn limits(&self) -> Arc<RateLimits> {
@@ -514,34 +503,6 @@ impl Pulls {
         join_all(snapshots).await.into_iter().flatten().collect()
     }
 
-    /// Returns the final snapshots of recent pulls, newest first.
-    #[must_use]
-    pub fn ended_snapshots(&self) -> Vec<PullSnapshot> {
-        self.past.snapshots()
-    }
-
-    /// Returns the records of recent pulls, newest first.
-    #[must_use]
-    pub fn ended(&self) -> Vec<EndedPull> {
-        self.past.ended()
-    }
-
-    /// Reports the end of a pull, or of a file whose parts do not report their own.
-    pub(super) fn report(
-        &self,
-        task: &TaskId,
-        mut ended: EndedPull,
-        outcome: &Result<(), PullError>,
-        snapshot: Option<PullSnapshot>,
-    ) {
-        ended.task = task.to_string();
-        ended.error = outcome.as_ref().err().map(ToString::to_string);
-        ended.log(task, outcome);
-        let PullContext { traces, node, .. } = &self.context;
-        traces.record_pull(task, node.id(), || ended.to_span());
-        self.past.record(ended, snapshot);
-    }
-
     /// Returns the tasks that are being pulled.
     #[must_use]
     pub fn active(&self) -> BTreeSet<TaskId> {
@@ -565,45 +526,5 @@ impl Pulls {
             self.past
                 .record_bytes(*task, handle.inflow.account.received());
         }
-    }
-
-    /// Discards a blob that does not match its digest. Its next pull uses only the registry.
-    pub(super) fn distrust(&self, blob: &Blob) {
-        let task = *blob.task();
-        tracing::error!(
-            %task,
-            "the bytes do not match the digest: discarded; the next pull uses only the registry"
-        );
-        self.context.metrics.fallback(FallbackReason::Poisoned);
-        self.avoid_peers(task, || blob.proofs());
-        self.context.store.discard(&task);
-    }
-
-    /// Makes the next pull of a task use only the registry. `proofs` are those of the wrong copy.
-    pub(super) fn avoid_peers(
-        &self,
-        task: TaskId,
-        proofs: impl FnOnce() -> Vec<(PieceIndex, PieceProof)>,
-    ) {
-        let mut distrusted = lock(&self.distrusted);
-        if distrusted.len() >= DISTRUSTED_MAX {
-            distrusted.pop_first();
-        }
-        distrusted.entry(task).or_insert_with(proofs);
-    }
-
-    /// Clears the distrust of a blob that has now been verified. Returns the earlier proofs that
-    /// vouched for different bytes.
-    pub(super) fn clear_distrust(&self, blob: &Blob) -> Vec<(PieceIndex, PieceProof)> {
-        let Some(before) = lock(&self.distrusted).remove(blob.task()) else {
-            return Vec::new();
-        };
-        let verified: BTreeMap<PieceIndex, PieceProof> = blob.proofs().into_iter().collect();
-        let differs = |(piece, proof): &(PieceIndex, PieceProof)| {
-            verified
-                .get(piece)
-                .is_some_and(|verified| verified.digest != proof.digest)
-        };
-        before.into_iter().filter(differs).collect()
     }
 }

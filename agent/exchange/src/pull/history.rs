@@ -8,6 +8,8 @@ use darter_common::table::Table;
 use darter_tracker::TaskId;
 
 use super::account::{EndedPull, Inflow, ReceivedBytes};
+use super::error::PullError;
+use super::handle::{PullContext, Pulls};
 use super::live::PullSnapshot;
 
 /// The most recently read large files, with their lengths.
@@ -48,28 +50,8 @@ impl PullHistory {
         self.received.insert(task, received);
     }
 
-    /// Returns the name of a task's last pull.
-    pub(super) fn name(&self, task: &TaskId) -> Option<String> {
-        let task = task.to_string();
-        lock(&self.ended)
-            .iter()
-            .rev()
-            .find(|ended| ended.task == task)
-            .map(|ended| ended.name.clone())
-    }
-
     pub(super) fn received(&self, task: &TaskId) -> Option<ReceivedBytes> {
         self.received.get(task)
-    }
-
-    /// Returns the records, newest first.
-    pub(super) fn ended(&self) -> Vec<EndedPull> {
-        lock(&self.ended).iter().rev().cloned().collect()
-    }
-
-    /// Returns the snapshots, newest first.
-    pub(super) fn snapshots(&self) -> Vec<PullSnapshot> {
-        lock(&self.snapshots).iter().rev().cloned().collect()
     }
 }
 
@@ -79,4 +61,45 @@ fn push<T>(queue: &mut VecDeque<T>, item: T, max: usize) {
         queue.pop_front();
     }
     queue.push_back(item);
+}
+
+impl Pulls {
+    /// Returns a task's readable name: its image, or its file if that was pulled recently.
+    #[must_use]
+    pub fn name(&self, task: &TaskId) -> Option<String> {
+        let pulled = || {
+            let (task, ended) = (task.to_string(), lock(&self.past.ended));
+            Some(ended.iter().rfind(|it| it.task == task)?.name.clone())
+        };
+        let image = task.content().and_then(|it| self.names().of(&it));
+        image.or_else(pulled)
+    }
+
+    /// Returns the final snapshots of recent pulls, newest first.
+    #[must_use]
+    pub fn ended_snapshots(&self) -> Vec<PullSnapshot> {
+        lock(&self.past.snapshots).iter().rev().cloned().collect()
+    }
+
+    /// Returns the records of recent pulls, newest first.
+    #[must_use]
+    pub fn ended(&self) -> Vec<EndedPull> {
+        lock(&self.past.ended).iter().rev().cloned().collect()
+    }
+
+    /// Reports the end of a pull, or of a file whose parts do not report their own.
+    pub(super) fn report(
+        &self,
+        task: &TaskId,
+        mut ended: EndedPull,
+        outcome: &Result<(), PullError>,
+        snapshot: Option<PullSnapshot>,
+    ) {
+        ended.task = task.to_string();
+        ended.error = outcome.as_ref().err().map(ToString::to_string);
+        ended.log(task, outcome);
+        let PullContext { traces, node, .. } = &self.context;
+        traces.record_pull(task, node.id(), || ended.to_span());
+        self.past.record(ended, snapshot);
+    }
 }
