@@ -9,12 +9,12 @@ pub(crate) fn is_long_run() -> bool {
     std::env::var_os("CI").is_some()
 }
 
-/// Returns the seeds of a long series, or else the first twentieth. Five at least, since some
+/// Returns the seeds of a long series, or else the first tenth of them. Five at least, since some
 /// tests choose among five cases by the seed.
 pub(crate) fn seeds(long: u64) -> std::ops::Range<u64> {
     0..if is_long_run() {
         long
     } else {
-        long.div_ceil(20).max(5).min(long)
+        long.div_ceil(10).max(5).min(long)
     }
 }

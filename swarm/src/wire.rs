@@ -73,6 +73,9 @@ pub enum Open {
     },
     /// Requests the receiver's health and traffic. The response is a [`NodeReport`].
     Report,
+    /// To the home of a name: replaces its note with this text, if there is one. The response is
+    /// the note, as bytes. An empty one stands for none.
+    Note(TaskId, Option<Vec<u8>>),
 }
 
 /// A member's health, and its traffic since it started.

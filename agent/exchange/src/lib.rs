@@ -18,6 +18,7 @@ pub mod introductions;
 pub mod members;
 mod messages;
 pub mod node;
+mod notes;
 pub mod peer;
 pub mod pull;
 pub mod reports;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use darter_common::metrics::{Metrics, MissReason};
+use darter_common::table::Table;
 use darter_config::WhenRegistryDown;
 use darter_exchange::pull::{ClientIdentity, Intent, PullError};
 use darter_tracker::{Digest, TaskId};
@@ -18,8 +19,10 @@ use crate::outage::{Offer, Watch};
 use crate::outcome::{Failure, Outcome, Reply};
 use crate::provider::BlobProvider;
 use crate::realm::RealmKeys;
-use crate::redirects::FileRedirects;
 use crate::wanted::Wanted;
+
+/// The least recently used target is forgotten, and then comes from its source.
+const REDIRECTS_MAX: usize = 1024;
 
 /// The protocol of one kind of source.
 #[async_trait]
@@ -63,7 +66,9 @@ pub(crate) struct Services {
     pub(crate) sources: Sources,
     pub(crate) realm: Arc<RealmKeys>,
     pub(crate) tickets: Tickets,
-    pub(crate) redirects: FileRedirects,
+    /// The paths to which clients were redirected from a shared file. Each is shared like that file,
+    /// whatever the rules.
+    pub(crate) redirects: Table<blake3::Hash, (), REDIRECTS_MAX>,
     pub(crate) blobs: Arc<dyn BlobProvider>,
     pub(crate) metrics: Arc<Metrics>,
 }

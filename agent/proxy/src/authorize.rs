@@ -30,6 +30,7 @@ use darter_images::fact::{Answer, SignInScheme, Subject};
 use darter_images::manifest::{Descriptor, ImageManifest};
 use darter_swarm::tags::TagMeaning;
 use darter_tracker::Digest;
+use darter_upstream::MayLogIn;
 use darter_upstream::{BlobOrigin, Upstream};
 use http::HeaderMap;
 use tokio::time::{Instant, sleep};
@@ -107,7 +108,7 @@ impl Authorizer {
         }
         let request = async {
             match Box::pin(self.query_registry(origin, &principal, &query)).await {
-                verdict if verdict.is_about_request() => JoinOutcome::One(verdict),
+                it if it.is_about_request() || is_for_token(origin, &it) => JoinOutcome::One(it),
                 verdict => JoinOutcome::All(verdict),
             }
         };
@@ -137,8 +138,14 @@ impl Authorizer {
             let image = query.item.is_manifest.then_some(query.item.digest);
             self.record_admitted(repository, principal, image, requested_at);
         }
-        self.cache()
-            .insert_response(query.clone(), verdict.clone(), requested_at, Instant::now());
+        if !is_for_token(origin, &verdict) {
+            self.cache().insert_response(
+                query.clone(),
+                verdict.clone(),
+                requested_at,
+                Instant::now(),
+            );
+        }
         verdict
     }
 
@@ -225,15 +232,11 @@ impl Authorizer {
         self.cache().granted_at(&query)
     }
 
-    /// Checks the client's access to a file with its source. The result is never cached, so that
-    /// changes to the file are detected.
-    pub(crate) async fn file(&self, origin: &BlobOrigin) -> AccessVerdict {
-        ask::file(&self.upstream, origin).await
-    }
-
-    /// Like [`Self::file`], but one check covers a client's ranges for a few seconds.
-    pub(crate) async fn file_read(&self, origin: &BlobOrigin) -> AccessVerdict {
-        self.files.check(origin, self.file(origin)).await
+    /// Checks the client's access to a file with its source, which also detects a change. Clients
+    /// that share it in spite of different credentials must be checked `by_get`: a source may look at
+    /// those only for a GET.
+    pub(crate) async fn file(&self, origin: &BlobOrigin, by_get: bool) -> AccessVerdict {
+        ask::file(&self.upstream, origin, by_get).await
     }
 
     /// Parses a manifest that the registry served to a request sent `at`, and grants the client its
@@ -427,4 +430,11 @@ impl Authorizer {
     fn cache(&self) -> MutexGuard<'_, VerdictCache> {
         lock(&self.cache)
     }
+}
+
+/// Returns whether the registry may have refused the agent's anonymous token. Another client without
+/// credentials must get its own challenge.
+fn is_for_token(origin: &BlobOrigin, verdict: &AccessVerdict) -> bool {
+    origin.may_log_in == Some(MayLogIn::AsAgentOrAnonymously)
+        && matches!(verdict, AccessVerdict::Refused(_))
 }

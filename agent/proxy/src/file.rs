@@ -41,10 +41,8 @@ impl Adapter for Files<'_> {
     async fn describe(&self, wanted: &Wanted) -> Result<Description, Failure> {
         let (client, hints) = (wanted.headers(), &wanted.hints);
         let pass = async |reason| Ok(self.0.forwarder.pass(wanted, Some(reason)).await?.into());
-        let is_target = self
-            .0
-            .redirects
-            .lead_to(&wanted.contacted, wanted.url().path());
+        let key = |path: &str| blake3::hash(format!("{}{path}", wanted.contacted).as_bytes());
+        let is_target = self.0.redirects.get(&key(wanted.url().path())).is_some();
         if let Some(reason) = wanted
             .bypass
             .filter(|it| *it != MissReason::Unruled || !is_target)
@@ -58,7 +56,9 @@ impl Adapter for Files<'_> {
             // Its fetches check no version, so an earlier check could mix two.
             self.0.authorizer.files.forget(&wanted.origin);
         }
-        let (length, mut headers) = match self.0.authorizer.file_read(&wanted.origin).await {
+        let (authorizer, origin) = (&self.0.authorizer, &wanted.origin);
+        let ask = authorizer.file(origin, name::omits_credentials(origin, hints));
+        let (length, mut headers) = match authorizer.files.check(origin, ask).await {
             AccessVerdict::Granted { length, headers } => (Some(length), headers),
             AccessVerdict::Unmeasured { headers } => (None, headers),
             AccessVerdict::Refused(response) if holds_for_client(response.status(), client) => {
@@ -69,7 +69,7 @@ impl Adapter for Files<'_> {
             AccessVerdict::Unavailable(error) => return Err(error.into()),
         };
         if let Some(location) = version_path(wanted, headers.remove(CONTENT_LOCATION)) {
-            self.0.redirects.record(&wanted.contacted, &location);
+            self.0.redirects.insert(key(&location), ());
             return Ok(Reply::redirect(location).into());
         }
         if is_html(&headers) || !if_match_holds(client, &headers) {

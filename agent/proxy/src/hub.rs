@@ -35,7 +35,6 @@ use darter_upstream::{BlobOrigin, ProxyBody, content_range};
 use futures_util::TryStreamExt as _;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, RANGE};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri};
-use http_body_util::BodyExt as _;
 use tokio::time::timeout;
 
 pub(crate) use self::grants::HubGrants;

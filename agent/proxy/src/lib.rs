@@ -46,7 +46,7 @@ mod pipeline;
 mod provider;
 mod range;
 mod realm;
-mod redirects;
+
 mod registry;
 mod respond;
 mod rewrite;

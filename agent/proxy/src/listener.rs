@@ -146,7 +146,8 @@ impl Proxy {
     /// `ttls`.
     #[must_use]
     pub fn with_tags(mut self, ttls: TagTtls, homes: Arc<dyn TagHomes>) -> Self {
-        self.pipeline.set_up(|it| it.tags.connect(ttls, homes));
+        self.pipeline
+            .set_up(|it| (it.tags.ttls, it.tags.homes) = (ttls, homes));
         self
     }
 

@@ -29,7 +29,6 @@ use crate::outage::sources::Sources;
 use crate::outcome::{Failure, Outcome, Reply};
 use crate::provider::BlobProvider;
 use crate::realm::RealmKeys;
-use crate::redirects::FileRedirects;
 use crate::registry::read::RegistryMemory;
 use crate::registry::renewal;
 use crate::respond::{self, FileCall};
@@ -70,7 +69,7 @@ impl Pipeline {
             sources: Sources::new(upstream.clone(), memory, metrics.clone()),
             realm,
             tickets: Tickets::new(settings.ticket_key),
-            redirects: FileRedirects::new(),
+            redirects: Default::default(),
             upstream,
             blobs,
             metrics,

@@ -3,29 +3,26 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use darter_exchange::pull::{
     self, BlobRequest, BlobStream, ClientIdentity, Evidence, Intent, PullError, Pulls, TaskNames,
 };
 use darter_tracker::TaskId;
 use darter_upstream::BlobOrigin;
-use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
 
 /// This node's pulls. The proxy's tests substitute a swarm with scripted failures.
+#[async_trait]
 pub trait BlobProvider: Send + Sync {
     /// See [`pull::open`].
-    fn open(
-        self: Arc<Self>,
-        request: BlobRequest,
-    ) -> BoxFuture<'static, Result<BlobStream, PullError>>;
+    async fn open(self: Arc<Self>, request: BlobRequest) -> Result<BlobStream, PullError>;
 
     /// See [`Pulls::open_from_peers`].
-    fn open_from_peers(
+    async fn open_from_peers(
         self: Arc<Self>,
         task: TaskId,
         length: u64,
-    ) -> BoxFuture<'static, Result<BlobStream, PullError>>;
+    ) -> Result<BlobStream, PullError>;
 
     /// See [`Pulls::open_unmeasured`].
     fn open_unmeasured(self: Arc<Self>, name: TaskId, origin: BlobOrigin) -> BlobStream;
@@ -37,16 +34,16 @@ pub trait BlobProvider: Send + Sync {
     fn keep(self: Arc<Self>, task: TaskId, bytes: Bytes);
 
     /// See [`pull::check_resumption`].
-    fn check_resumption<'a>(
-        &'a self,
+    async fn check_resumption(
+        &self,
         task: TaskId,
         length: u64,
         intent: Intent,
-        range: &'a Range<u64>,
-    ) -> BoxFuture<'a, Result<(), PullError>>;
+        range: &Range<u64>,
+    ) -> Result<(), PullError>;
 
     /// See [`pull::found_wrong`].
-    fn found_wrong(self: Arc<Self>, task: TaskId, evidence: Evidence) -> BoxFuture<'static, ()>;
+    async fn found_wrong(self: Arc<Self>, task: TaskId, evidence: Evidence);
 
     /// Returns the bytes that a task's last pull got from its source, if the provider counts them.
     fn fetched_bytes(&self, task: &TaskId) -> Option<u64>;
@@ -54,24 +51,25 @@ pub trait BlobProvider: Send + Sync {
     /// See [`Pulls::held_name`].
     fn held_name(&self, task: TaskId, earlier: TaskId) -> TaskId;
 
+    /// See [`Pulls::note`].
+    async fn note(self: Arc<Self>, name: TaskId, text: Option<Vec<u8>>) -> Vec<u8>;
+
     /// See [`Pulls::names`].
     fn names(&self) -> Option<&TaskNames>;
 }
 
+#[async_trait]
 impl BlobProvider for Pulls {
-    fn open(
-        self: Arc<Self>,
-        request: BlobRequest,
-    ) -> BoxFuture<'static, Result<BlobStream, PullError>> {
-        pull::open(self, request).boxed()
+    async fn open(self: Arc<Self>, request: BlobRequest) -> Result<BlobStream, PullError> {
+        pull::open(self, request).await
     }
 
-    fn open_from_peers(
+    async fn open_from_peers(
         self: Arc<Self>,
         task: TaskId,
         length: u64,
-    ) -> BoxFuture<'static, Result<BlobStream, PullError>> {
-        async move { Self::open_from_peers(&self, task, length, 0..length).await }.boxed()
+    ) -> Result<BlobStream, PullError> {
+        Self::open_from_peers(&self, task, length, 0..length).await
     }
 
     fn open_unmeasured(self: Arc<Self>, name: TaskId, origin: BlobOrigin) -> BlobStream {
@@ -86,18 +84,18 @@ impl BlobProvider for Pulls {
         Self::keep(&self, task, bytes);
     }
 
-    fn check_resumption<'a>(
-        &'a self,
+    async fn check_resumption(
+        &self,
         task: TaskId,
         length: u64,
         intent: Intent,
-        range: &'a Range<u64>,
-    ) -> BoxFuture<'a, Result<(), PullError>> {
-        pull::check_resumption(self, task, length, intent, range).boxed()
+        range: &Range<u64>,
+    ) -> Result<(), PullError> {
+        pull::check_resumption(self, task, length, intent, range).await
     }
 
-    fn found_wrong(self: Arc<Self>, task: TaskId, evidence: Evidence) -> BoxFuture<'static, ()> {
-        async move { pull::found_wrong(&self, task, evidence).await }.boxed()
+    async fn found_wrong(self: Arc<Self>, task: TaskId, evidence: Evidence) {
+        pull::found_wrong(&self, task, evidence).await
     }
 
     fn fetched_bytes(&self, task: &TaskId) -> Option<u64> {
@@ -106,6 +104,10 @@ impl BlobProvider for Pulls {
 
     fn held_name(&self, task: TaskId, earlier: TaskId) -> TaskId {
         Self::held_name(self, task, earlier)
+    }
+
+    async fn note(self: Arc<Self>, name: TaskId, text: Option<Vec<u8>>) -> Vec<u8> {
+        Self::note(&self, name, text).await
     }
 
     fn names(&self) -> Option<&TaskNames> {

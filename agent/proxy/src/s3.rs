@@ -3,11 +3,11 @@
 //! If the client has left `Range` unsigned, its request for the first byte is that proof, and the
 //! object is pulled like any file. Most clients sign their ranges, though. Such a request goes to the
 //! store with `If-None-Match`, and a 304 is the proof. It can fetch no other range, so each range is a
-//! task of its own, which clients share if they cut an object alike. `members` spares a node the
-//! first response with content, if another has had one for the same signer.
+//! task of its own, which clients share if they cut an object alike. A note in the cluster spares
+//! a node the first response with content, if another has had one for the same signer.
 
 mod handover;
-mod members;
+
 mod object;
 mod queue;
 pub(crate) mod signature;
@@ -18,21 +18,24 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
+use darter_common::expiring::Expiring;
 use darter_common::habits::Habit;
 use darter_common::metrics::MissReason;
 use darter_common::readable::chain;
+use darter_common::server::Server;
 use darter_exchange::pull::{BlobRequest, PullError};
 use darter_upstream::{BlobOrigin, FilePart, FileVersion, ProxyBody, Verbatim, content_range};
+use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::header::{DATE, IF_MATCH, IF_NONE_MATCH, RANGE};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri};
 use http_body_util::BodyExt as _;
+use tokio::sync::OnceCell;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use self::handover::Remainder;
-use self::members::SharedDescription;
 use self::object::{KnownObjects, Object, any_version};
 use self::queue::RangeQueues;
 use self::signature::Signature;
@@ -44,7 +47,6 @@ use crate::file::if_match_holds;
 use crate::open::{self, FILE_BYTES_MIN};
 use crate::outcome::{Basis, Failure, Outcome, Refusal, Reply};
 use crate::range::{self, RangeRequest, RangeSpec};
-use crate::registry::tags::TagHomes;
 use crate::wanted::{CONDITIONS, Wanted};
 
 /// A range up to this length is passed on once the store has begun to send it. Most of it would
@@ -83,6 +85,8 @@ pub(crate) struct S3Memory {
     range_slots: Arc<Semaphore>,
     queues: RangeQueues,
     reports: BackgroundTasks,
+    /// Whether each store checks rights before conditions.
+    strict: Expiring<Server, Arc<OnceCell<bool>>>,
 }
 
 impl S3Memory {
@@ -91,7 +95,8 @@ impl S3Memory {
             objects: KnownObjects::new(),
             range_slots: Arc::new(Semaphore::new(RANGES_MAX)),
             queues: RangeQueues::new(),
-            reports: BackgroundTasks::new(RANGES_MAX),
+            reports: BackgroundTasks::new(object::OBJECTS_MAX.get()),
+            strict: Expiring::new(object::OBJECTS_MAX, object::LIFETIME),
         }
     }
 }
@@ -100,7 +105,6 @@ impl S3Memory {
 pub(crate) struct S3Request<'a> {
     pub(crate) services: &'a Services,
     pub(crate) memory: &'a S3Memory,
-    pub(crate) homes: &'a Arc<dyn TagHomes>,
 }
 
 #[async_trait]
@@ -110,8 +114,7 @@ impl Adapter for S3Request<'_> {
             let signature = Signature::of(wanted.url(), wanted.headers());
             if let Some((_, signature)) = failure.refusal().zip(signature) {
                 self.memory.objects.remove(&wanted.origin, signature.signer);
-                let shared = self.shared(wanted, signature.signer);
-                self.memory.reports.spawn(shared.withdraw());
+                self.tell_members(wanted, signature.signer, None);
             }
         });
         Ok(reply?.into())
@@ -182,9 +185,10 @@ impl S3Request<'_> {
             _ => RANGE_BYTES_MAX,
         };
         let mut known = self.memory.objects.get(origin, signer);
-        let asks_members = known.is_none() && !RangeRequest::One(spec).is_short();
-        if asks_members {
-            known = self.shared(wanted, signer).find().await;
+        // A reader of short ranges pays little for its first.
+        let is_long = !RangeRequest::One(spec).is_short();
+        if is_long && known.is_none() {
+            known = self.ask_members(wanted, signer).await;
         }
         // Stores differ in whether a 304 implies that `If-Match` holds.
         let known = known.filter(|object| {
@@ -207,20 +211,19 @@ impl S3Request<'_> {
             response = self.get(origin).await?;
         }
         let sent = content_range(response.headers()).map(|(range, _)| range);
-        let object = Object::of(&response);
-        if asks_members {
-            let shown = object.clone().filter(Object::suits_members);
-            let report = self.shared(wanted, signer).publish(shown);
-            self.memory.reports.spawn(report);
-        }
-        let Some((object, range)) = object.zip(sent) else {
+        let Some((object, range)) = Object::of(&response).zip(sent) else {
             return Ok(missed(response, MissReason::Unsuited));
         };
         self.memory.objects.insert(origin, signer, object.clone());
+        if is_long && object.suits_members() {
+            self.tell_members(wanted, signer, Some(&object));
+        }
         self.check_resumption(wanted, signer, &object, &range)
             .await?;
         if length_of(&range) <= BEGUN_BYTES_MAX {
-            if asks_members && length_of(&range) >= FILE_BYTES_MIN {
+            // Only this client would notice a wrong checksum.
+            let has_checksum = response.headers().keys().any(object::is_checksum);
+            if is_long && length_of(&range) >= FILE_BYTES_MIN && !has_checksum {
                 let task = object.task(wanted.url(), Some(&range));
                 let blobs = self.services.blobs.clone();
                 let keep =
@@ -236,12 +239,38 @@ impl S3Request<'_> {
         self.open_range(wanted, signer, object, range).await
     }
 
-    fn shared(&self, wanted: &Wanted, signer: &str) -> SharedDescription {
-        SharedDescription {
-            homes: self.homes.clone(),
-            blobs: self.services.blobs.clone(),
-            key: object::key(&wanted.origin, signer),
-        }
+    /// Returns what the store has shown to the signer on another node. That counts only if the store
+    /// refuses a stranger whose condition holds: a 304 could otherwise hide that it refuses this node.
+    async fn ask_members(&self, wanted: &Wanted, signer: &str) -> Option<Object> {
+        let (blobs, name) = (
+            self.services.blobs.clone(),
+            any_version(&wanted.origin, signer),
+        );
+        let object: Object = postcard::from_bytes(&blobs.note(name, None).await).ok()?;
+        let condition = HeaderMap::from_iter([(IF_NONE_MATCH, object.tag.clone())]);
+        let unsigned = BlobOrigin::new(wanted.url().clone(), condition);
+        let ask = async || {
+            let answer = self.get(&unsigned).await;
+            answer.is_err_and(|it| it.refusal() == Some(StatusCode::FORBIDDEN))
+        };
+        let (stores, store) = (&self.memory.strict, wanted.contacted.clone());
+        let is_strict = stores.get(&store).unwrap_or_else(|| {
+            let unknown = Arc::<OnceCell<_>>::default();
+            stores.insert(store, unknown.clone());
+            unknown
+        });
+        is_strict.get_or_init(ask).await.then_some(object)
+    }
+
+    /// Leaves a note of what the store has shown to the signer, or takes that back.
+    fn tell_members(&self, wanted: &Wanted, signer: &str, shown: Option<&Object>) {
+        let text = shown.and_then(|it| postcard::to_stdvec(it).ok());
+        let (blobs, name) = (
+            self.services.blobs.clone(),
+            any_version(&wanted.origin, signer),
+        );
+        let told = blobs.note(name, Some(text.unwrap_or_default()));
+        self.memory.reports.spawn(told.map(drop));
     }
 
     /// Refuses a range that would join another version to a response that the agent has aborted.

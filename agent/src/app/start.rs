@@ -419,13 +419,11 @@ impl Backend {
         let images = self.images.clone();
         let images: ServeImages = Box::new(move |stream| images.clone().serve(stream));
         let uploader = Uploader::new(
-            self.store.clone(),
             self.pulls.clone(),
             node,
             introductions,
             images,
             Box::new(move || admin.report()),
-            self.metrics.clone(),
         );
         peer_tasks.spawn(uploader.run(transport.clone(), stop_peers.clone(), UPLOAD_DRAIN));
     }

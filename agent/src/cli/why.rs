@@ -23,7 +23,7 @@ const HISTORY: &str = "Its history begins with its last start or reload. If the 
 /// Arguments of `darter why`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct WhyArgs {
-    /// An image, a repository, a file's URL, a model such as hf://ORG/MODEL, or a digest.
+    /// An image, a repository, a file's URL, hf://ORG/MODEL, s3://BUCKET/KEY, or a digest.
     #[arg(value_name = "IMAGE|URL|MODEL|DIGEST")]
     pub what: String,
     /// The agent to contact.
@@ -108,6 +108,11 @@ fn explain_no_pulls(
             "This agent has not fetched {what} recently. {HISTORY}, the program already had \
              it, or its HF_ENDPOINT is not the agent's /hf. A renamed repository goes by its new name."
         )
+    } else if let WhyQuery::Object(..) = wanted {
+        format!(
+            "This agent has not fetched {what} recently. {HISTORY}, or the program does not reach \
+             its store through the agent."
+        )
     } else {
         format!(
             "This agent has not fetched {what} recently. {HISTORY}, the container runtime \
@@ -140,12 +145,18 @@ enum WhyQuery<'a> {
     Item(ItemName<'a>),
     /// The agent knows a model's files by their URLs.
     Model(Model),
+    /// The bucket and the key of an S3 object, or the start of a folder's keys.
+    Object(&'a str, &'a str),
 }
 
 impl<'a> WhyQuery<'a> {
     fn of(text: &'a str) -> Result<Self, String> {
         if text.starts_with(model::SCHEME) {
             return text.parse().map(Self::Model);
+        }
+        if let Some(object) = text.strip_prefix("s3://") {
+            let (bucket, key) = object.split_once('/').unwrap_or((object, ""));
+            return Ok(Self::Object(bucket, key));
         }
         Ok(Self::Item(ItemName::of(text)))
     }
@@ -171,6 +182,16 @@ impl<'a> WhyQuery<'a> {
         match self {
             Self::Item(item) => item.matches_name(name),
             Self::Model(model) => model.includes_url(name) || model.is_described_at(name),
+            Self::Object(bucket, key) => {
+                let name = percent_encoding::percent_decode_str(name).decode_utf8_lossy();
+                let (host, path) = name.split_once('/').unwrap_or_default();
+                let own = match host.starts_with(&format!("{bucket}.")) {
+                    true => Some(path),
+                    false => path.strip_prefix(&format!("{bucket}/")),
+                };
+                let is_folder = key.is_empty() || key.ends_with('/');
+                own.is_some_and(|it| it == *key || is_folder && it.starts_with(key))
+            }
         }
     }
 
@@ -178,11 +199,11 @@ impl<'a> WhyQuery<'a> {
         matches!(self, Self::Item(ItemName { host: Some(_), .. })) && self.matches_host(host)
     }
 
-    /// Returns whether `host` may serve it. A model's name has no host.
+    /// Returns whether `host` may serve it. The name of a model or an object has no host.
     fn matches_host(&self, host: &str) -> bool {
         match self {
             Self::Item(item) => item.matches_host(host),
-            Self::Model(_) => true,
+            Self::Model(_) | Self::Object(..) => true,
         }
     }
 }
@@ -273,6 +294,10 @@ mod tests {
     fn a_name_matches_only_its_image() {
         let digest = "sha256:0123";
         for (wanted, name, expected) in [
+            ("s3://b/a c", "minio:9000/b/a%20c", true),
+            ("s3://b/set/", "b.s3.example/set/1", true),
+            ("s3://b/set", "minio:9000/b/set/1", false),
+            ("s3://b/a", "minio:9000/other/a", false),
             ("app/b", "r.example:5000/app/b:1.2", true),
             ("r.example:5000/app/b:1.2", "r.example:5000/app/b:1.2", true),
             ("r.example/app/b", "r.example:5000/app/b", true),

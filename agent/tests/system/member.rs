@@ -240,6 +240,10 @@ impl TestMember {
             first: PieceIndex(0),
             count: geometry.pieces(),
         }];
+        self.pull_runs(task, lacking).await
+    }
+
+    async fn pull_runs(&self, task: TaskId, lacking: Vec<PieceRange>) -> PullPieceResponse {
         let request = PullPieceRequest {
             task,
             have: None,
@@ -254,10 +258,14 @@ impl TestMember {
             .unwrap()
     }
 
-    /// Returns whether the home names `node` as a source to a new downloader of the whole blob.
+    /// Returns whether the home names `node` as a source to a new downloader.
     pub(crate) async fn is_sent_to(&self, node: NodeId, task: TaskId, geometry: Geometry) -> bool {
         self.register(task, geometry, false).await;
-        let named = match self.pull_piece(task, geometry).await {
+        // The home draws a holder for each run, and one whose id closely follows another's rarely.
+        let firsts = (0..geometry.pieces()).step_by(2).map(PieceIndex);
+        let runs = firsts.map(|first| PieceRange { first, count: 1 });
+        let runs = runs.take(PullPieceRequest::LACKING_MAX).collect();
+        let named = match self.pull_runs(task, runs).await {
             PullPieceResponse::Pieces(sources) => sources.iter().any(|source| source.node == node),
             _ => false,
         };
@@ -408,7 +416,7 @@ impl Liar {
         } = incoming;
         match stream.receive::<Open>().await? {
             // Ignore these, as an older version does.
-            None | Some(Open::Search { .. } | Open::Report) => {}
+            None | Some(Open::Search { .. } | Open::Report | Open::Note(..)) => {}
             Some(Open::Command(_) | Open::Introduce | Open::Images | Open::Damage(_)) => {}
             Some(Open::Call(call)) => {
                 stream

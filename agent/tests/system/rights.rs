@@ -572,7 +572,7 @@ impl Eavesdropper {
                         Open::Ask { .. } | Open::Piece { .. } | Open::Batch { .. } => {
                             stream.send(&TurnReply::NotHeld).await?
                         }
-                        Open::Search { .. } | Open::Report => {}
+                        Open::Search { .. } | Open::Report | Open::Note(..) => {}
                         Open::Command(_) | Open::Introduce | Open::Images | Open::Damage(_) => {}
                     }
                     Ok(())

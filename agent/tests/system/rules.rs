@@ -306,6 +306,31 @@ async fn a_layer_outlasts_a_token_that_the_agent_can_neither_read_nor_renew() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_wrong_signature_opens_nothing_at_a_source_that_checks_only_a_get() {
+    let stage = start(1).await;
+    let file = content(MIB);
+    let respond =
+        move |seen: &SeenRequest| match seen.method == "GET" && seen.path.ends_with("=wrong") {
+            true => ScriptedReply::Say(reply(403, &[], b"")),
+            false => serve(seen, &file, &[("etag", "\"1\"")]),
+        };
+    let source = stage.origin(respond).await;
+    let way = stage.way(0, source.address);
+    for (signature, status) in [("right", 200), ("wrong", 403), ("another", 200)] {
+        let path = format!("/blobs/a?Expires=1&Signature={signature}");
+        let answer = wire::get(&way, &path, &[]).await;
+        assert_eq!(answer.status, status);
+        answer.whole().await;
+    }
+    let seen = source.seen();
+    let last = seen.iter().filter(|it| it.path.ends_with("=another"));
+    assert_eq!(
+        Vec::from_iter(last.map(|it| it.header("range"))),
+        [Some("bytes=0-0")]
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_session_cookie_does_not_keep_a_package_from_being_shared() {
     let mut stage = start(2).await;
     let wheel = content(MIB);

@@ -37,6 +37,10 @@ struct Bucket {
     has_kms: bool,
     /// Whether it refuses to send content.
     is_busy: bool,
+    /// Whether it refuses an unsigned request before it checks conditions.
+    is_strict: bool,
+    /// Whether its responses name a checksum.
+    has_checksums: bool,
     /// Whether the object is overwritten after each request for its first byte.
     is_restless: bool,
     /// The store's clock, in seconds after the date of all signatures.
@@ -69,6 +73,7 @@ impl Bucket {
         let mut headers = vec![("etag", tag.as_str()), ("date", &date)];
         match Self::user(seen) {
             None => return say(403, &[], "SignatureDoesNotMatch"),
+            Some("anonymous") if self.is_strict => return say(403, &[], "AccessDenied"),
             _ if seen.header("if-none-match") == Some(&tag) => {
                 return say(304, &[("x-amz-version-id", "null")], "");
             }
@@ -90,6 +95,10 @@ impl Bucket {
             return say(503, &[("retry-after", "60")], "SlowDown");
         }
         headers.push(("x-amz-meta-owner", "us"));
+        headers.extend(
+            self.has_checksums
+                .then_some(("x-amz-checksum-crc32", "AAAAAA==")),
+        );
         headers.extend(
             self.has_kms
                 .then_some(("x-amz-server-side-encryption", "aws:kms")),
@@ -263,6 +272,7 @@ async fn an_object_leaves_its_store_once_per_version_and_cut() {
 #[tokio::test(start_paused = true)]
 async fn a_range_without_a_head_leaves_its_store_once_for_each_signer() {
     let scene = Scene::start(3).await;
+    scene.bucket.lock().unwrap().is_strict = true;
     let read = async |at, user| {
         let answer = scene.client(at, user).get(&[FIRST_HALF]).await;
         sleep(Duration::from_secs(1)).await;
@@ -273,7 +283,7 @@ async fn a_range_without_a_head_leaves_its_store_once_for_each_signer() {
         assert!(read(at, "ann").await == (206, half.clone()));
     }
     assert_eq!(scene.copies(), 0.5);
-    // This store would answer them with a 304.
+    // This store would answer the first with a 304.
     for user in ["outsider", "anonymous"] {
         assert!(read(1, user).await == (403, "AccessDenied".into()));
     }
@@ -292,6 +302,23 @@ async fn a_range_without_a_head_leaves_its_store_once_for_each_signer() {
     sleep(Duration::from_secs(1)).await;
     assert!(read(1, "ann").await == (206, half));
     assert_eq!(scene.copies(), 0.5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_first_range_is_not_shared_past_a_careless_store_or_a_checksum() {
+    for is_strict in [false, true] {
+        let scene = Scene::start(2).await;
+        *scene.bucket.lock().unwrap() = Bucket {
+            is_strict,
+            has_checksums: is_strict,
+            ..Bucket::default()
+        };
+        for at in 0..2 {
+            assert_eq!(scene.client(at, "ann").get(&[FIRST_HALF]).await.0, 206);
+            sleep(Duration::from_secs(1)).await;
+        }
+        assert_eq!(scene.copies(), 1.0);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

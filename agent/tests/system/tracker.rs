@@ -69,15 +69,12 @@ impl TrackerNode {
             "subject".to_owned(),
             Arc::default(),
         ));
-        let (store, node) = (member.store.clone(), member.node.peers.clone());
         let uploader = Uploader::new(
-            store,
             pulls.clone(),
-            node,
+            member.node.peers.clone(),
             introductions,
             Box::new(|_| Box::pin(async { Ok(()) })),
             Box::new(Default::default),
-            member.metrics.clone(),
         );
         let uploads =
             tokio::spawn(uploader.run(member.transport.clone(), stopping.clone(), PATIENCE));

@@ -36,11 +36,8 @@ pub mod headers {
     use serde::{Deserialize as _, Deserializer, Serializer};
 
     pub fn serialize<S: Serializer>(headers: &HeaderMap, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(
-            headers
-                .iter()
-                .map(|(name, value)| (name.as_str(), value.as_bytes())),
-        )
+        let fields = headers.iter().map(|it| (it.0.as_str(), it.1.as_bytes()));
+        to.collect_seq(Vec::from_iter(fields))
     }
 
     pub fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<HeaderMap, D::Error> {

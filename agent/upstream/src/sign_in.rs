@@ -129,6 +129,15 @@ impl<'a> Read<'a> {
 
     async fn signed_in(&self) -> Sent {
         let (tokens, server) = (&self.upstream.tokens, &self.target.server);
+        let path = RegistryPath::parse(self.target.uri.path());
+        // A registry that does not need a password may not say that it is wrong. So each pull waits
+        // for a challenge before it sends a file's, as a runtime does.
+        if matches!(self.sign_in, SignIn::File(_))
+            && path.is_some_and(|it| it.is_manifest())
+            && matches!(tokens.get(&self.key()), Some((_, None)))
+        {
+            tokens.lock().pop(&self.key());
+        }
         let cached = tokens.get(&self.key());
         let cached = cached.filter(|(it, _)| !self.upstream.lockouts.rests(server, it));
         let has_token = matches!(cached, Some((_, Some(_))));

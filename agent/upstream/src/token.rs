@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use http::HeaderMap;
 use http::header::WWW_AUTHENTICATE;
 use http::{HeaderValue, Response, Uri};
-use http_auth::ChallengeParser;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
 use serde_json::Value;
@@ -89,20 +88,24 @@ pub fn bearer(response: &[u8]) -> Option<HeaderValue> {
     Some(value)
 }
 
-/// Returns the parameters of a response's Bearer challenge. As for container runtimes, only the
-/// first challenge of each header counts.
+/// Returns the parameters of a response's Bearer challenge (RFC 9110, 11.2). Like container runtimes,
+/// and unlike the `http-auth` crate, this reads past a flaw such as an unquoted URL.
 #[must_use]
 pub fn parameters(response: &HeaderMap) -> Option<BTreeMap<String, String>> {
     let values = response.get_all(WWW_AUTHENTICATE).iter();
-    let mut challenges =
-        values.filter_map(|it| ChallengeParser::new(it.to_str().ok()?).next()?.ok());
-    let bearer = challenges.find(|it| it.scheme.eq_ignore_ascii_case("bearer"))?;
-    let pairs = bearer.params.iter();
-    Some(
-        pairs
-            .map(|(name, it)| (name.to_lowercase(), it.to_unescaped()))
-            .collect(),
-    )
+    let mut challenges = values.filter_map(|it| it.to_str().ok()?.trim().split_once(' '));
+    let (_, mut rest) = challenges.find(|it| it.0.eq_ignore_ascii_case("bearer"))?;
+    let mut found = BTreeMap::new();
+    while let Some((name, value)) = rest.split_once('=') {
+        let (value, after) = match value.strip_prefix('"') {
+            Some(quoted) => quoted.split_once('"')?,
+            None => value.split_once(',').unwrap_or((value, "")),
+        };
+        let name = name.trim_matches([',', ' ']).to_lowercase();
+        found.insert(name, value.to_owned());
+        rest = after;
+    }
+    Some(found)
 }
 
 #[cfg(test)]
@@ -143,8 +146,13 @@ mod tests {
             ),
             ("Bearer error=invalid", Some(vec![("error", "invalid")])),
             (
-                r#"Bearer realm="a\"b", Basic realm="x""#,
-                Some(vec![("realm", "a\"b")]),
+                r#"Bearer  realm=https://a/t,service=a:5000,scope="s" error="e";"#,
+                Some(vec![
+                    ("realm", "https://a/t"),
+                    ("service", "a:5000"),
+                    ("scope", "s"),
+                    ("error", "e"),
+                ]),
             ),
             (r#"Basic realm="x""#, None),
             (r#"Bearer realm="x"#, None),

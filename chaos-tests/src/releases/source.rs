@@ -171,8 +171,13 @@ fn counted(sample: &Arc<SampleBytes>, range: Range<u64>) -> BoxStream<'static, B
         sample.chunks(range.start..range.end.min(stall_at)),
         sample.clone(),
     );
-    let count =
-        move |chunk: &Bytes| _ = sample.sent.fetch_add(chunk.len() as u64, Ordering::SeqCst);
+    // The first byte alone checks a client's right, as a HEAD does.
+    let is_content = u64::from(range != (0..1));
+    let count = move |chunk: &Bytes| {
+        sample
+            .sent
+            .fetch_add(is_content * chunk.len() as u64, Ordering::SeqCst);
+    };
     let sent = stream::iter(chunks).inspect(count);
     match stall_at < range.end {
         true => sent.chain(stream::pending()).boxed(),

@@ -44,8 +44,8 @@ use super::spans::{WantedPieces, pieces_of};
 use super::split_tasks::SplitTasks;
 use super::task::{PullEvent, PullId, PullIo, PullQueue, PullSender};
 use crate::gossip::Gossip;
-use crate::gossip::search::HolderSearch;
 use crate::gossip::tracker::GossipTracker;
+use crate::notes::Notes;
 use crate::tally::SourceTally;
 use crate::traces::Traces;
 
@@ -93,7 +93,7 @@ pub struct PullContext {
 
 /// The pulls of this node.
 pub struct Pulls {
-    pub(super) context: PullContext,
+    pub(crate) context: PullContext,
     pulls: Mutex<BTreeMap<TaskId, Arc<PullHandle>>>,
     start_lock: tokio::sync::Mutex<()>,
     /// Held while all members are told of wrong pieces.
@@ -117,6 +117,7 @@ pub struct Pulls {
     pub(super) sources: SourceReaders,
     pub(super) ranges: RangeMemory,
     pub(super) range_limits: RangeLimits,
+    pub(crate) notes: Notes,
     /// Finishes the reads after a hand-over.
     pub successor: Successor,
 }
@@ -218,6 +219,7 @@ impl Pulls {
             sources: SourceReaders::default(),
             ranges: RangeMemory::default(),
             range_limits: RangeLimits::default(),
+            notes: Notes::new(),
             successor: Successor::default(),
         })
     }
@@ -262,8 +264,7 @@ impl Pulls {
                 self.claim(task, *handle.blob.geometry(), length).await?;
             }
             if let Some(client) = pull_client {
-                let added = handle.events.add_client(client).await;
-                added.map_err(|_| PullError::Resting)?;
+                handle.events.add_client(client).await?;
             }
             return Ok(handle);
         }
@@ -435,13 +436,10 @@ impl Pulls {
             .or_else(|| self.past.received(task))
     }
 
-    pub(crate) fn holder_search(&self) -> &Arc<HolderSearch> {
-        &self.context.tracker.search
-    }
-
     /// Asks all other members for their pieces of a task.
     pub(super) fn find_holders(&self, task: TaskId) -> BoxStream<'static, Finding> {
-        self.holder_search().find(task, self.context.node.id())
+        let PullContext { tracker, node, .. } = &self.context;
+        tracker.search.find(task, node.id())
     }
 
     /// Chooses between a file's two names: `earlier` if a member is known to hold that, unless this
@@ -460,26 +458,15 @@ impl Pulls {
             || gossip.is_some_and(|gossip| !gossip.holders(task).is_empty())
     }
 
+    /// Returns the cluster's note for a name, after replacing it with `text` if there is one.
+    pub async fn note(&self, name: TaskId, text: Option<Vec<u8>>) -> Vec<u8> {
+        self.notes.ask(&self.context, name, text).await
+    }
+
     /// Returns the map from blobs to images.
     #[must_use]
     pub fn names(&self) -> &TaskNames {
         &self.names
-    }
-
-    /// Returns this node's download and upload rate limits.
-    #[must_use]
-    pub fn limits(&self) -> Arc<RateLimits> {
-        self.context.limits.clone()
-    }
-
-    pub(crate) fn keys(&self) -> &ClusterKeys {
-        &self.context.keys
-    }
-
-    /// Returns the sink for trace spans, which uploads also use.
-    #[must_use]
-    pub fn traces(&self) -> Traces {
-        self.context.traces.clone()
     }
 
     /// Returns snapshots of a limited number of pulls in progress. Single-piece pulls have no

@@ -79,7 +79,7 @@ pub(super) enum Failure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Check {
     None,
-    /// The copy in this form is compared with the source too, because other clients may read it.
+    /// The copy in this form is compared with the client's bytes, because others may read it.
     OtherCopy(Form),
     /// The end waits until no wrong bytes are known.
     BeforeEnd(Reread),

@@ -122,6 +122,8 @@ struct RangeReader {
     check: Check,
     /// The offset up to which this read can get before its digest is checked.
     reach: u64,
+    /// The bytes that were returned, if another copy is compared with them.
+    returned: crc32fast::Hasher,
 }
 
 impl RangeReader {
@@ -138,6 +140,7 @@ impl RangeReader {
             form: Form::Whole,
             check: Check::None,
             reach: u64::MAX,
+            returned: crc32fast::Hasher::new(),
         };
         // Only a failure leads to a refusal.
         if let Some(planned) = reader.decide().await {
@@ -162,9 +165,6 @@ impl RangeReader {
     /// Carries out the plan.
     fn into_stream(mut self) -> BoxFuture<'static, Result<BlobStream, PullError>> {
         Box::pin(async move {
-            if let Check::OtherCopy(form) = self.check {
-                self.compare_copy(form).await;
-            }
             let bytes = self.open().await?;
             let (object, check) = (self.object.clone(), self.check);
             let length = self.rest.end - self.rest.start;
@@ -193,6 +193,12 @@ impl RangeReader {
             match bytes.try_next().await {
                 Ok(next) => {
                     self.rest.start += next.as_ref().map_or(0, |it| it.len() as u64);
+                    if let (Check::OtherCopy(form), Some(bytes)) = (self.check, &next) {
+                        self.returned.update(bytes);
+                        if self.rest.is_empty() {
+                            self.compare_copy(form).boxed().await;
+                        }
+                    }
                     return Ok(next);
                 }
                 Err(error @ (PullError::Poisoned | PullError::Damaged))
@@ -278,10 +284,10 @@ impl RangeReader {
         Ok(())
     }
 
-    /// Reads the copy that this client does not get. Beside a verified blob that needs no source:
-    /// the pull of the excerpt ends in an audit.
+    /// Reads the copy that this client has not got, and refreshes it if it differs. Beside a verified
+    /// blob that needs no source: the pull of the excerpt ends in an audit.
     async fn compare_copy(&self, form: Form) {
-        let (pulls, range) = (self.object.pulls.clone(), self.rest.clone());
+        let (pulls, range) = (self.object.pulls.clone(), self.read.range.clone());
         let BlobRequest { task, length, .. } = *self.object.request;
         if self.read.has_digest && self.known.is_complete {
             let read = async move {
@@ -289,10 +295,23 @@ impl RangeReader {
                 bytes.try_flatten_stream().count().await
             };
             self.object.pulls.loops.spawn(timeout(times::TIMEOUT, read));
-        } else {
-            let mut other = Self::plan(self.object.clone(), range, None).boxed().await;
+            return;
+        }
+        for is_fresh in [false, true] {
+            let mut object = self.object.clone();
+            Arc::make_mut(&mut object.request).intent.is_fresh = is_fresh;
+            let mut other = Self::plan(object, range.clone(), None).boxed().await;
             (other.form, other.check) = (form, Check::None);
-            other.into_stream().try_flatten_stream().count().await;
+            let (mut bytes, mut sum) = (
+                other.into_stream().try_flatten_stream(),
+                crc32fast::Hasher::new(),
+            );
+            while let Some(Ok(chunk)) = bytes.next().await {
+                sum.update(&chunk);
+            }
+            if sum.finalize() == self.returned.clone().finalize() {
+                return;
+            }
         }
     }
 }

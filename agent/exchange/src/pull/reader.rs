@@ -29,16 +29,6 @@ struct ReaderRegistration {
 }
 
 impl ReaderRegistration {
-    fn new(handle: Arc<PullHandle>, id: ReaderId, needed: &[Range<u64>]) -> Self {
-        let part = handle.needed_for(needed);
-        Self {
-            handle,
-            id,
-            part,
-            at: None,
-        }
-    }
-
     fn set_position(&mut self, piece: PieceIndex) {
         if self.at.replace(piece) != Some(piece) {
             lock(&self.handle.readers).insert(
@@ -87,7 +77,12 @@ impl PullReader {
     ) -> Self {
         Self {
             reader: handle.blob.reader(range),
-            registration: Some(ReaderRegistration::new(handle, id, needed)),
+            registration: Some(ReaderRegistration {
+                part: handle.needed_for(needed),
+                handle,
+                id,
+                at: None,
+            }),
             last_chance: Some(Instant::now() + FIRST_BYTES_TIMEOUT - times::SILENCE),
         }
     }

@@ -25,7 +25,7 @@ impl Uploader {
         mut pieces: PieceRange,
         mut stream: PeerStream,
     ) -> Result<(), NetError> {
-        if self.limits.upload.is_set() {
+        if self.pulls.context.limits.upload.is_set() {
             // The limit delays turns, so a batch would exceed it in a burst.
             pieces.count = 1;
         }
@@ -68,11 +68,12 @@ impl Uploader {
                 Err(_) => stream.send(&PieceReply::Queued).await?,
             }
         };
-        let Some(blob) = self.store.find(&task) else {
+        let context = &self.pulls.context;
+        let Some(blob) = context.store.find(&task) else {
             return stream.send_last(&PieceReply::NotHeld).await.map(|()| None);
         };
         let _open = OptionFuture::from((pieces.count > 1).then(|| blob.keep_open())).await;
-        let keys = self.pulls.keys();
+
         let (mut since, mut sent_bytes) = (None, 0);
         for piece in pieces.iter() {
             let (proof, bytes) = match blob.piece(piece).await {
@@ -87,7 +88,9 @@ impl Uploader {
                     return stream.send_last(&reply).await.map(|()| None);
                 }
             };
-            let proof = keys.renew_proof(&task, blob.geometry(), piece, proof);
+            let proof = context
+                .keys
+                .renew_proof(&task, blob.geometry(), piece, proof);
             since.get_or_insert_with(Instant::now);
             let length = bytes.len() as u32;
             let reply = PieceReply::Piece { proof, length };
@@ -101,10 +104,10 @@ impl Uploader {
         // The slot is held until the bytes are delivered, so that uploads take turns on the link.
         stream.deliver().await?;
         let duration = since.map_or(Duration::ZERO, |since| since.elapsed());
-        self.limits.upload.count(sent_bytes);
+        context.limits.upload.count(sent_bytes);
         let span = || FinishedSpan::of_pieces("give a piece", pieces, None, duration);
-        self.traces.record_step(&task, peer, span);
-        self.metrics.sent(stream.way(), sent_bytes);
+        context.traces.record_step(&task, peer, span);
+        context.metrics.sent(stream.way(), sent_bytes);
         for piece in pieces.iter() {
             tracing::debug!(%task, piece = piece.0, %peer, "a piece was uploaded");
             self.pulls.uploaded(&task, peer, piece);

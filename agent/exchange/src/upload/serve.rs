@@ -3,9 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use darter_common::metrics::Metrics;
-use darter_common::rate::RateLimits;
-use darter_store::Store;
 use darter_swarm::upload::Ticket;
 use darter_swarm::wire::{NodeReport, Offer, Open, SessionFrame};
 use darter_swarm::{batch, times};
@@ -21,7 +18,6 @@ use super::requests::{PeerRequest, PeerRequests};
 use crate::command;
 use crate::introductions::MemberNames;
 use crate::pull::Pulls;
-use crate::traces::Traces;
 
 /// Streams served at a time. Further streams wait in the transport. A stream costs a few kilobytes,
 /// and the node bounds the number of piece buffers.
@@ -36,12 +32,9 @@ pub type ReportOwn = Box<dyn Fn() -> NodeReport + Send + Sync>;
 
 /// Serves peers.
 pub struct Uploader {
-    pub(super) store: Arc<Store>,
     pub(super) pulls: Arc<Pulls>,
     pub(super) node: PeerRequests,
-    pub(super) metrics: Arc<Metrics>,
-    pub(super) limits: Arc<RateLimits>,
-    pub(super) traces: Traces,
+
     /// The pieces that are being sent, or wait for a slot.
     pub(super) active: TaskTracker,
     introductions: Arc<MemberNames>,
@@ -50,24 +43,18 @@ pub struct Uploader {
 }
 
 impl Uploader {
-    /// Creates an uploader for the blobs in `store` and the pulls in progress.
+    /// Creates an uploader for the stored blobs and the pulls in progress.
     #[must_use]
     pub fn new(
-        store: Arc<Store>,
         pulls: Arc<Pulls>,
         node: PeerRequests,
         introductions: Arc<MemberNames>,
         images: ServeImages,
         report: ReportOwn,
-        metrics: Arc<Metrics>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            store,
-            limits: pulls.limits(),
-            traces: pulls.traces(),
             pulls,
             node,
-            metrics,
             active: TaskTracker::new(),
             introductions,
             images,
@@ -136,13 +123,14 @@ impl Uploader {
                 command::serve_command(peer, command, &self.pulls, &mut stream).await
             }
             Some(Open::Search { task, members }) => {
-                self.pulls
-                    .holder_search()
-                    .serve(task, members, stream)
-                    .await
+                let search = &self.pulls.context.tracker.search;
+                search.serve(task, members, stream).await
             }
             Some(Open::Introduce) => stream.send_last(&self.introductions.own()).await,
             Some(Open::Report) => stream.send_last(&(self.report)()).await,
+            Some(Open::Note(name, text)) => {
+                stream.send_last(&self.pulls.notes.handle(name, text)).await
+            }
             Some(Open::Images) => (self.images)(stream).await,
             Some(Open::Damage(notice)) => {
                 let reply = crate::pull::integrity::handle(&self.pulls, &notice).await;

@@ -129,7 +129,7 @@ impl TurnServer<'_> {
 /// in the meantime.
 async fn clear_turn(uploader: &Uploader, turn: QueuedTurn) -> Option<Option<PieceIndex>> {
     let suggested = turn.offered.await.ok()?;
-    let limit = &uploader.limits.upload;
+    let limit = &uploader.pulls.context.limits.upload;
     let mut cleared = std::pin::pin!(limit.clear());
     let mut is_waiting = limit.is_set();
     while is_waiting {

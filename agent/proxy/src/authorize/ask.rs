@@ -7,7 +7,7 @@ use darter_upstream::{
     BlobOrigin, ProbeResponse, SourceError, Upstream, is_encoded, strip_hop_by_hop,
 };
 use http::header::{
-    ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LOCATION, CONTENT_TYPE, COOKIE, ETAG, EXPIRES, HeaderMap,
+    ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LOCATION, CONTENT_TYPE, ETAG, EXPIRES, HeaderMap,
     HeaderValue, LAST_MODIFIED, WARNING,
 };
 use http::{HeaderName, Method, StatusCode};
@@ -44,10 +44,9 @@ pub(super) async fn blob(
 
 /// Checks access to a file with its source. `Content-Location` has the plain path on the same
 /// server that it redirects to, if any.
-pub(super) async fn file(upstream: &Upstream, origin: &BlobOrigin) -> AccessVerdict {
+pub(super) async fn file(upstream: &Upstream, origin: &BlobOrigin, by_get: bool) -> AccessVerdict {
     // A wrong password must cost only one failed login: some servers lock an account after a few.
-    let probe = match origin.headers.contains_key(COOKIE) {
-        // Clients with different cookies may share, and a source may check them only for a GET.
+    let probe = match by_get {
         true => upstream.part(origin, &(0..1)).await,
         false => head_or_first_byte(upstream, origin, &[StatusCode::UNAUTHORIZED]).await,
     };

@@ -38,7 +38,7 @@ struct FileCheck {
 
 impl FileChecks {
     /// Returns a grant that covers the request, or else the result of `ask`.
-    pub(super) async fn check(
+    pub(crate) async fn check(
         &self,
         origin: &BlobOrigin,
         ask: impl Future<Output = AccessVerdict>,

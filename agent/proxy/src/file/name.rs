@@ -76,6 +76,12 @@ pub(crate) fn of(
     Some(name.task())
 }
 
+/// Returns whether the name may leave out the client's credentials: a cookie, or a part of its URL.
+pub(super) fn omits_credentials(origin: &BlobOrigin, hints: &FileHints) -> bool {
+    let url = origin.url.to_string();
+    origin.headers.contains_key(COOKIE) || strip_parameters(&url, &hints.filter, true) != url
+}
+
 /// Returns a name for all versions of a file, as one set of credentials requests it. No download has
 /// this name.
 pub(crate) fn of_any_version(origin: &BlobOrigin) -> TaskId {

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use darter_common::metrics::MissReason;
 use darter_tracker::Digest;
 use darter_upstream::{BlobOrigin, ProxyBody, SourceError};
-use futures_util::TryStreamExt as _;
 use http::header::{CONTENT_TYPE, ETAG, IF_RANGE, LOCATION, RANGE};
 use http::{HeaderValue, Method, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -16,7 +15,6 @@ use tokio::time::timeout;
 
 use super::metadata::{HubFile, parse_file};
 use super::redirect::REDIRECTS_MAX;
-use crate::adapter::Adapter;
 use crate::forward::{Answer, failure_of_head};
 use crate::outcome::{Basis, Failure, Outcome, Reply};
 use crate::wanted::Wanted;

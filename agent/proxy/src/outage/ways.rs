@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use darter_common::clock;
+use darter_common::registry::Resource;
 use darter_config::WhenRegistryDown;
 use darter_swarm::source::Trouble;
 use darter_swarm::verdict::{SourceHealth, Tries, Verdict};
@@ -218,8 +219,10 @@ impl<'a, F: Fn(Arc<Wanted>) -> Try> Ways<'a, F> {
 
     fn begin(&mut self, (wanted, watch): (Arc<Wanted>, Watch)) {
         let limit = self.sources.limit(&watch);
+        // The cluster can only guess what a root says.
+        let may_differ = watch.movable.is_some() || wanted.resource() == Some(&Resource::Root);
         let way = Way {
-            tries: Tries::new(watch.patience, watch.movable.is_some(), limit, clock::now()),
+            tries: Tries::new(watch.patience, may_differ, limit, clock::now()),
             wanted,
             watch,
             failure: None,

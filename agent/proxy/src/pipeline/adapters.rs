@@ -56,7 +56,6 @@ impl Adapters {
             Item::S3 => Box::new(S3Request {
                 services,
                 memory: &self.s3,
-                homes: memory.tags.homes(),
             }),
             Item::Token | Item::Other => Box::new(Others(services)),
         }

@@ -43,7 +43,7 @@ pub(super) fn fetch_missing(
     };
     let wanted: Vec<BlobRequest> = manifest.blobs.iter().filter_map(blob_request).collect();
     let (homes, blobs) = (
-        request.memory.tags.homes().clone(),
+        request.memory.tags.homes.clone(),
         request.services.blobs.clone(),
     );
     // A home lets one member resolve a name. No tag has this one, and its meaning is never read.

@@ -25,7 +25,7 @@ pub(super) fn record(
     if !request.memory.counted.insert_new(turn.tag) {
         return;
     }
-    let homes = request.memory.tags.homes().clone();
+    let homes = request.memory.tags.homes.clone();
     let forwarder = request.services.forwarder.clone();
     let unsent = unsent.cloned();
     request.memory.counts.spawn(async move {

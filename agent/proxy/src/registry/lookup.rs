@@ -63,7 +63,7 @@ pub(super) async fn find(request: &RegistryRequest<'_>) -> Result<ServedManifest
     let (entry, tags) = (sharing.entry(&query, client), &request.memory.tags);
     // Read the clock first, so that a grant's age is never underestimated.
     let asked_at = Instant::now();
-    let Some((meaning, age)) = tags.homes().ask(entry.id, entry.variant, entry.ttl).await else {
+    let Some((meaning, age)) = tags.homes.ask(entry.id, entry.variant, entry.ttl).await else {
         let requested_at = Instant::now();
         let result = with_own_grant(request, &query).await;
         let grant = result.as_ref().ok().and_then(|served| {
@@ -73,7 +73,7 @@ pub(super) async fn find(request: &RegistryRequest<'_>) -> Result<ServedManifest
             let looked_up_at = served.looked_up_at.unwrap_or(granted_at);
             Some((meaning, granted_at.min(looked_up_at)))
         });
-        tags.homes()
+        tags.homes
             .tell(entry.id, entry.news(grant, requested_at))
             .await;
         return result;

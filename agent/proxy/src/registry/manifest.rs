@@ -95,7 +95,7 @@ pub(super) async fn from_registry(
     }
     if !query.age_max.is_zero() {
         let news = query.news((meaning, requested_at));
-        tags.homes().tell(query.tag, news).await;
+        tags.homes.tell(query.tag, news).await;
     }
     Ok(served)
 }

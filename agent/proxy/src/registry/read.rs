@@ -93,10 +93,10 @@ impl RegistryMemory {
         let tag = TagQuery::plain(repository, name).tag;
         // Lookups read the home, and grants come from lookups. In another order, a reader could
         // restore what has just been voided.
-        self.tags.homes().tell(tag, TagNews::Forget).await;
+        self.tags.homes.tell(tag, TagNews::Forget).await;
         self.tags.in_flight.close(|(pending, _)| *pending == tag);
         if self.grants.is_some() {
-            self.tags.homes().tell(tag.grants(), TagNews::Forget).await;
+            self.tags.homes.tell(tag.grants(), TagNews::Forget).await;
         }
     }
 

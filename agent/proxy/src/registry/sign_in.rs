@@ -54,7 +54,7 @@ const SCHEMES: [SignInScheme; 3] = [
 
 /// Matches the `realm` parameter of a Bearer challenge (RFC 9110, 11.2).
 static REALM: LazyLock<Option<Regex>> =
-    LazyLock::new(|| Regex::new(r#"(?i)^(bearer.*?)\brealm\s*=\s*"[^"]*""#).ok());
+    LazyLock::new(|| Regex::new(r#"(?i)^(bearer.*?)\brealm=("[^"]*"|[^,]*)"#).ok());
 
 /// Makes the Bearer challenge of a failure name the agent's realm.
 pub(super) async fn name_own_realm(request: &RegistryRequest<'_>, failure: &mut Failure) {

@@ -50,8 +50,8 @@ impl TagHomes for NoTagHomes {
 
 /// The link to the homes of tags.
 pub(crate) struct TagResolver {
-    ttls: TagTtls,
-    homes: Arc<dyn TagHomes>,
+    pub(crate) ttls: TagTtls,
+    pub(crate) homes: Arc<dyn TagHomes>,
     /// Coalesces identical lookups by this agent's clients.
     pub(crate) in_flight: SingleFlight<(TagId, AcceptHash), SharedLookup>,
 }
@@ -96,17 +96,6 @@ impl TagResolver {
             homes: Arc::new(NoTagHomes),
             in_flight: SingleFlight::new(JOIN_TIMEOUT),
         }
-    }
-
-    /// Connects it to the cluster.
-    pub(crate) fn connect(&mut self, ttls: TagTtls, homes: Arc<dyn TagHomes>) {
-        self.ttls = ttls;
-        self.homes = homes;
-    }
-
-    /// Returns the link to the homes.
-    pub(crate) fn homes(&self) -> &Arc<dyn TagHomes> {
-        &self.homes
     }
 
     /// Returns the lookup for a tag request, or `None` if only the registry can answer it.

@@ -182,7 +182,7 @@ async fn revoke(request: &RegistryRequest<'_>, identities: &[OutageIdentity]) {
         request
             .memory
             .tags
-            .homes()
+            .homes
             .tell(public, TagNews::Forget)
             .await;
     }
@@ -242,7 +242,7 @@ async fn has_access(request: &RegistryRequest<'_>) -> Option<bool> {
         return None;
     };
     let origin = neutral(request.origin_of(RepositoryItem::blob(*digest))?);
-    match timeout(WITNESS_TIMEOUT, authorizer.file(&origin))
+    match timeout(WITNESS_TIMEOUT, authorizer.file(&origin, false))
         .await
         .ok()?
     {

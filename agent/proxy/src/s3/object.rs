@@ -37,7 +37,7 @@ const UNSHARED_HEADERS: [&str; 4] = [
 ];
 
 /// Descriptions that are remembered.
-const OBJECTS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+pub(super) const OBJECTS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
 /// How long a description is used. The store still authorizes each request.
 pub(super) const LIFETIME: Duration = Duration::from_secs(15 * 60);
@@ -93,7 +93,7 @@ impl Object {
 
     /// Returns whether other members may learn of it. A KMS key's right must be shown on each node.
     pub(super) fn suits_members(&self) -> bool {
-        self.length >= FILE_BYTES_MIN && !self.needs_kms() && fit_in_table(&self.headers, 0)
+        self.length >= FILE_BYTES_MIN && !self.needs_kms()
     }
 
     /// Returns the object with the date and the request ID of a 304, if that is of this version.
@@ -172,12 +172,16 @@ pub(super) fn any_version(request: &BlobOrigin, signer: &str) -> TaskId {
     TaskId::file(*key(request, signer).as_bytes())
 }
 
+pub(super) fn is_checksum(header: &HeaderName) -> bool {
+    header.as_str().starts_with("x-amz-checksum-")
+}
+
 /// Returns a validator. MinIO sends the version `null` only with a 304.
 fn validator<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a HeaderValue> {
     headers.get(name).filter(|it| *it != "null")
 }
 
-pub(super) fn key(request: &BlobOrigin, signer: &str) -> blake3::Hash {
+fn key(request: &BlobOrigin, signer: &str) -> blake3::Hash {
     let mut key = hasher("darter: an S3 object for one signer", &request.url);
     add(&mut key, Some(signer));
     // A parameter may choose a version or a header. This one only names the operation.

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use darter_common::metrics::Metrics;
 use darter_common::sizes::Sizes;
@@ -17,8 +18,7 @@ use darter_testing::{self as testing, ScriptedReply, ScriptedServer, SeenRequest
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::dial::proxies::Proxies;
 use darter_upstream::{BlobOrigin, ConnectionPolicy};
-use futures_util::future::{self, BoxFuture};
-use futures_util::{FutureExt as _, StreamExt as _, stream};
+use futures_util::{StreamExt as _, stream};
 use http::header::HOST;
 use http::{Request, Response, Uri};
 use http_body_util::combinators::BoxBody;
@@ -377,20 +377,14 @@ impl TestBlobs {
     }
 }
 
+#[async_trait]
 impl BlobProvider for TestBlobs {
-    fn open(
-        self: Arc<Self>,
-        request: BlobRequest,
-    ) -> BoxFuture<'static, Result<BlobStream, PullError>> {
-        future::ready(self.begin(&request)).boxed()
+    async fn open(self: Arc<Self>, request: BlobRequest) -> Result<BlobStream, PullError> {
+        self.begin(&request)
     }
 
-    fn open_from_peers(
-        self: Arc<Self>,
-        _: TaskId,
-        _: u64,
-    ) -> BoxFuture<'static, Result<BlobStream, PullError>> {
-        future::ready(Err(PullError::Stopping)).boxed()
+    async fn open_from_peers(self: Arc<Self>, _: TaskId, _: u64) -> Result<BlobStream, PullError> {
+        Err(PullError::Stopping)
     }
 
     fn open_unmeasured(self: Arc<Self>, _: TaskId, _: BlobOrigin) -> BlobStream {
@@ -401,19 +395,17 @@ impl BlobProvider for TestBlobs {
 
     fn keep(self: Arc<Self>, _: TaskId, _: Bytes) {}
 
-    fn check_resumption<'a>(
-        &'a self,
+    async fn check_resumption(
+        &self,
         _: TaskId,
         _: u64,
         _: Intent,
-        _: &'a std::ops::Range<u64>,
-    ) -> BoxFuture<'a, Result<(), PullError>> {
-        future::ready(Ok(())).boxed()
+        _: &std::ops::Range<u64>,
+    ) -> Result<(), PullError> {
+        Ok(())
     }
 
-    fn found_wrong(self: Arc<Self>, _: TaskId, _: Evidence) -> BoxFuture<'static, ()> {
-        future::ready(()).boxed()
-    }
+    async fn found_wrong(self: Arc<Self>, _: TaskId, _: Evidence) {}
 
     fn fetched_bytes(&self, _: &TaskId) -> Option<u64> {
         None
@@ -421,6 +413,10 @@ impl BlobProvider for TestBlobs {
 
     fn held_name(&self, task: TaskId, _: TaskId) -> TaskId {
         task
+    }
+
+    async fn note(self: Arc<Self>, _: TaskId, _: Option<Vec<u8>>) -> Vec<u8> {
+        Vec::new()
     }
 
     fn names(&self) -> Option<&TaskNames> {

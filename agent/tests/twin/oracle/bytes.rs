@@ -106,8 +106,9 @@ fn may_be_damaged(trial: &Trial<'_>, saved: &[Bytes]) -> bool {
         SiteKind::Files => twists.claim.is_some(),
         // A store sends a checksum with a whole object only.
         SiteKind::Bucket => matches!(trial.talk.wish, Wish::OneFile(_)),
-        // Only the plain path of a blob, at its registry, names a digest.
+        // Only the plain path of a blob at its registry, or of a file at its hub, names a digest.
         SiteKind::Registry => twists.decoy.is_none() && !trial.is_astray(),
+        SiteKind::Hub => twists.decoy.is_none(),
         _ => true,
     };
     let is_passed = trial.counts.shared_bytes == 0;

@@ -65,7 +65,11 @@ fn is_later_answer(trial: &Trial<'_>, letdown: &Letdown) -> bool {
         let is_same = |it: &Visit| it.letdown.as_ref() == Some(letdown);
         visit.is_some_and(|it| is_same(it) || is_hung(it) || is_unreachable(it))
     };
-    trial.is_outage() && last(trial.visits)
+    // Either side may get further before it meets a passing fault.
+    let twists = &trial.talk.twists;
+    let has_fault = twists.hiccup.is_some() || twists.mishap.is_some();
+    let fails_too = trial.direct.outcome.is_err() && has_fault;
+    (trial.is_outage() || fails_too) && last(trial.visits)
 }
 
 /// A file is replaced after the cluster has served its start, and before the rest is requested.

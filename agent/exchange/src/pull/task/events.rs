@@ -75,10 +75,6 @@ pub(crate) enum PullInput {
 #[derive(Clone, Debug)]
 pub struct PullQueue(mpsc::Sender<PullInput>);
 
-/// The pull has ended, and takes no more events.
-#[derive(Debug)]
-pub(in crate::pull) struct PullOver;
-
 impl PullQueue {
     pub(crate) fn new(sender: mpsc::Sender<PullInput>) -> Self {
         Self(sender)
@@ -124,17 +120,17 @@ impl PullSender {
         error.ok().and_then(|error| error.clone())
     }
 
-    pub(in crate::pull) async fn send(&self, event: PullEvent) -> Result<(), PullOver> {
+    pub(in crate::pull) async fn send(&self, event: PullEvent) -> Result<(), PullError> {
         let input = PullInput::Event(self.id, event);
-        self.queue.send(input).await.map_err(|_| PullOver)
+        self.queue.send(input).await.map_err(|_| PullError::Resting)
     }
 
     /// Adds a client to the pull, which then waits for the client to start reading.
-    pub(in crate::pull) async fn add_client(&self, client: PullClient) -> Result<(), PullOver> {
+    pub(in crate::pull) async fn add_client(&self, client: PullClient) -> Result<(), PullError> {
         let (confirm, confirmed) = oneshot::channel();
         self.send(PullEvent::Client(Box::new(client), confirm))
             .await?;
-        confirmed.await.map_err(|_| PullOver)
+        confirmed.await.map_err(|_| PullError::Resting)
     }
 
     /// Sends an event unless the queue is full.
