@@ -230,7 +230,8 @@ impl S3Request<'_> {
                     move |bytes, is_whole: bool| _ = is_whole.then(|| blobs.keep(task, bytes));
                 response = documents::copying(self.services, response, keep);
             }
-            return Ok(missed(response, MissReason::Small));
+            let basis = Basis::Missed(MissReason::Small, "a first range up to 4 MiB".to_owned());
+            return Ok(Reply::new(response, basis));
         }
         if length_of(&range) > bytes_max {
             return Ok(missed(response, MissReason::Unusual));
