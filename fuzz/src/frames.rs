@@ -109,7 +109,9 @@ impl Listener {
                 Some(Open::Session(offer)) => Some(NodeMessage::Offer(asked, Box::new(offer))),
                 Some(Open::Ask { holds, .. }) => Some(NodeMessage::Ask(holds)),
                 Some(Open::Piece { .. } | Open::Command(_) | Open::Introduce | Open::Images)
-                | Some(Open::Damage(_) | Open::Batch { .. } | Open::Search { .. } | Open::Report) | Some(Open::Note(..)) | None => None,
+                | Some(Open::Damage(_) | Open::Batch { .. } | Open::Search { .. } | Open::Report)
+                | Some(Open::Note(..))
+                | None => None,
             },
             1 => read(body).map(|reply| NodeMessage::Reply(asked, Box::new(reply))),
             2 => match read(body) {

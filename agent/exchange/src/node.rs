@@ -47,7 +47,6 @@ const QUEUE_MAX: usize = 1024;
 const RESTART_DELAY: Duration = Duration::from_millis(100);
 
 /// The ways into the node's loop.
-
 pub struct NodeHandle {
     /// Calls homes.
     pub tracker: Arc<GossipTracker>,

@@ -6,9 +6,10 @@ use darter_common::expiring::Expiring;
 use darter_swarm::times;
 use darter_swarm::wire::Open;
 use darter_tracker::TaskId;
+use darter_transport::Transport;
 
+use crate::gossip::Member;
 use crate::members;
-use crate::pull::PullContext;
 
 /// The notes of one home, and the longest. A longer one counts as empty.
 const NOTES_MAX: NonZeroUsize = NonZeroUsize::new(16384).unwrap();
@@ -32,16 +33,14 @@ impl Notes {
         self.0.get(&name).unwrap_or_default()
     }
 
-    /// Puts [`Open::Note`] to the home of `name`.
+    /// Puts [`Open::Note`] to the `home` of a name, which is otherwise this node.
     pub(crate) async fn ask(
         &self,
-        context: &PullContext,
+        home: Option<(&Transport, Member)>,
         name: TaskId,
         text: Option<Vec<u8>>,
     ) -> Vec<u8> {
-        let home = context.tracker.home(&name).zip(context.gossip.as_ref());
-        let home = home.and_then(|(id, it)| it.current_roster().members.get(&id).copied());
-        let Some((home, transport)) = home.zip(context.transport.as_ref()) else {
+        let Some((transport, home)) = home else {
             return self.handle(name, text);
         };
         let answer = members::ask(transport, home, Open::Note(name, text), times::SILENCE);

@@ -20,7 +20,7 @@
 //! - `execute` has those jobs, one future per piece, run or session. `scattered` fetches many
 //!   ranges with one request, and `arriving` streams the registry's bytes as they arrive.
 //! - `origins` chooses the URL and headers to fetch with, and `spans` the pieces.
-//! - `account` produces the log line at its end, and `error` lists the reasons for which it fails.
+//! - `account` counts its bytes, `ended` reports them, and `error` lists the reasons for a failure.
 //! - `live` is its view for the status pages, `history` records finished pulls, and `names` maps
 //!   blobs to images.
 //! - `prefetch` starts layers before a client requests them, as [`darter_swarm::ahead`] decides.
@@ -47,6 +47,7 @@ mod borrow;
 mod claims;
 mod damage_log;
 mod distrust;
+mod ended;
 mod error;
 mod excerpt;
 mod execute;

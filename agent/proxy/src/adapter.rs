@@ -66,8 +66,8 @@ pub(crate) struct Services {
     pub(crate) sources: Sources,
     pub(crate) realm: Arc<RealmKeys>,
     pub(crate) tickets: Tickets,
-    /// The paths to which clients were redirected from a shared file. Each is shared like that file,
-    /// whatever the rules.
+    /// The paths to which clients were redirected from a shared file. Each is shared like that
+    /// file, whatever the rules.
     pub(crate) redirects: Table<blake3::Hash, (), REDIRECTS_MAX>,
     pub(crate) blobs: Arc<dyn BlobProvider>,
     pub(crate) metrics: Arc<Metrics>,

@@ -233,8 +233,8 @@ impl Authorizer {
     }
 
     /// Checks the client's access to a file with its source, which also detects a change. Clients
-    /// that share it in spite of different credentials must be checked `by_get`: a source may look at
-    /// those only for a GET.
+    /// that share it in spite of different credentials must be checked `by_get`: a source may look
+    /// at those only for a GET.
     pub(crate) async fn file(&self, origin: &BlobOrigin, by_get: bool) -> AccessVerdict {
         ask::file(&self.upstream, origin, by_get).await
     }
@@ -432,8 +432,8 @@ impl Authorizer {
     }
 }
 
-/// Returns whether the registry may have refused the agent's anonymous token. Another client without
-/// credentials must get its own challenge.
+/// Returns whether the registry may have refused the agent's anonymous token. Another client
+/// without credentials must get its own challenge.
 fn is_for_token(origin: &BlobOrigin, verdict: &AccessVerdict) -> bool {
     origin.may_log_in == Some(MayLogIn::AsAgentOrAnonymously)
         && matches!(verdict, AccessVerdict::Refused(_))

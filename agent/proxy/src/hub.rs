@@ -360,8 +360,9 @@ impl<'a> HubRequest<'a> {
         }
     }
 
-    /// Serves a file that no SHA-256 leads to, and saves for an outage its body or else its task. That
-    /// name depends on the client's credentials and the hub's redirect, so it cannot be derived later.
+    /// Serves a file that no SHA-256 leads to, and saves for an outage its body or else its task.
+    /// That name depends on the client's credentials and the hub's redirect, so it cannot be
+    /// derived later.
     async fn saved_file(&self, wanted: &Wanted, file: HubFile) -> Outcome {
         let mut reply = open::open(self.services, &self.content(wanted, file.clone())).await?;
         let is_whole = is_whole(&reply);

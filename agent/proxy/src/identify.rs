@@ -6,6 +6,7 @@ mod forget;
 pub(crate) mod mirror;
 pub(crate) mod node_login;
 pub(crate) mod rules;
+mod s3;
 pub(crate) mod stores;
 pub(crate) mod tickets;
 

@@ -240,8 +240,9 @@ impl S3Request<'_> {
         self.open_range(wanted, signer, object, range).await
     }
 
-    /// Returns what the store has shown to the signer on another node. That counts only if the store
-    /// refuses a stranger whose condition holds: a 304 could otherwise hide that it refuses this node.
+    /// Returns what the store has shown to the signer on another node. That counts only if the
+    /// store refuses a stranger whose condition holds: a 304 could otherwise hide that it refuses
+    /// this node.
     async fn ask_members(&self, wanted: &Wanted, signer: &str) -> Option<Object> {
         let (blobs, name) = (
             self.services.blobs.clone(),

@@ -88,8 +88,8 @@ pub fn bearer(response: &[u8]) -> Option<HeaderValue> {
     Some(value)
 }
 
-/// Returns the parameters of a response's Bearer challenge (RFC 9110, 11.2). Like container runtimes,
-/// and unlike the `http-auth` crate, this reads past a flaw such as an unquoted URL.
+/// Returns the parameters of a response's Bearer challenge (RFC 9110, 11.2). Like container
+/// runtimes, and unlike the `http-auth` crate, this reads past a flaw such as an unquoted URL.
 #[must_use]
 pub fn parameters(response: &HeaderMap) -> Option<BTreeMap<String, String>> {
     let values = response.get_all(WWW_AUTHENTICATE).iter();

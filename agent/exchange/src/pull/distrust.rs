@@ -1,5 +1,5 @@
-//! Blobs that have failed their digest. Their next pull uses only the registry, and then shows which
-//! members had signed wrong pieces.
+//! Blobs that have failed their digest. Their next pull uses only the registry, and then shows
+//! which members had signed wrong pieces.
 
 use std::collections::BTreeMap;
 

@@ -460,7 +460,12 @@ impl Pulls {
 
     /// Returns the cluster's note for a name, after replacing it with `text` if there is one.
     pub async fn note(&self, name: TaskId, text: Option<Vec<u8>>) -> Vec<u8> {
-        self.notes.ask(&self.context, name, text).await
+        let context = &self.context;
+        let home = context.tracker.home(&name).zip(context.gossip.as_ref());
+        let home = home.and_then(|(id, it)| it.current_roster().members.get(&id).copied());
+        self.notes
+            .ask(context.transport.as_ref().zip(home), name, text)
+            .await
     }
 
     /// Returns the map from blobs to images.

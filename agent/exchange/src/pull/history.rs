@@ -8,8 +8,6 @@ use darter_common::table::Table;
 use darter_tracker::TaskId;
 
 use super::account::{EndedPull, Inflow, ReceivedBytes};
-use super::error::PullError;
-use super::handle::{PullContext, Pulls};
 use super::live::PullSnapshot;
 
 /// The most recently read large files, with their lengths.
@@ -30,9 +28,9 @@ pub(super) struct PullHistory {
     /// Bytes by source.
     received: Table<TaskId, ReceivedBytes, RECEIVED_MAX>,
     /// The records, oldest first.
-    ended: Mutex<VecDeque<EndedPull>>,
+    pub(super) ended: Mutex<VecDeque<EndedPull>>,
     /// The final snapshots of the latest pulls, oldest first.
-    snapshots: Mutex<VecDeque<PullSnapshot>>,
+    pub(super) snapshots: Mutex<VecDeque<PullSnapshot>>,
 }
 
 impl PullHistory {
@@ -61,45 +59,4 @@ fn push<T>(queue: &mut VecDeque<T>, item: T, max: usize) {
         queue.pop_front();
     }
     queue.push_back(item);
-}
-
-impl Pulls {
-    /// Returns a task's readable name: its image, or its file if that was pulled recently.
-    #[must_use]
-    pub fn name(&self, task: &TaskId) -> Option<String> {
-        let pulled = || {
-            let (task, ended) = (task.to_string(), lock(&self.past.ended));
-            Some(ended.iter().rfind(|it| it.task == task)?.name.clone())
-        };
-        let image = task.content().and_then(|it| self.names().of(&it));
-        image.or_else(pulled)
-    }
-
-    /// Returns the final snapshots of recent pulls, newest first.
-    #[must_use]
-    pub fn ended_snapshots(&self) -> Vec<PullSnapshot> {
-        lock(&self.past.snapshots).iter().rev().cloned().collect()
-    }
-
-    /// Returns the records of recent pulls, newest first.
-    #[must_use]
-    pub fn ended(&self) -> Vec<EndedPull> {
-        lock(&self.past.ended).iter().rev().cloned().collect()
-    }
-
-    /// Reports the end of a pull, or of a file whose parts do not report their own.
-    pub(super) fn report(
-        &self,
-        task: &TaskId,
-        mut ended: EndedPull,
-        outcome: &Result<(), PullError>,
-        snapshot: Option<PullSnapshot>,
-    ) {
-        ended.task = task.to_string();
-        ended.error = outcome.as_ref().err().map(ToString::to_string);
-        ended.log(task, outcome);
-        let PullContext { traces, node, .. } = &self.context;
-        traces.record_pull(task, node.id(), || ended.to_span());
-        self.past.record(ended, snapshot);
-    }
 }

@@ -43,8 +43,8 @@ pub struct PieceHolder {
     node: String,
     /// The number of pieces that it has.
     held: u32,
-    /// One letter per displayed piece: `r` from the registry, `m` from another member, `u` of unknown
-    /// origin, or `-` if it is missing.
+    /// One letter per displayed piece: `r` from the registry, `m` from another member, `u` of
+    /// unknown origin, or `-` if it is missing.
     map: String,
 }
 

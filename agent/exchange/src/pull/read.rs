@@ -284,8 +284,8 @@ impl RangeReader {
         Ok(())
     }
 
-    /// Reads the copy that this client has not got, and refreshes it if it differs. Beside a verified
-    /// blob that needs no source: the pull of the excerpt ends in an audit.
+    /// Reads the copy that this client has not got, and refreshes it if it differs. Beside a
+    /// verified blob that needs no source: the pull of the excerpt ends in an audit.
     async fn compare_copy(&self, form: Form) {
         let (pulls, range) = (self.object.pulls.clone(), self.read.range.clone());
         let BlobRequest { task, length, .. } = *self.object.request;

@@ -163,7 +163,10 @@ impl PullReader {
                 return Ok(Some(self.reader.run_ahead(bytes)));
             }
             ended = handle.end() => ended,
-            () = stranded => Some(PullError::unavailable("the source keeps failing, and no peer has the first bytes")),
+            () = stranded => {
+                let reason = "the source keeps failing, and no peer has the first bytes";
+                Some(PullError::unavailable(reason))
+            }
         };
         match ended {
             Some(error) => Err(error),

@@ -1,0 +1,50 @@
+//! Reports the pulls that have ended: to the log, to a trace collector, and to the status pages.
+
+use darter_common::lock::lock;
+use darter_tracker::TaskId;
+
+use super::account::EndedPull;
+use super::error::PullError;
+use super::handle::{PullContext, Pulls};
+use super::live::PullSnapshot;
+
+impl Pulls {
+    /// Returns a task's readable name: its image, or its file if that was pulled recently.
+    #[must_use]
+    pub fn name(&self, task: &TaskId) -> Option<String> {
+        let pulled = || {
+            let (task, ended) = (task.to_string(), lock(&self.past.ended));
+            Some(ended.iter().rfind(|it| it.task == task)?.name.clone())
+        };
+        let image = task.content().and_then(|it| self.names().of(&it));
+        image.or_else(pulled)
+    }
+
+    /// Returns the final snapshots of recent pulls, newest first.
+    #[must_use]
+    pub fn ended_snapshots(&self) -> Vec<PullSnapshot> {
+        lock(&self.past.snapshots).iter().rev().cloned().collect()
+    }
+
+    /// Returns the records of recent pulls, newest first.
+    #[must_use]
+    pub fn ended(&self) -> Vec<EndedPull> {
+        lock(&self.past.ended).iter().rev().cloned().collect()
+    }
+
+    /// Reports the end of a pull, or of a file whose parts do not report their own.
+    pub(super) fn report(
+        &self,
+        task: &TaskId,
+        mut ended: EndedPull,
+        outcome: &Result<(), PullError>,
+        snapshot: Option<PullSnapshot>,
+    ) {
+        ended.task = task.to_string();
+        ended.error = outcome.as_ref().err().map(ToString::to_string);
+        ended.log(task, outcome);
+        let PullContext { traces, node, .. } = &self.context;
+        traces.record_pull(task, node.id(), || ended.to_span());
+        self.past.record(ended, snapshot);
+    }
+}

@@ -1,0 +1,103 @@
+//! Recognises and parses the requests for S3 stores.
+
+use darter_common::habits::Habit;
+use darter_common::metrics::MissReason;
+use darter_common::registry::RegistryPath;
+use darter_common::server::Server;
+use darter_upstream::{Verbatim, strip_hop_by_hop};
+use http::header::HOST;
+use http::request::Parts;
+use http::{HeaderMap, Uri};
+
+use super::entrance::Entrance;
+use super::{Arrival, INVALID_PATH, Identifier, mirror};
+use crate::outcome::Refusal;
+use crate::realm::REALM_PATH;
+use crate::s3::signature;
+use crate::wanted::{FileHints, Item, Wanted};
+
+impl Identifier {
+    /// Returns the S3 store that a request is for. `url` is that of a client of the proxy.
+    pub(super) fn store_of(
+        &self,
+        request: &Arrival,
+        url: Option<&Uri>,
+        entrance: &Entrance,
+    ) -> Result<Option<Server>, Refusal> {
+        // These name their file by URL and digest, also for clients that do not speak S3.
+        let is_file = entrance.is_preheat || request.hints.is_marked && !entrance.endpoints_only;
+        if !entrance.may_use_endpoints() || is_file {
+            return Ok(None);
+        }
+        let Parts { uri, headers, .. } = &request.head;
+        let has_registries = !entrance.endpoints_only;
+        let is_signed = signature::is_in(uri, headers);
+        // A key may look like the path of an image.
+        let is_image = has_registries && !is_signed && RegistryPath::parse(uri.path()).is_some();
+        if let Some(url) = url {
+            let store = self.s3.named_by(url, is_signed)?;
+            return Ok(if is_image { None } else { store });
+        }
+        // The links of an index, and those of a mirrored server, may be presigned too.
+        let mut endpoints = [&self.hub, &self.index].into_iter().flatten();
+        let is_taken = is_image
+            || has_registries && (entrance.remote.is_some() || mirror::has_namespace(uri))
+            || has_registries && uri.path().starts_with("/v2/")
+            || uri.path().starts_with(REALM_PATH)
+            || endpoints.any(|it| it.covers(uri.path()));
+        let is_mirrored = has_registries
+            && self.mirror.is_named(uri)
+            && !is_signed
+            && !request.habits.has(Habit::SpeaksS3);
+        let is_for_store = signature::is_in_header(headers) || !is_taken && !is_mirrored;
+        Ok(if is_for_store {
+            self.s3.default.clone()
+        } else {
+            None
+        })
+    }
+
+    pub(super) fn at_store(
+        &self,
+        mut request: Arrival,
+        store: Server,
+        url: Option<&Uri>,
+        entrance: &Entrance,
+    ) -> Result<Wanted, Refusal> {
+        let Parts { uri, headers, .. } = &mut request.head;
+        // The agent must read the same signature as the store.
+        strip_hop_by_hop(headers);
+        match url {
+            Some(url) => check_host(url, headers)?,
+            None => {
+                self.check_browser(headers, entrance)?;
+                match signature::is_in(uri, headers) {
+                    true => self.s3.check_own_host(headers)?,
+                    false => _ = headers.remove(HOST),
+                }
+            }
+        }
+        let path = uri.path_and_query().map_or("/", |it| it.as_str());
+        let url = store.url(path).ok_or(INVALID_PATH)?;
+        let is_direct = self.rules.decide_proxied(&url).direct;
+        request.hints = FileHints::default();
+        let mut wanted = request.into_wanted(Item::S3, store, url, None)?;
+        wanted.origin.verbatim = Some(Verbatim::ExceptRange);
+        (wanted.is_trusted, wanted.bypass) = (true, is_direct.then_some(MissReason::Direct));
+        Ok(wanted)
+    }
+}
+
+/// Checks that `Host` is that of the URL. The client has signed its spelling, so it is forwarded.
+fn check_host(url: &Uri, headers: &HeaderMap) -> Result<(), Refusal> {
+    let is_own = |host: &str| {
+        let written = format!("{}://{host}", url.scheme_str().unwrap_or_default());
+        written.parse::<Server>() == Server::of(url)
+    };
+    let mut hosts = headers.get_all(HOST).iter();
+    if hosts.all(|host| host.to_str().is_ok_and(is_own)) {
+        return Ok(());
+    }
+    let host = url.host().unwrap_or_default().to_owned();
+    Err(Refusal::Misdirected { host })
+}
