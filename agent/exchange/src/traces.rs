@@ -11,8 +11,7 @@ mod tests;
 
 use std::time::{Duration, SystemTime};
 
-use darter_tracker::PieceRange;
-use darter_tracker::{NodeId, TaskId};
+use darter_tracker::{NodeId, PieceRange, TaskId};
 use rand::RngExt as _;
 use serde_json::Value;
 use tokio::sync::mpsc;

@@ -30,8 +30,7 @@ use darter_images::fact::{Answer, SignInScheme, Subject};
 use darter_images::manifest::{Descriptor, ImageManifest};
 use darter_swarm::tags::TagMeaning;
 use darter_tracker::Digest;
-use darter_upstream::MayLogIn;
-use darter_upstream::{BlobOrigin, Upstream};
+use darter_upstream::{BlobOrigin, MayLogIn, Upstream};
 use http::HeaderMap;
 use tokio::time::{Instant, sleep};
 

@@ -6,12 +6,12 @@ use bytes::{Bytes, BytesMut};
 use darter_common::http::BoxError;
 use darter_common::metrics::{Metrics, MissReason};
 use darter_swarm::source::Trouble;
-use darter_upstream::resolve;
-use darter_upstream::{BlobOrigin, ProxyBody, SourceError, Upstream, is_redirect};
-use darter_upstream::{strip_hop_by_hop, trouble_of};
+use darter_upstream::{
+    BlobOrigin, ProxyBody, SourceError, Upstream, is_redirect, resolve, strip_hop_by_hop,
+    trouble_of,
+};
 use futures_util::{StreamExt as _, future, stream};
-use http::header::CONTENT_LENGTH;
-use http::header::LOCATION;
+use http::header::{CONTENT_LENGTH, LOCATION};
 use http::{Method, Request, Response, StatusCode, Uri, Version};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};

@@ -39,14 +39,12 @@ use tokio::time::timeout;
 
 pub(crate) use self::grants::HubGrants;
 use self::metadata::{ERROR_CODE, HubFile};
-use self::offer::HubOffer;
-use self::offer::{FileBody, HubCopy, OfferSearch};
+use self::offer::{FileBody, HubCopy, HubOffer, OfferSearch};
 use self::outage::HubRecord;
 pub(crate) use self::place::HubPlace;
 use self::prepare::Preparation;
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard};
-use crate::authorize::GRANT_TTL;
-use crate::authorize::claimed_task;
+use crate::authorize::{GRANT_TTL, claimed_task};
 use crate::endpoint::{Endpoint, has_dot_segments};
 use crate::file::name;
 use crate::forward::Answer;

@@ -20,8 +20,9 @@ use darter_common::metrics::MissReason;
 use darter_common::registry::{RegistryPath, Resource};
 use darter_common::server::Server;
 use darter_config::{HostNames, HostPattern, WhenRegistryDown};
-use darter_upstream::{BlobOrigin, MayLogIn, ProxyBody, Upstream};
-use darter_upstream::{CERTIFICATE_MARK, strip_credentials};
+use darter_upstream::{
+    BlobOrigin, CERTIFICATE_MARK, MayLogIn, ProxyBody, Upstream, strip_credentials,
+};
 use http::header::{AUTHORIZATION, RANGE};
 use http::request::Parts;
 use http::{HeaderMap, Method, Uri};

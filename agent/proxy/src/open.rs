@@ -168,7 +168,6 @@ pub(crate) async fn first_range(
     let ranges = std::iter::once(&request.range).chain(&request.further);
     let task = request.task;
     let missing: u64 = ranges.map(|it| it.end - it.start).sum();
-
     let is_short = request.is_file
         && missing <= range::SHORT_BYTES_MAX
         && range::requested(&request.origin.headers).is_short();

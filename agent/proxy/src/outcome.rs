@@ -7,8 +7,7 @@ use darter_common::http::BoxError;
 use darter_common::metrics::MissReason;
 use darter_swarm::source::Trouble;
 use darter_tracker::TaskId;
-use darter_upstream::SourceError;
-use darter_upstream::token;
+use darter_upstream::{SourceError, token};
 use http::header::CONTENT_LENGTH;
 use http::{HeaderMap, Response, StatusCode};
 

@@ -24,15 +24,14 @@ use darter_common::metrics::MissReason;
 use darter_common::readable::chain;
 use darter_common::server::Server;
 use darter_exchange::pull::{BlobRequest, PullError};
+use darter_swarm::times;
 use darter_upstream::{BlobOrigin, FilePart, FileVersion, ProxyBody, Verbatim, content_range};
-use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use http::header::{DATE, IF_MATCH, IF_NONE_MATCH, RANGE};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri};
 use http_body_util::BodyExt as _;
-use tokio::sync::OnceCell;
-use tokio::sync::Semaphore;
+use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use self::handover::Remainder;
@@ -226,8 +225,11 @@ impl S3Request<'_> {
             if is_long && length_of(&range) >= FILE_BYTES_MIN && !has_checksum {
                 let task = object.task(wanted.url(), Some(&range));
                 let blobs = self.services.blobs.clone();
-                let keep =
-                    move |bytes, is_whole: bool| _ = is_whole.then(|| blobs.keep(task, bytes));
+                let keep = move |bytes, is_whole| {
+                    if is_whole {
+                        blobs.keep(task, bytes);
+                    }
+                };
                 response = documents::copying(self.services, response, keep);
             }
             let basis = Basis::Missed(MissReason::Small, "a first range up to 4 MiB".to_owned());
@@ -244,16 +246,14 @@ impl S3Request<'_> {
     /// store refuses a stranger whose condition holds: a 304 could otherwise hide that it refuses
     /// this node.
     async fn ask_members(&self, wanted: &Wanted, signer: &str) -> Option<Object> {
-        let (blobs, name) = (
-            self.services.blobs.clone(),
-            any_version(&wanted.origin, signer),
-        );
+        let blobs = self.services.blobs.clone();
+        let name = any_version(&wanted.origin, signer);
         let object: Object = postcard::from_bytes(&blobs.note(name, None).await).ok()?;
         let condition = HeaderMap::from_iter([(IF_NONE_MATCH, object.tag.clone())]);
         let unsigned = BlobOrigin::new(wanted.url().clone(), condition);
         let ask = async || {
-            let answer = self.get(&unsigned).await;
-            answer.is_err_and(|it| it.refusal() == Some(StatusCode::FORBIDDEN))
+            let answer = timeout(times::GONE, self.get(&unsigned)).await;
+            matches!(answer, Ok(Err(it)) if it.refusal() == Some(StatusCode::FORBIDDEN))
         };
         let (stores, store) = (&self.memory.strict, wanted.contacted.clone());
         let is_strict = stores.get(&store).unwrap_or_else(|| {
@@ -267,10 +267,8 @@ impl S3Request<'_> {
     /// Leaves a note of what the store has shown to the signer, or takes that back.
     fn tell_members(&self, wanted: &Wanted, signer: &str, shown: Option<&Object>) {
         let text = shown.and_then(|it| postcard::to_stdvec(it).ok());
-        let (blobs, name) = (
-            self.services.blobs.clone(),
-            any_version(&wanted.origin, signer),
-        );
+        let blobs = self.services.blobs.clone();
+        let name = any_version(&wanted.origin, signer);
         let told = blobs.note(name, Some(text.unwrap_or_default()));
         self.memory.reports.spawn(told.map(drop));
     }
@@ -287,10 +285,8 @@ impl S3Request<'_> {
             return Ok(());
         }
         let name = any_version(&wanted.origin, signer);
-        let checked =
-            self.services
-                .blobs
-                .check_resumption(name, object.length, wanted.intent(), range);
+        let blobs = &self.services.blobs;
+        let checked = blobs.check_resumption(name, object.length, wanted.intent(), range);
         checked.await.map_err(|_| Refusal::Resumed)
     }
 

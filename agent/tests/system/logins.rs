@@ -12,8 +12,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use darter_common::image::{OCI_INDEX, OCI_MANIFEST};
-use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest};
-use darter_testing::{digest, manifest, reply, right, said};
+use darter_testing::{
+    ScriptedReply, ScriptedServer, SeenRequest, digest, manifest, reply, right, said,
+};
 use http::{Method, Uri};
 use serde_json::{Value, json};
 

@@ -25,8 +25,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::member::TestMember;
 use crate::stage::{KIB, Stage, StagePlan, admin, log, metric};
-use crate::wait;
-use crate::wire;
+use crate::{wait, wire};
 use registry::{AuthScheme, GuardedRegistries, basic};
 
 /// May read `alpha/...` and `shared/both`.

@@ -50,10 +50,10 @@ pub use client::{ConnectionPolicy, Upstream, UpstreamSettings};
 pub use darter_swarm::source::Trouble;
 pub use delegation::{Delegation, undelegated};
 pub use error::{SourceError, trouble_of};
-pub use fetch::RangeBody;
-pub use fetch::{content_length, content_range, decimal, is_encoded};
-pub use headers::{Credential, RedactedHeaders};
-pub use headers::{keep_credentials, retain, strip_credentials, strip_hop_by_hop};
+pub use fetch::{RangeBody, content_length, content_range, decimal, is_encoded};
+pub use headers::{
+    Credential, RedactedHeaders, keep_credentials, retain, strip_credentials, strip_hop_by_hop,
+};
 pub use limit::FETCHES_MAX;
 pub use login::{CREDENTIALS_BYTES_MAX, basic_credentials};
 pub use origin::{BlobOrigin, FilePart, MayLogIn, Namespace, Verbatim};

@@ -11,11 +11,10 @@ use hyper::body::Incoming;
 
 use super::client::Upstream;
 use super::error::{SourceError, trouble_of};
-use super::fetch;
 use super::origin::{BlobOrigin, MayLogIn};
 use super::pool::Purpose;
 use super::target::{REDIRECTS_MAX, UpstreamTarget, is_redirect};
-use super::{headers, target};
+use super::{fetch, headers, target};
 
 /// The response to a blob request, and its origin.
 pub struct ProbeResponse {

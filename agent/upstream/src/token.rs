@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use http::HeaderMap;
 use http::header::WWW_AUTHENTICATE;
-use http::{HeaderValue, Response, Uri};
+use http::{HeaderMap, HeaderValue, Response, Uri};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
 use serde_json::Value;

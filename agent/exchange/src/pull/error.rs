@@ -1,7 +1,6 @@
 //! The reasons for which a pull fails.
 
-use darter_store::Blob;
-use darter_store::StoreError;
+use darter_store::{Blob, StoreError};
 use darter_swarm::source::Trouble;
 use darter_upstream::SourceError;
 

@@ -4,8 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use darter_store::Blob;
-use darter_store::BlobStatus;
+use darter_store::{Blob, BlobStatus};
 use darter_tracker::{PieceIndex, PieceRange, TaskId};
 
 use super::error::PullError;

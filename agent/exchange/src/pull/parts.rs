@@ -25,10 +25,9 @@ use super::account::{Inflow, ReceivedBytes};
 use super::error::PullError;
 use super::file_digest::{FileDigest, PartCopy};
 use super::handle::Pulls;
-use super::origins;
 use super::request::{BlobRequest, BlobStream};
-use super::uncached;
 use super::withhold::withhold_end;
+use super::{origins, uncached};
 
 /// Separates part ids from every other use of the hash, and from parts of a different length.
 const CONTEXT: &str = "darter: a part of a large file";
@@ -49,7 +48,6 @@ impl Pulls {
         tracing::debug!(target: LOG_TARGET, task = %request.task, "reading in parts");
         let inflow = Inflow::new(&self.context.limits);
         self.record_file(&request, &inflow);
-
         let is_whole = request.range == (0..request.length);
         let digest = request.task.content().filter(|_| is_whole);
         let file = LargeFile {

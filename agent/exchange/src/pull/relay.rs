@@ -7,7 +7,6 @@
 //! no room when its client has the headers: a slow source confirms the length only after them.
 
 mod serve;
-
 pub(super) mod successor;
 mod wire;
 
@@ -18,8 +17,7 @@ use bytes::Bytes;
 use darter_swarm::source::FIRST_BYTES_TIMEOUT;
 use darter_swarm::times;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
-use tokio::time::Instant;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use self::serve::{Supplier, open_rest};
 pub(super) use self::wire::Read;
@@ -99,7 +97,7 @@ impl RelayedRead {
         }
     }
 
-    /// Opens the rest after an error that somebody else may not have.
+    /// Opens the rest after an error that the successor or the source can get past.
     async fn go_on(&mut self, error: PullError) -> Result<BlobStream, PullError> {
         let is_late = self.length == 0 && self.began.elapsed() >= FIRST_BYTES_TIMEOUT;
         match (self.leg, &error) {

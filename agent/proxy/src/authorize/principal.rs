@@ -6,8 +6,7 @@ use std::time::Duration;
 use darter_common::clock::WallTime;
 use darter_images::fact::SignInScheme;
 use darter_upstream::claims::{TokenClaims, bearer_token};
-use darter_upstream::token;
-use darter_upstream::{Credential, undelegated};
+use darter_upstream::{Credential, token, undelegated};
 use http::header::{AUTHORIZATION, HeaderMap};
 use tokio::time::Instant;
 

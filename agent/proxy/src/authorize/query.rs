@@ -7,8 +7,7 @@ use darter_common::registry::RegistryPath;
 use darter_common::server::Server;
 use darter_config::WhenRegistryDown;
 use darter_images::fact::{Scope, Subject};
-use darter_tracker::Digest;
-use darter_tracker::TaskId;
+use darter_tracker::{Digest, TaskId};
 use darter_upstream::{BlobOrigin, Credential, SourceError};
 use http::{HeaderMap, Response};
 

@@ -3,8 +3,7 @@
 use darter_common::headers::list;
 use darter_common::metrics::MissReason;
 use darter_swarm::source::Trouble;
-use darter_upstream::token;
-use darter_upstream::{SourceError, is_redirect};
+use darter_upstream::{SourceError, is_redirect, token};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, StatusCode};
 

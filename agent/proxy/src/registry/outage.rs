@@ -29,8 +29,9 @@ use super::read::RegistryRequest;
 use super::withdraw::neutral;
 use super::{manifest, password, referrers};
 use crate::adapter::Grant;
-use crate::authorize::headers::{accepts, accepts_index_for};
-use crate::authorize::headers::{default_blob_headers, default_manifest_headers};
+use crate::authorize::headers::{
+    accepts, accepts_index_for, default_blob_headers, default_manifest_headers,
+};
 use crate::authorize::{Cover, RepositoryItem};
 use crate::outage::{Offer, PATIENCE};
 use crate::outcome::{Failure, Reply};

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_swarm::times;
-use darter_upstream::token;
-use darter_upstream::{Trouble, keep_credentials, retain, trouble_of, undelegated};
+use darter_upstream::{Trouble, keep_credentials, retain, token, trouble_of, undelegated};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, Uri};
 use tokio::time::{sleep, timeout};

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use darter_common::server::Server;
 use darter_config::WhenRegistryDown;
-use darter_upstream::token;
-use darter_upstream::{BlobOrigin, Delegation};
+use darter_upstream::{BlobOrigin, Delegation, token};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Response};
 

@@ -17,11 +17,10 @@ use http::{HeaderMap, Method};
 use super::read::RegistryRequest;
 use crate::authorize::Principal;
 use crate::authorize::headers::{accepts, default_blob_headers, default_manifest_headers};
-use crate::body;
 use crate::open::{ranged_response, resolve_ranges};
 use crate::outage::Offer;
 use crate::outcome::{Basis, Failure, Refusal, Reply};
-use crate::range;
+use crate::{body, range};
 
 /// Returns whether a client may change the registry by what a tag resolves to. A cache's stale
 /// answer would make it delete another image.

@@ -12,8 +12,9 @@ use bytes::Bytes;
 use darter_common::metrics::Metrics;
 use darter_common::sizes::Sizes;
 use darter_config::{HostNames, WhenRegistryDown};
-use darter_exchange::pull::{BlobRequest, BlobStream, ClientIdentity, PullError};
-use darter_exchange::pull::{Evidence, Intent, TaskNames};
+use darter_exchange::pull::{
+    BlobRequest, BlobStream, ClientIdentity, Evidence, Intent, PullError, TaskNames,
+};
 use darter_testing::{self as testing, ScriptedReply, ScriptedServer, SeenRequest, reply};
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::dial::proxies::Proxies;
@@ -43,9 +44,7 @@ use darter_images::SourceMemory;
 
 use crate::authorize::Repository;
 use crate::provider::BlobProvider;
-use crate::settings::MirrorSettings;
-use crate::settings::ProxySettings;
-use crate::settings::{TagHomes, TagTtls};
+use crate::settings::{MirrorSettings, ProxySettings, TagHomes, TagTtls};
 use crate::tls::CertificatePair;
 use crate::{ListenerKind, Proxy};
 

@@ -30,9 +30,7 @@ use super::support::{
     IMAGE, LOGIN_TTL, ProxySetup, RecordingRegistry, RunningProxy, SwarmBehaviour, advance_clock,
     bound_clock_jumps, mirror_of, request,
 };
-use crate::settings::GrantSharing;
-use crate::settings::ProxySettings;
-use crate::settings::{TagHomes, TagTtls};
+use crate::settings::{GrantSharing, ProxySettings, TagHomes, TagTtls};
 
 const TAG: &str = "/v2/a/b/manifests/latest";
 const TTL: Duration = Duration::from_secs(300);

@@ -14,10 +14,9 @@ use super::wire::{self, Delivered, Read, Request};
 use crate::pull::account::Inflow;
 use crate::pull::error::PullError;
 use crate::pull::handle::Pulls;
-use crate::pull::integrity;
 use crate::pull::request::{BlobRequest, BlobStream};
-use crate::pull::uncached;
 use crate::pull::withhold::withhold_end;
+use crate::pull::{integrity, uncached};
 
 impl Pulls {
     /// Answers one request of a predecessor, which has authorized its client.
