@@ -22,6 +22,16 @@ YAML
     follow 'enable --now' 'the binary'
 }
 
+# The program under test stands for the clone's build.
+set_up_from_clone() {
+    mkdir -p /run/clone/target/release
+    cd /run/clone || exit
+    ln -s "$PROJECT/deploy" "$PWD"
+    ln -s "$LAB/darter" target/release
+    bash -ec "$(printed target/release/darter | sed "/^cargo /d; s/sudo //")" >&2
+    has_no_fault
+}
+
 # Asks the registry $1 through the proxy, and trusts only the CA $2.
 ask() {
     curl -sSf --max-time 40 --output /dev/null --proxy "$PROXY" --cacert "$2" "https://$1/v2/"

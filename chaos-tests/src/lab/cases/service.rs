@@ -37,7 +37,8 @@ pub(super) async fn systemd(world: &mut World) -> Result<String> {
         .arg(ca)
         .output()
         .await?;
-    Systemd::on_hosts(world, &["h1"], async |_, all| {
+    Systemd::on_hosts(world, &["h1", "h2"], async |_, all| {
+        all[1].call("service set_up_from_clone").await?;
         let systemd = &all[0];
         systemd
             .call(&format!("service set_up {}", registry.name))
