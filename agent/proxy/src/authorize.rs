@@ -231,9 +231,7 @@ impl Authorizer {
         self.cache().granted_at(&query)
     }
 
-    /// Checks the client's access to a file with its source, which also detects a change. Clients
-    /// that share it in spite of different credentials must be checked `by_get`: a source may look
-    /// at those only for a GET.
+    /// Checks the client's access to a file with its source, which also detects a change.
     pub(crate) async fn file(&self, origin: &BlobOrigin, by_get: bool) -> AccessVerdict {
         ask::file(&self.upstream, origin, by_get).await
     }

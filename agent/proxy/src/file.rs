@@ -57,7 +57,7 @@ impl Adapter for Files<'_> {
             self.0.authorizer.files.forget(&wanted.origin);
         }
         let (authorizer, origin) = (&self.0.authorizer, &wanted.origin);
-        let ask = authorizer.file(origin, name::omits_credentials(origin, hints));
+        let ask = authorizer.file(origin, name::has_credentials(origin, hints));
         let (length, mut headers) = match authorizer.files.check(origin, ask).await {
             AccessVerdict::Granted { length, headers } => (Some(length), headers),
             AccessVerdict::Unmeasured { headers } => (None, headers),

@@ -46,6 +46,11 @@ impl SeenRequest {
             .is_some_and(|it| it == "darter-probe")
     }
 
+    /// Returns whether this may be an agent's check of access: a HEAD, or a GET of the first byte.
+    pub fn is_check(&self) -> bool {
+        self.method == "HEAD" || self.header("range") == Some("bytes=0-0")
+    }
+
     /// Returns the requested range. The header must give its start.
     pub fn range(&self) -> Option<Range<usize>> {
         let (first, last) = self

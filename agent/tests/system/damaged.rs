@@ -259,11 +259,7 @@ async fn no_cache_harms_neither_a_running_pull_nor_a_verified_blob() {
     rig.heal();
     assert!(rig.is_right(1, &path, &[NO_CACHE]).await);
     assert_eq!(
-        rig.source
-            .seen()
-            .iter()
-            .filter(|it| it.method == "GET")
-            .count(),
+        rig.source.seen().iter().filter(|it| !it.is_check()).count(),
         1
     );
     assert!(rig.is_right(0, &path, &[]).await);

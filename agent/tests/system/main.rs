@@ -41,6 +41,7 @@ mod earlier;
 mod events;
 mod files;
 mod get;
+mod get_only;
 mod handover;
 mod health;
 mod hostile;

@@ -172,7 +172,7 @@ impl Scene {
                 .expect("the bytes of the range");
         }
         let seen = self.server.seen().split_off(before);
-        let gets = seen.iter().filter(|it| it.method == "GET");
+        let gets = seen.iter().filter(|it| !it.is_check());
         (
             gets.clone().count(),
             gets.flat_map(spans).map(|(start, end)| end - start).sum(),

@@ -291,7 +291,7 @@ async fn a_layer_outlasts_a_token_that_the_agent_can_neither_read_nor_renew() {
     let stage = start(1).await;
     let layer = content(24 * MIB);
     let (held, has_ended) = (layer.clone(), AtomicBool::new(false));
-    let respond = move |seen: &SeenRequest| match seen.method == "GET"
+    let respond = move |seen: &SeenRequest| match !seen.is_check()
         && seen.path.contains("/blobs/")
         && has_ended.swap(true, Ordering::SeqCst)
     {

@@ -1,5 +1,8 @@
-//! The authorization request: a HEAD with the client's URL and headers, then a GET if the body of a
-//! refusal is needed.
+//! The authorization request, with the client's URL and headers.
+//!
+//! A source may answer a HEAD and refuse the GET, as for a login that may only push. So the check is
+//! a GET of the first byte, with two exceptions: a registry counts the GET of a manifest as a pull,
+//! and a client without credentials shares only what another such client has got.
 
 use std::sync::Arc;
 
@@ -30,13 +33,23 @@ const FORWARDED_HEADERS: [HeaderName; 9] = [
     API_VERSION,
 ];
 
-/// Checks access to a blob with its registry.
+/// Checks access to a blob or manifest with its registry.
 pub(super) async fn blob(
     upstream: &Upstream,
     origin: &BlobOrigin,
     query: &AccessQuery,
 ) -> AccessVerdict {
-    match head_or_first_byte(upstream, origin, &[]).await {
+    let probe = match query.item.is_manifest {
+        true => head_or_first_byte(upstream, origin, &[]).await,
+        false => upstream.part(origin, &(0..1)).await,
+    };
+    match probe {
+        // The registry may object only to the range.
+        Ok(probe)
+            if !query.item.is_manifest && probe.response.status() == StatusCode::BAD_REQUEST =>
+        {
+            AccessVerdict::PassThrough
+        }
         Ok(probe) => verdict(probe, query).await,
         Err(error) => error_verdict(error),
     }
@@ -45,7 +58,6 @@ pub(super) async fn blob(
 /// Checks access to a file with its source. `Content-Location` has the plain path on the same
 /// server that it redirects to, if any.
 pub(super) async fn file(upstream: &Upstream, origin: &BlobOrigin, by_get: bool) -> AccessVerdict {
-    // A wrong password must cost only one failed login: some servers lock an account after a few.
     let probe = match by_get {
         true => upstream.part(origin, &(0..1)).await,
         false => head_or_first_byte(upstream, origin, &[StatusCode::UNAUTHORIZED]).await,

@@ -249,20 +249,12 @@ async fn each_client_gets_what_the_registry_would_give_it() {
             401
         );
     }
-    // One check each, because grants and refusals are cached. A refusal adds a GET for its body.
-    let asked = |method| {
-        fixture
-            .registry
-            .seen()
-            .iter()
-            .filter(|seen| seen.method == method)
-            .count()
-    };
-    assert_eq!((asked("HEAD"), asked("GET")), (4, 3));
+    // One check each, because grants and refusals are cached.
+    assert_eq!(fixture.request_count(), 4);
     // Another blob or repository needs its own check.
     fixture.ask(ALICE, "a", 'e').await;
     fixture.ask(ALICE, "b", 'd').await;
-    assert_eq!(fixture.request_count(), 9);
+    assert_eq!(fixture.request_count(), 6);
 }
 
 #[tokio::test]
@@ -293,14 +285,7 @@ async fn concurrent_checks_share_one_request() {
 async fn a_missing_blob_is_cached_for_five_seconds() {
     let (fixture, status) = switchable_registry().await;
     status.store(404, Ordering::SeqCst);
-    let request_count = || {
-        fixture
-            .registry
-            .seen()
-            .iter()
-            .filter(|seen| seen.method == "HEAD")
-            .count()
-    };
+    let request_count = || fixture.request_count();
     for _ in 0..10 {
         assert_eq!(refused(fixture.ask(ALICE, "a", 'd').await).status(), 404);
     }
@@ -357,12 +342,12 @@ async fn revocation_takes_effect_within_a_minute() {
     advance_clock(Duration::from_secs(1)).await;
     assert_eq!(refused(fixture.ask(ALICE, "a", 'd').await).status(), 403);
     assert_eq!(refused(fixture.ask(ALICE, "a", 'e').await).status(), 403);
-    assert_eq!(fixture.request_count(), 5);
+    assert_eq!(fixture.request_count(), 3);
     // A refusal expires sooner.
     status.store(200, Ordering::SeqCst);
     advance_clock(REFUSAL_TTL - Duration::from_secs(1)).await;
     refused(fixture.ask(ALICE, "a", 'd').await);
-    assert_eq!(fixture.request_count(), 5);
+    assert_eq!(fixture.request_count(), 3);
     advance_clock(Duration::from_secs(1)).await;
     granted(&fixture.ask(ALICE, "a", 'd').await);
 }
@@ -390,7 +375,7 @@ async fn a_manifest_grants_its_blobs_to_its_recipient() {
     refused(fixture.ask(BOB, "b", 'd').await);
     refused(fixture.ask(BOB, "a", 'e').await);
     refused(fixture.ask(ANONYMOUS, "a", 'd').await);
-    assert_eq!(fixture.request_count(), 6);
+    assert_eq!(fixture.request_count(), 3);
     let url = format!("{}/v2/a/blobs/{}?key=1", fixture.base, digest('d'));
     refused(
         fixture
@@ -533,7 +518,7 @@ async fn a_filtered_address_is_not_an_outage() {
 }
 
 #[tokio::test]
-async fn unsupported_head_falls_back_to_a_one_byte_get() {
+async fn a_blob_is_checked_with_a_one_byte_get() {
     for status in [405, 501] {
         let fixture = AuthorizerFixture::start(WhenRegistryDown::Seen, move |seen| {
             match seen.method.as_str() {
@@ -544,7 +529,7 @@ async fn unsupported_head_falls_back_to_a_one_byte_get() {
         .await;
         assert_eq!(granted(&fixture.ask(ALICE, "a", 'd').await), LENGTH);
         assert_eq!(
-            fixture.registry.seen()[1].header("range"),
+            fixture.registry.seen()[0].header("range"),
             Some("bytes=0-0")
         );
     }

@@ -57,10 +57,11 @@ pub(crate) fn of(
     if digest.is_some() && !hints.is_marked && client.contains_key(COOKIE) {
         client.insert(COOKIE, HeaderValue::from_static("any"));
     }
-    let credential = Credential::of(&client);
-    if credential != Credential::of(&HeaderMap::new()) && !control.is_public {
-        // Share only among clients with the same credentials.
-        name.field(credential.as_bytes());
+    match (has_login(&client), control.is_public) {
+        (false, _) => {}
+        // These clients have proved their right with a GET, and anonymous ones have not.
+        (true, true) => name.field(b"public"),
+        (true, false) => name.field(Credential::of(&client).as_bytes()),
     }
     if !hints.is_by_rule && !hints.filter.is_empty() {
         let mut filter = hints.filter.clone();
@@ -76,10 +77,15 @@ pub(crate) fn of(
     Some(name.task())
 }
 
-/// Returns whether the name may leave out the client's credentials: a cookie, or a part of its URL.
-pub(super) fn omits_credentials(origin: &BlobOrigin, hints: &FileHints) -> bool {
+/// Returns whether the request has credentials, in a header or in a part of its URL that the name
+/// leaves out.
+pub(super) fn has_credentials(origin: &BlobOrigin, hints: &FileHints) -> bool {
     let url = origin.url.to_string();
-    origin.headers.contains_key(COOKIE) || strip_parameters(&url, &hints.filter, true) != url
+    has_login(&origin.headers) || strip_parameters(&url, &hints.filter, true) != url
+}
+
+fn has_login(client: &HeaderMap) -> bool {
+    Credential::of(client) != Credential::of(&HeaderMap::new())
 }
 
 /// Returns a name for all versions of a file, as one set of credentials requests it. No download has
@@ -334,15 +340,19 @@ mod tests {
                     ("cache-control", "max-age=0, no-cache"),
                 ],
             ),
-            task_with_rule(
-                URL,
-                &[("authorization", "Bearer a")],
-                &[("cache-control", "Public, max-age=60")],
-            ),
         ] {
             assert_eq!(same, Some(usual));
         }
+        let public = |login| {
+            task_with_rule(
+                URL,
+                &[("authorization", login)],
+                &[("cache-control", "Public, max-age=60")],
+            )
+        };
+        assert_eq!(public("Bearer a"), public("Bearer b"));
         let others = [
+            public("Bearer a"),
             task_with_rule("http://models.example/weights?v=2", &[], &[]),
             task_with_rule("https://models.example/weights?v=3", &[], &[]),
             task_with_rule("https://models.example/weights", &[], &[]),
@@ -364,7 +374,7 @@ mod tests {
             .collect();
         names.sort_unstable();
         names.dedup();
-        assert_eq!(names.len(), 10);
+        assert_eq!(names.len(), 11);
     }
 
     #[test]

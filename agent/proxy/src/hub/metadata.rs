@@ -40,6 +40,8 @@ pub(super) struct HubFile {
     pub(super) is_pinned: bool,
     /// Whether the hub redirects to another server for it.
     pub(super) has_link: bool,
+    /// Whether the hub has given the client a link or a byte. A description alone opens no file.
+    pub(super) is_granted: bool,
     /// The response headers for the client.
     pub(super) headers: HeaderMap,
 }
@@ -106,6 +108,7 @@ pub(super) fn parse_file(url: &Uri, response: &HeaderMap) -> Option<HubFile> {
     Some(HubFile {
         is_pinned: commit.is_some(),
         has_link: false,
+        is_granted: false,
         url: commit.unwrap_or_else(|| url.clone()),
         length,
         digest,

@@ -149,6 +149,7 @@ impl OfferSearch<'_> {
         let url = url.filter(|it| self.hub.below(it).is_some())?;
         let file = HubFile {
             has_link: false,
+            is_granted: true,
             is_pinned: pin::is_at_commit(&url),
             url,
             length: saved.length,

@@ -54,6 +54,7 @@ impl HubRequest<'_> {
                 && let Some(mut file) = parse_file(&probe.url, headers)
             {
                 file.has_link = location.is_some_and(|it| !is_near(&it));
+                file.is_granted = file.has_link;
                 if file.digest.is_none() && file.tag_as_digest().is_some() {
                     file.digest = self.listed_digest(origin, &file).await;
                 }

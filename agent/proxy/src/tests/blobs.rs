@@ -208,7 +208,7 @@ async fn multiple_ranges_are_served_together_or_refused() {
                 .status,
             StatusCode::BAD_REQUEST
         );
-        assert!(registry.take().iter().all(|seen| seen.method == "HEAD"));
+        assert!(registry.take().iter().all(|seen| seen.is_check()));
     }
     assert!(registry.take().is_empty());
 }
@@ -252,10 +252,7 @@ async fn a_refused_client_gets_the_registry_response() {
     .start()
     .await;
     assert_eq!(proxy.get(&blob_path(), &[]).await.0.status, 500);
-    assert_eq!(
-        (proxy.opened(), registry.one().method.as_str()),
-        (0, "HEAD")
-    );
+    assert_eq!((proxy.opened(), registry.one().is_check()), (0, true));
 }
 
 #[tokio::test]
@@ -264,9 +261,9 @@ async fn blobs_without_length_or_bytes_pass_through() {
         &[("content-length", "0")][..],
         &[("content-length", "17"), ("content-encoding", "gzip")],
     ] {
-        let registry = RecordingRegistry::start(None, move |seen| match seen.method.as_str() {
-            "HEAD" => ScriptedReply::Say(reply(200, head_headers, b"")),
-            _ => hello(seen),
+        let registry = RecordingRegistry::start(None, move |seen| match seen.is_check() {
+            true => ScriptedReply::Close(reply(200, head_headers, b"")),
+            false => hello(seen),
         })
         .await;
         let proxy = ProxySetup {
@@ -277,11 +274,7 @@ async fn blobs_without_length_or_bytes_pass_through() {
         .await;
         assert_eq!(&proxy.get(&hello_path(), &[]).await.1[..], HELLO);
         let seen = registry.take();
-        assert!(
-            seen.iter()
-                .map(|seen| seen.method.as_str())
-                .eq(["HEAD", "GET"])
-        );
+        assert!(seen.iter().map(|seen| seen.is_check()).eq([true, false]));
         assert!(seen.iter().all(|seen| {
             seen.path == hello_path() && seen.headers["host"] == "registry.example"
         }));

@@ -389,9 +389,8 @@ async fn a_push_streams_through() {
         (60_000, &"60000".parse().unwrap())
     );
     proxy.get(&blob_path(), &[]).await;
-    assert_eq!(
-        registry.take()[0].method,
-        "HEAD",
+    assert!(
+        registry.take()[0].is_check(),
         "what is pushed was not granted"
     );
 }

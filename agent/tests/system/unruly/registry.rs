@@ -86,7 +86,7 @@ impl CaseRepository {
     }
 
     fn answer(&self, seen: &SeenRequest, storage: &str) -> ScriptedReply {
-        let (manner, counter) = if seen.method == "HEAD" {
+        let (manner, counter) = if seen.is_check() {
             (self.case.head, &self.heads)
         } else {
             (self.case.get, &self.gets)

@@ -209,7 +209,7 @@ async fn a_long_refusal_is_not_cached() {
         ScriptedReply::Say(reply(404, &[], &vec![b'x'; body]))
     };
     let fixture = AuthorizerFixture::start(WhenRegistryDown::Seen, long).await;
-    for requests in [2, 4] {
+    for requests in [1, 2] {
         assert_eq!(
             refused(fixture.ask(ALICE, "a", 'd').await).body().len(),
             60_000

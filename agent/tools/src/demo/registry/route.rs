@@ -219,6 +219,19 @@ fn blob(
         served.count.head();
         return finish(head.header(CONTENT_LENGTH, length), ResponseBody::empty());
     }
+    if request_headers
+        .get(RANGE)
+        .is_some_and(|it| it == "bytes=0-0")
+        && shared.options.ranges
+        && length > 1
+    {
+        served.count.head();
+        let head = identified(&digest)
+            .status(StatusCode::PARTIAL_CONTENT)
+            .header(CONTENT_RANGE, format!("bytes 0-0/{length}"));
+        let first = served.blob.read(0..1).to_vec().into();
+        return in_memory(head, "application/octet-stream", first, mode);
+    }
     if let Some(remaining) = lock(&shared.rest).remaining(Instant::now()) {
         let seconds = remaining.as_secs() + u64::from(remaining.subsec_nanos() > 0);
         return refuse(

@@ -60,7 +60,7 @@ impl RegistryStats {
 pub struct BlobStats {
     /// GETs answered 200 or 206.
     pub gets: u64,
-    /// HEADs answered 200.
+    /// Successful checks of access: HEADs, and GETs of the first byte. No other counter has those.
     pub heads: u64,
     /// The body bytes sent.
     pub body_bytes: u64,
