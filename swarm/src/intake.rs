@@ -77,6 +77,12 @@ impl<W: PartialEq> Intake<W> {
         available
     }
 
+    /// The bytes in flight.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// The bytes by which a slot may grow.
     #[must_use]
     pub fn spare_bytes(&self) -> u64 {

@@ -22,10 +22,12 @@
 pub mod ahead;
 pub mod announce;
 pub mod batch;
+pub mod concurrency;
 pub mod hash;
 pub mod holdings;
 pub mod home;
 pub mod identity;
+mod inflow;
 pub mod intake;
 pub mod isolation;
 pub mod liveness;

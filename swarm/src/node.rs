@@ -12,6 +12,7 @@
 //! ```
 //!
 //! - `pulls` starts and ends pulls, and turns their actions into outputs.
+//! - `sources` shares the runs at each source between the pulls.
 //! - `download` handles sessions, turns and pieces from peers, and `upload` serves peers.
 //! - `requests` tracks this node's calls and offers, and `home` answers the calls of others.
 //!   `open_request` and `home_role` hold their state.
@@ -30,13 +31,14 @@ mod pulls;
 mod reach;
 mod requests;
 mod search;
+mod sources;
 mod upload;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
-use darter_tracker::{NodeId, TaskId};
+use darter_tracker::{NodeId, RegistryTag, TaskId};
 
 use self::home_role::HomeRole;
 pub use self::message::{NodeMessage, NodeOutput, PeerRefusal, RequestNumber, SessionAnswer};
@@ -47,6 +49,8 @@ pub use self::reach::Reachability;
 pub use self::search::{Finding, reading_time};
 use self::upload::UploadTurn;
 pub use self::view::{NodeView, StoredBlob};
+use crate::concurrency::Concurrency;
+use crate::inflow::Inflow;
 use crate::intake::Intake;
 use crate::liveness::WakeMonitor;
 use crate::times;
@@ -61,7 +65,9 @@ pub struct Node {
     home: HomeRole,
     /// In start order.
     pulls: Vec<ActivePull>,
+    sources: BTreeMap<RegistryTag, Concurrency>,
     intake: Intake<TaskId>,
+    inflow: Inflow,
     /// The senders and tasks of the pieces that have arrived since the last pulse.
     deliveries: BTreeSet<(NodeId, TaskId)>,
     uploads: Uploads,
@@ -86,7 +92,9 @@ impl Node {
             tuning,
             home: HomeRole::new(id, tuning, seed),
             pulls: Vec::new(),
+            sources: BTreeMap::new(),
             intake: Intake::new(tuning),
+            inflow: Inflow::new(now),
             deliveries: BTreeSet::new(),
             uploads: Uploads::new(&tuning),
             turns: BTreeMap::new(),
@@ -164,6 +172,7 @@ impl Node {
     /// Checks every member that owes a response for signs of life.
     fn pulse(&mut self, view: &dyn NodeView, now: Instant) {
         self.refresh_homes(view, now);
+        self.pulse_sources(now);
         self.pulse_pulls(view, now);
         self.expire_requests(view, now);
         self.expire_turns(view, now);

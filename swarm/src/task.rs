@@ -16,7 +16,8 @@
 //! - `acquaint` connects to neighbours and records their offers.
 //! - [`neighbour`] holds the state of one peer, and [`pick`] chooses the piece to request from it.
 //! - `stripes` divides the blob among the neighbours that have all of it.
-//! - [`origin`] paces the runs from the registry, and `concurrency` limits their number.
+//! - [`origin`] paces the runs from the registry, and replaces one that crawls.
+//! - `relief` turns to the registry if that is far faster than the peers.
 //! - `pieces` tracks held and wanted pieces, and `news` announces new ones to neighbours.
 //! - `whole` handles registries that serve no ranges.
 //! - [`fallback`] alone decides that a reader has waited long enough.
@@ -28,7 +29,6 @@
 mod acquaint;
 pub mod action;
 mod alarm;
-mod concurrency;
 pub mod fallback;
 pub mod link;
 pub mod neighbour;
@@ -36,6 +36,7 @@ mod news;
 pub mod origin;
 pub mod pick;
 mod pieces;
+pub(crate) mod relief;
 mod stall;
 mod stripes;
 mod whole;
@@ -58,6 +59,7 @@ use self::news::UnannouncedPieces;
 use self::origin::OriginRuns;
 use self::pick::TurnRequests;
 use self::pieces::Pieces;
+use self::relief::Relief;
 use self::stall::StalledPieces;
 use crate::patience::SilenceEstimator;
 use crate::source::{GiveUp, Prospects, Stakes, Trouble};
@@ -78,6 +80,7 @@ pub struct Downloader {
     turn_requests: TurnRequests,
     readers: Readers,
     stalled: StalledPieces,
+    relief: Relief,
     timeouts: SilenceEstimator,
     news: UnannouncedPieces,
     alarm: Alarm,
@@ -127,6 +130,7 @@ impl Downloader {
             turn_requests: TurnRequests::default(),
             readers: Readers::default(),
             stalled: StalledPieces::default(),
+            relief: Relief::Unneeded,
             timeouts: SilenceEstimator::default(),
             news: UnannouncedPieces::default(),
             alarm: Alarm::new(now),
@@ -145,6 +149,18 @@ impl Downloader {
     /// Makes this a [scattered](crate::scatter) pull. Call this before the first event.
     pub(crate) fn set_scattered(&mut self, is_scattered: bool) {
         self.is_scattered = is_scattered;
+    }
+
+    /// Sets whether a slow run or a slow peer may be replaced. That is of no use under a rate limit,
+    /// and a risk if the registry may refuse the next request.
+    pub fn set_may_replace(&mut self, may_replace: bool) {
+        self.origin.may_replace = may_replace;
+    }
+
+    /// The runs that all of this node's pulls may have at this pull's source.
+    #[must_use]
+    pub fn source_runs_max(&self) -> usize {
+        self.origin.source_runs_max
     }
 
     /// The task's id.
@@ -240,6 +256,7 @@ impl Downloader {
             _ if !current => {}
             PullPieceResponse::Lease(lease) => {
                 let again = self.start_lease(home, lease, now);
+                self.begin_relief(lease.pieces);
                 self.link.pull_at(again);
             }
             PullPieceResponse::Pieces(sources) => {
@@ -400,7 +417,8 @@ impl Downloader {
     pub fn handle_origin_pieces(&mut self, run: RunId, pieces: PieceRange, now: Instant) {
         for piece in pieces.iter() {
             self.origin.delivered(run, piece, now);
-            self.adapt_concurrency(piece, now);
+            self.record_fetched(piece, now);
+            self.judge_relief(piece, now);
             self.arrived(piece, now);
         }
         self.news.announce_by(now);

@@ -17,6 +17,9 @@ pub(crate) const SAMPLES: usize = 16;
 /// longer than [`Tuning::withheld`].
 pub(crate) const PIECES_BEFORE: u32 = 8;
 
+/// A response or the peers are replaced by an alternative that is this many times as fast.
+pub(crate) const FAR_FASTER: u32 = 3;
+
 /// The parameters that experiments vary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -49,7 +52,7 @@ pub struct Tuning {
     /// to take it, since the uplink is slow or the neighbours are busy. The current run continues,
     /// because pausing it costs time on fast links.
     pub taken_within: Duration,
-    /// Concurrent registry runs across all tasks of a node, unless a reader is waiting. Without
+    /// Concurrent runs of a node at one source, unless a reader is waiting or more are faster. Without
     /// this limit, one slow node might fetch all layers of an image.
     pub runs_per_node: usize,
 

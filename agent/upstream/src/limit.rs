@@ -10,9 +10,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::headers::Credential;
 use super::target::UpstreamTarget;
 
-/// Maximum number of concurrent fetches per repository and credentials; further ones wait. A cold
-/// pull of ten layers needs about as many, and each holds a connection and its buffers.
-pub const FETCHES_MAX: usize = 16;
+/// Maximum number of concurrent fetches per repository and credentials; further ones wait. Each holds a
+/// connection and its buffers.
+pub const FETCHES_MAX: usize = darter_swarm::concurrency::RUNS_MAX;
 
 /// The number of scopes whose slots are stored. The least recently used is evicted, and may then
 /// see twice the limit until its old requests end.

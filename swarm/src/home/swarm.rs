@@ -22,6 +22,7 @@ use self::bridge::Bridge;
 use super::introductions::{DEGREE_MAX, Introductions, Zone};
 use super::lease::Leases;
 use super::pause::Pauses;
+use crate::task::relief;
 use crate::tuning::{PIECES_BEFORE, Tuning};
 use crate::wire::Holder;
 use crate::{scatter, times};
@@ -64,6 +65,8 @@ pub struct Swarm {
     pauses: Pauses,
     bridge: Bridge,
     advertisers: BTreeSet<NodeId>,
+    /// The member that has last fetched pieces in the place of slow holders, and when.
+    reliever: Option<(NodeId, Instant)>,
     /// Set if another home also grants leases, or did so earlier. Until this time, only pieces that
     /// readers are waiting for are leased.
     deferred_until: Option<Instant>,
@@ -114,6 +117,7 @@ impl Swarm {
             pauses: Pauses::default(),
             bridge: Bridge::default(),
             advertisers: BTreeSet::new(),
+            reliever: None,
             deferred_until: None,
             last_used: now,
         }
@@ -292,13 +296,16 @@ impl Swarm {
         let urgent_served = request
             .urgent
             .is_none_or(|piece| sources.iter().any(|source| source.pieces.contains(piece)));
-        if !sources.is_empty() && urgent_served {
+        let paused = self.pauses.remaining(request.registry.0, now);
+        let may_fetch = request.can_fetch && paused.is_none();
+        let relief = relief::requested(&request.lacking).filter(|_| may_fetch);
+        let relief = relief.and_then(|run| self.relieve(from, run, now));
+        if !sources.is_empty() && urgent_served && relief.is_none() {
             return Ok(PullPieceResponse::Pieces(sources));
         }
-        let paused = self.pauses.remaining(request.registry.0, now);
-        if request.can_fetch
-            && paused.is_none()
-            && let Some(pieces) = self.next_run(from, request, &distrusted, now, cluster_size)
+        if may_fetch
+            && let Some(pieces) =
+                relief.or_else(|| self.next_run(from, request, &distrusted, now, cluster_size))
         {
             *next_lease += 1;
             tracing::debug!(

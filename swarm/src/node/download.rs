@@ -170,6 +170,7 @@ impl Node {
         let Some(at) = self.find(task) else { return };
         let length = batch::length(&self.pulls[at].pull.task.geometry(), pieces);
         self.intake.came(length, now);
+        self.inflow.from_peers += u64::from(length);
         self.deliveries.insert((from, *task));
         self.with_pull(at, now, |pull| pull.task.handle_pieces(from, pieces, now));
     }

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use darter_tracker::{
     Added, Bitmap, ClientErrorRequest, Geometry, NodeId, PieceIndex, PieceRange, RegisterRequest,
-    ReportPieceRequest, ServiceDownRequest, TaskId,
+    RegistryTag, ReportPieceRequest, ServiceDownRequest, TaskId,
 };
 
 use super::Node;
@@ -39,6 +39,8 @@ pub struct PullStart {
     pub alone: bool,
     /// Whether the pull is [scattered](crate::scatter).
     pub is_scattered: bool,
+    /// Its source. The pulls of one source share a limit on their runs.
+    pub source: RegistryTag,
     /// Seeds the tie-breaks.
     pub seed: u64,
 }
@@ -54,6 +56,7 @@ impl PullStart {
             parts: None,
             alone: false,
             is_scattered: false,
+            source: RegistryTag::default(),
             seed,
         }
     }
@@ -81,8 +84,9 @@ pub(super) struct ActivePull {
     pub(super) homes_stale_since: Option<Instant>,
     /// Packet counts of the members that owe a response.
     packets: PacketCounts,
+    pub(super) source: RegistryTag,
     /// The run count that the other pulls know.
-    runs: usize,
+    pub(super) runs: usize,
     /// Whether the pull has no homes because the node is isolated. It still accepts sessions.
     isolated: bool,
 }
@@ -129,7 +133,6 @@ impl Node {
         task.set_tuning(self.tuning);
         task.set_scattered(start.is_scattered);
         task.handle_parts(start.parts, now);
-        task.handle_fetching_elsewhere(self.pulls.iter().map(|other| other.runs).sum(), now);
         self.pulls.push(ActivePull {
             pull: Pull::new(task, start.alone),
             in_flight: BTreeMap::new(),
@@ -137,13 +140,16 @@ impl Node {
             wake: now,
             homes_stale_since: None,
             packets: PacketCounts::default(),
+            source: start.source,
             runs: 0,
             isolated,
         });
         if isolated {
             self.count_isolation(start.task);
         }
-        self.settle([self.pulls.len() - 1], now);
+        let mut changed = self.share_run_counts(now);
+        changed.push(self.pulls.len() - 1);
+        self.settle(changed, now);
     }
 
     /// Delivers an event from the registry or from a reader to the downloader of `task`.
@@ -328,7 +334,7 @@ impl Node {
             let runs_changed = std::mem::replace(&mut active.runs, runs) != runs;
             let progress = active.pull.poll_progress(false);
             self.announce(task, geometry, progress);
-            if runs_changed {
+            if self.record_source_news(at, now) || runs_changed {
                 resumed.extend(self.share_run_counts(now));
             }
         }
@@ -342,21 +348,6 @@ impl Node {
             self.intake.pass_on();
         }
         Some(at)
-    }
-
-    /// Tells each pull how many registry runs the others have, and returns the pulls that continue
-    /// as a result. The oldest pull gets a free run.
-    fn share_run_counts(&mut self, now: Instant) -> Vec<usize> {
-        let mut total: usize = self.pulls.iter().map(|active| active.runs).sum();
-        let mut resumed = Vec::new();
-        for (at, active) in self.pulls.iter_mut().enumerate() {
-            let (task, others) = (&mut active.pull.task, total - active.runs);
-            if task.handle_fetching_elsewhere(others, now) {
-                total = total.max(others + task.fetching());
-                resumed.push(at);
-            }
-        }
-        resumed
     }
 
     fn announce(&mut self, task: TaskId, geometry: Geometry, progress: Option<u8>) {

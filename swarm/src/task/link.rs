@@ -20,8 +20,13 @@ use super::action::Action;
 use super::origin::Renewal;
 use super::{Downloader, WaitingReader};
 use crate::backoff::backoff;
+use crate::concurrency::SourceNews;
+use crate::home::lease::RUNS_ALONE_MAX;
 use crate::patience::SilenceEstimator;
 use crate::{scatter, times};
+
+/// Limit on the pieces that a node's runs from one source are reading, since each is in memory.
+const RUNS_BYTES_MAX: u32 = 32 << 20;
 
 /// The state of the calls to the homes.
 #[derive(Debug)]
@@ -454,11 +459,33 @@ impl Downloader {
             + usize::from(self.link.pulls.sent.is_some() && self.link.pulls.may_lease)
     }
 
-    /// Sets the sum of [`Self::fetching`] over this node's other tasks. Returns whether this task
-    /// had been waiting for that.
-    pub(crate) fn handle_fetching_elsewhere(&mut self, runs: usize, now: Instant) -> bool {
+    /// Returns what the registry has done since the last call.
+    pub(crate) fn take_source_news(&mut self) -> SourceNews {
+        std::mem::take(&mut self.origin.news)
+    }
+
+    /// The number of runs with pieces left to read.
+    pub(crate) fn open_runs(&self) -> usize {
+        self.origin.open()
+    }
+
+    /// Sets the sum of [`Self::fetching`] over this node's other tasks at the same source, and the
+    /// limit for all of them. Returns whether this task had been waiting for that.
+    pub(crate) fn handle_fetching_elsewhere(
+        &mut self,
+        runs: usize,
+        runs_max: usize,
+        now: Instant,
+    ) -> bool {
+        let (could_start, piece_bytes) = (
+            self.origin.can_start(now),
+            self.geometry.piece_size().bytes(),
+        );
         self.origin.fetching_elsewhere = runs;
-        let resumes = self.link.pulls.throttled && self.may_fetch_more();
+        self.origin.source_runs_max =
+            runs_max.min(RUNS_ALONE_MAX.max((RUNS_BYTES_MAX / piece_bytes) as usize));
+        let was_waiting = self.link.pulls.throttled || !could_start && self.origin.can_start(now);
+        let resumes = was_waiting && self.may_fetch_more();
         if resumes {
             self.link.pull_at(now);
             self.advance(now);
@@ -467,8 +494,8 @@ impl Downloader {
     }
 
     pub(super) fn may_fetch_more(&self) -> bool {
-        self.fetching() + self.origin.fetching_elsewhere
-            < self.tuning.runs_per_node.max(self.origin.concurrency())
+        let runs_max = self.origin.concurrency().max(self.origin.source_runs_max);
+        self.fetching() + self.origin.fetching_elsewhere < self.tuning.runs_per_node.max(runs_max)
     }
 
     /// Whether a reader has been waiting for a piece that no neighbour offers.
@@ -482,6 +509,9 @@ impl Downloader {
     fn pull(&mut self, home: NodeId, now: Instant) {
         if self.link.pulls.sent.is_some() || self.is_complete() {
             return;
+        }
+        if let Some(lacking) = self.ask_for_relief(now) {
+            return self.send_pull(home, lacking, None, true, now);
         }
         // An urgent piece does not wait for the next scheduled request.
         let urgent = self.urgent(now);
@@ -561,6 +591,17 @@ impl Downloader {
         if parts {
             Mark::Only.put(&mut lacking);
         }
+        self.send_pull(home, lacking, urgent, can_fetch, now);
+    }
+
+    fn send_pull(
+        &mut self,
+        home: NodeId,
+        lacking: Vec<PieceRange>,
+        urgent: Option<PieceIndex>,
+        can_fetch: bool,
+        now: Instant,
+    ) {
         (
             self.link.pulls.sent,
             self.link.pulls.last,

@@ -12,7 +12,8 @@ use darter_tracker::{
 };
 
 use super::action::{Action, RunId};
-use super::concurrency::Concurrency;
+use crate::concurrency::SourceNews;
+use crate::home::lease::RUNS_ALONE_MAX;
 use crate::source::{RetryPolicy, STALL_TIMEOUT, Trouble};
 use crate::times;
 
@@ -24,14 +25,23 @@ pub const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Concurrent runs for the readers of parts. A Register can list one more, which may overlap.
 const READS_MAX: usize = RegisterRequest::RUNS_MAX - 1;
 
+const _: () = assert!(
+    RUNS_ALONE_MAX <= READS_MAX,
+    "a Register must be able to list all runs"
+);
+
 /// A task's registry state.
 #[derive(Debug)]
 pub(super) struct OriginRuns {
     runs: BTreeMap<RunId, Run>,
     next_run: u64,
-    /// The run count of this node's other tasks.
+    /// The run count of this node's other tasks at the same source, and the limit for all of them.
     pub(super) fetching_elsewhere: usize,
-    concurrency: Concurrency,
+    pub(super) source_runs_max: usize,
+    pub(super) news: SourceNews,
+    pub(super) may_replace: bool,
+    /// The pieces that the last finished or replaced run has delivered per [`times::TIMEOUT`].
+    usual_pace: Option<u32>,
     /// The readers of parts. Each would have a request of its own without the agent.
     pub(super) reads: usize,
     /// Fetched pieces that no neighbour has taken, with their fetch time. Entries expire after
@@ -75,6 +85,8 @@ struct Run {
     unreported: bool,
     reported_at: Instant,
     started_at: Instant,
+    /// The start of the current measurement of its pace, and the next piece then.
+    measured_from: (Instant, u32),
     /// When the run last received bytes, started or was paused.
     last_active: Instant,
     response: ResponseState,
@@ -164,6 +176,7 @@ impl OriginRuns {
                 unreported: false,
                 reported_at: now,
                 started_at: now,
+                measured_from: (now, pieces.first.0),
                 last_active: now,
                 response: ResponseState::Awaited,
                 extent: ResponseExtent::Exact,
@@ -272,7 +285,10 @@ impl OriginRuns {
             runs: BTreeMap::new(),
             next_run: 0,
             fetching_elsewhere: 0,
-            concurrency: Concurrency::default(),
+            source_runs_max: 1,
+            news: SourceNews::default(),
+            may_replace: true,
+            usual_pace: None,
             reads: 0,
             awaiting_upload: BTreeMap::new(),
             unshared: held.iter().collect(),
@@ -300,6 +316,13 @@ impl OriginRuns {
                 state.credit = state.credit.saturating_sub(1);
             }
             state.unreported = true;
+            if state.next >= state.pieces.end() {
+                let elapsed = now
+                    .saturating_duration_since(state.started_at)
+                    .max(times::MOMENT);
+                let pace = (times::TIMEOUT * state.pieces.count).div_duration_f64(elapsed);
+                self.usual_pace = Some(pace as u32);
+            }
         }
     }
 
@@ -308,6 +331,7 @@ impl OriginRuns {
             if state.response != ResponseState::Streaming {
                 let delay = now.saturating_duration_since(state.started_at);
                 self.is_prompt = !state.is_preparing() || delay < FIRST_BYTE_TIMEOUT / 2;
+                state.measured_from.0 = now;
             }
             state.response = ResponseState::Streaming;
             state.last_active = now;
@@ -324,6 +348,7 @@ impl OriginRuns {
             self.whole_only = true;
             return;
         }
+        self.news.is_limiting |= trouble.pause().is_some();
         let pause = if is_replaced { None } else { trouble.pause() };
         self.queue_release(state.lease, pause.map(|it| now + it.min(times::PAUSE_MAX)));
         self.policy.on_trouble(trouble, is_replaced, now);
@@ -419,7 +444,8 @@ impl OriginRuns {
 
     /// The number of runs that may be read concurrently.
     pub(super) fn concurrency(&self) -> usize {
-        self.concurrency.runs().max(self.reads.min(READS_MAX))
+        let runs = self.source_runs_max.min(RUNS_ALONE_MAX);
+        runs.max(self.reads.min(READS_MAX))
     }
 
     /// Whether neighbours are taking each fetched piece `within` this time.

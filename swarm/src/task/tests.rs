@@ -10,6 +10,7 @@ mod hostile;
 mod loss;
 mod manners;
 mod net;
+mod slow;
 mod warm;
 
 use net::{Net, ORIGIN};

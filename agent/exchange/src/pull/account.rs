@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
@@ -19,6 +20,8 @@ use crate::traces::{FinishedSpan, SpanKind};
 pub(crate) struct Inflow {
     pub(super) account: ByteAccount,
     pub(super) limit: TaskLimit,
+    /// The runs that this node may have at the source.
+    pub(super) runs_max: AtomicUsize,
 }
 
 impl Inflow {
@@ -26,6 +29,7 @@ impl Inflow {
         Arc::new(Self {
             account: ByteAccount::default(),
             limit: limits.task(),
+            runs_max: AtomicUsize::new(1),
         })
     }
 }

@@ -6,8 +6,10 @@
 //!
 //! `segments` handles files of unknown length.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -35,6 +37,13 @@ const CONTEXT: &str = "darter: a part of a large file";
 /// Large files whose status is available while they are read and for some time afterwards.
 const RECENT_FILES_MAX: usize = 64;
 
+/// Limit on the parts that are fetched ahead of a client. They have enough runs for all connections
+/// to a source.
+const PARTS_AHEAD_MAX: usize = 8;
+
+/// The parts ahead of one client take at most the cache's size divided by this.
+const AHEAD_DIVISOR: u64 = 8;
+
 /// How long the source may take to show whether it has another length.
 const LENGTH_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -58,10 +67,10 @@ impl Pulls {
         let at = file.request.range.start;
         let (current, copy) = file.open(at, space_timeout).await?;
         let digest = digest.map(|it| FileDigest::new(it, self.verified_parts.clone(), copy));
-        let reading = PartsReader {
-            next: file
-                .clone()
-                .prefetch_part(part_end(at, self.sizes()), times::TIMEOUT),
+        let fitting = self.context.store.max_bytes() / AHEAD_DIVISOR / self.sizes().part_bytes;
+        let mut reading = PartsReader {
+            ahead: VecDeque::new(),
+            ahead_max: fitting.clamp(1, PARTS_AHEAD_MAX as u64) as usize,
             space_timeout: times::TIMEOUT,
             next_offset: part_end(at, self.sizes()),
             current: current.fuse(),
@@ -71,6 +80,7 @@ impl Pulls {
             failed: None,
             file,
         };
+        reading.fetch_ahead();
         Ok(reading.stream())
     }
 
@@ -223,18 +233,15 @@ impl LargeFile {
         Ok((bytes, blob.map(PartCopy::new)))
     }
 
-    /// Starts fetching the next part while the client reads the current one.
-    fn prefetch_part(self, offset: u64, space_timeout: Duration) -> Option<PendingPart> {
-        if offset >= self.request.range.end {
-            return None;
-        }
+    /// Starts fetching a later part while the client reads the current one.
+    fn prefetch_part(self, offset: u64, space_timeout: Duration) -> PendingPart {
         let next = async move {
             let (mut part, copy) = self.open(offset, space_timeout).await?;
             // A pull continues only while a reader waits for a piece.
             let first = part.next().await;
             Ok((stream::iter(first).chain(part).boxed(), copy))
         };
-        Some(AbortOnDropHandle::new(tokio::spawn(next)))
+        AbortOnDropHandle::new(tokio::spawn(next))
     }
 }
 
@@ -248,8 +255,9 @@ type PendingPart = AbortOnDropHandle<Result<OpenPart, PullError>>;
 struct PartsReader {
     file: LargeFile,
     current: Fuse<BlobStream>,
-    /// The part after the current one.
-    next: Option<PendingPart>,
+    /// The parts after the current one.
+    ahead: VecDeque<PendingPart>,
+    ahead_max: usize,
     /// The offset of the next part.
     next_offset: u64,
     /// How long the client waits for cache space: not at all after a part that found none.
@@ -316,13 +324,14 @@ impl PartsReader {
     async fn next_chunk(&mut self) -> Result<Option<Bytes>, PullError> {
         loop {
             if let Some(bytes) = self.current.next().await {
+                self.fetch_ahead();
                 return bytes.map(Some);
             }
             // This also lets the part be evicted, which the next one may be waiting for.
             if let Some(digest) = &mut self.digest {
                 digest.end_part().await?;
             }
-            let Some(next) = self.next.take() else {
+            let Some(next) = self.ahead.pop_front() else {
                 return Ok(None);
             };
             let (bytes, copy) = self.open_next(next).await?;
@@ -331,8 +340,21 @@ impl PartsReader {
                 digest.begin_part(copy);
             }
             self.next_offset += self.file.pulls.sizes().part_bytes;
-            let file = self.file.clone();
-            self.next = file.prefetch_part(self.next_offset, self.space_timeout);
+            self.fetch_ahead();
+        }
+    }
+
+    /// Fetches one part ahead, and more if the source is faster with more connections.
+    fn fetch_ahead(&mut self) {
+        let runs_max = self.file.inflow.runs_max.load(Ordering::Relaxed);
+        while self.ahead.len() < runs_max.saturating_sub(1).clamp(1, self.ahead_max) {
+            let offset =
+                self.next_offset + self.ahead.len() as u64 * self.file.pulls.sizes().part_bytes;
+            if offset >= self.file.request.range.end {
+                return;
+            }
+            self.ahead
+                .push_back(self.file.clone().prefetch_part(offset, self.space_timeout));
         }
     }
 
@@ -340,6 +362,9 @@ impl PartsReader {
     async fn open_next(&mut self, prefetch: PendingPart) -> Result<OpenPart, PullError> {
         let mut opened = prefetch.await.unwrap_or(Err(PullError::Stopping));
         if let Err(PullError::Full { .. }) = opened {
+            // Later parts must not hold its space.
+            self.ahead.clear();
+            self.ahead_max = 1;
             opened = self.file.open(self.next_offset, self.space_timeout).await;
         }
         if let Err(PullError::Full { .. }) = opened {

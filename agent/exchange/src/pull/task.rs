@@ -18,9 +18,10 @@ mod verdict;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use darter_common::clock;
+use darter_common::clock::{self, WallTime};
 use darter_store::BlobProgress;
 use darter_swarm::node::{Node, PullStart};
 use darter_swarm::task::RunId;
@@ -84,6 +85,10 @@ impl PullIo {
             parts: super::spans::union(geometry.pieces(), [&entry.handle.needed_for(ranges)]),
             alone,
             is_scattered: is_excerpt(blob.task()),
+            source: pull_client
+                .as_ref()
+                .map(PullClient::source)
+                .unwrap_or_default(),
             seed: rand::random(),
         };
         blob.plan(start.parts.as_ref());
@@ -229,6 +234,15 @@ impl PullIo {
     pub(crate) fn maintain(&mut self, node: &mut Node) {
         self.turns.drop_idle_streams();
         self.mark_stranded(node);
+        let inflow = &self.shared().inflow;
+        let may_replace =
+            !inflow.limit.is_set() && !self.origins.may_expire(WallTime::now().into());
+        node.tell(&self.id().task, clock::now(), |task| {
+            task.set_may_replace(may_replace);
+            inflow
+                .runs_max
+                .store(task.source_runs_max(), Ordering::Relaxed);
+        });
     }
 
     /// Returns a token for a call to a home. The end of the pull waits a moment for such tokens.

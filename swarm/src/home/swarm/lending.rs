@@ -117,6 +117,36 @@ impl Swarm {
         })
     }
 
+    /// Returns the part of `run` that `from` may fetch although members hold it. One member at a
+    /// time may do that, and only for pieces that have not left the registry since it came. So a
+    /// rollout costs at most one copy.
+    pub(super) fn relieve(
+        &mut self,
+        from: NodeId,
+        run: PieceRange,
+        now: Instant,
+    ) -> Option<PieceRange> {
+        let is_taken = self.reliever.is_some_and(|(node, at)| {
+            let is_pulling = self.members.get(&node).is_some_and(|it| !it.is_complete());
+            node != from && is_pulling && now < at + times::PAUSE_MAX
+        });
+        if is_taken || self.banned(now).contains(&from) {
+            return None;
+        }
+        let (geometry, came_at) = (self.geometry?, self.members.get(&from)?.registered_at?);
+        let is_free = |piece: &PieceIndex| {
+            geometry.contains(*piece)
+                && !self.holds(from, *piece)
+                && !self.leases.covers(*piece, &BTreeSet::new())
+                && self.fetched_at(*piece).is_none_or(|at| at < came_at)
+        };
+        let count = run.iter().take_while(is_free).count() as u32;
+        (count > 0).then(|| {
+            self.reliever = Some((from, now));
+            PieceRange { count, ..run }
+        })
+    }
+
     /// Returns the limits on concurrent runs, in total and per member. With few members, each may
     /// have several. A lone member may have all, because it opens another only if that raises
     /// throughput.

@@ -2,18 +2,16 @@
 
 use std::time::Instant;
 
-use darter_tracker::{Lease, NodeId, PieceIndex};
+use darter_tracker::{Lease, NodeId, PieceIndex, PieceRange};
 
 use super::super::Downloader;
-use super::ResponseExtent;
+use super::{ResponseExtent, ResponseState, Run};
 use crate::home::lease::READ_AHEAD_PIECES;
 use crate::source::Trouble;
 use crate::task::action::{Action, RunId};
+use crate::tuning::FAR_FASTER;
 use crate::upload::UnsharedPieces;
 use crate::{scatter, times};
-
-/// A task with at most this many neighbours may read several runs concurrently.
-const NEIGHBOURS_FEW: usize = 1;
 
 impl Downloader {
     /// Starts the run of a new lease and returns when to request the next.
@@ -51,21 +49,19 @@ impl Downloader {
         now
     }
 
-    /// Handles a fetched piece. A task that is alone or nearly alone may request its next run
-    /// immediately, or additional runs.
-    pub(in crate::task) fn adapt_concurrency(&mut self, piece: PieceIndex, now: Instant) {
-        if self.neighbours.len() <= NEIGHBOURS_FEW {
-            let (bytes, open) = (self.geometry.piece_length(piece), self.origin.open());
-            let raised = self.origin.concurrency.record_piece(bytes, open, now);
-            if (raised || self.neighbours.is_empty()) && self.origin.can_start(now) {
-                self.link.pull_at(now);
-            }
+    /// Counts a fetched piece. A task that is alone may request its next run immediately.
+    pub(in crate::task) fn record_fetched(&mut self, piece: PieceIndex, now: Instant) {
+        self.origin.news.bytes += u64::from(self.geometry.piece_length(piece));
+        self.origin.news.pieces += 1;
+        if self.neighbours.is_empty() && self.origin.can_start(now) {
+            self.link.pull_at(now);
         }
     }
 
     /// Grants read credit to runs, and drops dead and finished ones.
     pub(in crate::task) fn drive_origin(&mut self, now: Instant) {
         self.drop_dead_runs(now);
+        self.replace_crawling_runs(now);
         self.prune_awaiting_upload(now);
         let home_silent = self.link.is_silent(&self.timeouts, now);
         let ended = self.origin.end_unwanted(self.pieces.unwanted());
@@ -126,6 +122,39 @@ impl Downloader {
             tracing::debug!(task = %self.id, ?run, "the registry is silent");
             self.origin.failed(run, Trouble::Down, false, now);
             self.actions.push_back(Action::Stop { run });
+        }
+    }
+
+    /// Requests the rest of a run again if it is far from done, and far slower than the last one.
+    /// Without a last one, the pull must have little else to wait for.
+    fn replace_crawling_runs(&mut self, now: Instant) {
+        let is_due = |run: &Run| {
+            let is_resumable = !run.is_whole() && run.scattered.is_none();
+            is_resumable
+                && run.response == ResponseState::Streaming
+                && now >= run.measured_from.0 + times::TIMEOUT
+        };
+        let due = self.origin.runs.iter().filter(|(_, run)| is_due(run));
+        for id in due.map(|(id, _)| *id).collect::<Vec<_>>() {
+            let (others, may_judge) = (self.wanted().count(), self.may_judge_peers(now));
+            let Some(run) = self.origin.runs.get_mut(&id) else {
+                continue;
+            };
+            let (_, first) = std::mem::replace(&mut run.measured_from, (now, run.next));
+            let (pace, count) = (run.next - first, run.pieces.end().saturating_sub(run.next));
+            let is_crawling = match self.origin.usual_pace {
+                Some(usual) => usual >= FAR_FASTER * pace.max(1) && count > 2 * pace,
+                None => count > 4 * pace && (self.neighbours.is_empty() || others <= 2 * count),
+            };
+            if is_crawling && may_judge && self.origin.may_replace {
+                tracing::debug!(task = %self.id, run = ?id, "replacing a slow response");
+                let (lease, first) = (run.lease, PieceIndex(run.next));
+                self.origin.runs.remove(&id);
+                self.origin.usual_pace = Some(pace);
+                self.actions.push_back(Action::Stop { run: id });
+                let actions = self.origin.start(lease, PieceRange { first, count }, now);
+                self.actions.extend(actions);
+            }
         }
     }
 

@@ -72,7 +72,9 @@ pub(super) struct NetNode {
     /// The time at which it died or froze.
     silent_since: Option<Instant>,
     pub(super) bad: Option<Misbehaviour>,
-    runs: BTreeMap<RunId, (PieceRange, Instant)>,
+    runs: BTreeMap<RunId, (PieceRange, Instant, Duration)>,
+    /// The time in which it sends a piece.
+    pub(super) transfer_time: Duration,
     /// Its gossip view of the members.
     view: BTreeSet<usize>,
     /// The piece that its client is waiting for.
@@ -121,6 +123,10 @@ pub(super) struct Net {
     pub(super) failed_range_requests: u32,
     /// A piece before which each response of the registry halts, and for how long.
     pub(super) halt: Option<(PieceIndex, Duration)>,
+    /// The time that the registry takes for a piece in each of its next responses, last first.
+    pub(super) crawls: Vec<Duration>,
+    /// The same in all further responses.
+    pub(super) origin_time: Duration,
     /// The registry's delay before its first response. `preparing_until` is when that ends.
     pub(super) prepare_time: Duration,
     pub(super) preparing_until: Option<Instant>,
@@ -180,6 +186,8 @@ impl Net {
             requests_in_pause: Vec::new(),
             whole_only: false,
             halt: None,
+            crawls: Vec::new(),
+            origin_time: ORIGIN,
             failed_range_requests: 0,
             prepare_time: Duration::ZERO,
             preparing_until: None,
@@ -216,6 +224,7 @@ impl Net {
             silent_since: None,
             bad: None,
             runs: BTreeMap::new(),
+            transfer_time: TRANSFER,
             view: BTreeSet::new(),
             reader: None,
             read_at: self.now,

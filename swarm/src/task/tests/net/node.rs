@@ -174,7 +174,7 @@ impl Net {
                 ticket, to, pieces, ..
             } => {
                 self.nodes[node].uploads += pieces.count;
-                let duration = TRANSFER * pieces.count;
+                let duration = self.nodes[node].transfer_time * pieces.count;
                 if self.nodes[node].bad != Some(Misbehaviour::Idles) {
                     self.push(duration, self.index(to), NetEvent::Came(node, pieces));
                 }
@@ -253,15 +253,19 @@ impl Net {
                     self.requests_while_preparing += 1;
                     self.push(times::SILENCE, node, NetEvent::OriginWorks(run));
                 }
-                self.nodes[node].runs.insert(run, (pieces, begins.max(now)));
+                let piece_time = self.crawls.pop().unwrap_or(self.origin_time);
+                self.nodes[node]
+                    .runs
+                    .insert(run, (pieces, begins.max(now), piece_time));
             }
             Action::ReadOn { run } => {
-                if let Some((pieces, free)) = self.nodes[node].runs.get_mut(&run)
+                if let Some((pieces, free, piece_time)) = self.nodes[node].runs.get_mut(&run)
                     && pieces.count > 0
                 {
                     let piece = pieces.first;
                     let halt = self.halt.filter(|(before, _)| *before == piece);
-                    let at = (*free).max(now) + ORIGIN + halt.map_or(Duration::ZERO, |it| it.1);
+                    let at =
+                        (*free).max(now) + *piece_time + halt.map_or(Duration::ZERO, |it| it.1);
                     *free = at;
                     *pieces = PieceRange {
                         first: PieceIndex(piece.0 + 1),

@@ -1,0 +1,190 @@
+//! Adapts the number of a node's concurrent runs from one source, adding runs as long as throughput
+//! rises.
+//!
+//! Object stores and CDNs throttle each connection, while most link and CPU limits are independent
+//! of the number of connections. Opening more runs reveals which limit applies. The homes still
+//! limit the runs of each task, and with them the cluster's total.
+
+use std::time::Instant;
+
+use crate::times;
+use crate::tuning::SAMPLES;
+
+/// Limit on a node's runs from one source. The model hub's own client uses as many connections.
+pub const RUNS_MAX: usize = 64;
+
+/// The throughput gain that justifies doubling the runs.
+const GAIN_MIN: f64 = 1.25;
+
+/// What a source has done for a pull since the last look.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SourceNews {
+    pub(crate) bytes: u64,
+    pub(crate) pieces: usize,
+    /// Whether it has asked for fewer requests.
+    pub(crate) is_limiting: bool,
+}
+
+/// The current limit and its measurements.
+#[derive(Debug)]
+pub(crate) struct Concurrency {
+    runs: usize,
+    /// The limit before the last raise, and its throughput in bytes per second.
+    baseline: Option<(usize, f64)>,
+    window: Option<Window>,
+    retry_at: Option<Instant>,
+    halved_at: Option<Instant>,
+    used_at: Instant,
+}
+
+/// A measurement in progress.
+#[derive(Debug)]
+struct Window {
+    since: Instant,
+    /// The runs at its start. Waiting readers may have more than the limit.
+    open: usize,
+    bytes: u64,
+    pieces: usize,
+}
+
+impl Concurrency {
+    pub(crate) fn new(now: Instant) -> Self {
+        Self {
+            runs: 1,
+            baseline: None,
+            window: None,
+            retry_at: None,
+            halved_at: None,
+            used_at: now,
+        }
+    }
+
+    /// The number of runs allowed.
+    pub(crate) fn runs(&self) -> usize {
+        self.runs
+    }
+
+    /// Whether the measurements are too old to count.
+    pub(crate) fn is_stale(&self, now: Instant) -> bool {
+        now >= self.used_at + times::MEMORY
+    }
+
+    /// Records `news` that came while `open` runs were unfinished.
+    pub(crate) fn record(&mut self, news: SourceNews, open: usize, now: Instant) {
+        self.used_at = now;
+        if news.is_limiting && self.halved_at.is_none_or(|at| now >= at + times::PAUSE) {
+            // All open runs may be refused at once, which counts once.
+            self.halved_at = Some(now);
+            return self.hold(self.runs.div_ceil(2), now);
+        }
+        if self.retry_at.is_some_and(|at| now < at) {
+            return;
+        }
+        let Some(window) = &mut self.window else {
+            // The first pieces of a run include the connection setup time.
+            self.window = (open >= self.runs).then_some(Window {
+                since: now,
+                open,
+                bytes: 0,
+                pieces: 0,
+            });
+            return;
+        };
+        window.bytes += news.bytes;
+        window.pieces += news.pieces;
+        let elapsed = now.saturating_duration_since(window.since);
+        // The newest runs must have time to deliver.
+        if elapsed < times::PULSE || window.pieces < SAMPLES.max(4 * window.open) {
+            return;
+        }
+        let (rate, open) = (window.bytes as f64 / elapsed.as_secs_f64(), window.open);
+        match self.baseline {
+            Some((runs, before)) if rate < before * GAIN_MIN => self.hold(runs, now),
+            _ if self.runs == RUNS_MAX => self.hold(RUNS_MAX, now),
+            _ => {
+                (self.baseline, self.window) = (Some((self.runs, rate)), None);
+                self.runs = RUNS_MAX.min(2 * open);
+            }
+        }
+    }
+
+    fn hold(&mut self, runs: usize, now: Instant) {
+        (self.runs, self.retry_at) = (runs, Some(now + times::STALE));
+        (self.baseline, self.window) = (None, None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::disallowed_methods, reason = "tests need a starting instant")]
+
+    use std::time::Duration;
+
+    use super::*;
+
+    const PIECE: SourceNews = SourceNews {
+        bytes: 1 << 20,
+        pieces: 1,
+        is_limiting: false,
+    };
+
+    /// Returns the limit after each second, given the rates of one connection and of the link in
+    /// bytes per second. `readers` have a run each regardless.
+    fn after_seconds(connection_rate: u64, link_rate: u64, readers: usize) -> Vec<usize> {
+        let begin = Instant::now();
+        let (mut concurrency, mut at) = (Concurrency::new(begin), Duration::ZERO);
+        let second = |number| {
+            while at < Duration::from_secs(number) {
+                let open = concurrency.runs().max(readers);
+                let rate = (connection_rate * open as u64).min(link_rate);
+                at += Duration::from_secs_f64(PIECE.bytes as f64 / rate as f64);
+                concurrency.record(PIECE, open, begin + at);
+            }
+            concurrency.runs()
+        };
+        (1..=7).map(second).collect()
+    }
+
+    #[test]
+    fn runs_are_added_while_throughput_rises() {
+        for (connection_rate, link_rate, readers, runs) in [
+            (50 << 20, 1 << 40, 1, RUNS_MAX),
+            (50 << 20, 1 << 40, 3, RUNS_MAX),
+            (50 << 20, 210 << 20, 1, 4),
+            (1 << 30, 1 << 30, 1, 1),
+            (1 << 30, 1 << 30, 3, 1),
+        ] {
+            let limits = after_seconds(connection_rate, link_rate, readers);
+            assert_eq!(limits[1..], [runs; 6], "{link_rate}, {readers}");
+        }
+    }
+
+    #[test]
+    fn the_limit_is_evaluated_only_with_all_runs_open() {
+        let begin = Instant::now();
+        let mut concurrency = Concurrency::new(begin);
+        for number in 0..90 {
+            concurrency.record(PIECE, 1, begin + Duration::from_millis(50) * number);
+        }
+        assert_eq!(concurrency.runs(), 2, "the home lends no other");
+    }
+
+    #[test]
+    fn a_source_that_limits_halves_the_runs_once_a_second() {
+        let begin = Instant::now();
+        let mut concurrency = Concurrency::new(begin);
+        concurrency.runs = RUNS_MAX;
+        let refusal = SourceNews {
+            is_limiting: true,
+            ..SourceNews::default()
+        };
+        for (millis, runs) in [(0, 32), (10, 32), (1000, 16), (2500, 8)] {
+            concurrency.record(refusal, 64, begin + Duration::from_millis(millis));
+            assert_eq!(concurrency.runs(), runs, "{millis}");
+        }
+        for millis in 3000..12_000 {
+            concurrency.record(PIECE, 8, begin + Duration::from_millis(millis));
+        }
+        assert_eq!(concurrency.runs(), 8, "and stays there for a while");
+    }
+}

@@ -1,0 +1,139 @@
+//! Fetches from the registry what peers offer, if it is far faster than they are.
+//!
+//! Only a request shows the registry's rate. So a slow pull with long to go asks its home for a short
+//! trial run, and for a longer one after each that wins. The home lets one member of a task do this,
+//! and the others get those pieces from it.
+
+use std::time::{Duration, Instant};
+
+use darter_tracker::{PieceIndex, PieceRange};
+
+use super::Downloader;
+use crate::home::lease::RUN_BYTES_MAX;
+use crate::inflow::PeerRate;
+use crate::times;
+use crate::tuning::FAR_FASTER;
+
+/// A trial costs the registry this part of a blob, or two pieces.
+const TRIAL_DIVISOR: u32 = 64;
+
+/// The factor by which a run is longer than the one that has won.
+const GROWTH: u32 = 4;
+
+/// An empty run, like a [`darter_tracker::Mark`]. A home of an earlier release ignores it, and lists
+/// the peers again.
+const MARK: PieceRange = PieceRange {
+    first: PieceIndex(4),
+    count: 0,
+};
+
+/// Returns the run that the lacking runs of a PullPiece ask for although peers have it.
+pub(crate) fn requested(lacking: &[PieceRange]) -> Option<PieceRange> {
+    match lacking {
+        [.., MARK, run] => Some(*run),
+        _ => None,
+    }
+}
+
+/// The state of a pull's turn to the registry.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Relief {
+    Unneeded,
+    /// A reader was waiting for peers at the start of the node's current measurement.
+    Watching,
+    Wanted(Trial),
+    Asked(Trial),
+    /// The pieces of the run, and the time at which its first has come.
+    Running(Trial, PieceRange, Option<Instant>),
+    /// No trial is made before this time.
+    Resting(Instant),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Trial {
+    pieces: u32,
+    /// The time that the peers take for a piece.
+    piece_time: Duration,
+}
+
+impl Downloader {
+    /// Handles the rate of this node's peers since the last call.
+    pub(crate) fn handle_peer_rate(&mut self, rate: PeerRate, now: Instant) {
+        let awaits_peers = self.origin.may_replace
+            && self.origin.is_idle()
+            && !self.origin.whole_only()
+            && !self.wants_parts()
+            && self.is_awaited()
+            && self.neighbours.values().any(|it| !it.is_idle());
+        let piece_bytes = f64::from(self.geometry.piece_size().bytes());
+        let trial = Trial {
+            pieces: (self.geometry.pieces() / TRIAL_DIVISOR).max(2),
+            piece_time: Duration::from_secs_f64(piece_bytes / rate.bytes.max(1) as f64),
+        };
+        // A shorter trial would measure the latency.
+        let is_worthwhile = rate.is_slow
+            && trial.piece_time * trial.pieces >= times::SIGN_OF_LIFE
+            && trial.piece_time * self.wanted().count() >= times::TIMEOUT;
+        self.relief = match self.relief {
+            Relief::Unneeded | Relief::Watching if !awaits_peers => Relief::Unneeded,
+            Relief::Watching if is_worthwhile => Relief::Wanted(trial),
+            Relief::Unneeded => Relief::Watching,
+            Relief::Asked(_) | Relief::Running(..)
+                if self.origin.is_idle() && self.link.pulls.sent.is_none() =>
+            {
+                Relief::Resting(now + times::MEMORY)
+            }
+            Relief::Resting(until) if now >= until => Relief::Unneeded,
+            relief => relief,
+        };
+    }
+
+    /// Returns the lacking runs of a PullPiece that asks for the next trial, if one is due.
+    pub(super) fn ask_for_relief(&mut self, now: Instant) -> Option<Vec<PieceRange>> {
+        let Relief::Wanted(trial) = self.relief else {
+            return None;
+        };
+        let stretches = PieceRange::gather(self.wanted().iter()).into_iter().rev();
+        let mut run = stretches.max_by_key(|it| it.count.min(trial.pieces))?;
+        run.count = run.count.min(trial.pieces);
+        self.origin.can_start(now).then(|| {
+            self.relief = Relief::Asked(trial);
+            vec![MARK, run]
+        })
+    }
+
+    /// Whether this node is fetching pieces that peers have too.
+    #[must_use]
+    pub fn is_relieving(&self) -> bool {
+        matches!(self.relief, Relief::Running(..))
+    }
+
+    /// Handles a lease, which is for the trial if that was asked for.
+    pub(super) fn begin_relief(&mut self, pieces: PieceRange) {
+        if let Relief::Asked(trial) = self.relief {
+            self.relief = Relief::Running(trial, pieces, None);
+        }
+    }
+
+    /// Handles a fetched piece. The last of a trial decides about the next.
+    pub(super) fn judge_relief(&mut self, piece: PieceIndex, now: Instant) {
+        let Relief::Running(trial, run, began) = self.relief else {
+            return;
+        };
+        if !run.contains(piece) {
+            return;
+        }
+        // The first piece includes the connection setup time.
+        let began = began.unwrap_or(now);
+        let peers_time = trial.piece_time * (run.count - 1);
+        let pieces_max = (RUN_BYTES_MAX / u64::from(self.geometry.piece_size().bytes())) as u32;
+        self.relief = if piece.0 + 1 < run.end() {
+            Relief::Running(trial, run, Some(began))
+        } else if now.saturating_duration_since(began) * FAR_FASTER <= peers_time {
+            let pieces = (trial.pieces * GROWTH).min(pieces_max).max(trial.pieces);
+            Relief::Wanted(Trial { pieces, ..trial })
+        } else {
+            Relief::Resting(now + times::PAUSE_MAX)
+        };
+    }
+}
