@@ -32,6 +32,7 @@ mod clock;
 mod cluster;
 mod cold;
 mod conformance;
+mod connections;
 mod corpus;
 mod corrupt;
 mod crowd;

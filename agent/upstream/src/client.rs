@@ -202,7 +202,7 @@ impl Upstream {
         headers::strip_hop_by_hop(&mut head.headers);
         let mut response =
             if body.is_end_stream() && matches!(head.method, Method::GET | Method::HEAD) {
-                let purpose = Purpose::of_read(head.uri.path());
+                let purpose = Purpose::of_read(&head.uri);
                 let may_log_in = head.extensions.get::<MayLogIn>().copied();
                 self.send_read(purpose, &target, &head.method, &head.headers, may_log_in)
                     .await?

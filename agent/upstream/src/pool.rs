@@ -38,8 +38,8 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of pools. The least recently used is evicted, which closes its idle connections.
 const CLIENTS_MAX: usize = 64;
 
-/// Idle connections kept per credential and host: as many as a pull of a few layers uses at a time.
-const IDLE_MAX: usize = 8;
+/// Idle connections kept per credential and host: as many as end their runs at about the same time.
+const IDLE_MAX: usize = 16;
 
 /// The same for S3, whose clients read many ranges at a time and share a pool.
 const VERBATIM_IDLE_MAX: usize = 128;
@@ -62,8 +62,9 @@ const PULL_ACK_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) enum Purpose {
     /// A forwarded client request.
     Pass,
-    /// A forwarded request for a manifest or the API root. The cluster can answer these during an
-    /// outage, so the agent must notice one before the client gives up; containerd waits 30 s.
+    /// A forwarded request for a manifest, a token or the API root. The cluster can answer these
+    /// during an outage, so the agent must notice one before the client gives up; containerd waits
+    /// 30 s.
     Manifest,
     /// A forwarded request with a body. It has no TCP timeout, because the kernel would treat a
     /// registry that pauses reading, as when it writes to an object store, as dead.
@@ -74,9 +75,11 @@ pub(super) enum Purpose {
 
 impl Purpose {
     /// Returns the purpose of a forwarded `GET` or `HEAD`.
-    pub(super) fn of_read(path: &str) -> Self {
-        match RegistryPath::parse(path) {
+    pub(super) fn of_read(url: &Uri) -> Self {
+        let mut parameters = url.query().unwrap_or_default().split('&');
+        match RegistryPath::parse(url.path()) {
             Some(path) if path.is_manifest() || path.resource == Resource::Root => Self::Manifest,
+            _ if parameters.any(|it| it.starts_with("scope=repository")) => Self::Manifest,
             _ => Self::Pass,
         }
     }
@@ -113,7 +116,11 @@ impl ClientPool {
     }
 
     /// Returns the HTTP client for `key`.
-    pub(super) fn client(&self, key: PoolKey) -> Client<Connector, ProxyBody> {
+    pub(super) fn client(&self, mut key: PoolKey) -> Client<Connector, ProxyBody> {
+        // The steps of a pull follow each other, so they can use one connection.
+        if key.purpose == Purpose::Manifest {
+            key.purpose = Purpose::Blob;
+        }
         let build = || {
             Client::builder(PoolExecutor(Arc::downgrade(&self.connections)))
                 .timer(TokioTimer::new())
@@ -185,9 +192,10 @@ impl tower_service::Service<Uri> for Connector {
         Box::pin(async move {
             let (recv_buffer_bytes, ack_timeout) = match purpose {
                 Purpose::Pass => (None, Some(ACK_TIMEOUT)),
-                Purpose::Manifest => (None, Some(PULL_ACK_TIMEOUT)),
                 Purpose::Upload => (None, None),
-                Purpose::Blob => (Some(BLOB_RECEIVE_BYTES), Some(PULL_ACK_TIMEOUT)),
+                Purpose::Manifest | Purpose::Blob => {
+                    (Some(BLOB_RECEIVE_BYTES), Some(PULL_ACK_TIMEOUT))
+                }
             };
             let client = certificates.and_then(|it| it.key(&Server::of(&uri).ok()?));
             let link = egress.connect(&uri, recv_buffer_bytes, ca, client).await?;
@@ -214,8 +222,16 @@ mod tests {
             ("/v2/team/app/manifests/1.2", Purpose::Manifest),
             ("/v2/manifests/blobs/sha256:ab", Purpose::Pass),
             ("/manifests/large.tar", Purpose::Pass),
+            (
+                "/token?service=a&scope=repository%3Aapp%3Apull",
+                Purpose::Manifest,
+            ),
         ] {
-            assert_eq!(Purpose::of_read(path), purpose, "{path}");
+            assert_eq!(
+                Purpose::of_read(&http::Uri::from_static(path)),
+                purpose,
+                "{path}"
+            );
         }
     }
 }

@@ -87,7 +87,7 @@ impl Upstream {
             };
             let (method, headers) = (&head.method, &head.headers);
             let mut response = if body.is_empty() {
-                self.send_bodiless(Purpose::Pass, &realm, method, headers)
+                self.send_bodiless(Purpose::Manifest, &realm, method, headers)
                     .await?
             } else {
                 let body = ProxyBody::new(Full::new(body.clone()));

@@ -186,7 +186,7 @@ impl Upstream {
         headers::strip_hop_by_hop(&mut headers);
         let hop = self.first_hop(&origin.sent_url(), origin.may_log_in)?;
         let hop = self.next_hop(hop, redirect, false, &mut headers)?;
-        let purpose = Purpose::of_read(origin.url.path());
+        let purpose = Purpose::of_read(&origin.url);
         self.follow_redirects(purpose, false, method, hop, headers)
             .await
     }
