@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use darter_exchange::pull::Pulls;
+use darter_store::Store;
 use darter_tracker::{Geometry, TaskId};
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
@@ -19,7 +20,12 @@ const PULLS_MAX: usize = 4;
 const WAITING_MAX: usize = 1024;
 
 /// Fetches the blobs that members report to this node's home as `completed`.
-pub(super) async fn run(mut completed: broadcast::Receiver<(TaskId, Geometry)>, pulls: Arc<Pulls>) {
+pub(super) async fn run(
+    mut completed: broadcast::Receiver<(TaskId, Geometry)>,
+    pulls: Arc<Pulls>,
+    store: Arc<Store>,
+) {
+    let _for_good = store.keep_everything();
     let (mut waiting, mut jobs) = (BTreeMap::new(), JoinSet::new());
     loop {
         while jobs.len() < PULLS_MAX

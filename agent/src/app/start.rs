@@ -450,8 +450,8 @@ impl Backend {
         ));
         self.tasks.spawn(BlobBorrower::offer_needed(pulls.clone()));
         if config.node.role == Role::Seed {
-            self.tasks
-                .spawn(seed::run(tracker.completed(), pulls.clone()));
+            let seed = seed::run(tracker.completed(), pulls.clone(), store.clone());
+            self.tasks.spawn(seed);
         }
         self.tasks.spawn(become_ready(
             readiness,

@@ -271,6 +271,7 @@ impl PreheatJob {
     ) -> Result<(), FetchError> {
         progress.nodes.store(1, Ordering::Relaxed);
         context.ready.cancelled().await;
+        let _until_cached = context.store.keep_everything();
         let reports = context.reports.as_deref();
         let mut manifests = Vec::new();
         let tasks = match &self.source {

@@ -195,7 +195,7 @@ impl Blob {
     }
 
     /// Returns the blob's files if they are already open.
-    fn files_if_open(&self) -> Option<Arc<BlobFiles>> {
+    pub(super) fn files_if_open(&self) -> Option<Arc<BlobFiles>> {
         self.files.try_lock().ok()?.upgrade()
     }
 

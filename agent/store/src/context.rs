@@ -18,6 +18,7 @@ use crate::error::StoreError;
 use crate::evict;
 use crate::evict::{CacheLimits, DiskSpace};
 use crate::memory::PieceCache;
+use crate::pace::DiskPace;
 use crate::write_buffer::BufferUsage;
 
 /// The cache configuration.
@@ -101,6 +102,9 @@ pub(crate) struct StoreContext {
     /// The turns for blocking reads.
     pub(crate) reads: tokio::sync::Semaphore,
     pub(crate) buffer_usage: BufferUsage,
+    pub(crate) pace: DiskPace,
+    /// Shared with the callers of [`Store::keep_everything`].
+    pub(crate) keepers: Arc<()>,
     /// The time at which any blob last got a piece.
     pub(crate) written_at: Mutex<Instant>,
     /// The number of blobs that `writeback` follows.
@@ -132,6 +136,30 @@ impl StoreContext {
             .spawn_blocking(work)
             .await
             .map_err(|_| StoreError::Stopped)
+    }
+
+    /// Like [`Self::blocking`] for work that a pull waits for. Fails if the disk hangs.
+    pub(crate) async fn in_time<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let operation = self.pace.begin().ok_or_else(|| self.hanging())?;
+        let result = self.blocking(move || {
+            let _until_done = operation;
+            work()
+        });
+        self.pace
+            .unless_hanging(result)
+            .await
+            .ok_or_else(|| self.hanging())??
+    }
+
+    pub(crate) fn hanging(&self) -> StoreError {
+        StoreError::Unwritable {
+            path: self.settings.dir.clone(),
+            operation: "waiting for the disk",
+            error: std::io::ErrorKind::TimedOut.into(),
+        }
     }
 }
 

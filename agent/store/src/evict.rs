@@ -204,8 +204,10 @@ fn excess(
     let over_size = size_total(candidates)
         .saturating_add(needed_bytes)
         .saturating_sub(limits.max_bytes);
+    // The blob's client may store it on the same disk.
     let over_free = limits
         .min_free_bytes
+        .max(needed_bytes)
         .saturating_add(needed_bytes)
         .saturating_sub(free_bytes);
     over_size.max(over_free)
@@ -317,8 +319,9 @@ mod tests {
             (80, 1000, Some(vec![2, 1])),
             (81, 1000, None),
             (0, 9, Some(vec![2])),
-            (40, 10, Some(vec![2])),
-            (40, 9, Some(vec![2, 1])),
+            (10, 20, Some(vec![2])),
+            (40, 40, Some(vec![2])),
+            (40, 39, Some(vec![2, 1])),
             (80, 9, None),
             (u64::MAX, 1000, None),
         ] {
@@ -452,7 +455,7 @@ mod tests {
                     cache.iter().copied().partition(|blob| evicted.contains(&blob.task));
                 let freed: u64 = out.iter().map(|blob| blob.bytes).sum();
                 let kept: u64 = stay.iter().map(|blob| blob.bytes).sum();
-                kept + needed_bytes <= LIMITS.max_bytes && free + freed >= LIMITS.min_free_bytes + needed_bytes
+                kept + needed_bytes <= LIMITS.max_bytes && free + freed >= LIMITS.min_free_bytes.max(needed_bytes) + needed_bytes
             };
             let evictable: Vec<_> =
                 cache.iter().filter(|blob| !blob.in_use).map(|blob| blob.task).collect();

@@ -10,6 +10,7 @@
 //!   under names that `directory` computes.
 //! - `write_buffer` holds new pieces in memory, until `writeback` finds that the runtime has their
 //!   blob or that the disk has time for it.
+//! - `pace` notices a disk that is behind or hangs.
 //! - `journal` records the stored pieces, and `memory` caches those of incomplete blobs for a few
 //!   seconds.
 //! - `read` streams them out in order, using `buffers`. `checks` spares it repeated hashing.
@@ -46,6 +47,7 @@ mod evict;
 mod journal;
 mod listing;
 mod memory;
+mod pace;
 mod partial;
 mod publish;
 mod read;
@@ -135,6 +137,8 @@ impl Store {
                 buffers: Arc::default(),
                 reads: tokio::sync::Semaphore::new(read::READS_MAX),
                 buffer_usage: BufferUsage::default(),
+                pace: pace::DiskPace::default(),
+                keepers: Arc::default(),
                 written_at: Mutex::new(clock::now()),
                 writeback_jobs: AtomicUsize::new(0),
                 runtime_watches: AtomicUsize::new(0),

@@ -26,6 +26,7 @@ use super::checks::{CheckMemo, CheckedPieces};
 use super::directory::{CacheArea, CacheDirectory, UNREADABLE_JOURNAL};
 use super::error::StoreError;
 use super::journal;
+use super::pace::WriteTimes;
 use super::verify::VerifiedPiece;
 use super::write_buffer::{BufferedPiece, WriteBuffer};
 
@@ -39,6 +40,7 @@ pub(super) struct BlobFiles {
     buffer: OnceLock<WriteBuffer>,
     /// Held while a piece moves out of the buffer, so that a dropped piece does not come back.
     flush_lock: Mutex<()>,
+    pub(super) write_times: Mutex<WriteTimes>,
     checked: Mutex<CheckedPieces>,
     /// Carries `checked` over to the next opening of the files.
     check_memo: Arc<CheckMemo>,
@@ -64,6 +66,7 @@ impl BlobFiles {
             journal,
             buffer: OnceLock::new(),
             flush_lock: Mutex::default(),
+            write_times: Mutex::default(),
             checked: Mutex::new(checked),
             check_memo: Arc::clone(check_memo),
             always_verify: AtomicBool::new(false),
@@ -271,13 +274,41 @@ impl BlobFiles {
         Ok(())
     }
 
-    /// Writes a piece to the buffer, or else to the files. Calls must not overlap.
-    pub(super) fn write(&self, verified: &VerifiedPiece) -> io::Result<()> {
-        let (piece, buffer) = (verified.piece(), self.buffer.get());
-        if !buffer.is_some_and(|it| it.write(verified, self.geometry.offset(piece))) {
-            self.write_to_disk(piece, verified.proof(), verified.bytes())?;
+    /// Returns whether a piece could go to the buffer if that had room.
+    pub(super) fn takes_pieces(&self) -> bool {
+        self.buffer.get().is_some_and(WriteBuffer::is_open)
+    }
+
+    /// Returns whether pieces are in the buffer.
+    pub(super) fn has_buffered_pieces(&self) -> bool {
+        self.buffer.get().is_some_and(|it| !it.is_empty())
+    }
+
+    /// Frees the buffer of a blob that is gone.
+    pub(super) fn clear_buffer(&self) {
+        if let Some(buffer) = self.buffer.get() {
+            buffer
+                .close()
+                .into_iter()
+                .for_each(|piece| buffer.remove(piece));
         }
-        self.set_checked(piece, Instant::now());
+    }
+
+    /// Writes a piece to the buffer, if that has room. Writes must not overlap.
+    pub(super) fn write_to_buffer(&self, verified: &VerifiedPiece, is_disk_behind: bool) -> bool {
+        let (piece, buffer) = (verified.piece(), self.buffer.get());
+        let fits = buffer
+            .is_some_and(|it| it.write(verified, self.geometry.offset(piece), is_disk_behind));
+        if fits {
+            self.set_checked(piece, Instant::now());
+        }
+        fits
+    }
+
+    /// Writes a piece to the files.
+    pub(super) fn write(&self, verified: &VerifiedPiece) -> io::Result<()> {
+        self.write_to_disk(verified.piece(), verified.proof(), verified.bytes())?;
+        self.set_checked(verified.piece(), Instant::now());
         Ok(())
     }
 

@@ -73,6 +73,22 @@ impl Store {
         self.open_blob(task, geometry, bytes, false)
     }
 
+    /// Runs [`Self::claim_some`] on a blocking thread.
+    ///
+    /// # Errors
+    /// As [`Self::claim`]. A disk that hangs is [`StoreError::Unwritable`].
+    pub async fn claim_in_time(
+        self: &Arc<Self>,
+        task: TaskId,
+        geometry: Geometry,
+        bytes: u64,
+    ) -> Result<Arc<Blob>, StoreError> {
+        let store = Arc::clone(self);
+        self.context
+            .in_time(move || store.claim_some(&task, geometry, bytes))
+            .await
+    }
+
     fn open_blob(
         &self,
         task: &TaskId,
@@ -249,7 +265,7 @@ impl Blob {
         }
         let blob = Arc::clone(self);
         let reserve = move || blob.reserve_blocking(&*blob.files()?);
-        self.context.blocking(reserve).await?
+        self.context.in_time(reserve).await
     }
 
     pub(super) fn reserve_blocking(&self, files: &BlobFiles) -> Result<(), StoreError> {

@@ -68,7 +68,12 @@ impl Store {
                 ByteSize(min_free_bytes)
             )
         });
-        let fault = lock(&self.fault).clone().or(pressure);
+        let hanging = self
+            .context
+            .pace
+            .hangs()
+            .then(|| describe_fault(&self.context.hanging()));
+        let fault = lock(&self.fault).clone().or(hanging).or(pressure);
         CacheHealth {
             fault,
             held_bytes,
@@ -133,8 +138,7 @@ impl Store {
 
     /// Logs a fault once, and its end once.
     pub(super) fn set_fault(&self, error: Option<&StoreError>) {
-        let new =
-            error.map(|error| format!("nothing is cached, and requests pass through: {error}"));
+        let new = error.map(describe_fault);
         let mut fault = lock(&self.fault);
         if *fault == new {
             return;
@@ -206,4 +210,8 @@ impl Store {
             blob.update_state(BlobState::mark_gone)
         }
     }
+}
+
+fn describe_fault(error: &StoreError) -> String {
+    format!("nothing is cached, and requests pass through: {error}")
 }

@@ -1,5 +1,6 @@
 //! Changes a blob: adds its pieces, and drops those that are corrupt.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -28,6 +29,8 @@ impl Blob {
     ) -> Result<bool, StoreError> {
         let blob = Arc::clone(self);
         let (done, written) = oneshot::channel();
+        let (context, pace) = (&self.context, &self.context.pace);
+        let operation = pace.begin().ok_or_else(|| context.hanging())?;
         drop(self.context.jobs.spawn_blocking(move || {
             let mut files = None;
             let result = pieces.into_iter().try_for_each(|(piece, proof, bytes)| {
@@ -38,13 +41,17 @@ impl Blob {
                 files = opened.or(files.take());
                 Ok(())
             });
+            drop(operation);
             // Reply before hashing the whole blob further. The caller may be gone.
             let _ = done.send(result.map(|()| files.is_some()));
             if let Some(files) = files {
                 crate::digest::hash_prefix(&blob, &files);
             }
         }));
-        written.await.map_err(|_| StoreError::Stopped)?
+        let written = pace.unless_hanging(written).await;
+        written
+            .ok_or_else(|| context.hanging())?
+            .map_err(|_| StoreError::Stopped)?
     }
 
     /// Writes a piece unless it is already stored. The piece is counted here, because the last one
@@ -74,8 +81,7 @@ impl Blob {
         writeback::begin_buffering(self, &files);
         *lock(&self.context.written_at) = clock::now();
         let directory = self.context.directory.path();
-        files
-            .write(&verified)
+        self.place(&files, &verified)
             .map_err(|error| StoreError::from_write(directory, "writing a piece", length, error))?;
         // Cache the piece before announcing it, so that woken readers find it in memory.
         self.context.memory.insert(self.id, verified);
@@ -84,6 +90,22 @@ impl Blob {
         dropped.remove(&piece);
         self.context.metrics.piece(source);
         Ok(Some(files))
+    }
+
+    /// Puts a piece into the write buffer, or else on the disk. While that is behind, the piece takes
+    /// the place of files that their clients have read.
+    fn place(&self, files: &BlobFiles, piece: &VerifiedPiece) -> io::Result<()> {
+        let (pace, store) = (&self.context.pace, self.context.store.upgrade());
+        let is_behind = pace.is_behind(clock::now());
+        while !files.write_to_buffer(piece, is_behind) {
+            if !(is_behind && files.takes_pieces() && store.as_ref().is_some_and(|it| it.shed())) {
+                let began = clock::now();
+                files.write(piece)?;
+                pace.record_write(&mut lock(&files.write_times), began, clock::now());
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Reads a piece from disk on a blocking thread.

@@ -26,7 +26,7 @@ const AGENT_BYTES: u64 = 256 << 20;
 /// The buffer takes at most the machine's available memory divided by this.
 const AVAILABLE_DIVISOR: u64 = 8;
 
-/// The usage up to which parts and files without a digest are buffered.
+/// The usage up to which parts and files without a digest are buffered, while the disk keeps up.
 const FILES_BYTES_MAX: u64 = 256 << 20;
 
 /// The bytes in the buffers of all blobs.
@@ -41,7 +41,8 @@ impl BufferUsage {
 
 /// The buffered pieces of one blob.
 pub(super) struct WriteBuffer {
-    /// The usage up to which this blob may add pieces.
+    /// The usage up to which this blob may add pieces, usually and while the disk is behind.
+    usual_bytes_max: u64,
     bytes_max: u64,
     pieces: Mutex<BufferedPieces>,
 }
@@ -70,12 +71,13 @@ struct MemoryFile {
 impl WriteBuffer {
     /// Returns `None` if there is no memory to spare. Blocking.
     pub(super) fn new(task: &TaskId, configured: u64, usage: &BufferUsage) -> Option<Self> {
-        let mut bytes_max = configured.min(spare_memory(Path::new("/"), usage.bytes()));
+        let bytes_max = configured.min(spare_memory(Path::new("/"), usage.bytes()));
         // A large file would fill the buffer, and no runtime frees it by taking the blob.
-        if task.content().is_none() {
-            bytes_max = FILES_BYTES_MAX.min(bytes_max / 2);
-        }
-        if bytes_max == 0 {
+        let usual_bytes_max = match task.content() {
+            Some(_) => bytes_max,
+            None => FILES_BYTES_MAX.min(bytes_max / 2),
+        };
+        if usual_bytes_max == 0 {
             return None;
         }
         let file = rustix::fs::memfd_create("darter-blob", MemfdFlags::CLOEXEC).ok()?;
@@ -85,6 +87,7 @@ impl WriteBuffer {
             usage: usage.clone(),
         };
         Some(Self {
+            usual_bytes_max,
             bytes_max,
             pieces: Mutex::new(BufferedPieces {
                 open: Some(Arc::new(memory)),
@@ -94,12 +97,22 @@ impl WriteBuffer {
     }
 
     /// Stores a piece at `offset`. Returns `false` if it has to go to disk instead.
-    pub(super) fn write(&self, verified: &VerifiedPiece, offset: u64) -> bool {
+    pub(super) fn write(
+        &self,
+        verified: &VerifiedPiece,
+        offset: u64,
+        is_disk_behind: bool,
+    ) -> bool {
         let Some(memory) = lock(&self.pieces).open.clone() else {
             return false;
         };
         let bytes = verified.bytes();
-        if !memory.grow(bytes.len() as u64, self.bytes_max)
+        let bytes_max = if is_disk_behind {
+            self.bytes_max
+        } else {
+            self.usual_bytes_max
+        };
+        if !memory.grow(bytes.len() as u64, bytes_max)
             || memory.file.write_all_at(bytes, offset).is_err()
         {
             return false;
@@ -135,6 +148,14 @@ impl WriteBuffer {
         let mut pieces = lock(&self.pieces);
         pieces.open = None;
         pieces.held.keys().copied().collect()
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        lock(&self.pieces).open.is_some()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        lock(&self.pieces).held.is_empty()
     }
 
     /// Returns whether the buffer is closed and empty.

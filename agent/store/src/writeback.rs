@@ -400,6 +400,37 @@ impl Store {
         self.context.blocking(persist).await?
     }
 
+    /// Lets writes wait for a disk that is behind, until the result is dropped. This is for a caller
+    /// that wants the cached copy itself.
+    #[must_use]
+    pub fn keep_everything(&self) -> impl Send + Sync + use<> {
+        Arc::clone(&self.context.keepers)
+    }
+
+    /// Drops the least recently used part or file that waits in the write buffer. Returns whether
+    /// there was one. Blocking.
+    pub(super) fn shed(&self) -> bool {
+        if Arc::strong_count(&self.context.keepers) > 1 {
+            return false;
+        }
+        let oldest = {
+            let (index, pinned, now) = (lock(&self.index), lock(&self.pinned), clock::now());
+            let is_spare = |blob: &&Arc<Blob>| {
+                blob.task().content().is_none()
+                    && !in_use(blob)
+                    && !pinned.contains(blob.task())
+                    && blob
+                        .files_if_open()
+                        .is_some_and(|it| it.has_buffered_pieces())
+            };
+            let spare = index.values().filter(is_spare);
+            let oldest = spare.max_by_key(|blob| blob.with_state(|state| state.idle(now)));
+            oldest.and_then(|blob| Some((Arc::downgrade(blob), blob.files_if_open()?)))
+        };
+        let dropped = oldest.filter(|(blob, files)| self.drop_unused(&files.task, blob));
+        dropped.inspect(|(_, files)| files.clear_buffer()).is_some()
+    }
+
     pub(super) fn is_pinned(&self, task: &TaskId) -> bool {
         lock(&self.pinned).contains(task)
     }

@@ -156,29 +156,32 @@ async fn rotten_cache(of_home: bool) {
         assert!(metric(stage.agent(at), "darter_peer_received_bytes_total").await > 0);
     }
 
-    // The holder's own client may need retries, but never receives a complete wrong blob.
-    let whole = blob.read(0..blob.length());
-    wait::until(
-        "the agent with the rotten disk delivers the right bytes",
-        async || {
-            let ended = wire::get(
-                &stage.through(holder),
-                &stage.blob_path(&blob.digest()),
-                &[],
-            )
-            .await
-            .end()
-            .await;
-            assert!(
-                ended.cut || ended.bytes == whole,
-                "wrong bytes as a complete blob: {:?}\n{}",
-                ended.bytes.slice(..ended.bytes.len().min(200)),
-                stage.logs()
-            );
-            !ended.cut
-        },
-    )
-    .await;
+    stage.get(holder, &blob).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_source_finishes_a_response_that_the_cache_fails() {
+    for has_ranges in [true, false] {
+        let mut plan = StagePlan {
+            agents: 1,
+            layers: vec![12 * MIB],
+            overrides: written_at_once(),
+            ..StagePlan::default()
+        };
+        plan.registry.ranges = has_ranges;
+        let stage = Stage::start(plan).await;
+        let blob = &stage.image.layers()[0];
+        stage.pull([0]).await;
+        let path = published(stage.agent(0), &blob.digest());
+        wait::until("the blob is at rest", async || {
+            path.exists() && !is_open(&path)
+        })
+        .await;
+        flip(&path, blob.length() / 2);
+        let reply = wire::get(&stage.through(0), &stage.blob_path(&blob.digest()), &[]).await;
+        assert!(reply.whole().await == blob.read(0..blob.length()));
+        assert!(stage.sum("darter_fallbacks_total").await > 0);
+    }
 }
 
 /// Returns whether a process has this file open.

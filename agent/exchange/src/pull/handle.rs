@@ -359,16 +359,15 @@ impl Pulls {
         geometry: Geometry,
         bytes: u64,
     ) -> Result<Arc<Blob>, PullError> {
-        let create = async || {
-            let store = self.context.store.clone();
-            let created =
-                tokio::task::spawn_blocking(move || store.claim_some(&task, geometry, bytes)).await;
-            created.map_err(|_| PullError::Stopping)
+        let claim = || self.context.store.claim_in_time(task, geometry, bytes);
+        let claimed = match claim().await {
+            Err(StoreError::Full { .. }) if self.prefetch.release_unread() => claim().await,
+            claimed => claimed,
         };
-        match create().await? {
-            Err(StoreError::Full { .. }) if self.prefetch.release_unread() => Ok(create().await??),
-            created => Ok(created?),
-        }
+        claimed.map_err(|error| match error {
+            StoreError::Stopped => PullError::Stopping,
+            error => error.into(),
+        })
     }
 
     /// Returns the blob's piece layout: the stored one, else the cluster's, else a new one by the

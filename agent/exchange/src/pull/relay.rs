@@ -3,8 +3,8 @@
 //! A read that fails after the hand-over asks for its rest, and again whenever the successor is
 //! itself replaced. Everything above one blob or part, such as the digest of a large file, stays
 //! with the agent that has the client. `serve` is the successor's side, and `wire` has the
-//! messages. If the successor cannot deliver, the source does. It also serves a read that finds
-//! no room when its client has the headers: a slow source confirms the length only after them.
+//! messages. If the successor cannot deliver, the source does. It also finishes a read
+//! that the cache fails, once the client has the headers and can no longer be passed through.
 
 mod serve;
 pub(super) mod successor;
@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use darter_common::metrics::FallbackReason;
 use darter_swarm::source::FIRST_BYTES_TIMEOUT;
 use darter_swarm::times;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
@@ -100,9 +101,28 @@ impl RelayedRead {
     /// Opens the rest after an error that the successor or the source can get past.
     async fn go_on(&mut self, error: PullError) -> Result<BlobStream, PullError> {
         let is_late = self.length == 0 && self.began.elapsed() >= FIRST_BYTES_TIMEOUT;
+        let has_begun = match error {
+            _ if self.pulls.successor.is_set() => false,
+            // A later part waits for space.
+            PullError::Full { .. } => self.length > 0,
+            _ => self.length > 0 || matches!(&self.read, Read::Blob(it) if it.holds_out),
+        };
         match (self.leg, &error) {
-            (Leg::Here, PullError::Full { .. } | PullError::Store { .. }) if is_late => {
-                self.ask_source().await.or(Err(error))
+            (Leg::Here, PullError::Full { .. } | PullError::Store { .. })
+                if is_late || has_begun =>
+            {
+                tracing::warn!(task = %self.read.task(), %error, "reading the rest from the source");
+                self.pulls.context.metrics.fallback(FallbackReason::NoCache);
+                // If the source hangs, the client's retry may find a peer.
+                let patience = if is_late {
+                    times::WORK_MAX
+                } else {
+                    times::STALE
+                };
+                match timeout(patience, self.ask_source()).await {
+                    Ok(Ok(bytes)) => Ok(bytes),
+                    _ => Err(error),
+                }
             }
             _ if !self.pulls.successor.is_set() => Err(error),
             (_, PullError::Poisoned | PullError::Damaged) | (Leg::Source, _) => Err(error),

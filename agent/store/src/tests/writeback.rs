@@ -404,3 +404,48 @@ async fn after_a_restart_a_runtimes_blob_is_complete_and_expires_only_under_a_cl
     assert!(store.look(&claimed.task).is_none());
     assert_served(&store, &named).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn files_that_were_read_give_way_while_the_disk_is_behind() {
+    for is_keeping in [false, true] {
+        let (disk, store) = NodeDisk::new(4 * MIB);
+        let _keeping = is_keeping.then(|| store.keep_everything());
+        let now = darter_common::clock::now();
+        let pace = &store.context.pace;
+        pace.record_write(&mut Default::default(), now, now + MOMENT);
+        let parts = Vec::from_iter((1..=6).map(|seed| TestContent {
+            task: TaskId::file([seed; 32]),
+            ..layer(seed)
+        }));
+        let _in_use = pull(&store, &parts[0]).await;
+        for part in &parts[1..] {
+            drop(pull(&store, part).await);
+            sleep(MOMENT).await;
+        }
+        let kept = Vec::from_iter(parts.iter().map(|it| store.look(&it.task).is_some()));
+        let last = disk.file(&parts[5], CacheArea::Partial).unwrap();
+        assert_eq!(last.iter().any(|byte| *byte != 0), is_keeping);
+        assert_eq!(kept, [true, is_keeping, is_keeping, is_keeping, true, true]);
+        assert_served(&store, &parts[0]).await;
+        assert_served(&store, &parts[5]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_disk_that_hangs_fails_the_cache_until_it_returns() {
+    let ((_disk, store), content) = (NodeDisk::new(2 * MIB), layer(1));
+    let claim = || store.claim_in_time(content.task, content.geometry, 1);
+    let stuck = store.context.pace.begin();
+    sleep(DELAY).await;
+    assert!(claim().await.unwrap_err().is_disk());
+    assert!(
+        store
+            .health()
+            .fault
+            .unwrap()
+            .contains("waiting for the disk")
+    );
+    drop(stuck);
+    claim().await.unwrap();
+    assert_eq!(store.health().fault, None);
+}

@@ -297,7 +297,10 @@ fn claims_less(asked: &UnrulyRequest<'_>) -> ScriptedReply {
 }
 
 fn not_allowed(asked: &UnrulyRequest<'_>) -> ScriptedReply {
-    ScriptedReply::Say(said(asked.seen, reply(405, &[], b"")))
+    match asked.seen.method.as_str() {
+        "HEAD" => ScriptedReply::Say(reply(405, &[], b"")),
+        _ => serve(asked),
+    }
 }
 
 fn no_lengths(asked: &UnrulyRequest<'_>) -> ScriptedReply {

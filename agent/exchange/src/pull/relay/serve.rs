@@ -67,6 +67,11 @@ pub(super) async fn open_rest(
         open(pulls, from, read.clone().holding_out(), range).await?,
         delivered,
     );
+    let length = rest.end - rest.start;
+    let rest = match open(pulls, from, read, rest).await {
+        Err(PullError::NoRange) => return Ok(whole),
+        rest => rest?,
+    };
     let check = AbortOnDropHandle::new(tokio::spawn(whole.try_for_each(|_| ready(Ok(())))));
     let check = async {
         check
@@ -74,10 +79,7 @@ pub(super) async fn open_rest(
             .or(Err(PullError::Stopping))?
             .map(|()| Bytes::new())
     };
-    let length = rest.end - rest.start;
-    let bytes = open(pulls, from, read, rest)
-        .await?
-        .chain(stream::once(check));
+    let bytes = rest.chain(stream::once(check));
     Ok(withhold_end(
         bytes.boxed(),
         Some(length),
