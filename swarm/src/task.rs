@@ -151,8 +151,7 @@ impl Downloader {
         self.is_scattered = is_scattered;
     }
 
-    /// Sets whether a slow run or a slow peer may be replaced. That is of no use under a rate limit,
-    /// and a risk if the registry may refuse the next request.
+    /// Sets whether a slow run or a slow peer may be replaced. That is of no use under a rate limit.
     pub fn set_may_replace(&mut self, may_replace: bool) {
         self.origin.may_replace = may_replace;
     }
@@ -440,6 +439,11 @@ impl Downloader {
 
     /// Handles a run that ended before its last piece.
     pub fn handle_origin_failed(&mut self, run: RunId, trouble: Trouble, now: Instant) {
+        if self.is_trial(run) {
+            self.origin.abandon(run);
+            self.relief = Relief::Resting(now + times::PAUSE_MAX);
+            return self.advance(now);
+        }
         self.origin.failed(run, trouble, false, now);
         if trouble == Trouble::WholeOnly {
             self.request_whole();

@@ -1,6 +1,7 @@
 //! The state of the runs that this node fetches from the registry, and the reports that the home
-//! gets about them. `runs` starts and ends them.
+//! gets about them. `runs` starts and ends them, and `crawl` replaces slow ones.
 
+mod crawl;
 mod runs;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -40,7 +41,7 @@ pub(super) struct OriginRuns {
     pub(super) source_runs_max: usize,
     pub(super) news: SourceNews,
     pub(super) may_replace: bool,
-    /// The pieces that the last finished or replaced run has delivered per [`times::TIMEOUT`].
+    /// The pieces that the last finished or challenged run has delivered per [`times::TIMEOUT`].
     usual_pace: Option<u32>,
     /// The readers of parts. Each would have a request of its own without the agent.
     pub(super) reads: usize,
@@ -77,6 +78,8 @@ struct Run {
     pieces: PieceRange,
     /// The outstanding pieces of a scattered run, which has credit for all of them.
     scattered: Option<BTreeSet<PieceIndex>>,
+    /// The slow run whose place and lease this one takes, once its own bytes arrive.
+    challenges: Option<RunId>,
     /// The next piece to arrive.
     next: u32,
     /// Pieces that may be read but have not arrived.
@@ -171,6 +174,7 @@ impl OriginRuns {
                 lease,
                 pieces,
                 scattered: None,
+                challenges: None,
                 next: pieces.first.0,
                 credit: 0,
                 unreported: false,
@@ -257,6 +261,18 @@ impl OriginRuns {
         })
     }
 
+    pub(super) fn is_challenger(&self, run: RunId) -> bool {
+        self.runs
+            .get(&run)
+            .is_some_and(|it| it.challenges.is_some())
+    }
+
+    /// Forgets a run, and releases its lease.
+    pub(super) fn abandon(&mut self, run: RunId) {
+        let lease = self.runs.remove(&run).and_then(|it| it.lease);
+        self.queue_release(lease, None);
+    }
+
     /// Releases an unneeded lease.
     pub(super) fn release(&mut self, lease: Option<(NodeId, LeaseId)>) {
         self.queue_release(lease, None);
@@ -272,10 +288,7 @@ impl OriginRuns {
             .filter(|(_, run)| over(run))
             .map(|(id, _)| *id)
             .collect();
-        for run in &over {
-            let lease = self.runs.remove(run).and_then(|run| run.lease);
-            self.queue_release(lease, None);
-        }
+        over.iter().for_each(|run| self.abandon(*run));
         over.into_iter().map(|run| Action::Stop { run }).collect()
     }
 
@@ -340,7 +353,7 @@ impl OriginRuns {
 
     /// Ends a run. If `is_replaced`, the next one is for another client.
     pub(super) fn failed(&mut self, run: RunId, trouble: Trouble, is_replaced: bool, now: Instant) {
-        let Some(state) = self.runs.remove(&run) else {
+        let Some(state) = self.runs.remove(&run).filter(|it| it.challenges.is_none()) else {
             return;
         };
         if trouble == Trouble::WholeOnly && !is_replaced {
@@ -391,11 +404,9 @@ impl OriginRuns {
             let own = |lease: &&Lease| {
                 run.pieces.contains(lease.pieces.first) && lease.pieces.end() <= run.pieces.end()
             };
-            let Some(lease) = leases
-                .iter()
-                .find(own)
-                .filter(|lease| finished || run.next < lease.pieces.end())
-            else {
+            let Some(lease) = leases.iter().find(own).filter(|lease| {
+                run.challenges.is_none() && (finished || run.next < lease.pieces.end())
+            }) else {
                 if !finished {
                     tracing::debug!(%home, run = ?id, "run not leased by the new home");
                     stopped.push(Action::Stop { run: *id });

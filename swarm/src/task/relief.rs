@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use darter_tracker::{PieceIndex, PieceRange};
 
 use super::Downloader;
+use super::action::RunId;
 use crate::home::lease::RUN_BYTES_MAX;
 use crate::inflow::PeerRate;
 use crate::times;
@@ -102,10 +103,10 @@ impl Downloader {
         })
     }
 
-    /// Whether this node is fetching pieces that peers have too.
+    /// Whether a run only competes with peers or with another run. Its failure has no consequence.
     #[must_use]
-    pub fn is_relieving(&self) -> bool {
-        matches!(self.relief, Relief::Running(..))
+    pub fn is_trial(&self, run: RunId) -> bool {
+        self.origin.is_challenger(run) || matches!(self.relief, Relief::Running(..))
     }
 
     /// Handles a lease, which is for the trial if that was asked for.

@@ -267,28 +267,22 @@ impl PullClients {
     /// that is missing. Credentials expire, and a file can be replaced at any time. A response that
     /// has begun outlasts both. A source that is slow with each response gets no more than one either.
     pub(super) fn may_be_last(&self, now: SystemTime) -> bool {
-        let is_replaceable = |origin: &BlobOrigin| {
-            let has_validator = matches!(
+        let is_last = |origin: &BlobOrigin| {
+            let is_replaceable = matches!(
                 origin.version,
                 Some(FileVersion::Tag(_) | FileVersion::Modified(_))
             );
-            has_validator && origin.part.is_none()
-        };
-        self.may_expire(now)
-            || self.slow_responses > 1
-            || self.best().is_some_and(|best| is_replaceable(&best.origin))
-    }
-
-    /// Returns whether the source may soon refuse the credentials.
-    pub(super) fn may_expire(&self, now: SystemTime) -> bool {
-        let expires = |origin: &BlobOrigin| {
             // A registry's token may end at any time, unless it says when or can be renewed.
-            let is_unknown = claims::bearer_token(&origin.headers).is_some()
+            let may_expire = claims::bearer_token(&origin.headers).is_some()
                 && origin.renewal.is_empty()
                 && RegistryPath::parse(origin.url.path()).is_some();
-            claims::expires_in(&origin.headers, now).map_or(is_unknown, |it| it < EXPIRY_MARGIN)
+            let expires_in = claims::expires_in(&origin.headers, now);
+            is_replaceable && origin.part.is_none()
+                || expires_in.map_or(may_expire, |it| it < EXPIRY_MARGIN)
         };
-        self.has_refusal || self.best().is_some_and(|best| expires(&best.origin))
+        self.has_refusal
+            || self.slow_responses > 1
+            || self.best().is_some_and(|best| is_last(&best.origin))
     }
 }
 

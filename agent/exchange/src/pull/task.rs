@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use darter_common::clock::{self, WallTime};
+use darter_common::clock;
 use darter_store::BlobProgress;
 use darter_swarm::node::{Node, PullStart};
 use darter_swarm::task::RunId;
@@ -235,10 +235,8 @@ impl PullIo {
         self.turns.drop_idle_streams();
         self.mark_stranded(node);
         let inflow = &self.shared().inflow;
-        let may_replace =
-            !inflow.limit.is_set() && !self.origins.may_expire(WallTime::now().into());
         node.tell(&self.id().task, clock::now(), |task| {
-            task.set_may_replace(may_replace);
+            task.set_may_replace(!inflow.limit.is_set());
             inflow
                 .runs_max
                 .store(task.source_runs_max(), Ordering::Relaxed);

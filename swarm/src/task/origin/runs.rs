@@ -2,14 +2,13 @@
 
 use std::time::Instant;
 
-use darter_tracker::{Lease, NodeId, PieceIndex, PieceRange};
+use darter_tracker::{Lease, NodeId, PieceIndex};
 
 use super::super::Downloader;
-use super::{ResponseExtent, ResponseState, Run};
+use super::ResponseExtent;
 use crate::home::lease::READ_AHEAD_PIECES;
 use crate::source::Trouble;
 use crate::task::action::{Action, RunId};
-use crate::tuning::FAR_FASTER;
 use crate::upload::UnsharedPieces;
 use crate::{scatter, times};
 
@@ -61,7 +60,8 @@ impl Downloader {
     /// Grants read credit to runs, and drops dead and finished ones.
     pub(in crate::task) fn drive_origin(&mut self, now: Instant) {
         self.drop_dead_runs(now);
-        self.replace_crawling_runs(now);
+        self.settle_challenges();
+        self.challenge_crawling_runs(now);
         self.prune_awaiting_upload(now);
         let home_silent = self.link.is_silent(&self.timeouts, now);
         let ended = self.origin.end_unwanted(self.pieces.unwanted());
@@ -73,7 +73,7 @@ impl Downloader {
             {
                 // A run without a lease continues only while no home responds. This holds
                 // regardless of readers, since its pieces are not requested from any peer.
-                if run.lease.is_none() && !home_silent {
+                if run.lease.is_none() && run.challenges.is_none() && !home_silent {
                     run.last_active = now;
                     break;
                 }
@@ -122,39 +122,6 @@ impl Downloader {
             tracing::debug!(task = %self.id, ?run, "the registry is silent");
             self.origin.failed(run, Trouble::Down, false, now);
             self.actions.push_back(Action::Stop { run });
-        }
-    }
-
-    /// Requests the rest of a run again if it is far from done, and far slower than the last one.
-    /// Without a last one, the pull must have little else to wait for.
-    fn replace_crawling_runs(&mut self, now: Instant) {
-        let is_due = |run: &Run| {
-            let is_resumable = !run.is_whole() && run.scattered.is_none();
-            is_resumable
-                && run.response == ResponseState::Streaming
-                && now >= run.measured_from.0 + times::TIMEOUT
-        };
-        let due = self.origin.runs.iter().filter(|(_, run)| is_due(run));
-        for id in due.map(|(id, _)| *id).collect::<Vec<_>>() {
-            let (others, may_judge) = (self.wanted().count(), self.may_judge_peers(now));
-            let Some(run) = self.origin.runs.get_mut(&id) else {
-                continue;
-            };
-            let (_, first) = std::mem::replace(&mut run.measured_from, (now, run.next));
-            let (pace, count) = (run.next - first, run.pieces.end().saturating_sub(run.next));
-            let is_crawling = match self.origin.usual_pace {
-                Some(usual) => usual >= FAR_FASTER * pace.max(1) && count > 2 * pace,
-                None => count > 4 * pace && (self.neighbours.is_empty() || others <= 2 * count),
-            };
-            if is_crawling && may_judge && self.origin.may_replace {
-                tracing::debug!(task = %self.id, run = ?id, "replacing a slow response");
-                let (lease, first) = (run.lease, PieceIndex(run.next));
-                self.origin.runs.remove(&id);
-                self.origin.usual_pace = Some(pace);
-                self.actions.push_back(Action::Stop { run: id });
-                let actions = self.origin.start(lease, PieceRange { first, count }, now);
-                self.actions.extend(actions);
-            }
         }
     }
 

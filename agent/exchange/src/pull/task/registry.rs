@@ -229,8 +229,9 @@ impl PullIo {
         self.status.last_error = chain(&error);
         match trouble {
             _ if matches!(error, SourceError::Mismatch) => return self.status.fail(error.into()),
-            // The peers still deliver.
-            Trouble::Unsuited if node.pull(&task).is_some_and(|it| it.task.is_relieving()) => {}
+            _ if node.pull(&task).is_some_and(|it| it.task.is_trial(run)) => {
+                return node.tell(&task, now, |it| it.handle_origin_failed(run, trouble, now));
+            }
             // Most likely a cache that does not have the blob yet and only serves it whole.
             Trouble::WholeOnly
                 if pieces.count < self.shared().blob.geometry().pieces() && !is_excerpt(&task) =>
