@@ -44,6 +44,9 @@ const PARTS_AHEAD_MAX: usize = 8;
 /// The parts ahead of one client take at most the cache's size divided by this.
 const AHEAD_DIVISOR: u64 = 8;
 
+/// They are also at most this many times what the client has read, since it may leave early.
+const AHEAD_FACTOR: u64 = 64;
+
 /// How long the source may take to show whether it has another length.
 const LENGTH_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -346,11 +349,13 @@ impl PartsReader {
 
     /// Fetches one part ahead, and more if the source is faster with more connections.
     fn fetch_ahead(&mut self) {
+        let (range, part_bytes) = (&self.file.request.range, self.file.pulls.sizes().part_bytes);
         let runs_max = self.file.inflow.runs_max.load(Ordering::Relaxed);
-        while self.ahead.len() < runs_max.saturating_sub(1).clamp(1, self.ahead_max) {
-            let offset =
-                self.next_offset + self.ahead.len() as u64 * self.file.pulls.sizes().part_bytes;
-            if offset >= self.file.request.range.end {
+        let earned = (range.end - range.start - self.remaining_bytes) * AHEAD_FACTOR / part_bytes;
+        let count = runs_max.saturating_sub(1).min(earned as usize);
+        while self.ahead.len() < count.clamp(1, self.ahead_max) {
+            let offset = self.next_offset + self.ahead.len() as u64 * part_bytes;
+            if offset >= range.end {
                 return;
             }
             self.ahead

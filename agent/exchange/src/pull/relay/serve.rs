@@ -58,7 +58,9 @@ pub(super) async fn open_rest(
     if rest.is_empty() {
         return Ok(stream::empty().boxed());
     }
-    let is_verified = delivered.checksum.is_none() && pulls.find_complete(&read.task()).is_some();
+    let is_verified = from == Supplier::Cache
+        && delivered.checksum.is_none()
+        && pulls.find_complete(&read.task()).is_some();
     if is_verified || !read.is_whole() {
         return open(pulls, from, read, rest).await;
     }
@@ -72,19 +74,34 @@ pub(super) async fn open_rest(
         Err(PullError::NoRange) => return Ok(whole),
         rest => rest?,
     };
-    let check = AbortOnDropHandle::new(tokio::spawn(whole.try_for_each(|_| ready(Ok(())))));
-    let check = async {
-        check
-            .await
-            .or(Err(PullError::Stopping))?
-            .map(|()| Bytes::new())
-    };
-    let bytes = rest.chain(stream::once(check));
+    let bytes = compared(rest, whole);
     Ok(withhold_end(
-        bytes.boxed(),
+        bytes,
         Some(length),
         pulls.sizes().withheld_bytes,
     ))
+}
+
+/// Returns `bytes`, and then fails unless `checked` has ended well with the same ones.
+fn compared(bytes: BlobStream, checked: BlobStream) -> BlobStream {
+    let expected = checked.try_fold(blake3::Hasher::new(), |mut hasher, chunk| {
+        hasher.update(&chunk);
+        ready(Ok(hasher))
+    });
+    let expected = AbortOnDropHandle::new(tokio::spawn(expected));
+    let start = (bytes, Box::new(blake3::Hasher::new()), expected);
+    let chunks = stream::try_unfold(start, |(mut bytes, mut hasher, expected)| async move {
+        if let Some(chunk) = bytes.try_next().await? {
+            hasher.update(&chunk);
+            return Ok(Some((chunk, (bytes, hasher, expected))));
+        }
+        let expected = expected.await.or(Err(PullError::Stopping))??;
+        match expected.finalize() == hasher.finalize() {
+            true => Ok(None),
+            false => Err(PullError::Damaged),
+        }
+    });
+    chunks.boxed()
 }
 
 async fn open(
@@ -140,6 +157,28 @@ fn skip(mut bytes: BlobStream, delivered: Delivered) -> BlobStream {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn the_rest_ends_only_like_the_checked_read() {
+        let read = |chunks: &[Result<&'static str, PullError>]| {
+            let chunks = Vec::from_iter(chunks.iter().map(|it| it.clone().map(Bytes::from)));
+            stream::iter(chunks).boxed()
+        };
+        for (checked, expected) in [
+            (vec![Ok("abcd")], Ok("abcd")),
+            (vec![Ok("abXd")], Err(PullError::Damaged)),
+            (
+                vec![Ok("abcd"), Err(PullError::Poisoned)],
+                Err(PullError::Poisoned),
+            ),
+        ] {
+            let rest = compared(read(&[Ok("ab"), Ok("cd")]), read(&checked));
+            assert_eq!(
+                rest.map_ok(Vec::from).try_concat().await,
+                expected.map(Vec::from)
+            );
+        }
+    }
 
     #[tokio::test]
     async fn the_rest_follows_only_the_same_beginning() {
