@@ -44,7 +44,7 @@ use self::outage::HubRecord;
 pub(crate) use self::place::HubPlace;
 use self::prepare::Preparation;
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard};
-use crate::authorize::{AccessVerdict, GRANT_TTL, claimed_task};
+use crate::authorize::{GRANT_TTL, claimed_task};
 use crate::endpoint::{Endpoint, has_dot_segments};
 use crate::file::name;
 use crate::forward::Answer;
@@ -107,22 +107,11 @@ impl Adapter for HubRequest<'_> {
                 Err(answer) => return Ok(self.pass(wanted, answer).await?.into()),
             },
         };
-        if wanted.is_get() && !file.is_granted && file.length >= FILE_BYTES_MIN {
-            let origin = own_call(&wanted.origin, file.url.clone());
-            match self.services.authorizer.file(&origin, true).await {
-                AccessVerdict::Granted { .. } | AccessVerdict::Unmeasured { .. } => {
-                    file.is_granted = true
-                }
-                AccessVerdict::Unavailable(error) => return Err(error.into()),
-                _ => {
-                    return Ok(self
-                        .services
-                        .forwarder
-                        .pass(wanted, Some(MissReason::Unsuited))
-                        .await?
-                        .into());
-                }
+        if wanted.is_get() && !file.is_granted {
+            if !self.gets_first_byte(wanted, &file).await? {
+                return Ok(self.pass_refused(wanted).await?.into());
             }
+            file.is_granted = true;
             self.grants.insert(&wanted.origin, &file);
         }
         if wanted.is_get() {

@@ -27,6 +27,13 @@ async fn a_head_opens_no_cached_bytes() {
     let source = stage
         .origin(move |seen| {
             let login = seen.header("authorization").unwrap_or_default();
+            if seen.method == "GET" && login == "Bearer stranger" {
+                return ScriptedReply::Say(reply(
+                    200,
+                    &[("content-type", "text/html")],
+                    b"Sign in",
+                ));
+            }
             if seen.method == "GET" && !login.starts_with("Bearer good") {
                 return ScriptedReply::Say(reply(403, &[], b""));
             }
@@ -68,6 +75,8 @@ async fn a_head_opens_no_cached_bytes() {
             let status = ask(way, Method::GET, &path, login).await;
             assert_eq!(status, StatusCode::FORBIDDEN, "{path}, {login:?}");
         }
+        let page = wire::get(way, &path, &[("authorization", "Bearer stranger")]).await;
+        assert!(page.end().await.bytes.len() < 1000, "{path}");
         let fetched = stage.sum("darter_registry_received_bytes_total").await - before;
         assert_eq!(fetched, 200_000, "{path} is shared by the two logins");
     }

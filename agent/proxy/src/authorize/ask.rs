@@ -33,23 +33,39 @@ const FORWARDED_HEADERS: [HeaderName; 9] = [
     API_VERSION,
 ];
 
+/// Headers that describe the body of one response, and not the file.
+const BODY_CHECKSUMS: [&str; 2] = ["content-md5", "content-digest"];
+
 /// Checks access to a blob or manifest with its registry.
 pub(super) async fn blob(
     upstream: &Upstream,
     origin: &BlobOrigin,
     query: &AccessQuery,
 ) -> AccessVerdict {
+    let head = || upstream.follow(&Method::HEAD, origin, None);
     let probe = match query.item.is_manifest {
         true => head_or_first_byte(upstream, origin, &[]).await,
-        false => upstream.part(origin, &(0..1)).await,
+        false => match upstream.part(origin, &(0..1)).await {
+            Ok(probe) => match probe.response.status() {
+                // The registry may object only to the range.
+                StatusCode::BAD_REQUEST => return AccessVerdict::PassThrough,
+                StatusCode::FORBIDDEN
+                    if head()
+                        .await
+                        .is_ok_and(|it| it.response.status().is_success()) =>
+                {
+                    return AccessVerdict::PassThrough;
+                }
+                StatusCode::OK if probe.blob_length().is_none() => {
+                    drop(probe);
+                    head().await
+                }
+                _ => Ok(probe),
+            },
+            error => error,
+        },
     };
     match probe {
-        // The registry may object only to the range.
-        Ok(probe)
-            if !query.item.is_manifest && probe.response.status() == StatusCode::BAD_REQUEST =>
-        {
-            AccessVerdict::PassThrough
-        }
         Ok(probe) => verdict(probe, query).await,
         Err(error) => error_verdict(error),
     }
@@ -73,6 +89,11 @@ pub(super) async fn file(upstream: &Upstream, origin: &BlobOrigin, by_get: bool)
     // The client's response has its own framing.
     strip_hop_by_hop(&mut headers);
     headers.remove(CONTENT_LOCATION);
+    if probe.response.status() == StatusCode::PARTIAL_CONTENT {
+        BODY_CHECKSUMS
+            .iter()
+            .for_each(|name| drop(headers.remove(*name)));
+    }
     if probe.own_url.path() != origin.url.path() && probe.own_url.query().is_none() {
         headers.extend(
             probe
@@ -135,10 +156,17 @@ async fn verdict(probe: ProbeResponse, query: &AccessQuery) -> AccessVerdict {
     };
     match probe.blob_length() {
         Some(length) if length > 0 && !is_encoded(headers) && is_content => {
-            AccessVerdict::Granted {
-                length,
-                headers: forwarded_headers(headers),
-            }
+            let mut headers = forwarded_headers(headers);
+            // A registry's storage does not send it.
+            headers.extend(
+                query
+                    .item
+                    .digest
+                    .to_string()
+                    .try_into()
+                    .map(|it| (DIGEST, it)),
+            );
+            AccessVerdict::Granted { length, headers }
         }
         _ => AccessVerdict::PassThrough,
     }

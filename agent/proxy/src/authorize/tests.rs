@@ -249,12 +249,12 @@ async fn each_client_gets_what_the_registry_would_give_it() {
             401
         );
     }
-    // One check each, because grants and refusals are cached.
-    assert_eq!(fixture.request_count(), 4);
+    // One check each, because grants and refusals are cached. A 403 adds a HEAD.
+    assert_eq!(fixture.request_count(), 5);
     // Another blob or repository needs its own check.
     fixture.ask(ALICE, "a", 'e').await;
     fixture.ask(ALICE, "b", 'd').await;
-    assert_eq!(fixture.request_count(), 6);
+    assert_eq!(fixture.request_count(), 7);
 }
 
 #[tokio::test]
@@ -342,12 +342,12 @@ async fn revocation_takes_effect_within_a_minute() {
     advance_clock(Duration::from_secs(1)).await;
     assert_eq!(refused(fixture.ask(ALICE, "a", 'd').await).status(), 403);
     assert_eq!(refused(fixture.ask(ALICE, "a", 'e').await).status(), 403);
-    assert_eq!(fixture.request_count(), 3);
+    assert_eq!(fixture.request_count(), 5);
     // A refusal expires sooner.
     status.store(200, Ordering::SeqCst);
     advance_clock(REFUSAL_TTL - Duration::from_secs(1)).await;
     refused(fixture.ask(ALICE, "a", 'd').await);
-    assert_eq!(fixture.request_count(), 3);
+    assert_eq!(fixture.request_count(), 5);
     advance_clock(Duration::from_secs(1)).await;
     granted(&fixture.ask(ALICE, "a", 'd').await);
 }
@@ -375,7 +375,7 @@ async fn a_manifest_grants_its_blobs_to_its_recipient() {
     refused(fixture.ask(BOB, "b", 'd').await);
     refused(fixture.ask(BOB, "a", 'e').await);
     refused(fixture.ask(ANONYMOUS, "a", 'd').await);
-    assert_eq!(fixture.request_count(), 3);
+    assert_eq!(fixture.request_count(), 5);
     let url = format!("{}/v2/a/blobs/{}?key=1", fixture.base, digest('d'));
     refused(
         fixture
@@ -515,6 +515,20 @@ async fn a_filtered_address_is_not_an_outage() {
         "{verdict:?}"
     );
     assert_eq!(registry.connections(), 0);
+}
+
+#[tokio::test]
+async fn a_refused_range_leaves_the_client_to_the_registry() {
+    for status in [400, 403, 416] {
+        let fixture =
+            AuthorizerFixture::start(WhenRegistryDown::Seen, move |seen| match seen.range() {
+                Some(_) => ScriptedReply::Say(reply(status, &[], b"")),
+                None => serve(seen, BLOB, &[]),
+            })
+            .await;
+        let verdict = fixture.ask(ALICE, "a", 'd').await;
+        assert!(matches!(verdict, AccessVerdict::PassThrough), "{status}");
+    }
 }
 
 #[tokio::test]

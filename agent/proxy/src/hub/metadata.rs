@@ -40,7 +40,7 @@ pub(super) struct HubFile {
     pub(super) is_pinned: bool,
     /// Whether the hub redirects to another server for it.
     pub(super) has_link: bool,
-    /// Whether the hub has given the client a link or a byte. A description alone opens no file.
+    /// Whether the client needs no further check. A description alone opens no cached file.
     pub(super) is_granted: bool,
     /// The response headers for the client.
     pub(super) headers: HeaderMap,

@@ -15,7 +15,9 @@ use tokio::time::timeout;
 
 use super::metadata::{HubFile, parse_file};
 use super::redirect::REDIRECTS_MAX;
+use crate::authorize::AccessVerdict;
 use crate::forward::{Answer, failure_of_head};
+use crate::open::FILE_BYTES_MIN;
 use crate::outcome::{Basis, Failure, Outcome, Reply};
 use crate::wanted::Wanted;
 
@@ -54,7 +56,8 @@ impl HubRequest<'_> {
                 && let Some(mut file) = parse_file(&probe.url, headers)
             {
                 file.has_link = location.is_some_and(|it| !is_near(&it));
-                file.is_granted = file.has_link;
+                // A shorter file comes from the hub.
+                file.is_granted = file.has_link || file.length < FILE_BYTES_MIN;
                 if file.digest.is_none() && file.tag_as_digest().is_some() {
                     file.digest = self.listed_digest(origin, &file).await;
                 }
@@ -68,6 +71,35 @@ impl HubRequest<'_> {
             }
         }
         Err(SourceError::Broken("it redirected too often").into())
+    }
+
+    /// Returns whether the hub gives the client a byte of this very file, and not a sign-in page.
+    pub(super) async fn gets_first_byte(
+        &self,
+        wanted: &Wanted,
+        file: &HubFile,
+    ) -> Result<bool, Failure> {
+        let origin = own_call(&wanted.origin, file.url.clone());
+        Ok(match self.services.authorizer.file(&origin, true).await {
+            AccessVerdict::Granted { length, .. } => length == file.length,
+            AccessVerdict::Unmeasured { headers } => headers.get(ETAG) == file.headers.get(ETAG),
+            AccessVerdict::Unavailable(error) => return Err(error.into()),
+            AccessVerdict::Refused(_) | AccessVerdict::PassThrough => false,
+        })
+    }
+
+    /// Returns the hub's own response to a client that has got no byte.
+    pub(super) async fn pass_refused(&self, wanted: &Wanted) -> Outcome {
+        let forwarder = &self.services.forwarder;
+        let answer = forwarder.read(&Method::GET, &wanted.origin, false).await?;
+        let refusal = self.refusal(&answer);
+        let response = forwarder
+            .success(answer)
+            .map_err(|it| HubRefusal::attach(refusal, it))?;
+        Ok(Reply::new(
+            response,
+            Basis::Missed(MissReason::Unsuited, String::new()),
+        ))
     }
 
     /// Asks the hub's API for a file's SHA-256. A mirror that sends the bytes itself may send any
