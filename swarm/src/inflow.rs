@@ -8,22 +8,20 @@ use crate::tuning::FAR_FASTER;
 /// Peers that send fewer bytes per second than this, 50 Mb/s, are slow on any link of a cluster.
 const RATE_USUAL_MIN: u64 = 50_000_000 / 8;
 
-/// The most that all peers together have sent per second.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct PeerRate {
-    pub(crate) bytes: u64,
-    /// Whether the node's link probably carries far more.
-    pub(crate) is_slow: bool,
-}
-
-/// The bytes since the start of the current measurement.
+/// The measurements of one node. Rates are in bytes per second.
 #[derive(Debug)]
 pub(crate) struct Inflow {
+    /// The start of the current window, and the bytes since.
     since: Instant,
     pub(crate) from_peers: u64,
     pub(crate) from_sources: u64,
-    /// The highest rate so far, in bytes per second.
+    /// Whether the node has waited for peers throughout the window.
+    is_busy: bool,
+    /// Whether the peers were slow in the window before.
+    was_slow: bool,
     best_rate: u64,
+    /// The peers' rate when they were last slow twice in a row, and that time.
+    slow: Option<(u64, Instant)>,
 }
 
 impl Inflow {
@@ -32,26 +30,37 @@ impl Inflow {
             since: now,
             from_peers: 0,
             from_sources: 0,
+            is_busy: false,
+            was_slow: false,
             best_rate: 0,
+            slow: None,
         }
     }
 
-    /// Ends a measurement if it has lasted long enough. The bytes `in_flight` may be almost complete.
-    pub(crate) fn poll(&mut self, in_flight: u64, now: Instant) -> Option<PeerRate> {
+    /// Returns the most that all peers send together, if the node's link probably carries far more.
+    /// Call this every pulse, with the bytes that are `in_flight` if the node waits for peers.
+    pub(crate) fn poll(&mut self, in_flight: Option<u64>, now: Instant) -> Option<u64> {
         let elapsed = now.saturating_duration_since(self.since);
-        if elapsed < times::GONE {
-            return None;
-        }
-        let rate = |bytes: u64| (bytes as f64 / elapsed.as_secs_f64()) as u64;
-        let bytes = rate(self.from_peers + in_flight);
-        *self = Self {
-            best_rate: self
+        let was_busy = std::mem::replace(&mut self.is_busy, in_flight.is_some());
+        if !was_busy || elapsed >= times::GONE {
+            let rate = |bytes: u64| (bytes as f64 / elapsed.max(times::PULSE).as_secs_f64()) as u64;
+            self.best_rate = self
                 .best_rate
-                .max(rate(self.from_peers + self.from_sources)),
-            ..Self::new(now)
-        };
-        let is_slow = bytes < RATE_USUAL_MIN.max(self.best_rate / u64::from(FAR_FASTER));
-        Some(PeerRate { bytes, is_slow })
+                .max(rate(self.from_peers + self.from_sources));
+            let usual = RATE_USUAL_MIN.max(self.best_rate / u64::from(FAR_FASTER));
+            // The pieces in flight may be almost complete.
+            let at_most = rate(self.from_peers + in_flight.unwrap_or(0));
+            let is_slow = was_busy && at_most < usual;
+            if is_slow && self.was_slow {
+                self.slow = Some((at_most, now));
+            } else if rate(self.from_peers) >= usual {
+                self.slow = None;
+            }
+            (self.since, self.was_slow) = (now, is_slow);
+            (self.from_peers, self.from_sources) = (0, 0);
+        }
+        let recent = self.slow.filter(|(_, at)| now < *at + times::STALE);
+        recent.map(|(rate, _)| rate)
     }
 }
 
@@ -62,22 +71,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peers_are_slow_beside_any_link_or_beside_the_best_rate() {
+    fn busy_peers_are_slow_beside_any_link_or_beside_the_best_rate() {
         let mut now = Instant::now();
         let mut inflow = Inflow::new(now);
-        for (peers_mb, sources_mb, is_slow) in [
-            (1, 0, true),
-            (12, 0, false),
-            (0, 900, true),
-            (120, 0, true),
-            (400, 0, false),
+        for (peers_mb, sources_mb, in_flight, seconds, is_slow) in [
+            (1, 0, 0, 9, false),
+            (1, 0, 1, 3, false),
+            (1, 0, 1, 2, true),
+            (0, 0, 0, 5, true),
+            (0, 0, 0, 6, false),
+            (12, 0, 1, 9, false),
+            (0, 900, 0, 1, false),
+            (120, 0, 1, 5, true),
+            (400, 0, 1, 4, false),
         ] {
-            (inflow.from_peers, inflow.from_sources) =
-                (peers_mb * 2_000_000, sources_mb * 2_000_000);
-            assert_eq!(inflow.poll(0, now + times::PAUSE), None);
-            now += times::GONE;
-            let bytes = peers_mb * 1_000_000;
-            assert_eq!(inflow.poll(0, now), Some(PeerRate { bytes, is_slow }));
+            let mut rate = None;
+            for _ in 0..seconds * 10 {
+                inflow.from_peers += peers_mb * 100_000;
+                inflow.from_sources += sources_mb * 100_000;
+                now += times::PULSE;
+                rate = inflow.poll((in_flight > 0).then_some(in_flight), now);
+            }
+            assert_eq!(rate.is_some(), is_slow, "{peers_mb} MB/s for {seconds} s");
         }
     }
 }

@@ -68,6 +68,8 @@ pub struct Node {
     sources: BTreeMap<RegistryTag, Concurrency>,
     intake: Intake<TaskId>,
     inflow: Inflow,
+    /// Whether each source has been far faster than the peers, and until when that counts.
+    verdicts: BTreeMap<RegistryTag, (bool, Instant)>,
     /// The senders and tasks of the pieces that have arrived since the last pulse.
     deliveries: BTreeSet<(NodeId, TaskId)>,
     uploads: Uploads,
@@ -95,6 +97,7 @@ impl Node {
             sources: BTreeMap::new(),
             intake: Intake::new(tuning),
             inflow: Inflow::new(now),
+            verdicts: BTreeMap::new(),
             deliveries: BTreeSet::new(),
             uploads: Uploads::new(&tuning),
             turns: BTreeMap::new(),

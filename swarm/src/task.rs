@@ -81,6 +81,8 @@ pub struct Downloader {
     readers: Readers,
     stalled: StalledPieces,
     relief: Relief,
+    /// The result of the last trial, until the node has taken it.
+    has_won_trial: Option<bool>,
     timeouts: SilenceEstimator,
     news: UnannouncedPieces,
     alarm: Alarm,
@@ -131,6 +133,7 @@ impl Downloader {
             readers: Readers::default(),
             stalled: StalledPieces::default(),
             relief: Relief::Unneeded,
+            has_won_trial: None,
             timeouts: SilenceEstimator::default(),
             news: UnannouncedPieces::default(),
             alarm: Alarm::new(now),
@@ -442,6 +445,7 @@ impl Downloader {
         if self.is_trial(run) {
             self.origin.abandon(run);
             self.relief = Relief::Resting(now + times::PAUSE_MAX);
+            self.has_won_trial = Some(false);
             return self.advance(now);
         }
         self.origin.failed(run, trouble, false, now);

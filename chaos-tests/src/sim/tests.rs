@@ -234,6 +234,18 @@ fn long_ways_cost_time_and_no_copies() {
     }
 }
 
+#[test]
+fn the_registry_relieves_a_slow_holder_of_many_small_layers() {
+    for (nodes, layers) in [(2, 12), (2, 4), (6, 12)] {
+        let report = of(&scenario(|it| {
+            (it.nodes, it.holders, it.holder_rate) = (nodes, 1, Some(5_000_000));
+            (it.image, it.layers) = (24 << 20, layers);
+        }));
+        // The bound is that of the holder alone.
+        assert!(report.last <= 0.4 && report.egress <= 1.0, "{report:?}");
+    }
+}
+
 /// On slow links a reader's piece queues behind many others, which is not its holder's fault.
 #[test]
 fn slow_links_cost_time_and_no_copies() {

@@ -1,12 +1,13 @@
 //! Shares a node's runs at each source between its pulls.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use darter_tracker::RegistryTag;
 
 use super::Node;
 use crate::concurrency::{Concurrency, SourceNews};
+use crate::times;
 impl Node {
     /// Passes a pull's news to the controller of its source. Returns whether the limit has changed.
     pub(super) fn record_source_news(&mut self, at: usize, now: Instant) -> bool {
@@ -50,14 +51,36 @@ impl Node {
         resumed
     }
 
-    /// Forgets idle sources, and periodically tells the pulls the rate of the peers.
+    /// Forgets idle sources, and lets pulls turn to their sources while the peers are slow. A source
+    /// that has no verdict gets one trial at a time.
     pub(super) fn pulse_sources(&mut self, now: Instant) {
         self.sources.retain(|_, it| !it.is_stale(now));
-        let Some(rate) = self.inflow.poll(self.intake.bytes(), now) else {
+        self.verdicts.retain(|_, (_, until)| now < *until);
+        let mut on_trial = BTreeSet::new();
+        for active in &mut self.pulls {
+            let has_won = self.verdicts.get(&active.source).is_some_and(|it| it.0);
+            let verdict = match active.pull.task.poll_trial(now) {
+                Some(true) => Some((true, now + times::STALE)),
+                // Several runs share the link then.
+                Some(false) if !has_won => Some((false, now + times::PAUSE_MAX)),
+                _ => None,
+            };
+            self.verdicts.extend(verdict.map(|it| (active.source, it)));
+            on_trial.extend(active.pull.task.has_trial().then_some(active.source));
+        }
+        let is_waiting = self.pulls.iter().any(|it| it.pull.task.waits_for_peers());
+        let Some(rate) = self
+            .inflow
+            .poll(is_waiting.then_some(self.intake.bytes()), now)
+        else {
             return;
         };
         for active in &mut self.pulls {
-            active.pull.task.handle_peer_rate(rate, now);
+            let has_won = self.verdicts.get(&active.source).map(|it| it.0);
+            if has_won.unwrap_or(!on_trial.contains(&active.source)) {
+                active.pull.task.handle_slow_peers(rate, has_won.is_some());
+                on_trial.extend(active.pull.task.has_trial().then_some(active.source));
+            }
         }
     }
 }

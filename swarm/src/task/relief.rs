@@ -1,6 +1,6 @@
 //! Fetches from the registry what peers offer, if it is far faster than they are.
 //!
-//! Only a request shows the registry's rate. So a slow pull with long to go asks its home for a short
+//! Only a request shows the registry's rate. So a pull whose peers are slow asks its home for a short
 //! trial run, and for a longer one after each that wins. The home lets one member of a task do this,
 //! and the others get those pieces from it.
 
@@ -11,7 +11,6 @@ use darter_tracker::{PieceIndex, PieceRange};
 use super::Downloader;
 use super::action::RunId;
 use crate::home::lease::RUN_BYTES_MAX;
-use crate::inflow::PeerRate;
 use crate::times;
 use crate::tuning::FAR_FASTER;
 
@@ -40,8 +39,7 @@ pub(crate) fn requested(lacking: &[PieceRange]) -> Option<PieceRange> {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Relief {
     Unneeded,
-    /// A reader was waiting for peers at the start of the node's current measurement.
-    Watching,
+
     Wanted(Trial),
     Asked(Trial),
     /// The pieces of the run, and the time at which its first has come.
@@ -58,35 +56,55 @@ pub(super) struct Trial {
 }
 
 impl Downloader {
-    /// Handles the rate of this node's peers since the last call.
-    pub(crate) fn handle_peer_rate(&mut self, rate: PeerRate, now: Instant) {
-        let awaits_peers = self.origin.may_replace
+    /// Handles peers that send this node only `rate` bytes a second. `has_won` is whether the
+    /// registry has just been far faster for another pull.
+    pub(crate) fn handle_slow_peers(&mut self, rate: u64, has_won: bool) {
+        let is_free = matches!(self.relief, Relief::Unneeded)
+            && self.origin.may_replace
             && self.origin.is_idle()
             && !self.origin.whole_only()
             && !self.wants_parts()
-            && self.is_awaited()
-            && self.neighbours.values().any(|it| !it.is_idle());
+            && self.is_awaited();
+        if !is_free {
+            return;
+        }
         let piece_bytes = f64::from(self.geometry.piece_size().bytes());
-        let trial = Trial {
-            pieces: (self.geometry.pieces() / TRIAL_DIVISOR).max(2),
-            piece_time: Duration::from_secs_f64(piece_bytes / rate.bytes.max(1) as f64),
-        };
+        let piece_time = Duration::from_secs_f64(piece_bytes / rate.max(1) as f64);
+        let offered = self
+            .wanted()
+            .iter()
+            .filter(|it| self.is_offered(*it))
+            .count() as u32;
+        let pieces = (self.geometry.pieces() / TRIAL_DIVISOR).max(2);
         // A shorter trial would measure the latency.
-        let is_worthwhile = rate.is_slow
-            && trial.piece_time * trial.pieces >= times::SIGN_OF_LIFE
-            && trial.piece_time * self.wanted().count() >= times::TIMEOUT;
+        let is_telling = offered >= pieces && piece_time * pieces >= times::SIGN_OF_LIFE;
+        if is_telling || has_won && offered > 0 {
+            let pieces = if has_won { pieces * GROWTH } else { pieces };
+            self.relief = Relief::Wanted(Trial { pieces, piece_time });
+        }
+    }
+
+    /// Whether a turn or a piece is pending.
+    pub(crate) fn waits_for_peers(&self) -> bool {
+        self.neighbours.values().any(|it| !it.is_idle())
+    }
+
+    /// Whether a trial is wanted or under way.
+    pub(crate) fn has_trial(&self) -> bool {
+        !matches!(self.relief, Relief::Unneeded | Relief::Resting(_))
+    }
+
+    /// Returns whether the registry has won, if a trial has ended since the last call.
+    pub(crate) fn poll_trial(&mut self, now: Instant) -> Option<bool> {
+        let is_idle = self.origin.is_idle() && self.link.pulls.sent.is_none();
         self.relief = match self.relief {
-            Relief::Unneeded | Relief::Watching if !awaits_peers => Relief::Unneeded,
-            Relief::Watching if is_worthwhile => Relief::Wanted(trial),
-            Relief::Unneeded => Relief::Watching,
-            Relief::Asked(_) | Relief::Running(..)
-                if self.origin.is_idle() && self.link.pulls.sent.is_none() =>
-            {
-                Relief::Resting(now + times::MEMORY)
-            }
+            Relief::Wanted(_) if self.wanted().is_empty() => Relief::Unneeded,
+            // The home has refused, or ended the lease.
+            Relief::Asked(_) | Relief::Running(..) if is_idle => Relief::Resting(now + times::GONE),
             Relief::Resting(until) if now >= until => Relief::Unneeded,
             relief => relief,
         };
+        self.has_won_trial.take()
     }
 
     /// Returns the lacking runs of a PullPiece that asks for the next trial, if one is due.
@@ -128,13 +146,17 @@ impl Downloader {
         let began = began.unwrap_or(now);
         let peers_time = trial.piece_time * (run.count - 1);
         let pieces_max = (RUN_BYTES_MAX / u64::from(self.geometry.piece_size().bytes())) as u32;
-        self.relief = if piece.0 + 1 < run.end() {
-            Relief::Running(trial, run, Some(began))
-        } else if now.saturating_duration_since(began) * FAR_FASTER <= peers_time {
+        if piece.0 + 1 < run.end() {
+            self.relief = Relief::Running(trial, run, Some(began));
+            return;
+        }
+        let has_won = now.saturating_duration_since(began) * FAR_FASTER <= peers_time;
+        self.has_won_trial = (run.count > 1).then_some(has_won).or(self.has_won_trial);
+        self.relief = if has_won {
             let pieces = (trial.pieces * GROWTH).min(pieces_max).max(trial.pieces);
             Relief::Wanted(Trial { pieces, ..trial })
         } else {
-            Relief::Resting(now + times::PAUSE_MAX)
+            Relief::Resting(now + times::PAUSE)
         };
     }
 }

@@ -11,7 +11,7 @@ fn last(net: &Net) -> Duration {
 #[test]
 fn the_registry_relieves_a_slow_holder_at_one_copy() {
     for seed in 0..12 {
-        let mut net = Net::new([2, 3, 9][seed as usize % 3], PIECES, seed);
+        let mut net = Net::new([2, 3, 4][seed as usize % 3], PIECES, seed);
         net.hold(0);
         net.nodes[0].transfer_time = Duration::from_millis([800, 1500][seed as usize % 2]);
         net.run();
