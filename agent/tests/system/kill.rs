@@ -32,15 +32,13 @@ async fn everybody_finishes_when_the_agent_that_serves_is_killed() {
             (given >= stage.image.blob_bytes() / 8).then_some(given)
         })
         .await;
-        let got = stage.sum("darter_peer_received_bytes_total").await;
         signal(stage.agent(server).process_id(), Signal::KILL);
-        (given, got)
+        given
     };
-    let ((given, got), ()) = tokio::join!(kill, pull(&stage, others));
-    let all = others.len() as u64 * stage.image.blob_bytes();
+    let (given, ()) = tokio::join!(kill, pull(&stage, others));
     assert!(
-        got < all,
-        "{given} bytes given, {got} of {all} there: it was killed too late to matter"
+        given < stage.image.blob_bytes(),
+        "{given} bytes given: it was killed too late to matter"
     );
     assert!(
         stage.registry.stats().blob_bytes() > warm,
