@@ -57,7 +57,17 @@ impl Adapter for Files<'_> {
             self.0.authorizer.files.forget(&wanted.origin);
         }
         let (authorizer, origin) = (&self.0.authorizer, &wanted.origin);
-        let ask = authorizer.file(origin, name::has_credentials(origin, hints));
+        let by_get = name::omits_credentials(origin, hints);
+        let ask = async {
+            match authorizer.file(origin, by_get).await {
+                AccessVerdict::Granted { headers, .. } | AccessVerdict::Unmeasured { headers }
+                    if !by_get && name::omits_login(origin, &headers) =>
+                {
+                    Box::pin(authorizer.file(origin, true)).await
+                }
+                verdict => verdict,
+            }
+        };
         let (length, mut headers) = match authorizer.files.check(origin, ask).await {
             AccessVerdict::Granted { length, headers } => (Some(length), headers),
             AccessVerdict::Unmeasured { headers } => (None, headers),

@@ -2,7 +2,7 @@
 //!
 //! A source may answer a HEAD and refuse the GET, as for a login that may only push. So the check is
 //! a GET of the first byte, with two exceptions: a registry counts the GET of a manifest as a pull,
-//! and a client without credentials shares only what another such client has got.
+//! and most files are shared only among clients with the same credentials.
 
 use std::sync::Arc;
 
@@ -158,14 +158,9 @@ async fn verdict(probe: ProbeResponse, query: &AccessQuery) -> AccessVerdict {
         Some(length) if length > 0 && !is_encoded(headers) && is_content => {
             let mut headers = forwarded_headers(headers);
             // A registry's storage does not send it.
-            headers.extend(
-                query
-                    .item
-                    .digest
-                    .to_string()
-                    .try_into()
-                    .map(|it| (DIGEST, it)),
-            );
+            if let Ok(digest) = HeaderValue::try_from(query.item.digest.to_string()) {
+                headers.insert(DIGEST, digest);
+            }
             AccessVerdict::Granted { length, headers }
         }
         _ => AccessVerdict::PassThrough,

@@ -77,11 +77,15 @@ pub(crate) fn of(
     Some(name.task())
 }
 
-/// Returns whether the request has credentials, in a header or in a part of its URL that the name
-/// leaves out.
-pub(super) fn has_credentials(origin: &BlobOrigin, hints: &FileHints) -> bool {
+/// Returns whether the name may leave out the client's credentials: a cookie, or a part of its URL.
+pub(super) fn omits_credentials(origin: &BlobOrigin, hints: &FileHints) -> bool {
     let url = origin.url.to_string();
-    has_login(&origin.headers) || strip_parameters(&url, &hints.filter, true) != url
+    origin.headers.contains_key(COOKIE) || strip_parameters(&url, &hints.filter, true) != url
+}
+
+/// Returns whether the name leaves out the client's login because of this response.
+pub(super) fn omits_login(origin: &BlobOrigin, response: &HeaderMap) -> bool {
+    has_login(&origin.headers) && CacheControl::of(response).is_public
 }
 
 fn has_login(client: &HeaderMap) -> bool {
