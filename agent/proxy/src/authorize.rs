@@ -21,6 +21,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use darter_common::clock::WallTime;
+use darter_common::expiring::Expiring;
 use darter_common::lock::lock;
 use darter_common::single_flight::{JOIN_TIMEOUT, JoinOutcome, SingleFlight};
 use darter_common::sizes::Sizes;
@@ -30,7 +31,7 @@ use darter_images::fact::{Answer, SignInScheme, Subject};
 use darter_images::manifest::{Descriptor, ImageManifest};
 use darter_swarm::tags::TagMeaning;
 use darter_tracker::Digest;
-use darter_upstream::{BlobOrigin, MayLogIn, Upstream};
+use darter_upstream::{BlobOrigin, Credential, MayLogIn, Upstream};
 use http::HeaderMap;
 use tokio::time::{Instant, sleep};
 
@@ -55,6 +56,8 @@ pub(crate) struct Authorizer {
     upstream: Arc<Upstream>,
     cache: Mutex<VerdictCache>,
     in_flight: SingleFlight<AccessQuery, AccessVerdict>,
+    /// The clients that have got a byte from a repository. A HEAD will do for its other blobs.
+    readers: Expiring<(Repository, Credential)>,
     pub(crate) files: FileChecks,
     pub(crate) issued: IssuedTokens,
     pub(crate) rights: OutageRights,
@@ -73,6 +76,7 @@ impl Authorizer {
             upstream,
             cache: Mutex::new(VerdictCache::new(sizes)),
             in_flight: SingleFlight::new(JOIN_TIMEOUT),
+            readers: Expiring::new(sizes.verdicts_max, GRANT_TTL),
             files: FileChecks::default(),
             issued: IssuedTokens::default(),
             rights: OutageRights::new(memory, secrets, login_ttl, sizes),
@@ -124,13 +128,19 @@ impl Authorizer {
     ) -> AccessVerdict {
         let (requested_at, repository) = (Instant::now(), &query.repository);
         let is_hasty = !repository.is_covered() && self.knows(repository, query.item);
+        // A registry counts the GET of a manifest as a pull.
+        let reader = (repository.clone(), query.credential);
+        let by_get = !query.item.is_manifest && !self.readers.contains(&reader);
         let verdict = tokio::select! {
             biased;
-            verdict = ask::blob(&self.upstream, origin, query) => verdict,
+            verdict = ask::blob(&self.upstream, origin, query, by_get) => verdict,
             // The registry authorizes the client's own request instead.
             () = sleep(CHECK_PATIENCE), if is_hasty => return AccessVerdict::PassThrough,
         };
         if let AccessVerdict::Granted { length, headers } = &verdict {
+            if by_get {
+                self.readers.insert(reader, ());
+            }
             for at in principal.knew_at(requested_at) {
                 self.record_content(repository, query.item, *length, headers, at);
             }

@@ -1,8 +1,7 @@
 //! The authorization request, with the client's URL and headers.
 //!
-//! A source may answer a HEAD and refuse the GET, as for a login that may only push. So the check is
-//! a GET of the first byte, with two exceptions: a registry counts the GET of a manifest as a pull,
-//! and most files are shared only among clients with the same credentials.
+//! A source may answer a HEAD and refuse the content, as for a login that may only push. A check
+//! `by_get` therefore asks for the first byte.
 
 use std::sync::Arc;
 
@@ -41,11 +40,12 @@ pub(super) async fn blob(
     upstream: &Upstream,
     origin: &BlobOrigin,
     query: &AccessQuery,
+    by_get: bool,
 ) -> AccessVerdict {
     let head = || upstream.follow(&Method::HEAD, origin, None);
-    let probe = match query.item.is_manifest {
-        true => head_or_first_byte(upstream, origin, &[]).await,
-        false => match upstream.part(origin, &(0..1)).await {
+    let probe = match by_get {
+        false => head_or_first_byte(upstream, origin, &[]).await,
+        true => match upstream.part(origin, &(0..1)).await {
             Ok(probe) => match probe.response.status() {
                 // The registry may object only to the range.
                 StatusCode::BAD_REQUEST => return AccessVerdict::PassThrough,

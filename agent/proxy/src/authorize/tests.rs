@@ -255,6 +255,9 @@ async fn each_client_gets_what_the_registry_would_give_it() {
     fixture.ask(ALICE, "a", 'e').await;
     fixture.ask(ALICE, "b", 'd').await;
     assert_eq!(fixture.request_count(), 7);
+    // One GET shows the right to a repository.
+    let seen = fixture.registry.seen();
+    assert_eq!([&seen[5].method, &seen[6].method], ["HEAD", "GET"]);
 }
 
 #[tokio::test]
