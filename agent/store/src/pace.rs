@@ -13,7 +13,10 @@ use darter_common::lock::lock;
 use tokio::time::timeout;
 
 /// How long an operation may take. huggingface_hub gives up after ten seconds.
-const HANG_TIME: Duration = Duration::from_secs(8);
+const HANG_TIME: Duration = Duration::from_secs(7);
+
+/// The time that it has left once it is found overdue. The whole process may have been stopped.
+const GRACE: Duration = Duration::from_secs(1);
 
 /// The time over which a blob's writes are judged.
 const WINDOW: Duration = Duration::from_secs(1);
@@ -25,16 +28,18 @@ const BEHIND_TIME: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(crate) struct DiskPace {
     behind_until: Mutex<Option<Instant>>,
-    /// The start of each operation in progress, oldest first.
-    operations: Arc<Mutex<BTreeMap<u64, Instant>>>,
+    operations: Operations,
 }
+
+/// The deadline of each operation in progress, oldest first, and whether it includes the grace.
+type Operations = Arc<Mutex<BTreeMap<u64, (Instant, bool)>>>;
 
 /// The recent writes of one blob: the start of the window, and their time within it.
 #[derive(Debug, Default)]
 pub(crate) struct WriteTimes(Option<(Instant, Duration)>);
 
 /// An operation in progress. Dropping it ends the operation.
-pub(crate) struct Operation(Arc<Mutex<BTreeMap<u64, Instant>>>, u64);
+pub(crate) struct Operation(Operations, u64);
 
 impl DiskPace {
     pub(crate) fn is_behind(&self, now: Instant) -> bool {
@@ -66,7 +71,7 @@ impl DiskPace {
         }
         let mut operations = lock(&self.operations);
         let number = operations.last_key_value().map_or(0, |(last, _)| last + 1);
-        operations.insert(number, clock::now());
+        operations.insert(number, (clock::now() + HANG_TIME, false));
         Some(Operation(Arc::clone(&self.operations), number))
     }
 
@@ -84,8 +89,14 @@ impl DiskPace {
 
     /// Returns the time until the oldest operation is overdue.
     fn patience(&self) -> Duration {
-        let oldest = lock(&self.operations).values().next().copied();
-        HANG_TIME.saturating_sub(oldest.map_or(Duration::ZERO, clock::since))
+        let (mut operations, now) = (lock(&self.operations), clock::now());
+        let Some((deadline, has_grace)) = operations.values_mut().next() else {
+            return HANG_TIME;
+        };
+        if now >= *deadline && !*has_grace {
+            (*deadline, *has_grace) = (now + GRACE, true);
+        }
+        deadline.saturating_duration_since(now)
     }
 }
 
@@ -120,6 +131,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_stopped_process_does_not_take_its_disk_for_hanging() {
+        let pace = DiskPace::default();
+        let _interrupted = pace.begin();
+        tokio::time::advance(10 * HANG_TIME).await;
+        assert!(!pace.hangs());
+        let finish = tokio::time::sleep(GRACE / 2);
+        assert_eq!(pace.unless_hanging(finish).await, Some(()));
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_disk_hangs_until_its_overdue_operation_ends() {
         let (pace, began) = (DiskPace::default(), clock::now());
         let stuck = pace.begin();
@@ -129,7 +150,7 @@ mod tests {
             pace.unless_hanging(std::future::pending::<()>()).await,
             None
         );
-        assert_eq!(clock::since(began), HANG_TIME);
+        assert_eq!(clock::since(began), HANG_TIME + GRACE);
         assert!(later.is_some() && pace.begin().is_none());
         drop(stuck);
         assert!(pace.begin().is_some());

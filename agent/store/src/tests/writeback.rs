@@ -436,7 +436,7 @@ async fn a_disk_that_hangs_fails_the_cache_until_it_returns() {
     let ((_disk, store), content) = (NodeDisk::new(2 * MIB), layer(1));
     let claim = || store.claim_in_time(content.task, content.geometry, 1);
     let stuck = store.context.pace.begin();
-    sleep(DELAY).await;
+    store.context.pace.unless_hanging(sleep(DELAY)).await;
     assert!(claim().await.unwrap_err().is_disk());
     assert!(
         store
