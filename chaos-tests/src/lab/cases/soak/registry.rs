@@ -211,7 +211,8 @@ impl Service {
             Some(range) => (StatusCode::PARTIAL_CONTENT, parse_range(range, length)?),
             None => (StatusCode::OK, 0..length),
         };
-        if request.method() == Method::GET {
+        // The first byte alone is a check of access.
+        if request.method() == Method::GET && range != (0..1) {
             self.judge.record_fetch(from.ip(), digest, range.clone());
         }
         let span = format!("bytes {}-{}/{length}", range.start, range.end - 1);
