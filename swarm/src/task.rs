@@ -154,7 +154,8 @@ impl Downloader {
         self.is_scattered = is_scattered;
     }
 
-    /// Sets whether a slow run or a slow peer may be replaced. That is of no use under a rate limit.
+    /// Sets whether a slow run or a slow peer may be replaced. That is of no use under a rate
+    /// limit.
     pub fn set_may_replace(&mut self, may_replace: bool) {
         self.origin.may_replace = may_replace;
     }

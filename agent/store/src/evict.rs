@@ -455,7 +455,8 @@ mod tests {
                     cache.iter().copied().partition(|blob| evicted.contains(&blob.task));
                 let freed: u64 = out.iter().map(|blob| blob.bytes).sum();
                 let kept: u64 = stay.iter().map(|blob| blob.bytes).sum();
-                kept + needed_bytes <= LIMITS.max_bytes && free + freed >= LIMITS.min_free_bytes.max(needed_bytes) + needed_bytes
+                let to_leave = LIMITS.min_free_bytes.max(needed_bytes);
+                kept + needed_bytes <= LIMITS.max_bytes && free + freed >= to_leave + needed_bytes
             };
             let evictable: Vec<_> =
                 cache.iter().filter(|blob| !blob.in_use).map(|blob| blob.task).collect();

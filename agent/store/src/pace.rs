@@ -1,8 +1,9 @@
 //! Notices a disk that makes clients wait.
 //!
-//! - A disk is *behind* while writes to it take most of a blob's time. New pieces then stay in memory.
-//! - A disk *hangs* while an operation that a pull waits for is overdue. The cache then fails at once,
-//!   and its clients continue at their sources.
+//! - A disk is *behind* while writes to it take most of a blob's time. New pieces then stay in
+//!   memory.
+//! - A disk *hangs* while an operation that a pull waits for is overdue. The cache then fails at
+//!   once, and its clients continue at their sources.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

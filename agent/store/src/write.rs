@@ -92,8 +92,8 @@ impl Blob {
         Ok(Some(files))
     }
 
-    /// Puts a piece into the write buffer, or else on the disk. While that is behind, the piece takes
-    /// the place of files that their clients have read.
+    /// Puts a piece into the write buffer, or else on the disk. While that is behind, the piece
+    /// takes the place of files that their clients have read.
     fn place(&self, files: &BlobFiles, piece: &VerifiedPiece) -> io::Result<()> {
         let (pace, store) = (&self.context.pace, self.context.store.upgrade());
         let is_behind = pace.is_behind(clock::now());

@@ -400,8 +400,8 @@ impl Store {
         self.context.blocking(persist).await?
     }
 
-    /// Lets writes wait for a disk that is behind, until the result is dropped. This is for a caller
-    /// that wants the cached copy itself.
+    /// Lets writes wait for a disk that is behind, until the result is dropped. This is for a
+    /// caller that wants the cached copy itself.
     #[must_use]
     pub fn keep_everything(&self) -> impl Send + Sync + use<> {
         Arc::clone(&self.context.keepers)

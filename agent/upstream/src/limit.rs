@@ -10,8 +10,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::headers::Credential;
 use super::target::UpstreamTarget;
 
-/// Maximum number of concurrent fetches per repository and credentials; further ones wait. Each holds a
-/// connection and its buffers.
+/// Maximum number of concurrent fetches per repository and credentials; further ones wait. Each
+/// holds a connection and its buffers.
 pub const FETCHES_MAX: usize = darter_swarm::concurrency::RUNS_MAX;
 
 /// The number of scopes whose slots are stored. The least recently used is evicted, and may then

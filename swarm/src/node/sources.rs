@@ -51,8 +51,8 @@ impl Node {
         resumed
     }
 
-    /// Forgets idle sources, and lets pulls turn to their sources while the peers are slow. A source
-    /// that has no verdict gets one trial at a time.
+    /// Forgets idle sources, and lets pulls turn to their sources while the peers are slow. A
+    /// source that has no verdict gets one trial at a time.
     pub(super) fn pulse_sources(&mut self, now: Instant) {
         self.sources.retain(|_, it| !it.is_stale(now));
         self.verdicts.retain(|_, (_, until)| now < *until);

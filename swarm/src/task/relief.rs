@@ -1,8 +1,8 @@
 //! Fetches from the registry what peers offer, if it is far faster than they are.
 //!
-//! Only a request shows the registry's rate. So a pull whose peers are slow asks its home for a short
-//! trial run, and for a longer one after each that wins. The home lets one member of a task do this,
-//! and the others get those pieces from it.
+//! Only a request shows the registry's rate. So a pull whose peers are slow asks its home for a
+//! short trial run, and for a longer one after each that wins. The home lets one member of a task
+//! do this, and the others get those pieces from it.
 
 use std::time::{Duration, Instant};
 
@@ -20,8 +20,8 @@ const TRIAL_DIVISOR: u32 = 64;
 /// The factor by which a run is longer than the one that has won.
 const GROWTH: u32 = 4;
 
-/// An empty run, like a [`darter_tracker::Mark`]. A home of an earlier release ignores it, and lists
-/// the peers again.
+/// An empty run, like a [`darter_tracker::Mark`]. A home of an earlier release ignores it, and
+/// lists the peers again.
 const MARK: PieceRange = PieceRange {
     first: PieceIndex(4),
     count: 0,

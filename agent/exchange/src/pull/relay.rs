@@ -111,7 +111,7 @@ impl RelayedRead {
             (Leg::Here, PullError::Full { .. } | PullError::Store { .. })
                 if is_late || has_begun =>
             {
-                tracing::warn!(task = %self.read.task(), %error, "reading the rest from the source");
+                tracing::warn!(task = %self.read.task(), %error, "the source sends the rest");
                 self.pulls.context.metrics.fallback(FallbackReason::NoCache);
                 // If the source hangs, the client's retry may find a peer.
                 let patience = if is_late {
