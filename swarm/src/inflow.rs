@@ -50,7 +50,8 @@ impl Inflow {
             let usual = RATE_USUAL_MIN.max(self.best_rate / u64::from(FAR_FASTER));
             // The pieces in flight may be almost complete.
             let at_most = rate(self.from_peers + in_flight.unwrap_or(0));
-            let is_slow = was_busy && at_most < usual;
+            // A far longer window shows that this node has stalled. Silence has rules of its own.
+            let is_slow = was_busy && elapsed < 2 * times::GONE && (1..usual).contains(&at_most);
             if is_slow && self.was_slow {
                 self.slow = Some((at_most, now));
             } else if rate(self.from_peers) >= usual {
@@ -93,6 +94,18 @@ mod tests {
                 rate = inflow.poll((in_flight > 0).then_some(in_flight), now);
             }
             assert_eq!(rate.is_some(), is_slow, "{peers_mb} MB/s for {seconds} s");
+        }
+    }
+
+    #[test]
+    fn neither_a_stall_nor_silence_is_slowness() {
+        for (window, in_flight) in [(times::MEMORY, 1 << 18), (times::GONE, 0)] {
+            let mut now = Instant::now();
+            let mut inflow = Inflow::new(now);
+            for _ in 0..4 {
+                now += window;
+                assert_eq!(inflow.poll(Some(in_flight), now), None);
+            }
         }
     }
 }

@@ -39,6 +39,7 @@ mod pieces;
 pub(crate) mod relief;
 mod stall;
 mod stripes;
+mod trial;
 mod whole;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -59,8 +60,8 @@ use self::news::UnannouncedPieces;
 use self::origin::OriginRuns;
 use self::pick::TurnRequests;
 use self::pieces::Pieces;
-use self::relief::Relief;
 use self::stall::StalledPieces;
+use self::trial::Relief;
 use crate::patience::SilenceEstimator;
 use crate::source::{GiveUp, Prospects, Stakes, Trouble};
 use crate::times;

@@ -10,6 +10,7 @@ use darter_tracker::{PieceIndex, PieceRange};
 
 use super::Downloader;
 use super::action::RunId;
+use super::trial::{Relief, Trial};
 use crate::home::lease::RUN_BYTES_MAX;
 use crate::times;
 use crate::tuning::FAR_FASTER;
@@ -33,26 +34,6 @@ pub(crate) fn requested(lacking: &[PieceRange]) -> Option<PieceRange> {
         [.., MARK, run] => Some(*run),
         _ => None,
     }
-}
-
-/// The state of a pull's turn to the registry.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Relief {
-    Unneeded,
-
-    Wanted(Trial),
-    Asked(Trial),
-    /// The pieces of the run, and the time at which its first has come.
-    Running(Trial, PieceRange, Option<Instant>),
-    /// No trial is made before this time.
-    Resting(Instant),
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Trial {
-    pieces: u32,
-    /// The time that the peers take for a piece.
-    piece_time: Duration,
 }
 
 impl Downloader {
