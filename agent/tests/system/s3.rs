@@ -228,7 +228,7 @@ impl Scene {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_object_leaves_its_store_once_per_version_and_cut() {
     let scene = Scene::start(3).await;
     let mut clients = [(0, "ann"), (1, "bob"), (2, "cy")].map(|(at, user)| scene.client(at, user));
@@ -260,13 +260,30 @@ async fn an_object_leaves_its_store_once_per_version_and_cut() {
         assert_eq!(listing.whole().await, "<ListBucketResult/>");
     }
     let seen = scene.store.seen();
+    let connections = seen.iter().map(|it| it.connection).max().unwrap();
+    assert!(connections < seen.len() / 2, "{connections} connections");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_signature_is_logged() {
+    let scene = Scene::start(2).await;
+    let clients = [(0, "ann"), (1, "bob")].map(|(at, user)| scene.client(at, user));
+    let put = clients[0].send(Method::PUT, OBJECT, &[], "1").await;
+    assert_eq!(put.status, 200);
+    for client in &clients {
+        let stale = client.get(&[FIRST_HALF, ("if-match", "\"0\"")]).await;
+        assert_eq!(stale.0, 412);
+        assert!(client.download().await == content(1));
+        assert!(client.get(&[]).await == (200, content(1)));
+        let listing = client.send(Method::GET, "/models", &[], "").await;
+        assert_eq!(listing.status, 200);
+    }
+    let seen = scene.store.seen();
     let logins = seen.iter().filter_map(|it| it.header("authorization"));
     let logs: String = scene.stage.agents().iter().map(log).collect();
     for signature in logins.filter_map(|it| it.rsplit('=').next()) {
         assert!(!logs.contains(signature), "{signature} in {logs}");
     }
-    let connections = seen.iter().map(|it| it.connection).max().unwrap();
-    assert!(connections < seen.len() / 2, "{connections} connections");
 }
 
 #[tokio::test(start_paused = true)]

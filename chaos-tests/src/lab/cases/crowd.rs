@@ -134,10 +134,17 @@ impl Crowd {
     /// Waits until a node is mid-pull and returns the share of the image that the origin has sent.
     /// Fails if the origin has sent all of the largest layer, which is too late for a fault.
     pub(super) async fn wait_for_middle(&self, node: usize, image: &LabImage) -> Result<f64> {
-        self.wait_for_bytes(node, self.received_before[node], MIDDLE_BYTES)
-            .await?;
-        let largest = image.largest()?;
-        let sent = self.origin.covered(std::slice::from_ref(largest)).await?;
+        let (before, largest) = (self.received_before[node], image.largest()?);
+        let sent = async || self.origin.covered(std::slice::from_ref(largest)).await;
+        // On busy cores, the origin may be far ahead of the node.
+        let is_middle = || async {
+            let received = self.received(node).await.unwrap_or_default();
+            let is_late = |sent_bytes: u64| sent_bytes >= largest.bytes / 2;
+            received >= before + MIDDLE_BYTES
+                || received > before && sent().await.is_ok_and(|it| is_late(it.distinct_bytes))
+        };
+        wait_for("the middle of the pull", MIDDLE_DEADLINE, is_middle).await?;
+        let sent = sent().await?;
         ensure!(
             sent.distinct_bytes < largest.bytes,
             "the pull was too fast to be disturbed: {sent:?}"
