@@ -3,6 +3,7 @@
 //! On a fast link, a turn costs more CPU time than the bytes of a small piece. The piece layout
 //! cannot follow the link, because all members must agree on it. So a receiver takes as many pieces
 //! at once as its peer delivers in [`Tuning::batch_time`](crate::tuning::Tuning::batch_time).
+//! Batches lie within aligned groups of a power of two, so that they stay together from hop to hop.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use darter_tracker::{Geometry, PieceIndex, PieceRange};
 pub const BYTES_MAX: u32 = 4 * 1024 * 1024;
 
 /// Limit on the pieces of a batch. More save no noticeable time.
-const PIECES_MAX: u32 = 16;
+pub const PIECES_MAX: u32 = 16;
 
 /// A blob makes at least this many batches, so that its receivers can pass pieces on early.
 const BATCHES_MIN: u32 = 32;
@@ -32,16 +33,26 @@ pub fn length(geometry: &Geometry, batch: PieceRange) -> u32 {
     batch.iter().map(|piece| geometry.piece_length(piece)).sum()
 }
 
+/// Returns the most pieces that a batch of this blob may have.
+#[must_use]
+pub fn count_max(geometry: &Geometry) -> u32 {
+    (BYTES_MAX / geometry.piece_size().bytes())
+        .min(geometry.pieces() / BATCHES_MIN)
+        .clamp(1, PIECES_MAX)
+}
+
+/// Returns the largest size of a group that has at most `count` pieces, and is within the limits.
+pub(crate) fn size(geometry: &Geometry, count: u32) -> u32 {
+    1 << count.clamp(1, count_max(geometry)).ilog2()
+}
+
 /// Cuts a batch to the limits, and before the first further piece that `is_usable` rejects.
 pub(crate) fn trim(
     geometry: &Geometry,
     batch: PieceRange,
     is_usable: impl Fn(PieceIndex) -> bool,
 ) -> PieceRange {
-    let count_max = (BYTES_MAX / geometry.piece_size().bytes())
-        .min(geometry.pieces() / BATCHES_MIN)
-        .min(PIECES_MAX);
-    let further = batch.iter().take(count_max as usize).skip(1);
+    let further = batch.iter().take(count_max(geometry) as usize).skip(1);
     let further = further.take_while(|piece| geometry.contains(*piece) && is_usable(*piece));
     PieceRange {
         first: batch.first,

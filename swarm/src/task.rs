@@ -425,7 +425,9 @@ impl Downloader {
             self.judge_relief(piece, now);
             self.arrived(piece, now);
         }
-        self.news.announce_by(now);
+        if self.ends_batch(run, pieces, now) {
+            self.news.announce_by(now);
+        }
         self.advance(now);
     }
 
@@ -445,9 +447,12 @@ impl Downloader {
     /// Handles a run that ended before its last piece.
     pub fn handle_origin_failed(&mut self, run: RunId, trouble: Trouble, now: Instant) {
         if self.is_trial(run) {
+            if !self.origin.is_challenger(run) {
+                self.relief = Relief::Resting(now + times::PAUSE_MAX);
+                self.has_won_trial = Some(false);
+            }
+            self.origin.news.is_limiting |= trouble.pause().is_some();
             self.origin.abandon(run);
-            self.relief = Relief::Resting(now + times::PAUSE_MAX);
-            self.has_won_trial = Some(false);
             return self.advance(now);
         }
         self.origin.failed(run, trouble, false, now);

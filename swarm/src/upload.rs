@@ -227,16 +227,20 @@ impl Uploads {
         piece
     }
 
-    /// Whether a batch from `first` follows the turn's suggestion, but another peer has already
-    /// taken its `piece`. That peer can pass it on.
+    /// Whether another peer has taken `piece`, and can pass it on. That counts if the batch from
+    /// `first` follows the turn's suggestion, or if every piece has left and other peers still ask.
     #[must_use]
     pub fn is_repeat(&self, ticket: Ticket, first: PieceIndex, piece: PieceIndex) -> bool {
-        let request = self
-            .requests
-            .get(&ticket)
-            .filter(|it| it.piece == Some(first));
-        let suggestion = request.and_then(|request| self.suggestions.get(&request.task));
-        suggestion.is_some_and(|it| !it.remaining.contains(piece))
+        self.requests.get(&ticket).is_some_and(|request| {
+            let has_others = || {
+                self.requests_for(&request.task)
+                    .any(|it| it.peer != request.peer)
+            };
+            self.suggestions.get(&request.task).is_some_and(|it| {
+                request.piece == Some(first) && !it.remaining.contains(piece)
+                    || it.all_served && has_others()
+            })
+        })
     }
 
     /// Ends an active or queued request and returns the steps for other requests.
@@ -395,12 +399,14 @@ impl Uploads {
 pub struct UnsharedPieces {
     /// How often each piece was suggested.
     suggested: BTreeMap<PieceIndex, u32>,
+    /// The most pieces that a peer has taken on one turn.
+    batch_size: u32,
 }
 
 impl UnsharedPieces {
     /// Limit on candidate pieces. It exceeds the number of concurrent turns, so each gets a
     /// different suggestion.
-    pub const PIECES_MAX: usize = 32;
+    pub const PIECES_MAX: usize = 128;
 
     /// Replaces the candidates. `pieces` must be sorted.
     pub fn set(&mut self, pieces: impl Iterator<Item = PieceIndex> + Clone) {
@@ -419,6 +425,7 @@ impl UnsharedPieces {
 
     /// Counts the further pieces of a batch as suggested.
     pub fn record_batch(&mut self, batch: PieceRange) {
+        self.batch_size = self.batch_size.max(batch.count);
         for piece in batch.iter().skip(1) {
             self.suggested.entry(piece).and_modify(|count| *count += 1);
         }
@@ -426,12 +433,13 @@ impl UnsharedPieces {
 
     /// Returns the piece that was suggested least often.
     pub fn name(&mut self) -> Option<PieceIndex> {
-        let (piece, suggested) = self
-            .suggested
-            .iter_mut()
-            .min_by_key(|(_, suggested)| **suggested)?;
-        *suggested += 1;
-        Some(*piece)
+        let (&piece, _) = self.suggested.iter().min_by_key(|(_, count)| **count)?;
+        let size = self.batch_size.next_power_of_two();
+        let end = PieceIndex(piece.0 + size - piece.0 % size);
+        self.suggested
+            .range_mut(piece..end)
+            .for_each(|(_, count)| *count += 1);
+        Some(piece)
     }
 }
 

@@ -125,6 +125,35 @@ fn warm(holders: u32, seed: u64, change: impl FnOnce(&mut Scenario)) -> SimRepor
     report
 }
 
+/// Eight layers on links of 25 Gb/s, without prefetches.
+fn fast(nodes: u32, change: impl FnOnce(&mut Scenario)) -> SimReport {
+    of(&scenario(|it| {
+        (it.nodes, it.image, it.layers, it.readers) = (nodes, 1 << 30, 8, 2);
+        (it.rate, it.registry_rate) = (25_000_000_000, 25_000_000_000);
+        (it.ahead, it.join) = (Some(0), Duration::from_millis(1));
+        change(it);
+    }))
+}
+
+#[test]
+fn pullers_on_fast_links_exchange_batches() {
+    let report = fast(3, |it| it.holders = 1);
+    assert!(
+        report.last <= 1.5 && report.asked_per_piece <= 0.3,
+        "{report:?}"
+    );
+}
+
+#[test]
+fn a_far_registry_gets_fewer_and_longer_runs_at_once() {
+    let near = fast(4, |_| ());
+    let far = fast(4, |it| it.registry_latency = Duration::from_millis(100));
+    assert!(
+        far.registry_requests < near.registry_requests && far.egress <= 1.0,
+        "{far:?}"
+    );
+}
+
 #[test]
 fn a_single_holder_sends_each_piece_once() {
     for seed in series(1..=3) {

@@ -8,6 +8,7 @@ use darter_tracker::RegistryTag;
 use super::Node;
 use crate::concurrency::{Concurrency, SourceNews};
 use crate::times;
+
 impl Node {
     /// Passes a pull's news to the controller of its source. Returns whether the limit has changed.
     pub(super) fn record_source_news(&mut self, at: usize, now: Instant) -> bool {

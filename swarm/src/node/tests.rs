@@ -354,12 +354,12 @@ fn a_membership_change_reaches_many_pulls_in_batches() {
 
 #[test]
 fn a_member_of_an_earlier_release_is_asked_for_single_pieces() {
-    for (is_earlier, expected) in [(true, [1, 1]), (false, [1, 2])] {
+    for (is_earlier, expected) in [(true, [1, 1, 1]), (false, [1, 1, 2])] {
         let mut bench = NodeBench::new(2);
         let ticket = if is_earlier { Ticket(7) } else { bench.ask(2) };
         bench.begin(1);
         bench.meet(1, 1);
-        let counts = [(); 2].map(|()| {
+        let counts = [(); 3].map(|()| {
             let (peer, id, now) = (member(1), task(1), bench.now);
             bench.node.handle_turn(peer, &id, ticket, None, now);
             let taken = bench.outputs().into_iter().find_map(|output| match output {

@@ -8,20 +8,24 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use darter_tracker::{
-    Bitmap, Lease, LeaseId, LeaseState, NodeId, Pause, PieceIndex, PieceRange, RegisterRequest,
-    RegistryTag,
+    Bitmap, Geometry, Lease, LeaseId, LeaseState, NodeId, Pause, PieceIndex, PieceRange,
+    RegisterRequest, RegistryTag,
 };
 
 use super::action::{Action, RunId};
 use crate::concurrency::SourceNews;
-use crate::home::lease::RUNS_ALONE_MAX;
+use crate::home::lease::{READ_AHEAD_PIECES, RUNS_ALONE_MAX};
 use crate::source::{RetryPolicy, STALL_TIMEOUT, Trouble};
-use crate::times;
+use crate::tuning::Tuning;
+use crate::{batch, times};
 
 /// Time to first byte for a registry that has already served part of the blob. It allows for a cold
 /// object store behind two redirects. Longer silence costs the lease. Until the registry has
 /// responded quickly, [`times::WORK_MAX`] applies.
 pub const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Limit on the pieces of a run that may be read but have not been reported.
+pub const CREDITS_MAX: u32 = batch::PIECES_MAX;
 
 /// Concurrent runs for the readers of parts. A Register can list one more, which may overlap.
 const READS_MAX: usize = RegisterRequest::RUNS_MAX - 1;
@@ -127,6 +131,20 @@ impl Run {
             ResponseState::Streaming => times::TIMEOUT,
             ResponseState::Awaited | ResponseState::Preparing => FIRST_BYTE_TIMEOUT,
         }
+    }
+
+    /// Whether more than its last pieces are left to read.
+    fn is_open(&self) -> bool {
+        self.scattered.is_none()
+            && self.next + self.credit.min(READ_AHEAD_PIECES) < self.pieces.end()
+    }
+
+    /// The pieces that it delivers in [`Tuning::news_batch`], as the size of a batch.
+    fn batch_size(&self, geometry: &Geometry, tuning: &Tuning, now: Instant) -> u32 {
+        let ((since, first), time) = (self.measured_from, tuning.news_batch);
+        let elapsed = now.saturating_duration_since(since).max(time);
+        let count = (time * (self.next - first)).as_micros() / elapsed.as_micros().max(1);
+        batch::size(geometry, count as u32)
     }
 
     fn will_deliver(&self, piece: PieceIndex) -> bool {
@@ -468,16 +486,12 @@ impl OriginRuns {
 
     /// The number of runs with pieces left to read.
     pub(super) fn open(&self) -> usize {
-        self.runs
-            .values()
-            .filter(|run| run.next + run.credit < run.pieces.end())
-            .count()
+        self.runs.values().filter(|run| run.is_open()).count()
     }
 
     /// The number of such runs that the registry keeps waiting for a response.
     pub(super) fn preparing(&self) -> usize {
-        let is_open = |run: &&Run| run.next + run.credit < run.pieces.end();
-        let open = self.runs.values().filter(is_open);
+        let open = self.runs.values().filter(|run| run.is_open());
         open.filter(|run| run.is_preparing()).count()
     }
 

@@ -73,12 +73,9 @@ impl Downloader {
         let Some(neighbour) = self.neighbours.get(&peer) else {
             return batch::single(first);
         };
-        let count = neighbour.batch_size().min(count_max);
-        // Among pullers, batches delay the pieces and make a holder send them twice.
-        let is_pulling = |it: &Bitmap| !it.is_empty() && !it.is_full();
-        let has_pullers =
-            || !self.is_scattered && self.neighbours().any(|(_, offered)| is_pulling(offered));
-        if count == 1 || has_pullers() || self.is_striped(first) {
+        let size = self.batch_size(neighbour);
+        let count = (size - first.0 % size).min(count_max);
+        if count == 1 || self.is_striped(first) {
             return batch::single(first);
         }
         let (wanted, holders) = (self.wanted(), self.pieces.offers(first));
@@ -87,6 +84,19 @@ impl Downloader {
         });
         self.request(peer, pieces, now);
         pieces
+    }
+
+    /// The size of the aligned group of pieces that a batch from `neighbour` stays within. A batch
+    /// is passed on only when all of it has arrived. So among pullers, groups are half as large,
+    /// and shrink towards the end.
+    fn batch_size(&self, neighbour: &Neighbour) -> u32 {
+        let is_pulling = |it: &Bitmap| !it.is_empty() && !it.is_full();
+        let mut count = neighbour.batch_size();
+        if !self.is_scattered && self.neighbours().any(|(_, offered)| is_pulling(offered)) {
+            let remaining = self.pieces.unrequested().count();
+            count = (count / 2).min(remaining / self.tuning.downloads as u32);
+        }
+        batch::size(&self.geometry, count)
     }
 
     /// Whether the task is waiting for [`Self::handle_capacity`].
@@ -426,6 +436,12 @@ impl Downloader {
                 best = Some((holders, order, piece));
             }
         }
-        best.map(|(.., piece)| piece)
+        let (holders, _, piece) = best?;
+        // Begin with the earliest such piece of its group, so that one batch takes them all.
+        let earlier = (piece.0 - piece.0 % self.batch_size(neighbour)..=piece.0).map(PieceIndex);
+        let is_alike = |it: &PieceIndex| {
+            wanted.contains(*it) && neighbour.has(*it) && self.pieces.offers(*it) == holders
+        };
+        earlier.rev().take_while(is_alike).last()
     }
 }

@@ -47,6 +47,8 @@ impl Swarm {
             if last {
                 open
             } else {
+                // Shorter runs from a far registry would take as long.
+                let open = if self.leases.is_far() { u32::MAX } else { open };
                 run_length(&self.tuning, &geometry, open, cluster_size)
             }
         };
@@ -151,7 +153,7 @@ impl Swarm {
     /// have several. A lone member may have all, because it opens another only if that raises
     /// throughput.
     fn runs_max(&self) -> (usize, usize) {
-        let total_max = self.tuning.fetchers;
+        let total_max = self.leases.runs_max();
         let lacking = self
             .members
             .values()
@@ -199,8 +201,8 @@ impl Swarm {
 
     /// The retry delay for a member that got no lease.
     pub(super) fn retry_after(&self, now: Instant) -> Duration {
-        // Other members should start fetching as soon as the first piece arrives.
-        let base = if self.is_first_alone(now) {
+        // Other members should start fetching as soon as the first run shows that they may.
+        let base = if self.is_first_alone(now) || self.leases.is_far() {
             times::MOMENT
         } else {
             times::SILENCE

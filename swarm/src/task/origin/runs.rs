@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use darter_tracker::{Lease, NodeId, PieceIndex};
+use darter_tracker::{Lease, NodeId, PieceIndex, PieceRange};
 
 use super::super::Downloader;
 use super::ResponseExtent;
@@ -57,6 +57,14 @@ impl Downloader {
         }
     }
 
+    /// Whether `pieces` of a run complete what peers can take as one batch.
+    pub(in crate::task) fn ends_batch(&self, run: RunId, pieces: PieceRange, now: Instant) -> bool {
+        self.origin.runs.get(&run).is_none_or(|run| {
+            let size = run.batch_size(&self.geometry, &self.tuning, now);
+            !run.is_open() || pieces.first.0 / size < pieces.end() / size
+        })
+    }
+
     /// Grants read credit to runs, and drops dead and finished ones.
     pub(in crate::task) fn drive_origin(&mut self, now: Instant) {
         self.drop_dead_runs(now);
@@ -67,7 +75,8 @@ impl Downloader {
         let ended = self.origin.end_unwanted(self.pieces.unwanted());
         self.actions.extend(ended);
         for (id, run) in &mut self.origin.runs {
-            while run.credit < READ_AHEAD_PIECES
+            let credits = READ_AHEAD_PIECES.max(run.batch_size(&self.geometry, &self.tuning, now));
+            while run.credit < credits
                 && run.next + run.credit < run.pieces.end()
                 && run.is_wanted(self.pieces.unwanted())
             {

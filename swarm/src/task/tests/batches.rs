@@ -19,18 +19,18 @@ fn take(task: &mut Downloader, now: Instant) -> PieceRange {
     task.extend_request(PEER, first, u32::MAX, now)
 }
 
-/// A downloader that has received 15 pieces at once from a holder, and has requested the next 16.
+/// A downloader that has received 16 pieces at once from a holder, and has requested the next 16.
 fn at_full_speed(now: Instant) -> Downloader {
     let geometry = Geometry::new(512 << 18, PieceSize::new(1 << 18).unwrap()).unwrap();
     let (id, homes) = (Digest::Sha256([7; 32]), vec![NodeId::from_bytes([9; 16])]);
     let mut task = Downloader::new(TaskId::blob(id), geometry, Bitmap::new(512), homes, 1, now);
     task.handle_neighbour_up(PEER, Bitmap::full(512), now);
-    for count in [1, 2, 4, 8] {
+    for (first, count) in [(0, 1), (1, 1), (2, 2), (4, 4), (8, 8)] {
         let pieces = take(&mut task, now);
-        assert_eq!(pieces, range(count - 1, count));
+        assert_eq!(pieces, range(first, count));
         task.handle_pieces(PEER, pieces, now);
     }
-    assert_eq!(take(&mut task, now), range(15, 16));
+    assert_eq!(take(&mut task, now), range(16, 16));
     task
 }
 
@@ -38,17 +38,17 @@ fn at_full_speed(now: Instant) -> Downloader {
 fn the_rest_of_a_short_batch_is_requested_again() {
     let now = Instant::now();
     let mut task = at_full_speed(now);
-    assert_eq!(take(&mut task, now), range(31, 16));
-    task.handle_pieces(PEER, range(15, 3), now);
-    assert_eq!(take(&mut task, now), range(18, 13));
+    assert_eq!(take(&mut task, now), range(32, 16));
+    task.handle_pieces(PEER, range(16, 3), now);
+    assert_eq!(take(&mut task, now), range(19, 13));
 }
 
 #[test]
 fn a_slow_batch_is_followed_by_a_single_piece() {
     let now = Instant::now();
     let (mut task, later) = (at_full_speed(now), now + times::SIGN_OF_LIFE);
-    task.handle_pieces(PEER, range(15, 16), later);
-    assert_eq!(take(&mut task, later), range(31, 1));
+    task.handle_pieces(PEER, range(16, 16), later);
+    assert_eq!(take(&mut task, later), range(32, 1));
 }
 
 #[test]
@@ -56,18 +56,28 @@ fn all_pieces_of_an_ended_request_are_wanted_again() {
     let now = Instant::now();
     let missing = |task: &Downloader| PieceRange::gather(task.wanted().iter());
     let mut task = at_full_speed(now);
-    assert_eq!(missing(&task), [range(31, 481)]);
-    task.handle_piece_failed(PEER, PieceIndex(15), Some(ErrorKind::Mismatch), now);
-    assert_eq!(missing(&task), [range(15, 497)], "failed");
+    assert_eq!(missing(&task), [range(32, 480)]);
+    task.handle_piece_failed(PEER, PieceIndex(16), Some(ErrorKind::Mismatch), now);
+    assert_eq!(missing(&task), [range(16, 496)], "failed");
 
     let mut task = at_full_speed(now);
     task.handle_timeout(now + times::SILENCE);
-    assert_eq!(missing(&task), [range(15, 497)], "timed out");
+    assert_eq!(missing(&task), [range(16, 496)], "timed out");
 
     let mut task = at_full_speed(now);
     task.handle_pieces(NodeId::from_bytes([2; 16]), range(20, 1), now);
-    assert_eq!(missing(&task), [range(15, 5), range(21, 491)], "overtaken");
-    let (peer, piece) = (PEER, PieceIndex(15));
+    assert_eq!(missing(&task), [range(16, 4), range(21, 491)], "overtaken");
+    let (peer, piece) = (PEER, PieceIndex(16));
     let mut actions = std::iter::from_fn(|| task.poll_action());
     assert!(actions.any(|action| action == Action::Cancel { peer, piece }));
+}
+
+#[test]
+fn among_pullers_a_batch_is_an_aligned_group_of_half_the_size() {
+    let now = Instant::now();
+    let (mut task, mut theirs) = (at_full_speed(now), Bitmap::new(512));
+    theirs.insert(PieceIndex(0));
+    task.handle_neighbour_up(NodeId::from_bytes([2; 16]), theirs, now);
+    let pieces = take(&mut task, now);
+    assert_eq!((pieces.first.0 % 8, pieces.count), (0, 8));
 }
