@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use darter_store::HashedBytes;
 use darter_store::verify::run_hashing;
+use darter_store::{Buffer, HashedBytes};
 use darter_swarm::identity::{ClusterKeys, verify_piece};
 use darter_swarm::upload::Ticket;
 use darter_swarm::wire::{
@@ -124,8 +123,9 @@ async fn receive_turn(mut stream: PeerStream) -> Result<OfferedTurn, PeerError> 
     }
 }
 
-/// Fetches `pieces` from `peer` on the turn `ticket`, and returns at least the first. Verifies the
-/// length of each, its BLAKE3 digest, and a member's signature of that digest.
+/// Fetches `pieces` from `peer` on the turn `ticket` into a buffer of their length, and returns at
+/// least the first. Verifies the length of each, its BLAKE3 digest, and a member's signature of
+/// that digest.
 ///
 /// # Errors
 /// See [`PeerError`]. If one piece fails a check, all are dropped here.
@@ -136,7 +136,7 @@ pub async fn pieces(
     Ticket(ticket): Ticket,
     task: TaskId,
     geometry: Geometry,
-    pieces: PieceRange,
+    (pieces, mut buffer): (PieceRange, Buffer),
 ) -> Result<(Vec<(PieceIndex, PieceProof, HashedBytes)>, TransportKind), PeerError> {
     let mut stream = if geometry.length() <= SMALL_BLOB_BYTES_MAX {
         transport.open(peer).await?
@@ -161,10 +161,14 @@ pub async fn pieces(
         TransportKind::Quic => stream.send(&open).await?,
         TransportKind::Tcp => stream.send_last(&open).await?,
     }
-    let mut received = Vec::new();
+    let (mut proofs, mut length) = (Vec::new(), 0);
     for piece in pieces.iter() {
-        match receive_piece(&mut stream, geometry.piece_length(piece)).await {
-            Ok(Some((proof, bytes))) => received.push((piece, proof, bytes)),
+        let end = length + geometry.piece_length(piece) as usize;
+        match receive_piece(&mut stream, &mut buffer[length..end]).await {
+            Ok(Some(proof)) => {
+                proofs.push((piece, proof));
+                length = end;
+            }
             // The rest is requested again.
             Ok(None) | Err(PeerError::Busy | PeerError::NotHeld) if piece > pieces.first => break,
             Ok(None) => return Err(PeerError::Wrong("no answer")),
@@ -173,32 +177,32 @@ pub async fn pieces(
     }
     // Signals to the peer at once that everything has arrived.
     drop(stream);
-    let length = received.iter().map(|(.., bytes)| bytes.len()).sum();
-    let keys = keys.clone();
+    let (keys, mut bytes) = (keys.clone(), buffer.freeze(length));
     // The store, which alone admits bytes, compares the digests again. This check assigns blame.
-    let verify = move |(piece, proof, bytes): (PieceIndex, PieceProof, Bytes)| {
+    let verify = move |(piece, proof): (PieceIndex, PieceProof)| {
         verify_piece(&keys, &task, &geometry, piece, &proof)
             .map_err(|_| PeerError::Wrong("no valid signature"))?;
-        let bytes = HashedBytes::hash_inline(bytes);
+        let bytes = HashedBytes::hash_inline(bytes.split_to(geometry.piece_length(piece) as usize));
         if bytes.digest() != proof.digest {
             return Err(PeerError::Wrong("the bytes do not match their digest"));
         }
         Ok((piece, proof, bytes))
     };
-    let verified = run_hashing(length, || received.into_iter().map(verify).collect());
+    let verified = run_hashing(length, || proofs.into_iter().map(verify).collect());
     let verified: Result<_, _> = verified.await.map_err(|_| NetError::Closed)?;
     Ok((verified?, kind))
 }
 
-/// Receives a piece of `expected` bytes, or `None` at the end of the stream.
+/// Receives a piece that fills `into`. Returns its proof, or `None` at the end of the stream.
 async fn receive_piece(
     stream: &mut PeerStream,
-    expected: u32,
-) -> Result<Option<(PieceProof, Bytes)>, PeerError> {
+    into: &mut [u8],
+) -> Result<Option<PieceProof>, PeerError> {
     loop {
         match stream.receive::<PieceReply>().await? {
-            Some(PieceReply::Piece { proof, length }) if length == expected => {
-                return Ok(Some((proof, stream.receive_bytes(length as usize).await?)));
+            Some(PieceReply::Piece { proof, length }) if length as usize == into.len() => {
+                stream.receive_into(into).await?;
+                return Ok(Some(proof));
             }
             Some(PieceReply::Piece { .. }) => return Err(PeerError::Wrong("wrong length")),
             Some(PieceReply::Busy) => return Err(PeerError::Busy),

@@ -72,6 +72,7 @@ mod register;
 mod relay;
 pub mod repair;
 mod request;
+mod run;
 mod scattered;
 mod segments;
 mod spans;

@@ -189,9 +189,10 @@ impl Blob {
         Ok(stored.into_parts())
     }
 
-    /// Returns a recent piece from memory. The caller must check that it may be served.
+    /// Returns a piece that is in memory. The caller must check that it may be served.
     pub(super) fn cached_piece(&self, piece: PieceIndex) -> Option<VerifiedPiece> {
-        self.context.memory.get(self.id, piece)
+        let buffered = self.files_if_open().and_then(|it| it.buffered(piece));
+        buffered.or_else(|| self.context.memory.get(self.id, piece))
     }
 
     /// Returns the blob's files if they are already open.

@@ -1,103 +1,212 @@
-//! Reusable buffers for client reads. Fresh memory would have to be zeroed and would miss the CPU
-//! cache.
+//! The pool of buffers for pieces. A piece arrives in one, and the same memory serves its hashes,
+//! the write buffer, clients and peers.
+//!
+//! A fresh page costs more than the hashes of its bytes. So buffers are reused, and large ones ask
+//! for huge pages. Unlike the heap, a buffer returns to the system as soon as the pool drops it.
 
+use std::collections::VecDeque;
+use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use darter_common::lock::lock;
+use memmap2::{Advice, MmapMut, MmapOptions};
 
 /// The size of one disk read. It makes system call overhead negligible, while a thousand readers
-/// still fit in memory.
+/// still fit in memory. The sizes of buffers are multiples of it.
 pub(crate) const CHUNK_BYTES: usize = 256 * 1024;
 
-/// Idle buffers to keep: 8 MiB in total.
-const IDLE_BUFFERS_MAX: usize = 32;
+/// Limit on the idle buffers together.
+const IDLE_BYTES_MAX: usize = 16 << 20;
 
-/// A pool of idle chunk-sized buffers.
+/// The size of a huge page on x86, and on ARM with small pages of 4 KiB.
+const HUGE_PAGE_BYTES: usize = 2 << 20;
+
+/// The buffers of one store.
 #[derive(Debug, Default)]
-pub(super) struct BufferPool(Mutex<Vec<Vec<u8>>>);
+pub struct BufferPool(Mutex<PoolState>);
 
-/// The filled prefix of a buffer. The buffer returns to the pool when its last reader is done.
-struct PooledBuffer {
-    buffer: Vec<u8>,
+#[derive(Debug, Default)]
+struct PoolState {
+    /// The most recently used is last.
+    idle: VecDeque<MmapMut>,
+    idle_bytes: usize,
+    lent_bytes: usize,
+}
+
+/// Memory to fill. It may still have the bytes of its last use.
+#[derive(Debug)]
+pub struct Buffer {
+    /// `None` if `heap` is used instead.
+    mapped: Option<MmapMut>,
+    heap: Vec<u8>,
     length: usize,
     pool: Arc<BufferPool>,
 }
 
 impl BufferPool {
-    /// Lets `fill` write `length` bytes, at most one chunk. Returns `None` if that fails.
-    pub(super) fn fill_with(
-        self: &Arc<Self>,
-        length: usize,
-        fill: impl FnOnce(&mut [u8]) -> bool,
-    ) -> Option<Bytes> {
-        if length <= CHUNK_BYTES / 2 {
-            // A slow client must not hold a whole buffer for a few bytes.
-            let mut bytes = vec![0; length];
-            return fill(&mut bytes).then(|| bytes.into());
-        }
-        let idle = lock(&self.0).pop();
-        let buffer = idle.unwrap_or_else(|| vec![0; CHUNK_BYTES]);
-        let mut pooled = PooledBuffer {
-            buffer,
+    /// Returns a buffer of `length` bytes.
+    #[must_use]
+    pub fn take(self: &Arc<Self>, length: usize) -> Buffer {
+        let mapped = mapped_size(length).and_then(|size| self.reuse(size).or_else(|| map(size)));
+        lock(&self.0).lent_bytes += mapped.as_ref().map_or(0, |it| it.len());
+        Buffer {
+            heap: vec![0; if mapped.is_some() { 0 } else { length }],
+            mapped,
             length,
             pool: Arc::clone(self),
-        };
-        let filled = pooled.buffer.get_mut(..length).is_some_and(fill);
-        filled.then(|| Bytes::from_owner(pooled))
-    }
-}
-
-impl AsRef<[u8]> for PooledBuffer {
-    fn as_ref(&self) -> &[u8] {
-        &self.buffer[..self.length]
-    }
-}
-
-impl Drop for PooledBuffer {
-    fn drop(&mut self) {
-        let mut idle = lock(&self.pool.0);
-        if idle.len() < IDLE_BUFFERS_MAX {
-            idle.push(std::mem::take(&mut self.buffer));
         }
+    }
+
+    /// Returns `parts` in one buffer.
+    #[must_use]
+    pub fn join(self: &Arc<Self>, parts: &[impl AsRef<[u8]>]) -> Bytes {
+        let mut buffer = self.take(parts.iter().map(|it| it.as_ref().len()).sum());
+        let mut at = 0;
+        for part in parts.iter().map(AsRef::as_ref) {
+            buffer[at..at + part.len()].copy_from_slice(part);
+            at += part.len();
+        }
+        Bytes::from_owner(buffer)
+    }
+
+    /// Returns the size of the buffers that are in use.
+    pub(super) fn lent_bytes(&self) -> u64 {
+        lock(&self.0).lent_bytes as u64
+    }
+
+    /// Returns the idle buffers to the system.
+    pub(super) fn release(&self) {
+        let _idle = lock(&self.0).trim(0);
+    }
+
+    fn reuse(&self, size: usize) -> Option<MmapMut> {
+        let mut state = lock(&self.0);
+        let at = state.idle.iter().rposition(|it| it.len() == size)?;
+        state.idle_bytes -= size;
+        state.idle.remove(at)
+    }
+}
+
+impl PoolState {
+    /// Returns the oldest idle buffers beyond `bytes_max`. Drop them outside the lock.
+    fn trim(&mut self, bytes_max: usize) -> Vec<MmapMut> {
+        let mut surplus = Vec::new();
+        while self.idle_bytes > bytes_max
+            && let Some(oldest) = self.idle.pop_front()
+        {
+            self.idle_bytes -= oldest.len();
+            surplus.push(oldest);
+        }
+        surplus
+    }
+}
+
+/// Returns the size of the mapping for `length` bytes. A few bytes must not hold a whole chunk.
+fn mapped_size(length: usize) -> Option<usize> {
+    (length > CHUNK_BYTES / 2).then(|| length.next_multiple_of(CHUNK_BYTES))
+}
+
+fn map(size: usize) -> Option<MmapMut> {
+    let mapped = MmapOptions::new().len(size).map_anon().ok()?;
+    // Both are only hints. One call is cheaper than a fault for each page.
+    if size >= HUGE_PAGE_BYTES {
+        let _ = mapped.advise(Advice::HugePage);
+    }
+    let _ = mapped.advise(Advice::PopulateWrite);
+    Some(mapped)
+}
+
+impl Buffer {
+    /// Returns the first `length` bytes. They move if a smaller buffer can hold them.
+    #[must_use]
+    pub fn freeze(mut self, length: usize) -> Bytes {
+        if mapped_size(length) != mapped_size(self.length) {
+            return self.pool.join(&[&self[..length]]);
+        }
+        self.length = length;
+        Bytes::from_owner(self)
+    }
+}
+
+impl Deref for Buffer {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.mapped.as_deref().unwrap_or(&self.heap)[..self.length]
+    }
+}
+
+impl DerefMut for Buffer {
+    fn deref_mut(&mut self) -> &mut [u8] {
+        &mut self.mapped.as_deref_mut().unwrap_or(&mut self.heap)[..self.length]
+    }
+}
+
+impl AsRef<[u8]> for Buffer {
+    fn as_ref(&self) -> &[u8] {
+        self
+    }
+}
+
+impl Drop for Buffer {
+    fn drop(&mut self) {
+        let Some(mapped) = self.mapped.take() else {
+            return;
+        };
+        let mut state = lock(&self.pool.0);
+        state.lent_bytes -= mapped.len();
+        state.idle_bytes += mapped.len();
+        state.idle.push_back(mapped);
+        let _surplus = state.trim(IDLE_BYTES_MAX);
+        drop(state);
     }
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 
+    /// Returns the chunks that are lent and idle.
+    fn chunks(pool: &BufferPool) -> [usize; 2] {
+        let state = lock(&pool.0);
+        [state.lent_bytes, state.idle_bytes].map(|it| it / CHUNK_BYTES)
+    }
+
     #[test]
-    fn buffer_is_reused_after_last_reader() {
-        let buffers = Arc::new(BufferPool::default());
-        let idle = || lock(&buffers.0).len();
-        let fill = |byte| {
-            move |into: &mut [u8]| {
-                into.fill(byte);
-                true
-            }
-        };
-        let first = buffers.fill_with(CHUNK_BYTES, fill(1)).unwrap();
-        let part = first.slice(5..9);
+    fn a_buffer_is_reused_after_its_last_reader() {
+        let pool = Arc::new(BufferPool::default());
+        let first = pool.join(&[vec![1; CHUNK_BYTES], vec![2; 5]]);
+        let part = first.slice(CHUNK_BYTES - 1..CHUNK_BYTES + 1);
         drop(first);
-        assert_eq!((idle(), &part[..]), (0, &[1; 4][..]));
+        assert_eq!((chunks(&pool), &part[..]), ([2, 0], &[1, 2][..]));
         drop(part);
-        assert_eq!(idle(), 1);
-        assert_eq!(
-            buffers.fill_with(CHUNK_BYTES - 1, fill(2)).unwrap(),
-            vec![2; CHUNK_BYTES - 1]
-        );
-        assert!(
-            buffers.fill_with(CHUNK_BYTES, |_| false).is_none()
-                && buffers.fill_with(CHUNK_BYTES + 1, fill(3)).is_none()
-        );
-        assert_eq!(idle(), 1);
-        assert_eq!(buffers.fill_with(3, fill(4)).unwrap(), vec![4; 3]);
-        let all: Vec<_> = (0..2 * IDLE_BUFFERS_MAX)
-            .map(|_| buffers.fill_with(CHUNK_BYTES, fill(5)).unwrap())
-            .collect();
-        drop(all);
-        assert_eq!(idle(), IDLE_BUFFERS_MAX);
+        assert_eq!(chunks(&pool), [0, 2]);
+        let second = pool.join(&[vec![3; CHUNK_BYTES + 1]]);
+        assert!(second == vec![3; CHUNK_BYTES + 1]);
+        assert_eq!(chunks(&pool), [2, 0]);
+    }
+
+    #[test]
+    fn few_bytes_hold_no_large_buffer() {
+        let pool = Arc::new(BufferPool::default());
+        for (length, lent) in [(3, 0), (CHUNK_BYTES, 1), (8 * CHUNK_BYTES - 1, 8)] {
+            let mut buffer = pool.take(8 * CHUNK_BYTES);
+            buffer.fill(7);
+            let bytes = buffer.freeze(length);
+            assert!(bytes == vec![7; length]);
+            assert_eq!(chunks(&pool)[0], lent);
+        }
+    }
+
+    #[test]
+    fn idle_buffers_are_bounded_and_released() {
+        let pool = Arc::new(BufferPool::default());
+        drop(Vec::from_iter(
+            (1..20).map(|it| pool.take(it * CHUNK_BYTES)),
+        ));
+        assert_eq!(chunks(&pool), [0, 17 + 18 + 19]);
+        pool.release();
+        assert_eq!(chunks(&pool), [0, 0]);
     }
 }

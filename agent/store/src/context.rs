@@ -97,7 +97,6 @@ pub(crate) struct StoreContext {
     pub(crate) metrics: Arc<Metrics>,
     /// Recently received pieces.
     pub(crate) memory: PieceCache,
-    /// Buffers for client reads.
     pub(crate) buffers: Arc<BufferPool>,
     /// The turns for blocking reads.
     pub(crate) reads: tokio::sync::Semaphore,

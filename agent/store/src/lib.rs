@@ -6,6 +6,7 @@
 //!
 //! - `space` creates a blob, and reserves its disk space once its length is confirmed.
 //!   `reservation` counts that space.
+//! - `buffers` lends the memory in which a piece arrives.
 //! - `verify` checks the bytes, and `write` adds them to the blob. `partial` writes them in place,
 //!   under names that `directory` computes.
 //! - `write_buffer` holds new pieces in memory, until `writeback` finds that the runtime has their
@@ -13,7 +14,7 @@
 //! - `pace` notices a disk that is behind or hangs.
 //! - `journal` records the stored pieces, and `memory` caches those of incomplete blobs for a few
 //!   seconds.
-//! - `read` streams them out in order, using `buffers`. `checks` spares it repeated hashing.
+//! - `read` streams them out in order. `checks` spares it repeated hashing.
 //! - `digest` advances the digest of the whole blob as its pieces arrive.
 //! - `publish` moves a blob that matches its digest, and discards one that does not.
 //! - `recover` restores the state at startup from the files that `listing` finds.
@@ -77,6 +78,7 @@ use tokio_util::task::TaskTracker;
 
 pub use self::blob::{Blob, BlobVersion};
 pub use self::borrowed::RuntimeBlob;
+pub use self::buffers::{Buffer, BufferPool};
 pub use self::error::StoreError;
 pub use self::evict::{DiskSpace, RELAY_BYTES};
 pub use self::read::BlobReader;
@@ -306,6 +308,12 @@ impl Store {
         self.removed.subscribe()
     }
 
+    /// Returns the memory for arriving pieces.
+    #[must_use]
+    pub fn buffers(&self) -> &Arc<BufferPool> {
+        &self.context.buffers
+    }
+
     /// Evicts blobs that have been idle for too long or exceed the limits. Call this every few
     /// seconds.
     pub async fn sweep(self: &Arc<Self>) {
@@ -322,6 +330,7 @@ impl Store {
     /// Runs [`Self::sweep`] as of `now`. Blocking.
     pub fn sweep_at(&self, now: Instant) {
         self.context.memory.sweep(now);
+        self.context.buffers.release();
         self.trim_unused();
         let _disk = lock(&self.context.disk);
         let disk_status = self.check_disk();

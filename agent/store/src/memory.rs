@@ -1,5 +1,5 @@
-//! An in-memory cache of recently received pieces. Most are hashed and sent to a client and to
-//! peers within seconds.
+//! An in-memory cache of recent pieces that did not go to the write buffer. Most are hashed and
+//! sent to a client and to peers within seconds.
 //!
 //! This is one bounded LRU cache for all incomplete blobs. Its pieces matched their proofs on
 //! arrival and have not been read from disk, so they are served without another check. The caller
@@ -25,7 +25,7 @@ const PIECE_SIZE_DIVISOR: u64 = 2;
 
 /// Limit on cached pieces. A small piece is cheap to read and check again, so small pieces do not
 /// fill the whole capacity.
-const PIECES_MAX: usize = 16;
+const PIECES_MAX: usize = 64;
 
 /// Identifies a blob for the lifetime of the process. A blob that is discarded and recreated gets a
 /// new id.

@@ -21,14 +21,14 @@ use darter_tracker::{Digest, Geometry, PieceIndex, PieceProof, PieceRange, TaskI
 use rustix::fs::{Advice, FallocateFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
-use super::buffers::BufferPool;
+use super::buffers::{BufferPool, CHUNK_BYTES};
 use super::checks::{CheckMemo, CheckedPieces};
 use super::directory::{CacheArea, CacheDirectory, UNREADABLE_JOURNAL};
 use super::error::StoreError;
 use super::journal;
 use super::pace::WriteTimes;
 use super::verify::VerifiedPiece;
-use super::write_buffer::{BufferedPiece, WriteBuffer};
+use super::write_buffer::WriteBuffer;
 
 /// The open data file and journal of a blob.
 pub(super) struct BlobFiles {
@@ -192,8 +192,11 @@ impl BlobFiles {
         while into.len() < length {
             let at = offset + into.len() as u64;
             let (buffered, end) = self.locate(at);
-            let file = buffered.as_ref().map_or(&self.bytes, BufferedPiece::file);
-            match rustix::io::pread(file, rustix::buffer::spare_capacity(into), at) {
+            if let Some(bytes) = buffered {
+                into.extend_from_slice(&bytes[..bytes.len().min(length - into.len())]);
+                continue;
+            }
+            match rustix::io::pread(&self.bytes, rustix::buffer::spare_capacity(into), at) {
                 Ok(0) => break,
                 Ok(_) => into.truncate(usize::try_from(end - offset).unwrap_or(usize::MAX)),
                 Err(Errno::INTR) => {}
@@ -214,27 +217,28 @@ impl BlobFiles {
         length: usize,
     ) -> Option<Bytes> {
         let (buffered, end) = self.locate(offset);
-        if offset + length as u64 > end {
+        if buffered.is_some() || length > CHUNK_BYTES || offset + length as u64 > end {
             return None;
         }
-        buffers.fill_with(length, |into| match buffered {
-            Some(piece) => piece.file().read_exact_at(into, offset).is_ok(),
-            None => try_read_cached(&self.bytes, into, offset),
-        })
+        let mut buffer = buffers.take(length);
+        try_read_cached(&self.bytes, &mut buffer, offset).then(|| buffer.freeze(length))
     }
 
-    /// Returns the buffered piece at `offset`, or `None` for the data file, and the offset up to
-    /// which that holds.
-    fn locate(&self, offset: u64) -> (Option<BufferedPiece>, u64) {
+    /// Returns the rest of the buffered piece at `offset`, or `None` for the data file, and the
+    /// offset up to which that holds.
+    fn locate(&self, offset: u64) -> (Option<Bytes>, u64) {
         if !self.is_buffered() || offset >= self.geometry.length() {
             return (None, u64::MAX);
         }
         let piece = self.geometry.piece_at(offset);
-        let end = self.geometry.offset(piece) + u64::from(self.geometry.piece_length(piece));
-        (self.buffered(piece), end)
+        let start = self.geometry.offset(piece);
+        let rest = |it: VerifiedPiece| it.bytes().slice((offset - start) as usize..);
+        let end = start + u64::from(self.geometry.piece_length(piece));
+        (self.buffered(piece).map(rest), end)
     }
 
-    fn buffered(&self, piece: PieceIndex) -> Option<BufferedPiece> {
+    /// Returns a piece that is in the write buffer.
+    pub(super) fn buffered(&self, piece: PieceIndex) -> Option<VerifiedPiece> {
         self.buffer.get()?.get(piece)
     }
 
@@ -257,19 +261,15 @@ impl BlobFiles {
         let Some(buffer) = self.buffer.get() else {
             return Ok(());
         };
-        let mut bytes = Vec::new();
         for piece in buffer.close() {
             let flushing = lock(&self.flush_lock);
             let Some(buffered) = buffer.get(piece) else {
                 continue;
             };
-            bytes.resize(self.geometry.piece_length(piece) as usize, 0);
-            let offset = self.geometry.offset(piece);
-            buffered.file().read_exact_at(&mut bytes, offset)?;
-            self.write_to_disk(piece, &buffered.proof, &bytes)?;
+            self.write_to_disk(&buffered)?;
             buffer.remove(piece);
             drop(flushing);
-            after_piece(bytes.len() as u64)?;
+            after_piece(buffered.bytes().len() as u64)?;
         }
         Ok(())
     }
@@ -297,8 +297,7 @@ impl BlobFiles {
     /// Writes a piece to the buffer, if that has room. Writes must not overlap.
     pub(super) fn write_to_buffer(&self, verified: &VerifiedPiece, is_disk_behind: bool) -> bool {
         let (piece, buffer) = (verified.piece(), self.buffer.get());
-        let fits = buffer
-            .is_some_and(|it| it.write(verified, self.geometry.offset(piece), is_disk_behind));
+        let fits = buffer.is_some_and(|it| it.write(verified, is_disk_behind));
         if fits {
             self.set_checked(piece, Instant::now());
         }
@@ -307,13 +306,14 @@ impl BlobFiles {
 
     /// Writes a piece to the files.
     pub(super) fn write(&self, verified: &VerifiedPiece) -> io::Result<()> {
-        self.write_to_disk(verified.piece(), verified.proof(), verified.bytes())?;
+        self.write_to_disk(verified)?;
         self.set_checked(verified.piece(), Instant::now());
         Ok(())
     }
 
     /// Writes a piece's bytes, then its record.
-    fn write_to_disk(&self, piece: PieceIndex, proof: &PieceProof, bytes: &[u8]) -> io::Result<()> {
+    fn write_to_disk(&self, verified: &VerifiedPiece) -> io::Result<()> {
+        let (piece, proof, bytes) = (verified.piece(), verified.proof(), verified.bytes());
         self.change(|file| file.write_all_at(bytes, self.geometry.offset(piece)))?;
         let record = journal::record(&self.task, &self.geometry, piece, proof);
         self.journal.write_all_at(&record, journal::slot(piece))
@@ -322,7 +322,7 @@ impl BlobFiles {
     /// Returns the proof of a piece, or `None` if the journal has no record of it.
     pub(super) fn proof(&self, piece: PieceIndex) -> io::Result<Option<PieceProof>> {
         if let Some(buffered) = self.buffered(piece) {
-            return Ok(Some(buffered.proof));
+            return Ok(Some(*buffered.proof()));
         }
         let mut record = [0; journal::RECORD_BYTES];
         match self
@@ -340,11 +340,8 @@ impl BlobFiles {
         }
     }
 
-    /// Returns the proof of a piece if its record is in the page cache.
+    /// Returns the proof of a piece on disk, if its record is in the page cache.
     pub(super) fn proof_cached(&self, piece: PieceIndex) -> Option<PieceProof> {
-        if let Some(buffered) = self.buffered(piece) {
-            return Some(buffered.proof);
-        }
         let mut record = [0; journal::RECORD_BYTES];
         let is_cached = try_read_cached(&self.journal, &mut record, journal::slot(piece));
         is_cached

@@ -32,6 +32,10 @@ use super::verify::{self, VerifiedRange};
 /// a thread and a chunk each.
 pub(crate) const READS_MAX: usize = 32;
 
+/// A chunk keeps the whole buffer in which it has arrived. Readers get copies while more than this
+/// is in use outside the write buffer.
+pub(crate) const PINNED_BYTES_MAX: u64 = 128 << 20;
+
 /// Reads a range of a blob in order, waiting for missing pieces. It holds at most one chunk in
 /// memory, and keeps the blob from being evicted.
 pub struct BlobReader {
@@ -157,7 +161,8 @@ impl BlobReader {
                 .blob
                 .cached_piece(piece)
                 .filter(|_| !files.is_replaced())
-                .map(|it| it.range(self.blob.geometry(), start, end - start));
+                .map(|it| it.range(self.blob.geometry(), start, end - start))
+                .map(|it| self.unpinned(it.into_bytes()));
             let read_inline = || {
                 verify::try_read_range(
                     &files,
@@ -166,9 +171,10 @@ impl BlobReader {
                     start,
                     end - start,
                 )
+                .map(VerifiedRange::into_bytes)
             };
             let chunk = match cached.or_else(read_inline) {
-                Some(range) => range.into_bytes(),
+                Some(chunk) => chunk,
                 None => match self.read_blocking(&files, piece, start, end - start).await {
                     // The blob's current files may be intact.
                     Err(StoreError::Lost) if files.is_replaced() => {
@@ -183,6 +189,15 @@ impl BlobReader {
                 return Ok(chunk);
             }
         }
+    }
+
+    /// Returns a chunk of a piece in memory, or a copy if stalled clients pin many buffers.
+    fn unpinned(&self, chunk: Bytes) -> Bytes {
+        let context = &self.blob.context;
+        if context.buffers.lent_bytes() <= context.buffer_usage.bytes() + PINNED_BYTES_MAX {
+            return chunk;
+        }
+        context.buffers.join(&[chunk])
     }
 
     /// Returns the piece that is being read or awaited. At the end of the range, this is its last

@@ -81,10 +81,9 @@ impl Blob {
         writeback::begin_buffering(self, &files);
         *lock(&self.context.written_at) = clock::now();
         let directory = self.context.directory.path();
-        self.place(&files, &verified)
+        // Readers that the piece wakes find it in memory.
+        self.place(&files, verified)
             .map_err(|error| StoreError::from_write(directory, "writing a piece", length, error))?;
-        // Cache the piece before announcing it, so that woken readers find it in memory.
-        self.context.memory.insert(self.id, verified);
         self.update_state(|state| state.record_piece(piece))
             .inspect_err(|_| self.context.memory.remove(self.id, piece))?;
         dropped.remove(&piece);
@@ -94,14 +93,15 @@ impl Blob {
 
     /// Puts a piece into the write buffer, or else on the disk. While that is behind, the piece
     /// takes the place of files that their clients have read.
-    fn place(&self, files: &BlobFiles, piece: &VerifiedPiece) -> io::Result<()> {
+    fn place(&self, files: &BlobFiles, piece: VerifiedPiece) -> io::Result<()> {
         let (pace, store) = (&self.context.pace, self.context.store.upgrade());
         let is_behind = pace.is_behind(clock::now());
-        while !files.write_to_buffer(piece, is_behind) {
+        while !files.write_to_buffer(&piece, is_behind) {
             if !(is_behind && files.takes_pieces() && store.as_ref().is_some_and(|it| it.shed())) {
                 let began = clock::now();
-                files.write(piece)?;
+                files.write(&piece)?;
                 pace.record_write(&mut lock(&files.write_times), began, clock::now());
+                self.context.memory.insert(self.id, piece);
                 break;
             }
         }

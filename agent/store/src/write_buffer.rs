@@ -3,19 +3,17 @@
 //! Dirty file pages cannot do this job. The kernel writes them when it chooses, and under a
 //! container's memory limit it starts after a few dozen MiB.
 //!
-//! All blobs share one budget. A piece that does not fit goes to its blob's file, so nothing ever
-//! waits for memory.
+//! A piece stays in the memory in which it has arrived. All blobs share one budget. A piece that
+//! does not fit goes to its blob's file, so nothing ever waits for memory.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::os::unix::fs::FileExt as _;
+use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use darter_common::lock::lock;
 use darter_tracker::{PieceIndex, PieceProof, TaskId};
-use rustix::fs::MemfdFlags;
 
 use super::verify::VerifiedPiece;
 
@@ -37,6 +35,15 @@ impl BufferUsage {
     pub(super) fn bytes(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
+
+    /// Takes `bytes` from the budget, unless the usage would exceed `bytes_max`.
+    fn grow(&self, bytes: u64, bytes_max: u64) -> bool {
+        let add = |used: u64| used.checked_add(bytes).filter(|sum| *sum <= bytes_max);
+        let fits = self
+            .0
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        fits.is_ok()
+    }
 }
 
 /// The buffered pieces of one blob.
@@ -44,27 +51,19 @@ pub(super) struct WriteBuffer {
     /// The usage up to which this blob may add pieces, usually and while the disk is behind.
     usual_bytes_max: u64,
     bytes_max: u64,
+    usage: BufferUsage,
     pieces: Mutex<BufferedPieces>,
 }
 
-#[derive(Default)]
 struct BufferedPieces {
-    /// `None` once the buffer takes no more pieces.
-    open: Option<Arc<MemoryFile>>,
+    /// Whether the buffer takes more pieces.
+    is_open: bool,
     held: BTreeMap<PieceIndex, BufferedPiece>,
 }
 
-/// A piece in memory. Its bytes stay readable while this exists.
-#[derive(Clone)]
-pub(super) struct BufferedPiece {
-    pub(super) proof: PieceProof,
-    memory: Arc<MemoryFile>,
-}
-
-/// A sparse file in memory. Unlike the heap, it returns all its pages to the system when closed.
-struct MemoryFile {
-    file: File,
-    bytes: AtomicU64,
+/// A piece that counts towards the budget.
+struct BufferedPiece {
+    piece: VerifiedPiece,
     usage: BufferUsage,
 }
 
@@ -77,67 +76,45 @@ impl WriteBuffer {
             Some(_) => bytes_max,
             None => FILES_BYTES_MAX.min(bytes_max / 2),
         };
-        if usual_bytes_max == 0 {
-            return None;
-        }
-        let file = rustix::fs::memfd_create("darter-blob", MemfdFlags::CLOEXEC).ok()?;
-        let memory = MemoryFile {
-            file: file.into(),
-            bytes: AtomicU64::new(0),
-            usage: usage.clone(),
-        };
-        Some(Self {
+        (usual_bytes_max > 0).then(|| Self {
             usual_bytes_max,
             bytes_max,
+            usage: usage.clone(),
             pieces: Mutex::new(BufferedPieces {
-                open: Some(Arc::new(memory)),
+                is_open: true,
                 held: BTreeMap::new(),
             }),
         })
     }
 
-    /// Stores a piece at `offset`. Returns `false` if it has to go to disk instead.
-    pub(super) fn write(
-        &self,
-        verified: &VerifiedPiece,
-        offset: u64,
-        is_disk_behind: bool,
-    ) -> bool {
-        let Some(memory) = lock(&self.pieces).open.clone() else {
-            return false;
-        };
-        let bytes = verified.bytes();
+    /// Stores a piece. Returns `false` if it has to go to disk instead.
+    pub(super) fn write(&self, piece: &VerifiedPiece, is_disk_behind: bool) -> bool {
         let bytes_max = if is_disk_behind {
             self.bytes_max
         } else {
             self.usual_bytes_max
         };
-        if !memory.grow(bytes.len() as u64, bytes_max)
-            || memory.file.write_all_at(bytes, offset).is_err()
-        {
-            return false;
-        }
         let mut pieces = lock(&self.pieces);
-        if pieces.open.is_none() {
-            return false;
+        let fits = pieces.is_open && self.usage.grow(piece.bytes().len() as u64, bytes_max);
+        if fits {
+            let (piece, usage) = (piece.clone(), self.usage.clone());
+            pieces
+                .held
+                .insert(piece.piece(), BufferedPiece { piece, usage });
         }
-        let proof = *verified.proof();
-        let piece = BufferedPiece { proof, memory };
-        pieces.held.insert(verified.piece(), piece);
-        true
+        fits
     }
 
-    pub(super) fn get(&self, piece: PieceIndex) -> Option<BufferedPiece> {
-        lock(&self.pieces).held.get(&piece).cloned()
+    pub(super) fn get(&self, piece: PieceIndex) -> Option<VerifiedPiece> {
+        Some(lock(&self.pieces).held.get(&piece)?.piece.clone())
     }
 
     pub(super) fn proofs(&self) -> BTreeMap<PieceIndex, PieceProof> {
         let pieces = lock(&self.pieces);
-        let proofs = pieces.held.iter().map(|(piece, it)| (*piece, it.proof));
+        let proofs = pieces.held.iter().map(|(at, it)| (*at, *it.piece.proof()));
         proofs.collect()
     }
 
-    /// Forgets a piece. The memory is freed with the last piece of a closed buffer.
     pub(super) fn remove(&self, piece: PieceIndex) {
         let removed = lock(&self.pieces).held.remove(&piece);
         drop(removed);
@@ -146,12 +123,12 @@ impl WriteBuffer {
     /// Refuses further pieces, and returns those in the buffer.
     pub(super) fn close(&self) -> Vec<PieceIndex> {
         let mut pieces = lock(&self.pieces);
-        pieces.open = None;
+        pieces.is_open = false;
         pieces.held.keys().copied().collect()
     }
 
     pub(super) fn is_open(&self) -> bool {
-        lock(&self.pieces).open.is_some()
+        lock(&self.pieces).is_open
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -161,33 +138,13 @@ impl WriteBuffer {
     /// Returns whether the buffer is closed and empty.
     pub(super) fn is_flushed(&self) -> bool {
         let pieces = lock(&self.pieces);
-        pieces.open.is_none() && pieces.held.is_empty()
+        !pieces.is_open && pieces.held.is_empty()
     }
 }
 
-impl BufferedPiece {
-    /// Returns the file that has the piece, at its offset in the blob.
-    pub(super) fn file(&self) -> &File {
-        &self.memory.file
-    }
-}
-
-impl MemoryFile {
-    /// Takes `bytes` from the budget, unless the usage would exceed `bytes_max`.
-    fn grow(&self, bytes: u64, bytes_max: u64) -> bool {
-        let add = |used: u64| used.checked_add(bytes).filter(|sum| *sum <= bytes_max);
-        let used = &self.usage.0;
-        let fits = used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
-        if fits.is_ok() {
-            self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        }
-        fits.is_ok()
-    }
-}
-
-impl Drop for MemoryFile {
+impl Drop for BufferedPiece {
     fn drop(&mut self) {
-        let bytes = *self.bytes.get_mut();
+        let bytes = self.piece.bytes().len() as u64;
         self.usage.0.fetch_sub(bytes, Ordering::Relaxed);
     }
 }

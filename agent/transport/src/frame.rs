@@ -8,7 +8,7 @@
 
 use std::net::SocketAddr;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use darter_common::metrics::TransportKind;
 use darter_tracker::{NodeId, PieceSize};
 use futures_util::FutureExt as _;
@@ -183,6 +183,17 @@ impl PeerStream {
         self.receiver.receive_bytes(len).await
     }
 
+    /// Fills `into` with raw bytes. After a cancelled call, the stream is unusable.
+    ///
+    /// # Errors
+    /// [`NetError::Truncated`], or a connection error.
+    pub async fn receive_into(&mut self, mut into: &mut [u8]) -> Result<(), NetError> {
+        while let remaining @ 1.. = into.len() {
+            self.receiver.half.read(&mut into, remaining).await?;
+        }
+        Ok(())
+    }
+
     /// Splits the stream into its two directions, for use by two tasks.
     pub fn split(self) -> (FrameSender, FrameReceiver) {
         (
@@ -316,20 +327,23 @@ impl FrameReceiver {
         self.partial.reserve(len.saturating_sub(self.partial.len()));
         while self.partial.len() < len {
             let remaining = len - self.partial.len();
-            let more = match &mut self.half {
-                RecvHalf::Quic(stream, _) => {
-                    let chunk = stream.read_chunk(remaining, true).await?;
-                    chunk
-                        .map(|chunk| self.partial.extend_from_slice(&chunk.bytes))
-                        .is_some()
-                }
-                RecvHalf::Tcp(half) => half.read(&mut self.partial, remaining).await?,
-            };
-            if !more {
-                return Err(NetError::Truncated);
-            }
+            self.half.read(&mut self.partial, remaining).await?;
         }
         Ok(())
+    }
+}
+
+impl RecvHalf {
+    /// Reads at most `max` bytes, of which the stream must have at least one.
+    async fn read(&mut self, into: &mut impl BufMut, max: usize) -> Result<(), NetError> {
+        let more = match self {
+            Self::Quic(stream, _) => {
+                let chunk = stream.read_chunk(max, true).await?;
+                chunk.map(|chunk| into.put_slice(&chunk.bytes)).is_some()
+            }
+            Self::Tcp(half) => half.read(into, max).await?,
+        };
+        more.then_some(()).ok_or(NetError::Truncated)
     }
 }
 

@@ -14,11 +14,11 @@ use tokio::time::timeout;
 
 use super::error::PullError;
 use super::excerpt;
-use super::execute::bytes_of;
 use super::file_digest::FileDigest;
 use super::handle::Pulls;
 use super::integrity::{self, Evidence, WrongCopy};
 use super::range_memory::Audit;
+use super::run::bytes_of;
 use super::spans::pieces_of;
 
 /// Ranges of stored copies that together make up a blob.

@@ -8,8 +8,8 @@ use darter_store::{Blob, BlobStatus};
 use darter_tracker::{PieceIndex, PieceRange, TaskId};
 
 use super::error::PullError;
-use super::execute::sign_and_store;
 use super::handle::Pulls;
+use super::run::sign_and_store;
 
 impl Pulls {
     /// Stores a blob and registers it with its home in the background. Does nothing if the blob is
@@ -44,7 +44,13 @@ impl Pulls {
         bytes: Bytes,
     ) -> Result<bool, PullError> {
         let first = PieceIndex(0);
-        sign_and_store(&self.context, blob, PieceRange { first, count }, bytes).await?;
+        sign_and_store(
+            &self.context,
+            blob,
+            PieceRange { first, count },
+            vec![bytes],
+        )
+        .await?;
         let mut state = blob.state();
         let ended = state.wait_for(|it| it.outcome != BlobStatus::Incomplete);
         Ok(ended

@@ -13,11 +13,11 @@ use futures_util::StreamExt as _;
 use tokio::time::{sleep, timeout};
 
 use super::excerpt;
-use super::execute::bytes_of;
 use super::handle::Pulls;
 use super::parts::{first_task, part_at, split_range};
 use super::plan::{Form, Known, Read};
 use super::request::BlobRequest;
+use super::run::bytes_of;
 use super::spans::pieces_of;
 
 /// A task, its length, and a range of it.

@@ -15,8 +15,8 @@ use darter_tracker::{PieceIndex, PieceRange};
 use darter_upstream::{BlobOrigin, RangeBody, SourceError};
 use futures_util::{Stream, TryStreamExt as _, stream};
 
-use super::execute::{self, READ_BYTES, await_headers, bytes_of};
 use super::handle::{PullHandle, Pulls};
+use super::run::{self, READ_BYTES, await_headers, bytes_of};
 use super::task::PullEvent;
 
 /// Ranges that fit a header line of 8 KiB, which is a common limit.
@@ -137,10 +137,9 @@ impl ScatteredRun<'_> {
                         events.send_if_room(PullEvent::OriginProgress(self.run));
                     }
                 }
-                let bytes = buffer.split_to(length).freeze();
-                let stored =
-                    execute::store(&self.pulls.context, self.handle, self.run, pieces, bytes);
-                execute::report(self.handle, stored.await?).await?;
+                let bytes = vec![buffer.split_to(length).freeze()];
+                let stored = run::store(&self.pulls.context, self.handle, self.run, pieces, bytes);
+                run::report(self.handle, stored.await?).await?;
             }
         }
         // A body that is read to its end leaves its connection to the next request.
@@ -149,10 +148,6 @@ impl ScatteredRun<'_> {
     }
 
     fn failed(&self, error: SourceError) -> Ending {
-        Some(execute::origin_failed(
-            self.run,
-            self.handle.blob.task(),
-            error,
-        ))
+        Some(run::origin_failed(self.run, self.handle.blob.task(), error))
     }
 }

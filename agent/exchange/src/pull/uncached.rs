@@ -8,9 +8,9 @@ use futures_util::{StreamExt as _, stream};
 
 use super::account::Inflow;
 use super::error::PullError;
-use super::execute::READ_BYTES;
 use super::handle::Pulls;
 use super::request::{BlobRequest, BlobStream};
+use super::run::READ_BYTES;
 use super::withhold::withhold_end;
 
 /// Opens a range, and counts it towards `inflow`. A whole blob ends only if it matches its digest.

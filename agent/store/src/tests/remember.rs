@@ -137,6 +137,6 @@ async fn small_pieces_do_not_fill_the_memory_cache() {
         ..settings(dir.path())
     };
     let store = Store::open(settings, Arc::new(Metrics::default())).unwrap();
-    let blob = partial(&store, &TestContent::new(20 * PIECE, 5)).await;
-    assert_eq!(cached_pieces(&blob), Vec::from_iter(4..20));
+    let blob = partial(&store, &TestContent::new(68 * PIECE, 5)).await;
+    assert_eq!(cached_pieces(&blob), Vec::from_iter(4..68));
 }

@@ -285,7 +285,7 @@ impl Conn {
     pub(super) fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
-        into: &mut BytesMut,
+        into: &mut impl BufMut,
         max: usize,
     ) -> Poll<Result<bool, NetError>> {
         while self.unread == 0 {

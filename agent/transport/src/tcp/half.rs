@@ -8,7 +8,7 @@ use std::future::poll_fn;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::task::Poll;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use darter_common::lock::lock;
 use tokio::sync::oneshot;
 
@@ -149,7 +149,11 @@ impl Drop for TcpSendHalf {
 
 impl TcpRecvHalf {
     /// Reads at most `max` bytes into `into`. Returns `false` at the end of the stream.
-    pub(crate) async fn read(&mut self, into: &mut BytesMut, max: usize) -> Result<bool, NetError> {
+    pub(crate) async fn read(
+        &mut self,
+        into: &mut impl BufMut,
+        max: usize,
+    ) -> Result<bool, NetError> {
         poll_fn(|cx| self.shared.poll(|conn| conn.poll_read(cx, into, max))).await
     }
 }

@@ -1,6 +1,6 @@
 //! The socket beneath TLS. Reads are served from a buffer that takes as much as the kernel has.
 //!
-//! The TLS library reads 4 KiB at a time. The buffer starts small, grows while reads fill it, and
+//! The TLS library reads 4 KiB at a time. The buffer starts small, grows once a read fills it, and
 //! is freed when a stream ends. An idle connection therefore costs only kilobytes.
 
 use std::io;
@@ -65,7 +65,7 @@ impl AsyncRead for BufferedTcp {
                 &mut this.buffer
             ))?;
             if read >= this.read_size {
-                this.read_size = (this.read_size * 2).min(READ_AHEAD_BYTES_MAX);
+                this.read_size = READ_AHEAD_BYTES_MAX;
             }
         }
         let len = this.buffer.len().min(into.remaining());

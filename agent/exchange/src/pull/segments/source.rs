@@ -24,7 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::readers::{HeldSegments, SourceReader, SourceReaders};
 use super::{SegmentedFile, segment_length};
 use crate::pull::error::PullError;
-use crate::pull::execute::READ_BYTES;
+use crate::pull::run::READ_BYTES;
 
 /// Files that one node reads at a time. Requests for further files are passed through to their
 /// sources.

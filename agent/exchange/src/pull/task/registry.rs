@@ -7,6 +7,7 @@ use darter_common::metrics::FallbackReason;
 use darter_common::readable::chain;
 use darter_swarm::node::Node;
 use darter_swarm::source::Trouble;
+use darter_swarm::task::origin::CREDITS_MAX;
 use darter_swarm::task::{Action, Fallback, RunId};
 use darter_swarm::times;
 use darter_swarm::wire::{Call, Reply};
@@ -19,13 +20,10 @@ use super::state::OpenRun;
 use super::{NodeStep, PullIo};
 use crate::pull::account::RegistryReason;
 use crate::pull::excerpt::is_excerpt;
-use crate::pull::execute;
 use crate::pull::integrity::{self, Evidence, WrongCopy};
 use crate::pull::origins::PullClient;
+use crate::pull::run;
 use crate::pull::scattered::ScatteredRun;
-
-/// The capacity of a run's credit queue. The core issues two credits.
-const CREDITS_MAX: usize = 4;
 
 /// How long other members wait for a silent request before it is retried, once. Without the agent,
 /// each would have sent its own.
@@ -75,16 +73,16 @@ impl PullIo {
         };
         let pull = node.pull(&self.id().task);
         let scattered = pull.and_then(|it| it.task.scattered_run(run));
-        let request = execute::RunRequest {
+        let request = run::RunRequest {
             origin: client.origin.clone(),
             run,
             pieces,
             awaited: self.shared().is_awaited(pieces),
         };
-        let (credits, granted) = mpsc::channel(CREDITS_MAX);
+        let (credits, granted) = mpsc::channel(CREDITS_MAX as usize);
         let job = self.spawn(|pulls, handle| async move {
             let Some(runs) = scattered else {
-                let event = execute::fetch(&pulls.context, &handle, request, granted).await;
+                let event = run::fetch(&pulls.context, &handle, request, granted).await;
                 if let Some(PullEvent::OriginFailed(_, error)) = &event
                     && matches!(**error, SourceError::Mismatch)
                 {
@@ -168,7 +166,7 @@ impl PullIo {
                 let error = if is_retry {
                     // Only a quick response to the same range shows that the run hangs. Anything else
                     // may be due to the run itself.
-                    let response = probe(execute::bytes_of(pieces, geometry));
+                    let response = probe(run::bytes_of(pieces, geometry));
                     let response = tokio::time::timeout(times::TIMEOUT, response).await;
                     (!matches!(response, Ok(Ok(_))))
                         .then_some(SourceError::Broken("it is still silent"))
