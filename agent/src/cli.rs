@@ -8,6 +8,7 @@ pub mod args;
 pub mod config;
 mod file;
 pub mod forget;
+pub mod hold;
 pub mod images;
 pub mod keys;
 pub mod manual;

@@ -8,13 +8,14 @@
 //! has shared utilities.
 //!
 //! In this crate, [`app`] starts and stops the components, [`admin`] serves operators and their
-//! tools, and [`preheat`] fetches images ahead of time. [`cli`] defines the command line, and
-//! [`program`] dispatches it.
+//! tools, [`preheat`] fetches images ahead of time, and [`hold`] keeps what the configuration lists.
+//! [`cli`] defines the command line, and [`program`] dispatches it.
 
 pub mod admin;
 mod advice;
 pub mod app;
 pub mod cli;
+pub mod hold;
 mod listening;
 pub mod preheat;
 pub mod program;

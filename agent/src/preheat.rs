@@ -7,11 +7,12 @@
 //!
 //! The routes are in `admin::preheats`.
 
-mod client;
+pub(crate) mod client;
+pub(crate) mod docker_login;
 mod image;
-mod job;
+pub(crate) mod job;
 mod members;
-mod model;
+pub(crate) mod model;
 mod status;
 mod unpack;
 
@@ -50,7 +51,7 @@ const HISTORY_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
 /// The timeout for a preheat, longer than any image takes.
-const PREHEAT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+pub(crate) const PREHEAT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// The error of a preheat that has ended with its agent, in every release.
 pub const STOPPED: &str = "it was stopped";
@@ -130,6 +131,12 @@ impl Preheats {
         })
     }
 
+    /// Returns the parts of the agent that preheats use.
+    #[must_use]
+    pub fn context(&self) -> &PreheatContext {
+        &self.context
+    }
+
     /// Returns the URL of the hub that models come from.
     #[must_use]
     pub fn hub(&self) -> Option<String> {
@@ -192,7 +199,7 @@ impl Preheats {
             let work = tokio::time::timeout(PREHEAT_TIMEOUT, work);
             let ended = match stop.run_until_cancelled(work).await {
                 Some(Ok(Err(_))) if stop.is_cancelled() => Err(STOPPED.to_owned()),
-                Some(Ok(ended)) => ended.map_err(|failure| failure.to_string()),
+                Some(Ok(ended)) => ended.map(drop).map_err(|failure| failure.to_string()),
                 Some(Err(_)) => Err(format!(
                     "timed out after {} h",
                     PREHEAT_TIMEOUT.as_secs() / 3600

@@ -50,6 +50,7 @@ pub fn main(commit: Option<&'static str>) -> ExitCode {
         CliCommand::Tasks(args) => run_query(cli::status::tasks(&args)),
         CliCommand::Why(args) => run_query(cli::why::why(&args)),
         CliCommand::Preheat(args) => run_command(cli::preheat::preheat(&args)),
+        CliCommand::Hold(args) => run_query(cli::hold::hold(&args)),
         CliCommand::Images(args) => run_query(cli::images::images(&args)),
         CliCommand::Forget(args) => run_command(cli::forget::forget(&args)),
         CliCommand::Completion { shell } => cli::manual::completion(shell, command),

@@ -68,6 +68,14 @@ unpack: false
 # only the model hub, the Python index and named S3 stores, with each client's own credentials.
 models: false
 
+# Images, models and files that nodes hold, by name (docs/hold.md). Grants permission to read nodes.
+hold: {}
+#  llama:
+#    source: hf://org/model     # or an image, or a file's URL
+#    nodes: gpu=a100            # labels; defaults to all nodes
+#    secret: hf                 # in this namespace, with the key token, or an image pull Secret
+#    namespaces: [serving]      # each gets the folder as the read-only claim darter-llama
+
 docker:
   # A Secret with ca.crt and ca.key: see "Nodes with docker" in deploy/kustomize/README.md.
   ca: ""

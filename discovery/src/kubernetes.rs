@@ -28,7 +28,7 @@ use tokio::sync::{mpsc, watch};
 use self::api::{WatchError, body, connect, send};
 use crate::index::SourceId;
 use crate::update::SourceUpdate;
-pub use node::{untaint, zone};
+pub use node::{ZONE, labels, untaint, zone};
 use read::{EndpointSlice, KubernetesNode, Object, SliceEndpoint};
 pub use rollout::finish;
 

@@ -76,6 +76,51 @@ pub enum Open {
     /// To the home of a name: replaces its note with this text, if there is one. The response is
     /// the note, as bytes. An empty one stands for none.
     Note(TaskId, Option<Vec<u8>>),
+    /// Asks how far the receiver is with these entries of `hold`. The response is a [`HoldReport`].
+    Hold(Vec<HoldQuery>),
+}
+
+/// An entry of the asker's `hold`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HoldQuery {
+    /// A hash of its name and its content. No entry has the default.
+    pub entry: [u8; 32],
+    /// Its selector of nodes.
+    pub nodes: String,
+}
+
+/// The response to [`Open::Hold`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HoldReport {
+    /// `node.name`.
+    pub name: String,
+    /// The state for each query.
+    pub states: Vec<HoldState>,
+}
+
+/// How far one member is with one entry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HoldState {
+    /// The entry does not select the member.
+    Unselected,
+    /// The member's configuration lacks the entry, or has another of that name.
+    Unlisted,
+    /// The member is fetching it.
+    Working {
+        /// The bytes that have arrived.
+        done: u64,
+        /// The bytes that are known to be needed.
+        bytes: u64,
+    },
+    /// The member holds it.
+    Ready {
+        /// A model's commit.
+        commit: Option<String>,
+        /// Why the last look at its source has failed.
+        problem: Option<String>,
+    },
+    /// The last attempt has failed for this reason.
+    Failed(String),
 }
 
 /// A member's health, and its traffic since it started.

@@ -45,6 +45,11 @@ const OWN: &[&str] = &[
     "dashboard.enabled=true",
     "enabled=true",
     "extraSecrets={admin.token}",
+    "hold.app.secret=pull",
+    "hold.app.source=registry.example.org/app:1",
+    "hold.llama.namespaces={serving}",
+    "hold.llama.secret=hub",
+    "hold.llama.source=hf://org/model",
     "image.digest=sha256:0000000000000000000000000000000000000000000000000000000000000000",
     "labels.team=a",
     "models=true",
@@ -78,6 +83,7 @@ pub(crate) fn check(helm: &str, rendered: &BTreeMap<&str, String>) -> Result<Vec
     for minor in [OLDEST, POLICIES_SINCE - 1, POLICIES_SINCE] {
         let text = render(helm, &chart, minor, OWN)?;
         limit_node_rights(&objects(&text)?, minor)?;
+        offer_folders(&objects(&text)?, minor)?;
         all.push((minor, text));
     }
     for (overlay, values) in ALIKE {
@@ -158,6 +164,33 @@ fn limit_node_rights(objects: &Value, minor: u8) -> Result<()> {
     ensure!(
         is_enforced == (minor >= POLICIES_SINCE),
         "for Kubernetes 1.{minor}, the startup taint has the policy {policy}"
+    );
+    Ok(())
+}
+
+/// Checks that each entry of `hold` gets its own login, and that its folder is bound to one claim.
+fn offer_folders(objects: &Value, minor: u8) -> Result<()> {
+    let entries = &objects[r#"ConfigMap "darter""#]["data"]["agent.yaml"]["hold"];
+    let pod = &objects[r#"DaemonSet "darter""#]["spec"]["template"]["spec"];
+    for (name, key) in [("app", ".dockerconfigjson"), ("llama", "token")] {
+        let volume = items(&pod["volumes"]).find(|it| it["name"] == format!("login-{name}"));
+        let secret = volume.map_or(&Value::Null, |it| &it["secret"]);
+        ensure!(
+            secret["optional"] == true
+                && secret["items"][0]["key"] == key
+                && entries[name]["login_file"] == format!("/etc/darter/logins/{name}/login"),
+            "the entry {name} is {}, with the Secret {secret}",
+            entries[name]
+        );
+    }
+    let volume = &objects[r#"PersistentVolume "darter.llama.serving""#]["spec"];
+    let policy = objects[r#"ValidatingAdmissionPolicy "darter-folders""#].to_string();
+    ensure!(
+        entries["llama"]["folder"] == true
+            && volume["local"]["path"] == "/var/lib/darter/folders/llama"
+            && volume["claimRef"] == json!({"namespace": "serving", "name": "darter-llama"})
+            && policy.contains("serving/darter-llama") == (minor >= POLICIES_SINCE),
+        "for Kubernetes 1.{minor}, a folder has the volume {volume} and the policy {policy}"
     );
     Ok(())
 }

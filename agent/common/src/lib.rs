@@ -8,6 +8,7 @@
 //!   secrets and the program's [`version`].
 //! - Networking: [`host`] names, darter's own [`headers`] and its [`proxy_status`], one-off
 //!   [`http`] requests, a way to [`resolve`] names and the [`route`] to other hosts.
+//! - Nodes: their [`labels`].
 //! - Clients: the [`habits`] of programs, and [`cache_control`].
 //! - Content: [`image`] names and manifests, [`model`] names, a way to [`hash`] bytes, and the
 //!   [`sizes`] that decide its path.
@@ -23,6 +24,7 @@ pub mod headers;
 pub mod host;
 pub mod http;
 pub mod image;
+pub mod labels;
 pub mod lock;
 pub mod log_file;
 pub mod metrics;

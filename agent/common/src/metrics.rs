@@ -65,6 +65,8 @@ pub struct Metrics {
     pub bypasses: BypassLog,
     checks_failing: Family<CheckLabel, Gauge>,
     certificate_expiry: Family<[(&'static str, String); 1], Gauge>,
+    hold_ready: Family<[(&'static str, String); 1], Gauge>,
+    hold_missing_bytes: Family<[(&'static str, String); 1], Gauge>,
     pub ahead: Counter,
     pub unread_bytes: Counter,
     pub tags_known: Counter,
@@ -199,6 +201,12 @@ impl Default for Metrics {
                 "certificate_expiry_timestamp_seconds",
                 "The Unix time at which a certificate or CA ends",
             ),
+            hold_ready: plain(
+                all,
+                "hold_ready",
+                "Whether this node holds an entry that selects it",
+            ),
+            hold_missing_bytes: bytes(all, "hold_missing", "Bytes that an entry is still fetching"),
             ahead: plain(
                 all,
                 "layers_ahead",
@@ -392,6 +400,20 @@ impl Metrics {
         self.certificate_expiry.get_or_create(&label).set(end);
     }
 
+    /// Replaces the entries that select this node: each name, its readiness and its missing bytes.
+    pub fn set_hold<'a>(&self, entries: impl IntoIterator<Item = (&'a str, bool, u64)>) {
+        self.hold_ready.clear();
+        self.hold_missing_bytes.clear();
+        for (name, is_ready, missing_bytes) in entries {
+            let label = [("entry", name.to_owned())];
+            self.hold_ready.get_or_create(&label).set(is_ready.into());
+            let missing_bytes = i64::try_from(missing_bytes).unwrap_or(i64::MAX);
+            self.hold_missing_bytes
+                .get_or_create(&label)
+                .set(missing_bytes);
+        }
+    }
+
     /// Returns the registry of all metrics, for export.
     #[must_use]
     pub fn exposition(&self) -> &Registry {
@@ -429,6 +451,7 @@ mod tests {
         metrics.piece(PieceOrigin::Disk);
         metrics.set_check("cache", false);
         metrics.set_certificate_expiry("hijack.cert", 0);
+        metrics.set_hold([("model", true, 0)]);
         metrics.tcp_fallback(TcpFallback::Full);
         metrics.dropped(DatagramDropReason::Full);
         let mut text = String::new();

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darter_common::host::{HostPattern, HostPort};
+use darter_common::labels::Labels;
 use darter_common::sizes::Sizes;
 use darter_store::{self as store, DiskSpace};
 
@@ -24,7 +25,7 @@ use super::types::{
     MirrorListener, NodeConfig as ThisNode, PeerConfig, ProxyConfig, Redacted, RegistryConfig,
     RegistryMirror, RuleConfig, TlsIdentity, UnpackConfig,
 };
-use super::{Config, DRAIN, coverage, host, quantity, sources};
+use super::{Config, DRAIN, coverage, hold, host, quantity, sources};
 
 /// The longest allowed `drain`.
 const DRAIN_MAX: Duration = Duration::from_secs(3600);
@@ -132,6 +133,7 @@ pub(super) fn config(reader: &mut TreeReader<'_>) -> Option<Config> {
         }
     }
     let when_registry_down = reader.value("when_registry_down", scalar::when_registry_down);
+    let hold = hold::read(reader, &mut warnings);
     let login_ttl = reader.nullable("login_ttl", scalar::login_ttl);
     let tag_ttl = reader.value("tag_ttl", scalar::tag_ttl);
     let manifest_ttl = reader.value("manifest_ttl", scalar::manifest_ttl);
@@ -183,6 +185,7 @@ pub(super) fn config(reader: &mut TreeReader<'_>) -> Option<Config> {
         registries,
         adopted: Adopted::default(),
         repositories,
+        hold,
         when_registry_down: when_registry_down?,
         login_ttl,
         tag_ttl: tag_ttl?,
@@ -229,6 +232,7 @@ fn node(
     let host_names = reader.scalars(reader.node(HOST_NAMES), HOST_NAMES, parsed::<HostPattern>);
     let cluster = reader.value("node.cluster", scalar::name);
     let zone = reader.nullable("node.zone", scalar::name);
+    let labels = labels(reader);
     let kubernetes_node = reader.nullable("node.kubernetes_node", sources::dns_name);
     let startup_taint = reader.nullable("node.startup_taint", scalar::name);
     let image = reader.nullable("node.image", scalar::image);
@@ -244,11 +248,25 @@ fn node(
         advertise,
         advertise_found,
         zone,
+        labels,
         kubernetes_node,
         startup_taint,
         image,
         role,
     })
+}
+
+fn labels(reader: &mut TreeReader<'_>) -> Labels {
+    const PATH: &str = "node.labels";
+    let map = reader
+        .node(PATH)
+        .and_then(|node| reader.any_map(node, PATH));
+    let entries = map.map_or(&[][..], YamlNode::entries).iter();
+    let labels = entries.filter_map(|it| {
+        let value = reader.scalar(&it.node, &join(PATH, &it.key), scalar::name)?;
+        Some((it.key.clone(), value))
+    });
+    labels.collect()
 }
 
 /// Loads the certificate and key that a mapping names. It must name both or neither.
@@ -303,6 +321,7 @@ fn cache(reader: &mut TreeReader<'_>) -> Option<CacheConfig> {
         Duration::ZERO => Err("must be greater than zero; null is never".to_owned()),
         scrub => Ok(scrub),
     });
+    let folders = reader.nullable("cache.folders", scalar::absolute);
     let write_buffer = reader.value("cache.write_buffer", scalar::size);
     let write_delay = reader.value("cache.write_delay", quantity::duration);
     let runtime_blobs = reader.nullable("cache.runtime_blobs", scalar::absolute);
@@ -325,6 +344,7 @@ fn cache(reader: &mut TreeReader<'_>) -> Option<CacheConfig> {
     }
     Some(CacheConfig {
         dir: dir?,
+        folders,
         max_size: max_size?,
         min_free: min_free?,
         idle,

@@ -33,6 +33,15 @@ impl Config {
         files
     }
 
+    /// Returns the kubeconfig named in `discovery`, if any.
+    #[must_use]
+    pub fn kubeconfig(&self) -> Option<PathBuf> {
+        self.discovery.iter().find_map(|source| match source {
+            SeedSource::Kubernetes(query) => query.kubeconfig.clone(),
+            _ => None,
+        })
+    }
+
     /// Returns the dates of the certificates and private CAs, one for each setting.
     #[must_use]
     pub fn certificate_terms(&self) -> Vec<Term> {

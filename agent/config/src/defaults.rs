@@ -97,6 +97,13 @@ pub(super) const KEYS: &[DefaultKey] = &[
         "The node's location, such as a rack or a room. Peers are mostly chosen from the same \
          zone. null: the zone of kubernetes_node, if any.",
     ),
+    nested(
+        "node.labels",
+        "{}",
+        "Labels for the selectors in `hold` and in darter preheat --nodes. They add to those of \
+         kubernetes_node.",
+        &["gpu: a100"],
+    ),
     scalar(
         "node.kubernetes_node",
         "null",
@@ -260,6 +267,13 @@ pub(super) const KEYS: &[DefaultKey] = &[
          the disk first. A busy agent writes them after four times as long. A layer is not \
          written if cache.runtime_blobs has it, or if a container runtime pulled it and three \
          other nodes keep it. 0s: every blob is written and kept as it arrives.",
+    ),
+    scalar(
+        "cache.folders",
+        "null",
+        "The directory for the folders of `hold`. Any user who can enter it can read them all. They \
+         count towards min_free, but not towards max_size. null: `folders` in dir, which only the \
+         agent and root can enter.",
     ),
     scalar(
         "cache.runtime_blobs",
@@ -436,6 +450,17 @@ pub(super) const KEYS: &[DefaultKey] = &[
          at its first pull, if unpack.enabled is set. {}: the registry controls access to every \
          image (docs/images.md).",
         &["registry.example.org/team/*: {shared: true, keep: 3}"],
+    ),
+    nested(
+        "hold",
+        "{}",
+        "Up to 64 named images, models and files that nodes fetch and hold (docs/hold.md). source: \
+         an image, hf://ORG/MODEL or a URL. nodes: all, or labels such as gpu=a100,zone=a. \
+         login_file: a file with USER:PASSWORD, a token, or docker's config.json. folder: a model \
+         or file appears in cache.folders. unpack: an image is unpacked. refresh: how often each \
+         node looks for a new revision; 10m. keep_old: how long a replaced revision of a folder \
+         stays; until the node restarts.",
+        &["llama: {source: \"hf://org/model\", nodes: gpu=a100, folder: true}"],
     ),
     scalar(
         "when_registry_down",

@@ -28,6 +28,7 @@ pub mod dfdaemon;
 pub mod dfget;
 mod env;
 mod files;
+pub mod hold;
 pub mod host;
 pub mod log_filter;
 mod mistakes;
@@ -113,6 +114,8 @@ pub struct Config {
     pub adopted: adopted::Adopted,
     /// The images that are shared without a registry or kept.
     pub repositories: Repositories,
+    /// The images, models and files that nodes hold.
+    pub hold: Vec<hold::HoldEntry>,
     /// The access policy while a registry is down.
     pub when_registry_down: WhenRegistryDown,
     /// How long a login that a registry has accepted counts during an outage, if that is set.

@@ -12,6 +12,7 @@ use regex::Regex;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use darter_common::host::{HostPattern, HostPort};
+use darter_common::labels::Labels;
 use darter_store::DiskSpace;
 pub use darter_transport::TransportMode as Transport;
 
@@ -54,6 +55,8 @@ pub struct NodeConfig {
     pub advertise_found: bool,
     /// The zone, for preferring nearby peers.
     pub zone: Option<String>,
+    /// The labels that selectors see, beside those of the Kubernetes node.
+    pub labels: Labels,
     /// The Kubernetes node that the agent runs on, which supplies the default zone.
     pub kubernetes_node: Option<String>,
     /// The key of a taint to remove once the agent is ready.
@@ -129,6 +132,8 @@ pub struct AdminConfig {
 pub struct CacheConfig {
     /// The absolute path of the directory, which need not exist.
     pub dir: PathBuf,
+    /// The directory for the folders of `hold`, or `None` for one within `dir`.
+    pub folders: Option<PathBuf>,
     /// The size limit.
     pub max_size: DiskSpace,
     /// The space to leave free on the file system.

@@ -13,10 +13,13 @@ use std::num::NonZeroUsize;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use darter_common::labels::LabelSelector;
 use darter_common::sizes::Sizes;
 use darter_store::{Removal, Store};
 use darter_swarm::times;
-use darter_swarm::wire::{Command, CommandReply, Introduction, Open};
+use darter_swarm::wire::{
+    Command, CommandReply, HoldQuery, HoldReport, HoldState, Introduction, Open,
+};
 use darter_tracker::{NodeId, TaskId};
 use darter_transport::{NetError, PeerStream, Transport};
 use futures_util::stream::{self, StreamExt as _};
@@ -42,6 +45,8 @@ pub enum NodeSelector {
     Some(NonZeroUsize),
     /// The members with this `node.zone`.
     Zone(String),
+    /// The members with these labels.
+    Labels(LabelSelector),
 }
 
 impl FromStr for NodeSelector {
@@ -50,11 +55,14 @@ impl FromStr for NodeSelector {
     fn from_str(text: &str) -> Result<Self, String> {
         match (text, text.strip_prefix("zone=")) {
             ("all", _) => Ok(Self::All),
-            (_, Some(zone)) if !zone.is_empty() => Ok(Self::Zone(zone.to_owned())),
-            _ => text
-                .parse()
-                .map(Self::Some)
-                .map_err(|_| format!("'{text}' is not all, a number, or zone=NAME")),
+            (_, Some(zone)) if !zone.is_empty() && !zone.contains(',') => {
+                Ok(Self::Zone(zone.to_owned()))
+            }
+            _ => (text.parse().map(Self::Some).ok())
+                .or_else(|| text.parse().map(Self::Labels).ok())
+                .ok_or_else(|| {
+                    format!("'{text}' is not all, a number, zone=NAME or labels such as gpu=a100")
+                }),
         }
     }
 }
@@ -65,6 +73,7 @@ impl fmt::Display for NodeSelector {
             Self::All => f.write_str("all"),
             Self::Some(count) => count.fmt(f),
             Self::Zone(name) => write!(f, "zone={name}"),
+            Self::Labels(selector) => selector.fmt(f),
         }
     }
 }
@@ -125,8 +134,40 @@ impl Commander {
 
     /// Returns the other members that `nodes` selects. A count selects the highest ranks for
     /// `task`, so the choice is stable.
-    pub fn others(&self, nodes: &NodeSelector, task: &TaskId) -> Vec<Member> {
-        others(&self.roster.borrow().members, nodes, task)
+    pub async fn others(&self, nodes: &NodeSelector, task: &TaskId) -> Vec<Member> {
+        let mut others = others(&self.roster.borrow().members, nodes, task);
+        if let NodeSelector::Labels(selector) = nodes {
+            let query = HoldQuery {
+                entry: Default::default(),
+                nodes: selector.to_string(),
+            };
+            let answers = self.ask_hold(&[query]).await;
+            // A silent member may have the labels, and an earlier release has none.
+            let lacks_labels = |answer: &Answer<HoldReport>| match answer {
+                Answer::Said(report) => report.states == [HoldState::Unselected],
+                Answer::Unsupported => true,
+                Answer::Silent => false,
+            };
+            let unselected = answers.iter().filter(|(_, answer)| lacks_labels(answer));
+            let unselected = BTreeSet::from_iter(unselected.map(|(member, _)| member.id));
+            others.retain(|member| !unselected.contains(&member.id));
+        }
+        others
+    }
+
+    /// Asks all other members about entries of `hold`.
+    pub async fn ask_hold(&self, queries: &[HoldQuery]) -> Vec<(Member, Answer<HoldReport>)> {
+        let members: Vec<Member> = self.roster.borrow().members.values().copied().collect();
+        let ask = |member: Member| async move {
+            let question = Open::Hold(queries.to_vec());
+            (
+                member,
+                members::ask(&self.transport, member, question, times::TIMEOUT).await,
+            )
+        };
+        members::ask_many(members.into_iter().map(ask))
+            .collect()
+            .await
     }
 
     /// Makes each of `members` fetch all `tasks`, given with their lengths. A large file is fetched
@@ -232,7 +273,7 @@ impl Commander {
 fn others(members: &BTreeMap<NodeId, Member>, nodes: &NodeSelector, task: &TaskId) -> Vec<Member> {
     let ranked = members::ranked(members, task).into_iter();
     match nodes {
-        NodeSelector::All => ranked.collect(),
+        NodeSelector::All | NodeSelector::Labels(_) => ranked.collect(),
         NodeSelector::Some(count) => ranked.take(count.get() - 1).collect(),
         NodeSelector::Zone(zone) => ranked
             .filter(|member| member.zone == zone_number(zone))

@@ -17,7 +17,7 @@
 //! **A pull** is found or started by [`handle`]:
 //!
 //! - [`task`] holds its streams and jobs for the node's loop, which makes the decisions.
-//! - `execute` has those jobs, one future per piece, run or session. `scattered` fetches many
+//! - `execute` has its jobs at peers, and `run` those at the registry. `scattered` fetches many
 //!   ranges with one request, and `arriving` streams the registry's bytes as they arrive.
 //! - `origins` chooses the URL and headers to fetch with, and `spans` the pieces.
 //! - `account` counts its bytes, `ended` reports them, and `error` lists the reasons for a failure.
@@ -28,7 +28,7 @@
 //! **The cache:**
 //!
 //! - `claims` finds and removes tasks by their digest, with the list in `split_tasks`.
-//! - `keep` caches blobs whose download bypassed the swarm.
+//! - `keep` caches blobs whose download bypassed the swarm, and `lend` serves them from a folder.
 //! - `spare` decides which layers this node need not keep. `layer_uses` records whether only
 //!   container runtimes have read a layer.
 //! - `borrow` shares the blobs of the container runtime with peers.
@@ -56,6 +56,7 @@ mod history;
 pub(crate) mod integrity;
 mod keep;
 mod layer_uses;
+mod lend;
 mod live;
 mod names;
 mod object;
@@ -87,6 +88,7 @@ pub use self::claims::is_claim_of;
 pub use self::error::PullError;
 pub use self::handle::{PullContext, Pulls};
 pub use self::integrity::{Evidence, check_resumption, found_wrong};
+pub use self::lend::LentFile;
 pub use self::live::{PieceHolder, PullSnapshot};
 pub use self::names::TaskNames;
 pub(crate) use self::parts::tasks_of;

@@ -8,4 +8,4 @@ pub mod requests;
 pub mod serve;
 mod turns;
 
-pub use self::serve::{ReportOwn, ServeImages, Uploader};
+pub use self::serve::{ReportHold, ReportOwn, ServeImages, Uploader};

@@ -14,6 +14,7 @@ use super::health::NodeHealth;
 use super::members;
 use super::outages::{DownView, down_views};
 use super::state::AdminState;
+use crate::hold::{self, EntryView};
 
 /// The condition of a node, worst first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -106,6 +107,14 @@ impl AdminState {
             .get()
             .saturating_sub(metrics.registry_bytes.get());
         metrics.peer_received_bytes.get().saturating_sub(used)
+    }
+
+    /// Asks all members about the entries of `hold`.
+    pub(super) async fn held(&self) -> Vec<EntryView> {
+        let is_handing_over = self.reports.as_ref().is_some_and(|it| it.is_handing_over());
+        let is_settled =
+            self.readiness.is_set() && !self.leaving.is_cancelled() && !is_handing_over;
+        hold::views(&self.hold, self.commander.as_ref(), is_settled).await
     }
 
     /// Asks all members, and lists the nodes that need attention first.

@@ -40,6 +40,7 @@ const HOSTS_MAX: usize = 3;
 
 /// The checks that are listed only while they fail.
 const IMAGES: &str = "images";
+const HOLD: &str = "hold";
 const RUNTIME: &str = "runtime";
 
 /// The check that is listed only while a certificate ends soon.
@@ -84,6 +85,8 @@ pub(super) struct NodeHealth {
     pub(super) missed: Vec<MissRecord>,
     /// Why containerd lists no images, or a kept one has too few nodes or no cover.
     pub(super) images: Option<String>,
+    /// Why entries that select this node cannot be fetched.
+    pub(super) hold: Option<String>,
 }
 
 /// The state of the connections to other members.
@@ -177,6 +180,7 @@ impl NodeHealth {
             registries: admin.registries.clone(),
             refusing: misses.mirror_logins.refusing(MISS_WINDOW),
             images: admin.images.problem(),
+            hold: admin.hold.problem(),
             asked: misses.is_asked(),
             is_bypassed: bypassed_at.is_some(),
             challenger: misses.challenger(),
@@ -225,7 +229,11 @@ impl NodeHealth {
             ("requests", self.requests()),
             ("tunnels", self.tunnels()),
         ]);
-        for (name, problem) in [(RUNTIME, &self.runtime), (IMAGES, &self.images)] {
+        for (name, problem) in [
+            (RUNTIME, &self.runtime),
+            (IMAGES, &self.images),
+            (HOLD, &self.hold),
+        ] {
             lines.extend(problem.clone().map(|problem| (name, Err(problem))));
         }
         // The other checks would judge a configuration that is not the operator's.
@@ -269,7 +277,8 @@ impl NodeHealth {
 
     /// Sets the gauge of each check.
     pub(super) fn update(&self, metrics: &Metrics) {
-        let mut failing = BTreeMap::from([RUNTIME, IMAGES, CERTIFICATES].map(|it| (it, false)));
+        let mut failing =
+            BTreeMap::from([RUNTIME, IMAGES, HOLD, CERTIFICATES].map(|it| (it, false)));
         failing.extend(Setback::ALL.map(|it| (it.check(), false)));
         failing.extend(self.lines().iter().map(|check| (check.name, !check.well)));
         for (name, is_failing) in failing {
@@ -493,6 +502,7 @@ mod tests {
             ready: true,
             setbacks: Vec::new(),
             images: None,
+            hold: None,
             proxy: SocketAddr::from(([127, 0, 0, 1], 65001)),
             draining: None,
             cluster: "dc1".to_owned(),

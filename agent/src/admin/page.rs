@@ -31,7 +31,7 @@ const STYLE: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The path, content type and contents of each file.
-const FILES: [(&str, &str, &str); 12] = [
+const FILES: [(&str, &str, &str); 13] = [
     ("/", HTML, include_str!("page/index.html")),
     ("/page/page.css", STYLE, include_str!("page/page.css")),
     (
@@ -43,6 +43,7 @@ const FILES: [(&str, &str, &str); 12] = [
     ("/page/canvas.js", SCRIPT, include_str!("page/canvas.js")),
     ("/page/chart.js", SCRIPT, include_str!("page/chart.js")),
     ("/page/cluster.js", SCRIPT, include_str!("page/cluster.js")),
+    ("/page/hold.js", SCRIPT, include_str!("page/hold.js")),
     ("/page/maps.js", SCRIPT, include_str!("page/maps.js")),
     ("/page/members.js", SCRIPT, include_str!("page/members.js")),
     (

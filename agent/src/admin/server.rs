@@ -218,6 +218,7 @@ impl AdminState {
             .isolated
             .set(i64::from(self.tracker.is_isolated()));
         NodeHealth::of(self).update(&self.metrics);
+        self.hold.update(&self.metrics);
         let cache = self.store.health();
         self.metrics
             .write_buffer_bytes
@@ -317,6 +318,7 @@ impl AdminState {
             TAGS if method == Method::DELETE => return self.forget_tag(item).await,
             KEPT if method == Method::DELETE => return self.release(item).await,
             "/api/v1/images" => json(&self.images.list(&*self.proxy).await),
+            "/api/v1/hold" => json(&self.held().await),
             "/api/v1/cluster" => json(&self.nodes().await),
             // A successor's startup probe must not succeed on this agent's word.
             "/livez" if request.uri().query() == Some("started") && self.leaving.is_cancelled() => {

@@ -23,6 +23,7 @@ use super::access::AdminAccess;
 use super::certificates::Certificates;
 use super::runtime::RuntimeProblems;
 use super::setbacks::Setbacks;
+use crate::hold::HoldBoard;
 use crate::preheat::Preheats;
 
 /// The most pages that can be open at once; further ones are refused. Each costs a snapshot with
@@ -78,6 +79,8 @@ pub struct AdminState {
     pub images: Arc<Images>,
     /// The running and recent preheats.
     pub preheats: Arc<Preheats>,
+    /// The entries that this node holds.
+    pub hold: Arc<HoldBoard>,
     /// Sends commands to other members; `None` without peers.
     pub commander: Option<Commander>,
     /// The members' names; `None` without peers.

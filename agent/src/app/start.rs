@@ -19,7 +19,7 @@ use darter_exchange::reports::MemberReports;
 use darter_exchange::tally::SourceTally;
 use darter_exchange::traces::{self, TraceExporter, Traces};
 use darter_exchange::upload::requests::PeerRequests;
-use darter_exchange::upload::{ServeImages, Uploader};
+use darter_exchange::upload::{ReportHold, ServeImages, Uploader};
 use darter_images::Images;
 use darter_proxy::{ListenerKind, Proxy, settings as proxy_settings};
 use darter_store::Store;
@@ -41,6 +41,7 @@ use super::running::{
 };
 use super::{acquaintances, epoch, housekeeping, seed, taint, wiring, zone};
 use crate::admin::{AdminState, FeedPermits, Readiness, RuntimeProblems};
+use crate::hold::{self, HoldBoard};
 use crate::preheat::{PreheatContext, Preheats};
 
 /// How long readiness waits for a reply from a discovered address. A cluster's first node gets
@@ -96,6 +97,10 @@ pub(super) async fn start(
         proxy.await_successors(reports.clone());
     }
     backend.serve_peers(peers, admin.clone());
+    // An agent that only passes traffic through does not have the operator's list.
+    if !setup.passes_through {
+        backend.start_holding(config, &admin);
+    }
     backend.start_maintenance(config, admin.readiness.clone());
     if config.cache.runtime_blobs.is_some() {
         let confirmer = backend.images.confirmer();
@@ -386,6 +391,7 @@ impl Backend {
                 client_tasks.clone(),
                 stop_clients.clone(),
             ),
+            hold: Arc::new(HoldBoard::new(config)),
             commander,
             introductions,
             reports,
@@ -417,14 +423,32 @@ impl Backend {
         } = &self.tasks;
         let images = self.images.clone();
         let images: ServeImages = Box::new(move |stream| images.clone().serve(stream));
+        let board = admin.hold.clone();
+        let hold: ReportHold = Box::new(move |queries| {
+            let board = board.clone();
+            Box::pin(async move { board.report(&queries).await })
+        });
         let uploader = Uploader::new(
             self.pulls.clone(),
             node,
             introductions,
             images,
             Box::new(move || admin.report()),
+            hold,
         );
         peer_tasks.spawn(uploader.run(transport.clone(), stop_peers.clone(), UPLOAD_DRAIN));
+    }
+
+    /// Follows `hold` until the agent stops taking clients.
+    fn start_holding(&self, config: &Config, admin: &AdminState) {
+        let (preheats, jobs) = (
+            admin.preheats.context().clone(),
+            self.tasks.peer_tasks.clone(),
+        );
+        let holding = Box::pin(hold::run(config, admin.hold.clone(), preheats, jobs));
+        let stop = self.tasks.stop_clients.clone();
+        self.tasks
+            .spawn(async move { _ = stop.run_until_cancelled(holding).await });
     }
 
     /// Starts the tasks that maintain the cache and this node's announced and saved state.

@@ -7,15 +7,13 @@ use darter_config::Config;
 
 use darter_discovery::kubernetes;
 
-use super::zone::kubeconfig;
-
 /// Removes the node's startup taint, if one is configured.
 pub(super) fn remove_taint(config: &Config) -> impl Future<Output = ()> + Send + 'static + use<> {
     let (taint, node) = (
         config.node.startup_taint.clone(),
         config.node.kubernetes_node.clone(),
     );
-    let kubeconfig = kubeconfig(config);
+    let kubeconfig = config.kubeconfig();
     async move {
         match (taint, node) {
             (Some(taint), Some(node)) => {

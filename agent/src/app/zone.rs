@@ -3,11 +3,10 @@
 //! The latter may arrive late, because the agent starts serving before the API server is reachable.
 
 use std::future::Future;
-use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use darter_discovery::{SeedSource, kubernetes};
+use darter_discovery::kubernetes;
 
 use darter_config::Config;
 use darter_exchange::gossip::zone_number;
@@ -23,7 +22,7 @@ pub(super) fn find(
 ) -> impl Future<Output = u16> + Send + 'static + use<> {
     let given = config.node.zone.clone();
     let node = config.node.kubernetes_node.clone();
-    let kubeconfig = kubeconfig(config);
+    let kubeconfig = config.kubeconfig();
     async move {
         let label = match (given, node) {
             (None, Some(node)) => kubernetes::zone(&node, kubeconfig.as_deref()).await,
@@ -36,12 +35,4 @@ pub(super) fn find(
             zone
         })
     }
-}
-
-/// Returns the kubeconfig named in `discovery`, if any.
-pub(super) fn kubeconfig(config: &Config) -> Option<PathBuf> {
-    config.discovery.iter().find_map(|source| match source {
-        SeedSource::Kubernetes(query) => query.kubeconfig.clone(),
-        _ => None,
-    })
 }

@@ -10,6 +10,7 @@ use darter_tools::get::options::GetArgs;
 use super::config::ConfigCommand;
 use super::file::CONFIG_FILE;
 use super::forget::ForgetArgs;
+use super::hold::HoldArgs;
 use super::images::ImagesArgs;
 use super::keys::GenCaArgs;
 use super::node::args::NodeCommand;
@@ -81,6 +82,8 @@ pub enum CliCommand {
     Why(WhyArgs),
     /// Fetch an image or a file into the cache ahead of time.
     Preheat(PreheatArgs),
+    /// Show on how many nodes the declared images, models and files are ready, or wait for them.
+    Hold(HoldArgs),
     /// List the images that are cached or kept, and who could start them in an outage.
     Images(ImagesArgs),
     /// Make the cluster resolve an image's tag at the registry again.

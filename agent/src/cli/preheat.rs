@@ -1,14 +1,11 @@
 //! `darter preheat`: fetches an image or a file into the cache of one or more nodes ahead of time.
 
-mod docker_login;
-
 use std::io::{self, Read as _};
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+
 use darter_common::image::ImageReference;
 use darter_common::model::{self, Model};
 use darter_common::readable::ByteSize;
@@ -24,6 +21,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::agent::AdminArgs;
+use crate::preheat::docker_login::{self, basic};
 use crate::preheat::{
     CANCELLED, NodeUnpack, PreheatError, PreheatKind, PreheatPhase, PreheatReply, PreheatRequest,
     PreheatStatus, STOPPED,
@@ -62,7 +60,8 @@ pub struct PreheatArgs {
     /// The image platform, such as linux/arm64, or all. Defaults to this node's platform.
     #[arg(long, value_name = "OS/ARCH")]
     pub platform: Option<String>,
-    /// The nodes to preheat: all, a number, or zone=NAME. Defaults to this node only.
+    /// The nodes to preheat: all, a number, zone=NAME, or labels such as gpu=a100. This node is
+    /// always one of them, and by default the only one.
     #[arg(long, value_name = "NODES")]
     pub nodes: Option<NodeSelector>,
     /// Keep the image on this many nodes, replacing any that leave, until `darter images
@@ -115,8 +114,12 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
             ByteSize(status.done),
         );
         lines.insert(0, format!("{what} is in the {whose}{kept}: {size}"));
-        if let (Some(NodeSelector::Zone(zone)), 0 | 1) = (&args.nodes, status.nodes) {
-            complain(&format!("no other node is in the zone {zone}"));
+        match args.nodes.as_ref().filter(|_| status.nodes <= 1) {
+            Some(NodeSelector::Zone(zone)) => {
+                complain(&format!("no other node is in the zone {zone}"))
+            }
+            Some(NodeSelector::Labels(labels)) => complain(&format!("no other node has {labels}")),
+            _ => {}
         }
         if args.unpack && status.unpack.is_empty() {
             complain("it is only cached: this agent is of an earlier release, which cannot unpack");
@@ -340,10 +343,6 @@ fn given_login(user: &str, input: impl io::Read) -> anyhow::Result<String> {
         bail!("a user's name cannot contain a colon");
     }
     Ok(basic(user, password))
-}
-
-fn basic(user: &str, password: &str) -> String {
-    format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))
 }
 
 /// Returns the user's token if it is for the agent's hub.

@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::agent::AdminArgs;
+use super::hold;
 use crate::admin::{MemberView, MissView, OutagesView, TaskView};
 
 /// The refresh interval of `status --watch`.
@@ -65,10 +66,16 @@ pub struct ListArgs {
 /// Fails if a request to the agent fails.
 pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
     loop {
-        let view = match args.cluster {
+        let mut view = match args.cluster {
             true => cluster::view(&args.agent).await?,
             false => node_view(&args.agent).await?,
         };
+        if let Ok(entries) = hold::entries(&args.agent, &[]).await {
+            let _ = writeln!(view.text, "\n{}", hold::text(&entries));
+            if !args.cluster {
+                view.json["hold"] = json!(entries);
+            }
+        }
         if args.watch {
             // The escape codes clear the screen. A closed stdout ends the watch normally.
             if terminal::write(&format!("\x1b[2J\x1b[H{}", view.text)).is_err() {

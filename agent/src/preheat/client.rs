@@ -1,6 +1,7 @@
 //! A preheat's requests to the proxy's pipeline. After a token challenge, the agent signs in
 //! with its login.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -31,17 +32,17 @@ const CONCURRENT_DOWNLOADS: usize = 3;
 
 /// The progress of a preheat.
 #[derive(Debug, Default)]
-pub(super) struct PreheatProgress {
-    pub(super) wanted: AtomicU64,
-    pub(super) done: AtomicU64,
-    pub(super) nodes: AtomicU64,
-    pub(super) nodes_done: AtomicU64,
-    pub(super) unpack: Mutex<Vec<NodeUnpack>>,
+pub(crate) struct PreheatProgress {
+    pub(crate) wanted: AtomicU64,
+    pub(crate) done: AtomicU64,
+    pub(crate) nodes: AtomicU64,
+    pub(crate) nodes_done: AtomicU64,
+    pub(crate) unpack: Mutex<Vec<NodeUnpack>>,
 }
 
 /// The reason that a fetch failed. The request can be retried.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum FetchError {
+pub(crate) enum FetchError {
     /// The response has an error status.
     #[error("{path} returned {status}: {excerpt}")]
     Status {
@@ -70,6 +71,9 @@ pub(super) enum FetchError {
     /// The cache has evicted some of the content to make room for the rest.
     #[error("only {} of {} stay in the cache: raise cache.max_size, or free disk space", ByteSize(*cached), ByteSize(*all))]
     Space { cached: u64, all: u64 },
+    /// The cache may not keep all of the content.
+    #[error("it has {}, and the cache can keep {} of it: raise cache.max_size, or free disk space", ByteSize(*bytes), ByteSize(*room))]
+    Room { bytes: u64, room: u64 },
     /// The content is cached here, but not on all target nodes.
     #[error("it is in the cache of {done} of {wanted} nodes, {missing}")]
     Nodes {
@@ -88,25 +92,31 @@ pub(super) enum FetchError {
     Platform { path: String, platform: String },
 }
 
-pub(super) struct PreheatClient {
+pub(crate) struct PreheatClient {
     proxy: Arc<Proxy>,
     /// Headers for every request to the named host. They may contain credentials.
     headers: HeaderMap,
     /// Whether the registry has asked for a token.
     delegates: AtomicBool,
+    /// The most bytes to download. More are refused beforehand, if their length is known.
+    pub(crate) room: u64,
+    /// The tasks that are known to be cached. They are authorized, but not read.
+    pub(crate) cached: BTreeSet<TaskId>,
 }
 
 impl PreheatClient {
-    pub(super) fn new(proxy: Arc<Proxy>, headers: HeaderMap) -> Self {
+    pub(crate) fn new(proxy: Arc<Proxy>, headers: HeaderMap) -> Self {
         Self {
             proxy,
             headers,
             delegates: AtomicBool::new(false),
+            room: u64::MAX,
+            cached: BTreeSet::new(),
         }
     }
 
     /// Fetches a document of the accepted media types, of up to `bytes_max`.
-    pub(super) async fn read(
+    pub(crate) async fn read(
         &self,
         url: &Uri,
         accept: String,
@@ -117,7 +127,7 @@ impl PreheatClient {
     }
 
     /// Fetches a page of a listing in JSON, and returns the next page on the same server.
-    pub(super) async fn read_page(&self, url: &Uri, bytes_max: usize) -> Option<Uri> {
+    pub(crate) async fn read_page(&self, url: &Uri, bytes_max: usize) -> Option<Uri> {
         let (url, response) = self.open(url, "application/json".to_owned()).await.ok()?;
         let next = next_page(&url, response.headers());
         bytes_of(&url, response, bytes_max).await.ok()?;
@@ -149,15 +159,13 @@ impl PreheatClient {
 
     /// Downloads and discards contents, whose lengths may be known. Returns the task and length of
     /// each, unless it is too short for the swarm or its source reports no length.
-    pub(super) async fn drain_all(
+    pub(crate) async fn drain_all(
         &self,
         contents: Vec<(Uri, Option<u64>)>,
         progress: &PreheatProgress,
     ) -> Result<Vec<(TaskId, u64)>, FetchError> {
         let known = contents.iter().filter_map(|(_, length)| *length);
-        progress
-            .wanted
-            .fetch_add(known.fold(0, u64::saturating_add), Ordering::Relaxed);
+        self.want(known.fold(0, u64::saturating_add), progress)?;
         let drain = |(url, length)| async move { self.drain(&url, length, progress).await };
         let tasks = stream::iter(contents)
             .map(drain)
@@ -168,6 +176,29 @@ impl PreheatClient {
             .into_iter()
             .flatten()
             .collect())
+    }
+
+    fn want(&self, bytes: u64, progress: &PreheatProgress) -> Result<(), FetchError> {
+        let before = progress.wanted.fetch_add(bytes, Ordering::Relaxed);
+        let (bytes, room) = (before.saturating_add(bytes), self.room);
+        (bytes <= room)
+            .then_some(())
+            .ok_or(FetchError::Room { bytes, room })
+    }
+
+    /// Requests all of a file. Returns its bytes, and its task if the swarm serves it.
+    pub(crate) async fn open_file(
+        &self,
+        url: &Uri,
+    ) -> Result<(AnswerBody, Option<TaskId>), FetchError> {
+        let Reply {
+            response, basis, ..
+        } = self.get(url, self.headers.clone()).await?;
+        match (response.status(), basis) {
+            (StatusCode::OK, Basis::Swarm(task)) => Ok((response.into_body(), task)),
+            (StatusCode::OK, _) => Ok((response.into_body(), None)),
+            _ => Err(status_error(url, response).await),
+        }
     }
 
     async fn drain(
@@ -195,7 +226,11 @@ impl PreheatClient {
             Basis::Other => return Err(missed(MissReason::Unusual.to_string())),
         };
         if let (None, Some(size)) = (length, size) {
-            progress.wanted.fetch_add(size, Ordering::Relaxed);
+            self.want(size, progress)?;
+        }
+        if let Some((task, size)) = task.filter(|it| self.cached.contains(it)).zip(size) {
+            progress.done.fetch_add(size, Ordering::Relaxed);
+            return Ok(Some((task, size)));
         }
         let mut chunks = response.into_data_stream();
         while let Some(bytes) = chunks.try_next().await.map_err(|_| broken(url))? {

@@ -69,7 +69,7 @@ pub struct PreheatRequest {
     /// The platform to select from an index: `linux/arm64`, or `all`. Defaults to this node's.
     #[serde(default)]
     pub platform: Option<String>,
-    /// The target nodes: `all`, a number, or `zone=NAME`. Defaults to this node only.
+    /// The target nodes: `all`, a number, `zone=NAME` or labels. Defaults to this node only.
     #[serde(default)]
     pub nodes: Option<String>,
     /// The number of nodes that keep the image until it is released.
@@ -100,6 +100,7 @@ impl PreheatRequest {
 }
 
 /// The parts of the agent that preheats use.
+#[derive(Clone)]
 pub struct PreheatContext {
     /// Authorizes and routes their requests.
     pub proxy: Arc<Proxy>,
@@ -152,14 +153,14 @@ impl PreheatSource {
 /// otherwise use up a member's streams, and fill its queue for unpacking. No preheat waits for its
 /// source while it holds one of these.
 #[derive(Default)]
-pub(super) struct PreheatQueues {
+pub(crate) struct PreheatQueues {
     fetch: Mutex<()>,
     unpack: unpack::NodeQueues,
 }
 
 /// A validated request.
-pub(super) struct PreheatJob {
-    client: PreheatClient,
+pub(crate) struct PreheatJob {
+    pub(crate) client: PreheatClient,
     source: PreheatSource,
     /// The other nodes to preheat.
     others: Option<(Commander, NodeSelector)>,
@@ -173,7 +174,7 @@ pub(super) struct PreheatJob {
 
 impl PreheatJob {
     /// Validates a request. The error says what is wrong with it.
-    pub(super) fn new(request: &PreheatRequest, context: &PreheatContext) -> Result<Self, String> {
+    pub(crate) fn new(request: &PreheatRequest, context: &PreheatContext) -> Result<Self, String> {
         let mut headers = HeaderMap::new();
         for (name, value) in &request.headers {
             let value = value.as_str().ok_or("a header value is not a string")?;
@@ -263,12 +264,13 @@ impl PreheatJob {
         })
     }
 
-    pub(super) async fn run(
+    /// Does the work, and returns the tasks of the content with their lengths.
+    pub(crate) async fn run(
         self,
         context: &PreheatContext,
         queues: &PreheatQueues,
         progress: &PreheatProgress,
-    ) -> Result<(), FetchError> {
+    ) -> Result<Vec<(TaskId, u64)>, FetchError> {
         progress.nodes.store(1, Ordering::Relaxed);
         context.ready.cancelled().await;
         let _until_cached = context.store.keep_everything();
@@ -310,7 +312,7 @@ impl PreheatJob {
             None => (Vec::new(), Ok(())),
         };
         let (Some(name), PreheatSource::Image(url, _)) = (&self.unpack, &self.source) else {
-            return fetched;
+            return fetched.map(|()| tasks);
         };
         let plans = unpack::plan(&self.client, name, url, &manifests, &tasks).await?;
         let nodes = unpack::list(context.names.as_deref(), &context.name, members, progress).await;
@@ -324,7 +326,7 @@ impl PreheatJob {
             deadline,
             progress,
         );
-        fetched.and(unpacked.await)
+        fetched.and(unpacked.await).map(|()| tasks)
     }
 
     /// Returns a name for messages.
@@ -353,7 +355,7 @@ impl PreheatJob {
         if let Some(reports) = reports {
             reports.settled().await;
         }
-        let mut members = commander.others(nodes, first);
+        let mut members = commander.others(nodes, first).await;
         let wanted = members.len() + 1;
         progress.nodes.store(wanted as u64, Ordering::Relaxed);
         let done = || _ = progress.nodes_done.fetch_add(1, Ordering::Relaxed);

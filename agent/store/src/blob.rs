@@ -220,19 +220,17 @@ impl Blob {
             if let Some(files) = files.upgrade() {
                 return Ok(files);
             }
-            let (area, always_verify) = self.with_state(|state| {
+            let (area, lent_at, always_verify) = self.with_state(|state| {
                 state
                     .ensure_usable()
-                    .map(|()| (state.area, state.always_verify))
+                    .map(|()| (state.area, state.lent_at, state.always_verify))
             })?;
             match self.context.directory.open_pair(area, self.task.digest()) {
                 Ok(pair) => {
-                    let opened = Arc::new(BlobFiles::new(
-                        self.task,
-                        self.geometry,
-                        pair,
-                        &self.check_memo,
-                    ));
+                    let mut opened =
+                        BlobFiles::new(self.task, self.geometry, pair, &self.check_memo);
+                    opened.start = lent_at.unwrap_or(0);
+                    let opened = Arc::new(opened);
                     if always_verify {
                         opened.set_always_verify();
                     }
@@ -289,7 +287,17 @@ impl Blob {
         self.task.content() != Some(*self.task.digest())
     }
 
+    /// Returns whether the bytes are in one of the agent's files outside the cache.
+    pub(super) fn is_lent(&self) -> bool {
+        self.with_state(|state| state.lent_at.is_some())
+    }
+
     /// Returns whether the bytes belong to a container runtime.
+    pub(super) fn is_in_runtime(&self) -> bool {
+        self.is_borrowed() && !self.is_lent()
+    }
+
+    /// Returns whether the bytes are outside the cache.
     pub(super) fn is_borrowed(&self) -> bool {
         self.with_state(|state| state.area) == CacheArea::Borrowed
     }

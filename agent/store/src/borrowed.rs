@@ -20,7 +20,7 @@ use darter_tracker::{Bitmap, Geometry, PieceDigest, PieceIndex, PieceProof, Task
 use tokio::sync::broadcast;
 
 use super::blob::{Blob, in_use};
-use super::directory::CacheArea;
+use super::directory::{CacheArea, FilePlace};
 use super::error::StoreError;
 use super::partial::BlobFiles;
 use super::state::BlobStatus;
@@ -195,7 +195,7 @@ impl Store {
         }
         let store = Arc::clone(self);
         self.context
-            .blocking(move || store.insert_borrowed(task, geometry, &proofs))
+            .blocking(move || store.insert_borrowed(task, geometry, &proofs, None))
             .await?
     }
 
@@ -209,11 +209,12 @@ impl Store {
         )
     }
 
-    fn insert_borrowed(
+    pub(super) fn insert_borrowed(
         &self,
         task: TaskId,
         geometry: Geometry,
         proofs: &[(PieceIndex, PieceProof)],
+        place: Option<&FilePlace>,
     ) -> Result<bool, StoreError> {
         let _disk = lock(&self.context.disk);
         let abandoned = {
@@ -226,18 +227,19 @@ impl Store {
         if let Some(partial) = abandoned {
             self.erase(&partial);
         }
-        self.write_journal(task, geometry, proofs)?;
-        let blob = new_borrowed_blob(&self.context, task, geometry, Duration::ZERO);
+        self.write_journal(task, geometry, proofs, place)?;
+        let blob = new_borrowed_blob(&self.context, task, geometry, Duration::ZERO, place);
         lock(&self.index).insert(task, Arc::new(blob));
         Ok(true)
     }
 
     /// Writes the journal of a borrowed blob. The caller holds the disk lock.
-    fn write_journal(
+    pub(super) fn write_journal(
         &self,
         task: TaskId,
         geometry: Geometry,
         proofs: &[(PieceIndex, PieceProof)],
+        place: Option<&FilePlace>,
     ) -> Result<(), StoreError> {
         let directory = &self.context.directory;
         let mut bytes = journal::header(&task, &geometry);
@@ -246,7 +248,8 @@ impl Store {
         }
         let written = directory
             .create_journal(task.digest())
-            .and_then(|journal| journal.write_all_at(&bytes, 0));
+            .and_then(|journal| journal.write_all_at(&bytes, 0))
+            .and_then(|()| place.map_or(Ok(()), |it| directory.set_place(task.digest(), it)));
         written.map_err(|error| {
             StoreError::from_write(
                 directory.path(),
@@ -294,7 +297,7 @@ impl Store {
             if !is_due() || proofs.len() != geometry.pieces() as usize {
                 return Err(StoreError::Gone);
             }
-            self.write_journal(task, geometry, &proofs)?;
+            self.write_journal(task, geometry, &proofs, None)?;
             directory.open_pair(CacheArea::Borrowed, task.digest())
         };
         let checked = files.map_err(unreadable).and_then(|pair| {
@@ -328,7 +331,7 @@ impl Store {
         result
     }
 
-    /// Copies a borrowed blob into the cache. Does nothing for other blobs. On an error the blob
+    /// Copies a runtime's blob into the cache. Does nothing for other blobs. On an error the blob
     /// stays borrowed. Blocking.
     pub(super) fn copy(&self, blob: &Blob, pace: &mut WritePace<'_>) -> Result<(), StoreError> {
         let directory = &self.context.directory;
@@ -337,7 +340,7 @@ impl Store {
             StoreError::from_write(directory.path(), "copying a blob", geometry.length(), error)
         };
         let _write_guard = lock(&blob.write_lock);
-        if !blob.is_borrowed() {
+        if !blob.is_in_runtime() {
             return Ok(());
         }
         let original = blob.files()?;
@@ -397,7 +400,7 @@ impl Store {
     pub fn borrowed(&self) -> usize {
         lock(&self.index)
             .values()
-            .filter(|blob| blob.is_borrowed())
+            .filter(|blob| blob.is_in_runtime())
             .count()
     }
 
@@ -405,7 +408,7 @@ impl Store {
     pub(super) fn borrows_layers(&self) -> bool {
         let is_layer = |blob: &Arc<Blob>| blob.geometry().length() >= LAYER_BYTES_MIN;
         let index = lock(&self.index);
-        index.values().any(|it| it.is_borrowed() && is_layer(it))
+        index.values().any(|it| it.is_in_runtime() && is_layer(it))
     }
 }
 
@@ -419,16 +422,23 @@ pub(super) fn recover(context: &Arc<StoreContext>, index: &mut BTreeMap<TaskId, 
     });
     for digest in journals {
         let task = TaskId::blob(digest);
+        let place = directory.place(&digest).unwrap_or_default();
         let has_full_length = |files: &BlobFiles| {
-            files
-                .length()
-                .is_ok_and(|length| length == files.geometry.length())
+            files.length().is_ok_and(|length| match &place {
+                Some(place) => length.saturating_sub(place.offset) >= files.geometry.length(),
+                None => length == files.geometry.length(),
+            })
         };
         match BlobFiles::open_existing(directory, CacheArea::Borrowed, digest) {
             Ok(Some(files)) if !index.contains_key(&task) && has_full_length(&files) => {
                 let idle = files.last_used().ok().and_then(|at| at.elapsed().ok());
-                let blob =
-                    new_borrowed_blob(context, task, files.geometry, idle.unwrap_or_default());
+                let blob = new_borrowed_blob(
+                    context,
+                    task,
+                    files.geometry,
+                    idle.unwrap_or_default(),
+                    place.as_ref(),
+                );
                 index.insert(task, Arc::new(blob));
             }
             _ => {
@@ -450,13 +460,16 @@ fn new_borrowed_blob(
     task: TaskId,
     geometry: Geometry,
     idle: Duration,
+    place: Option<&FilePlace>,
 ) -> Blob {
-    Blob::new(
+    let blob = Blob::new(
         context,
         task,
         geometry,
         Bitmap::full(geometry.pieces()),
         CacheArea::Borrowed,
         idle,
-    )
+    );
+    blob.with_state(|state| state.lent_at = place.map(|it| it.offset));
+    blob
 }

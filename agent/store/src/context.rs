@@ -85,7 +85,9 @@ pub struct Store {
     pub(crate) disk_pressure_logged: AtomicBool,
     /// The free bytes that the last sweep has left.
     pub(crate) free_after_sweep: AtomicU64,
-    /// The blobs of kept images.
+    /// The pinned blobs by owner. Lock it before `pinned`.
+    pub(crate) pins: Mutex<BTreeMap<String, BTreeSet<TaskId>>>,
+    /// Those of all owners.
     pub(crate) pinned: Mutex<BTreeSet<TaskId>>,
 }
 

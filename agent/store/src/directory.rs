@@ -6,6 +6,7 @@
 //! blobs/<algorithm>/<2 hex>/<hex>      bytes that match their digest
 //! blobs/<algorithm>/<2 hex>/<hex>.pieces
 //! borrowed/<algorithm>/<hex>.pieces    piece map of a blob that a container runtime keeps
+//! borrowed/<algorithm>/<hex>           "<offset> <path>", if another file has its bytes instead
 //! ```
 //!
 //! File names are derived only from digests (S11). Each directory is opened one component at a time
@@ -16,9 +17,11 @@
 //! [`super::listing`] lists the files. [`super::journal`] and [`super::partial`] handle their
 //! contents.
 
+use std::ffi::OsStr;
 use std::fs::{DirBuilder, File};
-use std::io;
+use std::io::{self, Read as _};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -83,6 +86,15 @@ impl CacheArea {
             Self::Borrowed => "borrowed",
         }
     }
+}
+
+/// The start of a blob's bytes in a file outside the cache.
+#[derive(Clone, Debug)]
+pub struct FilePlace {
+    /// The file's absolute path.
+    pub path: PathBuf,
+    /// The offset in it.
+    pub offset: u64,
 }
 
 /// The cache directory, locked while it is open.
@@ -234,11 +246,7 @@ impl CacheDirectory {
 
     /// Opens the runtime's file of a blob.
     pub(super) fn open_runtime_blob(&self, digest: &Digest) -> io::Result<File> {
-        require_regular_file(rustix::fs::open(
-            self.runtime_blob_path(digest)?,
-            OFlags::RDONLY | FILE_FLAGS,
-            Mode::empty(),
-        ))
+        open_outside(&self.runtime_blob_path(digest)?)
     }
 
     /// Returns whether the runtime has a whole file for a blob. A shorter one may still grow.
@@ -258,12 +266,46 @@ impl CacheDirectory {
             .join(digest.hex()))
     }
 
+    /// Records the place of a borrowed blob's bytes, after its journal has been created.
+    pub(super) fn set_place(&self, digest: &Digest, place: &FilePlace) -> io::Result<()> {
+        let offset = format!("{} ", place.offset);
+        let text = [offset.as_bytes(), place.path.as_os_str().as_bytes()].concat();
+        create(&self.dir(CacheArea::Borrowed, digest, None)?, &digest.hex())?.write_all_at(&text, 0)
+    }
+
+    /// Returns the place of a borrowed blob's bytes, unless the runtime has them.
+    pub(super) fn place(&self, digest: &Digest) -> io::Result<Option<FilePlace>> {
+        let (dir, flags) = (
+            self.dir(CacheArea::Borrowed, digest, None)?,
+            OFlags::RDONLY | FILE_FLAGS,
+        );
+        let mut file = match rustix::fs::openat(dir, digest.hex(), flags, Mode::empty()) {
+            Err(Errno::NOENT) => return Ok(None),
+            opened => require_regular_file(opened)?,
+        };
+        let mut text = Vec::new();
+        file.read_to_end(&mut text)?;
+        let mut fields = text.splitn(2, |byte| *byte == b' ');
+        let offset = fields
+            .next()
+            .and_then(|it| str::from_utf8(it).ok()?.parse().ok());
+        let path = fields.next().map(|it| OsStr::from_bytes(it).into());
+        Ok(path
+            .zip(offset)
+            .map(|(path, offset)| FilePlace { path, offset }))
+    }
+
+    fn borrowed_path(&self, digest: &Digest) -> io::Result<PathBuf> {
+        let place = self.place(digest)?;
+        place.map_or_else(|| self.runtime_blob_path(digest), |it| Ok(it.path))
+    }
+
     /// Returns whether a blob's files still exist. Other disk errors count as `true`.
     pub(super) fn has(&self, area: CacheArea, digest: &Digest) -> bool {
         let [bytes, journal] = file_names(area, digest);
         let result = self.dir(area, digest, None).and_then(|dir| {
             match area {
-                CacheArea::Borrowed => rustix::fs::lstat(self.runtime_blob_path(digest)?)?,
+                CacheArea::Borrowed => rustix::fs::lstat(self.borrowed_path(digest)?)?,
                 CacheArea::Partial | CacheArea::Blobs => {
                     rustix::fs::statat(&dir, &bytes, AtFlags::SYMLINK_NOFOLLOW)?
                 }
@@ -290,7 +332,7 @@ impl CacheDirectory {
                 ))
             };
             let bytes = if area == CacheArea::Borrowed {
-                self.open_runtime_blob(digest)
+                open_outside(&self.borrowed_path(digest)?)
             } else {
                 open(&bytes)
             };
@@ -400,6 +442,14 @@ fn file_names(area: CacheArea, digest: &Digest) -> [String; 2] {
         "pieces"
     };
     [digest.hex(), format!("{}.{suffix}", digest.hex())]
+}
+
+fn open_outside(path: &Path) -> io::Result<File> {
+    require_regular_file(rustix::fs::open(
+        path,
+        OFlags::RDONLY | FILE_FLAGS,
+        Mode::empty(),
+    ))
 }
 
 fn create(dir: &OwnedFd, name: &str) -> io::Result<File> {

@@ -19,7 +19,8 @@
 //! - `publish` moves a blob that matches its digest, and discards one that does not.
 //! - `recover` restores the state at startup from the files that `listing` finds.
 //! - `evict` frees space, `upkeep` monitors the disk, and `scrub` rechecks stored pieces.
-//! - `borrowed` serves the blobs of a container runtime.
+//! - `borrowed` serves the blobs of a container runtime, and `lent` those in a folder.
+//! - `pins` keeps blobs from eviction.
 //! - `saved` is the format of the agent's other files in the cache directory.
 //!
 //! `blob` is the handle that the rest of the agent holds, and `state` is a blob's in-memory state.
@@ -46,10 +47,12 @@ mod directory;
 mod error;
 mod evict;
 mod journal;
+mod lent;
 mod listing;
 mod memory;
 mod pace;
 mod partial;
+mod pins;
 mod publish;
 mod read;
 mod recover;
@@ -66,7 +69,6 @@ mod write;
 mod write_buffer;
 mod writeback;
 
-use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
@@ -87,8 +89,8 @@ pub use self::state::{BlobProgress, BlobStatus};
 pub use self::upkeep::CacheHealth;
 pub use self::verify::HashedBytes;
 
-pub use self::directory::objection;
 use self::directory::{CacheArea, CacheDirectory};
+pub use self::directory::{FilePlace, objection};
 use self::evict::{CacheLimits, EvictionCandidate};
 use self::memory::PieceCache;
 use self::state::BlobState;
@@ -164,6 +166,7 @@ impl Store {
                 fault: Mutex::default(),
                 free_after_sweep: AtomicU64::new(u64::MAX),
                 disk_pressure_logged: AtomicBool::new(false),
+                pins: Mutex::default(),
                 pinned: Mutex::default(),
             }
         });
@@ -229,31 +232,6 @@ impl Store {
         };
         self.evict(choose, clock::now());
         removal
-    }
-
-    /// Replaces the set of pinned blobs. A pinned blob is evicted only if other data fills the
-    /// disk.
-    pub fn pin(&self, tasks: BTreeSet<TaskId>) {
-        *lock(&self.pinned) = tasks;
-    }
-
-    /// Returns whether any blob is pinned.
-    #[must_use]
-    pub fn has_pinned(&self) -> bool {
-        !lock(&self.pinned).is_empty()
-    }
-
-    /// Returns whether pinned blobs may total `bytes`. They may use half of the cache, and none of
-    /// the space that must stay free.
-    #[must_use]
-    pub fn may_pin(&self, bytes: u64) -> bool {
-        let (limits, free_bytes) = self.limits();
-        let held: u64 = lock(&self.index)
-            .values()
-            .map(|blob| blob.allocated_bytes())
-            .sum();
-        bytes <= limits.max_bytes / 2
-            && bytes.saturating_add(limits.min_free_bytes) <= free_bytes.saturating_add(held)
     }
 
     /// Returns the size of the cache.
@@ -413,17 +391,19 @@ impl Store {
                         state.outcome() == BlobStatus::Poisoned || state.claimed_at.is_some();
                     let is_own = state.area != CacheArea::Borrowed;
                     // Any client can add tasks that name their source, so those are evicted too.
-                    (is_own || blob.names_source()).then(|| EvictionCandidate {
-                        task: *task,
-                        bytes: if void || !is_own {
-                            0
-                        } else {
-                            state.reservation.bytes()
-                        },
-                        idle: state.idle(now),
-                        in_use: in_use(blob),
-                        pinned: pinned.contains(task),
-                        void,
+                    (is_own || blob.names_source() && state.lent_at.is_none()).then(|| {
+                        EvictionCandidate {
+                            task: *task,
+                            bytes: if void || !is_own {
+                                0
+                            } else {
+                                state.reservation.bytes()
+                            },
+                            idle: state.idle(now),
+                            in_use: in_use(blob),
+                            pinned: pinned.contains(task),
+                            void,
+                        }
                     })
                 })
             });

@@ -35,6 +35,8 @@ pub(super) struct BlobFiles {
     pub(super) task: TaskId,
     pub(super) geometry: Geometry,
     bytes: File,
+    /// The offset of the blob in `bytes`. Only a lent blob has one, and that is never written.
+    pub(super) start: u64,
     journal: File,
     /// The pieces that are in neither file yet.
     buffer: OnceLock<WriteBuffer>,
@@ -63,6 +65,7 @@ impl BlobFiles {
             task,
             geometry,
             bytes,
+            start: 0,
             journal,
             buffer: OnceLock::new(),
             flush_lock: Mutex::default(),
@@ -196,7 +199,11 @@ impl BlobFiles {
                 into.extend_from_slice(&bytes[..bytes.len().min(length - into.len())]);
                 continue;
             }
-            match rustix::io::pread(&self.bytes, rustix::buffer::spare_capacity(into), at) {
+            match rustix::io::pread(
+                &self.bytes,
+                rustix::buffer::spare_capacity(into),
+                self.start + at,
+            ) {
                 Ok(0) => break,
                 Ok(_) => into.truncate(usize::try_from(end - offset).unwrap_or(usize::MAX)),
                 Err(Errno::INTR) => {}
@@ -221,7 +228,8 @@ impl BlobFiles {
             return None;
         }
         let mut buffer = buffers.take(length);
-        try_read_cached(&self.bytes, &mut buffer, offset).then(|| buffer.freeze(length))
+        try_read_cached(&self.bytes, &mut buffer, self.start + offset)
+            .then(|| buffer.freeze(length))
     }
 
     /// Returns the rest of the buffered piece at `offset`, or `None` for the data file, and the
@@ -416,7 +424,7 @@ impl BlobFiles {
         // This is only a hint.
         let _ = rustix::fs::fadvise(
             &self.bytes,
-            self.geometry.offset(piece),
+            self.start + self.geometry.offset(piece),
             length,
             Advice::DontNeed,
         );

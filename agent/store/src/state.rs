@@ -71,6 +71,8 @@ pub(super) struct BlobState {
     use_persisted: bool,
     /// The location of the files.
     pub(super) area: CacheArea,
+    /// The offset of a lent blob in its file.
+    pub(super) lent_at: Option<u64>,
     /// The time at which the blob was claimed, until space is reserved for it.
     pub(super) claimed_at: Option<Instant>,
     pub(super) reservation: Reservation,
@@ -129,6 +131,7 @@ impl BlobState {
             },
             use_persisted: true,
             area,
+            lent_at: None,
             claimed_at: None,
             written_at: clock::now(),
             awaits_writeback: false,

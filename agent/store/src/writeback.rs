@@ -172,7 +172,8 @@ impl WritebackJob {
             let unchanged = clock::since(state.written_at);
             (state.outcome(), state.area, idle, unchanged)
         });
-        if matches!(status, BlobStatus::Poisoned | BlobStatus::Gone) || area == CacheArea::Blobs {
+        let is_stored = area == CacheArea::Blobs || blob.is_lent();
+        if matches!(status, BlobStatus::Poisoned | BlobStatus::Gone) || is_stored {
             return WritebackStep::End;
         }
         let is_stopping = context.stopping.load(Ordering::Relaxed);
@@ -394,6 +395,7 @@ impl Store {
             }
             match blob.with_state(|state| state.area) {
                 CacheArea::Blobs => Ok(()),
+                _ if blob.is_lent() => Ok(()),
                 _ => Err(flush_error(&blob, io::Error::other("it was not published"))),
             }
         };
@@ -429,10 +431,6 @@ impl Store {
         };
         let dropped = oldest.filter(|(blob, files)| self.drop_unused(&files.task, blob));
         dropped.inspect(|(_, files)| files.clear_buffer()).is_some()
-    }
-
-    pub(super) fn is_pinned(&self, task: &TaskId) -> bool {
-        lock(&self.pinned).contains(task)
     }
 
     /// Removes a blob unless it is in use. Returns whether it is gone. Blocking.

@@ -45,6 +45,7 @@ mod get;
 mod get_only;
 mod handover;
 mod health;
+mod hold;
 mod hostile;
 mod http2;
 mod hub;

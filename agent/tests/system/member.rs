@@ -416,7 +416,7 @@ impl Liar {
         } = incoming;
         match stream.receive::<Open>().await? {
             // Ignore these, as an older version does.
-            None | Some(Open::Search { .. } | Open::Report | Open::Note(..)) => {}
+            None | Some(Open::Search { .. } | Open::Report | Open::Note(..) | Open::Hold(_)) => {}
             Some(Open::Command(_) | Open::Introduce | Open::Images | Open::Damage(_)) => {}
             Some(Open::Call(call)) => {
                 stream

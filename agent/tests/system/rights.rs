@@ -571,7 +571,7 @@ impl Eavesdropper {
                         Open::Ask { .. } | Open::Piece { .. } | Open::Batch { .. } => {
                             stream.send(&TurnReply::NotHeld).await?
                         }
-                        Open::Search { .. } | Open::Report | Open::Note(..) => {}
+                        Open::Search { .. } | Open::Report | Open::Note(..) | Open::Hold(_) => {}
                         Open::Command(_) | Open::Introduce | Open::Images | Open::Damage(_) => {}
                     }
                     Ok(())

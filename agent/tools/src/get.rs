@@ -18,7 +18,7 @@ mod headers;
 mod index;
 mod limit;
 mod model;
-mod name;
+pub mod name;
 mod netrc;
 pub mod options;
 mod output;

@@ -24,6 +24,9 @@
 {{- if eq .Values.discovery "nodes" }}{{ $found = dict "nodes" true }}{{ end }}
 {{- $own := dict "secret_file" "/etc/darter/secret/secret" "discovery" (list (dict "kubernetes" $found)) "cache" (dict "dir" "/var/lib/darter") "drain" (include "darter.drain" .) }}
 {{- $config := mergeOverwrite $own (deepCopy .Values.config) }}
+{{- with include "darter.hold.config" . | fromYaml }}
+{{- $_ := mergeOverwrite $config (dict "hold" .) }}
+{{- end }}
 {{- if .Values.crio }}
 {{- $_ := mergeOverwrite $config (dict "registry_mirror" (include "darter.crio.listeners" . | fromYaml)) }}
 {{- end }}

@@ -7,8 +7,8 @@
 {{- fail "docker.ca needs the registries that are meant, in config.hijack.hosts" }}
 {{- end }}
 {{- $first := include "darter.image.first" . }}
-{{- if and $first (or .Values.crio (and .Values.containerd (not $named)) .Values.models .Values.startupTaint .Values.runtimeSocket .Values.config.repositories (kindIs "string" .Values.containerd)) }}
-{{- fail "image.tag pins version 0.1, which lacks crio, unnamed registries, models, startupTaint, runtimeSocket, config.repositories and kinds of containerd: remove the tag" }}
+{{- if and $first (or .Values.crio (and .Values.containerd (not $named)) .Values.models .Values.startupTaint .Values.runtimeSocket .Values.config.repositories .Values.hold (kindIs "string" .Values.containerd)) }}
+{{- fail "image.tag pins version 0.1, which lacks crio, unnamed registries, models, startupTaint, runtimeSocket, config.repositories, hold and kinds of containerd: remove the tag" }}
 {{- end }}
 {{- $admin := include "darter.port.admin" . }}
 {{- $host := include "darter.admin.host" . }}
@@ -125,7 +125,7 @@ spec:
           env:
             - name: DARTER_NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            {{- if or .Values.zones .Values.startupTaint }}
+            {{- if or (include "darter.readsNode" .) .Values.startupTaint }}
             - name: DARTER_NODE_KUBERNETES_NODE
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             {{- end }}
@@ -193,6 +193,9 @@ spec:
           volumeMounts:
             - {name: cache, mountPath: {{ $cache }}}
             {{- include "darter.mounts" . | nindent 12 }}
+            {{- with include "darter.hold.mounts" . | trim }}
+            {{- . | nindent 12 }}
+            {{- end }}
             {{- if .Values.docker.ca }}
             - {name: ca, mountPath: /etc/darter/ca, readOnly: true}
             {{- end }}
@@ -212,6 +215,9 @@ spec:
             {{- end }}
       volumes:
         {{- include "darter.volumes" . | nindent 8 }}
+        {{- with include "darter.hold.volumes" . | trim }}
+        {{- . | nindent 8 }}
+        {{- end }}
         - name: cache
           hostPath: {path: {{ $cache }}, type: DirectoryOrCreate}
         {{- if .Values.docker.ca }}

@@ -41,7 +41,7 @@ subjects:
   {{- range $accounts }}
   - {kind: ServiceAccount, name: {{ . }}, namespace: {{ $.Release.Namespace }}}
   {{- end }}
-{{- if .Values.zones }}
+{{- if include "darter.readsNode" . }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

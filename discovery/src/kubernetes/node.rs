@@ -1,9 +1,10 @@
-//! The agent's own Kubernetes node: its zone, and the taint that keeps pods away until the agent is
+//! The agent's own Kubernetes node: its labels, and the taint that keeps pods away until the agent is
 //! ready.
 //!
-//! On a booting node, the agent starts before the API server is reachable. Both operations
-//! therefore retry until they succeed.
+//! On a booting node, the agent starts before the API server is reachable. The zone and the
+//! taint are therefore tried until they succeed.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use super::read::KubernetesNode;
 use crate::backoff::Backoff;
 
 /// The documented label for a node's zone.
-const ZONE: &str = "topology.kubernetes.io/zone";
+pub const ZONE: &str = "topology.kubernetes.io/zone";
 
 /// The taint that Karpenter's nodes have until it has registered them.
 const UNREGISTERED: &str = "karpenter.sh/unregistered";
@@ -38,19 +39,32 @@ const OBJECT_BYTES_MAX: usize = 2 << 20;
 /// [`super::KubernetesQuery`].
 pub async fn zone(node: &str, kubeconfig: Option<&Path>) -> Option<String> {
     const FAILED: &str = "cannot read the node's zone, continuing without one and retrying";
-    retry(node, FAILED, || read_zone(node, kubeconfig)).await
+    let mut labels = retry(node, FAILED, || read_labels(node, kubeconfig)).await;
+    labels.remove(ZONE).filter(|zone| !zone.is_empty())
 }
 
-async fn read_zone(node: &str, kubeconfig: Option<&Path>) -> Result<Option<String>, WatchError> {
+/// Returns a node's labels. `kubeconfig` is as in [`super::KubernetesQuery`].
+///
+/// # Errors
+/// Says why the API server did not give them. This makes one attempt.
+pub async fn labels(
+    node: &str,
+    kubeconfig: Option<&Path>,
+) -> Result<BTreeMap<String, String>, String> {
+    let read = timeout(RESPONSE_TIMEOUT, read_labels(node, kubeconfig)).await;
+    read.unwrap_or(Err(WatchError::Late))
+        .map_err(|error| error.to_string())
+}
+
+async fn read_labels(
+    node: &str,
+    kubeconfig: Option<&Path>,
+) -> Result<BTreeMap<String, String>, WatchError> {
     let client = connect(kubeconfig).await?;
     // Request only the metadata, since a node's status lists all its images.
     let request = nodes().get_metadata(node, &GetParams::default());
     let object: KubernetesNode = body(send(&client, request).await?, OBJECT_BYTES_MAX).await?;
-    Ok(object
-        .metadata
-        .labels
-        .and_then(|mut labels| labels.remove(ZONE))
-        .filter(|zone| !zone.is_empty()))
+    Ok(object.metadata.labels.unwrap_or_default())
 }
 
 /// Removes the taints with this key from a node. `kubeconfig` is as in [`super::KubernetesQuery`].

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darter_swarm::upload::Ticket;
-use darter_swarm::wire::{NodeReport, Offer, Open, SessionFrame};
+use darter_swarm::wire::{HoldQuery, HoldReport, NodeReport, Offer, Open, SessionFrame};
 use darter_swarm::{batch, times};
 use darter_tracker::NodeId;
 use darter_transport::{IncomingStream, NetError, PeerStream, Transport};
@@ -30,6 +30,9 @@ pub type ServeImages =
 /// Returns the response to [`Open::Report`].
 pub type ReportOwn = Box<dyn Fn() -> NodeReport + Send + Sync>;
 
+/// Returns the response to [`Open::Hold`].
+pub type ReportHold = Box<dyn Fn(Vec<HoldQuery>) -> BoxFuture<'static, HoldReport> + Send + Sync>;
+
 /// Serves peers.
 pub struct Uploader {
     pub(super) pulls: Arc<Pulls>,
@@ -40,6 +43,7 @@ pub struct Uploader {
     introductions: Arc<MemberNames>,
     images: ServeImages,
     report: ReportOwn,
+    hold: ReportHold,
 }
 
 impl Uploader {
@@ -51,6 +55,7 @@ impl Uploader {
         introductions: Arc<MemberNames>,
         images: ServeImages,
         report: ReportOwn,
+        hold: ReportHold,
     ) -> Arc<Self> {
         Arc::new(Self {
             pulls,
@@ -59,6 +64,7 @@ impl Uploader {
             introductions,
             images,
             report,
+            hold,
         })
     }
 
@@ -131,6 +137,7 @@ impl Uploader {
             Some(Open::Note(name, text)) => {
                 stream.send_last(&self.pulls.notes.handle(name, text)).await
             }
+            Some(Open::Hold(queries)) => stream.send_last(&(self.hold)(queries).await).await,
             Some(Open::Images) => (self.images)(stream).await,
             Some(Open::Damage(notice)) => {
                 let reply = crate::pull::integrity::handle(&self.pulls, &notice).await;

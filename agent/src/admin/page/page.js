@@ -2,6 +2,7 @@
 
 import * as chart from "./chart.js";
 import * as cluster from "./cluster.js";
+import * as hold from "./hold.js";
 import * as members from "./members.js";
 import * as problems from "./problems.js";
 import * as pulls from "./pulls.js";
@@ -96,3 +97,4 @@ setInterval(() => {
 
 listen();
 cluster.follow();
+hold.follow();

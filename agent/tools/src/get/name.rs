@@ -7,7 +7,7 @@ use url::Url;
 
 /// Returns the last path segment of a URL as a file name, or `None` if it has none, as at a host's
 /// root.
-pub(super) fn of(url: &Url) -> Option<String> {
+pub fn of(url: &Url) -> Option<String> {
     url.path_segments()?
         .rfind(|part| !part.is_empty())
         .and_then(plain)
@@ -26,7 +26,7 @@ pub(super) fn plain(part: &str) -> Option<String> {
 }
 
 /// Returns whether a text is a single path component without control characters.
-pub(super) fn is_name(text: &str) -> bool {
+pub fn is_name(text: &str) -> bool {
     let mut parts = Path::new(text).components();
     let is_one = matches!(
         (parts.next(), parts.next()),

@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{env, fs};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use darter_common::host::DOCKER_HUB;
 use darter_common::image::ImageReference;
 use darter_common::readable::plain;
@@ -12,8 +14,6 @@ use docker_credential::{CredentialRetrievalError, DockerCredential};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
-use super::basic;
-
 /// Docker Hub's key in docker's credentials file.
 const HUB_LOGIN: &str = "https://index.docker.io/v1/";
 
@@ -21,9 +21,22 @@ const HUB_LOGIN: &str = "https://index.docker.io/v1/";
 const HELPER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the value for the header `Authorization`.
-pub(super) async fn of(image: &ImageReference) -> Option<String> {
+pub(crate) async fn of(image: &ImageReference) -> Option<String> {
     let keys = login_keys(image);
     login_within(HELPER_TIMEOUT, move || stored_login(&keys)).await
+}
+
+/// Like [`of`] for the logins in one `config.json`, without its helpers.
+pub(crate) fn in_config(text: &str, image: &ImageReference) -> Result<Option<String>, String> {
+    let mut config: Value = serde_json::from_str(text).map_err(|_| "it is not valid JSON")?;
+    let mut file = json!({"auths": config.get_mut("auths").map(Value::take)});
+    remove_unused(&mut file);
+    first_login(&file, &login_keys(image))
+}
+
+/// Returns the `Authorization` for a password.
+pub(crate) fn basic(user: &str, password: &str) -> String {
+    format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))
 }
 
 /// Returns the keys under which `docker login` may have stored the credentials for an image.

@@ -1,0 +1,111 @@
+//! The labels of a node, and selectors for them in the syntax of kubectl.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+/// The label that stands for a node's zone.
+pub const ZONE: &str = "zone";
+
+/// The longest selector.
+const SELECTOR_BYTES_MAX: usize = 512;
+
+/// A node's labels.
+pub type Labels = BTreeMap<String, String>;
+
+/// Conditions such as `gpu=a100,zone!=b`, all of which must hold. `all` has none.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LabelSelector(Vec<Condition>);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Condition {
+    key: String,
+    is_equal: bool,
+    value: String,
+}
+
+impl LabelSelector {
+    /// Returns whether it selects every node.
+    #[must_use]
+    pub fn is_all(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns whether it selects a node. As in Kubernetes, `!=` holds for a missing label.
+    #[must_use]
+    pub fn matches(&self, labels: &Labels) -> bool {
+        let holds = |it: &Condition| (labels.get(&it.key) == Some(&it.value)) == it.is_equal;
+        self.0.iter().all(holds)
+    }
+}
+
+impl FromStr for LabelSelector {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let is_word = |word: &str| {
+            let is_letter = |it: u8| it.is_ascii_alphanumeric() || b"-_./".contains(&it);
+            !word.is_empty() && word.bytes().all(is_letter)
+        };
+        let condition = |text: &str| {
+            let (key, value) = text.split_once('=')?;
+            let (key, is_equal) = key.strip_suffix('!').map_or((key, true), |it| (it, false));
+            let (key, value) = (key.trim().to_owned(), value.trim().to_owned());
+            (is_word(&key) && is_word(&value)).then_some(Condition {
+                key,
+                is_equal,
+                value,
+            })
+        };
+        if text.len() > SELECTOR_BYTES_MAX {
+            return Err(format!("a selector has at most {SELECTOR_BYTES_MAX} bytes"));
+        }
+        if text == "all" {
+            return Ok(Self::default());
+        }
+        let conditions: Option<_> = text.split(',').map(condition).collect();
+        let wrong = || "write all, or labels such as gpu=a100,zone!=b".to_owned();
+        conditions.map(Self).ok_or_else(wrong)
+    }
+}
+
+impl fmt::Display for LabelSelector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = |it: &Condition| {
+            let operator = if it.is_equal { "=" } else { "!=" };
+            format!("{}{operator}{}", it.key, it.value)
+        };
+        match self.is_all() {
+            true => f.write_str("all"),
+            false => f.write_str(&Vec::from_iter(self.0.iter().map(text)).join(",")),
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_conditions_must_hold() {
+        let labels = [("example.org/gpu", "a100"), (ZONE, "a")];
+        let labels = Labels::from(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        for (text, matches) in [
+            ("all", true),
+            ("example.org/gpu=a100", true),
+            ("example.org/gpu=a100,zone=b", false),
+            ("zone!=b,spot!=true", true),
+            ("zone!=a", false),
+            ("gpu=a100", false),
+        ] {
+            let selector: LabelSelector = text.parse().unwrap();
+            assert_eq!(selector.matches(&labels), matches, "{text}");
+            assert_eq!(selector.to_string(), text);
+        }
+        let long = "a=b,".repeat(200) + "a=b";
+        for wrong in ["", "gpu", "gpu=", "=a", "a=b,", "a in (b)", "a==b", &long] {
+            assert!(wrong.parse::<LabelSelector>().is_err(), "{wrong}");
+        }
+    }
+}

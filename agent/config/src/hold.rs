@@ -1,0 +1,222 @@
+//! Section `hold`: the images, models and files that nodes hold.
+//!
+//! A wrong source or selector is a problem of its entry, and leaves the configuration valid.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use darter_common::image::ImageReference;
+use darter_common::labels::LabelSelector;
+use darter_common::model::{self, Model};
+use darter_common::url::shown;
+use http::Uri;
+
+use super::read::{TreeReader, join};
+use super::tree::YamlNode;
+use super::{quantity, scalar};
+
+/// The most entries. Their states fit into one message between members.
+pub const ENTRIES_MAX: usize = 64;
+
+/// The longest name. With a prefix, it is a label of Kubernetes.
+const NAME_BYTES_MAX: usize = 56;
+
+/// The longest source, enough for a signed URL.
+const SOURCE_BYTES_MAX: usize = 8192;
+
+/// The default and the shortest interval at which a node looks for a new revision.
+const REFRESH: Duration = Duration::from_secs(600);
+const REFRESH_MIN: Duration = Duration::from_secs(10);
+
+const KEYS: [&str; 7] = [
+    "source",
+    "nodes",
+    "login_file",
+    "folder",
+    "unpack",
+    "refresh",
+    "keep_old",
+];
+
+/// Something that some nodes hold.
+#[derive(Clone, Debug)]
+pub struct HoldEntry {
+    /// The entry's name, and that of its folder.
+    pub name: String,
+    /// The source as written. It may contain a secret.
+    pub source: String,
+    /// The selector as written.
+    pub nodes: String,
+    /// The file with the login for the source.
+    pub login_file: Option<PathBuf>,
+    /// Whether a model or a file appears as a folder.
+    pub folder: bool,
+    /// Whether an image is unpacked.
+    pub unpack: bool,
+    /// How often the source is asked for a new revision.
+    pub refresh: Duration,
+    /// How long a replaced revision of the folder stays, or `None` until the node restarts.
+    pub keep_old: Option<Duration>,
+}
+
+/// The source of an entry.
+#[derive(Clone, Debug)]
+pub enum HoldSource {
+    /// An image.
+    Image(ImageReference),
+    /// A model on the agent's hub.
+    Model(Model),
+    /// A file.
+    File(Uri),
+}
+
+impl HoldEntry {
+    /// Returns the source.
+    ///
+    /// # Errors
+    /// Says what is wrong with it.
+    pub fn parsed_source(&self) -> Result<HoldSource, String> {
+        let text = &self.source;
+        let source = if text.starts_with(model::SCHEME) {
+            HoldSource::Model(text.parse().map_err(|error| format!("source: {error}"))?)
+        } else if text.starts_with("http://") || text.starts_with("https://") {
+            let has_no_login =
+                |url: &Uri| url.authority().is_some_and(|it| !it.as_str().contains('@'));
+            let url = text.parse().ok().filter(has_no_login);
+            HoldSource::File(url.ok_or("source: not a valid URL without a login")?)
+        } else {
+            let wrong = |_| {
+                format!(
+                    "source: '{}' is not an image, hf://ORG/MODEL or a URL",
+                    shown(text)
+                )
+            };
+            HoldSource::Image(text.parse().map_err(wrong)?)
+        };
+        match source {
+            HoldSource::Image(_) if self.folder => Err("an image cannot be a folder".to_owned()),
+            HoldSource::Model(_) | HoldSource::File(_) if self.unpack => {
+                Err("unpack is for images".to_owned())
+            }
+            source => Ok(source),
+        }
+    }
+
+    /// Returns the selector.
+    ///
+    /// # Errors
+    /// Says what is wrong with it.
+    pub fn selector(&self) -> Result<LabelSelector, String> {
+        self.nodes
+            .parse()
+            .map_err(|error| format!("nodes: {error}"))
+    }
+}
+
+/// Reads the section, and warns of the entries that cannot work.
+pub(super) fn read(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> Vec<HoldEntry> {
+    const PATH: &str = "hold";
+    let map = reader
+        .node(PATH)
+        .and_then(|node| reader.any_map(node, PATH));
+    let items = map.map_or(&[][..], YamlNode::entries);
+    if items.len() > ENTRIES_MAX {
+        reader.problem(PATH, format!("has more than {ENTRIES_MAX} entries"));
+    }
+    let mut entries = Vec::new();
+    for item in items {
+        let path = join(PATH, &item.key);
+        if !is_name(&item.key) {
+            let message = format!(
+                "a name has up to {NAME_BYTES_MAX} lowercase letters, digits and inner dashes"
+            );
+            reader.problem_at(&item.location, path.as_str(), message);
+        }
+        let Some(map) = reader.map(&item.node, &path, &KEYS) else {
+            continue;
+        };
+        let text = |text: &str| match text.len() {
+            ..=SOURCE_BYTES_MAX => Ok(text.to_owned()),
+            _ => Err(format!("is longer than {SOURCE_BYTES_MAX} bytes")),
+        };
+        let refresh = |text: &str| match quantity::duration(text)? {
+            refresh if refresh >= REFRESH_MIN => Ok(refresh),
+            _ => Err("must be at least 10s".to_owned()),
+        };
+        let missing = "an image, hf://ORG/MODEL or a file's URL";
+        let source = reader.required(map, &item.location, &path, "source", missing, text);
+        let entry = HoldEntry {
+            name: item.key.clone(),
+            source: source.unwrap_or_default(),
+            nodes: reader
+                .field(map, &path, "nodes", text)
+                .unwrap_or_else(|| "all".to_owned()),
+            login_file: reader.field(map, &path, "login_file", scalar::absolute),
+            folder: reader.field(map, &path, "folder", scalar::boolean) == Some(true),
+            unpack: reader.field(map, &path, "unpack", scalar::boolean) == Some(true),
+            refresh: reader
+                .field(map, &path, "refresh", refresh)
+                .unwrap_or(REFRESH),
+            keep_old: reader.field(map, &path, "keep_old", quantity::duration),
+        };
+        let problem = entry.parsed_source().and(entry.selector()).err();
+        warnings.extend(problem.map(|it| format!("{path} cannot work: {it}")));
+        entries.push(entry);
+    }
+    entries
+}
+
+fn is_name(text: &str) -> bool {
+    let is_letter = |it: u8| it.is_ascii_lowercase() || it.is_ascii_digit() || it == b'-';
+    (1..=NAME_BYTES_MAX).contains(&text.len())
+        && text.bytes().all(is_letter)
+        && text.trim_matches('-') == text
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::Config;
+
+    fn parse(entries: &str) -> Result<Config, String> {
+        let config = Config::parse(
+            "f.yaml",
+            &format!("hold: {{{entries}}}"),
+            std::iter::empty(),
+        );
+        config.map_err(|problems| problems.to_string())
+    }
+
+    #[test]
+    fn a_wrong_entry_is_a_warning() {
+        for (entry, warning) in [
+            ("source: 'hf://model'", "hf://ORG/MODEL"),
+            ("source: 'UPPER/case'", "is not an image"),
+            (
+                "source: 'https://a:secret@files.example/a'",
+                "without a login",
+            ),
+            ("source: alpine, folder: true", "cannot be a folder"),
+            ("source: 'hf://a/b', unpack: true", "for images"),
+            ("source: alpine, nodes: gpu", "nodes: write all"),
+        ] {
+            let config = parse(&format!("a: {{{entry}}}, b: {{source: alpine}}")).unwrap();
+            let warnings = config.warnings.join("\n");
+            assert!(
+                warnings.contains("hold.a") && warnings.contains(warning),
+                "{warnings}"
+            );
+            assert!(
+                !warnings.contains("hold.b") && !warnings.contains("secret@"),
+                "{warnings}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_name_is_one_plain_segment() {
+        for name in ["'..'", "a/b", "A", "-a", "''", ".darter", &"a".repeat(57)] {
+            let error = parse(&format!("{name}: {{source: alpine}}")).unwrap_err();
+            assert!(error.contains("lowercase"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,33 @@
+// The entries of `hold`: on how many nodes each is ready, and why not on the others.
+
+import { count, make } from "./words.js";
+
+const HOLD = "/api/v1/hold";
+// Each round asks every member.
+const ROUND_MS = 5000;
+
+const section = document.getElementById("hold");
+let shown = "[]";
+
+function row(entry) {
+  const head = make("th", "", entry.name);
+  head.scope = "row";
+  const ready = make("td", "", `${entry.ready} of ${count(entry.nodes, "node")}`);
+  const states = make("td", "says", ...entry.states.map((state) => make("p", "", state)));
+  return make("tr", "", head, make("td", "", entry.source), ready, states);
+}
+
+export async function follow() {
+  try {
+    const text = document.hidden ? shown : await (await fetch(HOLD)).text();
+    if (text !== shown) {
+      const entries = JSON.parse(text);
+      section.querySelector("tbody").replaceChildren(...entries.map(row));
+      section.hidden = entries.length === 0;
+    }
+    shown = text;
+  } catch {
+    // The feed reports a lost connection.
+  }
+  setTimeout(follow, ROUND_MS);
+}

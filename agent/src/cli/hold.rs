@@ -1,0 +1,88 @@
+//! `darter hold`: shows how far the nodes are with the entries of `hold`, or waits for them.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{bail, ensure};
+use darter_common::readable::plain_json;
+use darter_common::terminal::{complain, print};
+use darter_config::quantity;
+use tokio::time::{Instant, sleep};
+
+use super::agent::AdminArgs;
+use crate::hold::EntryView;
+
+/// The interval between two looks, each of which asks all members.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The interval at which a wait shows its progress.
+const REPORT_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Arguments of `darter hold`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct HoldArgs {
+    /// The entries. Defaults to all.
+    #[arg(value_name = "NAME")]
+    pub names: Vec<String>,
+    /// Wait up to this long, such as 30m, until they are ready on all their nodes. Exit with
+    /// status 1 if they are not.
+    #[arg(long, value_name = "DURATION", value_parser = quantity::duration)]
+    pub wait: Option<Duration>,
+    /// Print JSON.
+    #[arg(long)]
+    pub json: bool,
+    /// The agent to contact.
+    #[command(flatten)]
+    pub agent: AdminArgs,
+}
+
+/// Prints the entries, after waiting for them if so asked.
+///
+/// # Errors
+/// Fails if the agent does not answer or lacks an entry, or if the wait ends. Both may be due to an
+/// upgrade, so a wait outlasts them.
+pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
+    let began = Instant::now();
+    let mut next_report = began + POLL_INTERVAL;
+    loop {
+        let views = entries(&args.agent, &args.names).await;
+        let is_ready = |views: &Vec<EntryView>| views.iter().all(|it| it.is_ready);
+        let is_late = args.wait.is_none_or(|wait| began.elapsed() >= wait);
+        if is_late || views.as_ref().is_ok_and(is_ready) {
+            let views = views?;
+            let printed = match args.json {
+                true => print(&plain_json(&serde_json::to_value(&views)?)),
+                false => print(&text(&views)),
+            };
+            ensure!(args.wait.is_none() || is_ready(&views), "not ready in time");
+            return Ok(printed);
+        }
+        if Instant::now() >= next_report {
+            next_report = Instant::now() + REPORT_INTERVAL;
+            let report = views.map_or_else(|error| error.to_string(), |it| text(&it));
+            report.lines().for_each(complain);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the entries with these names, or all.
+pub(super) async fn entries(agent: &AdminArgs, names: &[String]) -> anyhow::Result<Vec<EntryView>> {
+    let mut views: Vec<EntryView> = serde_json::from_value(agent.get("/api/v1/hold").await?)?;
+    if let Some(name) = names
+        .iter()
+        .find(|name| views.iter().all(|it| it.name != **name))
+    {
+        bail!("this agent's configuration has no entry {name} in hold");
+    }
+    ensure!(
+        !views.is_empty(),
+        "this agent's configuration has no entries in hold"
+    );
+    views.retain(|it| names.is_empty() || names.contains(&it.name));
+    Ok(views)
+}
+
+pub(super) fn text(views: &[EntryView]) -> String {
+    Vec::from_iter(views.iter().flat_map(EntryView::lines)).join("\n")
+}

@@ -1,0 +1,144 @@
+//! The state of each entry on this node, for operators and other members.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+
+use darter_common::labels::LabelSelector;
+use darter_common::lock::lock;
+use darter_common::metrics::Metrics;
+use darter_config::Config;
+use darter_config::hold::{ENTRIES_MAX, HoldEntry};
+use darter_swarm::hash::add_field;
+use darter_swarm::wire::{HoldQuery, HoldReport, HoldState};
+
+use super::labels::NodeLabels;
+use crate::preheat::client::PreheatProgress;
+
+/// The longest reason. Those of all entries fit into one message.
+const REASON_CHARS_MAX: usize = 400;
+
+/// The entries of this node's configuration, and their states.
+pub struct HoldBoard {
+    name: String,
+    entries: Vec<HoldEntry>,
+    pub(super) labels: NodeLabels,
+    /// The entries that select this node.
+    states: Mutex<BTreeMap<String, EntryState>>,
+}
+
+/// What this node has of an entry that selects it.
+#[derive(Clone, Default)]
+pub(super) struct EntryState {
+    pub(super) is_ready: bool,
+    pub(super) commit: Option<String>,
+    /// The reason of the last failure, until an attempt succeeds.
+    pub(super) problem: Option<String>,
+    /// The attempt that is running.
+    pub(super) progress: Option<Arc<PreheatProgress>>,
+}
+
+impl EntryState {
+    /// Returns the bytes that the running attempt has, and those that it needs.
+    fn bytes(&self) -> (u64, u64) {
+        self.progress.as_ref().map_or((0, 0), |it| {
+            (
+                it.done.load(Ordering::Relaxed),
+                it.wanted.load(Ordering::Relaxed),
+            )
+        })
+    }
+
+    fn on_wire(&self) -> HoldState {
+        let short = |text: &String| text.chars().take(REASON_CHARS_MAX).collect();
+        let ((done, bytes), problem) = (self.bytes(), self.problem.as_ref().map(short));
+        match problem {
+            _ if self.is_ready => {
+                let commit = self.commit.as_ref().map(|it| it.chars().take(7).collect());
+                HoldState::Ready { commit, problem }
+            }
+            Some(problem) if done == 0 => HoldState::Failed(problem),
+            _ => HoldState::Working { done, bytes },
+        }
+    }
+}
+
+impl HoldBoard {
+    /// Creates the board, on which no entry has begun.
+    #[must_use]
+    pub fn new(config: &Config) -> Self {
+        Self {
+            name: config.node.name.clone(),
+            entries: config.hold.clone(),
+            labels: NodeLabels::new(config),
+            states: Mutex::default(),
+        }
+    }
+
+    pub(super) fn entries(&self) -> &[HoldEntry] {
+        &self.entries
+    }
+
+    /// Replaces the state of an entry. It has none while it does not select this node.
+    pub(super) fn set(&self, name: &str, state: Option<EntryState>) {
+        let mut states = lock(&self.states);
+        states.remove(name);
+        states.extend(state.map(|it| (name.to_owned(), it)));
+    }
+
+    /// Answers a member, or this node itself.
+    pub async fn report(&self, queries: &[HoldQuery]) -> HoldReport {
+        let mut states = Vec::new();
+        for query in queries.iter().take(ENTRIES_MAX) {
+            states.push(self.state(query).await);
+        }
+        HoldReport {
+            name: self.name.clone(),
+            states,
+        }
+    }
+
+    async fn state(&self, query: &HoldQuery) -> HoldState {
+        let entry = self.entries.iter().find(|it| entry_id(it) == query.entry);
+        let known = entry.and_then(|it| Some(lock(&self.states).get(&it.name)?.on_wire()));
+        let is_selected = match query.nodes.parse::<LabelSelector>() {
+            Ok(selector) => self.labels.is_selected(&selector).await,
+            Err(error) => Err(format!("nodes: {error}")),
+        };
+        match (is_selected, known) {
+            (Ok(false), _) => HoldState::Unselected,
+            (_, Some(known)) => known,
+            (Err(error), None) => HoldState::Failed(error.chars().take(REASON_CHARS_MAX).collect()),
+            (Ok(true), None) if entry.is_some() => HoldState::Working { done: 0, bytes: 0 },
+            (Ok(true), None) => HoldState::Unlisted,
+        }
+    }
+
+    /// Returns the problems of this node's entries, if there are any.
+    #[must_use]
+    pub fn problem(&self) -> Option<String> {
+        let states = lock(&self.states);
+        let problems = states
+            .iter()
+            .filter_map(|(name, it)| Some(format!("{name}: {}", it.problem.as_ref()?)));
+        Some(Vec::from_iter(problems).join("; ")).filter(|it| !it.is_empty())
+    }
+
+    /// Sets the gauges of the entries.
+    pub fn update(&self, metrics: &Metrics) {
+        let states = lock(&self.states);
+        metrics.set_hold(states.iter().map(|(name, state)| {
+            let (done, bytes) = state.bytes();
+            (name.as_str(), state.is_ready, bytes.saturating_sub(done))
+        }));
+    }
+}
+
+/// Identifies an entry by its name and by what it makes a node hold.
+pub(super) fn entry_id(entry: &HoldEntry) -> [u8; 32] {
+    let mut id = blake3::Hasher::new_derive_key("darter: an entry of hold");
+    add_field(&mut id, entry.name.as_bytes());
+    add_field(&mut id, entry.source.as_bytes());
+    id.update(&[entry.folder.into(), entry.unpack.into()]);
+    id.finalize().into()
+}

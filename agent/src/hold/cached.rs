@@ -1,0 +1,86 @@
+//! Holds an entry in the cache: a preheat of this node, whose blobs are pinned.
+
+use std::collections::BTreeSet;
+
+use darter_common::lock::lock;
+use darter_config::hold::HoldSource;
+use darter_images::UnpackState;
+use darter_tracker::TaskId;
+
+use super::context::{HoldContext, HoldError};
+use crate::preheat::NodeUnpack;
+use crate::preheat::client::{FetchError, PreheatProgress};
+use crate::preheat::job::{PreheatJob, PreheatQueues};
+
+/// Runs an entry's preheat, and returns its downloads. The entry has the downloads `before`.
+pub(super) async fn fetch(
+    context: &HoldContext,
+    name: &str,
+    (mut job, source): (PreheatJob, &HoldSource),
+    before: &[(TaskId, u64)],
+    progress: &PreheatProgress,
+) -> Result<Vec<(TaskId, u64)>, HoldError> {
+    let (preheats, store) = (&context.preheats, &context.preheats.store);
+    let is_cached =
+        |(task, length): &&(TaskId, u64)| preheats.pulls.cached_tasks(*task, *length).is_some();
+    job.client.cached = before
+        .iter()
+        .filter(is_cached)
+        .map(|(task, _)| *task)
+        .collect();
+    job.client.room = store.pin_room(name);
+    let mut downloads = job
+        .run(preheats, &PreheatQueues::default(), progress)
+        .await?;
+    let unpacked = lock(&progress.unpack).clone();
+    if unpacked.iter().any(|it| it.state != UnpackState::Done) {
+        return Err(NodeUnpack::summary(&unpacked).join("; ").into());
+    }
+    if let HoldSource::Image(image) = source {
+        downloads.extend(preheats.images.manifests(&image.name()).await);
+    }
+    let downloads = BTreeSet::from_iter(downloads);
+    // Other entries may have taken the room meanwhile.
+    let (bytes, room) = (
+        downloads.iter().map(|(_, length)| length).sum(),
+        store.pin_room(name),
+    );
+    if bytes > room {
+        return Err(FetchError::Room { bytes, room }.into());
+    }
+    let downloads = Vec::from_iter(downloads);
+    pin(context, name, &downloads);
+    for task in tasks(context, &downloads) {
+        store.persist(&task).await?;
+    }
+    Ok(downloads)
+}
+
+/// Pins what the cache has of `downloads` in the place of the entry's earlier ones. Returns whether
+/// it has all.
+pub(super) fn pin(context: &HoldContext, name: &str, downloads: &[(TaskId, u64)]) -> bool {
+    let (store, pulls) = (&context.preheats.store, &context.preheats.pulls);
+    store.pin_for(name, tasks(context, downloads));
+    downloads
+        .iter()
+        .all(|(task, length)| pulls.cached_tasks(*task, *length).is_some())
+}
+
+/// Unpins an entry, and evicts its downloads unless they have another use.
+pub(super) async fn release(context: &HoldContext, name: &str, downloads: &[(TaskId, u64)]) {
+    let (store, tasks) = (context.preheats.store.clone(), tasks(context, downloads));
+    store.pin_for(name, BTreeSet::new());
+    let evict = context.on_disk(move |_| {
+        let unpinned = tasks.iter().filter(|task| !store.is_pinned(task));
+        unpinned.for_each(|task| _ = store.remove(task));
+        Ok(())
+    });
+    // This fails only when tokio is shutting down.
+    let _ = evict.await;
+}
+
+fn tasks(context: &HoldContext, downloads: &[(TaskId, u64)]) -> BTreeSet<TaskId> {
+    let cached =
+        |(task, length): &(TaskId, u64)| context.preheats.pulls.cached_tasks(*task, *length);
+    downloads.iter().filter_map(cached).flatten().collect()
+}

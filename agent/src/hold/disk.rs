@@ -1,0 +1,400 @@
+//! The folders on disk. Everything here blocks.
+//!
+//! ```text
+//! NAME                                 a link to the entry's current revision
+//! .darter/files/KEY                    each file once; all other names are hard links to it
+//! .darter/files/KEY.blake3             its hash, once it is whole and durable
+//! .darter/entries/NAME/record          what the entry has fetched
+//! .darter/entries/NAME/staged/SLOT     the files of a revision that is being fetched
+//! .darter/entries/NAME/revisions/REV/  a folder
+//! .darter/entries/NAME/retired/REV     the id of the boot in which it was replaced
+//! ```
+//!
+//! A whole file and a revision never change. A file goes with its last link. Outside `.darter`,
+//! only the links into it are ever removed.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::Duration;
+
+use darter_common::lock::lock;
+use darter_common::readable::ByteSize;
+use darter_store::DiskSpace;
+use rustix::fs::FallocateFlags;
+use rustix::io::Errno;
+
+use super::record::{HeldFile, RECORD, Record};
+
+const OWN: &str = ".darter";
+const HASH_EXTENSION: &str = "blake3";
+const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+
+/// The modes of what pods read, whatever the umask, and of what only the agent does.
+const PUBLIC_DIRECTORY: u32 = 0o755;
+const PUBLIC_FILE: u32 = 0o444;
+const PRIVATE_DIRECTORY: u32 = 0o700;
+const PRIVATE_FILE: u32 = 0o600;
+
+/// The reason that the disk does not take a folder.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DiskError {
+    #[error("too little space: it needs {} more, and the disk has {} above cache.min_free", ByteSize(*bytes), ByteSize(*room))]
+    Space { bytes: u64, room: u64 },
+    #[error("{} exists, and is not the agent's: move it away", .0.display())]
+    Foreign(PathBuf),
+    #[error("cache.folders cannot be used: {0}")]
+    Io(#[from] io::Error),
+}
+
+/// The directory of all folders.
+pub(super) struct FolderDisk {
+    root: PathBuf,
+    min_free: DiskSpace,
+    /// Held while links to files are made or counted, and while space is taken.
+    links: Mutex<()>,
+}
+
+impl FolderDisk {
+    pub(super) fn new(root: PathBuf, min_free: DiskSpace) -> Self {
+        Self {
+            root,
+            min_free,
+            links: Mutex::default(),
+        }
+    }
+
+    pub(super) fn file(&self, key: &str) -> PathBuf {
+        self.files().join(key)
+    }
+
+    fn files(&self) -> PathBuf {
+        self.root.join(OWN).join("files")
+    }
+
+    fn entries(&self) -> PathBuf {
+        self.root.join(OWN).join("entries")
+    }
+
+    fn entry(&self, name: &str) -> PathBuf {
+        self.entries().join(name)
+    }
+
+    fn staged(&self, name: &str, path: &str) -> PathBuf {
+        let slot = blake3::hash(path.as_bytes()).to_hex();
+        self.entry(name).join("staged").join(slot.as_str())
+    }
+
+    /// Returns the entries that have left anything on the disk.
+    pub(super) fn names(&self) -> io::Result<Vec<String>> {
+        let names = list(&self.entries())?.into_iter();
+        Ok(names
+            .filter_map(|it| Some(it.file_name()?.to_str()?.to_owned()))
+            .collect())
+    }
+
+    pub(super) fn record(&self, name: &str) -> Option<Record> {
+        RECORD.read(&self.entry(name), |_, body| {
+            serde_json::from_slice(body).ok()
+        })
+    }
+
+    pub(super) fn save(&self, name: &str, record: &Record) -> io::Result<()> {
+        make_directory(&self.entry(name), PUBLIC_DIRECTORY)?;
+        RECORD.write(&self.entry(name), &serde_json::to_vec(record)?)
+    }
+
+    /// Begins a revision, of which the entry's other revisions lack `bytes`.
+    pub(super) fn begin(&self, name: &str, bytes: u64) -> Result<(), DiskError> {
+        self.current(name)?;
+        let staged = self.entry(name).join("staged");
+        make_directory(&self.entry(name), PUBLIC_DIRECTORY)?;
+        make_directory(&staged, PRIVATE_DIRECTORY)?;
+        make_directory(&self.files(), PRIVATE_DIRECTORY)?;
+        let lengths = list(&staged)?
+            .into_iter()
+            .filter_map(|it| it.metadata().ok());
+        self.ensure_room(bytes.saturating_sub(lengths.map(|it| it.len()).sum()))
+    }
+
+    /// Fails unless the disk has `bytes` above the space to leave free.
+    pub(super) fn ensure_room(&self, bytes: u64) -> Result<(), DiskError> {
+        let stat = rustix::fs::statvfs(&self.root).map_err(io::Error::from)?;
+        let [total, free] =
+            [stat.f_blocks, stat.f_bavail].map(|it| it.saturating_mul(stat.f_frsize));
+        let room = free.saturating_sub(self.min_free.bytes(total));
+        (bytes <= room)
+            .then_some(())
+            .ok_or(DiskError::Space { bytes, room })
+    }
+
+    /// Adds the file `key` to the next revision as `path`, and reserves its `length`. Returns it
+    /// for writing, unless it is whole. It may have bytes of an earlier attempt, which peers read.
+    pub(super) fn stage(
+        &self,
+        name: &str,
+        path: &str,
+        key: &str,
+        length: u64,
+    ) -> Result<Option<File>, DiskError> {
+        let _links = lock(&self.links);
+        let (whole, staged) = (self.file(key), self.staged(name, path));
+        let hash = whole.with_extension(HASH_EXTENSION);
+        let is_whole = whole.exists() && hash.exists();
+        let mut options = File::options();
+        let open = |()| {
+            options
+                .write(true)
+                .create(true)
+                .mode(PRIVATE_FILE)
+                .open(&whole)
+        };
+        let file = (!is_whole).then(|| unless_missing(fs::remove_file(&hash)).and_then(open));
+        let file = file.transpose()?;
+        unless_missing(fs::remove_file(&staged))?;
+        fs::hard_link(&whole, &staged)?;
+        if let Some(file) = &file {
+            self.ensure_room(length.saturating_sub(file.metadata()?.len()))?;
+            match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, length) {
+                // The length is 0, or this file system cannot reserve space.
+                Ok(()) | Err(Errno::OPNOTSUPP | Errno::INVAL) => {}
+                Err(errno) => return Err(io::Error::from(errno).into()),
+            }
+        }
+        Ok(file)
+    }
+
+    /// Marks a written file of `length` bytes as whole.
+    pub(super) fn finish(
+        &self,
+        key: &str,
+        file: &File,
+        length: u64,
+        hash: &blake3::Hash,
+    ) -> io::Result<()> {
+        file.set_len(length)?;
+        file.sync_all()?;
+        let mut mark = File::create(self.file(key).with_extension(HASH_EXTENSION))?;
+        mark.write_all(hash.as_bytes())?;
+        mark.sync_all()
+    }
+
+    /// Gives a whole file, which is staged as `path`, its final key. One that has that key already
+    /// takes its place.
+    pub(super) fn rename(
+        &self,
+        name: &str,
+        path: &str,
+        key: &str,
+        new_key: &str,
+    ) -> Result<(), DiskError> {
+        let _links = lock(&self.links);
+        let ((old, new), staged) = (
+            (self.file(key), self.file(new_key)),
+            self.staged(name, path),
+        );
+        if key == new_key {
+            return Ok(());
+        }
+        if self.is_intact(new_key) {
+            fs::remove_file(&staged)?;
+            fs::hard_link(new, staged)?;
+            return Ok(remove_file_and_hash(&old)?);
+        }
+        fs::rename(&old, &new)?;
+        let [old, new] = [old, new].map(|it| it.with_extension(HASH_EXTENSION));
+        Ok(fs::rename(old, new)?)
+    }
+
+    /// Returns whether a file is whole, and still has its hash. This reads all of it.
+    pub(super) fn is_intact(&self, key: &str) -> bool {
+        let (path, mut hasher) = (self.file(key), blake3::Hasher::new());
+        let hash = File::open(&path).and_then(|it| Ok(hasher.update_reader(it)?.finalize()));
+        let expected = fs::read(path.with_extension(HASH_EXTENSION));
+        hash.is_ok_and(|hash| expected.is_ok_and(|it| it == hash.as_bytes()))
+    }
+
+    /// Has a damaged file fetched again. The revisions that have it keep it.
+    pub(super) fn forget(&self, key: &str) -> io::Result<()> {
+        let _links = lock(&self.links);
+        remove_file_and_hash(&self.file(key))
+    }
+
+    /// Makes the staged `files` the entry's folder, in one step.
+    pub(super) fn publish(&self, name: &str, files: &[HeldFile]) -> Result<(), DiskError> {
+        let mut id = blake3::Hasher::new();
+        for file in files {
+            let inode = self.staged(name, &file.path).metadata()?.ino();
+            id.update(format!("{:?} {} {inode}\n", file.path, file.key).as_bytes());
+        }
+        let entry = Path::new(OWN).join("entries").join(name);
+        let id = &id.finalize().to_hex()[..32];
+        let (revision, next) = (
+            entry.join("revisions").join(id),
+            self.entry(name).join("next"),
+        );
+        if !self.root.join(&revision).exists() {
+            remove_tree(&next)?;
+            self.assemble(name, files, &next)?;
+            make_directory(&self.entry(name).join("revisions"), PUBLIC_DIRECTORY)?;
+            fs::rename(&next, self.root.join(&revision))?;
+            File::open(self.entry(name).join("revisions"))?.sync_all()?;
+        }
+        if self.current(name)?.as_ref() != Some(&revision) {
+            unless_missing(fs::remove_file(self.entry(name).join("retired").join(id)))?;
+            remove_tree(&next)?;
+            symlink(&revision, &next)?;
+            fs::rename(&next, self.root.join(name))?;
+            File::open(&self.root)?.sync_all()?;
+        }
+        Ok(self.unstage(name)?)
+    }
+
+    fn assemble(&self, name: &str, files: &[HeldFile], tree: &Path) -> io::Result<()> {
+        let mut directories = BTreeSet::new();
+        for file in files {
+            let (staged, path) = (self.staged(name, &file.path), tree.join(&file.path));
+            make_directory(path.parent().unwrap_or(tree), PUBLIC_DIRECTORY)?;
+            fs::set_permissions(&staged, Permissions::from_mode(PUBLIC_FILE))?;
+            fs::hard_link(&staged, &path)?;
+            let parents = path
+                .ancestors()
+                .skip(1)
+                .take_while(|it| it.starts_with(tree));
+            directories.extend(parents.map(Path::to_owned));
+        }
+        directories
+            .iter()
+            .try_for_each(|it| File::open(it)?.sync_all())
+    }
+
+    /// Returns the current revision, relative to the root.
+    pub(super) fn current(&self, name: &str) -> Result<Option<PathBuf>, DiskError> {
+        let link = self.root.join(name);
+        match fs::read_link(&link) {
+            Ok(target) if target.starts_with(OWN) => Ok(Some(target)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) if error.kind() != io::ErrorKind::InvalidInput => Err(error.into()),
+            _ => Err(DiskError::Foreign(link)),
+        }
+    }
+
+    /// Returns whether the entry's folder has all of `files`, at their lengths.
+    pub(super) fn has_folder(&self, name: &str, files: &[HeldFile]) -> bool {
+        let has = |it: &HeldFile| {
+            let file = self.root.join(name).join(&it.path).metadata();
+            file.is_ok_and(|file| file.len() == it.length)
+        };
+        matches!(self.current(name), Ok(Some(_))) && files.iter().all(has)
+    }
+
+    /// Gives up the revision that is being fetched.
+    pub(super) fn unstage(&self, name: &str) -> io::Result<()> {
+        remove_tree(&self.entry(name).join("staged"))?;
+        self.remove_unlinked()
+    }
+
+    /// Removes the revisions that were replaced before the node started, or `keep_old` ago. The
+    /// agent cannot see which ones pods have mounted.
+    pub(super) fn remove_old(
+        &self,
+        name: &str,
+        keep_old: Option<Duration>,
+    ) -> Result<(), DiskError> {
+        let current = self.current(name)?.map(|it| self.root.join(it));
+        let boot = fs::read(BOOT_ID).unwrap_or_default();
+        let retired = self.entry(name).join("retired");
+        for revision in list(&self.entry(name).join("revisions"))? {
+            if current.as_ref() == Some(&revision) {
+                continue;
+            }
+            let mark = retired.join(revision.file_name().unwrap_or_default());
+            let replaced_in = fs::read(&mark).unwrap_or_default();
+            if !mark.exists() {
+                make_directory(&retired, PRIVATE_DIRECTORY)?;
+                fs::write(&mark, &boot)?;
+            }
+            let has_restarted =
+                !boot.is_empty() && replaced_in.len() == boot.len() && replaced_in != boot;
+            let age = mark.metadata()?.modified()?.elapsed().unwrap_or_default();
+            if has_restarted || keep_old.is_some_and(|it| age >= it) {
+                // No half revision may stay under its name.
+                let next = self.entry(name).join("next");
+                remove_tree(&next)?;
+                fs::rename(&revision, &next)?;
+                remove_tree(&next)?;
+                fs::remove_file(&mark)?;
+                self.remove_unlinked()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes all that the agent has made for an entry.
+    pub(super) fn remove(&self, name: &str) -> io::Result<()> {
+        if let Ok(Some(_)) = self.current(name) {
+            fs::remove_file(self.root.join(name))?;
+        }
+        let (revisions, next) = (
+            self.entry(name).join("revisions"),
+            self.entry(name).join("next"),
+        );
+        remove_tree(&next)?;
+        unless_missing(fs::rename(revisions, next))?;
+        remove_tree(&self.entry(name))?;
+        self.remove_unlinked()
+    }
+
+    /// Removes the files that no revision has.
+    pub(super) fn remove_unlinked(&self) -> io::Result<()> {
+        let _links = lock(&self.links);
+        let is_unlinked = |it: &PathBuf| {
+            it.extension().is_none() && it.metadata().is_ok_and(|it| it.nlink() == 1)
+        };
+        let files = list(&self.files())?.into_iter();
+        files
+            .filter(is_unlinked)
+            .try_for_each(|it| remove_file_and_hash(&it))
+    }
+}
+
+/// Creates a directory with `mode`, and its missing parents as public ones.
+fn make_directory(path: &Path, mode: u32) -> io::Result<()> {
+    if let Some(parent) = path.parent().filter(|it| !it.exists()) {
+        make_directory(parent, PUBLIC_DIRECTORY)?;
+    }
+    match fs::create_dir(path) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        made => made.and_then(|()| fs::set_permissions(path, Permissions::from_mode(mode))),
+    }
+}
+
+fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        entries => entries?.map(|it| Ok(it?.path())).collect(),
+    }
+}
+
+fn remove_file_and_hash(path: &Path) -> io::Result<()> {
+    unless_missing(fs::remove_file(path.with_extension(HASH_EXTENSION)))?;
+    unless_missing(fs::remove_file(path))
+}
+
+/// Removes a directory or a link, and follows no link.
+fn remove_tree(path: &Path) -> io::Result<()> {
+    unless_missing(fs::remove_dir_all(path))
+}
+
+fn unless_missing(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,119 @@
+//! Revisions of a folder on a real disk.
+
+#![allow(clippy::unwrap_used)]
+
+use super::*;
+
+struct Rig {
+    root: tempfile::TempDir,
+    disk: FolderDisk,
+}
+
+impl Rig {
+    fn new() -> Self {
+        let root = tempfile::tempdir().unwrap();
+        let disk = FolderDisk::new(root.path().to_owned(), DiskSpace::Bytes(0));
+        Self { root, disk }
+    }
+
+    /// Publishes files whose keys are their contents, and returns the revision.
+    fn publish(&self, name: &str, files: &[(&str, &str)]) -> Result<PathBuf, DiskError> {
+        self.disk.begin(name, 0)?;
+        let mut held = Vec::new();
+        for (path, key) in files {
+            let length = key.len() as u64;
+            if let Some(mut file) = self.disk.stage(name, path, key, length)? {
+                file.write_all(key.as_bytes())?;
+                self.disk
+                    .finish(key, &file, length, &blake3::hash(key.as_bytes()))?;
+            }
+            let (path, key) = (path.to_string(), key.to_string());
+            held.push(HeldFile {
+                path,
+                key,
+                length,
+                sha256: None,
+                task: None,
+            });
+        }
+        self.disk.publish(name, &held)?;
+        Ok(self.root.path().join(name).canonicalize()?)
+    }
+
+    fn keys(&self) -> Vec<String> {
+        let files = list(&self.disk.files()).unwrap().into_iter();
+        let files = files.filter(|it| it.extension().is_none());
+        BTreeSet::from_iter(files.map(|it| fs::read_to_string(it).unwrap()))
+            .into_iter()
+            .collect()
+    }
+}
+
+#[test]
+fn an_old_revision_stays_until_the_node_restarts() {
+    let rig = Rig::new();
+    let old = rig
+        .publish("m", &[("a/same", "same"), ("b", "old")])
+        .unwrap();
+    let new = rig
+        .publish("m", &[("a/same", "same"), ("b", "new")])
+        .unwrap();
+    let inode = |revision: &Path| revision.join("a/same").metadata().unwrap().ino();
+    assert_eq!(inode(&old), inode(&new));
+    for keep_old in [None, Some(Duration::from_secs(3600))] {
+        rig.disk.remove_old("m", keep_old).unwrap();
+        assert_eq!(fs::read_to_string(old.join("b")).unwrap(), "old");
+    }
+    let mark = list(&rig.disk.entry("m").join("retired"))
+        .unwrap()
+        .remove(0);
+    fs::write(&mark, vec![b'0'; fs::read(&mark).unwrap().len()]).unwrap();
+    rig.disk.remove_old("m", None).unwrap();
+    assert!(!old.exists() && new.exists());
+    assert_eq!(rig.keys(), ["new", "same"]);
+}
+
+#[test]
+fn a_revision_that_returns_is_not_old() {
+    let rig = Rig::new();
+    let first = rig.publish("m", &[("a", "one")]).unwrap();
+    rig.publish("m", &[("a", "two")]).unwrap();
+    rig.disk.remove_old("m", None).unwrap();
+    assert_eq!(rig.publish("m", &[("a", "one")]).unwrap(), first);
+    rig.disk.remove_old("m", Some(Duration::ZERO)).unwrap();
+    assert_eq!(rig.keys(), ["one"]);
+}
+
+#[test]
+fn only_what_the_agent_has_made_is_removed() {
+    let rig = Rig::new();
+    let theirs = rig.root.path().join("theirs");
+    fs::create_dir(&theirs).unwrap();
+    symlink("theirs", rig.root.path().join("link")).unwrap();
+    for name in ["theirs", "link"] {
+        assert!(matches!(
+            rig.publish(name, &[("a", "x")]),
+            Err(DiskError::Foreign(_))
+        ));
+        rig.disk.remove(name).unwrap();
+        assert!(rig.root.path().join(name).exists());
+    }
+    rig.publish("one", &[("a", "shared"), ("b", "own")])
+        .unwrap();
+    rig.publish("two", &[("a", "shared")]).unwrap();
+    rig.disk.remove("one").unwrap();
+    assert!(!rig.root.path().join("one").is_symlink());
+    assert_eq!(rig.keys(), ["shared"]);
+}
+
+#[test]
+fn a_revision_that_cannot_be_made_leaves_the_folder() {
+    let rig = Rig::new();
+    let good = rig.publish("m", &[("a", "one")]).unwrap();
+    assert!(rig.publish("m", &[("a", "two"), ("a/b", "three")]).is_err());
+    assert!(matches!(
+        rig.disk.begin("m", u64::MAX),
+        Err(DiskError::Space { .. })
+    ));
+    assert_eq!(rig.root.path().join("m").canonicalize().unwrap(), good);
+}

@@ -1,0 +1,233 @@
+//! Writes one file of a folder, and has the swarm serve it from there.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use darter_common::hash::DigestHasher;
+use darter_common::model::ModelFile;
+use darter_common::url::shown;
+use darter_exchange::pull::LentFile;
+use darter_proxy::AnswerBody;
+use darter_tracker::{Digest, TaskId};
+use futures_util::TryStreamExt as _;
+use http::Uri;
+use http_body_util::BodyExt as _;
+use hyper::body::Body as _;
+
+use super::context::{HoldContext, HoldError};
+use super::record::HeldFile;
+use crate::preheat::client::{FetchError, PreheatClient, PreheatProgress};
+
+/// The bytes of one write.
+const WRITE_BYTES: usize = 2 << 20;
+
+/// The download of one revision's files.
+pub(super) struct Download<'a> {
+    pub(super) context: &'a HoldContext,
+    pub(super) name: &'a str,
+    pub(super) client: &'a PreheatClient,
+    pub(super) progress: &'a PreheatProgress,
+}
+
+/// A file that is being written.
+struct FileWriter {
+    file: File,
+    written: u64,
+    /// The bytes that the disk has reserved.
+    reserved: u64,
+    hash: blake3::Hasher,
+    /// Set if the proxy does not check the listed digest.
+    sha256: Option<DigestHasher>,
+}
+
+impl Download<'_> {
+    /// Stages a file. Its source authorizes the entry even if the node has the file already.
+    pub(super) async fn file(&self, url: &Uri, listed: &ModelFile) -> Result<HeldFile, HoldError> {
+        let (body, task) = self.client.open_file(url).await?;
+        let length = body.size_hint().exact();
+        let differs = || format!("{} differs from what its hub lists", shown(url));
+        let sha256 = listed.lfs.as_ref().map(|it| it.sha256.clone());
+        let digest = sha256
+            .as_ref()
+            .map(|it| format!("sha256:{it}").parse::<Digest>());
+        let digest = digest.transpose().map_err(|_| differs())?;
+        if listed
+            .size
+            .zip(length)
+            .is_some_and(|(listed, sent)| listed != sent)
+        {
+            return Err(differs().into());
+        }
+        if listed.size.is_none() {
+            self.progress
+                .wanted
+                .fetch_add(length.unwrap_or(0), Ordering::Relaxed);
+        }
+        let task =
+            task.filter(|it| length.is_some() && digest.is_none_or(|_| it.content() == digest));
+        // Without a task, nothing says that two responses have the same bytes.
+        let key = task.map_or_else(
+            || format!("{} {url} {}", self.name, rand::random::<u128>()),
+            |it| it.to_string(),
+        );
+        // A hub's file without a digest has another task in each commit, even if it is unchanged.
+        let lasting_task = task.filter(|_| digest.is_some() || listed.size.is_none());
+        let mut held = HeldFile {
+            path: listed.path.clone(),
+            key: blake3::hash(key.as_bytes()).to_string(),
+            length: length.unwrap_or(0),
+            sha256,
+            task,
+        };
+        let _writing = self.context.lock_file(&held.key).await;
+        let Some(file) = self.stage(&held).await? else {
+            drop(body);
+            self.progress.done.fetch_add(held.length, Ordering::Relaxed);
+            lend(self.context, &held, false).await?;
+            return Ok(held);
+        };
+        let writer = FileWriter {
+            file,
+            written: 0,
+            reserved: held.length,
+            hash: blake3::Hasher::new(),
+            sha256: digest
+                .filter(|_| task.is_none())
+                .map(|_| DigestHasher::sha256()),
+        };
+        let FileWriter {
+            file,
+            written,
+            hash,
+            sha256,
+            ..
+        } = self.write(url, body, &held, lasting_task, writer).await?;
+        if listed.size.or(length).is_some_and(|it| it != written)
+            || sha256.is_some_and(|it| Some(it.finish()) != digest)
+        {
+            return Err(differs().into());
+        }
+        let (key, hash) = (held.key.clone(), hash.finalize());
+        held.length = written;
+        if lasting_task.is_none() {
+            held.key = hash.to_string();
+        }
+        let (name, whole) = (self.name.to_owned(), held.clone());
+        self.context
+            .on_disk(move |disk| {
+                disk.finish(&key, &file, written, &hash)?;
+                disk.rename(&name, &whole.path, &key, &whole.key)
+            })
+            .await?;
+        lend(self.context, &held, true).await?;
+        Ok(held)
+    }
+
+    async fn stage(&self, held: &HeldFile) -> Result<Option<File>, HoldError> {
+        let (name, held) = (self.name.to_owned(), held.clone());
+        let staged = self
+            .context
+            .on_disk(move |disk| disk.stage(&name, &held.path, &held.key, held.length));
+        Ok(staged.await?)
+    }
+
+    /// Writes a body. The cache gives up each part of `task` as soon as the file has it.
+    async fn write(
+        &self,
+        url: &Uri,
+        body: AnswerBody,
+        held: &HeldFile,
+        task: Option<TaskId>,
+        mut writer: FileWriter,
+    ) -> Result<FileWriter, HoldError> {
+        let (mut chunks, path) = (body.into_data_stream(), self.context.disk.file(&held.key));
+        let broken = |_| FetchError::Broken { path: shown(url) };
+        loop {
+            let (mut batch, mut length, from): (Vec<Bytes>, _, _) = (Vec::new(), 0, writer.written);
+            while length < WRITE_BYTES
+                && let Some(chunk) = chunks.try_next().await.map_err(broken)?
+            {
+                length += chunk.len();
+                self.progress
+                    .done
+                    .fetch_add(chunk.len() as u64, Ordering::Relaxed);
+                batch.push(chunk);
+            }
+            if length == 0 {
+                return Ok(writer);
+            }
+            writer = self
+                .context
+                .on_disk(move |disk| {
+                    if from + length as u64 > writer.reserved {
+                        disk.ensure_room(length as u64)?;
+                    }
+                    batch.iter().try_for_each(|chunk| writer.append(chunk))?;
+                    Ok(writer)
+                })
+                .await?;
+            if let Some(task) = task {
+                let file = LentFile {
+                    task,
+                    length: held.length,
+                    path: &path,
+                };
+                let pulls = &self.context.preheats.pulls;
+                pulls.replace_copies(file, from, writer.written).await?;
+            }
+        }
+    }
+}
+
+impl FileWriter {
+    fn append(&mut self, bytes: &[u8]) -> std::io::Result<()> {
+        self.file.write_all_at(bytes, self.written)?;
+        self.written += bytes.len() as u64;
+        self.hash.update(bytes);
+        if let Some(sha256) = &mut self.sha256 {
+            sha256.update(bytes);
+        }
+        Ok(())
+    }
+}
+
+/// Has the swarm serve a whole file, and nothing else of its task. Unless the file `is_verified`, it
+/// is hashed before this node signs any of it.
+pub(super) async fn lend(
+    context: &HoldContext,
+    held: &HeldFile,
+    is_verified: bool,
+) -> Result<(), HoldError> {
+    let (pulls, path, length) = (
+        &context.preheats.pulls,
+        context.disk.file(&held.key),
+        held.length,
+    );
+    let Some(task) = held.task.filter(|it| !pulls.is_lent(*it, length)) else {
+        return Ok(());
+    };
+    let (key, own) = (held.key.clone(), pulls.clone());
+    let is_intact = is_verified
+        || context
+            .on_disk(move |disk| {
+                let is_intact = disk.is_intact(&key);
+                if !is_intact {
+                    own.withdraw_lent(task, length);
+                    disk.forget(&key)?;
+                }
+                Ok(is_intact)
+            })
+            .await?;
+    if !is_intact {
+        return Err(format!("{} is damaged on the disk, and is fetched again", held.path).into());
+    }
+    let file = LentFile {
+        task,
+        length,
+        path: &path,
+    };
+    pulls.replace_copies(file, 0, length).await?;
+    Ok(pulls.lend(file).await?)
+}

@@ -1,0 +1,277 @@
+//! Follows one entry: fetches it while it selects this node, and removes it when it does not.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use darter_config::hold::{HoldEntry, HoldSource};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::board::{EntryState, entry_id};
+use super::context::{HoldContext, HoldError};
+use super::download::Download;
+use super::labels::LABELS_TTL;
+use super::record::Record;
+use super::{cached, folder};
+use crate::preheat::PREHEAT_TIMEOUT;
+use crate::preheat::client::PreheatProgress;
+use crate::preheat::model::ModelRevision;
+
+/// The first pause after a failure, which then doubles up to the second.
+const RETRY_MIN: Duration = Duration::from_secs(2);
+const RETRY_MAX: Duration = Duration::from_secs(300);
+
+/// The shortest pause after a refusal. Repeated wrong passwords lock accounts.
+const REFUSED_RETRY_MIN: Duration = Duration::from_secs(30);
+
+/// How often a node checks that it still has an entry.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+pub(super) struct HeldEntry {
+    context: Arc<HoldContext>,
+    entry: HoldEntry,
+    record: Record,
+    state: EntryState,
+}
+
+impl HeldEntry {
+    /// Reads what an earlier run has fetched, and pins it before the cache's first sweep. Blocking.
+    pub(super) fn restore(context: Arc<HoldContext>, entry: HoldEntry) -> Self {
+        let record = context.disk.record(&entry.name).unwrap_or_default();
+        let is_cached = cached::pin(&context, &entry.name, &record.cached);
+        let has_folder = !entry.folder || context.disk.has_folder(&entry.name, &record.files);
+        let state = EntryState {
+            is_ready: record.entry == entry_id(&entry) && is_cached && has_folder,
+            commit: record.commit.clone(),
+            ..EntryState::default()
+        };
+        Self {
+            context,
+            entry,
+            record,
+            state,
+        }
+    }
+
+    /// Never returns. While it is unknown whether the entry selects this node, nothing changes.
+    pub(super) async fn follow(mut self) {
+        let (context, entry) = (self.context.clone(), self.entry.clone());
+        let is_selected = async || context.board.labels.is_selected(&entry.selector()?).await;
+        let deselected = async || {
+            while is_selected().await != Ok(false) {
+                sleep(LABELS_TTL).await;
+            }
+        };
+        let mut may_have_files = true;
+        loop {
+            match is_selected().await {
+                Ok(true) => {
+                    may_have_files = true;
+                    tokio::select! {
+                        () = self.hold() => {}
+                        () = deselected() => continue,
+                    }
+                }
+                Ok(false) if may_have_files => {
+                    may_have_files = !remove(&context, &entry.name).await;
+                    (self.record, self.state) = Default::default();
+                    context.board.set(&entry.name, None);
+                }
+                Ok(false) => context.board.set(&entry.name, None),
+                Err(problem) => self.show(|it| it.problem = Some(problem)),
+            }
+            sleep(LABELS_TTL).await;
+        }
+    }
+
+    /// Fetches the entry, and again whenever that is due or something is missing. Never returns.
+    async fn hold(&mut self) {
+        self.show(|it| it.problem = None);
+        self.context.preheats.ready.cancelled().await;
+        let (mut due, mut retry) = (Instant::now(), RETRY_MIN);
+        loop {
+            let was_ready = self.state.is_ready;
+            let is_ready = was_ready && self.check().await;
+            self.show(|it| it.is_ready = is_ready);
+            if Instant::now() >= due || was_ready && !is_ready {
+                let pause = match self.attempt().await {
+                    Ok(()) => {
+                        retry = RETRY_MIN;
+                        self.entry.refresh
+                    }
+                    Err(error) => {
+                        let pause = retry.max(REFUSED_RETRY_MIN * u32::from(error.is_refusal()));
+                        retry = RETRY_MAX.min(pause * 2);
+                        pause
+                    }
+                };
+                // The nodes of a cluster start together.
+                due = Instant::now() + pause.mul_f64(rand::random_range(0.9..=1.0));
+            }
+            self.remove_old().await;
+            sleep(CHECK_INTERVAL.min(due.saturating_duration_since(Instant::now()))).await;
+        }
+    }
+
+    /// Returns whether the node still has all of the recorded revision.
+    async fn check(&self) -> bool {
+        let (context, name) = (&self.context, &self.entry.name);
+        if !self.entry.folder {
+            return cached::pin(context, name, &self.record.cached);
+        }
+        let checked = folder::check(context, name, &self.record.files).await;
+        let warn =
+            |error: &HoldError| tracing::warn!(entry = name, %error, "a folder fails its check");
+        checked.inspect_err(warn).unwrap_or(false)
+    }
+
+    async fn attempt(&mut self) -> Result<(), HoldError> {
+        let progress = Arc::<PreheatProgress>::default();
+        self.show(|it| it.progress = Some(progress.clone()));
+        let fetched = timeout(PREHEAT_TIMEOUT, self.fetch(&progress)).await;
+        let fetched = fetched.unwrap_or_else(|_| Err("it has timed out".to_owned().into()));
+        let outcome = match fetched {
+            Ok(record) => self.commit(record).await,
+            Err(error) => Err(error),
+        };
+        let problem = outcome
+            .as_ref()
+            .err()
+            .map(|error| match error.is_refusal() {
+                true => format!("the name is wrong, or the login has no access: {error}"),
+                false => error.to_string(),
+            });
+        if problem.is_some() && problem != self.state.problem {
+            tracing::warn!(
+                entry = self.entry.name,
+                problem,
+                "an entry cannot be fetched"
+            );
+        }
+        self.show(|it| (it.problem, it.progress) = (problem, None));
+        outcome
+    }
+
+    /// Fetches the revision that the source has now.
+    async fn fetch(&self, progress: &PreheatProgress) -> Result<Record, HoldError> {
+        let (context, name, source) = (
+            &*self.context,
+            &self.entry.name,
+            self.entry.parsed_source()?,
+        );
+        let job = context.job(&self.entry, &source).await?;
+        let mut record = Record {
+            entry: entry_id(&self.entry),
+            ..Record::default()
+        };
+        let listed = match (&source, &context.preheats.hub) {
+            (HoldSource::Model(model), Some(hub)) => {
+                let revision = ModelRevision::list(&job.client, hub, model).await?;
+                if self.state.is_ready
+                    && revision.commit.is_some()
+                    && revision.commit == self.record.commit
+                {
+                    return Ok(self.record.clone());
+                }
+                if self.entry.folder {
+                    revision.prepare_for_outage(&job.client).await;
+                }
+                record.commit = revision.commit;
+                revision.files
+            }
+            (HoldSource::File(url), _) => folder::file_at(url),
+            _ => Vec::new(),
+        };
+        if self.entry.folder {
+            let download = Download {
+                context,
+                name,
+                client: &job.client,
+                progress,
+            };
+            record.files = folder::fetch(&download, &listed, &self.record.files).await?;
+        } else {
+            record.cached =
+                cached::fetch(context, name, (job, &source), &self.record.cached, progress).await?;
+        }
+        Ok(record)
+    }
+
+    async fn commit(&mut self, record: Record) -> Result<(), HoldError> {
+        if record != self.record {
+            let (name, saved, is_folder) =
+                (self.entry.name.clone(), record.clone(), self.entry.folder);
+            self.context
+                .on_disk(move |disk| {
+                    if !is_folder {
+                        disk.remove(&name)?;
+                    }
+                    Ok(disk.save(&name, &saved)?)
+                })
+                .await?;
+            tracing::info!(
+                entry = self.entry.name,
+                commit = record.commit,
+                "an entry is ready"
+            );
+        }
+        cached::pin(&self.context, &self.entry.name, &record.cached);
+        self.show(|it| (it.is_ready, it.commit) = (true, record.commit.clone()));
+        self.record = record;
+        Ok(())
+    }
+
+    async fn remove_old(&self) {
+        let (name, keep_old) = (self.entry.name.clone(), self.entry.keep_old);
+        if self.entry.folder
+            && let Err(error) = self
+                .context
+                .on_disk(move |it| it.remove_old(&name, keep_old))
+                .await
+        {
+            tracing::debug!(entry = self.entry.name, %error, "old revisions stay");
+        }
+    }
+
+    fn show(&mut self, change: impl FnOnce(&mut EntryState)) {
+        change(&mut self.state);
+        self.context
+            .board
+            .set(&self.entry.name, Some(self.state.clone()));
+    }
+}
+
+/// Removes the entries that an earlier configuration had.
+pub(super) async fn remove_unlisted(context: &HoldContext) {
+    let names = context.on_disk(|disk| {
+        disk.remove_unlinked()?;
+        Ok(disk.names()?)
+    });
+    for name in names.await.unwrap_or_default() {
+        if context.board.entries().iter().all(|it| it.name != name) {
+            remove(context, &name).await;
+        }
+    }
+}
+
+/// Frees the space of an entry, and returns whether that has succeeded.
+async fn remove(context: &HoldContext, name: &str) -> bool {
+    let owned = name.to_owned();
+    let removed = context.on_disk(move |disk| {
+        let record = disk.record(&owned);
+        Ok(disk.remove(&owned).map(|()| record)?)
+    });
+    match removed.await {
+        Ok(record) => {
+            cached::release(context, name, record.as_ref().map_or(&[], |it| &it.cached)).await;
+            if record.is_some() {
+                context.preheats.store.sweep().await;
+                tracing::info!(entry = name, "an entry was removed");
+            }
+            true
+        }
+        Err(error) => {
+            tracing::warn!(entry = name, %error, "an entry cannot be removed");
+            false
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Makes a revision of a model, or a file, an entry's folder.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+
+use darter_common::model::ModelFile;
+use darter_tools::get::name;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use http::Uri;
+
+use super::context::{HoldContext, HoldError};
+use super::disk::DiskError;
+use super::download::{self, Download};
+use super::record::HeldFile;
+
+/// The files that are written at a time.
+const CONCURRENT_FILES: usize = 3;
+
+/// The most folders that a file lies in.
+const DEPTH_MAX: usize = 64;
+
+/// Returns the one file of the folder for a URL.
+pub(super) fn file_at(url: &Uri) -> Vec<(Uri, ModelFile)> {
+    let path = url.to_string().parse().ok().and_then(|url| name::of(&url));
+    let path = path.unwrap_or_else(|| "file".to_owned());
+    vec![(
+        url.clone(),
+        ModelFile {
+            path,
+            size: None,
+            lfs: None,
+        },
+    )]
+}
+
+/// Fetches the `listed` files, and publishes them together. The entry has the files `before`.
+pub(super) async fn fetch(
+    download: &Download<'_>,
+    listed: &[(Uri, ModelFile)],
+    before: &[HeldFile],
+) -> Result<Vec<HeldFile>, HoldError> {
+    let fetched = fetch_all(download, listed, before).await;
+    if let Err(HoldError::Disk(DiskError::Space { .. })) = fetched {
+        // Half a revision must not take the space of other entries.
+        let name = download.name.to_owned();
+        download
+            .context
+            .on_disk(move |disk| Ok(disk.unstage(&name)?))
+            .await?;
+    }
+    fetched
+}
+
+async fn fetch_all(
+    download: &Download<'_>,
+    listed: &[(Uri, ModelFile)],
+    before: &[HeldFile],
+) -> Result<Vec<HeldFile>, HoldError> {
+    let mut paths = BTreeSet::new();
+    let is_plain =
+        |path: &str| path.split('/').all(name::is_name) && path.split('/').count() <= DEPTH_MAX;
+    if let Some((_, file)) = listed
+        .iter()
+        .find(|(_, it)| !is_plain(&it.path) || !paths.insert(&it.path))
+    {
+        return Err(format!(
+            "the hub lists {:?}, which cannot be a file of a folder",
+            file.path
+        )
+        .into());
+    }
+    let known = BTreeSet::from_iter(before.iter().filter_map(|it| it.sha256.as_ref()));
+    let (mut bytes, mut lacking) = (0_u64, 0_u64);
+    for (_, file) in listed {
+        let is_known = file
+            .lfs
+            .as_ref()
+            .is_some_and(|it| known.contains(&it.sha256));
+        bytes = bytes.saturating_add(file.size.unwrap_or(0));
+        lacking = lacking.saturating_add(file.size.filter(|_| !is_known).unwrap_or(0));
+    }
+    let (context, name) = (download.context, download.name.to_owned());
+    context
+        .on_disk(move |disk| disk.begin(&name, lacking))
+        .await?;
+    download.progress.wanted.store(bytes, Ordering::Relaxed);
+    let files = Vec::from_iter(listed.iter().map(|(url, it)| download.file(url, it)));
+    let mut files: Vec<_> = stream::iter(files)
+        .buffer_unordered(CONCURRENT_FILES)
+        .try_collect()
+        .await?;
+    files.sort_by(|one, other| one.path.cmp(&other.path));
+    let name = download.name.to_owned();
+    Ok(context
+        .on_disk(move |disk| disk.publish(&name, &files).map(|()| files))
+        .await?)
+}
+
+/// Returns whether the folder has its files, and has the swarm serve them again if it has stopped.
+pub(super) async fn check(
+    context: &HoldContext,
+    name: &str,
+    files: &[HeldFile],
+) -> Result<bool, HoldError> {
+    for file in files {
+        download::lend(context, file, false).await?;
+    }
+    let (name, files) = (name.to_owned(), files.to_vec());
+    Ok(context
+        .on_disk(move |disk| Ok(disk.has_folder(&name, &files)))
+        .await?)
+}

@@ -1,0 +1,66 @@
+//! This node's labels: those of its Kubernetes node, its zone, and those of its configuration.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use darter_common::labels::{LabelSelector, Labels, ZONE};
+use darter_config::Config;
+use darter_discovery::kubernetes;
+use darter_tracker::Role;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+/// How long the API server's answer is used. Watching would need the right to list all nodes.
+pub(super) const LABELS_TTL: Duration = Duration::from_secs(20);
+
+pub(super) struct NodeLabels {
+    is_seed: bool,
+    configured: Labels,
+    /// The Kubernetes node, and the kubeconfig.
+    node: Option<(String, Option<PathBuf>)>,
+    /// The time of the last request, and the last labels that any has returned.
+    read: Mutex<Option<(Instant, Result<Labels, String>)>>,
+}
+
+impl NodeLabels {
+    pub(super) fn new(config: &Config) -> Self {
+        let mut configured = config.node.labels.clone();
+        configured.extend(config.node.zone.clone().map(|it| (ZONE.to_owned(), it)));
+        let node = config.node.kubernetes_node.clone();
+        Self {
+            is_seed: config.node.role == Role::Seed,
+            configured,
+            node: node.map(|node| (node, config.kubeconfig())),
+            read: Mutex::default(),
+        }
+    }
+
+    /// Returns whether a selector means this node. None means a seed, which runs no workloads.
+    pub(super) async fn is_selected(&self, selector: &LabelSelector) -> Result<bool, String> {
+        if self.is_seed || selector.is_all() {
+            return Ok(!self.is_seed);
+        }
+        let mut labels = self.of_kubernetes().await?;
+        if let Some(zone) = labels.get(kubernetes::ZONE).cloned() {
+            labels.insert(ZONE.to_owned(), zone);
+        }
+        labels.extend(self.configured.clone());
+        Ok(selector.matches(&labels))
+    }
+
+    async fn of_kubernetes(&self) -> Result<Labels, String> {
+        let Some((node, kubeconfig)) = &self.node else {
+            return Ok(Labels::new());
+        };
+        let mut read = self.read.lock().await;
+        if let Some((_, labels)) = read.as_ref().filter(|(at, _)| at.elapsed() < LABELS_TTL) {
+            return labels.clone();
+        }
+        let before = read.as_ref().and_then(|(_, labels)| labels.clone().ok());
+        let labels = kubernetes::labels(node, kubeconfig.as_deref()).await;
+        let labels = labels
+            .or_else(|error| before.ok_or(format!("the node's labels cannot be read: {error}")));
+        *read = Some((Instant::now(), labels.clone()));
+        labels
+    }
+}

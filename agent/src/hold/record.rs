@@ -1,0 +1,38 @@
+//! What an entry has fetched, so that a restarted agent holds it without its source.
+
+use darter_store::SavedFile;
+use darter_tracker::TaskId;
+use serde::{Deserialize, Serialize};
+
+/// The file in an entry's directory. Its body is a [`Record`] in JSON.
+pub(super) const RECORD: SavedFile = SavedFile {
+    name: "record",
+    version: 1,
+};
+
+/// The last complete revision of an entry.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Record {
+    /// The id that the entry had then.
+    pub(super) entry: [u8; 32],
+    /// A model's commit.
+    pub(super) commit: Option<String>,
+    /// The downloads that stay in the cache, with their lengths.
+    pub(super) cached: Vec<(TaskId, u64)>,
+    /// The files of its folder.
+    pub(super) files: Vec<HeldFile>,
+}
+
+/// A file of a folder.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct HeldFile {
+    /// Its path in the folder.
+    pub(super) path: String,
+    /// Its name among the files of all folders.
+    pub(super) key: String,
+    pub(super) length: u64,
+    /// The SHA-256 that its hub lists.
+    pub(super) sha256: Option<String>,
+    /// The task under which the swarm shares it.
+    pub(super) task: Option<TaskId>,
+}

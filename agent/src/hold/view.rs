@@ -1,0 +1,149 @@
+//! The state of each entry in the whole cluster, as the members report it.
+
+use std::collections::BTreeMap;
+
+use darter_common::readable::{ByteSize, named, plain};
+use darter_common::url::shown;
+use darter_config::hold::{HoldEntry, HoldSource};
+use darter_exchange::command::Commander;
+use darter_exchange::members::Answer;
+use darter_swarm::wire::{HoldQuery, HoldState};
+use futures_util::future::OptionFuture;
+use serde::{Deserialize, Serialize};
+
+use super::board::{HoldBoard, entry_id};
+
+/// One entry of `/api/v1/hold`.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct EntryView {
+    pub(crate) name: String,
+    pub(crate) source: String,
+    /// The nodes that it selects, or that cannot say whether it does.
+    pub(crate) nodes: usize,
+    /// Those of them that hold it.
+    pub(crate) ready: usize,
+    /// Whether it selects a node, all of them hold it, and no agent is just being replaced.
+    pub(crate) is_ready: bool,
+    /// A line for each state, with the nodes that are in it.
+    pub(crate) states: Vec<String>,
+}
+
+impl EntryView {
+    /// Returns the entry as text.
+    pub(crate) fn lines(&self) -> Vec<String> {
+        let Self {
+            name,
+            source,
+            nodes,
+            ready,
+            ..
+        } = self;
+        let head = format!("{name} ({source}) is ready on {ready} of {nodes} nodes");
+        let states = self.states.iter().map(|it| format!("  {it}"));
+        [head]
+            .into_iter()
+            .chain(states)
+            .map(|it| plain(&it).into_owned())
+            .collect()
+    }
+
+    fn of(entry: &HoldEntry, nodes: Vec<(&str, HoldState)>, is_settled: bool) -> Self {
+        let selected = Vec::from_iter(nodes.iter().filter(|(_, it)| *it != HoldState::Unselected));
+        let is_ready = |(_, state): &&&(&str, HoldState)| matches!(state, HoldState::Ready { .. });
+        let ready = selected.iter().filter(is_ready).count();
+        let (mut all_done, mut all_bytes) = (0_u64, 0_u64);
+        for (_, state) in &selected {
+            if let HoldState::Working { done, bytes } = state {
+                (all_done, all_bytes) = (
+                    all_done.saturating_add(*done),
+                    all_bytes.saturating_add(*bytes),
+                );
+            }
+        }
+        let working = format!(
+            "fetching, {} of {}",
+            ByteSize(all_done),
+            ByteSize(all_bytes)
+        );
+        let mut groups = BTreeMap::<String, Vec<&str>>::new();
+        for (node, state) in &selected {
+            groups
+                .entry(describe(state, &working))
+                .or_default()
+                .push(node);
+        }
+        groups.values_mut().for_each(|nodes| nodes.sort_unstable());
+        let line = |(state, nodes)| format!("{}: {state}", named(nodes));
+        let mut states = Vec::from_iter(groups.into_iter().map(line));
+        states.extend(
+            selected
+                .is_empty()
+                .then(|| format!("no node has {}", entry.nodes)),
+        );
+        Self {
+            name: entry.name.clone(),
+            source: match entry.parsed_source() {
+                Ok(HoldSource::Image(_) | HoldSource::Model(_)) => entry.source.clone(),
+                _ => shown(&entry.source),
+            },
+            nodes: selected.len(),
+            ready,
+            is_ready: is_settled && ready > 0 && ready == selected.len(),
+            states,
+        }
+    }
+}
+
+fn describe(state: &HoldState, working: &str) -> String {
+    match state {
+        HoldState::Ready { commit, problem } => {
+            let commit = commit.as_ref().map(|it| format!(" at {it}"));
+            let problem = problem.as_ref().map(|it| format!(", but {it}"));
+            format!(
+                "ready{}{}",
+                commit.unwrap_or_default(),
+                problem.unwrap_or_default()
+            )
+        }
+        HoldState::Working { .. } => working.to_owned(),
+        HoldState::Failed(reason) => reason.clone(),
+        HoldState::Unlisted | HoldState::Unselected => {
+            "its configuration does not have this entry yet".to_owned()
+        }
+    }
+}
+
+/// Asks all members about this node's entries. `is_settled` is whether none is being replaced.
+pub(crate) async fn views(
+    board: &HoldBoard,
+    commander: Option<&Commander>,
+    is_settled: bool,
+) -> Vec<EntryView> {
+    let query = |it: &HoldEntry| HoldQuery {
+        entry: entry_id(it),
+        nodes: it.nodes.clone(),
+    };
+    let queries = Vec::from_iter(board.entries().iter().map(query));
+    let others = commander.filter(|_| !queries.is_empty());
+    let others = OptionFuture::from(others.map(|it| it.ask_hold(&queries)));
+    let (own, others) = tokio::join!(board.report(&queries), others);
+    let mut nodes = vec![(own.name, own.states)];
+    for (member, answer) in others.into_iter().flatten() {
+        let unknown = |reason: &str| {
+            let states = vec![HoldState::Failed(reason.to_owned()); queries.len()];
+            (member.peer.to_string(), states)
+        };
+        nodes.push(match answer {
+            Answer::Said(report) => (report.name, report.states),
+            Answer::Unsupported => unknown("an earlier release runs there"),
+            Answer::Silent => unknown("no answer"),
+        });
+    }
+    let view = |(at, entry): (usize, &HoldEntry)| {
+        let states = nodes
+            .iter()
+            .filter_map(|(name, states)| Some((name.as_str(), states.get(at)?.clone())));
+        EntryView::of(entry, states.collect(), is_settled)
+    };
+    board.entries().iter().enumerate().map(view).collect()
+}

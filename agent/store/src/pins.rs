@@ -1,0 +1,62 @@
+//! Pins blobs for their owners: the kept images together, and each entry that the node holds. A
+//! pinned blob is evicted only if other data fills the disk.
+
+use std::collections::BTreeSet;
+
+use darter_common::lock::lock;
+use darter_tracker::TaskId;
+
+use super::context::Store;
+
+/// The owner of the kept images. No entry has this name.
+const KEPT: &str = "";
+
+impl Store {
+    /// Replaces the pinned blobs of the kept images.
+    pub fn pin(&self, tasks: BTreeSet<TaskId>) {
+        self.pin_for(KEPT, tasks);
+    }
+
+    /// Replaces the pinned blobs of one owner.
+    pub fn pin_for(&self, owner: &str, tasks: BTreeSet<TaskId>) {
+        let mut pins = lock(&self.pins);
+        pins.insert(owner.to_owned(), tasks);
+        *lock(&self.pinned) = pins.values().flatten().copied().collect();
+    }
+
+    /// Returns whether any owner has pinned a blob.
+    #[must_use]
+    pub fn is_pinned(&self, task: &TaskId) -> bool {
+        lock(&self.pinned).contains(task)
+    }
+
+    /// Returns whether any blob is pinned.
+    #[must_use]
+    pub fn has_pinned(&self) -> bool {
+        !lock(&self.pinned).is_empty()
+    }
+
+    /// Returns whether the kept images may total `bytes`.
+    #[must_use]
+    pub fn may_pin(&self, bytes: u64) -> bool {
+        bytes <= self.pin_room(KEPT)
+    }
+
+    /// Returns the bytes that one owner may pin. All together may use half of the cache, and none
+    /// of the space that must stay free.
+    #[must_use]
+    pub fn pin_room(&self, owner: &str) -> u64 {
+        let (limits, free_bytes) = self.limits();
+        let own = lock(&self.pins).get(owner).cloned().unwrap_or_default();
+        let (mut held, mut of_others) = (0, 0);
+        for (task, blob) in &*lock(&self.index) {
+            let bytes = blob.allocated_bytes();
+            held += bytes;
+            of_others += bytes * u64::from(self.is_pinned(task) && !own.contains(task));
+        }
+        let on_disk = free_bytes
+            .saturating_add(held)
+            .saturating_sub(limits.min_free_bytes);
+        on_disk.min(limits.max_bytes / 2).saturating_sub(of_others)
+    }
+}

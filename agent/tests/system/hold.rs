@@ -1,0 +1,407 @@
+//! Nodes hold the images, models and files that their configuration names.
+
+mod hub;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use darter_common::sizes::Sizes;
+use darter_testing::serve;
+use http::StatusCode;
+use serde_json::{Value, json};
+
+use self::hub::{Files, ModelHub, SOURCE, TOKEN, WEIGHTS, bytes};
+use crate::stage::{MIB, Stage, StagePlan, ask, metric, private, reconfigure, run, samples};
+use crate::{wait, wire};
+
+/// Longer than the first retries after a refusal.
+const READY_MAX: Duration = Duration::from_secs(120);
+
+/// Starts agents with a private registry and a hub. The weights are shared in parts.
+async fn start(agents: usize) -> (Stage, ModelHub) {
+    let stage = Stage::start(StagePlan {
+        agents,
+        layers: vec![MIB, 8 * MIB],
+        tls: false,
+        registry: private(),
+        overrides: json!({"registries": {"{host}": {"insecure_http": true}}}),
+        sizes: Sizes {
+            whole_bytes_max: 2 * MIB,
+            part_bytes: MIB,
+            ..Sizes::DEFAULT
+        },
+        ..StagePlan::default()
+    })
+    .await;
+    let hub = ModelHub::start(&stage).await;
+    for (name, text) in [
+        ("token", TOKEN),
+        ("login", "puller:right"),
+        ("wrong", "puller:wrong"),
+    ] {
+        fs::write(login(&stage, name), text).unwrap();
+    }
+    for agent in stage.agents() {
+        reconfigure(agent, |it| {
+            it["endpoints"] = json!({"hf": hub.server.url("/")})
+        });
+    }
+    (stage, hub)
+}
+
+fn login(stage: &Stage, name: &str) -> PathBuf {
+    stage.cluster.directory().join(name)
+}
+
+fn model(stage: &Stage) -> Value {
+    json!({"source": SOURCE, "folder": true, "login_file": login(stage, "token"), "refresh": "10s"})
+}
+
+fn image(stage: &Stage, login_name: &str) -> Value {
+    let (repository, tag) = (stage.image.repository(), stage.image.tag());
+    let source = format!("{}/{repository}:{tag}", stage.registry.address());
+    json!({"source": source, "login_file": login(stage, login_name)})
+}
+
+/// Returns a model and an image for the nodes with the label `gpu=a100`.
+fn for_gpus(stage: &Stage) -> Value {
+    let mut entries = json!({"model": model(stage), "app": image(stage, "login")});
+    for name in ["model", "app"] {
+        entries[name]["nodes"] = json!("gpu=a100");
+    }
+    entries
+}
+
+fn label(config: &mut Value) {
+    config["node"]["labels"] = json!({"gpu": "a100"});
+}
+
+fn folder(stage: &Stage, at: usize, name: &str) -> PathBuf {
+    stage.agent(at).cache_dir().join("folders").join(name)
+}
+
+/// Returns the paths of the files below a directory.
+fn paths(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let below = |it: fs::DirEntry| match it.file_type() {
+        Ok(kind) if kind.is_dir() => paths(&it.path()),
+        _ => vec![it.path()],
+    };
+    entries.flat_map(below).collect()
+}
+
+fn read(folder: &Path) -> Files {
+    let name = |path: &Path| {
+        path.strip_prefix(folder)
+            .unwrap()
+            .to_str()
+            .unwrap()
+            .to_owned()
+    };
+    paths(folder)
+        .iter()
+        .map(|it| (name(it), fs::read(it).unwrap()))
+        .collect()
+}
+
+/// Returns the bytes of all files in an agent's directory, each counted once.
+fn stored(stage: &Stage, at: usize) -> u64 {
+    let files = paths(&stage.agent(at).cache_dir());
+    let files = files.iter().filter_map(|it| it.symlink_metadata().ok());
+    BTreeMap::from_iter(files.map(|it| (it.ino(), it.len())))
+        .values()
+        .sum()
+}
+
+fn length(files: &Files) -> u64 {
+    files.values().map(|it| it.len() as u64).sum()
+}
+
+async fn view(stage: &Stage, name: &str) -> Value {
+    let views: Vec<Value> = ask(stage.agent(0), "/api/v1/hold").await;
+    views.into_iter().find(|it| it["name"] == name).unwrap()
+}
+
+/// Waits until an entry is ready on `nodes` nodes, and selects no other.
+async fn ready_on(stage: &Stage, name: &str, nodes: usize) {
+    says(
+        stage,
+        name,
+        &format!(r#""is_ready":true,"name":"{name}","nodes":{nodes}"#),
+    )
+    .await;
+}
+
+async fn says(stage: &Stage, name: &str, text: &str) {
+    let began = tokio::time::Instant::now();
+    wait::within(2 * READY_MAX, text, async || {
+        let view = view(stage, name).await;
+        let sorted = BTreeMap::from_iter(view.as_object().unwrap());
+        let has_text = serde_json::to_string(&sorted).unwrap().contains(text);
+        assert!(
+            has_text || began.elapsed() < READY_MAX,
+            "{text}: {view}\n{}",
+            stage.logs()
+        );
+        has_text.then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_labelled_nodes_share_one_copy_and_a_late_one_needs_no_source() {
+    let (mut stage, hub) = start(4).await;
+    let entries = for_gpus(&stage);
+    for at in [1, 2] {
+        reconfigure(stage.agent(at), label);
+    }
+    stage.restart_all(|it| it["hold"] = entries.clone()).await;
+    for name in ["model", "app"] {
+        ready_on(&stage, name, 2).await;
+    }
+    let once = length(&hub.files) + stage.image.blob_bytes();
+    let copies = stage.sum("darter_registry_received_bytes_total").await as f64 / once as f64;
+    assert!((0.98..=1.02).contains(&copies), "{copies}");
+    for at in [1, 2] {
+        assert!(read(&folder(&stage, at, "model")) == hub.files);
+        let ready = samples(stage.agent(at)).await;
+        assert_eq!(ready[r#"darter_hold_ready{entry="model"}"#], 1);
+    }
+    assert!(stored(&stage, 0) < MIB / 2 && stored(&stage, 3) < MIB / 2);
+
+    hub.set_down(true);
+    let unused = stage.site(&[], None).await;
+    std::mem::replace(&mut stage.registry, unused).stop().await;
+    stage.restart(3, &[], label).await;
+    for name in ["model", "app"] {
+        ready_on(&stage, name, 3).await;
+    }
+    assert!(read(&folder(&stage, 3, "model")) == hub.files);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_folder_is_the_only_copy_and_serves_those_with_the_right() {
+    let (mut stage, hub) = start(2).await;
+    let mut entry = model(&stage);
+    entry["nodes"] = json!("gpu=a100");
+    reconfigure(stage.agent(0), label);
+    stage
+        .restart_all(|it| it["hold"] = json!({"model": entry}))
+        .await;
+    ready_on(&stage, "model", 1).await;
+    stage.restart_all(|_| {}).await;
+    ready_on(&stage, "model", 1).await;
+    let token = format!("Bearer {TOKEN}");
+    for (at, (name, bytes)) in [0, 1]
+        .into_iter()
+        .flat_map(|at| hub.files.iter().map(move |it| (at, it)))
+    {
+        let (way, path) = (
+            stage.mirror(at),
+            format!("/hf/org/model/resolve/main/{name}"),
+        );
+        assert_eq!(
+            wire::get(&way, &path, &[]).await.status,
+            StatusCode::FORBIDDEN
+        );
+        let response = wire::get(&way, &path, &[("authorization", &token)]).await;
+        assert!(response.whole().await == bytes, "{name}");
+    }
+    assert_eq!(stage.sum("darter_registry_received_bytes_total").await, 0);
+    stage.stop(0).await;
+    let copies = stored(&stage, 0) as f64 / length(&hub.files) as f64;
+    assert!((1.0..1.01).contains(&copies), "{copies}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_revision_leaves_the_old_files_and_shares_the_unchanged_ones() {
+    let (mut stage, hub) = start(1).await;
+    let entry = model(&stage);
+    stage
+        .restart_all(|it| it["hold"] = json!({"model": entry}))
+        .await;
+    ready_on(&stage, "model", 1).await;
+    let link = folder(&stage, 0, "model");
+    let (mounted, mut files) = (link.canonicalize().unwrap(), hub.files.clone());
+    files.insert("onnx/model.onnx".to_owned(), bytes(9, MIB));
+    files.remove("empty");
+    hub.push(&files);
+    says(&stage, "model", "ready at 1aaaaaa").await;
+    assert!(read(&link) == files && read(&mounted) == hub.files);
+    for name in [WEIGHTS, "tokenizer.json", "config.json"] {
+        let [new, old] = [&link, &mounted].map(|it| it.join(name).metadata().unwrap());
+        assert_eq!(
+            (new.ino(), new.mode() & 0o777),
+            (old.ino(), 0o444),
+            "{name}"
+        );
+    }
+
+    stage
+        .restart(0, &[], |it| it["hold"]["model"]["keep_old"] = json!("0s"))
+        .await;
+    let most = length(&files) + MIB / 4;
+    wait::until("the old revision goes", async || stored(&stage, 0) < most).await;
+    assert!(read(&link) == files && !mounted.exists());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_entry_that_fails_says_why_and_harms_no_other() {
+    let (mut stage, hub) = start(1).await;
+    let (mut unknown, mut anonymous) = (model(&stage), model(&stage));
+    unknown["source"] = json!("hf://org/typo");
+    anonymous["login_file"] = Value::Null;
+    let entries = json!({
+        "model": model(&stage), "app": image(&stage, "login"), "unknown": unknown,
+        "anonymous": anonymous, "refused": image(&stage, "wrong"),
+        "no-secret": image(&stage, "missing"), "malformed": {"source": "hf://model"},
+    });
+    stage.restart_all(|it| it["hold"] = entries.clone()).await;
+    for name in ["model", "app"] {
+        ready_on(&stage, name, 1).await;
+    }
+    for name in ["unknown", "anonymous", "refused"] {
+        says(
+            &stage,
+            name,
+            "the name is wrong, or the login has no access",
+        )
+        .await;
+        assert!(!folder(&stage, 0, name).exists());
+    }
+    says(&stage, "no-secret", "missing cannot be used").await;
+    says(&stage, "malformed", "hf://ORG/MODEL").await;
+    assert!(!stage.logs().contains(TOKEN));
+
+    for name in [
+        "../escaped",
+        "/escaped",
+        "a/../../escaped",
+        "config.json/escaped",
+    ] {
+        let mut files = hub.files.clone();
+        files.insert(name.to_owned(), b"text".to_vec());
+        hub.push(&files);
+        stage.restart(0, &[], |_| {}).await;
+        stage.ready().await;
+        says(&stage, "model", "ready at 0aaaaaa, but").await;
+        assert!(read(&folder(&stage, 0, "model")) == hub.files);
+        assert!(
+            !paths(stage.cluster.directory())
+                .iter()
+                .any(|it| it.ends_with("escaped"))
+        );
+    }
+
+    fs::write(login(&stage, "wrong"), "puller:right").unwrap();
+    ready_on(&stage, "refused", 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_entry_that_does_not_fit_takes_no_space() {
+    let (mut stage, hub) = start(1).await;
+    let entries = json!({"model": model(&stage), "app": image(&stage, "login")});
+    let change = |config: &mut Value| {
+        config["hold"] = entries.clone();
+        config["cache"]["max_size"] = json!("16MiB");
+        config["cache"]["min_free"] = json!("1000TiB");
+    };
+    stage.restart_all(change).await;
+    says(&stage, "model", "too little space").await;
+    assert!(hub.storage.seen().is_empty() && stored(&stage, 0) < MIB / 2);
+    stage
+        .restart_all(|it| it["cache"]["min_free"] = json!("1MiB"))
+        .await;
+    says(&stage, "app", "cache.max_size").await;
+    ready_on(&stage, "model", 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn removing_an_entry_or_a_label_frees_the_space() {
+    let (mut stage, _hub) = start(2).await;
+    let (mut entries, data) = (for_gpus(&stage), bytes(7, 3 * MIB));
+    let served = data.clone();
+    let site = stage
+        .origin(move |seen| serve(seen, &served, &[("etag", "\"1\"")]))
+        .await;
+    entries["data"] = json!({"source": site.url("/set.bin"), "folder": true, "nodes": "gpu=a100"});
+    let change = |config: &mut Value| {
+        label(config);
+        config["hold"] = entries.clone();
+    };
+    stage.restart_all(change).await;
+    for name in ["model", "app", "data"] {
+        ready_on(&stage, name, 2).await;
+    }
+    assert!(fs::read(folder(&stage, 1, "data/set.bin")).unwrap() == data);
+    fs::write(folder(&stage, 0, "notes"), "the operator's").unwrap();
+    stage.restart(0, &[], |it| it["hold"] = json!({})).await;
+    stage
+        .restart(1, &[], |it| it["node"]["labels"] = json!({}))
+        .await;
+    for at in 0..2 {
+        wait::until("the space is free", async || stored(&stage, at) < MIB / 2).await;
+        assert!(folder(&stage, at, "model").symlink_metadata().is_err());
+    }
+    assert!(folder(&stage, 0, "notes").exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kills_leave_no_half_folder_and_a_command_waits_for_the_whole() {
+    let (mut stage, hub) = start(1).await;
+    let entries = json!({"model": model(&stage), "typo": {"source": "hf://org/typo"}});
+    stage.restart_all(|it| it["hold"] = entries.clone()).await;
+    let link = folder(&stage, 0, "model");
+    let mut revisions = vec![hub.files.clone()];
+    for round in 1..=6 {
+        let mut files = hub.files.clone();
+        files.insert(WEIGHTS.to_owned(), bytes(100 + round, 6 * MIB));
+        hub.push(&files);
+        revisions.push(files);
+        let asked = hub.storage.seen().len();
+        stage.kill(0).await;
+        assert!(
+            !link.exists() || revisions.contains(&read(&link)),
+            "{round}"
+        );
+        stage.launch(0).await;
+        wait::until("it downloads", async || hub.storage.seen().len() > asked).await;
+    }
+    says(&stage, "model", "ready at 6aaaaaa").await;
+    assert!(read(&link) == revisions[6]);
+    let ready = run(stage.agent(0), &["hold", "model", "--wait", "1m"]).await;
+    let text = String::from_utf8_lossy(&ready.stdout);
+    assert!(
+        ready.status.success() && text.contains("ready on 1 of 1 nodes"),
+        "{ready:?}"
+    );
+    let late = run(stage.agent(0), &["hold", "--wait", "1s"]).await;
+    let text = String::from_utf8_lossy(&late.stdout);
+    assert!(
+        late.status.code() == Some(1) && text.contains("typo) is ready on 0 of 1"),
+        "{late:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_preheat_takes_the_same_selectors() {
+    let (mut stage, _hub) = start(3).await;
+    reconfigure(stage.agent(2), label);
+    stage.restart_all(|_| {}).await;
+    let data = bytes(7, MIB);
+    let site = stage
+        .origin(move |seen| serve(seen, &data, &[("etag", "\"1\"")]))
+        .await;
+    let words = ["preheat", &site.url("/set.bin"), "--nodes", "gpu=a100"];
+    let output = run(stage.agent(0), &words).await;
+    assert!(output.status.success(), "{output:?}");
+    for (at, bytes) in [(1, 0), (2, MIB)] {
+        assert_eq!(
+            metric(stage.agent(at), "darter_peer_received_bytes_total").await,
+            bytes
+        );
+    }
+}

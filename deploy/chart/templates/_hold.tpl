@@ -1,0 +1,41 @@
+{{/* The entries of `hold`, as the agents' configuration has them. */}}
+{{- define "darter.hold.config" }}
+{{- $entries := dict }}
+{{- range $name, $given := .Values.hold }}
+{{- if $given }}
+{{- $entry := omit $given "secret" "secretKey" "namespaces" }}
+{{- if $given.namespaces }}{{ $_ := set $entry "folder" true }}{{ end }}
+{{- if $given.secret }}{{ $_ := set $entry "login_file" (print "/etc/darter/logins/" $name "/login") }}{{ end }}
+{{- $_ := set $entries $name $entry }}
+{{- end }}
+{{- end }}
+{{- toYaml $entries }}
+{{- end }}
+
+{{/* Not empty if the agents need their node's labels. */}}
+{{- define "darter.readsNode" }}
+{{- if or .Values.zones .Values.hold .Values.config.hold }}true{{ end }}
+{{- end }}
+
+{{- define "darter.hold.mounts" }}
+{{- range $name, $entry := .Values.hold }}
+{{- if ($entry).secret }}
+- {name: login-{{ $name }}, mountPath: /etc/darter/logins/{{ $name }}, readOnly: true}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* A missing Secret is a problem of its entry, and does not stop the agent. */}}
+{{- define "darter.hold.volumes" }}
+{{- range $name, $entry := .Values.hold }}
+{{- if ($entry).secret }}
+{{- $key := $entry.secretKey | default (ternary "token" ".dockerconfigjson" (contains "://" $entry.source)) }}
+- name: login-{{ $name }}
+  secret:
+    secretName: {{ $entry.secret | quote }}
+    optional: true
+    defaultMode: 288 # 0440
+    items: [{key: {{ $key | quote }}, path: login}]
+{{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,75 @@
+{{- include "darter.complete" . -}}
+{{- $cache := (include "darter.config" . | fromYaml).cache }}
+{{- if $cache.folders }}
+{{- fail "config.cache.folders is for hosts: in the chart, config.cache.dir moves the folders too" }}
+{{- end }}
+{{- $claims := dict }}
+{{- range $name, $entry := .Values.hold }}
+{{- range $namespace := ($entry).namespaces }}
+{{- $_ := set $claims (print $namespace "/darter-" $name) true }}
+---
+# A volume's path and affinity cannot change, so they name neither a revision nor the entry's nodes.
+apiVersion: v1
+kind: PersistentVolume
+metadata:
+  name: darter.{{ $name }}.{{ $namespace }}
+  labels:
+    {{- include "darter.labels" $ | nindent 4 }}
+spec:
+  local: {path: {{ print ($cache.dir | default "/var/lib/darter") "/folders/" $name | quote }}}
+  accessModes: [ReadOnlyMany]
+  mountOptions: [ro]
+  capacity: {storage: 1Gi} # required, and not a limit
+  storageClassName: ""
+  persistentVolumeReclaimPolicy: Retain
+  claimRef: {namespace: {{ $namespace | quote }}, name: darter-{{ $name }}}
+  nodeAffinity:
+    required:
+      nodeSelectorTerms:
+        - matchExpressions: [{key: kubernetes.io/os, operator: In, values: [linux]}]
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: darter-{{ $name }}
+  namespace: {{ $namespace | quote }}
+  labels:
+    {{- include "darter.labels" $ | nindent 4 }}
+spec:
+  volumeName: darter.{{ $name }}.{{ $namespace }}
+  accessModes: [ReadOnlyMany]
+  storageClassName: ""
+  resources: {requests: {storage: 1Gi}}
+{{- end }}
+{{- end }}
+{{- if and $claims (semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version) }}
+---
+# Kubernetes does not enforce a volume's access mode, and a runtime may undo its mount options.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: darter-folders
+  labels:
+    {{- include "darter.labels" . | nindent 4 }}
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [""], apiVersions: ["*"], operations: [CREATE], resources: [pods]}
+  validations:
+    - message: "a claim of darter's needs readOnly: true beside its claimName"
+      expression: >-
+        object.spec.?volumes.orValue([]).all(volume, !has(volume.persistentVolumeClaim) ||
+        volume.persistentVolumeClaim.?readOnly.orValue(false) ||
+        !(request.namespace + "/" + volume.persistentVolumeClaim.claimName in {{ keys $claims | sortAlpha | toJson }}))
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: darter-folders
+  labels:
+    {{- include "darter.labels" . | nindent 4 }}
+spec:
+  policyName: darter-folders
+  validationActions: [Deny]
+{{- end }}
