@@ -20,6 +20,7 @@ mod login;
 mod record;
 mod view;
 
+use std::path::Path;
 use std::sync::Arc;
 
 use darter_config::Config;
@@ -44,7 +45,9 @@ pub fn run(
 ) -> impl Future<Output = ()> + Send + use<> {
     let root = config.cache.folders.clone();
     let root = root.unwrap_or_else(|| config.cache.dir.join("folders"));
-    let disk = FolderDisk::new(root, config.cache.min_free);
+    let store = preheats.store.clone();
+    let make_way = move |directory: &Path, bytes| store.make_way(directory, bytes);
+    let disk = FolderDisk::new(root, config.cache.min_free, Box::new(make_way));
     let context = Arc::new(HoldContext::new(preheats, board, disk, jobs));
     let start = |entry: &HoldEntry| HeldEntry::restore(context.clone(), entry.clone());
     let entries = Vec::from_iter(context.board.entries().iter().map(start));

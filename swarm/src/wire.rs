@@ -87,6 +87,8 @@ pub struct HoldQuery {
     pub entry: [u8; 32],
     /// Its selector of nodes.
     pub nodes: String,
+    /// If set, it is ready only after a look at its source that began at most this long ago.
+    pub age_max: Option<std::time::Duration>,
 }
 
 /// The response to [`Open::Hold`].

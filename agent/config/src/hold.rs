@@ -190,7 +190,7 @@ mod tests {
     fn a_wrong_entry_is_a_warning() {
         for (entry, warning) in [
             ("source: 'hf://model'", "hf://ORG/MODEL"),
-            ("source: 'UPPER/case'", "is not an image"),
+            ("source: 'team/two words'", "is not an image"),
             (
                 "source: 'https://a:secret@files.example/a'",
                 "without a login",

@@ -140,6 +140,7 @@ impl Commander {
             let query = HoldQuery {
                 entry: Default::default(),
                 nodes: selector.to_string(),
+                age_max: None,
             };
             let answers = self.ask_hold(&[query]).await;
             // A silent member may have the labels, and an earlier release has none.

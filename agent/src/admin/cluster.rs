@@ -109,12 +109,17 @@ impl AdminState {
         metrics.peer_received_bytes.get().saturating_sub(used)
     }
 
-    /// Asks all members about the entries of `hold`.
-    pub(super) async fn held(&self) -> Vec<EntryView> {
+    /// Asks all members about the entries of `hold`. With `age_max_ms=N` in the query, they first
+    /// look at the sources unless they have done so within that time.
+    pub(super) async fn held(&self, query: Option<&str>) -> Vec<EntryView> {
+        let age_max = query.and_then(|it| it.strip_prefix("age_max_ms=")?.parse().ok());
+        let age_max = age_max.map(std::time::Duration::from_millis);
         let is_handing_over = self.reports.as_ref().is_some_and(|it| it.is_handing_over());
-        let is_settled =
-            self.readiness.is_set() && !self.leaving.is_cancelled() && !is_handing_over;
-        hold::views(&self.hold, self.commander.as_ref(), is_settled).await
+        let is_settled = self.readiness.is_set()
+            && !self.leaving.is_cancelled()
+            && !is_handing_over
+            && !self.tracker.is_isolated();
+        hold::views(&self.hold, self.commander.as_ref(), is_settled, age_max).await
     }
 
     /// Asks all members, and lists the nodes that need attention first.

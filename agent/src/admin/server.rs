@@ -318,7 +318,7 @@ impl AdminState {
             TAGS if method == Method::DELETE => return self.forget_tag(item).await,
             KEPT if method == Method::DELETE => return self.release(item).await,
             "/api/v1/images" => json(&self.images.list(&*self.proxy).await),
-            "/api/v1/hold" => json(&self.held().await),
+            "/api/v1/hold" => json(&self.held(request.uri().query()).await),
             "/api/v1/cluster" => json(&self.nodes().await),
             // A successor's startup probe must not succeed on this agent's word.
             "/livez" if request.uri().query() == Some("started") && self.leaving.is_cancelled() => {

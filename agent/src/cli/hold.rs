@@ -24,8 +24,8 @@ pub struct HoldArgs {
     /// The entries. Defaults to all.
     #[arg(value_name = "NAME")]
     pub names: Vec<String>,
-    /// Wait up to this long, such as 30m, until they are ready on all their nodes. Exit with
-    /// status 1 if they are not.
+    /// Wait up to this long, such as 30m, until all their nodes hold the revisions that the sources
+    /// have now. Exit with status 1 if they do not.
     #[arg(long, value_name = "DURATION", value_parser = quantity::duration)]
     pub wait: Option<Duration>,
     /// Print JSON.
@@ -45,7 +45,8 @@ pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
     let mut next_report = began + POLL_INTERVAL;
     loop {
-        let views = entries(&args.agent, &args.names).await;
+        let age_max = args.wait.map(|_| began.elapsed());
+        let views = entries(&args.agent, &args.names, age_max).await;
         let is_ready = |views: &Vec<EntryView>| views.iter().all(|it| it.is_ready);
         let is_late = args.wait.is_none_or(|wait| began.elapsed() >= wait);
         if is_late || views.as_ref().is_ok_and(is_ready) {
@@ -66,9 +67,16 @@ pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Returns the entries with these names, or all.
-pub(super) async fn entries(agent: &AdminArgs, names: &[String]) -> anyhow::Result<Vec<EntryView>> {
-    let mut views: Vec<EntryView> = serde_json::from_value(agent.get("/api/v1/hold").await?)?;
+/// Returns the entries with these names, or all. With `age_max`, a node is ready only if it has
+/// looked at their sources within that time.
+pub(super) async fn entries(
+    agent: &AdminArgs,
+    names: &[String],
+    age_max: Option<Duration>,
+) -> anyhow::Result<Vec<EntryView>> {
+    let query = age_max.map(|it| format!("?age_max_ms={}", it.as_millis()));
+    let path = format!("/api/v1/hold{}", query.unwrap_or_default());
+    let mut views: Vec<EntryView> = serde_json::from_value(agent.get(&path).await?)?;
     if let Some(name) = names
         .iter()
         .find(|name| views.iter().all(|it| it.name != **name))

@@ -70,7 +70,7 @@ pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
             true => cluster::view(&args.agent).await?,
             false => node_view(&args.agent).await?,
         };
-        if let Ok(entries) = hold::entries(&args.agent, &[]).await {
+        if let Ok(entries) = hold::entries(&args.agent, &[], None).await {
             let _ = writeln!(view.text, "\n{}", hold::text(&entries));
             if !args.cluster {
                 view.json["hold"] = json!(entries);

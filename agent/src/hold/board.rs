@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use darter_common::labels::LabelSelector;
 use darter_common::lock::lock;
@@ -11,6 +12,8 @@ use darter_config::Config;
 use darter_config::hold::{ENTRIES_MAX, HoldEntry};
 use darter_swarm::hash::add_field;
 use darter_swarm::wire::{HoldQuery, HoldReport, HoldState};
+use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::labels::NodeLabels;
 use crate::preheat::client::PreheatProgress;
@@ -36,6 +39,12 @@ pub(super) struct EntryState {
     pub(super) problem: Option<String>,
     /// The attempt that is running.
     pub(super) progress: Option<Arc<PreheatProgress>>,
+    /// When the last finished attempt began.
+    pub(super) looked_at: Option<Instant>,
+    /// Whether that has failed after the source had named a revision to fetch.
+    pub(super) is_behind: bool,
+    /// Starts the next attempt.
+    pub(super) wake: Arc<Notify>,
 }
 
 impl EntryState {
@@ -49,10 +58,20 @@ impl EntryState {
         })
     }
 
-    fn on_wire(&self) -> HoldState {
+    /// Returns the state for a query. An entry that is older than it allows looks at its source.
+    fn answer(&self, query: &HoldQuery) -> HoldState {
         let short = |text: &String| text.chars().take(REASON_CHARS_MAX).collect();
         let ((done, bytes), problem) = (self.bytes(), self.problem.as_ref().map(short));
+        let age = self.looked_at.map_or(Duration::MAX, |it| it.elapsed());
+        let is_stale = self.is_ready && query.age_max.is_some_and(|it| age > it);
+        if is_stale && self.progress.is_none() {
+            self.wake.notify_one();
+        }
         match problem {
+            _ if is_stale || done > 0 && done < bytes => HoldState::Working { done, bytes },
+            Some(problem) if self.is_ready && self.is_behind => {
+                HoldState::Failed(format!("it keeps an earlier revision: {problem}"))
+            }
             _ if self.is_ready => {
                 let commit = self.commit.as_ref().map(|it| it.chars().take(7).collect());
                 HoldState::Ready { commit, problem }
@@ -100,7 +119,7 @@ impl HoldBoard {
 
     async fn state(&self, query: &HoldQuery) -> HoldState {
         let entry = self.entries.iter().find(|it| entry_id(it) == query.entry);
-        let known = entry.and_then(|it| Some(lock(&self.states).get(&it.name)?.on_wire()));
+        let known = entry.and_then(|it| Some(lock(&self.states).get(&it.name)?.answer(query)));
         let is_selected = match query.nodes.parse::<LabelSelector>() {
             Ok(selector) => self.labels.is_selected(&selector).await,
             Err(error) => Err(format!("nodes: {error}")),

@@ -32,6 +32,11 @@ pub(super) async fn fetch(
     let mut downloads = job
         .run(preheats, &PreheatQueues::default(), progress)
         .await?;
+    if downloads.is_empty() && !matches!(source, HoldSource::Image(_)) {
+        return Err("the cache cannot share it, so it needs folder: true"
+            .to_owned()
+            .into());
+    }
     let unpacked = lock(&progress.unpack).clone();
     if unpacked.iter().any(|it| it.state != UnpackState::Done) {
         return Err(NodeUnpack::summary(&unpacked).join("; ").into());

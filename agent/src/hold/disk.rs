@@ -6,6 +6,7 @@
 //! .darter/files/KEY.blake3             its hash, once it is whole and durable
 //! .darter/entries/NAME/record          what the entry has fetched
 //! .darter/entries/NAME/staged/SLOT     the files of a revision that is being fetched
+//! .darter/entries/NAME/reserve         the space for those that have not begun
 //! .darter/entries/NAME/revisions/REV/  a folder
 //! .darter/entries/NAME/retired/REV     the id of the boot in which it was replaced
 //! ```
@@ -50,19 +51,24 @@ pub(super) enum DiskError {
     Io(#[from] io::Error),
 }
 
+/// Has the cache free that many bytes for a directory, if it can.
+type MakeWay = Box<dyn Fn(&Path, u64) + Send + Sync>;
+
 /// The directory of all folders.
 pub(super) struct FolderDisk {
     root: PathBuf,
     min_free: DiskSpace,
+    make_way: MakeWay,
     /// Held while links to files are made or counted, and while space is taken.
     links: Mutex<()>,
 }
 
 impl FolderDisk {
-    pub(super) fn new(root: PathBuf, min_free: DiskSpace) -> Self {
+    pub(super) fn new(root: PathBuf, min_free: DiskSpace, make_way: MakeWay) -> Self {
         Self {
             root,
             min_free,
+            make_way,
             links: Mutex::default(),
         }
     }
@@ -81,6 +87,10 @@ impl FolderDisk {
 
     fn entry(&self, name: &str) -> PathBuf {
         self.entries().join(name)
+    }
+
+    fn reserve(&self, name: &str) -> PathBuf {
+        self.entry(name).join("reserve")
     }
 
     fn staged(&self, name: &str, path: &str) -> PathBuf {
@@ -107,7 +117,8 @@ impl FolderDisk {
         RECORD.write(&self.entry(name), &serde_json::to_vec(record)?)
     }
 
-    /// Begins a revision, of which the entry's other revisions lack `bytes`.
+    /// Begins a revision, of which the entry's other revisions lack `bytes`. Their space is taken
+    /// before the cache takes any for the download.
     pub(super) fn begin(&self, name: &str, bytes: u64) -> Result<(), DiskError> {
         self.current(name)?;
         let staged = self.entry(name).join("staged");
@@ -117,18 +128,36 @@ impl FolderDisk {
         let lengths = list(&staged)?
             .into_iter()
             .filter_map(|it| it.metadata().ok());
-        self.ensure_room(bytes.saturating_sub(lengths.map(|it| it.len()).sum()))
+        let bytes = bytes.saturating_sub(lengths.map(|it| it.len()).sum());
+        let _links = lock(&self.links);
+        let reserve = File::create(self.reserve(name))?;
+        self.ensure_room(bytes)?;
+        Ok(allocate(&reserve, bytes)?)
     }
 
-    /// Fails unless the disk has `bytes` above the space to leave free.
+    /// Frees what a failed attempt leaves, except for the files that the next one can use.
+    pub(super) fn pause(&self, name: &str) -> io::Result<()> {
+        unless_missing(fs::remove_file(self.reserve(name)))?;
+        self.remove_unlinked()
+    }
+
+    /// Fails unless the disk has `bytes` above the space to leave free, once the cache has made way.
     pub(super) fn ensure_room(&self, bytes: u64) -> Result<(), DiskError> {
-        let stat = rustix::fs::statvfs(&self.root).map_err(io::Error::from)?;
-        let [total, free] =
-            [stat.f_blocks, stat.f_bavail].map(|it| it.saturating_mul(stat.f_frsize));
-        let room = free.saturating_sub(self.min_free.bytes(total));
+        let mut room = self.room()?;
+        if bytes > room {
+            (self.make_way)(&self.root, bytes - room);
+            room = self.room()?;
+        }
         (bytes <= room)
             .then_some(())
             .ok_or(DiskError::Space { bytes, room })
+    }
+
+    fn room(&self) -> io::Result<u64> {
+        let stat = rustix::fs::statvfs(&self.root)?;
+        let [total, free] =
+            [stat.f_blocks, stat.f_bavail].map(|it| it.saturating_mul(stat.f_frsize));
+        Ok(free.saturating_sub(self.min_free.bytes(total)))
     }
 
     /// Adds the file `key` to the next revision as `path`, and reserves its `length`. Returns it
@@ -157,12 +186,12 @@ impl FolderDisk {
         unless_missing(fs::remove_file(&staged))?;
         fs::hard_link(&whole, &staged)?;
         if let Some(file) = &file {
-            self.ensure_room(length.saturating_sub(file.metadata()?.len()))?;
-            match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, length) {
-                // The length is 0, or this file system cannot reserve space.
-                Ok(()) | Err(Errno::OPNOTSUPP | Errno::INVAL) => {}
-                Err(errno) => return Err(io::Error::from(errno).into()),
-            }
+            let bytes = length.saturating_sub(file.metadata()?.len());
+            let reserve = File::options().write(true).open(self.reserve(name))?;
+            let reserved = reserve.metadata()?.len();
+            self.ensure_room(bytes.saturating_sub(reserved))?;
+            reserve.set_len(reserved.saturating_sub(bytes))?;
+            allocate(file, length)?;
         }
         Ok(file)
     }
@@ -236,7 +265,9 @@ impl FolderDisk {
             entry.join("revisions").join(id),
             self.entry(name).join("next"),
         );
-        if !self.root.join(&revision).exists() {
+        if self.root.join(&revision).exists() {
+            self.assemble(name, files, &self.root.join(&revision))?;
+        } else {
             remove_tree(&next)?;
             self.assemble(name, files, &next)?;
             make_directory(&self.entry(name).join("revisions"), PUBLIC_DIRECTORY)?;
@@ -253,13 +284,16 @@ impl FolderDisk {
         Ok(self.unstage(name)?)
     }
 
+    /// Gives `tree` the staged files that it lacks.
     fn assemble(&self, name: &str, files: &[HeldFile], tree: &Path) -> io::Result<()> {
         let mut directories = BTreeSet::new();
         for file in files {
             let (staged, path) = (self.staged(name, &file.path), tree.join(&file.path));
             make_directory(path.parent().unwrap_or(tree), PUBLIC_DIRECTORY)?;
             fs::set_permissions(&staged, Permissions::from_mode(PUBLIC_FILE))?;
-            fs::hard_link(&staged, &path)?;
+            if !path.is_file() {
+                fs::hard_link(&staged, &path)?;
+            }
             let parents = path
                 .ancestors()
                 .skip(1)
@@ -294,7 +328,7 @@ impl FolderDisk {
     /// Gives up the revision that is being fetched.
     pub(super) fn unstage(&self, name: &str) -> io::Result<()> {
         remove_tree(&self.entry(name).join("staged"))?;
-        self.remove_unlinked()
+        self.pause(name)
     }
 
     /// Removes the revisions that were replaced before the node started, or `keep_old` ago. The
@@ -333,11 +367,17 @@ impl FolderDisk {
         Ok(())
     }
 
+    /// Makes the current revision an old one, which no new pod gets.
+    pub(super) fn unpublish(&self, name: &str) -> io::Result<()> {
+        match self.current(name) {
+            Ok(Some(_)) => fs::remove_file(self.root.join(name)),
+            _ => Ok(()),
+        }
+    }
+
     /// Removes all that the agent has made for an entry.
     pub(super) fn remove(&self, name: &str) -> io::Result<()> {
-        if let Ok(Some(_)) = self.current(name) {
-            fs::remove_file(self.root.join(name))?;
-        }
+        self.unpublish(name)?;
         let (revisions, next) = (
             self.entry(name).join("revisions"),
             self.entry(name).join("next"),
@@ -358,6 +398,15 @@ impl FolderDisk {
         files
             .filter(is_unlinked)
             .try_for_each(|it| remove_file_and_hash(&it))
+    }
+}
+
+/// Extends a file to `length` with space on the disk, if its file system can reserve any.
+fn allocate(file: &File, length: u64) -> io::Result<()> {
+    match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, length) {
+        // A length of 0 is invalid.
+        Ok(()) | Err(Errno::OPNOTSUPP | Errno::INVAL) => Ok(()),
+        Err(errno) => Err(errno.into()),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Follows one entry: fetches it while it selects this node, and removes it when it does not.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use darter_config::hold::{HoldEntry, HoldSource};
@@ -37,6 +38,11 @@ impl HeldEntry {
     /// Reads what an earlier run has fetched, and pins it before the cache's first sweep. Blocking.
     pub(super) fn restore(context: Arc<HoldContext>, entry: HoldEntry) -> Self {
         let record = context.disk.record(&entry.name).unwrap_or_default();
+        if record.entry != entry_id(&entry)
+            && let Err(error) = context.disk.unpublish(&entry.name)
+        {
+            tracing::warn!(entry = entry.name, %error, "the folder of its earlier source stays");
+        }
         let is_cached = cached::pin(&context, &entry.name, &record.cached);
         let has_folder = !entry.folder || context.disk.has_folder(&entry.name, &record.files);
         let state = EntryState {
@@ -61,22 +67,27 @@ impl HeldEntry {
                 sleep(LABELS_TTL).await;
             }
         };
-        let mut may_have_files = true;
+        // The files that the node may have are removed from this time on.
+        let mut removal = Some(Instant::now() + context.board.labels.grace());
         loop {
             match is_selected().await {
                 Ok(true) => {
-                    may_have_files = true;
                     tokio::select! {
                         () = self.hold() => {}
-                        () = deselected() => continue,
+                        () = deselected() => {}
+                    }
+                    self.state.progress = None;
+                    removal = Some(Instant::now() + context.board.labels.grace());
+                    continue;
+                }
+                Ok(false) => {
+                    context.board.set(&entry.name, None);
+                    if removal.is_some_and(|it| it <= Instant::now()) {
+                        let is_removed = remove(&context, &entry.name).await;
+                        removal = removal.filter(|_| !is_removed);
+                        (self.record, self.state) = Default::default();
                     }
                 }
-                Ok(false) if may_have_files => {
-                    may_have_files = !remove(&context, &entry.name).await;
-                    (self.record, self.state) = Default::default();
-                    context.board.set(&entry.name, None);
-                }
-                Ok(false) => context.board.set(&entry.name, None),
                 Err(problem) => self.show(|it| it.problem = Some(problem)),
             }
             sleep(LABELS_TTL).await;
@@ -108,7 +119,10 @@ impl HeldEntry {
                 due = Instant::now() + pause.mul_f64(rand::random_range(0.9..=1.0));
             }
             self.remove_old().await;
-            sleep(CHECK_INTERVAL.min(due.saturating_duration_since(Instant::now()))).await;
+            let pause = CHECK_INTERVAL.min(due.saturating_duration_since(Instant::now()));
+            if timeout(pause, self.state.wake.notified()).await.is_ok() {
+                due = Instant::now();
+            }
         }
     }
 
@@ -126,6 +140,7 @@ impl HeldEntry {
 
     async fn attempt(&mut self) -> Result<(), HoldError> {
         let progress = Arc::<PreheatProgress>::default();
+        let began = Instant::now();
         self.show(|it| it.progress = Some(progress.clone()));
         let fetched = timeout(PREHEAT_TIMEOUT, self.fetch(&progress)).await;
         let fetched = fetched.unwrap_or_else(|_| Err("it has timed out".to_owned().into()));
@@ -147,7 +162,10 @@ impl HeldEntry {
                 "an entry cannot be fetched"
             );
         }
-        self.show(|it| (it.problem, it.progress) = (problem, None));
+        self.show(|it| {
+            (it.problem, it.progress, it.looked_at) = (problem, None, Some(began));
+            it.is_behind = outcome.is_err() && progress.wanted.load(Ordering::Relaxed) > 0;
+        });
         outcome
     }
 
@@ -177,6 +195,9 @@ impl HeldEntry {
                 }
                 record.commit = revision.commit;
                 revision.files
+            }
+            (HoldSource::File(_), _) if self.state.is_ready && self.record.has_no_version() => {
+                return Ok(self.record.clone());
             }
             (HoldSource::File(url), _) => folder::file_at(url),
             _ => Vec::new(),

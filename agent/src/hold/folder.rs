@@ -40,13 +40,15 @@ pub(super) async fn fetch(
     before: &[HeldFile],
 ) -> Result<Vec<HeldFile>, HoldError> {
     let fetched = fetch_all(download, listed, before).await;
-    if let Err(HoldError::Disk(DiskError::Space { .. })) = fetched {
-        // Half a revision must not take the space of other entries.
+    if let Err(error) = &fetched {
+        // Half a revision that does not fit must not take the space of other entries.
+        let is_too_large = matches!(error, HoldError::Disk(DiskError::Space { .. }));
         let name = download.name.to_owned();
-        download
-            .context
-            .on_disk(move |disk| Ok(disk.unstage(&name)?))
-            .await?;
+        let free = download.context.on_disk(move |disk| match is_too_large {
+            true => Ok(disk.unstage(&name)?),
+            false => Ok(disk.pause(&name)?),
+        });
+        free.await?;
     }
     fetched
 }
@@ -56,6 +58,17 @@ async fn fetch_all(
     listed: &[(Uri, ModelFile)],
     before: &[HeldFile],
 ) -> Result<Vec<HeldFile>, HoldError> {
+    let known = BTreeSet::from_iter(before.iter().filter_map(|it| it.sha256.as_ref()));
+    let (mut bytes, mut lacking) = (0_u64, 0_u64);
+    for (_, file) in listed {
+        let is_known = file
+            .lfs
+            .as_ref()
+            .is_some_and(|it| known.contains(&it.sha256));
+        bytes = bytes.saturating_add(file.size.unwrap_or(0));
+        lacking = lacking.saturating_add(file.size.filter(|_| !is_known).unwrap_or(0));
+    }
+    download.progress.wanted.store(bytes, Ordering::Relaxed);
     let mut paths = BTreeSet::new();
     let is_plain =
         |path: &str| path.split('/').all(name::is_name) && path.split('/').count() <= DEPTH_MAX;
@@ -69,21 +82,11 @@ async fn fetch_all(
         )
         .into());
     }
-    let known = BTreeSet::from_iter(before.iter().filter_map(|it| it.sha256.as_ref()));
-    let (mut bytes, mut lacking) = (0_u64, 0_u64);
-    for (_, file) in listed {
-        let is_known = file
-            .lfs
-            .as_ref()
-            .is_some_and(|it| known.contains(&it.sha256));
-        bytes = bytes.saturating_add(file.size.unwrap_or(0));
-        lacking = lacking.saturating_add(file.size.filter(|_| !is_known).unwrap_or(0));
-    }
     let (context, name) = (download.context, download.name.to_owned());
     context
         .on_disk(move |disk| disk.begin(&name, lacking))
         .await?;
-    download.progress.wanted.store(bytes, Ordering::Relaxed);
+
     let files = Vec::from_iter(listed.iter().map(|(url, it)| download.file(url, it)));
     let mut files: Vec<_> = stream::iter(files)
         .buffer_unordered(CONCURRENT_FILES)

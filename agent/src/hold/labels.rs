@@ -13,6 +13,10 @@ use tokio::time::Instant;
 /// How long the API server's answer is used. Watching would need the right to list all nodes.
 pub(super) const LABELS_TTL: Duration = Duration::from_secs(20);
 
+/// How long a Kubernetes label may be missing before files go. Programs that label nodes remove
+/// their labels while they restart.
+const LABELS_GRACE: Duration = Duration::from_secs(300);
+
 pub(super) struct NodeLabels {
     is_seed: bool,
     configured: Labels,
@@ -46,6 +50,11 @@ impl NodeLabels {
         }
         labels.extend(self.configured.clone());
         Ok(selector.matches(&labels))
+    }
+
+    /// Returns how long the files of an entry stay after it has ceased to select this node.
+    pub(super) fn grace(&self) -> Duration {
+        LABELS_GRACE * u32::from(self.node.is_some())
     }
 
     async fn of_kubernetes(&self) -> Result<Labels, String> {

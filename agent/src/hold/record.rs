@@ -10,6 +10,9 @@ pub(super) const RECORD: SavedFile = SavedFile {
     version: 1,
 };
 
+/// The longest file without a version that is downloaded again at each refresh.
+const REPEATED_BYTES_MAX: u64 = 64 << 10;
+
 /// The last complete revision of an entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
@@ -21,6 +24,15 @@ pub(super) struct Record {
     pub(super) cached: Vec<(TaskId, u64)>,
     /// The files of its folder.
     pub(super) files: Vec<HeldFile>,
+}
+
+impl Record {
+    /// Returns whether only another download would show that a long file has changed.
+    pub(super) fn has_no_version(&self) -> bool {
+        self.files
+            .iter()
+            .any(|it| it.task.is_none() && it.length > REPEATED_BYTES_MAX)
+    }
 }
 
 /// A file of a folder.

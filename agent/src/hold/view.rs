@@ -1,6 +1,7 @@
 //! The state of each entry in the whole cluster, as the members report it.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use darter_common::readable::{ByteSize, named, plain};
 use darter_common::url::shown;
@@ -8,6 +9,7 @@ use darter_config::hold::{HoldEntry, HoldSource};
 use darter_exchange::command::Commander;
 use darter_exchange::members::Answer;
 use darter_swarm::wire::{HoldQuery, HoldState};
+use darter_tracker::Role;
 use futures_util::future::OptionFuture;
 use serde::{Deserialize, Serialize};
 
@@ -60,11 +62,14 @@ impl EntryView {
                 );
             }
         }
-        let working = format!(
-            "fetching, {} of {}",
-            ByteSize(all_done),
-            ByteSize(all_bytes)
-        );
+        let working = match all_bytes {
+            0 => "asking its source".to_owned(),
+            _ => format!(
+                "fetching, {} of {}",
+                ByteSize(all_done),
+                ByteSize(all_bytes)
+            ),
+        };
         let mut groups = BTreeMap::<String, Vec<&str>>::new();
         for (node, state) in &selected {
             groups
@@ -113,22 +118,26 @@ fn describe(state: &HoldState, working: &str) -> String {
     }
 }
 
-/// Asks all members about this node's entries. `is_settled` is whether none is being replaced.
+/// Asks all members about this node's entries. `is_settled` is whether this node knows them,
+/// and none is being replaced.
 pub(crate) async fn views(
     board: &HoldBoard,
     commander: Option<&Commander>,
     is_settled: bool,
+    age_max: Option<Duration>,
 ) -> Vec<EntryView> {
     let query = |it: &HoldEntry| HoldQuery {
         entry: entry_id(it),
         nodes: it.nodes.clone(),
+        age_max,
     };
     let queries = Vec::from_iter(board.entries().iter().map(query));
     let others = commander.filter(|_| !queries.is_empty());
     let others = OptionFuture::from(others.map(|it| it.ask_hold(&queries)));
     let (own, others) = tokio::join!(board.report(&queries), others);
     let mut nodes = vec![(own.name, own.states)];
-    for (member, answer) in others.into_iter().flatten() {
+    let others = others.into_iter().flatten();
+    for (member, answer) in others.filter(|(member, _)| member.role != Role::Seed) {
         let unknown = |reason: &str| {
             let states = vec![HoldState::Failed(reason.to_owned()); queries.len()];
             (member.peer.to_string(), states)

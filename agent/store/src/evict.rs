@@ -117,6 +117,15 @@ pub(super) fn select_for_space(
     (excess_bytes <= evictable).then(|| select_lru(candidates, excess_bytes))
 }
 
+/// Returns the blobs to evict so that `bytes` become free, or none if they are too few.
+pub(super) fn select_to_free(bytes: u64, mut candidates: Vec<EvictionCandidate>) -> Vec<TaskId> {
+    candidates.retain(|blob| !blob.in_use && !blob.pinned);
+    match size_total(&candidates) >= bytes {
+        true => select_lru(candidates, bytes),
+        false => Vec::new(),
+    }
+}
+
 /// Returns the blobs for a periodic sweep to evict: those idle for too long, then as much of the
 /// excess over the limits as possible.
 pub(super) fn select_for_sweep(
@@ -289,6 +298,23 @@ mod tests {
         };
         assert_eq!(ids(select_for_sweep(cache(), &pressured, 60)), [2]);
         assert_eq!(ids(select_for_sweep(cache(), &pressured, 59)), [2, 1]);
+    }
+
+    #[test]
+    fn only_unused_and_unpinned_blobs_make_way_and_only_if_they_suffice() {
+        let pinned = EvictionCandidate {
+            pinned: true,
+            ..blob(4, 40, 99, false)
+        };
+        let cache = vec![
+            blob(1, 40, 5, false),
+            blob(2, 40, 9, false),
+            blob(3, 40, 50, true),
+            pinned,
+        ];
+        for (bytes, evicted) in [(40, vec![2]), (80, vec![2, 1]), (81, vec![])] {
+            assert_eq!(ids(select_to_free(bytes, cache.clone())), evicted);
+        }
     }
 
     #[test]

@@ -5,6 +5,8 @@
 //! or a member's piece has confirmed the length. It covers only the pieces that are wanted, and
 //! shrinks to those that are held once nobody uses the blob.
 
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -200,6 +202,19 @@ impl Store {
             // A failure matters only to a rollback.
             let _ = files.set_sparse(!held.is_full());
             files.punch(held.missing());
+        }
+    }
+
+    /// Evicts blobs to free `bytes` for `directory`, if that is on the cache's disk and they suffice.
+    /// Blocking.
+    pub fn make_way(&self, directory: &Path, bytes: u64) {
+        let device = |path: &Path| path.metadata().map(|it| it.dev()).ok();
+        if device(directory) == device(self.context.directory.path()) {
+            let _disk = lock(&self.context.disk);
+            self.evict(
+                |candidates| evict::select_to_free(bytes, candidates),
+                clock::now(),
+            );
         }
     }
 

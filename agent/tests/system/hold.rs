@@ -249,6 +249,47 @@ async fn a_new_revision_leaves_the_old_files_and_shares_the_unchanged_ones() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_folder_never_stands_for_another_source() {
+    let (mut stage, hub) = start(1).await;
+    let entry = model(&stage);
+    stage
+        .restart_all(|it| it["hold"] = json!({"model": entry}))
+        .await;
+    ready_on(&stage, "model", 1).await;
+    let link = folder(&stage, 0, "model");
+    let mounted = link.canonicalize().unwrap();
+    stage
+        .restart_all(|it| it["hold"]["model"]["source"] = json!("hf://org/other"))
+        .await;
+    says(&stage, "model", "the name is wrong").await;
+    assert!(!link.exists() && read(&mounted) == hub.files);
+    stage
+        .restart_all(|it| it["hold"]["model"]["source"] = json!(SOURCE))
+        .await;
+    ready_on(&stage, "model", 1).await;
+    assert_eq!(link.canonicalize().unwrap(), mounted);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_without_a_version_is_fetched_once() {
+    let (mut stage, _hub) = start(1).await;
+    let data = bytes(7, MIB);
+    let site = stage.origin(move |seen| serve(seen, &data, &[])).await;
+    let entry = json!({"source": site.url("/set.bin"), "folder": true});
+    stage
+        .restart_all(|it| it["hold"] = json!({"data": entry}))
+        .await;
+    ready_on(&stage, "data", 1).await;
+    let (asked, began) = (site.seen().len(), tokio::time::Instant::now());
+    wait::until("it has been refreshed", async || {
+        let path = format!("/api/v1/hold?age_max_ms={}", began.elapsed().as_millis());
+        ask::<Value>(stage.agent(0), &path).await[0]["is_ready"] == true
+    })
+    .await;
+    assert_eq!(site.seen().len(), asked);
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_entry_that_fails_says_why_and_harms_no_other() {
     let (mut stage, hub) = start(1).await;
     let (mut unknown, mut anonymous) = (model(&stage), model(&stage));
@@ -287,7 +328,7 @@ async fn an_entry_that_fails_says_why_and_harms_no_other() {
         hub.push(&files);
         stage.restart(0, &[], |_| {}).await;
         stage.ready().await;
-        says(&stage, "model", "ready at 0aaaaaa, but").await;
+        says(&stage, "model", "it keeps an earlier revision").await;
         assert!(read(&folder(&stage, 0, "model")) == hub.files);
         assert!(
             !paths(stage.cluster.directory())
@@ -372,7 +413,9 @@ async fn kills_leave_no_half_folder_and_a_command_waits_for_the_whole() {
     }
     says(&stage, "model", "ready at 6aaaaaa").await;
     assert!(read(&link) == revisions[6]);
+    hub.push(&hub.files);
     let ready = run(stage.agent(0), &["hold", "model", "--wait", "1m"]).await;
+    assert!(read(&link) == hub.files);
     let text = String::from_utf8_lossy(&ready.stdout);
     assert!(
         ready.status.success() && text.contains("ready on 1 of 1 nodes"),

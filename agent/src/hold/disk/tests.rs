@@ -12,7 +12,11 @@ struct Rig {
 impl Rig {
     fn new() -> Self {
         let root = tempfile::tempdir().unwrap();
-        let disk = FolderDisk::new(root.path().to_owned(), DiskSpace::Bytes(0));
+        let disk = FolderDisk::new(
+            root.path().to_owned(),
+            DiskSpace::Bytes(0),
+            Box::new(|_, _| {}),
+        );
         Self { root, disk }
     }
 
@@ -116,4 +120,28 @@ fn a_revision_that_cannot_be_made_leaves_the_folder() {
         Err(DiskError::Space { .. })
     ));
     assert_eq!(rig.root.path().join("m").canonicalize().unwrap(), good);
+}
+
+#[test]
+fn a_revision_that_has_lost_a_file_gets_it_back() {
+    let (rig, files) = (Rig::new(), [("a", "one"), ("in/b", "two")]);
+    let revision = rig.publish("model", &files).unwrap();
+    fs::remove_file(revision.join("in/b")).unwrap();
+    assert_eq!(rig.publish("model", &files).unwrap(), revision);
+    assert_eq!(fs::read(revision.join("in/b")).unwrap(), b"two");
+}
+
+#[test]
+fn a_revision_takes_its_space_first_and_a_failed_attempt_returns_it() {
+    let mut rig = Rig::new();
+    rig.disk.begin("model", 8192).unwrap();
+    // Others take the rest of the room.
+    rig.disk.min_free = DiskSpace::Bytes(u64::MAX);
+    for key in ["first", "again"] {
+        rig.disk.stage("model", "a", key, 4096).unwrap();
+    }
+    let beyond = rig.disk.stage("model", "a", "beyond", 1);
+    assert!(matches!(beyond, Err(DiskError::Space { .. })));
+    rig.disk.pause("model").unwrap();
+    assert!(rig.keys().len() == 1 && !rig.disk.reserve("model").exists());
 }

@@ -17,6 +17,9 @@ const UDP_BYTES_MAX: usize = 1232;
 /// The largest TCP response. Its length prefix has two bytes.
 const TCP_BYTES_MAX: usize = u16::MAX as usize;
 
+/// The shortest record: an address with a compressed name.
+const RECORD_BYTES_MIN: usize = 16;
+
 /// How the server treats queries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ServerMode {
@@ -118,11 +121,12 @@ impl DnsZone {
                 }
             }
         }
-        let bytes = answer.to_vec().unwrap();
-        if bytes.len() > limit {
-            return answer.truncate().to_vec().ok();
-        }
-        Some(bytes)
+        // On a busy machine, encoding thousands of records outlasts a query's timeout.
+        let may_fit = answer.answers.len() * RECORD_BYTES_MIN <= limit;
+        let bytes = may_fit.then(|| answer.to_vec().unwrap());
+        bytes
+            .filter(|it| it.len() <= limit)
+            .or_else(|| answer.truncate().to_vec().ok())
     }
 }
 
