@@ -171,13 +171,18 @@ impl Proxy {
         self.pipeline.services().sources.hand_over();
     }
 
-    /// Handles a GET for a preheat, which has the rights of a local client.
+    /// Handles a read for a preheat, which has the rights of a local client.
     ///
     /// # Errors
     /// See [`Failure`].
-    pub async fn fetch(&self, url: Uri, headers: HeaderMap) -> Result<Reply, Failure> {
+    pub async fn fetch(
+        &self,
+        method: http::Method,
+        url: Uri,
+        headers: HeaderMap,
+    ) -> Result<Reply, Failure> {
         let (mut head, ()) = Request::new(()).into_parts();
-        (head.uri, head.headers) = (url, headers);
+        (head.method, head.uri, head.headers) = (method, url, headers);
         let entrance = Entrance {
             trusted: true,
             is_preheat: true,

@@ -176,18 +176,18 @@ impl HeldEntry {
             &self.entry.name,
             self.entry.parsed_source()?,
         );
-        let job = context.job(&self.entry, &source).await?;
+        let mut job = context.job(&self.entry, &source).await?;
         let mut record = Record {
             entry: entry_id(&self.entry),
             ..Record::default()
         };
+        let is_held = |commit: &Option<String>| {
+            self.state.is_ready && commit.is_some() && *commit == self.record.commit
+        };
         let listed = match (&source, &context.preheats.hub) {
             (HoldSource::Model(model), Some(hub)) => {
                 let revision = ModelRevision::list(&job.client, hub, model).await?;
-                if self.state.is_ready
-                    && revision.commit.is_some()
-                    && revision.commit == self.record.commit
-                {
+                if is_held(&revision.commit) {
                     return Ok(self.record.clone());
                 }
                 if self.entry.folder {
@@ -200,7 +200,15 @@ impl HeldEntry {
                 return Ok(self.record.clone());
             }
             (HoldSource::File(url), _) => folder::file_at(url),
-            _ => Vec::new(),
+            _ => {
+                let digest = job.resolve_image().await?.map(|it| it.to_string());
+                record.commit = digest.and_then(|it| Some(it.split_once(':')?.1.to_owned()));
+                // An unpacked image has a lease to renew.
+                if is_held(&record.commit) && !self.entry.unpack {
+                    return Ok(self.record.clone());
+                }
+                Vec::new()
+            }
         };
         if self.entry.folder {
             let download = Download {

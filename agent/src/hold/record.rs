@@ -18,7 +18,7 @@ const REPEATED_BYTES_MAX: u64 = 64 << 10;
 pub(super) struct Record {
     /// The id that the entry had then.
     pub(super) entry: [u8; 32],
-    /// A model's commit.
+    /// A model's commit, or the digits of an image's digest.
     pub(super) commit: Option<String>,
     /// The downloads that stay in the cache, with their lengths.
     pub(super) cached: Vec<(TaskId, u64)>,

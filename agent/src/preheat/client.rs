@@ -6,16 +6,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use darter_common::image::accept;
 use darter_common::metrics::MissReason;
 use darter_common::readable::ByteSize;
 use darter_common::server::Server;
 use darter_common::url::{shown, shown_in};
 use darter_proxy::{AnswerBody, Basis, Failure, Proxy, Reply};
-use darter_tracker::TaskId;
+use darter_tracker::{Digest, TaskId};
 use darter_upstream::{Delegation, is_redirect, resolve};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use http::header::{ACCEPT, LINK, LOCATION};
-use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Body as _;
 
@@ -44,7 +45,7 @@ pub(crate) struct PreheatProgress {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FetchError {
     /// The response has an error status.
-    #[error("{path} returned {status}: {excerpt}")]
+    #[error("{path} returned {status}{}{excerpt}", if excerpt.is_empty() { "" } else { ": " })]
     Status {
         path: String,
         status: StatusCode,
@@ -241,16 +242,37 @@ impl PreheatClient {
         Ok(task.zip(size))
     }
 
-    async fn get(&self, url: &Uri, mut headers: HeaderMap) -> Result<Reply, FetchError> {
+    /// Returns the digest of a manifest, if its registry tells it to a `HEAD`, which costs no quota.
+    pub(super) async fn resolve(&self, url: &Uri) -> Result<Option<Digest>, FetchError> {
+        let mut headers = self.headers.clone();
+        headers.extend(HeaderValue::try_from(accept()).map(|it| (ACCEPT, it)));
+        let response = self.send(Method::HEAD, url, headers).await?.response;
+        let digest = response.headers().get("docker-content-digest");
+        Ok(digest.and_then(|it| it.to_str().ok()?.parse().ok()))
+    }
+
+    async fn get(&self, url: &Uri, headers: HeaderMap) -> Result<Reply, FetchError> {
+        self.send(Method::GET, url, headers).await
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        url: &Uri,
+        mut headers: HeaderMap,
+    ) -> Result<Reply, FetchError> {
         if !self.delegates.load(Ordering::Relaxed) {
-            let outcome = self.proxy.fetch(url.clone(), headers.clone()).await;
+            let outcome = self
+                .proxy
+                .fetch(method.clone(), url.clone(), headers.clone())
+                .await;
             if !outcome.as_ref().is_err_and(Failure::asks_for_token) {
                 return self.reply(url, outcome).await;
             }
             self.delegates.store(true, Ordering::Relaxed);
         }
         Delegation::Login.apply(&mut headers);
-        let outcome = self.proxy.fetch(url.clone(), headers).await;
+        let outcome = self.proxy.fetch(method, url.clone(), headers).await;
         self.reply(url, outcome).await
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use darter_common::headers::FILE_MARK;
 use darter_common::model::Model;
 use darter_common::readable::named;
-use darter_common::registry::RegistryPath;
+use darter_common::registry::{RegistryPath, Resource, sibling};
 use darter_common::url::shown;
 use darter_config::KEEP_MAX;
 use darter_exchange::command::{CommandReport, Commander, NodeSelector};
@@ -20,7 +20,7 @@ use darter_images::{ImageName, Images};
 use darter_proxy::Proxy;
 use darter_store::Store;
 use darter_swarm::hash::add_field;
-use darter_tracker::TaskId;
+use darter_tracker::{Digest, TaskId};
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
@@ -262,6 +262,18 @@ impl PreheatJob {
             unpack_deadline: Instant::now()
                 + request.unpack.map_or(MARKED_UNPACK_WAIT, |_| UNPACK_WAIT),
         })
+    }
+
+    /// Returns the digest that an image has now, if its registry tells it. The job then fetches that.
+    pub(crate) async fn resolve_image(&mut self) -> Result<Option<Digest>, FetchError> {
+        let PreheatSource::Image(url, _) = &mut self.source else {
+            return Ok(None);
+        };
+        let digest = self.client.resolve(url).await?;
+        if let Some(by_digest) = digest.and_then(|it| sibling(url, Resource::Manifest(it))) {
+            *url = by_digest;
+        }
+        Ok(digest)
     }
 
     /// Does the work, and returns the tasks of the content with their lengths.

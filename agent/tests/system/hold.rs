@@ -6,10 +6,12 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use darter_common::sizes::Sizes;
-use darter_testing::serve;
+use darter_testing::{SeenRequest, digest, manifest, serve};
 use http::StatusCode;
 use serde_json::{Value, json};
 
@@ -132,6 +134,17 @@ async fn ready_on(stage: &Stage, name: &str, nodes: usize) {
         name,
         &format!(r#""is_ready":true,"name":"{name}","nodes":{nodes}"#),
     )
+    .await;
+}
+
+/// Has all nodes look at their sources, and waits until they are ready again.
+async fn refreshed(stage: &Stage) {
+    let began = tokio::time::Instant::now();
+    wait::until("the entries are refreshed", async || {
+        let path = format!("/api/v1/hold?age_max_ms={}", began.elapsed().as_millis());
+        let views: Vec<Value> = ask(stage.agent(0), &path).await;
+        views.iter().all(|it| it["is_ready"] == true)
+    })
     .await;
 }
 
@@ -271,6 +284,50 @@ async fn a_folder_never_stands_for_another_source() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_tag_is_followed_without_a_pull_of_the_quota() {
+    let (mut stage, _hub) = start(1).await;
+    let versions = [1, 2].map(|seed| {
+        let layer = bytes(seed, MIB);
+        (
+            manifest([(&digest("sha256", &layer), &layer)].into_iter()),
+            layer,
+        )
+    });
+    let roots = versions
+        .each_ref()
+        .map(|(manifest, _)| digest("sha256", manifest));
+    let (version, tagged) = (Arc::new(AtomicUsize::new(0)), roots.clone());
+    let current = version.clone();
+    let answer = move |seen: &SeenRequest| {
+        let at = current.load(Ordering::Relaxed);
+        let kind = ("content-type", "application/vnd.oci.image.manifest.v1+json");
+        match seen.path.contains("/manifests/") {
+            true => serve(
+                seen,
+                &versions[at].0,
+                &[kind, ("docker-content-digest", &tagged[at])],
+            ),
+            false if seen.path.ends_with(&digest("sha256", b"{}")) => serve(seen, b"{}", &[]),
+            false => serve(seen, &versions[at].1, &[]),
+        }
+    };
+    let site = stage.origin(answer).await;
+    let entry = json!({"source": format!("{}/app:1", site.address)});
+    stage
+        .restart_all(|it| it["hold"] = json!({"app": entry}))
+        .await;
+    let pulls = || site.seen().iter().filter(|it| it.method == "GET").count();
+    for (at, root) in roots.iter().enumerate() {
+        version.store(at, Ordering::Relaxed);
+        refreshed(&stage).await;
+        says(&stage, "app", &format!("ready at {}", &root[7..14])).await;
+        let before = pulls();
+        refreshed(&stage).await;
+        assert_eq!(pulls(), before);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_file_without_a_version_is_fetched_once() {
     let (mut stage, _hub) = start(1).await;
     let data = bytes(7, MIB);
@@ -280,12 +337,8 @@ async fn a_file_without_a_version_is_fetched_once() {
         .restart_all(|it| it["hold"] = json!({"data": entry}))
         .await;
     ready_on(&stage, "data", 1).await;
-    let (asked, began) = (site.seen().len(), tokio::time::Instant::now());
-    wait::until("it has been refreshed", async || {
-        let path = format!("/api/v1/hold?age_max_ms={}", began.elapsed().as_millis());
-        ask::<Value>(stage.agent(0), &path).await[0]["is_ready"] == true
-    })
-    .await;
+    let asked = site.seen().len();
+    refreshed(&stage).await;
     assert_eq!(site.seen().len(), asked);
 }
 
