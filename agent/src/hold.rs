@@ -49,6 +49,9 @@ pub fn run(
     let make_way = move |directory: &Path, bytes| store.make_way(directory, bytes);
     let disk = FolderDisk::new(root, config.cache.min_free, Box::new(make_way));
     let context = Arc::new(HoldContext::new(preheats, board, disk, jobs));
+    if let Err(error) = entry::follow_renames(&context) {
+        tracing::warn!(%error, "a renamed entry is fetched again");
+    }
     let start = |entry: &HoldEntry| HeldEntry::restore(context.clone(), entry.clone());
     let entries = Vec::from_iter(context.board.entries().iter().map(start));
     async move {

@@ -172,13 +172,13 @@ fn limit_node_rights(objects: &Value, minor: u8) -> Result<()> {
 fn offer_folders(objects: &Value, minor: u8) -> Result<()> {
     let entries = &objects[r#"ConfigMap "darter""#]["data"]["agent.yaml"]["hold"];
     let pod = &objects[r#"DaemonSet "darter""#]["spec"]["template"]["spec"];
-    for (name, key) in [("app", ".dockerconfigjson"), ("llama", "token")] {
+    for (name, path) in [("app", "pull/.dockerconfigjson"), ("llama", "hub/token")] {
         let volume = items(&pod["volumes"]).find(|it| it["name"] == format!("login-{name}"));
         let secret = volume.map_or(&Value::Null, |it| &it["secret"]);
         ensure!(
             secret["optional"] == true
-                && secret["items"][0]["key"] == key
-                && entries[name]["login_file"] == format!("/etc/darter/logins/{name}/login"),
+                && secret["items"][0]["path"] == path
+                && entries[name]["login_file"] == format!("/etc/darter/logins/{name}/{path}"),
             "the entry {name} is {}, with the Secret {secret}",
             entries[name]
         );

@@ -13,7 +13,7 @@ const SELECTOR_BYTES_MAX: usize = 512;
 /// A node's labels.
 pub type Labels = BTreeMap<String, String>;
 
-/// Conditions such as `gpu=a100,zone!=b`, all of which must hold. `all` has none.
+/// Conditions such as `zone!=b,gpu in (a100,h100)`, all of which must hold. `all` has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LabelSelector(Vec<Condition>);
 
@@ -21,7 +21,7 @@ pub struct LabelSelector(Vec<Condition>);
 struct Condition {
     key: String,
     is_equal: bool,
-    value: String,
+    values: Vec<String>,
 }
 
 impl LabelSelector {
@@ -34,7 +34,12 @@ impl LabelSelector {
     /// Returns whether it selects a node. As in Kubernetes, `!=` holds for a missing label.
     #[must_use]
     pub fn matches(&self, labels: &Labels) -> bool {
-        let holds = |it: &Condition| (labels.get(&it.key) == Some(&it.value)) == it.is_equal;
+        let holds = |it: &Condition| {
+            labels
+                .get(&it.key)
+                .is_some_and(|own| it.values.contains(own))
+                == it.is_equal
+        };
         self.0.iter().all(holds)
     }
 }
@@ -48,13 +53,14 @@ impl FromStr for LabelSelector {
             !word.is_empty() && word.bytes().all(is_letter)
         };
         let condition = |text: &str| {
-            let (key, value) = text.split_once('=')?;
-            let (key, is_equal) = key.strip_suffix('!').map_or((key, true), |it| (it, false));
-            let (key, value) = (key.trim().to_owned(), value.trim().to_owned());
-            (is_word(&key) && is_word(&value)).then_some(Condition {
+            let (key, is_equal, values) = split(text)?;
+            let key = key.trim().to_owned();
+            let values = Vec::from_iter(values.split(',').map(|it| it.trim().to_owned()));
+            let is_valid = is_word(&key) && values.iter().all(|it| is_word(it));
+            is_valid.then_some(Condition {
                 key,
                 is_equal,
-                value,
+                values,
             })
         };
         if text.len() > SELECTOR_BYTES_MAX {
@@ -63,17 +69,44 @@ impl FromStr for LabelSelector {
         if text == "all" {
             return Ok(Self::default());
         }
-        let conditions: Option<_> = text.split(',').map(condition).collect();
-        let wrong = || "write all, or labels such as gpu=a100,zone!=b".to_owned();
+        let mut is_in_list = false;
+        let is_separator = |it| {
+            is_in_list = it == '(' || is_in_list && it != ')';
+            it == ',' && !is_in_list
+        };
+        let conditions: Option<_> = text.split(is_separator).map(condition).collect();
+        let wrong = || "write all, or labels such as zone!=b,gpu in (a100,h100)".to_owned();
         conditions.map(Self).ok_or_else(wrong)
     }
 }
 
+/// Returns the key of a condition, whether it must have one of the values, and those.
+fn split(condition: &str) -> Option<(&str, bool, &str)> {
+    let Some((head, list)) = condition.split_once('(') else {
+        let (key, value) = condition.split_once('=')?;
+        return Some((
+            key.strip_suffix('!').unwrap_or(key),
+            !key.ends_with('!'),
+            value,
+        ));
+    };
+    let (key, operator) = head.trim().split_once(' ')?;
+    let values = list.trim_end().strip_suffix(')')?;
+    let operator = operator.trim_start();
+    matches!(operator, "in" | "notin").then_some((key, operator == "in", values))
+}
+
 impl fmt::Display for LabelSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = |it: &Condition| {
-            let operator = if it.is_equal { "=" } else { "!=" };
-            format!("{}{operator}{}", it.key, it.value)
+        let text = |Condition {
+                        key,
+                        is_equal,
+                        values,
+                    }: &Condition| match (&values[..], is_equal) {
+            ([value], true) => format!("{key}={value}"),
+            ([value], false) => format!("{key}!={value}"),
+            (_, true) => format!("{key} in ({})", values.join(",")),
+            (_, false) => format!("{key} notin ({})", values.join(",")),
         };
         match self.is_all() {
             true => f.write_str("all"),
@@ -98,13 +131,18 @@ mod tests {
             ("zone!=b,spot!=true", true),
             ("zone!=a", false),
             ("gpu=a100", false),
+            ("example.org/gpu in (h100,a100),zone=a", true),
+            ("zone notin (a,b)", false),
+            ("spot notin (a,b),zone in (b,a)", true),
         ] {
             let selector: LabelSelector = text.parse().unwrap();
             assert_eq!(selector.matches(&labels), matches, "{text}");
             assert_eq!(selector.to_string(), text);
         }
         let long = "a=b,".repeat(200) + "a=b";
-        for wrong in ["", "gpu", "gpu=", "=a", "a=b,", "a in (b)", "a==b", &long] {
+        for wrong in [
+            "", "gpu", "gpu=", "=a", "a=b,", "a in (b", "a in ()", "a is (b)", "a==b", &long,
+        ] {
             assert!(wrong.parse::<LabelSelector>().is_err(), "{wrong}");
         }
     }

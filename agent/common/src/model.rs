@@ -133,6 +133,12 @@ impl fmt::Display for Model {
 }
 
 impl Model {
+    /// Returns a name that all revisions of these files have in common.
+    #[must_use]
+    pub fn without_revision(&self) -> String {
+        format!("{}/{}/{}", self.kind, self.repository, self.path)
+    }
+
     /// Returns the path if it may name one file. A path that ends in a slash names a folder.
     #[must_use]
     pub fn file(&self) -> Option<&str> {

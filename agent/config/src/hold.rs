@@ -94,7 +94,9 @@ impl HoldEntry {
             HoldSource::Image(text.parse().map_err(wrong)?)
         };
         match source {
-            HoldSource::Image(_) if self.folder => Err("an image cannot be a folder".to_owned()),
+            HoldSource::Image(_) if self.folder => {
+                Err("an image cannot be a folder, and a model begins with hf://".to_owned())
+            }
             HoldSource::Model(_) | HoldSource::File(_) if self.unpack => {
                 Err("unpack is for images".to_owned())
             }

@@ -110,10 +110,18 @@ impl AdminState {
     }
 
     /// Asks all members about the entries of `hold`. With `age_max_ms=N` in the query, they first
-    /// look at the sources unless they have done so within that time.
+    /// look at the source of each `name`, or of all, unless they have done so within that time.
     pub(super) async fn held(&self, query: Option<&str>) -> Vec<EntryView> {
-        let age_max = query.and_then(|it| it.strip_prefix("age_max_ms=")?.parse().ok());
-        let age_max = age_max.map(std::time::Duration::from_millis);
+        let pairs = Vec::from_iter(form_urlencoded::parse(query.unwrap_or_default().as_bytes()));
+        let values = |key: &'static str| pairs.iter().filter(move |it| it.0 == key).map(|it| &it.1);
+        let millis = values("age_max_ms").find_map(|it| it.parse().ok());
+        let is_named =
+            |name: &str| values("name").next().is_none() || values("name").any(|it| it == name);
+        let age_max = |name: &str| {
+            millis
+                .filter(|_| is_named(name))
+                .map(std::time::Duration::from_millis)
+        };
         let is_handing_over = self.reports.as_ref().is_some_and(|it| it.is_handing_over());
         let is_settled = self.readiness.is_set()
             && !self.leaving.is_cancelled()

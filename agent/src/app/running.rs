@@ -1,4 +1,15 @@
 //! A running agent: how it serves, makes way for a successor, and stops.
+//!
+//! | task | owner |
+//! |---|---|
+//! | the proxy, and each client's connection | `AgentTasks::client_tasks` |
+//! | a pull's sessions, pieces and runs | its `PullIo`, which the node's loop owns |
+//! | hashing, disk work and write-back | the store's `StoreContext::jobs` |
+//! | uploads, repair, images, the admin server | `AgentTasks::peer_tasks` |
+//! | gossip and the node's loop, which end last | `RunningAgent` |
+//!
+//! Locks guard look-ups, and are not held across an `await`. The exceptions are tokio's own locks,
+//! which serialise such work as starts of pulls and syncs.
 
 use std::pin::pin;
 use std::sync::Arc;

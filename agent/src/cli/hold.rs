@@ -25,7 +25,7 @@ pub struct HoldArgs {
     #[arg(value_name = "NAME")]
     pub names: Vec<String>,
     /// Wait up to this long, such as 30m, until all their nodes hold the revisions that the sources
-    /// have now. Exit with status 1 if they do not.
+    /// have now, or had before an outage. Exit with status 1 if they do not.
     #[arg(long, value_name = "DURATION", value_parser = quantity::duration)]
     pub wait: Option<Duration>,
     /// Print JSON.
@@ -74,8 +74,11 @@ pub(super) async fn entries(
     names: &[String],
     age_max: Option<Duration>,
 ) -> anyhow::Result<Vec<EntryView>> {
-    let query = age_max.map(|it| format!("?age_max_ms={}", it.as_millis()));
-    let path = format!("/api/v1/hold{}", query.unwrap_or_default());
+    let query = form_urlencoded::Serializer::new(String::new())
+        .extend_pairs(age_max.map(|it| ("age_max_ms", it.as_millis().to_string())))
+        .extend_pairs(names.iter().map(|it| ("name", it)))
+        .finish();
+    let path = format!("/api/v1/hold?{query}");
     let mut views: Vec<EntryView> = serde_json::from_value(agent.get(&path).await?)?;
     if let Some(name) = names
         .iter()

@@ -9,7 +9,7 @@ use darter_common::labels::LabelSelector;
 use darter_common::lock::lock;
 use darter_common::metrics::Metrics;
 use darter_config::Config;
-use darter_config::hold::{ENTRIES_MAX, HoldEntry};
+use darter_config::hold::{ENTRIES_MAX, HoldEntry, HoldSource};
 use darter_swarm::hash::add_field;
 use darter_swarm::wire::{HoldQuery, HoldReport, HoldState};
 use tokio::sync::Notify;
@@ -20,6 +20,9 @@ use crate::preheat::client::PreheatProgress;
 
 /// The longest reason. Those of all entries fit into one message.
 const REASON_CHARS_MAX: usize = 400;
+
+/// The shortest pause after a refusal. Repeated wrong passwords lock accounts.
+pub(super) const REFUSED_RETRY_MIN: Duration = Duration::from_secs(30);
 
 /// The entries of this node's configuration, and their states.
 pub struct HoldBoard {
@@ -43,6 +46,8 @@ pub(super) struct EntryState {
     pub(super) looked_at: Option<Instant>,
     /// Whether that has failed after the source had named a revision to fetch.
     pub(super) is_behind: bool,
+    /// Whether the cluster has answered it in the source's place.
+    pub(super) has_stand_in: bool,
     /// Starts the next attempt.
     pub(super) wake: Arc<Notify>,
 }
@@ -62,18 +67,25 @@ impl EntryState {
     fn answer(&self, query: &HoldQuery) -> HoldState {
         let short = |text: &String| text.chars().take(REASON_CHARS_MAX).collect();
         let ((done, bytes), problem) = (self.bytes(), self.problem.as_ref().map(short));
-        let age = self.looked_at.map_or(Duration::MAX, |it| it.elapsed());
-        let is_stale = self.is_ready && query.age_max.is_some_and(|it| age > it);
-        if is_stale && self.progress.is_none() {
+        let age = self.looked_at.map(|it| it.elapsed());
+        let is_stale = query
+            .age_max
+            .is_some_and(|max| age.is_none_or(|it| it > max));
+        let pause = REFUSED_RETRY_MIN * u32::from(problem.is_some());
+        if is_stale && self.progress.is_none() && age.is_some_and(|it| it >= pause) {
             self.wake.notify_one();
         }
         match problem {
-            _ if is_stale || done > 0 && done < bytes => HoldState::Working { done, bytes },
+            _ if is_stale && self.is_ready || done > 0 && done < bytes => {
+                HoldState::Working { done, bytes }
+            }
             Some(problem) if self.is_ready && self.is_behind => {
                 HoldState::Failed(format!("it keeps an earlier revision: {problem}"))
             }
             _ if self.is_ready => {
                 let commit = self.commit.as_ref().map(|it| it.chars().take(7).collect());
+                let is_down = || "its source is down, and may have a newer revision".to_owned();
+                let problem = problem.or_else(|| self.has_stand_in.then(is_down));
                 HoldState::Ready { commit, problem }
             }
             Some(problem) if done == 0 => HoldState::Failed(problem),
@@ -148,9 +160,19 @@ impl HoldBoard {
         let states = lock(&self.states);
         metrics.set_hold(states.iter().map(|(name, state)| {
             let (done, bytes) = state.bytes();
-            (name.as_str(), state.is_ready, bytes.saturating_sub(done))
+            let is_ready = state.is_ready && !state.is_behind;
+            (name.as_str(), is_ready, bytes.saturating_sub(done))
         }));
     }
+}
+
+/// Identifies what an entry holds, whatever its name and a model's revision.
+pub(super) fn subject_id(entry: &HoldEntry) -> [u8; 32] {
+    let subject = match entry.parsed_source() {
+        Ok(HoldSource::Model(model)) => model.without_revision(),
+        _ => entry.source.clone(),
+    };
+    blake3::derive_key("darter: the subject of an entry", subject.as_bytes())
 }
 
 /// Identifies an entry by its name and by what it makes a node hold.

@@ -39,7 +39,9 @@ pub(super) async fn fetch(
     }
     let unpacked = lock(&progress.unpack).clone();
     if unpacked.iter().any(|it| it.state != UnpackState::Done) {
-        return Err(NodeUnpack::summary(&unpacked).join("; ").into());
+        let summary = NodeUnpack::summary(&unpacked).join("; ");
+        let reason = summary.split_once(": ").map_or(&*summary, |(_node, it)| it);
+        return Err(reason.to_owned().into());
     }
     if let HoldSource::Image(image) = source {
         downloads.extend(preheats.images.manifests(&image.name()).await);

@@ -112,6 +112,15 @@ impl FolderDisk {
         })
     }
 
+    /// Returns the listed SHA-256 of each file that any entry has.
+    pub(super) fn digests(&self) -> io::Result<BTreeSet<String>> {
+        let records = self.names()?.into_iter().filter_map(|it| self.record(&it));
+        Ok(records
+            .flat_map(|it| it.files)
+            .filter_map(|it| it.sha256)
+            .collect())
+    }
+
     pub(super) fn save(&self, name: &str, record: &Record) -> io::Result<()> {
         make_directory(&self.entry(name), PUBLIC_DIRECTORY)?;
         RECORD.write(&self.entry(name), &serde_json::to_vec(record)?)
@@ -138,6 +147,7 @@ impl FolderDisk {
     /// Frees what a failed attempt leaves, except for the files that the next one can use.
     pub(super) fn pause(&self, name: &str) -> io::Result<()> {
         unless_missing(fs::remove_file(self.reserve(name)))?;
+        remove_tree(&self.entry(name).join("next"))?;
         self.remove_unlinked()
     }
 
@@ -281,7 +291,7 @@ impl FolderDisk {
             fs::rename(&next, self.root.join(name))?;
             File::open(&self.root)?.sync_all()?;
         }
-        Ok(self.unstage(name)?)
+        Ok(())
     }
 
     /// Gives `tree` the staged files that it lacks.
@@ -325,7 +335,7 @@ impl FolderDisk {
         matches!(self.current(name), Ok(Some(_))) && files.iter().all(has)
     }
 
-    /// Gives up the revision that is being fetched.
+    /// Ends the revision that was being fetched.
     pub(super) fn unstage(&self, name: &str) -> io::Result<()> {
         remove_tree(&self.entry(name).join("staged"))?;
         self.pause(name)
@@ -373,6 +383,12 @@ impl FolderDisk {
             Ok(Some(_)) => fs::remove_file(self.root.join(name)),
             _ => Ok(()),
         }
+    }
+
+    /// Gives all that an entry has to another, which has nothing yet. Mounts of it stay as they are.
+    pub(super) fn pass_on(&self, name: &str, heir: &str) -> io::Result<()> {
+        self.unpublish(name)?;
+        fs::rename(self.entry(name), self.entry(heir))
     }
 
     /// Removes all that the agent has made for an entry.

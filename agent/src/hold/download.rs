@@ -6,10 +6,11 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use darter_common::hash::DigestHasher;
+use darter_common::metrics::MissReason;
 use darter_common::model::ModelFile;
 use darter_common::url::shown;
 use darter_exchange::pull::LentFile;
-use darter_proxy::AnswerBody;
+use darter_proxy::{AnswerBody, Basis};
 use darter_tracker::{Digest, TaskId};
 use futures_util::TryStreamExt as _;
 use http::Uri;
@@ -45,7 +46,12 @@ struct FileWriter {
 impl Download<'_> {
     /// Stages a file. Its source authorizes the entry even if the node has the file already.
     pub(super) async fn file(&self, url: &Uri, listed: &ModelFile) -> Result<HeldFile, HoldError> {
-        let (body, task) = self.client.open_file(url).await?;
+        let (body, basis) = self.client.open_file(url).await?;
+        let (task, has_version) = match basis {
+            Basis::Swarm(task) => (task, task.is_some()),
+            Basis::Missed(reason, _) => (None, reason == MissReason::Uncached),
+            Basis::Other => (None, false),
+        };
         let length = body.size_hint().exact();
         let differs = || format!("{} differs from what its hub lists", shown(url));
         let sha256 = listed.lfs.as_ref().map(|it| it.sha256.clone());
@@ -80,6 +86,7 @@ impl Download<'_> {
             length: length.unwrap_or(0),
             sha256,
             task,
+            has_version,
         };
         let _writing = self.context.lock_file(&held.key).await;
         let Some(file) = self.stage(&held).await? else {

@@ -1,14 +1,16 @@
 //! Follows one entry: fetches it while it selects this node, and removes it when it does not.
 
+use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use darter_config::hold::{HoldEntry, HoldSource};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::board::{EntryState, entry_id};
+use super::board::{EntryState, REFUSED_RETRY_MIN, entry_id, subject_id};
 use super::context::{HoldContext, HoldError};
+use super::disk::DiskError;
 use super::download::Download;
 use super::labels::LABELS_TTL;
 use super::record::Record;
@@ -20,9 +22,6 @@ use crate::preheat::model::ModelRevision;
 /// The first pause after a failure, which then doubles up to the second.
 const RETRY_MIN: Duration = Duration::from_secs(2);
 const RETRY_MAX: Duration = Duration::from_secs(300);
-
-/// The shortest pause after a refusal. Repeated wrong passwords lock accounts.
-const REFUSED_RETRY_MIN: Duration = Duration::from_secs(30);
 
 /// How often a node checks that it still has an entry.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -38,7 +37,7 @@ impl HeldEntry {
     /// Reads what an earlier run has fetched, and pins it before the cache's first sweep. Blocking.
     pub(super) fn restore(context: Arc<HoldContext>, entry: HoldEntry) -> Self {
         let record = context.disk.record(&entry.name).unwrap_or_default();
-        if record.entry != entry_id(&entry)
+        if record.subject != subject_id(&entry)
             && let Err(error) = context.disk.unpublish(&entry.name)
         {
             tracing::warn!(entry = entry.name, %error, "the folder of its earlier source stays");
@@ -142,12 +141,24 @@ impl HeldEntry {
         let progress = Arc::<PreheatProgress>::default();
         let began = Instant::now();
         self.show(|it| it.progress = Some(progress.clone()));
-        let fetched = timeout(PREHEAT_TIMEOUT, self.fetch(&progress)).await;
+        let mut record = Record {
+            entry: entry_id(&self.entry),
+            subject: subject_id(&self.entry),
+            ..Record::default()
+        };
+        let has_stand_in = Arc::<AtomicBool>::default();
+        let fetch = self.fetch(&mut record, &progress, has_stand_in.clone());
+        let fetched = timeout(PREHEAT_TIMEOUT, fetch).await;
         let fetched = fetched.unwrap_or_else(|_| Err("it has timed out".to_owned().into()));
+        let is_new = match &record.commit {
+            Some(_) => record.commit != self.record.commit,
+            None => progress.wanted.load(Ordering::Relaxed) > 0,
+        };
         let outcome = match fetched {
-            Ok(record) => self.commit(record).await,
+            Ok(()) => self.commit(record).await,
             Err(error) => Err(error),
         };
+        self.free_staged(outcome.as_ref().err()).await;
         let problem = outcome
             .as_ref()
             .err()
@@ -164,23 +175,40 @@ impl HeldEntry {
         }
         self.show(|it| {
             (it.problem, it.progress, it.looked_at) = (problem, None, Some(began));
-            it.is_behind = outcome.is_err() && progress.wanted.load(Ordering::Relaxed) > 0;
+            it.is_behind = outcome.is_err() && is_new;
+            it.has_stand_in = has_stand_in.load(Ordering::Relaxed);
         });
         outcome
     }
 
-    /// Fetches the revision that the source has now.
-    async fn fetch(&self, progress: &PreheatProgress) -> Result<Record, HoldError> {
+    /// Frees the space of an attempt. After most failures, the next one can use its whole files.
+    async fn free_staged(&self, error: Option<&HoldError>) {
+        let is_resumed =
+            error.is_some_and(|it| !matches!(it, HoldError::Disk(DiskError::Space { .. })));
+        let name = self.entry.name.clone();
+        let freed = self.context.on_disk(move |disk| match is_resumed {
+            true => Ok(disk.pause(&name)?),
+            false => Ok(disk.unstage(&name)?),
+        });
+        if let Err(error) = freed.await {
+            tracing::debug!(entry = self.entry.name, %error, "staged files stay");
+        }
+    }
+
+    /// Fetches the revision that the source has now, and describes it in `record`.
+    async fn fetch(
+        &self,
+        record: &mut Record,
+        progress: &PreheatProgress,
+        has_stand_in: Arc<AtomicBool>,
+    ) -> Result<(), HoldError> {
         let (context, name, source) = (
             &*self.context,
             &self.entry.name,
             self.entry.parsed_source()?,
         );
         let mut job = context.job(&self.entry, &source).await?;
-        let mut record = Record {
-            entry: entry_id(&self.entry),
-            ..Record::default()
-        };
+        job.client.has_stand_in = has_stand_in;
         let is_held = |commit: &Option<String>| {
             self.state.is_ready && commit.is_some() && *commit == self.record.commit
         };
@@ -188,7 +216,8 @@ impl HeldEntry {
             (HoldSource::Model(model), Some(hub)) => {
                 let revision = ModelRevision::list(&job.client, hub, model).await?;
                 if is_held(&revision.commit) {
-                    return Ok(self.record.clone());
+                    record.clone_from(&self.record);
+                    return Ok(());
                 }
                 if self.entry.folder {
                     revision.prepare_for_outage(&job.client).await;
@@ -197,7 +226,8 @@ impl HeldEntry {
                 revision.files
             }
             (HoldSource::File(_), _) if self.state.is_ready && self.record.has_no_version() => {
-                return Ok(self.record.clone());
+                record.clone_from(&self.record);
+                return Ok(());
             }
             (HoldSource::File(url), _) => folder::file_at(url),
             _ => {
@@ -205,7 +235,8 @@ impl HeldEntry {
                 record.commit = digest.and_then(|it| Some(it.split_once(':')?.1.to_owned()));
                 // An unpacked image has a lease to renew.
                 if is_held(&record.commit) && !self.entry.unpack {
-                    return Ok(self.record.clone());
+                    record.clone_from(&self.record);
+                    return Ok(());
                 }
                 Vec::new()
             }
@@ -217,12 +248,12 @@ impl HeldEntry {
                 client: &job.client,
                 progress,
             };
-            record.files = folder::fetch(&download, &listed, &self.record.files).await?;
+            record.files = folder::fetch(&download, &listed).await?;
         } else {
             record.cached =
                 cached::fetch(context, name, (job, &source), &self.record.cached, progress).await?;
         }
-        Ok(record)
+        Ok(())
     }
 
     async fn commit(&mut self, record: Record) -> Result<(), HoldError> {
@@ -267,6 +298,23 @@ impl HeldEntry {
             .board
             .set(&self.entry.name, Some(self.state.clone()));
     }
+}
+
+/// Gives the files of each entry that is no longer listed to a new one with its subject. Blocking.
+pub(super) fn follow_renames(context: &HoldContext) -> io::Result<()> {
+    let (disk, entries) = (&context.disk, context.board.entries());
+    let names = disk.names()?;
+    let mut new = Vec::from_iter(entries.iter().filter(|it| !names.contains(&it.name)));
+    for name in names
+        .iter()
+        .filter(|name| entries.iter().all(|it| it.name != **name))
+    {
+        let subject = disk.record(name).map(|it| it.subject);
+        if let Some(at) = new.iter().position(|it| Some(subject_id(it)) == subject) {
+            disk.pass_on(name, &new.remove(at).name)?;
+        }
+    }
+    Ok(())
 }
 
 /// Removes the entries that an earlier configuration had.

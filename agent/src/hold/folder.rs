@@ -9,7 +9,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::Uri;
 
 use super::context::{HoldContext, HoldError};
-use super::disk::DiskError;
+
 use super::download::{self, Download};
 use super::record::HeldFile;
 
@@ -33,32 +33,12 @@ pub(super) fn file_at(url: &Uri) -> Vec<(Uri, ModelFile)> {
     )]
 }
 
-/// Fetches the `listed` files, and publishes them together. The entry has the files `before`.
+/// Fetches the `listed` files, and publishes them together.
 pub(super) async fn fetch(
     download: &Download<'_>,
     listed: &[(Uri, ModelFile)],
-    before: &[HeldFile],
 ) -> Result<Vec<HeldFile>, HoldError> {
-    let fetched = fetch_all(download, listed, before).await;
-    if let Err(error) = &fetched {
-        // Half a revision that does not fit must not take the space of other entries.
-        let is_too_large = matches!(error, HoldError::Disk(DiskError::Space { .. }));
-        let name = download.name.to_owned();
-        let free = download.context.on_disk(move |disk| match is_too_large {
-            true => Ok(disk.unstage(&name)?),
-            false => Ok(disk.pause(&name)?),
-        });
-        free.await?;
-    }
-    fetched
-}
-
-async fn fetch_all(
-    download: &Download<'_>,
-    listed: &[(Uri, ModelFile)],
-    before: &[HeldFile],
-) -> Result<Vec<HeldFile>, HoldError> {
-    let known = BTreeSet::from_iter(before.iter().filter_map(|it| it.sha256.as_ref()));
+    let known = download.context.on_disk(|disk| Ok(disk.digests()?)).await?;
     let (mut bytes, mut lacking) = (0_u64, 0_u64);
     for (_, file) in listed {
         let is_known = file
@@ -81,6 +61,20 @@ async fn fetch_all(
             file.path
         )
         .into());
+    }
+    // A gated model's listing is public, and a refused entry must not evict anything.
+    if let Some((url, _)) = listed
+        .iter()
+        .max_by_key(|(_, it)| it.size)
+        .filter(|_| lacking > 0)
+        && let Err(error) = download
+            .client
+            .head(url, None)
+            .await
+            .map_err(HoldError::from)
+        && error.is_refusal()
+    {
+        return Err(error);
     }
     let (context, name) = (download.context, download.name.to_owned());
     context

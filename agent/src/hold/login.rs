@@ -1,7 +1,7 @@
 //! Reads the login of an entry.
 
 use std::fs::File;
-use std::io::Read as _;
+use std::io::{self, Read as _};
 use std::path::Path;
 
 use darter_config::hold::HoldSource;
@@ -11,6 +11,9 @@ use crate::preheat::docker_login::{basic, in_config};
 /// The longest file, which is that of a Secret.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
+/// The chart mounts each login below this, as ENTRY/SECRET/KEY.
+const CHART_LOGINS: &str = "/etc/darter/logins/";
+
 /// Returns the `Authorization` for `source`. No error quotes the file. Blocking.
 pub(super) fn read(file: &Path, source: &HoldSource) -> Result<String, String> {
     let mut text = String::new();
@@ -19,9 +22,17 @@ pub(super) fn read(file: &Path, source: &HoldSource) -> Result<String, String> {
     let login = match read {
         Ok(length) if length as u64 > FILE_BYTES_MAX => Err("it is longer than 1 MiB".to_owned()),
         Ok(_) => parse(text.trim(), source),
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(missing_secret(file, &error).unwrap_or_else(|| error.to_string())),
     };
     login.map_err(|reason| format!("the login in {} cannot be used: {reason}", file.display()))
+}
+
+/// Says what to create if `file` is one of the chart's, and does not exist.
+fn missing_secret(file: &Path, error: &io::Error) -> Option<String> {
+    let (_entry, rest) = file.to_str()?.strip_prefix(CHART_LOGINS)?.split_once('/')?;
+    let (secret, key) = rest.split_once('/')?;
+    (error.kind() == io::ErrorKind::NotFound)
+        .then(|| format!("the agents' namespace has no Secret {secret} with the key {key}"))
 }
 
 fn parse(text: &str, source: &HoldSource) -> Result<String, String> {
@@ -42,6 +53,16 @@ fn parse(text: &str, source: &HoldSource) -> Result<String, String> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_missing_secret_is_named() {
+        let file = Path::new("/etc/darter/logins/llama/hub/token");
+        let reason = missing_secret(file, &io::ErrorKind::NotFound.into()).unwrap();
+        assert!(
+            reason.ends_with("no Secret hub with the key token"),
+            "{reason}"
+        );
+    }
 
     #[test]
     fn a_source_gets_only_its_own_login() {

@@ -18,6 +18,8 @@ const REPEATED_BYTES_MAX: u64 = 64 << 10;
 pub(super) struct Record {
     /// The id that the entry had then.
     pub(super) entry: [u8; 32],
+    /// The id of what it held.
+    pub(super) subject: [u8; 32],
     /// A model's commit, or the digits of an image's digest.
     pub(super) commit: Option<String>,
     /// The downloads that stay in the cache, with their lengths.
@@ -31,7 +33,7 @@ impl Record {
     pub(super) fn has_no_version(&self) -> bool {
         self.files
             .iter()
-            .any(|it| it.task.is_none() && it.length > REPEATED_BYTES_MAX)
+            .any(|it| !it.has_version && it.length > REPEATED_BYTES_MAX)
     }
 }
 
@@ -47,4 +49,6 @@ pub(super) struct HeldFile {
     pub(super) sha256: Option<String>,
     /// The task under which the swarm shares it.
     pub(super) task: Option<TaskId>,
+    /// Whether its source tells of a change without sending it again.
+    pub(super) has_version: bool,
 }

@@ -53,22 +53,20 @@ impl EntryView {
         let selected = Vec::from_iter(nodes.iter().filter(|(_, it)| *it != HoldState::Unselected));
         let is_ready = |(_, state): &&&(&str, HoldState)| matches!(state, HoldState::Ready { .. });
         let ready = selected.iter().filter(is_ready).count();
-        let (mut all_done, mut all_bytes) = (0_u64, 0_u64);
-        for (_, state) in &selected {
-            if let HoldState::Working { done, bytes } = state {
-                (all_done, all_bytes) = (
-                    all_done.saturating_add(*done),
-                    all_bytes.saturating_add(*bytes),
-                );
+        let fetching = selected.iter().filter_map(|(_, state)| match state {
+            HoldState::Working { done, bytes } if *bytes > 0 => Some((*done, *bytes)),
+            _ => None,
+        });
+        let working = match fetching.min() {
+            None => "asking its source".to_owned(),
+            Some((done, bytes)) if done >= bytes => "writing or unpacking".to_owned(),
+            Some((done, bytes)) => {
+                format!(
+                    "fetching, at least {} of {}",
+                    ByteSize(done),
+                    ByteSize(bytes)
+                )
             }
-        }
-        let working = match all_bytes {
-            0 => "asking its source".to_owned(),
-            _ => format!(
-                "fetching, {} of {}",
-                ByteSize(all_done),
-                ByteSize(all_bytes)
-            ),
         };
         let mut groups = BTreeMap::<String, Vec<&str>>::new();
         for (node, state) in &selected {
@@ -124,12 +122,12 @@ pub(crate) async fn views(
     board: &HoldBoard,
     commander: Option<&Commander>,
     is_settled: bool,
-    age_max: Option<Duration>,
+    age_max: impl Fn(&str) -> Option<Duration>,
 ) -> Vec<EntryView> {
     let query = |it: &HoldEntry| HoldQuery {
         entry: entry_id(it),
         nodes: it.nodes.clone(),
-        age_max,
+        age_max: age_max(&it.name),
     };
     let queries = Vec::from_iter(board.entries().iter().map(query));
     let others = commander.filter(|_| !queries.is_empty());

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use darter_common::headers::STAND_IN;
 use darter_common::image::accept;
 use darter_common::metrics::MissReason;
 use darter_common::readable::ByteSize;
@@ -99,6 +100,8 @@ pub(crate) struct PreheatClient {
     headers: HeaderMap,
     /// Whether the registry has asked for a token.
     delegates: AtomicBool,
+    /// Whether the cluster has answered in a source's place.
+    pub(crate) has_stand_in: Arc<AtomicBool>,
     /// The most bytes to download. More are refused beforehand, if their length is known.
     pub(crate) room: u64,
     /// The tasks that are known to be cached. They are authorized, but not read.
@@ -111,6 +114,7 @@ impl PreheatClient {
             proxy,
             headers,
             delegates: AtomicBool::new(false),
+            has_stand_in: Arc::default(),
             room: u64::MAX,
             cached: BTreeSet::new(),
         }
@@ -187,17 +191,13 @@ impl PreheatClient {
             .ok_or(FetchError::Room { bytes, room })
     }
 
-    /// Requests all of a file. Returns its bytes, and its task if the swarm serves it.
-    pub(crate) async fn open_file(
-        &self,
-        url: &Uri,
-    ) -> Result<(AnswerBody, Option<TaskId>), FetchError> {
+    /// Requests all of a file. Returns its bytes, and where they come from.
+    pub(crate) async fn open_file(&self, url: &Uri) -> Result<(AnswerBody, Basis), FetchError> {
         let Reply {
             response, basis, ..
         } = self.get(url, self.headers.clone()).await?;
-        match (response.status(), basis) {
-            (StatusCode::OK, Basis::Swarm(task)) => Ok((response.into_body(), task)),
-            (StatusCode::OK, _) => Ok((response.into_body(), None)),
+        match response.status() {
+            StatusCode::OK => Ok((response.into_body(), basis)),
             _ => Err(status_error(url, response).await),
         }
     }
@@ -244,11 +244,27 @@ impl PreheatClient {
 
     /// Returns the digest of a manifest, if its registry tells it to a `HEAD`, which costs no quota.
     pub(super) async fn resolve(&self, url: &Uri) -> Result<Option<Digest>, FetchError> {
-        let mut headers = self.headers.clone();
-        headers.extend(HeaderValue::try_from(accept()).map(|it| (ACCEPT, it)));
-        let response = self.send(Method::HEAD, url, headers).await?.response;
-        let digest = response.headers().get("docker-content-digest");
+        let headers = match self.head(url, Some(accept())).await {
+            Err(FetchError::Status {
+                status: StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED,
+                ..
+            }) => return Ok(None),
+            answer => answer?,
+        };
+        let digest = headers.get("docker-content-digest");
         Ok(digest.and_then(|it| it.to_str().ok()?.parse().ok()))
+    }
+
+    /// Sends a `HEAD`, and returns the headers unless it is refused.
+    pub(crate) async fn head(
+        &self,
+        url: &Uri,
+        accept: Option<String>,
+    ) -> Result<HeaderMap, FetchError> {
+        let mut headers = self.headers.clone();
+        headers.extend(accept.and_then(|it| Some((ACCEPT, it.try_into().ok()?))));
+        let response = self.send(Method::HEAD, url, headers).await?.response;
+        Ok(response.into_parts().0.headers)
     }
 
     async fn get(&self, url: &Uri, headers: HeaderMap) -> Result<Reply, FetchError> {
@@ -278,7 +294,11 @@ impl PreheatClient {
 
     async fn reply(&self, url: &Uri, outcome: Result<Reply, Failure>) -> Result<Reply, FetchError> {
         match outcome {
-            Ok(reply) => Ok(reply),
+            Ok(reply) => {
+                let is_stand_in = reply.response.headers().contains_key(STAND_IN);
+                self.has_stand_in.fetch_or(is_stand_in, Ordering::Relaxed);
+                Ok(reply)
+            }
             Err(failure) => Err(status_error(url, self.proxy.response_to(url, failure)).await),
         }
     }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use darter_common::sizes::Sizes;
-use darter_testing::{SeenRequest, digest, manifest, serve};
+use darter_testing::{ScriptedReply, SeenRequest, digest, manifest, reply, serve};
 use http::StatusCode;
 use serde_json::{Value, json};
 
@@ -193,6 +193,9 @@ async fn the_labelled_nodes_share_one_copy_and_a_late_one_needs_no_source() {
         ready_on(&stage, name, 3).await;
     }
     assert!(read(&folder(&stage, 3, "model")) == hub.files);
+    for name in ["model", "app"] {
+        says(&stage, name, "but its source is down").await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -262,7 +265,7 @@ async fn a_new_revision_leaves_the_old_files_and_shares_the_unchanged_ones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_folder_never_stands_for_another_source() {
+async fn a_folder_outlasts_a_new_name_or_revision_but_no_other_source() {
     let (mut stage, hub) = start(1).await;
     let entry = model(&stage);
     stage
@@ -281,6 +284,29 @@ async fn a_folder_never_stands_for_another_source() {
         .await;
     ready_on(&stage, "model", 1).await;
     assert_eq!(link.canonicalize().unwrap(), mounted);
+
+    stage
+        .restart_all(|it| it["hold"]["model"]["login_file"] = Value::Null)
+        .await;
+    stage
+        .restart_all(|it| it["hold"]["model"]["source"] = json!(format!("{SOURCE}@v2")))
+        .await;
+    says(&stage, "model", "the login has no access").await;
+    assert!(read(&link) == hub.files);
+
+    let inode = |folder: &Path| folder.metadata().unwrap().ino();
+    let (before, asked) = (inode(&mounted), hub.storage.seen().len());
+    stage
+        .restart_all(|it| it["hold"] = json!({"renamed": entry}))
+        .await;
+    ready_on(&stage, "renamed", 1).await;
+    assert_eq!(inode(&folder(&stage, 0, "renamed")), before);
+    assert!(
+        !link.exists()
+            && hub.storage.seen()[asked..]
+                .iter()
+                .all(SeenRequest::is_check)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -302,6 +328,12 @@ async fn a_tag_is_followed_without_a_pull_of_the_quota() {
         let at = current.load(Ordering::Relaxed);
         let kind = ("content-type", "application/vnd.oci.image.manifest.v1+json");
         match seen.path.contains("/manifests/") {
+            true if at == 2 && seen.method == "HEAD" => serve(
+                seen,
+                b"{}",
+                &[kind, ("docker-content-digest", &digest("sha256", b"gone"))],
+            ),
+            _ if at == 2 => ScriptedReply::Say(reply(404, &[], b"")),
             true => serve(
                 seen,
                 &versions[at].0,
@@ -325,6 +357,9 @@ async fn a_tag_is_followed_without_a_pull_of_the_quota() {
         refreshed(&stage).await;
         assert_eq!(pulls(), before);
     }
+    version.store(2, Ordering::Relaxed);
+    ask::<Value>(stage.agent(0), "/api/v1/hold?age_max_ms=0&name=app").await;
+    says(&stage, "app", "it keeps an earlier revision").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -411,6 +446,63 @@ async fn an_entry_that_does_not_fit_takes_no_space() {
         .await;
     says(&stage, "app", "cache.max_size").await;
     ready_on(&stage, "model", 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_entry_and_one_whose_files_are_there_need_no_space() {
+    let (mut stage, hub) = start(1).await;
+    let (entry, mut refused) = (model(&stage), model(&stage));
+    refused["login_file"] = Value::Null;
+    stage
+        .restart_all(|it| {
+            it["hold"] = json!({"refused": refused});
+            it["cache"]["min_free"] = json!("1000TiB");
+        })
+        .await;
+    says(&stage, "refused", "the login has no access").await;
+
+    let mut files = hub.files.clone();
+    files.retain(|name, _| name == WEIGHTS);
+    hub.push(&files);
+    stage
+        .restart_all(|it| {
+            it["hold"] = json!({"model": entry});
+            it["cache"]["min_free"] = json!("1MiB");
+        })
+        .await;
+    ready_on(&stage, "model", 1).await;
+    stage
+        .restart_all(|it| {
+            it["hold"]["canary"] = entry.clone();
+            it["cache"]["min_free"] = json!("1000TiB");
+        })
+        .await;
+    ready_on(&stage, "canary", 1).await;
+    assert!(read(&folder(&stage, 0, "canary")) == files);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_abandoned_revision_frees_its_space() {
+    let (mut stage, hub) = start(1).await;
+    let entry = model(&stage);
+    stage
+        .restart_all(|it| it["hold"] = json!({"model": entry}))
+        .await;
+    ready_on(&stage, "model", 1).await;
+    let mut files = hub.files.clone();
+    files.insert("added".to_owned(), bytes(9, MIB));
+    files.insert("added/below".to_owned(), bytes(10, MIB));
+    hub.push(&files);
+    says(&stage, "model", "it keeps an earlier revision").await;
+    assert_eq!(
+        samples(stage.agent(0)).await[r#"darter_hold_ready{entry="model"}"#],
+        0
+    );
+    let most = length(&hub.files) + MIB / 2;
+    assert!(stored(&stage, 0) > most);
+    hub.pop();
+    ready_on(&stage, "model", 1).await;
+    wait::until("the space is free", async || stored(&stage, 0) < most).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,6 +9,17 @@
 //!   [`hiccup`] or a [`letdown`]. [`scenes`] checks them against recordings.
 //! - [`play`] takes the steps under a virtual [`clock`], and keeps a [`journal`] and a [`tally`].
 //! - The [`oracle`] judges. Unless its finding is [`known`], [`shrink`] shortens the script.
+//!
+//! | to add | change |
+//! |---|---|
+//! | a change of the world | `Change` in `world.rs`, and `script/draw.rs` |
+//! | a fixed sequence of steps | `Drill` in `script/draw/drills.rs` |
+//! | a sign-in style | `SignIn` in `layout.rs`, `Desk::admit` in `sources.rs`, and `clients.rs` |
+//! | a setting | `settings.rs` |
+//! | a client | a recording in `chaos-tests/recordings`, `clients/habits.rs` and `script/draw.rs` |
+//!
+//! A change to what is drawn gives each seed another script, so update the seed of any failure
+//! that `known.rs` lists.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 

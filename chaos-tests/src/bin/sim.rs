@@ -1,4 +1,18 @@
 //! The simulator's binary. See `sim --help`.
+//!
+//! To see what a rule gains, use `--rate 100M --registry-rate 100M` and seeds 1 to 8, or 40 seeds
+//! with lazy members:
+//!
+//! | scenario | shows the value of |
+//! |---|---|
+//! | `--nodes 16 --image 64MiB --layers 8` | `first-alone`, `first-uploads` |
+//! | the same with `--slow 0.125` | `slow-uplink`, `taken-within`, `runs-per-node` |
+//! | `--nodes 50 --image 32MiB` | `reader-first` |
+//! | the same with `--views 2` | `homes-told` |
+//! | `--nodes 16 --image 128MiB --lazy 0.2` | `withheld`, `named-pause` |
+//! | `--nodes 16 --image 128MiB --latency 20ms`, both rates 1G | `more-in-flight` |
+//! | `--nodes 1000 --image 32MiB --slow 0.1` | `spreading` |
+//! | `--nodes 2 --holders 1 --image 1GiB --layers 8 --latency 250us`, at 25G | `batches` |
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Write as _};

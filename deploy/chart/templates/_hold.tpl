@@ -5,11 +5,16 @@
 {{- if $given }}
 {{- $entry := omit $given "secret" "secretKey" "namespaces" }}
 {{- if $given.namespaces }}{{ $_ := set $entry "folder" true }}{{ end }}
-{{- if $given.secret }}{{ $_ := set $entry "login_file" (print "/etc/darter/logins/" $name "/login") }}{{ end }}
+{{- if $given.secret }}{{ $_ := set $entry "login_file" (print "/etc/darter/logins/" $name "/" $given.secret "/" (include "darter.hold.key" $given)) }}{{ end }}
 {{- $_ := set $entries $name $entry }}
 {{- end }}
 {{- end }}
 {{- toYaml $entries }}
+{{- end }}
+
+{{/* The key of an entry's Secret. */}}
+{{- define "darter.hold.key" }}
+{{- .secretKey | default (ternary "token" ".dockerconfigjson" (contains "://" .source)) }}
 {{- end }}
 
 {{/* Not empty if the agents need their node's labels. */}}
@@ -29,13 +34,13 @@
 {{- define "darter.hold.volumes" }}
 {{- range $name, $entry := .Values.hold }}
 {{- if ($entry).secret }}
-{{- $key := $entry.secretKey | default (ternary "token" ".dockerconfigjson" (contains "://" $entry.source)) }}
+{{- $key := include "darter.hold.key" $entry }}
 - name: login-{{ $name }}
   secret:
     secretName: {{ $entry.secret | quote }}
     optional: true
     defaultMode: 288 # 0440
-    items: [{key: {{ $key | quote }}, path: login}]
+    items: [{key: {{ $key | quote }}, path: {{ print $entry.secret "/" $key | quote }}}]
 {{- end }}
 {{- end }}
 {{- end }}

@@ -5,6 +5,12 @@
 {{- end }}
 {{- $claims := dict }}
 {{- range $name, $entry := .Values.hold }}
+{{- if and ($entry).unpack (not $.Values.unpack) (not (dig "unpack" "enabled" false $.Values.config)) }}
+{{- fail (printf "hold.%s.unpack needs the values unpack and runtimeSocket" $name) }}
+{{- end }}
+{{- if and (or ($entry).namespaces ($entry).folder) (not (contains "://" (toString ($entry).source))) }}
+{{- fail (printf "hold.%s: an image cannot be a folder, and a model begins with hf://" $name) }}
+{{- end }}
 {{- range $namespace := ($entry).namespaces }}
 {{- $_ := set $claims (print $namespace "/darter-" $name) true }}
 ---

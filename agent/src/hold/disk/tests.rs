@@ -38,9 +38,11 @@ impl Rig {
                 length,
                 sha256: None,
                 task: None,
+                has_version: false,
             });
         }
         self.disk.publish(name, &held)?;
+        self.disk.unstage(name)?;
         Ok(self.root.path().join(name).canonicalize()?)
     }
 

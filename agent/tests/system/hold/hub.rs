@@ -143,6 +143,11 @@ impl ModelHub {
             .push(hashed.collect());
     }
 
+    /// Moves `main` back by one revision.
+    pub(super) fn pop(&self) {
+        self.repository.lock().unwrap().revisions.pop();
+    }
+
     pub(super) fn set_down(&self, is_down: bool) {
         self.repository.lock().unwrap().is_down = is_down;
     }
