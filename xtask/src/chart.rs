@@ -45,6 +45,7 @@ const OWN: &[&str] = &[
     "dashboard.enabled=true",
     "enabled=true",
     "extraSecrets={admin.token}",
+    "hold.app.nodes=zone!=b\\,gpu in (a100\\,h100)",
     "hold.app.secret=pull",
     "hold.app.source=registry.example.org/app:1",
     "hold.llama.namespaces={serving}",

@@ -44,9 +44,11 @@ pub(super) struct EntryState {
     pub(super) progress: Option<Arc<PreheatProgress>>,
     /// When the last finished attempt began.
     pub(super) looked_at: Option<Instant>,
-    /// Whether that has failed after the source had named a revision to fetch.
+    /// Whether the source has refused it.
+    pub(super) is_refused: bool,
+    /// Whether the source has refused the entry or named another revision, since the last success.
     pub(super) is_behind: bool,
-    /// Whether the cluster has answered it in the source's place.
+    /// Whether the cluster has answered the last attempt in the source's place.
     pub(super) has_stand_in: bool,
     /// Starts the next attempt.
     pub(super) wake: Arc<Notify>,
@@ -71,16 +73,16 @@ impl EntryState {
         let is_stale = query
             .age_max
             .is_some_and(|max| age.is_none_or(|it| it > max));
-        let pause = REFUSED_RETRY_MIN * u32::from(problem.is_some());
+        let pause = REFUSED_RETRY_MIN * u32::from(self.is_refused);
         if is_stale && self.progress.is_none() && age.is_some_and(|it| it >= pause) {
             self.wake.notify_one();
         }
         match problem {
-            _ if is_stale && self.is_ready || done > 0 && done < bytes => {
+            _ if is_stale && self.is_ready && !self.is_behind || done > 0 && done < bytes => {
                 HoldState::Working { done, bytes }
             }
             Some(problem) if self.is_ready && self.is_behind => {
-                HoldState::Failed(format!("it keeps an earlier revision: {problem}"))
+                HoldState::Failed(format!("it keeps its last revision: {problem}"))
             }
             _ if self.is_ready => {
                 let commit = self.commit.as_ref().map(|it| it.chars().take(7).collect());

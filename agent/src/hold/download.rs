@@ -73,11 +73,17 @@ impl Download<'_> {
         }
         let task =
             task.filter(|it| length.is_some() && digest.is_none_or(|_| it.content() == digest));
-        // Without a task, nothing says that two responses have the same bytes.
-        let key = task.map_or_else(
-            || format!("{} {url} {}", self.name, rand::random::<u128>()),
-            |it| it.to_string(),
-        );
+        let key = match (&sha256, task) {
+            // A hub vouches for a digest only within its repository.
+            (Some(sha256), _) => {
+                let repository = url.path().split("/resolve/").next().unwrap_or_default();
+                let hub = url.authority().map_or("", |it| it.as_str());
+                format!("{hub}{repository} {sha256}")
+            }
+            (None, Some(task)) => task.to_string(),
+            // Nothing says that two such responses have the same bytes.
+            (None, None) => format!("{} {url} {}", self.name, rand::random::<u128>()),
+        };
         // A hub's file without a digest has another task in each commit, even if it is unchanged.
         let lasting_task = task.filter(|_| digest.is_some() || listed.size.is_none());
         let mut held = HeldFile {
@@ -118,7 +124,7 @@ impl Download<'_> {
         }
         let (key, hash) = (held.key.clone(), hash.finalize());
         held.length = written;
-        if lasting_task.is_none() {
+        if digest.is_none() && lasting_task.is_none() {
             held.key = hash.to_string();
         }
         let (name, whole) = (self.name.to_owned(), held.clone());

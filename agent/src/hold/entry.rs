@@ -152,7 +152,11 @@ impl HeldEntry {
         let fetched = fetched.unwrap_or_else(|_| Err("it has timed out".to_owned().into()));
         let is_new = match &record.commit {
             Some(_) => record.commit != self.record.commit,
-            None => progress.wanted.load(Ordering::Relaxed) > 0,
+            // Without a task, a download does not show that the file has changed.
+            None => {
+                progress.wanted.load(Ordering::Relaxed) > 0
+                    && self.record.files.iter().all(|it| it.task.is_some())
+            }
         };
         let outcome = match fetched {
             Ok(()) => self.commit(record).await,
@@ -175,7 +179,8 @@ impl HeldEntry {
         }
         self.show(|it| {
             (it.problem, it.progress, it.looked_at) = (problem, None, Some(began));
-            it.is_behind = outcome.is_err() && is_new;
+            it.is_refused = outcome.as_ref().is_err_and(HoldError::is_refusal);
+            it.is_behind = outcome.is_err() && (is_new || it.is_refused || it.is_behind);
             it.has_stand_in = has_stand_in.load(Ordering::Relaxed);
         });
         outcome
@@ -215,14 +220,15 @@ impl HeldEntry {
         let listed = match (&source, &context.preheats.hub) {
             (HoldSource::Model(model), Some(hub)) => {
                 let revision = ModelRevision::list(&job.client, hub, model).await?;
-                if is_held(&revision.commit) {
+                record.commit.clone_from(&revision.commit);
+                revision.authorize(&job.client).await?;
+                if is_held(&record.commit) {
                     record.clone_from(&self.record);
                     return Ok(());
                 }
                 if self.entry.folder {
                     revision.prepare_for_outage(&job.client).await;
                 }
-                record.commit = revision.commit;
                 revision.files
             }
             (HoldSource::File(_), _) if self.state.is_ready && self.record.has_no_version() => {

@@ -62,20 +62,6 @@ pub(super) async fn fetch(
         )
         .into());
     }
-    // A gated model's listing is public, and a refused entry must not evict anything.
-    if let Some((url, _)) = listed
-        .iter()
-        .max_by_key(|(_, it)| it.size)
-        .filter(|_| lacking > 0)
-        && let Err(error) = download
-            .client
-            .head(url, None)
-            .await
-            .map_err(HoldError::from)
-        && error.is_refusal()
-    {
-        return Err(error);
-    }
     let (context, name) = (download.context, download.name.to_owned());
     context
         .on_disk(move |disk| disk.begin(&name, lacking))

@@ -16,7 +16,7 @@ use darter_proxy::{AnswerBody, Basis, Failure, Proxy, Reply};
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{Delegation, is_redirect, resolve};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use http::header::{ACCEPT, LINK, LOCATION};
+use http::header::{ACCEPT, LINK, LOCATION, RANGE};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Body as _;
@@ -31,6 +31,13 @@ const REDIRECTS_MAX: usize = 5;
 
 /// The number of concurrent downloads, as in docker and containerd.
 const CONCURRENT_DOWNLOADS: usize = 3;
+
+/// The answers of registries that know no `HEAD`.
+const NO_HEAD: [StatusCode; 3] = [
+    StatusCode::BAD_REQUEST,
+    StatusCode::METHOD_NOT_ALLOWED,
+    StatusCode::NOT_IMPLEMENTED,
+];
 
 /// The progress of a preheat.
 #[derive(Debug, Default)]
@@ -244,27 +251,21 @@ impl PreheatClient {
 
     /// Returns the digest of a manifest, if its registry tells it to a `HEAD`, which costs no quota.
     pub(super) async fn resolve(&self, url: &Uri) -> Result<Option<Digest>, FetchError> {
-        let headers = match self.head(url, Some(accept())).await {
-            Err(FetchError::Status {
-                status: StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED,
-                ..
-            }) => return Ok(None),
-            answer => answer?,
+        let mut headers = self.headers.clone();
+        headers.extend(HeaderValue::try_from(accept()).map(|it| (ACCEPT, it)));
+        let response = match self.send(Method::HEAD, url, headers).await {
+            Err(FetchError::Status { status, .. }) if NO_HEAD.contains(&status) => return Ok(None),
+            reply => reply?.response,
         };
-        let digest = headers.get("docker-content-digest");
+        let digest = response.headers().get("docker-content-digest");
         Ok(digest.and_then(|it| it.to_str().ok()?.parse().ok()))
     }
 
-    /// Sends a `HEAD`, and returns the headers unless it is refused.
-    pub(crate) async fn head(
-        &self,
-        url: &Uri,
-        accept: Option<String>,
-    ) -> Result<HeaderMap, FetchError> {
+    /// Has a file's source authorize this client, by a request for one byte.
+    pub(super) async fn check(&self, url: &Uri) -> Result<(), FetchError> {
         let mut headers = self.headers.clone();
-        headers.extend(accept.and_then(|it| Some((ACCEPT, it.try_into().ok()?))));
-        let response = self.send(Method::HEAD, url, headers).await?.response;
-        Ok(response.into_parts().0.headers)
+        headers.insert(RANGE, HeaderValue::from_static("bytes=0-0"));
+        self.get(url, headers).await.map(drop)
     }
 
     async fn get(&self, url: &Uri, headers: HeaderMap) -> Result<Reply, FetchError> {

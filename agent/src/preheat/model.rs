@@ -58,6 +58,15 @@ impl ModelRevision {
         })
     }
 
+    /// Has the hub check the login, which a gated model's listing does not. That also renews its right
+    /// for an outage.
+    pub(crate) async fn authorize(&self, client: &PreheatClient) -> Result<(), FetchError> {
+        match self.files.iter().max_by_key(|(_, it)| it.size) {
+            Some((url, file)) if file.size != Some(0) => client.check(url).await,
+            _ => Ok(()),
+        }
+    }
+
     /// Makes the calls of the hub's own clients, which are saved for an outage as they pass.
     pub(crate) async fn prepare_for_outage(&self, client: &PreheatClient) {
         let revision = self.listing.to_string();

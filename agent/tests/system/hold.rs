@@ -288,6 +288,12 @@ async fn a_folder_outlasts_a_new_name_or_revision_but_no_other_source() {
     stage
         .restart_all(|it| it["hold"]["model"]["login_file"] = Value::Null)
         .await;
+    says(
+        &stage,
+        "model",
+        "it keeps its last revision: the name is wrong, or the login",
+    )
+    .await;
     stage
         .restart_all(|it| it["hold"]["model"]["source"] = json!(format!("{SOURCE}@v2")))
         .await;
@@ -359,7 +365,7 @@ async fn a_tag_is_followed_without_a_pull_of_the_quota() {
     }
     version.store(2, Ordering::Relaxed);
     ask::<Value>(stage.agent(0), "/api/v1/hold?age_max_ms=0&name=app").await;
-    says(&stage, "app", "it keeps an earlier revision").await;
+    says(&stage, "app", "it keeps its last revision").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -416,7 +422,7 @@ async fn an_entry_that_fails_says_why_and_harms_no_other() {
         hub.push(&files);
         stage.restart(0, &[], |_| {}).await;
         stage.ready().await;
-        says(&stage, "model", "it keeps an earlier revision").await;
+        says(&stage, "model", "it keeps its last revision").await;
         assert!(read(&folder(&stage, 0, "model")) == hub.files);
         assert!(
             !paths(stage.cluster.directory())
@@ -431,7 +437,7 @@ async fn an_entry_that_fails_says_why_and_harms_no_other() {
 
 #[tokio::test(start_paused = true)]
 async fn an_entry_that_does_not_fit_takes_no_space() {
-    let (mut stage, hub) = start(1).await;
+    let (mut stage, _hub) = start(1).await;
     let entries = json!({"model": model(&stage), "app": image(&stage, "login")});
     let change = |config: &mut Value| {
         config["hold"] = entries.clone();
@@ -440,7 +446,12 @@ async fn an_entry_that_does_not_fit_takes_no_space() {
     };
     stage.restart_all(change).await;
     says(&stage, "model", "too little space").await;
-    assert!(hub.storage.seen().is_empty() && stored(&stage, 0) < MIB / 2);
+    // The check of the login reads one piece.
+    let fetched = stage.sum("darter_registry_received_bytes_total").await;
+    assert!(
+        fetched <= MIB && paths(&folder(&stage, 0, ".darter/files")).is_empty(),
+        "{fetched}"
+    );
     stage
         .restart_all(|it| it["cache"]["min_free"] = json!("1MiB"))
         .await;
@@ -493,7 +504,7 @@ async fn an_abandoned_revision_frees_its_space() {
     files.insert("added".to_owned(), bytes(9, MIB));
     files.insert("added/below".to_owned(), bytes(10, MIB));
     hub.push(&files);
-    says(&stage, "model", "it keeps an earlier revision").await;
+    says(&stage, "model", "it keeps its last revision").await;
     assert_eq!(
         samples(stage.agent(0)).await[r#"darter_hold_ready{entry="model"}"#],
         0

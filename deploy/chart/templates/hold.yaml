@@ -3,6 +3,7 @@
 {{- if $cache.folders }}
 {{- fail "config.cache.folders is for hosts: in the chart, config.cache.dir moves the folders too" }}
 {{- end }}
+{{- $condition := " *W( *!?= *W| +(not)?in *[(] *W( *, *W)* *[)]) *" | replace "W" "[A-Za-z0-9_./-]+" }}
 {{- $claims := dict }}
 {{- range $name, $entry := .Values.hold }}
 {{- if and ($entry).unpack (not $.Values.unpack) (not (dig "unpack" "enabled" false $.Values.config)) }}
@@ -10,6 +11,9 @@
 {{- end }}
 {{- if and (or ($entry).namespaces ($entry).folder) (not (contains "://" (toString ($entry).source))) }}
 {{- fail (printf "hold.%s: an image cannot be a folder, and a model begins with hf://" $name) }}
+{{- end }}
+{{- if not (regexMatch (printf "^(all|%s(,%s)*)$" $condition $condition) (($entry).nodes | default "all")) }}
+{{- fail (printf "hold.%s.nodes is %q: write all, or conditions with =, !=, in and notin" $name $entry.nodes) }}
 {{- end }}
 {{- range $namespace := ($entry).namespaces }}
 {{- $_ := set $claims (print $namespace "/darter-" $name) true }}
