@@ -25,7 +25,7 @@ use std::time::Duration;
 use darter_common::lock::lock;
 use darter_common::readable::ByteSize;
 use darter_store::DiskSpace;
-use rustix::fs::FallocateFlags;
+use rustix::fs::{FallocateFlags, XattrFlags};
 use rustix::io::Errno;
 
 use super::record::{HeldFile, RECORD, Record};
@@ -33,6 +33,9 @@ use super::record::{HeldFile, RECORD, Record};
 const OWN: &str = ".darter";
 const HASH_EXTENSION: &str = "blake3";
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+
+const SELINUX: &str = "security.selinux";
+const CONTAINER_LABEL: &[u8] = b"system_u:object_r:container_file_t:s0";
 
 /// The modes of what pods read, whatever the umask, and of what only the agent does.
 const PUBLIC_DIRECTORY: u32 = 0o755;
@@ -300,6 +303,7 @@ impl FolderDisk {
         for file in files {
             let (staged, path) = (self.staged(name, &file.path), tree.join(&file.path));
             make_directory(path.parent().unwrap_or(tree), PUBLIC_DIRECTORY)?;
+            label_for_containers(&staged);
             fs::set_permissions(&staged, Permissions::from_mode(PUBLIC_FILE))?;
             if !path.is_file() {
                 fs::hard_link(&staged, &path)?;
@@ -310,9 +314,10 @@ impl FolderDisk {
                 .take_while(|it| it.starts_with(tree));
             directories.extend(parents.map(Path::to_owned));
         }
-        directories
-            .iter()
-            .try_for_each(|it| File::open(it)?.sync_all())
+        directories.iter().try_for_each(|it| {
+            label_for_containers(it);
+            File::open(it)?.sync_all()
+        })
     }
 
     /// Returns the current revision, relative to the root.
@@ -424,6 +429,12 @@ fn allocate(file: &File, length: u64) -> io::Result<()> {
         Ok(()) | Err(Errno::OPNOTSUPP | Errno::INVAL) => Ok(()),
         Err(errno) => Err(errno.into()),
     }
+}
+
+/// Lets containers read a file under SELinux, since a kubelet relabels no read-only volume. Without
+/// SELinux, a failure does no harm.
+fn label_for_containers(path: &Path) {
+    let _ = rustix::fs::setxattr(path, SELINUX, CONTAINER_LABEL, XattrFlags::empty());
 }
 
 /// Creates a directory with `mode`, and its missing parents as public ones.

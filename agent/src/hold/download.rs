@@ -89,7 +89,7 @@ impl Download<'_> {
         let mut held = HeldFile {
             path: listed.path.clone(),
             key: blake3::hash(key.as_bytes()).to_string(),
-            length: length.unwrap_or(0),
+            length: length.or(listed.size).unwrap_or(0),
             sha256,
             task,
             has_version,

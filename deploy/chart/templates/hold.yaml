@@ -17,12 +17,16 @@
 {{- end }}
 {{- range $namespace := ($entry).namespaces }}
 {{- $_ := set $claims (print $namespace "/darter-" $name) true }}
+{{- /* Kubernetes binds a volume only once, so a claim that was deleted gets another. */}}
+{{- $volume := printf "darter.%s.%s" $name $namespace }}
+{{- if lookup "v1" "PersistentVolume" "" $volume }}{{ $volume = printf "%s.%d" $volume $.Release.Revision }}{{ end }}
+{{- $volume = dig "spec" "volumeName" $volume (lookup "v1" "PersistentVolumeClaim" $namespace (print "darter-" $name)) }}
 ---
 # A volume's path and affinity cannot change, so they name neither a revision nor the entry's nodes.
 apiVersion: v1
 kind: PersistentVolume
 metadata:
-  name: darter.{{ $name }}.{{ $namespace }}
+  name: {{ $volume }}
   labels:
     {{- include "darter.labels" $ | nindent 4 }}
 spec:
@@ -46,7 +50,7 @@ metadata:
   labels:
     {{- include "darter.labels" $ | nindent 4 }}
 spec:
-  volumeName: darter.{{ $name }}.{{ $namespace }}
+  volumeName: {{ $volume }}
   accessModes: [ReadOnlyMany]
   storageClassName: ""
   resources: {requests: {storage: 1Gi}}
