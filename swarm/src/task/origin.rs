@@ -139,12 +139,16 @@ impl Run {
             && self.next + self.credit.min(READ_AHEAD_PIECES) < self.pieces.end()
     }
 
-    /// The pieces that it delivers in [`Tuning::news_batch`], as the size of a batch.
+    /// The pieces that it reads ahead and announces together. They are lost if this node fails, so
+    /// there are several only if it delivers the largest batch in [`Tuning::news_batch`].
     fn batch_size(&self, geometry: &Geometry, tuning: &Tuning, now: Instant) -> u32 {
         let ((since, first), time) = (self.measured_from, tuning.news_batch);
         let elapsed = now.saturating_duration_since(since).max(time);
         let count = (time * (self.next - first)).as_micros() / elapsed.as_micros().max(1);
-        batch::size(geometry, count as u32)
+        match count >= u128::from(batch::PIECES_MAX) {
+            true => batch::size(geometry, batch::PIECES_MAX),
+            false => 1,
+        }
     }
 
     fn will_deliver(&self, piece: PieceIndex) -> bool {
