@@ -282,15 +282,10 @@ impl Gossip {
     #[must_use]
     pub fn homes(&self, task: &TaskId) -> Vec<SocketAddr> {
         let roster = self.roster.borrow();
-        let members = || std::iter::once(&roster.me).chain(roster.members.values());
-        let order = rendezvous::order(task, members().map(|member| (member.id, member.role)));
-        let addresses = order
-            .into_iter()
-            .filter_map(|id| members().find(|member| member.id == id));
-        addresses
-            .take(rendezvous::HOMES)
-            .map(|member| member.peer)
-            .collect()
+        let mut members = roster.members.clone();
+        members.insert(roster.me.id, roster.me);
+        let ranked = crate::members::ranked(&members, task).into_iter();
+        ranked.take(rendezvous::HOMES).map(|it| it.peer).collect()
     }
 
     /// Returns the piece layout of `task`, if a member has announced it.

@@ -246,6 +246,17 @@ impl LargeFile {
         };
         AbortOnDropHandle::new(tokio::spawn(next))
     }
+
+    /// Discards all parts, because the corrupt one cannot be identified.
+    fn distrust(&self) {
+        for (part, _) in parts_of(self.request.task, self.request.length, self.pulls.sizes()) {
+            match self.pulls.find_complete(&part) {
+                Some(part) => self.pulls.distrust(&part),
+                // It was evicted here, but peers may hold it.
+                None => self.pulls.avoid_peers(part, Vec::new),
+            }
+        }
+    }
 }
 
 /// The bytes of a part, and the copy in the cache that they come from.
@@ -373,19 +384,6 @@ impl PartsReader {
         }
         self.space_timeout = times::TIMEOUT;
         opened
-    }
-}
-
-impl LargeFile {
-    /// Discards all parts, because the corrupt one cannot be identified.
-    fn distrust(&self) {
-        for (part, _) in parts_of(self.request.task, self.request.length, self.pulls.sizes()) {
-            match self.pulls.find_complete(&part) {
-                Some(part) => self.pulls.distrust(&part),
-                // It was evicted here, but peers may hold it.
-                None => self.pulls.avoid_peers(part, Vec::new),
-            }
-        }
     }
 }
 

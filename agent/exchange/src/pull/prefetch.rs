@@ -27,7 +27,6 @@ use http::Uri;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::error::PullError;
 use super::handle::{PULLS_MAX, PullHandle, Pulls};
 use super::origins::PullClient;
 use super::request::{BlobRequest, ClientIdentity};
@@ -197,11 +196,6 @@ impl BackgroundGuard {
         handle.readers_changed.notify_one();
         Self(handle)
     }
-
-    /// Waits for the pull to end. Returns its error if it failed.
-    pub(super) async fn end(&self) -> Option<PullError> {
-        self.0.end().await
-    }
 }
 
 impl Drop for BackgroundGuard {
@@ -244,7 +238,7 @@ async fn fetch(
     let blob = guard.0.blob.clone();
     let before = blob.held();
     let stopped = tokio::select! {
-        _ = guard.end() => false,
+        _ = guard.0.end() => false,
         () = stop.cancelled() => true,
     };
     // The bytes are not wasted if another client is reading them.

@@ -95,7 +95,7 @@ impl Pulls {
         let whole = &(0..length);
         let joined = self.join(task, length, from_ref(whole), None, file, PULLS_AHEAD_MAX);
         let handle = joined.await?;
-        Ok(BackgroundGuard::new(handle).end().await.is_none()
-            && self.find_complete(&task).is_some())
+        let _wanted = BackgroundGuard::new(handle.clone());
+        Ok(handle.end().await.is_none() && self.find_complete(&task).is_some())
     }
 }

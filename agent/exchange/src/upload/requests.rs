@@ -6,9 +6,11 @@ use std::time::Duration;
 use darter_swarm::node::PeerRefusal;
 use darter_swarm::upload::Ticket;
 use darter_swarm::wire::{Call, Offer, Reply};
-use darter_tracker::{NodeId, PieceIndex, PieceRange, TaskId, TrackerError};
+use darter_tracker::{NodeId, PieceIndex, PieceRange, TaskId};
 use darter_transport::PeerStream;
 use tokio::sync::{mpsc, oneshot};
+
+use crate::messages::unreachable;
 
 /// An input to the node's loop, with the channel for its response.
 pub(crate) enum PeerRequest {
@@ -67,10 +69,8 @@ impl PeerRequests {
     /// Has this node's home answer a call from the member `from`.
     pub async fn call(&self, from: NodeId, call: Call) -> Reply {
         let reply = self.ask(|reply| PeerRequest::Call(from, Box::new(call), reply));
-        reply.await.unwrap_or_else(|| {
-            let reason = "the agent is stopping".to_owned();
-            Reply::Failed(TrackerError::Unreachable { reason })
-        })
+        let stopping = || Reply::Failed(unreachable("the agent is stopping"));
+        reply.await.unwrap_or_else(stopping)
     }
 
     /// Sends a request and returns the response, or `None` if the loop has ended.
