@@ -50,6 +50,7 @@ fn clippy() -> Result<()> {
         "--workspace",
         "--all-targets",
         lab::FEATURE,
+        "--features=darter-fuzz/libfuzzer",
         "--locked",
         "--",
         "-D",

@@ -1,8 +1,10 @@
 //! Runs the fuzz targets of `fuzz/`.
 
-use anyhow::{Context as _, Result, bail};
+use std::process::Command;
 
-use crate::step::cargo;
+use anyhow::{Context as _, Result, bail, ensure};
+
+use crate::step::{cargo, output, root, succeed, target};
 
 /// The number of trailing lines to show on failure. Earlier lines are the targets' own output.
 const LINES_SHOWN: usize = 40;
@@ -18,6 +20,38 @@ pub(crate) fn one(name: &str, mutations: &str) -> Result<()> {
         "{}",
         run(&[name, mutations])?.lines().last().unwrap_or_default()
     );
+    Ok(())
+}
+
+/// Runs these targets, or all, under libFuzzer. Each keeps its corpus and its failing inputs in the
+/// target directory.
+pub(crate) fn guided(names: &[&str]) -> Result<()> {
+    succeed(
+        cargo()?
+            .args(["build", "--locked", "--workspace", "--bin", "libfuzzer"])
+            .arg("--features=darter-fuzz/link")
+            .env(
+                "RUSTC_WORKSPACE_WRAPPER",
+                root()?.join("fuzz/instrument.sh"),
+            ),
+    )?;
+    let program = target()?.join("debug/libfuzzer");
+    let list = output(&mut Command::new(&program))?;
+    let all: Vec<&str> = list.split_whitespace().collect();
+    let are_known = names.iter().all(|name| all.contains(name));
+    ensure!(are_known, "no such target; there are {}", all.join(", "));
+    for name in if names.is_empty() { &all } else { names } {
+        let corpus = target()?.join("corpus").join(name);
+        std::fs::create_dir_all(&corpus)?;
+        println!("libfuzzer {name} ...");
+        succeed(
+            Command::new(&program)
+                .args(["-max_total_time=120", "-timeout=10", "."])
+                .env("DARTER_FUZZ_TARGET", name)
+                .current_dir(&corpus),
+        )
+        .with_context(|| format!("the input is in {}", corpus.display()))?;
+    }
     Ok(())
 }
 

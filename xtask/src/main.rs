@@ -1,5 +1,5 @@
 //! The project's `cargo xtask` commands. CI runs `ci`, `deploy` and `lab`, but not `bench`,
-//! `fuzz`, `package`, `release` or `publish`.
+//! `fuzz`, `libfuzzer`, `package`, `release` or `publish`.
 //!
 //! This crate is deliberately thin. Custom checks are in [`tidy`] and [`fence`], and the lab and
 //! the benchmark are in the `chaos-tests` crate.
@@ -26,6 +26,8 @@ const USAGE: &str = "usage:
   cargo xtask ci STEP           run one of these steps
   cargo xtask fuzz TARGET MUTATIONS
                                 run one fuzz target with this number of mutations
+  cargo xtask libfuzzer [TARGET...]
+                                run these or all fuzz targets under libFuzzer, two minutes each
   cargo xtask deploy            render and validate deploy/ with kubectl, kubernetes-validate
                                 and systemd-analyze
   cargo xtask package [TARGET]  build Debian packages with debhelper: static, or for a rustc target
@@ -44,6 +46,7 @@ fn main() -> ExitCode {
         ["ci"] => ci::run(None),
         ["ci", step] => ci::run(Some(step)),
         ["fuzz", target, mutations] => fuzz::one(target, mutations),
+        ["libfuzzer", targets @ ..] => fuzz::guided(targets),
         ["deploy"] => deploy::check(),
         ["package"] => package::make(None),
         ["package", target] => package::make(Some(target)),
