@@ -155,7 +155,8 @@ pub(crate) fn listening(process: u32) -> OpenPorts {
         ("udp", "udp"),
         ("udp", "udp6"),
     ];
-    let sockets = tables.into_iter().flat_map(|(protocol, table)| {
+    // One reading skips a row if any process closes a socket meanwhile.
+    let sockets = tables.repeat(4).into_iter().flat_map(|(protocol, table)| {
         // A kernel without IPv6 has no such table.
         let text =
             std::fs::read_to_string(format!("/proc/{process}/net/{table}")).unwrap_or_default();
