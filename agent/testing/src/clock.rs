@@ -12,8 +12,13 @@ const FROZEN_MAX: Duration = Duration::from_secs(120);
 
 /// Bounds each jump of the clock, because a busy kernel may deliver a packet late. Never returns.
 pub async fn bound_jumps() {
+    bound_jumps_to(JUMP_MAX).await;
+}
+
+/// Like [`bound_jumps`], for a test with shorter timeouts.
+pub async fn bound_jumps_to(jump_max: Duration) {
     loop {
-        sleep(JUMP_MAX).await;
+        sleep(jump_max).await;
     }
 }
 

@@ -194,11 +194,7 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
 
 /// Keeps the jumps of a paused clock so short that a handshake fits in a timeout of 200 ms.
 fn bound_jumps_tightly() {
-    tokio::spawn(async {
-        loop {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    });
+    tokio::spawn(darter_testing::bound_jumps_to(Duration::from_millis(1)));
 }
 
 /// Returns `length` bytes that repeat with a prime period, so that a misplaced chunk is noticed.

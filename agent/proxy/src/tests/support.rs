@@ -61,11 +61,7 @@ pub(super) async fn advance_clock(time: Duration) {
 
 /// Keeps a paused clock from jumping far ahead of a packet that is on its way.
 pub(super) fn bound_clock_jumps() {
-    tokio::spawn(async {
-        loop {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    });
+    tokio::spawn(darter_testing::bound_jumps_to(Duration::from_millis(2)));
 }
 
 /// The media type of an image manifest.
