@@ -75,8 +75,6 @@ pub(crate) struct Services {
     /// The paths to which clients were redirected from a shared file. Each is shared like that
     /// file, whatever the rules.
     pub(crate) redirects: Table<blake3::Hash, (), REDIRECTS_MAX>,
-    /// Whether any rule has a filter, which gives several URLs one task.
-    pub(crate) has_filter_rule: bool,
     pub(crate) blobs: Arc<dyn BlobProvider>,
     pub(crate) metrics: Arc<Metrics>,
 }

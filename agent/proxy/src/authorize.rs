@@ -61,7 +61,7 @@ pub(crate) struct Authorizer {
     pub(crate) readers: BlobReaders,
     pub(crate) files: FileChecks,
     /// The pending searches for the time at which a client last got bytes of a file.
-    pub(crate) file_reads: SingleFlight<(blake3::Hash, bool), Option<Instant>>,
+    pub(crate) file_reads: SingleFlight<blake3::Hash, Option<Instant>>,
     pub(crate) issued: IssuedTokens,
     pub(crate) rights: OutageRights,
 }

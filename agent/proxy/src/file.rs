@@ -10,7 +10,6 @@ pub(crate) mod name;
 mod right;
 mod signed;
 
-use darter_common::cache_control::CacheControl;
 use darter_common::habits::Habit;
 use darter_common::headers::list;
 use darter_common::metrics::MissReason;
@@ -62,7 +61,7 @@ impl Adapter for Files<'_> {
             }
             let checks = &self.0.authorizer.files;
             let by_get = name::omits_credentials(&wanted.origin, hints);
-            let ask = right::describe(&self.0.upstream, &wanted.origin, by_get);
+            let ask = right::describe(self.0, &wanted.origin, by_get);
             let (length, mut headers) = match checks.check(&wanted.origin, by_get, ask).await {
                 AccessVerdict::Granted { length, headers } => (Some(length), headers),
                 AccessVerdict::Unmeasured { headers } => (None, headers),
@@ -91,8 +90,6 @@ impl Adapter for Files<'_> {
             let earlier = length.and_then(|length| earlier::name(&origin, hints, &headers, length));
             let held = |task| earlier.map_or(task, |earlier| self.0.blobs.held_name(task, earlier));
             let task = name::of(&origin, hints, &headers, length).map(held);
-            let is_filtered = self.0.has_filter_rule || !hints.filter.is_empty();
-            let is_own = !is_filtered && !CacheControl::of(&headers).is_public;
             let digest = task.and_then(|task| task.content());
             if digest.is_some() {
                 // The digest is stronger than a validator, which some sources send only for a HEAD.
@@ -118,7 +115,7 @@ impl Adapter for Files<'_> {
             let opened_at = Instant::now();
             let reply = open::open(self.0, &content).boxed().await?;
             let is_shared = matches!(reply.basis, Basis::Swarm(_));
-            if is_shared && !has_right && !right::holds(self.0, &content, opened_at, is_own).await {
+            if is_shared && !has_right && !right::holds(self.0, &content, opened_at).await {
                 drop(reply);
                 return pass(MissReason::Unusual).await;
             }

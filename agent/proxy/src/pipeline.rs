@@ -71,7 +71,6 @@ impl Pipeline {
             realm,
             tickets: Tickets::new(settings.ticket_key),
             redirects: Default::default(),
-            has_filter_rule: settings.rules.iter().any(|it| it.filter.is_some()),
             upstream,
             blobs,
             metrics,

@@ -257,36 +257,30 @@ async fn a_client_loses_a_file_with_its_get_and_needs_only_one_to_fetch_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_source_without_ranges_sends_its_file_once() {
+async fn a_source_without_ranges_gets_one_check_a_minute_by_its_tag() {
+    let stage = start(1).await;
     let date = ("date", "Tue, 22 Dec 2026 12:00:00 GMT");
     let modified = ("last-modified", "Mon, 21 Dec 2026 12:00:00 GMT");
-    for (version, condition) in [
-        (("etag", "\"1\""), "if-none-match"),
-        (modified, "if-modified-since"),
-    ] {
-        let stage = if version == modified {
-            start_without_filter().await
-        } else {
-            start(1).await
-        };
+    for (version, has_tag) in [(("etag", "\"1\""), true), (modified, false)] {
         let source = stage
             .origin(move |seen| {
-                ScriptedReply::Say(match seen.header(condition) == Some(version.1) {
+                ScriptedReply::Say(match seen.header("if-none-match") == Some(version.1) {
                     true => reply(304, &[], b""),
                     false => said(seen, reply(200, &[date, version], &[7; 200_000])),
                 })
             })
             .await;
+        let before = stage.sum("darter_client_sent_bytes_total").await;
         for pause in [LATER, Duration::ZERO, Duration::ZERO] {
             let way = stage.way(0, source.address);
             assert_eq!(ask(&way, Method::GET, "/files/a", None).await, 200);
             sleep(pause).await;
         }
         let gets = source.seen().into_iter().filter(|it| it.method == "GET");
-        let are_conditional = Vec::from_iter(gets.map(|it| it.header(condition).is_some()));
-        // The 304 to a date covers no second request.
-        let gets = if version == modified { 3 } else { 2 };
-        assert_eq!(are_conditional, [false, true, true][..gets], "{condition}");
+        let are_conditional = Vec::from_iter(gets.map(|it| it.header("if-none-match").is_some()));
+        assert_eq!(are_conditional, [false, has_tag]);
+        let shared = stage.sum("darter_client_sent_bytes_total").await - before;
+        assert_eq!(shared, 3 * 200_000);
     }
 }
 
@@ -336,6 +330,33 @@ async fn the_304_of_an_older_sign_in_page_opens_no_file() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_sign_in_page_in_the_place_of_a_file_opens_nothing() {
+    let stage = start_without_filter().await;
+    let headers = [
+        ("date", "Tue, 22 Dec 2026 12:00:00 GMT"),
+        ("last-modified", "Mon, 21 Dec 2026 12:00:00 GMT"),
+    ];
+    for login in [&[("authorization", "Bearer a")][..], &[]] {
+        let is_used = AtomicBool::new(false);
+        let source = stage
+            .origin(move |seen| {
+                let is_served = seen.method == "HEAD" || !is_used.swap(true, Ordering::Relaxed);
+                ScriptedReply::Say(match seen.header("if-modified-since") {
+                    _ if is_served => said(seen, reply(200, &headers, &[7; 200_000])),
+                    Some(_) => reply(304, &[], b""),
+                    None => reply(200, &[], b"Sign in"),
+                })
+            })
+            .await;
+        for length in [200_000, 7] {
+            let reply = wire::get(&stage.way(0, source.address), "/files/a", login).await;
+            assert_eq!(reply.whole().await.len(), length, "{login:?}");
+            sleep(LATER).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_date_opens_no_bytes_that_a_filtered_url_has_fetched() {
     let headers = [
         ("date", "Tue, 22 Dec 2026 12:00:00 GMT"),
@@ -381,16 +402,24 @@ async fn a_challenge_has_its_text_and_a_wrong_login_is_tried_once() {
         .origin(|seen| ScriptedReply::Say(said(seen, reply(401, &[], b"Sign in"))))
         .await;
     let way = stage.way(0, source.address);
-    assert_eq!(
-        ask(&way, Method::GET, "/files/a", Some("Basic a")).await,
-        401
-    );
-    assert_eq!(source.seen().len(), 1);
-    let reply = wire::get(&way, "/files/a", &[]).await;
-    assert_eq!(
-        (reply.status.as_u16(), reply.whole().await),
-        (401, "Sign in".into())
-    );
+    let assert_text = async |path, login: Option<&str>| {
+        let headers = Vec::from_iter(login.map(|it| ("authorization", it)));
+        let reply = wire::get(&way, path, &headers).await;
+        let answer = (reply.status.as_u16(), reply.whole().await);
+        assert_eq!(answer, (401, "Sign in".into()), "{path}, {login:?}");
+    };
+    for (path, login) in [
+        ("/files/a", Some("Basic a")),
+        ("/files/a", Some("Bearer a")),
+        ("/files/a?token=a", None),
+    ] {
+        let before = source.seen().len();
+        assert_eq!(ask(&way, Method::GET, path, login).await, 401);
+        assert_text(path, login).await;
+        assert_text(path, login).await;
+        assert_eq!(source.seen().len() - before, 3, "{path}, {login:?}");
+    }
+    assert_text("/files/a", None).await;
 }
 
 #[tokio::test(start_paused = true)]

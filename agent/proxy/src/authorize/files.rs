@@ -26,7 +26,11 @@ const CHECKS_MAX: usize = 1024;
 
 /// The recent checks.
 #[derive(Default)]
-pub(crate) struct FileChecks(Table<blake3::Hash, Arc<FileCheck>, CHECKS_MAX>);
+pub(crate) struct FileChecks {
+    checks: Table<blake3::Hash, Arc<FileCheck>, CHECKS_MAX>,
+    /// The URLs and credentials whose last check was refused.
+    pub(crate) refused: Table<blake3::Hash, (), CHECKS_MAX>,
+}
 
 struct FileCheck {
     /// A hash of the client's headers, and of the check's method.
@@ -63,11 +67,11 @@ impl FileChecks {
 
     /// Ends the check of a client's file.
     pub(crate) fn forget(&self, origin: &BlobOrigin) {
-        self.0.lock().pop(&origin.key());
+        self.checks.lock().pop(&origin.key());
     }
 
     fn current(&self, key: blake3::Hash, client: blake3::Hash) -> Arc<FileCheck> {
-        let mut checks = self.0.lock();
+        let mut checks = self.checks.lock();
         if let Some(check) = checks
             .get(&key)
             .filter(|it| it.client == client && it.requested_at.elapsed() < CHECK_TTL)
