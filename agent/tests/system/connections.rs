@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use darter_common::sizes::Sizes;
-use darter_testing::{ScriptedReply, digest, manifest, reply, right, serve};
+use darter_testing::{ScriptedReply, digest, manifest, reply, right, said, serve};
 use darter_tools::client::MANIFEST_TYPE;
 use darter_tools::demo::image::DemoBlob;
 use serde_json::json;
@@ -58,29 +58,48 @@ async fn a_large_file_gets_more_connections_from_a_source_that_limits_each() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_small_pull_takes_one_connection_for_each_credential() {
+async fn a_small_pull_with_a_token_takes_one_connection_and_two_probes() {
     let (stage, layer) = (stage().await, vec![7; 2000]);
     let name = digest("sha256", &layer);
     let manifest = manifest([(&name, &layer)].into_iter());
+    let (anonymous, challenged) = std::sync::mpsc::sync_channel(16);
     let registry = stage
         .origin(move |seen| match seen.header("authorization") {
-            None => ScriptedReply::Say(reply(200, &[], b"{}")),
+            None => {
+                anonymous.try_send(seen.connection).unwrap();
+                let host = seen.header("host").unwrap();
+                let challenge = format!("Bearer realm=\"http://{host}/token\"");
+                ScriptedReply::Say(said(
+                    seen,
+                    reply(401, &[("www-authenticate", &challenge)], &[b' '; 12_000]),
+                ))
+            }
+            Some("Basic YTpi") => serve(seen, br#"{"token":"a"}"#, &[]),
             Some(_) if seen.path.contains("/blobs/") => serve(seen, &layer, &[]),
             Some(_) => serve(seen, &manifest, &[("content-type", MANIFEST_TYPE)]),
         })
         .await;
-    let (way, token) = (
-        stage.way(0, registry.address),
-        [("authorization", "Bearer a")],
-    );
-    for (path, headers) in [
-        ("/v2/", &[][..]),
-        ("/token?scope=repository:app:pull", &[]),
-        ("/v2/app/manifests/1", &token),
-        (&format!("/v2/app/blobs/{name}"), &token),
+    let (way, tag) = (stage.way(0, registry.address), "/v2/app/manifests/1");
+    let challenge = wire::get(&way, tag, &[]).await;
+    let realm = darter_upstream::token::url(&challenge.headers).unwrap();
+    challenge.end().await;
+    for (path, login) in [
+        (
+            format!("{}?scope=repository:app:pull", realm.path()),
+            "Basic YTpi",
+        ),
+        (tag.to_owned(), "Bearer a"),
+        (format!("/v2/app/blobs/{name}"), "Bearer a"),
     ] {
-        wire::get(&way, path, headers).await.whole().await;
+        let reply = wire::get(&way, &path, &[("authorization", login)]).await;
+        assert_eq!(reply.status, 200, "{path}");
+        reply.whole().await;
     }
-    let connections = BTreeSet::from_iter(registry.seen().iter().map(|it| it.connection));
-    assert_eq!(connections.len(), 2, "{:?}", registry.seen());
+    let seen = registry.seen();
+    let connections = BTreeSet::from_iter(seen.iter().map(|it| it.connection));
+    assert_eq!((seen.len(), connections.len()), (4, 1), "{seen:?}");
+    assert_eq!(
+        Vec::from_iter(challenged.try_iter()),
+        [seen[0].connection; 1 + 2]
+    );
 }

@@ -185,7 +185,7 @@ async fn fifty_pulls_cost_the_token_server_one_request_each() {
     let before = scene.guarded.token_server.seen().len();
     join_all((0..PULLS).map(pull)).await;
     let tokens = scene.guarded.token_server.seen().len() - before;
-    assert_eq!(tokens, PULLS + 1);
+    assert_eq!(tokens, PULLS);
     let asked = scene.guarded.registry(AuthScheme::Bearer).seen();
     let count = |method: &str, kind: &str| {
         asked

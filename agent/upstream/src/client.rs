@@ -304,7 +304,7 @@ impl Upstream {
     ) -> Result<Response<Incoming>, SourceError> {
         let credential = match target.is_verbatim {
             true => Credential::of_verbatim(&headers),
-            false => Credential::of(&headers),
+            false => purpose.lasting_credential(&target.uri, headers.clone()),
         };
         let last_activity = body.last_activity();
         let mut request = Request::new(body);
@@ -332,7 +332,7 @@ impl Upstream {
             .client(PoolKey {
                 credential,
                 purpose,
-                ca: target.ca,
+                ca: self.private_ca(target),
                 shows_certificate,
                 is_verbatim: target.is_verbatim,
             })

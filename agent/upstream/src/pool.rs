@@ -1,7 +1,8 @@
-//! Connection pools, one per credential.
+//! Connection pools.
 //!
-//! A connection that carried one client's credentials is never reused for another's (S29), because
-//! a registry or its proxy may tie state to the connection.
+//! A connection that carried one client's credentials is not reused for another's (S29), because a
+//! source or its proxy may tie state to the connection. A registry's tokens and the passwords that
+//! fetch them count for one request by their protocol, so they use the anonymous connections.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -9,11 +10,13 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use darter_common::headers::list;
 use darter_common::lock::lock;
 use darter_common::registry::{RegistryPath, Resource};
 use darter_common::server::Server;
 use darter_common::table::Table;
-use http::Uri;
+use http::header::AUTHORIZATION;
+use http::{HeaderMap, Uri};
 use hyper::rt::Executor;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -66,6 +69,8 @@ pub(super) enum Purpose {
     /// during an outage, so the agent must notice one before the client gives up; containerd waits
     /// 30 s.
     Manifest,
+    /// A request to a registry's token service, or the agent's own to its root.
+    Token,
     /// A forwarded request with a body. It has no TCP timeout, because the kernel would treat a
     /// registry that pauses reading, as when it writes to an object store, as dead.
     Upload,
@@ -82,6 +87,20 @@ impl Purpose {
             _ if parameters.any(|it| it.starts_with("scope=repository")) => Self::Manifest,
             _ => Self::Pass,
         }
+    }
+
+    /// Returns the credentials of a request that its server could tie to the connection.
+    pub(super) fn lasting_credential(self, url: &Uri, mut headers: HeaderMap) -> Credential {
+        let has = |scheme: &str| list(&headers, &AUTHORIZATION).all(|it| it.starts_with(scheme));
+        let path = RegistryPath::parse(url.path());
+        let is_root = path
+            .as_ref()
+            .is_some_and(|it| it.resource == Resource::Root);
+        let is_sign_in = self == Self::Token && !is_root && has("basic ");
+        if is_sign_in || path.is_some_and(|it| it.is_content()) && has("bearer ") {
+            headers.remove(AUTHORIZATION);
+        }
+        Credential::of(&headers)
     }
 }
 
@@ -118,7 +137,7 @@ impl ClientPool {
     /// Returns the HTTP client for `key`.
     pub(super) fn client(&self, mut key: PoolKey) -> Client<Connector, ProxyBody> {
         // The steps of a pull follow each other, so they can use one connection.
-        if key.purpose == Purpose::Manifest {
+        if matches!(key.purpose, Purpose::Manifest | Purpose::Token) {
             key.purpose = Purpose::Blob;
         }
         let build = || {
@@ -193,7 +212,7 @@ impl tower_service::Service<Uri> for Connector {
             let (recv_buffer_bytes, ack_timeout) = match purpose {
                 Purpose::Pass => (None, Some(ACK_TIMEOUT)),
                 Purpose::Upload => (None, None),
-                Purpose::Manifest | Purpose::Blob => {
+                Purpose::Manifest | Purpose::Token | Purpose::Blob => {
                     (Some(BLOB_RECEIVE_BYTES), Some(PULL_ACK_TIMEOUT))
                 }
             };

@@ -87,11 +87,11 @@ impl Upstream {
             };
             let (method, headers) = (&head.method, &head.headers);
             let mut response = if body.is_empty() {
-                self.send_bodiless(Purpose::Manifest, &realm, method, headers)
+                self.send_bodiless(Purpose::Token, &realm, method, headers)
                     .await?
             } else {
                 let body = ProxyBody::new(Full::new(body.clone()));
-                self.exchange(Purpose::Upload, &realm, method, headers.clone(), body)
+                self.exchange(Purpose::Token, &realm, method, headers.clone(), body)
                     .await?
             };
             strip_hop_by_hop(response.headers_mut());

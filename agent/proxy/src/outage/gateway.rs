@@ -28,7 +28,7 @@ pub(crate) async fn unmask(
             let (status, headers) = (reply.response.status(), reply.response.headers());
             let leads_away = is_redirect(status) && reply.location.is_none();
             let is_suspect = (is_page(headers) || leads_away) && !is_from_source(headers);
-            if is_suspect && sources.gateway(&watch.source).await.is_some() {
+            if is_suspect && sources.prober.gateway(&watch.source).await.is_some() {
                 return Err(Failure::Answered {
                     trouble: Trouble::Down,
                     status,
@@ -60,7 +60,7 @@ pub(crate) async fn unmask_failure(
         .is_some_and(|it| asks_for_token(it.headers()))
         || failure.trouble() == Some(Trouble::Broken);
     if let (Some(token_service), true) = (&watch.token_service, watch.signs_in && is_without_token)
-        && sources.gateway(token_service).await.is_some()
+        && sources.prober.gateway(token_service).await.is_some()
     {
         return bad_gateway();
     }
@@ -71,7 +71,7 @@ pub(crate) async fn unmask_failure(
     } = &mut failure
         && *status != StatusCode::UNAUTHORIZED
         && !is_from_source(response.headers())
-        && sources.gateway(&watch.source).await == Some(*status)
+        && sources.prober.gateway(&watch.source).await == Some(*status)
     {
         *trouble = Trouble::Down;
     }

@@ -23,7 +23,7 @@ use darter_upstream::{
     CERTIFICATE_MARK, Delegation, ProxyBody, SourceError, Upstream, content_length, trouble_of,
 };
 use http::header::{ACCEPT, USER_AGENT};
-use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Limited};
 use serde_json::Value;
 use tokio::time::timeout;
@@ -37,7 +37,7 @@ const BODY_BYTES_MAX: usize = 16 * 1024;
 const TIMEOUT: Duration = Duration::from_secs(35);
 
 /// How long a refused client waits for the probe that could show a gateway.
-const GATEWAY_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const GATEWAY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A foreign answer replaces the usual one once so many probes in a row have got it, each right after
 /// the source has served a client. A source that keeps crashing serves one now and then.
@@ -73,6 +73,14 @@ impl Source {
             url: server.url(path)?,
             role,
         })
+    }
+
+    pub(crate) fn of_tokens(registry: &Server, url: Uri) -> Self {
+        Self {
+            server: registry.clone(),
+            url,
+            role: SourceRole::Tokens,
+        }
     }
 
     /// Returns its name for people.
@@ -120,7 +128,7 @@ impl ProbeError {
     }
 }
 
-pub(super) struct Prober {
+pub(crate) struct Prober {
     upstream: Arc<Upstream>,
     memory: Arc<SourceMemory>,
     /// See [`CHANGES_MIN`].
@@ -164,14 +172,12 @@ impl Prober {
             || status == StatusCode::FORBIDDEN && has_certificate
     }
 
-    /// Returns the headers of the source's answer to a probe.
-    pub(super) async fn headers(&self, source: &Source) -> Option<HeaderMap> {
+    /// Returns the source's answer to a probe. Its body is read to keep the connection.
+    pub(crate) async fn ask(&self, source: &Source) -> Result<Response<()>, SourceError> {
         let (server, request) = self.request(source);
-        let response = timeout(
-            GATEWAY_TIMEOUT,
-            self.upstream.send_to_realm(&server, request),
-        );
-        Some(response.await.ok()?.ok()?.into_parts().0.headers)
+        let mut response = self.upstream.send_to_realm(&server, request).await?;
+        let _ = Limited::new(&mut response, BODY_BYTES_MAX).collect().await;
+        Ok(response.map(drop))
     }
 
     /// Returns whether a source that fails a member answers this node.
@@ -191,7 +197,7 @@ impl Prober {
     }
 
     /// Returns the status with which a gateway answers in the source's place, if one does.
-    pub(super) async fn gateway(&self, source: &Source) -> Option<StatusCode> {
+    pub(crate) async fn gateway(&self, source: &Source) -> Option<StatusCode> {
         self.usual(source).await?;
         match timeout(GATEWAY_TIMEOUT, self.probe(source)).await {
             Ok(Err(ProbeError::Gateway(status))) => Some(status),
@@ -210,10 +216,14 @@ impl Prober {
             self.changes.insert(source.clone(), changes);
             return Err(ProbeError::Gateway(status));
         }
+        self.set_usual(source, answer);
+        Ok(())
+    }
+
+    pub(super) fn set_usual(&self, source: &Source, answer: Answer) {
         self.changes.remove(source);
         let (scope, subject) = source.usual_answer();
         self.memory.record(&scope, subject, answer, WallTime::now());
-        Ok(())
     }
 
     async fn usual(&self, source: &Source) -> Option<Answer> {
@@ -287,8 +297,7 @@ impl Prober {
             if is_tag && status == StatusCode::OK {
                 self.record_tag(source, response.headers(), sent_at);
             }
-            let is_own = matches!(status.as_u16(), 401 | 429)
-                || status.is_success() && !is_page(response.headers());
+            let is_own = is_own(&response) || status == StatusCode::TOO_MANY_REQUESTS;
             if (is_tag || !is_own) && trouble_of(&response).is_some_and(Trouble::is_outage) {
                 return Err(ProbeError::Status(status));
             }
@@ -299,6 +308,12 @@ impl Prober {
         let result = timeout(TIMEOUT, exchange).await;
         result.unwrap_or(Err(ProbeError::Silent))
     }
+}
+
+/// Returns whether the head of an answer shows that it is no gateway's.
+pub(super) fn is_own<B>(response: &Response<B>) -> bool {
+    let status = response.status();
+    status == StatusCode::UNAUTHORIZED || status.is_success() && !is_page(response.headers())
 }
 
 fn answer_of(foreign: Option<StatusCode>) -> Answer {

@@ -9,17 +9,19 @@ use darter_common::expiring::Expiring;
 use darter_common::lock::lock;
 use darter_common::metrics::Metrics;
 use darter_images::SourceMemory;
+use darter_images::fact::Answer;
 use darter_images::opinion::SecondOpinion;
 use darter_swarm::verdict::{Limit, SourceHealth};
 use darter_upstream::{SourceError, Upstream};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, Response};
 use lru::LruCache;
 use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::probe::{ProbeError, Prober, Source, SourceRole};
+use super::probe::{GATEWAY_TIMEOUT, ProbeError, Prober, Source, SourceRole, is_own};
 use super::{PATIENCE, Watch, handover};
 use crate::authorize::{OutageIdentity, Repository};
 use crate::background::BackgroundTasks;
@@ -73,7 +75,7 @@ struct SourceState {
 type Monitored = (watch::Sender<SourceState>, AbortOnDropHandle<()>);
 
 pub(crate) struct Sources {
-    prober: Arc<Prober>,
+    pub(crate) prober: Arc<Prober>,
     memory: Arc<SourceMemory>,
     opinion: OnceLock<Arc<SecondOpinion>>,
     metrics: Arc<Metrics>,
@@ -166,17 +168,27 @@ impl Sources {
         }
     }
 
-    /// Returns the status with which a gateway answers a probe now, if one does.
-    pub(crate) async fn gateway(&self, source: &Source) -> Option<StatusCode> {
-        self.prober.gateway(source).await
+    /// Sends the hourly probe now, if it is due.
+    pub(crate) async fn probe_early(&self, source: &Source) {
+        if !self.has_usual.contains(source)
+            && let Ok(response) = self.prober.ask(source).await
+        {
+            self.record_probe(source, &response);
+        }
+    }
+
+    /// Takes a source's own answer to a probe as its usual one, which spares the hourly probe.
+    pub(crate) fn record_probe<B>(&self, source: &Source, response: &Response<B>) {
+        if is_own(response) && self.has_usual.insert_new(source.clone()) {
+            self.prober.set_usual(source, Answer::Yes);
+        }
     }
 
     /// Returns the headers of the source's answer to a probe, unless they were asked for just now.
     pub(crate) async fn probe_headers(&self, source: &Source) -> Option<HeaderMap> {
-        match self.has_headers.insert_new(source.clone()) {
-            true => self.prober.headers(source).await,
-            false => None,
-        }
+        self.has_headers.insert_new(source.clone()).then_some(())?;
+        let response = timeout(GATEWAY_TIMEOUT, self.prober.ask(source)).await;
+        Some(response.ok()?.ok()?.into_parts().0.headers)
     }
 
     /// Exchanges opinions on sources with the other members from now on.

@@ -15,7 +15,7 @@ use regex::Regex;
 use tokio::time::Instant;
 
 use crate::identify::entrance::FORWARDED_SCHEME;
-use crate::outage::probe::{Source, SourceRole};
+use crate::outage::probe::Source;
 use crate::outage::sources::Sources;
 use crate::wanted::Wanted;
 use darter_common::single_flight::{JOIN_TIMEOUT, SingleFlight};
@@ -121,11 +121,7 @@ impl Challenges {
     }
 
     pub(super) fn token_service(&self, registry: &Server) -> Option<Source> {
-        Some(Source {
-            server: registry.clone(),
-            url: self.token_urls.get(registry)?,
-            role: SourceRole::Tokens,
-        })
+        Some(Source::of_tokens(registry, self.token_urls.get(registry)?))
     }
 
     /// Records whether the agent fetches a registry's tokens from `realm`, for the next `lifetime`.

@@ -11,7 +11,6 @@
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use bytes::Bytes;
 use darter_common::clock::WallTime;
 use darter_common::headers::STAND_IN;
 use darter_common::registry::Resource;
@@ -20,15 +19,18 @@ use darter_config::WhenRegistryDown;
 use darter_images::Images;
 use darter_images::fact::{Answer, Reader, SignInScheme, Subject};
 use darter_swarm::source::Trouble;
+use darter_swarm::times;
 use darter_upstream::{token, trouble_of};
 use http::header::{CONTENT_TYPE, WWW_AUTHENTICATE};
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri};
 use regex::Regex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::challenges::is_first;
 use super::read::RegistryRequest;
+use crate::adapter::Adapter as _;
 use crate::authorize::headers::API_VERSION;
+use crate::outage::probe::Source;
 use crate::outcome::{Failure, Outcome, Reply};
 use crate::realm::{REALM_PATH, RealmTarget};
 
@@ -130,19 +132,25 @@ async fn uses_realm(request: &RegistryRequest<'_>, url: Uri) -> Option<bool> {
 
 async fn probe_realm(request: &RegistryRequest<'_>, realm: Server, url: Uri) -> Option<bool> {
     let (wanted, challenges) = (request.wanted, &request.memory.challenges);
-    let upstream = &request.services.upstream;
-    let mut probe = Request::get(url).body(Bytes::new()).ok()?;
-    upstream.lend_certificate(wanted.url(), probe.headers_mut());
-    let probe = upstream.send_to_realm(wanted.url(), probe);
-    let (is_down, lifetime) = match timeout(REACH_TIMEOUT, probe).await {
+    let (sources, began) = (&request.services.sources, Instant::now());
+    let source = Source::of_tokens(&wanted.contacted, url);
+    let (is_down, lifetime) = match timeout(REACH_TIMEOUT, sources.prober.ask(&source)).await {
         Ok(Ok(it)) if keeps_agent_out(&it) => (false, SILENT_TTL),
         Ok(Ok(it)) if may_be_from_proxy(&realm, &it) => (true, FAILED_TTL),
-        Ok(Ok(_)) => {
+        Ok(Ok(response)) => {
             challenges.record_realm(&wanted.contacted, &realm, true, REACHABLE_TTL);
             let root = request.repository.scope().root();
             let subject = Subject::Realm(realm.to_string());
             let memory = &request.rights().memory;
             memory.record(&root, subject, Answer::Yes, WallTime::now());
+            if challenges.token_service(&wanted.contacted).as_ref() == Some(&source) {
+                sources.record_probe(&source, &response);
+            }
+            // Any later, the probe of the root would take the connection from the client's pull.
+            if let Some(watch) = request.watch() {
+                let limit = began.elapsed() + times::PULSE;
+                let _ = timeout(limit, sources.probe_early(&watch.source)).await;
+            }
             return Some(true);
         }
         Ok(Err(error)) => (error.is_outage(), FAILED_TTL),

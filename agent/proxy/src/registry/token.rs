@@ -23,7 +23,7 @@ use super::read::RegistryMemory;
 use crate::adapter::{Adapter, Description, Services};
 use crate::authorize::{IssuedToken, OutageIdentity, Repository};
 use crate::forward::Answer;
-use crate::outage::probe::{Source, SourceRole};
+use crate::outage::probe::Source;
 use crate::outage::{Offer, SHORT_PATIENCE, Watch};
 use crate::outcome::{Basis, Failure, Outcome, Refusal, Reply};
 use crate::realm::{RealmTarget, STAND_IN_TTL};
@@ -235,11 +235,7 @@ impl TokenRequest<'_> {
         let known = known.filter(|it| {
             it.url.path() == realm.path() && self.services.upstream.is_same_server(&it.url, realm)
         });
-        Some(known.unwrap_or_else(|| Source {
-            server: self.target.registry.clone(),
-            url: realm.clone(),
-            role: SourceRole::Tokens,
-        }))
+        Some(known.unwrap_or_else(|| Source::of_tokens(&self.target.registry, realm.clone())))
     }
 
     fn repository(&self, name: String) -> Repository {

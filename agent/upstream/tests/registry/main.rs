@@ -381,29 +381,35 @@ async fn a_registry_that_fetches_before_it_answers_is_waited_for() {
 // S29
 #[tokio::test]
 async fn connections_are_not_shared_between_credentials() {
-    let registry = ScriptedServer::start(|seen| serve(seen, BLOB, &[])).await;
-    let (upstream, _) = upstream();
-    for who in ["a", "b", "a", "b", ""] {
-        let headers: &[(&str, &str)] = if who.is_empty() {
-            &[]
-        } else {
-            &[("authorization", who)]
-        };
-        let body = upstream
-            .fetch(&origin(&registry.url("/b"), headers), 0..9, LENGTH)
-            .await
-            .unwrap();
-        read_all(body).await.unwrap();
+    for (path, header, scheme) in [
+        ("/b", "authorization", ""),
+        ("/b", "authorization", "Basic "),
+        ("/v2/files/b", "authorization", "Bearer "),
+        ("/v2/app/manifests/1", "authorization", "Basic "),
+        ("/v2/app/manifests/1", "authorization", "NTLM "),
+        ("/v2/app/manifests/1", "cookie", "session="),
+    ] {
+        let registry = ScriptedServer::start(|seen| serve(seen, BLOB, &[])).await;
+        let (upstream, _) = upstream();
+        for who in ["a", "b", "a", "b", ""] {
+            let login = format!("{scheme}{who}");
+            let headers = Vec::from_iter((!who.is_empty()).then_some((header, &*login)));
+            let body = upstream
+                .fetch(&origin(&registry.url(path), &headers), 0..9, LENGTH)
+                .await
+                .unwrap();
+            read_all(body).await.unwrap();
+        }
+        let mut by_connection = std::collections::BTreeMap::new();
+        for seen in registry.seen() {
+            let who = seen.header(header).map(str::to_owned);
+            assert_eq!(
+                *by_connection.entry(seen.connection).or_insert(who.clone()),
+                who
+            );
+        }
+        assert_eq!(by_connection.len(), 3);
     }
-    let mut by_connection = std::collections::BTreeMap::new();
-    for seen in registry.seen() {
-        let who = seen.header("authorization").map(str::to_owned);
-        assert_eq!(
-            *by_connection.entry(seen.connection).or_insert(who.clone()),
-            who
-        );
-    }
-    assert_eq!(by_connection.len(), 3);
 }
 
 #[tokio::test]
