@@ -101,6 +101,11 @@ fn climbs_out(path: &str) -> bool {
     })
 }
 
+/// Percent-decodes once.
+pub(crate) fn unescape(text: &str) -> Option<String> {
+    Some(percent_decode_str(text).decode_utf8().ok()?.into_owned())
+}
+
 /// Splits a path as the most lenient servers do. A gateway and the server behind it may both decode
 /// it, Windows also splits at backslashes, and Java ignores what follows a semicolon.
 fn segments(path: &str) -> Vec<String> {

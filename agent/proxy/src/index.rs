@@ -166,12 +166,7 @@ impl<'a> IndexRequest<'a> {
             Some(mut page) if kind.contains("html") => {
                 rewrite::entries(response, EntryScanner::Html, move |it| page.rewrite_tag(it))
             }
-            _ => {
-                return Ok(Reply::new(
-                    response,
-                    Basis::Missed(MissReason::Unusual, String::new()),
-                ));
-            }
+            _ => return Ok(Reply::missed(response, MissReason::Unusual)),
         };
         Ok(Reply::new(response, Basis::Other))
     }

@@ -45,6 +45,10 @@ impl Reply {
         }
     }
 
+    pub(crate) fn missed(response: Response<AnswerBody>, reason: MissReason) -> Self {
+        Self::new(response, Basis::Missed(reason, String::new()))
+    }
+
     /// Creates a reply that is no content for the swarm.
     pub(crate) fn small(status: StatusCode, headers: HeaderMap, body: impl Into<Bytes>) -> Self {
         let mut response = Response::new(body::full(body));

@@ -213,7 +213,7 @@ impl S3Request<'_> {
         }
         let sent = content_range(response.headers()).map(|(range, _)| range);
         let Some((object, range)) = Object::of(&response).zip(sent) else {
-            return Ok(missed(response, MissReason::Unsuited));
+            return Ok(Reply::missed(response, MissReason::Unsuited));
         };
         self.memory.objects.insert(origin, signer, object.clone());
         if is_long && object.suits_members() {
@@ -238,7 +238,7 @@ impl S3Request<'_> {
             return Ok(Reply::new(response, basis));
         }
         if length_of(&range) > bytes_max {
-            return Ok(missed(response, MissReason::Unusual));
+            return Ok(Reply::missed(response, MissReason::Unusual));
         }
         drop(response);
         self.open_range(wanted, signer, object, range).await
@@ -493,10 +493,6 @@ fn bucket(wanted: &Wanted) -> blake3::Hash {
     let path = wanted.url().path().trim_start_matches('/');
     let (folder, _) = path.split_once('/').unwrap_or_default();
     blake3::hash(format!("{}/{folder}", wanted.contacted).as_bytes())
-}
-
-fn missed(response: Response<AnswerBody>, reason: MissReason) -> Reply {
-    Reply::new(response, Basis::Missed(reason, String::new()))
 }
 
 /// Returns whether a URL can name the content of an object. Any other parameter selects another

@@ -7,6 +7,7 @@
 use std::fmt;
 use std::marker::PhantomData;
 
+use darter_tracker::Digest;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{DeserializeSeed, Error as _, IntoDeserializer as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -90,6 +91,16 @@ pub struct Schema1Layer {
 }
 
 impl Manifest {
+    /// Returns the digests of its manifests, config and layers.
+    pub fn listed_digests(self) -> impl Iterator<Item = Digest> {
+        let entries = self
+            .manifests
+            .into_iter()
+            .chain(self.config)
+            .chain(self.layers);
+        entries.filter_map(|it| it.digest.parse().ok())
+    }
+
     /// Parses a manifest.
     ///
     /// # Errors

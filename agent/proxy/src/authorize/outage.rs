@@ -274,13 +274,7 @@ impl OutageRights {
         let (OutageIdentity::Login(_), Ok(manifest)) = (identity, Manifest::parse(body)) else {
             return;
         };
-        let entries = manifest
-            .manifests
-            .into_iter()
-            .chain(manifest.config)
-            .chain(manifest.layers);
-        let parts = entries.filter_map(|it| it.digest.parse().ok());
-        for part in parts.take(MANIFEST_PARTS_MAX) {
+        for part in manifest.listed_digests().take(MANIFEST_PARTS_MAX) {
             self.parents
                 .insert((repository.clone(), identity, part), digest);
         }

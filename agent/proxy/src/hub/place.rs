@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use darter_images::fact::Subject;
 use http::Uri;
-use percent_encoding::percent_decode_str;
 
 use super::{paths, pin};
-use crate::endpoint::{Endpoint, has_dot_segments};
+use crate::endpoint::{Endpoint, has_dot_segments, unescape};
 use crate::outage::{PATIENCE, SHORT_PATIENCE};
 
 /// The parameters that such reads have. Any other may be a credential.
@@ -100,14 +99,14 @@ impl HubPlace {
     pub(crate) fn of(hub: &Endpoint, url: &Uri) -> Option<Self> {
         let (repository, revision, item) = if paths::is_file(hub, url) {
             let (repository, revision, path) = pin::split(url.path())?;
-            let item = HubItem::File(decoded(&format!("/{path}"))?);
+            let item = HubItem::File(unescape(&format!("/{path}"))?);
             (repository.to_owned(), revision, item)
         } else {
             call(hub, url)?
         };
         Some(Self {
             repository,
-            revision: decoded(revision)?,
+            revision: unescape(revision)?,
             item,
             query: canonical(url.query().unwrap_or_default()),
         })
@@ -160,7 +159,7 @@ fn call<'a>(hub: &Endpoint, url: &'a Uri) -> Option<(String, &'a str, HubItem)> 
         ["revision", revision] => (*revision, HubItem::Revision),
         ["tree", revision, folder @ ..] => {
             let folder: String = folder.iter().map(|it| format!("/{it}")).collect();
-            (*revision, HubItem::Tree(decoded(&folder)?))
+            (*revision, HubItem::Tree(unescape(&folder)?))
         }
         _ => return None,
     };
@@ -193,10 +192,6 @@ pub(super) fn canonical(query: &str) -> Option<String> {
             .extend_pairs(parameters)
             .finish(),
     )
-}
-
-fn decoded(text: &str) -> Option<String> {
-    Some(percent_decode_str(text).decode_utf8().ok()?.into_owned())
 }
 
 #[cfg(test)]

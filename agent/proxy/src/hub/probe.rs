@@ -9,13 +9,13 @@ use darter_upstream::{BlobOrigin, ProxyBody, SourceError};
 use http::header::{CONTENT_TYPE, ETAG, IF_RANGE, LOCATION, RANGE};
 use http::{HeaderValue, Method, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full, Limited};
-use percent_encoding::percent_decode_str;
 use serde_json::Value;
 use tokio::time::timeout;
 
 use super::metadata::{HubFile, parse_file};
 use super::redirect::REDIRECTS_MAX;
 use crate::authorize::{AccessVerdict, check_file};
+use crate::endpoint::unescape;
 use crate::forward::{Answer, failure_of_head};
 use crate::open::FILE_BYTES_MIN;
 use crate::outcome::{Basis, Failure, Outcome, Reply};
@@ -93,8 +93,7 @@ impl HubRequest<'_> {
     pub(super) async fn pass_refused(&self, wanted: &Wanted) -> Outcome {
         let forwarder = &self.services.forwarder;
         let answer = forwarder.read(&Method::GET, &wanted.origin, false).await?;
-        let basis = Basis::Missed(MissReason::Unsuited, String::new());
-        Ok(Reply::new(self.success(answer)?, basis))
+        Ok(Reply::missed(self.success(answer)?, MissReason::Unsuited))
     }
 
     /// Asks the hub's API for a file's SHA-256. A mirror that sends the bytes itself may send any
@@ -115,9 +114,8 @@ impl HubRequest<'_> {
             CONTENT_TYPE,
             HeaderValue::from_static("application/x-www-form-urlencoded"),
         );
-        let path = percent_decode_str(path).decode_utf8().ok()?;
         let form = form_urlencoded::Serializer::new(String::new())
-            .append_pair("paths", &path)
+            .append_pair("paths", &unescape(path)?)
             .finish();
         let read = async {
             let form = ProxyBody::new(Full::new(Bytes::from(form)));
@@ -149,10 +147,7 @@ impl HubRequest<'_> {
             origin.url = probed.url.clone();
             let answer = forwarder.read(&Method::GET, &origin, false).await;
             match answer.map(|it| forwarder.success(it)) {
-                Ok(Ok(response)) => {
-                    let basis = Basis::Missed(MissReason::Unsuited, String::new());
-                    return Ok(Reply::new(response, basis));
-                }
+                Ok(Ok(response)) => return Ok(Reply::missed(response, MissReason::Unsuited)),
                 Ok(Err(failure)) if failure.refusal().is_some() => {
                     return Err(HubRefusal::attach(refusal, failure));
                 }

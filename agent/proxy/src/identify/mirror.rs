@@ -2,8 +2,6 @@
 //! `ns` parameter, the listener's port or the configuration. Another registry may be in front of it
 //! (`via`).
 
-use std::borrow::Cow;
-
 use darter_common::habits::{Habit, Habits};
 use darter_common::host::{DOCKER_HUB, HostPort};
 use darter_common::registry::API;
@@ -11,9 +9,8 @@ use darter_common::server::{Server, ServerError};
 use darter_config::{HostNames, HostPattern};
 use darter_upstream::Namespace;
 use http::Uri;
-use percent_encoding::percent_decode_str;
 
-use crate::endpoint::query_suffix;
+use crate::endpoint::{query_suffix, unescape};
 use crate::links::{LinkMap, NAMESPACE};
 use crate::outcome::Refusal;
 
@@ -229,14 +226,6 @@ fn split_namespace(query: &str) -> Result<(Option<String>, String), Refusal> {
         }
     }
     Ok((namespace, rest.join("&")))
-}
-
-/// Percent-decodes once; a port's colon may arrive as `%3A`.
-fn unescape(text: &str) -> Option<String> {
-    percent_decode_str(text)
-        .decode_utf8()
-        .ok()
-        .map(Cow::into_owned)
 }
 
 /// Returns whether a request names its registry in a parameter.

@@ -9,9 +9,8 @@
 use darter_common::host::HostPort;
 use darter_tracker::Digest;
 use http::Uri;
-use percent_encoding::percent_decode_str;
 
-use crate::endpoint::Endpoint;
+use crate::endpoint::{Endpoint, unescape};
 
 /// The path prefix of the index on the agent.
 pub(crate) const PREFIX: &str = "/pypi";
@@ -70,7 +69,7 @@ impl<'a> PackagePath<'a> {
         }
         let (server, path) = rest.split_at(rest.find('/')?);
         // pip escapes the colon before a port.
-        let server = percent_decode_str(server).decode_utf8().ok()?.into_owned();
+        let server = unescape(server)?;
         server.parse::<HostPort>().ok()?;
         Some(Self {
             digest: if path.ends_with(METADATA_SUFFIX) {

@@ -140,12 +140,7 @@ fn announce(
     if let Some((names, digest)) = blobs.names().zip(digest)
         && let Ok(manifest) = Manifest::parse(bytes)
     {
-        let parts = manifest
-            .manifests
-            .into_iter()
-            .chain(manifest.config)
-            .chain(manifest.layers);
-        names.list(digest, parts.filter_map(|part| part.digest.parse().ok()));
+        names.list(digest, manifest.listed_digests());
     }
 }
 
