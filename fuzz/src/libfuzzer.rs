@@ -2,6 +2,7 @@
 //! to the working directory. Without the variable, it lists the targets.
 
 #![no_main]
+#![allow(clippy::disallowed_methods, reason = "libFuzzer owns `main`")]
 
 use std::sync::LazyLock;
 

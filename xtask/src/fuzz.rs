@@ -36,7 +36,7 @@ pub(crate) fn guided(names: &[&str]) -> Result<()> {
             ),
     )?;
     let program = target()?.join("debug/libfuzzer");
-    let list = output(&mut Command::new(&program))?;
+    let list = output(Command::new(&program).env_remove("DARTER_FUZZ_TARGET"))?;
     let all: Vec<&str> = list.split_whitespace().collect();
     let are_known = names.iter().all(|name| all.contains(name));
     ensure!(are_known, "no such target; there are {}", all.join(", "));
