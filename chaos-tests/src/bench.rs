@@ -49,7 +49,7 @@ pub async fn main() -> Result<ExitCode> {
                     .error(ErrorKind::ArgumentConflict, problem)
                     .exit();
             }
-            world::clearing_up(series::series(&settings)).await
+            world::clearing_up(series::all(settings)).await
         }
         (_, Some(BenchCommand::Fast { runs, stages })) => {
             world::clearing_up(fast::fast(runs, &stages)).await

@@ -37,7 +37,8 @@ const NODES_MIN_OF_TWO: usize = 4;
 pub(crate) struct RolloutSettings {
     pub(crate) mode: RolloutMode,
     /// Number of nodes that pull
-    #[arg(long, default_value = "16", default_value_ifs([("mode", "single", "1"), ("mode", "disk", "1")]))]
+    #[arg(long, default_value = "16")]
+    #[arg(default_value_ifs([("mode", "single", "1"), ("mode", "disk", "1"), ("mode", "race", "4")]))]
     #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..=NODES_MAX))]
     pub(crate) nodes: usize,
     /// Link rate of every node, in each direction
@@ -59,6 +60,9 @@ pub(crate) struct RolloutSettings {
     /// Link rate of the host of Dragonfly's and Kraken's central services; --rate by default
     #[arg(long, value_name = "MBPS", value_parser = value_parser!(u32).range(1..=RATE_MAX))]
     hub_rate: Option<u32>,
+    /// Limit no link, so that CPU time decides
+    #[arg(long, conflicts_with_all = ["rate", "registry_rate", "hub_rate"])]
+    pub(crate) unshaped: bool,
     /// TCP congestion control for all hosts: cubic, bbr, or any other that the kernel has
     #[arg(long, value_name = "NAME", default_value = CONGESTION)]
     pub(crate) congestion: String,
@@ -68,6 +72,7 @@ pub(crate) struct RolloutSettings {
         ("mode", "small", "40K,160K,512K,1M,2M,3M"),
         ("mode", "partial", "10x8M"),
         ("mode", "disk", "4x128M"),
+        ("mode", "race", "4x48M"),
     ]))]
     pub(crate) image: LayersBytes,
     /// Runs per contestant; by default 5, or in `slow` enough for each node to be slow once
@@ -87,7 +92,7 @@ pub(crate) struct RolloutSettings {
     pub(crate) against: Option<Opponents>,
     /// The client on every node: simple, containerd (the installed one) or containerd=FILE
     #[arg(long, value_parser = client, default_value = "simple")]
-    #[arg(default_value_if("mode", "disk", "containerd"))]
+    #[arg(default_value_ifs([("mode", "disk", "containerd"), ("mode", "race", "containerd")]))]
     pub(crate) client: BenchClient,
     /// Seed for the image and for the choice of nodes
     #[arg(long, default_value_t = 1)]
@@ -170,6 +175,8 @@ pub(crate) enum RolloutMode {
     Partial,
     /// containerd pulls onto a slow disk, over unlimited links; one more node pulls late
     Disk,
+    /// `cold` and `warm` with --unshaped, each for one puller and for all nodes; no rate applies
+    Race,
 }
 
 impl RolloutSettings {
@@ -187,6 +194,10 @@ impl RolloutSettings {
         match self.mode {
             RolloutMode::Single if self.nodes != 1 => bail!("--nodes {} is not single", self.nodes),
             RolloutMode::Disk if !containerd => bail!("disk needs --client containerd"),
+            RolloutMode::Fail | RolloutMode::Slow if self.unshaped => {
+                bail!("fail and slow need limited links")
+            }
+            RolloutMode::Race if self.nodes < 3 => bail!("race needs at least three nodes"),
             RolloutMode::Warm if self.nodes < 2 => {
                 bail!("warm needs at least two nodes: one has the image, the others pull it")
             }
@@ -220,16 +231,33 @@ impl RolloutSettings {
             RolloutMode::Cold | RolloutMode::Rolling if self.client == BenchClient::Simple => {
                 vec![Contestant::Aria2.into()]
             }
-            RolloutMode::Single | RolloutMode::Small | RolloutMode::Disk => {
+            RolloutMode::Single | RolloutMode::Small | RolloutMode::Disk | RolloutMode::Race => {
                 vec![Contestant::Direct.into()]
             }
             _ => Vec::new(),
         })
     }
 
-    /// Returns the number of nodes, including one that pulls late.
+    /// Returns the settings of each series that the mode consists of.
+    pub(crate) fn rows(self) -> Vec<Self> {
+        use RolloutMode::{Cold, Race, Warm};
+        if self.mode != Race {
+            return vec![self];
+        }
+        let row = |(mode, nodes)| Self {
+            mode,
+            nodes,
+            unshaped: true,
+            against: Some(self.others()),
+            ..self.clone()
+        };
+        let rows = [(Cold, 1), (Warm, 2), (Cold, self.nodes), (Warm, self.nodes)];
+        rows.map(row).into()
+    }
+
+    /// Returns the number of nodes, including one that pulls late, or that Spegel needs to start.
     pub(crate) fn hosts(&self) -> usize {
-        self.nodes + usize::from(self.mode == RolloutMode::Disk)
+        self.nodes + usize::from(self.mode == RolloutMode::Disk || self.unshaped && self.nodes == 1)
     }
 
     pub(crate) fn hub_rate(&self) -> u32 {
@@ -433,6 +461,28 @@ mod tests {
             .unwrap();
         settings.check().map_err(|error| error.to_string())?;
         Ok(settings)
+    }
+
+    #[test]
+    fn a_race_has_four_unshaped_rows_with_the_same_contestants() {
+        use RolloutMode::{Cold, Warm};
+        let rows = parse("race --nodes 3").unwrap().rows();
+        let shapes = Vec::from_iter(rows.iter().map(|it| (it.mode, it.nodes, it.hosts())));
+        assert_eq!(
+            shapes,
+            [(Cold, 1, 2), (Warm, 2, 2), (Cold, 3, 3), (Warm, 3, 3)]
+        );
+        for row in rows {
+            assert!(row.unshaped && row.client != BenchClient::Simple);
+            assert_eq!(row.others(), [Contestant::Direct.into()]);
+        }
+        for line in [
+            "race --nodes 1",
+            "slow --unshaped",
+            "cold --unshaped --rate 5",
+        ] {
+            assert!(parse(line).is_err(), "{line}");
+        }
     }
 
     #[test]

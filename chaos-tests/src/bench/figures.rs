@@ -113,6 +113,7 @@ impl Measured {
             .filter_map(|times| times.first_any_byte)
             .collect();
         let per_wanted = |bytes: u64| rounded(bytes as f64 / self.wanted_bytes.max(1) as f64);
+        let delivered_bytes = self.wanted_bytes * self.times.len() as u64;
         let peer_bytes = self.peer_bytes.filter(|bytes| *bytes > 0);
         let (traffic, logged) = (&self.traffic, &self.traffic.logged);
         json!({
@@ -144,6 +145,7 @@ impl Measured {
             "peer_bytes": self.peer_bytes,
             "cpu_s": rounded(self.nodes.cpu),
             "cpu_kernel_s": rounded(self.nodes.cpu_kernel),
+            "cpu_s_per_gib": rounded(self.nodes.cpu * GIB / delivered_bytes.max(1) as f64),
             "cpu_s_per_gib_from_peers":
                 peer_bytes.map(|bytes| rounded(self.nodes.cpu * GIB / bytes as f64)),
             "hub_cpu_s": self.hub.map(|hub| rounded(hub.cpu)),

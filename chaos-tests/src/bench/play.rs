@@ -102,7 +102,9 @@ pub(crate) async fn play(
             .context("the neighbour that is to have the image")?;
         nodes.start = HOLDER + 1;
     }
-    course.shape(settings, &slow).await?;
+    if !settings.unshaped {
+        course.shape(settings, &slow).await?;
+    }
     let (bytes, links) = (
         wanted_bytes(settings, &course),
         links(settings, &nodes, &slow),
@@ -149,7 +151,7 @@ pub(crate) async fn play(
         times,
         from_own_start: rolling,
         // Each wave starts when the previous one ends, so the links set no bound.
-        bound: (!rolling).then(|| links.bound(bytes, last_start)),
+        bound: (!rolling && !settings.unshaped).then(|| links.bound(bytes, last_start)),
         wanted_bytes: bytes,
         traffic,
         holder: (settings.mode == RolloutMode::Warm).then_some(HOLDER),
@@ -162,6 +164,10 @@ pub(crate) async fn play(
         machine_share,
     };
     let mut line = measured.json();
+    if settings.unshaped {
+        // Such a run is meant to fill the cores.
+        line["busy"] = Value::Null;
+    }
     extend(
         &mut line,
         found(settings, &gained, &slow, &victims, course.image.bytes()),

@@ -15,8 +15,19 @@ use crate::lab::netns::congestions;
 use crate::lab::world;
 use crate::support::command::{installed, is_executable};
 
-/// Performs all runs, then prints a summary after the lines for the runs.
-pub(crate) async fn series(settings: &RolloutSettings) -> Result<ExitCode> {
+/// Runs each series of a mode.
+pub(crate) async fn all(settings: RolloutSettings) -> Result<ExitCode> {
+    let mut code = ExitCode::SUCCESS;
+    for row in settings.rows() {
+        if !series(&row).await? {
+            code = ExitCode::FAILURE;
+        }
+    }
+    Ok(code)
+}
+
+/// Performs all runs, then prints a summary after their lines. Returns whether all have succeeded.
+async fn series(settings: &RolloutSettings) -> Result<bool> {
     let entrants = entrants(settings)?;
     let layout = tempfile::tempdir()?;
     let image = build_image(layout.path(), settings)?;
@@ -49,11 +60,7 @@ pub(crate) async fn series(settings: &RolloutSettings) -> Result<ExitCode> {
     for line in summary(settings, &entrants, &kept) {
         println!("{line}");
     }
-    Ok(if failed {
-        ExitCode::FAILURE
-    } else {
-        ExitCode::SUCCESS
-    })
+    Ok(!failed)
 }
 
 /// Performs a run, and repeats it up to the limit while the machine is too busy. The least busy
@@ -159,7 +166,8 @@ fn entrants(settings: &RolloutSettings) -> Result<Vec<Entrant>> {
 }
 
 fn head(settings: &RolloutSettings, entrant: &Entrant) -> Value {
-    let limit = |rate: u32| (settings.mode != RolloutMode::Disk).then_some(rate);
+    let limit =
+        |rate: u32| (settings.mode != RolloutMode::Disk && !settings.unshaped).then_some(rate);
     json!({
         "bench": name(&settings.mode),
         "contestant": entrant.name,
@@ -210,6 +218,7 @@ fn summary(settings: &RolloutSettings, entrants: &[Entrant], kept: &[Vec<Value>]
                 "to": entrant.name,
                 "last": ratio("last_s"),
                 "median": ratio("median_s"),
+                "cpu": ratio("cpu_s"),
                 "first_byte_later_s": both("first_byte_s").map(|(own, other)| rounded(own - other)),
                 "extra_copies": both("written_copies").map(|(own, other)| rounded(own - other)),
                 "registry_interface_bytes": ratio("interface_share"),
