@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use darter_common::headers::detach;
 use darter_common::host::{HostPattern, HostPort};
 use darter_common::metrics::Metrics;
@@ -16,6 +17,7 @@ use darter_common::table::Table;
 use darter_swarm::times;
 use http::header::{HOST, PROXY_AUTHORIZATION};
 use http::{HeaderMap, Method, Request, Response, Uri};
+use http_body_util::Full;
 use hyper::body::{Body as _, Incoming};
 use rustls_pki_types::CertificateDer;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -267,34 +269,38 @@ impl Upstream {
         let is_anonymous = may_log_in.is_some_and(|it| it != MayLogIn::AsAgent)
             && RegistryPath::parse(target.uri.path()).is_some_and(|it| it.is_content());
         if stored.is_none() && !is_anonymous && undelegated(headers).is_none() {
-            return self.send_bodiless(purpose, target, method, headers).await;
+            return self
+                .send_repeatable(purpose, target, method, headers, Bytes::new())
+                .await;
         }
         Box::pin(Read::new(self, stored, purpose, target, method, headers).send()).await
     }
 
-    /// Sends a bodiless request.
+    /// Sends a request that changes nothing at its source.
     ///
     /// The request is retried once if the connection closes or dies before the response begins. A
     /// registry may close an idle connection just as it is reused, and a firewall may drop its
     /// state.
-    pub(crate) async fn send_bodiless(
+    pub(crate) async fn send_repeatable(
         &self,
         purpose: Purpose,
         target: &UpstreamTarget,
         method: &Method,
         headers: &HeaderMap,
+        body: Bytes,
     ) -> Result<Response<Incoming>, SourceError> {
         if purpose == Purpose::Blob && *method == Method::GET {
             self.metrics.registry_requests.inc();
         }
-        let send = || self.exchange(purpose, target, method, headers.clone(), ProxyBody::empty());
+        let body = || ProxyBody::new(Full::new(body.clone()));
+        let send = || self.exchange(purpose, target, method, headers.clone(), body());
         match send().await {
             Err(SourceError::Exchange { source, .. }) if was_closed(&source) => send().await,
             response => response,
         }
     }
 
-    pub(crate) async fn exchange(
+    async fn exchange(
         &self,
         purpose: Purpose,
         target: &UpstreamTarget,

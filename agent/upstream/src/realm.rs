@@ -3,10 +3,8 @@
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, COOKIE, LOCATION, SET_COOKIE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
-use http_body_util::Full;
 use hyper::body::Incoming;
 
-use super::body::ProxyBody;
 use super::claims::basic_login;
 use super::client::Upstream;
 use super::error::SourceError;
@@ -86,14 +84,9 @@ impl Upstream {
                 ..self.target(&head.uri)?
             };
             let (method, headers) = (&head.method, &head.headers);
-            let mut response = if body.is_empty() {
-                self.send_bodiless(Purpose::Token, &realm, method, headers)
-                    .await?
-            } else {
-                let body = ProxyBody::new(Full::new(body.clone()));
-                self.exchange(Purpose::Token, &realm, method, headers.clone(), body)
-                    .await?
-            };
+            let mut response = self
+                .send_repeatable(Purpose::Token, &realm, method, headers, body.clone())
+                .await?;
             strip_hop_by_hop(response.headers_mut());
             if is_foreign {
                 response.headers_mut().remove(SET_COOKIE);

@@ -5,6 +5,7 @@
 //! and at a cache in front of the registry that the client has named. A login goes only to the
 //! registry, and to the realm that the challenge of that very request has named.
 
+use bytes::Bytes;
 use darter_common::registry::RegistryPath;
 use darter_common::server::Server;
 use darter_common::table::Table;
@@ -308,7 +309,13 @@ impl<'a> Read<'a> {
         headers.remove(AUTHORIZATION);
         headers.extend(authorization.map(|it| (AUTHORIZATION, it)));
         self.upstream
-            .send_bodiless(self.purpose, &self.target, self.method, &headers)
+            .send_repeatable(
+                self.purpose,
+                &self.target,
+                self.method,
+                &headers,
+                Bytes::new(),
+            )
             .await
     }
 

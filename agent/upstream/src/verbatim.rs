@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use bytes::Bytes;
 use http::Method;
 use http::header::RANGE;
 
@@ -31,7 +32,8 @@ impl Upstream {
             headers.remove(RANGE);
         }
         strip_hop_by_hop(&mut headers);
-        let sent = self.send_bodiless(Purpose::Blob, &target, &Method::GET, &headers);
+        let sent =
+            self.send_repeatable(Purpose::Blob, &target, &Method::GET, &headers, Bytes::new());
         Ok(ProbeResponse {
             response: sent.await?,
             by_registry: true,

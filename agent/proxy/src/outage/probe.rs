@@ -176,7 +176,8 @@ impl Prober {
     pub(crate) async fn ask(&self, source: &Source) -> Result<Response<()>, SourceError> {
         let (server, request) = self.request(source);
         let mut response = self.upstream.send_to_realm(&server, request).await?;
-        let _ = Limited::new(&mut response, BODY_BYTES_MAX).collect().await;
+        let body = Limited::new(&mut response, BODY_BYTES_MAX).collect();
+        let _ = timeout(darter_swarm::times::PULSE, body).await;
         Ok(response.map(drop))
     }
 

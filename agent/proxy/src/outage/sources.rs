@@ -417,7 +417,7 @@ mod tests {
         for error in [
             None,
             Some(ProbeError::Silent),
-            Some(ProbeError::Gateway(StatusCode::FORBIDDEN)),
+            Some(ProbeError::Gateway(http::StatusCode::FORBIDDEN)),
         ] {
             for (answers_member, may_limit) in
                 [(None, true), (Some(true), true), (Some(false), false)]
