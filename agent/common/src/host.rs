@@ -22,6 +22,11 @@ pub fn host_aliases(host: &str) -> impl Iterator<Item = &str> {
     std::iter::once(host).chain(others)
 }
 
+/// Returns `host`, followed by the other hosts that serve the same API.
+pub fn api_hosts(host: &str) -> impl Iterator<Item = &str> {
+    host_aliases(host).filter(move |it| *it == host || ![host, it].contains(&DOCKER_HUB[0]))
+}
+
 /// A host name or address with an optional port. The host is in lower case, and IPv6 has no
 /// brackets.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -196,6 +201,14 @@ fn parse_port(text: &str) -> Result<u16, &'static str> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_hosts_of_an_api_speak_for_each_other() {
+        let [name, first, second] = DOCKER_HUB;
+        assert!(api_hosts(second).eq([second, first]));
+        assert!(api_hosts(name).eq([name]));
+        assert!(api_hosts("example.org").eq(["example.org"]));
+    }
 
     #[test]
     fn hosts_round_trip_through_text() {

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 use crate::lock::lock;
 
 /// How long a client waits for another's request; longer than a healthy source takes.
-pub const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request takes waiters during this part of their timeout. An older one may hang although its
 /// source has recovered.
@@ -48,6 +48,12 @@ enum SharedState<T> {
     Shared(T),
     /// The response was for its sender only.
     Private,
+}
+
+impl<K: Clone + Eq + Hash, T: Clone> Default for SingleFlight<K, T> {
+    fn default() -> Self {
+        Self::new(JOIN_TIMEOUT)
+    }
 }
 
 impl<K: Clone + Eq + Hash, T: Clone> SingleFlight<K, T> {

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use darter_common::clock::WallTime;
 use darter_common::lock::lock;
-use darter_common::single_flight::{JOIN_TIMEOUT, JoinOutcome, SingleFlight};
+use darter_common::single_flight::{JoinOutcome, SingleFlight};
 use darter_common::sizes::Sizes;
 use darter_config::{Redacted, WhenRegistryDown};
 use darter_images::SourceMemory;
@@ -32,6 +32,7 @@ use darter_images::manifest::{Descriptor, ImageManifest};
 use darter_swarm::tags::TagMeaning;
 use darter_tracker::Digest;
 use darter_upstream::{BlobOrigin, MayLogIn, Upstream};
+use futures_util::future::join_all;
 use http::HeaderMap;
 use tokio::time::{Instant, sleep};
 
@@ -78,10 +79,10 @@ impl Authorizer {
         Self {
             upstream,
             cache: Mutex::new(VerdictCache::new(sizes)),
-            in_flight: SingleFlight::new(JOIN_TIMEOUT),
+            in_flight: SingleFlight::default(),
             readers: BlobReaders::default(),
             files: FileChecks::default(),
-            file_reads: SingleFlight::new(JOIN_TIMEOUT),
+            file_reads: SingleFlight::default(),
             issued: IssuedTokens::default(),
             rights: OutageRights::new(memory, secrets, login_ttl, sizes),
         }
@@ -241,11 +242,15 @@ impl Authorizer {
 
     /// Ends the grants of these clients on this node, and their access during an outage on all.
     pub(crate) async fn revoke(&self, repository: &Repository, identities: &[OutageIdentity]) {
-        for identity in identities {
-            self.cache().revoke(repository, *identity, Instant::now());
-            self.readers.remove(repository, *identity);
-            self.rights.refuse(repository, *identity).await;
+        let (aliases, mut refusals) = (repository.aliases(&self.upstream), Vec::new());
+        for alias in &aliases {
+            for &identity in identities {
+                self.cache().revoke(alias, identity, Instant::now());
+                self.readers.remove(alias, identity);
+                refusals.push(self.rights.refuse(alias, identity));
+            }
         }
+        join_all(refusals).await;
     }
 
     /// Returns the time of the client's grant, if it has one.

@@ -23,6 +23,7 @@ mod wire;
 mod about;
 mod activation;
 mod ahead;
+mod aliases;
 mod alone;
 mod artifacts;
 mod borrowed;

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use darter_common::host::api_hosts;
 use darter_common::registry::RegistryPath;
 use darter_common::server::Server;
 use darter_config::WhenRegistryDown;
 use darter_images::fact::{Scope, Subject};
 use darter_tracker::{Digest, TaskId};
-use darter_upstream::{BlobOrigin, Credential, SourceError};
+use darter_upstream::{BlobOrigin, Credential, SourceError, Upstream};
 use http::{HeaderMap, Response};
 
 use super::principal::{OutageIdentity, Principal};
@@ -50,10 +51,8 @@ impl Repository {
         policy: WhenRegistryDown,
     ) -> Option<(Self, RegistryPath)> {
         let path = RegistryPath::parse(origin.url.path())?;
-        Some((
-            Self::of(origin, Server::of(&origin.url).ok()?, &path, policy),
-            path,
-        ))
+        let registry = Server::of(&origin.url).ok()?;
+        Some((Self::of(origin, registry, &path, policy), path))
     }
 
     /// Returns the registry as a whole.
@@ -62,6 +61,24 @@ impl Repository {
             name: String::new(),
             ..self.clone()
         }
+    }
+
+    /// Returns it under each name of its registry. Docker Hub has several hosts, and mirror clients
+    /// know a registry by HTTPS even if it has `insecure_http`.
+    pub(crate) fn aliases(&self, upstream: &Upstream) -> Vec<Self> {
+        let reached = |server: &Server| upstream.server_of(&server.url("/")?).ok();
+        let server = |scheme: &str, host: &str| format!("{scheme}://{host}").parse().ok();
+        let authority = self.registry.authority();
+        let is_same = |it: Server| reached(&it) == reached(&self.registry);
+        ["https", "http"]
+            .into_iter()
+            .filter(|scheme| server(scheme, &authority).is_some_and(is_same))
+            .flat_map(|scheme| api_hosts(&authority).filter_map(|host| server(scheme, host)))
+            .map(|registry| Self {
+                registry,
+                ..self.clone()
+            })
+            .collect()
     }
 
     /// Returns whether the cluster may stand in for it.

@@ -18,7 +18,7 @@ use crate::identify::entrance::FORWARDED_SCHEME;
 use crate::outage::probe::Source;
 use crate::outage::sources::Sources;
 use crate::wanted::Wanted;
-use darter_common::single_flight::{JOIN_TIMEOUT, SingleFlight};
+use darter_common::single_flight::SingleFlight;
 
 /// API roots and repositories whose challenges are stored. The least recently used is evicted, and
 /// nothing is replayed for it.
@@ -33,6 +33,7 @@ static SCOPE: LazyLock<Option<Regex>> =
 /// credentials.
 type ChallengeKey = (Server, String, String, Credential);
 
+#[derive(Default)]
 pub(crate) struct Challenges {
     /// The latest challenges to clients without `Authorization`. An empty list means that they were
     /// served.
@@ -68,15 +69,6 @@ fn keys(wanted: &Wanted, path: &RegistryPath) -> Option<[ChallengeKey; 2]> {
 }
 
 impl Challenges {
-    pub(crate) fn new() -> Self {
-        Self {
-            last: Table::default(),
-            token_urls: Table::default(),
-            realms: Table::default(),
-            realm_probes: SingleFlight::new(JOIN_TIMEOUT),
-        }
-    }
-
     /// Records that the registry has served the request.
     pub(super) fn record_served(&self, wanted: &Wanted, path: &RegistryPath) {
         if let Some([key, _]) = keys(wanted, path) {

@@ -6,7 +6,7 @@
 //! 4. the registry.
 
 use darter_common::single_flight::JoinOutcome;
-use darter_swarm::tags::TagMeaning;
+use darter_swarm::tags::{TagMeaning, TagNews};
 use darter_tracker::Digest;
 use darter_upstream::SourceError;
 use http::{Method, StatusCode};
@@ -153,7 +153,9 @@ async fn by_tag(request: &RegistryRequest<'_>, query: &TagQuery) -> Found {
             }
             _ => JoinOutcome::One(None),
         };
-        tags.report_failure(query).await;
+        // The home then releases the waiting members.
+        let TagQuery { tag, accepts, .. } = *query;
+        tags.homes.tell(tag, TagNews::Failed { accepts }).await;
         outcome
     };
     let key = (query.tag, query.accepts);

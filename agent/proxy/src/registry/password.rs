@@ -60,15 +60,12 @@ pub(super) async fn end_if_rejected(
         return;
     }
     let authorizer = &services.authorizer;
-    let is_valid = match test {
-        Some(test) if authorizer.rights.is_accepted(&registry, identity).await => {
-            timeout(TEST_TIMEOUT, passes(services, &registry, test))
-                .await
-                .ok()
-                .flatten()
-        }
-        _ => None,
-    };
+    let mut was_valid = false;
+    for alias in registry.aliases(&services.upstream) {
+        was_valid = was_valid || authorizer.rights.is_accepted(&alias, identity).await;
+    }
+    let is_valid = async { passes(services, &registry, test.filter(|_| was_valid)?).await };
+    let is_valid = timeout(TEST_TIMEOUT, is_valid).await.ok().flatten();
     if !is_valid.unwrap_or(suspicion == Suspicion::Slighted) {
         authorizer.revoke(&registry, &[identity]).await;
     }

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use darter_common::clock::WallTime;
 use darter_common::expiring::Expiring;
-use darter_common::host::host_aliases;
 use darter_common::metrics::MissReason;
 use darter_common::registry::{RegistryPath, Resource, sibling};
 use darter_common::server::Server;
@@ -80,7 +79,7 @@ impl RegistryMemory {
             checks: BackgroundTasks::new(CHECKS_MAX),
             confirmed_platforms: Arc::new(Expiring::new(CONFIRMED_MAX, CONFIRMED_TTL)),
             grants,
-            challenges: Challenges::new(),
+            challenges: Challenges::default(),
             images: None,
             completions: BackgroundTasks::new(COMPLETIONS_MAX),
             counted: Expiring::new(CONFIRMED_MAX, COUNT_INTERVAL),
@@ -163,26 +162,13 @@ impl<'a> RegistryRequest<'a> {
         })
     }
 
-    /// Returns the same request under each name of its registry. Docker Hub has several hosts, and
-    /// mirror clients know a registry by HTTPS even if it has `insecure_http`.
+    /// Returns the same request under each name of its registry.
     pub(super) fn under_all_names(&self) -> Vec<Self> {
-        let (own, upstream) = (&self.repository.registry, &self.services.upstream);
-        let reached = |server: &Server| upstream.server_of(&server.url("/")?).ok();
-        let server = |scheme: &str, host: &str| format!("{scheme}://{host}").parse().ok();
-        let authority = own.authority();
-        let is_same = |it: Server| reached(&it) == reached(own);
-        ["https", "http"]
-            .into_iter()
-            .filter(|scheme| server(scheme, &authority).is_some_and(is_same))
-            .flat_map(|scheme| host_aliases(&authority).filter_map(|host| server(scheme, host)))
-            .map(|registry| Self {
-                repository: Repository {
-                    registry,
-                    ..self.repository.clone()
-                },
-                ..*self
-            })
-            .collect()
+        let aliases = self.repository.aliases(&self.services.upstream);
+        Vec::from_iter(aliases.into_iter().map(|repository| Self {
+            repository,
+            ..*self
+        }))
     }
 
     /// Returns whether the URL has no query. A query may contain credentials, or change the response.

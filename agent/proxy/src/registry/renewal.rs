@@ -70,11 +70,7 @@ fn watch(
     let root = format!("{}/v2/", path.prefix);
     let source = Source::new(&registry, &root, SourceRole::Content)?;
     Some(Watch {
-        token_service: token::url(refusal).map(|url| Source {
-            server: registry,
-            url,
-            role: SourceRole::Tokens,
-        }),
+        token_service: token::url(refusal).map(|url| Source::of_tokens(&registry, url)),
         signs_in: true,
         ..Watch::new(source, repository, principal.identity)
     })

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use darter_common::single_flight::{JOIN_TIMEOUT, SingleFlight};
+use darter_common::single_flight::SingleFlight;
 pub use darter_exchange::gossip::tracker::tags::TagHomes;
 use darter_swarm::tags::{AcceptHash, TagId, TagMeaning, TagNews};
 use darter_upstream::SourceError;
@@ -94,7 +94,7 @@ impl TagResolver {
         Self {
             ttls: TagTtls::default(),
             homes: Arc::new(NoTagHomes),
-            in_flight: SingleFlight::new(JOIN_TIMEOUT),
+            in_flight: SingleFlight::default(),
         }
     }
 
@@ -126,11 +126,5 @@ impl TagResolver {
         let answer = self.homes.ask(query.tag, query.accepts, query.age_max);
         let (meaning, age) = answer.await?;
         Some((meaning, asked_at.checked_sub(age)?))
-    }
-
-    /// Reports a failed lookup, so that the home releases the waiting members.
-    pub(crate) async fn report_failure(&self, query: &TagQuery) {
-        let TagQuery { tag, accepts, .. } = *query;
-        self.homes.tell(tag, TagNews::Failed { accepts }).await;
     }
 }

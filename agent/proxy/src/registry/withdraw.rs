@@ -110,10 +110,16 @@ pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
     if !is_gone || is_own_fault(request).await {
         return;
     }
+    for alias in request.under_all_names() {
+        forget(&alias, &denial).await;
+    }
+}
+
+async fn forget(request: &RegistryRequest<'_>, denial: &Denial) {
     if let Some(item) = request.item() {
         forget_item(request, item).await;
     } else if let Some(tag) = request.tag() {
-        if denial != Denial::Missing {
+        if *denial != Denial::Missing {
             // A block is meant for the image, whatever its name.
             let facts = request.recall_tag(tag).await;
             for meaning in facts.iter().filter_map(Fact::manifest) {
