@@ -11,8 +11,16 @@
 //!   alone.
 //! - `model` measures large files on unlimited links.
 //!
-//! The benchmark has no thresholds. The aims are in `docs/dev/measuring.md`, and a two-core machine
-//! misses some of them for lack of CPU.
+//! The benchmark has no thresholds. These are its aims:
+//!
+//! | mode | aim |
+//! |---|---|
+//! | `cold` | 1.15 times the bound, or 1.20 with 50 nodes or in `slow`; 1.02 copies |
+//! | `fail` | 1.3 times an undisturbed run; 1.10 copies |
+//! | `single` | 1.05 times a direct pull; the first byte at most 20 ms later |
+//! | `disk` | 1.15 times a direct pull, or 1.25 without containerd's store |
+//! | `model` | 2.0 CPU s per GiB to receive, and 0.9 to send |
+//! | `race` | 1.3 times a direct pull, for one node |
 
 mod args;
 pub(crate) mod command;
