@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use darter_swarm::times;
 use darter_upstream::{Trouble, keep_credentials, retain, token, trouble_of, undelegated};
+use futures_util::future::join_all;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, Uri};
 use tokio::time::{sleep, timeout};
@@ -60,10 +61,9 @@ pub(super) async fn end_if_rejected(
         return;
     }
     let authorizer = &services.authorizer;
-    let mut was_valid = false;
-    for alias in registry.aliases(&services.upstream) {
-        was_valid = was_valid || authorizer.rights.is_accepted(&alias, identity).await;
-    }
+    let aliases = registry.aliases(&services.upstream);
+    let accepts = |alias| authorizer.rights.is_accepted(alias, identity);
+    let was_valid = test.is_some() && join_all(aliases.iter().map(accepts)).await.contains(&true);
     let is_valid = async { passes(services, &registry, test.filter(|_| was_valid)?).await };
     let is_valid = timeout(TEST_TIMEOUT, is_valid).await.ok().flatten();
     if !is_valid.unwrap_or(suspicion == Suspicion::Slighted) {

@@ -110,9 +110,8 @@ pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
     if !is_gone || is_own_fault(request).await {
         return;
     }
-    for alias in request.under_all_names() {
-        forget(&alias, &denial).await;
-    }
+    let aliases = request.under_all_names();
+    join_all(aliases.iter().map(|it| forget(it, &denial))).await;
 }
 
 async fn forget(request: &RegistryRequest<'_>, denial: &Denial) {
