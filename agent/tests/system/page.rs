@@ -329,6 +329,7 @@ async fn busy(browser: &Browser) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "it measures speed, so CI runs it alone"]
 async fn five_hundred_members_and_fifty_pulls_move_smoothly() {
     let Some(browser) = Browser::open().await else {
         return;

@@ -27,7 +27,24 @@ const SOCKET_BYTES: u64 = 512 << 10;
 const RATE: u64 = 24 * MIB;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pull_outlives_twenty_kills_and_stays_cached() {
+    pull_through_kills(|_, _| {}).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "the agent must keep up with the registry, so CI runs it alone"]
 async fn twenty_kills_cost_a_piece_per_open_layer_each() {
+    pull_through_kills(|again, interrupted| {
+        assert!(
+            again <= interrupted * (PIECE_BYTES + SOCKET_BYTES),
+            "{again} bytes again for {interrupted} interrupted layers"
+        );
+    })
+    .await;
+}
+
+/// Gives `check_cost` the resent bytes and the interrupted layers of each kill, and then of all.
+async fn pull_through_kills(check_cost: impl Fn(u64, u64)) {
     let (registry, piece_bytes) = (at_rate(RATE), Some(PIECE_BYTES));
     let plan = StagePlan {
         agents: 1,
@@ -71,23 +88,14 @@ async fn twenty_kills_cost_a_piece_per_open_layer_each() {
         agent.start().unwrap();
         stage.ready().await;
         let again = repeated(&stage.registry.stats()) - repeated(&before);
-        let most = open * (PIECE_BYTES + SOCKET_BYTES);
-        assert!(
-            again <= most,
-            "{again} bytes again with {open} layers open, killed at {offset}"
-        );
+        check_cost(again, open);
     }
     stage.pull([0]).await;
     let stats = stage.registry.stats();
     for blob in stage.image.blobs() {
         assert_eq!(distinct(&stats.blobs[&blob.digest()]), blob.length());
     }
-    let most = KILLS * LAYERS.len() as u64 * (PIECE_BYTES + SOCKET_BYTES);
-    assert!(
-        repeated(&stats) <= most,
-        "{} bytes again in all",
-        repeated(&stats)
-    );
+    check_cost(repeated(&stats), KILLS * LAYERS.len() as u64);
     // The cache is now complete, so a final restart fetches nothing.
     let agent = stage.agent_mut(0);
     agent.kill().await;
