@@ -22,6 +22,7 @@ jobs:
         case:
           - many
           - one-blob
+          - each-killed
           - dfget
           - extraction-killed
           - unmeasured

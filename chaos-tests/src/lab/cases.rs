@@ -301,9 +301,9 @@ pub(crate) const CASES: &[LabCase] = &[
         run: |world| Box::pin(rolling::rolling(world)),
     },
     LabCase {
-        name: "each-killed",
+        name: "ten-killed",
         tools: &[],
-        run: |world| Box::pin(rolling::each_killed(world)),
+        run: |world| Box::pin(rolling::each_killed(world, 10)),
     },
     LabCase {
         name: "fifty",
@@ -327,6 +327,7 @@ pub(crate) const CASES: &[LabCase] = &[
 /// - Pulls by fifty agents and files for ten, which miss their bounds on two cores.
 /// - A hundred idle agents, a huge cache, twenty restarts under real runtimes, lossy gossip and
 ///   broken nodes, which take minutes.
+/// - Kills among twenty agents, which need an optimised build.
 /// - A stalling disk, which needs loop devices.
 /// - Hosts with systemd, which need a machine that can boot a second one.
 /// - Packages and the image, which need the output of `cargo xtask package`.
@@ -341,6 +342,11 @@ pub(crate) const ON_DEMAND: &[LabCase] = &[
         name: "one-blob",
         tools: &[],
         run: |world| Box::pin(calm::one_blob(world)),
+    },
+    LabCase {
+        name: "each-killed",
+        tools: &[],
+        run: |world| Box::pin(rolling::each_killed(world, 20)),
     },
     LabCase {
         name: "dfget",

@@ -20,9 +20,6 @@ const MIDDLE_BYTES: u64 = 1 << 20;
 /// weigh more than in other cases: three pieces of 256 KiB are a tenth.
 const ORIGIN_SHARE_MAX: f64 = 1.25;
 
-/// The number of nodes in the case that kills them.
-const NODES_KILLED: usize = 20;
-
 /// How an agent goes down.
 #[derive(Clone, Copy)]
 enum Termination {
@@ -45,9 +42,9 @@ pub(super) async fn rolling(world: &mut World) -> Result<String> {
     .await
 }
 
-/// Twenty agents are killed and started again.
-pub(super) async fn each_killed(world: &mut World) -> Result<String> {
-    each_in_turn(world, NODES_KILLED, "each-killed", &[Termination::Kill]).await
+/// Every agent is killed and started again.
+pub(super) async fn each_killed(world: &mut World, nodes: usize) -> Result<String> {
+    each_in_turn(world, nodes, "each-killed", &[Termination::Kill]).await
 }
 
 /// Only the clients of an agent that exits may fail. In the end every node pulls every image.
