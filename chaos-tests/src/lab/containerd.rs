@@ -98,7 +98,10 @@ impl Containerd {
             dir,
             daemon,
         };
-        let answers = || async { containerd.ctr(["version"]).output().await.is_ok() };
+        // ctr waits a second before it tries a missing socket again.
+        let answers = || async {
+            containerd.socket().exists() && containerd.ctr(["version"]).output().await.is_ok()
+        };
         let started = wait_for(&name, START_DEADLINE, answers).await;
         containerd.daemon.check()?;
         started.map(|()| containerd)

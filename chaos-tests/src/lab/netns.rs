@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::Value;
@@ -96,43 +96,24 @@ impl Network {
             format!("{}-router", self.prefix),
         );
         let port = format!("p{}", self.hosts);
-        let (own, inside) = (format!("{address}/32"), ["-n", &namespace]);
         ip(&["netns", "add", &namespace]).await?;
-        let pair = [
-            "link", "add", "eth0", "netns", &namespace, "type", "veth", "peer", "name", &port,
-            "netns", &router,
-        ];
-        ip(&pair).await?;
-        ip(&[
-            "-n",
-            &router,
-            "addr",
-            "add",
-            &format!("{ROUTER}/32"),
-            "dev",
-            &port,
-        ])
-        .await?;
-        ip(&["-n", &router, "link", "set", &port, "up"]).await?;
-        ip(&["-n", &router, "route", "add", &own, "dev", &port]).await?;
-        for args in [
-            &["addr", "add", &own, "dev", "eth0"][..],
-            &["link", "set", "lo", "up"],
-            &["link", "set", "eth0", "up"],
-            &["route", "add", ROUTER, "dev", "eth0"],
-            // As the namespace's default, the whole machine would have to allow it.
-            &[
-                "route",
-                "add",
-                "default",
-                "via",
-                ROUTER,
-                "congctl",
-                &self.congestion,
-            ],
-        ] {
-            ip(&[&inside[..], args].concat()).await?;
-        }
+        let outside = format!(
+            "link add {port} type veth peer name eth0 netns {namespace}
+            addr add {ROUTER}/32 dev {port}
+            link set {port} up
+            route add {address}/32 dev {port}"
+        );
+        ip_batch(&router, &outside).await?;
+        // As the namespace's default, the whole machine would have to allow the congestion control.
+        let inside = format!(
+            "addr add {address}/32 dev eth0
+            link set lo up
+            link set eth0 up
+            route add {ROUTER} dev eth0
+            route add default via {ROUTER} congctl {}",
+            self.congestion
+        );
+        ip_batch(&namespace, &inside).await?;
         Ok(Host {
             name: name.to_owned(),
             address,
@@ -407,16 +388,12 @@ pub(crate) fn congestions() -> Vec<String> {
 /// Kills all processes in the namespaces whose names start with `prefix`, and removes the
 /// namespaces.
 ///
-/// Continues after an error, so that one failure does not leave the others behind. Returns the last
+/// Continues after an error, so that one failure does not leave the others behind. Returns the first
 /// error.
 pub(crate) async fn remove_all(prefix: &str) -> Result<()> {
-    let mut result = Ok(());
-    for namespace in existing(prefix) {
-        if let Err(error) = remove(&namespace).await {
-            result = Err(error);
-        }
-    }
-    result
+    let namespaces = existing(prefix);
+    let removed = join_all(namespaces.iter().map(|namespace| remove(namespace))).await;
+    removed.into_iter().collect()
 }
 
 pub(crate) fn existing(prefix: &str) -> Vec<String> {
@@ -471,6 +448,14 @@ async fn set(namespace: &str, parameter: &str, value: &str) -> Result<()> {
         .arg(format!("--net={NAMESPACES}/{namespace}"))
         .args(write);
     inside.output().await.map(drop)
+}
+
+/// Runs one `ip` command per line in a namespace, until one fails.
+async fn ip_batch(namespace: &str, commands: &str) -> Result<()> {
+    let file = tempfile::NamedTempFile::new()?;
+    std::fs::write(&file, commands)?;
+    let batch = Invocation::new("ip").args(["-n", namespace, "-batch"]);
+    batch.arg(file.path()).output().await.map(drop)
 }
 
 async fn ip(args: &[&str]) -> Result<String> {

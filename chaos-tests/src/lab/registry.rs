@@ -200,19 +200,15 @@ impl LabRegistry {
     pub(crate) async fn sent(&mut self) -> Result<RegistryTraffic> {
         self.daemon.check()?;
         let end = Instant::now() + QUIET_DEADLINE;
-        let mut last = self.count()?;
-        let mut since = Instant::now();
+        let length = || fs::metadata(&self.log).map(|log| log.len());
+        let (mut last, mut since) = (length()?, Instant::now());
         while since.elapsed() < QUIET && Instant::now() < end {
             sleep(QUIET_POLL).await;
-            let now = self.count()?;
+            let now = length()?;
             if now != last {
                 (last, since) = (now, Instant::now());
             }
         }
-        Ok(last)
-    }
-
-    fn count(&self) -> Result<RegistryTraffic> {
         let log = fs::read(&self.log).context("cannot read the registry's log")?;
         Ok(count(&String::from_utf8_lossy(&log)))
     }

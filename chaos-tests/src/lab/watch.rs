@@ -38,8 +38,8 @@ impl Watch {
         json!({"admin": {"listen": format!("0.0.0.0:{ADMIN_PORT}")}})
     }
 
-    /// Returns the metrics of each running agent. Fails unless all respond.
-    pub(crate) async fn metrics(&self, agents: &[LabAgent]) -> Result<Vec<MetricsSnapshot>> {
+    /// Returns one metric of each running agent, summed over its labels. Fails unless all respond.
+    pub(crate) async fn totals(&self, agents: &[LabAgent], name: &str) -> Result<Vec<u64>> {
         let running: Vec<&LabAgent> = agents.iter().filter(|agent| agent.is_running()).collect();
         let urls = running
             .iter()
@@ -60,7 +60,12 @@ impl Watch {
             running.len(),
             answers.len()
         );
-        Ok(answers.into_iter().map(MetricsSnapshot::parse).collect())
+        // Parsing whole pages would count towards the times that the cases measure.
+        let total = |answer: &str| {
+            let lines: Vec<&str> = answer.lines().filter(|it| it.starts_with(name)).collect();
+            MetricsSnapshot::parse(&lines.join("\n")).total(name)
+        };
+        Ok(answers.into_iter().map(total).collect())
     }
 
     /// Waits until each running agent counts `members`, including itself. Returns the time since
@@ -72,18 +77,14 @@ impl Watch {
         since: Instant,
         limit: Duration,
     ) -> Result<Duration> {
-        let counts = |now: &MetricsSnapshot| now.total("darter_members") == members as u64;
-        let all = || async {
-            self.metrics(agents)
-                .await
-                .is_ok_and(|all| all.iter().all(counts))
-        };
+        let counts = || self.totals(agents, "darter_members");
+        let is_right = |count: &u64| *count == members as u64;
+        let all = || async { counts().await.is_ok_and(|all| all.iter().all(is_right)) };
         let what = format!("{members} members on all agents");
         let waited = wait_for(&what, limit.saturating_sub(since.elapsed()), all).await;
         let took = since.elapsed();
         if let Err(error) = waited {
-            let seen = self.metrics(agents).await?;
-            let seen: Vec<u64> = seen.iter().map(|now| now.total("darter_members")).collect();
+            let seen = counts().await?;
             return Err(error.context(format!("after {took:.1?} they count {seen:?}")));
         }
         ensure!(

@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::stage::{LAYERS_BYTES, LabStage};
+use super::stage::{LabStage, SMALL_LAYERS_BYTES};
 use crate::lab::agent::LabAgent;
 use crate::lab::image::LabBlob;
 use crate::lab::ports::PROXY;
@@ -35,8 +35,14 @@ struct BlobResponse {
 /// Two agents hold a private image. With missing or wrong credentials, neither serves a byte by
 /// either route. With the right ones, both serve it from the cache.
 pub(super) async fn credentials(world: &mut World) -> Result<String> {
-    let mut stage =
-        LabStage::set(world, RegistryAccess::Password, 2, "private", &LAYERS_BYTES).await?;
+    let mut stage = LabStage::set(
+        world,
+        RegistryAccess::Password,
+        2,
+        "private",
+        &SMALL_LAYERS_BYTES,
+    )
+    .await?;
     stage.pull(world, &stage.cluster.agents).await?;
     let before = stage.registry.sent().await?;
     let mut refused = 0;

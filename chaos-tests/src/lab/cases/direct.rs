@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use super::stage::LAYERS_BYTES;
+use super::stage::SMALL_LAYERS_BYTES;
 use crate::lab::containerd::Containerd;
 use crate::lab::docker::Docker;
 use crate::lab::image::LabImage;
@@ -27,7 +27,7 @@ fn slowest(bytes: u64) -> Duration {
 pub(super) async fn direct(world: &mut World) -> Result<String> {
     let mut registry = LabRegistry::start(world, RegistryAccess::Open).await?;
     let hosts = world.hosts(3).await?;
-    let image = LabImage::build(&world.directory("image")?, "direct", &LAYERS_BYTES)?;
+    let image = LabImage::build(&world.directory("image")?, "direct", &SMALL_LAYERS_BYTES)?;
     let name = registry.image("lab/direct");
     skopeo::push(
         world,

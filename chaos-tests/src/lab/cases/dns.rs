@@ -4,6 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use futures_util::future::try_join_all;
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -97,11 +98,11 @@ pub(super) async fn dns(world: &mut World) -> Result<String> {
     for (host, name) in hosts.iter().zip([SERVICE, SERVICE, NAME]) {
         let dns = json!({"name": name, "servers": [name_server.address.to_string()]});
         let config = json!({"secret_file": secret, "discovery": [{"dns": dns}]});
-        let mut agent = LabAgent::install(world, host, NO_REGISTRY, &config).await?;
-        // Each becomes ready although the server is not up yet.
-        agent.resume().await?;
+        let agent = LabAgent::install(world, host, NO_REGISTRY, &config).await?;
         cluster.agents.push(agent);
     }
+    // Each becomes ready although the server is not up yet.
+    try_join_all(cluster.agents.iter_mut().map(LabAgent::resume)).await?;
     cluster.wait_for_members(1).await?;
 
     let first = hosts.first().context("there is one")?.address.to_string();

@@ -11,7 +11,6 @@ use crate::lab::netns::Host;
 use crate::lab::ports::GOSSIP_PORT;
 use crate::lab::watch::Watch;
 use crate::lab::world::World;
-use crate::support::metrics::MetricsSnapshot;
 
 const NODES: usize = 30;
 
@@ -47,7 +46,8 @@ pub(super) async fn drops(world: &mut World) -> Result<String> {
     let (since, used_before) = (Instant::now(), cluster.used()?);
     while since.elapsed() < LOSSY {
         until(since, (since.elapsed() + LOOK_INTERVAL).min(LOSSY)).await;
-        let lost: u64 = watch.metrics(agents).await?.iter().map(members_lost).sum();
+        let lost = watch.totals(agents, "darter_members_lost_total").await?;
+        let lost: u64 = lost.iter().sum();
         ensure!(
             lost == 0,
             "{lost} times a living member was taken off a list, within {:?}",
@@ -75,8 +75,4 @@ pub(super) async fn drops(world: &mut World) -> Result<String> {
         "the loss was another: {figures}"
     );
     Ok(figures)
-}
-
-fn members_lost(metrics: &MetricsSnapshot) -> u64 {
-    metrics.total("darter_members_lost_total")
 }

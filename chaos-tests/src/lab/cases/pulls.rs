@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use futures_util::future::try_join_all;
 use serde_json::json;
 
-use super::stage::{LAYERS_BYTES, LabStage, summary};
+use super::stage::{LAYERS_BYTES, LabStage, SMALL_LAYERS_BYTES, summary};
 use crate::lab::containerd::Containerd;
 use crate::lab::docker::Docker;
 use crate::lab::ports::PROXY;
@@ -22,10 +23,9 @@ const NODES: usize = 3;
 pub(super) async fn docker(world: &mut World) -> Result<String> {
     let mut stage =
         LabStage::set(world, RegistryAccess::Open, NODES, "docker", &LAYERS_BYTES).await?;
-    let mut dockers = Vec::new();
-    for agent in &stage.cluster.agents {
-        dockers.push(Docker::start(world, &agent.host, agent.route()).await?);
-    }
+    let agents = stage.cluster.agents.iter();
+    let mut dockers =
+        try_join_all(agents.map(|agent| Docker::start(world, &agent.host, agent.route()))).await?;
     let cold = stage.cold_pull_by(&dockers).await?;
     for docker in &dockers {
         let (bytes, _) = stage.pull_again(docker).await?;
@@ -123,8 +123,14 @@ pub(super) async fn skopeo(world: &mut World) -> Result<String> {
 /// Once a neighbour holds an image, the registry sends none of its blobs, even after all agents
 /// restart.
 pub(super) async fn warm(world: &mut World) -> Result<String> {
-    let mut stage =
-        LabStage::set(world, RegistryAccess::Open, NODES, "warm", &LAYERS_BYTES).await?;
+    let mut stage = LabStage::set(
+        world,
+        RegistryAccess::Open,
+        NODES,
+        "warm",
+        &SMALL_LAYERS_BYTES,
+    )
+    .await?;
     let (first, others) = stage.cluster.agents.split_at(1);
     stage.pull(world, first).await?;
     let before = stage.registry.blob_bytes().await?;

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use futures_util::future::try_join_all;
 
-use super::stage::{LAYERS_BYTES, LabStage, summary};
+use super::stage::{LabStage, SMALL_LAYERS_BYTES, summary};
 use crate::lab::containerd::{self, Containerd};
 use crate::lab::containers::{Containers, Tool};
 use crate::lab::docker::Docker;
@@ -42,8 +43,14 @@ impl RuntimeNodes {
         greeting: &str,
         prepare: impl Fn(&World, &Etc, &crate::lab::netns::Host, &str, &str) -> Result<()>,
     ) -> Result<Self> {
-        let stage =
-            LabStage::set(world, RegistryAccess::Open, NODES, greeting, &LAYERS_BYTES).await?;
+        let stage = LabStage::set(
+            world,
+            RegistryAccess::Open,
+            NODES,
+            greeting,
+            &SMALL_LAYERS_BYTES,
+        )
+        .await?;
         let ca = stage
             .registry
             .ca
@@ -80,11 +87,8 @@ impl RuntimeNodes {
 
     /// Starts a docker daemon on each host.
     async fn dockers(&self, world: &World) -> Result<Vec<Docker>> {
-        let mut dockers = Vec::new();
-        for (agent, etc) in self.stage.cluster.agents.iter().zip(&self.etcs) {
-            dockers.push(Docker::start_configured(world, &agent.host, etc).await?);
-        }
-        Ok(dockers)
+        let hosts = self.stage.cluster.hosts().zip(&self.etcs);
+        try_join_all(hosts.map(|(host, etc)| Docker::start_configured(world, host, etc))).await
     }
 
     /// Pulls the image again, checks that it bypassed the agents, and returns the duration.

@@ -5,6 +5,7 @@ use std::fs;
 use std::net::Ipv4Addr;
 
 use anyhow::{Result, ensure};
+use memchr::memmem;
 use serde_json::json;
 
 use crate::lab::capture::{Capture, Packet};
@@ -101,20 +102,22 @@ fn search(packets: &[Packet], one: Ipv4Addr, other: Ipv4Addr, content: &[u8]) ->
         .chunks(MARK_EVERY_BYTES)
         .filter_map(|chunk| chunk.get(..MARK_BYTES))
         .collect();
+    // Few windows begin as a mark does, and only those are hashed.
+    let prefix = |it: &[u8]| u32::from_le_bytes([it[0], it[1], it[2], 0]) as usize;
+    let mut begins_mark = vec![false; 1 << 24];
+    for mark in &marks {
+        begins_mark[prefix(mark)] = true;
+    }
     let mut found = CaptureFindings::default();
     for Packet(bytes) in packets
         .iter()
         .filter(|packet| packet.is_between(one, other))
     {
-        let has = |text: &str| {
-            bytes
-                .windows(text.len())
-                .any(|window| window == text.as_bytes())
-        };
+        let has = |text: &str| memmem::find(bytes, text.as_bytes()).is_some();
         found.bytes += bytes.len();
         found.marks += bytes
             .windows(MARK_BYTES)
-            .filter(|window| marks.contains(window))
+            .filter(|window| begins_mark[prefix(window)] && marks.contains(window))
             .count();
         found.repository |= has(REPOSITORY);
         found.credential |= has(CREDENTIAL) || has(USER);

@@ -20,6 +20,10 @@ use crate::support::metrics::MetricsSnapshot;
 /// size. The smallest is 300 KiB.
 pub(super) const LAYERS_BYTES: [usize; 4] = [(64 << 20) + 12_345, 8 << 20, 1 << 20, 300 << 10];
 
+/// As many layers, for the cases that are about settings or rights and pull many times.
+pub(super) const SMALL_LAYERS_BYTES: [usize; 4] =
+    [(12 << 20) + 12_345, 4 << 20, 1 << 20, 300 << 10];
+
 /// A registry with one image, and agents in front of it.
 pub(super) struct LabStage {
     pub(super) registry: LabRegistry,

@@ -99,8 +99,8 @@ impl Body {
             return Ok(None);
         }
         if self.ready.is_empty() {
-            self.buffer.resize(READ_BYTES, 0);
-            self.ready = 0..self.stream.read(&mut self.buffer).await?;
+            self.buffer.clear();
+            self.ready = 0..self.stream.read_buf(&mut self.buffer).await?;
         }
         let chunk = &self.buffer[std::mem::take(&mut self.ready)];
         let left = self
