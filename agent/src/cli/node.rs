@@ -11,6 +11,8 @@
 //! Restarting the runtime is left to the operator, because it stops containers on some hosts.
 
 pub mod args;
+#[cfg(test)]
+mod captured;
 mod containerd;
 mod crio;
 mod desired;
@@ -38,10 +40,13 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail};
+#[cfg(not(test))]
 use darter_common::terminal::{complain, print};
 use darter_config::{Config, HostPort, adopted};
 
 use args::{NodeConfigureArgs, RegistryChoice, RuntimeKind};
+#[cfg(test)]
+use captured::{complain, print};
 pub(crate) use docker::copies as docker_copies;
 use names::reference;
 use problem::Problem;

@@ -43,7 +43,8 @@ impl Browser {
                 std::env::var_os("CI").is_none(),
                 "chromedriver is not installed"
             );
-            eprintln!("skipped: chromedriver is not installed");
+            // The harness would hide `eprintln!` in a test that passes.
+            darter_common::terminal::complain("skipped: chromedriver is not installed");
             return None;
         };
         let mut lines = BufReader::new(driver.stdout.take().unwrap()).lines();

@@ -88,6 +88,7 @@ async fn pull_through_kills(check_cost: impl Fn(u64, u64)) {
         agent.start().unwrap();
         stage.ready().await;
         let again = repeated(&stage.registry.stats()) - repeated(&before);
+        println!("killed at {offset}");
         check_cost(again, open);
     }
     stage.pull([0]).await;
