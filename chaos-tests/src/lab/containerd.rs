@@ -98,7 +98,7 @@ impl Containerd {
             dir,
             daemon,
         };
-        // ctr waits a second before it tries a missing socket again.
+        // After a second without a socket, ctr pauses for another.
         let answers = || async {
             containerd.socket().exists() && containerd.ctr(["version"]).output().await.is_ok()
         };

@@ -455,7 +455,8 @@ async fn ip_batch(namespace: &str, commands: &str) -> Result<()> {
     let file = tempfile::NamedTempFile::new()?;
     std::fs::write(&file, commands)?;
     let batch = Invocation::new("ip").args(["-n", namespace, "-batch"]);
-    batch.arg(file.path()).output().await.map(drop)
+    let ran = batch.arg(file.path()).output().await;
+    ran.map(drop).with_context(|| commands.to_owned())
 }
 
 async fn ip(args: &[&str]) -> Result<String> {

@@ -22,7 +22,7 @@ const CASE_DEADLINE: Duration = Duration::from_secs(900);
 pub(crate) async fn run(filter: &str, darter: &Path) -> Result<ExitCode> {
     let skips_fail = std::env::var_os("CI").is_some_and(|value| value == "true" || value == "1");
     let deadline = CASE_DEADLINE + soak::duration()?;
-    let (mut passed, mut failed, mut skipped) = (0, 0, 0);
+    let (mut passed, mut failed, mut skipped) = (0, Vec::new(), 0);
     let on_demand = if filter.is_empty() { &[] } else { ON_DEMAND };
     for case in CASES
         .iter()
@@ -48,13 +48,19 @@ pub(crate) async fn run(filter: &str, darter: &Path) -> Result<ExitCode> {
                 println!("lab {} ... ok ({seconds:.1} s): {found}", case.name);
             }
             Err(error) => {
-                failed += 1;
+                failed.push(case.name);
                 println!("lab {} ... FAILED ({seconds:.1} s): {error:#}", case.name);
             }
         }
     }
-    println!("{passed} passed, {failed} failed, {skipped} skipped");
-    let bad = failed > 0 || passed + skipped == 0 || (skips_fail && skipped > 0);
+    for name in &failed {
+        println!("failed: {name}");
+    }
+    println!(
+        "{passed} passed, {} failed, {skipped} skipped",
+        failed.len()
+    );
+    let bad = !failed.is_empty() || passed + skipped == 0 || (skips_fail && skipped > 0);
     Ok(if bad {
         ExitCode::FAILURE
     } else {

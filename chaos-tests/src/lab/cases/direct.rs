@@ -15,7 +15,7 @@ use crate::lab::skopeo::{self, LoginKind};
 use crate::lab::world::World;
 
 /// A rate at which a pull takes measurably long.
-const SLOW_MEGABITS: u32 = 400;
+const SLOW_MEGABITS: u32 = 100;
 
 /// Returns the minimum time for an image at that rate. The queue's 256 KiB burst is negligible.
 fn slowest(bytes: u64) -> Duration {

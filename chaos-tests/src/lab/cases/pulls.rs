@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
 use serde_json::json;
 
-use super::stage::{LAYERS_BYTES, LabStage, SMALL_LAYERS_BYTES, summary};
+use super::stage::{LAYERS_BYTES, LabStage, summary};
 use crate::lab::containerd::Containerd;
 use crate::lab::docker::Docker;
 use crate::lab::ports::PROXY;
@@ -123,14 +123,8 @@ pub(super) async fn skopeo(world: &mut World) -> Result<String> {
 /// Once a neighbour holds an image, the registry sends none of its blobs, even after all agents
 /// restart.
 pub(super) async fn warm(world: &mut World) -> Result<String> {
-    let mut stage = LabStage::set(
-        world,
-        RegistryAccess::Open,
-        NODES,
-        "warm",
-        &SMALL_LAYERS_BYTES,
-    )
-    .await?;
+    let mut stage =
+        LabStage::set(world, RegistryAccess::Open, NODES, "warm", &LAYERS_BYTES).await?;
     let (first, others) = stage.cluster.agents.split_at(1);
     stage.pull(world, first).await?;
     let before = stage.registry.blob_bytes().await?;

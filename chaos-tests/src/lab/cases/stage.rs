@@ -20,7 +20,7 @@ use crate::support::metrics::MetricsSnapshot;
 /// size. The smallest is 300 KiB.
 pub(super) const LAYERS_BYTES: [usize; 4] = [(64 << 20) + 12_345, 8 << 20, 1 << 20, 300 << 10];
 
-/// As many layers, for the cases that are about settings or rights and pull many times.
+/// As many layers, for the cases that pull many times and are not about the data path.
 pub(super) const SMALL_LAYERS_BYTES: [usize; 4] =
     [(12 << 20) + 12_345, 4 << 20, 1 << 20, 300 << 10];
 
