@@ -340,7 +340,14 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         said(2, &SessionFrame::Offer(offer)),
         said(2, &SessionFrame::Have(vec![run])),
         said(3, &turn),
-        said(4, &PieceReply::Piece { proof, length: 5 }),
+        said(
+            4,
+            &PieceReply::Piece {
+                proof,
+                length: 5,
+                midstates: darter_tracker::Added(Some(Box::default())),
+            },
+        ),
         said(5, &TurnFrame::Again { holds: 4 }),
         said(6, &CommandReply::Working),
         said(0x1f, &()),

@@ -39,8 +39,17 @@ const COUNTERS_MAX: usize = 8192;
 pub struct Ticket(pub u64);
 
 impl Ticket {
-    /// Tickets count from here. Releases that send only single pieces count from zero.
+    /// 0.3.0 counts from here. Releases that send only single pieces count from zero.
     const BATCHES: Self = Self(1 << 62);
+
+    /// Tickets count from here.
+    const MIDSTATES: Self = Self(3 << 61);
+
+    /// Whether the member that issued this ticket sends midstates.
+    #[must_use]
+    pub fn allows_midstates(self) -> bool {
+        self >= Self::MIDSTATES
+    }
 
     /// Whether the member that issued this ticket sends batches.
     #[must_use]
@@ -110,7 +119,7 @@ impl Uploads {
     #[must_use]
     pub fn new(tuning: &Tuning) -> Self {
         Self {
-            next_ticket: Ticket::BATCHES.0,
+            next_ticket: Ticket::MIDSTATES.0,
             requests: BTreeMap::new(),
             last_turn: BTreeMap::new(),
             turns_offered: 0,

@@ -63,6 +63,8 @@ pub enum Open {
         pieces: PieceRange,
         /// The turn, from [`TurnReply::Turn`].
         ticket: u64,
+        /// Asks for midstates, on a turn that [allows it](crate::upload::Ticket::allows_midstates).
+        midstates: Added<bool>,
     },
     /// Asks whether the receiver holds a task. The response is [`SearchFrame`]s, ending in `Done`.
     Search {
@@ -377,7 +379,7 @@ pub enum TurnReply {
 }
 
 /// The response to a piece request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PieceReply {
     /// Exactly `length` bytes of the piece follow.
     Piece {
@@ -385,6 +387,9 @@ pub enum PieceReply {
         proof: PieceProof,
         /// The number of bytes that follow.
         length: u32,
+        /// If asked for and known: the state of SHA-256 before each eighth of the piece, in the byte
+        /// order of a digest. For a part, it is the hash of the whole file.
+        midstates: Added<Box<[[u8; 32]; 8]>>,
     },
     /// The turn has expired or was not the requester's. Retry, or try another peer.
     Busy,

@@ -28,8 +28,6 @@ pub struct Sizes {
     pub withheld_bytes: u64,
     /// Smaller blobs cost the disk little. They bypass the write buffer, and every node keeps them.
     pub buffered_bytes_min: u64,
-    /// The parts that are remembered as verified. The least recently used is hashed again.
-    pub verified_parts_max: NonZeroUsize,
     /// The cached grants and refusals of registries. The least recently used is checked again.
     pub verdicts_max: NonZeroUsize,
     /// The cached grants for a hub's files. The least recently used is checked again.
@@ -54,8 +52,6 @@ impl Sizes {
         excerpt_bytes_max: 64 << 20,
         withheld_bytes: 128 << 10,
         buffered_bytes_min: 1 << 20,
-        // 1 TiB of files in about 5 MiB.
-        verified_parts_max: NonZeroUsize::new(8192).unwrap(),
         // 1000 images of 8 blobs within a minute, in 32 MiB at most.
         verdicts_max: NonZeroUsize::new(8192).unwrap(),
         // Several models.

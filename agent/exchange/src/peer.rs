@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use darter_sha256::Starts;
 use darter_store::verify::run_hashing;
 use darter_store::{Blob, Buffer, HashedBytes};
 use darter_swarm::identity::{ClusterKeys, verify_piece};
@@ -9,7 +10,7 @@ use darter_swarm::upload::Ticket;
 use darter_swarm::wire::{
     Call, Offer, Open, PieceReply, Reply, SessionFrame, TurnFrame, TurnReply,
 };
-use darter_tracker::{ErrorKind, PieceIndex, PieceProof, PieceRange, TaskId};
+use darter_tracker::{Added, ErrorKind, PieceIndex, PieceProof, PieceRange, TaskId};
 use darter_transport::{
     FrameReceiver, FrameSender, NetError, Peer, PeerStream, Transport, TransportKind,
 };
@@ -123,9 +124,19 @@ async fn receive_turn(mut stream: PeerStream) -> Result<OfferedTurn, PeerError> 
     }
 }
 
-/// Fetches `pieces` from `peer` on the turn `ticket` into a buffer of their length, and returns at
-/// least the first. Verifies the length of each, its BLAKE3 digest, and a member's signature of
-/// that digest.
+/// What to fetch on a turn.
+#[derive(Clone, Copy, Debug)]
+pub struct BatchRequest {
+    /// The turn.
+    pub ticket: Ticket,
+    /// The pieces.
+    pub pieces: PieceRange,
+    /// Whether a digest will need their SHA-256, which is then computed on arrival if possible.
+    pub is_hashed: bool,
+}
+
+/// Fetches pieces from `peer` into a buffer of their length, and returns at least the first.
+/// Verifies the length of each, its BLAKE3 digest, and a member's signature of that digest.
 ///
 /// # Errors
 /// See [`PeerError`]. If one piece fails a check, all are dropped here.
@@ -133,9 +144,8 @@ pub async fn pieces(
     transport: &Transport,
     keys: &Arc<ClusterKeys>,
     peer: Peer,
-    Ticket(ticket): Ticket,
     blob: &Blob,
-    pieces: PieceRange,
+    request: BatchRequest,
     mut buffer: Buffer,
 ) -> Result<(Vec<(PieceIndex, PieceProof, HashedBytes)>, TransportKind), PeerError> {
     let (task, geometry) = (*blob.task(), *blob.geometry());
@@ -145,8 +155,10 @@ pub async fn pieces(
         transport.open_bulk(peer).await?
     };
     let kind = stream.way();
+    let (pieces, Ticket(ticket)) = (request.pieces, request.ticket);
+    let midstates = Added((request.is_hashed && request.ticket.allows_midstates()).then_some(true));
     let open = match pieces.count {
-        1 => Open::Piece {
+        1 if midstates.0.is_none() => Open::Piece {
             task,
             piece: pieces.first,
             ticket,
@@ -155,6 +167,7 @@ pub async fn pieces(
             task,
             pieces,
             ticket,
+            midstates,
         },
     };
     match kind {
@@ -162,12 +175,12 @@ pub async fn pieces(
         TransportKind::Quic => stream.send(&open).await?,
         TransportKind::Tcp => stream.send_last(&open).await?,
     }
-    let (mut proofs, mut length) = (Vec::new(), 0);
+    let (mut heads, mut length) = (Vec::new(), 0);
     for piece in pieces.iter() {
         let end = length + geometry.piece_length(piece) as usize;
         match receive_piece(&mut stream, &mut buffer[length..end]).await {
-            Ok(Some(proof)) => {
-                proofs.push((piece, proof));
+            Ok(Some(head)) => {
+                heads.push((piece, head));
                 length = end;
             }
             // The rest is requested again.
@@ -180,30 +193,41 @@ pub async fn pieces(
     drop(stream);
     let (keys, mut bytes) = (keys.clone(), buffer.freeze(length));
     // The store, which alone admits bytes, compares the digests again. This check assigns blame.
-    let verify = move |(piece, proof): (PieceIndex, PieceProof)| {
+    let verify = move |(piece, (proof, starts)): (PieceIndex, PieceHead)| {
         verify_piece(&keys, &task, &geometry, piece, &proof)
             .map_err(|_| PeerError::Wrong("no valid signature"))?;
-        let bytes = HashedBytes::hash_inline(bytes.split_to(geometry.piece_length(piece) as usize));
+        let mut bytes =
+            HashedBytes::hash_inline(bytes.split_to(geometry.piece_length(piece) as usize));
         if bytes.digest() != proof.digest {
             return Err(PeerError::Wrong("the bytes do not match their digest"));
         }
+        if let Some(starts) = starts {
+            bytes.hash_from(&task, &starts);
+        }
         Ok((piece, proof, bytes))
     };
-    let verified = run_hashing(length, || proofs.into_iter().map(verify).collect());
+    let verified = run_hashing(length, || heads.into_iter().map(verify).collect());
     let verified: Result<_, _> = verified.await.map_err(|_| NetError::Closed)?;
     Ok((verified?, kind))
 }
 
-/// Receives a piece that fills `into`. Returns its proof, or `None` at the end of the stream.
+/// The proof of a piece, and its midstates as the sender tells them.
+type PieceHead = (PieceProof, Option<Box<Starts>>);
+
+/// Receives a piece that fills `into`. Returns its head, or `None` at the end of the stream.
 async fn receive_piece(
     stream: &mut PeerStream,
     into: &mut [u8],
-) -> Result<Option<PieceProof>, PeerError> {
+) -> Result<Option<PieceHead>, PeerError> {
     loop {
         match stream.receive::<PieceReply>().await? {
-            Some(PieceReply::Piece { proof, length }) if length as usize == into.len() => {
+            Some(PieceReply::Piece {
+                proof,
+                length,
+                midstates,
+            }) if length as usize == into.len() => {
                 stream.receive_into(into).await?;
-                return Ok(Some(proof));
+                return Ok(Some((proof, midstates.0)));
             }
             Some(PieceReply::Piece { .. }) => return Err(PeerError::Wrong("wrong length")),
             Some(PieceReply::Busy) => return Err(PeerError::Busy),

@@ -22,6 +22,7 @@ use tokio::sync::broadcast;
 use super::blob::{Blob, in_use};
 use super::directory::{CacheArea, FilePlace};
 use super::error::StoreError;
+use super::midstates::{MidstateRecords, PieceMidstates};
 use super::partial::BlobFiles;
 use super::state::BlobStatus;
 use super::verify::{self, BlobHasher};
@@ -170,21 +171,24 @@ impl Store {
             .open_runtime_blob(task.digest())
             .map_err(|error| self.runtime_read_error(error))?;
         let (file, mut hasher) = (Arc::new(file), BlobHasher::new(task.digest()));
-        let mut proofs = Vec::new();
+        let (mut proofs, mut records) = (Vec::new(), MidstateRecords::default());
         for piece in (0..geometry.pieces()).map(PieceIndex) {
             limit.clear().await;
             let file = Arc::clone(&file);
             let read = self.context.blocking(move || {
                 let mut bytes = vec![0; geometry.piece_length(piece) as usize];
                 file.read_exact_at(&mut bytes, geometry.offset(piece))?;
-                hasher.update(&bytes);
-                Ok((hasher, PieceDigest::of(&bytes)))
+                let states = hasher.record(&[&bytes]);
+                Ok((hasher, states, PieceDigest::of(&bytes)))
             });
-            let digest;
-            (hasher, digest) = read
+            let (states, digest);
+            (hasher, states, digest) = read
                 .await?
                 .map_err(|error| self.runtime_read_error(error))?;
             proofs.push((piece, sign(piece, digest)));
+            if let Some(states) = states {
+                records.insert(piece, &digest, &PieceMidstates::of_blob(states));
+            }
             limit.count(u64::from(geometry.piece_length(piece)));
         }
         if !hasher.matches(task.digest()) {
@@ -193,9 +197,9 @@ impl Store {
             }
             return Err(StoreError::Poisoned);
         }
-        let store = Arc::clone(self);
+        let (store, midstates) = (Arc::clone(self), records.added_to(Vec::new()));
         self.context
-            .blocking(move || store.insert_borrowed(task, geometry, &proofs, None))
+            .blocking(move || store.insert_borrowed(task, geometry, &proofs, &midstates, None))
             .await?
     }
 
@@ -214,6 +218,7 @@ impl Store {
         task: TaskId,
         geometry: Geometry,
         proofs: &[(PieceIndex, PieceProof)],
+        midstates: &[u8],
         place: Option<&FilePlace>,
     ) -> Result<bool, StoreError> {
         let _disk = lock(&self.context.disk);
@@ -227,7 +232,7 @@ impl Store {
         if let Some(partial) = abandoned {
             self.erase(&partial);
         }
-        self.write_journal(task, geometry, proofs, place)?;
+        self.write_journal(task, geometry, proofs, midstates, place)?;
         let blob = new_borrowed_blob(&self.context, task, geometry, Duration::ZERO, place);
         lock(&self.index).insert(task, Arc::new(blob));
         Ok(true)
@@ -239,6 +244,7 @@ impl Store {
         task: TaskId,
         geometry: Geometry,
         proofs: &[(PieceIndex, PieceProof)],
+        midstates: &[u8],
         place: Option<&FilePlace>,
     ) -> Result<(), StoreError> {
         let directory = &self.context.directory;
@@ -246,6 +252,7 @@ impl Store {
         for (piece, proof) in proofs {
             bytes.extend(journal::record(&task, &geometry, *piece, proof));
         }
+        bytes.extend(midstates);
         let written = directory
             .create_journal(task.digest())
             .and_then(|journal| journal.write_all_at(&bytes, 0))
@@ -297,7 +304,7 @@ impl Store {
             if !is_due() || proofs.len() != geometry.pieces() as usize {
                 return Err(StoreError::Gone);
             }
-            self.write_journal(task, geometry, &proofs, None)?;
+            self.write_journal(task, geometry, &proofs, &own.midstate_slots(), None)?;
             directory.open_pair(CacheArea::Borrowed, task.digest())
         };
         let checked = files.map_err(unreadable).and_then(|pair| {
@@ -365,6 +372,7 @@ impl Store {
                 .and_then(|()| pace.after_write(&copy, geometry.piece_length(piece).into()))
                 .map_err(write_error)
             });
+        original.copy_midstates(&copy);
         let copied = copied.and_then(|()| copy.sync().map_err(write_error));
         let moved = {
             let _disk = lock(&self.context.disk);

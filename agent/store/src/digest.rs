@@ -3,13 +3,15 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use darter_common::lock::lock;
 use darter_tracker::PieceIndex;
 
 use crate::blob::Blob;
+use crate::midstates::PieceMidstates;
 use crate::partial::BlobFiles;
 use crate::publish;
 use crate::state::HashStep;
-use crate::verify::{BlobHasher, check_on_disk, read_chunks};
+use crate::verify::{BlobHasher, CorruptPiece, check_on_disk, read_piece};
 
 /// Resumes hashing on a blocking thread if there is data to hash and no thread is hashing.
 ///
@@ -65,30 +67,33 @@ pub(crate) fn hash_prefix(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
             }
             continue;
         };
-        match blob.cached_piece(piece) {
-            Some(piece) => {
-                hasher.update(piece.bytes());
-                blob.with_state(|state| state.end_hash_step(generation, hasher, true));
-            }
-            None if hasher.is_idle() && files.is_checked(piece) => {
-                blob.with_state(|state| state.end_hash_step(generation, hasher, true));
-            }
-            None => {
-                let before = hasher.clone();
-                let on_chunk = |chunk: &[u8]| hasher.update(chunk);
-                let outcome = if files.is_checked(piece) {
-                    read_chunks(files, piece, on_chunk)
-                } else {
-                    check_on_disk(files, piece, on_chunk)
-                };
-                let hasher = if outcome.is_ok() { hasher } else { before };
-                blob.with_state(|state| state.end_hash_step(generation, hasher, outcome.is_ok()));
-                if outcome.is_err() {
-                    publish::drop_corrupt_piece(blob, files, piece);
-                }
-            }
+        let is_intact = hash_piece(blob, files, piece, &mut hasher).is_ok();
+        blob.with_state(|state| state.end_hash_step(generation, hasher, is_intact));
+        if !is_intact {
+            publish::drop_corrupt_piece(blob, files, piece);
         }
     }
+}
+
+/// Advances `hasher` over a piece, unless that is corrupt.
+fn hash_piece(
+    blob: &Blob,
+    files: &BlobFiles,
+    piece: PieceIndex,
+    hasher: &mut BlobHasher,
+) -> Result<(), CorruptPiece> {
+    let cached = blob.cached_piece(piece);
+    if (cached.is_some() || files.is_checked(piece))
+        && (hasher.is_idle() || files.midstates(piece).is_some_and(|it| hasher.skip(&it)))
+    {
+        return Ok(());
+    }
+    let verified = cached.map_or_else(|| read_piece(files, piece), Ok)?;
+    if let Some(states) = hasher.record(&[verified.bytes()]) {
+        let (digest, midstates) = (verified.proof().digest, PieceMidstates::of_blob(states));
+        lock(&files.midstates).insert(piece, &digest, &midstates);
+    }
+    Ok(())
 }
 
 /// Returns the first piece that is corrupt on disk.

@@ -127,7 +127,7 @@ pub(super) fn read_records(
         .collect()
 }
 
-/// Returns the maximum length of a journal.
+/// Returns the end of the last slot. The midstates of the pieces may follow.
 pub(super) fn length_max(geometry: &Geometry) -> u64 {
     slot(PieceIndex(geometry.pieces()))
 }

@@ -58,7 +58,7 @@ impl Store {
         let Some(area) = own_area().filter(|_| is_whole && self.is_indexed(blob)) else {
             return Ok(());
         };
-        self.write_journal(task, geometry, &proofs, Some(place))?;
+        self.write_journal(task, geometry, &proofs, &own.midstate_slots(), Some(place))?;
         {
             // Readers finish with the old files.
             let mut open = lock(&blob.files);
@@ -98,7 +98,7 @@ impl Store {
                 file.read_exact_at(&mut bytes, offset).map_err(unreadable)?;
                 proofs.push((piece, sign(piece, PieceDigest::of(&bytes))));
             }
-            store.insert_borrowed(task, geometry, &proofs, Some(&place))
+            store.insert_borrowed(task, geometry, &proofs, &[], Some(&place))
         };
         self.context.blocking(lend).await?
     }

@@ -15,7 +15,8 @@
 //! - `journal` records the stored pieces, and `memory` caches those of incomplete blobs for a few
 //!   seconds.
 //! - `read` streams them out in order. `checks` spares it repeated hashing.
-//! - `digest` advances the digest of the whole blob as its pieces arrive.
+//! - `digest` advances the digest of the whole blob as its pieces arrive. `midstates` lets it skip
+//!   those that are hashed already.
 //! - `publish` moves a blob that matches its digest, and discards one that does not.
 //! - `recover` restores the state at startup from the files that `listing` finds.
 //! - `evict` frees space, `upkeep` monitors the disk, and `scrub` rechecks stored pieces.
@@ -50,6 +51,7 @@ mod journal;
 mod lent;
 mod listing;
 mod memory;
+mod midstates;
 mod pace;
 mod partial;
 mod pins;
@@ -83,6 +85,7 @@ pub use self::borrowed::RuntimeBlob;
 pub use self::buffers::{Buffer, BufferPool};
 pub use self::error::StoreError;
 pub use self::evict::{DiskSpace, RELAY_BYTES};
+pub use self::midstates::PieceMidstates;
 pub use self::read::BlobReader;
 pub use self::saved::SavedFile;
 pub use self::state::{BlobProgress, BlobStatus};

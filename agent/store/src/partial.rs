@@ -26,6 +26,7 @@ use super::checks::{CheckMemo, CheckedPieces};
 use super::directory::{CacheArea, CacheDirectory, UNREADABLE_JOURNAL};
 use super::error::StoreError;
 use super::journal;
+use super::midstates::MidstateRecords;
 use super::pace::WriteTimes;
 use super::verify::VerifiedPiece;
 use super::write_buffer::WriteBuffer;
@@ -37,7 +38,9 @@ pub(super) struct BlobFiles {
     bytes: File,
     /// The offset of the blob in `bytes`. Only a lent blob has one, and that is never written.
     pub(super) start: u64,
-    journal: File,
+    pub(super) journal: File,
+    /// Those that are not in the journal yet.
+    pub(super) midstates: Mutex<MidstateRecords>,
     /// The pieces that are in neither file yet.
     buffer: OnceLock<WriteBuffer>,
     /// Held while a piece moves out of the buffer, so that a dropped piece does not come back.
@@ -67,6 +70,7 @@ impl BlobFiles {
             bytes,
             start: 0,
             journal,
+            midstates: Mutex::default(),
             buffer: OnceLock::new(),
             flush_lock: Mutex::default(),
             write_times: Mutex::default(),
@@ -466,14 +470,13 @@ impl Drop for BlobFiles {
 /// Fills `into` if all the bytes are in the page cache and the file system supports non-blocking
 /// reads.
 fn try_read_cached(file: &File, into: &mut [u8], offset: u64) -> bool {
-    let length = into.len();
-    let read = rustix::io::preadv2(
-        file,
-        &mut [IoSliceMut::new(into)],
-        offset,
-        ReadWriteFlags::NOWAIT,
-    );
-    read.is_ok_and(|count| count == length)
+    read_without_waiting(file, into, offset) == Some(into.len())
+}
+
+/// Reads what the page cache has, and returns its length. That is zero at the end of the file.
+pub(super) fn read_without_waiting(file: &File, into: &mut [u8], offset: u64) -> Option<usize> {
+    let into = &mut [IoSliceMut::new(into)];
+    rustix::io::preadv2(file, into, offset, ReadWriteFlags::NOWAIT).ok()
 }
 
 fn read_journal(file: &File, length_max: u64) -> io::Result<Vec<u8>> {

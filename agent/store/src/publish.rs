@@ -35,6 +35,7 @@ pub(super) fn complete(blob: &Arc<Blob>, files: &Arc<BlobFiles>, generation: u64
 
 /// Syncs a complete blob that has no buffered pieces, and moves it among the published ones.
 pub(super) fn publish(blob: &Blob, files: &BlobFiles) {
+    files.save_midstates();
     let synced = files.set_sparse(false).and_then(|()| files.sync());
     let synced = synced.inspect_err(|_| {
         // The kernel may drop pages that it failed to write, so earlier checks do not apply to the

@@ -55,8 +55,14 @@ impl Blob {
     /// Keeps the blob's files open until the result is dropped, so that several calls of
     /// [`Self::piece`] need not open them. Those calls report any error.
     pub async fn keep_open(self: &Arc<Self>) -> impl Send + use<> {
+        if let Some(files) = self.files_if_open() {
+            return Some(files);
+        }
         let blob = Arc::clone(self);
-        self.context.blocking(move || blob.files().ok()).await.ok()
+        self.context
+            .blocking(move || blob.files().ok())
+            .await
+            .ok()?
     }
 
     /// Returns a reader for `range`, clamped to the end of the blob.

@@ -8,6 +8,7 @@ mod consistency;
 mod crash;
 mod disk;
 mod inline_reads;
+mod midstates;
 mod reading;
 mod remember;
 mod room;

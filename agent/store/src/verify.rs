@@ -16,10 +16,12 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use darter_common::hash::DigestHasher;
+use darter_sha256::{Midstates, Sha256, Starts};
 use darter_tracker::{Digest, Geometry, PieceDigest, PieceIndex, PieceProof, TaskId};
 
 use super::buffers::{BufferPool, CHUNK_BYTES};
 use super::error::StoreError;
+use super::midstates::PieceMidstates;
 use super::partial::BlobFiles;
 
 /// Bytes with their digest. Only hashing can construct this, so the holder need not hash again.
@@ -27,6 +29,7 @@ use super::partial::BlobFiles;
 pub struct HashedBytes {
     bytes: Bytes,
     digest: PieceDigest,
+    pub(super) midstates: Option<PieceMidstates>,
 }
 
 /// Runs `work`, which hashes `length` bytes. Up to one chunk is hashed inline, which is faster than
@@ -60,7 +63,17 @@ impl HashedBytes {
         Self {
             digest: PieceDigest::of(&bytes),
             bytes,
+            midstates: None,
         }
+    }
+
+    /// Computes the SHA-256 midstates of a piece of `task`, from the `starts` that a peer has told.
+    /// Wrong ones are ignored: they prove no lie, since the peer's disk may have caused them.
+    pub fn hash_from(&mut self, task: &TaskId, starts: &Starts) {
+        self.midstates = Midstates::check(starts, &self.bytes).map(|it| match task.content() {
+            Some(_) => PieceMidstates::of_blob(it),
+            None => PieceMidstates::of_part(it, std::slice::from_ref(&self.bytes)),
+        });
     }
 
     /// Returns the digest of the bytes.
@@ -151,8 +164,8 @@ pub(super) fn check_received(
     })
 }
 
-/// Reads a whole piece for a peer. Skips verification if the piece was verified recently, since the
-/// peer checks it too.
+/// Reads a whole piece for a peer or the digest. Skips verification if the piece was verified
+/// recently, since those check it too.
 pub(super) fn read_piece(
     files: &BlobFiles,
     piece: PieceIndex,
@@ -302,7 +315,7 @@ pub(super) fn check_on_disk(
     Ok(())
 }
 
-pub(crate) fn read_chunks(
+fn read_chunks(
     files: &BlobFiles,
     piece: PieceIndex,
     mut on_chunk: impl FnMut(&[u8]),
@@ -328,17 +341,21 @@ pub(crate) fn read_chunks(
 /// The running digest of a whole blob. A file with no known digest has none, and its pieces can
 /// only be checked against their proofs.
 #[derive(Clone)]
-pub struct BlobHasher(Option<DigestHasher>);
+pub struct BlobHasher(Option<Algorithm>);
+
+#[derive(Clone)]
+enum Algorithm {
+    Sha256(Sha256),
+    Other(DigestHasher),
+}
 
 impl BlobHasher {
     /// Creates a hasher for the algorithm of `digest`.
     pub fn new(digest: &Digest) -> Self {
-        Self(
-            TaskId::blob(*digest)
-                .content()
-                .as_ref()
-                .map(DigestHasher::like),
-        )
+        Self(TaskId::blob(*digest).content().map(|it| match it {
+            Digest::Sha256(_) => Algorithm::Sha256(Sha256::default()),
+            Digest::Sha512(_) => Algorithm::Other(DigestHasher::like(&it)),
+        }))
     }
 
     /// Returns whether there is no digest to compute.
@@ -348,20 +365,35 @@ impl BlobHasher {
 
     /// Hashes the next bytes.
     pub fn update(&mut self, bytes: &[u8]) {
-        if let Some(hasher) = &mut self.0 {
-            hasher.update(bytes);
+        self.record(&[bytes]);
+    }
+
+    /// Hashes the next piece, which consists of `chunks`, and returns its midstates if it has any.
+    pub fn record(&mut self, chunks: &[impl AsRef<[u8]>]) -> Option<Midstates> {
+        match self.0.as_mut()? {
+            Algorithm::Sha256(hasher) => hasher.record(chunks),
+            Algorithm::Other(hasher) => {
+                chunks.iter().for_each(|it| hasher.update(it.as_ref()));
+                None
+            }
         }
     }
 
-    /// Returns whether both have hashed the same bytes.
+    /// Passes over the next piece. Returns `false` if its midstates start from another state.
     #[must_use]
-    pub fn has_same_input(&self, other: &Self) -> bool {
-        let both = self.0.clone().zip(other.0.clone());
-        both.is_some_and(|(this, other)| this.finish() == other.finish())
+    pub fn skip(&mut self, midstates: &PieceMidstates) -> bool {
+        match &mut self.0 {
+            Some(Algorithm::Sha256(hasher)) => hasher.skip(&midstates.states),
+            _ => false,
+        }
     }
 
     /// Returns whether the hashed bytes match `digest`.
     pub fn matches(self, digest: &Digest) -> bool {
-        self.0.map(DigestHasher::finish) == TaskId::blob(*digest).content()
+        let hashed = self.0.map(|it| match it {
+            Algorithm::Sha256(hasher) => Digest::Sha256(hasher.finish()),
+            Algorithm::Other(hasher) => hasher.finish(),
+        });
+        hashed == TaskId::blob(*digest).content()
     }
 }

@@ -60,14 +60,14 @@ impl Blob {
         self: &Arc<Self>,
         piece: PieceIndex,
         proof: &PieceProof,
-        bytes: HashedBytes,
+        mut bytes: HashedBytes,
         source: PieceOrigin,
     ) -> Result<Option<Arc<BlobFiles>>, StoreError> {
         let mut dropped = lock(&self.write_lock);
         if self.with_state(|state| state.ensure_usable().map(|()| state.held().contains(piece)))? {
             return Ok(None);
         }
-        let length = bytes.length();
+        let (length, midstates) = (bytes.length(), bytes.midstates.take());
         let verified = verify::check_received(&self.geometry, piece, proof, bytes)?;
         if dropped
             .get(&piece)
@@ -84,6 +84,11 @@ impl Blob {
         // Readers that the piece wakes find it in memory.
         self.place(&files, verified)
             .map_err(|error| StoreError::from_write(directory, "writing a piece", length, error))?;
+        match midstates {
+            Some(it) => lock(&files.midstates).insert(piece, &proof.digest, &it),
+            // Earlier ones may be those of damaged bytes.
+            None => lock(&files.midstates).remove(piece),
+        }
         self.update_state(|state| state.record_piece(piece))
             .inspect_err(|_| self.context.memory.remove(self.id, piece))?;
         dropped.remove(&piece);

@@ -320,7 +320,15 @@ impl TestMember {
         let mut line = self.line(peer, task).await;
         let ticket = ticket(&mut line).await?;
         match self.piece(peer, task, piece, ticket).await {
-            (PieceReply::Piece { proof, length }, mut stream) => {
+            (
+                PieceReply::Piece {
+                    proof,
+                    length,
+                    midstates,
+                },
+                mut stream,
+            ) => {
+                assert_eq!(midstates.0, None, "earlier releases reject them");
                 Some((proof, stream.receive_bytes(length as usize).await.unwrap()))
             }
             (PieceReply::NotHeld, _) => None,
@@ -493,7 +501,12 @@ impl Liar {
             if self.manner == LiarBehaviour::BreaksOff {
                 sent = right[..length as usize / 2].to_vec();
             }
-            let reply = PieceReply::Piece { proof, length };
+            let midstates = Added::default();
+            let reply = PieceReply::Piece {
+                proof,
+                length,
+                midstates,
+            };
             stream.send_with(&reply, Bytes::from(sent)).await?;
         }
         stream.deliver().await

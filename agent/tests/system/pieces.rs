@@ -3,7 +3,7 @@
 
 use darter_swarm::identity::verify_piece;
 use darter_swarm::wire::{Open, PieceReply};
-use darter_tracker::{Digest, PieceDigest, PieceIndex, PieceRange, TaskId};
+use darter_tracker::{Added, Digest, PieceDigest, PieceIndex, PieceRange, TaskId};
 
 use crate::member::{Liar, LiarBehaviour, TestMember, hear, keys, ticket};
 use crate::stage::{KIB, MIB, Stage, StagePlan, pieces};
@@ -85,17 +85,25 @@ async fn a_batch_ends_at_its_limit_or_with_the_blob() {
         let mut line = member.line(agent, task).await;
         let (first, ticket) = (PieceIndex(first), ticket(&mut line).await.unwrap());
         let pieces = PieceRange { first, count };
+        let asks = count == 3;
         let mut stream = member.transport.open_bulk(agent).await.unwrap();
         stream
             .send_last(&Open::Batch {
                 task,
                 pieces,
                 ticket,
+                midstates: Added(asks.then_some(true)),
             })
             .await
             .unwrap();
         let mut came = 0;
-        while let Some(PieceReply::Piece { proof, length }) = hear(&mut stream).await {
+        while let Some(PieceReply::Piece {
+            proof,
+            length,
+            midstates,
+        }) = hear(&mut stream).await
+        {
+            assert_eq!(midstates.0.is_some(), asks);
             let bytes = stream.receive_bytes(length as usize).await.unwrap();
             assert!(bytes == blob.read(cut[first.0 as usize + came].clone()));
             assert_eq!(proof.digest, PieceDigest::of(&bytes));

@@ -16,10 +16,9 @@ pub(crate) const WRITE_BUFFER_BYTES: usize = 160 << 10;
 pub(crate) const BUFFER_IS_FULL: &str = "the write buffer is full";
 
 /// The lines that every series must have in its journals.
-pub(crate) const LARGE_CASES: [&str; 8] = [
+pub(crate) const LARGE_CASES: [&str; 7] = [
     "reading in parts",
     "reading a long tail",
-    "the table of verified parts is full",
     "the table of verdicts is full",
     "the table of hub grants is full",
     "the table of facts is full",
@@ -36,7 +35,6 @@ pub(crate) fn draw_small(rng: &mut StdRng, has_small_cache: bool) -> Sizes {
         excerpt_bytes_max: 1 << 20,
         withheld_bytes: 1 << 10,
         buffered_bytes_min: 4 << 10,
-        verified_parts_max: entries(rng.random_range(2..=4)),
         verdicts_max: entries(rng.random_range(4..=8)),
         hub_grants_max: entries(rng.random_range(1..=2)),
         ..Sizes::DEFAULT

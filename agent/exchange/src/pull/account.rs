@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
@@ -23,6 +23,10 @@ pub(crate) struct Inflow {
     pub(super) limit: TaskLimit,
     /// The runs that this node may have at the source.
     pub(super) runs_max: AtomicUsize,
+    /// Whether the client checks a file in parts against its digest.
+    pub(super) is_hashed: AtomicBool,
+    /// Whether it has got bytes of a part from elsewhere than this cache.
+    pub(super) is_relayed: AtomicBool,
 }
 
 impl Inflow {
@@ -31,6 +35,8 @@ impl Inflow {
             account: ByteAccount::default(),
             limit: limits.task(),
             runs_max: AtomicUsize::new(1),
+            is_hashed: AtomicBool::new(false),
+            is_relayed: AtomicBool::new(false),
         })
     }
 }

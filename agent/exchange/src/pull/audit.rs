@@ -63,7 +63,7 @@ async fn run(pulls: &Pulls, task: TaskId) {
     for copy in &copies {
         open_files.push(copy.keep_open().await);
     }
-    let matches = timeout(times::WORK_MAX, matches(pulls, digest, patchwork)).await;
+    let matches = timeout(times::WORK_MAX, matches(digest, patchwork)).await;
     let is_complete = pulls.find_complete(&task).is_some();
     match matches {
         Ok(Ok(true)) if is_complete => {
@@ -88,8 +88,8 @@ async fn run(pulls: &Pulls, task: TaskId) {
     }
 }
 
-async fn matches(pulls: &Pulls, digest: Digest, patchwork: Patchwork) -> Result<bool, PullError> {
-    let mut digest = FileDigest::new(digest, pulls.verified_parts.clone(), None);
+async fn matches(digest: Digest, patchwork: Patchwork) -> Result<bool, PullError> {
+    let mut digest = FileDigest::new(digest, None);
     for (copy, range) in patchwork {
         let mut reader = copy.reader(range);
         while let Some(bytes) = reader.next().await? {

@@ -1,6 +1,7 @@
 //! A pull's jobs at peers. Each reports to the node's loop in events.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use darter_common::clock;
@@ -15,7 +16,7 @@ use tokio::sync::Semaphore;
 
 use super::handle::{PullContext, PullHandle};
 use super::task::{PullEvent, PullSender};
-use crate::peer::{self, PeerError};
+use crate::peer::{self, BatchRequest, PeerError};
 use crate::traces::FinishedSpan;
 
 /// When the stream of an unanswered offer is freed. The node gives up on it earlier.
@@ -39,7 +40,13 @@ pub(super) async fn fetch_pieces(
     let (started_at, keys) = (clock::now(), &context.keys);
     let length = batch::length(blob.geometry(), pieces);
     let buffer = context.store.buffers().take(length as usize);
-    let result = peer::pieces(transport, keys, peer, ticket, blob, pieces, buffer).await;
+    let is_hashed = task.content().is_some() || handle.inflow.is_hashed.load(Ordering::Relaxed);
+    let request = BatchRequest {
+        ticket,
+        pieces,
+        is_hashed,
+    };
+    let result = peer::pieces(transport, keys, peer, blob, request, buffer).await;
     let span = || {
         let (server, took) = (peer.addr.to_string(), clock::since(started_at));
         FinishedSpan {

@@ -1,22 +1,20 @@
 //! Checks a file in parts against its digest while a client reads it.
 //!
-//! A blocking thread hashes the very bytes that the client gets. Once they have matched, the node
-//! remembers the state of the hash around each part. Later clients skip the hash for a part if
-//! both of these hold:
+//! A blocking thread hashes the very bytes that the client gets, and the cache keeps the midstates.
+//! A piece that has them already, from its arrival or from an earlier client, is skipped if both of
+//! these hold:
 //!
-//! - It is the same copy, with the same piece digests. So no member has supplied other bytes.
-//! - The bytes that the client gets have the same checksum. So the disk has not changed them,
-//!   which the store does not notice while it trusts an earlier check.
+//! - Its part still has the same piece digests. So no member has supplied other bytes.
+//! - The bytes that the client gets have the same CRC. So the disk has not changed them.
 
-use std::sync::{Arc, Mutex};
+use std::collections::BTreeMap;
+use std::mem::take;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use darter_common::lock::lock;
-use darter_common::sizes::{LOG_TARGET, Sizes};
 use darter_store::verify::BlobHasher;
-use darter_store::{Blob, BlobVersion};
-use darter_tracker::{Digest, TaskId};
-use lru::LruCache;
+use darter_store::{Blob, BlobVersion, PieceMidstates};
+use darter_tracker::{Digest, PieceIndex};
 use tokio::task::JoinHandle;
 
 use super::error::PullError;
@@ -27,163 +25,145 @@ const JOB_BYTES: usize = 512 << 10;
 /// Limit on the chunks of one job, since a small chunk may keep a large buffer alive.
 const JOB_CHUNKS_MAX: usize = 16;
 
-/// The parts of files that have matched their digest on this node.
-pub(super) struct VerifiedParts(Mutex<LruCache<TaskId, HashedPart>>);
-
-impl VerifiedParts {
-    pub(super) fn new(sizes: &Sizes) -> Self {
-        Self(Mutex::new(LruCache::sparse(sizes.verified_parts_max)))
-    }
-}
-
-#[derive(Clone)]
-struct HashedPart {
-    version: BlobVersion,
-    checksum: u32,
-    before: BlobHasher,
-    after: BlobHasher,
-}
-
 /// A part in the cache, and its version before the client read any of it.
 pub(super) struct PartCopy {
     blob: Arc<Blob>,
     version: BlobVersion,
+    /// The piece that the client is reading, and the chunks that it has got of that.
+    piece: PieceIndex,
+    chunks: Vec<Bytes>,
+    chunks_bytes: usize,
 }
 
 impl PartCopy {
     pub(super) fn new(blob: Arc<Blob>) -> Self {
-        let version = blob.version();
-        Self { blob, version }
+        Self {
+            version: blob.version(),
+            blob,
+            piece: PieceIndex(0),
+            chunks: Vec::new(),
+            chunks_bytes: 0,
+        }
+    }
+
+    /// Takes from `bytes` what the current piece lacks. Returns that piece if it is then full.
+    fn fill(&mut self, bytes: &mut Bytes) -> Option<(PieceIndex, Vec<Bytes>)> {
+        let size = self.blob.geometry().piece_size().bytes() as usize;
+        let count = bytes.len().min(size - self.chunks_bytes);
+        self.chunks
+            .push((count > 0).then(|| bytes.split_to(count))?);
+        self.chunks_bytes = (self.chunks_bytes + count) % size;
+        let piece = (self.chunks_bytes == 0).then_some(self.piece)?;
+        self.piece.0 += 1;
+        Some((piece, take(&mut self.chunks)))
     }
 }
 
 /// The digest of the bytes that one client has read.
 pub(super) struct FileDigest {
     expected: Digest,
-    verified: Arc<VerifiedParts>,
-    /// The state after the parts that have ended.
+    /// The state before the chunks of `job` and those that are `waiting`.
     hasher: BlobHasher,
-    /// Those of them to remember if the file matches.
-    hashed: Vec<(TaskId, HashedPart)>,
-    /// Whether a part that was not hashed has turned out to have changed.
-    has_changed: bool,
-    /// The source of the current part.
+    /// The source of the current part, and the midstates that it lacks.
     copy: Option<PartCopy>,
-    checksum: crc32fast::Hasher,
-    /// The record of the current part, if it need not be hashed.
-    known: Option<HashedPart>,
-    /// Yields the state after the chunks of the current part that are no longer `waiting`.
-    job: Option<JoinHandle<BlobHasher>>,
-    waiting: Vec<Bytes>,
+    recorded: BTreeMap<PieceIndex, PieceMidstates>,
+    job: Option<JoinHandle<(BlobHasher, BTreeMap<PieceIndex, PieceMidstates>)>>,
+    /// Chunks to hash, with their piece if they make a whole one.
+    waiting: Vec<(Option<PieceIndex>, Vec<Bytes>)>,
 }
 
 impl FileDigest {
     /// Begins the first part.
-    pub(super) fn new(
-        expected: Digest,
-        verified: Arc<VerifiedParts>,
-        copy: Option<PartCopy>,
-    ) -> Self {
-        let mut digest = Self {
+    pub(super) fn new(expected: Digest, copy: Option<PartCopy>) -> Self {
+        Self {
             hasher: BlobHasher::new(&expected),
             expected,
-            verified,
-            hashed: Vec::new(),
-            has_changed: false,
-            copy: None,
-            checksum: crc32fast::Hasher::new(),
-            known: None,
+            copy,
+            recorded: BTreeMap::new(),
             job: None,
             waiting: Vec::new(),
-        };
-        digest.begin_part(copy);
-        digest
+        }
     }
 
     /// Begins a part, all of whose bytes come from `copy` if there is one.
     pub(super) fn begin_part(&mut self, copy: Option<PartCopy>) {
-        self.known = copy.as_ref().and_then(|copy| {
-            let part = lock(&self.verified.0).get(copy.blob.task())?.clone();
-            let is_same = part.version == copy.version && part.before.has_same_input(&self.hasher);
-            is_same.then_some(part)
-        });
         self.copy = copy;
     }
 
     /// Adds the next bytes of the part. Waits if hashing has fallen behind.
-    pub(super) async fn update(&mut self, bytes: Bytes) -> Result<(), PullError> {
-        self.checksum.update(&bytes);
-        if self.known.is_some() {
-            return Ok(());
+    pub(super) async fn update(&mut self, mut bytes: Bytes) -> Result<(), PullError> {
+        while let Some(copy) = &mut self.copy
+            && let Some((piece, chunks)) = copy.fill(&mut bytes)
+        {
+            if let Some(known) = copy.blob.midstates(piece).await
+                && copy.blob.version() == copy.version
+                && known.describes(&chunks)
+                && self.caught_up().await?.skip(&known)
+            {
+                continue;
+            }
+            self.waiting.push((Some(piece), chunks));
         }
-        self.waiting.push(bytes);
-        let length: usize = self.waiting.iter().map(Bytes::len).sum();
-        if length >= JOB_BYTES || self.waiting.len() >= JOB_CHUNKS_MAX {
+        if self.copy.is_none() {
+            self.waiting.push((None, vec![bytes]));
+        }
+        let lengths = Vec::from_iter(self.waiting.iter().flat_map(|it| &it.1).map(Bytes::len));
+        if lengths.iter().sum::<usize>() >= JOB_BYTES || lengths.len() >= JOB_CHUNKS_MAX {
             self.start_job().await?;
         }
         Ok(())
     }
 
-    /// Ends the part and releases its copy.
+    /// Says that the part's bytes may have come from elsewhere than its copy.
+    pub(super) fn disown_copy(&mut self) {
+        self.waiting
+            .extend(self.copy.take().map(|it| (None, it.chunks)));
+    }
+
+    /// Ends the part and releases its copy. Only now has the store compared all bytes that the
+    /// client got early with its own, so only now may it keep their midstates.
     pub(super) async fn end_part(&mut self) -> Result<(), PullError> {
-        let checksum = std::mem::take(&mut self.checksum).finalize();
-        let unchanged = self
-            .copy
-            .take()
-            .filter(|it| it.blob.version() == it.version);
-        let unchanged = unchanged.map(|copy| (*copy.blob.task(), copy.version));
-        if let Some(known) = self.known.take() {
-            self.has_changed |= unchanged.is_none() || checksum != known.checksum;
-            self.hasher = known.after;
-            return Ok(());
-        }
-        self.start_job().await?;
-        let after = self.finish_job().await?;
-        let before = std::mem::replace(&mut self.hasher, after.clone());
-        if let Some((task, version)) = unchanged
-            && self.hashed.len() < lock(&self.verified.0).cap().get()
-        {
-            let part = HashedPart {
-                version,
-                checksum,
-                before,
-                after,
-            };
-            self.hashed.push((task, part));
+        let copy = self.copy.as_ref().map(|it| (it.blob.clone(), it.version));
+        self.disown_copy();
+        self.caught_up().await?;
+        let recorded = take(&mut self.recorded);
+        if let Some((blob, version)) = copy {
+            blob.add_midstates(version, recorded);
         }
         Ok(())
     }
 
-    /// Returns whether the parts that have ended match the digest, and remembers them if so.
+    /// Returns whether the parts that have ended match the digest.
     pub(super) fn finish(self) -> bool {
-        let matches = !self.has_changed && self.hasher.matches(&self.expected);
-        if matches {
-            let mut verified = lock(&self.verified.0);
-            for (task, part) in self.hashed {
-                verified.put(task, part);
-            }
-            if verified.len() == verified.cap().get() {
-                tracing::debug!(target: LOG_TARGET, "the table of verified parts is full");
-            }
-        }
-        matches
+        self.hasher.matches(&self.expected)
     }
 
+    /// Returns the hasher once it has passed the chunks that wait.
+    async fn caught_up(&mut self) -> Result<&mut BlobHasher, PullError> {
+        while self.job.is_some() || !self.waiting.is_empty() {
+            self.start_job().await?;
+        }
+        Ok(&mut self.hasher)
+    }
+
+    /// Waits for the running job, and starts another if chunks wait.
     async fn start_job(&mut self) -> Result<(), PullError> {
-        let mut hasher = self.finish_job().await?;
-        let chunks = std::mem::take(&mut self.waiting);
-        self.job = Some(tokio::task::spawn_blocking(move || {
-            chunks.into_iter().for_each(|chunk| hasher.update(&chunk));
-            hasher
-        }));
-        Ok(())
-    }
-
-    async fn finish_job(&mut self) -> Result<BlobHasher, PullError> {
-        match self.job.take() {
-            Some(job) => job.await.map_err(|_| PullError::Stopping),
-            None => Ok(self.hasher.clone()),
+        if let Some(job) = self.job.take() {
+            let (hasher, recorded) = job.await.map_err(|_| PullError::Stopping)?;
+            self.hasher = hasher;
+            self.recorded.extend(recorded);
         }
+        let (mut hasher, waiting) = (self.hasher.clone(), take(&mut self.waiting));
+        if !waiting.is_empty() {
+            self.job = Some(tokio::task::spawn_blocking(move || {
+                let recorded = BTreeMap::from_iter(waiting.iter().filter_map(|(piece, chunks)| {
+                    let (piece, states) = piece.zip(hasher.record(chunks))?;
+                    Some((piece, PieceMidstates::of_part(states, chunks)))
+                }));
+                (hasher, recorded)
+            }));
+        }
+        Ok(())
     }
 }
 

@@ -30,7 +30,6 @@ use super::arriving::ArrivingPieces;
 use super::damage_log::DamageLog;
 use super::error::PullError;
 use super::excerpt::{self, is_excerpt};
-use super::file_digest::VerifiedParts;
 use super::history::{PullHistory, RecentFiles};
 use super::layer_uses::LayerUses;
 use super::live::{PieceLog, PullSnapshot};
@@ -112,7 +111,6 @@ pub struct Pulls {
     pub(super) past: PullHistory,
     pub(super) files: RecentFiles,
     pub(super) split: SplitTasks,
-    pub(super) verified_parts: Arc<VerifiedParts>,
     names: TaskNames,
     pub(super) uses: LayerUses,
     /// Files of unknown length that this node is reading from their sources.
@@ -212,7 +210,6 @@ impl Pulls {
         Arc::new(Self {
             damage: Arc::new(DamageLog::open(context.store.path())),
             split: SplitTasks::open(context.store.path()),
-            verified_parts: Arc::new(VerifiedParts::new(&context.sizes)),
             context,
             pulls: Mutex::default(),
             start_lock: tokio::sync::Mutex::default(),

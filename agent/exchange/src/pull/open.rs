@@ -24,7 +24,8 @@ impl Pulls {
         file: Option<Arc<Inflow>>,
     ) -> Result<BlobStream, PullError> {
         let refresh = Refresh::of(self, &request);
-        let read = RelayedRead::new(self, Read::Blob(request.clone().into()));
+        let mut read = RelayedRead::new(self, Read::Blob(request.clone().into()));
+        read.file = file.clone();
         let bytes = read.open(self.find_or_pull(request, file).await).await?;
         Ok(match refresh {
             Some(refresh) => refresh.compare(bytes),

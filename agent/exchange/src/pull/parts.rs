@@ -62,6 +62,10 @@ impl Pulls {
         self.record_file(&request, &inflow);
         let is_whole = request.range == (0..request.length);
         let digest = request.task.content().filter(|_| is_whole);
+        inflow.is_hashed.store(
+            digest.is_some() && !request.intent.is_fresh,
+            Ordering::Relaxed,
+        );
         let file = LargeFile {
             pulls: self.clone(),
             request: Arc::new(request),
@@ -69,7 +73,7 @@ impl Pulls {
         };
         let at = file.request.range.start;
         let (current, copy) = file.open(at, space_timeout).await?;
-        let digest = digest.map(|it| FileDigest::new(it, self.verified_parts.clone(), copy));
+        let digest = digest.map(|it| FileDigest::new(it, copy));
         let fitting = self.context.store.max_bytes() / AHEAD_DIVISOR / self.sizes().part_bytes;
         let mut reading = PartsReader {
             ahead: VecDeque::new(),
@@ -334,6 +338,9 @@ impl PartsReader {
             }
             // This also lets the part be evicted, which the next one may be waiting for.
             if let Some(digest) = &mut self.digest {
+                if self.file.inflow.is_relayed.load(Ordering::SeqCst) {
+                    digest.disown_copy();
+                }
                 digest.end_part().await?;
             }
             let Some(next) = self.ahead.pop_front() else {

@@ -11,6 +11,7 @@ pub(super) mod successor;
 mod wire;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,6 +24,7 @@ use tokio::time::{Instant, timeout};
 use self::serve::{Supplier, open_rest};
 pub(super) use self::wire::Read;
 use self::wire::{Delivered, Request};
+use super::account::Inflow;
 use super::error::PullError;
 use super::handle::Pulls;
 use super::request::BlobStream;
@@ -34,6 +36,8 @@ const SUCCESSOR_PATIENCE: Duration = Duration::from_secs(8);
 pub(super) struct RelayedRead {
     pulls: Arc<Pulls>,
     read: Read,
+    /// The file whose part this reads.
+    pub(super) file: Option<Arc<Inflow>>,
     leg: Leg,
     began: Instant,
     length: u64,
@@ -56,6 +60,7 @@ impl RelayedRead {
             pulls: pulls.clone(),
             checksum: is_unverified.then(crc32fast::Hasher::new),
             read,
+            file: None,
             leg: Leg::Here,
             began: Instant::now(),
             length: 0,
@@ -140,13 +145,13 @@ impl RelayedRead {
     }
 
     async fn ask_successor(&mut self) -> Result<BlobStream, PullError> {
-        self.leg = Leg::Successor;
+        self.leave_for(Leg::Successor);
         let request = Request::Read(self.read.clone(), self.delivered());
         self.pulls.successor.ask(&request).await
     }
 
     async fn ask_source(&mut self) -> Result<BlobStream, PullError> {
-        self.leg = Leg::Source;
+        self.leave_for(Leg::Source);
         open_rest(
             &self.pulls,
             Supplier::Source,
@@ -154,6 +159,13 @@ impl RelayedRead {
             self.delivered(),
         )
         .await
+    }
+
+    fn leave_for(&mut self, leg: Leg) {
+        self.leg = leg;
+        if let Some(file) = &self.file {
+            file.is_relayed.store(true, Ordering::SeqCst);
+        }
     }
 
     fn delivered(&self) -> Delivered {

@@ -6,7 +6,7 @@ use darter_store::StoreError;
 use darter_swarm::times;
 use darter_swarm::upload::Ticket;
 use darter_swarm::wire::PieceReply;
-use darter_tracker::{NodeId, PieceRange, TaskId};
+use darter_tracker::{Added, NodeId, PieceRange, TaskId};
 use darter_transport::{NetError, PeerStream};
 use futures_util::future::OptionFuture;
 use tokio::sync::oneshot;
@@ -24,6 +24,7 @@ impl Uploader {
         task: TaskId,
         ticket: Ticket,
         mut pieces: PieceRange,
+        with_midstates: bool,
         mut stream: PeerStream,
     ) -> Result<(), NetError> {
         if self.pulls.context.limits.upload.is_set() {
@@ -40,7 +41,7 @@ impl Uploader {
         };
         let _active = self.active.token();
         let sent = tokio::select! {
-            sent = self.send_pieces(peer, task, grant.started, &mut stream) => sent,
+            sent = self.send_pieces(peer, task, grant.started, with_midstates, &mut stream) => sent,
             // Dropping the stream notifies the peer.
             _ = grant.stopped => return Ok(()),
         };
@@ -59,6 +60,7 @@ impl Uploader {
         peer: NodeId,
         task: TaskId,
         mut started: oneshot::Receiver<PieceRange>,
+        with_midstates: bool,
         stream: &mut PeerStream,
     ) -> Result<Option<Duration>, NetError> {
         let pieces = loop {
@@ -72,7 +74,7 @@ impl Uploader {
         let Some(blob) = context.store.find(&task) else {
             return stream.send_last(&PieceReply::NotHeld).await.map(|()| None);
         };
-        let _open = OptionFuture::from((pieces.count > 1).then(|| blob.keep_open())).await;
+        let _open = blob.keep_open().await;
 
         let (mut since, mut sent_bytes) = (None, 0);
         for piece in pieces.iter() {
@@ -91,9 +93,15 @@ impl Uploader {
             let proof = context
                 .keys
                 .renew_proof(&task, blob.geometry(), piece, proof);
+            let known = OptionFuture::from(with_midstates.then(|| blob.midstates(piece))).await;
+            let midstates = Added(known.flatten().map(|it| Box::new(it.starts())));
             since.get_or_insert_with(Instant::now);
             let length = bytes.len() as u32;
-            let reply = PieceReply::Piece { proof, length };
+            let reply = PieceReply::Piece {
+                proof,
+                length,
+                midstates,
+            };
             if piece.0 + 1 < pieces.end() {
                 stream.send_with(&reply, bytes).await?;
             } else {

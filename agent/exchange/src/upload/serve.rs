@@ -147,15 +147,24 @@ impl Uploader {
                 piece,
                 ticket,
             }) => {
-                self.serve_pieces(peer, task, Ticket(ticket), batch::single(piece), stream)
-                    .await
+                self.serve_pieces(
+                    peer,
+                    task,
+                    Ticket(ticket),
+                    batch::single(piece),
+                    false,
+                    stream,
+                )
+                .await
             }
             Some(Open::Batch {
                 task,
                 pieces,
                 ticket,
+                midstates,
             }) => {
-                self.serve_pieces(peer, task, Ticket(ticket), pieces, stream)
+                let wanted = midstates.0 == Some(true);
+                self.serve_pieces(peer, task, Ticket(ticket), pieces, wanted, stream)
                     .await
             }
         }

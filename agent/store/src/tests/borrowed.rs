@@ -88,6 +88,7 @@ async fn runtime_blob_is_served_in_place_until_deleted() {
             blob.piece(PieceIndex(5)).await.unwrap(),
             (content.proof(5), content.piece(5))
         );
+        assert!(blob.midstates(PieceIndex(4)).await.is_some());
         let (read, error) = drain(&mut blob.reader(0..u64::MAX)).await;
         assert!(read == content.bytes && error.is_none());
         drop(blob);

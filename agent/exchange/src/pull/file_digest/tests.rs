@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use darter_common::metrics::PieceOrigin;
 use darter_store::{DiskSpace, HashedBytes, Store, StoreSettings};
-use darter_tracker::{Geometry, PieceIndex, PieceProof, PieceSize, Signer};
+use darter_tracker::{Geometry, PieceIndex, PieceProof, PieceSize, Signer, TaskId};
 
 use super::*;
 
@@ -14,17 +14,23 @@ const FORGED: &str = "buckeroo";
 
 const END: &str = "the end";
 
+const PIECE_BYTES: usize = 4096;
+
+/// Returns a piece that starts with `text`.
+fn piece(text: &str) -> Bytes {
+    format!("{text:PIECE_BYTES$}").into()
+}
+
 /// A node that has verified a file of two parts, [`RIGHT`] and [`END`].
 struct PartsRig {
     directory: tempfile::TempDir,
     store: Arc<Store>,
-    verified: Arc<VerifiedParts>,
     parts: Vec<Arc<Blob>>,
 }
 
 impl PartsRig {
     async fn new() -> Self {
-        let [right, forged] = [RIGHT, FORGED].map(|it| crc32fast::hash(it.as_bytes()));
+        let [right, forged] = [RIGHT, FORGED].map(|it| crc32fast::hash(&piece(it)));
         assert_eq!(right, forged);
         let directory = tempfile::tempdir().unwrap();
         let settings = StoreSettings {
@@ -44,7 +50,6 @@ impl PartsRig {
         let mut rig = Self {
             directory,
             store: Store::open(settings, Arc::default()).unwrap(),
-            verified: VerifiedParts::new(&Sizes::DEFAULT).into(),
             parts: Vec::new(),
         };
         rig.parts = vec![rig.fetch(0, RIGHT).await, rig.fetch(1, END).await];
@@ -56,7 +61,7 @@ impl PartsRig {
     async fn fetch(&self, number: u8, text: &'static str) -> Arc<Blob> {
         let (task, size) = (TaskId::file([number; 32]), PieceSize::new(4096).unwrap());
         self.store.discard(&task);
-        let geometry = Geometry::new(text.len() as u64, size).unwrap();
+        let geometry = Geometry::new(PIECE_BYTES as u64, size).unwrap();
         let blob = self.store.create(&task, geometry).unwrap();
         write(&blob, text).await;
         blob
@@ -77,22 +82,23 @@ impl PartsRig {
     }
 
     fn begin(&self) -> FileDigest {
-        let expected = darter_testing::digest("sha256", [RIGHT, END].concat().as_bytes());
-        FileDigest::new(
-            expected.parse().unwrap(),
-            self.verified.clone(),
-            self.copy(0),
-        )
+        let expected = darter_testing::digest("sha256", &[RIGHT, END].map(piece).concat());
+        FileDigest::new(expected.parse().unwrap(), self.copy(0))
     }
 
     /// Sends a client these bytes. Returns the verdict and the number of hashed parts.
     async fn send(&self, mut digest: FileDigest, sent: [&'static str; 2]) -> (bool, usize) {
-        digest.update(sent[0].into()).await.unwrap();
-        digest.end_part().await.unwrap();
-        digest.begin_part(self.copy(1));
-        digest.update(sent[1].into()).await.unwrap();
-        digest.end_part().await.unwrap();
-        let hashed = digest.hashed.len();
+        let mut hashed = 0;
+        for (part, text) in sent.into_iter().enumerate() {
+            for chunk in [piece(text).slice(..5), piece(text).slice(5..)] {
+                digest.update(chunk).await.unwrap();
+            }
+            hashed += digest.waiting.len();
+            digest.end_part().await.unwrap();
+            // The only blocking thread has then kept the midstates.
+            tokio::task::spawn_blocking(|| ()).await.unwrap();
+            digest.begin_part(self.copy(1).filter(|_| part == 0));
+        }
         (digest.finish(), hashed)
     }
 
@@ -102,7 +108,7 @@ impl PartsRig {
 }
 
 async fn write(blob: &Arc<Blob>, text: &'static str) {
-    let bytes = HashedBytes::hash_inline(text.into());
+    let bytes = HashedBytes::hash_inline(piece(text));
     let signer = Signer {
         public_key: [0; 32],
         epoch: 0,
@@ -115,41 +121,86 @@ async fn write(blob: &Arc<Blob>, text: &'static str) {
     blob.reader(0..1).next().await.unwrap();
 }
 
-#[tokio::test]
-async fn only_a_new_copy_of_a_part_is_hashed_again() {
-    let mut rig = PartsRig::new().await;
-    assert_eq!(rig.read([RIGHT, END]).await, (true, 0));
-    rig.parts[0] = rig.fetch(0, RIGHT).await;
-    assert_eq!(rig.read([RIGHT, END]).await, (true, 1));
-    assert_eq!(rig.read([RIGHT, END]).await, (true, 0));
+/// Runs a test whose blocking jobs run one after the other.
+fn in_order(test: impl Future<Output = ()>) {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().max_blocking_threads(1).build();
+    runtime.unwrap().block_on(test);
 }
 
-#[tokio::test]
-async fn damage_that_the_store_has_missed_does_not_pass() {
-    let rig = PartsRig::new().await;
-    assert_eq!(rig.read(["plumlesz", END]).await, (false, 0));
-    assert_eq!(rig.read([RIGHT, "the End"]).await, (false, 0));
+#[test]
+fn only_a_new_copy_of_a_part_is_hashed_again() {
+    in_order(async {
+        let mut rig = PartsRig::new().await;
+        assert_eq!(rig.read([RIGHT, END]).await, (true, 0));
+        rig.parts[0] = rig.fetch(0, RIGHT).await;
+        assert_eq!(rig.read([RIGHT, END]).await, (true, 1));
+        assert_eq!(rig.read([RIGHT, END]).await, (true, 0));
+    });
 }
 
-#[tokio::test]
-async fn a_part_from_a_lying_member_does_not_pass() {
-    let mut rig = PartsRig::new().await;
-    rig.parts[0] = rig.fetch(0, FORGED).await;
-    for _client in 0..2 {
+#[test]
+fn damage_that_the_store_has_missed_does_not_pass() {
+    in_order(async {
+        let rig = PartsRig::new().await;
+        assert_eq!(rig.read(["plumlesz", END]).await, (false, 2));
+        assert_eq!(rig.read([RIGHT, END]).await, (true, 2));
+        assert_eq!(rig.read([RIGHT, "the End"]).await, (false, 1));
+    });
+}
+
+#[test]
+fn a_part_from_a_lying_member_does_not_pass() {
+    in_order(async {
+        let mut rig = PartsRig::new().await;
+        rig.parts[0] = rig.fetch(0, FORGED).await;
+        for hashed in [2, 0] {
+            assert_eq!(rig.read([FORGED, END]).await, (false, hashed));
+        }
+    });
+}
+
+#[test]
+fn a_repair_cuts_a_slow_client_only_if_it_brings_other_bytes() {
+    in_order(async {
+        let rig = PartsRig::new().await;
+        let slow = rig.begin();
+        rig.repair(RIGHT).await;
+        assert_eq!(rig.send(slow, [RIGHT, END]).await, (true, 0));
+        let slow = rig.begin();
+        rig.repair(FORGED).await;
+        assert_eq!(rig.send(slow, [FORGED, END]).await, (false, 2));
+        assert_eq!(rig.read([FORGED, END]).await, (false, 1));
+    });
+}
+
+#[test]
+fn a_client_with_replaced_bytes_neither_uses_nor_leaves_midstates() {
+    in_order(async {
+        let rig = PartsRig::new().await;
+        let slow = rig.begin();
+        rig.repair(FORGED).await;
+        assert_eq!(rig.send(slow, [RIGHT, END]).await, (true, 1));
+        assert!(!rig.read([FORGED, END]).await.0);
+        let slow = rig.begin();
+        rig.repair(RIGHT).await;
+        assert!(rig.read([RIGHT, END]).await.0);
+        assert!(!rig.send(slow, [FORGED, END]).await.0);
+    });
+}
+
+#[test]
+fn bytes_from_elsewhere_do_not_vouch_for_the_copy() {
+    in_order(async {
+        let mut rig = PartsRig::new().await;
+        rig.parts[0] = rig.fetch(0, FORGED).await;
+        let mut relayed = rig.begin();
+        relayed.update(piece(RIGHT)).await.unwrap();
+        relayed.disown_copy();
+        relayed.end_part().await.unwrap();
+        tokio::task::spawn_blocking(|| ()).await.unwrap();
         assert_eq!(rig.read([FORGED, END]).await, (false, 2));
-    }
-}
-
-#[tokio::test]
-async fn a_repair_cuts_a_slow_client_only_if_it_brings_other_bytes() {
-    let rig = PartsRig::new().await;
-    let slow = rig.begin();
-    rig.repair(RIGHT).await;
-    assert_eq!(rig.send(slow, [RIGHT, END]).await, (true, 0));
-    let slow = rig.begin();
-    rig.repair(FORGED).await;
-    assert_eq!(rig.send(slow, [FORGED, END]).await, (false, 0));
-    assert_eq!(rig.read([FORGED, END]).await, (false, 2));
+    });
 }
 
 #[tokio::test]
@@ -158,8 +209,7 @@ async fn every_byte_counts_whatever_the_chunks() {
     let expected = darter_testing::digest("sha256", &bytes).parse().unwrap();
     for chunk_bytes in [1000, JOB_BYTES, bytes.len()] {
         for (length, is_whole) in [(bytes.len(), true), (bytes.len() - 1, false)] {
-            let verified = VerifiedParts::new(&Sizes::DEFAULT).into();
-            let mut digest = FileDigest::new(expected, verified, None);
+            let mut digest = FileDigest::new(expected, None);
             for chunk in bytes[..length].chunks(chunk_bytes) {
                 digest.update(Bytes::copy_from_slice(chunk)).await.unwrap();
             }

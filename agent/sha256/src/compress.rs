@@ -1,0 +1,78 @@
+//! Chooses SHA-256's compression for the processor.
+//!
+//! The crate sha2 uses SHA instructions. Without them it has half the speed of assembly, so such
+//! x86 processors use vectors. The first target that fits is taken.
+
+use multiversion::multiversion;
+use sha2::block_api::compress256;
+
+use crate::{Block, LANES, State};
+
+/// Takes `vectors` in the variant for AVX2. In a build that assumes AVX2 everywhere, every variant
+/// would look like that one, although the others may not call it.
+macro_rules! choose {
+    ($vectors:expr, $library:expr) => {
+        #[cfg(not(target_feature = "avx2"))]
+        multiversion::target::match_target! { "x86_64+avx2" => $vectors, _ => $library, };
+        #[cfg(target_feature = "avx2")]
+        $library
+    };
+}
+
+/// Hashes `blocks` in order.
+#[multiversion(targets("x86_64+sha", "x86_64+avx2+bmi1+bmi2"))]
+pub(crate) fn compress(state: &mut State, blocks: &[Block]) {
+    choose!(
+        crate::avx2::compress(state, blocks),
+        compress256(state, blocks)
+    );
+}
+
+/// Hashes an equal share of `blocks` into each of `states`.
+#[multiversion(targets("x86_64+sha", "x86_64+avx2+bmi1+bmi2"))]
+pub(crate) fn compress_lanes(states: &mut [State; LANES], blocks: &[Block]) {
+    choose!(
+        crate::avx2::compress_lanes(states, blocks),
+        compress_each(states, blocks)
+    );
+}
+
+fn compress_each(states: &mut [State; LANES], blocks: &[Block]) {
+    let share = blocks.len() / LANES;
+    for (lane, state) in states.iter_mut().enumerate() {
+        compress256(state, &blocks[lane * share..][..share]);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Also runs on a processor that would choose its SHA instructions.
+    #[multiversion(targets("x86_64+avx2+bmi1+bmi2"))]
+    fn with_vectors(states: &mut [State; LANES], blocks: &[Block]) {
+        choose!(
+            {
+                crate::avx2::compress_lanes(states, blocks);
+                crate::avx2::compress(&mut states[0], blocks);
+            },
+            {
+                compress_lanes(states, blocks);
+                compress(&mut states[0], blocks);
+            }
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn vectors_agree_with_the_library(states: [State; LANES], blocks: Vec<Block>) {
+            let (mut ours, mut theirs) = (states, states);
+            with_vectors(&mut ours, &blocks);
+            compress_each(&mut theirs, &blocks);
+            compress256(&mut theirs[0], &blocks);
+            prop_assert_eq!(ours, theirs);
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! SHA-256 whose midstates let pieces be hashed in any order.
+//!
+//! This crate is internal: its items may change in any release.
+//!
+//! SHA-256 carries one state through its input, so a first pass needs one core and the bytes in
+//! order. That pass can [record](Sha256::record) the states within each piece. Given those, any core
+//! can [hash](Midstates::check) any piece, several slices at once. The whole digest then only
+//! [skips](Sha256::skip) from piece to piece.
+//!
+//! Nobody has to trust the given states. A piece is skipped only if its bytes were hashed from the
+//! very state that the digest has reached, so the result is always their true SHA-256.
+
+#[cfg(all(target_arch = "x86_64", not(target_feature = "avx2")))]
+mod avx2;
+mod compress;
+#[cfg(test)]
+mod tests;
+
+use compress::{compress, compress_lanes};
+
+/// The slices of a piece that are hashed side by side.
+const LANES: usize = 8;
+
+const BLOCK_BYTES: usize = 64;
+
+type Block = [u8; BLOCK_BYTES];
+
+type State = [u32; 8];
+
+/// A state in the byte order of a digest.
+pub type StateBytes = [u8; 32];
+
+/// The state before each eighth of a piece.
+pub type Starts = [StateBytes; LANES];
+
+/// The first 32 bits of the fractions of the first primes' square roots.
+const INITIAL: State = [
+    0x6a09e667, 0xbb67ae85, 0x3c6ef372, 0xa54ff53a, 0x510e527f, 0x9b05688c, 0x1f83d9ab, 0x5be0cd19,
+];
+
+/// The states that the bytes of one piece lead through.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Midstates {
+    /// The states before its slices.
+    pub starts: Starts,
+    /// The state after the piece.
+    pub end: StateBytes,
+    /// The bytes of the piece.
+    pub length: usize,
+}
+
+impl Midstates {
+    /// Hashes a piece from `starts`. Returns `None` unless each slice leads to the next one's start.
+    #[must_use]
+    pub fn check(starts: &Starts, piece: &[u8]) -> Option<Self> {
+        slice_bytes(piece.len())?;
+        let mut states = starts.map(decode);
+        compress_lanes(&mut states, piece.as_chunks().0);
+        let [borders @ .., end] = states.map(encode);
+        (borders == starts[1..]).then_some(Self {
+            starts: *starts,
+            end,
+            length: piece.len(),
+        })
+    }
+}
+
+/// A running SHA-256.
+#[derive(Clone, Debug)]
+pub struct Sha256 {
+    state: State,
+    length: u64,
+    /// Starts with the bytes after the last whole block.
+    pending: Block,
+}
+
+impl Default for Sha256 {
+    fn default() -> Self {
+        Self {
+            state: INITIAL,
+            length: 0,
+            pending: [0; BLOCK_BYTES],
+        }
+    }
+}
+
+impl Sha256 {
+    /// Hashes the next bytes.
+    pub fn update(&mut self, mut bytes: &[u8]) {
+        let filled = self.pending_bytes();
+        self.length += bytes.len() as u64;
+        if filled > 0 {
+            let head;
+            (head, bytes) = bytes.split_at(bytes.len().min(BLOCK_BYTES - filled));
+            self.pending[filled..][..head.len()].copy_from_slice(head);
+            if filled + head.len() == BLOCK_BYTES {
+                compress(&mut self.state, &[self.pending]);
+            }
+        }
+        let (blocks, rest) = bytes.as_chunks();
+        compress(&mut self.state, blocks);
+        self.pending[..rest.len()].copy_from_slice(rest);
+    }
+
+    /// Hashes the next piece, which consists of `chunks`. Returns its midstates, unless a border of
+    /// its slices lies within a block.
+    pub fn record(&mut self, chunks: &[impl AsRef<[u8]>]) -> Option<Midstates> {
+        let chunks = chunks.iter().map(AsRef::as_ref);
+        let length = chunks.clone().map(<[u8]>::len).sum();
+        let Some(slice) = slice_bytes(length).filter(|_| self.pending_bytes() == 0) else {
+            chunks.for_each(|chunk| self.update(chunk));
+            return None;
+        };
+        let (mut starts, mut at) = (Starts::default(), 0);
+        for mut chunk in chunks {
+            while !chunk.is_empty() {
+                if at % slice == 0 {
+                    starts[at / slice] = encode(self.state);
+                }
+                let head;
+                (head, chunk) = chunk.split_at(chunk.len().min(slice - at % slice));
+                self.update(head);
+                at += head.len();
+            }
+        }
+        let end = encode(self.state);
+        Some(Midstates {
+            starts,
+            end,
+            length,
+        })
+    }
+
+    /// Passes over the next piece, whose bytes have given `midstates`. Returns `false`, and stays
+    /// as it is, if they start from another state.
+    #[must_use]
+    pub fn skip(&mut self, midstates: &Midstates) -> bool {
+        let fits = self.pending_bytes() == 0 && midstates.starts[0] == encode(self.state);
+        if fits {
+            self.state = decode(midstates.end);
+            self.length += midstates.length as u64;
+        }
+        fits
+    }
+
+    /// Returns the digest.
+    #[must_use]
+    pub fn finish(mut self) -> [u8; 32] {
+        let bits = (self.length * 8).to_be_bytes();
+        self.update(&[0x80]);
+        let zeros = (2 * BLOCK_BYTES - bits.len() - self.pending_bytes()) % BLOCK_BYTES;
+        self.update(&[0; BLOCK_BYTES][..zeros]);
+        self.update(&bits);
+        encode(self.state)
+    }
+
+    fn pending_bytes(&self) -> usize {
+        (self.length % BLOCK_BYTES as u64) as usize
+    }
+}
+
+/// Returns the length of a piece's slices, if they are whole blocks.
+fn slice_bytes(length: usize) -> Option<usize> {
+    (length > 0 && length.is_multiple_of(LANES * BLOCK_BYTES)).then_some(length / LANES)
+}
+
+fn encode(state: State) -> StateBytes {
+    bytemuck::cast(state.map(u32::to_be))
+}
+
+fn decode(bytes: StateBytes) -> State {
+    bytemuck::cast::<_, State>(bytes).map(u32::from_be)
+}
