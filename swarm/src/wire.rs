@@ -387,7 +387,7 @@ pub enum PieceReply {
         proof: PieceProof,
         /// The number of bytes that follow.
         length: u32,
-        /// If asked for and known: the state of SHA-256 before each eighth of the piece, in the byte
+        /// If asked for and known: SHA-256's state before each eighth of the piece, in the byte
         /// order of a digest. For a part, it is the hash of the whole file.
         midstates: Added<Box<[[u8; 32]; 8]>>,
     },

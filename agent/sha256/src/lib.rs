@@ -3,7 +3,7 @@
 //! This crate is internal: its items may change in any release.
 //!
 //! SHA-256 carries one state through its input, so a first pass needs one core and the bytes in
-//! order. That pass can [record](Sha256::record) the states within each piece. Given those, any core
+//! order. That pass can [record](Sha256::record) the states within each piece. Then any core
 //! can [hash](Midstates::check) any piece, several slices at once. The whole digest then only
 //! [skips](Sha256::skip) from piece to piece.
 //!
@@ -50,7 +50,7 @@ pub struct Midstates {
 }
 
 impl Midstates {
-    /// Hashes a piece from `starts`. Returns `None` unless each slice leads to the next one's start.
+    /// Hashes a piece from `starts`. Returns `None` unless each slice leads to the next start.
     #[must_use]
     pub fn check(starts: &Starts, piece: &[u8]) -> Option<Self> {
         slice_bytes(piece.len())?;

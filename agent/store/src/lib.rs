@@ -16,7 +16,7 @@
 //!   seconds.
 //! - `read` streams them out in order. `checks` spares it repeated hashing.
 //! - `digest` advances the digest of the whole blob as its pieces arrive. `midstates` lets it skip
-//!   those that are hashed already.
+//!   those that are hashed already, and `midstate_slots` saves them.
 //! - `publish` moves a blob that matches its digest, and discards one that does not.
 //! - `recover` restores the state at startup from the files that `listing` finds.
 //! - `evict` frees space, `upkeep` monitors the disk, and `scrub` rechecks stored pieces.
@@ -51,6 +51,7 @@ mod journal;
 mod lent;
 mod listing;
 mod memory;
+mod midstate_slots;
 mod midstates;
 mod pace;
 mod partial;

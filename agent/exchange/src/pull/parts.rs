@@ -307,6 +307,9 @@ impl PartsReader {
     async fn next_verified(&mut self) -> Result<Option<Bytes>, PullError> {
         if let Some(bytes) = self.next_chunk().await? {
             if let Some(digest) = &mut self.digest {
+                if self.file.inflow.is_relayed.load(Ordering::SeqCst) {
+                    digest.disown_copy();
+                }
                 digest.update(bytes.clone()).await?;
             }
             self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes.len() as u64);
@@ -338,6 +341,7 @@ impl PartsReader {
             }
             // This also lets the part be evicted, which the next one may be waiting for.
             if let Some(digest) = &mut self.digest {
+                // A relay may also begin after the last chunk, before the store has compared it.
                 if self.file.inflow.is_relayed.load(Ordering::SeqCst) {
                     digest.disown_copy();
                 }
