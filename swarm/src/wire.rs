@@ -387,8 +387,8 @@ pub enum PieceReply {
         proof: PieceProof,
         /// The number of bytes that follow.
         length: u32,
-        /// If asked for and known: SHA-256's state before each eighth of the piece, in the byte
-        /// order of a digest. For a part, it is the hash of the whole file.
+        /// If asked for and known: SHA-256's state before each eighth of the piece, rounded down to
+        /// blocks, in the byte order of a digest. For a part, it is the hash of the whole file.
         midstates: Added<Box<[[u8; 32]; 8]>>,
     },
     /// The turn has expired or was not the requester's. Retry, or try another peer.

@@ -10,11 +10,10 @@
 //! Nobody has to trust the given states. A piece is skipped only if its bytes were hashed from the
 //! very state that the digest has reached, so the result is always their true SHA-256.
 
-#[cfg(all(target_arch = "x86_64", not(target_feature = "avx2")))]
-mod avx2;
 mod compress;
 #[cfg(test)]
 mod tests;
+mod vectors;
 
 use compress::{compress, compress_lanes};
 
@@ -30,7 +29,7 @@ type State = [u32; 8];
 /// A state in the byte order of a digest.
 pub type StateBytes = [u8; 32];
 
-/// The state before each eighth of a piece.
+/// The state before each eighth of a piece, rounded down to whole blocks.
 pub type Starts = [StateBytes; LANES];
 
 /// The first 32 bits of the fractions of the first primes' square roots.
@@ -53,9 +52,10 @@ impl Midstates {
     /// Hashes a piece from `starts`. Returns `None` unless each slice leads to the next start.
     #[must_use]
     pub fn check(starts: &Starts, piece: &[u8]) -> Option<Self> {
-        slice_bytes(piece.len())?;
+        let remainder = &piece[LANES * slice_bytes(piece.len())?..];
         let mut states = starts.map(decode);
         compress_lanes(&mut states, piece.as_chunks().0);
+        compress(&mut states[LANES - 1], remainder.as_chunks().0);
         let [borders @ .., end] = states.map(encode);
         (borders == starts[1..]).then_some(Self {
             starts: *starts,
@@ -102,8 +102,8 @@ impl Sha256 {
         self.pending[..rest.len()].copy_from_slice(rest);
     }
 
-    /// Hashes the next piece, which consists of `chunks`. Returns its midstates, unless a border of
-    /// its slices lies within a block.
+    /// Hashes the next piece, which consists of `chunks`. Returns its midstates, unless one of its
+    /// ends lies within a block.
     pub fn record(&mut self, chunks: &[impl AsRef<[u8]>]) -> Option<Midstates> {
         let chunks = chunks.iter().map(AsRef::as_ref);
         let length = chunks.clone().map(<[u8]>::len).sum();
@@ -114,7 +114,7 @@ impl Sha256 {
         let (mut starts, mut at) = (Starts::default(), 0);
         for mut chunk in chunks {
             while !chunk.is_empty() {
-                if at % slice == 0 {
+                if at % slice == 0 && at / slice < LANES {
                     starts[at / slice] = encode(self.state);
                 }
                 let head;
@@ -159,9 +159,10 @@ impl Sha256 {
     }
 }
 
-/// Returns the length of a piece's slices, if they are whole blocks.
+/// Returns the length of a piece's slices, if it has whole blocks. The last one may be longer.
 fn slice_bytes(length: usize) -> Option<usize> {
-    (length > 0 && length.is_multiple_of(LANES * BLOCK_BYTES)).then_some(length / LANES)
+    let blocks = length / BLOCK_BYTES / LANES;
+    (blocks > 0 && length.is_multiple_of(BLOCK_BYTES)).then_some(blocks * BLOCK_BYTES)
 }
 
 fn encode(state: State) -> StateBytes {

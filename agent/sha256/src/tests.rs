@@ -6,7 +6,8 @@ use sha2::Digest as _;
 
 use super::*;
 
-const PIECE_BYTES: usize = 1024;
+/// Its blocks do not divide evenly among the lanes.
+const PIECE_BYTES: usize = 21 * BLOCK_BYTES;
 
 fn reference(bytes: &[u8]) -> [u8; 32] {
     sha2::Sha256::digest(bytes).into()
