@@ -5,8 +5,9 @@
 //! of the number of connections. Opening more runs reveals which limit applies. The homes still
 //! limit the runs of each task, and with them the cluster's total.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use crate::source::Trouble;
 use crate::times;
 use crate::tuning::SAMPLES;
 
@@ -16,12 +17,36 @@ pub const RUNS_MAX: usize = 64;
 /// The throughput gain that justifies doubling the runs.
 const GAIN_MIN: f64 = 1.25;
 
+/// A source counts as limiting for this many times the pause that it has asked for. Trying more
+/// runs again may cost another pause.
+const PAUSES_PER_TRY: u32 = 20;
+
 /// What a source has done for a pull since the last look.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SourceNews {
     pub(crate) bytes: u64,
     pub(crate) pieces: usize,
-    /// Whether it has asked for fewer requests.
+    /// The responses that have begun, and how long the last one took to do so.
+    pub(crate) responses: usize,
+    pub(crate) wait: Option<Duration>,
+    /// The length of a run that is worth such a wait.
+    pub(crate) run_bytes: Option<u64>,
+    /// The longest pause that it has asked for.
+    pub(crate) pause: Option<Duration>,
+}
+
+impl SourceNews {
+    pub(crate) fn record_trouble(&mut self, trouble: Trouble) {
+        self.pause = self.pause.max(trouble.pause());
+    }
+}
+
+/// What a node has learned about a source, for all of its pulls.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SourceAdvice {
+    /// The length of a run that is worth its request.
+    pub(crate) run_bytes: u64,
+    /// Whether it has lately asked for fewer requests. Prefetches then leave them to clients.
     pub(crate) is_limiting: bool,
 }
 
@@ -31,9 +56,14 @@ pub(crate) struct Concurrency {
     runs: usize,
     /// The limit before the last raise, and its throughput in bytes per second.
     baseline: Option<(usize, f64)>,
+    /// The runs of that raise whose responses have not begun.
+    awaited: usize,
+    wait: Duration,
+    run_bytes: u64,
     window: Option<Window>,
     retry_at: Option<Instant>,
     halved_at: Option<Instant>,
+    limited_until: Option<Instant>,
     used_at: Instant,
 }
 
@@ -52,9 +82,13 @@ impl Concurrency {
         Self {
             runs: 1,
             baseline: None,
+            awaited: 0,
+            wait: Duration::ZERO,
+            run_bytes: 0,
             window: None,
             retry_at: None,
             halved_at: None,
+            limited_until: None,
             used_at: now,
         }
     }
@@ -62,6 +96,18 @@ impl Concurrency {
     /// The number of runs allowed.
     pub(crate) fn runs(&self) -> usize {
         self.runs
+    }
+
+    pub(crate) fn advice(&self, now: Instant) -> SourceAdvice {
+        SourceAdvice {
+            run_bytes: self.run_bytes,
+            is_limiting: self.limited_until.is_some_and(|until| now < until),
+        }
+    }
+
+    /// Records that no run is under way. That time says nothing about the source.
+    pub(crate) fn record_idle(&mut self) {
+        self.window = None;
     }
 
     /// Whether the measurements are too old to count.
@@ -72,17 +118,29 @@ impl Concurrency {
     /// Records `news` that came while `open` runs were unfinished.
     pub(crate) fn record(&mut self, news: SourceNews, open: usize, now: Instant) {
         self.used_at = now;
-        if news.is_limiting && self.halved_at.is_none_or(|at| now >= at + times::PAUSE) {
+        self.awaited = self.awaited.saturating_sub(news.responses);
+        self.wait = news.wait.unwrap_or(self.wait).min(times::SILENCE);
+        self.run_bytes = news.run_bytes.unwrap_or(self.run_bytes);
+        let limited_until = news.pause.map(|it| {
+            let time = it.saturating_mul(PAUSES_PER_TRY);
+            now + time.clamp(times::STALE, times::PAUSE_MAX)
+        });
+        self.limited_until = self.limited_until.max(limited_until);
+        if limited_until.is_some() && self.halved_at.is_none_or(|at| now >= at + times::PAUSE) {
             // All open runs may be refused at once, which counts once.
             self.halved_at = Some(now);
-            return self.hold(self.runs.div_ceil(2), now);
+            let runs = self.runs.div_ceil(2).min(open.max(1));
+            return self.hold(runs, now);
         }
-        if self.retry_at.is_some_and(|at| now < at) {
+        if self
+            .retry_at
+            .max(self.limited_until)
+            .is_some_and(|at| now < at)
+        {
             return;
         }
         let Some(window) = &mut self.window else {
-            // The first pieces of a run include the connection setup time.
-            self.window = (open >= self.runs).then_some(Window {
+            self.window = (open >= self.runs && self.awaited == 0).then_some(Window {
                 since: now,
                 open,
                 bytes: 0,
@@ -93,8 +151,9 @@ impl Concurrency {
         window.bytes += news.bytes;
         window.pieces += news.pieces;
         let elapsed = now.saturating_duration_since(window.since);
-        // The newest runs must have time to deliver.
-        if elapsed < times::PULSE || window.pieces < SAMPLES.max(4 * window.open) {
+        // New connections need time to gain speed, and each run is followed by a wait.
+        if elapsed < times::PULSE.max(2 * self.wait) || window.pieces < SAMPLES.max(4 * window.open)
+        {
             return;
         }
         let (rate, open) = (window.bytes as f64 / elapsed.as_secs_f64(), window.open);
@@ -104,13 +163,14 @@ impl Concurrency {
             _ => {
                 (self.baseline, self.window) = (Some((self.runs, rate)), None);
                 self.runs = RUNS_MAX.min(2 * open);
+                self.awaited = self.runs.saturating_sub(open);
             }
         }
     }
 
     fn hold(&mut self, runs: usize, now: Instant) {
         (self.runs, self.retry_at) = (runs, Some(now + times::STALE));
-        (self.baseline, self.window) = (None, None);
+        (self.baseline, self.window, self.awaited) = (None, None, 0);
     }
 }
 
@@ -118,14 +178,15 @@ impl Concurrency {
 mod tests {
     #![allow(clippy::disallowed_methods, reason = "tests need a starting instant")]
 
-    use std::time::Duration;
-
     use super::*;
 
     const PIECE: SourceNews = SourceNews {
         bytes: 1 << 20,
         pieces: 1,
-        is_limiting: false,
+        responses: 1,
+        wait: None,
+        run_bytes: None,
+        pause: None,
     };
 
     /// Returns the limit after each second, given the rates of one connection and of the link in
@@ -170,12 +231,37 @@ mod tests {
     }
 
     #[test]
+    fn neither_a_slow_handshake_nor_idle_time_counts_against_a_new_run() {
+        let mut now = Instant::now();
+        let mut concurrency = Concurrency::new(now);
+        // Open runs, those that deliver, the pieces that they bring, and the limit afterwards.
+        for (open, delivering, pieces, runs) in [
+            (1, 1, 20, 2),
+            (2, 1, 90, 2),
+            (2, 2, 5, 2),
+            (0, 0, 0, 2),
+            (2, 2, 30, 4),
+        ] {
+            if open == 0 {
+                concurrency.record_idle();
+                now += times::TIMEOUT;
+            }
+            for _ in 0..pieces {
+                now += Duration::from_millis(10) / delivering as u32;
+                let responses = usize::from(delivering == open && open == runs);
+                concurrency.record(SourceNews { responses, ..PIECE }, open, now);
+            }
+            assert_eq!(concurrency.runs(), runs, "{delivering} of {open}");
+        }
+    }
+
+    #[test]
     fn a_source_that_limits_halves_the_runs_once_a_second() {
         let begin = Instant::now();
         let mut concurrency = Concurrency::new(begin);
         concurrency.runs = RUNS_MAX;
         let refusal = SourceNews {
-            is_limiting: true,
+            pause: Some(Duration::ZERO),
             ..SourceNews::default()
         };
         for (millis, runs) in [(0, 32), (10, 32), (1000, 16), (2500, 8)] {

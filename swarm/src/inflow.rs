@@ -6,7 +6,7 @@ use crate::times;
 use crate::tuning::FAR_FASTER;
 
 /// Peers that send fewer bytes per second than this, 50 Mb/s, are slow on any link of a cluster.
-const RATE_USUAL_MIN: u64 = 50_000_000 / 8;
+pub(crate) const RATE_USUAL_MIN: u64 = 50_000_000 / 8;
 
 /// The measurements of one node. Rates are in bytes per second.
 #[derive(Debug)]

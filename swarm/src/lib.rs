@@ -35,6 +35,7 @@ pub mod membership;
 pub mod node;
 pub mod pull;
 pub mod rendezvous;
+mod run_length;
 pub mod scatter;
 #[cfg(test)]
 mod series;

@@ -421,7 +421,7 @@ impl Downloader {
     pub fn handle_origin_pieces(&mut self, run: RunId, pieces: PieceRange, now: Instant) {
         for piece in pieces.iter() {
             self.origin.delivered(run, piece, now);
-            self.record_fetched(piece, now);
+            self.record_fetched(run, piece, now);
             self.judge_relief(piece, now);
             self.arrived(piece, now);
         }
@@ -451,7 +451,7 @@ impl Downloader {
                 self.relief = Relief::Resting(now + times::PAUSE_MAX);
                 self.has_won_trial = Some(false);
             }
-            self.origin.news.is_limiting |= trouble.pause().is_some();
+            self.origin.news.record_trouble(trouble);
             self.origin.abandon(run);
             return self.advance(now);
         }
@@ -555,6 +555,9 @@ impl Downloader {
     pub fn handle_background(&mut self, background: bool, now: Instant) {
         if self.readers.background != background {
             self.readers.background = background;
+            if self.link.pulls.throttled {
+                self.link.pull_at(now);
+            }
             self.advance(now);
         }
     }

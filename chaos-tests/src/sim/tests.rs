@@ -145,13 +145,34 @@ fn pullers_on_fast_links_exchange_batches() {
 }
 
 #[test]
-fn a_far_registry_gets_fewer_and_longer_runs_at_once() {
+fn a_far_registry_gets_fewer_and_longer_runs() {
     let near = fast(4, |_| ());
     let far = fast(4, |it| it.registry_latency = Duration::from_millis(100));
     assert!(
-        far.registry_requests < near.registry_requests && far.egress <= 1.0,
+        far.registry_requests < near.registry_requests / 4 && far.egress <= 1.0,
         "{far:?}"
     );
+    let small = of(&scenario(|it| {
+        (it.nodes, it.image, it.layers) = (2, 30 << 20, 1);
+        (it.rate, it.registry_rate) = (1_000_000_000, 1_000_000_000);
+        it.registry_latency = Duration::from_millis(100);
+    }));
+    assert!(small.registry_requests <= 4, "{small:?}");
+}
+
+#[test]
+fn a_registry_that_allows_one_connection_seldom_refuses() {
+    for (layers, last) in [(1, 1.05), (12, 1.3)] {
+        let report = of(&scenario(|it| {
+            (it.nodes, it.image, it.layers, it.readers) = (1, 1 << 30, layers, 1);
+            (it.rate, it.registry_rate) = (1_000_000_000, 1_000_000_000);
+            it.registry_requests_max = Some(1);
+        }));
+        assert!(
+            report.last <= last && report.registry_refusals <= 5,
+            "{report:?}"
+        );
+    }
 }
 
 #[test]

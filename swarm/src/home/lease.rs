@@ -10,7 +10,7 @@ use darter_tracker::{
 
 use crate::patience::SilenceEstimator;
 use crate::times;
-use crate::tuning::{SAMPLES, Tuning};
+use crate::tuning::Tuning;
 
 /// Pieces that a fetcher reads ahead of its store in one run, so that the download does not wait
 /// for the disk. On a fast link it reads a whole batch ahead.
@@ -24,15 +24,12 @@ pub const RUNS_ALONE_MAX: usize = 8;
 /// several concurrently.
 const RUNS_PER_BLOB_ALONE: u32 = 4;
 
-/// Maximum run size. 16 MiB leaves work for a late joiner and keeps fetching close to the readers'
-/// position.
+/// The size of a run, unless its fetcher needs more. 16 MiB leaves work for a late joiner and keeps
+/// fetching close to the readers' position.
 pub const RUN_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// Registry requests allowed per blob, in addition to one per [`RUN_BYTES_MAX`].
 pub const REQUESTS_BASE: u64 = 8;
-
-/// A task has this many times [`Tuning::fetchers`] while its runs mostly wait for a response.
-const FAR_FACTOR: usize = 4;
 
 /// The runs that are being fetched.
 #[derive(Debug)]
@@ -41,8 +38,6 @@ pub struct Leases {
     active: BTreeMap<LeaseId, ActiveLease>,
     /// When the first lease was granted.
     first_granted_at: Option<Instant>,
-    /// Whether the last run has waited longer for its first piece than for all the others.
-    is_far: bool,
     silence: SilenceEstimator,
 }
 
@@ -51,9 +46,6 @@ struct ActiveLease {
     holder: NodeId,
     /// Pieces of the run that have not been reported yet.
     open: Bitmap,
-    granted_at: Instant,
-    /// The pieces that the fetcher has reported, and the time of the first.
-    delivered: Option<(usize, Instant)>,
     renewed_at: Instant,
     /// When the fetcher last completed a piece of the run, or started it.
     last_piece_at: Instant,
@@ -76,7 +68,6 @@ impl Leases {
             tuning,
             active: BTreeMap::new(),
             first_granted_at: None,
-            is_far: false,
             silence: SilenceEstimator::default(),
         }
     }
@@ -188,18 +179,6 @@ impl Leases {
         self.active.len()
     }
 
-    /// Whether the registry's latency limits the runs more than its link does.
-    #[must_use]
-    pub fn is_far(&self) -> bool {
-        self.is_far
-    }
-
-    /// The limit on concurrent runs of several members.
-    #[must_use]
-    pub fn runs_max(&self) -> usize {
-        self.tuning.fetchers * if self.is_far { FAR_FACTOR } else { 1 }
-    }
-
     /// Whether the first fetcher should still fetch alone, provided no member holds a piece. The
     /// period starts with the task's first lease, so a member cannot block others by repeatedly
     /// taking and releasing one.
@@ -245,8 +224,6 @@ impl Leases {
             ActiveLease {
                 holder: node,
                 open,
-                granted_at: now,
-                delivered: None,
                 renewed_at: now,
                 last_piece_at: now,
                 last_seen: now,
@@ -325,12 +302,6 @@ impl Leases {
         for held in self.active.values_mut() {
             if held.open.remove(piece) && held.holder == node {
                 held.last_piece_at = now;
-                let (count, began) = held.delivered.get_or_insert((0, now));
-                *count += 1;
-                if held.open.is_empty() && *count >= SAMPLES {
-                    let transfer = now.saturating_duration_since(*began).max(times::MOMENT);
-                    self.is_far = *began > held.granted_at + transfer;
-                }
             }
         }
         self.remove_finished();

@@ -10,7 +10,7 @@ use crate::concurrency::{Concurrency, SourceNews};
 use crate::times;
 
 impl Node {
-    /// Passes a pull's news to the controller of its source. Returns whether the limit has changed.
+    /// Passes a pull's news to the controller of its source. Returns whether its limits change.
     pub(super) fn record_source_news(&mut self, at: usize, now: Instant) -> bool {
         let active = &mut self.pulls[at];
         let (source, news) = (active.source, active.pull.task.take_source_news());
@@ -26,7 +26,7 @@ impl Node {
             .or_insert_with(|| Concurrency::new(now));
         let before = concurrency.runs();
         concurrency.record(news, open, now);
-        concurrency.runs() != before
+        concurrency.runs() != before || news.pause.is_some()
     }
 
     /// Tells each pull how many runs the others have at its source, and returns the pulls that
@@ -38,10 +38,10 @@ impl Node {
         }
         let mut resumed = Vec::new();
         for (at, active) in self.pulls.iter_mut().enumerate() {
-            let runs_max = self
-                .sources
-                .get(&active.source)
-                .map_or(1, Concurrency::runs);
+            let source = self.sources.get(&active.source);
+            let runs_max = source.map_or(1, Concurrency::runs);
+            let advice = source.map(|it| it.advice(now)).unwrap_or_default();
+            active.pull.task.set_source_advice(advice);
             let total = totals.entry(active.source).or_default();
             let (task, others) = (&mut active.pull.task, *total - active.runs);
             if task.handle_fetching_elsewhere(others, runs_max, now) {
@@ -56,6 +56,12 @@ impl Node {
     /// source that has no verdict gets one trial at a time.
     pub(super) fn pulse_sources(&mut self, now: Instant) {
         self.sources.retain(|_, it| !it.is_stale(now));
+        for (source, concurrency) in &mut self.sources {
+            let mut pulls = self.pulls.iter().filter(|it| it.source == *source);
+            if !pulls.any(|it| it.pull.task.has_runs()) {
+                concurrency.record_idle();
+            }
+        }
         self.verdicts.retain(|_, (_, until)| now < *until);
         let mut on_trial = BTreeSet::new();
         for active in &mut self.pulls {

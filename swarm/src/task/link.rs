@@ -20,10 +20,10 @@ use super::action::Action;
 use super::origin::Renewal;
 use super::{Downloader, WaitingReader};
 use crate::backoff::backoff;
-use crate::concurrency::SourceNews;
+use crate::concurrency::{SourceAdvice, SourceNews};
 use crate::home::lease::RUNS_ALONE_MAX;
 use crate::patience::SilenceEstimator;
-use crate::{scatter, times};
+use crate::{run_length, scatter, times};
 
 /// Limit on the pieces that a node's runs from one source are reading, since each is in memory.
 const RUNS_BYTES_MAX: u32 = 32 << 20;
@@ -469,6 +469,15 @@ impl Downloader {
         self.origin.open()
     }
 
+    /// Whether any response of the registry is open.
+    pub(crate) fn has_runs(&self) -> bool {
+        !self.origin.is_idle()
+    }
+
+    pub(crate) fn set_source_advice(&mut self, advice: SourceAdvice) {
+        self.origin.advice = advice;
+    }
+
     /// Sets the sum of [`Self::fetching`] over this node's other tasks at the same source, and the
     /// limit for all of them. Returns whether this task had been waiting for that.
     pub(crate) fn handle_fetching_elsewhere(
@@ -495,7 +504,9 @@ impl Downloader {
 
     pub(super) fn may_fetch_more(&self) -> bool {
         let runs_max = self.origin.concurrency().max(self.origin.source_runs_max);
-        self.fetching() + self.origin.fetching_elsewhere < self.tuning.runs_per_node.max(runs_max)
+        !(self.readers.background && self.origin.advice.is_limiting)
+            && self.fetching() + self.origin.fetching_elsewhere
+                < self.tuning.runs_per_node.max(runs_max)
     }
 
     /// Whether a reader has been waiting for a piece that no neighbour offers.
@@ -587,6 +598,9 @@ impl Downloader {
             scatter::mark(&mut lacking);
         } else {
             lacking.truncate(PullPieceRequest::LACKING_MAX);
+            let pieces =
+                self.origin.advice.run_bytes / u64::from(self.geometry.piece_size().bytes());
+            run_length::request(&mut lacking, pieces as u32);
         }
         if parts {
             Mark::Only.put(&mut lacking);

@@ -13,7 +13,7 @@ use darter_tracker::{
 };
 
 use super::action::{Action, RunId};
-use crate::concurrency::SourceNews;
+use crate::concurrency::{SourceAdvice, SourceNews};
 use crate::home::lease::{READ_AHEAD_PIECES, RUNS_ALONE_MAX};
 use crate::source::{RetryPolicy, STALL_TIMEOUT, Trouble};
 use crate::tuning::Tuning;
@@ -43,6 +43,7 @@ pub(super) struct OriginRuns {
     /// The run count of this node's other tasks at the same source, and the limit for all of them.
     pub(super) fetching_elsewhere: usize,
     pub(super) source_runs_max: usize,
+    pub(super) advice: SourceAdvice,
     pub(super) news: SourceNews,
     pub(super) may_replace: bool,
     /// The pieces that the last finished or challenged run has delivered per [`times::TIMEOUT`].
@@ -92,6 +93,8 @@ struct Run {
     unreported: bool,
     reported_at: Instant,
     started_at: Instant,
+    /// When its first piece has arrived.
+    began_at: Option<Instant>,
     /// The start of the current measurement of its pace, and the next piece then.
     measured_from: (Instant, u32),
     /// When the run last received bytes, started or was paused.
@@ -202,6 +205,7 @@ impl OriginRuns {
                 unreported: false,
                 reported_at: now,
                 started_at: now,
+                began_at: None,
                 measured_from: (now, pieces.first.0),
                 last_active: now,
                 response: ResponseState::Awaited,
@@ -321,6 +325,8 @@ impl OriginRuns {
             next_run: 0,
             fetching_elsewhere: 0,
             source_runs_max: 1,
+
+            advice: SourceAdvice::default(),
             news: SourceNews::default(),
             may_replace: true,
             usual_pace: None,
@@ -383,7 +389,7 @@ impl OriginRuns {
             self.whole_only = true;
             return;
         }
-        self.news.is_limiting |= trouble.pause().is_some();
+        self.news.record_trouble(trouble);
         let pause = if is_replaced { None } else { trouble.pause() };
         self.queue_release(state.lease, pause.map(|it| now + it.min(times::PAUSE_MAX)));
         self.policy.on_trouble(trouble, is_replaced, now);
@@ -470,9 +476,13 @@ impl OriginRuns {
     }
 
     /// Whether another run may start. The next one may start while the last pieces of the previous
-    /// one are in flight, which avoids a gap.
+    /// one are in flight, which avoids a gap, unless the source may be counting connections.
     pub(super) fn can_start(&self, now: Instant) -> bool {
-        self.may_request(now) && self.open() < self.concurrency()
+        let runs = match self.advice.is_limiting {
+            true => self.outstanding().len(),
+            false => self.open(),
+        };
+        self.may_request(now) && runs < self.concurrency()
     }
 
     /// The number of runs that may be read concurrently.

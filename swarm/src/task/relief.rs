@@ -12,10 +12,11 @@ use super::Downloader;
 use super::action::RunId;
 use super::trial::{Relief, Trial};
 use crate::home::lease::RUN_BYTES_MAX;
+use crate::inflow::RATE_USUAL_MIN;
 use crate::times;
 use crate::tuning::FAR_FASTER;
 
-/// A trial costs the registry this part of a blob, or two pieces.
+/// A trial usually costs the registry this part of a blob, or two pieces.
 const TRIAL_DIVISOR: u32 = 64;
 
 /// The factor by which a run is longer than the one that has won.
@@ -56,9 +57,15 @@ impl Downloader {
             .iter()
             .filter(|it| self.is_offered(*it))
             .count() as u32;
-        let pieces = (self.geometry.pieces() / TRIAL_DIVISOR).max(2);
+        let usual = (self.geometry.pieces() / TRIAL_DIVISOR).max(2);
         // A shorter trial would measure the latency.
-        let is_telling = offered >= pieces && piece_time * pieces >= times::SIGN_OF_LIFE;
+        let telling = times::SIGN_OF_LIFE.div_duration_f64(piece_time).ceil() as u32;
+        // Such peers count as slow only if the node has seen more, which is worth a longer trial.
+        let pieces = match rate >= RATE_USUAL_MIN {
+            true => usual.max(telling.min(offered / 2)),
+            false => usual,
+        };
+        let is_telling = (telling..=offered).contains(&pieces);
         if is_telling || has_won && offered > 0 {
             let pieces = if has_won { pieces * GROWTH } else { pieces };
             self.relief = Relief::Wanted(Trial { pieces, piece_time });

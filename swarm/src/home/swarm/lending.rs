@@ -9,7 +9,7 @@ use darter_tracker::{
 
 use super::Swarm;
 use crate::home::lease::{RUNS_ALONE_MAX, run_length};
-use crate::{scatter, times};
+use crate::{run_length, scatter, times};
 
 impl Swarm {
     /// Returns the run that `from` may fetch now, if any.
@@ -41,15 +41,15 @@ impl Swarm {
             Mark::Only.is_on(&request.lacking),
             Mark::Last.is_on(&request.lacking),
         );
+        let asked_max = run_length::BYTES_MAX / u64::from(geometry.piece_size().bytes());
+        let asked = run_length::requested(&request.lacking).min(asked_max as u32);
         // A member's possibly last request covers all that remains, since other members may run out
         // of requests at the same moment.
         let length = |open: u32| {
             if last {
                 open
             } else {
-                // Shorter runs from a far registry would take as long.
-                let open = if self.leases.is_far() { u32::MAX } else { open };
-                run_length(&self.tuning, &geometry, open, cluster_size)
+                run_length(&self.tuning, &geometry, open, cluster_size).max(asked)
             }
         };
         let scattered = scatter::runs(&request.lacking);
@@ -91,6 +91,9 @@ impl Swarm {
             return None;
         }
         let (total_max, member_max) = self.runs_max();
+        // Members that have not measured the registry must not crowd out one that has.
+        let usual = run_length(&self.tuning, &geometry, geometry.pieces(), cluster_size);
+        let total_max = total_max + usize::from(asked > usual);
         let full = self.leases.run_count() - stuck.len() >= total_max || self.is_first_alone(now);
         let busy = if member_max > 1 {
             self.leases.active_runs(from) >= member_max
@@ -153,7 +156,7 @@ impl Swarm {
     /// have several. A lone member may have all, because it opens another only if that raises
     /// throughput.
     fn runs_max(&self) -> (usize, usize) {
-        let total_max = self.leases.runs_max();
+        let total_max = self.tuning.fetchers;
         let lacking = self
             .members
             .values()
@@ -202,7 +205,7 @@ impl Swarm {
     /// The retry delay for a member that got no lease.
     pub(super) fn retry_after(&self, now: Instant) -> Duration {
         // Other members should start fetching as soon as the first run shows that they may.
-        let base = if self.is_first_alone(now) || self.leases.is_far() {
+        let base = if self.is_first_alone(now) {
             times::MOMENT
         } else {
             times::SILENCE

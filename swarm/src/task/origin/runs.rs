@@ -10,7 +10,7 @@ use crate::home::lease::READ_AHEAD_PIECES;
 use crate::source::Trouble;
 use crate::task::action::{Action, RunId};
 use crate::upload::UnsharedPieces;
-use crate::{scatter, times};
+use crate::{run_length, scatter, times};
 
 impl Downloader {
     /// Starts the run of a new lease and returns when to request the next.
@@ -49,12 +49,37 @@ impl Downloader {
     }
 
     /// Counts a fetched piece. A task that is alone may request its next run immediately.
-    pub(in crate::task) fn record_fetched(&mut self, piece: PieceIndex, now: Instant) {
+    pub(in crate::task) fn record_fetched(&mut self, run: RunId, piece: PieceIndex, now: Instant) {
+        self.measure_run(run, now);
         self.origin.news.bytes += u64::from(self.geometry.piece_length(piece));
         self.origin.news.pieces += 1;
         if self.neighbours.is_empty() && self.origin.can_start(now) {
             self.link.pull_at(now);
         }
+    }
+
+    /// Measures the wait for a run's first piece, and what the link carries in that time.
+    fn measure_run(&mut self, run: RunId, now: Instant) {
+        let origin = &mut self.origin;
+        let Some(run) = origin
+            .runs
+            .get_mut(&run)
+            .filter(|it| it.scattered.is_none())
+        else {
+            return;
+        };
+        origin.news.responses += usize::from(run.began_at.is_none());
+        let began_at = *run.began_at.get_or_insert(now);
+        let further = run.next.saturating_sub(run.pieces.first.0 + 1);
+        let elapsed = now.saturating_duration_since(began_at);
+        let Some(piece_time) = elapsed.checked_div(further) else {
+            return;
+        };
+        let wait = began_at.saturating_duration_since(run.started_at + piece_time);
+        let bytes = u64::from(further) * u64::from(self.geometry.piece_size().bytes());
+        let worth = run_length::estimate(origin.advice.run_bytes, wait, bytes, elapsed);
+        origin.advice.run_bytes = worth;
+        (origin.news.wait, origin.news.run_bytes) = (Some(wait), Some(worth));
     }
 
     /// Whether `pieces` of a run complete what peers can take as one batch.

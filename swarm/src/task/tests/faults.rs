@@ -195,6 +195,19 @@ fn a_node_at_its_run_limit_fetches_awaited_pieces_first() {
 }
 
 #[test]
+fn a_trial_against_faster_peers_is_longer() {
+    for (mib_per_s, pieces) in [(4, Some(2)), (48, Some(15)), (400, None)] {
+        let mut rig = DownloaderRig::new(&[HOME, 1]);
+        rig.registered(HOME);
+        rig.named(HOME, 1, run_of(0, 64));
+        rig.task.handle_slow_peers(mib_per_s << 20, false);
+        let asked = rig.task.ask_for_relief(rig.now);
+        let run = asked.and_then(|it| crate::task::relief::requested(&it));
+        assert_eq!(run.map(|it| it.count), pieces, "{mib_per_s}");
+    }
+}
+
+#[test]
 fn a_node_without_neighbours_soon_fetches_awaited_pieces() {
     let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.task
