@@ -67,7 +67,7 @@ pub(crate) fn hash_prefix(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
             }
             continue;
         };
-        let is_intact = hash_piece(blob, files, piece, &mut hasher).is_ok();
+        let is_intact = hash_piece(blob, files, generation, piece, &mut hasher).is_ok();
         blob.with_state(|state| state.end_hash_step(generation, hasher, is_intact));
         if !is_intact {
             publish::drop_corrupt_piece(blob, files, piece);
@@ -79,19 +79,29 @@ pub(crate) fn hash_prefix(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
 fn hash_piece(
     blob: &Blob,
     files: &BlobFiles,
+    generation: u64,
     piece: PieceIndex,
     hasher: &mut BlobHasher,
 ) -> Result<(), CorruptPiece> {
     let cached = blob.cached_piece(piece);
+    let known = || match &cached {
+        Some(it) => files.unsaved_midstates(piece, &it.proof().digest),
+        None => files.midstates(piece),
+    };
     if (cached.is_some() || files.is_checked(piece))
-        && (hasher.is_idle() || files.midstates(piece).is_some_and(|it| hasher.skip(&it)))
+        && (hasher.is_idle() || known().is_some_and(|it| hasher.skip(&it)))
     {
         return Ok(());
     }
     let verified = cached.map_or_else(|| read_piece(files, piece), Ok)?;
     if let Some(states) = hasher.record(&[verified.bytes()]) {
         let (digest, midstates) = (verified.proof().digest, PieceMidstates::of_blob(states));
-        lock(&files.midstates).insert(piece, &digest, &midstates);
+        // The bytes may have been damaged ones that a repair has replaced since.
+        blob.with_state(|state| {
+            if state.hash_generation() == generation {
+                lock(&files.midstates).insert(piece, &digest, &midstates);
+            }
+        });
     }
     Ok(())
 }

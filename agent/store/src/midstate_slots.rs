@@ -27,6 +27,15 @@ impl BlobFiles {
         self.decode(piece, &record, &self.proof(piece).ok()??.digest)
     }
 
+    /// Returns the midstates of a piece with this digest, if they are in memory.
+    pub(super) fn unsaved_midstates(
+        &self,
+        piece: PieceIndex,
+        digest: &PieceDigest,
+    ) -> Option<PieceMidstates> {
+        self.decode(piece, &self.unsaved(piece)?, digest)
+    }
+
     fn try_midstates(
         &self,
         piece: PieceIndex,
@@ -121,7 +130,12 @@ impl Blob {
         let jobs = self.context.jobs.clone();
         drop(jobs.spawn_blocking(move || {
             let files = self.files().ok()?;
-            let proofs = files.proofs().ok().filter(|_| self.version() == version)?;
+            let proofs = if new.is_empty() {
+                Ok(Vec::new())
+            } else {
+                files.proofs()
+            };
+            let proofs = proofs.ok().filter(|_| self.version() == version)?;
             // The part may be evicted while the disk is slow.
             drop(self);
             for (piece, proof) in proofs {
@@ -130,7 +144,7 @@ impl Blob {
                 }
             }
             // Otherwise, publishing saves them.
-            (!files.has_buffered_pieces()).then(|| files.save_midstates())
+            (files.buffered_pieces() == 0).then(|| files.save_midstates())
         }));
     }
 }

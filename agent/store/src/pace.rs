@@ -1,6 +1,6 @@
 //! Notices a disk that makes clients wait.
 //!
-//! - A disk is *behind* while writes to it take most of a blob's time. New pieces then stay in
+//! - A disk is *behind* while some write waits for it most of the time. New pieces then stay in
 //!   memory.
 //! - A disk *hangs* while an operation that a pull waits for is overdue. The cache then fails at
 //!   once, and its clients continue at their sources.
@@ -19,7 +19,7 @@ const HANG_TIME: Duration = Duration::from_secs(7);
 /// The time that it has left once it is found overdue. The whole process may have been stopped.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// The time over which a blob's writes are judged.
+/// The time over which writes are judged.
 const WINDOW: Duration = Duration::from_secs(1);
 
 /// How long a disk counts as behind. It writes its backlog meanwhile.
@@ -29,15 +29,20 @@ const BEHIND_TIME: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(crate) struct DiskPace {
     behind_until: Mutex<Option<Instant>>,
+    waits: Mutex<Option<Waits>>,
     operations: Operations,
 }
 
 /// The deadline of each operation in progress, oldest first, and whether it includes the grace.
 type Operations = Arc<Mutex<BTreeMap<u64, (Instant, bool)>>>;
 
-/// The recent writes of one blob: the start of the window, and their time within it.
-#[derive(Debug, Default)]
-pub(crate) struct WriteTimes(Option<(Instant, Duration)>);
+/// The time within a window in which any write has waited.
+#[derive(Debug)]
+struct Waits {
+    since: Instant,
+    until: Instant,
+    total: Duration,
+}
 
 /// An operation in progress. Dropping it ends the operation.
 pub(crate) struct Operation(Operations, u64);
@@ -47,16 +52,27 @@ impl DiskPace {
         lock(&self.behind_until).is_some_and(|until| now < until)
     }
 
-    /// Records a write to the disk that has lasted from `began` until `now`.
-    pub(crate) fn record_write(&self, times: &mut WriteTimes, began: Instant, now: Instant) {
-        let (since, busy) = times.0.get_or_insert((began, Duration::ZERO));
-        *busy += now.saturating_duration_since(began);
-        let elapsed = now.saturating_duration_since(*since);
-        if *busy >= WINDOW / 2 && *busy >= elapsed * 3 / 4 {
-            *lock(&self.behind_until) = Some(now + BEHIND_TIME);
+    /// Records a write of `bytes` that has lasted from `began` until `now`.
+    pub(crate) fn record_write(&self, bytes: usize, began: Instant, now: Instant) {
+        // Copying them into the page cache takes up to a nanosecond each, on any disk.
+        let copied = began + Duration::from_nanos(bytes as u64);
+        let mut waits = lock(&self.waits);
+        waits.take_if(|it| began >= it.since + WINDOW);
+        let Waits {
+            since,
+            until,
+            total,
+        } = waits.get_or_insert(Waits {
+            since: began,
+            until: began,
+            total: Duration::ZERO,
+        });
+        if now > copied.max(*until) {
+            *total += now - copied.max(*until);
+            *until = now;
         }
-        if elapsed >= WINDOW {
-            times.0 = None;
+        if *total >= WINDOW / 2 && *total >= now.saturating_duration_since(*since) * 2 / 3 {
+            *lock(&self.behind_until) = Some(now + BEHIND_TIME);
         }
     }
 
@@ -113,18 +129,19 @@ mod tests {
 
     #[test]
     fn a_disk_is_behind_while_it_takes_most_of_the_time() {
-        for (write_millis, gap_millis, is_behind) in [
-            (1, 4, false),
-            (100, 100, false),
-            (50, 5, true),
-            (900, 0, true),
+        for (mib, write_millis, gap_millis, is_behind) in [
+            (0, 1, 4, false),
+            (0, 100, 100, false),
+            (4, 4, 0, false),
+            (4, 50, 5, true),
+            (4, 900, 0, true),
         ] {
-            let (pace, mut times, mut now) =
-                (DiskPace::default(), WriteTimes::default(), clock::now());
+            let (pace, mut now) = (DiskPace::default(), clock::now());
             for _ in 0..1000 {
                 let began = now + Duration::from_millis(gap_millis);
                 now = began + Duration::from_millis(write_millis);
-                pace.record_write(&mut times, began, now);
+                // Several blobs that wait together count once.
+                (0..8).for_each(|_| pace.record_write(mib << 20, began, now));
             }
             assert_eq!(pace.is_behind(now), is_behind, "{write_millis}");
             assert!(!pace.is_behind(now + BEHIND_TIME));

@@ -27,7 +27,6 @@ use super::directory::{CacheArea, CacheDirectory, UNREADABLE_JOURNAL};
 use super::error::StoreError;
 use super::journal;
 use super::midstates::MidstateRecords;
-use super::pace::WriteTimes;
 use super::verify::VerifiedPiece;
 use super::write_buffer::WriteBuffer;
 
@@ -45,7 +44,6 @@ pub(super) struct BlobFiles {
     buffer: OnceLock<WriteBuffer>,
     /// Held while a piece moves out of the buffer, so that a dropped piece does not come back.
     flush_lock: Mutex<()>,
-    pub(super) write_times: Mutex<WriteTimes>,
     checked: Mutex<CheckedPieces>,
     /// Carries `checked` over to the next opening of the files.
     check_memo: Arc<CheckMemo>,
@@ -73,7 +71,6 @@ impl BlobFiles {
             midstates: Mutex::default(),
             buffer: OnceLock::new(),
             flush_lock: Mutex::default(),
-            write_times: Mutex::default(),
             checked: Mutex::new(checked),
             check_memo: Arc::clone(check_memo),
             always_verify: AtomicBool::new(false),
@@ -291,9 +288,9 @@ impl BlobFiles {
         self.buffer.get().is_some_and(WriteBuffer::is_open)
     }
 
-    /// Returns whether pieces are in the buffer.
-    pub(super) fn has_buffered_pieces(&self) -> bool {
-        self.buffer.get().is_some_and(|it| !it.is_empty())
+    /// Returns the number of pieces in the buffer.
+    pub(super) fn buffered_pieces(&self) -> u32 {
+        self.buffer.get().map_or(0, WriteBuffer::count)
     }
 
     /// Frees the buffer of a blob that is gone.

@@ -80,6 +80,8 @@ pub(super) struct BlobState {
     pub(super) written_at: Instant,
     /// Whether a job of `writeback` follows the blob.
     pub(super) awaits_writeback: bool,
+    /// Whether it was written for a caller that wants the cached copy itself.
+    pub(super) is_for_keeper: bool,
     /// Whether a sync failed. Pieces are then verified on every read.
     pub(super) always_verify: bool,
     /// The time of the last scrub, or else the time at which the blob was loaded.
@@ -135,6 +137,7 @@ impl BlobState {
             claimed_at: None,
             written_at: clock::now(),
             awaits_writeback: false,
+            is_for_keeper: false,
             always_verify: false,
             scrubbed_at: clock::now(),
             damaged: false,
@@ -164,6 +167,10 @@ impl BlobState {
             BlobStatus::Poisoned => Err(StoreError::Poisoned),
             BlobStatus::Gone => Err(StoreError::Gone),
         }
+    }
+
+    pub(super) fn hash_generation(&self) -> u64 {
+        self.hashing.generation
     }
 
     pub(super) fn lost(&self) -> u64 {

@@ -78,6 +78,7 @@ impl Blob {
         let files = self.files()?;
         self.with_state(|state| state.reservation.plan_piece(piece));
         self.reserve_blocking(&files)?;
+        self.with_state(|state| state.is_for_keeper |= self.context.has_keeper());
         writeback::begin_buffering(self, &files);
         *lock(&self.context.written_at) = clock::now();
         let directory = self.context.directory.path();
@@ -97,7 +98,7 @@ impl Blob {
     }
 
     /// Puts a piece into the write buffer, or else on the disk. While that is behind, the piece
-    /// takes the place of files that their clients have read.
+    /// takes the place of blobs that their clients have read.
     fn place(&self, files: &BlobFiles, piece: VerifiedPiece) -> io::Result<()> {
         let (pace, store) = (&self.context.pace, self.context.store.upgrade());
         let is_behind = pace.is_behind(clock::now());
@@ -105,7 +106,7 @@ impl Blob {
             if !(is_behind && files.takes_pieces() && store.as_ref().is_some_and(|it| it.shed())) {
                 let began = clock::now();
                 files.write(&piece)?;
-                pace.record_write(&mut lock(&files.write_times), began, clock::now());
+                pace.record_write(piece.bytes().len(), began, clock::now());
                 self.context.memory.insert(self.id, piece);
                 break;
             }

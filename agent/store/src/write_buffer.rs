@@ -29,11 +29,22 @@ const FILES_BYTES_MAX: u64 = 256 << 20;
 
 /// The bytes in the buffers of all blobs.
 #[derive(Clone, Debug, Default)]
-pub(super) struct BufferUsage(Arc<AtomicU64>);
+pub(super) struct BufferUsage(Arc<BufferBytes>);
+
+#[derive(Debug, Default)]
+struct BufferBytes {
+    used: AtomicU64,
+    /// The budget when the newest buffer was made.
+    max: AtomicU64,
+}
 
 impl BufferUsage {
     pub(super) fn bytes(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
+        self.0.used.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn bytes_max(&self) -> u64 {
+        self.0.max.load(Ordering::Relaxed)
     }
 
     /// Takes `bytes` from the budget, unless the usage would exceed `bytes_max`.
@@ -41,6 +52,7 @@ impl BufferUsage {
         let add = |used: u64| used.checked_add(bytes).filter(|sum| *sum <= bytes_max);
         let fits = self
             .0
+            .used
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
         fits.is_ok()
     }
@@ -71,6 +83,7 @@ impl WriteBuffer {
     /// Returns `None` if there is no memory to spare. Blocking.
     pub(super) fn new(task: &TaskId, configured: u64, usage: &BufferUsage) -> Option<Self> {
         let bytes_max = configured.min(spare_memory(Path::new("/"), usage.bytes()));
+        usage.0.max.store(bytes_max, Ordering::Relaxed);
         // A large file would fill the buffer, and no runtime frees it by taking the blob.
         let usual_bytes_max = match task.content() {
             Some(_) => bytes_max,
@@ -131,8 +144,8 @@ impl WriteBuffer {
         lock(&self.pieces).is_open
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        lock(&self.pieces).held.is_empty()
+    pub(super) fn count(&self) -> u32 {
+        lock(&self.pieces).held.len() as u32
     }
 
     /// Returns whether the buffer is closed and empty.
@@ -145,7 +158,7 @@ impl WriteBuffer {
 impl Drop for BufferedPiece {
     fn drop(&mut self) {
         let bytes = self.piece.bytes().len() as u64;
-        self.usage.0.fetch_sub(bytes, Ordering::Relaxed);
+        self.usage.0.used.fetch_sub(bytes, Ordering::Relaxed);
     }
 }
 

@@ -364,6 +364,12 @@ impl<'a> WritePace<'a> {
     }
 }
 
+impl StoreContext {
+    pub(super) fn has_keeper(&self) -> bool {
+        Arc::strong_count(&self.keepers) > 1
+    }
+}
+
 impl Store {
     /// Sets the rule by which a new blob is dropped instead of written: it returns whether enough
     /// other nodes keep the blob. Only the first rule counts.
@@ -409,21 +415,27 @@ impl Store {
         Arc::clone(&self.context.keepers)
     }
 
-    /// Drops the least recently used part or file that waits in the write buffer. Returns whether
-    /// there was one. Blocking.
+    /// Returns the bytes that blobs in use may have together without waiting for the disk, or
+    /// `None` if that sets no limit.
+    #[must_use]
+    pub fn bytes_in_use_max(&self) -> Option<u64> {
+        let is_limited = !self.context.has_keeper() && self.context.pace.is_behind(clock::now());
+        is_limited.then(|| self.context.buffer_usage.bytes_max())
+    }
+
+    /// Drops the least recently used blob that is mostly in the write buffer. Returns whether there
+    /// was one. Blocking.
     pub(super) fn shed(&self) -> bool {
-        if Arc::strong_count(&self.context.keepers) > 1 {
+        if self.context.has_keeper() {
             return false;
         }
         let oldest = {
             let (index, pinned, now) = (lock(&self.index), lock(&self.pinned), clock::now());
             let is_spare = |blob: &&Arc<Blob>| {
-                blob.task().content().is_none()
-                    && !in_use(blob)
+                let buffered = blob.files_if_open().map_or(0, |it| it.buffered_pieces());
+                !in_use(blob)
                     && !pinned.contains(blob.task())
-                    && blob
-                        .files_if_open()
-                        .is_some_and(|it| it.has_buffered_pieces())
+                    && blob.with_state(|it| !it.is_for_keeper && buffered > it.held().count() / 2)
             };
             let spare = index.values().filter(is_spare);
             let oldest = spare.max_by_key(|blob| blob.with_state(|state| state.idle(now)));

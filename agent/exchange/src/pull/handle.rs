@@ -110,6 +110,8 @@ pub struct Pulls {
     pub(super) prefetch: Prefetcher,
     pub(super) past: PullHistory,
     pub(super) files: RecentFiles,
+    /// Shared with each part that a client reads or is about to.
+    pub(super) parts_in_use: Arc<()>,
     pub(super) split: SplitTasks,
     names: TaskNames,
     pub(super) uses: LayerUses,
@@ -221,6 +223,7 @@ impl Pulls {
             prefetch: Prefetcher::default(),
             past: PullHistory::default(),
             files: RecentFiles::default(),
+            parts_in_use: Arc::default(),
             names: TaskNames::default(),
             uses: LayerUses::default(),
             sources: SourceReaders::default(),

@@ -85,6 +85,7 @@ impl Pulls {
             started_at: Instant::now(),
             remaining_bytes: file.request.range.end - at,
             failed: None,
+            _in_use: self.parts_in_use.clone(),
             file,
         };
         reading.fetch_ahead();
@@ -242,13 +243,17 @@ impl LargeFile {
 
     /// Starts fetching a later part while the client reads the current one.
     fn prefetch_part(self, offset: u64, space_timeout: Duration) -> PendingPart {
+        let in_use = self.pulls.parts_in_use.clone();
         let next = async move {
             let (mut part, copy) = self.open(offset, space_timeout).await?;
             // A pull continues only while a reader waits for a piece.
             let first = part.next().await;
             Ok((stream::iter(first).chain(part).boxed(), copy))
         };
-        AbortOnDropHandle::new(tokio::spawn(next))
+        PendingPart {
+            job: AbortOnDropHandle::new(tokio::spawn(next)),
+            _in_use: in_use,
+        }
     }
 
     /// Discards all parts, because the corrupt one cannot be identified.
@@ -267,7 +272,10 @@ impl LargeFile {
 type OpenPart = (BlobStream, Option<PartCopy>);
 
 /// A part that is being fetched in the background.
-type PendingPart = AbortOnDropHandle<Result<OpenPart, PullError>>;
+struct PendingPart {
+    job: AbortOnDropHandle<Result<OpenPart, PullError>>,
+    _in_use: Arc<()>,
+}
 
 /// One client's read of a large file.
 struct PartsReader {
@@ -286,6 +294,7 @@ struct PartsReader {
     /// Bytes that have not been read yet.
     remaining_bytes: u64,
     failed: Option<PullError>,
+    _in_use: Arc<()>,
 }
 
 impl PartsReader {
@@ -347,10 +356,10 @@ impl PartsReader {
                 }
                 digest.end_part().await?;
             }
-            let Some(next) = self.ahead.pop_front() else {
+            if self.next_offset >= self.file.request.range.end {
                 return Ok(None);
-            };
-            let (bytes, copy) = self.open_next(next).await?;
+            }
+            let (bytes, copy) = self.open_next().await?;
             self.current = bytes.fuse();
             if let Some(digest) = &mut self.digest {
                 digest.begin_part(copy);
@@ -360,7 +369,8 @@ impl PartsReader {
         }
     }
 
-    /// Fetches one part ahead, and more if the source is faster with more connections.
+    /// Fetches one part ahead, and more if the source is faster with more connections. Parts that
+    /// would have to wait for the disk are left until their turn.
     fn fetch_ahead(&mut self) {
         let (range, part_bytes) = (&self.file.request.range, self.file.pulls.sizes().part_bytes);
         let runs_max = self.file.inflow.runs_max.load(Ordering::Relaxed);
@@ -368,7 +378,15 @@ impl PartsReader {
         let count = runs_max.saturating_sub(1).min(earned as usize);
         while self.ahead.len() < count.clamp(1, self.ahead_max) {
             let offset = self.next_offset + self.ahead.len() as u64 * part_bytes;
-            if offset >= range.end {
+            let Pulls {
+                context,
+                parts_in_use,
+                ..
+            } = &*self.file.pulls;
+            let bytes_then = Arc::strong_count(parts_in_use) as u64 * part_bytes;
+            let room = context.store.bytes_in_use_max();
+            if offset >= range.end || room.is_some_and(|it| (part_bytes..bytes_then).contains(&it))
+            {
                 return;
             }
             self.ahead
@@ -377,8 +395,11 @@ impl PartsReader {
     }
 
     /// Opens the next part. Slow clients may hold all the space, so the source is the last resort.
-    async fn open_next(&mut self, prefetch: PendingPart) -> Result<OpenPart, PullError> {
-        let mut opened = prefetch.await.unwrap_or(Err(PullError::Stopping));
+    async fn open_next(&mut self) -> Result<OpenPart, PullError> {
+        let mut opened = match self.ahead.pop_front() {
+            Some(next) => next.job.await.unwrap_or(Err(PullError::Stopping)),
+            None => self.file.open(self.next_offset, Duration::ZERO).await,
+        };
         if let Err(PullError::Full { .. }) = opened {
             // Later parts must not hold its space.
             self.ahead.clear();

@@ -406,16 +406,19 @@ async fn after_a_restart_a_runtimes_blob_is_complete_and_expires_only_under_a_cl
 }
 
 #[tokio::test(start_paused = true)]
-async fn files_that_were_read_give_way_while_the_disk_is_behind() {
-    for is_keeping in [false, true] {
+async fn blobs_that_were_read_give_way_while_the_disk_is_behind() {
+    for (is_keeping, are_layers) in [(false, false), (false, true), (true, false)] {
         let (disk, store) = NodeDisk::new(4 * MIB);
         let _keeping = is_keeping.then(|| store.keep_everything());
         let now = darter_common::clock::now();
         let pace = &store.context.pace;
-        pace.record_write(&mut Default::default(), now, now + MOMENT);
-        let parts = Vec::from_iter((1..=6).map(|seed| TestContent {
-            task: TaskId::file([seed; 32]),
-            ..layer(seed)
+        pace.record_write(0, now, now + MOMENT);
+        let parts = Vec::from_iter((1..=6).map(|seed| match are_layers {
+            true => layer(seed),
+            false => TestContent {
+                task: TaskId::file([seed; 32]),
+                ..layer(seed)
+            },
         }));
         let _in_use = pull(&store, &parts[0]).await;
         for part in &parts[1..] {
@@ -426,8 +429,25 @@ async fn files_that_were_read_give_way_while_the_disk_is_behind() {
         let last = disk.file(&parts[5], CacheArea::Partial).unwrap();
         assert_eq!(last.iter().any(|byte| *byte != 0), is_keeping);
         assert_eq!(kept, [true, is_keeping, is_keeping, is_keeping, true, true]);
+        assert_eq!(store.bytes_in_use_max().is_none(), is_keeping);
         assert_served(&store, &parts[0]).await;
         assert_served(&store, &parts[5]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_layer_that_is_preheated_or_mostly_written_does_not_give_way() {
+    for (buffer, is_preheated) in [(2 * MIB, true), (MIB / 3, false)] {
+        let (_disk, store) = NodeDisk::new(buffer);
+        let now = darter_common::clock::now();
+        store.context.pace.record_write(0, now, now + MOMENT);
+        for seed in 1..=3 {
+            let _keeping = (is_preheated && seed == 1).then(|| store.keep_everything());
+            drop(pull(&store, &layer(seed)).await);
+            sleep(MOMENT).await;
+        }
+        assert!(store.buffered_bytes() > 0);
+        assert_served(&store, &layer(1)).await;
     }
 }
 
