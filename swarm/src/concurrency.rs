@@ -17,8 +17,8 @@ pub const RUNS_MAX: usize = 64;
 /// The throughput gain that justifies doubling the runs.
 const GAIN_MIN: f64 = 1.25;
 
-/// A source counts as limiting for this many times the pause that it has asked for. Trying more
-/// runs again may cost another pause.
+/// After a refusal, the limit stays for this many times the pause that the source has asked for.
+/// Trying more runs again may cost another pause.
 const PAUSES_PER_TRY: u32 = 20;
 
 /// What a source has done for a pull since the last look.
@@ -46,7 +46,8 @@ impl SourceNews {
 pub(crate) struct SourceAdvice {
     /// The length of a run that is worth its request.
     pub(crate) run_bytes: u64,
-    /// Whether it has lately asked for fewer requests. Prefetches then leave them to clients.
+    /// Whether its refusals have brought the limit down to one. The node then acts like a direct
+    /// client: its runs are long and do not overlap, and it fetches nothing ahead.
     pub(crate) is_limiting: bool,
 }
 
@@ -101,7 +102,7 @@ impl Concurrency {
     pub(crate) fn advice(&self, now: Instant) -> SourceAdvice {
         SourceAdvice {
             run_bytes: self.run_bytes,
-            is_limiting: self.limited_until.is_some_and(|until| now < until),
+            is_limiting: self.runs == 1 && self.limited_until.is_some_and(|until| now < until),
         }
     }
 
@@ -112,7 +113,7 @@ impl Concurrency {
 
     /// Whether the measurements are too old to count.
     pub(crate) fn is_stale(&self, now: Instant) -> bool {
-        now >= self.used_at + times::MEMORY
+        now >= self.used_at + times::MEMORY && self.limited_until.is_none_or(|it| now >= it)
     }
 
     /// Records `news` that came while `open` runs were unfinished.

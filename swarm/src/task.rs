@@ -161,10 +161,13 @@ impl Downloader {
         self.origin.may_replace = may_replace;
     }
 
-    /// The runs that all of this node's pulls may have at this pull's source.
+    /// The runs that this node may have at this pull's source, beside the one that a client needs.
     #[must_use]
-    pub fn source_runs_max(&self) -> usize {
-        self.origin.source_runs_max
+    pub fn spare_runs(&self) -> usize {
+        match self.origin.advice.is_limiting {
+            true => 0,
+            false => self.origin.source_runs_max.max(2) - 1,
+        }
     }
 
     /// The task's id.
@@ -479,7 +482,7 @@ impl Downloader {
         let pull = Prospects {
             stakes,
             held: self.have().count(),
-            is_idle: self.is_satisfied() || self.stalled.is_queued(now),
+            is_idle: self.is_satisfied() || self.is_held_back() || self.stalled.is_queued(now),
             is_receiving: self.origin.is_receiving(now),
             is_preparing: self.origin.waits_for_registry(now),
             is_awaited: self.is_awaited(),

@@ -295,11 +295,11 @@ pub(crate) async fn serve_command(
 async fn execute(command: Command, pulls: &Arc<Pulls>) -> CommandReply {
     match command {
         Command::Fetch { task, length } => {
-            let _until_cached = pulls.context.store.keep_everything();
-            match pulls.fetch_with_retries(task, length, FETCH_ATTEMPTS).await {
-                true => CommandReply::Done,
-                false => CommandReply::Failed,
+            if !pulls.fetch_with_retries(task, length, FETCH_ATTEMPTS).await {
+                return CommandReply::Failed;
             }
+            pulls.context.store.keep(&task);
+            CommandReply::Done
         }
         Command::Remove { task } => remove(task, pulls).await,
     }

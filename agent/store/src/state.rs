@@ -80,7 +80,7 @@ pub(super) struct BlobState {
     pub(super) written_at: Instant,
     /// Whether a job of `writeback` follows the blob.
     pub(super) awaits_writeback: bool,
-    /// Whether it was written for a caller that wants the cached copy itself.
+    /// Whether a caller wants the cached copy itself.
     pub(super) is_for_keeper: bool,
     /// Whether a sync failed. Pieces are then verified on every read.
     pub(super) always_verify: bool,

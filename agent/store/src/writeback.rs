@@ -415,6 +415,13 @@ impl Store {
         Arc::clone(&self.context.keepers)
     }
 
+    /// Like [`Self::keep_everything`] for one cached blob, until it is written.
+    pub fn keep(&self, task: &TaskId) {
+        if let Some(blob) = lock(&self.index).get(task) {
+            blob.with_state(|state| state.is_for_keeper = true);
+        }
+    }
+
     /// Returns the bytes that blobs in use may have together without waiting for the disk, or
     /// `None` if that sets no limit.
     #[must_use]
@@ -423,8 +430,8 @@ impl Store {
         is_limited.then(|| self.context.buffer_usage.bytes_max())
     }
 
-    /// Drops the least recently used blob that is mostly in the write buffer. Returns whether there
-    /// was one. Blocking.
+    /// Drops the least recently used blob that waits in the write buffer. Returns whether there was
+    /// one. Blocking.
     pub(super) fn shed(&self) -> bool {
         if self.context.has_keeper() {
             return false;
@@ -433,12 +440,19 @@ impl Store {
             let (index, pinned, now) = (lock(&self.index), lock(&self.pinned), clock::now());
             let is_spare = |blob: &&Arc<Blob>| {
                 let buffered = blob.files_if_open().map_or(0, |it| it.buffered_pieces());
+                // A large layer is too much to lose for a few pieces.
+                let least = blob
+                    .task()
+                    .content()
+                    .map_or(0, |_| blob.geometry().pieces() / 2);
                 !in_use(blob)
                     && !pinned.contains(blob.task())
-                    && blob.with_state(|it| !it.is_for_keeper && buffered > it.held().count() / 2)
+                    && buffered > least
+                    && !blob.with_state(|it| it.is_for_keeper)
             };
             let spare = index.values().filter(is_spare);
-            let oldest = spare.max_by_key(|blob| blob.with_state(|state| state.idle(now)));
+            let oldest =
+                spare.max_by_key(|blob| blob.with_state(|it| (it.held().is_full(), it.idle(now))));
             oldest.and_then(|blob| Some((Arc::downgrade(blob), blob.files_if_open()?)))
         };
         let dropped = oldest.filter(|(blob, files)| self.drop_unused(&files.task, blob));

@@ -502,9 +502,14 @@ impl Downloader {
         resumes
     }
 
+    /// Whether this is a prefetch that leaves its source to clients.
+    pub(super) fn is_held_back(&self) -> bool {
+        self.readers.background && self.origin.advice.is_limiting
+    }
+
     pub(super) fn may_fetch_more(&self) -> bool {
         let runs_max = self.origin.concurrency().max(self.origin.source_runs_max);
-        !(self.readers.background && self.origin.advice.is_limiting)
+        !self.is_held_back()
             && self.fetching() + self.origin.fetching_elsewhere
                 < self.tuning.runs_per_node.max(runs_max)
     }
@@ -598,8 +603,11 @@ impl Downloader {
             scatter::mark(&mut lacking);
         } else {
             lacking.truncate(PullPieceRequest::LACKING_MAX);
-            let pieces =
-                self.origin.advice.run_bytes / u64::from(self.geometry.piece_size().bytes());
+            let bytes = match self.origin.advice.is_limiting {
+                true => run_length::BYTES_MAX,
+                false => self.origin.advice.run_bytes,
+            };
+            let pieces = bytes / u64::from(self.geometry.piece_size().bytes());
             run_length::request(&mut lacking, pieces as u32);
         }
         if parts {

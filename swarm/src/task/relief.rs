@@ -122,6 +122,18 @@ impl Downloader {
         }
     }
 
+    /// Ends a trial whose pieces the peers would have sent by now, and returns its last piece.
+    pub(super) fn take_lost_trial(&mut self, now: Instant) -> Option<PieceIndex> {
+        let Relief::Running(trial, run, Some(began)) = self.relief else {
+            return None;
+        };
+        (now > began + trial.piece_time * run.count).then(|| {
+            self.has_won_trial = Some(false);
+            self.relief = Relief::Resting(now + times::PAUSE);
+            PieceIndex(run.end() - 1)
+        })
+    }
+
     /// Handles a fetched piece. The last of a trial decides about the next.
     pub(super) fn judge_relief(&mut self, piece: PieceIndex, now: Instant) {
         let Relief::Running(trial, run, began) = self.relief else {

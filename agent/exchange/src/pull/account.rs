@@ -21,8 +21,8 @@ use crate::traces::{FinishedSpan, SpanKind};
 pub(crate) struct Inflow {
     pub(super) account: ByteAccount,
     pub(super) limit: TaskLimit,
-    /// The runs that this node may have at the source.
-    pub(super) runs_max: AtomicUsize,
+    /// The runs that this node may have at the source for parts ahead.
+    pub(super) spare_runs: AtomicUsize,
     /// Whether the client checks a file in parts against its digest.
     pub(super) is_hashed: AtomicBool,
     /// Whether it has got bytes of a part from elsewhere than this cache.
@@ -34,7 +34,7 @@ impl Inflow {
         Arc::new(Self {
             account: ByteAccount::default(),
             limit: limits.task(),
-            runs_max: AtomicUsize::new(1),
+            spare_runs: AtomicUsize::new(1),
             is_hashed: AtomicBool::new(false),
             is_relayed: AtomicBool::new(false),
         })

@@ -75,7 +75,7 @@ impl Pulls {
         let (current, copy) = file.open(at, space_timeout).await?;
         let digest = digest.map(|it| FileDigest::new(it, copy));
         let fitting = self.context.store.max_bytes() / AHEAD_DIVISOR / self.sizes().part_bytes;
-        let mut reading = PartsReader {
+        let reading = PartsReader {
             ahead: VecDeque::new(),
             ahead_max: fitting.clamp(1, PARTS_AHEAD_MAX as u64) as usize,
             space_timeout: times::TIMEOUT,
@@ -88,7 +88,6 @@ impl Pulls {
             _in_use: self.parts_in_use.clone(),
             file,
         };
-        reading.fetch_ahead();
         Ok(reading.stream())
     }
 
@@ -345,6 +344,7 @@ impl PartsReader {
     async fn next_chunk(&mut self) -> Result<Option<Bytes>, PullError> {
         loop {
             if let Some(bytes) = self.current.next().await {
+                // Any earlier, a part ahead could take the only connection that the source allows.
                 self.fetch_ahead();
                 return bytes.map(Some);
             }
@@ -365,7 +365,6 @@ impl PartsReader {
                 digest.begin_part(copy);
             }
             self.next_offset += self.file.pulls.sizes().part_bytes;
-            self.fetch_ahead();
         }
     }
 
@@ -373,9 +372,12 @@ impl PartsReader {
     /// would have to wait for the disk are left until their turn.
     fn fetch_ahead(&mut self) {
         let (range, part_bytes) = (&self.file.request.range, self.file.pulls.sizes().part_bytes);
-        let runs_max = self.file.inflow.runs_max.load(Ordering::Relaxed);
+        let spare_runs = self.file.inflow.spare_runs.load(Ordering::Relaxed);
+        if spare_runs == 0 {
+            return self.ahead.clear();
+        }
         let earned = (range.end - range.start - self.remaining_bytes) * AHEAD_FACTOR / part_bytes;
-        let count = runs_max.saturating_sub(1).min(earned as usize);
+        let count = spare_runs.min(earned as usize);
         while self.ahead.len() < count.clamp(1, self.ahead_max) {
             let offset = self.next_offset + self.ahead.len() as u64 * part_bytes;
             let Pulls {

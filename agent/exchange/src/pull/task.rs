@@ -236,8 +236,8 @@ impl PullIo {
         node.tell(&self.id().task, clock::now(), |task| {
             task.set_may_replace(!inflow.limit.is_set());
             inflow
-                .runs_max
-                .store(task.source_runs_max(), Ordering::Relaxed);
+                .spare_runs
+                .store(task.spare_runs(), Ordering::Relaxed);
         });
     }
 

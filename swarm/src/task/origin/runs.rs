@@ -93,6 +93,7 @@ impl Downloader {
     /// Grants read credit to runs, and drops dead and finished ones.
     pub(in crate::task) fn drive_origin(&mut self, now: Instant) {
         self.drop_dead_runs(now);
+        self.drop_lost_trial(now);
         self.settle_challenges();
         self.challenge_crawling_runs(now);
         self.prune_awaiting_upload(now);
@@ -137,6 +138,22 @@ impl Downloader {
             .iter()
             .copied()
             .take(UnsharedPieces::PIECES_MAX)
+    }
+
+    /// Stops a trial that is slower than the peers, since a reader may soon need its pieces.
+    fn drop_lost_trial(&mut self, now: Instant) {
+        let Some(last) = self.take_lost_trial(now) else {
+            return;
+        };
+        if let Some((&run, _)) = self
+            .origin
+            .runs
+            .iter()
+            .find(|(_, it)| it.will_deliver(last))
+        {
+            self.origin.abandon(run);
+            self.actions.push_back(Action::Stop { run });
+        }
     }
 
     fn drop_dead_runs(&mut self, now: Instant) {

@@ -208,6 +208,23 @@ fn a_trial_against_faster_peers_is_longer() {
 }
 
 #[test]
+fn a_trial_ends_once_the_peers_would_have_been_faster() {
+    let mut rig = DownloaderRig::new(&[HOME, 1]);
+    rig.registered(HOME);
+    rig.named(HOME, 1, run_of(0, 64));
+    rig.task.handle_slow_peers(48 << 20, false);
+    rig.task.ask_for_relief(rig.now).unwrap();
+    rig.lease(HOME, 1, run_of(8, 15));
+    for (piece, stops) in [(8, 0), (9, 0), (10, 1)] {
+        rig.task
+            .handle_origin_piece(RunId(1), PieceIndex(piece), rig.now);
+        assert_eq!(rig.count(|it| matches!(it, Action::Stop { .. })), stops);
+        rig.now += 2 * times::PULSE;
+    }
+    assert_eq!(rig.task.poll_trial(rig.now), Some(false));
+}
+
+#[test]
 fn a_node_without_neighbours_soon_fetches_awaited_pieces() {
     let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.task
