@@ -1,8 +1,11 @@
 //! Registry quirks, such as cold pull-through caches and tokens that expire mid-pull, and clients
 //! that read small ranges.
 
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use darter_common::sizes::Sizes;
+use darter_testing::{ScriptedReply, reply, right};
 use darter_tools::demo::image::DemoImage;
 use darter_tools::demo::registry::{self, DemoRegistry};
 use futures_util::StreamExt as _;
@@ -70,6 +73,50 @@ async fn a_registry_that_is_slow_to_answer_is_asked_once() {
         (1, 4 * MIB),
         "{}",
         stage.logs()
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_source_that_limits_connections_sends_the_parts_of_a_file_in_turn() {
+    let plan = StagePlan {
+        agents: 1,
+        layers: vec![3 * MIB],
+        overrides: json!({
+            "registries": {"{host}": {"insecure_http": true}},
+            "rules": [{"regex": "/files/"}],
+        }),
+        sizes: Sizes {
+            whole_bytes_max: 2 * MIB,
+            part_bytes: MIB,
+            ..Sizes::DEFAULT
+        },
+        ..StagePlan::default()
+    };
+    let stage = Stage::start(plan).await;
+    let file = stage.image.layers()[0].read(0..3 * MIB);
+    let (held, times) = (file.clone(), Arc::new(Mutex::new(Vec::new())));
+    let asked_at = times.clone();
+    let source = stage.origin(move |seen| {
+        let mut bytes = right(seen, &held, &[("etag", "\"1\"")]);
+        // A response for more than one piece takes at least 0.8 s.
+        if bytes.len() as u64 > MIB / 2 {
+            let mut asked_at = asked_at.lock().unwrap();
+            asked_at.push(tokio::time::Instant::now());
+            if asked_at.len() == 1 {
+                bytes = reply(429, &[("retry-after", "1")], b"");
+            }
+        }
+        let (step, pause) = (64 * KIB as usize, Duration::from_millis(100));
+        ScriptedReply::Dribble { bytes, step, pause }
+    });
+    let source = source.await;
+    let way = stage.way(0, source.address);
+    assert!(wire::get(&way, "/files/large", &[]).await.whole().await == file);
+    let times = times.lock().unwrap();
+    let gaps = Vec::from_iter(times.windows(2).map(|it| (it[1] - it[0]).as_millis()));
+    assert!(
+        gaps.len() == 3 && gaps.iter().all(|it| *it >= 800),
+        "{gaps:?}"
     );
 }
 

@@ -603,10 +603,12 @@ impl Downloader {
             scatter::mark(&mut lacking);
         } else {
             lacking.truncate(PullPieceRequest::LACKING_MAX);
-            let bytes = match self.origin.advice.is_limiting {
-                true => run_length::BYTES_MAX,
-                false => self.origin.advice.run_bytes,
-            };
+            // With one connection, no other run fills the waits.
+            let SourceAdvice {
+                run_bytes,
+                is_limiting,
+            } = self.origin.advice;
+            let bytes = run_bytes * if is_limiting { 4 } else { 1 };
             let pieces = bytes / u64::from(self.geometry.piece_size().bytes());
             run_length::request(&mut lacking, pieces as u32);
         }
