@@ -75,6 +75,12 @@ async fn each_in_turn(
         }
         agent.resume().await?;
         pulls.finish(all_but(&[victim])).await?;
+        if victim == 0 {
+            // The others join through this agent, and it may have gone down before it saved their
+            // addresses. Its client's retry leaves a copy that no later kill takes from memory.
+            crowd.cluster.wait_for_members(nodes).await?;
+            crowd.pull(image)?.finish(|_| true).await?;
+        }
     }
     let mut shares = Vec::new();
     for image in &images {
