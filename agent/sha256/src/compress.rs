@@ -1,37 +1,40 @@
 //! Chooses SHA-256's compression for the processor.
 //!
-//! The crate sha2 uses SHA instructions. Without them, `vectors` is faster.
+//! The crate sha2 uses SHA instructions. Without them it has half the speed of assembly, so such
+//! x86 processors use vectors. The first target that fits is taken.
 
 use multiversion::multiversion;
 use sha2::block_api::compress256;
 
-use crate::{Block, LANES, State, vectors};
+use crate::{Block, LANES, State};
 
-fn has_sha_instructions() -> bool {
-    #[cfg(target_arch = "x86_64")]
-    return std::arch::is_x86_feature_detected!("sha");
-    #[cfg(target_arch = "aarch64")]
-    return std::arch::is_aarch64_feature_detected!("sha2");
-    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
-    false
+/// Takes `vectors` in the variant for AVX2. In a build that assumes AVX2 everywhere, every variant
+/// would look like that one, although the others may not call it.
+macro_rules! choose {
+    ($vectors:expr, $library:expr) => {
+        #[cfg(not(target_feature = "avx2"))]
+        multiversion::target::match_target! { "x86_64+avx2" => $vectors, _ => $library, };
+        #[cfg(target_feature = "avx2")]
+        $library
+    };
 }
 
 /// Hashes `blocks` in order.
-#[multiversion(targets("x86_64+avx2+bmi1+bmi2"))]
+#[multiversion(targets("x86_64+sha", "x86_64+avx2+bmi1+bmi2"))]
 pub(crate) fn compress(state: &mut State, blocks: &[Block]) {
-    match has_sha_instructions() {
-        true => compress256(state, blocks),
-        false => vectors::compress(state, blocks),
-    }
+    choose!(
+        crate::avx2::compress(state, blocks),
+        compress256(state, blocks)
+    );
 }
 
 /// Hashes an equal share of `blocks` into each of `states`, and leaves out the remainder.
-#[multiversion(targets("x86_64+avx2+bmi1+bmi2"))]
+#[multiversion(targets("x86_64+sha", "x86_64+avx2+bmi1+bmi2"))]
 pub(crate) fn compress_lanes(states: &mut [State; LANES], blocks: &[Block]) {
-    match has_sha_instructions() {
-        true => compress_each(states, blocks),
-        false => vectors::compress_lanes(states, blocks),
-    }
+    choose!(
+        crate::avx2::compress_lanes(states, blocks),
+        compress_each(states, blocks)
+    );
 }
 
 fn compress_each(states: &mut [State; LANES], blocks: &[Block]) {
@@ -47,12 +50,26 @@ mod tests {
 
     use super::*;
 
+    /// Also runs on a processor that would choose its SHA instructions.
+    #[multiversion(targets("x86_64+avx2+bmi1+bmi2"))]
+    fn with_vectors(states: &mut [State; LANES], blocks: &[Block]) {
+        choose!(
+            {
+                crate::avx2::compress_lanes(states, blocks);
+                crate::avx2::compress(&mut states[0], blocks);
+            },
+            {
+                compress_lanes(states, blocks);
+                compress(&mut states[0], blocks);
+            }
+        );
+    }
+
     proptest! {
         #[test]
         fn vectors_agree_with_the_library(states: [State; LANES], blocks: Vec<Block>) {
             let (mut ours, mut theirs) = (states, states);
-            vectors::compress_lanes(&mut ours, &blocks);
-            vectors::compress(&mut ours[0], &blocks);
+            with_vectors(&mut ours, &blocks);
             compress_each(&mut theirs, &blocks);
             compress256(&mut theirs[0], &blocks);
             prop_assert_eq!(ours, theirs);

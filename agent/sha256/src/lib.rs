@@ -10,10 +10,11 @@
 //! Nobody has to trust the given states. A piece is skipped only if its bytes were hashed from the
 //! very state that the digest has reached, so the result is always their true SHA-256.
 
+#[cfg(all(target_arch = "x86_64", not(target_feature = "avx2")))]
+mod avx2;
 mod compress;
 #[cfg(test)]
 mod tests;
-mod vectors;
 
 use compress::{compress, compress_lanes};
 
