@@ -98,7 +98,7 @@ impl Blob {
     }
 
     /// Puts a piece into the write buffer, or else on the disk. While that is behind, the piece
-    /// takes the place of blobs that their clients have read.
+    /// takes the place of blobs that nobody uses.
     fn place(&self, files: &BlobFiles, piece: VerifiedPiece) -> io::Result<()> {
         let (pace, store) = (&self.context.pace, self.context.store.upgrade());
         let is_behind = pace.is_behind(clock::now());

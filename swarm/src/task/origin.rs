@@ -325,7 +325,6 @@ impl OriginRuns {
             next_run: 0,
             fetching_elsewhere: 0,
             source_runs_max: 1,
-
             advice: SourceAdvice::default(),
             news: SourceNews::default(),
             may_replace: true,
