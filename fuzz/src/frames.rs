@@ -345,7 +345,10 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
             &PieceReply::Piece {
                 proof,
                 length: 5,
-                midstates: darter_tracker::Added(Some(Box::default())),
+                shortcuts: Added(Some(darter_swarm::wire::Shortcuts {
+                    midstates: Some(Box::default()),
+                    vouchers: Vec::new(),
+                })),
             },
         ),
         said(5, &TurnFrame::Again { holds: 4 }),

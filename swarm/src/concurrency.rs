@@ -65,6 +65,8 @@ pub(crate) struct Concurrency {
     retry_at: Option<Instant>,
     halved_at: Option<Instant>,
     limited_until: Option<Instant>,
+    /// Until when any login is limited.
+    refusing_until: Option<Instant>,
     used_at: Instant,
 }
 
@@ -90,6 +92,7 @@ impl Concurrency {
             retry_at: None,
             halved_at: None,
             limited_until: None,
+            refusing_until: None,
             used_at: now,
         }
     }
@@ -104,6 +107,17 @@ impl Concurrency {
             run_bytes: self.run_bytes,
             is_limiting: self.runs == 1 && self.limited_until.is_some_and(|until| now < until),
         }
+    }
+
+    /// Returns a controller for the login that has just been refused, and leaves only the halving
+    /// to the others. Returns `None` for a second login, since the limit then applies to all.
+    pub(crate) fn split_off_refused(&mut self, now: Instant) -> Option<Self> {
+        let earlier = std::mem::replace(&mut self.refusing_until, self.limited_until);
+        earlier.is_none_or(|until| now >= until).then(|| Self {
+            limited_until: self.limited_until.take(),
+            window: None,
+            ..*self
+        })
     }
 
     /// Records that no run is under way. That time says nothing about the source.

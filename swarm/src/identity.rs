@@ -144,8 +144,15 @@ impl ClusterKeys {
         self.secrets.iter().any(|it| self.has_tagged(it, signer))
     }
 
+    /// Whether `signer` was tagged with the sending secret, which alone is certain to be in every
+    /// member's ring.
+    #[must_use]
+    pub fn is_accepted_everywhere(&self, signer: &Signer) -> bool {
+        self.has_tagged(&self.secrets[0], signer)
+    }
+
     /// Returns a stored proof in a form that every member accepts, whichever secret it was made
-    /// under. Only the sending secret is certain to be in the receiver's ring.
+    /// under.
     ///
     /// The new signer is no member, so the sender takes no blame for another's bytes. A new tag for
     /// the first signer would let that one join again.
@@ -157,14 +164,13 @@ impl ClusterKeys {
         piece: PieceIndex,
         proof: PieceProof,
     ) -> PieceProof {
-        let sending = &self.secrets[0];
-        if self.has_tagged(sending, &proof.signer) {
+        if self.is_accepted_everywhere(&proof.signer) {
             return proof;
         }
         let message = piece_message(task, geometry, piece, &proof.digest);
         verify_signature(&proof.signer, &message, &proof.signature())
             .ok()
-            .and_then(|()| NodeKey::new(self, &sending.renewer, 0))
+            .and_then(|()| NodeKey::new(self, &self.secrets[0].renewer, 0))
             .map_or(proof, |it| {
                 it.sign_piece(task, geometry, piece, proof.digest)
             })
@@ -272,7 +278,7 @@ impl NodeKey {
         }
     }
 
-    fn sign(&self, message: &[u8]) -> [u8; 64] {
+    pub(crate) fn sign(&self, message: &[u8]) -> [u8; 64] {
         let mut signature = [0; 64];
         signature.copy_from_slice(self.pair.sign(message).as_ref());
         signature
@@ -308,6 +314,9 @@ pub enum ProofError {
     /// The event's author is not its signer.
     #[error("the event was not signed by its author")]
     Author,
+    /// The voucher has more claims than a batch has pieces.
+    #[error("the voucher is too long")]
+    TooLong,
 }
 
 impl SignedEvent {
@@ -345,11 +354,11 @@ pub fn verify_piece(
     )
 }
 
-fn verify(
+pub(crate) fn verify(
     keys: &ClusterKeys,
     signer: &Signer,
     message: &[u8],
-    signature: &[u8; 64],
+    signature: &[u8],
 ) -> Result<(), ProofError> {
     if !keys.accepts(signer) {
         return Err(ProofError::NotAMember);
@@ -357,18 +366,14 @@ fn verify(
     verify_signature(signer, message, signature)
 }
 
-fn verify_signature(
-    signer: &Signer,
-    message: &[u8],
-    signature: &[u8; 64],
-) -> Result<(), ProofError> {
+fn verify_signature(signer: &Signer, message: &[u8], signature: &[u8]) -> Result<(), ProofError> {
     UnparsedPublicKey::new(&ED25519, &signer.public_key)
         .verify(message, signature)
         .map_err(|_| ProofError::Signature)
 }
 
 /// The signed message for a piece. The leading label provides domain separation.
-fn piece_message(
+pub(crate) fn piece_message(
     task: &TaskId,
     geometry: &Geometry,
     piece: PieceIndex,

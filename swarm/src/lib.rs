@@ -12,7 +12,7 @@
 //!   resolved tags.
 //! - [`task`] is the downloader, and [`pull`] adds its sessions.
 //! - [`upload`] schedules uploads, [`intake`] limits downloads, and [`ahead`] prefetches layers.
-//! - [`batch`] decides how many pieces travel on one turn.
+//! - [`batch`] decides how many pieces travel on one turn, and [`voucher`] signs for them.
 //! - [`liveness`] tracks which members respond, and [`isolation`] detects that this node is the one
 //!   failing.
 //! - [`wire`] defines the messages between peers.
@@ -46,6 +46,7 @@ pub mod times;
 pub mod tuning;
 pub mod upload;
 pub mod verdict;
+pub mod voucher;
 pub mod wire;
 
 mod backoff;

@@ -43,12 +43,12 @@ impl Ticket {
     const BATCHES: Self = Self(1 << 62);
 
     /// Tickets count from here.
-    const MIDSTATES: Self = Self(3 << 61);
+    const SHORTCUTS: Self = Self(3 << 61);
 
-    /// Whether the member that issued this ticket sends midstates.
+    /// Whether the member that issued this ticket sends [`Shortcuts`](crate::wire::Shortcuts).
     #[must_use]
-    pub fn allows_midstates(self) -> bool {
-        self >= Self::MIDSTATES
+    pub fn allows_shortcuts(self) -> bool {
+        self >= Self::SHORTCUTS
     }
 
     /// Whether the member that issued this ticket sends batches.
@@ -119,7 +119,7 @@ impl Uploads {
     #[must_use]
     pub fn new(tuning: &Tuning) -> Self {
         Self {
-            next_ticket: Ticket::MIDSTATES.0,
+            next_ticket: Ticket::SHORTCUTS.0,
             requests: BTreeMap::new(),
             last_turn: BTreeMap::new(),
             turns_offered: 0,

@@ -15,6 +15,7 @@ use darter_tracker::{
 use serde::{Deserialize, Serialize};
 
 use crate::tags::{AcceptHash, TagAnswer, TagId, TagNews};
+use crate::voucher::Voucher;
 
 /// The first frame of a stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,7 +64,8 @@ pub enum Open {
         pieces: PieceRange,
         /// The turn, from [`TurnReply::Turn`].
         ticket: u64,
-        /// Asks for midstates, on a turn that [allows it](crate::upload::Ticket::allows_midstates).
+        /// If set, asks for [`Shortcuts`], with or without midstates. The turn must
+        /// [allow it](crate::upload::Ticket::allows_shortcuts).
         midstates: Added<bool>,
     },
     /// Asks whether the receiver holds a task. The response is [`SearchFrame`]s, ending in `Done`.
@@ -387,9 +389,8 @@ pub enum PieceReply {
         proof: PieceProof,
         /// The number of bytes that follow.
         length: u32,
-        /// If asked for and known: SHA-256's state before each eighth of the piece, rounded down to
-        /// blocks, in the byte order of a digest. For a part, it is the hash of the whole file.
-        midstates: Added<Box<[[u8; 32]; 8]>>,
+        /// If asked for.
+        shortcuts: Added<Shortcuts>,
     },
     /// The turn has expired or was not the requester's. Retry, or try another peer.
     Busy,
@@ -398,6 +399,16 @@ pub enum PieceReply {
     /// The request is still queued. Sent periodically until the final response, so that waiting is
     /// not mistaken for silence.
     Queued,
+}
+
+/// What spares the receiver of a piece some work.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Shortcuts {
+    /// If asked for and known: SHA-256's state before each eighth of the piece, rounded down to
+    /// blocks, in the byte order of a digest. For a part, it is the hash of the whole file.
+    pub midstates: Option<Box<[[u8; 32]; 8]>>,
+    /// They count for the whole batch, which has no more vouchers than pieces.
+    pub vouchers: Vec<Voucher>,
 }
 
 #[cfg(test)]

@@ -8,7 +8,8 @@
 //! [`peer`] and from registries through the `upstream` crate, and stores the bytes with the `store`
 //! crate. [`command`] forwards operator commands to other members, [`traces`] exports spans to a
 //! collector, [`tally`] counts bytes per source, [`introductions`] caches the members' names, and
-//! [`reports`] asks for their health. All ask through [`members`].
+//! [`reports`] asks for their health. All ask through [`members`]. `vouchers` checks the pieces
+//! that come and go.
 //!
 //! The `swarm` crate makes the decisions, and the `transport` crate connects the members.
 
@@ -25,3 +26,4 @@ pub mod reports;
 pub mod tally;
 pub mod traces;
 pub mod upload;
+mod vouchers;

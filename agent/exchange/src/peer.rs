@@ -2,19 +2,19 @@
 
 use std::sync::Arc;
 
-use darter_sha256::Starts;
 use darter_store::verify::run_hashing;
 use darter_store::{Blob, Buffer, HashedBytes};
-use darter_swarm::identity::{ClusterKeys, verify_piece};
 use darter_swarm::upload::Ticket;
 use darter_swarm::wire::{
-    Call, Offer, Open, PieceReply, Reply, SessionFrame, TurnFrame, TurnReply,
+    Call, Offer, Open, PieceReply, Reply, SessionFrame, Shortcuts, TurnFrame, TurnReply,
 };
 use darter_tracker::{Added, ErrorKind, PieceIndex, PieceProof, PieceRange, TaskId};
 use darter_transport::{
     FrameReceiver, FrameSender, NetError, Peer, PeerStream, Transport, TransportKind,
 };
 use futures_util::FutureExt as _;
+
+use crate::vouchers::Vouchers;
 
 /// A blob up to this size, such as a manifest or a config, travels like a message. It then waits for
 /// no TCP handshake, and is too small to delay other messages.
@@ -136,13 +136,13 @@ pub struct BatchRequest {
 }
 
 /// Fetches pieces from `peer` into a buffer of their length, and returns at least the first.
-/// Verifies the length of each, its BLAKE3 digest, and a member's signature of that digest.
+/// Verifies the length of each, its hash, and that a member has signed for it.
 ///
 /// # Errors
 /// See [`PeerError`]. If one piece fails a check, all are dropped here.
-pub async fn pieces(
+pub(crate) async fn pieces(
     transport: &Transport,
-    keys: &Arc<ClusterKeys>,
+    vouchers: Arc<Vouchers>,
     peer: Peer,
     blob: &Blob,
     request: BatchRequest,
@@ -156,7 +156,8 @@ pub async fn pieces(
     };
     let kind = stream.way();
     let (pieces, Ticket(ticket)) = (request.pieces, request.ticket);
-    let midstates = Added((request.is_hashed && request.ticket.allows_midstates()).then_some(true));
+    let is_hashed = request.is_hashed && darter_sha256::is_fast();
+    let midstates = Added(request.ticket.allows_shortcuts().then_some(is_hashed));
     let open = match pieces.count {
         1 if midstates.0.is_none() => Open::Piece {
             task,
@@ -179,8 +180,9 @@ pub async fn pieces(
     for piece in pieces.iter() {
         let end = length + geometry.piece_length(piece) as usize;
         match receive_piece(&mut stream, &mut buffer[length..end]).await {
-            Ok(Some(head)) => {
-                heads.push((piece, head));
+            Ok(Some((proof, mut shortcuts))) => {
+                shortcuts.midstates.take_if(|_| !is_hashed);
+                heads.push((piece, proof, shortcuts));
                 length = end;
             }
             // The rest is requested again.
@@ -191,43 +193,27 @@ pub async fn pieces(
     }
     // Signals to the peer at once that everything has arrived.
     drop(stream);
-    let (keys, mut bytes) = (keys.clone(), buffer.freeze(length));
-    // The store, which alone admits bytes, compares the digests again. This check assigns blame.
-    let verify = move |(piece, (proof, starts)): (PieceIndex, PieceHead)| {
-        verify_piece(&keys, &task, &geometry, piece, &proof)
-            .map_err(|_| PeerError::Wrong("no valid signature"))?;
-        let mut bytes =
-            HashedBytes::hash_inline(bytes.split_to(geometry.piece_length(piece) as usize));
-        if bytes.digest() != proof.digest {
-            return Err(PeerError::Wrong("the bytes do not match their digest"));
-        }
-        if let Some(starts) = starts {
-            bytes.hash_from(&task, &starts);
-        }
-        Ok((piece, proof, bytes))
-    };
-    let verified = run_hashing(length, || heads.into_iter().map(verify).collect());
-    let verified: Result<_, _> = verified.await.map_err(|_| NetError::Closed)?;
-    Ok((verified?, kind))
+    let bytes = buffer.freeze(length);
+    let check = move || vouchers.check_batch(&task, &geometry, heads, bytes);
+    let checked = run_hashing(length, check).await;
+    let checked = checked.map_err(|_| NetError::Closed)?;
+    Ok((checked.map_err(PeerError::Wrong)?, kind))
 }
-
-/// The proof of a piece, and its midstates as the sender tells them.
-type PieceHead = (PieceProof, Option<Box<Starts>>);
 
 /// Receives a piece that fills `into`. Returns its head, or `None` at the end of the stream.
 async fn receive_piece(
     stream: &mut PeerStream,
     into: &mut [u8],
-) -> Result<Option<PieceHead>, PeerError> {
+) -> Result<Option<(PieceProof, Shortcuts)>, PeerError> {
     loop {
         match stream.receive::<PieceReply>().await? {
             Some(PieceReply::Piece {
                 proof,
                 length,
-                midstates,
+                shortcuts,
             }) if length as usize == into.len() => {
                 stream.receive_into(into).await?;
-                return Ok(Some((proof, midstates.0)));
+                return Ok(Some((proof, shortcuts.0.unwrap_or_default())));
             }
             Some(PieceReply::Piece { .. }) => return Err(PeerError::Wrong("wrong length")),
             Some(PieceReply::Busy) => return Err(PeerError::Busy),

@@ -182,6 +182,7 @@ impl Identifier {
             None => (self.by_path(request, entrance)?, None),
         };
         for wanted in [Some(&mut wanted), via.as_mut()].into_iter().flatten() {
+            wanted.keeps_copy = entrance.keeps_copy;
             wanted.outage_policy = self.outage_policies.of(&wanted.named, &wanted.contacted);
         }
         cookies::to_source(&mut wanted.origin.headers, &wanted.contacted);
@@ -511,6 +512,7 @@ impl Arrival {
             is_last_resort: false,
             has_node_login: false,
             has_heartbeats: false,
+            keeps_copy: false,
             notes: Arc::default(),
             bypass: None,
             hints: self.hints,

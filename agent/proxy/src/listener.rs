@@ -180,12 +180,14 @@ impl Proxy {
         method: http::Method,
         url: Uri,
         headers: HeaderMap,
+        keeps_copy: bool,
     ) -> Result<Reply, Failure> {
         let (mut head, ()) = Request::new(()).into_parts();
         (head.method, head.uri, head.headers) = (method, url, headers);
         let entrance = Entrance {
             trusted: true,
             is_preheat: true,
+            keeps_copy,
             ..Entrance::default()
         };
         self.pipeline.run(head, None, &entrance).await?.1

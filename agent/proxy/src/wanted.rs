@@ -65,6 +65,8 @@ pub(crate) struct Wanted {
     pub(crate) has_node_login: bool,
     /// Whether the client gets heartbeats while it waits for an S3 store's response.
     pub(crate) has_heartbeats: bool,
+    /// See [`Intent::keeps_copy`].
+    pub(crate) keeps_copy: bool,
     pub(crate) notes: Arc<RequestNotes>,
     /// The setting that keeps the item out of the swarm, if any.
     pub(crate) bypass: Option<MissReason>,
@@ -160,6 +162,7 @@ impl Wanted {
                 && !self.habits.has(Habit::Verifies),
             resumes_closed: self.habits.has(Habit::ResumesClosed),
             is_fresh: self.cache_control.no_cache && !is_habit,
+            keeps_copy: self.keeps_copy,
         }
     }
 

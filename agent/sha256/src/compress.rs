@@ -19,6 +19,22 @@ macro_rules! choose {
     };
 }
 
+/// Returns whether this crate keeps up with assembly on this processor. If not, midstates cost more
+/// than they save.
+#[must_use]
+pub fn is_fast() -> bool {
+    #[cfg(target_arch = "x86_64")]
+    return is_x86_feature_detected!("sha")
+        || !cfg!(target_feature = "avx2")
+            && is_x86_feature_detected!("avx2")
+            && is_x86_feature_detected!("bmi1")
+            && is_x86_feature_detected!("bmi2");
+    #[cfg(target_arch = "aarch64")]
+    return std::arch::is_aarch64_feature_detected!("sha2");
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+    false
+}
+
 /// Hashes `blocks` in order.
 #[multiversion(targets("x86_64+sha", "x86_64+avx2+bmi1+bmi2"))]
 pub(crate) fn compress(state: &mut State, blocks: &[Block]) {

@@ -16,6 +16,7 @@ mod compress;
 #[cfg(test)]
 mod tests;
 
+pub use compress::is_fast;
 use compress::{compress, compress_lanes};
 
 /// The slices of a piece that are hashed side by side.
@@ -63,6 +64,12 @@ impl Midstates {
             end,
             length: piece.len(),
         })
+    }
+
+    /// Returns whether `piece` leads through these states.
+    #[must_use]
+    pub fn are_of(&self, piece: &[u8]) -> bool {
+        Self::check(&self.starts, piece).as_ref() == Some(self)
     }
 }
 

@@ -25,7 +25,7 @@ pub(super) async fn run(
     pulls: Arc<Pulls>,
     store: Arc<Store>,
 ) {
-    let _for_good = store.keep_everything();
+    store.keep_everything();
     let (mut waiting, mut jobs) = (BTreeMap::new(), JoinSet::new());
     loop {
         while jobs.len() < PULLS_MAX

@@ -122,6 +122,8 @@ pub(crate) struct PreheatClient {
     pub(crate) room: u64,
     /// The tasks that are known to be cached. They are authorized, but not read.
     pub(crate) cached: BTreeSet<TaskId>,
+    /// Whether its downloads are meant for the cache.
+    pub(super) keeps_copy: bool,
 }
 
 impl PreheatClient {
@@ -133,6 +135,7 @@ impl PreheatClient {
             has_stand_in: Arc::default(),
             room: u64::MAX,
             cached: BTreeSet::new(),
+            keeps_copy: false,
         }
     }
 
@@ -328,7 +331,12 @@ impl PreheatClient {
         if !self.delegates.load(Ordering::Relaxed) {
             let outcome = self
                 .proxy
-                .fetch(method.clone(), url.clone(), headers.clone())
+                .fetch(
+                    method.clone(),
+                    url.clone(),
+                    headers.clone(),
+                    self.keeps_copy,
+                )
                 .await;
             if !outcome.as_ref().is_err_and(Failure::asks_for_token) {
                 return self.reply(url, outcome).await;
@@ -336,7 +344,10 @@ impl PreheatClient {
             self.delegates.store(true, Ordering::Relaxed);
         }
         Delegation::Login.apply(&mut headers);
-        let outcome = self.proxy.fetch(method, url.clone(), headers).await;
+        let outcome = self
+            .proxy
+            .fetch(method, url.clone(), headers, self.keeps_copy)
+            .await;
         self.reply(url, outcome).await
     }
 

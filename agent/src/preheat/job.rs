@@ -278,14 +278,14 @@ impl PreheatJob {
 
     /// Does the work, and returns the tasks of the content with their lengths.
     pub(crate) async fn run(
-        self,
+        mut self,
         context: &PreheatContext,
         queues: &PreheatQueues,
         progress: &PreheatProgress,
     ) -> Result<Vec<(TaskId, u64)>, FetchError> {
         progress.nodes.store(1, Ordering::Relaxed);
         context.ready.cancelled().await;
-        let _until_cached = context.store.keep_everything();
+        self.client.keeps_copy = true;
         let reports = context.reports.as_deref();
         let mut manifests = Vec::new();
         let tasks = match &self.source {

@@ -15,9 +15,11 @@ use super::checks::CheckMemo;
 use super::directory::CacheArea;
 use super::error::StoreError;
 use super::memory::BlobId;
+use super::midstates::PieceMidstates;
 use super::partial::BlobFiles;
 use super::state::{BlobProgress, BlobState, BlobStatus};
 use super::verify::{self, HashedBytes, VerifiedPiece};
+use super::vouched::Statement;
 use crate::context::StoreContext;
 
 /// One blob of the cache.
@@ -116,38 +118,58 @@ impl Blob {
         self.progress.subscribe()
     }
 
-    /// Returns the proofs of the stored pieces, or nothing if the journal cannot be read. After
-    /// [`BlobStatus::Poisoned`], returns the proofs of the former pieces, but only once.
+    /// Returns what members have signed about the stored pieces, or nothing if the journal cannot
+    /// be read. A poisoned blob returns that about its former pieces, but only once.
     ///
-    /// Blocks the thread to read the journal, about 170 bytes per piece. It is meant for the rare
-    /// case of assigning blame.
+    /// Blocks the thread to read the journal. It is meant for the rare case of assigning blame.
     #[must_use]
-    pub fn proofs(&self) -> Vec<(PieceIndex, PieceProof)> {
-        if self.with_state(|state| state.outcome()) == BlobStatus::Poisoned {
-            return self.with_state(|state| std::mem::take(&mut state.poisoned_proofs));
-        }
-        let held = self.held();
-        let read = self.files().and_then(|files| {
-            files
-                .proofs()
-                .map_err(|source| StoreError::from_read(self.context.directory.path(), source))
-        });
-        match read {
-            Ok(proofs) => proofs
-                .into_iter()
-                .filter(|(piece, _)| held.contains(*piece))
-                .collect(),
-            Err(error) => {
-                tracing::debug!(task = %self.task, %error, "the proofs of a blob cannot be read");
-                Vec::new()
+    pub fn statements(&self) -> Vec<Statement> {
+        match self.files() {
+            Ok(files) if self.with_state(|it| it.ensure_usable()).is_ok() => {
+                self.statements_in(&files)
             }
+            _ => self.with_state(|it| std::mem::take(&mut it.poisoned_statements)),
         }
+    }
+
+    pub(super) fn statements_in(&self, files: &BlobFiles) -> Vec<Statement> {
+        let proofs = files.proofs().unwrap_or_else(|error| {
+            tracing::warn!(task = %self.task, %error, "the proofs of a blob cannot be read");
+            Vec::new()
+        });
+        let (held, proofs) = (self.held(), proofs.into_iter());
+        let statement = |(piece, proof)| Statement {
+            piece,
+            proof,
+            guarantor: self.with_state(|it| it.vouched.guarantor(piece)),
+            midstates: self
+                .vouched_midstates(files, piece)
+                .map(|it| Box::new(it.states)),
+        };
+        proofs
+            .filter(|it| held.contains(it.0))
+            .map(statement)
+            .collect()
+    }
+
+    /// Returns whether only its guarantor says that a piece matches its proof.
+    pub(super) fn is_unconfirmed(&self, piece: PieceIndex) -> bool {
+        self.with_state(|it| it.vouched.is_unconfirmed(piece))
+    }
+
+    /// Returns the midstates on which an unconfirmed piece was taken. Blocking.
+    pub(super) fn vouched_midstates(
+        &self,
+        files: &BlobFiles,
+        piece: PieceIndex,
+    ) -> Option<PieceMidstates> {
+        self.is_unconfirmed(piece).then(|| files.midstates(piece))?
     }
 
     /// Stores a piece and makes it readable. Returns `false` if it was already stored. Concurrent
     /// calls are allowed for any pieces.
     ///
-    /// The caller must have verified the signature of `proof`. The piece is stored even if the
+    /// The caller must have verified a signature for `proof`. The piece is stored even if the
     /// future is dropped.
     ///
     /// # Errors

@@ -366,7 +366,7 @@ impl Store {
                     return Err(StoreError::Stopped);
                 }
                 copy.write(
-                    &verify::read_piece_to_copy(&original, piece)
+                    &verify::read_and_verify_piece(&original, piece)
                         .map_err(|_| StoreError::NotHeld { piece })?,
                 )
                 .and_then(|()| pace.after_write(&copy, geometry.piece_length(piece).into()))

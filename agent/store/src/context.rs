@@ -104,8 +104,7 @@ pub(crate) struct StoreContext {
     pub(crate) reads: tokio::sync::Semaphore,
     pub(crate) buffer_usage: BufferUsage,
     pub(crate) pace: DiskPace,
-    /// Shared with the callers of [`Store::keep_everything`].
-    pub(crate) keepers: Arc<()>,
+    pub(crate) keeps_everything: AtomicBool,
     /// The time at which any blob last got a piece.
     pub(crate) written_at: Mutex<Instant>,
     /// The number of blobs that `writeback` follows.

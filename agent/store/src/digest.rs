@@ -10,8 +10,8 @@ use crate::blob::Blob;
 use crate::midstates::PieceMidstates;
 use crate::partial::BlobFiles;
 use crate::publish;
-use crate::state::HashStep;
-use crate::verify::{BlobHasher, CorruptPiece, check_on_disk, read_piece};
+use crate::state::{BlobStatus, HashStep};
+use crate::verify::{BlobHasher, CorruptPiece, check_on_disk, read_and_verify_piece, read_piece};
 
 /// Resumes hashing on a blocking thread if there is data to hash and no thread is hashing.
 ///
@@ -53,14 +53,15 @@ pub(crate) fn hash_prefix(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
             let decided = if hasher.matches(blob.task().digest()) {
                 publish::complete(blob, files, generation)
             } else if let Some(corrupt) = first_corrupt_piece(files) {
-                // No signer is to blame: the disk has changed these bytes since they were verified.
                 publish::drop_corrupt_piece(blob, files, corrupt);
                 blob.with_state(|state| {
                     state.end_hash_step(generation, BlobHasher::new(blob.task().digest()), false)
                 });
                 false
             } else {
-                publish::poison(blob, files, generation)
+                publish::poison(blob, files, |state| {
+                    state.record_verdict(generation, BlobStatus::Poisoned)
+                })
             };
             if decided {
                 return;
@@ -93,12 +94,16 @@ fn hash_piece(
     {
         return Ok(());
     }
-    let verified = cached.map_or_else(|| read_piece(files, piece), Ok)?;
+    let verified = match cached {
+        Some(cached) => cached,
+        None if hasher.has_midstates() => read_and_verify_piece(files, piece)?,
+        None => read_piece(files, piece)?,
+    };
     if let Some(states) = hasher.record(&[verified.bytes()]) {
         let (digest, midstates) = (verified.proof().digest, PieceMidstates::of_blob(states));
-        // The bytes may have been damaged ones that a repair has replaced since.
+        // A repair may have replaced the bytes. A guarantor answers only for its own midstates.
         blob.with_state(|state| {
-            if state.hash_generation() == generation {
+            if state.hash_generation() == generation && !state.vouched.is_unconfirmed(piece) {
                 lock(&files.midstates).insert(piece, &digest, &midstates);
             }
         });

@@ -18,6 +18,7 @@
 //! - `digest` advances the digest of the whole blob as its pieces arrive. `midstates` lets it skip
 //!   those that are hashed already, and `midstate_slots` saves them.
 //! - `publish` moves a blob that matches its digest, and discards one that does not.
+//! - `vouched` records who answers for a piece.
 //! - `recover` restores the state at startup from the files that `listing` finds.
 //! - `evict` frees space, `upkeep` monitors the disk, and `scrub` rechecks stored pieces.
 //! - `borrowed` serves the blobs of a container runtime, and `lent` those in a folder.
@@ -68,6 +69,7 @@ mod state;
 mod tests;
 mod upkeep;
 pub mod verify;
+mod vouched;
 mod write;
 mod write_buffer;
 mod writeback;
@@ -92,6 +94,7 @@ pub use self::saved::SavedFile;
 pub use self::state::{BlobProgress, BlobStatus};
 pub use self::upkeep::CacheHealth;
 pub use self::verify::HashedBytes;
+pub use self::vouched::Statement;
 
 use self::directory::{CacheArea, CacheDirectory};
 pub use self::directory::{FilePlace, objection};
@@ -146,7 +149,7 @@ impl Store {
                 reads: tokio::sync::Semaphore::new(read::READS_MAX),
                 buffer_usage: BufferUsage::default(),
                 pace: pace::DiskPace::default(),
-                keepers: Arc::default(),
+                keeps_everything: AtomicBool::new(false),
                 written_at: Mutex::new(clock::now()),
                 writeback_jobs: AtomicUsize::new(0),
                 runtime_watches: AtomicUsize::new(0),

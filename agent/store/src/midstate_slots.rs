@@ -1,6 +1,7 @@
 //! Reads and saves the records of `midstates` in a blob's journal.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -88,6 +89,20 @@ impl BlobFiles {
         }
     }
 
+    /// Saves the record of one piece now, in place of any for its earlier bytes. Blocking.
+    pub(super) fn save_midstates_of(&self, piece: PieceIndex) -> io::Result<()> {
+        let record = self.unsaved(piece).unwrap_or_default();
+        self.journal.write_all_at(&record, self.slot(piece))
+    }
+
+    /// Erases the record of a piece that is about to be dropped. Blocking.
+    pub(super) fn erase_midstates(&self, piece: PieceIndex) {
+        lock(&self.midstates).remove(piece);
+        if self.midstates(piece).is_some() {
+            self.write_slots(piece, &[0; RECORD_BYTES]);
+        }
+    }
+
     fn write_slots(&self, first: PieceIndex, records: &[u8]) {
         if let Err(error) = self.journal.write_all_at(records, self.slot(first)) {
             tracing::debug!(task = %self.task, %error, "midstates were not saved");
@@ -130,6 +145,8 @@ impl Blob {
         let jobs = self.context.jobs.clone();
         drop(jobs.spawn_blocking(move || {
             let files = self.files().ok()?;
+            // Their guarantors answer only for the midstates of their arrival.
+            new.retain(|piece, _| !self.is_unconfirmed(*piece));
             let proofs = if new.is_empty() {
                 Ok(Vec::new())
             } else {

@@ -52,6 +52,12 @@ impl PieceMidstates {
         self.states.starts
     }
 
+    /// Returns the states before and after the piece.
+    #[must_use]
+    pub fn borders(&self) -> [StateBytes; 2] {
+        [self.states.starts[0], self.states.end]
+    }
+
     fn encode(&self, digest: &PieceDigest) -> Vec<u8> {
         let Midstates { starts, end, .. } = &self.states;
         let body = [starts.as_flattened(), end, &self.crc.to_le_bytes()].concat();

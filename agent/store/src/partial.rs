@@ -28,7 +28,7 @@ use super::error::StoreError;
 use super::journal;
 use super::midstates::MidstateRecords;
 use super::verify::VerifiedPiece;
-use super::write_buffer::WriteBuffer;
+use super::write_buffer::{BufferShare, WriteBuffer};
 
 /// The open data file and journal of a blob.
 pub(super) struct BlobFiles {
@@ -304,9 +304,9 @@ impl BlobFiles {
     }
 
     /// Writes a piece to the buffer, if that has room. Writes must not overlap.
-    pub(super) fn write_to_buffer(&self, verified: &VerifiedPiece, is_disk_behind: bool) -> bool {
+    pub(super) fn write_to_buffer(&self, verified: &VerifiedPiece, share: BufferShare) -> bool {
         let (piece, buffer) = (verified.piece(), self.buffer.get());
-        let fits = buffer.is_some_and(|it| it.write(verified, is_disk_behind));
+        let fits = buffer.is_some_and(|it| it.write(verified, share));
         if fits {
             self.set_checked(piece, Instant::now());
         }
@@ -372,6 +372,7 @@ impl BlobFiles {
     pub(super) fn erase_record(&self, piece: PieceIndex) -> io::Result<()> {
         let _flushing = lock(&self.flush_lock);
         lock(&self.checked).remove(piece);
+        self.erase_midstates(piece);
         if let Some(buffer) = self.buffer.get() {
             buffer.remove(piece);
         }

@@ -13,8 +13,8 @@ use darter_tracker::PieceIndex;
 use super::blob::Blob;
 use super::directory::CacheArea;
 use super::partial::BlobFiles;
-use super::state::BlobStatus;
-use super::writeback;
+use super::state::{BlobState, BlobStatus};
+use super::{verify, writeback};
 
 /// Marks a blob that matched its digest as complete, which releases the last piece to readers. Then
 /// has it published.
@@ -23,6 +23,9 @@ use super::writeback;
 pub(super) fn complete(blob: &Arc<Blob>, files: &Arc<BlobFiles>, generation: u64) -> bool {
     if !blob.update_state(|state| state.record_verdict(generation, BlobStatus::Complete)) {
         return false;
+    }
+    if blob.task().content().is_some() {
+        blob.with_state(|state| state.vouched.acquit());
     }
     blob.context.memory.remove_blob(blob.id);
     match blob.context.settings.write_delay.is_zero() {
@@ -86,22 +89,21 @@ fn relocate(
     moved.sync()
 }
 
-/// Poisons a blob whose pieces match their proofs but which does not match its digest. Keeps the
-/// proofs for assigning blame, and removes the files.
-///
-/// Returns `false` if the bytes have changed since they were hashed, so hashing must start over.
-pub(super) fn poison(blob: &Arc<Blob>, files: &BlobFiles, generation: u64) -> bool {
-    let proofs = files.proofs().unwrap_or_else(|error| {
-        tracing::warn!(task = %blob.task(), %error, "the proofs of a poisoned blob cannot be read");
-        Vec::new()
-    });
+/// Poisons a blob if `decide` does, and returns whether it has. Keeps what is needed to assign
+/// blame, and removes the files.
+pub(super) fn poison(
+    blob: &Blob,
+    files: &BlobFiles,
+    decide: impl FnOnce(&mut BlobState) -> bool,
+) -> bool {
+    let statements = blob.statements_in(files);
     // A caller that sees the outcome may recreate the blob, but must wait until the file names are
     // free.
     let _disk = lock(&blob.context.disk);
     let decided = blob.update_state(|state| {
-        let decided = state.record_verdict(generation, BlobStatus::Poisoned);
+        let decided = decide(state);
         if decided {
-            state.poisoned_proofs = proofs;
+            state.poisoned_statements = statements;
             // Count it before a reader can see the outcome.
             blob.context.metrics.poisoned.inc();
         }
@@ -125,15 +127,25 @@ pub(super) fn poison(blob: &Arc<Blob>, files: &BlobFiles, generation: u64) -> bo
 
 /// Drops a piece that is corrupt on disk and keeps the rest. A published blob becomes partial
 /// again, because the replacement piece has not been hashed with the others.
+///
+/// A forged piece poisons its blob instead: a repair would let clients finish with its bytes.
 pub(super) fn drop_corrupt_piece(blob: &Blob, files: &BlobFiles, piece: PieceIndex) {
     // Block rewrites of the piece until the end, so that a crash cannot leave it in a published
     // blob.
     let mut dropped = lock(&blob.write_lock);
+    let (is_unconfirmed, vouched) = (
+        blob.is_unconfirmed(piece),
+        blob.vouched_midstates(files, piece),
+    );
+    let is_forged = vouched.is_some_and(|it| verify::is_forged(files, piece, &it));
+    if is_forged && poison(blob, files, BlobState::record_forgery) {
+        return;
+    }
     if !blob.update_state(|state| state.drop_corrupt_piece(piece)) {
         return;
     }
     let proof = files.proof(piece).ok().flatten();
-    dropped.insert(piece, proof.map(|it| it.digest));
+    dropped.insert(piece, proof.map(|it| it.digest).filter(|_| !is_unconfirmed));
     blob.context.memory.remove(blob.id, piece);
     tracing::warn!(
         task = %blob.task(),

@@ -3,19 +3,20 @@
 //!
 //! ```text
 //! Incomplete --whole digest matches--> Complete --a piece is corrupt--> Incomplete
-//!     |  \--whole digest differs--> Poisoned
+//!     |  \--whole digest differs, or a piece is forged--> Poisoned
 //!     \--discarded, evicted, files removed--> Gone (from Complete too)
 //! ```
 
 use std::time::{Duration, Instant};
 
 use darter_common::clock;
-use darter_tracker::{Bitmap, Digest, Geometry, PieceIndex, PieceProof};
+use darter_tracker::{Bitmap, Digest, Geometry, PieceIndex};
 
 use super::directory::CacheArea;
 use super::error::StoreError;
 use super::reservation::Reservation;
 use super::verify::BlobHasher;
+use super::vouched::{Statement, VouchedPieces};
 
 /// The status of a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,15 +82,15 @@ pub(super) struct BlobState {
     /// Whether a job of `writeback` follows the blob.
     pub(super) awaits_writeback: bool,
     /// Whether a caller wants the cached copy itself.
-    pub(super) is_for_keeper: bool,
+    pub(super) is_kept: bool,
     /// Whether a sync failed. Pieces are then verified on every read.
     pub(super) always_verify: bool,
     /// The time of the last scrub, or else the time at which the blob was loaded.
     pub(super) scrubbed_at: Instant,
     /// Whether pieces were lost and this has not been reported yet.
     damaged: bool,
-    /// The proofs of a poisoned blob.
-    pub(super) poisoned_proofs: Vec<(PieceIndex, PieceProof)>,
+    pub(super) vouched: VouchedPieces,
+    pub(super) poisoned_statements: Vec<Statement>,
 }
 
 /// The time of a blob's last use, as an instant minus a duration.
@@ -137,11 +138,12 @@ impl BlobState {
             claimed_at: None,
             written_at: clock::now(),
             awaits_writeback: false,
-            is_for_keeper: false,
+            is_kept: false,
             always_verify: false,
             scrubbed_at: clock::now(),
             damaged: false,
-            poisoned_proofs: Vec::new(),
+            vouched: VouchedPieces::default(),
+            poisoned_statements: Vec::new(),
         }
     }
 
@@ -228,6 +230,7 @@ impl BlobState {
             return false;
         }
         self.lost += 1;
+        self.vouched.remove(piece);
         // Nobody wants the rest of a blob that is only partly read.
         self.damaged |= self.outcome == BlobStatus::Complete || self.reservation.is_for_whole();
         let in_progress = self.hashing.hasher.is_none() && piece == self.hashing.next;
@@ -291,6 +294,15 @@ impl BlobState {
         }
         self.outcome = outcome;
         true
+    }
+
+    /// Poisons a blob that has a forged piece. Returns `false` if it has its verdict already.
+    pub(super) fn record_forgery(&mut self) -> bool {
+        let is_open = self.outcome == BlobStatus::Incomplete;
+        if is_open {
+            self.outcome = BlobStatus::Poisoned;
+        }
+        is_open
     }
 
     /// Marks the blob as gone. A poisoned blob stays poisoned, so that its readers see the reason.

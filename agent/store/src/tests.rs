@@ -500,14 +500,14 @@ async fn poisoned_blob_is_not_served_and_can_be_refetched() {
         store.create(&right.task, right.geometry),
         Err(StoreError::Poisoned)
     ));
-    let proofs = blob.proofs();
+    let proofs = |it: &Blob| Vec::from_iter(it.statements().iter().map(|it| (it.piece, it.proof)));
     assert_eq!(
-        proofs,
+        proofs(&blob),
         (0..3)
             .map(|p| (PieceIndex(p), forged.proof(p)))
             .collect::<Vec<_>>()
     );
-    assert!(blob.proofs().is_empty());
+    assert!(proofs(&blob).is_empty());
 
     store.discard(&right.task);
     assert!(store.find(&right.task).is_none());
@@ -515,7 +515,7 @@ async fn poisoned_blob_is_not_served_and_can_be_refetched() {
     assert!(drain(&mut again.reader(0..3 * PIECE)).await.0 == right.bytes);
     // The correct proofs identify the member that lied.
     assert_eq!(
-        again.proofs(),
+        proofs(&again),
         (0..3)
             .map(|p| (PieceIndex(p), right.proof(p)))
             .collect::<Vec<_>>()

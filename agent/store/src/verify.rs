@@ -8,7 +8,8 @@
 //! from reopened files. Pieces in `memory` have not been read from disk and are not checked again.
 //! The SHA-256 or SHA-512 of the whole blob is computed incrementally, from memory where possible.
 //!
-//! The caller verifies that a member signed the proof before it passes a piece to the store.
+//! The caller verifies that a member has signed for the proof before it passes a piece to the store.
+//! If that member also vouches for the piece's midstates, those replace BLAKE3 on arrival.
 
 use std::io;
 use std::sync::Arc;
@@ -16,20 +17,23 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use darter_common::hash::DigestHasher;
-use darter_sha256::{Midstates, Sha256, Starts};
-use darter_tracker::{Digest, Geometry, PieceDigest, PieceIndex, PieceProof, TaskId};
+use darter_sha256::{Midstates, Sha256, Starts, StateBytes};
+use darter_tracker::{Digest, Geometry, NodeId, PieceDigest, PieceIndex, PieceProof, TaskId};
 
 use super::buffers::{BufferPool, CHUNK_BYTES};
 use super::error::StoreError;
 use super::midstates::PieceMidstates;
 use super::partial::BlobFiles;
+use super::vouched::Guarantee;
 
-/// Bytes with their digest. Only hashing can construct this, so the holder need not hash again.
+/// Bytes with their digest, as computed or as a member vouches for their midstates. Only hashing
+/// can construct this, so the holder need not hash again.
 #[derive(Clone, Debug)]
 pub struct HashedBytes {
     bytes: Bytes,
     digest: PieceDigest,
     pub(super) midstates: Option<PieceMidstates>,
+    pub(super) guarantee: Option<Guarantee>,
 }
 
 /// Runs `work`, which hashes `length` bytes. Up to one chunk is hashed inline, which is faster than
@@ -64,16 +68,48 @@ impl HashedBytes {
             digest: PieceDigest::of(&bytes),
             bytes,
             midstates: None,
+            guarantee: None,
         }
     }
 
-    /// Computes the SHA-256 midstates of a piece of `task`, from the `starts` that a peer has told.
-    /// Wrong ones are ignored: they prove no lie, since the peer's disk may have caused them.
-    pub fn hash_from(&mut self, task: &TaskId, starts: &Starts) {
-        self.midstates = Midstates::check(starts, &self.bytes).map(|it| match task.content() {
+    /// Hashes a piece of `task` that a peer has sent with `proof`, only once if it can.
+    ///
+    /// Wrong `starts` are ignored: they prove no lie, since the peer's disk may have caused them.
+    /// `guarantor` returns the member that vouches for the proof, alone or with these borders.
+    #[must_use]
+    pub fn received(
+        task: &TaskId,
+        proof: &PieceProof,
+        bytes: Bytes,
+        starts: Option<&Starts>,
+        guarantor: impl Fn(Option<[StateBytes; 2]>) -> Option<NodeId>,
+    ) -> Self {
+        let midstates = starts.and_then(|it| Midstates::check(it, &bytes));
+        let midstates = midstates.map(|it| match task.content() {
             Some(_) => PieceMidstates::of_blob(it),
-            None => PieceMidstates::of_part(it, std::slice::from_ref(&self.bytes)),
+            None => PieceMidstates::of_part(it, std::slice::from_ref(&bytes)),
         });
+        let of_digest = midstates
+            .as_ref()
+            .and_then(|it| guarantor(Some(it.borders())));
+        let guarantee = of_digest
+            .or_else(|| guarantor(None))
+            .map(|guarantor| Guarantee {
+                guarantor,
+                covers_digest: of_digest.is_some(),
+            });
+        Self {
+            digest: of_digest.map_or_else(|| PieceDigest::of(&bytes), |_| proof.digest),
+            bytes,
+            midstates,
+            guarantee,
+        }
+    }
+
+    /// Returns whether a member vouches for the signature of the piece's proof.
+    #[must_use]
+    pub fn is_vouched(&self) -> bool {
+        self.guarantee.is_some()
     }
 
     /// Returns the digest of the bytes.
@@ -175,14 +211,21 @@ pub(super) fn read_piece(
     check_piece(files, piece, proof, bytes, began)
 }
 
-/// Reads a whole piece and always verifies it, for a copy that is published without another check.
-pub(super) fn read_piece_to_copy(
+/// Reads a whole piece and always verifies it, for a copy or for midstates that others rely on.
+pub(super) fn read_and_verify_piece(
     files: &BlobFiles,
     piece: PieceIndex,
 ) -> Result<VerifiedPiece, CorruptPiece> {
     let (proof, bytes) = read_with_proof(files, piece)?;
     let hashed = HashedBytes::hash_inline(bytes);
     check_received(&files.geometry, piece, &proof, hashed).map_err(|_| CorruptPiece)
+}
+
+/// Returns whether a stored piece contradicts its proof, although the disk has not changed it.
+pub(super) fn is_forged(files: &BlobFiles, piece: PieceIndex, midstates: &PieceMidstates) -> bool {
+    read_with_proof(files, piece).is_ok_and(|(proof, bytes)| {
+        PieceDigest::of(&bytes) != proof.digest && midstates.states.are_of(&bytes)
+    })
 }
 
 fn read_with_proof(
@@ -353,14 +396,18 @@ impl BlobHasher {
     /// Creates a hasher for the algorithm of `digest`.
     pub fn new(digest: &Digest) -> Self {
         Self(TaskId::blob(*digest).content().map(|it| match it {
-            Digest::Sha256(_) => Algorithm::Sha256(Sha256::default()),
-            Digest::Sha512(_) => Algorithm::Other(DigestHasher::like(&it)),
+            Digest::Sha256(_) if darter_sha256::is_fast() => Algorithm::Sha256(Sha256::default()),
+            _ => Algorithm::Other(DigestHasher::like(&it)),
         }))
     }
 
     /// Returns whether there is no digest to compute.
     pub(crate) fn is_idle(&self) -> bool {
         self.0.is_none()
+    }
+
+    pub(crate) fn has_midstates(&self) -> bool {
+        matches!(self.0, Some(Algorithm::Sha256(_)))
     }
 
     /// Hashes the next bytes.

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use darter_common::clock;
 use darter_common::lock::lock;
 use darter_common::metrics::PieceOrigin;
@@ -13,7 +14,9 @@ use tokio::sync::oneshot;
 use crate::blob::Blob;
 use crate::error::StoreError;
 use crate::partial::BlobFiles;
+use crate::state::BlobState;
 use crate::verify::{HashedBytes, VerifiedPiece};
+use crate::write_buffer::BufferShare;
 use crate::{publish, verify, writeback};
 
 impl Blob {
@@ -68,29 +71,41 @@ impl Blob {
             return Ok(None);
         }
         let (length, midstates) = (bytes.length(), bytes.midstates.take());
+        let guarantee = bytes.guarantee;
+        let is_unconfirmed = guarantee.is_some_and(|it| it.covers_digest);
         let verified = verify::check_received(&self.geometry, piece, proof, bytes)?;
         if dropped
             .get(&piece)
-            .is_some_and(|it| *it != Some(proof.digest))
+            .is_some_and(|it| is_unconfirmed || *it != Some(proof.digest))
         {
             self.revision.fetch_add(1, Ordering::SeqCst);
         }
         let files = self.files()?;
         self.with_state(|state| state.reservation.plan_piece(piece));
         self.reserve_blocking(&files)?;
-        self.with_state(|state| state.is_for_keeper |= self.context.has_keeper());
         writeback::begin_buffering(self, &files);
         *lock(&self.context.written_at) = clock::now();
         let directory = self.context.directory.path();
+        let failed = |error| StoreError::from_write(directory, "writing a piece", length, error);
         // Readers that the piece wakes find it in memory.
-        self.place(&files, verified)
-            .map_err(|error| StoreError::from_write(directory, "writing a piece", length, error))?;
+        self.place(&files, verified).map_err(failed)?;
         match midstates {
             Some(it) => lock(&files.midstates).insert(piece, &proof.digest, &it),
             // Earlier ones may be those of damaged bytes.
             None => lock(&files.midstates).remove(piece),
         }
-        self.update_state(|state| state.record_piece(piece))
+        if is_unconfirmed && files.buffered(piece).is_none() {
+            files.save_midstates_of(piece).map_err(failed)?;
+        }
+        let record = |state: &mut BlobState| {
+            if let Some(guarantee) = guarantee {
+                state
+                    .vouched
+                    .insert(self.geometry.pieces(), piece, guarantee);
+            }
+            state.record_piece(piece)
+        };
+        self.update_state(record)
             .inspect_err(|_| self.context.memory.remove(self.id, piece))?;
         dropped.remove(&piece);
         self.context.metrics.piece(source);
@@ -98,12 +113,17 @@ impl Blob {
     }
 
     /// Puts a piece into the write buffer, or else on the disk. While that is behind, the piece
-    /// takes the place of blobs that nobody uses.
+    /// takes the place of blobs that nobody uses, unless its own blob is kept.
     fn place(&self, files: &BlobFiles, piece: VerifiedPiece) -> io::Result<()> {
         let (pace, store) = (&self.context.pace, self.context.store.upgrade());
-        let is_behind = pace.is_behind(clock::now());
-        while !files.write_to_buffer(&piece, is_behind) {
-            if !(is_behind && files.takes_pieces() && store.as_ref().is_some_and(|it| it.shed())) {
+        let share = match self.with_state(|state| state.is_kept) {
+            true => BufferShare::Half,
+            false if pace.is_behind(clock::now()) => BufferShare::All,
+            false => BufferShare::Usual,
+        };
+        let may_shed = matches!(share, BufferShare::All);
+        while !files.write_to_buffer(&piece, share) {
+            if !(may_shed && files.takes_pieces() && store.as_ref().is_some_and(|it| it.shed())) {
                 let began = clock::now();
                 files.write(&piece)?;
                 pace.record_write(piece.bytes().len(), began, clock::now());
@@ -112,6 +132,34 @@ impl Blob {
             }
         }
         Ok(())
+    }
+
+    /// Checks the `bytes` of a stored piece against its `proof`, if only its guarantor has done so.
+    ///
+    /// # Errors
+    /// [`StoreError::NotHeld`] if they differ. The piece is then dropped.
+    pub async fn confirm(
+        self: &Arc<Self>,
+        piece: PieceIndex,
+        proof: &PieceProof,
+        bytes: &Bytes,
+    ) -> Result<(), StoreError> {
+        let lost = self.with_state(|state| state.lost());
+        if !self.is_unconfirmed(piece) {
+            return self.with_state(|state| state.check_servable(piece));
+        }
+        if HashedBytes::of(bytes.clone()).await?.digest() == proof.digest {
+            // Other bytes may have taken their place.
+            self.with_state(|it| (it.lost() == lost).then(|| it.vouched.confirm(piece)));
+            return Ok(());
+        }
+        let blob = Arc::clone(self);
+        let drop_piece = move || {
+            blob.files()
+                .map(|it| publish::drop_corrupt_piece(&blob, &it, piece))
+        };
+        self.context.blocking(drop_piece).await??;
+        Err(StoreError::NotHeld { piece })
     }
 
     /// Reads a piece from disk on a blocking thread.

@@ -58,6 +58,16 @@ impl BufferUsage {
     }
 }
 
+/// How full the buffer may be after a piece is added.
+#[derive(Clone, Copy)]
+pub(super) enum BufferShare {
+    /// For a blob that will not give way to others.
+    Half,
+    Usual,
+    /// While the disk is behind.
+    All,
+}
+
 /// The buffered pieces of one blob.
 pub(super) struct WriteBuffer {
     /// The usage up to which this blob may add pieces, usually and while the disk is behind.
@@ -101,11 +111,11 @@ impl WriteBuffer {
     }
 
     /// Stores a piece. Returns `false` if it has to go to disk instead.
-    pub(super) fn write(&self, piece: &VerifiedPiece, is_disk_behind: bool) -> bool {
-        let bytes_max = if is_disk_behind {
-            self.bytes_max
-        } else {
-            self.usual_bytes_max
+    pub(super) fn write(&self, piece: &VerifiedPiece, share: BufferShare) -> bool {
+        let bytes_max = match share {
+            BufferShare::Half => self.usual_bytes_max.min(self.bytes_max / 2),
+            BufferShare::Usual => self.usual_bytes_max,
+            BufferShare::All => self.bytes_max,
         };
         let mut pieces = lock(&self.pieces);
         let fits = pieces.is_open && self.usage.grow(piece.bytes().len() as u64, bytes_max);

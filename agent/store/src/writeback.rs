@@ -365,8 +365,8 @@ impl<'a> WritePace<'a> {
 }
 
 impl StoreContext {
-    pub(super) fn has_keeper(&self) -> bool {
-        Arc::strong_count(&self.keepers) > 1
+    fn keeps_everything(&self) -> bool {
+        self.keeps_everything.load(Ordering::Relaxed)
     }
 }
 
@@ -408,17 +408,16 @@ impl Store {
         self.context.blocking(persist).await?
     }
 
-    /// Lets writes wait for a disk that is behind, until the result is dropped. This is for a
-    /// caller that wants the cached copy itself.
-    #[must_use]
-    pub fn keep_everything(&self) -> impl Send + Sync + use<> {
-        Arc::clone(&self.context.keepers)
+    /// Lets all blobs wait for a disk that is behind, so that none gives way.
+    pub fn keep_everything(&self) {
+        self.context.keeps_everything.store(true, Ordering::Relaxed);
     }
 
-    /// Like [`Self::keep_everything`] for one cached blob, until it is written.
+    /// Likewise for one blob, whose caller wants the cached copy itself. Such blobs leave half of
+    /// the write buffer to others.
     pub fn keep(&self, task: &TaskId) {
         if let Some(blob) = lock(&self.index).get(task) {
-            blob.with_state(|state| state.is_for_keeper = true);
+            blob.with_state(|state| state.is_kept = !self.context.keeps_everything());
         }
     }
 
@@ -426,14 +425,15 @@ impl Store {
     /// `None` if that sets no limit.
     #[must_use]
     pub fn bytes_in_use_max(&self) -> Option<u64> {
-        let is_limited = !self.context.has_keeper() && self.context.pace.is_behind(clock::now());
+        let is_limited =
+            !self.context.keeps_everything() && self.context.pace.is_behind(clock::now());
         is_limited.then(|| self.context.buffer_usage.bytes_max())
     }
 
     /// Drops the least recently used blob that waits in the write buffer. Returns whether there was
     /// one. Blocking.
     pub(super) fn shed(&self) -> bool {
-        if self.context.has_keeper() {
+        if self.context.keeps_everything() {
             return false;
         }
         let oldest = {
@@ -448,7 +448,7 @@ impl Store {
                 !in_use(blob)
                     && !pinned.contains(blob.task())
                     && buffered > least
-                    && !blob.with_state(|it| it.is_for_keeper)
+                    && !blob.with_state(|it| it.is_kept)
             };
             let spare = index.values().filter(is_spare);
             let oldest =

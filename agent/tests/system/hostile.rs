@@ -142,11 +142,27 @@ async fn lied_to(manner: LiarBehaviour, asked_max: impl Fn(Duration) -> usize) {
     scene.spares(3).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_peer_that_signs_corrupt_data_is_named() {
+    is_named_in_the_end(LiarBehaviour::SignsWrongBytes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_peer_that_vouches_for_corrupt_data_is_named() {
+    if darter_sha256::is_fast() {
+        is_named_in_the_end(LiarBehaviour::VouchesForWrongBytes).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_peer_that_vouches_for_a_forged_proof_is_named() {
+    is_named_in_the_end(LiarBehaviour::VouchesForWrongProof).await;
+}
+
 /// Only the digest of the whole blob exposes wrong bytes with a valid signature. The agent aborts
 /// the response, refetches the blob from the registry, identifies the culprit and reports it.
-#[tokio::test(start_paused = true)]
-async fn a_peer_that_vouches_for_corrupt_data_is_detected() {
-    let scene = LiarScene::start(3, 12 * MIB, LiarBehaviour::SignsWrongBytes).await;
+async fn is_named_in_the_end(manner: LiarBehaviour) {
+    let scene = LiarScene::start(3, 12 * MIB, manner).await;
     let (stage, blob, victim, late) = (&scene.stage, &scene.blob, 1, 2);
     let path = stage.blob_path(&blob.digest());
     let ended = wire::get(&stage.through(victim), &path, &[])

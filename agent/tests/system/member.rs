@@ -15,7 +15,10 @@ use darter_store::{self as store, Store};
 use darter_swarm::batch;
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_swarm::tags::TagId;
-use darter_swarm::wire::{Call, Offer, Open, PieceReply, Reply, SessionFrame, TurnReply};
+use darter_swarm::voucher::{Claim, Voucher};
+use darter_swarm::wire::{
+    Call, Offer, Open, PieceReply, Reply, SessionFrame, Shortcuts, TurnReply,
+};
 use darter_tools::demo::image::DemoBlob;
 use darter_tracker::memory::MemoryCluster;
 use darter_tracker::{
@@ -324,11 +327,11 @@ impl TestMember {
                 PieceReply::Piece {
                     proof,
                     length,
-                    midstates,
+                    shortcuts,
                 },
                 mut stream,
             ) => {
-                assert_eq!(midstates.0, None, "earlier releases reject them");
+                assert_eq!(shortcuts.0, None, "earlier releases reject them");
                 Some((proof, stream.receive_bytes(length as usize).await.unwrap()))
             }
             (PieceReply::NotHeld, _) => None,
@@ -375,6 +378,10 @@ pub(crate) enum LiarBehaviour {
     BreaksOff,
     /// Signs wrong bytes, which only a member can do.
     SignsWrongBytes,
+    /// Vouches that wrong bytes match a valid proof by another signer.
+    VouchesForWrongBytes,
+    /// Vouches for a proof of wrong bytes that it has made up in another's name.
+    VouchesForWrongProof,
 }
 
 /// A member that claims to hold a whole blob.
@@ -416,6 +423,34 @@ impl Liar {
         self.asked.lock().unwrap().get(&peer).map_or(0, Vec::len)
     }
 
+    fn vouches(&self) -> bool {
+        use LiarBehaviour::{VouchesForWrongBytes, VouchesForWrongProof};
+        matches!(self.manner, VouchesForWrongBytes | VouchesForWrongProof)
+    }
+
+    /// Returns a proof in the name of an innocent member, and a voucher that makes `sent` pass.
+    fn vouch(
+        &self,
+        task: &TaskId,
+        piece: PieceIndex,
+        right: &[u8],
+        sent: &[u8],
+    ) -> (PieceProof, Shortcuts) {
+        let innocent = NodeKey::new(&self.member.keys, &[1; 32], 1).unwrap();
+        let mut proof = innocent.sign_piece(task, &self.geometry, piece, PieceDigest::of(right));
+        let mut midstates = darter_sha256::Sha256::default().record(&[sent]);
+        if self.manner == LiarBehaviour::VouchesForWrongProof || midstates.is_none() {
+            (proof.digest, midstates) = (PieceDigest::of(sent), None);
+        }
+        let borders = midstates.as_ref().map(|it| [it.starts[0], it.end]);
+        let claim = Claim::new(task, &self.geometry, piece, &proof, borders);
+        let shortcuts = Shortcuts {
+            midstates: midstates.map(|it| Box::new(it.starts)),
+            vouchers: vec![Voucher::sign(&self.member.key, vec![claim])],
+        };
+        (proof, shortcuts)
+    }
+
     async fn serve(&self, incoming: IncomingStream) -> Result<(), NetError> {
         let IncomingStream {
             peer,
@@ -449,7 +484,8 @@ impl Liar {
             }
             Some(Open::Ask { .. }) => {
                 // Grant every turn immediately.
-                let sends_batches = self.manner == LiarBehaviour::WrongLaterInBatch;
+                let sends_batches =
+                    self.vouches() || self.manner == LiarBehaviour::WrongLaterInBatch;
                 stream
                     .send(&TurnReply::Turn {
                         ticket: if sends_batches { u64::MAX } else { 0 },
@@ -501,11 +537,14 @@ impl Liar {
             if self.manner == LiarBehaviour::BreaksOff {
                 sent = right[..length as usize / 2].to_vec();
             }
-            let midstates = Added::default();
+            let vouched = self
+                .vouches()
+                .then(|| self.vouch(&task, piece, &right, &sent));
+            let (vouched, shortcuts) = vouched.unzip();
             let reply = PieceReply::Piece {
-                proof,
+                proof: vouched.unwrap_or(proof),
                 length,
-                midstates,
+                shortcuts: Added(shortcuts),
             };
             stream.send_with(&reply, Bytes::from(sent)).await?;
         }

@@ -1,7 +1,9 @@
 //! The piece protocol as a foreign peer sees it: an agent serves pieces by number, with a proof,
 //! and only for tasks that it holds.
 
+use darter_sha256::Midstates;
 use darter_swarm::identity::verify_piece;
+use darter_swarm::voucher::Claim;
 use darter_swarm::wire::{Open, PieceReply};
 use darter_tracker::{Added, Digest, PieceDigest, PieceIndex, PieceRange, TaskId};
 
@@ -100,16 +102,72 @@ async fn a_batch_ends_at_its_limit_or_with_the_blob() {
         while let Some(PieceReply::Piece {
             proof,
             length,
-            midstates,
+            shortcuts,
         }) = hear(&mut stream).await
         {
-            assert_eq!(midstates.0.is_some(), asks);
+            assert_eq!(shortcuts.0.is_some(), asks);
             let bytes = stream.receive_bytes(length as usize).await.unwrap();
             assert!(bytes == blob.read(cut[first.0 as usize + came].clone()));
             assert_eq!(proof.digest, PieceDigest::of(&bytes));
             came += 1;
         }
         assert_eq!(came, expected, "{pieces:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_signature_covers_a_batch_and_travels_on_with_it() {
+    let mut stage = Stage::start(StagePlan {
+        agents: 2,
+        ..many_pieces()
+    })
+    .await;
+    stage.make_home(0).await;
+    let blob = stage.image.layers()[0].clone();
+    let (task, geometry) = (TaskId::blob(blob.digest()), stage.geometry(&blob));
+    let member = TestMember::join(&stage, 0).await;
+    let agents = [0, 1].map(|at| member.at(stage.agent(at).addresses().peer));
+    for (at, agent) in agents.into_iter().enumerate() {
+        stage.get(at, &blob).await;
+        let mut line = member.line(agent, task).await;
+        let pieces = PieceRange {
+            first: PieceIndex(32),
+            count: 16,
+        };
+        let open = Open::Batch {
+            task,
+            pieces,
+            ticket: ticket(&mut line).await.unwrap(),
+            midstates: Added(Some(true)),
+        };
+        let mut stream = member.transport.open_bulk(agent).await.unwrap();
+        stream.send_last(&open).await.unwrap();
+        let (mut claims, mut vouchers) = (Vec::new(), Vec::new());
+        for piece in pieces.iter() {
+            let Some(PieceReply::Piece {
+                proof,
+                length,
+                shortcuts,
+            }) = hear(&mut stream).await
+            else {
+                panic!("no {piece:?}");
+            };
+            let (bytes, shortcuts) = (
+                stream.receive_bytes(length as usize).await,
+                shortcuts.0.unwrap(),
+            );
+            let states = shortcuts
+                .midstates
+                .and_then(|it| Midstates::check(&it, &bytes.unwrap()));
+            assert_eq!(states.is_some(), darter_sha256::is_fast());
+            let borders = states.map(|it| [it.starts[0], it.end]);
+            claims.push(Claim::new(&task, &geometry, piece, &proof, borders));
+            vouchers.extend(shortcuts.vouchers);
+        }
+        assert_eq!(vouchers.len(), 1);
+        assert_eq!(vouchers[0].verify(&member.keys), Ok(()));
+        assert_eq!(vouchers[0].claims, claims);
+        assert_eq!(vouchers[0].signer.node(), agents[0].id);
     }
 }
 

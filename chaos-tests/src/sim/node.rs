@@ -347,8 +347,9 @@ impl SimWorld {
         };
         let stored = &mut self.nodes[node as usize].stored;
         stored.insert(layer, pull.task.have().clone());
-        let whole = PullEnding::Whole(Vec::new());
-        self.with(node, |core, view| core.end(&task, whole, view, now));
+        self.with(node, |core, view| {
+            core.end(&task, PullEnding::Whole, view, now)
+        });
     }
 
     /// Advances the client after a layer has gained pieces.

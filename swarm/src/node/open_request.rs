@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use darter_tracker::{ClientErrorRequest, LeaseId, NodeId, TaskId};
+use darter_tracker::{LeaseId, NodeId, TaskId};
 
 /// A request without a response.
 #[derive(Debug)]
@@ -25,8 +25,8 @@ pub(super) enum RequestKind {
     Session(TaskId),
     /// The home's news for another home.
     News,
-    /// A call whose reply is ignored. The complaints follow it if it succeeds.
-    Notice(Vec<ClientErrorRequest>),
+    /// A call whose reply is ignored.
+    Notice,
     /// A call that the node's caller sends.
     External,
 }

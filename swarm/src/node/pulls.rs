@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
 use darter_tracker::{
-    Added, Bitmap, ClientErrorRequest, Geometry, NodeId, PieceIndex, PieceRange, RegisterRequest,
-    RegistryTag, ReportPieceRequest, ServiceDownRequest, TaskId,
+    Added, Bitmap, Geometry, NodeId, PieceIndex, PieceRange, RegisterRequest, RegistryTag,
+    ReportPieceRequest, ServiceDownRequest, TaskId,
 };
 
 use super::Node;
@@ -41,6 +41,8 @@ pub struct PullStart {
     pub is_scattered: bool,
     /// Its source. The pulls of one source share a limit on their runs.
     pub source: RegistryTag,
+    /// Its source and its client's login there.
+    pub login: RegistryTag,
     /// Seeds the tie-breaks.
     pub seed: u64,
 }
@@ -57,17 +59,17 @@ impl PullStart {
             alone: false,
             is_scattered: false,
             source: RegistryTag::default(),
+            login: RegistryTag(1),
             seed,
         }
     }
 }
 
 /// The outcome of a pull.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub enum PullEnding {
-    /// The blob is complete and matches its digest. The complaints name the members that signed
-    /// wrong pieces in an earlier attempt.
-    Whole(Vec<ClientErrorRequest>),
+    /// The blob is complete and matches its digest.
+    Whole,
     /// The pull has failed, or has no reader any more.
     Incomplete,
 }
@@ -85,6 +87,7 @@ pub(super) struct ActivePull {
     /// Packet counts of the members that owe a response.
     packets: PacketCounts,
     pub(super) source: RegistryTag,
+    pub(super) login: RegistryTag,
     /// The run count that the other pulls know.
     pub(super) runs: usize,
     /// Whether the pull has no homes because the node is isolated. It still accepts sessions.
@@ -141,6 +144,7 @@ impl Node {
             homes_stale_since: None,
             packets: PacketCounts::default(),
             source: start.source,
+            login: start.login,
             runs: 0,
             isolated,
         });
@@ -176,12 +180,10 @@ impl Node {
         // The pull may have been offered a slot that it will not use.
         self.intake.pass_on();
         match (ending, ended.pull.task.home()) {
-            (PullEnding::Whole(complaints), _) => {
-                self.report_whole(&mut ended.pull, complaints, view, now);
-            }
+            (PullEnding::Whole, _) => self.report_whole(&mut ended.pull, view, now),
             (PullEnding::Incomplete, Some(home)) => {
                 let call = Call::ServiceDown(ServiceDownRequest { task: *task });
-                self.call(home, *task, RequestKind::Notice(Vec::new()), call, now);
+                self.call(home, *task, RequestKind::Notice, call, now);
             }
             (PullEnding::Incomplete, None) => {}
         }
@@ -193,13 +195,7 @@ impl Node {
     }
 
     /// Tells neighbours, the home and the cluster that this node holds the whole blob.
-    fn report_whole(
-        &mut self,
-        pull: &mut Pull,
-        complaints: Vec<ClientErrorRequest>,
-        view: &dyn NodeView,
-        now: Instant,
-    ) {
+    fn report_whole(&mut self, pull: &mut Pull, view: &dyn NodeView, now: Instant) {
         let (task, geometry) = (pull.task.id(), pull.task.geometry());
         // The digest may match before the downloader has heard of the last pieces.
         let pieces = vec![PieceRange {
@@ -230,7 +226,7 @@ impl Node {
             let homes = self.reach.responsive_homes(self.id, &task, view, now);
             (homes[0], Call::Register(request))
         };
-        self.call(home, task, RequestKind::Notice(complaints), call, now);
+        self.call(home, task, RequestKind::Notice, call, now);
         self.announce(task, geometry, pull.poll_progress(true));
     }
 

@@ -96,14 +96,10 @@ impl Node {
                 self.home().handle_news(from, news, now);
             }
             (RequestKind::News, _) => {}
-            (RequestKind::Notice(_), Reply::Failed(error)) => {
+            (RequestKind::Notice, Reply::Failed(error)) => {
                 tracing::debug!(home = %from, %error, "a report to a home failed");
             }
-            (RequestKind::Notice(complaints), _) => {
-                for complaint in complaints {
-                    self.complain(from, complaint, now);
-                }
-            }
+            (RequestKind::Notice, _) => {}
             (RequestKind::External, reply) => {
                 let output = NodeOutput::Replied(number, Box::new(reply));
                 self.outputs.push_back(output);
@@ -132,7 +128,7 @@ impl Node {
 
     /// Reports a peer's failure to a home.
     pub(super) fn complain(&mut self, home: NodeId, complaint: ClientErrorRequest, now: Instant) {
-        let (task, kind) = (complaint.task, RequestKind::Notice(Vec::new()));
+        let (task, kind) = (complaint.task, RequestKind::Notice);
         self.call(home, task, kind, Call::ReportError(complaint), now);
     }
 
@@ -186,7 +182,7 @@ impl Node {
     pub(super) fn detach_requests(&mut self, ended: &TaskId) {
         self.requests.retain(|_, request| {
             if matches!(&request.kind, RequestKind::Pull(task, _) if task == ended) {
-                request.kind = RequestKind::Notice(Vec::new());
+                request.kind = RequestKind::Notice;
             }
             !matches!(&request.kind, RequestKind::Session(task) if task == ended)
         });

@@ -1,4 +1,6 @@
 //! Shares a node's runs at each source between its pulls.
+//!
+//! The first login that a source refuses gets a controller of its own, and holds back no other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -6,19 +8,35 @@ use std::time::Instant;
 use darter_tracker::RegistryTag;
 
 use super::Node;
+use super::pulls::ActivePull;
 use crate::concurrency::{Concurrency, SourceNews};
 use crate::times;
+
+/// Returns the name of a pull's controller.
+pub(super) fn controller(
+    sources: &BTreeMap<RegistryTag, Concurrency>,
+    pull: &ActivePull,
+) -> RegistryTag {
+    match sources.contains_key(&pull.login) {
+        true => pull.login,
+        false => pull.source,
+    }
+}
 
 impl Node {
     /// Passes a pull's news to the controller of its source. Returns whether its limits change.
     pub(super) fn record_source_news(&mut self, at: usize, now: Instant) -> bool {
         let active = &mut self.pulls[at];
-        let (source, news) = (active.source, active.pull.task.take_source_news());
+        let (source, login) = (controller(&self.sources, active), active.login);
+        let news = active.pull.task.take_source_news();
         if news == SourceNews::default() {
             return false;
         }
         self.inflow.from_sources += news.bytes;
-        let pulls = self.pulls.iter().filter(|it| it.source == source);
+        let pulls = self
+            .pulls
+            .iter()
+            .filter(|it| controller(&self.sources, it) == source);
         let open = pulls.map(|it| it.pull.task.open_runs()).sum();
         let concurrency = self
             .sources
@@ -26,7 +44,12 @@ impl Node {
             .or_insert_with(|| Concurrency::new(now));
         let before = concurrency.runs();
         concurrency.record(news, open, now);
-        concurrency.runs() != before || news.pause.is_some()
+        let has_changed = concurrency.runs() != before;
+        if news.pause.is_some() && source != login {
+            let refused = concurrency.split_off_refused(now);
+            self.sources.extend(refused.map(|it| (login, it)));
+        }
+        has_changed || news.pause.is_some()
     }
 
     /// Tells each pull how many runs the others have at its source, and returns the pulls that
@@ -34,15 +57,16 @@ impl Node {
     pub(super) fn share_run_counts(&mut self, now: Instant) -> Vec<usize> {
         let mut totals: BTreeMap<RegistryTag, usize> = BTreeMap::new();
         for active in &self.pulls {
-            *totals.entry(active.source).or_default() += active.runs;
+            *totals.entry(controller(&self.sources, active)).or_default() += active.runs;
         }
         let mut resumed = Vec::new();
         for (at, active) in self.pulls.iter_mut().enumerate() {
-            let source = self.sources.get(&active.source);
+            let name = controller(&self.sources, active);
+            let source = self.sources.get(&name);
             let runs_max = source.map_or(1, Concurrency::runs);
             let advice = source.map(|it| it.advice(now)).unwrap_or_default();
             active.pull.task.set_source_advice(advice);
-            let total = totals.entry(active.source).or_default();
+            let total = totals.entry(name).or_default();
             let (task, others) = (&mut active.pull.task, *total - active.runs);
             if task.handle_fetching_elsewhere(others, runs_max, now) {
                 *total = (*total).max(others + task.fetching());
@@ -56,9 +80,10 @@ impl Node {
     /// source that has no verdict gets one trial at a time.
     pub(super) fn pulse_sources(&mut self, now: Instant) {
         self.sources.retain(|_, it| !it.is_stale(now));
-        for (source, concurrency) in &mut self.sources {
-            let mut pulls = self.pulls.iter().filter(|it| it.source == *source);
-            if !pulls.any(|it| it.pull.task.has_runs()) {
+        let fetching = self.pulls.iter().filter(|it| it.pull.task.has_runs());
+        let busy = BTreeSet::from_iter(fetching.map(|it| controller(&self.sources, it)));
+        for (name, concurrency) in &mut self.sources {
+            if !busy.contains(name) {
                 concurrency.record_idle();
             }
         }

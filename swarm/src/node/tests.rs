@@ -15,7 +15,7 @@ use darter_tracker::{
 use super::pulls::RANKINGS_MAX;
 use super::upload::{LINGERING_MAX, UNUSED_TURNS_MAX};
 use super::*;
-use crate::source::Stakes;
+use crate::source::{Stakes, Trouble};
 use crate::task::{Action, Fallback, ReaderId};
 use crate::upload::AHEAD;
 use crate::wire::{Call, Offer, Reply};
@@ -407,5 +407,46 @@ fn a_peer_is_not_blamed_while_it_serves_another_pull() {
             has_ended |= bench.node.verdict(&task(2), stakes, bench.now).is_some();
         }
         assert_eq!([is_dropped, has_ended], [!is_serving; 2]);
+    }
+}
+
+#[test]
+fn one_refused_login_holds_back_no_other_but_two_do() {
+    let NodeBench {
+        mut node,
+        view,
+        now,
+    } = NodeBench::new(0);
+    for (number, login) in [(1, 7), (2, 7), (3, 8), (4, 9)] {
+        let start = PullStart {
+            alone: true,
+            login: RegistryTag(login),
+            ..PullStart::whole(task(number), geometry(), Bitmap::new(PIECES), 1)
+        };
+        node.begin(start, &view, now);
+        node.tell(&task(number), now, |it| {
+            it.handle_reader(ReaderId(1), PieceIndex(0), now)
+        });
+    }
+    let mut outputs = Vec::new();
+    for (refused, are_all_limited) in [(task(1), false), (task(3), true)] {
+        outputs.extend(std::iter::from_fn(|| node.poll_output(&view)));
+        let run = outputs.iter().find_map(|it| match it {
+            NodeOutput::Registry(of, Action::Fetch { run, .. }) if *of == refused => Some(*run),
+            _ => None,
+        });
+        let refusal = Trouble::Limited(times::MEMORY);
+        node.tell(&refused, now, |it| {
+            it.handle_origin_failed(run.unwrap(), refusal, now)
+        });
+        let controllers = node
+            .pulls
+            .iter()
+            .map(|it| sources::controller(&node.sources, it));
+        let limited = controllers.map(|it| node.sources[&it].advice(now).is_limiting);
+        assert_eq!(
+            Vec::from_iter(limited),
+            [true, true, are_all_limited, are_all_limited]
+        );
     }
 }

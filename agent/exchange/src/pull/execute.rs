@@ -14,7 +14,7 @@ use darter_tracker::{NodeId, PieceRange};
 use darter_transport::{FrameReceiver, NetError, Peer, Transport};
 use tokio::sync::Semaphore;
 
-use super::handle::{PullContext, PullHandle};
+use super::handle::{PullHandle, Pulls};
 use super::task::{PullEvent, PullSender};
 use crate::peer::{self, BatchRequest, PeerError};
 use crate::traces::FinishedSpan;
@@ -24,20 +24,20 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Fetches a batch from a peer on the turn `ticket` and stores it.
 pub(super) async fn fetch_pieces(
-    context: &PullContext,
+    pulls: &Pulls,
     handle: &PullHandle,
     transport: &Transport,
     peer: Peer,
     ticket: Ticket,
     mut pieces: PieceRange,
 ) -> PullEvent {
-    let (blob, limit) = (&handle.blob, &handle.inflow.limit);
+    let (context, blob, limit) = (&pulls.context, &handle.blob, &handle.inflow.limit);
     let (task, first) = (*blob.task(), pieces.first);
     if limit.is_set() {
         // The limit delays the next request, so a batch would exceed it in a burst.
         pieces.count = 1;
     }
-    let (started_at, keys) = (clock::now(), &context.keys);
+    let (started_at, vouchers) = (clock::now(), pulls.vouchers.clone());
     let length = batch::length(blob.geometry(), pieces);
     let buffer = context.store.buffers().take(length as usize);
     let is_hashed = task.content().is_some() || handle.inflow.is_hashed.load(Ordering::Relaxed);
@@ -46,7 +46,7 @@ pub(super) async fn fetch_pieces(
         pieces,
         is_hashed,
     };
-    let result = peer::pieces(transport, keys, peer, blob, request, buffer).await;
+    let result = peer::pieces(transport, vouchers, peer, blob, request, buffer).await;
     let span = || {
         let (server, took) = (peer.addr.to_string(), clock::since(started_at));
         FinishedSpan {

@@ -9,13 +9,13 @@ use darter_common::lock::lock;
 use darter_common::metrics::Metrics;
 use darter_common::rate::RateLimits;
 use darter_common::sizes::Sizes;
-use darter_store::{Blob, BlobStatus, Store, StoreError};
+use darter_store::{Blob, BlobStatus, Statement, Store, StoreError};
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_swarm::node::Finding;
 use darter_swarm::task::ReaderId;
 use darter_swarm::times;
 use darter_swarm::wire::{Note, Open};
-use darter_tracker::{Geometry, NodeId, PieceIndex, PieceProof, PieceRange, PieceSizeRule, TaskId};
+use darter_tracker::{Geometry, NodeId, PieceIndex, PieceRange, PieceSizeRule, TaskId};
 use darter_transport::Transport;
 use darter_upstream::Upstream;
 use futures_util::future::join_all;
@@ -49,6 +49,7 @@ use crate::members;
 use crate::notes::Notes;
 use crate::tally::SourceTally;
 use crate::traces::Traces;
+use crate::vouchers::Vouchers;
 
 /// Concurrent pulls on one node, at roughly 100 KiB each. Further clients are passed through to the
 /// registry.
@@ -99,8 +100,9 @@ pub struct Pulls {
     start_lock: tokio::sync::Mutex<()>,
     /// Held while all members are told of wrong pieces.
     pub(super) broadcast_lock: tokio::sync::Mutex<()>,
-    /// Blobs that failed verification, with the proofs of their pieces.
-    pub(super) distrusted: Mutex<BTreeMap<TaskId, Vec<(PieceIndex, PieceProof)>>>,
+    /// Blobs that failed verification, with what was signed about their pieces.
+    pub(super) distrusted: Mutex<BTreeMap<TaskId, Vec<Statement>>>,
+    pub(crate) vouchers: Arc<Vouchers>,
     pub(super) damage: Arc<DamageLog>,
     pub(super) loops: TaskTracker,
     pub(super) stopping: CancellationToken,
@@ -212,6 +214,7 @@ impl Pulls {
         Arc::new(Self {
             damage: Arc::new(DamageLog::open(context.store.path())),
             split: SplitTasks::open(context.store.path()),
+            vouchers: Arc::new(Vouchers::new(context.keys.clone(), context.node.clone())),
             context,
             pulls: Mutex::default(),
             start_lock: tokio::sync::Mutex::default(),

@@ -60,10 +60,10 @@ pub(super) struct WrongCopy {
 impl WrongCopy {
     /// A digest does not tell which piece is wrong, so all count as wrong. Blocking.
     pub(super) fn of(copy: &Blob) -> Self {
-        let proofs = copy.proofs().into_iter();
+        let statements = copy.statements().into_iter();
         Self {
             task: *copy.task(),
-            pieces: proofs.map(|(piece, it)| (piece, it.digest)).collect(),
+            pieces: statements.map(|it| (it.piece, it.proof.digest)).collect(),
         }
     }
 

@@ -26,7 +26,11 @@ impl Pulls {
         let refresh = Refresh::of(self, &request);
         let mut read = RelayedRead::new(self, Read::Blob(request.clone().into()));
         read.file = file.clone();
+        let (task, keeps_copy) = (request.task, request.intent.keeps_copy);
         let bytes = read.open(self.find_or_pull(request, file).await).await?;
+        if keeps_copy {
+            self.context.store.keep(&task);
+        }
         Ok(match refresh {
             Some(refresh) => refresh.compare(bytes),
             None => bytes,

@@ -4,6 +4,7 @@
 //! client until a request fails, and then turns to the client that has been ready for longest.
 
 use std::cmp::Reverse;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::{Duration, Instant, SystemTime};
 
 use darter_common::registry::RegistryPath;
@@ -48,6 +49,12 @@ impl PullClient {
     /// Returns the name of its server.
     pub(super) fn source(&self) -> RegistryTag {
         RegistryTag::of(self.origin.url.authority().map_or("", |it| it.as_str()))
+    }
+
+    /// Returns the name of its server and its user, or else its credential. It stays on this node.
+    pub(super) fn login(&self) -> RegistryTag {
+        let user = claims::user_name(&self.origin.headers).ok_or(self.credential);
+        RegistryTag(BuildHasherDefault::<DefaultHasher>::new().hash_one((self.source().0, user)))
     }
 
     /// Returns whether the source sees the same URL and credentials from both clients.

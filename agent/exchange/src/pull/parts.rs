@@ -387,7 +387,8 @@ impl PartsReader {
             } = &*self.file.pulls;
             let bytes_then = Arc::strong_count(parts_in_use) as u64 * part_bytes;
             let room = context.store.bytes_in_use_max();
-            if offset >= range.end || room.is_some_and(|it| (part_bytes..bytes_then).contains(&it))
+            // Preheats may have half of it.
+            if offset >= range.end || room.is_some_and(|it| it >= part_bytes && bytes_then > it / 2)
             {
                 return;
             }

@@ -86,6 +86,7 @@ impl Pulls {
         file: Option<Arc<Inflow>>,
     ) -> Result<bool, PullError> {
         self.uses.record(task, None);
+        let is_for_cache = file.is_none();
         if self.find_complete(&task).is_some() {
             return Ok(true);
         }
@@ -95,6 +96,9 @@ impl Pulls {
         let whole = &(0..length);
         let joined = self.join(task, length, from_ref(whole), None, file, PULLS_AHEAD_MAX);
         let handle = joined.await?;
+        if is_for_cache {
+            self.context.store.keep(&task);
+        }
         let _wanted = BackgroundGuard::new(handle.clone());
         Ok(handle.end().await.is_none() && self.find_complete(&task).is_some())
     }

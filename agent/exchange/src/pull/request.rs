@@ -68,6 +68,8 @@ pub struct Intent {
     pub resumes_closed: bool,
     /// Whether it wants the source's bytes, unless a digest vouches for the cluster's.
     pub is_fresh: bool,
+    /// Whether it reads in order to fill the cache, and so would rather wait for the disk.
+    pub keeps_copy: bool,
 }
 
 /// The identity of a client, as far as it can be determined: a repository and a credential.

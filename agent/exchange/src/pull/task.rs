@@ -89,6 +89,10 @@ impl PullIo {
                 .as_ref()
                 .map(PullClient::source)
                 .unwrap_or_default(),
+            login: pull_client
+                .as_ref()
+                .map(PullClient::login)
+                .unwrap_or_default(),
             seed: rand::random(),
         };
         blob.plan(start.parts.as_ref());

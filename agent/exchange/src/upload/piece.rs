@@ -1,12 +1,14 @@
 //! Sends a piece or a batch to a peer that holds a turn.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use darter_store::StoreError;
+use bytes::Bytes;
+use darter_store::{Blob, StoreError};
 use darter_swarm::times;
 use darter_swarm::upload::Ticket;
-use darter_swarm::wire::PieceReply;
-use darter_tracker::{Added, NodeId, PieceRange, TaskId};
+use darter_swarm::wire::{PieceReply, Shortcuts};
+use darter_tracker::{Added, NodeId, PieceIndex, PieceProof, PieceRange, TaskId};
 use darter_transport::{NetError, PeerStream};
 use futures_util::future::OptionFuture;
 use tokio::sync::oneshot;
@@ -16,15 +18,17 @@ use super::Uploader;
 use super::requests::PeerRequest;
 use crate::members::unless_gone;
 use crate::traces::FinishedSpan;
+use crate::vouchers::BatchVouchers;
 
 impl Uploader {
+    /// `with_midstates` is `None` for a peer that takes no [`Shortcuts`].
     pub(super) async fn serve_pieces(
         &self,
         peer: NodeId,
         task: TaskId,
         ticket: Ticket,
         mut pieces: PieceRange,
-        with_midstates: bool,
+        with_midstates: Option<bool>,
         mut stream: PeerStream,
     ) -> Result<(), NetError> {
         if self.pulls.context.limits.upload.is_set() {
@@ -60,7 +64,7 @@ impl Uploader {
         peer: NodeId,
         task: TaskId,
         mut started: oneshot::Receiver<PieceRange>,
-        with_midstates: bool,
+        with_midstates: Option<bool>,
         stream: &mut PeerStream,
     ) -> Result<Option<Duration>, NetError> {
         let pieces = loop {
@@ -77,8 +81,11 @@ impl Uploader {
         let _open = blob.keep_open().await;
 
         let (mut since, mut sent_bytes) = (None, 0);
+        let mut vouchers =
+            BatchVouchers::new(&self.pulls.vouchers, &blob, with_midstates.is_some());
         for piece in pieces.iter() {
-            let (proof, bytes) = match blob.piece(piece).await {
+            let read = self.read(&blob, piece, with_midstates == Some(true), &mut vouchers);
+            let (proof, mut shortcuts, bytes) = match read.await {
                 Ok(held) => held,
                 Err(error) => {
                     tracing::debug!(%task, %error, "a piece could not be served");
@@ -90,22 +97,21 @@ impl Uploader {
                     return stream.send_last(&reply).await.map(|()| None);
                 }
             };
-            let proof = context
-                .keys
-                .renew_proof(&task, blob.geometry(), piece, proof);
-            let known = OptionFuture::from(with_midstates.then(|| blob.midstates(piece))).await;
-            let midstates = Added(known.flatten().map(|it| Box::new(it.starts())));
+            let is_last = piece.0 + 1 == pieces.end();
+            if is_last {
+                shortcuts.vouchers.extend(vouchers.sign());
+            }
             since.get_or_insert_with(Instant::now);
             let length = bytes.len() as u32;
             let reply = PieceReply::Piece {
                 proof,
                 length,
-                midstates,
+                shortcuts: Added(with_midstates.and(Some(shortcuts))),
             };
-            if piece.0 + 1 < pieces.end() {
-                stream.send_with(&reply, bytes).await?;
-            } else {
+            if is_last {
                 stream.send_last_with(&reply, bytes).await?;
+            } else {
+                stream.send_with(&reply, bytes).await?;
             }
             sent_bytes += u64::from(length);
         }
@@ -121,5 +127,26 @@ impl Uploader {
             self.pulls.uploaded(&task, peer, piece);
         }
         Ok(Some(duration))
+    }
+
+    /// Reads a piece, and all that goes with it.
+    async fn read(
+        &self,
+        blob: &Arc<Blob>,
+        piece: PieceIndex,
+        with_midstates: bool,
+        vouchers: &mut BatchVouchers<'_>,
+    ) -> Result<(PieceProof, Shortcuts, Bytes), StoreError> {
+        let (proof, bytes) = blob.piece(piece).await?;
+        let keys = &self.pulls.context.keys;
+        let proof = keys.renew_proof(blob.task(), blob.geometry(), piece, proof);
+        let midstates = OptionFuture::from(with_midstates.then(|| blob.midstates(piece)));
+        let midstates = midstates.await.flatten();
+        let voucher = vouchers.add(piece, &proof, &bytes, midstates.as_ref());
+        let shortcuts = Shortcuts {
+            vouchers: Vec::from_iter(voucher.await?),
+            midstates: midstates.map(|it| Box::new(it.starts())),
+        };
+        Ok((proof, shortcuts, bytes))
     }
 }

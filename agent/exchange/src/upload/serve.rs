@@ -152,7 +152,7 @@ impl Uploader {
                     task,
                     Ticket(ticket),
                     batch::single(piece),
-                    false,
+                    None,
                     stream,
                 )
                 .await
@@ -163,8 +163,7 @@ impl Uploader {
                 ticket,
                 midstates,
             }) => {
-                let wanted = midstates.0 == Some(true);
-                self.serve_pieces(peer, task, Ticket(ticket), pieces, wanted, stream)
+                self.serve_pieces(peer, task, Ticket(ticket), pieces, midstates.0, stream)
                     .await
             }
         }

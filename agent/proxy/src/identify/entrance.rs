@@ -51,6 +51,8 @@ pub(crate) struct Entrance {
     pub(crate) address: Option<SocketAddr>,
     /// Whether the client is this agent's preheat.
     pub(crate) is_preheat: bool,
+    /// Whether that reads in order to fill the cache, and not a folder.
+    pub(crate) keeps_copy: bool,
     /// Whether the agent confirms one of containerd's images. Its status leaves that out.
     pub(crate) is_confirmation: bool,
     /// The registry that this listener mirrors, unless that is the default one.

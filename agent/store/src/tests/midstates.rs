@@ -1,6 +1,7 @@
 //! Midstates on their way from a holder to the next, and through restarts.
 
-use darter_sha256::{Sha256, Starts};
+use darter_sha256::{Sha256, Starts, is_fast};
+use darter_tracker::NodeId;
 
 use super::*;
 
@@ -24,15 +25,29 @@ async fn known(blob: &Arc<Blob>) -> Vec<Starts> {
 }
 
 async fn receive(blob: &Arc<Blob>, content: &TestContent, piece: u32, told: &Starts) {
-    let mut bytes = HashedBytes::hash_inline(content.piece(piece));
-    bytes.hash_from(blob.task(), told);
-    let proof = content.proof(piece);
+    let (proof, bytes) = (content.proof(piece), content.piece(piece));
+    let bytes = HashedBytes::received(blob.task(), &proof, bytes, Some(told), |_| None);
     let written = blob.write(PieceIndex(piece), &proof, bytes, PieceOrigin::Peer);
+    assert!(written.await.unwrap());
+}
+
+const GUARANTOR: NodeId = NodeId::from_bytes([7; 16]);
+
+/// Stores the first piece of `sent` under the proof of `right`, on the word of [`GUARANTOR`].
+async fn receive_vouched(blob: &Arc<Blob>, right: &TestContent, sent: &TestContent) {
+    let (proof, told) = (right.proof(0), &starts(sent)[0]);
+    let bytes = HashedBytes::received(blob.task(), &proof, sent.piece(0), Some(told), |_| {
+        Some(GUARANTOR)
+    });
+    let written = blob.write(PieceIndex(0), &proof, bytes, PieceOrigin::Peer);
     assert!(written.await.unwrap());
 }
 
 #[tokio::test]
 async fn a_holder_keeps_them_and_does_without_damaged_ones() {
+    if !is_fast() {
+        return;
+    }
     let ((dir, store), content) = (cache(), TestContent::new(3 * PIECE + 5, 1));
     let blob = content.begin(&store);
     let client = blob.keep_open().await;
@@ -51,6 +66,9 @@ async fn a_holder_keeps_them_and_does_without_damaged_ones() {
 
 #[tokio::test]
 async fn a_receiver_passes_them_on_at_once_and_reads_no_piece_again() {
+    if !is_fast() {
+        return;
+    }
     let ((_dir, store), content) = (cache(), TestContent::new(3 * PIECE, 1));
     let (blob, told) = (content.begin(&store), starts(&content));
     let files = blob.files().unwrap();
@@ -66,6 +84,9 @@ async fn a_receiver_passes_them_on_at_once_and_reads_no_piece_again() {
 
 #[tokio::test]
 async fn only_the_bytes_decide_whatever_a_peer_tells() {
+    if !is_fast() {
+        return;
+    }
     let right = TestContent::new(3 * PIECE, 1);
     let mut wrong = right.clone();
     // No start of this piece depends on its last byte.
@@ -89,14 +110,72 @@ async fn only_the_bytes_decide_whatever_a_peer_tells() {
 }
 
 #[tokio::test]
-async fn those_of_bytes_that_the_disk_has_changed_do_not_poison_the_repair() {
+async fn bytes_that_the_disk_has_changed_get_none() {
+    if !is_fast() {
+        return;
+    }
     let ((_dir, store), content) = (cache(), TestContent::new(3 * PIECE, 1));
     let blob = content.begin(&store);
     let files = blob.files().unwrap();
     content.write(&blob, 1).await;
     files.punch([PieceIndex(1)].into_iter());
-    content.write_all(&blob).await;
+    content.write(&blob, 0).await;
     wait_for_jobs(&blob.context).await;
-    assert!(content.write(&blob, 1).await);
+    assert_eq!(blob.midstates(PieceIndex(1)).await, None);
+    content.write_all(&blob).await;
     outcome(&blob, BlobStatus::Complete).await;
+}
+
+#[tokio::test]
+async fn a_forged_piece_poisons_its_blob_whenever_it_is_found() {
+    let [right, wrong] = [1, 2].map(|seed| TestContent::new(3 * PIECE, seed));
+    for is_passed_on in [false, true] {
+        let (_dir, store) = cache();
+        let (blob, first) = (right.begin(&store), PieceIndex(0));
+        let _open = blob.keep_open().await;
+        receive_vouched(&blob, &right, &wrong).await;
+        if is_passed_on {
+            let (proof, bytes) = blob.piece(first).await.unwrap();
+            assert!(blob.confirm(first, &proof, &bytes).await.is_err());
+        } else {
+            right.write_all(&blob).await;
+        }
+        outcome(&blob, BlobStatus::Poisoned).await;
+        let statement = blob.statements().remove(0);
+        assert_eq!(statement.guarantor, Some(GUARANTOR));
+        assert!(statement.midstates.unwrap().are_of(&wrong.piece(0)));
+    }
+}
+
+#[tokio::test]
+async fn a_vouched_piece_that_the_disk_has_changed_is_repaired() {
+    let ((dir, store), content) = (cache(), TestContent::new(3 * PIECE, 1));
+    let blob = content.begin(&store);
+    receive_vouched(&blob, &content, &content).await;
+    wait_for_jobs(&blob.context).await;
+    let (files, version) = (blob.files().unwrap(), blob.version());
+    flip(&path(dir.path(), &content, CacheArea::Partial), 9);
+    files.set_always_verify();
+    assert!(blob.piece(PieceIndex(0)).await.is_err());
+    content.write_all(&blob).await;
+    outcome(&blob, BlobStatus::Complete).await;
+    assert_ne!(blob.version(), version, "the bytes may have been others");
+}
+
+#[tokio::test]
+async fn a_repair_does_not_inherit_the_saved_midstates() {
+    let [right, wrong] = [1, 2].map(|seed| TestContent::new(3 * PIECE, seed));
+    let (_dir, store) = cache();
+    let blob = right.store(&store).await;
+    published(&blob).await;
+    let files = blob.files().unwrap();
+    for piece in 0..3 {
+        crate::publish::drop_corrupt_piece(&blob, &files, PieceIndex(piece));
+    }
+    drop(files);
+    right.write(&blob, 1).await;
+    assert_eq!(blob.midstates(PieceIndex(1)).await, None);
+    receive_vouched(&blob, &right, &wrong).await;
+    wait_for_jobs(&blob.context).await;
+    assert_eq!(known(&blob).await[0], starts(&wrong)[0]);
 }

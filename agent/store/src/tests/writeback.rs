@@ -409,7 +409,9 @@ async fn after_a_restart_a_runtimes_blob_is_complete_and_expires_only_under_a_cl
 async fn blobs_that_were_read_give_way_while_the_disk_is_behind() {
     for (is_keeping, are_layers) in [(false, false), (false, true), (true, false)] {
         let (disk, store) = NodeDisk::new(4 * MIB);
-        let _keeping = is_keeping.then(|| store.keep_everything());
+        if is_keeping {
+            store.keep_everything();
+        }
         let now = darter_common::clock::now();
         let pace = &store.context.pace;
         pace.record_write(0, now, now + MOMENT);
@@ -437,18 +439,35 @@ async fn blobs_that_were_read_give_way_while_the_disk_is_behind() {
 
 #[tokio::test(start_paused = true)]
 async fn a_layer_that_is_preheated_or_mostly_written_does_not_give_way() {
-    for (buffer, is_preheated) in [(2 * MIB, true), (MIB / 3, false)] {
+    for (buffer, is_preheated) in [(3 * MIB, true), (MIB / 3, false)] {
         let (_disk, store) = NodeDisk::new(buffer);
         let now = darter_common::clock::now();
         store.context.pace.record_write(0, now, now + MOMENT);
         for seed in 1..=3 {
-            let _keeping = (is_preheated && seed == 1).then(|| store.keep_everything());
             drop(pull(&store, &layer(seed)).await);
+            if is_preheated {
+                store.keep(&layer(1).task);
+            }
             sleep(MOMENT).await;
         }
         assert!(store.buffered_bytes() > 0);
+        assert_eq!(store.look(&layer(2).task).is_none(), is_preheated);
         assert_served(&store, &layer(1)).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn preheats_leave_half_of_the_buffer_to_others() {
+    let (_disk, store) = NodeDisk::new(4 * MIB);
+    for content in (1..=4).map(layer) {
+        let blob = content.begin(&store);
+        store.keep(&content.task);
+        content.write_all(&blob).await;
+    }
+    let kept = store.buffered_bytes();
+    assert!((MIB..=2 * MIB).contains(&kept), "{kept}");
+    pull(&store, &layer(5)).await;
+    assert_eq!(store.buffered_bytes(), kept + layer(5).geometry.length());
 }
 
 #[tokio::test(start_paused = true)]

@@ -67,8 +67,7 @@ impl PullIo {
                     let Some((transport, peer)) = view.route(to) else {
                         return PullEvent::PieceFailed(to, pieces.first, UNKNOWN_PEER);
                     };
-                    execute::fetch_pieces(&pulls.context, &handle, transport, peer, ticket, pieces)
-                        .await
+                    execute::fetch_pieces(&pulls, &handle, transport, peer, ticket, pieces).await
                 });
                 self.turns.pieces.insert((to, pieces.first), job);
             }

@@ -3,7 +3,7 @@
 use darter_common::clock;
 use darter_swarm::node::{Node, PullEnding};
 use darter_swarm::times;
-use darter_tracker::{ClientErrorRequest, ErrorKind, Geometry, PieceRange};
+use darter_tracker::Geometry;
 
 use super::{NodeStep, PullIo};
 use crate::pull::account::RegistryReason;
@@ -22,18 +22,6 @@ impl PullIo {
         {
             gossip.announce(self.id().task, geometry, quarters);
         }
-    }
-
-    /// Returns complaints about the members that signed wrong pieces in an earlier attempt.
-    fn complaints(&self) -> Vec<ClientErrorRequest> {
-        let wrong = self.entry.pulls.clear_distrust(&self.shared().blob);
-        let complaints = wrong.into_iter().map(|(first, proof)| ClientErrorRequest {
-            task: self.id().task,
-            peer: proof.signer.node(),
-            pieces: vec![PieceRange { first, count: 1 }],
-            kind: ErrorKind::Mismatch,
-        });
-        complaints.collect()
     }
 
     /// Logs the pull's summary and adds it to the history.
@@ -88,7 +76,10 @@ impl PullIo {
     pub(crate) fn report(&self, outcome: &Result<(), PullError>, step: NodeStep<'_>) {
         self.record_summary(step.node, outcome);
         let ending = match outcome {
-            Ok(()) => PullEnding::Whole(self.complaints()),
+            Ok(()) => {
+                self.entry.pulls.clear_distrust(&self.shared().blob);
+                PullEnding::Whole
+            }
             Err(_) => PullEnding::Incomplete,
         };
         if *outcome == Err(PullError::Poisoned) {

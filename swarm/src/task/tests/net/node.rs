@@ -132,8 +132,9 @@ impl Net {
         if complete {
             this.done_at.get_or_insert(now - self.start);
             this.stored = task.have().clone();
-            let whole = PullEnding::Whole(Vec::new());
-            self.with(node, |core, view| core.end(&id, whole, view, now));
+            self.with(node, |core, view| {
+                core.end(&id, PullEnding::Whole, view, now)
+            });
         } else {
             self.tell(node, |task| {
                 task.handle_reader(READER, PieceIndex(next), now)

@@ -1,0 +1,74 @@
+//! Pieces that were taken on the word of a member, their *guarantor*.
+
+use std::collections::BTreeMap;
+
+use darter_sha256::Midstates;
+use darter_tracker::{Bitmap, NodeId, PieceIndex, PieceProof};
+
+/// What members have signed about one piece.
+#[derive(Clone, Debug)]
+pub struct Statement {
+    /// The piece.
+    pub piece: PieceIndex,
+    /// Its proof.
+    pub proof: PieceProof,
+    /// The member that has vouched for the proof.
+    pub guarantor: Option<NodeId>,
+    /// The midstates that have stood in for the proof's digest.
+    pub midstates: Option<Box<Midstates>>,
+}
+
+/// What a member has vouched for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Guarantee {
+    pub(super) guarantor: NodeId,
+    /// Whether that includes the proof's digest, besides its signature.
+    pub(super) covers_digest: bool,
+}
+
+/// The guarantees of a blob's pieces. They end with the process: the next one hashes what it reads.
+#[derive(Default)]
+pub(super) struct VouchedPieces {
+    by_guarantor: BTreeMap<NodeId, Bitmap>,
+    /// The pieces whose digests this node has not computed.
+    unconfirmed: Option<Bitmap>,
+}
+
+impl VouchedPieces {
+    pub(super) fn insert(&mut self, pieces: u32, piece: PieceIndex, guarantee: Guarantee) {
+        let none = || Bitmap::new(pieces);
+        let of_guarantor = self.by_guarantor.entry(guarantee.guarantor);
+        of_guarantor.or_insert_with(none).insert(piece);
+        if guarantee.covers_digest {
+            self.unconfirmed.get_or_insert_with(none).insert(piece);
+        }
+    }
+
+    pub(super) fn guarantor(&self, piece: PieceIndex) -> Option<NodeId> {
+        let (guarantor, _) = self.by_guarantor.iter().find(|it| it.1.contains(piece))?;
+        Some(*guarantor)
+    }
+
+    pub(super) fn is_unconfirmed(&self, piece: PieceIndex) -> bool {
+        self.unconfirmed
+            .as_ref()
+            .is_some_and(|it| it.contains(piece))
+    }
+
+    pub(super) fn confirm(&mut self, piece: PieceIndex) {
+        if let Some(pieces) = &mut self.unconfirmed {
+            pieces.remove(piece);
+        }
+    }
+
+    pub(super) fn remove(&mut self, piece: PieceIndex) {
+        for pieces in self.by_guarantor.values_mut().chain(&mut self.unconfirmed) {
+            pieces.remove(piece);
+        }
+    }
+
+    /// Forgets the guarantors, since the blob has matched its digest.
+    pub(super) fn acquit(&mut self) {
+        self.by_guarantor.clear();
+    }
+}

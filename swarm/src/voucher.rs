@@ -1,0 +1,133 @@
+//! Vouchers: one signature for the proofs of a batch.
+//!
+//! A member that has checked some pieces itself signs a [`Claim`] about each, all at once. Its
+//! voucher travels on with the pieces, so later members verify that one signature, and take no
+//! blame for what they have not checked.
+
+use darter_tracker::{Geometry, PieceIndex, PieceProof, Signer, TaskId};
+use serde::{Deserialize, Serialize};
+
+use crate::batch;
+use crate::identity::{self, ClusterKeys, NodeKey, ProofError};
+
+/// SHA-256's states before and after a piece.
+pub type Borders = [[u8; 32]; 2];
+
+/// The hash of a statement about one piece.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Claim([u8; 32]);
+
+impl Claim {
+    /// States that `proof` has a valid signature. With `borders`, it also states that the bytes
+    /// which lead from one to the other match the proof, so that they need no second hash.
+    #[must_use]
+    pub fn new(
+        task: &TaskId,
+        geometry: &Geometry,
+        piece: PieceIndex,
+        proof: &PieceProof,
+        borders: Option<Borders>,
+    ) -> Self {
+        let mut hasher = blake3::Hasher::new();
+        hasher
+            .update(&identity::piece_message(
+                task,
+                geometry,
+                piece,
+                &proof.digest,
+            ))
+            .update(&proof.signer.public_key)
+            .update(&proof.signer.epoch.to_le_bytes())
+            .update(&proof.signer.tag)
+            .update(&proof.signature())
+            .update(borders.as_ref().map_or(&[], |it| it.as_flattened()));
+        Self(hasher.finalize().into())
+    }
+}
+
+/// Claims that a member has signed together.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Voucher {
+    /// At most [`batch::PIECES_MAX`].
+    pub claims: Vec<Claim>,
+    /// The member that answers for them.
+    pub signer: Signer,
+    signature: [[u8; 32]; 2],
+}
+
+impl Voucher {
+    /// Signs claims that this node has checked.
+    #[must_use]
+    pub fn sign(key: &NodeKey, claims: Vec<Claim>) -> Self {
+        let mut signature = [[0; 32]; 2];
+        signature
+            .as_flattened_mut()
+            .copy_from_slice(&key.sign(&message(&claims)));
+        Self {
+            claims,
+            signer: key.signer(),
+            signature,
+        }
+    }
+
+    /// Verifies that a member has signed it.
+    ///
+    /// # Errors
+    /// Returns the failed check.
+    pub fn verify(&self, keys: &ClusterKeys) -> Result<(), ProofError> {
+        if self.claims.len() > batch::PIECES_MAX as usize {
+            return Err(ProofError::TooLong);
+        }
+        let signature = self.signature.as_flattened();
+        identity::verify(keys, &self.signer, &message(&self.claims), signature)
+    }
+}
+
+fn message(claims: &[Claim]) -> Vec<u8> {
+    let mut message = b"darter voucher v1\0".to_vec();
+    message.extend(claims.iter().flat_map(|it| it.0));
+    message
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use darter_tracker::{PieceDigest, PieceSize};
+
+    use super::*;
+
+    fn member(secret: u8) -> (ClusterKeys, NodeKey) {
+        let keys = ClusterKeys::new("lab", &[[secret; 32]]).unwrap();
+        let key = NodeKey::new(&keys, &[9; 32], 5).unwrap();
+        (keys, key)
+    }
+
+    #[test]
+    fn a_claim_is_bound_to_its_place_its_proof_and_its_borders() {
+        let geometry = Geometry::new(1 << 20, PieceSize::new(1 << 18).unwrap()).unwrap();
+        let claims = (0..8).map(|changed| {
+            let [task, piece, digest, secret, signature, start, end] =
+                [1, 2, 3, 4, 5, 6, 7].map(|it| u8::from(it == changed));
+            let signer = member(secret).1.signer();
+            let proof = PieceProof::new(PieceDigest::of(&[digest]), signer, &[signature; 64]);
+            let (task, piece) = (TaskId::file([task; 32]), PieceIndex(piece.into()));
+            let borders = Some([[start; 32], [end; 32]]);
+            Claim::new(&task, &geometry, piece, &proof, borders).0
+        });
+        assert_eq!(BTreeSet::from_iter(claims).len(), 8);
+    }
+
+    #[test]
+    fn only_a_members_unchanged_voucher_for_one_batch_is_valid() {
+        let (keys, key) = member(1);
+        let mut voucher = Voucher::sign(&key, vec![Claim([0; 32]); 16]);
+        assert_eq!(voucher.verify(&keys), Ok(()));
+        assert_eq!(voucher.verify(&member(2).0), Err(ProofError::NotAMember));
+        voucher.claims[15] = Claim([1; 32]);
+        assert_eq!(voucher.verify(&keys), Err(ProofError::Signature));
+        let long = Voucher::sign(&key, vec![Claim([0; 32]); 17]);
+        assert_eq!(long.verify(&keys), Err(ProofError::TooLong));
+    }
+}
