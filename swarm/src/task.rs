@@ -263,7 +263,7 @@ impl Downloader {
             _ if !current => {}
             PullPieceResponse::Lease(lease) => {
                 let again = self.start_lease(home, lease, now);
-                self.begin_relief(lease.pieces, now);
+                self.begin_relief(lease.pieces);
                 self.link.pull_at(again);
             }
             PullPieceResponse::Pieces(sources) => {

@@ -116,29 +116,27 @@ impl Downloader {
     }
 
     /// Handles a lease, which is for the trial if that was asked for.
-    pub(super) fn begin_relief(&mut self, pieces: PieceRange, now: Instant) {
+    pub(super) fn begin_relief(&mut self, pieces: PieceRange) {
         if let Relief::Asked(trial) = self.relief {
-            self.relief = Relief::Running(trial, pieces, now, None);
+            self.relief = Relief::Running(trial, pieces, None);
         }
     }
 
     /// Ends a trial whose pieces the peers would have sent by now, and returns its last piece.
     pub(super) fn take_lost_trial(&mut self, now: Instant) -> Option<PieceIndex> {
-        let Relief::Running(trial, run, leased_at, began) = self.relief else {
+        let Relief::Running(trial, run, Some(began)) = self.relief else {
             return None;
         };
-        let start = began.unwrap_or(leased_at + times::GONE);
-        (now > start + trial.piece_time * run.count).then(|| {
-            // A response that has not begun says nothing about the source's other blobs.
-            self.has_won_trial = began.map(|_| false);
-            self.relief = Relief::Resting(now + began.map_or(times::MEMORY, |_| times::PAUSE));
+        (now > began + trial.piece_time * run.count).then(|| {
+            self.has_won_trial = Some(false);
+            self.relief = Relief::Resting(now + times::PAUSE);
             PieceIndex(run.end() - 1)
         })
     }
 
     /// Handles a fetched piece. The last of a trial decides about the next.
     pub(super) fn judge_relief(&mut self, piece: PieceIndex, now: Instant) {
-        let Relief::Running(trial, run, leased_at, began) = self.relief else {
+        let Relief::Running(trial, run, began) = self.relief else {
             return;
         };
         if !run.contains(piece) {
@@ -149,7 +147,7 @@ impl Downloader {
         let peers_time = trial.piece_time * (run.count - 1);
         let pieces_max = (RUN_BYTES_MAX / u64::from(self.geometry.piece_size().bytes())) as u32;
         if piece.0 + 1 < run.end() {
-            self.relief = Relief::Running(trial, run, leased_at, Some(began));
+            self.relief = Relief::Running(trial, run, Some(began));
             return;
         }
         let has_won = now.saturating_duration_since(began) * FAR_FASTER <= peers_time;

@@ -11,8 +11,8 @@ pub(super) enum Relief {
 
     Wanted(Trial),
     Asked(Trial),
-    /// The pieces of the run, the time of its lease, and that at which its first piece has come.
-    Running(Trial, PieceRange, Instant, Option<Instant>),
+    /// The pieces of the run, and the time at which its first has come.
+    Running(Trial, PieceRange, Option<Instant>),
     /// No trial is made before this time.
     Resting(Instant),
 }

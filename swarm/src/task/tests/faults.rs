@@ -225,20 +225,6 @@ fn a_trial_ends_once_the_peers_would_have_been_faster() {
 }
 
 #[test]
-fn a_trial_ends_if_its_response_does_not_begin() {
-    let mut rig = DownloaderRig::new(&[HOME, 1]);
-    rig.registered(HOME);
-    rig.named(HOME, 1, run_of(0, 64));
-    rig.task.handle_slow_peers(48 << 20, false);
-    rig.task.ask_for_relief(rig.now).unwrap();
-    rig.lease(HOME, 1, run_of(8, 15));
-    assert_eq!(rig.task.take_lost_trial(rig.now + times::GONE), None);
-    let late = rig.now + times::GONE + times::PAUSE;
-    assert_eq!(rig.task.take_lost_trial(late), Some(PieceIndex(22)));
-    assert_eq!(rig.task.poll_trial(late), None);
-}
-
-#[test]
 fn a_node_without_neighbours_soon_fetches_awaited_pieces() {
     let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.task
