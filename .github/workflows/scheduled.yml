@@ -44,6 +44,7 @@ jobs:
           - releases-mixed
           - releases-large
           - disk-stalls
+          - disk-slow
           - drops
           - installed
           - shipped
@@ -53,8 +54,9 @@ jobs:
           - year
           - way-back
         exclude:
-          # It needs version 1 of control groups, which GitHub's own runners lack.
+          # These need version 1 of control groups, which GitHub's own runners lack.
           - case: ${{ !vars.LAB_RUNNER && 'cluster' }}
+          - case: ${{ !vars.LAB_RUNNER && 'disk-slow' }}
           # These need more disk space than they have.
           - case: ${{ !vars.LAB_RUNNER && 's3-large-endpoint' }}
           - case: ${{ !vars.LAB_RUNNER && 's3-large-proxy' }}

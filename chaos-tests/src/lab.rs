@@ -22,6 +22,7 @@ pub(crate) mod containerd;
 pub(crate) mod containers;
 pub(crate) mod cri;
 pub(crate) mod debian;
+pub(crate) mod disk;
 pub(crate) mod docker;
 pub(crate) mod kubernetes;
 pub(crate) mod node;

@@ -12,6 +12,7 @@
 //! ```
 //!
 //! - `pulls` starts and ends pulls, and turns their actions into outputs.
+//! - `transient` takes a pull that keeps no pieces out of the swarm.
 //! - `sources` shares the runs at each source between the pulls.
 //! - `download` handles sessions, turns and pieces from peers, and `upload` serves peers.
 //! - `requests` tracks this node's calls and offers, and `home` answers the calls of others.
@@ -32,6 +33,7 @@ mod reach;
 mod requests;
 mod search;
 mod sources;
+mod transient;
 mod upload;
 mod view;
 

@@ -23,7 +23,7 @@ const SESSIONS_PER_PEER: usize = 2;
 pub struct Pull {
     /// The downloader.
     pub task: Downloader,
-    /// Whether peers are excluded.
+    /// Whether the pull takes no part in the cluster's swarm.
     alone: bool,
     /// The number of sessions with each peer.
     sessions: BTreeMap<NodeId, usize>,
@@ -47,10 +47,16 @@ impl Pull {
         }
     }
 
-    /// Whether peers are excluded.
+    /// Whether the pull takes no part in the cluster's swarm.
     #[must_use]
     pub(crate) fn is_alone(&self) -> bool {
         self.alone
+    }
+
+    /// Stops offering pieces, and continues at `home` with a `window` ahead of the reader.
+    pub(crate) fn withdraw(&mut self, home: NodeId, window: u32, now: Instant) {
+        (self.alone, self.advertised) = (true, Some(QUARTERS_ALL));
+        self.task.handle_window(home, window, now);
     }
 
     /// Whether pieces can be exchanged with a member that uses this layout, or has none yet.

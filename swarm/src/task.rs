@@ -19,6 +19,7 @@
 //! - [`origin`] paces the runs from the registry, and replaces one that crawls.
 //! - `relief` turns to the registry if that is far faster than the peers.
 //! - `pieces` tracks held and wanted pieces, and `news` announces new ones to neighbours.
+//! - `wanted` limits the pull to parts of the blob.
 //! - `whole` handles registries that serve no ranges.
 //! - [`fallback`] alone decides that a reader has waited long enough.
 //!   `stall` tracks the pieces that readers wait for in vain.
@@ -40,6 +41,7 @@ pub(crate) mod relief;
 mod stall;
 mod stripes;
 mod trial;
+mod wanted;
 mod whole;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -97,6 +99,11 @@ struct Readers {
     waiting: BTreeMap<ReaderId, WaitingReader>,
     /// Whether the blob is being prefetched.
     background: bool,
+    /// The pieces that may be fetched ahead of them, and the first one beyond those.
+    window: Option<u32>,
+    window_end: Option<u32>,
+    /// Whether their source may refuse any request after the next.
+    may_be_last: bool,
 }
 
 /// The piece that a local client is waiting for.
@@ -544,6 +551,7 @@ impl Downloader {
         if waiting.piece != piece {
             *waiting = WaitingReader { piece, since: now };
         }
+        self.move_window(now);
         self.advance(now);
     }
 
@@ -698,62 +706,6 @@ impl Downloader {
                 pieces: PieceRange::gather(pieces),
             });
         }
-    }
-
-    /// Sets the pieces that readers want. `None`, the default, means all. Transfers in flight run
-    /// to completion.
-    pub fn handle_parts(&mut self, parts: Option<Bitmap>, now: Instant) {
-        let unwanted = parts.map(|parts| {
-            let mut unwanted = Bitmap::full(self.geometry.pieces());
-            unwanted.remove_all(&parts);
-            unwanted
-        });
-        if self.pieces.unwanted != unwanted {
-            self.pieces.unwanted = unwanted;
-            self.link.pull_at(now);
-            self.link.pulls.is_outdated |= self.wants_parts();
-            self.advance(now);
-        }
-    }
-
-    /// Whether only parts of the blob are wanted.
-    #[must_use]
-    pub fn wants_parts(&self) -> bool {
-        self.pieces.unwanted.is_some()
-    }
-
-    /// Whether only parts are wanted and all of them are held.
-    #[must_use]
-    pub fn is_satisfied(&self) -> bool {
-        self.pieces.unwanted.clone().is_some_and(|mut settled| {
-            settled.add_all(self.pieces.held());
-            settled.is_full()
-        })
-    }
-
-    /// Whether a neighbour offers a piece.
-    #[must_use]
-    pub fn is_offered(&self, piece: PieceIndex) -> bool {
-        self.pieces.offers(piece) > 0
-    }
-
-    /// Whether a reader wants `piece` or the whole blob.
-    fn wants(&self, piece: PieceIndex) -> bool {
-        self.pieces
-            .unwanted
-            .as_ref()
-            .is_none_or(|unwanted| !unwanted.contains(piece))
-    }
-
-    /// Returns the first stretch of a run from the wire that is in range and wanted.
-    fn wanted_range(&self, run: PieceRange) -> Option<PieceRange> {
-        let mut pieces = self
-            .clamp_range(run)?
-            .iter()
-            .skip_while(|piece| !self.wants(*piece));
-        let first = pieces.next()?;
-        let count = 1 + pieces.take_while(|piece| self.wants(*piece)).count() as u32;
-        Some(PieceRange { first, count })
     }
 }
 

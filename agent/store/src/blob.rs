@@ -102,13 +102,13 @@ impl Blob {
         }
     }
 
-    /// Returns the stored pieces. The set is empty for a poisoned or removed blob, which must not
-    /// be served.
+    /// Returns the stored pieces. The set is empty for a poisoned, transient or removed blob, which
+    /// must not be served.
     #[must_use]
     pub fn held(&self) -> Bitmap {
         self.with_state(|state| match state.ensure_usable() {
-            Ok(()) => state.held().clone(),
-            Err(_) => Bitmap::new(self.geometry.pieces()),
+            Ok(()) if !state.is_transient => state.held().clone(),
+            _ => Bitmap::new(self.geometry.pieces()),
         })
     }
 
@@ -137,7 +137,7 @@ impl Blob {
             tracing::warn!(task = %self.task, %error, "the proofs of a blob cannot be read");
             Vec::new()
         });
-        let (held, proofs) = (self.held(), proofs.into_iter());
+        let (held, proofs) = (self.with_state(|it| it.held().clone()), proofs.into_iter());
         let statement = |(piece, proof)| Statement {
             piece,
             proof,

@@ -52,7 +52,7 @@ pub(crate) fn hash_prefix(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
         let Some(piece) = piece else {
             let decided = if hasher.matches(blob.task().digest()) {
                 publish::complete(blob, files, generation)
-            } else if let Some(corrupt) = first_corrupt_piece(files) {
+            } else if let Some(corrupt) = first_corrupt_piece(blob, files) {
                 publish::drop_corrupt_piece(blob, files, corrupt);
                 blob.with_state(|state| {
                     state.end_hash_step(generation, BlobHasher::new(blob.task().digest()), false)
@@ -111,8 +111,11 @@ fn hash_piece(
     Ok(())
 }
 
-/// Returns the first piece that is corrupt on disk.
-fn first_corrupt_piece(files: &BlobFiles) -> Option<PieceIndex> {
+/// Returns the first piece that is corrupt on disk. A transient blob cannot be repaired.
+fn first_corrupt_piece(blob: &Blob, files: &BlobFiles) -> Option<PieceIndex> {
+    if blob.is_transient() {
+        return None;
+    }
     (0..files.geometry.pieces())
         .map(PieceIndex)
         .find(|piece| check_on_disk(files, *piece, |_| {}).is_err())

@@ -88,6 +88,9 @@ pub enum StoreError {
     /// The blob was discarded, or its files were deleted externally. Create it again.
     #[error("the blob is gone from the cache")]
     Gone,
+    /// The blob is streamed to one reader without being kept. Stream without the cache.
+    #[error("the cache's disk is too slow to keep the blob")]
+    Transient,
     /// The blob is in use with a different length or piece size. The caller or a peer is at fault.
     /// Nothing changed.
     #[error("the blob is held with another length or piece size, as {} bytes", held.length())]

@@ -11,7 +11,7 @@
 //!   under names that `directory` computes.
 //! - `write_buffer` holds new pieces in memory, until `writeback` finds that the runtime has their
 //!   blob or that the disk has time for it.
-//! - `pace` notices a disk that is behind or hangs.
+//! - `pace` notices a disk that is behind or hangs. `transient` then gives up a blob for its reader.
 //! - `journal` records the stored pieces, and `memory` caches those of incomplete blobs for a few
 //!   seconds.
 //! - `read` streams them out in order. `checks` spares it repeated hashing.
@@ -67,6 +67,7 @@ mod space;
 mod state;
 #[cfg(test)]
 mod tests;
+mod transient;
 mod upkeep;
 pub mod verify;
 mod vouched;

@@ -293,6 +293,13 @@ impl BlobFiles {
         self.buffer.get().map_or(0, WriteBuffer::count)
     }
 
+    /// Drops the bytes of the buffered pieces before `end`.
+    pub(super) fn free_before(&self, end: PieceIndex) {
+        if let Some(buffer) = self.buffer.get() {
+            buffer.free_before(end);
+        }
+    }
+
     /// Frees the buffer of a blob that is gone.
     pub(super) fn clear_buffer(&self) {
         if let Some(buffer) = self.buffer.get() {
@@ -330,8 +337,8 @@ impl BlobFiles {
 
     /// Returns the proof of a piece, or `None` if the journal has no record of it.
     pub(super) fn proof(&self, piece: PieceIndex) -> io::Result<Option<PieceProof>> {
-        if let Some(buffered) = self.buffered(piece) {
-            return Ok(Some(*buffered.proof()));
+        if let Some(proof) = self.buffer.get().and_then(|it| it.proof(piece)) {
+            return Ok(Some(proof));
         }
         let mut record = [0; journal::RECORD_BYTES];
         match self

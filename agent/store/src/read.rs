@@ -25,7 +25,7 @@ use super::blob::Blob;
 use super::error::StoreError;
 use super::partial::BlobFiles;
 use super::publish;
-use super::state::{BlobProgress, BlobStatus};
+use super::state::BlobProgress;
 use super::verify::{self, VerifiedRange};
 
 /// The chunks that are read from disk at once. Further readers wait, so that a crowd does not take
@@ -227,7 +227,11 @@ impl BlobReader {
     /// Returns whether the reader has a complete copy, and so waits for no piece.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.has_replaced_files() || self.progress.borrow().outcome == BlobStatus::Complete
+        self.has_replaced_files() || self.progress.borrow().outcome.is_verified()
+    }
+
+    fn is_whole(&self) -> bool {
+        self.from_start && self.end == self.blob.geometry().length()
     }
 
     fn has_replaced_files(&self) -> bool {
@@ -288,8 +292,14 @@ impl BlobReader {
                 return Ok(Some(state.lost()));
             }
             state.ensure_usable()?;
+            if piece < state.freed_before {
+                return Err(StoreError::Transient);
+            }
+            if self.is_whole() {
+                state.reader_at = Some(piece);
+            }
             let withheld = before_stream || self.from_start && piece == self.blob.geometry().last();
-            let readable = state.outcome() == BlobStatus::Complete || !withheld;
+            let readable = state.outcome().is_verified() || !withheld;
             state.touch();
             if readable && state.held().contains(piece) {
                 Ok(Some(state.lost()))
@@ -300,5 +310,13 @@ impl BlobReader {
                 Ok(None)
             }
         })
+    }
+}
+
+impl Drop for BlobReader {
+    fn drop(&mut self) {
+        if self.is_whole() {
+            self.blob.with_state(|state| state.reader_at = None);
+        }
     }
 }

@@ -155,7 +155,11 @@ impl Store {
             return Ok(None);
         }
         let same_length = held.length() == geometry.length();
-        if held == geometry || (outcome == BlobStatus::Complete && same_length) {
+        let is_transient = blob.is_transient();
+        if is_transient && in_use(blob) {
+            return Err(StoreError::Transient);
+        }
+        if (held == geometry && !is_transient) || (outcome == BlobStatus::Complete && same_length) {
             return Ok(Some(Arc::clone(blob)));
         }
         let knows_better = !is_certain && !same_length && !blob.held().is_empty();

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! Incomplete --whole digest matches--> Complete --a piece is corrupt--> Incomplete
+//!     |  \--whole digest of a transient blob matches--> Spent
 //!     |  \--whole digest differs, or a piece is forged--> Poisoned
 //!     \--discarded, evicted, files removed--> Gone (from Complete too)
 //! ```
@@ -25,11 +26,20 @@ pub enum BlobStatus {
     Incomplete,
     /// All bytes are stored and match the digest.
     Complete,
+    /// All bytes of a transient blob have matched the digest. Only its reader is served.
+    Spent,
     /// All bytes arrived but do not match the digest. The blob is not served, and stays poisoned
     /// until it is discarded.
     Poisoned,
     /// Discarded, evicted, or deleted externally. This status is final.
     Gone,
+}
+
+impl BlobStatus {
+    /// Returns whether the blob has matched its digest.
+    pub(super) fn is_verified(self) -> bool {
+        matches!(self, Self::Complete | Self::Spent)
+    }
 }
 
 /// The progress of a blob, as its subscribers see it.
@@ -82,7 +92,14 @@ pub(super) struct BlobState {
     /// Whether a job of `writeback` follows the blob.
     pub(super) awaits_writeback: bool,
     /// Whether a caller wants the cached copy itself.
-    pub(super) is_kept: bool,
+    pub(super) keeps_copy: bool,
+    /// The piece that a reader of the whole blob has last asked for, while that reader exists.
+    pub(super) reader_at: Option<PieceIndex>,
+    /// Whether that reader has waited while a piece was written to disk.
+    pub(super) has_held_up_reader: bool,
+    pub(super) is_transient: bool,
+    /// The pieces before this one may have lost their bytes, although they count as held.
+    pub(super) freed_before: PieceIndex,
     /// Whether a sync failed. Pieces are then verified on every read.
     pub(super) always_verify: bool,
     /// The time of the last scrub, or else the time at which the blob was loaded.
@@ -138,7 +155,11 @@ impl BlobState {
             claimed_at: None,
             written_at: clock::now(),
             awaits_writeback: false,
-            is_kept: false,
+            keeps_copy: false,
+            reader_at: None,
+            has_held_up_reader: false,
+            is_transient: false,
+            freed_before: PieceIndex(0),
             always_verify: false,
             scrubbed_at: clock::now(),
             damaged: false,
@@ -165,7 +186,7 @@ impl BlobState {
     /// Returns an error if the blob can no longer serve or accept pieces.
     pub(super) fn ensure_usable(&self) -> Result<(), StoreError> {
         match self.outcome {
-            BlobStatus::Incomplete | BlobStatus::Complete => Ok(()),
+            BlobStatus::Incomplete | BlobStatus::Complete | BlobStatus::Spent => Ok(()),
             BlobStatus::Poisoned => Err(StoreError::Poisoned),
             BlobStatus::Gone => Err(StoreError::Gone),
         }
@@ -207,7 +228,7 @@ impl BlobState {
     pub(super) fn check_servable(&mut self, piece: PieceIndex) -> Result<(), StoreError> {
         match self.ensure_usable() {
             Err(StoreError::Poisoned) => Err(StoreError::Poisoned),
-            Ok(()) if self.held.contains(piece) => {
+            Ok(()) if self.held.contains(piece) && !self.is_transient => {
                 self.touch();
                 Ok(())
             }
@@ -222,6 +243,18 @@ impl BlobState {
         self.written_at = clock::now();
         self.touch();
         Ok(())
+    }
+
+    /// Records that a piece has gone to disk.
+    pub(super) fn record_disk_write(&mut self) {
+        self.has_held_up_reader = self.reader_at.is_some_and(|it| !self.held.contains(it));
+    }
+
+    /// Gives up the pieces of a transient blob that are read and hashed, and returns their end.
+    pub(super) fn advance_freed(&mut self) -> Option<PieceIndex> {
+        let read = self.reader_at.filter(|_| self.is_transient)?;
+        self.freed_before = self.freed_before.max(read.min(self.hashing.next));
+        Some(self.freed_before)
     }
 
     /// Drops a corrupt piece. Returns whether it was held.
@@ -292,7 +325,10 @@ impl BlobState {
             self.end_hash_step(generation, BlobHasher::new(&self.digest), false);
             return false;
         }
-        self.outcome = outcome;
+        self.outcome = match outcome {
+            BlobStatus::Complete if self.is_transient => BlobStatus::Spent,
+            outcome => outcome,
+        };
         true
     }
 

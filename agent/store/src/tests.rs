@@ -14,6 +14,7 @@ mod remember;
 mod room;
 mod scrub;
 mod tamper;
+mod transient;
 mod writeback;
 
 use std::path::{Path, PathBuf};

@@ -116,17 +116,20 @@ impl Blob {
     /// takes the place of blobs that nobody uses, unless its own blob is kept.
     fn place(&self, files: &BlobFiles, piece: VerifiedPiece) -> io::Result<()> {
         let (pace, store) = (&self.context.pace, self.context.store.upgrade());
-        let share = match self.with_state(|state| state.is_kept) {
-            true => BufferShare::Half,
-            false if pace.is_behind(clock::now()) => BufferShare::All,
-            false => BufferShare::Usual,
+        self.free_read_pieces(files);
+        let share = match self.with_state(|state| (state.is_transient, state.keeps_copy)) {
+            (true, _) => BufferShare::Overdraft,
+            (_, true) => BufferShare::Half,
+            _ if pace.is_behind(clock::now()) => BufferShare::All,
+            _ => BufferShare::Usual,
         };
-        let may_shed = matches!(share, BufferShare::All);
+        let may_shed = matches!(share, BufferShare::All | BufferShare::Overdraft);
         while !files.write_to_buffer(&piece, share) {
             if !(may_shed && files.takes_pieces() && store.as_ref().is_some_and(|it| it.shed())) {
                 let began = clock::now();
                 files.write(&piece)?;
                 pace.record_write(piece.bytes().len(), began, clock::now());
+                self.with_state(BlobState::record_disk_write);
                 self.context.memory.insert(self.id, piece);
                 break;
             }

@@ -27,6 +27,9 @@ const AVAILABLE_DIVISOR: u64 = 8;
 /// The usage up to which parts and files without a digest are buffered, while the disk keeps up.
 const FILES_BYTES_MAX: u64 = 256 << 20;
 
+/// Limit on the bytes by which transient blobs may together exceed the budget.
+const OVERDRAFT_BYTES_MAX: u64 = 64 << 20;
+
 /// The bytes in the buffers of all blobs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct BufferUsage(Arc<BufferBytes>);
@@ -66,6 +69,8 @@ pub(super) enum BufferShare {
     Usual,
     /// While the disk is behind.
     All,
+    /// For a transient blob, which must get through a buffer that others have filled.
+    Overdraft,
 }
 
 /// The buffered pieces of one blob.
@@ -81,6 +86,8 @@ struct BufferedPieces {
     /// Whether the buffer takes more pieces.
     is_open: bool,
     held: BTreeMap<PieceIndex, BufferedPiece>,
+    /// The proofs of freed pieces, for assigning blame.
+    freed: BTreeMap<PieceIndex, PieceProof>,
 }
 
 /// A piece that counts towards the budget.
@@ -106,6 +113,7 @@ impl WriteBuffer {
             pieces: Mutex::new(BufferedPieces {
                 is_open: true,
                 held: BTreeMap::new(),
+                freed: BTreeMap::new(),
             }),
         })
     }
@@ -116,6 +124,7 @@ impl WriteBuffer {
             BufferShare::Half => self.usual_bytes_max.min(self.bytes_max / 2),
             BufferShare::Usual => self.usual_bytes_max,
             BufferShare::All => self.bytes_max,
+            BufferShare::Overdraft => self.bytes_max + OVERDRAFT_BYTES_MAX.min(self.bytes_max / 4),
         };
         let mut pieces = lock(&self.pieces);
         let fits = pieces.is_open && self.usage.grow(piece.bytes().len() as u64, bytes_max);
@@ -135,7 +144,23 @@ impl WriteBuffer {
     pub(super) fn proofs(&self) -> BTreeMap<PieceIndex, PieceProof> {
         let pieces = lock(&self.pieces);
         let proofs = pieces.held.iter().map(|(at, it)| (*at, *it.piece.proof()));
-        proofs.collect()
+        proofs.chain(pieces.freed.clone()).collect()
+    }
+
+    pub(super) fn proof(&self, piece: PieceIndex) -> Option<PieceProof> {
+        let pieces = lock(&self.pieces);
+        let held = pieces.held.get(&piece).map(|it| it.piece.proof());
+        held.or_else(|| pieces.freed.get(&piece)).copied()
+    }
+
+    /// Drops the bytes of the pieces before `end`.
+    pub(super) fn free_before(&self, end: PieceIndex) {
+        let mut pieces = lock(&self.pieces);
+        let rest = pieces.held.split_off(&end);
+        let freed = std::mem::replace(&mut pieces.held, rest);
+        let proofs = freed.iter().map(|(at, it)| (*at, *it.piece.proof()));
+        pieces.freed.extend(proofs);
+        drop(pieces);
     }
 
     pub(super) fn remove(&self, piece: PieceIndex) {

@@ -183,11 +183,12 @@ impl WritebackJob {
         let may_leave = status == BlobStatus::Complete
             && !is_pinned
             && blob.geometry().length() >= context.settings.buffered_bytes_min;
+        let is_given_up = self.has_failed || blob.is_transient();
         match self.handed_over_at {
-            _ if is_stopping && (self.has_failed || area == CacheArea::Borrowed) => {
+            _ if is_stopping && (is_given_up || area == CacheArea::Borrowed) => {
                 return WritebackStep::End;
             }
-            _ if self.has_failed => return WritebackStep::Drop,
+            _ if is_given_up => return WritebackStep::Drop,
             // The blob would vanish under its readers if the runtime deleted it unwatched.
             Some(at)
                 if in_runtime
@@ -306,7 +307,7 @@ impl WritebackJob {
         if status == BlobStatus::Complete && !is_late {
             publish::publish(&blob, &self.files);
         }
-        Ok(false)
+        Ok(blob.is_transient())
     }
 }
 
@@ -365,7 +366,7 @@ impl<'a> WritePace<'a> {
 }
 
 impl StoreContext {
-    fn keeps_everything(&self) -> bool {
+    pub(super) fn keeps_everything(&self) -> bool {
         self.keeps_everything.load(Ordering::Relaxed)
     }
 }
@@ -417,7 +418,7 @@ impl Store {
     /// the write buffer to others.
     pub fn keep(&self, task: &TaskId) {
         if let Some(blob) = lock(&self.index).get(task) {
-            blob.with_state(|state| state.is_kept = !self.context.keeps_everything());
+            blob.with_state(|state| state.keeps_copy = !self.context.keeps_everything());
         }
     }
 
@@ -448,7 +449,7 @@ impl Store {
                 !in_use(blob)
                     && !pinned.contains(blob.task())
                     && buffered > least
-                    && !blob.with_state(|it| it.is_kept)
+                    && !blob.with_state(|it| it.keeps_copy)
             };
             let spare = index.values().filter(is_spare);
             let oldest =

@@ -4,12 +4,10 @@
 //! kernel's limit on writes. The links are not limited. One more node pulls late, and shows whether
 //! the others have kept the image.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::Result;
 use serde_json::{Value, json};
 
 use super::args::{Contestant, RolloutSettings, RuntimeStore, name};
@@ -17,19 +15,14 @@ use super::contestants::{Team, containerd_var};
 use super::course::RolloutCourse;
 use super::figures::{median, rounded};
 use crate::lab::client::{ClientPulls, CompletedPull};
+use crate::lab::disk::LabDisk;
 use crate::lab::image::LabImage;
 use crate::lab::world::World;
 use crate::memory;
-use crate::support::command::{Invocation, wait_for};
-
-/// The limits on writes by device. Only version 1 of control groups has one for all processes and
-/// for the kernel's writeback.
-const WRITE_LIMITS: &str = "/sys/fs/cgroup/blkio/blkio.throttle.write_bps_device";
+use crate::support::command::wait_for;
 
 /// Room for the file system's own structures.
 const SPARE_BYTES: u64 = 1 << 30;
-
-const SECTOR_BYTES: u64 = 512;
 
 /// The pause in which daemons finish their start.
 const SETTLE: Duration = Duration::from_secs(3);
@@ -49,10 +42,6 @@ pub(super) async fn play(
     contestant: Contestant,
     program: &Path,
 ) -> Result<Value> {
-    ensure!(
-        Path::new(WRITE_LIMITS).exists(),
-        "there is no {WRITE_LIMITS}: boot with systemd.unified_cgroup_hierarchy=0"
-    );
     let (options, late) = (&settings.disk, settings.nodes);
     let mut course = RolloutCourse::set(world, settings, image).await?;
     let bytes = course.image.bytes();
@@ -61,8 +50,9 @@ pub(super) async fn play(
     let mut disks = Vec::new();
     for host in &course.hosts[..late] {
         let at = containerd_var(world, host)?;
-        disks
-            .push(SlowDisk::mount(&at, node_bytes + bytes + SPARE_BYTES, options.disk_rate).await?);
+        let disk = LabDisk::mount(&at, node_bytes + bytes + SPARE_BYTES).await?;
+        disk.limit(options.disk_rate * 1_000_000)?;
+        disks.push(disk);
     }
     let containerd = settings.client.containerd();
     let team = Team::ready(contestant, program, containerd, world, &course).await?;
@@ -117,70 +107,7 @@ pub(super) async fn play(
 }
 
 /// Syncs the disks, and returns the bytes that have been written to them.
-async fn written(disks: &[SlowDisk]) -> Result<u64> {
-    let each = futures_util::future::try_join_all(disks.iter().map(SlowDisk::written));
+async fn written(disks: &[LabDisk]) -> Result<u64> {
+    let each = futures_util::future::try_join_all(disks.iter().map(LabDisk::written));
     Ok(each.await?.into_iter().sum())
-}
-
-/// A mounted file system whose writes are limited.
-struct SlowDisk {
-    at: PathBuf,
-    /// The device, as `major:minor`.
-    device: String,
-}
-
-impl SlowDisk {
-    async fn mount(at: &Path, bytes: u64, megabytes_per_second: u64) -> Result<Self> {
-        // The machine's own disk must not be the limit.
-        let file = PathBuf::from(format!("/dev/shm/darter-disk-{}", std::process::id()));
-        let mount = async {
-            fs::File::create_new(&file)?.set_len(bytes)?;
-            // Otherwise the kernel would initialise the file system during the run.
-            let at_once = "lazy_itable_init=0,lazy_journal_init=0,nodiscard";
-            let make = Invocation::new("mkfs.ext4").args(["-qF", "-N", "20000", "-E", at_once]);
-            make.arg(&file).output().await?;
-            let mount = Invocation::new("mount").args(["-o", "loop"]);
-            mount.arg(&file).arg(at).output().await
-        };
-        let mounted = mount.await;
-        let removed = fs::remove_file(&file);
-        mounted?;
-        let device = fs::metadata(at)?.dev();
-        let disk = Self {
-            at: at.to_owned(),
-            device: format!(
-                "{}:{}",
-                rustix::fs::major(device),
-                rustix::fs::minor(device)
-            ),
-        };
-        removed?;
-        disk.limit(megabytes_per_second * 1_000_000)?;
-        Ok(disk)
-    }
-
-    /// Sets the limit. 0 removes it.
-    fn limit(&self, bytes_per_second: u64) -> std::io::Result<()> {
-        fs::write(WRITE_LIMITS, format!("{} {bytes_per_second}", self.device))
-    }
-
-    async fn written(&self) -> Result<u64> {
-        let sync = Invocation::new("sync").arg("--file-system").arg(&self.at);
-        sync.within(DEADLINE).output().await?;
-        let stat = fs::read_to_string(format!("/sys/dev/block/{}/stat", self.device))?;
-        let sectors = stat
-            .split_whitespace()
-            .nth(6)
-            .context("no count of writes")?;
-        Ok(sectors.parse::<u64>()? * SECTOR_BYTES)
-    }
-}
-
-impl Drop for SlowDisk {
-    fn drop(&mut self) {
-        // The next user of this loop device would inherit the limit.
-        let _ = self.limit(0);
-        let mut unmount = std::process::Command::new("umount");
-        let _ = unmount.arg("--lazy").arg(&self.at).status();
-    }
 }

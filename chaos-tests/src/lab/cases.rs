@@ -459,6 +459,11 @@ pub(crate) const ON_DEMAND: &[LabCase] = &[
         run: |world| Box::pin(disk::stalls(world)),
     },
     LabCase {
+        name: "disk-slow",
+        tools: disk::TOOLS,
+        run: |world| Box::pin(disk::is_slow(world)),
+    },
+    LabCase {
         name: "drops",
         tools: &[],
         run: |world| Box::pin(drops::drops(world)),

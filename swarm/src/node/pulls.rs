@@ -13,6 +13,7 @@ use super::Node;
 use super::message::{NodeMessage, NodeOutput};
 use super::open_request::RequestKind;
 use super::view::NodeView;
+use crate::home::Home;
 use crate::liveness::PacketCounts;
 use crate::pull::Pull;
 use crate::source::{GiveUp, Stakes};
@@ -92,6 +93,8 @@ pub(super) struct ActivePull {
     pub(super) runs: usize,
     /// Whether the pull has no homes because the node is isolated. It still accepts sessions.
     isolated: bool,
+    /// The home of a transient pull.
+    pub(super) private_home: Option<Box<Home>>,
 }
 
 impl ActivePull {
@@ -147,6 +150,7 @@ impl Node {
             login: start.login,
             runs: 0,
             isolated,
+            private_home: None,
         });
         if isolated {
             self.count_isolation(start.task);
@@ -180,6 +184,7 @@ impl Node {
         // The pull may have been offered a slot that it will not use.
         self.intake.pass_on();
         match (ending, ended.pull.task.home()) {
+            _ if ended.private_home.is_some() => {}
             (PullEnding::Whole, _) => self.report_whole(&mut ended.pull, view, now),
             (PullEnding::Incomplete, Some(home)) => {
                 let call = Call::ServiceDown(ServiceDownRequest { task: *task });
@@ -236,6 +241,9 @@ impl Node {
         let deliveries = std::mem::take(&mut self.deliveries);
         for at in 0..self.pulls.len() {
             let active = &mut self.pulls[at];
+            if let Some(home) = &mut active.private_home {
+                home.handle_pulse([], now);
+            }
             let packets = &mut active.packets;
             // This node's own home is alive, however long its calls wait in a queue.
             let alive = |members: Vec<NodeId>| {
@@ -351,22 +359,44 @@ impl Node {
         self.outputs.extend(announcement);
     }
 
+    /// Makes a pull's call to `home`, or has its private home answer.
+    fn call_for(&mut self, at: usize, home: NodeId, call: Call, now: Instant) {
+        let active = &mut self.pulls[at];
+        let lease = match &call {
+            Call::ReportPiece(request) => request.lease,
+            _ => None,
+        };
+        if let Some(private) = &mut active.private_home {
+            let reply = private.answer(self.id, call, now);
+            return active.pull.handle_reply(home, lease, reply, now);
+        }
+        let task = active.pull.task.id();
+        let kind = match call {
+            Call::ReportError(_) => RequestKind::Notice,
+            _ => RequestKind::Pull(task, lease),
+        };
+        self.call(home, task, kind, call, now);
+    }
+
     fn execute(&mut self, at: usize, action: Action, now: Instant) {
         let active = &mut self.pulls[at];
         let task = active.pull.task.id();
-        let own = |lease| RequestKind::Pull(task, lease);
         match action {
             Action::Register { home, request } => {
-                self.call(home, task, own(None), Call::Register(request), now);
+                self.call_for(at, home, Call::Register(request), now)
             }
             Action::Pull { home, request } => {
-                self.call(home, task, own(None), Call::PullPiece(request), now);
+                self.call_for(at, home, Call::PullPiece(request), now)
             }
             Action::Report { home, request } => {
-                let kind = own(request.lease);
-                self.call(home, task, kind, Call::ReportPiece(request), now);
+                self.call_for(at, home, Call::ReportPiece(request), now)
             }
-            Action::Blame { home, request } => self.complain(home, request, now),
+            Action::Blame { home, request } => {
+                self.call_for(at, home, Call::ReportError(request), now)
+            }
+            Action::Connect { peer } if active.private_home.is_some() => {
+                active.pull.handle_declined(peer, now)
+            }
             Action::Connect { peer } => {
                 let offer = Box::new(active.pull.offer());
                 let number = self.open_request(peer, RequestKind::Session(task), now);

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use darter_tracker::{ClientErrorRequest, NodeId, TaskId, TrackerError};
+use darter_tracker::{NodeId, TaskId, TrackerError};
 
 use super::Node;
 use super::message::{NodeMessage, NodeOutput, RequestNumber};
@@ -124,12 +124,6 @@ impl Node {
         for number in expired {
             self.handle_unanswered(number, "no answer in time".to_owned(), view, now);
         }
-    }
-
-    /// Reports a peer's failure to a home.
-    pub(super) fn complain(&mut self, home: NodeId, complaint: ClientErrorRequest, now: Instant) {
-        let (task, kind) = (complaint.task, RequestKind::Notice);
-        self.call(home, task, kind, Call::ReportError(complaint), now);
     }
 
     pub(super) fn call(

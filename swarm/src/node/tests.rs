@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod search;
+mod transient;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -614,6 +614,9 @@ impl Downloader {
         }
         if parts {
             Mark::Only.put(&mut lacking);
+        } else if self.readers.window.is_some() {
+            // The window is lifted for one response with all the rest.
+            Mark::Last.put(&mut lacking);
         }
         self.send_pull(home, lacking, urgent, can_fetch, now);
     }

@@ -262,13 +262,17 @@ impl Pulls {
         file: Option<Arc<Inflow>>,
         pulls_max: usize,
     ) -> Result<Arc<PullHandle>, PullError> {
+        if pull_client.is_none() {
+            self.wait_while_transient(&task).await;
+        }
         if self.stopping.is_cancelled() {
             return Err(PullError::Stopping);
         }
         // Start one pull at a time, so that a task cannot get a second pull during eviction.
         let start_guard = self.start_lock.lock().await;
-        // A pull that is shutting down accepts no new clients.
-        if let Some(handle) = self.running(&task).filter(|it| !it.events.is_closed()) {
+        // A pull that is shutting down accepts no new clients, nor does a transient one.
+        let is_open = |it: &Arc<PullHandle>| !it.events.is_closed() && !it.blob.is_transient();
+        if let Some(handle) = self.running(&task).filter(is_open) {
             drop(start_guard);
             PullError::check_length(&handle.blob, length)?;
             if handle.began_partly && ranges.contains(&(0..length)) && !self.is_read_whole(&task) {
@@ -314,6 +318,12 @@ impl Pulls {
         };
         room.send(PullIo::start(entry, ranges, pull_client, failed, alone));
         Ok(handle)
+    }
+
+    /// Waits until the cache can take a task again, or the agent stops.
+    pub(super) async fn wait_while_transient(&self, task: &TaskId) {
+        let ended = self.context.store.wait_while_transient(task);
+        self.stopping.run_until_cancelled(ended).await;
     }
 
     /// Returns the pull of a task, if there is one.

@@ -27,6 +27,9 @@ impl Pulls {
         let mut read = RelayedRead::new(self, Read::Blob(request.clone().into()));
         read.file = file.clone();
         let (task, keeps_copy) = (request.task, request.intent.keeps_copy);
+        if keeps_copy {
+            self.wait_while_transient(&task).await;
+        }
         let bytes = read.open(self.find_or_pull(request, file).await).await?;
         if keeps_copy {
             self.context.store.keep(&task);

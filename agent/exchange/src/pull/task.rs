@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use darter_common::clock;
+use darter_common::clock::{self, WallTime};
 use darter_store::BlobProgress;
 use darter_swarm::node::{Node, PullStart};
 use darter_swarm::task::RunId;
@@ -236,13 +236,16 @@ impl PullIo {
     pub(crate) fn maintain(&mut self, node: &mut Node) {
         self.turns.drop_idle_streams();
         self.mark_stranded(node);
+        let may_be_last = self.origins.may_be_last(WallTime::now().into());
         let inflow = &self.shared().inflow;
         node.tell(&self.id().task, clock::now(), |task| {
+            task.set_may_be_last(may_be_last, clock::now());
             task.set_may_replace(!inflow.limit.is_set());
             inflow
                 .spare_runs
                 .store(task.spare_runs(), Ordering::Relaxed);
         });
+        self.bypass_slow_disk(node);
     }
 
     /// Returns a token for a call to a home. The end of the pull waits a moment for such tokens.

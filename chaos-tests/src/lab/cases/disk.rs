@@ -1,7 +1,6 @@
-//! A disk stalls on writes. The agent keeps uploading cached blobs, and its own clients lose
-//! nothing.
+//! A disk stalls on writes, or is slow. The agent keeps uploading cached blobs, and its own clients
+//! lose nothing.
 
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -11,10 +10,10 @@ use tokio::time::{Instant, sleep};
 use crate::lab::agent::LabAgent;
 use crate::lab::cluster::LabCluster;
 use crate::lab::cpu;
+use crate::lab::disk::LabDisk;
 use crate::lab::image::{LabBlob, LabImage};
 use crate::lab::origin::OriginServer;
 use crate::lab::world::World;
-use crate::support::command::Invocation;
 
 pub(super) const TOOLS: &[&str] = &["mkfs.ext4", "mount", "umount", "fsfreeze"];
 
@@ -22,6 +21,13 @@ pub(super) const TOOLS: &[&str] = &["mkfs.ext4", "mount", "umount", "fsfreeze"];
 const LAYERS_BYTES: [usize; 2] = [(160 << 20) + 3, (96 << 20) + 1];
 
 const DISK_BYTES: u64 = 1 << 30;
+
+/// Layers that need more than twice the deadline at [`SLOW_RATE`].
+const LARGE_LAYERS_BYTES: [usize; 2] = [(320 << 20) + 3, (300 << 20) + 1];
+
+const SLOW_RATE: u64 = 2_000_000;
+
+const DIRTY_BYTES: u64 = 8 << 20;
 
 /// The duration of the stall.
 const STALL: Duration = Duration::from_secs(8);
@@ -43,11 +49,7 @@ pub(super) async fn stalls(world: &mut World) -> Result<String> {
     };
     let origin = OriginServer::start(world, &image).await?;
     let hosts = [world.host("h1").await?, world.host("h2").await?];
-    let disk = Disk::mount(
-        &world.directory("disk")?,
-        &world.directory("h1-agent/cache")?,
-    )
-    .await?;
+    let disk = LabDisk::mount(&world.directory("h1-agent/cache")?, DISK_BYTES).await?;
     let on_disk = json!({"cache": {"write_delay": "0s"}});
     let cluster = LabCluster::on(world, &hosts, origin.route(), &on_disk).await?;
     let [slow, other] = &cluster.agents[..] else {
@@ -107,48 +109,40 @@ pub(super) async fn stalls(world: &mut World) -> Result<String> {
     ))
 }
 
-/// A separate file system that can be frozen.
-struct Disk {
-    at: PathBuf,
-}
-
-impl Disk {
-    async fn mount(folder: &Path, at: &Path) -> Result<Self> {
-        let file = folder.join("image");
-        std::fs::File::create(&file)?.set_len(DISK_BYTES)?;
-        Invocation::new("mkfs.ext4")
-            .args(["-q", "-F"])
-            .arg(&file)
-            .output()
-            .await?;
-        Invocation::new("mount")
-            .args(["-o", "loop"])
-            .arg(&file)
-            .arg(at)
-            .output()
-            .await?;
-        Ok(Self { at: at.to_owned() })
+/// One node has a disk that would need minutes for each layer.
+pub(super) async fn is_slow(world: &mut World) -> Result<String> {
+    let image = LabImage::build(&world.directory("image")?, "disk", &LARGE_LAYERS_BYTES)?;
+    let mut layers: Vec<&LabBlob> = image.blobs.iter().collect();
+    layers.sort_by_key(|blob| std::cmp::Reverse(blob.bytes));
+    let origin = OriginServer::start(world, &image).await?;
+    let hosts = [world.host("h1").await?, world.host("h2").await?];
+    let disk = LabDisk::mount(&world.directory("h1-agent/cache")?, DISK_BYTES).await?;
+    let small_buffer = json!({"cache": {"write_buffer": "32MiB"}});
+    let cluster = LabCluster::on(world, &hosts, origin.route(), &small_buffer).await?;
+    let ([slow, other], &[cold, held, ..]) = (&cluster.agents[..], &layers[..]) else {
+        anyhow::bail!("not two agents and layers")
+    };
+    let file = world.directory("pulled")?.join("layer");
+    let pull = async |agent: &LabAgent, layer: &LabBlob| {
+        let curl = agent.curl_mirrored(&layer.digest, &file);
+        curl.within(PULL_DEADLINE).output().await?;
+        layer.verify(&file)
+    };
+    pull(other, held).await?;
+    disk.limit_dirty(DIRTY_BYTES)?;
+    disk.limit(SLOW_RATE)?;
+    let began = Instant::now();
+    for layer in [held, cold] {
+        pull(slow, layer).await?;
     }
-
-    async fn freeze(&self, frozen: bool) -> Result<()> {
-        Invocation::new("fsfreeze")
-            .arg(if frozen { "--freeze" } else { "--unfreeze" })
-            .arg(&self.at)
-            .output()
-            .await?;
-        Ok(())
-    }
-}
-
-impl Drop for Disk {
-    fn drop(&mut self) {
-        // After a failed case, writers would otherwise block forever.
-        for (program, how) in [("fsfreeze", "--unfreeze"), ("umount", "--lazy")] {
-            let _ = std::process::Command::new(program)
-                .arg(how)
-                .arg(&self.at)
-                .stderr(std::process::Stdio::null())
-                .status();
-        }
-    }
+    let took = began.elapsed();
+    disk.limit(0)?;
+    let from_peers = slow.metrics().await?.bytes_from_peers();
+    ensure!(
+        from_peers >= held.bytes,
+        "only {from_peers} bytes came from the holder"
+    );
+    // The slow node must not be taken for a holder.
+    pull(other, cold).await?;
+    Ok(format!("two layers passed the slow disk in {took:.1?}"))
 }

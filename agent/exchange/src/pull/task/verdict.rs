@@ -30,7 +30,7 @@ impl PullIo {
         let lost = lost - *self.status.lost_before.get_or_insert(lost);
         match outcome {
             BlobStatus::Poisoned => return Some(Err(PullError::Poisoned)),
-            BlobStatus::Complete => return Some(Ok(())),
+            BlobStatus::Complete | BlobStatus::Spent => return Some(Ok(())),
             BlobStatus::Gone => {
                 return Some(Err(PullError::store("the blob was removed from the cache")));
             }
@@ -41,7 +41,9 @@ impl PullIo {
         }
         // A busy loop may not have heard of a reader yet.
         let is_idle = self.readers.idle_deadline().is_some_and(|end| now >= end);
-        if is_idle && self.shared().read_positions().is_empty() {
+        if (is_idle || self.shared().blob.is_transient())
+            && self.shared().read_positions().is_empty()
+        {
             return Some(Err(PullError::Resting));
         }
         let stakes = Stakes {

@@ -1,0 +1,163 @@
+//! A reader that is faster than the disk. The clock is virtual.
+
+use tokio::time::{sleep, timeout};
+
+use super::*;
+
+const MIB: u64 = 1 << 20;
+
+/// The pieces that fill the buffer.
+const BUFFERED: u32 = 4;
+
+const PIECES: u32 = 24;
+
+/// The paused clock advances only when all threads are done.
+const TICK: Duration = Duration::from_millis(1);
+
+/// A pull onto a disk that is behind.
+struct SlowPull {
+    dir: tempfile::TempDir,
+    store: Arc<Store>,
+    content: TestContent,
+    blob: Arc<Blob>,
+    reader: BlobReader,
+    read: Vec<u8>,
+}
+
+fn layer(seed: u8) -> TestContent {
+    TestContent::with_piece_size(u64::from(PIECES) * MIB / 4, MIB / 4, seed)
+}
+
+impl SlowPull {
+    /// Fills the buffer and reads it. The next piece goes to disk.
+    async fn new(content: TestContent) -> Self {
+        let mut pull = Self::begin(content, false);
+        pull.pass(0..BUFFERED).await.unwrap();
+        pull
+    }
+
+    fn begin(content: TestContent, verify_before_stream: bool) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = StoreSettings {
+            write_buffer: MIB,
+            verify_before_stream,
+            write_delay: Duration::from_secs(30),
+            ..settings(&dir.path().join("cache"))
+        };
+        let store = Store::open(settings, Arc::default()).unwrap();
+        let (now, blob) = (clock::now(), content.begin(&store));
+        store
+            .context
+            .pace
+            .record_write(0, now, now + Duration::from_secs(1));
+        let (reader, read) = (blob.reader(0..u64::MAX), Vec::new());
+        Self {
+            dir,
+            store,
+            content,
+            blob,
+            reader,
+            read,
+        }
+    }
+
+    /// Stores each piece while the reader waits for it.
+    async fn pass(&mut self, pieces: std::ops::Range<u32>) -> Result<(), StoreError> {
+        for piece in pieces {
+            assert!(timeout(TICK, self.reader.next()).await.is_err());
+            self.content.write(&self.blob, piece).await;
+            sleep(TICK).await;
+            self.read.extend(self.reader.next().await?.unwrap());
+        }
+        Ok(())
+    }
+
+    async fn overflow(&mut self) -> Option<u32> {
+        self.pass(BUFFERED..BUFFERED + 1).await.unwrap();
+        self.blob.give_up_if_held_up()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blob_that_is_given_up_reaches_only_its_reader_and_not_the_disk() {
+    let mut pull = SlowPull::new(layer(1)).await;
+    assert_eq!(pull.blob.give_up_if_held_up(), None);
+    assert_eq!(pull.overflow().await, Some(1));
+    pull.pass(BUFFERED + 1..PIECES).await.unwrap();
+    let SlowPull {
+        store,
+        content,
+        blob,
+        ..
+    } = pull;
+    assert!(pull.read == content.bytes && pull.reader.is_complete());
+    assert_eq!(store.buffered_bytes(), MIB / 4);
+    let file = path(&pull.dir.path().join("cache"), &content, CacheArea::Partial);
+    let file = std::fs::read(file).unwrap();
+    let written = file
+        .chunks(MIB as usize / 4)
+        .filter(|it| it.iter().any(|byte| *byte != 0));
+    assert_eq!(written.count(), 1);
+
+    assert!(blob.held().is_empty() && blob.piece(PieceIndex(0)).await.is_err());
+    let late = blob.reader(5..9).next().await;
+    assert!(matches!(late, Err(StoreError::Transient)));
+    let claim = store.claim_in_time(content.task, content.geometry, 1).await;
+    assert!(matches!(claim, Err(StoreError::Transient)));
+    let wait = || store.wait_while_transient(&content.task);
+    assert!(timeout(1000 * TICK, wait()).await.is_err());
+    let mut removed = store.removed();
+    drop((blob, pull.reader));
+    wait().await;
+    assert_eq!(removed.recv().await.unwrap(), content.task);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wrong_one_has_no_end_and_keeps_all_its_proofs() {
+    let task = layer(1).task;
+    let mut pull = SlowPull::new(TestContent { task, ..layer(2) }).await;
+    pull.overflow().await.unwrap();
+    let end = pull.pass(BUFFERED + 1..PIECES).await;
+    assert!(matches!(end, Err(StoreError::Poisoned)));
+    assert_eq!(pull.blob.statements().len(), PIECES as usize);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_next_pull_of_an_abandoned_one_starts_afresh() {
+    let mut pull = SlowPull::new(layer(1)).await;
+    pull.overflow().await.unwrap();
+    pull.pass(BUFFERED + 1..PIECES / 2).await.unwrap();
+    drop((pull.blob, pull.reader));
+    let blob = pull.content.begin(&pull.store);
+    pull.content.write_all(&blob).await;
+    assert!(drain(&mut blob.reader(0..u64::MAX)).await.0 == pull.content.bytes);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_that_is_wanted_or_holds_up_nobody_is_not_given_up() {
+    let wishes: [fn(&Store, TaskId); 3] = [
+        |store, _| store.keep_everything(),
+        |store, task| store.keep(&task),
+        |store, task| store.pin([task].into()),
+    ];
+    for wish in wishes {
+        let mut pull = SlowPull::new(layer(1)).await;
+        wish(&pull.store, pull.content.task);
+        assert_eq!(pull.overflow().await, None);
+    }
+    let pull = SlowPull::new(layer(1)).await;
+    pull.content.write(&pull.blob, BUFFERED).await;
+    assert_eq!(pull.blob.give_up_if_held_up(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blob_that_must_be_verified_first_is_not_given_up() {
+    for verifies_first in [false, true] {
+        let mut pull = SlowPull::begin(layer(1), verifies_first);
+        assert!(timeout(TICK, pull.reader.next()).await.is_err());
+        for piece in 1..=BUFFERED + 1 {
+            pull.content.write(&pull.blob, piece).await;
+        }
+        assert_eq!(pull.blob.give_up_if_held_up().is_none(), verifies_first);
+    }
+}
