@@ -101,15 +101,6 @@ fn ahead_of_clock(epoch: u64) -> Option<Duration> {
         .filter(|ahead| *ahead >= Duration::from_secs(1))
 }
 
-enum GossipInput {
-    Datagram(usize, SocketAddr),
-    TcpDatagram(SocketAddr, Vec<u8>),
-    SocketFailed(std::io::Error),
-    Wish(Option<GossipCommand>),
-    Seeds(bool),
-    Timer,
-}
-
 impl GossipLoop {
     pub(super) fn new(parts: GossipParts) -> Self {
         let (announcer, alone_warning) = (Announcer::new(now()), AloneWarning::new(now()));
@@ -140,80 +131,64 @@ impl GossipLoop {
             if self.leaves_at.is_some_and(|at| at <= now()) {
                 return;
             }
-            let input = self.select().await;
-            if !self.apply(input).await {
-                return;
+            let due = self.next_deadline();
+            tokio::select! {
+                received = self.parts.socket.receive(self.buffer.as_mut_slice()) => match received {
+                    Ok((length, from)) => self.receive(length, from, now()),
+                    Err(error) => {
+                        tracing::warn!(%error, "the gossip socket failed");
+                        tokio::time::sleep(SOCKET_RETRY_DELAY).await;
+                    }
+                },
+                Some((from, datagram)) = GossipTunnels::receive(self.parts.tunnels.as_mut()) => {
+                    self.handle_tcp(from, &datagram, now());
+                }
+                command = self.parts.commands.recv() => match command {
+                    Some(command) => self.handle_command(command, now()),
+                    None => return,
+                },
+                changed = self.parts.seeds.changed(), if self.follows_seeds => match changed {
+                    true => self.update_seeds(),
+                    false => self.follows_seeds = false,
+                },
+                () = tokio::time::sleep_until(due.into()) => {}
             }
+            // Timers also run while datagrams keep arriving, or a busy node would never probe.
+            self.parts.membership.handle_timer(now());
         }
     }
 
-    async fn select(&mut self) -> GossipInput {
+    fn next_deadline(&self) -> Instant {
         let due = [
             self.parts.membership.poll_timeout(),
             self.announcer.poll_timeout(),
             self.leaves_at,
             self.alone_warning.due(),
         ];
-        let due = due
-            .into_iter()
+        due.into_iter()
             .flatten()
             .min()
-            .unwrap_or_else(|| now() + IDLE_SLEEP);
-        tokio::select! {
-            received = self.parts.socket.receive(self.buffer.as_mut_slice()) => match received {
-                Ok((length, from)) => GossipInput::Datagram(length, from),
-                Err(error) => GossipInput::SocketFailed(error),
-            },
-            Some((from, datagram)) = GossipTunnels::receive(self.parts.tunnels.as_mut()) => {
-                GossipInput::TcpDatagram(from, datagram)
-            }
-            command = self.parts.commands.recv() => GossipInput::Wish(command),
-            changed = self.parts.seeds.changed(), if self.follows_seeds => GossipInput::Seeds(changed),
-            () = tokio::time::sleep_until(due.into()) => GossipInput::Timer,
-        }
+            .unwrap_or_else(|| now() + IDLE_SLEEP)
     }
 
-    /// Returns `false` if the task should end.
-    async fn apply(&mut self, input: GossipInput) -> bool {
-        let now = now();
-        match input {
-            GossipInput::Datagram(length, from) => self.receive(length, from, now),
-            GossipInput::TcpDatagram(from, datagram) => {
-                self.over_tcp_due.get_or_insert(now);
-                let membership = &mut self.parts.membership;
-                if let Err(reason) = membership.handle_tcp_datagram(from, &datagram, now) {
-                    self.record_drop(from, reason, now);
-                }
-            }
-            GossipInput::SocketFailed(error) => {
-                tracing::warn!(%error, "the gossip socket failed");
-                tokio::time::sleep(SOCKET_RETRY_DELAY).await;
-            }
-            GossipInput::Wish(Some(GossipCommand::Announce(task, geometry, quarters))) => {
+    fn handle_command(&mut self, command: GossipCommand, now: Instant) {
+        match command {
+            GossipCommand::Announce(task, geometry, quarters) => {
                 let (held, published) = ((task, geometry, quarters), self.published(&task));
                 self.announcer
                     .announce(held, published, &mut rand::rng(), now);
                 let dropped = self.announcer.take_dropped();
                 self.parts.metrics.gossip_events_dropped.inc_by(dropped);
             }
-            GossipInput::Wish(Some(GossipCommand::Withdraw(task))) => {
+            GossipCommand::Withdraw(task) => {
                 self.announcer.withdraw(task, self.published(&task), now);
             }
-            GossipInput::Wish(Some(GossipCommand::Zone(zone))) => {
-                self.parts.membership.set_zone(zone, now)
-            }
-            GossipInput::Wish(Some(GossipCommand::Leave)) => {
+            GossipCommand::Zone(zone) => self.parts.membership.set_zone(zone, now),
+            GossipCommand::Leave => {
                 self.parts.membership.leave(now);
                 self.leaves_at = Some(now + LEAVE_LINGER);
             }
-            GossipInput::Wish(None) => return false,
-            GossipInput::Seeds(true) => self.update_seeds(),
-            GossipInput::Seeds(false) => self.follows_seeds = false,
-            GossipInput::Timer => {}
         }
-        // Timers also run while datagrams keep arriving, or a busy node would never send probes.
-        self.parts.membership.handle_timer(now);
-        true
     }
 
     fn update_seeds(&mut self) {
@@ -287,6 +262,14 @@ impl GossipLoop {
     fn handle(&mut self, length: usize, from: SocketAddr, now: Instant) {
         let datagram = &self.buffer[..length];
         if let Err(reason) = self.parts.membership.handle_datagram(from, datagram, now) {
+            self.record_drop(from, reason, now);
+        }
+    }
+
+    fn handle_tcp(&mut self, from: SocketAddr, datagram: &[u8], now: Instant) {
+        self.over_tcp_due.get_or_insert(now);
+        let membership = &mut self.parts.membership;
+        if let Err(reason) = membership.handle_tcp_datagram(from, datagram, now) {
             self.record_drop(from, reason, now);
         }
     }
