@@ -93,15 +93,20 @@ pub struct CommandReport {
 }
 
 impl CommandReport {
-    fn add(&mut self, member: SocketAddr, answer: &Answer<CommandReply>) {
-        match answer {
-            Answer::Said(CommandReply::Done) => self.done += 1,
-            Answer::Said(CommandReply::NotHeld) => {}
-            Answer::Said(CommandReply::InUse) => self.in_use.push(member),
-            _ => self.failed.push(member),
+    fn of(answers: Vec<(Member, Answer<CommandReply>)>) -> Self {
+        let mut report = Self::default();
+        for (member, answer) in answers {
+            match answer {
+                Answer::Said(CommandReply::Done) => report.done += 1,
+                Answer::Said(CommandReply::NotHeld) => {}
+                Answer::Said(CommandReply::InUse) => report.in_use.push(member.peer),
+                _ => report.failed.push(member.peer),
+            }
+            if answer == Answer::Unsupported {
+                report.earlier.push(member.peer);
+            }
         }
-        self.earlier
-            .extend((*answer == Answer::Unsupported).then_some(member));
+        report
     }
 }
 
@@ -207,7 +212,7 @@ impl Commander {
             on_done();
             DONE
         };
-        Self::report(members, order).await
+        CommandReport::of(ask_each(members, order).await)
     }
 
     /// Makes all other members remove all `tasks`.
@@ -225,18 +230,7 @@ impl Commander {
             }
             Answer::Said(outcome)
         };
-        Self::report(members, order).await
-    }
-
-    async fn report<F>(members: Vec<Member>, order: impl Fn(Member) -> F) -> CommandReport
-    where
-        F: Future<Output = Answer<CommandReply>>,
-    {
-        let mut report = CommandReport::default();
-        for (member, answer) in ask_each(members, order).await {
-            report.add(member.peer, &answer);
-        }
-        report
+        CommandReport::of(ask_each(members, order).await)
     }
 
     async fn send_command(&self, member: Member, command: Command) -> Answer<CommandReply> {

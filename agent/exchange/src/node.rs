@@ -315,7 +315,9 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
         while let Some(output) = self.node.poll_output(&*self.view) {
             match output {
                 NodeOutput::Send { to, task, message } => match message {
-                    NodeMessage::Call(number, call) => self.send_own_call(to, task, number, *call),
+                    NodeMessage::Call(number, call) => {
+                        self.send_call(to, Some(task), number, *call)
+                    }
                     NodeMessage::Reply(number, reply) => {
                         answer(&mut self.calls.delayed, number, *reply)
                     }

@@ -110,23 +110,19 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         }
     }
 
-    /// Sends a call that the node has made.
-    pub(super) fn send_own_call(
+    /// Sends a call. It has a `task` if the node has made it.
+    pub(super) fn send_call(
         &mut self,
         home: NodeId,
-        task: TaskId,
+        task: Option<TaskId>,
         number: RequestNumber,
         mut call: Call,
     ) {
-        if let Some(pull) = self.pulls.get(&task) {
-            pull.complete_call(&mut call);
-        }
-        self.send_call(home, Some(task), number, call);
-    }
-
-    fn send_call(&mut self, home: NodeId, task: Option<TaskId>, number: RequestNumber, call: Call) {
         let (homes, wire) = (self.calls.homes.clone(), self.calls.wire.clone());
         let pull = task.and_then(|task| self.pulls.get(&task));
+        if let Some(pull) = pull {
+            pull.complete_call(&mut call);
+        }
         let token = pull.map(|pull| pull.call_token());
         let mut outcome = Box::pin(async move {
             let reply = carry_out(&*homes, home, call, |call| wire.call(home, call)).await;

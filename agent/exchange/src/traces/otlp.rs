@@ -100,22 +100,19 @@ impl TraceExporter {
 
     /// Sends one batch. A failed batch is not retried, because newer spans matter more.
     async fn send(&mut self, spans: Vec<Span>) {
-        let failed = match timeout(REQUEST_TIMEOUT, self.post(&spans)).await {
-            Ok(Ok(())) => None,
-            Ok(Err(error)) => Some(error),
-            Err(_) => Some("no answer in time".to_owned()),
-        };
-        match &failed {
-            Some(error) if !self.failing => {
+        let posted = timeout(REQUEST_TIMEOUT, self.post(&spans)).await;
+        let posted = posted.unwrap_or_else(|_| Err("no answer in time".to_owned()));
+        match &posted {
+            Err(error) if !self.failing => {
                 tracing::warn!(
                     error,
                     "the collector does not accept traces; they are dropped until it does"
                 );
             }
-            None if self.failing => tracing::info!("the collector accepts traces again"),
+            Ok(()) if self.failing => tracing::info!("the collector accepts traces again"),
             _ => {}
         }
-        self.failing = failed.is_some();
+        self.failing = posted.is_err();
     }
 
     async fn post(&self, spans: &[Span]) -> Result<(), String> {
