@@ -1,6 +1,6 @@
 //! Counts a pull's bytes by source and produces its final log line.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
@@ -48,9 +48,9 @@ pub(super) struct ByteAccount(Mutex<BytesBySource>);
 
 #[derive(Debug, Default)]
 struct BytesBySource {
-    registry: u64,
-    last_at: Option<Instant>,
-    peers: BTreeMap<NodeId, u64>,
+    received: ReceivedBytes,
+    /// The members that have sent pieces.
+    peers: BTreeSet<NodeId>,
 }
 
 /// The reason the registry was used although other members may have the blob. If several apply, the
@@ -97,24 +97,20 @@ pub struct ReceivedBytes {
 
 impl ByteAccount {
     pub(super) fn received(&self) -> ReceivedBytes {
-        let counts = lock(&self.0);
-        ReceivedBytes {
-            from_peers: counts.peers.values().sum(),
-            from_source: counts.registry,
-            last_at: counts.last_at,
-        }
+        lock(&self.0).received
     }
 
     pub(super) fn add_peer(&self, peer: NodeId, bytes: u64) {
         let mut counts = lock(&self.0);
-        *counts.peers.entry(peer).or_default() += bytes;
-        counts.last_at = Some(Instant::now());
+        counts.peers.insert(peer);
+        counts.received.from_peers += bytes;
+        counts.received.last_at = Some(Instant::now());
     }
 
     pub(super) fn add_registry(&self, bytes: u64) {
         let mut counts = lock(&self.0);
-        counts.registry += bytes;
-        counts.last_at = Some(Instant::now());
+        counts.received.from_source += bytes;
+        counts.received.last_at = Some(Instant::now());
     }
 
     /// Returns the record of a pull that has just ended. `what` is its repository or file.
@@ -132,11 +128,11 @@ impl ByteAccount {
             ended: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
             bytes: length,
             ms: duration.as_micros().div_ceil(1000) as u64,
-            from_peers: counts.peers.values().sum(),
-            from_source: counts.registry,
+            from_peers: counts.received.from_peers,
+            from_source: counts.received.from_source,
             peers: counts.peers.len(),
             reason: reason
-                .filter(|_| counts.registry > 0)
+                .filter(|_| counts.received.from_source > 0)
                 .map(|it| it.to_string()),
             ..EndedPull::default()
         }
