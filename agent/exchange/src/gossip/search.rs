@@ -85,10 +85,7 @@ impl HolderSearch {
         };
         let findings = self.spawn(|this, findings| async move {
             let awaited = async {
-                tokio::join!(
-                    this.look(task, &findings),
-                    this.ask_all(task, &others, FAN_OUT, &findings)
-                );
+                this.look_and_ask(task, &others, &findings).await;
                 let _ = findings.send(Finding::Settled).await;
             };
             let unawaited = stream::iter(silent)
@@ -109,10 +106,7 @@ impl HolderSearch {
         members.sort_unstable();
         members.dedup();
         let mut findings = self.spawn(|this, findings| async move {
-            tokio::join!(
-                this.look(task, &findings),
-                this.ask_all(task, &members, FAN_OUT, &findings)
-            );
+            this.look_and_ask(task, &members, &findings).await;
         });
         while let Some(finding) = findings.next().await {
             let frame = match finding {
@@ -150,6 +144,11 @@ impl HolderSearch {
             None
         };
         stream::unfold(state, next).boxed()
+    }
+
+    async fn look_and_ask(&self, task: TaskId, members: &[NodeId], findings: &Findings) {
+        let others = self.ask_all(task, members, FAN_OUT, findings);
+        tokio::join!(self.look(task, findings), others);
     }
 
     /// Reports this node's pieces. A blob that only its runtime has is verified first.

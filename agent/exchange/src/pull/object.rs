@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use super::excerpt;
 use super::handle::Pulls;
-use super::parts::{first_task, part_at, split_range};
+use super::parts::{part_at, split_range};
 use super::plan::{Form, Known, Read};
 use super::request::BlobRequest;
 use super::run::bytes_of;
@@ -190,9 +190,17 @@ impl Object {
         known.geometry.is_some_and(|it| it.length() == length) && !known.neighbours.is_empty()
     }
 
+    /// Returns the task that has the start of the file.
+    fn first_task(&self) -> TaskId {
+        match self.sizes().is_large(self.request.length) {
+            true => part_at(&self.request.task, 0, self.sizes()),
+            false => self.request.task,
+        }
+    }
+
     /// Returns whether a node is known to hold about as much as lies before the range.
     fn may_have_served(&self) -> bool {
-        let first = first_task(self.request.task, self.request.length, self.sizes());
+        let first = self.first_task();
         let stored = self.pulls.context.store.look(&first);
         let own = stored.map(|(_, held)| quarters(&held));
         self.gossiped(&first).chain(own).any(|it| self.reaches(it))
@@ -200,10 +208,9 @@ impl Object {
 
     /// Like [`Self::may_have_served`], but asks the members, because gossip may have dropped that.
     pub(super) async fn finds_server(&self) -> bool {
-        let first = first_task(self.request.task, self.request.length, self.sizes());
         let is_server =
             |it| ready(matches!(it, Finding::Holder(it) if self.reaches(quarters(&it.have))));
-        let findings = self.pulls.find_holders(first);
+        let findings = self.pulls.find_holders(self.first_task());
         let findings = findings.take_while(|it| ready(*it != Finding::Settled));
         self.may_have_served() || findings.any(is_server).await
     }

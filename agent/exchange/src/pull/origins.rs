@@ -48,7 +48,7 @@ impl PullClient {
 
     /// Returns the name of its server.
     pub(super) fn source(&self) -> RegistryTag {
-        RegistryTag::of(self.origin.url.authority().map_or("", |it| it.as_str()))
+        RegistryTag::of(server(&self.origin))
     }
 
     /// Returns the name of its server and its user, or else its credential. It stays on this node.
@@ -83,6 +83,11 @@ impl PullClient {
         };
         [repository, qualified]
     }
+}
+
+/// Returns the authority of a URL.
+pub(super) fn server(origin: &BlobOrigin) -> &str {
+    origin.url.authority().map_or("", |it| it.as_str())
 }
 
 /// Returns the readable name of a file, without the secrets of its URL.

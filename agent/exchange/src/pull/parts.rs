@@ -142,15 +142,6 @@ pub(crate) fn tasks_of(file: TaskId, length: u64, sizes: &Sizes) -> Vec<(TaskId,
     parts_of(file, length, sizes).collect()
 }
 
-/// Returns the task that has the start of a file.
-pub(super) fn first_task(file: TaskId, length: u64, sizes: &Sizes) -> TaskId {
-    if sizes.is_large(length) {
-        part(&file, 0)
-    } else {
-        file
-    }
-}
-
 pub(super) fn parts_of(
     file: TaskId,
     length: u64,

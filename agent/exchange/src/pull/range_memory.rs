@@ -15,6 +15,7 @@ use futures_util::future::{BoxFuture, Shared};
 use tokio::sync::OnceCell;
 
 use super::excerpt;
+use super::origins::server;
 
 /// Tasks whose readers and holders are remembered. The least recently used is forgotten.
 const TASKS_MAX: usize = 512;
@@ -125,20 +126,13 @@ impl Default for RangeLimits {
 
 impl RangeLimits {
     pub(super) fn get(&self, origin: &BlobOrigin) -> usize {
-        self.0.get(&server(origin)).unwrap_or(scatter::RUNS_MAX)
+        let limit = self.0.get(&server(origin).to_owned());
+        limit.unwrap_or(scatter::RUNS_MAX)
     }
 
     pub(super) fn lower(&self, origin: &BlobOrigin, limit: usize) {
         if limit < self.get(origin) {
-            self.0.insert(server(origin), limit);
+            self.0.insert(server(origin).to_owned(), limit);
         }
     }
-}
-
-fn server(origin: &BlobOrigin) -> String {
-    origin
-        .url
-        .authority()
-        .map(ToString::to_string)
-        .unwrap_or_default()
 }
