@@ -117,52 +117,44 @@ impl Uploader {
         let Ok(open) = tokio::time::timeout(times::TIMEOUT, stream.receive::<Open>()).await else {
             return Ok(());
         };
-        match open? {
-            None => Ok(()),
-            Some(Open::Call(call)) => stream.send_last(&self.node.call(peer, call).await).await,
-            Some(Open::Session(offer)) => self.session(peer, offer, stream).await,
-            Some(Open::Command(command)) => {
+        let Some(open) = open? else { return Ok(()) };
+        match open {
+            Open::Call(call) => stream.send_last(&self.node.call(peer, call).await).await,
+            Open::Session(offer) => self.session(peer, offer, stream).await,
+            Open::Command(command) => {
                 command::serve_command(peer, command, &self.pulls, &mut stream).await
             }
-            Some(Open::Search { task, members }) => {
+            Open::Search { task, members } => {
                 let search = &self.pulls.context.tracker.search;
                 search.serve(task, members, stream).await
             }
-            Some(Open::Introduce) => stream.send_last(&self.introductions.own()).await,
-            Some(Open::Report) => stream.send_last(&(self.report)()).await,
-            Some(Open::Note(name, text)) => {
-                stream.send_last(&self.pulls.notes.handle(name, text)).await
-            }
-            Some(Open::Hold(queries)) => stream.send_last(&(self.hold)(queries).await).await,
-            Some(Open::Images) => (self.images)(peer, stream).await,
-            Some(Open::Damage(notice)) => {
+            Open::Introduce => stream.send_last(&self.introductions.own()).await,
+            Open::Report => stream.send_last(&(self.report)()).await,
+            Open::Note(name, text) => stream.send_last(&self.pulls.notes.handle(name, text)).await,
+            Open::Hold(queries) => stream.send_last(&(self.hold)(queries).await).await,
+            Open::Images => (self.images)(peer, stream).await,
+            Open::Damage(notice) => {
                 let reply = crate::pull::integrity::handle(&self.pulls, &notice).await;
                 stream.send_last(&reply).await
             }
-            Some(Open::Ask { task, holds }) => {
+            Open::Ask { task, holds } => {
                 self.serve_turns(peer, task, holds, stream, transport).await
             }
-            Some(Open::Piece {
+            Open::Piece {
                 task,
                 piece,
                 ticket,
-            }) => {
-                self.serve_pieces(
-                    peer,
-                    task,
-                    Ticket(ticket),
-                    batch::single(piece),
-                    None,
-                    stream,
-                )
-                .await
+            } => {
+                let pieces = batch::single(piece);
+                self.serve_pieces(peer, task, Ticket(ticket), pieces, None, stream)
+                    .await
             }
-            Some(Open::Batch {
+            Open::Batch {
                 task,
                 pieces,
                 ticket,
                 midstates,
-            }) => {
+            } => {
                 self.serve_pieces(peer, task, Ticket(ticket), pieces, midstates.0, stream)
                     .await
             }

@@ -44,12 +44,7 @@ impl SourceReader {
 
     /// Returns whether this read has yet to store the segment at `offset`.
     pub(super) fn will_store(&self, offset: u64) -> bool {
-        self.is_open()
-            && self
-                .stored
-                .borrow()
-                .as_ref()
-                .is_ok_and(|stored| *stored <= offset)
+        self.is_open() && matches!(*self.stored.borrow(), Ok(stored) if stored <= offset)
     }
 
     /// Releases the segments before `offset`, which a client has received.

@@ -42,7 +42,8 @@ impl SourceReaders {
         reading.retain(|_, source| source.upgrade().is_some_and(|source| source.is_open()));
         let current = reading.get(&name).and_then(Weak::upgrade);
         if let Some(current) = current.filter(|source| source.will_store(offset)) {
-            claim.disarm();
+            // That read holds the claim, so it must not be released.
+            claim.is_held = false;
             return Ok(current);
         }
         // A client that has received the first bytes cannot be passed through to the source.
@@ -102,11 +103,6 @@ impl SourceClaim {
             is_held: false,
             is_used: false,
         }
-    }
-
-    /// Drops the claim without releasing it, because another read on this node holds it.
-    fn disarm(mut self) {
-        self.is_held = false;
     }
 
     async fn register(&self) -> bool {

@@ -48,7 +48,8 @@ impl PullIo {
     /// Returns a snapshot of the pull, with the `error` that ended it, if any.
     pub(super) fn snapshot(&self, node: &Node, error: Option<&PullError>) -> PullSnapshot {
         let (blob, piece_log) = (&self.shared().blob, &self.shared().piece_log);
-        let [what, qualified] = self.status.names();
+        let names = self.status.repository_names.clone();
+        let [what, qualified] = names.unwrap_or_else(|| ["background pull"; 2].map(str::to_owned));
         let digest = blob.task().content();
         let image = digest.and_then(|it| self.entry.pulls.names().of(&it));
         let received = self.shared().inflow.account.received();

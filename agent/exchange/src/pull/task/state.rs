@@ -117,12 +117,6 @@ impl PullStatus {
         }
     }
 
-    /// Returns the readable name of the repository, without and with its registry.
-    pub(super) fn names(&self) -> [String; 2] {
-        let names = self.repository_names.clone();
-        names.unwrap_or_else(|| ["background pull"; 2].map(str::to_owned))
-    }
-
     /// Records a reason for using the registry. The highest-ordered reason is reported.
     pub(super) fn record_reason(&mut self, reason: RegistryReason) {
         self.reason = self.reason.max(Some(reason));
