@@ -126,8 +126,7 @@ impl Default for RangeLimits {
 
 impl RangeLimits {
     pub(super) fn get(&self, origin: &BlobOrigin) -> usize {
-        let limit = self.0.get(&server(origin).to_owned());
-        limit.unwrap_or(scatter::RUNS_MAX)
+        self.0.get(server(origin)).unwrap_or(scatter::RUNS_MAX)
     }
 
     pub(super) fn lower(&self, origin: &BlobOrigin, limit: usize) {
