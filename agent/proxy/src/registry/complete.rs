@@ -59,9 +59,7 @@ pub(super) fn fetch_missing(
         if homes.ask(turn.tag, turn.accepts, TURN).await.is_some() {
             return;
         }
-        homes
-            .tell(turn.tag, turn.news((taken, Instant::now())))
-            .await;
+        turn.report(&*homes, Some((taken, Instant::now()))).await;
         for (item, blob) in &wanted {
             if !authorizer.knows(&repository, *item) {
                 authorizer.check(&blob.origin, &repository, *item).await;

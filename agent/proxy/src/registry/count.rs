@@ -40,9 +40,7 @@ pub(super) fn record(
                 return;
             }
         }
-        homes
-            .tell(turn.tag, turn.news((meaning, Instant::now())))
-            .await;
+        turn.report(&*homes, Some((meaning, Instant::now()))).await;
         let send = async {
             let answer = forwarder.read(&Method::GET, &unsent?, false).await.ok()?;
             Limited::new(answer.response, MANIFEST_BYTES_MAX)

@@ -11,10 +11,8 @@
 use std::time::Duration;
 
 use darter_config::Redacted;
-use darter_swarm::tags::{AcceptHash, TagId, TagMeaning, TagNews};
 use darter_upstream::Credential;
 use http::HeaderMap;
-use tokio::time::Instant;
 
 use super::tags::TagQuery;
 
@@ -36,46 +34,17 @@ impl GrantSharing {
         (!ttl.is_zero()).then_some(Self { ttl, key })
     }
 
-    /// Returns the entry for a client's lookup.
-    pub(super) fn entry(&self, query: &TagQuery, client: &HeaderMap) -> GrantEntry {
+    /// Returns the query for the grant that belongs to a client's lookup and credentials.
+    pub(super) fn entry(&self, query: &TagQuery, client: &HeaderMap) -> TagQuery {
         let credential = Credential::of(client);
-        GrantEntry {
-            id: query.tag.grants(),
-            variant: query.accepts.with_credential(
+        TagQuery {
+            tag: query.tag.grants(),
+            accepts: query.accepts.with_credential(
                 self.key.expose(),
                 &query.tag,
                 credential.as_bytes(),
             ),
-            ttl: self.ttl,
+            age_max: self.ttl,
         }
-    }
-}
-
-/// The home's entry for one name, `Accept` header and set of credentials.
-pub(super) struct GrantEntry {
-    pub(super) id: TagId,
-    pub(super) variant: AcceptHash,
-    pub(super) ttl: Duration,
-}
-
-impl GrantEntry {
-    /// Returns the report on a request that began at `requested_at`. A grant that is too old to
-    /// share counts as a failure, which releases the waiting members.
-    pub(super) fn news(
-        &self,
-        grant: Option<(TagMeaning, Instant)>,
-        requested_at: Instant,
-    ) -> TagNews {
-        let accepts = self.variant;
-        grant
-            .map(|(meaning, granted_at)| (meaning, granted_at.min(requested_at).elapsed()))
-            .filter(|(_, age)| *age < self.ttl)
-            .map_or(TagNews::Failed { accepts }, |(meaning, age)| {
-                TagNews::Means {
-                    accepts,
-                    meaning,
-                    age,
-                }
-            })
     }
 }

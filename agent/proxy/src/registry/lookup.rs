@@ -6,7 +6,7 @@
 //! 4. the registry.
 
 use darter_common::single_flight::JoinOutcome;
-use darter_swarm::tags::{TagMeaning, TagNews};
+use darter_swarm::tags::TagMeaning;
 use darter_tracker::Digest;
 use darter_upstream::SourceError;
 use http::{Method, StatusCode};
@@ -57,9 +57,7 @@ pub(super) async fn find(request: &RegistryRequest<'_>) -> Result<ServedManifest
         return with_own_grant(request, &query).await;
     };
     let (entry, tags) = (sharing.entry(&query, client), &request.memory.tags);
-    // Read the clock first, so that a grant's age is never underestimated.
-    let asked_at = Instant::now();
-    let Some((meaning, age)) = tags.homes.ask(entry.id, entry.variant, entry.ttl).await else {
+    let Some((meaning, granted_at)) = tags.query_home(&entry).await else {
         let requested_at = Instant::now();
         let result = with_own_grant(request, &query).await;
         let grant = result.as_ref().ok().and_then(|served| {
@@ -67,17 +65,15 @@ pub(super) async fn find(request: &RegistryRequest<'_>) -> Result<ServedManifest
             let granted_at = authorizer.manifest_granted_at(repository, client, meaning.digest)?;
             // A push since the start of a shared lookup must void this grant too.
             let looked_up_at = served.looked_up_at.unwrap_or(granted_at);
-            Some((meaning, granted_at.min(looked_up_at)))
+            Some((meaning, granted_at.min(looked_up_at).min(requested_at)))
         });
-        tags.homes
-            .tell(entry.id, entry.news(grant, requested_at))
-            .await;
+        // A grant that is too old to share counts as a failure.
+        let grant = grant.filter(|(_, at)| at.elapsed() < entry.age_max);
+        entry.report(&*tags.homes, grant).await;
         return result;
     };
     // A member never decides what a digest means.
-    if digest.is_none_or(|digest| digest == meaning.digest)
-        && let Some(granted_at) = asked_at.checked_sub(age)
-    {
+    if digest.is_none_or(|digest| digest == meaning.digest) {
         authorizer.record_shared_grant(repository, client, meaning, granted_at);
         if let Some(served) = resolved(request, meaning).await? {
             let resolved_at = granted_at.checked_sub(query.age_max);
@@ -100,7 +96,7 @@ async fn with_own_grant(
         Some(item) if wanted.is_get() && wanted.is_plain() => {
             by_digest(request, item.digest).await?
         }
-        None if !query.age_max.is_zero() && !query.no_cache => by_tag(request, query).await?,
+        None if !query.age_max.is_zero() && !wanted.is_no_cache() => by_tag(request, query).await?,
         _ => None,
     };
     match cached {
@@ -153,9 +149,7 @@ async fn by_tag(request: &RegistryRequest<'_>, query: &TagQuery) -> Found {
             }
             _ => JoinOutcome::One(None),
         };
-        // The home then releases the waiting members.
-        let TagQuery { tag, accepts, .. } = *query;
-        tags.homes.tell(tag, TagNews::Failed { accepts }).await;
+        query.report(&*tags.homes, None).await;
         outcome
     };
     let key = (query.tag, query.accepts);

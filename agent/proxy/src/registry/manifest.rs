@@ -97,8 +97,8 @@ pub(super) async fn from_registry(
         request.services.blobs.clone().keep(task, bytes);
     }
     if !query.age_max.is_zero() {
-        let news = query.news((meaning, requested_at));
-        tags.homes.tell(query.tag, news).await;
+        let resolved = (meaning, requested_at);
+        query.report(&*tags.homes, Some(resolved)).await;
     }
     Ok(served)
 }

@@ -63,8 +63,6 @@ pub(crate) struct TagQuery {
     pub(crate) accepts: AcceptHash,
     /// The maximum age of the result.
     pub(crate) age_max: Duration,
-    /// Whether the client insists on a response from the registry.
-    pub(crate) no_cache: bool,
 }
 
 impl TagQuery {
@@ -75,16 +73,21 @@ impl TagQuery {
             tag,
             accepts: AcceptHash::new([]),
             age_max: Duration::ZERO,
-            no_cache: false,
         }
     }
 
-    pub(crate) fn news(&self, (meaning, requested_at): ResolvedTag) -> TagNews {
-        TagNews::Means {
-            accepts: self.accepts,
-            meaning,
-            age: requested_at.elapsed(),
-        }
+    /// Tells the home the result. After `None`, it releases the waiting members.
+    pub(crate) async fn report(&self, homes: &dyn TagHomes, resolved: Option<ResolvedTag>) {
+        let accepts = self.accepts;
+        let news = match resolved {
+            Some((meaning, requested_at)) => TagNews::Means {
+                accepts,
+                meaning,
+                age: requested_at.elapsed(),
+            },
+            None => TagNews::Failed { accepts },
+        };
+        homes.tell(self.tag, news).await;
     }
 }
 
@@ -113,7 +116,6 @@ impl TagResolver {
         wanted.is_plain().then(|| TagQuery {
             accepts: AcceptHash::new(values),
             age_max: self.ttls.of(&wanted.named, &wanted.contacted),
-            no_cache: wanted.is_no_cache(),
             ..TagQuery::plain(repository, tag)
         })
     }
