@@ -12,16 +12,6 @@ pub struct PerRegistry<T> {
     pub registries: Vec<(HostPattern, T)>,
 }
 
-impl<T> From<T> for PerRegistry<T> {
-    fn from(default: T) -> Self {
-        let registries = Vec::new();
-        Self {
-            default,
-            registries,
-        }
-    }
-}
-
 impl<T: Copy> PerRegistry<T> {
     /// Returns the value for the registry that the client means, or else for the one that is
     /// contacted in its place.

@@ -56,7 +56,7 @@ pub trait BlobProvider: Send + Sync {
     async fn note(self: Arc<Self>, name: TaskId, text: Option<Vec<u8>>) -> Note;
 
     /// See [`Pulls::names`].
-    fn names(&self) -> Option<&TaskNames>;
+    fn names(&self) -> &TaskNames;
 }
 
 #[async_trait]
@@ -111,7 +111,7 @@ impl BlobProvider for Pulls {
         Self::note(&self, name, text).await
     }
 
-    fn names(&self) -> Option<&TaskNames> {
-        Some(Self::names(self))
+    fn names(&self) -> &TaskNames {
+        Self::names(self)
     }
 }

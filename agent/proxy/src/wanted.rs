@@ -195,7 +195,7 @@ impl Wanted {
     }
 
     /// Returns the item's name for people.
-    pub(crate) fn subject(&self, names: Option<&TaskNames>) -> RequestedItem {
+    pub(crate) fn subject(&self, names: &TaskNames) -> RequestedItem {
         let host = self.contacted.authority();
         let (name, is_image) = match &self.item {
             Item::Registry(path) => {
@@ -208,7 +208,7 @@ impl Wanted {
                 };
                 let name = match &path.resource {
                     Resource::Blob(digest) | Resource::Manifest(digest) => {
-                        names.and_then(|it| it.of(digest)).unwrap_or(repository)
+                        names.of(digest).unwrap_or(repository)
                     }
                     Resource::Tag(tag) => format!("{repository}:{tag}"),
                     _ => String::new(),

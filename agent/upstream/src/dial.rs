@@ -279,10 +279,7 @@ impl Dialer {
             recv_buffer_bytes
         };
         let began = tokio::time::Instant::now();
-        let connected = race(addresses, ATTEMPT_TIMEOUT, |address| {
-            connect(address, recv_buffer_bytes)
-        })
-        .await;
+        let connected = race(addresses, |address| connect(address, recv_buffer_bytes)).await;
         if connected.is_ok() {
             self.distant.record(host, began.elapsed());
         }
@@ -374,12 +371,8 @@ fn interleave_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
 
 /// Races connection attempts and returns the first to succeed, cancelling the rest. Each starts
 /// [`ATTEMPT_DELAY`] after the previous one, or as soon as one fails, and times out after
-/// `connect_timeout`.
-async fn race<C, F>(
-    addresses: Vec<SocketAddr>,
-    connect_timeout: Duration,
-    connect: impl Fn(SocketAddr) -> F,
-) -> io::Result<C>
+/// [`ATTEMPT_TIMEOUT`].
+async fn race<C, F>(addresses: Vec<SocketAddr>, connect: impl Fn(SocketAddr) -> F) -> io::Result<C>
 where
     C: Send + 'static,
     F: Future<Output = io::Result<C>> + Send + 'static,
@@ -389,7 +382,7 @@ where
     let mut waiting = addresses.into_iter().peekable();
     loop {
         if let Some(address) = waiting.next() {
-            attempts.spawn(timeout(connect_timeout, connect(address)));
+            attempts.spawn(timeout(ATTEMPT_TIMEOUT, connect(address)));
         }
         let next_in = if waiting.peek().is_some() {
             ATTEMPT_DELAY
@@ -575,10 +568,7 @@ mod tests {
             }
         };
         let begin = tokio::time::Instant::now();
-        assert_eq!(
-            race(addresses(4), ATTEMPT_TIMEOUT, connect).await.unwrap(),
-            3
-        );
+        assert_eq!(race(addresses(4), connect).await.unwrap(), 3);
         assert_eq!(begin.elapsed(), 2 * ATTEMPT_DELAY);
         // A refusal starts the next attempt at once.
         let begin = tokio::time::Instant::now();
@@ -586,17 +576,11 @@ mod tests {
             SocketAddr::from(([192, 0, 2, 1], 7)),
             SocketAddr::from(([192, 0, 2, 1], 3)),
         ];
-        assert_eq!(
-            race(refused_first, ATTEMPT_TIMEOUT, connect).await.unwrap(),
-            3
-        );
+        assert_eq!(race(refused_first, connect).await.unwrap(), 3);
         assert_eq!(begin.elapsed(), Duration::ZERO);
         let begin = tokio::time::Instant::now();
         assert_eq!(
-            race(addresses(2), ATTEMPT_TIMEOUT, connect)
-                .await
-                .unwrap_err()
-                .kind(),
+            race(addresses(2), connect).await.unwrap_err().kind(),
             io::ErrorKind::TimedOut
         );
         assert_eq!(begin.elapsed(), ATTEMPT_TIMEOUT + ATTEMPT_DELAY);

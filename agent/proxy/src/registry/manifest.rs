@@ -137,10 +137,10 @@ fn announce(
         request.client(),
         manifest.layers().filter_map(task).collect(),
     );
-    if let Some((names, digest)) = blobs.names().zip(digest)
+    if let Some(digest) = digest
         && let Ok(manifest) = Manifest::parse(bytes)
     {
-        names.list(digest, manifest.listed_digests());
+        blobs.names().list(digest, manifest.listed_digests());
     }
 }
 

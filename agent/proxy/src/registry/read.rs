@@ -354,10 +354,8 @@ impl<'a> RegistryRequest<'a> {
     /// Records the client's name for the manifest that it gets: its tag, or its digest if no other
     /// name is known.
     pub(super) fn record_name(&self, digest: Digest) {
-        let Some(names) = self.services.blobs.names() else {
-            return;
-        };
-        let name = self.wanted.subject(Some(names)).name;
+        let names = self.services.blobs.names();
+        let name = self.wanted.subject(names).name;
         if self.tag().is_some() {
             names.name(digest, &name);
         } else if self.path.resource == Resource::Manifest(digest) && names.of(&digest).is_none() {

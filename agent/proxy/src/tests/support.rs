@@ -45,7 +45,7 @@ use darter_images::SourceMemory;
 
 use crate::authorize::Repository;
 use crate::provider::BlobProvider;
-use crate::settings::{MirrorSettings, ProxySettings, TagHomes, TagTtls};
+use crate::settings::{MirrorSettings, PerRegistry, ProxySettings, TagHomes, TagTtls};
 use crate::tls::CertificatePair;
 use crate::{ListenerKind, Proxy};
 
@@ -344,6 +344,7 @@ pub(super) fn blob_bytes() -> Vec<u8> {
 pub(super) struct TestBlobs {
     pub(super) swarm: SwarmBehaviour,
     pub(super) opened: AtomicUsize,
+    names: TaskNames,
 }
 
 impl TestBlobs {
@@ -421,8 +422,17 @@ impl BlobProvider for TestBlobs {
         Note::default()
     }
 
-    fn names(&self) -> Option<&TaskNames> {
-        None
+    fn names(&self) -> &TaskNames {
+        &self.names
+    }
+}
+
+impl<T> From<T> for PerRegistry<T> {
+    fn from(default: T) -> Self {
+        Self {
+            default,
+            registries: Vec::new(),
+        }
     }
 }
 
@@ -494,6 +504,7 @@ impl ProxySetup {
         let blobs = Arc::new(TestBlobs {
             swarm: self.swarm,
             opened: AtomicUsize::new(0),
+            names: TaskNames::default(),
         });
         let proxy = Proxy::new(
             &self.settings,
