@@ -22,7 +22,7 @@ const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 /// unresponsive registry.
 pub struct ProxyBody {
     inner: BoxBody<Bytes, BoxError>,
-    last_activity: Arc<watch::Sender<Instant>>,
+    last_activity: watch::Sender<Instant>,
     /// Completes when the body may be sent.
     consent: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
 }
@@ -41,7 +41,7 @@ impl ProxyBody {
     {
         Self {
             inner: body.map_err(Into::into).boxed(),
-            last_activity: Arc::new(watch::Sender::new(Instant::now())),
+            last_activity: watch::Sender::new(Instant::now()),
             consent: None,
         }
     }

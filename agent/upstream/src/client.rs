@@ -106,7 +106,6 @@ pub struct Upstream {
     pub(crate) limits: SourceLimits,
     pub(crate) redirects: RedirectCache,
     logins: Vec<Login>,
-    certificates: Arc<ClientCertificates>,
     pub(crate) tokens: Tokens,
     pub(crate) lockouts: Lockouts,
     /// The renewals of clients' tokens.
@@ -157,14 +156,15 @@ impl Upstream {
         let certificates = policies
             .iter()
             .filter_map(|(host, policy)| Some((host.clone(), policy.client.clone()?)));
-        let certificates = Arc::new(ClientCertificates::new(certificates.collect()));
+        let certificates = ClientCertificates::new(certificates.collect());
         local_hosts.extend(policies.into_keys());
         let egress = Arc::new(Egress {
             dialer: Dialer::new(&listeners, local_hosts),
             proxies,
             tls,
+            certificates,
         });
-        let pool = ClientPool::new(egress.clone(), certificates.clone());
+        let pool = ClientPool::new(egress.clone());
         Self {
             egress,
             insecure,
@@ -172,7 +172,6 @@ impl Upstream {
             limits: SourceLimits::default(),
             redirects: RedirectCache::new(),
             logins: Vec::new(),
-            certificates,
             tokens: Tokens::default(),
             lockouts: Lockouts::default(),
             renewals: Renewals::default(),
@@ -190,9 +189,9 @@ impl Upstream {
     /// Lets a request with these headers use the node's client certificate for the server of `url`,
     /// if there is one.
     pub fn lend_certificate(&self, url: &Uri, headers: &mut HeaderMap) {
-        if !self.certificates.is_empty()
+        if !self.egress.certificates.is_empty()
             && let Ok(server) = self.server_of(url)
-            && let Some(certificate) = self.certificates.of(&server)
+            && let Some(certificate) = self.egress.certificates.of(&server)
         {
             headers.insert(CERTIFICATE_MARK, certificate.mark.clone());
         }

@@ -225,12 +225,12 @@ fn split_url(url: &Uri) -> (bool, String, u16) {
     (https, canonical(url.host().unwrap_or_default()), port)
 }
 
-/// Opens connections to allowed addresses. Cheap to clone.
-#[derive(Clone, Debug)]
+/// Opens connections to allowed addresses.
+#[derive(Debug)]
 pub struct Dialer {
-    listeners: Arc<[SocketAddr]>,
-    local_hosts: Arc<[HostPattern]>,
-    distant: Arc<DistantHosts>,
+    listeners: Vec<SocketAddr>,
+    local_hosts: Vec<HostPattern>,
+    distant: DistantHosts,
 }
 
 impl Dialer {
@@ -243,7 +243,7 @@ impl Dialer {
         Self {
             listeners: listeners.into(),
             local_hosts: local_hosts.into_iter().collect(),
-            distant: Arc::new(DistantHosts::default()),
+            distant: DistantHosts::default(),
         }
     }
 

@@ -13,7 +13,6 @@ use std::time::Duration;
 use darter_common::headers::list;
 use darter_common::lock::lock;
 use darter_common::registry::{RegistryPath, Resource};
-use darter_common::server::Server;
 use darter_common::table::Table;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Uri};
@@ -23,7 +22,6 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::task::JoinSet;
 
 use super::body::ProxyBody;
-use super::certificate::ClientCertificates;
 use super::headers::Credential;
 use crate::dial::egress::Egress;
 use crate::dial::link::UpstreamStream;
@@ -119,16 +117,14 @@ pub(super) struct PoolKey {
 /// All pools. Dropping this closes every connection.
 pub(super) struct ClientPool {
     egress: Arc<Egress>,
-    certificates: Arc<ClientCertificates>,
     clients: Table<PoolKey, Client<Connector, ProxyBody>, CLIENTS_MAX>,
     connections: Arc<Mutex<JoinSet<()>>>,
 }
 
 impl ClientPool {
-    pub(super) fn new(egress: Arc<Egress>, certificates: Arc<ClientCertificates>) -> Self {
+    pub(super) fn new(egress: Arc<Egress>) -> Self {
         Self {
             egress,
-            certificates,
             clients: Table::default(),
             connections: Arc::default(),
         }
@@ -153,9 +149,7 @@ impl ClientPool {
                 .http1_max_headers(HEADERS_MAX)
                 .build(Connector {
                     egress: self.egress.clone(),
-                    purpose: key.purpose,
-                    ca: key.ca,
-                    certificates: key.shows_certificate.then(|| self.certificates.clone()),
+                    key,
                 })
         };
         self.clients.get_or_insert(key, build)
@@ -187,9 +181,7 @@ where
 #[derive(Clone)]
 pub(super) struct Connector {
     egress: Arc<Egress>,
-    purpose: Purpose,
-    ca: Option<PrivateCa>,
-    certificates: Option<Arc<ClientCertificates>>,
+    key: PoolKey,
 }
 
 impl tower_service::Service<Uri> for Connector {
@@ -202,23 +194,18 @@ impl tower_service::Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let Self {
-            egress,
-            purpose,
-            ca,
-            certificates,
-        } = self.clone();
+        let Self { egress, key } = self.clone();
         Box::pin(async move {
-            let (recv_buffer_bytes, ack_timeout) = match purpose {
+            let (recv_buffer_bytes, ack_timeout) = match key.purpose {
                 Purpose::Pass => (None, Some(ACK_TIMEOUT)),
                 Purpose::Upload => (None, None),
                 Purpose::Manifest | Purpose::Token | Purpose::Blob => {
                     (Some(BLOB_RECEIVE_BYTES), Some(PULL_ACK_TIMEOUT))
                 }
             };
-            let client = certificates.zip(Server::of(&uri).ok());
-            let client = client.and_then(|(all, server)| Some(all.of(&server)?.key.clone()));
-            let link = egress.connect(&uri, recv_buffer_bytes, ca, client).await?;
+            let link = egress
+                .connect(&uri, recv_buffer_bytes, key.ca, key.shows_certificate)
+                .await?;
             if let Some(Err(error)) = ack_timeout.map(|max| link.set_ack_timeout(max)) {
                 // The response's own timeout still applies.
                 tracing::debug!(

@@ -2,12 +2,9 @@
 //!
 //! Connections to cluster members never use this module.
 
-use std::sync::Arc;
-
 use darter_common::server::Server;
 use http::{HeaderValue, Uri};
 use hyper_util::client::proxy::matcher::Intercept;
-use rustls::sign::CertifiedKey;
 
 use super::filter::RefusedAddress;
 use super::link::UpstreamStream;
@@ -15,12 +12,14 @@ use super::proxies::Proxies;
 use super::tls::{PrivateCa, RegistryTls, server_name};
 use super::tunnel::{self, TunnelError};
 use super::{DialError, Dialer, authority, split_url};
+use crate::certificate::ClientCertificates;
 
 /// The dialler, proxies and TLS settings for registry connections. An agent has one instance.
 pub struct Egress {
     pub(crate) dialer: Dialer,
     pub(crate) proxies: Proxies,
     pub(crate) tls: RegistryTls,
+    pub(crate) certificates: ClientCertificates,
 }
 
 impl Egress {
@@ -36,12 +35,14 @@ impl Egress {
         url: &Uri,
         recv_buffer_bytes: Option<u32>,
         extra_ca: Option<PrivateCa>,
-        client: Option<Arc<CertifiedKey>>,
+        shows_certificate: bool,
     ) -> Result<UpstreamStream, DialError> {
         let (https, host, port) = split_url(url);
         if https {
             let name = server_name(&host)?;
             let link = self.open(&host, port, recv_buffer_bytes).await?;
+            let server = Server::of(url).ok().filter(|_| shows_certificate);
+            let client = server.and_then(|it| Some(self.certificates.of(&it)?.key.clone()));
             return self.tls.secure(link, name, port, extra_ca, client).await;
         }
         let Some(proxy) = self.proxies.select(false, &host, port) else {
