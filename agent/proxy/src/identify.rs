@@ -34,7 +34,7 @@ use self::tickets::Tickets;
 use crate::endpoint::{Endpoint, EndpointSettings, query_suffix};
 use crate::hub::{HubPlace, paths as hub};
 use crate::index::paths::{self as index, PackagePath};
-use crate::links::LinkMap;
+use crate::links::{LinkMap, has_namespace};
 use crate::outcome::Refusal;
 use crate::per_registry::PerRegistry;
 use crate::realm::{REALM_PATH, RealmKeys};
@@ -234,7 +234,7 @@ impl Identifier {
             None => {
                 let is_doubtful = entrance.may_use_endpoints()
                     && entrance.remote.is_none()
-                    && !mirror::has_namespace(uri);
+                    && !has_namespace(uri);
                 let is_at_hub = self.hub.as_ref().is_some_and(|it| it.covers(uri.path()));
                 let mut wanted = self.mirrored(request, entrance)?;
                 // Clients choose a login by the agent's name, so it may be meant for an endpoint.
@@ -316,9 +316,10 @@ impl Identifier {
                     endpoint.url_of(path, &query)?,
                 ),
                 Some(_) if !is_read => return Err(Refusal::ReadOnly),
-                Some(package) => {
-                    request.hints.digest = package.digest;
-                    (links.prefix, links.base_path) = (package.prefix(), String::new());
+                Some(mut package) => {
+                    // Links lead to other files of the server, which do not have this digest.
+                    request.hints.digest = package.digest.take();
+                    (links.prefix, links.base_path) = (package.folder(), String::new());
                     let url = package.url(endpoint, &query).ok_or(INVALID_PATH)?;
                     let mut page =
                         BlobOrigin::new(endpoint.url_of(&package.page, "")?, headers.clone());

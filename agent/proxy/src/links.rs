@@ -13,6 +13,12 @@ use http::header::{HeaderMap, HeaderName, HeaderValue, LINK, LOCATION};
 /// The parameter that names a registry.
 pub(crate) const NAMESPACE: &str = "ns=";
 
+/// Returns whether a URL names its registry in a parameter.
+pub(crate) fn has_namespace(url: &Uri) -> bool {
+    let mut parameters = url.query().unwrap_or_default().split('&');
+    parameters.any(|it| it.starts_with(NAMESPACE))
+}
+
 /// Maps a server's paths to those that its client uses.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LinkMap {
@@ -29,11 +35,8 @@ impl LinkMap {
     /// Maps a URL of the server to a path of the agent, if possible. A URL with its own `ns`
     /// parameter cannot be mapped, because the agent would read it as another registry.
     pub(crate) fn to_agent_path(&self, url: &Uri) -> Option<String> {
-        let mut parameters = url.query().unwrap_or_default().split('&');
         let rest = url.path().strip_prefix(&self.base_path)?;
-        if parameters.any(|it| it.starts_with(NAMESPACE))
-            || !(rest.is_empty() || rest.starts_with('/'))
-        {
+        if has_namespace(url) || !(rest.is_empty() || rest.starts_with('/')) {
             return None;
         }
         let namespace = self.namespace.as_ref().map(|it| format!("{NAMESPACE}{it}"));

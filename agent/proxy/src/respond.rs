@@ -12,7 +12,7 @@ use darter_common::headers::{FILE_PROGRESS, STAND_IN};
 use darter_common::metrics::{Metrics, MissReason, RequestedItem};
 use darter_common::proxy_status::{PROXY_STATUS, of_own_error};
 use darter_common::readable::chain;
-use darter_common::registry::{RegistryPath, Resource};
+use darter_common::registry::Resource;
 use darter_swarm::source::Trouble;
 use darter_swarm::verdict::Verdict;
 use darter_tracker::TaskId;
@@ -73,7 +73,7 @@ pub(crate) fn record(
         } else if wanted.is_read() && !is_expected && subject.is_image && !subject.name.is_empty() {
             let detail = format!("the registry answered {status}");
             let may_push = matches!(*status, StatusCode::NOT_FOUND | StatusCode::UNAUTHORIZED);
-            match repository(wanted).filter(|_| may_push) {
+            match wanted.named_repository().filter(|_| may_push) {
                 Some(repository) => metrics.misses.note_probe(subject, repository, &detail),
                 None => _ = metrics.misses.note(subject, MissReason::Denied, &detail),
             }
@@ -81,7 +81,7 @@ pub(crate) fn record(
     })?;
     if wanted.method == Method::PUT
         && reply.response.status().is_success()
-        && let Some(repository) = repository(wanted)
+        && let Some(repository) = wanted.named_repository()
     {
         metrics.misses.record_push(&repository);
     }
@@ -101,16 +101,6 @@ pub(crate) fn record(
         reply.response = reply.response.map(|body| body::counted(body, count));
     }
     Ok(reply)
-}
-
-/// Returns the repository as the client knows it.
-fn repository(wanted: &Wanted) -> Option<String> {
-    let path = RegistryPath::parse(wanted.requested.path())?;
-    Some(format!(
-        "{}/{}",
-        wanted.named.authority(),
-        path.repository()
-    ))
 }
 
 /// Records whether a client that keeps its login gets into a mirror. It signs in after `/v2/`, and

@@ -157,18 +157,15 @@ fn per_registry<T>(
     default: T,
     own: fn(&RegistryConfig) -> Option<T>,
 ) -> PerRegistry<T> {
-    let mut named: Vec<_> = registries(config)
+    let mut named: Vec<(HostPattern, T)> = registries(config)
         .into_iter()
-        .filter_map(|(host, registry)| Some((host, own(registry)?)))
+        .filter_map(|(host, registry)| Some((host.into(), own(registry)?)))
         .collect();
     // A pattern with a port takes precedence.
-    named.sort_by_key(|(host, _)| host.port.is_none());
+    named.sort_by_key(|(pattern, _)| pattern.host.port.is_none());
     PerRegistry {
         default,
-        registries: named
-            .into_iter()
-            .map(|(host, value)| (host.into(), value))
-            .collect(),
+        registries: named,
     }
 }
 

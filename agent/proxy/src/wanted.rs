@@ -194,16 +194,20 @@ impl Wanted {
         self.is_anonymized || self.is_mirrored() && self.named != self.contacted
     }
 
+    /// Returns the repository as the client knows it.
+    pub(crate) fn named_repository(&self) -> Option<String> {
+        let path = RegistryPath::parse(self.requested.path())?;
+        Some(format!("{}/{}", self.named.authority(), path.repository()))
+    }
+
     /// Returns the item's name for people.
     pub(crate) fn subject(&self, names: &TaskNames) -> RequestedItem {
         let host = self.contacted.authority();
         let (name, is_image) = match &self.item {
             Item::Registry(path) => {
                 // A client does not know of the cache.
-                let repository = match RegistryPath::parse(self.requested.path()) {
-                    Some(own) if self.is_at_cache() => {
-                        format!("{}/{}", self.named.authority(), own.repository())
-                    }
+                let repository = match self.named_repository() {
+                    Some(own) if self.is_at_cache() => own,
                     _ => format!("{host}/{}", path.repository()),
                 };
                 let name = match &path.resource {

@@ -11,7 +11,7 @@ use darter_upstream::Namespace;
 use http::Uri;
 
 use crate::endpoint::{query_suffix, unescape};
-use crate::links::{LinkMap, NAMESPACE};
+use crate::links::{LinkMap, NAMESPACE, has_namespace};
 use crate::outcome::Refusal;
 
 /// The mirror's settings.
@@ -226,12 +226,6 @@ fn split_namespace(query: &str) -> Result<(Option<String>, String), Refusal> {
         }
     }
     Ok((namespace, rest.join("&")))
-}
-
-/// Returns whether a request names its registry in a parameter.
-pub(super) fn has_namespace(uri: &Uri) -> bool {
-    let mut parameters = uri.query().unwrap_or_default().split('&');
-    parameters.any(|it| it.starts_with(NAMESPACE))
 }
 
 #[cfg(test)]

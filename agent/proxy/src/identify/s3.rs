@@ -10,7 +10,8 @@ use http::request::Parts;
 use http::{HeaderMap, Uri};
 
 use super::entrance::Entrance;
-use super::{Arrival, INVALID_PATH, Identifier, mirror};
+use super::{Arrival, INVALID_PATH, Identifier};
+use crate::links::has_namespace;
 use crate::outcome::Refusal;
 use crate::realm::REALM_PATH;
 use crate::s3::signature;
@@ -41,7 +42,7 @@ impl Identifier {
         // The links of an index, and those of a mirrored server, may be presigned too.
         let mut endpoints = [&self.hub, &self.index].into_iter().flatten();
         let is_taken = is_image
-            || has_registries && (entrance.remote.is_some() || mirror::has_namespace(uri))
+            || has_registries && (entrance.remote.is_some() || has_namespace(uri))
             || has_registries && uri.path().starts_with("/v2/")
             || uri.path().starts_with(REALM_PATH)
             || endpoints.any(|it| it.covers(uri.path()));

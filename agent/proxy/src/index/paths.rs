@@ -88,7 +88,7 @@ impl<'a> PackagePath<'a> {
     }
 
     /// Returns the agent's path for the package, without its own path on its server.
-    pub(super) fn folder(&self) -> String {
+    pub(crate) fn folder(&self) -> String {
         let digest = self
             .digest
             .map(|it| format!("{it}/").replace("sha256:", ""));
@@ -104,18 +104,6 @@ impl<'a> PackagePath<'a> {
             digest.unwrap_or_default(),
             self.server
         )
-    }
-
-    /// Returns the agent's path for other files of the same server.
-    pub(crate) fn prefix(&self) -> String {
-        let (page, server) = (self.page.clone(), self.server.clone());
-        PackagePath {
-            digest: None,
-            page,
-            server,
-            path: self.path,
-        }
-        .folder()
     }
 
     /// Returns the package's own URL. `query` has its question mark.

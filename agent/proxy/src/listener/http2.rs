@@ -71,7 +71,7 @@ pub(super) async fn serve<I, F>(
     });
     // One task per request. They end with the connection.
     let tasks = Arc::default();
-    let open = Arc::new(watch::Sender::new(0));
+    let open = watch::Sender::new(0);
     let spawner = Spawner {
         tasks: Arc::downgrade(&tasks),
         open: open.clone(),
@@ -115,20 +115,12 @@ pub(super) async fn serve<I, F>(
 /// shorter header timeout.
 async fn wait_for_idle(open: &mut watch::Receiver<usize>) {
     let mut idle_timeout = HEADERS_TIMEOUT;
-    loop {
-        let changed = if *open.borrow_and_update() > 0 {
-            open.changed().await
-        } else {
-            let Ok(changed) = timeout(idle_timeout, open.changed()).await else {
-                return;
-            };
-            idle_timeout = IDLE_TIMEOUT;
-            changed
-        };
-        // The sender is dropped with the connection.
-        if changed.is_err() {
+    // The sender is dropped with the connection.
+    while open.wait_for(|it| *it == 0).await.is_ok() {
+        let Ok(Ok(())) = timeout(idle_timeout, open.changed()).await else {
             return;
-        }
+        };
+        idle_timeout = IDLE_TIMEOUT;
     }
 }
 
@@ -138,7 +130,7 @@ struct Spawner {
     /// Weak, because the tasks hold a spawner.
     tasks: Weak<Mutex<JoinSet<()>>>,
     /// The number of open requests.
-    open: Arc<watch::Sender<usize>>,
+    open: watch::Sender<usize>,
     /// Request permits, shared by all connections.
     permits: Arc<Semaphore>,
 }
@@ -166,10 +158,10 @@ where
 }
 
 /// Counts as an open request until it is dropped.
-struct OpenRequestGuard(Arc<watch::Sender<usize>>);
+struct OpenRequestGuard(watch::Sender<usize>);
 
 impl OpenRequestGuard {
-    fn new(open: Arc<watch::Sender<usize>>) -> Self {
+    fn new(open: watch::Sender<usize>) -> Self {
         open.send_modify(|open| *open += 1);
         Self(open)
     }

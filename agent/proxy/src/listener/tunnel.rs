@@ -7,6 +7,7 @@ use std::time::Duration;
 use darter_common::lock::lock;
 use darter_common::metrics::TunnelGuard;
 use darter_common::server::Server;
+use darter_upstream::dial::ATTEMPT_TIMEOUT;
 use darter_upstream::dial::link::UpstreamStream;
 use darter_upstream::{SourceError, Upstream};
 use http::Uri;
@@ -16,9 +17,6 @@ use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 
 use crate::outcome::Refusal;
-
-/// Timeout for connecting to a tunnel's target.
-const DIAL_TIMEOUT: Duration = darter_upstream::dial::ATTEMPT_TIMEOUT;
 
 /// Idle timeout of a tunnel. Docker and containerd keep idle connections for a minute or two. After
 /// much longer, one end has vanished and would hold its slot for ever.
@@ -49,7 +47,7 @@ pub(super) async fn dial(
     upstream: &Upstream,
     server: &Server,
 ) -> Result<UpstreamStream, SourceError> {
-    let dialled = timeout(DIAL_TIMEOUT, upstream.dial(server.host(), server.port())).await;
+    let dialled = timeout(ATTEMPT_TIMEOUT, upstream.dial(server.host(), server.port())).await;
     let host = server.host().to_owned();
     dialled.unwrap_or(Err(SourceError::TimedOut { host }))
 }
