@@ -25,7 +25,7 @@ use darter_common::clock::WallTime;
 use darter_common::lock::lock;
 use darter_common::single_flight::{JoinOutcome, SingleFlight};
 use darter_common::sizes::Sizes;
-use darter_config::{Redacted, WhenRegistryDown};
+use darter_config::Redacted;
 use darter_images::SourceMemory;
 use darter_images::fact::{Answer, MANIFESTS, SignInScheme, Subject};
 use darter_images::manifest::{Descriptor, ImageManifest};
@@ -218,7 +218,7 @@ impl Authorizer {
             client.scheme(),
         );
         self.issued.record_accepted(repository, client.credential);
-        if repository.policy == WhenRegistryDown::Deny {
+        if !repository.is_covered() {
             return;
         }
         // Such a token may last for minutes, and nobody would see it refused.

@@ -107,7 +107,7 @@ impl OutageRights {
 
     /// Records that the source has taken a fact back.
     pub(crate) fn withdraw(&self, repository: &Repository, subject: Subject) {
-        if repository.policy != WhenRegistryDown::Deny {
+        if repository.is_covered() {
             self.memory
                 .withdraw(&repository.scope(), subject, WallTime::now());
         }
@@ -330,7 +330,7 @@ impl OutageRights {
     }
 
     fn stores(&self, repository: &Repository, identity: OutageIdentity) -> bool {
-        repository.policy != WhenRegistryDown::Deny
+        repository.is_covered()
             && (identity.is_anonymous() || self.login_ttl != Some(Duration::ZERO))
     }
 }

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use darter_common::clock::WallTime;
-use darter_config::WhenRegistryDown;
 use darter_images::fact::{Answer, Fact, SavedResponse, Subject};
 use darter_tracker::TaskId;
 use http::header::{ETAG, LOCATION};
@@ -81,7 +80,7 @@ impl HubRecord {
 
     /// Returns whether the hub's answer is saved.
     pub(super) fn is_saved(&self) -> bool {
-        self.repository.policy != WhenRegistryDown::Deny && self.place.query.is_some()
+        self.repository.is_covered() && self.place.query.is_some()
     }
 
     /// Records the commit that a response names, and returns it.

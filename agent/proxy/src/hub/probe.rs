@@ -154,8 +154,8 @@ impl HubRequest<'_> {
                 _ => {}
             }
         }
-        let failed = |it| HubRefusal::attach(refusal, failure_of_head(it, &wanted.method));
-        let response = forwarder.success(probed).map_err(failed)?;
+        let failed = |it| failure_of_head(it, &wanted.method);
+        let response = self.success(probed).map_err(failed)?;
         Ok(Reply::new(response, Basis::Other))
     }
 }

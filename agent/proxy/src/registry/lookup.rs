@@ -36,7 +36,10 @@ pub(super) fn query_of(request: &RegistryRequest<'_>) -> Option<TagQuery> {
             .memory
             .tags
             .query_for(wanted, &request.repository, tag),
-        None => Some(request.by_digest(request.item()?.digest)),
+        None => {
+            let name = request.item()?.digest.to_string();
+            Some(TagQuery::plain(&request.repository, &name))
+        }
     }
 }
 

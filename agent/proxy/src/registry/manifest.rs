@@ -6,7 +6,6 @@
 use darter_common::hash::sha256;
 use darter_common::image::{MANIFEST_BYTES_MAX, Manifest};
 use darter_common::readable::chain;
-use darter_config::WhenRegistryDown;
 use darter_exchange::pull::{BlobRequest, PullError};
 use darter_images::manifest::{Descriptor, ImageManifest, media_type};
 use darter_store::verify::BlobHasher;
@@ -21,6 +20,7 @@ use tokio::time::Instant;
 use super::read::{RegistryRequest, tag_subjects};
 use super::tags::TagQuery;
 use super::{complete, count};
+use crate::adapter::Adapter as _;
 use crate::authorize::DIGEST;
 use crate::authorize::headers::{known_manifest_type, named_digest};
 use crate::body;
@@ -72,7 +72,9 @@ pub(super) async fn from_registry(
         if method == Method::GET {
             count::record(request, meaning, None);
         }
-        request.record_served();
+        if let Some(watch) = request.watch() {
+            request.services.sources.record_served(&watch);
+        }
         authorizer.record_manifest_head(repository, client, meaning, &headers, requested_at);
     }
     let Some(tag) = request.tag() else {
@@ -91,7 +93,7 @@ pub(super) async fn from_registry(
         return Ok(served);
     };
     if method == Method::GET
-        && request.repository.policy != WhenRegistryDown::Deny
+        && request.repository.is_covered()
         && let Some(task) = request.task(meaning.digest)
     {
         request.services.blobs.clone().keep(task, bytes);

@@ -20,7 +20,7 @@ use http::Uri;
 use super::challenges::Challenges;
 use super::grants::GrantSharing;
 use super::tags::{ResolvedTag, TagQuery, TagResolver};
-use crate::adapter::{Adapter as _, Content, ContentKind, Grant, Services};
+use crate::adapter::{Content, ContentKind, Grant, Services};
 use crate::authorize::headers::accepts_index_for;
 use crate::authorize::{
     AccessVerdict, OutageIdentity, OutageRights, Principal, Repository, RepositoryItem,
@@ -227,11 +227,6 @@ impl<'a> RegistryRequest<'a> {
         })
     }
 
-    /// Returns the lookup of a manifest by its digest.
-    pub(super) fn by_digest(&self, digest: Digest) -> TagQuery {
-        TagQuery::plain(&self.repository, &digest.to_string())
-    }
-
     pub(super) fn client(&self) -> ClientIdentity {
         let Repository { registry, name, .. } = &self.repository;
         let credential = Credential::of(self.wanted.headers());
@@ -269,13 +264,6 @@ impl<'a> RegistryRequest<'a> {
             digest: Some(digest),
             grant,
             guard: None,
-        }
-    }
-
-    /// Records that the registry itself has served the request.
-    pub(super) fn record_served(&self) {
-        if let Some(watch) = self.watch() {
-            self.services.sources.record_served(&watch);
         }
     }
 

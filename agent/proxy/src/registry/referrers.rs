@@ -1,11 +1,9 @@
 //! The list of a manifest's signatures and other referrers. It is saved for an outage as it passes.
 
 use darter_common::clock::WallTime;
-use darter_config::WhenRegistryDown;
 use darter_images::fact::{Answer, Subject};
 use darter_swarm::tags::ManifestType;
 use darter_tracker::Digest;
-use darter_upstream::ProxyBody;
 use http::StatusCode;
 use tokio::time::Instant;
 
@@ -20,7 +18,7 @@ pub(super) fn subject(request: &RegistryRequest<'_>, digest: Digest) -> Option<S
     let query = wanted.url().query().unwrap_or_default();
     // Any other parameter may be a credential.
     let is_known = query.is_empty() || query.starts_with("artifactType=") && !query.contains('&');
-    let is_saved = wanted.bypass.is_none() && request.repository.policy != WhenRegistryDown::Deny;
+    let is_saved = wanted.bypass.is_none() && request.repository.is_covered();
     (is_known && is_saved && wanted.is_get() && wanted.is_plain())
         .then(|| Subject::Document(format!("referrers/{digest}?{query}")))
 }
@@ -30,7 +28,7 @@ pub(super) async fn fetch(request: &RegistryRequest<'_>, subject: Subject) -> Ou
     let (services, mut origin) = (request.services, request.wanted.origin.clone());
     rewrite::ask_readable(&mut origin.headers);
     let (method, requested_at) = (&request.wanted.method, Instant::now());
-    let answer = services.forwarder.send(method, &origin, ProxyBody::empty());
+    let answer = services.forwarder.read(method, &origin, false);
     let mut response = services.forwarder.success(answer.await?)?;
     if response.status() == StatusCode::OK
         && known_manifest_type(response.headers()) == Some(ManifestType::OciIndex)

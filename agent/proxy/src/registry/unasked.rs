@@ -3,7 +3,6 @@
 
 use darter_common::image::accept;
 use darter_common::registry::{Resource, sibling};
-use darter_config::WhenRegistryDown;
 use darter_swarm::tags::TagMeaning;
 use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
@@ -50,7 +49,7 @@ pub(super) async fn check_platforms(request: &RegistryRequest<'_>, index: TagMea
     let applies = index.media_type.is_index()
         && wanted.method == Method::HEAD
         && !wanted.is_no_cache()
-        && repository.policy != WhenRegistryDown::Deny
+        && repository.is_covered()
         && request.image().is_some()
         && authorizer
             .manifest_granted_at(repository, wanted.headers(), index.digest)

@@ -91,16 +91,16 @@ pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
         Denial::Blocked => Some(true),
         _ => has_access(request).await,
     };
+    let rights = request.rights();
+    let was_reader = || rights.was_let_in(&request.repository, request.principal().identity);
     let is_gone = match (&denial, has_access) {
         (_, Some(true)) => true,
         // A stranger to a hidden repository tells nothing about its tags.
-        (Denial::Missing, None) => {
-            request.repository.policy == WhenRegistryDown::Deny || was_reader(request).await
-        }
+        (Denial::Missing, None) => !request.repository.is_covered() || was_reader().await,
         // The repository is hidden from this client, or was deleted. The end of its own rights
         // covers both, unless the policy lets everybody in.
         (Denial::Missing, Some(false)) => {
-            request.repository.policy == WhenRegistryDown::Allow && was_reader(request).await
+            request.repository.policy == WhenRegistryDown::Allow && was_reader().await
         }
         _ => false,
     };
@@ -197,18 +197,11 @@ pub(super) async fn learn_of_password(request: &RegistryRequest<'_>, challenge: 
     }
 }
 
-/// Returns whether the registry has let this client into the repository before.
-async fn was_reader(request: &RegistryRequest<'_>) -> bool {
-    let client = request.principal().identity;
-    let rights = request.rights();
-    rights.was_let_in(&request.repository, client).await
-}
-
 /// Asks the registry whether the client may read the repository's witness. Returns `None` if there is
 /// none, or the registry does not say.
 async fn has_access(request: &RegistryRequest<'_>) -> Option<bool> {
     let (authorizer, repository) = (&request.services.authorizer, &request.repository);
-    if repository.policy == WhenRegistryDown::Deny {
+    if !repository.is_covered() {
         return None;
     }
     let witness = authorizer.rights.witness(repository).await?;
