@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use darter_config::WhenRegistryDown;
 use darter_swarm::tags::ManifestType;
 use darter_testing::{
     ScriptedReply, ScriptedServer, SeenRequest, origin, reply, serve, upstream, upstream_with,
