@@ -25,6 +25,7 @@ jobs:
           - each-killed
           - dfget
           - extraction-killed
+          - rollout-times
           - unmeasured
           - s3-small
           - s3-large-endpoint

@@ -359,6 +359,11 @@ pub(crate) const ON_DEMAND: &[LabCase] = &[
         run: |world| Box::pin(unpack::killed(world)),
     },
     LabCase {
+        name: "rollout-times",
+        tools: CONTAINERD,
+        run: |world| Box::pin(unpack::times(world)),
+    },
+    LabCase {
         name: "unmeasured",
         tools: &[],
         run: |world| Box::pin(files::unmeasured(world)),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -278,6 +278,52 @@ pub(super) async fn killed(world: &mut World) -> Result<String> {
     Ok(format!(
         "snapshots of {layers} at the kills: {committed:?}; all right, and nothing left"
     ))
+}
+
+/// Measures rolling updates of four nodes, after each kind of preparation.
+pub(super) async fn times(world: &mut World) -> Result<String> {
+    let registry = LabRegistry::start(world, RegistryAccess::Open).await?;
+    let repositories = json!({format!("{}/marked", registry.name): {"unpack": true}});
+    let config = json!({"repositories": repositories, "unpack": {}});
+    let mut cluster = LabCluster::start(world, registry.route(), 4, &config).await?;
+    let (host, route) = (&registry.host, registry.route());
+    let old = LabImage::build(&world.directory("old")?, "old", &[])?;
+    let old_name = registry.image("marked").replace(":latest", ":old");
+    skopeo::push(world, host, route, LoginKind::None, &old, &old_name).await?;
+    let mut nodes = Vec::new();
+    for agent in &mut cluster.agents {
+        let node = UnpackNode::start(world, &registry, agent).await?;
+        node.containerd.pull_as_kubernetes(&old_name).await?;
+        node.ctr(["containers", "create", &old_name, "app"])
+            .output()
+            .await?;
+        nodes.push(node);
+    }
+    cluster.wait_for_members(4).await?;
+
+    let (agent, mut rows) = (&cluster.agents[0], Vec::new());
+    for (kind, command) in [
+        ("unprepared", None),
+        ("preheated", Some("preheat --nodes all")),
+        ("unpacked", Some("preheat --nodes all --unpack")),
+        ("marked", None),
+    ] {
+        let image = LabImage::of_gzip(&world.directory(kind)?, kind, &[16 << 20; 4], 3)?;
+        let name = registry.image(kind);
+        skopeo::push(world, host, route, LoginKind::None, &image, &name).await?;
+        if let Some(command) = command {
+            let run = agent.host.run(&agent.darter).args(command.split(' '));
+            run.arg(&name).within(DEADLINE).output().await?;
+        }
+        let mut seconds = Vec::new();
+        for node in &nodes {
+            let began = Instant::now();
+            node.containerd.pull_as_kubernetes(&name).await?;
+            seconds.push(began.elapsed().as_secs_f64());
+        }
+        rows.push(format!("{kind} {seconds:.2?}"));
+    }
+    Ok(format!("seconds for each node: {}", rows.join(", ")))
 }
 
 fn preheat(agent: &LabAgent, name: &str) -> Invocation {
