@@ -375,7 +375,7 @@ impl NodeHealth {
             held_bytes,
             max_bytes,
             free_bytes,
-            ..
+            given_up,
         } = &self.cache;
         if let Some(fault) = fault {
             return Err(fault.clone());
@@ -384,8 +384,15 @@ impl NodeHealth {
             || "an unknown amount".to_owned(),
             |free| ByteSize(free).to_string(),
         );
+        let slow = match given_up {
+            0 => String::new(),
+            count => format!(
+                ", which was too slow to keep {count} of the blobs: use a faster disk, or raise \
+                 cache.write_buffer and the memory limit"
+            ),
+        };
         Ok(format!(
-            "{} of {}, {free} free on the disk",
+            "{} of {}, {free} free on the disk{slow}",
             ByteSize(*held_bytes),
             ByteSize(*max_bytes)
         ))
@@ -510,6 +517,7 @@ mod tests {
             certificates: None,
             cache: store::CacheHealth {
                 fault: None,
+                given_up: 0,
                 held_bytes: GIB * 5 / 4,
                 max_bytes: 20 * GIB,
                 free_bytes: Some(55 * GIB),

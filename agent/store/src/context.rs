@@ -113,6 +113,8 @@ pub(crate) struct StoreContext {
     pub(crate) runtime_watches: AtomicUsize,
     /// Space that is free on the file system, but still reserved for buffered blobs.
     pub(crate) released_bytes: AtomicU64,
+    /// The blobs that were not kept because the disk was behind.
+    pub(crate) given_up: AtomicU64,
     pub(crate) spare_rule: OnceLock<SpareRule>,
     /// Lets one blob be synced at a time.
     pub(crate) publishing: tokio::sync::Mutex<()>,

@@ -155,6 +155,7 @@ impl Store {
                 writeback_jobs: AtomicUsize::new(0),
                 runtime_watches: AtomicUsize::new(0),
                 released_bytes: AtomicU64::new(0),
+                given_up: AtomicU64::default(),
                 spare_rule: OnceLock::new(),
                 publishing: tokio::sync::Mutex::default(),
                 jobs: TaskTracker::new(),

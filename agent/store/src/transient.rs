@@ -3,6 +3,8 @@
 //! A *transient* blob frees each piece once that is read and hashed. It is verified like any other,
 //! but serves no peer and no further reader, and is dropped after its use.
 
+use std::sync::atomic::Ordering;
+
 use darter_common::clock;
 use darter_common::lock::lock;
 use darter_tracker::TaskId;
@@ -44,6 +46,9 @@ impl Blob {
                 && state.reader_at.is_some()
                 && state.outcome() == BlobStatus::Incomplete;
             state.is_transient |= gives_up;
+            self.context
+                .given_up
+                .fetch_add(gives_up.into(), Ordering::Relaxed);
             gives_up.then_some(window as u32)
         })
     }
@@ -58,6 +63,14 @@ impl Blob {
 }
 
 impl Store {
+    /// Returns whether a task's blob is transient.
+    #[must_use]
+    pub fn is_transient(&self, task: &TaskId) -> bool {
+        lock(&self.index)
+            .get(task)
+            .is_some_and(|it| it.is_transient())
+    }
+
     /// Waits while a task's blob is transient, for a caller that cannot do without the cache.
     pub async fn wait_while_transient(&self, task: &TaskId) {
         let progress = lock(&self.index)

@@ -35,6 +35,8 @@ pub struct CacheHealth {
     pub max_bytes: u64,
     /// The free bytes on the file system, if it reports them.
     pub free_bytes: Option<u64>,
+    /// The blobs that were not kept because the disk was behind.
+    pub given_up: u64,
 }
 
 impl Store {
@@ -79,6 +81,7 @@ impl Store {
             held_bytes,
             max_bytes,
             free_bytes,
+            given_up: self.context.given_up.load(Ordering::Relaxed),
         }
     }
 

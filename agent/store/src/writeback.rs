@@ -457,6 +457,9 @@ impl Store {
             oldest.and_then(|blob| Some((Arc::downgrade(blob), blob.files_if_open()?)))
         };
         let dropped = oldest.filter(|(blob, files)| self.drop_unused(&files.task, blob));
+        self.context
+            .given_up
+            .fetch_add(dropped.is_some().into(), Ordering::Relaxed);
         dropped.inspect(|(_, files)| files.clear_buffer()).is_some()
     }
 

@@ -404,6 +404,7 @@ impl Pulls {
         };
         claimed.map_err(|error| match error {
             StoreError::Stopped => PullError::Stopping,
+            StoreError::Transient => PullError::unsuited(error),
             error => error.into(),
         })
     }

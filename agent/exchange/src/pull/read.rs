@@ -327,6 +327,7 @@ async fn check_download(object: Object, reread: Reread) -> Result<(), PullError>
     let rereads = pulls.find_complete(&task).is_none()
         && (reread == Reread::Always || reread == Reread::IfServed && object.finds_server().await);
     if rereads {
+        pulls.wait_while_transient(&task).await;
         let mut whole = object.request_for(Form::Whole, 0..length);
         (whole.intent, whole.holds_out) = (Intent::default(), true);
         let (pulls, request) = (pulls.clone(), Arc::new(whole));

@@ -37,10 +37,8 @@ pub(super) fn fetch_missing(
         let task = request.task(blob.digest)?;
         let item = RepositoryItem::blob(blob.digest);
         let origin = request.origin_of(item)?;
-        let whole = BlobRequest {
-            holds_out: true,
-            ..BlobRequest::whole(task, blob.size, origin)
-        };
+        let mut whole = BlobRequest::whole(task, blob.size, origin);
+        (whole.holds_out, whole.intent.keeps_copy) = (true, true);
         Some((item, whole))
     };
     let wanted: Vec<_> = manifest.blobs.iter().filter_map(blob_request).collect();
