@@ -99,9 +99,9 @@ struct Readers {
     waiting: BTreeMap<ReaderId, WaitingReader>,
     /// Whether the blob is being prefetched.
     background: bool,
-    /// How many pieces may be fetched ahead of them, and which those are.
+    /// The pieces that may be fetched ahead of them, and the first one beyond those.
     window: Option<u32>,
-    wanted: Option<std::ops::Range<u32>>,
+    window_end: Option<u32>,
     /// Whether their source may refuse any request after the next.
     may_be_last: bool,
 }

@@ -387,8 +387,8 @@ impl NodeHealth {
         let slow = match given_up {
             0 => String::new(),
             count => format!(
-                ", which was too slow to keep {count} of the blobs: use a faster disk, or raise \
-                 cache.write_buffer and the memory limit"
+                ", which was too slow to keep {count} of the downloads: use a faster disk, or \
+                 raise cache.write_buffer and the memory limit"
             ),
         };
         Ok(format!(

@@ -230,8 +230,8 @@ impl BlobReader {
         self.has_replaced_files() || self.progress.borrow().outcome.is_verified()
     }
 
-    fn reads_to_end(&self) -> bool {
-        self.end == self.blob.geometry().length()
+    fn is_whole(&self) -> bool {
+        self.from_start && self.end == self.blob.geometry().length()
     }
 
     fn has_replaced_files(&self) -> bool {
@@ -295,7 +295,7 @@ impl BlobReader {
             if piece < state.freed_before {
                 return Err(StoreError::Transient);
             }
-            if self.reads_to_end() {
+            if self.is_whole() {
                 state.reader_at = Some(piece);
             }
             let withheld = before_stream || self.from_start && piece == self.blob.geometry().last();
@@ -315,7 +315,7 @@ impl BlobReader {
 
 impl Drop for BlobReader {
     fn drop(&mut self) {
-        if self.reads_to_end() {
+        if self.is_whole() {
             self.blob.with_state(|state| state.reader_at = None);
         }
     }

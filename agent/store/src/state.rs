@@ -93,7 +93,7 @@ pub(super) struct BlobState {
     pub(super) awaits_writeback: bool,
     /// Whether a caller wants the cached copy itself.
     pub(super) keeps_copy: bool,
-    /// The piece that a reader up to the blob's end has last asked for, while that reader exists.
+    /// The piece that a reader of the whole blob has last asked for, while that reader exists.
     pub(super) reader_at: Option<PieceIndex>,
     /// Whether that reader has waited while a piece was written to disk.
     pub(super) has_held_up_reader: bool,
@@ -251,18 +251,10 @@ impl BlobState {
     }
 
     /// Gives up the pieces of a transient blob that are read and hashed, and returns their end.
-    /// The digest is abandoned if the reader has started beyond a gap.
     pub(super) fn advance_freed(&mut self) -> Option<PieceIndex> {
         let read = self.reader_at.filter(|_| self.is_transient)?;
-        let unhashed = Some(self.hashing.next).filter(|it| self.has_bytes(*it));
-        self.freed_before = self
-            .freed_before
-            .max(unhashed.map_or(read, |it| it.min(read)));
+        self.freed_before = self.freed_before.max(read.min(self.hashing.next));
         Some(self.freed_before)
-    }
-
-    fn has_bytes(&self, piece: PieceIndex) -> bool {
-        piece >= self.freed_before && self.held.contains(piece)
     }
 
     /// Drops a corrupt piece. Returns whether it was held.
@@ -291,7 +283,7 @@ impl BlobState {
         let next = self.hashing.next;
         self.outcome == BlobStatus::Incomplete
             && self.hashing.hasher.is_some()
-            && (next.0 == self.pieces || self.has_bytes(next))
+            && (next.0 == self.pieces || self.held.contains(next))
     }
 
     /// Claims the next step of hashing the whole blob.

@@ -35,10 +35,8 @@ impl Downloader {
 
     /// Lets the window follow the readers. A response that cannot be resumed is read to its end.
     pub(super) fn move_window(&mut self, now: Instant) {
-        let positions = self.readers.waiting.values().map(|it| it.piece.0);
-        // A reader may have run ahead of a piece that is not stored yet.
-        let start = positions.clone().min().unwrap_or(0).saturating_sub(1);
-        let Some((window, at)) = self.readers.window.zip(positions.max()) else {
+        let furthest = self.readers.waiting.values().map(|it| it.piece.0).max();
+        let Some((window, at)) = self.readers.window.zip(furthest) else {
             return;
         };
         let step = (window / WINDOW_STEPS).max(1);
@@ -48,19 +46,18 @@ impl Downloader {
             .min((at / step + WINDOW_STEPS) * step);
         let needs_one_response = (self.origin.whole_only() || self.readers.may_be_last)
             && !self.is_offered(self.geometry.last());
-        let wanted = (!needs_one_response).then_some(start / step * step..end);
-        if self.readers.wanted == wanted {
+        let end = (!needs_one_response).then_some(end);
+        if std::mem::replace(&mut self.readers.window_end, end) == end {
             return;
         }
-        self.readers.wanted.clone_from(&wanted);
-        let parts = wanted.map(|wanted| {
+        let before = |end: u32| {
             let mut parts = Bitmap::new(self.geometry.pieces());
-            for piece in wanted {
+            for piece in 0..end {
                 parts.insert(PieceIndex(piece));
             }
             parts
-        });
-        self.set_parts(parts, now);
+        };
+        self.set_parts(end.map(before), now);
     }
 
     fn set_parts(&mut self, parts: Option<Bitmap>, now: Instant) {

@@ -320,9 +320,10 @@ impl Pulls {
         Ok(handle)
     }
 
-    /// Waits until the cache can take a task again, or the agent stops.
+    /// Waits until the cache can take a task again, for a limited time.
     pub(super) async fn wait_while_transient(&self, task: &TaskId) {
         let ended = self.context.store.wait_while_transient(task);
+        let ended = tokio::time::timeout(times::WORK_MAX, ended);
         self.stopping.run_until_cancelled(ended).await;
     }
 
@@ -404,7 +405,6 @@ impl Pulls {
         };
         claimed.map_err(|error| match error {
             StoreError::Stopped => PullError::Stopping,
-            StoreError::Transient => PullError::unsuited(error),
             error => error.into(),
         })
     }

@@ -94,6 +94,8 @@ pub(super) struct RecentReads {
     scan: (Range<u64>, u32),
     /// The time until which the source is taken to ignore ranges.
     whole_only_until: Option<Instant>,
+    /// Whether the blob has been transient.
+    pub(super) was_given_up: bool,
     /// The pieces of the blob and of its excerpt at the last audit.
     pub(super) audited: [u32; 2],
     pub(super) audit: Option<Audit>,

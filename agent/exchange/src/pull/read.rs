@@ -36,6 +36,11 @@ pub async fn open(pulls: Arc<Pulls>, mut request: BlobRequest) -> Result<BlobStr
     if request.length > CONTENT_BYTES_MAX {
         return Err(PullError::unsuited("it is too long"));
     }
+    if resumes_given_up(&pulls, &request) {
+        return Err(PullError::unsuited(
+            "the cache's disk was too slow for its start",
+        ));
+    }
     let further = std::mem::take(&mut request.further);
     let range = request.range.clone();
     let is_scan = further.is_empty() && range != (0..request.length);
@@ -51,6 +56,16 @@ pub async fn open(pulls: Arc<Pulls>, mut request: BlobRequest) -> Result<BlobStr
         .await
         .into_stream()
         .await
+}
+
+/// Returns whether a request resumes a transient blob. The client's first bytes are gone, and the
+/// digest of a second copy would say nothing about them.
+fn resumes_given_up(pulls: &Pulls, request: &BlobRequest) -> bool {
+    let (task, store) = (request.task, &pulls.context.store);
+    request.range.start > 0
+        && request.intent.is_open_ended
+        && pulls.ranges.with_reads(task, |it| it.was_given_up)
+        && store.look(&task).is_none_or(|(_, held)| held.is_empty())
 }
 
 /// Has all ranges fetched from the start, so that they share requests to their source.
@@ -327,7 +342,6 @@ async fn check_download(object: Object, reread: Reread) -> Result<(), PullError>
     let rereads = pulls.find_complete(&task).is_none()
         && (reread == Reread::Always || reread == Reread::IfServed && object.finds_server().await);
     if rereads {
-        pulls.wait_while_transient(&task).await;
         let mut whole = object.request_for(Form::Whole, 0..length);
         (whole.intent, whole.holds_out) = (Intent::default(), true);
         let (pulls, request) = (pulls.clone(), Arc::new(whole));

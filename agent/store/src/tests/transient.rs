@@ -164,17 +164,3 @@ async fn a_blob_that_must_be_verified_first_is_not_given_up() {
         assert_eq!(pull.blob.give_up_if_held_up().is_none(), verifies_first);
     }
 }
-
-#[tokio::test(start_paused = true)]
-async fn a_resumed_read_frees_its_pieces_and_the_gaps_are_never_hashed() {
-    let mut pull = SlowPull::begin(layer(1), false);
-    pull.reader = pull.blob.reader(MIB / 4..u64::MAX);
-    pull.pass(1..BUFFERED + 2).await.unwrap();
-    pull.blob.give_up_if_held_up().unwrap();
-    pull.pass(BUFFERED + 2..PIECES / 2).await.unwrap();
-    pull.content.write(&pull.blob, 0).await;
-    pull.pass(PIECES / 2..PIECES).await.unwrap();
-    assert!(pull.read == pull.content.bytes[MIB as usize / 4..]);
-    assert_eq!(pull.store.buffered_bytes(), MIB / 4);
-    assert_eq!(pull.blob.state().borrow().outcome, BlobStatus::Incomplete);
-}

@@ -132,15 +132,27 @@ pub(super) async fn is_slow(world: &mut World) -> Result<String> {
     disk.limit_dirty(DIRTY_BYTES)?;
     disk.limit(SLOW_RATE)?;
     let began = Instant::now();
-    for layer in [held, cold] {
+    for layer in [cold, held] {
         pull(slow, layer).await?;
     }
     let took = began.elapsed();
+    let before = slow.metrics().await?.bytes_from_peers();
+    let start = std::fs::File::options().write(true).open(&file)?;
+    start.set_len(held.bytes / 2)?;
+    let resume = slow
+        .curl_mirrored(&held.digest, &file)
+        .args(["--continue-at", "-"]);
+    resume.within(PULL_DEADLINE).output().await?;
+    held.verify(&file)?;
     disk.limit(0)?;
     let from_peers = slow.metrics().await?.bytes_from_peers();
     ensure!(
         from_peers >= held.bytes,
         "only {from_peers} bytes came from the holder"
+    );
+    ensure!(
+        from_peers == before,
+        "the start of a resumed layer was fetched again"
     );
     // The slow node must not be taken for a holder.
     pull(other, cold).await?;

@@ -31,13 +31,11 @@ impl PullIo {
     /// need a source.
     pub(super) fn bypass_slow_disk(&self, node: &mut Node) {
         let (task, shared) = (self.id().task, self.shared());
-        let wants_all = lock(&shared.readers)
-            .values()
-            .map(|it| it.part.is_none())
-            .eq([true]);
-        let is_sole = wants_all && !self.readers.was_shared && !shared.is_segment;
+        let is_sole = !shared.is_segment && lock(&shared.readers).len() == 1;
         let give_up = || shared.blob.give_up_if_held_up();
         if is_sole && !self.origins.is_empty() && node.make_transient(task, give_up, clock::now()) {
+            let ranges = &self.entry.pulls.ranges;
+            ranges.with_reads(task, |it| it.was_given_up = true);
             let name = self.snapshot(node, None).name;
             tracing::warn!(%task, name, "a blob is not kept: the cache's disk is slower than its client");
         }

@@ -19,8 +19,6 @@ pub(super) struct PullReaders {
     pub(super) at: BTreeMap<ReaderId, PieceIndex>,
     /// Whether the blob is being prefetched.
     pub(super) prefetching: bool,
-    /// Whether there have been several readers at once, as when a client fetches chunks.
-    pub(super) was_shared: bool,
     /// The time until which the whole blob stays wanted after a client has read it that way. The
     /// client may return for the rest, perhaps in chunks.
     pub(super) whole_until: Option<Instant>,
@@ -33,7 +31,6 @@ impl PullReaders {
         Self {
             at: BTreeMap::new(),
             prefetching: false,
-            was_shared: false,
             whole_until: None,
             idle_since: Some(now),
         }
@@ -56,7 +53,6 @@ impl PullReaders {
         prefetching: bool,
         now: Instant,
     ) -> BTreeMap<ReaderId, PieceIndex> {
-        self.was_shared |= at.len() > 1;
         let before = std::mem::replace(&mut self.at, at);
         let prefetch_cancelled =
             std::mem::replace(&mut self.prefetching, prefetching) && !prefetching;
