@@ -269,6 +269,7 @@ impl Downloader {
             // again.
             _ if !current => {}
             PullPieceResponse::Lease(lease) => {
+                self.forget_withheld(lease.pieces.first, now);
                 let again = self.start_lease(home, lease, now);
                 self.begin_relief(lease.pieces);
                 self.link.pull_at(again);

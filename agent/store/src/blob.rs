@@ -34,7 +34,7 @@ pub struct Blob {
     pub(super) created_at: SystemTime,
     state: Mutex<BlobState>,
     progress: watch::Sender<BlobProgress>,
-    /// The open files, while they are in use. Locked while they are opened or moved.
+    /// The open files, while they are in use. Never locked during a write to the disk.
     pub(super) files: Mutex<Weak<BlobFiles>>,
     /// Held while a piece is written, because the kernel serializes writes to a file and makes
     /// other writers spin. Also held while a piece is dropped, so that it is not rewritten before

@@ -385,7 +385,6 @@ impl Store {
                 }
                 return Err(StoreError::Gone);
             }
-            let mut open = lock(&blob.files);
             let moved = copied.and_then(|()| {
                 directory
                     .relocate(CacheArea::Partial, CacheArea::Blobs, digest)
@@ -395,7 +394,7 @@ impl Store {
                 moved.inspect_err(|_| drop(directory.remove(CacheArea::Partial, digest)))?;
             blob.with_state(|state| state.area = CacheArea::Blobs);
             original.set_replaced();
-            *open = Weak::new();
+            *lock(&blob.files) = Weak::new();
             directory
                 .remove(CacheArea::Borrowed, digest)
                 .map_err(write_error)?;

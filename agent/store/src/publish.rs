@@ -70,9 +70,10 @@ fn relocate(
     from: CacheArea,
     to: CacheArea,
 ) -> std::io::Result<()> {
+    // While the files are open, nobody needs their names or waits for the move.
+    let _open = blob.files().map_err(std::io::Error::other)?;
     let moved = {
         let _disk = lock(&blob.context.disk);
-        let _opening = lock(&blob.files);
         let due = blob.with_state(|state| state.outcome() == expected && state.area == from);
         if !due || !blob.is_current() {
             return Ok(());

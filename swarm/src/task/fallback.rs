@@ -49,6 +49,13 @@ impl Downloader {
         }
     }
 
+    /// Records that a batch from `peer` has arrived, and waits for this node's own disk. Call this
+    /// every [`times::PULSE`] of that wait.
+    pub fn handle_storing(&mut self, peer: NodeId, now: Instant) {
+        self.handle_alive(peer, now);
+        self.handle_other_deliveries(std::iter::once(peer), now);
+    }
+
     /// Decides which fallback a waiting reader needs.
     fn need(&self, waiting: &WaitingReader, now: Instant) -> ReaderNeed {
         let piece = waiting.piece;
@@ -187,6 +194,22 @@ impl Downloader {
                     ErrorKind::Unreachable,
                 );
             }
+        }
+    }
+
+    /// Forgets the offers of peers that have long owed a turn, once the home has leased a reader's
+    /// `piece` in spite of them. Otherwise the reader would wait anew for each further piece.
+    pub(super) fn forget_withheld(&mut self, piece: PieceIndex, now: Instant) {
+        if self.link.pulls.urgent != Some(piece) {
+            return;
+        }
+        let is_long_ago = |since: Instant| now >= since + self.tuning.withheld;
+        let owing = self
+            .neighbours
+            .iter()
+            .filter(|(_, it)| it.has(piece) && it.turn_requested_at().is_some_and(is_long_ago));
+        for peer in Vec::from_iter(owing.map(|(peer, _)| *peer)) {
+            self.forget_offers(peer);
         }
     }
 

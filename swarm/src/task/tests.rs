@@ -11,6 +11,7 @@ mod loss;
 mod manners;
 mod net;
 mod slow;
+mod waits;
 mod warm;
 
 use net::{Net, ORIGIN};

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use darter_common::clock;
 use darter_common::metrics::PieceOrigin;
-use darter_swarm::batch;
 use darter_swarm::node::RequestNumber;
 use darter_swarm::upload::Ticket;
 use darter_swarm::wire::{Offer, SessionFrame};
+use darter_swarm::{batch, times};
 use darter_tracker::{NodeId, PieceRange};
 use darter_transport::{FrameReceiver, NetError, Peer, Transport};
 use tokio::sync::Semaphore;
@@ -82,7 +82,10 @@ pub(super) async fn fetch_pieces(
         handle.piece_log.record_arrival(*piece, proof.signer.node());
         limit.count(length);
     }
-    if let Err(error) = blob.write_all(received, PieceOrigin::Peer).await {
+    let write = blob.write_all(received, PieceOrigin::Peer);
+    let storing = || PullEvent::Storing(peer.id);
+    let written = handle.events.repeat_during(write, times::PULSE, storing);
+    if let Err(error) = written.await {
         return PullEvent::Store(Box::new(error));
     }
     for piece in pieces.iter() {

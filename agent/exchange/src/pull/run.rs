@@ -1,6 +1,5 @@
 //! Fetches a run from the registry, and reports to the node's loop in events.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -118,16 +117,8 @@ impl Run {
     /// Waits for the response headers, and periodically reports that the registry is still working.
     pub(super) async fn await_headers<T>(&self, response: impl Future<Output = T>) -> T {
         let events = &self.handle.events;
-        let mut response = pin!(response);
-        let mut wait = times::SILENCE;
-        loop {
-            match tokio::time::timeout(wait, &mut response).await {
-                Ok(response) => return response,
-                // A dropped event is repeated soon.
-                Err(_) => events.send_if_room(PullEvent::OriginWorks(self.id)),
-            }
-            wait = times::PULSE;
-        }
+        let works = || PullEvent::OriginWorks(self.id);
+        events.repeat_during(response, times::SILENCE, works).await
     }
 
     async fn read_piece(

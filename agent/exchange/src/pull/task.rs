@@ -194,6 +194,7 @@ impl PullIo {
                 self.turns.requests.remove(&peer);
                 node.handle_no_turn(peer, task, refusal, view, now);
             }
+            PullEvent::Storing(peer) => node.tell(task, now, |it| it.handle_storing(peer, now)),
             PullEvent::Pieces(peer, pieces) => {
                 self.turns.pieces.remove(&(peer, pieces.first));
                 node.handle_pieces(peer, task, pieces, now);

@@ -1,8 +1,12 @@
 //! The events of pulls, and the queue that carries them to the node's loop.
 
+use std::pin::pin;
+use std::time::Duration;
+
 use darter_store::StoreError;
 use darter_swarm::node::{PeerRefusal, PullStart, RequestNumber};
 use darter_swarm::task::RunId;
+use darter_swarm::times;
 use darter_swarm::wire::Offer;
 use darter_tracker::{NodeId, PieceIndex, PieceRange, TaskId};
 use darter_transport::{FrameReceiver, FrameSender};
@@ -38,6 +42,8 @@ pub(crate) enum PullEvent {
     SessionEnded(NodeId, SessionId, bool),
     Turn(NodeId, Box<OfferedTurn>),
     NoTurn(NodeId, PeerRefusal),
+    /// A batch from this peer waits for the disk.
+    Storing(NodeId),
     Pieces(NodeId, PieceRange),
     /// A batch has arrived, and `ThrottleOver` follows when the rate limit allows another.
     ThrottledPieces(NodeId, PieceRange),
@@ -123,6 +129,24 @@ impl PullSender {
         self.send(PullEvent::Client(Box::new(client), confirm))
             .await?;
         confirmed.await.map_err(|_| PullError::Resting)
+    }
+
+    /// Waits for `work`. If that takes longer than `wait`, sends `event` every [`times::PULSE`].
+    pub(in crate::pull) async fn repeat_during<T>(
+        &self,
+        work: impl Future<Output = T>,
+        mut wait: Duration,
+        event: impl Fn() -> PullEvent,
+    ) -> T {
+        let mut work = pin!(work);
+        loop {
+            match tokio::time::timeout(wait, &mut work).await {
+                Ok(result) => return result,
+                // A dropped event is repeated soon.
+                Err(_) => self.send_if_room(event()),
+            }
+            wait = times::PULSE;
+        }
     }
 
     /// Sends an event unless the queue is full.
