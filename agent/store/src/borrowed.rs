@@ -392,9 +392,11 @@ impl Store {
             });
             let moved =
                 moved.inspect_err(|_| drop(directory.remove(CacheArea::Partial, digest)))?;
+            let mut open = lock(&blob.files);
             blob.with_state(|state| state.area = CacheArea::Blobs);
             original.set_replaced();
-            *lock(&blob.files) = Weak::new();
+            *open = Weak::new();
+            drop(open);
             directory
                 .remove(CacheArea::Borrowed, digest)
                 .map_err(write_error)?;

@@ -100,7 +100,10 @@ impl Node {
             self.verdicts.extend(verdict.map(|it| (active.source, it)));
             on_trial.extend(active.pull.task.has_trial().then_some(active.source));
         }
-        let is_waiting = self.pulls.iter().any(|it| it.pull.task.waits_for_peers());
+        let is_waiting = self
+            .pulls
+            .iter()
+            .any(|it| it.pull.task.waits_for_peers(now));
         let Some(rate) = self
             .inflow
             .poll(is_waiting.then_some(self.intake.bytes()), now)

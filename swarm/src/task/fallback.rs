@@ -52,6 +52,10 @@ impl Downloader {
     /// Records that a batch from `peer` has arrived, and waits for this node's own disk. Call this
     /// every [`times::PULSE`] of that wait.
     pub fn handle_storing(&mut self, peer: NodeId, now: Instant) {
+        self.stalled.storing_at = Some(now);
+        if let Some(neighbour) = self.neighbours.get_mut(&peer) {
+            neighbour.extend_deadlines(now + times::TIMEOUT);
+        }
         self.handle_alive(peer, now);
         self.handle_other_deliveries(std::iter::once(peer), now);
     }
@@ -200,7 +204,7 @@ impl Downloader {
     /// Forgets the offers of peers that have long owed a turn, once the home has leased a reader's
     /// `piece` in spite of them. Otherwise the reader would wait anew for each further piece.
     pub(super) fn forget_withheld(&mut self, piece: PieceIndex, now: Instant) {
-        if self.link.pulls.urgent != Some(piece) {
+        if self.link.pulls.urgent != Some(piece) || self.stalled.is_queued(now) {
             return;
         }
         let is_long_ago = |since: Instant| now >= since + self.tuning.withheld;

@@ -242,6 +242,13 @@ impl Neighbour {
         oldest.map(|since| self.silence_start(since))
     }
 
+    /// Lets the pending requests last at least `until` then.
+    pub(super) fn extend_deadlines(&mut self, until: Instant) {
+        for request in self.requests.values_mut() {
+            request.deadline = request.deadline.max(until);
+        }
+    }
+
     /// Sets the silence timeout.
     pub(super) fn set_silence(&mut self, silence_timeout: Duration) {
         self.silence_timeout = silence_timeout;

@@ -72,9 +72,13 @@ impl Downloader {
         }
     }
 
-    /// Whether a turn or a piece is pending.
-    pub(crate) fn waits_for_peers(&self) -> bool {
-        self.neighbours.values().any(|it| !it.is_idle())
+    /// Whether a turn or a piece is pending, and this node's own disk is not the reason.
+    pub(crate) fn waits_for_peers(&self, now: Instant) -> bool {
+        let is_storing = self
+            .stalled
+            .storing_at
+            .is_some_and(|at| now < at + times::PAUSE);
+        !is_storing && self.neighbours.values().any(|it| !it.is_idle())
     }
 
     /// Whether a trial is wanted or under way.

@@ -17,6 +17,8 @@ pub(super) struct StalledPieces {
     piece_time: Option<Duration>,
     /// When the pull last had to wait because of this node's other pulls.
     pub(super) queued_at: Option<Instant>,
+    /// When a batch last waited for this node's disk.
+    pub(super) storing_at: Option<Instant>,
 }
 
 impl StalledPieces {

@@ -31,9 +31,10 @@ fn a_holder_is_not_blamed_for_the_receivers_disk() {
         let ([_, _, holder], start) = (members(), Net::new(1, 1, 1).now);
         let mut task = waiting(start);
         task.handle_turn(holder, None, true, start).unwrap();
-        for now in (1..40).map(|it| start + times::PULSE * it) {
+        for now in (1..80).map(|it| start + times::PULSE * it) {
             if is_storing {
                 task.handle_storing(holder, now);
+                assert!(!task.waits_for_peers(now));
             }
             task.handle_timeout(now);
         }
