@@ -25,6 +25,31 @@ const WINDOW: Duration = Duration::from_secs(1);
 /// How long a disk counts as behind. It writes its backlog meanwhile.
 const BEHIND_TIME: Duration = Duration::from_secs(10);
 
+/// The time by which a reader's waits must exceed three quarters of its time. Two seconds without
+/// progress reach it. A disk that nearly keeps up never does.
+const EXCESS_MAX: Duration = Duration::from_millis(500);
+
+/// The time that one reader has recently spent waiting for writes.
+#[derive(Debug, Default)]
+pub(crate) struct ReaderWaits {
+    excess: Duration,
+    until: Option<Instant>,
+}
+
+impl ReaderWaits {
+    /// Records a wait from `began` until `now`.
+    pub(crate) fn record(&mut self, began: Instant, now: Instant) {
+        let gap = began.saturating_duration_since(self.until.replace(now).unwrap_or(began));
+        let before = self.excess.min(EXCESS_MAX).saturating_sub(gap * 3 / 4);
+        self.excess = before + now.saturating_duration_since(began) / 4;
+    }
+
+    /// Returns whether the disk sets the reader's pace.
+    pub(crate) fn are_excessive(&self) -> bool {
+        self.excess >= EXCESS_MAX
+    }
+}
+
 /// The state of the cache's disk.
 #[derive(Debug, Default)]
 pub(crate) struct DiskPace {
@@ -126,6 +151,24 @@ impl Drop for Operation {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_long_and_dense_waits_are_excessive() {
+        for (count, gap_millis, expected) in [
+            (20, 0, true),
+            (15, 0, false),
+            (60, 20, true),
+            (999, 40, false),
+        ] {
+            let (mut waits, mut now) = (ReaderWaits::default(), clock::now());
+            for _ in 0..count {
+                let began = now + Duration::from_millis(gap_millis);
+                now = began + Duration::from_millis(100);
+                waits.record(began, now);
+            }
+            assert_eq!(waits.are_excessive(), expected, "{count}");
+        }
+    }
 
     #[test]
     fn a_disk_is_behind_while_it_takes_most_of_the_time() {

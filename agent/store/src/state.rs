@@ -15,6 +15,7 @@ use darter_tracker::{Bitmap, Digest, Geometry, PieceIndex};
 
 use super::directory::CacheArea;
 use super::error::StoreError;
+use super::pace::ReaderWaits;
 use super::reservation::Reservation;
 use super::verify::BlobHasher;
 use super::vouched::{Statement, VouchedPieces};
@@ -95,8 +96,8 @@ pub(super) struct BlobState {
     pub(super) keeps_copy: bool,
     /// The piece that a reader of the whole blob has last asked for, while that reader exists.
     pub(super) reader_at: Option<PieceIndex>,
-    /// Whether that reader has waited while a piece was written to disk.
-    pub(super) has_held_up_reader: bool,
+    /// Its waits for pieces that the full buffer has left to the disk.
+    pub(super) reader_waits: ReaderWaits,
     pub(super) is_transient: bool,
     /// The pieces before this one may have lost their bytes, although they count as held.
     pub(super) freed_before: PieceIndex,
@@ -157,7 +158,7 @@ impl BlobState {
             awaits_writeback: false,
             keeps_copy: false,
             reader_at: None,
-            has_held_up_reader: false,
+            reader_waits: ReaderWaits::default(),
             is_transient: false,
             freed_before: PieceIndex(0),
             always_verify: false,
@@ -245,9 +246,11 @@ impl BlobState {
         Ok(())
     }
 
-    /// Records that a piece has gone to disk.
-    pub(super) fn record_disk_write(&mut self) {
-        self.has_held_up_reader = self.reader_at.is_some_and(|it| !self.held.contains(it));
+    /// Records a write that the full buffer has left to the disk.
+    pub(super) fn record_overflow(&mut self, began: Instant, now: Instant) {
+        if self.reader_at.is_some_and(|it| !self.held.contains(it)) {
+            self.reader_waits.record(began, now);
+        }
     }
 
     /// Gives up the pieces of a transient blob that are read and hashed, and returns their end.

@@ -27,10 +27,10 @@ impl Blob {
         self.with_state(|state| state.is_transient)
     }
 
-    /// Makes the blob transient if the disk has held up its reader since the last call. Returns how
-    /// many pieces should arrive ahead of the reader from then on.
+    /// Makes the blob transient if the disk sets its reader's pace. Returns how many pieces should
+    /// arrive ahead of the reader from then on.
     pub fn give_up_if_held_up(&self) -> Option<u32> {
-        let is_due = self.with_state(|state| std::mem::take(&mut state.has_held_up_reader))
+        let is_due = self.with_state(|state| state.reader_waits.are_excessive())
             && self.context.pace.is_behind(clock::now())
             && !self.context.settings.verify_before_stream
             && !self.context.keeps_everything()

@@ -129,7 +129,9 @@ impl Blob {
                 let began = clock::now();
                 files.write(&piece)?;
                 pace.record_write(piece.bytes().len(), began, clock::now());
-                self.with_state(BlobState::record_disk_write);
+                if may_shed {
+                    self.with_state(|state| state.record_overflow(began, clock::now()));
+                }
                 self.context.memory.insert(self.id, piece);
                 break;
             }

@@ -72,9 +72,19 @@ impl SlowPull {
         Ok(())
     }
 
+    /// Pretends that a write has taken long, and returns the decision.
+    fn stall(&self) -> Option<u32> {
+        let now = clock::now();
+        self.blob
+            .with_state(|it| it.record_overflow(now, now + 2000 * TICK));
+        self.blob.give_up_if_held_up()
+    }
+
     async fn overflow(&mut self) -> Option<u32> {
         self.pass(BUFFERED..BUFFERED + 1).await.unwrap();
-        self.blob.give_up_if_held_up()
+        assert_eq!(self.blob.give_up_if_held_up(), None, "that write was quick");
+        assert!(timeout(TICK, self.reader.next()).await.is_err());
+        self.stall()
     }
 }
 
@@ -150,7 +160,7 @@ async fn a_copy_that_is_wanted_or_holds_up_nobody_is_not_given_up() {
     }
     let pull = SlowPull::new(layer(1)).await;
     pull.content.write(&pull.blob, BUFFERED).await;
-    assert_eq!(pull.blob.give_up_if_held_up(), None);
+    assert_eq!(pull.stall(), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -161,6 +171,6 @@ async fn a_blob_that_must_be_verified_first_is_not_given_up() {
         for piece in 1..=BUFFERED + 1 {
             pull.content.write(&pull.blob, piece).await;
         }
-        assert_eq!(pull.blob.give_up_if_held_up().is_none(), verifies_first);
+        assert_eq!(pull.stall().is_none(), verifies_first);
     }
 }
