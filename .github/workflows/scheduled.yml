@@ -46,6 +46,7 @@ jobs:
           - releases-large
           - disk-stalls
           - disk-slow
+          - disk-herd
           - drops
           - installed
           - shipped
@@ -58,6 +59,7 @@ jobs:
           # These need version 1 of control groups, which GitHub's own runners lack.
           - case: ${{ !vars.LAB_RUNNER && 'cluster' }}
           - case: ${{ !vars.LAB_RUNNER && 'disk-slow' }}
+          - case: ${{ !vars.LAB_RUNNER && 'disk-herd' }}
           # These need more disk space than they have.
           - case: ${{ !vars.LAB_RUNNER && 's3-large-endpoint' }}
           - case: ${{ !vars.LAB_RUNNER && 's3-large-proxy' }}

@@ -159,6 +159,28 @@ impl Pull {
         sessions.flat_map(|(peer, count)| std::iter::repeat_n(*peer, *count))
     }
 
+    pub(crate) fn pulling_neighbours(&self) -> usize {
+        self.sessions.len()
+    }
+
+    /// The neighbours that pull no more, with the pieces that they offer.
+    pub(crate) fn resting_neighbours(&self) -> impl Iterator<Item = (NodeId, &Bitmap)> {
+        self.task
+            .neighbours()
+            .filter(|(peer, _)| !self.sessions.contains_key(peer))
+    }
+
+    /// The number of those that offer all that this node lacks.
+    #[must_use]
+    pub fn holders(&self) -> usize {
+        let has_rest = |(_, offered): &(NodeId, &Bitmap)| {
+            let mut together = self.task.have().clone();
+            together.add_all(offered);
+            together.is_full()
+        };
+        self.resting_neighbours().filter(has_rest).count()
+    }
+
     /// Handles a session opened by a peer and returns whether it is accepted.
     pub(crate) fn handle_offer(&mut self, peer: NodeId, offer: Offer, now: Instant) -> bool {
         let known = self.sessions.get(&peer).copied().unwrap_or_default();

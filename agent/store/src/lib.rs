@@ -11,7 +11,7 @@
 //!   under names that `directory` computes.
 //! - `write_buffer` holds new pieces in memory, until `writeback` finds that the runtime has their
 //!   blob or that the disk has time for it.
-//! - `pace` notices a disk that is behind or hangs. `transient` then gives up a blob for its reader.
+//! - `pace` notices a disk that is behind or hangs. `give_up` then frees readers from it.
 //! - `journal` records the stored pieces, and `memory` caches those of incomplete blobs for a few
 //!   seconds.
 //! - `read` streams them out in order. `checks` spares it repeated hashing.
@@ -48,6 +48,7 @@ mod digest;
 mod directory;
 mod error;
 mod evict;
+mod give_up;
 mod journal;
 mod lent;
 mod listing;
@@ -67,7 +68,6 @@ mod space;
 mod state;
 #[cfg(test)]
 mod tests;
-mod transient;
 mod upkeep;
 pub mod verify;
 mod vouched;
@@ -89,6 +89,7 @@ pub use self::borrowed::RuntimeBlob;
 pub use self::buffers::{Buffer, BufferPool};
 pub use self::error::StoreError;
 pub use self::evict::{DiskSpace, RELAY_BYTES};
+pub use self::give_up::HashedPrefix;
 pub use self::midstates::PieceMidstates;
 pub use self::read::BlobReader;
 pub use self::saved::SavedFile;

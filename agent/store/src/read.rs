@@ -23,6 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::blob::Blob;
 use super::error::StoreError;
+use super::give_up::HashedPrefix;
 use super::partial::BlobFiles;
 use super::publish;
 use super::state::BlobProgress;
@@ -101,6 +102,17 @@ impl BlobReader {
         Ok(Some(chunk))
     }
 
+    /// Shortens a read of the whole blob to what is hashed, if the blob has been truncated. The
+    /// caller must get the rest elsewhere, and finish the digest. Cancel safe.
+    pub async fn end_early(&mut self) -> Option<HashedPrefix> {
+        if !self.is_whole() || !self.unverified.is_empty() {
+            return None;
+        }
+        let prefix = self.blob.hashed_prefix(self.offset, self.lost).await?;
+        self.end = prefix.length;
+        Some(prefix)
+    }
+
     /// Waits until the bytes that were streamed early are stored, and compares the two.
     async fn verify_streamed(&mut self) -> Result<(), StoreError> {
         while !self.unverified.is_empty() {
@@ -134,6 +146,7 @@ impl BlobReader {
             && self.offset < self.end
             && !withheld
             && !self.blob.context.settings.verify_before_stream
+            && !self.blob.with_state(|state| state.ends_readers())
     }
 
     /// Accepts bytes of the current piece that start at the [offset](Self::offset). Returns those

@@ -99,6 +99,7 @@ pub(super) struct BlobState {
     /// Its waits for pieces that the full buffer has left to the disk.
     pub(super) reader_waits: ReaderWaits,
     pub(super) is_transient: bool,
+    pub(super) is_truncated: bool,
     /// The pieces before this one may have lost their bytes, although they count as held.
     pub(super) freed_before: PieceIndex,
     /// Whether a sync failed. Pieces are then verified on every read.
@@ -160,6 +161,7 @@ impl BlobState {
             reader_at: None,
             reader_waits: ReaderWaits::default(),
             is_transient: false,
+            is_truncated: false,
             freed_before: PieceIndex(0),
             always_verify: false,
             scrubbed_at: clock::now(),
@@ -287,6 +289,11 @@ impl BlobState {
         self.outcome == BlobStatus::Incomplete
             && self.hashing.hasher.is_some()
             && (next.0 == self.pieces || self.held.contains(next))
+    }
+
+    /// Returns the next piece to hash, and the hasher unless a thread has it.
+    pub(super) fn hashed(&self) -> (PieceIndex, Option<BlobHasher>) {
+        (self.hashing.next, self.hashing.hasher.as_deref().cloned())
     }
 
     /// Claims the next step of hashing the whole blob.

@@ -7,6 +7,7 @@ mod compared;
 mod consistency;
 mod crash;
 mod disk;
+mod give_up;
 mod inline_reads;
 mod midstates;
 mod reading;
@@ -14,7 +15,6 @@ mod remember;
 mod room;
 mod scrub;
 mod tamper;
-mod transient;
 mod writeback;
 
 use std::path::{Path, PathBuf};

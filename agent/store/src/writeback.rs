@@ -183,7 +183,7 @@ impl WritebackJob {
         let may_leave = status == BlobStatus::Complete
             && !is_pinned
             && blob.geometry().length() >= context.settings.buffered_bytes_min;
-        let is_given_up = self.has_failed || blob.is_transient();
+        let is_given_up = self.has_failed || blob.is_given_up();
         match self.handed_over_at {
             _ if is_stopping && (is_given_up || area == CacheArea::Borrowed) => {
                 return WritebackStep::End;

@@ -469,6 +469,11 @@ pub(crate) const ON_DEMAND: &[LabCase] = &[
         run: |world| Box::pin(disk::is_slow(world)),
     },
     LabCase {
+        name: "disk-herd",
+        tools: disk::TOOLS,
+        run: |world| Box::pin(disk::herd_is_slow(world)),
+    },
+    LabCase {
         name: "drops",
         tools: &[],
         run: |world| Box::pin(drops::drops(world)),

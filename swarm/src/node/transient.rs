@@ -1,7 +1,7 @@
 //! Pulls that keep no pieces, because the cache's disk is slower than their client.
 //!
-//! An offer cannot be withdrawn. So only a pull without sessions can become *transient*, and it
-//! leaves the task's home. A private home then names the holders that it knew, and leases the rest.
+//! A *transient* pull leaves the task's home. A private home then names the holders that it knew,
+//! and leases the rest. Only the end of a session withdraws an offer, so the caller must end them.
 
 use std::time::Instant;
 
@@ -13,8 +13,9 @@ use crate::home::Home;
 use crate::wire::{Call, Holder};
 
 impl Node {
-    /// Makes a pull transient, unless another member pulls with it. `give_up` may still decline, or
-    /// else returns how many pieces to fetch ahead of the reader. Returns whether it has.
+    /// Makes a pull transient, unless its neighbours need it: more of them pull than hold the blob.
+    /// `give_up` may still decline, or else returns how many pieces to fetch ahead of the reader.
+    /// Returns whether it has.
     pub fn make_transient(
         &mut self,
         task: TaskId,
@@ -23,7 +24,7 @@ impl Node {
     ) -> bool {
         let unshared = self.find(&task).filter(|at| {
             let pull = &self.pulls[*at].pull;
-            !pull.is_alone() && pull.sessions().next().is_none()
+            !pull.is_alone() && pull.pulling_neighbours() <= pull.holders()
         });
         let Some((at, window)) = unshared.and_then(|at| Some((at, give_up()?))) else {
             return false;
@@ -35,7 +36,7 @@ impl Node {
         }
         let (active, mut home) = (&mut self.pulls[at], Home::new(self.id, 0));
         home.set_tuning(self.tuning);
-        for (member, have) in active.pull.task.neighbours() {
+        for (member, have) in active.pull.resting_neighbours() {
             let holder = Holder {
                 member,
                 geometry: active.pull.task.geometry(),

@@ -85,6 +85,14 @@ impl FileDigest {
         }
     }
 
+    /// Begins within a part, after the bytes that `hasher` has passed.
+    pub(super) fn resume(expected: Digest, hasher: BlobHasher) -> Self {
+        Self {
+            hasher,
+            ..Self::new(expected, None)
+        }
+    }
+
     /// Begins a part, all of whose bytes come from `copy` if there is one.
     pub(super) fn begin_part(&mut self, copy: Option<PartCopy>) {
         self.copy = copy;

@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use darter_common::sizes::LOG_TARGET;
 use darter_tracker::TaskId;
+use futures_util::StreamExt as _;
+use tokio::sync::oneshot;
 
 use super::account::Inflow;
 use super::error::PullError;
@@ -75,9 +77,12 @@ impl Pulls {
             {
                 Err(PullError::Resting) => {}
                 handle => {
-                    return Ok(PullReader::pulled(handle?, request.range, &needed)
-                        .holding_out(request.holds_out)
-                        .stream(layer_request));
+                    let mut reader = PullReader::pulled(handle?, request.range.clone(), &needed)
+                        .holding_out(request.holds_out);
+                    let (early_end, prefix) = oneshot::channel();
+                    reader.early_end = Some(early_end);
+                    let rest = self.clone().rest_in_parts(request, prefix);
+                    return Ok(reader.stream(layer_request).chain(rest).boxed());
                 }
             }
         }

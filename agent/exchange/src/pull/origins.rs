@@ -275,6 +275,14 @@ impl PullClients {
         };
     }
 
+    /// Returns the best client's URL and headers, if they will also serve much later requests.
+    pub(super) fn lasting(&self, now: SystemTime) -> Option<&BlobOrigin> {
+        let origin = &self.best()?.origin;
+        let expires =
+            origin.renewal.is_empty() && claims::expires_in(&origin.headers, now).is_some();
+        (!expires && origin.part.is_none() && !self.may_be_last(now)).then_some(origin)
+    }
+
     /// Returns whether the next request may be the last that succeeds, so that it should fetch all
     /// that is missing. Credentials expire, and a file can be replaced at any time. A response that
     /// has begun outlasts both. A source that is slow with each response gets no more than one either.

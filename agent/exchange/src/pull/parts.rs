@@ -2,7 +2,8 @@
 //! parts that its clients are reading. Even a model that is larger than every cache is fetched from
 //! its source only once.
 //!
-//! A layer or a smaller file is split only if the cache has no space for all of it.
+//! A layer or a smaller file is split only if the cache has no space for all of it, or if its
+//! disk holds up a herd.
 //!
 //! `segments` handles files of unknown length.
 
@@ -15,11 +16,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use darter_common::lock::lock;
 use darter_common::sizes::{LOG_TARGET, Sizes};
+use darter_store::HashedPrefix;
+use darter_store::verify::BlobHasher;
 use darter_swarm::times;
 use darter_tracker::TaskId;
 use darter_upstream::{FilePart, SourceError};
 use futures_util::stream::Fuse;
-use futures_util::{StreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _, stream};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -27,6 +31,7 @@ use super::account::{Inflow, ReceivedBytes};
 use super::error::PullError;
 use super::file_digest::{FileDigest, PartCopy};
 use super::handle::Pulls;
+use super::plan::Form;
 use super::request::{BlobRequest, BlobStream};
 use super::withhold::withhold_end;
 use super::{origins, uncached};
@@ -51,16 +56,37 @@ const AHEAD_FACTOR: u64 = 64;
 const LENGTH_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Pulls {
-    /// Opens a file or blob in parts. The first part waits up to `space_timeout` for cache space.
+    /// Returns what follows the `prefix` of a truncated blob, or nothing if there is none.
+    pub(super) fn rest_in_parts(
+        self: Arc<Self>,
+        mut request: BlobRequest,
+        prefix: oneshot::Receiver<HashedPrefix>,
+    ) -> BlobStream {
+        let rest = async move {
+            let Ok(HashedPrefix { length, hasher }) = prefix.await else {
+                return Ok(stream::empty().boxed());
+            };
+            (request.range.start, request.holds_out) = (length, true);
+            self.record_split(request.task, request.length, Form::Parts);
+            self.open_parts(request, Some(hasher), times::TIMEOUT)
+                .boxed()
+                .await
+        };
+        rest.try_flatten_stream().boxed()
+    }
+
+    /// Opens a file or blob in parts. A `hasher` has passed the bytes before the range. The first
+    /// part waits up to `space_timeout` for cache space.
     pub(super) async fn open_parts(
         self: &Arc<Self>,
         request: BlobRequest,
+        hasher: Option<BlobHasher>,
         space_timeout: Duration,
     ) -> Result<BlobStream, PullError> {
         tracing::debug!(target: LOG_TARGET, task = %request.task, "reading in parts");
         let inflow = Inflow::new(&self.context.limits);
         self.record_file(&request, &inflow);
-        let is_whole = request.range == (0..request.length);
+        let is_whole = hasher.is_some() || request.range == (0..request.length);
         let digest = request.task.content().filter(|_| is_whole);
         inflow.is_hashed.store(
             digest.is_some() && !request.intent.is_fresh,
@@ -73,7 +99,10 @@ impl Pulls {
         };
         let at = file.request.range.start;
         let (current, copy) = file.open(at, space_timeout).await?;
-        let digest = digest.map(|it| FileDigest::new(it, copy));
+        let digest = digest.map(|it| match hasher {
+            Some(hasher) => FileDigest::resume(it, hasher),
+            None => FileDigest::new(it, copy),
+        });
         let fitting = self.context.store.max_bytes() / AHEAD_DIVISOR / self.sizes().part_bytes;
         let reading = PartsReader {
             ahead: VecDeque::new(),
@@ -248,6 +277,9 @@ impl LargeFile {
 
     /// Discards all parts, because the corrupt one cannot be identified.
     fn distrust(&self) {
+        if self.request.range.start > 0 {
+            self.pulls.avoid_peers(self.request.task, Vec::new);
+        }
         for (part, _) in parts_of(self.request.task, self.request.length, self.pulls.sizes()) {
             match self.pulls.find_complete(&part) {
                 Some(part) => self.pulls.distrust(&part),

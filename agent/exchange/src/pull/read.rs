@@ -58,8 +58,8 @@ pub async fn open(pulls: Arc<Pulls>, mut request: BlobRequest) -> Result<BlobStr
         .await
 }
 
-/// Returns whether a request resumes a transient blob. The client's first bytes are gone, and the
-/// digest of a second copy would say nothing about them.
+/// Returns whether a request resumes a blob that was given up. The client's first bytes are gone,
+/// and the digest of a second copy would say nothing about them.
 fn resumes_given_up(pulls: &Pulls, request: &BlobRequest) -> bool {
     let (task, store) = (request.task, &pulls.context.store);
     request.range.start > 0
@@ -254,7 +254,7 @@ impl RangeReader {
                 Duration::ZERO
             };
             let opened = match self.form {
-                Form::Parts => pulls.open_parts(request, space_timeout).boxed().await,
+                Form::Parts => pulls.open_parts(request, None, space_timeout).boxed().await,
                 Form::Whole | Form::Excerpt => pulls.open_task(request, None).boxed().await,
             };
             match opened {

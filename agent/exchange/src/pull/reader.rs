@@ -6,12 +6,13 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use darter_common::lock::lock;
-use darter_store::{Blob, BlobReader, StoreError};
+use darter_store::{Blob, BlobReader, HashedPrefix, StoreError};
 use darter_swarm::source::FIRST_BYTES_TIMEOUT;
 use darter_swarm::task::ReaderId;
 use darter_swarm::times;
 use darter_tracker::PieceIndex;
 use futures_util::stream::{self, StreamExt as _};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
 use super::error::PullError;
@@ -56,6 +57,8 @@ pub(super) struct PullReader {
     registration: Option<ReaderRegistration>,
     /// The last moment at which a client without bytes can be left to its source, for a status.
     last_chance: Option<Instant>,
+    /// With this, the stream ends early if its blob is truncated.
+    pub(super) early_end: Option<oneshot::Sender<HashedPrefix>>,
 }
 
 impl PullReader {
@@ -65,6 +68,7 @@ impl PullReader {
             reader: blob.reader(range),
             registration: None,
             last_chance: None,
+            early_end: None,
         }
     }
 
@@ -83,6 +87,7 @@ impl PullReader {
                 at: None,
             }),
             last_chance: Some(Instant::now() + FIRST_BYTES_TIMEOUT - times::SILENCE),
+            early_end: None,
         }
     }
 
@@ -120,6 +125,12 @@ impl PullReader {
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>, PullError> {
+        if self.early_end.is_some()
+            && let Some(prefix) = self.reader.end_early().await
+        {
+            self.registration = None;
+            drop(self.early_end.take().map(|it| it.send(prefix)));
+        }
         let Some(registration) = &mut self.registration else {
             return Ok(self.reader.next().await?);
         };

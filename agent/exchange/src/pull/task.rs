@@ -4,7 +4,7 @@
 //! `events` is the way to the loop. `peers` deals with other members, `registry` with the registry,
 //! and `readers` with clients. `verdict` decides how long clients wait. `report` reports progress
 //! to the cluster, and the outcome to clients. `neighbours` holds the open sessions and requests,
-//! and `state` the readers, the open responses and the progress.
+//! and `state` the readers, the open responses and the progress. `slow_disk` gives up the copy.
 
 mod events;
 mod neighbours;
@@ -12,6 +12,7 @@ mod peers;
 pub(super) mod readers;
 mod registry;
 mod report;
+mod slow_disk;
 mod state;
 mod verdict;
 
@@ -64,6 +65,8 @@ pub(crate) struct PullIo {
     origins: PullClients,
     readers: PullReaders,
     status: PullStatus,
+    /// The request that shows whether the source serves parts.
+    parts_probe: Option<AbortHandle>,
 }
 
 impl PullIo {
@@ -117,6 +120,7 @@ impl PullIo {
             origins,
             readers: PullReaders::new(now),
             status,
+            parts_probe: None,
         };
         PullInput::Start(Box::new(start), Box::new(pull))
     }

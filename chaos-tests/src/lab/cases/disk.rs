@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use futures_util::future::try_join_all;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -25,6 +26,9 @@ const DISK_BYTES: u64 = 1 << 30;
 /// Layers that need more than twice the deadline at [`SLOW_RATE`].
 const LARGE_LAYERS_BYTES: [usize; 2] = [(320 << 20) + 3, (300 << 20) + 1];
 
+/// Its rest beyond a write buffer of three parts needs over twice the deadline.
+const HERD_LAYER_BYTES: usize = (768 << 20) + 5;
+
 const SLOW_RATE: u64 = 2_000_000;
 
 const DIRTY_BYTES: u64 = 8 << 20;
@@ -36,6 +40,8 @@ const STALL: Duration = Duration::from_secs(8);
 const UPLOAD_MAX: Duration = Duration::from_secs(5);
 
 const PULL_DEADLINE: Duration = Duration::from_secs(60);
+
+const HERD_DEADLINE: Duration = Duration::from_secs(90);
 
 /// Limit on the agent's extra memory during the stall.
 const MEMORY_MAX: u64 = 192 << 20;
@@ -157,4 +163,53 @@ pub(super) async fn is_slow(world: &mut World) -> Result<String> {
     // The slow node must not be taken for a holder.
     pull(other, cold).await?;
     Ok(format!("two layers passed the slow disk in {took:.1?}"))
+}
+
+/// All nodes have such disks, and one has two clients.
+pub(super) async fn herd_is_slow(world: &mut World) -> Result<String> {
+    let image = LabImage::build(&world.directory("image")?, "disk", &[HERD_LAYER_BYTES])?;
+    let layer = image
+        .blobs
+        .iter()
+        .max_by_key(|blob| blob.bytes)
+        .context("no layer")?;
+    let origin = OriginServer::start(world, &image).await?;
+    let (mut hosts, mut disks) = (Vec::new(), Vec::new());
+    for name in ["h1", "h2", "h3"] {
+        hosts.push(world.host(name).await?);
+        let cache = world.directory(&format!("{name}-agent/cache"))?;
+        disks.push(LabDisk::mount(&cache, 4 * DISK_BYTES).await?);
+    }
+    let buffer = json!({"cache": {"write_buffer": "384MiB"}});
+    let cluster = LabCluster::on(world, &hosts, origin.route(), &buffer).await?;
+    for disk in &disks {
+        disk.limit_dirty(DIRTY_BYTES)?;
+        disk.limit(SLOW_RATE)?;
+    }
+    let directory = world.directory("pulled")?;
+    let files = ["a", "b", "c", "d"].map(|it| directory.join(it));
+    let began = Instant::now();
+    let pulls = cluster
+        .agents
+        .iter()
+        .cycle()
+        .zip(&files)
+        .map(|(agent, file)| {
+            agent
+                .curl_mirrored(&layer.digest, file)
+                .within(HERD_DEADLINE)
+                .output()
+        });
+    try_join_all(pulls).await?;
+    let took = began.elapsed();
+    files.iter().try_for_each(|it| layer.verify(it))?;
+    let again = origin
+        .covered(std::slice::from_ref(layer))
+        .await?
+        .again_bytes();
+    let copies = 1.0 + again as f64 / layer.bytes as f64;
+    ensure!(copies < 1.25, "the registry sent {copies:.2} copies");
+    Ok(format!(
+        "four clients passed three slow disks in {took:.1?}, with {copies:.2} copies"
+    ))
 }

@@ -104,3 +104,18 @@ fn a_request_that_may_be_the_last_is_for_all_the_rest() {
     });
     assert_eq!(Vec::from_iter(runs), [PIECES - WINDOW]);
 }
+
+#[test]
+fn it_leaves_a_herd_only_if_there_is_a_holder_for_each_neighbour_that_pulls() {
+    let mut bench = NodeBench::new(4);
+    bench.begin(1);
+    for peer in 1..=4 {
+        bench.meet(peer, 1);
+    }
+    for (holder, may_leave) in [(1, false), (2, true)] {
+        bench
+            .node
+            .handle_session_ended(member(holder), &task(1), true, bench.now);
+        assert_eq!(bench.make_transient(), may_leave);
+    }
+}

@@ -7,7 +7,6 @@
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use darter_common::clock;
 use darter_common::lock::lock;
 use darter_swarm::node::Node;
 use darter_swarm::task::Downloader;
@@ -24,20 +23,6 @@ impl PullIo {
             *lock(&self.shared().stranded) = awaited
                 .filter(|it| pull.task.is_out_of_reach(*it))
                 .collect();
-        }
-    }
-
-    /// Gives up the copy of a blob whose only client waits for the cache's disk. Later clients
-    /// need a source.
-    pub(super) fn bypass_slow_disk(&self, node: &mut Node) {
-        let (task, shared) = (self.id().task, self.shared());
-        let is_sole = !shared.is_segment && lock(&shared.readers).len() == 1;
-        let give_up = || shared.blob.give_up_if_held_up();
-        if is_sole && !self.origins.is_empty() && node.make_transient(task, give_up, clock::now()) {
-            let ranges = &self.entry.pulls.ranges;
-            ranges.with_reads(task, |it| it.was_given_up = true);
-            let name = self.snapshot(node, None).name;
-            tracing::warn!(%task, name, "a blob is not kept: the cache's disk is slower than its client");
         }
     }
 

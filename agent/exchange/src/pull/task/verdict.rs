@@ -41,7 +41,7 @@ impl PullIo {
         }
         // A busy loop may not have heard of a reader yet.
         let is_idle = self.readers.idle_deadline().is_some_and(|end| now >= end);
-        if (is_idle || self.shared().blob.is_transient())
+        if (is_idle || self.shared().blob.is_given_up())
             && self.shared().read_positions().is_empty()
         {
             return Some(Err(PullError::Resting));

@@ -77,12 +77,14 @@ impl SlowPull {
         let now = clock::now();
         self.blob
             .with_state(|it| it.record_overflow(now, now + 2000 * TICK));
-        self.blob.give_up_if_held_up()
+        self.blob
+            .holds_up_reader()
+            .then(|| self.blob.make_transient())?
     }
 
     async fn overflow(&mut self) -> Option<u32> {
         self.pass(BUFFERED..BUFFERED + 1).await.unwrap();
-        assert_eq!(self.blob.give_up_if_held_up(), None, "that write was quick");
+        assert!(!self.blob.holds_up_reader(), "that write was quick");
         assert!(timeout(TICK, self.reader.next()).await.is_err());
         self.stall()
     }
@@ -91,7 +93,7 @@ impl SlowPull {
 #[tokio::test(start_paused = true)]
 async fn a_blob_that_is_given_up_reaches_only_its_reader_and_not_the_disk() {
     let mut pull = SlowPull::new(layer(1)).await;
-    assert_eq!(pull.blob.give_up_if_held_up(), None);
+    assert!(!pull.blob.holds_up_reader());
     assert_eq!(pull.overflow().await, Some(1));
     pull.pass(BUFFERED + 1..PIECES).await.unwrap();
     let SlowPull {
@@ -173,4 +175,43 @@ async fn a_blob_that_must_be_verified_first_is_not_given_up() {
         }
         assert_eq!(pull.stall().is_none(), verifies_first);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_reader_of_a_truncated_blob_ends_where_it_can_continue_the_digest() {
+    let mut pull = SlowPull::new(layer(1)).await;
+    assert!(pull.reader.end_early().await.is_none());
+    pull.content.write(&pull.blob, BUFFERED + 2).await;
+    assert!(pull.blob.truncate() && pull.blob.make_transient().is_none());
+    assert!(pull.blob.reader(1..u64::MAX).end_early().await.is_none());
+    let late = (pull.blob.reader(0..u64::MAX), Vec::new());
+    for (mut reader, mut read) in [(pull.reader, pull.read), late] {
+        let mut prefix = reader.end_early().await.unwrap();
+        read.extend(drain(&mut reader).await.0);
+        let (start, rest) = pull.content.bytes.split_at(MIB as usize);
+        assert!(read == start && prefix.length == MIB);
+        prefix.hasher.update(rest);
+        assert!(prefix.hasher.matches(pull.content.task.digest()));
+    }
+    let mut removed = pull.store.removed();
+    drop(pull.blob);
+    assert_eq!(removed.recv().await.unwrap(), pull.content.task);
+}
+
+#[tokio::test(start_paused = true)]
+async fn bytes_that_ran_ahead_are_compared_before_a_reader_ends_early() {
+    let mut pull = SlowPull::new(layer(1)).await;
+    pull.reader.run_ahead("other bytes".into());
+    pull.content.write(&pull.blob, BUFFERED).await;
+    assert!(pull.blob.truncate() && !pull.reader.may_run_ahead());
+    assert!(pull.reader.end_early().await.is_none());
+    assert!(matches!(pull.reader.next().await, Err(StoreError::Differs)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_truncated_blob_is_finished_for_a_caller_that_wants_the_copy() {
+    let mut pull = SlowPull::new(layer(1)).await;
+    assert!(pull.blob.truncate());
+    pull.store.keep(&pull.content.task);
+    assert!(!pull.blob.is_given_up() && pull.reader.end_early().await.is_none());
 }
