@@ -99,8 +99,7 @@ pub struct Images {
 impl Images {
     /// Creates the service, blocking briefly to load the kept images. `peers` is `None` for an
     /// agent without a secret.
-    #[must_use]
-    pub fn new(
+    pub async fn open(
         config: &Config,
         store: Arc<Store>,
         pulls: Arc<Pulls>,
@@ -117,6 +116,7 @@ impl Images {
             config.sizes,
         )
         .with_keys(LastingKeys::open(directory, &config.secrets));
+        memory.migrate(&content).await;
         let inventory = Arc::new(Inventory::new(content, memory.into(), socket, directory));
         let agent_image = config.node.image.as_ref().and_then(|it| it.parse().ok());
         Arc::new(Self {

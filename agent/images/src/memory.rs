@@ -9,6 +9,7 @@ mod cover;
 mod exchange;
 mod keys;
 mod late;
+mod migration;
 mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,6 +73,7 @@ pub struct SourceMemory {
     keys: LastingKeys,
     /// `None` keeps the facts in memory only.
     directory: Option<PathBuf>,
+    needs_migration: bool,
     login_ttl: Option<Duration>,
     unpublished: Mutex<BTreeMap<Scope, BTreeMap<Subject, FactChange>>>,
     has_unpublished: Notify,
@@ -95,6 +97,7 @@ impl SourceMemory {
         sizes: Sizes,
     ) -> Self {
         let stored = directory.as_ref().map(|it| saved::read(FILE, it));
+        let needs_migration = stored.as_ref().is_some_and(migration::is_due);
         let exchange =
             FactExchange::new(FactTable::new(stored.unwrap_or_default(), sizes), members);
         if lock(&exchange.table).expire(login_ttl, WallTime::now()) {
@@ -104,6 +107,7 @@ impl SourceMemory {
             exchange,
             keys: LastingKeys::unsaved(),
             directory,
+            needs_migration,
             login_ttl,
             unpublished: Mutex::default(),
             has_unpublished: Notify::new(),
@@ -367,7 +371,7 @@ impl SourceMemory {
 
     /// Writes the file, and returns its length.
     pub(crate) async fn save(&self) -> usize {
-        let body = postcard::to_stdvec(lock(&self.exchange.table).scopes());
+        let body = migration::encode(lock(&self.exchange.table).scopes());
         let (Some(directory), Ok(body)) = (&self.directory, body) else {
             return 0;
         };

@@ -170,13 +170,14 @@ async fn backend(
     if config.node.role == Role::Node && !config.repositories.shares_or_keeps() {
         pulls.drop_spare_layers();
     }
-    let images = Images::new(
+    let images = Images::open(
         config,
         store.clone(),
         pulls.clone(),
         metrics.clone(),
         members,
-    );
+    )
+    .await;
     let backend = Backend {
         id: node.id(),
         metrics,

@@ -315,7 +315,8 @@ impl Blob {
     }
 
     /// Returns whether the bytes belong to a container runtime.
-    pub(super) fn is_in_runtime(&self) -> bool {
+    #[must_use]
+    pub fn is_in_runtime(&self) -> bool {
         self.is_borrowed() && !self.is_lent()
     }
 

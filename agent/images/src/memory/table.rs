@@ -254,7 +254,7 @@ impl FactTable {
         }
     }
 
-    fn remove(&mut self, scope: &Scope, subject: &Subject) {
+    pub(super) fn remove(&mut self, scope: &Scope, subject: &Subject) {
         let Some(facts) = self.scopes.get_mut(scope) else {
             return;
         };

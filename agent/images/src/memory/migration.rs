@@ -1,0 +1,149 @@
+//! Opens the facts of 0.3.0, which took an artifact's word for the blobs of its repository.
+//!
+//! Such a claim looks like any other fact. One stays if an image of its repository lists the blob, or
+//! if this node has cached the blob for that repository alone. A pull brings back the true ones.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use darter_common::lock::lock;
+use darter_tracker::Digest;
+
+use super::table::ScopedFacts;
+use super::{SourceMemory, image_repository};
+use crate::content::ContentStore;
+use crate::fact::{Answer, Fact, Scope, Subject};
+use crate::image::ImagePart;
+use crate::manifest::{ImageManifest, media_type};
+
+/// Encodes the facts, and marks them as migrated with an empty scope. 0.3.0 reads such a file, and
+/// leaves the mark out when it writes.
+pub(super) fn encode(scopes: &ScopedFacts) -> postcard::Result<Vec<u8>> {
+    let (mark, no_facts) = (Scope::of(""), BTreeMap::new());
+    postcard::to_stdvec(&Vec::from_iter(
+        [(&mark, &no_facts)].into_iter().chain(scopes),
+    ))
+}
+
+pub(super) fn is_due(stored: &ScopedFacts) -> bool {
+    !stored.is_empty() && !stored.contains_key(&Scope::of(""))
+}
+
+impl SourceMemory {
+    /// Forgets the blobs that may only have been claimed. Call this before any fact is used.
+    pub(crate) async fn migrate(&self, content: &ContentStore) {
+        if !self.needs_migration {
+            return;
+        }
+        let scopes = lock(&self.exchange.table).scopes().clone();
+        // Only named registries share blobs among repositories.
+        let named = scopes
+            .iter()
+            .filter_map(|(it, facts)| Some((it, image_repository(facts)?, facts)));
+        let named = Vec::from_iter(named);
+        let mut owners: BTreeMap<Digest, BTreeSet<&str>> = BTreeMap::new();
+        for &(_, repository, facts) in &named {
+            for blob in blobs(facts) {
+                owners.entry(blob.digest).or_default().insert(repository);
+            }
+        }
+        for (scope, _, facts) in named {
+            let checked = checked_blobs(facts, content).await;
+            for blob in blobs(facts) {
+                let has_one_owner = owners.get(&blob.digest).is_some_and(|it| it.len() == 1);
+                if !(checked.contains(&blob.digest) || has_one_owner && content.has_pulled(blob)) {
+                    lock(&self.exchange.table).remove(scope, &Subject::Blob(blob.digest));
+                }
+            }
+        }
+        self.exchange.changed.notify_one();
+    }
+}
+
+fn blobs(facts: &BTreeMap<Subject, Fact>) -> Vec<ImagePart> {
+    let blob = |(subject, fact): (&Subject, &Fact)| match (subject, fact.last_answer.as_ref()?) {
+        (Subject::Blob(_), &Answer::Blob(digest, length)) => Some(ImagePart {
+            digest,
+            length,
+            manifest: None,
+        }),
+        _ => None,
+    };
+    facts.iter().filter_map(blob).collect()
+}
+
+/// Returns the blobs that the registry has checked, by the manifests on this node.
+async fn checked_blobs(
+    facts: &BTreeMap<Subject, Fact>,
+    content: &ContentStore,
+) -> BTreeSet<Digest> {
+    let mut checked = BTreeSet::new();
+    for (subject, fact) in facts {
+        if let (Subject::Manifest(_), Some(Answer::Manifest(meaning))) =
+            (subject, &fact.last_answer)
+            && let Some(body) = content.read((*meaning).into()).await
+            && let Some(manifest) = ImageManifest::parse(media_type(meaning.media_type), &body)
+        {
+            checked.extend(manifest.checked_blobs().iter().map(|it| it.digest));
+        }
+    }
+    checked
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use darter_common::clock::WallTime;
+    use darter_common::sizes::Sizes;
+    use darter_swarm::tags::ManifestType;
+    use serde_json::json;
+
+    use super::super::FILE;
+    use super::*;
+    use crate::content::tests::{content, entry, image, store};
+    use crate::members::MemberClient;
+    use crate::saved;
+
+    #[tokio::test]
+    async fn an_artifact_s_claim_ends_only_in_a_file_that_an_earlier_release_has_written() {
+        let folder = tempfile::tempdir().unwrap();
+        let (path, content) = (folder.path(), content(folder.path()));
+        let open = || {
+            SourceMemory::open(
+                Some(path.into()),
+                None,
+                MemberClient::new(None),
+                Sizes::DEFAULT,
+            )
+        };
+        let (memory, layer) = (open(), store(path, &json!("private"), None));
+        for (name, manifest) in [
+            ("r/owner", image(layer)),
+            ("r/forger", json!({"layers": [entry(layer)]})),
+        ] {
+            let manifest = store(path, &manifest, Some(ManifestType::OciImage));
+            for (subject, answer) in [
+                (Subject::Name, Answer::Text(name.into())),
+                (
+                    Subject::Manifest(manifest.digest),
+                    Answer::Manifest(manifest.meaning().unwrap()),
+                ),
+                (
+                    Subject::Blob(layer.digest),
+                    Answer::Blob(layer.digest, layer.length),
+                ),
+            ] {
+                memory.record(&Scope::of(name), subject, answer, WallTime::now());
+            }
+        }
+        let after_start = async || {
+            let memory = open();
+            memory.migrate(&content).await;
+            ["r/owner", "r/forger"].map(|it| memory.had_blob(it, layer.digest))
+        };
+        memory.save().await;
+        assert_eq!(after_start().await, [true, true]);
+        let unmarked = lock(&memory.exchange.table).scopes().clone();
+        saved::write(FILE, path, &unmarked).await.unwrap();
+        assert_eq!(after_start().await, [true, false]);
+    }
+}
