@@ -28,8 +28,8 @@ const CHECKS_MAX: usize = 1024;
 #[derive(Default)]
 pub(crate) struct FileChecks {
     checks: Table<blake3::Hash, Arc<FileCheck>, CHECKS_MAX>,
-    /// The URLs and credentials whose last check was refused.
-    pub(crate) refused: Table<blake3::Hash, (), CHECKS_MAX>,
+    /// Whether a login, or else a URL, has passed its last check.
+    pub(crate) accepted: Table<blake3::Hash, bool, CHECKS_MAX>,
 }
 
 struct FileCheck {

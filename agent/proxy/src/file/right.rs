@@ -5,9 +5,9 @@
 
 use darter_common::headers::list;
 use darter_swarm::times;
-use darter_upstream::BlobOrigin;
+use darter_upstream::{BlobOrigin, Credential};
 use futures_util::FutureExt as _;
-use http::header::{ACCEPT_RANGES, ETAG, IF_NONE_MATCH, RANGE};
+use http::header::{ACCEPT_RANGES, AUTHORIZATION, ETAG, IF_NONE_MATCH, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use tokio::time::{Instant, timeout};
 
@@ -16,27 +16,35 @@ use crate::adapter::{Content, Services};
 use crate::authorize::{AccessVerdict, GRANT_TTL, check_file};
 
 /// Has the source describe the file. A client that joins the task of other logins needs a GET. So
-/// does one that repeats a refused request, since the refusal of a HEAD has no text.
+/// does a request that is likely to be refused, since the refusal of a HEAD has no text.
 pub(super) async fn describe(
     services: &Services,
     file: &BlobOrigin,
     by_get: bool,
 ) -> AccessVerdict {
-    let refused = &services.authorizer.files.refused;
-    let by_get = by_get || refused.get(&file.key()).is_some();
+    let accepted = &services.authorizer.files.accepted;
+    // A login is in doubt until its server has accepted it. A link may work only once.
+    let is_login = file.headers.contains_key(AUTHORIZATION) && file.url.query().is_none();
+    let key = match file.url.authority().filter(|_| is_login) {
+        Some(it) => blake3::keyed_hash(
+            Credential::of(&file.headers).as_bytes(),
+            it.as_str().as_bytes(),
+        ),
+        None => file.key(),
+    };
+    let by_get = by_get || !accepted.get(&key).unwrap_or(!is_login);
     let verdict = check_file(&services.upstream, file, by_get).await;
+    let is_refused =
+        matches!(&verdict, AccessVerdict::Refused(it) if matches!(it.status().as_u16(), 401 | 403));
+    accepted.insert(key, !is_refused);
     match &verdict {
         AccessVerdict::Granted { headers, .. } | AccessVerdict::Unmeasured { headers }
             if !by_get && name::omits_login(file, headers) =>
         {
-            return check_file(&services.upstream, file, true).await;
+            check_file(&services.upstream, file, true).await
         }
-        AccessVerdict::Refused(it) if matches!(it.status().as_u16(), 401 | 403) => {
-            refused.insert(file.key(), ());
-        }
-        _ => drop(refused.lock().pop(&file.key())),
+        _ => verdict,
     }
-    verdict
 }
 
 /// Returns whether the client may read `file`, which the swarm began to open at `began`.
