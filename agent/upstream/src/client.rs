@@ -11,7 +11,6 @@ use bytes::Bytes;
 use darter_common::headers::detach;
 use darter_common::host::{HostPattern, HostPort};
 use darter_common::metrics::Metrics;
-use darter_common::registry::RegistryPath;
 use darter_common::server::Server;
 use darter_common::table::Table;
 use darter_swarm::times;
@@ -24,7 +23,6 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::body::{ProxyBody, await_continue};
 use crate::certificate::{CERTIFICATE_MARK, ClientCertificate, ClientCertificates};
-use crate::delegation::undelegated;
 use crate::dial::egress::Egress;
 use crate::dial::link::UpstreamStream;
 use crate::dial::proxies::Proxies;
@@ -40,7 +38,7 @@ use crate::origin::{MayLogIn, Verbatim};
 use crate::pool::{ClientPool, PoolKey, Purpose};
 use crate::redirect_cache::RedirectCache;
 use crate::renewal::Renewals;
-use crate::sign_in::{Read, Tokens};
+use crate::sign_in::Tokens;
 use crate::target::{TargetError, UpstreamTarget};
 
 /// Timeout for all but reads, counted from its body's last activity. Committing a large upload
@@ -105,7 +103,7 @@ pub struct Upstream {
     pub(crate) pool: ClientPool,
     pub(crate) limits: SourceLimits,
     pub(crate) redirects: RedirectCache,
-    logins: Vec<Login>,
+    pub(crate) logins: Vec<Login>,
     pub(crate) tokens: Tokens,
     pub(crate) lockouts: Lockouts,
     /// The renewals of clients' tokens.
@@ -247,32 +245,6 @@ impl Upstream {
         let server = &target.server;
         let own = || self.egress.tls.private_ca(server.host(), server.port());
         target.ca.or_else(own)
-    }
-
-    /// Sends a bodiless request, with the agent's own credentials if a login covers it. The login
-    /// with the longest path wins.
-    pub(crate) async fn send_read(
-        &self,
-        purpose: Purpose,
-        target: &UpstreamTarget,
-        method: &Method,
-        headers: &HeaderMap,
-        may_log_in: Option<MayLogIn>,
-    ) -> Result<Response<Incoming>, SourceError> {
-        let covering = self
-            .logins
-            .iter()
-            .filter(|_| may_log_in.is_some_and(|it| it != MayLogIn::Anonymously))
-            .filter_map(|login| Some((login, login.repository(target)?)));
-        let stored = covering.min_by_key(|(_, repository)| repository.len());
-        let is_anonymous = may_log_in.is_some_and(|it| it != MayLogIn::AsAgent)
-            && RegistryPath::parse(target.uri.path()).is_some_and(|it| it.is_content());
-        if stored.is_none() && !is_anonymous && undelegated(headers).is_none() {
-            return self
-                .send_repeatable(purpose, target, method, headers, Bytes::new())
-                .await;
-        }
-        Box::pin(Read::new(self, stored, purpose, target, method, headers).send()).await
     }
 
     /// Sends a request that changes nothing at its source.

@@ -22,6 +22,7 @@ use super::error::SourceError;
 use super::headers::{Credential, keep_credentials, retain};
 use super::lockout::{Attempts, ROOT};
 use super::login::{Login, is_forwarded};
+use super::origin::MayLogIn;
 use super::pool::Purpose;
 use super::target::{UpstreamTarget, resolve};
 use super::token;
@@ -41,6 +42,48 @@ type TokenKey = (Server, String, Credential);
 pub(super) type Tokens = Table<TokenKey, (HeaderValue, Option<Instant>), TOKENS_MAX>;
 
 impl Upstream {
+    /// Sends a bodiless request, with the agent's own credentials if a login covers it. The login
+    /// with the longest path wins.
+    pub(crate) async fn send_read(
+        &self,
+        purpose: Purpose,
+        target: &UpstreamTarget,
+        method: &Method,
+        headers: &HeaderMap,
+        may_log_in: Option<MayLogIn>,
+    ) -> Result<Response<Incoming>, SourceError> {
+        let covering = self
+            .logins
+            .iter()
+            .filter(|_| may_log_in.is_some_and(|it| it != MayLogIn::Anonymously))
+            .filter_map(|login| Some((login, login.repository(target)?)));
+        let stored = covering.min_by_key(|(_, repository)| repository.len());
+        let is_anonymous = may_log_in.is_some_and(|it| it != MayLogIn::AsAgent)
+            && RegistryPath::parse(target.uri.path()).is_some_and(|it| it.is_content());
+        let (sign_in, headers) = match (stored, Delegation::of(headers)) {
+            (Some((login, _)), _) => (SignIn::File(login), headers.clone()),
+            (None, Some((delegation, own))) => (SignIn::Delegated(delegation), own),
+            (None, None) if is_anonymous => (SignIn::Anonymous, headers.clone()),
+            (None, None) => {
+                return self
+                    .send_repeatable(purpose, target, method, headers, Bytes::new())
+                    .await;
+            }
+        };
+        let in_path = || Some(RegistryPath::parse(target.uri.path())?.repository());
+        let repository = stored.map(|it| it.1.to_owned()).or_else(in_path);
+        let read = Read {
+            upstream: self,
+            sign_in,
+            purpose,
+            target: target.clone(),
+            method,
+            headers,
+            repository: repository.unwrap_or_default(),
+        };
+        Box::pin(read.send()).await
+    }
+
     /// Returns when the agent requested the token that it has for a client that delegates.
     #[must_use]
     pub fn signed_in_at(
@@ -65,7 +108,7 @@ enum SignIn<'a> {
 
 /// A read for which the agent signs in.
 #[derive(Clone)]
-pub(super) struct Read<'a> {
+struct Read<'a> {
     upstream: &'a Upstream,
     sign_in: SignIn<'a>,
     purpose: Purpose,
@@ -76,37 +119,10 @@ pub(super) struct Read<'a> {
     repository: String,
 }
 
-impl<'a> Read<'a> {
-    /// `stored` is the login that covers the read, with the name of its repository.
-    pub(super) fn new(
-        upstream: &'a Upstream,
-        stored: Option<(&'a Login, &str)>,
-        purpose: Purpose,
-        target: &UpstreamTarget,
-        method: &'a Method,
-        headers: &HeaderMap,
-    ) -> Self {
-        let (sign_in, headers) = match (stored, Delegation::of(headers)) {
-            (Some((login, _)), _) => (SignIn::File(login), headers.clone()),
-            (None, Some((delegation, own))) => (SignIn::Delegated(delegation), own),
-            (None, None) => (SignIn::Anonymous, headers.clone()),
-        };
-        let in_path = || Some(RegistryPath::parse(target.uri.path())?.repository());
-        let repository = stored.map(|it| it.1.to_owned()).or_else(in_path);
-        Self {
-            upstream,
-            sign_in,
-            purpose,
-            target: target.clone(),
-            method,
-            headers,
-            repository: repository.unwrap_or_default(),
-        }
-    }
-
+impl Read<'_> {
     /// Sends the read, and answers its challenge. If the login is refused, the result is that
     /// challenge. For a file's login it is an error, or the client would answer with its own.
-    pub(super) async fn send(self) -> Sent {
+    async fn send(self) -> Sent {
         let SignIn::File(login) = self.sign_in else {
             return match RegistryPath::parse(self.target.uri.path()) {
                 Some(_) => self.signed_in().await,
