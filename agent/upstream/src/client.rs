@@ -139,34 +139,27 @@ impl Upstream {
         tls: RegistryTls,
         metrics: Arc<Metrics>,
     ) -> Self {
-        let UpstreamSettings {
-            policies,
-            listeners,
-            mut local_hosts,
-            ..
-        } = settings;
-        let mut insecure = Vec::new();
-        for (host, _) in policies.iter().filter(|(_, policy)| policy.insecure_http) {
-            tracing::warn!(registry = %host, "using plain HTTP for this registry, as configured");
-            insecure.push(host.clone());
+        let mut local_hosts = settings.local_hosts;
+        let (mut insecure, mut certificates) = (Vec::new(), Vec::new());
+        for (host, policy) in settings.policies {
+            if policy.insecure_http {
+                tracing::warn!(registry = %host, "using plain HTTP for this registry, as configured");
+                insecure.push(host.clone());
+            }
+            certificates.extend(policy.client.map(|it| (host.clone(), it)));
+            local_hosts.insert(host);
         }
         insecure.sort_by_key(|pattern| pattern.host.port.is_none());
-        let certificates = policies
-            .iter()
-            .filter_map(|(host, policy)| Some((host.clone(), policy.client.clone()?)));
-        let certificates = ClientCertificates::new(certificates.collect());
-        local_hosts.extend(policies.into_keys());
         let egress = Arc::new(Egress {
-            dialer: Dialer::new(&listeners, local_hosts),
+            dialer: Dialer::new(&settings.listeners, local_hosts),
             proxies,
             tls,
-            certificates,
+            certificates: ClientCertificates::new(certificates),
         });
-        let pool = ClientPool::new(egress.clone());
         Self {
             egress,
             insecure,
-            pool,
+            pool: ClientPool::default(),
             limits: SourceLimits::default(),
             redirects: RedirectCache::new(),
             logins: Vec::new(),
@@ -276,44 +269,39 @@ impl Upstream {
         purpose: Purpose,
         target: &UpstreamTarget,
         method: &Method,
-        headers: HeaderMap,
+        mut headers: HeaderMap,
         body: ProxyBody,
     ) -> Result<Response<Incoming>, SourceError> {
         let credential = match target.is_verbatim {
             true => Credential::of_verbatim(&headers),
             false => purpose.lasting_credential(&target.uri, headers.clone()),
         };
-        let last_activity = body.last_activity();
-        let mut request = Request::new(body);
-        *request.method_mut() = method.clone();
-        *request.uri_mut() = target.uri.clone();
-        *request.version_mut() = http::Version::HTTP_11;
-        *request.headers_mut() = headers;
         // A read that began before a renewal has the earlier certificate's mark.
-        let shows_certificate = request.headers_mut().remove(CERTIFICATE_MARK).is_some();
-        await_continue(&mut request);
+        let shows_certificate = headers.remove(CERTIFICATE_MARK).is_some();
         // The client library sets `Host` from the URI. Another value would reach a different
         // virtual host from the one that was checked and authorized.
         if !target.is_verbatim {
-            request.headers_mut().remove(HOST);
+            headers.remove(HOST);
         }
         if !target.server.is_https()
             && let Some(credentials) = self.egress.credentials(&target.server)
         {
-            request
-                .headers_mut()
-                .insert(PROXY_AUTHORIZATION, credentials);
+            headers.insert(PROXY_AUTHORIZATION, credentials);
         }
-        let response = self
-            .pool
-            .client(PoolKey {
-                credential,
-                purpose,
-                ca: self.private_ca(target),
-                shows_certificate,
-                is_verbatim: target.is_verbatim,
-            })
-            .request(request);
+        let last_activity = body.last_activity();
+        let mut request = Request::new(body);
+        *request.method_mut() = method.clone();
+        *request.uri_mut() = target.uri.clone();
+        *request.headers_mut() = headers;
+        await_continue(&mut request);
+        let key = PoolKey {
+            credential,
+            purpose,
+            ca: self.private_ca(target),
+            shows_certificate,
+            is_verbatim: target.is_verbatim,
+        };
+        let response = self.pool.client(&self.egress, key).request(request);
         let result = match *method {
             // A read normally ends with its client's patience. A pull-through cache such as Nexus
             // sends nothing until it has the whole content.

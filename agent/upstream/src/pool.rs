@@ -115,23 +115,19 @@ pub(super) struct PoolKey {
 }
 
 /// All pools. Dropping this closes every connection.
+#[derive(Default)]
 pub(super) struct ClientPool {
-    egress: Arc<Egress>,
     clients: Table<PoolKey, Client<Connector, ProxyBody>, CLIENTS_MAX>,
     connections: Arc<Mutex<JoinSet<()>>>,
 }
 
 impl ClientPool {
-    pub(super) fn new(egress: Arc<Egress>) -> Self {
-        Self {
-            egress,
-            clients: Table::default(),
-            connections: Arc::default(),
-        }
-    }
-
     /// Returns the HTTP client for `key`.
-    pub(super) fn client(&self, mut key: PoolKey) -> Client<Connector, ProxyBody> {
+    pub(super) fn client(
+        &self,
+        egress: &Arc<Egress>,
+        mut key: PoolKey,
+    ) -> Client<Connector, ProxyBody> {
         // The steps of a pull follow each other, so they can use one connection.
         if matches!(key.purpose, Purpose::Manifest | Purpose::Token) {
             key.purpose = Purpose::Blob;
@@ -148,7 +144,7 @@ impl ClientPool {
                 .http1_max_buf_size(READ_BYTES_MAX)
                 .http1_max_headers(HEADERS_MAX)
                 .build(Connector {
-                    egress: self.egress.clone(),
+                    egress: egress.clone(),
                     key,
                 })
         };
