@@ -215,7 +215,7 @@ impl Upstream {
 
     /// Opens a connection for a tunnel, through the same filter as everything else.
     pub async fn dial(&self, host: &str, port: u16) -> Result<UpstreamStream, SourceError> {
-        Ok(self.egress.open(host, port, None).await?)
+        Ok(self.egress.open(host, port, None, true).await?)
     }
 
     /// Returns whether requests for two URLs go to the same server.

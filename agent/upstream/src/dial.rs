@@ -273,11 +273,8 @@ impl Dialer {
         local: bool,
     ) -> Result<TcpStream, DialError> {
         let addresses = self.allowed(host, local, resolve(host, port).await?)?;
-        let recv_buffer_bytes = if self.distant.contains(host) {
-            None
-        } else {
-            recv_buffer_bytes
-        };
+        let is_distant = self.distant.contains(host);
+        let recv_buffer_bytes = recv_buffer_bytes.filter(|_| !is_distant);
         let began = tokio::time::Instant::now();
         let connected = race(addresses, |address| connect(address, recv_buffer_bytes)).await;
         if connected.is_ok() {
@@ -344,15 +341,16 @@ async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, DialError> {
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
-    let failed = |source| DialError::Resolve {
+    let found = in_time(lookup_host(host, port)).await;
+    found.map_err(|source| DialError::Resolve {
         host: host.to_owned(),
         source: Arc::new(source),
-    };
-    match timeout(ATTEMPT_TIMEOUT, lookup_host(host, port)).await {
-        Ok(Ok(addresses)) => Ok(addresses),
-        Ok(Err(error)) => Err(failed(error)),
-        Err(_) => Err(failed(io::ErrorKind::TimedOut.into())),
-    }
+    })
+}
+
+/// Fails a step of a connection after [`ATTEMPT_TIMEOUT`].
+async fn in_time<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(ATTEMPT_TIMEOUT, step).await?
 }
 
 /// Returns the first [`ADDRESSES_MAX`] addresses in the resolver's order, alternating between the
@@ -382,7 +380,7 @@ where
     let mut waiting = addresses.into_iter().peekable();
     loop {
         if let Some(address) = waiting.next() {
-            attempts.spawn(timeout(ATTEMPT_TIMEOUT, connect(address)));
+            attempts.spawn(in_time(connect(address)));
         }
         let next_in = if waiting.peek().is_some() {
             ATTEMPT_DELAY
@@ -390,9 +388,8 @@ where
             Duration::MAX
         };
         match timeout(next_in, attempts.join_next()).await {
-            Ok(Some(Ok(Ok(Ok(connection))))) => return Ok(connection),
-            Ok(Some(Ok(Ok(Err(error))))) => last_error = error,
-            Ok(Some(Ok(Err(_)))) => last_error = io::ErrorKind::TimedOut.into(),
+            Ok(Some(Ok(Ok(connection)))) => return Ok(connection),
+            Ok(Some(Ok(Err(error)))) => last_error = error,
             Ok(Some(Err(panic))) => last_error = io::Error::other(panic),
             Ok(None) => return Err(last_error),
             Err(_) => {}

@@ -4,7 +4,6 @@
 
 use darter_common::server::Server;
 use http::{HeaderValue, Uri};
-use hyper_util::client::proxy::matcher::Intercept;
 
 use super::filter::RefusedAddress;
 use super::link::UpstreamStream;
@@ -38,83 +37,61 @@ impl Egress {
         shows_certificate: bool,
     ) -> Result<UpstreamStream, DialError> {
         let (https, host, port) = split_url(url);
-        if https {
-            let name = server_name(&host)?;
-            let link = self.open(&host, port, recv_buffer_bytes).await?;
-            let server = Server::of(url).ok().filter(|_| shows_certificate);
-            let client = server.and_then(|it| Some(self.certificates.of(&it)?.key.clone()));
-            return self.tls.secure(link, name, port, extra_ca, client).await;
+        if !https {
+            return self.open(&host, port, recv_buffer_bytes, false).await;
         }
-        let Some(proxy) = self.proxies.select(false, &host, port) else {
-            return Ok(UpstreamStream::Plain(
-                self.dialer.dial(&host, port, recv_buffer_bytes).await?,
-            ));
-        };
-        self.dialer.check_unresolved(&host, port)?;
-        Ok(UpstreamStream::Proxy(Box::new(
-            self.connect_to_proxy(&proxy, &host, recv_buffer_bytes)
-                .await?,
-        )))
+        let name = server_name(&host)?;
+        let link = self.open(&host, port, recv_buffer_bytes, true).await?;
+        let server = Server::of(url).ok().filter(|_| shows_certificate);
+        let client = server.and_then(|it| Some(self.certificates.of(&it)?.key.clone()));
+        self.tls.secure(link, name, port, extra_ca, client).await
     }
 
-    /// Opens a raw connection. It uses the HTTPS proxy, because such connections mostly carry TLS.
+    /// Opens a connection for plain HTTP, or a raw one. That uses the HTTPS proxy, because such
+    /// connections mostly carry TLS.
     pub async fn open(
         &self,
         host: &str,
         port: u16,
         recv_buffer_bytes: Option<u32>,
+        is_raw: bool,
     ) -> Result<UpstreamStream, DialError> {
-        let Some(proxy) = self.proxies.select(true, host, port) else {
+        let Some(proxy) = self.proxies.select(is_raw, host, port) else {
             return Ok(UpstreamStream::Plain(
                 self.dialer.dial(host, port, recv_buffer_bytes).await?,
             ));
         };
         self.dialer.check_unresolved(host, port)?;
-        let mut link = self
-            .connect_to_proxy(&proxy, host, recv_buffer_bytes)
-            .await?;
-        let result =
-            tunnel::request_tunnel(&mut link, &authority(host, port), proxy.basic_auth()).await;
-        result.map_err(|reason| proxy_error(&proxy, host, reason))?;
-        Ok(link)
-    }
-
-    async fn connect_to_proxy(
-        &self,
-        proxy: &Intercept,
-        host: &str,
-        recv_buffer_bytes: Option<u32>,
-    ) -> Result<UpstreamStream, DialError> {
-        let (https, name, port) = split_url(proxy.uri());
-        let connecting = async {
-            let link = UpstreamStream::Plain(
-                self.dialer
-                    .dial_checked(&name, port, recv_buffer_bytes, true)
-                    .await?,
-            );
-            if https {
-                self.tls
-                    .secure(link, server_name(&name)?, port, None, None)
-                    .await
-            } else {
-                Ok(link)
-            }
+        let (https, name, proxy_port) = split_url(proxy.uri());
+        let failed = |reason| DialError::Proxy {
+            host: host.to_owned(),
+            proxy: authority(&name, proxy_port),
+            reason,
         };
-        connecting.await.map_err(|error| match error {
+        let connecting = async {
+            let stream = self
+                .dialer
+                .dial_checked(&name, proxy_port, recv_buffer_bytes, true);
+            let link = UpstreamStream::Plain(stream.await?);
+            if !https {
+                return Ok(link);
+            }
+            let name = server_name(&name)?;
+            self.tls.secure(link, name, proxy_port, None, None).await
+        };
+        let mut link = connecting.await.map_err(|error| match error {
             DialError::Refused {
                 reason: RefusedAddress::Own,
                 ..
-            } => proxy_error(proxy, host, TunnelError::Own),
-            error => proxy_error(proxy, host, TunnelError::Unreachable(Box::new(error))),
-        })
-    }
-}
-
-fn proxy_error(proxy: &Intercept, host: &str, reason: TunnelError) -> DialError {
-    let (_, name, port) = split_url(proxy.uri());
-    DialError::Proxy {
-        host: host.to_owned(),
-        proxy: authority(&name, port),
-        reason,
+            } => failed(TunnelError::Own),
+            error => failed(TunnelError::Unreachable(Box::new(error))),
+        })?;
+        if !is_raw {
+            return Ok(UpstreamStream::Proxy(Box::new(link)));
+        }
+        tunnel::request_tunnel(&mut link, &authority(host, port), proxy.basic_auth())
+            .await
+            .map_err(failed)?;
+        Ok(link)
     }
 }

@@ -17,13 +17,11 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{AlertDescription, ClientConfig, InvalidMessage, RootCertStore};
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::io::BufReader;
-use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::ATTEMPT_TIMEOUT;
-use super::DialError;
 use super::link::UpstreamStream;
 use super::trust::TrustedCertVerifier;
+use super::{DialError, in_time};
 
 /// Size of the read buffer under TLS: four records.
 const READ_AHEAD_BYTES: usize = 64 * 1024;
@@ -116,11 +114,10 @@ impl RegistryTls {
         // Read all available data at once rather than one record at a time.
         let link = BufReader::with_capacity(READ_AHEAD_BYTES, link);
         let handshake = TlsConnector::from(config).connect(name, link);
-        let source = Arc::new(match timeout(ATTEMPT_TIMEOUT, handshake).await {
-            Ok(Ok(stream)) => return Ok(UpstreamStream::Tls(Box::new(stream))),
-            Ok(Err(error)) => error,
-            Err(_) => io::ErrorKind::TimedOut.into(),
-        });
+        let source = match in_time(handshake).await {
+            Ok(stream) => return Ok(UpstreamStream::Tls(Box::new(stream))),
+            Err(error) => Arc::new(error),
+        };
         // A reset, EOF or timeout is a network failure. Other errors come from the handshake.
         Err(match tls_cause(&source) {
             _ if source.kind() != io::ErrorKind::InvalidData => DialError::Connect { host, source },
