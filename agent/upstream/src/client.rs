@@ -309,7 +309,7 @@ impl Upstream {
             // Any other request can be slow even without a body, as when an upload is committed.
             _ => tokio::select! {
                 response = response => Some(response),
-                () = wait_for_idle(last_activity) => None,
+                () = wait_for_idle(|| *last_activity.borrow(), UPLOAD_RESPONSE_TIMEOUT) => None,
             },
         };
         match result {
@@ -325,10 +325,10 @@ impl Upstream {
     }
 }
 
-/// Completes once a body has been idle for [`UPLOAD_RESPONSE_TIMEOUT`].
-async fn wait_for_idle(last_activity: tokio::sync::watch::Receiver<Instant>) {
+/// Completes once an upload or a tunnel has been idle for `idle_timeout`.
+pub async fn wait_for_idle(active_at: impl Fn() -> Instant, idle_timeout: Duration) {
     loop {
-        let deadline = *last_activity.borrow() + UPLOAD_RESPONSE_TIMEOUT;
+        let deadline = active_at() + idle_timeout;
         if deadline <= Instant::now() {
             return;
         }

@@ -46,7 +46,7 @@ mod version;
 pub use self::renewal::Renewals;
 pub use body::ProxyBody;
 pub use certificate::{CERTIFICATE_MARK, ClientCertificate};
-pub use client::{ConnectionPolicy, Upstream, UpstreamSettings};
+pub use client::{ConnectionPolicy, Upstream, UpstreamSettings, wait_for_idle};
 pub use darter_swarm::source::Trouble;
 pub use delegation::{Delegation, undelegated};
 pub use error::{SourceError, trouble_of};

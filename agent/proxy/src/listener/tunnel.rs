@@ -9,10 +9,10 @@ use darter_common::metrics::TunnelGuard;
 use darter_common::server::Server;
 use darter_upstream::dial::ATTEMPT_TIMEOUT;
 use darter_upstream::dial::link::UpstreamStream;
-use darter_upstream::{SourceError, Upstream};
+use darter_upstream::{SourceError, Upstream, wait_for_idle};
 use http::Uri;
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, timeout};
 use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 
@@ -80,24 +80,13 @@ where
                 tracing::debug!(%error, "a tunnel broke");
             }
         }
-        () = wait_for_idle(&active_at, TUNNEL_IDLE_TIMEOUT) => {
+        () = wait_for_idle(|| *lock(&active_at), TUNNEL_IDLE_TIMEOUT) => {
             tracing::debug!("a tunnel was idle for too long");
         }
         () = async {
             stop.cancelled().await;
-            wait_for_idle(&active_at, SHUTDOWN_IDLE_TIMEOUT).await
+            wait_for_idle(|| *lock(&active_at), SHUTDOWN_IDLE_TIMEOUT).await
         } => {}
     }
     total.load(Ordering::Relaxed)
-}
-
-/// Completes once a tunnel has been idle for `idle_timeout`.
-async fn wait_for_idle(active_at: &Mutex<Instant>, idle_timeout: Duration) {
-    loop {
-        let deadline = *lock(active_at) + idle_timeout;
-        if deadline <= Instant::now() {
-            return;
-        }
-        sleep_until(deadline).await;
-    }
 }
