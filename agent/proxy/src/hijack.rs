@@ -9,9 +9,9 @@ mod distrust;
 
 use std::time::SystemTime;
 
+use darter_common::http::Io;
 use darter_common::server::Server;
 use darter_config::HostPattern;
-use tokio::io::{AsyncRead, AsyncWrite};
 use x509_parser::certificate::Validity;
 
 use super::tls::{CertificatePair, ServerIdentity, TlsError, TlsStream};
@@ -94,10 +94,11 @@ impl Hijacker {
 
     /// Accepts the handshake of a client whose tunnel leads to `host`. Logs a warning if the client
     /// does not trust the certificate.
-    pub(crate) async fn accept<I>(&self, io: I, host: &Server) -> Result<TlsStream<I>, HijackError>
-    where
-        I: AsyncRead + AsyncWrite + Unpin,
-    {
+    pub(crate) async fn accept<I: Io>(
+        &self,
+        io: I,
+        host: &Server,
+    ) -> Result<TlsStream<I>, HijackError> {
         let identity = match &self.certificates {
             CertificateSource::Certificate(identity) => identity.clone(),
             CertificateSource::Leaves(authority) => {

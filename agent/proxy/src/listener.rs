@@ -15,6 +15,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use darter_common::http::Io;
 use darter_common::lock::lock;
 use darter_common::metrics::{Metrics, MissReason, RequestedItem, TunnelGuard};
 use darter_common::readable::chain;
@@ -32,7 +33,6 @@ use hyper::body::{Body as _, Incoming};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use socket2::SockRef;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
@@ -400,15 +400,13 @@ impl Proxy {
         Ok(())
     }
 
-    async fn serve_hijacked<I>(
+    async fn serve_hijacked(
         self: &Arc<Self>,
-        client: I,
+        client: impl Io + 'static,
         host: Server,
         outer: &Connection,
         stop: &CancellationToken,
-    ) where
-        I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
+    ) {
         // Only tunnels to hijacked hosts get here, so `self.hijack` is set.
         let Some(hijack) = &self.hijack else { return };
         let client = match hijack.accept(client, &host).await {
@@ -463,7 +461,7 @@ impl Proxy {
 
     /// Wraps a client's stream in the head watcher. The closure returns whether a head had both a
     /// length and a transfer coding.
-    pub fn watch<I: AsyncRead>(io: I) -> (impl AsyncRead, impl Fn() -> bool) {
+    pub fn watch(io: impl tokio::io::AsyncRead) -> (impl tokio::io::AsyncRead, impl Fn() -> bool) {
         let (io, ambiguous) = framing::heads::watch(io);
         (io, move || ambiguous.was_seen())
     }

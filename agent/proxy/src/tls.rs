@@ -5,10 +5,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use darter_common::http::Io;
 use rustls::server::Acceptor;
 use rustls::{ServerConfig, crypto::aws_lc_rs};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::LazyConfigAcceptor;
 
 pub(super) use tokio_rustls::server::TlsStream;
@@ -53,7 +53,7 @@ pub enum TlsError {
     OtherName(String),
     /// The handshake failed; often because the client does not trust the certificate.
     #[error("the handshake failed")]
-    Handshake(#[source] std::io::Error),
+    Handshake(#[from] std::io::Error),
     /// The client did not finish its handshake in time.
     #[error("the handshake timed out")]
     TimedOut,
@@ -107,27 +107,19 @@ impl ServerIdentity {
 
     /// Accepts a client's handshake. If `expected` is set, any server name from the client must
     /// match it.
-    pub(super) async fn accept<I>(
+    pub(super) async fn accept<I: Io>(
         &self,
         io: I,
         expected: Option<&str>,
-    ) -> Result<TlsStream<I>, TlsError>
-    where
-        I: AsyncRead + AsyncWrite + Unpin,
-    {
+    ) -> Result<TlsStream<I>, TlsError> {
         let handshake = async {
-            let hello = LazyConfigAcceptor::new(Acceptor::default(), io)
-                .await
-                .map_err(TlsError::Handshake)?;
+            let hello = LazyConfigAcceptor::new(Acceptor::default(), io).await?;
             if let (Some(expected), Some(name)) = (expected, hello.client_hello().server_name())
                 && !name.eq_ignore_ascii_case(expected)
             {
                 return Err(TlsError::OtherName(name.to_owned()));
             }
-            hello
-                .into_stream(Arc::clone(&self.0))
-                .await
-                .map_err(TlsError::Handshake)
+            Ok(hello.into_stream(Arc::clone(&self.0)).await?)
         };
         tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)
             .await

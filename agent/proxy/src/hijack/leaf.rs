@@ -98,24 +98,18 @@ impl LeafIssuer {
         if let Some(leaf) = leaves.get(host).filter(|leaf| leaf.in_use.contains(&now)) {
             return Ok(leaf.identity.clone());
         }
-        let expires = now + LIFETIME;
-        let identity = self.mint(host, now, expires)?;
+        let identity = self.mint(host, now)?;
         leaves.put(
             host.to_owned(),
             Leaf {
                 identity: identity.clone(),
-                in_use: now - CLOCK_SLACK..expires - RENEWAL_MARGIN,
+                in_use: now - CLOCK_SLACK..now + LIFETIME - RENEWAL_MARGIN,
             },
         );
         Ok(identity)
     }
 
-    fn mint(
-        &self,
-        host: &str,
-        now: SystemTime,
-        expires: SystemTime,
-    ) -> Result<ServerIdentity, LeafError> {
+    fn mint(&self, host: &str, now: SystemTime) -> Result<ServerIdentity, LeafError> {
         // An address becomes an IP name, everything else a DNS name.
         let mut params = CertificateParams::new([host.to_owned()]).map_err(LeafError::Mint)?;
         // Clients use only the alternative name. Omit the common name: GnuTLS treats it as a host
@@ -125,7 +119,7 @@ impl LeafIssuer {
             .distinguished_name
             .push(DnType::OrganizationName, "darter");
         params.not_before = (now - BACKDATE).into();
-        params.not_after = expires.into();
+        params.not_after = (now + LIFETIME).into();
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use darter_common::http::Io;
 use http::header::{CONNECTION, CONTENT_LENGTH, EXPECT, HeaderValue};
 use http::{Method, Request, Response, Version};
 use http_body_util::BodyExt as _;
@@ -14,7 +15,6 @@ use hyper::rt::{Sleep, Timer};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -29,13 +29,12 @@ use crate::framing::heads::{HEADER_BYTES_MAX, HEADERS_MAX, watch};
 
 /// Serves requests until the connection ends or is upgraded. A client may not repeat a request
 /// that meets a closing connection. So after `stop`, one that is at work is told in a response.
-pub(super) async fn serve<I, F>(
-    io: I,
+pub(super) async fn serve<F>(
+    io: impl Io + 'static,
     activity: &Activity,
     stop: &CancellationToken,
     handle: impl Fn(Request<Incoming>) -> F,
 ) where
-    I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     F: Future<Output = Response<AnswerBody>>,
 {
     let heartbeat = Heartbeat::default();
@@ -125,9 +124,5 @@ impl Timer for HeaderTimer {
 
     fn now(&self) -> Instant {
         TokioTimer::new().now()
-    }
-
-    fn reset(&self, sleep: &mut Pin<Box<dyn Sleep>>, deadline: Instant) {
-        TokioTimer::new().reset(sleep, deadline);
     }
 }

@@ -6,6 +6,7 @@ use std::future::Future;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, Weak};
 
+use darter_common::http::Io;
 use darter_common::lock::lock;
 use http::{Request, Response};
 use hyper::body::Incoming;
@@ -13,7 +14,6 @@ use hyper::rt::Executor;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -48,14 +48,13 @@ const LOCAL_RESETS_MAX: usize = 20;
 
 /// Serves requests until the connection ends or is idle for too long. After `stop`, open requests may
 /// finish. Each takes one of the permits in `streams`.
-pub(super) async fn serve<I, F>(
-    io: I,
+pub(super) async fn serve<F>(
+    io: impl Io + 'static,
     activity: &Activity,
     streams: &Arc<Semaphore>,
     stop: impl Future<Output = ()>,
     handle: impl Fn(Request<Incoming>) -> F,
 ) where
-    I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     F: Future<Output = Response<AnswerBody>> + Send + 'static,
 {
     let responses = ResponseTracker::new(activity.clone());

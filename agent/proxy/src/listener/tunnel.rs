@@ -4,6 +4,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use darter_common::http::Io;
 use darter_common::lock::lock;
 use darter_common::metrics::TunnelGuard;
 use darter_common::server::Server;
@@ -11,7 +12,7 @@ use darter_upstream::dial::ATTEMPT_TIMEOUT;
 use darter_upstream::dial::link::UpstreamStream;
 use darter_upstream::{SourceError, Upstream, wait_for_idle};
 use http::Uri;
-use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
+use tokio::io::copy_bidirectional;
 use tokio::time::{Instant, timeout};
 use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
@@ -54,15 +55,12 @@ pub(super) async fn dial(
 
 /// Copies both ways until both ends have closed or the tunnel is idle. Half-closes are propagated.
 /// Returns the number of bytes.
-pub(super) async fn relay<I>(
-    client: I,
+pub(super) async fn relay(
+    client: impl Io,
     server: UpstreamStream,
     guard: &TunnelGuard,
     stop: &CancellationToken,
-) -> u64
-where
-    I: AsyncRead + AsyncWrite + Unpin,
-{
+) -> u64 {
     let total = AtomicU64::new(0);
     let active_at = Mutex::new(Instant::now());
     let record = |bytes: &[u8]| {
