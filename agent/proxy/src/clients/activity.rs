@@ -19,6 +19,7 @@ struct ActivityState {
     last_io: Instant,
     /// Since when writes have been blocked.
     stalled_since: Option<Instant>,
+    streams: ResponseCounts,
     /// Since when all streams have been blocked by their own flow control.
     streams_stalled_since: Option<Instant>,
     /// The requests and tunnels that are running, if any has been counted.
@@ -27,11 +28,20 @@ struct ActivityState {
     is_aborted: bool,
 }
 
+/// The HTTP/2 responses of one connection.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ResponseCounts {
+    pub(crate) open: usize,
+    /// Responses whose latest frame the client has not read yet.
+    pub(crate) unread: usize,
+}
+
 impl Activity {
     pub(crate) fn new() -> Self {
         Self(Arc::new(Mutex::new(ActivityState {
             last_io: Instant::now(),
             stalled_since: None,
+            streams: ResponseCounts::default(),
             streams_stalled_since: None,
             uses: None,
             is_aborted: false,
@@ -67,13 +77,12 @@ impl Activity {
 
     /// Records whether the client has stopped reading all its responses, for protocols where the
     /// socket does not show this.
-    pub(crate) fn set_streams_stalled(&self, stalled: bool) {
-        let since = &mut lock(&self.0).streams_stalled_since;
-        *since = if stalled {
-            since.or_else(|| Some(Instant::now()))
-        } else {
-            None
-        };
+    pub(crate) fn count_streams(&self, update: impl FnOnce(&mut ResponseCounts)) {
+        let mut state = lock(&self.0);
+        update(&mut state.streams);
+        let is_stalled = state.streams.open > 0 && state.streams.unread == state.streams.open;
+        let since = state.streams_stalled_since;
+        state.streams_stalled_since = is_stalled.then(|| since.unwrap_or_else(Instant::now));
     }
 
     /// Marks the connection as aborted; see [`WatchedConnection::on_abort`].

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::limits::{BUFFER_BYTES_MAX, CLOSE_TIMEOUT, HEADERS_TIMEOUT, IDLE_TIMEOUT};
-use super::unread::ResponseTracker;
+use super::unread::{ResponseGuard, wait_for_stall};
 use crate::body::AnswerBody;
 use crate::clients::activity::Activity;
 use crate::framing::heads::HEADER_BYTES_MAX;
@@ -57,14 +57,13 @@ pub(super) async fn serve<F>(
 ) where
     F: Future<Output = Response<AnswerBody>> + Send + 'static,
 {
-    let responses = ResponseTracker::new(activity.clone());
     let requested = Notify::new();
     let service = service_fn(|mut request: Request<Incoming>| {
         requested.notify_one();
         join_cookies(request.headers_mut());
-        let (response, responses) = (handle(request), responses.clone());
+        let (response, activity) = (handle(request), activity.clone());
         async move {
-            let guard = responses.begin();
+            let guard = ResponseGuard::begin(activity);
             Ok::<_, Infallible>(response.await.map(|body| guard.track(body)))
         }
     });
@@ -95,7 +94,7 @@ pub(super) async fn serve<F>(
             connection.as_mut().graceful_shutdown();
             connection.await
         }
-        () = responses.wait_for_stall(streams) => {
+        () = wait_for_stall(activity, streams) => {
             tracing::info!("disconnecting a client that reads none of its responses");
             return;
         }

@@ -2,10 +2,8 @@
 //! stream has its own flow control, and control frames keep flowing.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
-use darter_common::lock::lock;
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
@@ -13,74 +11,44 @@ use tokio::time::{Instant, sleep_until};
 use super::limits::CONNECTION_LIMITS;
 use crate::clients::activity::Activity;
 
-/// The responses of one connection.
-#[derive(Clone)]
-pub(super) struct ResponseTracker {
-    count: Arc<Mutex<ResponseCounts>>,
-    activity: Activity,
-}
-
-#[derive(Default)]
-struct ResponseCounts {
-    open: usize,
-    /// Responses whose latest frame the client has not read yet.
-    unread: usize,
-}
-
-impl ResponseTracker {
-    pub(super) fn new(activity: Activity) -> Self {
-        Self {
-            count: Arc::default(),
-            activity,
-        }
-    }
-
-    /// Counts a response until the returned value is dropped.
-    pub(super) fn begin(&self) -> ResponseGuard {
-        self.update(|count| count.open += 1);
-        ResponseGuard {
-            tracker: self.clone(),
-            unread: false,
-        }
-    }
-
-    fn update(&self, update: impl FnOnce(&mut ResponseCounts)) {
-        let mut count = lock(&self.count);
-        update(&mut count);
-        self.activity
-            .set_streams_stalled(count.open > 0 && count.unread == count.open);
-    }
-
-    /// Completes once the client has read nothing for too long. The timeout is shorter when
-    /// `permits` is exhausted.
-    pub(super) async fn wait_for_stall(&self, permits: &Semaphore) {
-        loop {
-            let now = Instant::now();
-            let is_contended = permits.available_permits() == 0;
-            let next_check = match self.activity.stalled_since() {
-                Some(since) if now >= since + CONNECTION_LIMITS.give_up => return,
-                Some(since) if now >= since + CONNECTION_LIMITS.patience && is_contended => return,
-                Some(since) if now < since + CONNECTION_LIMITS.patience => {
-                    since + CONNECTION_LIMITS.patience
-                }
-                _ => now + CONNECTION_LIMITS.patience,
-            };
-            sleep_until(next_check).await;
-        }
+/// Completes once the client has read nothing for too long. The timeout is shorter when
+/// `permits` is exhausted.
+pub(super) async fn wait_for_stall(activity: &Activity, permits: &Semaphore) {
+    loop {
+        let now = Instant::now();
+        let is_contended = permits.available_permits() == 0;
+        let next_check = match activity.stalled_since() {
+            Some(since) if now >= since + CONNECTION_LIMITS.give_up => return,
+            Some(since) if now >= since + CONNECTION_LIMITS.patience && is_contended => return,
+            Some(since) if now < since + CONNECTION_LIMITS.patience => {
+                since + CONNECTION_LIMITS.patience
+            }
+            _ => now + CONNECTION_LIMITS.patience,
+        };
+        sleep_until(next_check).await;
     }
 }
 
 /// One open response.
 pub(super) struct ResponseGuard {
-    tracker: ResponseTracker,
+    activity: Activity,
     unread: bool,
 }
 
 impl ResponseGuard {
+    /// Counts a response until the returned value is dropped.
+    pub(super) fn begin(activity: Activity) -> Self {
+        activity.count_streams(|count| count.open += 1);
+        Self {
+            activity,
+            unread: false,
+        }
+    }
+
     fn set_unread(&mut self, unread: bool) {
         if unread != self.unread {
             self.unread = unread;
-            self.tracker.update(|count| {
+            self.activity.count_streams(|count| {
                 if unread {
                     count.unread += 1
                 } else {
@@ -102,7 +70,7 @@ impl ResponseGuard {
 impl Drop for ResponseGuard {
     fn drop(&mut self) {
         self.set_unread(false);
-        self.tracker.update(|count| count.open -= 1);
+        self.activity.count_streams(|count| count.open -= 1);
     }
 }
 
@@ -148,49 +116,48 @@ mod tests {
 
     use super::*;
 
-    fn body(responses: &ResponseTracker) -> TrackedBody<Full<Bytes>> {
-        responses.begin().track(Full::new(Bytes::from("a")))
+    fn body(activity: &Activity) -> TrackedBody<Full<Bytes>> {
+        ResponseGuard::begin(activity.clone()).track(Full::new(Bytes::from("a")))
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_client_reading_any_response_is_not_stalled() {
-        let responses = ResponseTracker::new(Activity::new());
-        let (mut one, mut other) = (body(&responses), body(&responses));
+        let activity = Activity::new();
+        let (mut one, mut other) = (body(&activity), body(&activity));
         // There is nothing to read yet.
-        assert_eq!(responses.activity.stalled_since(), None);
+        assert_eq!(activity.stalled_since(), None);
         one.frame().await.unwrap().unwrap();
-        assert_eq!(responses.activity.stalled_since(), None);
+        assert_eq!(activity.stalled_since(), None);
         other.frame().await.unwrap().unwrap();
-        assert_eq!(responses.activity.stalled_since(), Some(Instant::now()));
+        assert_eq!(activity.stalled_since(), Some(Instant::now()));
         assert!(one.frame().now_or_never().unwrap().is_none());
-        assert_eq!(responses.activity.stalled_since(), None);
+        assert_eq!(activity.stalled_since(), None);
         drop(one);
-        assert!(responses.activity.stalled_since().is_some());
+        assert!(activity.stalled_since().is_some());
         drop(other);
-        assert_eq!(responses.activity.stalled_since(), None);
+        assert_eq!(activity.stalled_since(), None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_stalled_client_is_dropped_sooner_when_others_wait() {
         for (permits, seconds) in [(0, 90), (1, 30 * 60)] {
-            let responses = ResponseTracker::new(Activity::new());
-            let mut unread = body(&responses);
+            let activity = Activity::new();
+            let mut unread = body(&activity);
             unread.frame().await.unwrap().unwrap();
             let start = Instant::now();
-            responses.wait_for_stall(&Semaphore::new(permits)).await;
+            wait_for_stall(&activity, &Semaphore::new(permits)).await;
             assert!(
                 start.elapsed().as_secs().abs_diff(seconds) <= 90,
                 "{:?}",
                 start.elapsed()
             );
         }
-        let responses = ResponseTracker::new(Activity::new());
-        let reads = responses.wait_for_stall(&Semaphore::new(0)).now_or_never();
+        let activity = Activity::new();
+        let reads = wait_for_stall(&activity, &Semaphore::new(0)).now_or_never();
         advance(Duration::from_secs(3600)).await;
         assert!(
             reads.is_none()
-                && responses
-                    .wait_for_stall(&Semaphore::new(0))
+                && wait_for_stall(&activity, &Semaphore::new(0))
                     .now_or_never()
                     .is_none()
         );
