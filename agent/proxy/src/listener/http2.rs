@@ -14,9 +14,10 @@ use hyper::rt::Executor;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tokio_util::task::TaskTracker;
 
 use super::limits::{BUFFER_BYTES_MAX, CLOSE_TIMEOUT, HEADERS_TIMEOUT, IDLE_TIMEOUT};
 use super::unread::{ResponseGuard, wait_for_stall};
@@ -57,9 +58,10 @@ pub(super) async fn serve<F>(
 ) where
     F: Future<Output = Response<AnswerBody>> + Send + 'static,
 {
-    let requested = Notify::new();
+    let (requested, woken) = (Notify::new(), Notify::new());
     let service = service_fn(|mut request: Request<Incoming>| {
         requested.notify_one();
+        woken.notify_one();
         join_cookies(request.headers_mut());
         let (response, activity) = (handle(request), activity.clone());
         async move {
@@ -69,13 +71,12 @@ pub(super) async fn serve<F>(
     });
     // One task per request. They end with the connection.
     let tasks = Arc::default();
-    let open = watch::Sender::new(0);
+    let open = TaskTracker::new();
     let spawner = Spawner {
         tasks: Arc::downgrade(&tasks),
         open: open.clone(),
         permits: streams.clone(),
     };
-    let mut open = open.subscribe();
     let header_bytes_max = u32::try_from(HEADER_BYTES_MAX).unwrap_or(u32::MAX);
     let connection = http2::Builder::new(spawner)
         .max_concurrent_streams(STREAMS_MAX)
@@ -98,7 +99,7 @@ pub(super) async fn serve<F>(
             tracing::info!("disconnecting a client that reads none of its responses");
             return;
         }
-        () = wait_for_idle(&mut open) => {
+        () = wait_for_idle(&open, &woken) => {
             connection.as_mut().graceful_shutdown();
             // Do not wait for a client that ignores the shutdown.
             timeout(CLOSE_TIMEOUT, connection).await.unwrap_or(Ok(()))
@@ -110,14 +111,13 @@ pub(super) async fn serve<F>(
 }
 
 /// Completes once the connection has had no requests for too long. The first request has the
-/// shorter header timeout.
-async fn wait_for_idle(open: &mut watch::Receiver<usize>) {
+/// shorter header timeout. Each request notifies `woken`.
+async fn wait_for_idle(open: &TaskTracker, woken: &Notify) {
     let mut idle_timeout = HEADERS_TIMEOUT;
-    // The sender is dropped with the connection.
-    while open.wait_for(|it| *it == 0).await.is_ok() {
-        let Ok(Ok(())) = timeout(idle_timeout, open.changed()).await else {
-            return;
-        };
+    // Only a closed tracker reports that it is empty. It still takes new tasks.
+    open.close();
+    while timeout(idle_timeout, woken.notified()).await.is_ok() {
+        open.wait().await;
         idle_timeout = IDLE_TIMEOUT;
     }
 }
@@ -127,8 +127,8 @@ async fn wait_for_idle(open: &mut watch::Receiver<usize>) {
 struct Spawner {
     /// Weak, because the tasks hold a spawner.
     tasks: Weak<Mutex<JoinSet<()>>>,
-    /// The number of open requests.
-    open: watch::Sender<usize>,
+    /// The open requests.
+    open: TaskTracker,
     /// Request permits, shared by all connections.
     permits: Arc<Semaphore>,
 }
@@ -144,7 +144,7 @@ where
         };
         let mut tasks = lock(&tasks);
         while tasks.try_join_next().is_some() {}
-        let open = OpenRequestGuard::new(self.open.clone());
+        let open = self.open.token();
         let permits = self.permits.clone();
         tasks.spawn(async move {
             let _open = open;
@@ -152,21 +152,5 @@ where
             let _permit = permits.acquire_owned().await;
             stream.await;
         });
-    }
-}
-
-/// Counts as an open request until it is dropped.
-struct OpenRequestGuard(watch::Sender<usize>);
-
-impl OpenRequestGuard {
-    fn new(open: watch::Sender<usize>) -> Self {
-        open.send_modify(|open| *open += 1);
-        Self(open)
-    }
-}
-
-impl Drop for OpenRequestGuard {
-    fn drop(&mut self) {
-        self.0.send_modify(|open| *open -= 1);
     }
 }
