@@ -102,14 +102,14 @@ impl Adapter for HubRequest<'_> {
             let cached = self.grants.get(wanted.url(), wanted.headers(), GRANT_TTL);
             let mut file = match cached {
                 Some(file) if !wanted.is_no_cache() => file,
-                _ => match self.probe(wanted).await? {
+                _ => match self.probe().await? {
                     Ok(file) => file,
-                    Err(answer) => return Ok(self.pass(wanted, answer).await?.into()),
+                    Err(answer) => return Ok(self.pass(answer).await?.into()),
                 },
             };
             if wanted.is_get() && !file.is_granted {
-                if !self.gets_first_byte(wanted, &file).await? {
-                    return Ok(self.pass_refused(wanted).await?.into());
+                if !self.gets_first_byte(&file).await? {
+                    return Ok(self.pass_refused().await?.into());
                 }
                 file.is_granted = true;
                 self.record.iter().for_each(|it| it.record_read(&file));
@@ -180,7 +180,7 @@ impl Adapter for HubRequest<'_> {
                     .grants
                     .get(wanted.url(), wanted.headers(), Duration::MAX)
                     .is_some()
-                && let Ok(Ok(Err(answer))) = timeout(API_TIMEOUT, self.probe(wanted)).await
+                && let Ok(Ok(Err(answer))) = timeout(API_TIMEOUT, self.probe()).await
             {
                 refusal = self.refusal(&answer);
             }

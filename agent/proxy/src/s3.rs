@@ -25,7 +25,6 @@ use darter_exchange::pull::{BlobRequest, PullError};
 use darter_swarm::times;
 use darter_upstream::{BlobOrigin, FilePart, FileVersion, ProxyBody, Verbatim, content_range};
 use futures_util::future::BoxFuture;
-use futures_util::future::OptionFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use http::header::{DATE, IF_MATCH, IF_NONE_MATCH, RANGE};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri};
@@ -103,16 +102,17 @@ impl S3Memory {
 pub(crate) struct S3Request<'a> {
     pub(crate) services: &'a Services,
     pub(crate) memory: &'a S3Memory,
+    pub(crate) wanted: &'a Wanted,
 }
 
 impl Adapter for S3Request<'_> {
     fn describe<'a>(&'a self, wanted: &'a Wanted) -> BoxFuture<'a, Result<Description, Failure>> {
         Box::pin(async move {
-            let reply = self.reply(wanted).await.inspect_err(|failure| {
+            let reply = self.reply().await.inspect_err(|failure| {
                 let signature = Signature::of(wanted.url(), wanted.headers());
                 if let Some((_, signature)) = failure.refusal().zip(signature) {
                     self.memory.objects.remove(&wanted.origin, signature.signer);
-                    self.tell_members(wanted, signature.signer, None);
+                    self.tell_members(signature.signer, None);
                 }
             });
             Ok(reply?.into())
@@ -121,39 +121,41 @@ impl Adapter for S3Request<'_> {
 }
 
 impl S3Request<'_> {
-    async fn reply(&self, wanted: &Wanted) -> Outcome {
+    async fn reply(&self) -> Outcome {
+        let wanted = self.wanted;
         if !wanted.is_read() || !may_be_object(wanted.url()) {
             return self.services.forwarder.pass(wanted, None).await;
         }
         let signature = Signature::of(wanted.url(), wanted.headers());
         if wanted.method == Method::HEAD {
-            return self.head(wanted, signature).await;
+            return self.head(signature).await;
         }
         if let Some(reason) = wanted.bypass {
-            return self.pass(wanted, reason).await;
+            return self.pass(reason).await;
         }
         let mut conditions = CONDITIONS.iter().filter(|it| **it != IF_MATCH);
         if conditions.any(|it| wanted.headers().contains_key(it))
             || wanted.cache_control.no_cache
             || parameters(wanted.url()).any(|it| it == PART_NUMBER)
         {
-            return self.pass(wanted, MissReason::Unusual).await;
+            return self.pass(MissReason::Unusual).await;
         }
         match (signature, range::requested(wanted.headers())) {
             (Some(signature), RangeRequest::One(spec)) if signature.covers_range => {
-                self.read_signed_range(wanted, signature.signer, spec).await
+                self.read_signed_range(signature.signer, spec).await
             }
             (Some(signature), RangeRequest::Whole | RangeRequest::One(_))
                 if !signature.covers_range =>
             {
-                self.read_object(wanted, signature).await
+                self.read_object(signature).await
             }
-            _ => self.pass(wanted, MissReason::Unusual).await,
+            _ => self.pass(MissReason::Unusual).await,
         }
     }
 
-    async fn pass(&self, wanted: &Wanted, reason: MissReason) -> Outcome {
-        self.services.forwarder.pass(wanted, Some(reason)).await
+    async fn pass(&self, reason: MissReason) -> Outcome {
+        let forwarder = &self.services.forwarder;
+        forwarder.pass(self.wanted, Some(reason)).await
     }
 
     /// Sends a GET. An error of the store is the client's answer.
@@ -164,7 +166,8 @@ impl S3Request<'_> {
     }
 
     /// Forwards a HEAD, which most clients send before their ranges.
-    async fn head(&self, wanted: &Wanted, signature: Option<Signature<'_>>) -> Outcome {
+    async fn head(&self, signature: Option<Signature<'_>>) -> Outcome {
+        let wanted = self.wanted;
         let reply = self.services.forwarder.pass(wanted, None).await?;
         let object = Object::of(&reply.response).filter(|it| !it.needs_kms());
         if let (Some(object), Some(signature), false) =
@@ -177,8 +180,8 @@ impl S3Request<'_> {
         Ok(reply)
     }
 
-    async fn read_signed_range(&self, wanted: &Wanted, signer: &str, spec: RangeSpec) -> Outcome {
-        let (origin, length_of) = (&wanted.origin, |it: &Range<u64>| it.end - it.start);
+    async fn read_signed_range(&self, signer: &str, spec: RangeSpec) -> Outcome {
+        let (origin, length_of) = (&self.wanted.origin, |it: &Range<u64>| it.end - it.start);
         let bytes_max = match spec {
             RangeSpec::From(_, None) => OPEN_RANGE_BYTES_MAX,
             _ => RANGE_BYTES_MAX,
@@ -188,7 +191,7 @@ impl S3Request<'_> {
         let is_long = !RangeRequest::One(spec).is_short();
         let is_hearsay = is_long && known.is_none();
         if is_hearsay {
-            known = self.ask_members(wanted, signer).await;
+            known = self.ask_members(signer).await;
         }
         // Stores differ in whether a 304 implies that `If-Match` holds.
         let known = known.filter(|object| {
@@ -203,11 +206,10 @@ impl S3Request<'_> {
         if response.status() == StatusCode::NOT_MODIFIED {
             if let Some(object) = known.and_then(|it| it.confirmed_by(response.headers()))
                 && let Some(range) = spec.within(object.length)
-                && (!is_hearsay || self.is_strict(wanted, &object).await)
+                && (!is_hearsay || self.is_strict(&object).await)
             {
-                self.check_resumption(wanted, signer, &object, &range)
-                    .await?;
-                return self.open_range(wanted, signer, object, range).await;
+                self.check_resumption(signer, &object, &range).await?;
+                return self.open_range(signer, object, range).await;
             }
             response = self.get(origin).await?;
         }
@@ -217,15 +219,14 @@ impl S3Request<'_> {
         };
         self.memory.objects.insert(origin, signer, object.clone());
         if is_long && object.suits_members() {
-            self.tell_members(wanted, signer, Some(&object));
+            self.tell_members(signer, Some(&object));
         }
-        self.check_resumption(wanted, signer, &object, &range)
-            .await?;
+        self.check_resumption(signer, &object, &range).await?;
         if length_of(&range) <= BEGUN_BYTES_MAX {
             // Only this client would notice a wrong checksum.
             let has_checksum = response.headers().keys().any(object::is_checksum);
             if is_long && length_of(&range) >= FILE_BYTES_MIN && !has_checksum {
-                let task = object.task(wanted.url(), Some(&range));
+                let task = object.task(self.wanted.url(), Some(&range));
                 let blobs = self.services.blobs.clone();
                 let keep = move |bytes, is_whole| {
                     if is_whole {
@@ -241,29 +242,29 @@ impl S3Request<'_> {
             return Ok(Reply::missed(response, MissReason::Unusual));
         }
         drop(response);
-        self.open_range(wanted, signer, object, range).await
+        self.open_range(signer, object, range).await
     }
 
     /// Returns what the store has shown to the signer on another node, if that can count.
-    async fn ask_members(&self, wanted: &Wanted, signer: &str) -> Option<Object> {
-        let is_strict = self.memory.strict.get(&bucket(wanted));
+    async fn ask_members(&self, signer: &str) -> Option<Object> {
+        let is_strict = self.memory.strict.get(&bucket(self.wanted));
         if is_strict.is_some_and(|it| it.get() == Some(&false)) {
             return None;
         }
-        let name = any_version(&wanted.origin, signer);
+        let name = any_version(&self.wanted.origin, signer);
         postcard::from_bytes(&self.services.blobs.clone().note(name, None).await.0).ok()
     }
 
     /// Returns whether the store refuses a stranger who names the current version of `object`. A
     /// 304 could otherwise hide that it refuses this node.
-    async fn is_strict(&self, wanted: &Wanted, object: &Object) -> bool {
+    async fn is_strict(&self, object: &Object) -> bool {
         let condition = HeaderMap::from_iter([(IF_NONE_MATCH, object.tag.clone())]);
-        let unsigned = BlobOrigin::new(wanted.url().clone(), condition);
+        let unsigned = BlobOrigin::new(self.wanted.url().clone(), condition);
         let ask = async || {
             let answer = timeout(times::GONE, self.get(&unsigned)).await;
             matches!(answer, Ok(Err(it)) if it.refusal() == Some(StatusCode::FORBIDDEN))
         };
-        let (buckets, bucket) = (&self.memory.strict, bucket(wanted));
+        let (buckets, bucket) = (&self.memory.strict, bucket(self.wanted));
         let is_strict = buckets.get(&bucket).unwrap_or_else(|| {
             let unknown = Arc::<OnceCell<_>>::default();
             buckets.insert(bucket, unknown.clone());
@@ -273,10 +274,10 @@ impl S3Request<'_> {
     }
 
     /// Leaves a note of what the store has shown to the signer, or takes that back.
-    fn tell_members(&self, wanted: &Wanted, signer: &str, shown: Option<&Object>) {
+    fn tell_members(&self, signer: &str, shown: Option<&Object>) {
         let text = shown.and_then(|it| postcard::to_stdvec(it).ok());
         let blobs = self.services.blobs.clone();
-        let name = any_version(&wanted.origin, signer);
+        let name = any_version(&self.wanted.origin, signer);
         let told = blobs.note(name, Some(text.unwrap_or_default()));
         self.memory.reports.spawn(told.map(drop));
     }
@@ -284,11 +285,11 @@ impl S3Request<'_> {
     /// Refuses a range that would join another version to a response that the agent has aborted.
     async fn check_resumption(
         &self,
-        wanted: &Wanted,
         signer: &str,
         object: &Object,
         range: &Range<u64>,
     ) -> Result<(), Refusal> {
+        let wanted = self.wanted;
         if !may_resume(wanted) {
             return Ok(());
         }
@@ -299,17 +300,9 @@ impl S3Request<'_> {
     }
 
     /// Opens a signed range that the store has granted.
-    async fn open_range(
-        &self,
-        wanted: &Wanted,
-        signer: &str,
-        object: Object,
-        range: Range<u64>,
-    ) -> Outcome {
-        let (task, length) = (
-            object.task(wanted.url(), Some(&range)),
-            range.end - range.start,
-        );
+    async fn open_range(&self, signer: &str, object: Object, range: Range<u64>) -> Outcome {
+        let wanted = self.wanted;
+        let task = object.task(wanted.url(), Some(&range));
         let origin = BlobOrigin {
             version: Some(FileVersion::Tag(object.tag)),
             part: Some(FilePart {
@@ -319,42 +312,30 @@ impl S3Request<'_> {
             verbatim: Some(Verbatim::WithRange),
             ..wanted.origin.clone()
         };
-        match self
-            .begin(wanted, signer, BlobRequest::whole(task, length, origin))
-            .await
-        {
+        let request = BlobRequest::whole(task, range.end - range.start, origin);
+        match self.begin(signer, request).await {
             Ok(body) => {
                 let response =
                     open::ranged_response(body, object.headers, Some(&range), object.length);
                 Ok(Reply::new(response, Basis::Swarm(Some(task))))
             }
             Err(detail) => {
-                let response = self.get(&wanted.origin).await?;
-                Ok(Reply::new(
-                    response,
-                    Basis::Missed(MissReason::Uncached, detail),
-                ))
+                let basis = Basis::Missed(MissReason::Uncached, detail);
+                Ok(Reply::new(self.get(&wanted.origin).await?, basis))
             }
         }
     }
 
     /// Waits for the first bytes of a signed range. Until then, its client can get the store's error.
-    async fn begin(
-        &self,
-        wanted: &Wanted,
-        signer: &str,
-        request: BlobRequest,
-    ) -> Result<AnswerBody, String> {
+    async fn begin(&self, signer: &str, request: BlobRequest) -> Result<AnswerBody, String> {
         let slot = self.memory.range_slots.clone().try_acquire_owned();
         let slot = slot.map_err(|_| "too many ranges at a time")?;
-        let place = OptionFuture::from(
-            wanted
-                .has_heartbeats
-                .then(|| self.memory.queues.enter(signer)),
-        )
-        .await;
+        let place = match self.wanted.has_heartbeats {
+            true => Some(self.memory.queues.enter(signer).await),
+            false => None,
+        };
         let (task, length) = (request.task, request.length);
-        let patience = match wanted.habits.has(Habit::Hasty) {
+        let patience = match self.wanted.habits.has(Habit::Hasty) {
             true => HASTY_RANGE_TIMEOUT,
             false => RANGE_TIMEOUT,
         };
@@ -373,10 +354,11 @@ impl S3Request<'_> {
     }
 
     /// Serves a request whose range the agent may change.
-    async fn read_object(&self, wanted: &Wanted, signature: Signature<'_>) -> Outcome {
+    async fn read_object(&self, signature: Signature<'_>) -> Outcome {
+        let wanted = self.wanted;
         let known = self.memory.objects.get(&wanted.origin, signature.signer);
         if known.is_some_and(|it| it.length < FILE_BYTES_MIN) {
-            return self.pass(wanted, MissReason::Small).await;
+            return self.pass(MissReason::Small).await;
         }
         let mut probe = wanted.origin.clone();
         let first_byte = HeaderValue::from_static("bytes=0-0");
@@ -386,14 +368,14 @@ impl S3Request<'_> {
             Err(Failure::Answered { status, .. })
                 if status == StatusCode::RANGE_NOT_SATISFIABLE =>
             {
-                return self.pass(wanted, MissReason::Small).await;
+                return self.pass(MissReason::Small).await;
             }
             response => response?,
         };
         // A listing ignores the range.
         if response.status() != StatusCode::PARTIAL_CONTENT {
             return match wanted.has_any(&[RANGE]) {
-                true => self.pass(wanted, MissReason::Unsuited).await,
+                true => self.pass(MissReason::Unsuited).await,
                 false => Ok(Reply::new(response, Basis::Other)),
             };
         }
@@ -402,31 +384,30 @@ impl S3Request<'_> {
         // This frees the connection for the next request.
         while let Some(Ok(_)) = response.body_mut().frame().await {}
         let Some(object) = object else {
-            return self.pass(wanted, MissReason::Unsuited).await;
+            return self.pass(MissReason::Unsuited).await;
         };
         // Clients read the code in the store's own 416.
         if let RangeRequest::One(spec) = range::requested(wanted.headers())
             && spec.within(object.length).is_none()
         {
-            return self.pass(wanted, MissReason::Unusual).await;
+            return self.pass(MissReason::Unusual).await;
         }
         let deadline = match time_left.map(|it| it.checked_sub(EXPIRY_MARGIN)) {
-            Some(None) => return self.pass(wanted, MissReason::Unusual).await,
+            Some(None) => return self.pass(MissReason::Unusual).await,
             Some(Some(time_left)) => Instant::now().checked_add(time_left),
             None => None,
         };
-        self.open_object(wanted, signature.signer, object, deadline)
-            .await
+        self.open_object(signature.signer, object, deadline).await
     }
 
     /// Opens an object that the store has granted.
     async fn open_object(
         &self,
-        wanted: &Wanted,
         signer: &str,
         object: Object,
         deadline: Option<Instant>,
     ) -> Outcome {
+        let wanted = self.wanted;
         let (task, length) = (object.task(wanted.url(), None), object.length);
         let mut origin = wanted.origin.clone();
         origin.version = Some(FileVersion::Tag(object.tag));
@@ -438,7 +419,7 @@ impl S3Request<'_> {
                 .cache(BlobRequest::whole(task, length, origin.clone()))
                 .await
         {
-            return self.pass(wanted, MissReason::Uncached).await;
+            return self.pass(MissReason::Uncached).await;
         }
         let content = Content {
             kind: ContentKind::File,

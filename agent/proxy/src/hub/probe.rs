@@ -19,7 +19,6 @@ use crate::endpoint::unescape;
 use crate::forward::{Answer, failure_of_head};
 use crate::open::FILE_BYTES_MIN;
 use crate::outcome::{Basis, Failure, Outcome, Reply};
-use crate::wanted::Wanted;
 
 use super::{API_TIMEOUT, HubRefusal, HubRequest, own_call, paths, pin, raw};
 
@@ -29,8 +28,8 @@ const ENTRY_BYTES_MAX: usize = 64 * 1024;
 impl HubRequest<'_> {
     /// Requests the metadata of a file. The inner error is the hub's answer if that
     /// describes no file.
-    pub(super) async fn probe(&self, wanted: &Wanted) -> Result<Result<HubFile, Answer>, Failure> {
-        let origin = &wanted.origin;
+    pub(super) async fn probe(&self) -> Result<Result<HubFile, Answer>, Failure> {
+        let origin = &self.wanted.origin;
         let mut probe = raw(origin, origin.url.clone());
         probe.headers.remove(RANGE);
         probe.headers.remove(IF_RANGE);
@@ -74,12 +73,8 @@ impl HubRequest<'_> {
     }
 
     /// Returns whether the hub gives the client a byte of this very file, and not a sign-in page.
-    pub(super) async fn gets_first_byte(
-        &self,
-        wanted: &Wanted,
-        file: &HubFile,
-    ) -> Result<bool, Failure> {
-        let origin = own_call(&wanted.origin, file.url.clone());
+    pub(super) async fn gets_first_byte(&self, file: &HubFile) -> Result<bool, Failure> {
+        let origin = own_call(&self.wanted.origin, file.url.clone());
         let verdict = check_file(&self.services.upstream, &origin, true).await;
         Ok(match verdict {
             AccessVerdict::Granted { length, .. } => length == file.length,
@@ -90,9 +85,11 @@ impl HubRequest<'_> {
     }
 
     /// Returns the hub's own response to a client that has got no byte.
-    pub(super) async fn pass_refused(&self, wanted: &Wanted) -> Outcome {
+    pub(super) async fn pass_refused(&self) -> Outcome {
         let forwarder = &self.services.forwarder;
-        let answer = forwarder.read(&Method::GET, &wanted.origin, false).await?;
+        let answer = forwarder
+            .read(&Method::GET, &self.wanted.origin, false)
+            .await?;
         Ok(Reply::missed(self.success(answer)?, MissReason::Unsuited))
     }
 
@@ -134,7 +131,8 @@ impl HubRequest<'_> {
     }
 
     /// Returns the hub's own response for a file that the swarm cannot serve.
-    pub(super) async fn pass(&self, wanted: &Wanted, probed: Answer) -> Outcome {
+    pub(super) async fn pass(&self, probed: Answer) -> Outcome {
+        let wanted = self.wanted;
         let forwarder = &self.services.forwarder;
         let refusal = self.refusal(&probed);
         // Do not repeat these: the hub counts both bad tokens and requests.

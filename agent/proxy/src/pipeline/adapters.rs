@@ -56,6 +56,7 @@ impl Adapters {
             Item::S3 => Box::new(S3Request {
                 services,
                 memory: &self.s3,
+                wanted,
             }),
             Item::Token | Item::Other => Box::new(Others(services)),
         }
