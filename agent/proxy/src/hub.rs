@@ -270,12 +270,9 @@ impl<'a> HubRequest<'a> {
 
     async fn find(&self, policy: WhenRegistryDown) -> Option<HubOffer> {
         let search = OfferSearch {
-            services: self.services,
-            hub: self.hub,
-            wanted: self.wanted,
+            request: self,
             record: self.record.as_ref()?,
             policy,
-            readers: &self.grants.readers,
         };
         Box::pin(search.run()).await
     }
@@ -348,12 +345,8 @@ impl<'a> HubRequest<'a> {
 
     /// Prepares the commit of a file for an outage, in the background.
     fn prepare(&self, file: &HubFile) {
-        let commit = file
-            .headers
-            .get(pin::COMMIT)
-            .and_then(|it| it.to_str().ok());
         if let Some(record) = self.record.as_ref().filter(|it| it.is_saved())
-            && let Some(commit) = commit.filter(|it| pin::is_commit(it))
+            && let Some(commit) = pin::named_commit(&file.headers)
         {
             self.grants.prepare(Preparation {
                 hub: self.hub.clone(),

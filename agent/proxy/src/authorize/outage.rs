@@ -207,6 +207,7 @@ impl OutageRights {
     pub(crate) async fn admission(
         &self,
         repository: &Repository,
+        policy: WhenRegistryDown,
         identity: OutageIdentity,
         classes: Vec<String>,
     ) -> Option<Admission> {
@@ -217,7 +218,7 @@ impl OutageRights {
             _ => readers.extend(self.readers(repository, identity).await),
         }
         Some(Admission {
-            policy: repository.policy,
+            policy,
             login_ttl: self.login_ttl,
             scope: repository.scope(),
             readers,
@@ -236,18 +237,16 @@ impl OutageRights {
         subject: Option<Subject>,
         digest: Digest,
     ) -> Cover {
-        let Some(mut admission) = self.admission(repository, identity, Vec::new()).await else {
+        let is_blob = matches!(subject, Some(Subject::Blob(_)));
+        let classes = Vec::from_iter((!is_blob).then(|| MANIFESTS.to_owned()));
+        let Some(mut admission) = self.admission(repository, policy, identity, classes).await
+        else {
             return Cover::Withheld;
         };
-        admission.policy = policy;
         // A blob is listed by a manifest, and that by an index.
         let parent = |part: &Digest| self.parents.get(&(repository.clone(), identity, *part));
-        let is_blob = matches!(subject, Some(Subject::Blob(_)));
         let images = std::iter::successors(Some(digest), parent).take(3);
         admission.images = images.skip(usize::from(is_blob)).collect();
-        admission
-            .classes
-            .extend((!is_blob).then(|| MANIFESTS.to_owned()));
         // A blob is usually known through its manifest. A member may have seen a manifest deleted.
         let is_unsure = |it: &Subject| !is_blob || self.get(repository, it).answer().is_none();
         let subjects = Vec::from_iter(subject.clone().filter(is_unsure));
@@ -296,7 +295,8 @@ impl OutageRights {
         repository: &Repository,
         identity: OutageIdentity,
     ) -> bool {
-        match self.admission(repository, identity, Vec::new()).await {
+        let admission = self.admission(repository, repository.policy, identity, Vec::new());
+        match admission.await {
             Some(admission) => self.has_any_access(repository, &admission.readers).await,
             None => false,
         }

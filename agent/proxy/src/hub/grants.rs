@@ -35,6 +35,7 @@ pub(crate) struct HubGrants {
     /// The recent preparations, by repository, commit and credentials.
     prepared: Arc<Expiring<(String, String, Credential)>>,
     preparations: BackgroundTasks,
+    /// The permits to hold a document in memory. No client's pace decides how long one is held.
     pub(super) readers: Semaphore,
 }
 

@@ -107,17 +107,6 @@ pub(super) fn parse_file(url: &Uri, response: &HeaderMap) -> Option<HubFile> {
     })
 }
 
-/// Returns the file that a listing describes. `headers` has its commit and its entity tag.
-pub(super) fn listed_file(
-    url: &Uri,
-    mut headers: HeaderMap,
-    length: u64,
-    digest: Option<Digest>,
-) -> Option<HubFile> {
-    headers.insert(CONTENT_LENGTH, length.into());
-    parse_file(url, &headers).map(|file| HubFile { digest, ..file })
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {

@@ -9,22 +9,18 @@ use darter_config::WhenRegistryDown;
 use darter_images::fact::{Answer, Fact, SavedResponse, Subject};
 use darter_tracker::TaskId;
 use futures_util::TryStreamExt as _;
-use http::header::{ETAG, LOCATION};
+use http::header::{CONTENT_LENGTH, ETAG, LOCATION};
 use http::{HeaderMap, HeaderValue, StatusCode};
-use tokio::sync::Semaphore;
 
-use super::metadata::{ENTRY_MISSING, ERROR_CODE, HubFile, listed_file};
+use super::HubRequest;
+use super::metadata::{ENTRY_MISSING, ERROR_CODE, HubFile, parse_file};
 use super::outage::HubRecord;
 use super::pin::{self, COMMIT};
 use super::place::{DESCRIPTIONS, HubItem, MAIN};
 use super::refs::HubRefs;
 use super::tree::{FIRST_PAGE, Listed, NextPage, Sought, TreeSearch};
-use crate::adapter::Services;
-use crate::authorize::Repository;
 use crate::documents;
-use crate::endpoint::Endpoint;
 use crate::open::FILE_BYTES_MIN;
-use crate::wanted::Wanted;
 
 /// The pages that are searched, as many as a preheat saves. A longer listing answers nothing.
 const PAGES_MAX: usize = 100;
@@ -53,13 +49,9 @@ pub(super) enum FileBody {
 
 /// The search for an offer to one request.
 pub(super) struct OfferSearch<'a> {
-    pub(super) services: &'a Services,
-    pub(super) hub: &'a Endpoint,
-    pub(super) wanted: &'a Wanted,
+    pub(super) request: &'a HubRequest<'a>,
     pub(super) record: &'a HubRecord,
     pub(super) policy: WhenRegistryDown,
-    /// The permits to hold a document in memory. No client's pace decides how long one is held.
-    pub(super) readers: &'a Semaphore,
 }
 
 impl OfferSearch<'_> {
@@ -124,12 +116,9 @@ impl OfferSearch<'_> {
         classes: Vec<String>,
         subjects: Vec<Subject>,
     ) -> Option<impl Fn(&Fact) -> bool> {
-        let rights = &self.services.authorizer.rights;
-        let repository = Repository {
-            policy: self.policy,
-            ..self.record.repository.clone()
-        };
-        let admission = rights.admission(&repository, self.record.identity, classes);
+        let rights = &self.request.services.authorizer.rights;
+        let record = self.record;
+        let admission = rights.admission(&record.repository, self.policy, record.identity, classes);
         let admission = admission.await?;
         admission.recall(&rights.memory, subjects).await;
         Some(move |content: &Fact| admission.allows(&rights.memory, content))
@@ -145,8 +134,8 @@ impl OfferSearch<'_> {
         let Some((_, path)) = saved.headers.iter().find(|it| it.0 == LOCATION.as_str()) else {
             return Some(HubCopy::Saved(saved.clone()));
         };
-        let url = self.hub.server.url(path);
-        let url = url.filter(|it| self.hub.below(it).is_some())?;
+        let url = self.request.hub.server.url(path);
+        let url = url.filter(|it| self.request.hub.below(it).is_some())?;
         let file = HubFile {
             has_link: false,
             is_granted: true,
@@ -157,7 +146,7 @@ impl OfferSearch<'_> {
             headers,
         };
         let is_named_by_digest = file.digest.is_some() && file.length >= FILE_BYTES_MIN;
-        let body = match self.wanted.is_get() && !is_named_by_digest {
+        let body = match self.request.wanted.is_get() && !is_named_by_digest {
             true => self.body(&file).await,
             false => None,
         };
@@ -188,7 +177,9 @@ impl OfferSearch<'_> {
             Listed::Folder(entries) => self.json(entries),
             Listed::File(listed) => {
                 headers.insert(ETAG, listed.tag.try_into().ok()?);
-                let file = listed_file(self.wanted.url(), headers, listed.length, listed.digest)?;
+                headers.insert(CONTENT_LENGTH, listed.length.into());
+                let mut file = parse_file(self.request.wanted.url(), &headers)?;
+                file.digest = listed.digest;
                 // After a failed HEAD a client uses its own copy, but not after a failed GET.
                 let body = self.body(&file).await?;
                 Some(HubCopy::File(Box::new(file), Some(body)))
@@ -221,7 +212,7 @@ impl OfferSearch<'_> {
                 _ => return None,
             }
         }
-        let _permit = self.readers.acquire().await.ok()?;
+        let _permit = self.request.grants.readers.acquire().await.ok()?;
         for page in pages {
             search.read(&self.read(&page).await?)?;
         }
@@ -252,7 +243,7 @@ impl OfferSearch<'_> {
             .admit(record.place.classes(), subjects.to_vec())
             .await?;
         let [list, main] = subjects.map(|it| record.get(&it));
-        let _permit = self.readers.acquire().await.ok()?;
+        let _permit = self.request.grants.readers.acquire().await.ok()?;
         let (mut refs, said_at) = if let Some(saved) = list.response().filter(|_| allows(&list))
             && let Some(body) = self.read(saved).await
         {
@@ -265,7 +256,7 @@ impl OfferSearch<'_> {
         let targets = refs.targets();
         let names = targets.iter().map(|it| Subject::Revision(it.0.clone()));
         let names = names.collect();
-        let memory = &self.services.authorizer.rights.memory;
+        let memory = &self.request.services.authorizer.rights.memory;
         memory.recall(&record.repository.scope(), names).await;
         for (name, listed) in targets {
             let fact = record.get(&Subject::Revision(name.clone()));
@@ -284,12 +275,14 @@ impl OfferSearch<'_> {
     }
 
     async fn read(&self, saved: &SavedResponse) -> Option<Vec<u8>> {
-        let chunks = documents::open(&self.services.blobs, &self.record.repository, saved).await?;
+        let chunks =
+            documents::open(&self.request.services.blobs, &self.record.repository, saved).await?;
         Some(chunks.try_collect::<Vec<_>>().await.ok()?.concat())
     }
 
     fn json(&self, text: String) -> Option<HubCopy> {
-        let reservation = self.services.forwarder.buffers.reserve(text.len())?;
+        let buffers = &self.request.services.forwarder.buffers;
+        let reservation = buffers.reserve(text.len())?;
         Some(HubCopy::Json(reservation.hold(text.into())))
     }
 }

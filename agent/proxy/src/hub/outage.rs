@@ -60,10 +60,7 @@ impl HubRecord {
             return None;
         }
         let place = HubPlace::of(hub, wanted.url())?;
-        let query = match place.query {
-            Some(_) => None,
-            None => wanted.url().query(),
-        };
+        let query = wanted.url().query().filter(|_| place.query.is_none());
         Some(Self {
             authorizer: services.authorizer.clone(),
             repository: Repository {

@@ -44,10 +44,14 @@ pub(super) fn is_at_commit(url: &Uri) -> bool {
     split(url.path()).is_some_and(|(_, revision, _)| is_commit(revision))
 }
 
+pub(super) fn named_commit(response: &HeaderMap) -> Option<&str> {
+    let commit = response.get(COMMIT)?.to_str().ok()?;
+    is_commit(commit).then_some(commit)
+}
+
 /// Returns the file's URL at the commit that the hub's response names.
 pub(super) fn at_commit(url: &Uri, response: &HeaderMap) -> Option<Uri> {
-    let commit = response.get(COMMIT)?.to_str().ok();
-    let commit = commit.filter(|commit| is_commit(commit))?;
+    let commit = named_commit(response)?;
     let (repository, _, file) = split(url.path())?;
     let path = format!("{repository}/resolve/{commit}/{file}{}", query_suffix(url));
     let mut parts = url.clone().into_parts();
