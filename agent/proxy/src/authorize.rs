@@ -39,7 +39,7 @@ use tokio::time::{Instant, sleep};
 pub(crate) use self::ask::file as check_file;
 use self::files::FileChecks;
 pub(crate) use self::headers::DIGEST;
-use self::headers::{default_blob_headers, default_manifest_headers, known_manifest_type};
+use self::headers::{default_blob_headers, default_manifest_headers, manifest_of};
 pub(crate) use self::issued::IssuedToken;
 use self::issued::IssuedTokens;
 pub(crate) use self::outage::{Cover, OutageRights};
@@ -188,12 +188,8 @@ impl Authorizer {
         let answer = if !item.is_manifest {
             self.cache().record_length(repository, digest, length);
             Answer::Blob(digest, length)
-        } else if let Some(media_type) = known_manifest_type(response) {
-            Answer::Manifest(TagMeaning {
-                digest,
-                media_type,
-                length,
-            })
+        } else if let Some(meaning) = manifest_of(digest, length, response) {
+            Answer::Manifest(meaning)
         } else {
             return;
         };
@@ -296,18 +292,14 @@ impl Authorizer {
         response: &HeaderMap,
         at: Instant,
     ) {
-        let (principal, item) = (
-            self.principal(repository, client),
-            RepositoryItem::manifest(digest),
-        );
+        let principal = self.principal(repository, client);
+        let item = RepositoryItem::manifest(digest);
         for at in principal.knew_at(at) {
             self.record_content(repository, item, length, response, at);
         }
         self.record_admitted(repository, &principal, Some(digest), at);
-        let (query, headers) = (
-            AccessQuery::new(repository, &principal, item),
-            ask::forwarded_headers(response),
-        );
+        let query = AccessQuery::new(repository, &principal, item);
+        let headers = ask::forwarded_headers(response);
         let verdict = AccessVerdict::Granted { length, headers };
         self.cache().insert_response(query, verdict, at, at);
     }
@@ -415,10 +407,8 @@ impl Authorizer {
         let mut cache = self.cache();
         for blob in manifest.checked_blobs().iter().copied() {
             let query = AccessQuery::new(repository, principal, RepositoryItem::blob(blob.digest));
-            let (length, headers) = (
-                cache.length(repository, blob),
-                default_blob_headers(&blob.digest),
-            );
+            let length = cache.length(repository, blob);
+            let headers = default_blob_headers(&blob.digest);
             cache.insert_response(query, AccessVerdict::Granted { length, headers }, at, at);
         }
     }

@@ -2,7 +2,7 @@
 
 use darter_common::headers::list;
 use darter_images::manifest::{MANIFEST_TYPES, media_type};
-use darter_swarm::tags::ManifestType;
+use darter_swarm::tags::{ManifestType, TagMeaning};
 use darter_tracker::Digest;
 use http::header::{ACCEPT, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_TYPE, ETAG};
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -48,6 +48,15 @@ pub(crate) fn known_manifest_type(headers: &HeaderMap) -> Option<ManifestType> {
     let essence = value.split(';').next()?.trim();
     let is_named = |(name, _): &(&str, _)| essence.eq_ignore_ascii_case(name);
     Some(MANIFEST_TYPES.into_iter().find(is_named)?.1)
+}
+
+/// Returns the manifest that a response describes, if it is of a known type.
+pub(crate) fn manifest_of(digest: Digest, length: u64, headers: &HeaderMap) -> Option<TagMeaning> {
+    Some(TagMeaning {
+        digest,
+        media_type: known_manifest_type(headers)?,
+        length,
+    })
 }
 
 /// Returns whether a client's `Accept` names this type of manifest.

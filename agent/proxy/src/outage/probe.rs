@@ -18,7 +18,6 @@ use darter_images::SourceMemory;
 use darter_images::fact::{Answer, Scope, Subject};
 use darter_images::opinion::ProbeRequest;
 use darter_swarm::source::Trouble;
-use darter_swarm::tags::TagMeaning;
 use darter_upstream::{
     CERTIFICATE_MARK, Delegation, ProxyBody, SourceError, Upstream, content_length, trouble_of,
 };
@@ -28,7 +27,7 @@ use http_body_util::{BodyExt as _, Limited};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::authorize::headers::{is_page, known_manifest_type, named_digest};
+use crate::authorize::headers::{is_page, manifest_of, named_digest};
 
 /// The longest body that is read. A registry's error has under 1 KiB.
 const BODY_BYTES_MAX: usize = 16 * 1024;
@@ -240,19 +239,15 @@ impl Prober {
     fn record_tag(&self, source: &Source, headers: &HeaderMap, at: WallTime) {
         if let Some(path) = RegistryPath::parse(source.url.path())
             && let Resource::Tag(tag) = &path.resource
-            && let Some((digest, media_type)) =
-                named_digest(headers).zip(known_manifest_type(headers))
+            && let Some(digest) = named_digest(headers)
             && let Ok(Some(length)) = content_length(headers)
+            && let Some(meaning) = manifest_of(digest, length, headers)
         {
             let scope = Scope {
                 server: source.server.to_string(),
                 repository: path.repository(),
             };
-            let answer = Answer::Manifest(TagMeaning {
-                digest,
-                media_type,
-                length,
-            });
+            let answer = Answer::Manifest(meaning);
             self.memory
                 .record(&scope, Subject::Tag(tag.clone()), answer, at);
         }

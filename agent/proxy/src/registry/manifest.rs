@@ -22,7 +22,7 @@ use super::tags::TagQuery;
 use super::{complete, count};
 use crate::adapter::Adapter as _;
 use crate::authorize::DIGEST;
-use crate::authorize::headers::{known_manifest_type, named_digest};
+use crate::authorize::headers::{known_manifest_type, manifest_of, named_digest};
 use crate::body;
 use crate::open::first_range;
 use crate::outcome::{Basis, Failure, Refusal, Reply};
@@ -152,12 +152,7 @@ pub(super) fn granted(digest: Digest, length: u64, headers: &HeaderMap) -> Optio
     if length > MANIFEST_BYTES_MAX as u64 {
         return None;
     }
-    let media_type = known_manifest_type(headers)?;
-    Some(TagMeaning {
-        digest,
-        media_type,
-        length,
-    })
+    manifest_of(digest, length, headers)
 }
 
 /// Answers a HEAD for a manifest that the client has been granted.
