@@ -208,10 +208,7 @@ async fn blob(request: &RegistryRequest<'_>, digest: Digest) -> Result<Content, 
         RangeRequest::TooMany => return Err(Refusal::Ranges.into()),
         RangeRequest::Unsupported => Err(MissReason::Unusual),
         _ if wanted.has_any(&CONDITIONS) => Err(MissReason::Unusual),
-        _ => match request
-            .authorize(&wanted.origin, RepositoryItem::blob(digest))
-            .await
-        {
+        _ => match request.authorize(RepositoryItem::blob(digest)).await {
             AccessVerdict::Granted { length, headers } => {
                 request
                     .memory

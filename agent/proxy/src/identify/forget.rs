@@ -33,16 +33,11 @@ pub(crate) fn tags_of(mirror: &Mirror, image: &str) -> Option<BTreeSet<(Reposito
         ..origin(it.url)
     });
     let direct = direct.filter_map(|url| url.parse().ok()).map(origin);
-    Some(
-        direct
-            .chain(mirrored)
-            .filter_map(|it| tag_at(&it))
-            .collect(),
-    )
+    Some(direct.chain(mirrored).filter_map(tag_at).collect())
 }
 
-fn tag_at(origin: &BlobOrigin) -> Option<(Repository, String)> {
-    let (repository, path) = Repository::at(origin, WhenRegistryDown::Seen)?;
+fn tag_at(origin: BlobOrigin) -> Option<(Repository, String)> {
+    let (repository, path) = Repository::at(&origin, WhenRegistryDown::Seen)?;
     match path.resource {
         Resource::Tag(tag) => Some((repository, tag)),
         _ => None,

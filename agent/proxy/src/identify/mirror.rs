@@ -91,10 +91,8 @@ impl Mirror {
 
     /// Returns patterns for the configured registries, for the list of named registries.
     pub(super) fn patterns(&self) -> impl Iterator<Item = HostPattern> {
-        let servers = self
-            .remote
-            .iter()
-            .chain(self.via.iter().map(|via| &via.server));
+        let caches = self.via.iter().map(|via| &via.server);
+        let servers = self.remote.iter().chain(caches);
         servers.map(|server| server.address().into())
     }
 

@@ -51,11 +51,7 @@ impl Identifier {
             && !is_signed
             && !request.habits.has(Habit::SpeaksS3);
         let is_for_store = signature::is_in_header(headers) || !is_taken && !is_mirrored;
-        Ok(if is_for_store {
-            self.s3.default.clone()
-        } else {
-            None
-        })
+        Ok(self.s3.default.clone().filter(|_| is_for_store))
     }
 
     pub(super) fn at_store(

@@ -3,7 +3,6 @@
 //! A gateway without a back end answers too, with a 404, a 403 or a page. So do some working sources.
 //! The two differ in what the probe got while the source was serving, which is stored as a fact.
 
-use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +26,7 @@ use http_body_util::{BodyExt as _, Limited};
 use serde_json::Value;
 use tokio::time::timeout;
 
+use super::SOURCES_MAX;
 use crate::authorize::headers::{is_page, manifest_of, named_digest};
 
 /// The longest body that is read. A registry's error has under 1 KiB.
@@ -135,15 +135,11 @@ pub(crate) struct Prober {
 }
 
 impl Prober {
-    pub(super) fn new(
-        upstream: Arc<Upstream>,
-        memory: Arc<SourceMemory>,
-        sources_max: NonZeroUsize,
-    ) -> Self {
+    pub(super) fn new(upstream: Arc<Upstream>, memory: Arc<SourceMemory>) -> Self {
         Self {
             upstream,
             memory,
-            changes: Expiring::new(sources_max, Duration::MAX),
+            changes: Expiring::new(SOURCES_MAX, Duration::MAX),
         }
     }
 

@@ -22,12 +22,9 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::probe::{GATEWAY_TIMEOUT, ProbeError, Prober, Source, SourceRole, is_own};
-use super::{PATIENCE, Watch, handover};
+use super::{PATIENCE, SOURCES_MAX, Watch, handover};
 use crate::authorize::{OutageIdentity, Repository};
 use crate::background::BackgroundTasks;
-
-/// The sources whose state is kept. The least recently used starts afresh.
-const SOURCES_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
 /// The limited clients that are remembered, and for how long. Any other waits in full.
 const LIMITS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
@@ -97,7 +94,7 @@ impl Sources {
         metrics: Arc<Metrics>,
     ) -> Self {
         Self {
-            prober: Arc::new(Prober::new(upstream, memory.clone(), SOURCES_MAX)),
+            prober: Arc::new(Prober::new(upstream, memory.clone())),
             memory,
             opinion: OnceLock::new(),
             metrics,

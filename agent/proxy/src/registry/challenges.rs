@@ -33,6 +33,9 @@ static SCOPE: LazyLock<Option<Regex>> =
 /// credentials.
 type ChallengeKey = (Server, String, String, Credential);
 
+/// A registry and its token service.
+type RealmKey = (Server, Server);
+
 #[derive(Default)]
 pub(crate) struct Challenges {
     /// The latest challenges to clients without `Authorization`. An empty list means that they were
@@ -40,8 +43,8 @@ pub(crate) struct Challenges {
     last: Table<ChallengeKey, Vec<HeaderValue>, PLACES_MAX>,
     /// Whether the agent fetches a registry's tokens from a token service, and until when that
     /// holds.
-    realms: Table<(Server, Server), (bool, Instant), PLACES_MAX>,
-    pub(super) realm_probes: SingleFlight<(Server, Server), Option<bool>>,
+    realms: Table<RealmKey, (bool, Instant), PLACES_MAX>,
+    pub(super) realm_probes: SingleFlight<RealmKey, Option<bool>>,
     /// The URL of an anonymous token, at the token service that each registry has last named of its
     /// own accord.
     token_urls: Table<Server, Uri, PLACES_MAX>,
@@ -116,22 +119,15 @@ impl Challenges {
         Some(Source::of_tokens(registry, self.token_urls.get(registry)?))
     }
 
-    /// Records whether the agent fetches a registry's tokens from `realm`, for the next `lifetime`.
-    pub(super) fn record_realm(
-        &self,
-        registry: &Server,
-        realm: &Server,
-        is_used: bool,
-        lifetime: Duration,
-    ) {
-        let key = (registry.clone(), realm.clone());
+    /// Records whether the agent fetches a registry's tokens from a realm, for the next `lifetime`.
+    pub(super) fn record_realm(&self, key: RealmKey, is_used: bool, lifetime: Duration) {
         self.realms
             .insert(key, (is_used, Instant::now() + lifetime));
     }
 
     /// Returns what [`Self::record_realm`] has recorded, if that still holds.
-    pub(super) fn uses_realm(&self, registry: &Server, realm: &Server) -> Option<bool> {
-        let (is_used, until) = self.realms.get(&(registry.clone(), realm.clone()))?;
+    pub(super) fn uses_realm(&self, key: &RealmKey) -> Option<bool> {
+        let (is_used, until) = self.realms.get(key)?;
         (Instant::now() < until).then_some(is_used)
     }
 }

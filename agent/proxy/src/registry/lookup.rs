@@ -110,10 +110,7 @@ async fn with_own_grant(
 
 async fn by_digest(request: &RegistryRequest<'_>, digest: Digest) -> Found {
     let origin = &request.wanted.origin;
-    let (length, headers) = match request
-        .authorize(origin, RepositoryItem::manifest(digest))
-        .await
-    {
+    let (length, headers) = match request.authorize(RepositoryItem::manifest(digest)).await {
         AccessVerdict::Granted { length, headers } => (length, headers),
         // A registry that answered with a failure is asked again, so that the client gets its body.
         AccessVerdict::Unavailable(error) if !matches!(*error, SourceError::Failed(_)) => {
@@ -177,7 +174,8 @@ async fn resolved(request: &RegistryRequest<'_>, meaning: TagMeaning) -> Found {
     let Some(origin) = request.origin_of(item) else {
         return Ok(None);
     };
-    let headers = match request.authorize(&origin, item).await {
+    let authorizer = &request.services.authorizer;
+    let headers = match authorizer.check(&origin, &request.repository, item).await {
         AccessVerdict::Granted { length, headers } if length == meaning.length => headers,
         verdict => return challenge(verdict),
     };

@@ -238,12 +238,9 @@ impl<'a> RegistryRequest<'a> {
         authorizer.principal(&self.repository, self.wanted.headers())
     }
 
-    /// Checks whether the client may read `item` at `origin`.
-    pub(super) async fn authorize(
-        &self,
-        origin: &BlobOrigin,
-        item: RepositoryItem,
-    ) -> AccessVerdict {
+    /// Checks whether the client may read `item` at the URL that it has requested.
+    pub(super) async fn authorize(&self, item: RepositoryItem) -> AccessVerdict {
+        let origin = &self.wanted.origin;
         let authorizer = &self.services.authorizer;
         authorizer.check(origin, &self.repository, item).await
     }

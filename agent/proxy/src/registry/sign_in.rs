@@ -120,25 +120,24 @@ fn own_realm(request: &RegistryRequest<'_>, realm: Option<Uri>) -> Option<String
 async fn uses_realm(request: &RegistryRequest<'_>, url: Uri) -> Option<bool> {
     let (wanted, challenges) = (request.wanted, &request.memory.challenges);
     let realm = Server::of(&url).ok()?;
-    if let Some(is_used) = challenges.uses_realm(&wanted.contacted, &realm) {
+    let key = (wanted.contacted.clone(), realm.clone());
+    if let Some(is_used) = challenges.uses_realm(&key) {
         return Some(is_used);
     }
-    let key = (wanted.contacted.clone(), realm.clone());
-    challenges
-        .realm_probes
-        .share(key, probe_realm(request, realm, url))
-        .await
+    let probe = probe_realm(request, realm, url);
+    challenges.realm_probes.share(key, probe).await
 }
 
 async fn probe_realm(request: &RegistryRequest<'_>, realm: Server, url: Uri) -> Option<bool> {
     let (wanted, challenges) = (request.wanted, &request.memory.challenges);
     let (sources, began) = (&request.services.sources, Instant::now());
+    let key = (wanted.contacted.clone(), realm.clone());
     let source = Source::of_tokens(&wanted.contacted, url);
     let (is_down, lifetime) = match timeout(REACH_TIMEOUT, sources.prober.ask(&source)).await {
         Ok(Ok(it)) if keeps_agent_out(&it) => (false, SILENT_TTL),
         Ok(Ok(it)) if may_be_from_proxy(&realm, &it) => (true, FAILED_TTL),
         Ok(Ok(response)) => {
-            challenges.record_realm(&wanted.contacted, &realm, true, REACHABLE_TTL);
+            challenges.record_realm(key, true, REACHABLE_TTL);
             let root = request.repository.scope().root();
             let subject = Subject::Realm(realm.to_string());
             let memory = &request.rights().memory;
@@ -160,7 +159,7 @@ async fn probe_realm(request: &RegistryRequest<'_>, realm: Server, url: Uri) -> 
     if !is_used {
         tracing::debug!(%realm, "a token service is out of reach, so clients go there directly");
     }
-    challenges.record_realm(&wanted.contacted, &realm, is_used, lifetime);
+    challenges.record_realm(key, is_used, lifetime);
     Some(is_used)
 }
 

@@ -160,7 +160,7 @@ impl TokenRequest<'_> {
         if let (Ok(realm), Err(SourceError::Dial(_))) = (Server::of(realm), &response) {
             // The next challenge finds out whether only the client can get there.
             let challenges = &self.memory.challenges;
-            challenges.record_realm(&self.target.registry, &realm, false, Duration::ZERO);
+            challenges.record_realm((self.target.registry.clone(), realm), false, Duration::ZERO);
         }
         let (response, body) = forwarder
             .hold(Answer::of(response?, url), token::RESPONSE_BYTES_MAX)
