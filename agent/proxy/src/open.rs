@@ -72,11 +72,9 @@ pub(crate) async fn open(services: &Services, content: &Content) -> Outcome {
         Err(NotServed::Miss(reason, detail)) => (reason, detail),
     };
     if let (MissReason::Uncached, Some(task)) = (reason, content.task) {
-        let is_blob = matches!(content.kind, ContentKind::Blob { .. });
-        let what = if is_blob {
-            "registry for a blob"
-        } else {
-            "source for a file"
+        let what = match content.kind {
+            ContentKind::Blob { .. } => "registry for a blob",
+            _ => "source for a file",
         };
         tracing::warn!(%task, error = detail, "falling back to the {what}");
         services.metrics.fallback(FallbackReason::NoCache);
@@ -91,17 +89,10 @@ async fn from_swarm(services: &Services, content: &Content) -> Result<Reply, Not
     let client = &content.origin.headers;
     let mut requested = range::requested(client);
     let Some(length) = *length else {
-        let name = match requested {
-            RangeRequest::Whole => content.task,
-            _ => None,
+        return match (requested, content.task) {
+            (RangeRequest::Whole, Some(name)) => unmeasured(services, content, name, headers).await,
+            _ => Err(MissReason::Unsuited.into()),
         };
-        return unmeasured(
-            services,
-            content,
-            name.ok_or(MissReason::Unsuited)?,
-            headers,
-        )
-        .await;
     };
     if matches!(requested, RangeRequest::One(_) | RangeRequest::Several(_))
         && !if_range_holds(client, headers)
@@ -122,15 +113,12 @@ async fn from_swarm(services: &Services, content: &Content) -> Result<Reply, Not
     let task = content.task.ok_or(MissReason::Unsuited)?;
     let ranges = resolve_ranges(&requested, length)?;
     let request = BlobRequest {
-        task,
-        length,
-        origin: content.origin.clone(),
         range: ranges.first().cloned().unwrap_or(0..length),
         further: ranges.iter().skip(1).cloned().collect(),
         is_file: identity.is_none(),
         intent: content.intent,
-        holds_out: false,
         client: identity.flatten(),
+        ..BlobRequest::whole(task, length, content.origin.clone())
     };
     let start = ranges.last().map_or(0, |it| it.start);
     let first = first_range(services, request).await?;
@@ -145,12 +133,9 @@ async fn from_swarm(services: &Services, content: &Content) -> Result<Reply, Not
         let report = move |error: &BoxError, sent_bytes| {
             // The file may have changed, which the client's retry must find out.
             authorizer.files.forget(&origin);
-            let report = || {
-                blobs
-                    .clone()
-                    .found_wrong(name, Evidence::sent_before(start + sent_bytes))
-            };
-            error.downcast_ref().is_some_and(aborts).then(report)
+            let evidence = Evidence::sent_before(start + sent_bytes);
+            let is_aborted = error.downcast_ref().is_some_and(aborts);
+            is_aborted.then(|| blobs.clone().found_wrong(name, evidence))
         };
         response = response.map(|it| body::reporting(it, report));
     }
@@ -307,11 +292,7 @@ async fn from_source(
             .headers()
             .get(DIGEST)
             .is_some_and(|it| *it == digest.to_string());
-    let damaged = if is_vouched || is_named {
-        content.task
-    } else {
-        None
-    };
+    let damaged = content.task.filter(|_| is_vouched || is_named);
     let guard = content.guard.as_ref();
     let guard = guard.filter(|it| (it.aborts)(&PullError::Poisoned));
     let (head, whole) = response.into_parts();
@@ -327,11 +308,8 @@ async fn from_source(
     for name in damaged.into_iter().chain(guard.map(|it| it.name)) {
         let blobs = services.blobs.clone();
         whole = body::reporting(whole, move |error, sent_bytes| {
-            is_wrong(error).then(|| {
-                blobs
-                    .clone()
-                    .found_wrong(name, Evidence::sent_before(sent_bytes))
-            })
+            let evidence = Evidence::sent_before(sent_bytes);
+            is_wrong(error).then(|| blobs.clone().found_wrong(name, evidence))
         });
     }
     Ok(Response::from_parts(head, whole))
@@ -349,15 +327,9 @@ async fn check_resumption(
     length: u64,
 ) -> Result<(), Refusal> {
     let client = &content.origin.headers;
-    let guard = if client.contains_key(IF_RANGE) {
-        None
-    } else {
-        content.guard.as_ref()
-    };
-    for name in [guard.map(|it| it.name), content.task]
-        .into_iter()
-        .flatten()
-    {
+    let guard = content.guard.as_ref().map(|it| it.name);
+    let guard = guard.filter(|_| !client.contains_key(IF_RANGE));
+    for name in guard.into_iter().chain(content.task) {
         let checked = services
             .blobs
             .check_resumption(name, length, content.intent, range);

@@ -7,11 +7,10 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use http::header::{
-    ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, HeaderMap, HeaderValue,
-};
+use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use http::{Response, StatusCode};
 
+use super::ranged_response;
 use crate::body::{self, AnswerBody};
 
 /// Frames `content`, which has the bytes of `parts` of a blob of `length` bytes, one after the other.
@@ -57,14 +56,10 @@ pub(super) fn response(
     let all = body::into_chunks(content).0.map_ok(frame).try_flatten();
     let all = all.chain(stream::iter([Ok(Bytes::from(trailer))]));
 
-    headers.remove(CONTENT_RANGE);
-    headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-    headers.insert(CONTENT_LENGTH, bytes.into());
     let kind = format!("multipart/byteranges; boundary={boundary}");
     headers.remove(CONTENT_TYPE);
     headers.extend(HeaderValue::try_from(kind).map(|it| (CONTENT_TYPE, it)));
-    let mut response = Response::new(body::streamed(all, Some(bytes)));
+    let mut response = ranged_response(body::streamed(all, Some(bytes)), headers, None, bytes);
     *response.status_mut() = StatusCode::PARTIAL_CONTENT;
-    *response.headers_mut() = headers;
     response
 }
