@@ -13,7 +13,7 @@ use std::sync::Arc;
 use darter_common::cache_control::CacheControl;
 use darter_common::headers::list;
 use darter_common::metrics::MissReason;
-use darter_upstream::BlobOrigin;
+use darter_upstream::{BlobOrigin, retain};
 use futures_util::future::BoxFuture;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, VARY};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
@@ -97,22 +97,13 @@ impl<'a> IndexRequest<'a> {
     /// Reads the page that should link to the package's server, with the client's login.
     async fn prove(&self, proof: &LinkProof) -> Result<(), Failure> {
         let mut origin = proof.page.clone();
-        CONDITIONS
-            .iter()
-            .for_each(|name| drop(origin.headers.remove(name)));
-        origin
-            .headers
-            .insert(ACCEPT, HeaderValue::from_static(PAGE_TYPES));
-        origin
-            .headers
-            .insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
+        let headers = &mut origin.headers;
+        retain(headers, |name| !CONDITIONS.contains(name));
+        headers.insert(ACCEPT, HeaderValue::from_static(PAGE_TYPES));
+        headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
         match self.page(origin, "").await {
-            Ok(Reply {
-                response,
-                basis: Basis::Other,
-                ..
-            }) => {
-                let mut page = Limited::new(response, SEARCHED_BYTES_MAX);
+            Ok(reply) if reply.basis == Basis::Other => {
+                let mut page = Limited::new(reply.response, SEARCHED_BYTES_MAX);
                 while self.unproven().is_some() && matches!(page.frame().await, Some(Ok(_))) {}
             }
             Err(failure) if failure.is_outage() || failure.challenge().is_some() => {
@@ -131,18 +122,11 @@ impl<'a> IndexRequest<'a> {
     /// client would get its target's links as they are.
     async fn page(&self, mut origin: BlobOrigin, agent_origin: &str) -> Outcome {
         rewrite::ask_readable(&mut origin.headers);
-        let answer = self
-            .services
-            .forwarder
-            .read(&Method::GET, &origin, true)
-            .await?;
+        let (forwarder, upstream) = (&self.services.forwarder, &self.services.upstream);
+        let answer = forwarder.read(&Method::GET, &origin, true).await?;
         // Only the client has its login for another server, which may then list other packages.
-        let is_foreign = !self
-            .services
-            .upstream
-            .is_same_server(&answer.url, &origin.url);
+        let is_foreign = !upstream.is_same_server(&answer.url, &origin.url);
         if is_foreign && is_personal(answer.response.headers()) {
-            let forwarder = &self.services.forwarder;
             let redirect = forwarder.read(&Method::GET, &origin, false).await?;
             return Ok(Reply::new(forwarder.success(redirect)?, left_to_client()));
         }
@@ -152,7 +136,7 @@ impl<'a> IndexRequest<'a> {
             [&origin.url, &answer.url],
             agent_origin,
         );
-        let response = self.services.forwarder.success(answer)?;
+        let response = forwarder.success(answer)?;
         let kind: String = list(response.headers(), &CONTENT_TYPE).collect();
         let response = match page {
             Some(mut page)

@@ -9,7 +9,8 @@ use darter_common::headers::list;
 use darter_store::verify::BlobHasher;
 use darter_swarm::times;
 use darter_upstream::{
-    BlobOrigin, ProbeResponse, SourceError, Upstream, has_login, is_encoded, strip_hop_by_hop,
+    BlobOrigin, ProbeResponse, SourceError, Upstream, has_login, is_encoded, retain,
+    strip_hop_by_hop,
 };
 use futures_util::TryStreamExt as _;
 use http::header::{
@@ -108,9 +109,7 @@ pub(crate) async fn file(upstream: &Upstream, origin: &BlobOrigin, by_get: bool)
     strip_hop_by_hop(&mut headers);
     headers.remove(CONTENT_LOCATION);
     if probe.response.status() == StatusCode::PARTIAL_CONTENT {
-        BODY_CHECKSUMS
-            .iter()
-            .for_each(|name| drop(headers.remove(*name)));
+        retain(&mut headers, |it| !BODY_CHECKSUMS.contains(&it.as_str()));
     }
     if probe.own_url.path() != origin.url.path() && probe.own_url.query().is_none() {
         let path = probe.own_url.path().try_into();

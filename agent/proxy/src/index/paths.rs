@@ -72,11 +72,7 @@ impl<'a> PackagePath<'a> {
         let server = unescape(server)?;
         server.parse::<HostPort>().ok()?;
         Some(Self {
-            digest: if path.ends_with(METADATA_SUFFIX) {
-                None
-            } else {
-                digest
-            },
+            digest: digest.filter(|_| !path.ends_with(METADATA_SUFFIX)),
             page: if page.is_empty() {
                 usual_page(path)
             } else {

@@ -70,11 +70,8 @@ impl Answerer {
             let (second, result) = self.send(second.into()).await;
             let result = self.open(&second, result).await;
             wanted = second;
-            if result
-                .as_ref()
-                .err()
-                .is_none_or(|it| it.challenge().is_some())
-            {
+            let failure = result.as_ref().err();
+            if failure.is_none_or(|it| it.challenge().is_some()) {
                 outcome = result;
             }
         }
@@ -151,17 +148,9 @@ impl Answerer {
 
     async fn preview(&self, ways: Vec<(Arc<Wanted>, Verdict)>) -> Option<OfferKind> {
         for (wanted, verdict) in ways {
-            if let Some(offer) = self
-                .adapters
-                .of(&wanted)
-                .offer(policy(&wanted, verdict))
-                .await
-            {
-                return Some(
-                    offer
-                        .said_at
-                        .map_or(OfferKind::SignIn, |_| OfferKind::Content),
-                );
+            let adapter = self.adapters.of(&wanted);
+            if let Some(Offer { said_at, .. }) = adapter.offer(policy(&wanted, verdict)).await {
+                return Some(said_at.map_or(OfferKind::SignIn, |_| OfferKind::Content));
             }
         }
         None
