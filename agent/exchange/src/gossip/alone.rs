@@ -68,12 +68,8 @@ impl fmt::Display for AloneStatus {
             write!(
                 f,
                 ". Check that other members can reach this node at its advertised address {ip} \
-                 (node.advertise), "
-            )?;
-            write!(
-                f,
-                "that firewalls allow {port}/udp or {port}/tcp, and that secret_file and \
-                 node.cluster are the same on all nodes"
+                 (node.advertise), that firewalls allow {port}/udp or {port}/tcp, and that \
+                 secret_file and node.cluster are the same on all nodes"
             )?;
         }
         Ok(())

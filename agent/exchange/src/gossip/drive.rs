@@ -81,13 +81,11 @@ pub(super) struct GossipLoop {
     alone_warning: AloneWarning,
     /// One byte longer than the largest datagram, to detect oversized ones.
     buffer: Box<[u8; DATAGRAM_BYTES_MAX + 1]>,
-    /// False once the seeds can no longer change.
-    follows_seeds: bool,
     leaves_at: Option<Instant>,
-    families_checked_at: Option<Instant>,
+    families_due: Instant,
     /// `None` until a datagram has arrived over TCP.
     over_tcp_due: Option<Instant>,
-    foreign_logged: Option<Instant>,
+    foreign_log_due: Instant,
     foreign_count: u64,
 }
 
@@ -110,11 +108,10 @@ impl GossipLoop {
             announcer,
             alone_warning,
             buffer: Box::new([0; DATAGRAM_BYTES_MAX + 1]),
-            follows_seeds: true,
             leaves_at: None,
-            families_checked_at: None,
+            families_due: now(),
             over_tcp_due: None,
-            foreign_logged: None,
+            foreign_log_due: now(),
             foreign_count: 0,
         }
     }
@@ -147,10 +144,8 @@ impl GossipLoop {
                     Some(command) => self.handle_command(command, now()),
                     None => return,
                 },
-                changed = self.parts.seeds.changed(), if self.follows_seeds => match changed {
-                    true => self.update_seeds(),
-                    false => self.follows_seeds = false,
-                },
+                // This is false at once if the seeds can no longer change.
+                true = self.parts.seeds.changed() => self.update_seeds(),
                 () = tokio::time::sleep_until(due.into()) => {}
             }
             // Timers also run while datagrams keep arriving, or a busy node would never probe.
@@ -204,19 +199,14 @@ impl GossipLoop {
     /// Checks which address families can reach other hosts. Networks may come up late or go down.
     fn update_families(&mut self) {
         let now = now();
-        if self
-            .families_checked_at
-            .is_some_and(|last| now.duration_since(last) < FAMILIES_INTERVAL)
-        {
+        if now < self.families_due {
             return;
         }
-        self.families_checked_at = Some(now);
+        self.families_due = now + FAMILIES_INTERVAL;
         let own = self.parts.membership.me().gossip.ip();
         let [v4, v6] = route::has_route_out();
-        let (v4, v6) = (
-            v4 || own.is_ipv4(),
-            self.parts.listen.is_ipv6() && (v6 || own.is_ipv6()),
-        );
+        let v4 = v4 || own.is_ipv4();
+        let v6 = self.parts.listen.is_ipv6() && (v6 || own.is_ipv6());
         self.parts.membership.set_families(Families { v4, v6 });
     }
 
@@ -285,12 +275,9 @@ impl GossipLoop {
         });
         if let DropReason::OtherCluster(_) = reason {
             self.foreign_count += 1;
-            if self
-                .foreign_logged
-                .is_none_or(|last| now.duration_since(last) >= FOREIGN_LOG_INTERVAL)
-            {
+            if now >= self.foreign_log_due {
                 let count = std::mem::take(&mut self.foreign_count);
-                self.foreign_logged = Some(now);
+                self.foreign_log_due = now + FOREIGN_LOG_INTERVAL;
                 let own = &self.parts.key;
                 tracing::warn!(
                     %from,
