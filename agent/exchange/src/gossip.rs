@@ -17,12 +17,9 @@ use std::time::Duration;
 
 use darter_common::metrics::Metrics;
 use darter_discovery::Seeds;
-use darter_swarm::identity::{ClusterKeys, NodeKey};
-use darter_swarm::membership::{Membership, MembershipError};
+use darter_swarm::membership::MembershipError;
 use darter_swarm::rendezvous;
 use darter_tracker::{Geometry, NodeId, Role, TaskId};
-use rand::SeedableRng;
-use rand::rngs::{StdRng, SysRng};
 use tokio::sync::{Mutex, broadcast, mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -37,15 +34,8 @@ mod socket;
 pub use alone::AloneStatus;
 pub use darter_swarm::membership::{Member, MembershipEvent, Roster};
 
-use drive::{GossipCommand, GossipLoop, GossipState};
-use socket::{GossipSocket, GossipTunnels};
+use drive::{GossipCommand, GossipState};
 
-/// Requests queued for the gossip task, which drains them at once. Events beyond this are dropped
-/// and counted.
-const COMMAND_QUEUE_MAX: usize = 256;
-/// Events buffered for a lagging receiver. Beyond this it gets the number that it missed and reads
-/// the roster instead.
-const EVENT_QUEUE_MAX: usize = 1024;
 /// The longest time that leaving takes, regardless of the network.
 pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -113,81 +103,6 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    /// Binds the socket and starts the task. Must be called within a tokio runtime.
-    ///
-    /// The boot epoch comes from `node`. `seeds` is a running [`darter_discovery::Discovery`] or a
-    /// list that the caller maintains. The task follows it as long as its sender lives, and reports
-    /// back whether a member has responded. This node's own address in it is ignored.
-    ///
-    /// # Errors
-    /// The error names the problem with the configuration or the system.
-    pub fn start(
-        settings: &GossipSettings,
-        keys: Arc<ClusterKeys>,
-        node: Arc<NodeKey>,
-        seeds: impl Into<Seeds>,
-        metrics: Arc<Metrics>,
-    ) -> Result<Self, GossipError> {
-        if settings.advertise.is_unspecified() || settings.advertise.is_multicast() {
-            return Err(GossipError::Advertise(settings.advertise));
-        }
-        let bind_error = |source| GossipError::Bind {
-            address: settings.listen,
-            source,
-        };
-        let socket = GossipSocket::bind(settings.listen).map_err(bind_error)?;
-        let local = socket.local_addr().map_err(bind_error)?;
-        let me = Member {
-            id: node.id(),
-            gossip: SocketAddr::new(settings.advertise, local.port()),
-            peer: SocketAddr::new(settings.advertise, settings.peer_port),
-            epoch: node.signer().epoch,
-            role: settings.role,
-            zone: settings.zone,
-        };
-        let rng = StdRng::try_from_rng(&mut SysRng).map_err(|_| GossipError::Randomness)?;
-        let key = format!("{:08x}", u32::from_be_bytes(keys.sending().0));
-        let membership = Membership::new(me, keys, node, rng)?;
-        tracing::info!(
-            listen = %local,
-            key,
-            "gossip started; all nodes of a cluster show the same key"
-        );
-        metrics.members.set(1);
-        let (roster_sender, roster) = watch::channel(Arc::new(membership.roster()));
-        let (commands, command_rx) = mpsc::channel(COMMAND_QUEUE_MAX);
-        let (events, _) = broadcast::channel(EVENT_QUEUE_MAX);
-        let state = GossipState::default();
-        let seeds = seeds.into();
-        let gossip_loop = GossipLoop::new(drive::GossipParts {
-            socket,
-            tunnels: settings.tcp.then(|| GossipTunnels::bind(local)),
-            membership,
-            commands: command_rx,
-            seeds: seeds.clone(),
-            listen: local,
-            may_change_address: settings.advertise_found,
-            key,
-            roster: roster_sender,
-            state: state.clone(),
-            events: events.clone(),
-            metrics: metrics.clone(),
-        });
-        let task = Mutex::new(Some(AbortOnDropHandle::new(tokio::spawn(
-            gossip_loop.run(),
-        ))));
-        Ok(Self {
-            local,
-            commands,
-            roster,
-            state,
-            events,
-            metrics,
-            seeds,
-            task,
-        })
-    }
-
     /// Returns the address that the socket is bound to.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {

@@ -12,14 +12,25 @@ use darter_common::route;
 use darter_discovery::Seeds;
 use darter_swarm::announce::Announcer;
 use darter_swarm::holdings::Holdings;
+use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_swarm::membership::seal::DATAGRAM_BYTES_MAX;
 use darter_swarm::membership::{DropReason, Families, Membership, MembershipEvent, Roster};
 use darter_tracker::{Geometry, NodeId, TaskId};
-use tokio::sync::{broadcast, mpsc, watch};
+use rand::SeedableRng;
+use rand::rngs::{StdRng, SysRng};
+use tokio::sync::{Mutex, broadcast, mpsc, watch};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::alone::{self, AloneStatus, AloneWarning};
 use super::socket::{GossipSocket, GossipTunnels};
+use super::{Gossip, GossipError, GossipSettings, Member};
 
+/// Requests queued for the gossip task, which drains them at once. Events beyond this are dropped
+/// and counted.
+const COMMAND_QUEUE_MAX: usize = 256;
+/// Events buffered for a lagging receiver. Beyond this it gets the number that it missed and reads
+/// the roster instead.
+const EVENT_QUEUE_MAX: usize = 1024;
 /// Datagrams read per iteration before other inputs are handled.
 const RECEIVE_BATCH: usize = 64;
 /// How long a leaving node stays to repeat its announcement and to prove to unknown members that it
@@ -55,28 +66,24 @@ pub(super) struct GossipState {
     pub(super) over_tcp: watch::Sender<BTreeSet<NodeId>>,
 }
 
-/// The resources that the task owns.
-pub(super) struct GossipParts {
-    pub(super) socket: GossipSocket,
+/// The resources and the state that the task owns.
+struct GossipLoop {
+    socket: GossipSocket,
     /// `None` if TCP is disabled.
-    pub(super) tunnels: Option<GossipTunnels>,
-    pub(super) membership: Membership,
-    pub(super) commands: mpsc::Receiver<GossipCommand>,
-    pub(super) seeds: Seeds,
+    tunnels: Option<GossipTunnels>,
+    membership: Membership,
+    commands: mpsc::Receiver<GossipCommand>,
+    seeds: Seeds,
     /// The address that the socket is bound to.
-    pub(super) listen: SocketAddr,
+    listen: SocketAddr,
     /// Whether this node may change its advertised address.
-    pub(super) may_change_address: bool,
+    may_change_address: bool,
     /// The id of this node's sealing key, formatted as in the reasons for dropping a datagram.
-    pub(super) key: String,
-    pub(super) roster: watch::Sender<Arc<Roster>>,
-    pub(super) state: GossipState,
-    pub(super) events: broadcast::Sender<MembershipEvent>,
-    pub(super) metrics: Arc<Metrics>,
-}
-
-pub(super) struct GossipLoop {
-    parts: GossipParts,
+    key: String,
+    roster: watch::Sender<Arc<Roster>>,
+    state: GossipState,
+    events: broadcast::Sender<MembershipEvent>,
+    metrics: Arc<Metrics>,
     announcer: Announcer,
     alone_warning: AloneWarning,
     /// One byte longer than the largest datagram, to detect oversized ones.
@@ -99,13 +106,69 @@ fn ahead_of_clock(epoch: u64) -> Option<Duration> {
         .filter(|ahead| *ahead >= Duration::from_secs(1))
 }
 
-impl GossipLoop {
-    pub(super) fn new(parts: GossipParts) -> Self {
-        let (announcer, alone_warning) = (Announcer::new(now()), AloneWarning::new(now()));
-        parts.state.alone_since.send_replace(alone_warning.since());
-        Self {
-            parts,
-            announcer,
+impl Gossip {
+    /// Binds the socket and starts the task. Must be called within a tokio runtime.
+    ///
+    /// The boot epoch comes from `node`. `seeds` is a running [`darter_discovery::Discovery`] or a
+    /// list that the caller maintains. The task follows it as long as its sender lives, and reports
+    /// back whether a member has responded. This node's own address in it is ignored.
+    ///
+    /// # Errors
+    /// The error names the problem with the configuration or the system.
+    pub fn start(
+        settings: &GossipSettings,
+        keys: Arc<ClusterKeys>,
+        node: Arc<NodeKey>,
+        seeds: impl Into<Seeds>,
+        metrics: Arc<Metrics>,
+    ) -> Result<Self, GossipError> {
+        if settings.advertise.is_unspecified() || settings.advertise.is_multicast() {
+            return Err(GossipError::Advertise(settings.advertise));
+        }
+        let bind_error = |source| GossipError::Bind {
+            address: settings.listen,
+            source,
+        };
+        let socket = GossipSocket::bind(settings.listen).map_err(bind_error)?;
+        let local = socket.local_addr().map_err(bind_error)?;
+        let me = Member {
+            id: node.id(),
+            gossip: SocketAddr::new(settings.advertise, local.port()),
+            peer: SocketAddr::new(settings.advertise, settings.peer_port),
+            epoch: node.signer().epoch,
+            role: settings.role,
+            zone: settings.zone,
+        };
+        let rng = StdRng::try_from_rng(&mut SysRng).map_err(|_| GossipError::Randomness)?;
+        let key = format!("{:08x}", u32::from_be_bytes(keys.sending().0));
+        let membership = Membership::new(me, keys, node, rng)?;
+        tracing::info!(
+            listen = %local,
+            key,
+            "gossip started; all nodes of a cluster show the same key"
+        );
+        metrics.members.set(1);
+        let (roster_sender, roster) = watch::channel(Arc::new(membership.roster()));
+        let (commands, command_rx) = mpsc::channel(COMMAND_QUEUE_MAX);
+        let (events, _) = broadcast::channel(EVENT_QUEUE_MAX);
+        let state = GossipState::default();
+        let seeds = seeds.into();
+        let alone_warning = AloneWarning::new(now());
+        state.alone_since.send_replace(alone_warning.since());
+        let gossip_loop = GossipLoop {
+            socket,
+            tunnels: settings.tcp.then(|| GossipTunnels::bind(local)),
+            membership,
+            commands: command_rx,
+            seeds: seeds.clone(),
+            listen: local,
+            may_change_address: settings.advertise_found,
+            key,
+            roster: roster_sender,
+            state: state.clone(),
+            events: events.clone(),
+            metrics: metrics.clone(),
+            announcer: Announcer::new(now()),
             alone_warning,
             buffer: Box::new([0; DATAGRAM_BYTES_MAX + 1]),
             leaves_at: None,
@@ -113,11 +176,26 @@ impl GossipLoop {
             over_tcp_due: None,
             foreign_log_due: now(),
             foreign_count: 0,
-        }
+        };
+        let task = Mutex::new(Some(AbortOnDropHandle::new(tokio::spawn(
+            gossip_loop.run(),
+        ))));
+        Ok(Self {
+            local,
+            commands,
+            roster,
+            state,
+            events,
+            metrics,
+            seeds,
+            task,
+        })
     }
+}
 
+impl GossipLoop {
     /// Runs until the node leaves or the handle is dropped.
-    pub(super) async fn run(mut self) {
+    async fn run(mut self) {
         self.update_seeds();
         loop {
             self.update_families();
@@ -130,32 +208,32 @@ impl GossipLoop {
             }
             let due = self.next_deadline();
             tokio::select! {
-                received = self.parts.socket.receive(self.buffer.as_mut_slice()) => match received {
+                received = self.socket.receive(self.buffer.as_mut_slice()) => match received {
                     Ok((length, from)) => self.receive(length, from, now()),
                     Err(error) => {
                         tracing::warn!(%error, "the gossip socket failed");
                         tokio::time::sleep(SOCKET_RETRY_DELAY).await;
                     }
                 },
-                Some((from, datagram)) = GossipTunnels::receive(self.parts.tunnels.as_mut()) => {
+                Some((from, datagram)) = GossipTunnels::receive(self.tunnels.as_mut()) => {
                     self.handle_tcp(from, &datagram, now());
                 }
-                command = self.parts.commands.recv() => match command {
+                command = self.commands.recv() => match command {
                     Some(command) => self.handle_command(command, now()),
                     None => return,
                 },
                 // This is false at once if the seeds can no longer change.
-                true = self.parts.seeds.changed() => self.update_seeds(),
+                true = self.seeds.changed() => self.update_seeds(),
                 () = tokio::time::sleep_until(due.into()) => {}
             }
             // Timers also run while datagrams keep arriving, or a busy node would never probe.
-            self.parts.membership.handle_timer(now());
+            self.membership.handle_timer(now());
         }
     }
 
     fn next_deadline(&self) -> Instant {
         let due = [
-            self.parts.membership.poll_timeout(),
+            self.membership.poll_timeout(),
             self.announcer.poll_timeout(),
             self.leaves_at,
             self.alone_warning.due(),
@@ -173,14 +251,14 @@ impl GossipLoop {
                 self.announcer
                     .announce(held, published, &mut rand::rng(), now);
                 let dropped = self.announcer.take_dropped();
-                self.parts.metrics.gossip_events_dropped.inc_by(dropped);
+                self.metrics.gossip_events_dropped.inc_by(dropped);
             }
             GossipCommand::Withdraw(task) => {
                 self.announcer.withdraw(task, self.published(&task), now);
             }
-            GossipCommand::Zone(zone) => self.parts.membership.set_zone(zone, now),
+            GossipCommand::Zone(zone) => self.membership.set_zone(zone, now),
             GossipCommand::Leave => {
-                self.parts.membership.leave(now);
+                self.membership.leave(now);
                 self.leaves_at = Some(now + LEAVE_LINGER);
             }
         }
@@ -188,12 +266,11 @@ impl GossipLoop {
 
     fn update_seeds(&mut self) {
         self.choose_address();
-        let seeds = self.parts.seeds.take();
-        self.parts
-            .metrics
+        let seeds = self.seeds.take();
+        self.metrics
             .seeds
-            .set(i64::try_from(self.parts.seeds.found()).unwrap_or(i64::MAX));
-        self.parts.membership.set_seeds(seeds, now());
+            .set(i64::try_from(self.seeds.found()).unwrap_or(i64::MAX));
+        self.membership.set_seeds(seeds, now());
     }
 
     /// Checks which address families can reach other hosts. Networks may come up late or go down.
@@ -203,29 +280,28 @@ impl GossipLoop {
             return;
         }
         self.families_due = now + FAMILIES_INTERVAL;
-        let own = self.parts.membership.me().gossip.ip();
+        let own = self.membership.me().gossip.ip();
         let [v4, v6] = route::has_route_out();
         let v4 = v4 || own.is_ipv4();
-        let v6 = self.parts.listen.is_ipv6() && (v6 || own.is_ipv6());
-        self.parts.membership.set_families(Families { v4, v6 });
+        let v6 = self.listen.is_ipv6() && (v6 || own.is_ipv6());
+        self.membership.set_families(Families { v4, v6 });
     }
 
     /// Advertises this node's address on the seeds' network. This only happens while it is alone,
     /// because members keep the address that they know.
     fn choose_address(&mut self) {
-        if !self.parts.may_change_address || self.alone_warning.since().is_none() {
+        if !self.may_change_address || self.alone_warning.since().is_none() {
             return;
         }
         let named = self
-            .parts
             .seeds
             .named()
             .into_iter()
             .map(|seed| seed.ip().to_canonical());
         let reachable = named
-            .filter(|ip| ip.is_ipv4() || self.parts.listen.is_ipv6())
+            .filter(|ip| ip.is_ipv4() || self.listen.is_ipv6())
             .take(ROUTE_LOOKUPS_MAX);
-        let current = self.parts.membership.me().gossip.ip();
+        let current = self.membership.me().gossip.ip();
         if let Some(ip) =
             alone::better_address(current, reachable.filter_map(route::source_address_for))
         {
@@ -234,15 +310,14 @@ impl GossipLoop {
                 instead_of = %current,
                 "advertising the address from which the seeds are reached"
             );
-            self.parts.membership.set_address(ip, now());
+            self.membership.set_address(ip, now());
         }
     }
 
     fn receive(&mut self, length: usize, from: SocketAddr, now: Instant) {
         self.handle(length, from, now);
         for _ in 1..RECEIVE_BATCH {
-            let Some((length, from)) = self.parts.socket.try_receive(self.buffer.as_mut_slice())
-            else {
+            let Some((length, from)) = self.socket.try_receive(self.buffer.as_mut_slice()) else {
                 return;
             };
             self.handle(length, from, now);
@@ -251,14 +326,14 @@ impl GossipLoop {
 
     fn handle(&mut self, length: usize, from: SocketAddr, now: Instant) {
         let datagram = &self.buffer[..length];
-        if let Err(reason) = self.parts.membership.handle_datagram(from, datagram, now) {
+        if let Err(reason) = self.membership.handle_datagram(from, datagram, now) {
             self.record_drop(from, reason, now);
         }
     }
 
     fn handle_tcp(&mut self, from: SocketAddr, datagram: &[u8], now: Instant) {
         self.over_tcp_due.get_or_insert(now);
-        let membership = &mut self.parts.membership;
+        let membership = &mut self.membership;
         if let Err(reason) = membership.handle_tcp_datagram(from, datagram, now) {
             self.record_drop(from, reason, now);
         }
@@ -266,7 +341,7 @@ impl GossipLoop {
 
     fn record_drop(&mut self, from: SocketAddr, reason: DropReason, now: Instant) {
         tracing::trace!(%from, %reason, "a gossip datagram was dropped");
-        self.parts.metrics.dropped(match reason {
+        self.metrics.dropped(match reason {
             DropReason::Malformed => metrics::DatagramDropReason::Malformed,
             DropReason::OtherCluster(_) => metrics::DatagramDropReason::OtherCluster,
             DropReason::Forged => metrics::DatagramDropReason::Forged,
@@ -278,7 +353,7 @@ impl GossipLoop {
             if now >= self.foreign_log_due {
                 let count = std::mem::take(&mut self.foreign_count);
                 self.foreign_log_due = now + FOREIGN_LOG_INTERVAL;
-                let own = &self.parts.key;
+                let own = &self.key;
                 tracing::warn!(
                     %from,
                     count,
@@ -291,18 +366,18 @@ impl GossipLoop {
 
     /// Returns the quarters of `task` that this node has last gossiped.
     fn published(&self, task: &TaskId) -> Option<u8> {
-        let holdings = self.parts.state.holdings.borrow();
-        holdings.announced_by(self.parts.membership.me().id, task)
+        let holdings = self.state.holdings.borrow();
+        holdings.announced_by(self.membership.me().id, task)
     }
 
     fn flush_events(&mut self) {
-        let holdings = &self.parts.state.holdings;
+        let holdings = &self.state.holdings;
         while let Some(body) = self.announcer.poll_event(now()) {
-            match self.parts.membership.publish(body) {
+            match self.membership.publish(body) {
                 Ok(signed) => holdings.send_modify(|it| _ = it.apply(&signed.event)),
                 Err(error) => {
                     tracing::debug!(%error, "an event was not published");
-                    self.parts.metrics.gossip_events_dropped.inc();
+                    self.metrics.gossip_events_dropped.inc();
                 }
             }
         }
@@ -311,23 +386,23 @@ impl GossipLoop {
     /// Publishes pending events and sends pending datagrams.
     async fn flush_core(&mut self) {
         let mut roster_changed = false;
-        while let Some(event) = self.parts.membership.poll_event() {
+        while let Some(event) = self.membership.poll_event() {
             roster_changed |= self.apply_event(&event);
             // Having no receiver is not an error.
-            let _ = self.parts.events.send(event);
+            let _ = self.events.send(event);
         }
         if roster_changed {
-            let roster = self.parts.membership.roster();
+            let roster = self.membership.roster();
             let count = roster.members.len() + 1;
             self.announcer.set_members(count);
-            self.parts.metrics.members.set(count as i64);
-            self.parts.roster.send_replace(Arc::new(roster));
+            self.metrics.members.set(count as i64);
+            self.roster.send_replace(Arc::new(roster));
         }
-        while let Some((to, datagram)) = self.parts.membership.poll_transmit() {
-            self.parts.socket.send(to, &datagram).await;
+        while let Some((to, datagram)) = self.membership.poll_transmit() {
+            self.socket.send(to, &datagram).await;
         }
-        while let Some(transmit) = self.parts.membership.poll_tcp_transmit() {
-            if let Some(tunnels) = &self.parts.tunnels {
+        while let Some(transmit) = self.membership.poll_tcp_transmit() {
+            if let Some(tunnels) = &self.tunnels {
                 tunnels.send(&transmit);
             }
         }
@@ -339,15 +414,15 @@ impl GossipLoop {
             return;
         }
         self.over_tcp_due = Some(now + OVER_TCP_INTERVAL);
-        let members: BTreeSet<_> = self.parts.membership.members_over_tcp().collect();
+        let members: BTreeSet<_> = self.membership.members_over_tcp().collect();
         let count = i64::try_from(members.len()).unwrap_or(i64::MAX);
-        self.parts.metrics.members_over_tcp.set(count);
-        self.parts.state.over_tcp.send_replace(members);
+        self.metrics.members_over_tcp.set(count);
+        self.state.over_tcp.send_replace(members);
     }
 
     /// Applies an event and returns whether the roster changed.
     fn apply_event(&mut self, event: &MembershipEvent) -> bool {
-        let holdings = &self.parts.state.holdings;
+        let holdings = &self.state.holdings;
         match event {
             MembershipEvent::Up(member) => {
                 holdings.send_modify(|it| it.member_up(member.id));
@@ -355,7 +430,7 @@ impl GossipLoop {
             }
             MembershipEvent::Down(node) => {
                 holdings.send_modify(|it| it.member_down(*node));
-                self.parts.metrics.members_lost.inc();
+                self.metrics.members_lost.inc();
                 tracing::debug!(member = %node, "a member is down");
             }
             MembershipEvent::Event(signed) => {
@@ -403,8 +478,8 @@ impl GossipLoop {
 
     fn publish_alone_state(&self) {
         let since = self.alone_warning.since();
-        self.parts.state.alone_since.send_replace(since);
-        self.parts.seeds.set_joined(since.is_none());
+        self.state.alone_since.send_replace(since);
+        self.seeds.set_joined(since.is_none());
     }
 
     /// Warns that no member responds, if members were expected and the warning is due.
@@ -415,7 +490,7 @@ impl GossipLoop {
             _ => return,
         };
         self.choose_address();
-        let alone = AloneStatus::new(since, &self.parts.seeds, self.parts.membership.me().gossip);
+        let alone = AloneStatus::new(since, &self.seeds, self.membership.me().gossip);
         if alone.is_problem() {
             tracing::warn!("{alone}");
         }

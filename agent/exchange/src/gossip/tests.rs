@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 
+use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_tracker::{Digest, PieceSize};
 
 use super::*;
