@@ -92,7 +92,7 @@ impl NodeHandle {
         metrics: Arc<Metrics>,
         homes: impl FnOnce(Arc<WireTracker>) -> Arc<T>,
     ) -> (Self, JoinHandle<()>) {
-        let view = Arc::new(AgentView::new(id, store.clone(), peers));
+        let view = Arc::new(AgentView::new(id, store, peers));
         let (pull_sender, pulls) = mpsc::channel(QUEUE_MAX);
         let (peer_sender, peers) = mpsc::channel(QUEUE_MAX);
         let (tracker_sender, tracker) = mpsc::channel(QUEUE_MAX);
@@ -106,7 +106,7 @@ impl NodeHandle {
         let handle = Self {
             tracker: Arc::new(GossipTracker {
                 view: view.clone(),
-                search: HolderSearch::new(view.clone(), store),
+                search: HolderSearch::new(view.clone()),
                 completed: broadcast::Sender::new(COMPLETED_BACKLOG),
                 events: tracker_sender,
                 reach: reach_receiver,

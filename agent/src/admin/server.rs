@@ -180,7 +180,7 @@ impl AdminState {
         let totals = SourceTotals {
             registry_bytes: self.metrics.registry_bytes.get(),
             passed_bytes: self.metrics.past_swarm_bytes(),
-            peers: self.tally.peers(),
+            peers: self.pulls.tally.peers(),
         };
         let mut sources = serde_json::json!(totals);
         sources["spare_bytes"] = self.spare_bytes().into();

@@ -12,7 +12,6 @@ use darter_exchange::gossip::tracker::GossipTracker;
 use darter_exchange::introductions::MemberNames;
 use darter_exchange::pull::Pulls;
 use darter_exchange::reports::MemberReports;
-use darter_exchange::tally::SourceTally;
 use darter_images::Images;
 use darter_proxy::Proxy;
 use darter_store::Store;
@@ -63,8 +62,6 @@ impl Readiness {
 pub struct AdminState {
     /// The agent's metrics.
     pub metrics: Arc<Metrics>,
-    /// The bytes received from each peer.
-    pub tally: Arc<SourceTally>,
     /// The members and their known holdings; `None` without peers.
     pub gossip: Option<Arc<Gossip>>,
     /// The discovered addresses; `None` without peers.

@@ -21,7 +21,6 @@ use darter_discovery::Discovery;
 use darter_exchange::gossip::tracker::GossipTracker;
 use darter_exchange::gossip::{Gossip, LEAVE_TIMEOUT};
 use darter_exchange::pull::Pulls;
-use darter_exchange::tally::SourceTally;
 use darter_images::Images;
 use darter_proxy::{ListenerKind, NEXT_REQUEST_MAX, Proxy};
 use darter_store::Store;
@@ -122,7 +121,6 @@ pub struct RunningAgent {
 pub(super) struct Backend {
     pub(super) id: NodeId,
     pub(super) metrics: Arc<Metrics>,
-    pub(super) tally: Arc<SourceTally>,
     /// `None` without a secret, as is `discovery`.
     pub(super) peers: Option<PeerNetwork>,
     pub(super) discovery: Option<Discovery>,

@@ -16,7 +16,6 @@ use darter_exchange::introductions::MemberNames;
 use darter_exchange::node::NodeHandle;
 use darter_exchange::pull::{BlobBorrower, PullContext, Pulls, repair};
 use darter_exchange::reports::MemberReports;
-use darter_exchange::tally::SourceTally;
 use darter_exchange::traces::{self, TraceExporter, Traces};
 use darter_exchange::upload::requests::PeerRequests;
 use darter_exchange::upload::{ReportHold, ServeImages, Uploader};
@@ -148,7 +147,6 @@ async fn backend(
             zone,
         ))
     });
-    let tally = Arc::new(SourceTally::default());
     let (gossip, transport) = peers.clone().unzip();
     let pulls = Pulls::new(PullContext {
         store: store.clone(),
@@ -163,7 +161,6 @@ async fn backend(
         piece_size: config.piece_size,
         sizes: config.sizes,
         metrics: metrics.clone(),
-        tally: tally.clone(),
         traces: traces(config, &node, upstream, &tasks),
     });
     // A seed exists to keep blobs, and an image is shared by name only if one node has all of it.
@@ -181,7 +178,6 @@ async fn backend(
     let backend = Backend {
         id: node.id(),
         metrics,
-        tally,
         peers,
         discovery,
         tracker,
@@ -369,7 +365,6 @@ impl Backend {
         let readiness = Readiness::default();
         Arc::new(AdminState {
             metrics: self.metrics.clone(),
-            tally: self.tally.clone(),
             gossip: self.gossip(),
             seeds: self.discovery.as_ref().map(Seeds::from),
             tracker: self.tracker.clone(),

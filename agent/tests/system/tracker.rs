@@ -59,7 +59,6 @@ impl TrackerNode {
             piece_size: PieceSizeRule::Auto,
             sizes: Sizes::DEFAULT,
             metrics: member.metrics.clone(),
-            tally: Arc::default(),
             traces: darter_exchange::traces::Traces::default(),
         });
         let stopping = CancellationToken::new();

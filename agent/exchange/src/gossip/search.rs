@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use darter_common::lock::lock;
-use darter_store::Store;
 use darter_swarm::node::{Finding, reading_time};
 use darter_swarm::times;
 use darter_swarm::wire::{Holder, Open, SearchFrame};
@@ -54,16 +53,14 @@ type Findings = mpsc::Sender<Finding>;
 /// Searches for holders.
 pub(crate) struct HolderSearch {
     view: Arc<AgentView>,
-    store: Arc<Store>,
     /// The members that have not answered their last question. No search waits for them.
     silent: Mutex<BTreeSet<NodeId>>,
 }
 
 impl HolderSearch {
-    pub(crate) fn new(view: Arc<AgentView>, store: Arc<Store>) -> Arc<Self> {
+    pub(crate) fn new(view: Arc<AgentView>) -> Arc<Self> {
         Arc::new(Self {
             view,
-            store,
             silent: Mutex::default(),
         })
     }
@@ -154,19 +151,19 @@ impl HolderSearch {
     /// Reports this node's pieces. A blob that only its runtime has is verified first.
     async fn look(&self, task: TaskId, findings: &Findings) {
         let (started_at, mut reported_at) = (Instant::now(), None);
-        while let Some(blob) = self.store.unread_runtime_blob(task).await
+        while let Some(blob) = self.view.store.unread_runtime_blob(task).await
             && blob.length > 0
             && started_at.elapsed() < reading_time(blob.length)
         {
             if reported_at.is_none_or(|at: Instant| at.elapsed() >= READING_INTERVAL) {
                 reported_at = Some(Instant::now());
-                self.store.mark_needed(task);
+                self.view.store.mark_needed(task);
                 let _ = findings.send(Finding::Reading).await;
             }
             sleep(times::MOMENT).await;
         }
-        let stored = self.store.look(&task).filter(|(_, have)| !have.is_empty());
-        if let Some((geometry, have)) = stored {
+        let stored = self.view.store.look(&task);
+        if let Some((geometry, have)) = stored.filter(|(_, have)| !have.is_empty()) {
             let holder = Holder {
                 member: self.view.me(),
                 geometry,

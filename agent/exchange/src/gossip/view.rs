@@ -14,7 +14,7 @@ use super::Gossip;
 /// The [`NodeView`] of an agent.
 pub(crate) struct AgentView {
     me: NodeId,
-    store: Arc<Store>,
+    pub(super) store: Arc<Store>,
     /// `None` for an agent without a secret: it has no peers and is its own home.
     peers: Option<(Arc<Gossip>, Transport)>,
 }

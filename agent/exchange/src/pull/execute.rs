@@ -77,7 +77,7 @@ pub(super) async fn fetch_pieces(
         // Count before writing: the write that completes the blob ends the pull, and this job with
         // it.
         context.metrics.received(way, length);
-        context.tally.record_peer(peer.addr, length);
+        pulls.tally.record_peer(peer.addr, length);
         handle.inflow.account.add_peer(peer.id, length);
         handle.piece_log.record_arrival(*piece, proof.signer.node());
         limit.count(length);

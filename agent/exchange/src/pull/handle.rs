@@ -87,8 +87,6 @@ pub struct PullContext {
     pub sizes: Sizes,
     /// Counters.
     pub metrics: Arc<Metrics>,
-    /// Bytes received per source.
-    pub tally: Arc<SourceTally>,
     /// Spans for a trace collector.
     pub traces: Traces,
 }
@@ -122,6 +120,8 @@ pub struct Pulls {
     pub(super) ranges: RangeMemory,
     pub(super) range_limits: RangeLimits,
     pub(crate) notes: Notes,
+    /// Bytes received per source.
+    pub tally: SourceTally,
     /// Finishes the reads after a hand-over.
     pub successor: Successor,
 }
@@ -233,6 +233,7 @@ impl Pulls {
             ranges: RangeMemory::default(),
             range_limits: RangeLimits::default(),
             notes: Notes::new(),
+            tally: SourceTally::default(),
             successor: Successor::default(),
         })
     }

@@ -131,7 +131,7 @@ impl PageFeed {
     /// Returns the byte counts since the agent started, including those of the top senders.
     fn sources(&self) -> serde_json::Value {
         let metrics = &self.admin.metrics;
-        let mut peers: Vec<_> = self.admin.tally.peers().into_iter().collect();
+        let mut peers: Vec<_> = self.admin.pulls.tally.peers().into_iter().collect();
         peers.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
         peers.truncate(MEMBERS_MAX);
         json!({

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::metrics::PieceOrigin;
-use darter_store::{DiskSpace, HashedBytes, StoreSettings};
+use darter_store::{DiskSpace, HashedBytes, Store, StoreSettings};
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_tracker::{Bitmap, Geometry, PieceIndex, PieceSize, Role};
 use darter_transport::{Transport, TransportMode};
@@ -107,8 +107,8 @@ async fn every_holder_is_found_past_earlier_and_mute_members() {
         let gossip = Arc::new(gossip.unwrap());
         seeds.insert(gossip.local_addr());
         let store = store(dir.path(), &key, number % 3 == 0).await;
-        let view = AgentView::new(key.id(), store.clone(), Some((gossip, transport.clone())));
-        let search = HolderSearch::new(Arc::new(view), store);
+        let view = AgentView::new(key.id(), store, Some((gossip, transport.clone())));
+        let search = HolderSearch::new(Arc::new(view));
         searches.push(search.clone());
         jobs.spawn(async move {
             let mut streams = JoinSet::new();
