@@ -35,9 +35,9 @@ struct PartialPiece {
     /// that started last.
     arrival: u64,
     parts: Vec<Bytes>,
-    /// Bytes received since readers were last woken, and the time of that wake-up.
+    /// Bytes received since readers were last woken, and the time from which any wake them.
     unnotified_bytes: usize,
-    notified_at: Option<Instant>,
+    notify_at: Option<Instant>,
 }
 
 /// One piece of one run, until it is stored or its response breaks off.
@@ -98,11 +98,9 @@ impl PieceArrival<'_> {
         partial.unnotified_bytes += bytes.len();
         let now = Instant::now();
         if partial.unnotified_bytes >= NOTIFY_BYTES
-            || partial.notified_at.is_none_or(|notified_at| {
-                now.saturating_duration_since(notified_at) >= NOTIFY_INTERVAL
-            })
+            || partial.notify_at.is_none_or(|due| now >= due)
         {
-            (partial.unnotified_bytes, partial.notified_at) = (0, Some(now));
+            (partial.unnotified_bytes, partial.notify_at) = (0, Some(now + NOTIFY_INTERVAL));
             drop(pieces);
             self.owner.changes.send_modify(|count| *count += 1);
         }

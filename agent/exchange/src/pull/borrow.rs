@@ -101,9 +101,8 @@ impl BlobBorrower {
             return;
         };
         let message = unreadable.map(|error| error.to_string());
-        if let Some(message) = message
-            .as_ref()
-            .filter(|message| self.last_error.as_ref() != Some(*message))
+        if message != self.last_error
+            && let Some(message) = &message
         {
             tracing::warn!(
                 "some blobs of the container runtime cannot be shared: {message}; the agent's user \

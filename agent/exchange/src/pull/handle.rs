@@ -290,7 +290,8 @@ impl Pulls {
         let geometry = self.geometry(&task, length)?;
         let bytes = self.bytes_to_claim(&task, geometry, ranges);
         let blob = self.claim(task, geometry, bytes).await?;
-        let room = self.context.queue.reserve().await?;
+        let PullQueue(queue) = &self.context.queue;
+        let room = queue.reserve().await.or(Err(PullError::Stopping))?;
         let serial = self.next_serial.fetch_add(1, Ordering::Relaxed);
         let (failed, failure) = watch::channel(None);
         let handle = Arc::new(PullHandle {
@@ -307,7 +308,11 @@ impl Pulls {
             piece_log: PieceLog::default(),
             has_served: AtomicBool::new(false),
             prefetchers: AtomicUsize::new(0),
-            events: self.context.queue.sender(PullId { task, serial }, failure),
+            events: PullSender {
+                queue: queue.clone(),
+                id: PullId { task, serial },
+                failed: failure,
+            },
         });
         let alone = lock(&self.distrusted).contains_key(&task);
         lock(&self.pulls).insert(task, handle.clone());

@@ -76,10 +76,8 @@ impl Pulls {
             if self.context.store.is_lent(&task) {
                 continue;
             }
-            let (geometry, key) = (
-                self.geometry(&task, length)?,
-                Arc::clone(&self.context.node),
-            );
+            let geometry = self.geometry(&task, length)?;
+            let key = Arc::clone(&self.context.node);
             let sign = move |piece, digest| key.sign_piece(&task, &geometry, piece, digest);
             if self.context.store.lend(task, geometry, place, sign).await? {
                 self.announce_to_home(task).await;

@@ -63,16 +63,14 @@ impl RangeMemory {
     /// Returns the survey of a task whose holders have announced `gossiped`.
     pub(super) fn survey(&self, task: TaskId, gossiped: Vec<(NodeId, u8)>) -> Arc<Survey> {
         let mut surveys = self.surveys.lock();
-        surveys
-            .get(&task)
-            .filter(|it| clock::since(it.at) < times::STALE && it.gossiped == gossiped)
-            .cloned()
-            .unwrap_or_else(|| {
-                let (at, held) = (clock::now(), OnceCell::new());
-                let survey = Arc::new(Survey { at, gossiped, held });
-                surveys.put(task, survey.clone());
-                survey
-            })
+        let is_valid = |it: &Survey| clock::since(it.at) < times::STALE && it.gossiped == gossiped;
+        if let Some(survey) = surveys.get(&task).filter(|it| is_valid(it)) {
+            return survey.clone();
+        }
+        let (at, held) = (clock::now(), OnceCell::new());
+        let survey = Arc::new(Survey { at, gossiped, held });
+        surveys.put(task, survey.clone());
+        survey
     }
 
     /// Returns the recently read blob that an excerpt belongs to. Any other task is its own original.

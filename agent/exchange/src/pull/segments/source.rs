@@ -86,12 +86,9 @@ pub(super) struct SourceClaim {
 impl SourceClaim {
     /// Requests the claim. A node without a home to ask always gets it.
     pub(super) async fn acquire(file: &SegmentedFile) -> Option<Self> {
+        let mut claim = Self::without_home(file);
         // The home may grant the claim even if this future is cancelled.
-        let mut claim = Self {
-            file: file.clone(),
-            is_held: true,
-            is_used: false,
-        };
+        claim.is_held = true;
         claim.is_held = claim.register().await;
         claim.is_held.then_some(claim)
     }
@@ -141,8 +138,7 @@ impl Drop for SourceClaim {
             return;
         }
         let (pulls, task) = (self.file.pulls.clone(), self.file.name);
-        let loops = pulls.loops.clone();
-        loops.spawn(async move {
+        self.file.pulls.loops.spawn(async move {
             let tracker = &pulls.context.tracker;
             if let Some(home) = tracker.home(&task) {
                 // If the call is lost, the home notices that the claim is no longer renewed.

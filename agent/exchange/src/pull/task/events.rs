@@ -81,28 +81,12 @@ pub(crate) enum PullInput {
 #[derive(Clone, Debug)]
 pub struct PullQueue(pub(crate) mpsc::Sender<PullInput>);
 
-impl PullQueue {
-    /// Waits for room in the queue. The input can then be sent without waiting.
-    pub(in crate::pull) async fn reserve(&self) -> Result<mpsc::Permit<'_, PullInput>, PullError> {
-        self.0.reserve().await.map_err(|_| PullError::Stopping)
-    }
-
-    /// Returns the sender for one pull. The pull is over when the sender of `failed` is dropped.
-    pub(in crate::pull) fn sender(
-        &self,
-        id: PullId,
-        failed: watch::Receiver<Option<PullError>>,
-    ) -> PullSender {
-        let queue = self.0.clone();
-        PullSender { queue, id, failed }
-    }
-}
-
 /// The way from one pull's clients and jobs to the node's loop.
 pub(in crate::pull) struct PullSender {
-    queue: mpsc::Sender<PullInput>,
-    pub(super) id: PullId,
-    failed: watch::Receiver<Option<PullError>>,
+    pub(in crate::pull) queue: mpsc::Sender<PullInput>,
+    pub(in crate::pull) id: PullId,
+    /// The pull is over when the sender of this is dropped.
+    pub(in crate::pull) failed: watch::Receiver<Option<PullError>>,
 }
 
 impl PullSender {

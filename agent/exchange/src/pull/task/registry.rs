@@ -220,15 +220,14 @@ impl PullIo {
         };
         let (task, trouble) = (self.id().task, error.trouble());
         self.status.last_error = chain(&error);
+        let is_trial = node.pull(&task).is_some_and(|it| it.task.is_trial(run));
+        // Most likely a cache that does not have the blob yet and only serves it whole.
+        let is_uncached = matches!(trouble, Trouble::WholeOnly)
+            && pieces.count < self.shared().blob.geometry().pieces()
+            && !is_excerpt(&task);
         match trouble {
             _ if matches!(error, SourceError::Mismatch) => return self.status.fail(error.into()),
-            _ if node.pull(&task).is_some_and(|it| it.task.is_trial(run)) => {
-                return node.tell(&task, now, |it| it.handle_origin_failed(run, trouble, now));
-            }
-            // Most likely a cache that does not have the blob yet and only serves it whole.
-            Trouble::WholeOnly
-                if pieces.count < self.shared().blob.geometry().pieces() && !is_excerpt(&task) =>
-            {
+            _ if is_trial || is_uncached => {
                 return node.tell(&task, now, |it| it.handle_origin_failed(run, trouble, now));
             }
             Trouble::WholeOnly | Trouble::Unsuited => {
