@@ -19,8 +19,9 @@ const KILLS: u64 = 20;
 /// Three layers that download concurrently.
 const LAYERS_BYTES: [usize; 3] = [(96 << 20) + 99, (64 << 20) + 7, (48 << 20) + 1];
 
-/// The origin's rate, so that kills hit at many offsets.
-const ORIGIN_MEGABITS: u32 = 400;
+/// The origin's rate, so that kills hit at many offsets. A run reads on while it stores a piece, so
+/// a faster origin would make the loss depend on the machine's speed.
+const ORIGIN_MEGABITS: u32 = 160;
 
 /// Large enough to dwarf socket buffers.
 const PIECE_BYTES: u64 = 4 << 20;
