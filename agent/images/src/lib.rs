@@ -99,7 +99,7 @@ pub struct Images {
 impl Images {
     /// Creates the service, blocking briefly to load the kept images. `peers` is `None` for an
     /// agent without a secret.
-    pub async fn open(
+    pub async fn new(
         config: &Config,
         store: Arc<Store>,
         pulls: Arc<Pulls>,

@@ -167,7 +167,7 @@ async fn backend(
     if config.node.role == Role::Node && !config.repositories.shares_or_keeps() {
         pulls.drop_spare_layers();
     }
-    let images = Images::open(
+    let images = Images::new(
         config,
         store.clone(),
         pulls.clone(),

@@ -414,7 +414,10 @@ async fn a_challenge_has_its_text_and_a_wrong_login_is_tried_once() {
         ("/files/a?token=a", None),
     ] {
         let before = source.seen().len();
-        assert_eq!(ask(&way, Method::GET, path, login).await, 401);
+        match login {
+            Some(_) => assert_text(path, login).await,
+            None => assert_eq!(ask(&way, Method::GET, path, login).await, 401),
+        }
         assert_text(path, login).await;
         assert_text(path, login).await;
         assert_eq!(source.seen().len() - before, 3, "{path}, {login:?}");
