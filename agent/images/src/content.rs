@@ -148,15 +148,6 @@ impl ContentStore {
         file.ok()?.modified().ok()
     }
 
-    /// Returns whether the cache has a part of its own, and not the runtime's.
-    pub(crate) fn has_pulled(&self, part: ImagePart) -> bool {
-        self.is_cached(part)
-            && self
-                .store
-                .find(&part.task())
-                .is_some_and(|it| !it.is_in_runtime())
-    }
-
     fn is_cached(&self, part: ImagePart) -> bool {
         // The task IDs of files look like digests, but an image must not list them.
         part.task().content() == Some(part.digest)

@@ -315,8 +315,7 @@ impl Blob {
     }
 
     /// Returns whether the bytes belong to a container runtime.
-    #[must_use]
-    pub fn is_in_runtime(&self) -> bool {
+    pub(super) fn is_in_runtime(&self) -> bool {
         self.is_borrowed() && !self.is_lent()
     }
 

@@ -1,7 +1,7 @@
 //! Opens the facts of 0.3.0, which took an artifact's word for the blobs of its repository.
 //!
-//! Such a claim looks like any other fact. One stays if an image of its repository lists the blob, or
-//! if this node has cached the blob for that repository alone. A pull brings back the true ones.
+//! Such a claim looks like any other fact. It ends if the blob is a layer of another repository's
+//! image, or is not on this node. A pull brings back a true one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,23 +36,19 @@ impl SourceMemory {
         }
         let scopes = lock(&self.exchange.table).scopes().clone();
         // Only named registries share blobs among repositories.
-        let named = scopes
-            .iter()
-            .filter_map(|(it, facts)| Some((it, image_repository(facts)?, facts)));
-        let named = Vec::from_iter(named);
-        let mut owners: BTreeMap<Digest, BTreeSet<&str>> = BTreeMap::new();
-        for &(_, repository, facts) in &named {
-            for blob in blobs(facts) {
-                owners.entry(blob.digest).or_default().insert(repository);
-            }
-        }
-        for (scope, _, facts) in named {
+        let named = Vec::from_iter(scopes.iter().filter(|it| image_repository(it.1).is_some()));
+        let (mut in_images, mut claims) = (BTreeSet::new(), Vec::new());
+        for (scope, facts) in named {
             let checked = checked_blobs(facts, content).await;
-            for blob in blobs(facts) {
-                let has_one_owner = owners.get(&blob.digest).is_some_and(|it| it.len() == 1);
-                if !(checked.contains(&blob.digest) || has_one_owner && content.has_pulled(blob)) {
-                    lock(&self.exchange.table).remove(scope, &Subject::Blob(blob.digest));
-                }
+            let claimed = blobs(facts)
+                .into_iter()
+                .filter(|it| !checked.contains(&it.digest));
+            claims.extend(claimed.map(|it| (scope, it)));
+            in_images.extend(checked);
+        }
+        for (scope, blob) in claims {
+            if in_images.contains(&blob.digest) || !content.has_all(&[blob]).await {
+                lock(&self.exchange.table).remove(scope, &Subject::Blob(blob.digest));
             }
         }
         self.exchange.changed.notify_one();
@@ -116,10 +112,20 @@ mod tests {
             )
         };
         let (memory, layer) = (open(), store(path, &json!("private"), None));
-        for (name, manifest) in [
-            ("r/owner", image(layer)),
-            ("r/forger", json!({"layers": [entry(layer)]})),
-        ] {
+        let [chart, elsewhere] = ["chart", "elsewhere"].map(|it| store(path, &json!(it), None));
+        std::fs::remove_file(path.join("sha256").join(elsewhere.digest.hex())).unwrap();
+        let repositories = [
+            ("r/owner", layer),
+            ("r/forger", layer),
+            ("r/far", elsewhere),
+            ("r/staging", chart),
+            ("r/production", chart),
+        ];
+        for (name, layer) in repositories {
+            let manifest = match name {
+                "r/owner" => image(layer),
+                _ => json!({"layers": [entry(layer)]}),
+            };
             let manifest = store(path, &manifest, Some(ManifestType::OciImage));
             for (subject, answer) in [
                 (Subject::Name, Answer::Text(name.into())),
@@ -138,12 +144,12 @@ mod tests {
         let after_start = async || {
             let memory = open();
             memory.migrate(&content).await;
-            ["r/owner", "r/forger"].map(|it| memory.had_blob(it, layer.digest))
+            repositories.map(|(name, layer)| memory.had_blob(name, layer.digest))
         };
         memory.save().await;
-        assert_eq!(after_start().await, [true, true]);
+        assert_eq!(after_start().await, [true; 5]);
         let unmarked = lock(&memory.exchange.table).scopes().clone();
         saved::write(FILE, path, &unmarked).await.unwrap();
-        assert_eq!(after_start().await, [true, false]);
+        assert_eq!(after_start().await, [true, false, false, true, true]);
     }
 }
