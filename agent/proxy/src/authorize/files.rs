@@ -28,7 +28,7 @@ const CHECKS_MAX: usize = 1024;
 #[derive(Default)]
 pub(crate) struct FileChecks {
     checks: Table<blake3::Hash, Arc<FileCheck>, CHECKS_MAX>,
-    /// Whether a login, or else a URL, has passed its last check.
+    /// The logins that a server has accepted, and the requests that it has last refused.
     pub(crate) accepted: Table<blake3::Hash, bool, CHECKS_MAX>,
 }
 

@@ -23,28 +23,28 @@ pub(super) async fn describe(
     by_get: bool,
 ) -> AccessVerdict {
     let accepted = &services.authorizer.files.accepted;
-    // A login is in doubt until its server has accepted it. A link may work only once.
-    let is_login = file.headers.contains_key(AUTHORIZATION) && file.url.query().is_none();
-    let key = match file.url.authority().filter(|_| is_login) {
-        Some(it) => blake3::keyed_hash(
-            Credential::of(&file.headers).as_bytes(),
-            it.as_str().as_bytes(),
-        ),
-        None => file.key(),
-    };
-    let by_get = by_get || !accepted.get(&key).unwrap_or(!is_login);
-    let verdict = check_file(&services.upstream, file, by_get).await;
-    let is_refused =
-        matches!(&verdict, AccessVerdict::Refused(it) if matches!(it.status().as_u16(), 401 | 403));
-    accepted.insert(key, !is_refused);
+    let server = file.url.host().unwrap_or_default().as_bytes();
+    let login = blake3::keyed_hash(Credential::of(&file.headers).as_bytes(), server);
+    // A link may work only once.
+    let may_repeat = file.headers.contains_key(AUTHORIZATION) && file.url.query().is_none();
+    let is_new = may_repeat && accepted.get(&login).is_none();
+    let is_in_doubt = is_new || accepted.get(&file.key()) == Some(false);
+    let verdict = check_file(&services.upstream, file, by_get || is_in_doubt).await;
+    accepted.lock().pop(&file.key());
     match &verdict {
-        AccessVerdict::Granted { headers, .. } | AccessVerdict::Unmeasured { headers }
-            if !by_get && name::omits_login(file, headers) =>
-        {
-            check_file(&services.upstream, file, true).await
+        AccessVerdict::Granted { headers, .. } | AccessVerdict::Unmeasured { headers } => {
+            accepted.insert(login, true);
+            // Only a HEAD has the checksums of the whole file.
+            if !by_get && is_in_doubt != name::omits_login(file, headers) {
+                return Box::pin(describe(services, file, !is_in_doubt)).await;
+            }
         }
-        _ => verdict,
+        AccessVerdict::Refused(it) if matches!(it.status().as_u16(), 401 | 403) => {
+            accepted.insert(file.key(), false);
+        }
+        _ => {}
     }
+    verdict
 }
 
 /// Returns whether the client may read `file`, which the swarm began to open at `began`.
