@@ -20,6 +20,7 @@ use crate::context::Store;
 use crate::partial::BlobFiles;
 use crate::state::{BlobState, BlobStatus};
 use crate::verify::BlobHasher;
+use crate::writeback::POLL_INTERVAL;
 
 /// Limit on the bytes that should arrive ahead of the reader.
 const WINDOW_BYTES_MAX: u64 = 256 << 20;
@@ -30,12 +31,15 @@ const WINDOWS: u64 = 4;
 /// About the time in which a batch is hashed.
 const HASH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The bytes that a reader gets of a truncated blob.
-pub struct HashedPrefix {
-    /// Their count.
-    pub length: u64,
-    /// The digest's state after them.
-    pub hasher: BlobHasher,
+/// After so many polls, a reader goes on with its next chunk.
+const HASH_POLLS_MAX: u32 = 100;
+
+/// The place at which a reader leaves a truncated blob.
+pub struct EarlyEnd {
+    /// The first byte that it does not get.
+    pub offset: u64,
+    /// The digest's state there, if the reader has begun at the blob's start.
+    pub hasher: Option<BlobHasher>,
 }
 
 impl BlobState {
@@ -46,7 +50,6 @@ impl BlobState {
     fn may_give_up(&self) -> bool {
         !(self.is_transient || self.is_truncated || self.keeps_copy)
             && self.awaits_writeback
-            && self.reader_at.is_some()
             && self.outcome() == BlobStatus::Incomplete
     }
 }
@@ -82,6 +85,7 @@ impl Blob {
     /// Makes the blob transient, unless its copy is needed. Returns how many pieces should arrive
     /// ahead of the reader from then on.
     pub fn make_transient(&self) -> Option<u32> {
+        self.with_state(|state| state.reader_at)?;
         let bytes = WINDOW_BYTES_MAX.min(self.context.buffer_usage.bytes_max() / WINDOWS);
         let window = bytes / u64::from(self.geometry.piece_size().bytes());
         self.give_up(|state| state.is_transient = true)
@@ -104,15 +108,15 @@ impl Blob {
     }
 
     /// Waits until the digest of a truncated blob has reached `offset`, before which all is stored.
-    pub(super) async fn hashed_prefix(&self, offset: u64, lost: u64) -> Option<HashedPrefix> {
-        while !self.context.stopping.load(Ordering::Relaxed) {
+    pub(super) async fn hashed_prefix(&self, offset: u64, lost: u64) -> Option<EarlyEnd> {
+        for _ in 0..HASH_POLLS_MAX {
             let progress =
                 |it: &mut BlobState| (it.ends_readers() && it.lost() == lost).then(|| it.hashed());
             match self.with_state(progress)? {
                 (next, _) if !self.geometry.contains(next) => break,
-                (next, Some(hasher)) if self.geometry.offset(next) >= offset => {
-                    let length = self.geometry.offset(next);
-                    return Some(HashedPrefix { length, hasher });
+                (next, hasher @ Some(_)) if self.geometry.offset(next) >= offset => {
+                    let offset = self.geometry.offset(next);
+                    return Some(EarlyEnd { offset, hasher });
                 }
                 _ => sleep(HASH_POLL_INTERVAL).await,
             }
@@ -130,12 +134,22 @@ impl Blob {
 }
 
 impl Store {
-    /// Returns whether a task's blob is transient.
+    /// See [`Blob::is_given_up`].
     #[must_use]
-    pub fn is_transient(&self, task: &TaskId) -> bool {
+    pub fn is_given_up(&self, task: &TaskId) -> bool {
         lock(&self.index)
             .get(task)
-            .is_some_and(|it| it.is_transient())
+            .is_some_and(|it| it.is_given_up())
+    }
+
+    /// Waits until blobs in use compete for the write buffer.
+    pub async fn wait_until_behind(&self) {
+        while self
+            .bytes_in_use_max()
+            .is_none_or(|it| self.buffered_bytes() <= it / 2)
+        {
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Waits while a task's blob is transient, for a caller that cannot do without the cache.

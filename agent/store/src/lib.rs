@@ -89,7 +89,7 @@ pub use self::borrowed::RuntimeBlob;
 pub use self::buffers::{Buffer, BufferPool};
 pub use self::error::StoreError;
 pub use self::evict::{DiskSpace, RELAY_BYTES};
-pub use self::give_up::HashedPrefix;
+pub use self::give_up::EarlyEnd;
 pub use self::midstates::PieceMidstates;
 pub use self::read::BlobReader;
 pub use self::saved::SavedFile;

@@ -23,7 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::blob::Blob;
 use super::error::StoreError;
-use super::give_up::HashedPrefix;
+use super::give_up::EarlyEnd;
 use super::partial::BlobFiles;
 use super::publish;
 use super::state::BlobProgress;
@@ -46,6 +46,7 @@ pub struct BlobReader {
     offset: u64,
     end: u64,
     from_start: bool,
+    ends_early: bool,
     /// The bytes just before `offset` that were streamed before their piece was stored.
     unverified: Vec<Bytes>,
     /// The blob's count of lost pieces when the reader was created.
@@ -77,6 +78,7 @@ impl Blob {
             offset: range.start.min(end),
             end,
             from_start: range.start == 0,
+            ends_early: false,
             unverified: Vec::new(),
             lost: self.with_state(|state| state.lost()),
         }
@@ -102,15 +104,22 @@ impl BlobReader {
         Ok(Some(chunk))
     }
 
-    /// Shortens a read of the whole blob to what is hashed, if the blob has been truncated. The
-    /// caller must get the rest elsewhere, and finish the digest. Cancel safe.
-    pub async fn end_early(&mut self) -> Option<HashedPrefix> {
-        if !self.is_whole() || !self.unverified.is_empty() {
+    /// Shortens a read to the blob's end, if the blob has been truncated. The caller must get the
+    /// rest elsewhere, and finish the digest. Cancel safe.
+    pub async fn end_early(&mut self) -> Option<EarlyEnd> {
+        if !self.reaches_end() || self.offset == self.end || !self.unverified.is_empty() {
             return None;
         }
-        let prefix = self.blob.hashed_prefix(self.offset, self.lost).await?;
-        self.end = prefix.length;
-        Some(prefix)
+        let (offset, hasher) = (self.offset, None);
+        let end = match self.from_start {
+            true => self.blob.hashed_prefix(offset, self.lost).await?,
+            false => self
+                .blob
+                .with_state(|it| it.ends_readers())
+                .then_some(EarlyEnd { offset, hasher })?,
+        };
+        (self.end, self.ends_early) = (end.offset, true);
+        Some(end)
     }
 
     /// Waits until the bytes that were streamed early are stored, and compares the two.
@@ -244,7 +253,11 @@ impl BlobReader {
     }
 
     fn is_whole(&self) -> bool {
-        self.from_start && self.end == self.blob.geometry().length()
+        self.from_start && self.reaches_end()
+    }
+
+    fn reaches_end(&self) -> bool {
+        self.end == self.blob.geometry().length()
     }
 
     fn has_replaced_files(&self) -> bool {
@@ -307,6 +320,13 @@ impl BlobReader {
             state.ensure_usable()?;
             if piece < state.freed_before {
                 return Err(StoreError::Transient);
+            }
+            // The digest that the caller has does not cover a repair.
+            if self.ends_early && state.lost() > self.lost {
+                return Err(StoreError::Lost);
+            }
+            if self.reaches_end() && !state.held().contains(piece) {
+                state.awaited = Some(piece);
             }
             if self.is_whole() {
                 state.reader_at = Some(piece);

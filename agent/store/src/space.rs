@@ -155,11 +155,11 @@ impl Store {
             return Ok(None);
         }
         let same_length = held.length() == geometry.length();
-        let is_transient = blob.is_transient();
-        if is_transient && in_use(blob) {
+        let is_unwanted = blob.is_given_up() && !in_use(blob);
+        if blob.is_transient() && !is_unwanted {
             return Err(StoreError::Transient);
         }
-        if (held == geometry && !is_transient) || (outcome == BlobStatus::Complete && same_length) {
+        if (held == geometry && !is_unwanted) || (outcome == BlobStatus::Complete && same_length) {
             return Ok(Some(Arc::clone(blob)));
         }
         let knows_better = !is_certain && !same_length && !blob.held().is_empty();

@@ -96,7 +96,9 @@ pub(super) struct BlobState {
     pub(super) keeps_copy: bool,
     /// The piece that a reader of the whole blob has last asked for, while that reader exists.
     pub(super) reader_at: Option<PieceIndex>,
-    /// Its waits for pieces that the full buffer has left to the disk.
+    /// The piece that a reader has last waited for, on its way to the blob's end.
+    pub(super) awaited: Option<PieceIndex>,
+    /// Their waits for pieces that the full buffer has left to the disk.
     pub(super) reader_waits: ReaderWaits,
     pub(super) is_transient: bool,
     pub(super) is_truncated: bool,
@@ -159,6 +161,7 @@ impl BlobState {
             awaits_writeback: false,
             keeps_copy: false,
             reader_at: None,
+            awaited: None,
             reader_waits: ReaderWaits::default(),
             is_transient: false,
             is_truncated: false,
@@ -250,7 +253,7 @@ impl BlobState {
 
     /// Records a write that the full buffer has left to the disk.
     pub(super) fn record_overflow(&mut self, began: Instant, now: Instant) {
-        if self.reader_at.is_some_and(|it| !self.held.contains(it)) {
+        if self.awaited.is_some_and(|it| !self.held.contains(it)) {
             self.reader_waits.record(began, now);
         }
     }

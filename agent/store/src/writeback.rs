@@ -30,7 +30,7 @@ use super::write_buffer::WriteBuffer;
 use crate::context::{Store, StoreContext};
 
 /// How often a job looks at its blob.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A busy store writes a blob after this many times `write_delay`.
 const DELAYS_MAX: u32 = 4;
@@ -307,7 +307,7 @@ impl WritebackJob {
         if status == BlobStatus::Complete && !is_late {
             publish::publish(&blob, &self.files);
         }
-        Ok(blob.is_transient())
+        Ok(blob.is_given_up())
     }
 }
 

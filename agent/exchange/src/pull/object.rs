@@ -65,6 +65,11 @@ impl Object {
             verifies_first: pulls.context.store.verifies_before_stream(),
             ..Known::default()
         };
+        let store = &pulls.context.store;
+        known.lost_start = read.range.start > 0
+            && read.intent.is_open_ended
+            && pulls.ranges.with_reads(*task, |it| it.was_given_up)
+            && (store.is_given_up(task) || store.look(task).is_none_or(|it| it.1.is_empty()));
         if read.resumption(self.sizes()).is_some() {
             known.has_start = self.is_here(Form::Whole, &(0..read.range.start));
             known.was_served = self.may_have_served();

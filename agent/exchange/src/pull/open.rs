@@ -79,9 +79,11 @@ impl Pulls {
                 handle => {
                     let mut reader = PullReader::pulled(handle?, request.range.clone(), &needed)
                         .holding_out(request.holds_out);
-                    let (early_end, prefix) = oneshot::channel();
-                    reader.early_end = Some(early_end);
-                    let rest = self.clone().rest_in_parts(request, prefix);
+                    let (early_end, ended) = oneshot::channel();
+                    // Only this copy's digest covers the earlier bytes of a resumed download.
+                    let needs_copy = request.intent.may_resume && request.range.start > 0;
+                    reader.early_end = (!needs_copy).then_some(early_end);
+                    let rest = self.clone().rest_in_parts(request, ended);
                     return Ok(reader.stream(layer_request).chain(rest).boxed());
                 }
             }

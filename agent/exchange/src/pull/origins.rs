@@ -275,12 +275,12 @@ impl PullClients {
         };
     }
 
-    /// Returns the best client's URL and headers, if they will also serve much later requests.
+    /// Returns the best client's URL and headers, if all clients can also make much later requests.
     pub(super) fn lasting(&self, now: SystemTime) -> Option<&BlobOrigin> {
-        let origin = &self.best()?.origin;
-        let expires =
-            origin.renewal.is_empty() && claims::expires_in(&origin.headers, now).is_some();
-        (!expires && origin.part.is_none() && !self.may_be_last(now)).then_some(origin)
+        let mut origins = self.valid.iter().map(|it| &it.client.origin);
+        let expires = |it: &BlobOrigin| claims::expires_in(&it.headers, now).is_some();
+        let ends = origins.any(|it| it.renewal.is_empty() && expires(it) || it.part.is_some());
+        (!ends && !self.may_be_last(now)).then_some(&self.best()?.origin)
     }
 
     /// Returns whether the next request may be the last that succeeds, so that it should fetch all

@@ -3,7 +3,7 @@
 //! its source only once.
 //!
 //! A layer or a smaller file is split only if the cache has no space for all of it, or if its
-//! disk holds up a herd.
+//! disk is too slow.
 //!
 //! `segments` handles files of unknown length.
 
@@ -16,13 +16,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use darter_common::lock::lock;
 use darter_common::sizes::{LOG_TARGET, Sizes};
-use darter_store::HashedPrefix;
+use darter_store::EarlyEnd;
 use darter_store::verify::BlobHasher;
 use darter_swarm::times;
 use darter_tracker::TaskId;
 use darter_upstream::{FilePart, SourceError};
 use futures_util::stream::Fuse;
-use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _, stream};
+use futures_util::{StreamExt as _, TryFutureExt as _, stream};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -56,21 +56,19 @@ const AHEAD_FACTOR: u64 = 64;
 const LENGTH_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Pulls {
-    /// Returns what follows the `prefix` of a truncated blob, or nothing if there is none.
+    /// Returns what follows the early `end` of a truncated blob, or nothing if there is none.
     pub(super) fn rest_in_parts(
         self: Arc<Self>,
         mut request: BlobRequest,
-        prefix: oneshot::Receiver<HashedPrefix>,
+        end: oneshot::Receiver<EarlyEnd>,
     ) -> BlobStream {
         let rest = async move {
-            let Ok(HashedPrefix { length, hasher }) = prefix.await else {
+            let Ok(EarlyEnd { offset, hasher }) = end.await else {
                 return Ok(stream::empty().boxed());
             };
-            (request.range.start, request.holds_out) = (length, true);
+            (request.range.start, request.holds_out) = (offset, true);
             self.record_split(request.task, request.length, Form::Parts);
-            self.open_parts(request, Some(hasher), times::TIMEOUT)
-                .boxed()
-                .await
+            Box::pin(self.open_parts(request, hasher, times::TIMEOUT)).await
         };
         rest.try_flatten_stream().boxed()
     }

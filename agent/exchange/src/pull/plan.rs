@@ -53,6 +53,8 @@ pub(super) struct Known {
     /// Whether this node has every byte before the range, and whether any node has about as many.
     pub(super) has_start: bool,
     pub(super) was_served: bool,
+    /// Whether the range is the rest of a blob that a slow disk has made this node give up.
+    pub(super) lost_start: bool,
     /// The length of the scan that the range continues. It is `None` for one of several ranges.
     pub(super) scanned_bytes: Option<u64>,
     /// The bytes that the range would cost its source in its usual form, and in the excerpt.
@@ -227,6 +229,7 @@ impl Planner<'_> {
     fn blob_form(&self) -> Decided<Form> {
         Ok(match self.read.usual_form(self.sizes) {
             Form::Parts if !self.read.has_digest && self.members_have(Form::Whole)? => Form::Whole,
+            _ if self.known.lost_start && self.sizes.is_splittable(self.read.length) => Form::Parts,
             usual => usual,
         })
     }

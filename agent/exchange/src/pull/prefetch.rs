@@ -237,7 +237,10 @@ async fn fetch(
     tracing::debug!(%task, length, "a layer is fetched ahead");
     let blob = guard.0.blob.clone();
     let before = blob.held();
+    // A disk that is behind leaves the write buffer to the layers that are being read.
+    let disk_falls_behind = pulls.context.store.wait_until_behind();
     let stopped = tokio::select! {
+        () = disk_falls_behind => false,
         _ = guard.0.end() => false,
         () = stop.cancelled() => true,
     };

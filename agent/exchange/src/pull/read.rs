@@ -36,11 +36,6 @@ pub async fn open(pulls: Arc<Pulls>, mut request: BlobRequest) -> Result<BlobStr
     if request.length > CONTENT_BYTES_MAX {
         return Err(PullError::unsuited("it is too long"));
     }
-    if resumes_given_up(&pulls, &request) {
-        return Err(PullError::unsuited(
-            "the cache's disk was too slow for its start",
-        ));
-    }
     let further = std::mem::take(&mut request.further);
     let range = request.range.clone();
     let is_scan = further.is_empty() && range != (0..request.length);
@@ -52,20 +47,12 @@ pub async fn open(pulls: Arc<Pulls>, mut request: BlobRequest) -> Result<BlobStr
             .boxed()
             .await;
     }
-    RangeReader::plan(object, range, scanned_bytes)
-        .await
-        .into_stream()
-        .await
-}
-
-/// Returns whether a request resumes a blob that was given up. The client's first bytes are gone,
-/// and the digest of a second copy would say nothing about them.
-fn resumes_given_up(pulls: &Pulls, request: &BlobRequest) -> bool {
-    let (task, store) = (request.task, &pulls.context.store);
-    request.range.start > 0
-        && request.intent.is_open_ended
-        && pulls.ranges.with_reads(task, |it| it.was_given_up)
-        && store.look(&task).is_none_or(|(_, held)| held.is_empty())
+    let reader = RangeReader::plan(object, range, scanned_bytes).await;
+    // The digest of a second copy would say nothing about the client's first bytes.
+    if reader.known.lost_start && (reader.read.intent.may_resume || reader.form != Form::Parts) {
+        return Err(PullError::unsuited("the cache's disk was too slow"));
+    }
+    reader.into_stream().await
 }
 
 /// Has all ranges fetched from the start, so that they share requests to their source.

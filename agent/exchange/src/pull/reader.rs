@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use darter_common::lock::lock;
-use darter_store::{Blob, BlobReader, HashedPrefix, StoreError};
+use darter_store::{Blob, BlobReader, EarlyEnd, StoreError};
 use darter_swarm::source::FIRST_BYTES_TIMEOUT;
 use darter_swarm::task::ReaderId;
 use darter_swarm::times;
@@ -58,7 +58,7 @@ pub(super) struct PullReader {
     /// The last moment at which a client without bytes can be left to its source, for a status.
     last_chance: Option<Instant>,
     /// With this, the stream ends early if its blob is truncated.
-    pub(super) early_end: Option<oneshot::Sender<HashedPrefix>>,
+    pub(super) early_end: Option<oneshot::Sender<EarlyEnd>>,
 }
 
 impl PullReader {
@@ -126,10 +126,10 @@ impl PullReader {
 
     async fn next(&mut self) -> Result<Option<Bytes>, PullError> {
         if self.early_end.is_some()
-            && let Some(prefix) = self.reader.end_early().await
+            && let Some(end) = self.reader.end_early().await
         {
             self.registration = None;
-            drop(self.early_end.take().map(|it| it.send(prefix)));
+            drop(self.early_end.take().map(|it| it.send(end)));
         }
         let Some(registration) = &mut self.registration else {
             return Ok(self.reader.next().await?);

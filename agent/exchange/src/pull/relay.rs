@@ -132,8 +132,8 @@ impl RelayedRead {
             _ if !self.pulls.successor.is_set() => Err(error),
             (_, PullError::Poisoned | PullError::Damaged) | (Leg::Source, _) => Err(error),
             (Leg::Here, _) | (Leg::Successor, PullError::Stopping) => {
-                // The successor would fetch a transient blob again, onto the same slow disk.
-                if !self.pulls.context.store.is_transient(&self.read.task())
+                // The successor would fetch a given-up blob again, onto the same slow disk.
+                if !self.pulls.context.store.is_given_up(&self.read.task())
                     && let Ok(Ok(bytes)) = timeout(SUCCESSOR_PATIENCE, self.ask_successor()).await
                 {
                     return Ok(bytes);

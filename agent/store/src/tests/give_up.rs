@@ -183,15 +183,18 @@ async fn each_reader_of_a_truncated_blob_ends_where_it_can_continue_the_digest()
     assert!(pull.reader.end_early().await.is_none());
     pull.content.write(&pull.blob, BUFFERED + 2).await;
     assert!(pull.blob.truncate() && pull.blob.make_transient().is_none());
-    assert!(pull.blob.reader(1..u64::MAX).end_early().await.is_none());
+    assert!(pull.blob.reader(1..9).end_early().await.is_none());
+    let tail = pull.blob.reader(1..u64::MAX).end_early().await.unwrap();
+    assert!(tail.offset == 1 && tail.hasher.is_none());
     let late = (pull.blob.reader(0..u64::MAX), Vec::new());
     for (mut reader, mut read) in [(pull.reader, pull.read), late] {
-        let mut prefix = reader.end_early().await.unwrap();
+        let end = reader.end_early().await.unwrap();
         read.extend(drain(&mut reader).await.0);
         let (start, rest) = pull.content.bytes.split_at(MIB as usize);
-        assert!(read == start && prefix.length == MIB);
-        prefix.hasher.update(rest);
-        assert!(prefix.hasher.matches(pull.content.task.digest()));
+        assert!(read == start && end.offset == MIB);
+        let mut hasher = end.hasher.unwrap();
+        hasher.update(rest);
+        assert!(hasher.matches(pull.content.task.digest()));
     }
     let mut removed = pull.store.removed();
     drop(pull.blob);
@@ -214,4 +217,15 @@ async fn a_truncated_blob_is_finished_for_a_caller_that_wants_the_copy() {
     assert!(pull.blob.truncate());
     pull.store.keep(&pull.content.task);
     assert!(!pull.blob.is_given_up() && pull.reader.end_early().await.is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_that_has_the_digest_gets_no_repaired_piece() {
+    let pull = SlowPull::new(layer(1)).await;
+    assert!(pull.blob.truncate());
+    let mut late = pull.blob.reader(0..u64::MAX);
+    late.end_early().await.unwrap();
+    crate::publish::drop_corrupt_piece(&pull.blob, &pull.blob.files().unwrap(), PieceIndex(0));
+    pull.content.write(&pull.blob, 0).await;
+    assert!(matches!(late.next().await, Err(StoreError::Lost)));
 }

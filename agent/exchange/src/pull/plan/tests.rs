@@ -68,6 +68,8 @@ fn a_download_takes_its_usual_form() {
         ("a layer", layer(0..LAYER), cold(|_| {}), serve(Whole)),
         ("a large layer",
             with(model(0..MODEL), |it| it.is_file = false), cold(|_| {}), serve(Whole)),
+        ("the rest after a slow disk",
+            layer(MIB..LAYER), cold(|it| it.lost_start = true), serve(Parts)),
         ("a model", model(0..MODEL), cold(|_| {}), serve(Parts)),
         ("a large file", unnamed(), cold(|_| {}), AskMembers(Whole)),
         ("that nobody has whole", unnamed(), asked(&[], |_| {}), serve(Parts)),

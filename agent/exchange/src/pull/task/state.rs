@@ -103,7 +103,6 @@ pub(super) struct PullStatus {
     pub(super) lost_before: Option<u64>,
     /// The registry's last error.
     pub(super) last_error: String,
-    pub(super) was_in_herd: bool,
 }
 
 impl PullStatus {
@@ -114,7 +113,6 @@ impl PullStatus {
             fatal: None,
             started_at: now,
             lost_before: None,
-            was_in_herd: false,
             last_error: "no member delivers the blob".to_owned(),
         }
     }
