@@ -32,8 +32,10 @@ impl Pulls {
         if keeps_copy {
             self.wait_while_transient(&task).await;
         }
+        // Only this copy's digest covers the earlier bytes of a resumed download.
+        let resumption = plan::Read::of(&request, request.range.clone()).resumption(self.sizes());
         let bytes = read.open(self.find_or_pull(request, file).await).await?;
-        if keeps_copy {
+        if keeps_copy || resumption.is_some() && task.content().is_some() {
             self.context.store.keep(&task);
         }
         Ok(match refresh {
@@ -80,9 +82,7 @@ impl Pulls {
                     let mut reader = PullReader::pulled(handle?, request.range.clone(), &needed)
                         .holding_out(request.holds_out);
                     let (early_end, ended) = oneshot::channel();
-                    // Only this copy's digest covers the earlier bytes of a resumed download.
-                    let needs_copy = request.intent.may_resume && request.range.start > 0;
-                    reader.early_end = (!needs_copy).then_some(early_end);
+                    reader.early_end = Some(early_end);
                     let rest = self.clone().rest_in_parts(request, ended);
                     return Ok(reader.stream(layer_request).chain(rest).boxed());
                 }

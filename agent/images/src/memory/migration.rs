@@ -48,7 +48,10 @@ impl SourceMemory {
         }
         for (scope, blob) in claims {
             if in_images.contains(&blob.digest) || !content.has_all(&[blob]).await {
-                lock(&self.exchange.table).remove(scope, &Subject::Blob(blob.digest));
+                let subject = Subject::Blob(blob.digest);
+                let withdrawal = Fact::withdrawn(self.get(scope, &subject).withdrawn_at);
+                lock(&self.exchange.table).remove(scope, &subject);
+                self.exchange.merge(scope, [(subject, withdrawal)]);
             }
         }
         self.exchange.changed.notify_one();
@@ -141,9 +144,16 @@ mod tests {
                 memory.record(&Scope::of(name), subject, answer, WallTime::now());
             }
         }
+        let (far, blob, deleted_at) = (
+            Scope::of("r/far"),
+            Subject::Blob(elsewhere.digest),
+            WallTime::now(),
+        );
+        memory.withdraw(&far, blob.clone(), deleted_at);
         let after_start = async || {
             let memory = open();
             memory.migrate(&content).await;
+            assert_eq!(memory.get(&far, &blob).withdrawn_at, deleted_at);
             repositories.map(|(name, layer)| memory.had_blob(name, layer.digest))
         };
         memory.save().await;

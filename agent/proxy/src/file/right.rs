@@ -25,18 +25,27 @@ pub(super) async fn describe(
     let accepted = &services.authorizer.files.accepted;
     let server = file.url.host().unwrap_or_default().as_bytes();
     let login = blake3::keyed_hash(Credential::of(&file.headers).as_bytes(), server);
-    // A link may work only once.
-    let may_repeat = file.headers.contains_key(AUTHORIZATION) && file.url.query().is_none();
-    let is_new = may_repeat && accepted.get(&login).is_none();
+    // A link or a signature may work only once.
+    let may_repeat = is_unsigned(&file.headers) && file.url.query().is_none();
+    let has_login = file.headers.contains_key(AUTHORIZATION);
+    let is_new = may_repeat && has_login && accepted.get(&login).is_none();
     let is_in_doubt = is_new || accepted.get(&file.key()) == Some(false);
     let verdict = check_file(&services.upstream, file, by_get || is_in_doubt).await;
     accepted.lock().pop(&file.key());
     match &verdict {
         AccessVerdict::Granted { headers, .. } | AccessVerdict::Unmeasured { headers } => {
             accepted.insert(login, true);
+            let needs_get = by_get || name::omits_login(file, headers);
+            if needs_get && !by_get && !is_in_doubt {
+                return check_file(&services.upstream, file, true).await;
+            }
             // Only a HEAD has the checksums of the whole file.
-            if !by_get && is_in_doubt != name::omits_login(file, headers) {
-                return Box::pin(describe(services, file, !is_in_doubt)).await;
+            if is_new
+                && !needs_get
+                && let head @ AccessVerdict::Granted { .. } =
+                    check_file(&services.upstream, file, false).await
+            {
+                return head;
             }
         }
         AccessVerdict::Refused(it) if matches!(it.status().as_u16(), 401 | 403) => {
@@ -45,6 +54,11 @@ pub(super) async fn describe(
         _ => {}
     }
     verdict
+}
+
+/// Returns whether the client has no `Authorization` but a password or a token.
+pub(super) fn is_unsigned(client: &HeaderMap) -> bool {
+    list(client, &AUTHORIZATION).all(|it| it.starts_with("basic ") || it.starts_with("bearer "))
 }
 
 /// Returns whether the client may read `file`, which the swarm began to open at `began`.
