@@ -18,8 +18,8 @@ use darter_upstream::FileVersion;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use http::header::{
-    ACCEPT_ENCODING, CONTENT_LOCATION, CONTENT_TYPE, ETAG, HeaderMap, HeaderValue, IF_MATCH,
-    IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, VARY,
+    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LOCATION, CONTENT_TYPE, ETAG, HeaderMap, HeaderValue,
+    IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, VARY,
 };
 use http::{HeaderName, StatusCode};
 use tokio::time::Instant;
@@ -140,7 +140,8 @@ fn version_path(wanted: &Wanted, target: Option<HeaderValue>) -> Option<String> 
 /// mismatch. A password or a token is not tried twice, because some servers lock an account after a
 /// few failures.
 fn holds_for_client(status: StatusCode, client: &HeaderMap) -> bool {
-    matches!(status.as_u16(), 401 | 404 | 410) && right::is_unsigned(client)
+    let is_unsigned = |value: String| value.starts_with("basic ") || value.starts_with("bearer ");
+    matches!(status.as_u16(), 401 | 404 | 410) && list(client, &AUTHORIZATION).all(is_unsigned)
 }
 
 /// Returns whether the response is a web page. Its relative links need the client to follow the

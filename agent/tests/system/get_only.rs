@@ -415,8 +415,8 @@ async fn a_challenge_has_its_text_and_a_wrong_login_is_tried_once() {
     ] {
         let before = source.seen().len();
         match login {
-            Some(_) => assert_text(path, login).await,
-            None => assert_eq!(ask(&way, Method::GET, path, login).await, 401),
+            Some("Basic a") => assert_text(path, login).await,
+            _ => assert_eq!(ask(&way, Method::GET, path, login).await, 401),
         }
         assert_text(path, login).await;
         assert_text(path, login).await;

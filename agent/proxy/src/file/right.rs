@@ -25,10 +25,9 @@ pub(super) async fn describe(
     let accepted = &services.authorizer.files.accepted;
     let server = file.url.host().unwrap_or_default().as_bytes();
     let login = blake3::keyed_hash(Credential::of(&file.headers).as_bytes(), server);
-    // A link or a signature may work only once.
-    let may_repeat = is_unsigned(&file.headers) && file.url.query().is_none();
-    let has_login = file.headers.contains_key(AUTHORIZATION);
-    let is_new = may_repeat && has_login && accepted.get(&login).is_none();
+    // A link, a token or a signature may work only once.
+    let has_password = list(&file.headers, &AUTHORIZATION).any(|it| it.starts_with("basic "));
+    let is_new = has_password && file.url.query().is_none() && accepted.get(&login).is_none();
     let is_in_doubt = is_new || accepted.get(&file.key()) == Some(false);
     let verdict = check_file(&services.upstream, file, by_get || is_in_doubt).await;
     accepted.lock().pop(&file.key());
@@ -54,11 +53,6 @@ pub(super) async fn describe(
         _ => {}
     }
     verdict
-}
-
-/// Returns whether the client has no `Authorization` but a password or a token.
-pub(super) fn is_unsigned(client: &HeaderMap) -> bool {
-    list(client, &AUTHORIZATION).all(|it| it.starts_with("basic ") || it.starts_with("bearer "))
 }
 
 /// Returns whether the client may read `file`, which the swarm began to open at `began`.
