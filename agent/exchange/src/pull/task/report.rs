@@ -26,8 +26,9 @@ impl PullIo {
 
     /// Logs the pull's summary and adds it to the history.
     fn record_summary(&self, node: &Node, outcome: &Result<(), PullError>) {
-        if self.shared().is_segment {
-            // The file's summary includes this segment.
+        let blob = &self.shared().blob;
+        if self.shared().is_segment || blob.is_given_up() && !blob.is_transient() {
+            // The reader of the segments or parts reports the outcome.
             return;
         }
         let gossip = self.context().gossip.as_ref();

@@ -1,6 +1,6 @@
 //! Gives up the copy of a blob whose clients wait for the cache's disk.
 //!
-//! With enough holders, the pull becomes transient and keeps them. Otherwise its clients go on in
+//! A pull that is alone, or has enough holders, becomes transient. Otherwise its clients go on in
 //! parts. Those give way to each other, and a herd still fetches them once.
 
 use darter_common::clock::{self, WallTime};
@@ -16,6 +16,7 @@ use crate::pull::handle::Pulls;
 
 impl PullIo {
     pub(super) fn bypass_slow_disk(&mut self, node: &mut Node) {
+        self.status.was_in_herd |= !self.sessions.is_empty();
         let (task, pulls, shared) = (self.id().task, &self.entry.pulls, &self.entry.handle);
         if !shared.blob.holds_up_reader() {
             return;
@@ -32,8 +33,9 @@ impl PullIo {
         let origin = self.origins.lasting(WallTime::now().into());
         let origin = origin.filter(|_| may_split).cloned();
         let has_holder = node.pull(&task).is_some_and(|it| it.holders() > 0);
-        let is_best = lock(&shared.readers).len() == 1 && (has_holder || origin.is_none());
-        if is_best && node.make_transient(task, || shared.blob.make_transient(), clock::now()) {
+        let follows_herd = self.status.was_in_herd && !has_holder && origin.is_some();
+        let is_sole = lock(&shared.readers).len() == 1 && !follows_herd;
+        if is_sole && node.make_transient(task, || shared.blob.make_transient(), clock::now()) {
             self.sessions = Sessions::default();
             report(pulls, task, &name);
         } else if let Some(origin) = origin {

@@ -103,6 +103,7 @@ pub(super) struct PullStatus {
     pub(super) lost_before: Option<u64>,
     /// The registry's last error.
     pub(super) last_error: String,
+    pub(super) was_in_herd: bool,
 }
 
 impl PullStatus {
@@ -113,6 +114,7 @@ impl PullStatus {
             fatal: None,
             started_at: now,
             lost_before: None,
+            was_in_herd: false,
             last_error: "no member delivers the blob".to_owned(),
         }
     }
