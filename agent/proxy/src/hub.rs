@@ -270,7 +270,10 @@ impl<'a> HubRequest<'a> {
 
     async fn find(&self, policy: WhenRegistryDown) -> Option<HubOffer> {
         let search = OfferSearch {
-            request: self,
+            services: self.services,
+            hub: self.hub,
+            wanted: self.wanted,
+            readers: &self.grants.readers,
             record: self.record.as_ref()?,
             policy,
         };

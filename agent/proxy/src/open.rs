@@ -17,18 +17,15 @@ use darter_swarm::source::FIRST_BYTES_TIMEOUT;
 use darter_tracker::TaskId;
 use darter_upstream::{MayLogIn, SourceError, content_range, is_encoded};
 use futures_util::{StreamExt as _, stream};
-use http::header::{
-    ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, IF_RANGE, LAST_MODIFIED,
-    RANGE,
-};
-use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
+use http::header::{ACCEPT_RANGES, ETAG, IF_RANGE, LAST_MODIFIED, RANGE};
+use http::{HeaderMap, Method, Response, StatusCode};
 use tokio::time::timeout;
 
 use crate::adapter::{Content, ContentKind, Grant, Services, VersionGuard};
 use crate::authorize::headers::{DIGEST, is_page};
 use crate::body::{self, AnswerBody, CutError};
 use crate::outcome::{Basis, Failure, Outcome, Refusal, Reply};
-use crate::range::{self, RangeRequest};
+use crate::range::{self, RangeRequest, ranged_response};
 
 /// Shorter files come from their source. Checking them there costs about as much as downloading
 /// them.
@@ -192,30 +189,6 @@ pub(crate) fn from_memory(bytes: Bytes, headers: HeaderMap, client: &HeaderMap) 
         _ => multipart::response(parts, headers, ranges, length),
     };
     Ok(Reply::new(response, Basis::Other))
-}
-
-/// Builds the response for one range of `length` bytes, or for all of them.
-pub(crate) fn ranged_response(
-    body: AnswerBody,
-    mut headers: HeaderMap,
-    range: Option<&Range<u64>>,
-    length: u64,
-) -> Response<AnswerBody> {
-    let mut response = Response::new(body);
-    headers.remove(CONTENT_RANGE);
-    if let Some(range) = range {
-        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
-        let text = format!("bytes {}-{}/{length}", range.start, range.end - 1);
-        headers.extend(HeaderValue::try_from(text).map(|it| (CONTENT_RANGE, it)));
-    }
-    let count = range.map_or(length, |range| range.end - range.start);
-    headers.insert(CONTENT_LENGTH, count.into());
-    headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-    headers
-        .entry(CONTENT_TYPE)
-        .or_insert(HeaderValue::from_static("application/octet-stream"));
-    *response.headers_mut() = headers;
-    response
 }
 
 /// Serves a file of unknown length.

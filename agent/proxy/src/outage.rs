@@ -11,7 +11,6 @@ pub(crate) mod probe;
 pub(crate) mod sources;
 pub(crate) mod ways;
 
-use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use darter_common::clock::WallTime;
@@ -27,9 +26,6 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 /// The same where clients are hasty: docker waits 15 s for `/v2/` and for a token, and
 /// huggingface_hub 10 s for a file.
 pub(crate) const SHORT_PATIENCE: Duration = Duration::from_secs(8);
-
-/// The sources whose state is kept. The least recently used starts afresh.
-const SOURCES_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
 /// What a verdict on a request depends on.
 #[derive(Clone)]

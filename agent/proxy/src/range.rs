@@ -1,4 +1,4 @@
-//! Parses byte ranges the way a registry does.
+//! Parses and answers byte ranges the way a registry does.
 //!
 //! The reference registry serves blobs with Go's `http.ServeContent`, which this module follows
 //! where RFC 9110 leaves a choice. A malformed header gets a 416. An empty list selects the whole
@@ -8,7 +8,8 @@
 use std::ops::Range;
 
 use darter_upstream::decimal;
-use http::header::{HeaderMap, RANGE};
+use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE};
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
 
 /// Maximum number of ranges per request. Snapshotters request all the ranges for one read at once.
 /// Above the limit, the error tells them to request one at a time.
@@ -148,6 +149,30 @@ impl RangeSpec {
             Self::Last(count) => Some(length.saturating_sub(count)..length),
         }
     }
+}
+
+/// Builds the response for one range of `length` bytes, or for all of them.
+pub(crate) fn ranged_response<B>(
+    body: B,
+    mut headers: HeaderMap,
+    range: Option<&Range<u64>>,
+    length: u64,
+) -> Response<B> {
+    let mut response = Response::new(body);
+    headers.remove(CONTENT_RANGE);
+    if let Some(range) = range {
+        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+        let text = format!("bytes {}-{}/{length}", range.start, range.end - 1);
+        headers.extend(HeaderValue::try_from(text).map(|it| (CONTENT_RANGE, it)));
+    }
+    let count = range.map_or(length, |range| range.end - range.start);
+    headers.insert(CONTENT_LENGTH, count.into());
+    headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+    headers
+        .entry(CONTENT_TYPE)
+        .or_insert(HeaderValue::from_static("application/octet-stream"));
+    *response.headers_mut() = headers;
+    response
 }
 
 #[cfg(test)]

@@ -316,7 +316,7 @@ impl S3Request<'_> {
         match self.begin(signer, request).await {
             Ok(body) => {
                 let response =
-                    open::ranged_response(body, object.headers, Some(&range), object.length);
+                    range::ranged_response(body, object.headers, Some(&range), object.length);
                 Ok(Reply::new(response, Basis::Swarm(Some(task))))
             }
             Err(detail) => {

@@ -11,16 +11,19 @@ use darter_tracker::TaskId;
 use futures_util::TryStreamExt as _;
 use http::header::{CONTENT_LENGTH, ETAG, LOCATION};
 use http::{HeaderMap, HeaderValue, StatusCode};
+use tokio::sync::Semaphore;
 
-use super::HubRequest;
 use super::metadata::{ENTRY_MISSING, ERROR_CODE, HubFile, parse_file};
 use super::outage::HubRecord;
 use super::pin::{self, COMMIT};
 use super::place::{DESCRIPTIONS, HubItem, MAIN};
 use super::refs::HubRefs;
 use super::tree::{FIRST_PAGE, Listed, NextPage, Sought, TreeSearch};
+use crate::adapter::Services;
 use crate::documents;
+use crate::endpoint::Endpoint;
 use crate::open::FILE_BYTES_MIN;
+use crate::wanted::Wanted;
 
 /// The pages that are searched, as many as a preheat saves. A longer listing answers nothing.
 const PAGES_MAX: usize = 100;
@@ -49,7 +52,10 @@ pub(super) enum FileBody {
 
 /// The search for an offer to one request.
 pub(super) struct OfferSearch<'a> {
-    pub(super) request: &'a HubRequest<'a>,
+    pub(super) services: &'a Services,
+    pub(super) hub: &'a Endpoint,
+    pub(super) wanted: &'a Wanted,
+    pub(super) readers: &'a Semaphore,
     pub(super) record: &'a HubRecord,
     pub(super) policy: WhenRegistryDown,
 }
@@ -116,7 +122,7 @@ impl OfferSearch<'_> {
         classes: Vec<String>,
         subjects: Vec<Subject>,
     ) -> Option<impl Fn(&Fact) -> bool> {
-        let rights = &self.request.services.authorizer.rights;
+        let rights = &self.services.authorizer.rights;
         let record = self.record;
         let admission = rights.admission(&record.repository, self.policy, record.identity, classes);
         let admission = admission.await?;
@@ -134,8 +140,8 @@ impl OfferSearch<'_> {
         let Some((_, path)) = saved.headers.iter().find(|it| it.0 == LOCATION.as_str()) else {
             return Some(HubCopy::Saved(saved.clone()));
         };
-        let url = self.request.hub.server.url(path);
-        let url = url.filter(|it| self.request.hub.below(it).is_some())?;
+        let url = self.hub.server.url(path);
+        let url = url.filter(|it| self.hub.below(it).is_some())?;
         let file = HubFile {
             has_link: false,
             is_granted: true,
@@ -146,7 +152,7 @@ impl OfferSearch<'_> {
             headers,
         };
         let is_named_by_digest = file.digest.is_some() && file.length >= FILE_BYTES_MIN;
-        let body = match self.request.wanted.is_get() && !is_named_by_digest {
+        let body = match self.wanted.is_get() && !is_named_by_digest {
             true => self.body(&file).await,
             false => None,
         };
@@ -178,7 +184,7 @@ impl OfferSearch<'_> {
             Listed::File(listed) => {
                 headers.insert(ETAG, listed.tag.try_into().ok()?);
                 headers.insert(CONTENT_LENGTH, listed.length.into());
-                let mut file = parse_file(self.request.wanted.url(), &headers)?;
+                let mut file = parse_file(self.wanted.url(), &headers)?;
                 file.digest = listed.digest;
                 // After a failed HEAD a client uses its own copy, but not after a failed GET.
                 let body = self.body(&file).await?;
@@ -212,7 +218,7 @@ impl OfferSearch<'_> {
                 _ => return None,
             }
         }
-        let _permit = self.request.grants.readers.acquire().await.ok()?;
+        let _permit = self.readers.acquire().await.ok()?;
         for page in pages {
             search.read(&self.read(&page).await?)?;
         }
@@ -243,7 +249,7 @@ impl OfferSearch<'_> {
             .admit(record.place.classes(), subjects.to_vec())
             .await?;
         let [list, main] = subjects.map(|it| record.get(&it));
-        let _permit = self.request.grants.readers.acquire().await.ok()?;
+        let _permit = self.readers.acquire().await.ok()?;
         let (mut refs, said_at) = if let Some(saved) = list.response().filter(|_| allows(&list))
             && let Some(body) = self.read(saved).await
         {
@@ -256,7 +262,7 @@ impl OfferSearch<'_> {
         let targets = refs.targets();
         let names = targets.iter().map(|it| Subject::Revision(it.0.clone()));
         let names = names.collect();
-        let memory = &self.request.services.authorizer.rights.memory;
+        let memory = &self.services.authorizer.rights.memory;
         memory.recall(&record.repository.scope(), names).await;
         for (name, listed) in targets {
             let fact = record.get(&Subject::Revision(name.clone()));
@@ -275,14 +281,12 @@ impl OfferSearch<'_> {
     }
 
     async fn read(&self, saved: &SavedResponse) -> Option<Vec<u8>> {
-        let chunks =
-            documents::open(&self.request.services.blobs, &self.record.repository, saved).await?;
+        let chunks = documents::open(&self.services.blobs, &self.record.repository, saved).await?;
         Some(chunks.try_collect::<Vec<_>>().await.ok()?.concat())
     }
 
     fn json(&self, text: String) -> Option<HubCopy> {
-        let buffers = &self.request.services.forwarder.buffers;
-        let reservation = buffers.reserve(text.len())?;
+        let reservation = self.services.forwarder.buffers.reserve(text.len())?;
         Some(HubCopy::Json(reservation.hold(text.into())))
     }
 }

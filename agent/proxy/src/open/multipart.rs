@@ -10,8 +10,8 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use http::{Response, StatusCode};
 
-use super::ranged_response;
 use crate::body::{self, AnswerBody};
+use crate::range::ranged_response;
 
 /// Frames `content`, which has the bytes of `parts` of a blob of `length` bytes, one after the other.
 pub(super) fn response(

@@ -3,6 +3,7 @@
 //! A gateway without a back end answers too, with a 404, a 403 or a page. So do some working sources.
 //! The two differ in what the probe got while the source was serving, which is stored as a fact.
 
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,8 +27,10 @@ use http_body_util::{BodyExt as _, Limited};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::SOURCES_MAX;
 use crate::authorize::headers::{is_page, manifest_of, named_digest};
+
+/// The sources whose state is kept. The least recently used starts afresh.
+pub(super) const SOURCES_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
 /// The longest body that is read. A registry's error has under 1 KiB.
 const BODY_BYTES_MAX: usize = 16 * 1024;

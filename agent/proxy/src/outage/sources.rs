@@ -21,8 +21,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::probe::{GATEWAY_TIMEOUT, ProbeError, Prober, Source, SourceRole, is_own};
-use super::{PATIENCE, SOURCES_MAX, Watch, handover};
+use super::probe::{GATEWAY_TIMEOUT, ProbeError, Prober, SOURCES_MAX, Source, SourceRole, is_own};
+use super::{PATIENCE, Watch, handover};
 use crate::authorize::{OutageIdentity, Repository};
 use crate::background::BackgroundTasks;
 

@@ -17,7 +17,7 @@ use http::{HeaderMap, Method};
 use super::read::RegistryRequest;
 use crate::authorize::Principal;
 use crate::authorize::headers::{accepts, default_blob_headers, default_manifest_headers};
-use crate::open::{ranged_response, resolve_ranges};
+use crate::open::resolve_ranges;
 use crate::outage::Offer;
 use crate::outcome::{Basis, Failure, Refusal, Reply};
 use crate::{body, range};
@@ -133,7 +133,7 @@ async fn serve(
     });
     Ok(bytes.ok().map(|bytes| {
         let body = body::of_swarm(bytes, Some(count), part.task(), sent.clone());
-        let response = ranged_response(body, headers, ranges.first(), part.length);
+        let response = range::ranged_response(body, headers, ranges.first(), part.length);
         Reply::new(response, Basis::Swarm(Some(part.task())))
     }))
 }
