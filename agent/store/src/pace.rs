@@ -40,7 +40,8 @@ impl ReaderWaits {
     /// Records a wait from `began` until `now`.
     pub(crate) fn record(&mut self, began: Instant, now: Instant) {
         let gap = began.saturating_duration_since(self.until.replace(now).unwrap_or(began));
-        let before = self.excess.min(EXCESS_MAX).saturating_sub(gap * 3 / 4);
+        // A margin above the limit outlasts the quick writes between two stalls.
+        let before = self.excess.min(2 * EXCESS_MAX).saturating_sub(gap * 3 / 4);
         self.excess = before + now.saturating_duration_since(began) / 4;
     }
 
@@ -215,5 +216,16 @@ mod tests {
         assert!(later.is_some() && pace.begin().is_none());
         drop(stuck);
         assert!(pace.begin().is_some());
+    }
+
+    #[test]
+    fn a_quick_write_does_not_hide_the_stall_before_it() {
+        let (mut waits, start) = (ReaderWaits::default(), clock::now());
+        let at = |ms| start + Duration::from_millis(ms);
+        waits.record(at(0), at(2200));
+        waits.record(at(2205), at(2206));
+        assert!(waits.are_excessive());
+        waits.record(at(4000), at(4001));
+        assert!(!waits.are_excessive());
     }
 }
