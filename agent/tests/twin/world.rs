@@ -54,7 +54,7 @@ impl fmt::Debug for ProjectId {
 
 #[derive(Clone, Default)]
 pub(crate) struct Project {
-    is_public: bool,
+    pub(crate) is_public: bool,
     readers: BTreeSet<User>,
     pub(crate) tags: BTreeMap<Tag, Arc<Release>>,
     /// Every release that was ever pushed, oldest first. Deleting a tag removes no content.

@@ -4,7 +4,7 @@
 use darter_config::WhenRegistryDown;
 
 use super::history::{Lesson, SETTLING};
-use super::rights::LOGIN_TTL;
+use super::rights::{GRANT_TTL, LOGIN_TTL};
 use super::{Breach, Finding, Trial};
 use crate::layout::{SignIn, Site};
 use crate::letdown::Letdown;
@@ -66,8 +66,16 @@ pub(super) fn precedent<'a>(trial: &Trial<'a>) -> Option<&'a Lesson> {
     let last = history.stored_lessons().find(is_news);
     let ttl = settings.login_ttl.or(is_hub_client.then_some(LOGIN_TTL));
     let ttl = ttl.filter(|_| talk.user != User::Anonymous);
+    // While a public repository's grant lasts, a client need not show its login to the source.
+    let has_used_old_grant = |lesson: &Lesson| {
+        let mut earlier = history.worlds_since(lesson.at, GRANT_TTL);
+        !lesson.has_word
+            && !trial.world.project(talk.project).is_public
+            && earlier.any(|it| it.project(talk.project).is_public)
+    };
     last.filter(|it| {
         it.has_succeeded
+            && !has_used_old_grant(it)
             && !it.cached.is_empty()
             && text(&it.talk) == text(talk)
             && ttl.is_none_or(|ttl| it.at.elapsed() < ttl)

@@ -14,7 +14,7 @@ use crate::sources::Visit;
 use crate::users::User;
 
 /// How long a source's grant holds.
-const GRANT_TTL: Duration = Duration::from_secs(60);
+pub(super) const GRANT_TTL: Duration = Duration::from_secs(60);
 
 /// How long a login opens its whole repository in an outage, unless the operator sets that.
 pub(super) const LOGIN_TTL: Duration = Duration::from_secs(DAY_S);
