@@ -3,7 +3,7 @@
 //!
 //! Each node stores the facts that it has seen in `table`, and in a file. `exchange` finds the
 //! newest fact among the members. `keys` finds those of logins after a rotation of the secret. See
-//! [`crate::fact`] for the types.
+//! [`crate::fact`] for the types, and `migration` for the facts of 0.3.0.
 
 mod cover;
 mod exchange;

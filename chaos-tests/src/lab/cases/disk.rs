@@ -209,7 +209,7 @@ pub(super) async fn herd_is_slow(world: &mut World) -> Result<String> {
         .again_bytes();
     let copies = 1.0 + again as f64 / layer.bytes as f64;
     // Pieces that had arrived beyond the hashed start come again, as parts.
-    ensure!(copies < 1.5, "the registry sent {copies:.2} copies");
+    ensure!(copies < 1.25, "the registry sent {copies:.2} copies");
     Ok(format!(
         "four clients passed three slow disks in {took:.1?}, with {copies:.2} copies"
     ))
