@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use self::hub::{Files, ModelHub, SOURCE, TOKEN, WEIGHTS, bytes};
 use crate::stage::{
-    LocalLog, MIB, Stage, StagePlan, ask, metric, private, reconfigure, run, samples,
+    LocalLog, MIB, Stage, StagePlan, ask, is_ready, metric, private, reconfigure, run, samples,
 };
 use crate::{wait, wire};
 
@@ -562,8 +562,8 @@ async fn kills_leave_no_half_folder_and_a_command_waits_for_the_whole() {
         files.insert(WEIGHTS.to_owned(), bytes(100 + round, 6 * MIB));
         hub.push(&files);
         revisions.push(files);
-        let asked = hub.storage.seen().len();
         stage.kill(0).await;
+        let asked = hub.storage.seen().len();
         assert!(
             !link.exists() || revisions.contains(&read(&link)),
             "{round}"
@@ -571,6 +571,8 @@ async fn kills_leave_no_half_folder_and_a_command_waits_for_the_whole() {
         stage.launch(0).await;
         wait::until("it downloads", async || hub.storage.seen().len() > asked).await;
     }
+    // The last request may have come from the killed agent.
+    is_ready(stage.agent(0)).await;
     says(&stage, "model", "ready at 6aaaaaa").await;
     assert!(read(&link) == revisions[6]);
     hub.push(&hub.files);
