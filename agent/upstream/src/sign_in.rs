@@ -38,8 +38,10 @@ type Sent = Result<Response<Incoming>, SourceError>;
 /// A registry, a repository and a client.
 type TokenKey = (Server, String, Credential);
 
-/// The last accepted `Authorization` of each. A token has the time at which it was requested.
-pub(super) type Tokens = Table<TokenKey, (HeaderValue, Option<Instant>), TOKENS_MAX>;
+/// An `Authorization`. A token has the time at which it was requested.
+type Accepted = (HeaderValue, Option<Instant>);
+
+pub(super) type Tokens = Table<TokenKey, Accepted, TOKENS_MAX>;
 
 impl Upstream {
     /// Sends a bodiless request, with the agent's own credentials if a login covers it. The login
@@ -144,18 +146,29 @@ impl Read<'_> {
         Ok(response)
     }
 
+    /// A pull begins with a manifest, and like a runtime's it signs in anew.
     async fn signed_in(&self) -> Sent {
-        let (tokens, server) = (&self.upstream.tokens, &self.target.server);
-        let path = RegistryPath::parse(self.target.uri.path());
-        // A registry that does not need a password may not say that it is wrong. So each pull waits
-        // for a challenge before it sends a file's, as a runtime does.
-        if matches!(self.sign_in, SignIn::File(_))
-            && path.is_some_and(|it| it.is_manifest())
-            && matches!(tokens.get(&self.key()), Some((_, None)))
-        {
-            tokens.lock().pop(&self.key());
+        let (tokens, key) = (&self.upstream.tokens, self.key());
+        if !RegistryPath::parse(self.target.uri.path()).is_some_and(|it| it.is_manifest()) {
+            return self.starting_with(tokens.get(&key)).await;
         }
-        let cached = tokens.get(&self.key());
+        // A registry that does not need a password may not say that it is wrong.
+        if let (SignIn::File(_), Some((_, None))) = (self.sign_in, tokens.get(&key)) {
+            tokens.lock().pop(&key);
+        }
+        // A token outlives its login. Running downloads keep an old one until there is a verdict.
+        let now = Instant::now();
+        let is_recent = |it: &Accepted| it.1.is_none_or(|at| now < at + times::STALE);
+        let recent = || tokens.get(&key).filter(is_recent);
+        let response = self.starting_with(recent()).await?;
+        if recent().is_none() && !is_trouble(&response) {
+            tokens.lock().pop(&key);
+        }
+        Ok(response)
+    }
+
+    async fn starting_with(&self, cached: Option<Accepted>) -> Sent {
+        let (tokens, server) = (&self.upstream.tokens, &self.target.server);
         let cached = cached.filter(|(it, _)| !self.upstream.lockouts.rests(server, it));
         let has_token = matches!(cached, Some((_, Some(_))));
         let mut sent = cached.map(|it| it.0);
@@ -184,7 +197,9 @@ impl Read<'_> {
         if !is_challenge(&response) {
             return Ok(response);
         }
-        tokens.lock().pop(&self.key());
+        if sent.is_some() {
+            tokens.lock().pop(&self.key());
+        }
         match self.log_in(response.headers(), sent.as_ref()).await? {
             Some(response) => Ok(response),
             // This challenge may be about an expired token, and not about the login.

@@ -1,7 +1,7 @@
 //! The agent's own login: whom it serves, what it discloses, and how often it may fail.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, origin, reply, said, upstream};
@@ -26,6 +26,8 @@ struct GuardedCache {
 struct RobotAccount {
     failed_logins: AtomicUsize,
     is_expired: AtomicBool,
+    /// The status of each request for a token, and of each request with one.
+    statuses: Mutex<Option<(u16, u16)>>,
 }
 
 impl RobotAccount {
@@ -36,6 +38,11 @@ impl RobotAccount {
         let is_right = is_valid && sent == Some(PASSWORD);
         if sent.is_some_and(|it| it.starts_with("Basic")) && !is_right {
             self.failed_logins.fetch_add(1, Ordering::SeqCst);
+        }
+        match *self.statuses.lock().unwrap() {
+            Some((status, _)) if seen.path.starts_with("/token") => return reply(status, &[], b""),
+            Some((_, status)) if sent == Some("Bearer t") => return reply(status, &[], b""),
+            _ => {}
         }
         if seen.path.starts_with("/token") {
             return reply(if is_right { 200 } else { 401 }, &[], br#"{"token":"t"}"#);
@@ -176,6 +183,29 @@ async fn a_wrong_password_rests_until_it_changes_or_time_passes() {
         cache.assert_refuses_many().await;
         std::fs::write(&cache.file, "robot:right").unwrap();
         assert_eq!(cache.read("a").await.unwrap().status(), 200);
+    }
+}
+
+#[tokio::test]
+async fn a_new_pull_signs_in_anew_and_only_a_refusal_ends_the_running_ones() {
+    for (for_token, with_token) in [(401, 200), (401, 429), (503, 200)] {
+        let cache = GuardedCache::start(true, "robot:right").await;
+        cache.read("a").await.unwrap();
+        *cache.account.statuses.lock().unwrap() = Some((for_token, with_token));
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(10)).await;
+        tokio::time::resume();
+        let read_layer = async || {
+            let request = Request::get(cache.server.url("/v2/hub/a/blobs/1"));
+            let request = request.extension(MayLogIn::AsAgent);
+            let request = request.body(ProxyBody::empty()).unwrap();
+            Some(cache.upstream.send(request).await.ok()?.status().as_u16())
+        };
+        assert_eq!(read_layer().await, Some(with_token));
+        let error = cache.read("a").await.unwrap_err();
+        let is_refused = for_token == 401;
+        assert_eq!(matches!(error, SourceError::Login { .. }), is_refused);
+        assert_eq!(read_layer().await, (!is_refused).then_some(with_token));
     }
 }
 
