@@ -80,6 +80,14 @@ async fn secrets_in_urls_are_shown_nowhere() {
                 assert_eq!(output.status.success(), name != "gone", "{output:?}");
                 outputs.push(output);
             }
+            // A pull is recorded after its last byte has been sent.
+            if name != "gone" {
+                wait::until("the download is recorded", async || {
+                    let why = run(agent, &["why", &url]).await;
+                    !String::from_utf8_lossy(&why.stdout).contains("has not fetched")
+                })
+                .await;
+            }
             let why = run(agent, &["why", &url]).await;
             let is_unknown = String::from_utf8_lossy(&why.stdout).contains("has not fetched");
             assert_eq!(is_unknown, name == "gone", "{url}: {why:?}");

@@ -1,12 +1,14 @@
 //! An agent's reports about problems that clients do not notice.
 
 use std::collections::BTreeMap;
+use std::time::SystemTime;
 
 use darter_tools::client::{RegistryClient, TransferProgress};
+use darter_tools::demo::image::DemoBlob;
 use serde_json::{Value, json};
 
 use crate::alone::without_secret;
-use crate::stage::{MIB, Stage, StagePlan, admin, ask, log, metric};
+use crate::stage::{KIB, MIB, Stage, StagePlan, admin, ask, log, metric};
 use crate::wait;
 
 /// Returns one check's line from `/readyz?verbose`. The agent is ready even if the check fails.
@@ -54,6 +56,14 @@ async fn a_lone_node_reports_it_and_still_serves() {
     stage.agent_mut(1).stop().await;
     wait::until("it is alone", async || {
         metric(stage.agent(0), "darter_alone").await == 1
+    })
+    .await;
+    // The roster changes after the gauge does.
+    wait::until("the other has left the roster", async || {
+        members(&stage)
+            .await
+            .iter()
+            .all(|it| it["state"] != "alive")
     })
     .await;
     let told = line(&stage, "members").await;
@@ -144,6 +154,9 @@ async fn a_runtime_that_bypasses_the_agent_is_reported() {
     .await;
     let runtime = stage.cluster.directory().join("runtime");
     std::fs::create_dir_all(runtime.join("sha256")).unwrap();
+    let old = DemoBlob::layer(7, KIB);
+    let file = runtime.join("sha256").join(old.digest().hex());
+    std::fs::write(file, old.read(0..old.length())).unwrap();
     stage
         .restart(0, &[], |config| {
             config["cache"]["runtime_blobs"] = runtime.to_str().into()
@@ -155,6 +168,17 @@ async fn a_runtime_that_bypasses_the_agent_is_reported() {
             .await
             .starts_with("[+]clients ok: no client has used this agent yet")
     );
+    // Only files that are newer than the agent's watch count, and that begins once it is ready.
+    wait::until("it watches the runtime", async || {
+        metric(stage.agent(0), "darter_runtime_blobs").await == 1
+    })
+    .await;
+    let watched_at = SystemTime::now();
+    wait::until("the coarse clock of files has caught up", async || {
+        let probe = tempfile::tempfile_in(stage.cluster.directory()).unwrap();
+        probe.metadata().unwrap().modified().unwrap() > watched_at
+    })
+    .await;
     for blob in stage.image.blobs() {
         std::fs::write(
             runtime.join("sha256").join(blob.digest().hex()),
