@@ -146,6 +146,13 @@ impl Authorizer {
             // The registry authorizes the client's own request instead.
             () = sleep(CHECK_PATIENCE), if is_hasty => return AccessVerdict::PassThrough,
         };
+        // For a manifest, the agent may have signed in anew.
+        let principal = match principal.proof {
+            Proof::Delegated { .. } if query.item.is_manifest => {
+                &self.principal_at(origin, repository)
+            }
+            _ => principal,
+        };
         if let AccessVerdict::Granted { length, headers } = &verdict {
             if by_get {
                 for (image, at) in self.readers.insert(repository, principal, requested_at) {

@@ -1,18 +1,18 @@
 //! Keeps the agent from locking an account with a login that the operator has stored. A password
-//! that the registry refuses rests for a while, and a new one is tried by one request at a time.
+//! that the registry refuses rests for a while, and one request of a burst tries it first.
 
 use std::num::NonZeroUsize;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use darter_common::expiring::Expiring;
+use darter_common::lock::lock;
 use darter_common::server::Server;
 use darter_common::table::Table;
 use darter_swarm::times;
 use http::HeaderValue;
 use tokio::sync::MutexGuard;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// The passwords that are remembered. Any other is tried again.
 const PASSWORDS_MAX: usize = 256;
@@ -29,7 +29,7 @@ pub(super) struct Lockouts(Table<(Server, HeaderValue), Arc<Attempts>, PASSWORDS
 
 /// A registry's answers to one password.
 pub(super) struct Attempts {
-    is_proven: AtomicBool,
+    proven_at: Mutex<Option<Instant>>,
     refused: Expiring<String>,
     trial: tokio::sync::Mutex<()>,
 }
@@ -44,7 +44,7 @@ impl Lockouts {
     ) -> Arc<Attempts> {
         let new = || {
             Arc::new(Attempts {
-                is_proven: AtomicBool::new(false),
+                proven_at: Mutex::default(),
                 refused: Expiring::new(REPOSITORIES_MAX, rest),
                 trial: tokio::sync::Mutex::default(),
             })
@@ -61,18 +61,19 @@ impl Lockouts {
 }
 
 impl Attempts {
-    /// Waits for the trial of a password that has not been accepted yet. Registries delay a refusal
+    /// Waits for the trial of a password that was not accepted just now. Registries delay a refusal
     /// by a second or two, and a repository that hangs must not hold up the others for long.
     pub(super) async fn turn(&self) -> Option<MutexGuard<'_, ()>> {
-        if self.is_proven() {
+        let is_current = || lock(&self.proven_at).is_some_and(|at| at.elapsed() < times::STALE);
+        if is_current() {
             return None;
         }
         let turn = timeout(times::TIMEOUT, self.trial.lock()).await.ok();
-        turn.filter(|_| !self.is_proven())
+        turn.filter(|_| !is_current())
     }
 
     pub(super) fn is_proven(&self) -> bool {
-        self.is_proven.load(Ordering::Relaxed)
+        lock(&self.proven_at).is_some()
     }
 
     pub(super) fn is_refused(&self, repository: &str) -> bool {
@@ -82,12 +83,11 @@ impl Attempts {
     }
 
     pub(super) fn record_success(&self) {
-        self.is_proven.store(true, Ordering::Relaxed);
+        *lock(&self.proven_at) = Some(Instant::now());
     }
 
     pub(super) fn record_refusal(&self, repository: &str) {
         self.refused.insert(repository.to_owned(), ());
-        self.is_proven
-            .fetch_and(repository != ROOT, Ordering::Relaxed);
+        lock(&self.proven_at).take_if(|_| repository == ROOT);
     }
 }

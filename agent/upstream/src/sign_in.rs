@@ -146,7 +146,7 @@ impl Read<'_> {
         Ok(response)
     }
 
-    /// A pull begins with a manifest, and like a runtime's it signs in anew.
+    /// A pull begins with a manifest, and like a runtime's it signs in anew unless it just has.
     async fn signed_in(&self) -> Sent {
         let (tokens, key) = (&self.upstream.tokens, self.key());
         if !RegistryPath::parse(self.target.uri.path()).is_some_and(|it| it.is_manifest()) {
@@ -241,6 +241,11 @@ impl Read<'_> {
             attempts.record_success();
         } else if let Some(scope) = self.scope_of_refusal(challenge, password, &attempts).await {
             attempts.record_refusal(scope);
+            if scope == ROOT {
+                let (server, _, client) = self.key();
+                let mut tokens = self.upstream.tokens.lock();
+                tokens.retain(|key, _| key.0 != server || key.2 != client);
+            }
         }
         Ok(response)
     }
@@ -325,13 +330,9 @@ impl Read<'_> {
         }
         credentials.extend(password.map(|it| (AUTHORIZATION, it.clone())));
         let may_refresh = matches!(self.sign_in, SignIn::Delegated(_));
-        let token = self
-            .upstream
-            .token_for(&self.target, &realm, credentials, may_refresh);
-        match (token.await, self.sign_in) {
-            (Err(SourceError::Broken(reason)), SignIn::File(login)) => Err(login.failure(reason)),
-            (token, _) => token,
-        }
+        self.upstream
+            .token_for(&self.target, &realm, credentials, may_refresh)
+            .await
     }
 
     /// Sends the read with `authorization` in place of the client's.

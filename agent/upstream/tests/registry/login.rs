@@ -108,6 +108,12 @@ impl GuardedCache {
     }
 }
 
+async fn skip(time: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(time).await;
+    tokio::time::resume();
+}
+
 #[tokio::test]
 async fn a_login_is_used_for_marked_reads_only() {
     let cache = GuardedCache::start(false, "robot:right").await;
@@ -176,9 +182,7 @@ async fn a_wrong_password_rests_until_it_changes_or_time_passes() {
             cache.assert_refuses_many().await;
             cache.assert_refuses_many().await;
             assert_eq!(cache.failed_logins(), expected);
-            tokio::time::pause();
-            tokio::time::advance(Duration::from_secs(300)).await;
-            tokio::time::resume();
+            skip(Duration::from_secs(300)).await;
         }
         cache.assert_refuses_many().await;
         std::fs::write(&cache.file, "robot:right").unwrap();
@@ -188,24 +192,38 @@ async fn a_wrong_password_rests_until_it_changes_or_time_passes() {
 
 #[tokio::test]
 async fn a_new_pull_signs_in_anew_and_only_a_refusal_ends_the_running_ones() {
-    for (for_token, with_token) in [(401, 200), (401, 429), (503, 200)] {
+    for (for_token, with_token) in [(401, 200), (401, 429), (503, 200), (404, 200)] {
         let cache = GuardedCache::start(true, "robot:right").await;
-        cache.read("a").await.unwrap();
+        for name in ["a", "b"] {
+            cache.read(name).await.unwrap();
+        }
         *cache.account.statuses.lock().unwrap() = Some((for_token, with_token));
-        tokio::time::pause();
-        tokio::time::advance(Duration::from_secs(10)).await;
-        tokio::time::resume();
-        let read_layer = async || {
-            let request = Request::get(cache.server.url("/v2/hub/a/blobs/1"));
+        skip(Duration::from_secs(10)).await;
+        let read_layer = async |name: &str| {
+            let request = Request::get(cache.server.url(&format!("/v2/hub/{name}/blobs/1")));
             let request = request.extension(MayLogIn::AsAgent);
             let request = request.body(ProxyBody::empty()).unwrap();
             Some(cache.upstream.send(request).await.ok()?.status().as_u16())
         };
-        assert_eq!(read_layer().await, Some(with_token));
+        assert_eq!(read_layer("a").await, Some(with_token));
         let error = cache.read("a").await.unwrap_err();
         let is_refused = for_token == 401;
         assert_eq!(matches!(error, SourceError::Login { .. }), is_refused);
-        assert_eq!(read_layer().await, (!is_refused).then_some(with_token));
+        for name in ["a", "b"] {
+            assert_eq!(read_layer(name).await, (!is_refused).then_some(with_token));
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_burst_of_pulls_tries_an_expired_password_once() {
+    for has_tokens in [false, true] {
+        let cache = GuardedCache::start(has_tokens, "robot:right").await;
+        cache.read("app1").await.unwrap();
+        cache.account.is_expired.store(true, Ordering::SeqCst);
+        skip(Duration::from_secs(10)).await;
+        cache.assert_refuses_many().await;
+        assert_eq!(cache.failed_logins(), 2, "one repository and the root");
     }
 }
 
