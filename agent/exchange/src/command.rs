@@ -21,7 +21,7 @@ use darter_swarm::wire::{
     Command, CommandReply, HoldQuery, HoldReport, HoldState, Introduction, Open,
 };
 use darter_tracker::{NodeId, TaskId};
-use darter_transport::{NetError, PeerStream, Transport};
+use darter_transport::{NetError, Transport};
 use futures_util::FutureExt as _;
 use futures_util::stream::{self, StreamExt as _};
 use tokio::sync::watch;
@@ -275,18 +275,8 @@ fn others(members: &BTreeMap<NodeId, Member>, nodes: &NodeSelector, task: &TaskI
     }
 }
 
-/// Runs an operator's command that `peer` forwarded, and replies with the result.
-pub(crate) async fn serve_command(
-    peer: NodeId,
-    command: Command,
-    pulls: &Arc<Pulls>,
-    stream: &mut PeerStream,
-) -> Result<(), NetError> {
-    tracing::info!(%peer, ?command, "received an operator's command from another member");
-    members::answer_slowly(stream, CommandReply::Working, execute(command, pulls)).await
-}
-
-async fn execute(command: Command, pulls: &Arc<Pulls>) -> CommandReply {
+/// Runs an operator's command that another member has forwarded.
+pub(crate) async fn execute(command: Command, pulls: &Arc<Pulls>) -> CommandReply {
     match command {
         Command::Fetch { task, length } => {
             if !pulls.fetch_with_retries(task, length, FETCH_ATTEMPTS).await {

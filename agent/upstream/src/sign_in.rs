@@ -67,9 +67,8 @@ impl Upstream {
             (None, Some((delegation, own))) => (SignIn::Delegated(delegation), own),
             (None, None) if is_anonymous => (SignIn::Anonymous, headers.clone()),
             (None, None) => {
-                return self
-                    .send_repeatable(purpose, target, method, headers, Bytes::new())
-                    .await;
+                let read = self.send_repeatable(purpose, target, method, headers, Bytes::new());
+                return read.await;
             }
         };
         let in_path = || Some(RegistryPath::parse(target.uri.path())?.repository());
@@ -133,10 +132,7 @@ impl Read<'_> {
         };
         let mut response = self.signed_in().await?;
         if is_challenge(&response) {
-            let is_wrong = self
-                .upstream
-                .lockouts
-                .rests(&self.target.server, &login.password().await?);
+            let is_wrong = self.rests(&login.password().await?);
             return Err(login.failure(match is_wrong {
                 true => "the registry refuses them; they are tried again in 5 minutes, or when they change",
                 false => "the registry refuses them for this repository",
@@ -168,8 +164,8 @@ impl Read<'_> {
     }
 
     async fn starting_with(&self, cached: Option<Accepted>) -> Sent {
-        let (tokens, server) = (&self.upstream.tokens, &self.target.server);
-        let cached = cached.filter(|(it, _)| !self.upstream.lockouts.rests(server, it));
+        let tokens = &self.upstream.tokens;
+        let cached = cached.filter(|(it, _)| !self.rests(it));
         let has_token = matches!(cached, Some((_, Some(_))));
         let mut sent = cached.map(|it| it.0);
         let mut response = self.send_as(sent.clone()).await?;
@@ -228,10 +224,8 @@ impl Read<'_> {
         let Some((password, rest)) = password.as_ref().zip(rest) else {
             return attempt().await;
         };
-        let attempts = self
-            .upstream
-            .lockouts
-            .of(&self.target.server, password, rest);
+        let (server, _, client) = self.key();
+        let attempts = self.upstream.lockouts.of(&server, password, rest);
         let _turn = attempts.turn().await;
         if attempts.is_refused(&self.repository) {
             return Ok(None);
@@ -242,7 +236,6 @@ impl Read<'_> {
         } else if let Some(scope) = self.scope_of_refusal(challenge, password, &attempts).await {
             attempts.record_refusal(scope);
             if scope == ROOT {
-                let (server, _, client) = self.key();
                 let mut tokens = self.upstream.tokens.lock();
                 tokens.retain(|key, _| key.0 != server || key.2 != client);
             }
@@ -276,10 +269,8 @@ impl Read<'_> {
             }
             // The root is open, but a token server can still judge a password by itself.
             Ok(response) if response.status().is_success() && !attempts.is_proven() => {
-                matches!(
-                    root.authorization(challenge, Some(password)).await,
-                    Ok(None)
-                )
+                let token = root.authorization(challenge, Some(password)).await;
+                matches!(token, Ok(None))
             }
             _ => false,
         };
@@ -311,13 +302,11 @@ impl Read<'_> {
         challenge: &HeaderMap,
         password: Option<&HeaderValue>,
     ) -> Result<Option<HeaderValue>, SourceError> {
-        let name = RegistryPath::parse(self.target.uri.path())
-            .map(|it| it.name)
-            .unwrap_or_default();
+        let name = RegistryPath::parse(self.target.uri.path()).map(|it| it.name);
         let realm = match self.is_root() {
             // Some roots name a made-up repository in their challenge.
             true => token::url(challenge),
-            false => token::url_for(challenge, &name),
+            false => token::url_for(challenge, &name.unwrap_or_default()),
         };
         let Some(realm) = realm else {
             return Ok(password.cloned());
@@ -340,15 +329,14 @@ impl Read<'_> {
         let mut headers = self.headers.clone();
         headers.remove(AUTHORIZATION);
         headers.extend(authorization.map(|it| (AUTHORIZATION, it)));
+        let (purpose, method) = (self.purpose, self.method);
         self.upstream
-            .send_repeatable(
-                self.purpose,
-                &self.target,
-                self.method,
-                &headers,
-                Bytes::new(),
-            )
+            .send_repeatable(purpose, &self.target, method, &headers, Bytes::new())
             .await
+    }
+
+    fn rests(&self, password: &HeaderValue) -> bool {
+        self.upstream.lockouts.rests(&self.target.server, password)
     }
 
     fn is_root(&self) -> bool {

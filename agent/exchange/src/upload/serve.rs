@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darter_swarm::upload::Ticket;
-use darter_swarm::wire::{HoldQuery, HoldReport, NodeReport, Offer, Open, SessionFrame};
+use darter_swarm::wire::{
+    CommandReply, HoldQuery, HoldReport, NodeReport, Offer, Open, SessionFrame,
+};
 use darter_swarm::{batch, times};
 use darter_tracker::NodeId;
 use darter_transport::{IncomingStream, NetError, PeerStream, Transport};
@@ -15,9 +17,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::requests::{PeerRequest, PeerRequests};
-use crate::command;
 use crate::introductions::MemberNames;
 use crate::pull::Pulls;
+use crate::{command, members};
 
 /// Streams served at a time. Further streams wait in the transport. A stream costs a few kilobytes,
 /// and the node bounds the number of piece buffers.
@@ -122,7 +124,9 @@ impl Uploader {
             Open::Call(call) => stream.send_last(&self.node.call(peer, call).await).await,
             Open::Session(offer) => self.session(peer, offer, stream).await,
             Open::Command(command) => {
-                command::serve_command(peer, command, &self.pulls, &mut stream).await
+                tracing::info!(%peer, ?command, "received an operator's command from another member");
+                let work = command::execute(command, &self.pulls);
+                members::answer_slowly(&mut stream, CommandReply::Working, work).await
             }
             Open::Search { task, members } => {
                 let search = &self.pulls.context.tracker.search;
