@@ -76,7 +76,7 @@ pub struct PreheatArgs {
     /// unpack.enabled.
     #[arg(long)]
     pub unpack: bool,
-    /// Log in to an image's registry as this user. Defaults to the login of `docker login`.
+    /// Log in to an image's registry as this user. Defaults to docker's or podman's login.
     #[arg(long, value_name = "USER", requires = "password_stdin")]
     pub username: Option<String>,
     /// Read the password of --username from standard input.

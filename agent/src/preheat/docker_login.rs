@@ -1,4 +1,4 @@
-//! Finds the login that `docker login` has stored for an image's registry.
+//! Finds the login that `docker login` or `podman login` has stored for an image's registry.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -23,7 +23,25 @@ const HELPER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Returns the value for the header `Authorization`.
 pub(crate) async fn of(image: &ImageReference) -> Option<String> {
     let keys = login_keys(image);
-    login_within(HELPER_TIMEOUT, move || stored_login(&keys)).await
+    let files = login_files(|name| Some(env::var_os(name).filter(|it| !it.is_empty())?.into()));
+    let look_up = move || files.iter().find_map(|file| stored_login(file, &keys));
+    login_within(HELPER_TIMEOUT, look_up).await
+}
+
+/// Returns docker's file, and then those of containers-auth.json(5). `DOCKER_CONFIG` excludes them.
+fn login_files(variable: impl Fn(&str) -> Option<PathBuf>) -> Vec<PathBuf> {
+    let below = |name, path| Some(variable(name)?.join(path));
+    if let Some(file) = below("DOCKER_CONFIG", "config.json") {
+        return vec![file];
+    }
+    let user = rustix::process::getuid().as_raw();
+    let primary = variable("REGISTRY_AUTH_FILE")
+        .or(below("XDG_RUNTIME_DIR", "containers/auth.json"))
+        .unwrap_or_else(|| format!("/run/containers/{user}/auth.json").into());
+    let lasting = below("XDG_CONFIG_HOME", "containers/auth.json")
+        .or(below("HOME", ".config/containers/auth.json"));
+    let files = [below("HOME", ".docker/config.json"), Some(primary), lasting];
+    files.into_iter().flatten().collect()
 }
 
 /// Like [`of`] for the logins in one `config.json`, without its helpers.
@@ -66,16 +84,16 @@ async fn login_within(
 /// Returns the login that docker would use: that of the registry's credential helper, or that in
 /// its file if there is no helper or it fails. A login that cannot be used is only a warning,
 /// because the image may be public.
-fn stored_login(keys: &[String]) -> Option<String> {
-    let variable = |name| env::var_os(name).filter(|it| !it.is_empty());
-    let directory = variable("DOCKER_CONFIG").map(PathBuf::from);
-    let directory = directory.or_else(|| Some(Path::new(&variable("HOME")?).join(".docker")))?;
-    let text = fs::read_to_string(directory.join("config.json")).ok()?;
+fn stored_login(path: &Path, keys: &[String]) -> Option<String> {
+    let text = fs::read_to_string(path).ok()?;
     if text.trim().is_empty() {
         return None;
     }
     let Ok(mut config) = serde_json::from_str::<Value>(&text) else {
-        complain("docker's login is not used: its config.json is not valid JSON");
+        complain(&format!(
+            "a login is not used: {} is not valid JSON",
+            path.display()
+        ));
         return None;
     };
     let mut file = json!({"auths": config.get_mut("auths").map(Value::take)});
@@ -160,6 +178,26 @@ mod tests {
         ] {
             let keys = login_keys(&image.parse().unwrap());
             assert_eq!(keys.contains(&key.to_owned()), is_used, "{image} {key}");
+        }
+    }
+
+    #[test]
+    fn podmans_logins_come_after_dockers_unless_its_folder_is_named() {
+        let files = |set: &[&str]| login_files(|name| set.contains(&name).then(|| name.into()));
+        let usual = [
+            "HOME/.docker/config.json",
+            "XDG_RUNTIME_DIR/containers/auth.json",
+            "HOME/.config/containers/auth.json",
+        ];
+        assert_eq!(
+            files(&["HOME", "XDG_RUNTIME_DIR"]),
+            usual.map(PathBuf::from)
+        );
+        for (name, file) in [
+            ("DOCKER_CONFIG", "DOCKER_CONFIG/config.json"),
+            ("REGISTRY_AUTH_FILE", "REGISTRY_AUTH_FILE"),
+        ] {
+            assert_eq!(files(&[name, "XDG_RUNTIME_DIR"]), [PathBuf::from(file)]);
         }
     }
 
