@@ -71,8 +71,10 @@ is_alone() {
 }
 
 # Prints the bytes of blobs and models that the sources have sent, of the item $1 or of all.
+# The single byte of an access check is no content.
 sent() {
-    awk -v item="/${1:-}" '$1 == "GET" && $2 < 300 && $3 ~ /\/blobs\/|^\/items\// && index($3, item) { sum += $4 }
+    awk -v item="/${1:-}" '$7 == "bytes=0-0" && $4 == 1 { next }
+        $1 == "GET" && $2 < 300 && $3 ~ /\/blobs\/|^\/items\// && index($3, item) { sum += $4 }
         END { printf "%.0f\n", sum }' "$LAB/sent.log"
 }
 
