@@ -42,8 +42,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// The local port in the ssh example. Any free port would do.
 const TUNNEL_PORT: u16 = 15004;
 
-/// The name of docker's login in messages.
-const STORED_LOGIN: &str = "docker's stored password for the registry";
+/// The name of docker's or podman's login in messages.
+const STORED_LOGIN: &str = "the stored password for the registry";
 
 /// The header of a login or a token.
 const AUTHORIZATION: &str = "Authorization";

@@ -28,19 +28,22 @@ pub(crate) async fn of(image: &ImageReference) -> Option<String> {
     login_within(HELPER_TIMEOUT, look_up).await
 }
 
-/// Returns docker's file, and then those of containers-auth.json(5). `DOCKER_CONFIG` excludes them.
+/// Returns docker's file and those of containers-auth.json(5), in the order of their use.
 fn login_files(variable: impl Fn(&str) -> Option<PathBuf>) -> Vec<PathBuf> {
     let below = |name, path| Some(variable(name)?.join(path));
     if let Some(file) = below("DOCKER_CONFIG", "config.json") {
         return vec![file];
     }
     let user = rustix::process::getuid().as_raw();
-    let primary = variable("REGISTRY_AUTH_FILE")
-        .or(below("XDG_RUNTIME_DIR", "containers/auth.json"))
+    let primary = below("XDG_RUNTIME_DIR", "containers/auth.json")
         .unwrap_or_else(|| format!("/run/containers/{user}/auth.json").into());
     let lasting = below("XDG_CONFIG_HOME", "containers/auth.json")
         .or(below("HOME", ".config/containers/auth.json"));
-    let files = [below("HOME", ".docker/config.json"), Some(primary), lasting];
+    let dockers = below("HOME", ".docker/config.json");
+    let files = match variable("REGISTRY_AUTH_FILE") {
+        Some(named) => [Some(named), dockers, None],
+        None => [dockers, Some(primary), lasting],
+    };
     files.into_iter().flatten().collect()
 }
 
@@ -75,7 +78,7 @@ async fn login_within(
     let (sender, login) = oneshot::channel();
     std::thread::spawn(move || sender.send(look_up()));
     let Ok(login) = tokio::time::timeout(limit, login).await else {
-        complain("docker's login is not used: its credential helper does not answer");
+        complain("the stored login is not used: its credential helper does not answer");
         return None;
     };
     login.ok()?
@@ -155,7 +158,7 @@ fn first_login(config: &Value, keys: &[String]) -> Result<Option<String>, String
             }
             Err(error) => error.to_string(),
         };
-        return Err(format!("docker's login for {key} is not used: {problem}"));
+        return Err(format!("the stored login for {key} is not used: {problem}"));
     }
     Ok(None)
 }
@@ -182,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn podmans_logins_come_after_dockers_unless_its_folder_is_named() {
+    fn podmans_logins_come_after_dockers_unless_a_variable_decides() {
         let files = |set: &[&str]| login_files(|name| set.contains(&name).then(|| name.into()));
         let usual = [
             "HOME/.docker/config.json",
@@ -193,12 +196,10 @@ mod tests {
             files(&["HOME", "XDG_RUNTIME_DIR"]),
             usual.map(PathBuf::from)
         );
-        for (name, file) in [
-            ("DOCKER_CONFIG", "DOCKER_CONFIG/config.json"),
-            ("REGISTRY_AUTH_FILE", "REGISTRY_AUTH_FILE"),
-        ] {
-            assert_eq!(files(&[name, "XDG_RUNTIME_DIR"]), [PathBuf::from(file)]);
-        }
+        let named = ["REGISTRY_AUTH_FILE", usual[0]];
+        assert_eq!(files(&["HOME", named[0]]), named.map(PathBuf::from));
+        let only = ["DOCKER_CONFIG/config.json"];
+        assert_eq!(files(&["HOME", "DOCKER_CONFIG"]), only.map(PathBuf::from));
     }
 
     #[tokio::test]
