@@ -68,7 +68,8 @@ impl Attempts {
         if is_current() {
             return None;
         }
-        let turn = timeout(times::TIMEOUT, self.trial.lock()).await.ok();
+        let patience = lock(&self.proven_at).map_or(times::TIMEOUT, |_| times::GONE);
+        let turn = timeout(patience, self.trial.lock()).await.ok();
         turn.filter(|_| !is_current())
     }
 

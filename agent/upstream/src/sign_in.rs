@@ -178,9 +178,11 @@ impl Read<'_> {
                 _ => return Ok(response),
             }
         }
-        // Some registries challenge only at their root, and give a stranger another answer.
+        // Some registries challenge only at their root, and give a stranger another answer. The
+        // node's login is containerd's, which takes a success as it comes.
         if sent.is_none()
-            && matches!(self.sign_in, SignIn::Delegated(_))
+            && let SignIn::Delegated(kind) = self.sign_in
+            && !(matches!(kind, Delegation::Node) && response.status().is_success())
             && self.headers.contains_key(AUTHORIZATION)
             && !is_challenge(&response)
             && !is_trouble(&response)
@@ -224,8 +226,8 @@ impl Read<'_> {
         let Some((password, rest)) = password.as_ref().zip(rest) else {
             return attempt().await;
         };
-        let (server, _, client) = self.key();
-        let attempts = self.upstream.lockouts.of(&server, password, rest);
+        let server = &self.target.server;
+        let attempts = self.upstream.lockouts.of(server, password, rest);
         let _turn = attempts.turn().await;
         if attempts.is_refused(&self.repository) {
             return Ok(None);
@@ -235,10 +237,6 @@ impl Read<'_> {
             attempts.record_success();
         } else if let Some(scope) = self.scope_of_refusal(challenge, password, &attempts).await {
             attempts.record_refusal(scope);
-            if scope == ROOT {
-                let mut tokens = self.upstream.tokens.lock();
-                tokens.retain(|key, _| key.0 != server || key.2 != client);
-            }
         }
         Ok(response)
     }

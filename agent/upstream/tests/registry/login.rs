@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, origin, reply, said, upstream};
-use darter_upstream::{BlobOrigin, MayLogIn, ProxyBody, SourceError, Upstream};
+use darter_upstream::{BlobOrigin, Delegation, MayLogIn, ProxyBody, SourceError, Upstream};
 use futures_util::future::join_all;
 use http::{Method, Request, Response};
 use hyper::body::Incoming;
@@ -191,7 +191,7 @@ async fn a_wrong_password_rests_until_it_changes_or_time_passes() {
 }
 
 #[tokio::test]
-async fn a_new_pull_signs_in_anew_and_only_a_refusal_ends_the_running_ones() {
+async fn a_new_pull_signs_in_anew_and_only_a_refusal_ends_its_repositorys_token() {
     for (for_token, with_token) in [(401, 200), (401, 429), (503, 200), (404, 200)] {
         let cache = GuardedCache::start(true, "robot:right").await;
         for name in ["a", "b"] {
@@ -209,9 +209,8 @@ async fn a_new_pull_signs_in_anew_and_only_a_refusal_ends_the_running_ones() {
         let error = cache.read("a").await.unwrap_err();
         let is_refused = for_token == 401;
         assert_eq!(matches!(error, SourceError::Login { .. }), is_refused);
-        for name in ["a", "b"] {
-            assert_eq!(read_layer(name).await, (!is_refused).then_some(with_token));
-        }
+        assert_eq!(read_layer("a").await, (!is_refused).then_some(with_token));
+        assert_eq!(read_layer("b").await, Some(with_token));
     }
 }
 
@@ -278,4 +277,20 @@ async fn a_mistyped_name_does_not_stop_the_login_where_the_root_is_open() {
         assert!(cache.read("typo").await.is_err());
         assert_eq!(cache.read(name).await.unwrap().status(), 200);
     }
+}
+
+#[tokio::test]
+async fn the_nodes_login_takes_a_public_manifest_without_signing_in() {
+    let server = ScriptedServer::start(|seen| {
+        ScriptedReply::Say(match seen.path.as_str() {
+            "/v2/" => reply(401, &[("www-authenticate", "Basic realm=\"r\"")], b""),
+            _ => reply(200, &[], b"content"),
+        })
+    })
+    .await;
+    let request = Request::get(server.url("/v2/a/manifests/1")).header("authorization", PASSWORD);
+    let mut request = request.body(ProxyBody::empty()).unwrap();
+    Delegation::Node.apply(request.headers_mut());
+    assert_eq!(upstream().0.send(request).await.unwrap().status(), 200);
+    assert_eq!(server.seen().len(), 1);
 }
