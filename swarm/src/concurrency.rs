@@ -14,8 +14,15 @@ use crate::tuning::SAMPLES;
 /// Limit on a node's runs from one source. The model hub's own client uses as many connections.
 pub const RUNS_MAX: usize = 64;
 
-/// The throughput gain that justifies doubling the runs.
-const GAIN_MIN: f64 = 1.25;
+/// The throughput that a new run must add, as a share of an earlier run's.
+const GAIN_MIN: f64 = 0.25;
+
+/// Runs below this many bytes per second suggest a crowded link. A new run also gains there, but
+/// only what it takes from other nodes, which then do the same.
+const CROWDED_RATE: f64 = 2e6;
+
+/// [`GAIN_MIN`] for such runs. They gain speed at once, so a source that throttles each passes.
+const CROWDED_GAIN_MIN: f64 = 0.75;
 
 /// After a refusal, the limit stays for this many times the pause that the source has asked for.
 /// Trying more runs again may cost another pause.
@@ -55,7 +62,7 @@ pub(crate) struct SourceAdvice {
 #[derive(Debug)]
 pub(crate) struct Concurrency {
     runs: usize,
-    /// The limit before the last raise, and its throughput in bytes per second.
+    /// The limit before the last raise, and the bytes per second that justify the raise.
     baseline: Option<(usize, f64)>,
     /// The runs of that raise whose responses have not begun.
     awaited: usize,
@@ -173,14 +180,23 @@ impl Concurrency {
         }
         let (rate, open) = (window.bytes as f64 / elapsed.as_secs_f64(), window.open);
         match self.baseline {
-            Some((runs, before)) if rate < before * GAIN_MIN => self.hold(runs, now),
+            Some((runs, needed)) if rate < needed => self.hold(runs, now),
             _ if self.runs == RUNS_MAX => self.hold(RUNS_MAX, now),
-            _ => {
-                (self.baseline, self.window) = (Some((self.runs, rate)), None);
-                self.runs = RUNS_MAX.min(2 * open);
-                self.awaited = self.runs.saturating_sub(open);
-            }
+            _ => self.raise(open, rate),
         }
+    }
+
+    /// Doubles the runs. On a crowded link, those of readers beyond the limit are not doubled.
+    fn raise(&mut self, open: usize, rate: f64) {
+        let run_rate = rate / open as f64;
+        let (step, gain) = match run_rate < CROWDED_RATE {
+            true => (self.runs, CROWDED_GAIN_MIN),
+            false => (open, GAIN_MIN),
+        };
+        let runs = RUNS_MAX.min(open + step);
+        self.awaited = runs.saturating_sub(open);
+        self.baseline = Some((self.runs, rate + gain * run_rate * self.awaited as f64));
+        (self.runs, self.window) = (runs, None);
     }
 
     fn hold(&mut self, runs: usize, now: Instant) {
@@ -233,6 +249,23 @@ mod tests {
             let limits = after_seconds(connection_rate, link_rate, readers);
             assert_eq!(limits[1..], [runs; 6], "{link_rate}, {readers}");
         }
+    }
+
+    #[test]
+    fn slow_runs_multiply_at_a_throttling_source_but_not_at_the_cost_of_others() {
+        let most_runs = |rate_of: fn(f64) -> f64| {
+            let mut now = Instant::now();
+            let mut concurrency = Concurrency::new(now);
+            let limits = (0..2000).map(|_| {
+                let open = concurrency.runs().max(5);
+                now += Duration::from_secs_f64(PIECE.bytes as f64 / rate_of(open as f64));
+                concurrency.record(PIECE, open, now);
+                concurrency.runs()
+            });
+            limits.max()
+        };
+        assert_eq!(most_runs(|open| 5e5 * open), Some(RUNS_MAX));
+        assert_eq!(most_runs(|open| 6e6 * open / (open + 10.0)), Some(6));
     }
 
     #[test]
