@@ -19,9 +19,9 @@ const GAIN_MIN: f64 = 0.25;
 
 /// Runs below this many bytes per second suggest a crowded link. A new run also gains there, but
 /// only what it takes from other nodes, which then do the same.
-const CROWDED_RATE: f64 = 2e6;
+const CROWDED_RATE: f64 = 1.5e6;
 
-/// [`GAIN_MIN`] for such runs. They gain speed at once, so a source that throttles each passes.
+/// [`GAIN_MIN`] for such runs. If the source throttles each run, a new one adds a whole share.
 const CROWDED_GAIN_MIN: f64 = 0.75;
 
 /// After a refusal, the limit stays for this many times the pause that the source has asked for.
@@ -186,11 +186,11 @@ impl Concurrency {
         }
     }
 
-    /// Doubles the runs. On a crowded link, those of readers beyond the limit are not doubled.
+    /// Doubles the runs. On a crowded link, the first step above the readers' own is half as large.
     fn raise(&mut self, open: usize, rate: f64) {
         let run_rate = rate / open as f64;
         let (step, gain) = match run_rate < CROWDED_RATE {
-            true => (self.runs, CROWDED_GAIN_MIN),
+            true => (self.runs.max(open / 2), CROWDED_GAIN_MIN),
             false => (open, GAIN_MIN),
         };
         let runs = RUNS_MAX.min(open + step);
@@ -265,7 +265,7 @@ mod tests {
             limits.max()
         };
         assert_eq!(most_runs(|open| 5e5 * open), Some(RUNS_MAX));
-        assert_eq!(most_runs(|open| 6e6 * open / (open + 10.0)), Some(6));
+        assert_eq!(most_runs(|open| 6e6 * open / (open + 10.0)), Some(7));
     }
 
     #[test]
