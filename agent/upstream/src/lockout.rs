@@ -32,6 +32,8 @@ pub(super) struct Attempts {
     proven_at: Mutex<Option<Instant>>,
     refused: Expiring<String>,
     trial: tokio::sync::Mutex<()>,
+    /// Locked from a refusal until its scope is known.
+    pub(super) doubt: tokio::sync::Mutex<()>,
 }
 
 impl Lockouts {
@@ -42,15 +44,14 @@ impl Lockouts {
         password: &HeaderValue,
         rest: Duration,
     ) -> Arc<Attempts> {
-        let new = || {
-            Arc::new(Attempts {
-                proven_at: Mutex::default(),
-                refused: Expiring::new(REPOSITORIES_MAX, rest),
-                trial: tokio::sync::Mutex::default(),
-            })
+        let new = || Attempts {
+            proven_at: Mutex::default(),
+            refused: Expiring::new(REPOSITORIES_MAX, rest),
+            trial: tokio::sync::Mutex::default(),
+            doubt: tokio::sync::Mutex::default(),
         };
         let key = (server.clone(), password.clone());
-        self.0.get_or_insert(key, new)
+        self.0.get_or_insert(key, || Arc::new(new()))
     }
 
     /// Returns whether an `Authorization` is a password that must not be sent now.
@@ -70,6 +71,7 @@ impl Attempts {
         }
         let patience = lock(&self.proven_at).map_or(times::TIMEOUT, |_| times::GONE);
         let turn = timeout(patience, self.trial.lock()).await.ok();
+        drop(timeout(times::TIMEOUT, self.doubt.lock()).await);
         turn.filter(|_| !is_current())
     }
 
@@ -78,9 +80,7 @@ impl Attempts {
     }
 
     pub(super) fn is_refused(&self, repository: &str) -> bool {
-        [ROOT, repository]
-            .iter()
-            .any(|it| self.refused.get(*it).is_some())
+        self.refused.get(ROOT).is_some() || self.refused.get(repository).is_some()
     }
 
     pub(super) fn record_success(&self) {
@@ -90,5 +90,38 @@ impl Attempts {
     pub(super) fn record_refusal(&self, repository: &str) {
         self.refused.insert(repository.to_owned(), ());
         lock(&self.proven_at).take_if(|_| repository == ROOT);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn others_wait_for_the_scope_of_a_refusal_but_not_for_a_slow_repository() {
+        let slow = 2 * times::GONE;
+        for (is_refused, wait) in [(false, times::GONE), (true, slow)] {
+            let attempts = Attempts {
+                proven_at: Mutex::new(Some(Instant::now())),
+                refused: Expiring::new(REPOSITORIES_MAX, times::MEMORY),
+                trial: tokio::sync::Mutex::default(),
+                doubt: tokio::sync::Mutex::default(),
+            };
+            tokio::time::advance(times::STALE).await;
+            let began = Instant::now();
+            let _turn = attempts.turn().await;
+            let doubt = is_refused.then(|| attempts.doubt.try_lock());
+            let first = async move {
+                sleep(slow).await;
+                drop(doubt);
+            };
+            let second = async {
+                drop(attempts.turn().await);
+                began.elapsed()
+            };
+            assert_eq!(tokio::join!(first, second).1, wait);
+        }
     }
 }

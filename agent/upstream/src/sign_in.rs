@@ -132,8 +132,7 @@ impl Read<'_> {
         };
         let mut response = self.signed_in().await?;
         if is_challenge(&response) {
-            let is_wrong = self.rests(&login.password().await?);
-            return Err(login.failure(match is_wrong {
+            return Err(login.failure(match self.rests(&login.password().await?) {
                 true => "the registry refuses them; they are tried again in 5 minutes, or when they change",
                 false => "the registry refuses them for this repository",
             }));
@@ -164,14 +163,13 @@ impl Read<'_> {
     }
 
     async fn starting_with(&self, cached: Option<Accepted>) -> Sent {
-        let tokens = &self.upstream.tokens;
         let cached = cached.filter(|(it, _)| !self.rests(it));
         let has_token = matches!(cached, Some((_, Some(_))));
         let mut sent = cached.map(|it| it.0);
         let mut response = self.send_as(sent.clone()).await?;
         // ECR reports an expired token this way, without a challenge.
         if has_token && matches!(response.status().as_u16(), 400 | 403) {
-            tokens.lock().pop(&self.key());
+            self.upstream.tokens.lock().pop(&self.key());
             // Trouble with the second request must not hide the refusal.
             match self.send_as(None).await {
                 Ok(bare) if !is_trouble(&bare) => (response, sent) = (bare, None),
@@ -196,7 +194,7 @@ impl Read<'_> {
             return Ok(response);
         }
         if sent.is_some() {
-            tokens.lock().pop(&self.key());
+            self.upstream.tokens.lock().pop(&self.key());
         }
         match self.log_in(response.headers(), sent.as_ref()).await? {
             Some(response) => Ok(response),
@@ -226,8 +224,7 @@ impl Read<'_> {
         let Some((password, rest)) = password.as_ref().zip(rest) else {
             return attempt().await;
         };
-        let server = &self.target.server;
-        let attempts = self.upstream.lockouts.of(server, password, rest);
+        let attempts = self.upstream.lockouts.of(&self.key().0, password, rest);
         let _turn = attempts.turn().await;
         if attempts.is_refused(&self.repository) {
             return Ok(None);
@@ -235,7 +232,10 @@ impl Read<'_> {
         let response = attempt().await?;
         if response.as_ref().is_some_and(|it| !is_challenge(it)) {
             attempts.record_success();
-        } else if let Some(scope) = self.scope_of_refusal(challenge, password, &attempts).await {
+            return Ok(response);
+        }
+        let _doubt = attempts.doubt.try_lock();
+        if let Some(scope) = self.scope_of_refusal(challenge, password, &attempts).await {
             attempts.record_refusal(scope);
         }
         Ok(response)
