@@ -115,29 +115,17 @@ const DONE: Answer<CommandReply> = Answer::Said(CommandReply::Done);
 /// Sends commands to other members.
 #[derive(Clone)]
 pub struct Commander {
-    transport: Transport,
-    roster: watch::Receiver<Arc<Roster>>,
-    store: Arc<Store>,
-    sizes: Sizes,
+    /// Connections to the members.
+    pub transport: Transport,
+    /// The members.
+    pub roster: watch::Receiver<Arc<Roster>>,
+    /// This node's cache.
+    pub store: Arc<Store>,
+    /// The sizes that decide how content is read.
+    pub sizes: Sizes,
 }
 
 impl Commander {
-    /// Creates a commander for the members in `roster`.
-    #[must_use]
-    pub fn new(
-        transport: Transport,
-        roster: watch::Receiver<Arc<Roster>>,
-        store: Arc<Store>,
-        sizes: Sizes,
-    ) -> Self {
-        Self {
-            transport,
-            roster,
-            store,
-            sizes,
-        }
-    }
-
     /// Returns the other members that `nodes` selects. A count selects the highest ranks for
     /// `task`, so the choice is stable.
     pub async fn others(&self, nodes: &NodeSelector, task: &TaskId) -> Vec<Member> {
@@ -415,12 +403,12 @@ mod tests {
             };
             let cache = tempfile::tempdir().unwrap();
             let store = empty_store(&cache);
-            let commander = Commander::new(
-                own,
-                watch::channel(Arc::new(roster)).1,
+            let commander = Commander {
+                transport: own,
+                roster: watch::channel(Arc::new(roster)).1,
                 store,
-                Sizes::DEFAULT,
-            );
+                sizes: Sizes::DEFAULT,
+            };
             let old_reply = async {
                 let mut stream = old.accept().await.unwrap().stream;
                 stream.receive::<LegacyOpen>().await.unwrap_err();

@@ -86,13 +86,13 @@ impl NodeHandle {
     }
 
     fn spawn<T: Tracker + 'static>(
-        id: NodeId,
+        me: NodeId,
         store: Arc<Store>,
         peers: Option<(Arc<Gossip>, Transport)>,
         metrics: Arc<Metrics>,
         homes: impl FnOnce(Arc<WireTracker>) -> Arc<T>,
     ) -> (Self, JoinHandle<()>) {
-        let view = Arc::new(AgentView::new(id, store, peers));
+        let view = Arc::new(AgentView { me, store, peers });
         let (pull_sender, pulls) = mpsc::channel(QUEUE_MAX);
         let (peer_sender, peers) = mpsc::channel(QUEUE_MAX);
         let (tracker_sender, tracker) = mpsc::channel(QUEUE_MAX);
@@ -176,7 +176,6 @@ struct NodeLoop<'a, T> {
     uploads: UploadSignals,
     /// A copy of the node's reachability, from which other tasks compute homes.
     reach: watch::Sender<Reachability>,
-    metrics: Arc<Metrics>,
 }
 
 impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
@@ -187,9 +186,8 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
     ) -> Self {
         let now = clock::now();
         Self {
-            node: Node::new(tracker.view.me(), Tuning::DEFAULT, rand::random(), now),
+            node: Node::new(tracker.view.me, Tuning::DEFAULT, rand::random(), now),
             view: tracker.view.clone(),
-            metrics: tracker.metrics.clone(),
             tracker,
             searches: SelectAll::new(),
             pulls: BTreeMap::new(),
@@ -227,8 +225,9 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
             if timer.is_elapsed() || timer.deadline() != wake {
                 timer.as_mut().reset(wake);
             }
-            self.metrics.node_events.inc();
-            self.metrics
+            let metrics = &self.tracker.metrics;
+            metrics.node_events.inc();
+            metrics
                 .node_busy_seconds
                 .inc_by(clock::since(began).as_secs_f64());
         }
@@ -405,7 +404,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                     "isolated: no member answers this node, so only the registry is used for a \
                      while; check that firewalls let port {port} through, tcp and udp"
                 );
-                self.metrics.isolations.inc();
+                self.tracker.metrics.isolations.inc();
             }
             _ => {}
         }

@@ -351,13 +351,11 @@ impl Backend {
             client_tasks,
             ..
         } = &self.tasks;
-        let commander = self.peers.as_ref().map(|(gossip, transport)| {
-            Commander::new(
-                transport.clone(),
-                gossip.roster(),
-                self.store.clone(),
-                config.sizes,
-            )
+        let commander = self.peers.as_ref().map(|(gossip, transport)| Commander {
+            transport: transport.clone(),
+            roster: gossip.roster(),
+            store: self.store.clone(),
+            sizes: config.sizes,
         });
         let reports = self.peers.as_ref().map(|(gossip, transport)| {
             Arc::new(MemberReports::new(transport.clone(), gossip.roster()))

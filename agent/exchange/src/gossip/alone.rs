@@ -95,7 +95,7 @@ pub(super) fn better_address(
 /// Schedules the warning that this node is alone.
 #[derive(Debug)]
 pub(super) struct AloneWarning {
-    since: Option<Instant>,
+    pub(super) since: Option<Instant>,
     warn_at: Instant,
     repeat_interval: Duration,
     /// Whether the warning was logged for the current period.
@@ -111,10 +111,6 @@ impl AloneWarning {
             repeat_interval: REPEAT_INTERVAL_MIN,
             warned: false,
         }
-    }
-
-    pub(super) fn since(&self) -> Option<Instant> {
-        self.since
     }
 
     /// Records that a member responded. Returns how long this node was alone, if that was logged.

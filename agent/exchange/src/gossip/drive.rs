@@ -154,7 +154,7 @@ impl Gossip {
         let state = GossipState::default();
         let seeds = seeds.into();
         let alone_warning = AloneWarning::new(now());
-        state.alone_since.send_replace(alone_warning.since());
+        state.alone_since.send_replace(alone_warning.since);
         let gossip_loop = GossipLoop {
             socket,
             tunnels: settings.tcp.then(|| GossipTunnels::bind(local)),
@@ -290,7 +290,7 @@ impl GossipLoop {
     /// Advertises this node's address on the seeds' network. This only happens while it is alone,
     /// because members keep the address that they know.
     fn choose_address(&mut self) {
-        if !self.may_change_address || self.alone_warning.since().is_none() {
+        if !self.may_change_address || self.alone_warning.since.is_none() {
             return;
         }
         let named = self
@@ -477,7 +477,7 @@ impl GossipLoop {
     }
 
     fn publish_alone_state(&self) {
-        let since = self.alone_warning.since();
+        let since = self.alone_warning.since;
         self.state.alone_since.send_replace(since);
         self.seeds.set_joined(since.is_none());
     }
@@ -485,7 +485,7 @@ impl GossipLoop {
     /// Warns that no member responds, if members were expected and the warning is due.
     fn warn_if_alone(&mut self) {
         let now = now();
-        let since = match self.alone_warning.since() {
+        let since = match self.alone_warning.since {
             Some(since) if self.alone_warning.is_due(now) => since,
             _ => return,
         };

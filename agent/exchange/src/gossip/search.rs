@@ -165,7 +165,7 @@ impl HolderSearch {
         let stored = self.view.store.look(&task);
         if let Some((geometry, have)) = stored.filter(|(_, have)| !have.is_empty()) {
             let holder = Holder {
-                member: self.view.me(),
+                member: self.view.me,
                 geometry,
                 have,
             };
@@ -192,7 +192,7 @@ impl HolderSearch {
                 self.ask_all(task, &group, FAN_OUT_AGAIN, findings).await;
             }
         };
-        stream::iter(groups(self.view.me(), members))
+        stream::iter(groups(self.view.me, members))
             .for_each_concurrent(at_once, ask)
             .boxed()
     }

@@ -51,7 +51,7 @@ impl GossipTracker {
     #[must_use]
     pub fn homes(&self, task: &TaskId) -> Vec<NodeId> {
         let reach = self.reach.borrow().clone();
-        reach.homes(self.view.me(), task, &*self.view, clock::now())
+        reach.homes(self.view.me, task, &*self.view, clock::now())
     }
 
     /// Returns the first of [`Self::homes`].
@@ -89,7 +89,7 @@ impl GossipTracker {
 
     /// Asks all members for a complete copy of a task, and returns its length.
     pub(crate) async fn search_length(&self, task: TaskId) -> Option<u64> {
-        let findings = self.search.find(task, self.view.me());
+        let findings = self.search.find(task, self.view.me);
         let mut findings = pin!(findings.take_until(tokio::time::sleep(times::SILENCE)));
         loop {
             match findings.next().await? {

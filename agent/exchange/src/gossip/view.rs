@@ -13,25 +13,13 @@ use super::Gossip;
 
 /// The [`NodeView`] of an agent.
 pub(crate) struct AgentView {
-    me: NodeId,
-    pub(super) store: Arc<Store>,
+    pub(crate) me: NodeId,
+    pub(crate) store: Arc<Store>,
     /// `None` for an agent without a secret: it has no peers and is its own home.
-    peers: Option<(Arc<Gossip>, Transport)>,
+    pub(crate) peers: Option<(Arc<Gossip>, Transport)>,
 }
 
 impl AgentView {
-    pub(crate) fn new(
-        me: NodeId,
-        store: Arc<Store>,
-        peers: Option<(Arc<Gossip>, Transport)>,
-    ) -> Self {
-        Self { me, store, peers }
-    }
-
-    pub(crate) fn me(&self) -> NodeId {
-        self.me
-    }
-
     pub(crate) fn gossip(&self) -> Option<&Gossip> {
         self.peers.as_ref().map(|(gossip, _)| &**gossip)
     }

@@ -123,7 +123,7 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         if let Some(pull) = pull {
             pull.complete_call(&mut call);
         }
-        let token = pull.map(|pull| pull.call_token());
+        let token = pull.map(|pull| pull.calls.token());
         let mut outcome = Box::pin(async move {
             let reply = carry_out(&*homes, home, call, |call| wire.call(home, call)).await;
             drop(token);

@@ -98,6 +98,6 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
 
     pub(super) fn update_slots_metric(&self) {
         let slots = i64::try_from(self.node.uploads().slots()).unwrap_or(i64::MAX);
-        self.metrics.upload_slots.set(slots);
+        self.tracker.metrics.upload_slots.set(slots);
     }
 }

@@ -29,7 +29,7 @@ pub(super) struct WireTracker {
 impl WireTracker {
     /// Sends any call to a home, and returns its reply.
     pub(super) async fn call(&self, home: NodeId, call: Call) -> Result<Reply, TrackerError> {
-        if home == self.view.me() {
+        if home == self.view.me {
             let (caller, reply) = oneshot::channel();
             let queued = self.own_home.try_send((call, caller));
             queued.map_err(|_| TrackerError::Overloaded)?;

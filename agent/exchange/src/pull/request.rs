@@ -75,10 +75,14 @@ pub struct Intent {
 /// The identity of a client, as far as it can be determined: a repository and a credential.
 #[derive(Clone, Debug)]
 pub struct ClientIdentity {
-    registry: Server,
-    repository: String,
-    credential: Credential,
-    pub(super) habits: Habits,
+    /// The registry that it reads from.
+    pub registry: Server,
+    /// The repository at that registry.
+    pub repository: String,
+    /// The credential that it sends.
+    pub credential: Credential,
+    /// How it behaves. Comparisons ignore this.
+    pub habits: Habits,
 }
 
 impl PartialEq for ClientIdentity {
@@ -90,24 +94,6 @@ impl PartialEq for ClientIdentity {
 }
 
 impl Eq for ClientIdentity {}
-
-impl ClientIdentity {
-    /// Identifies a client of `repository` at `registry`.
-    #[must_use]
-    pub fn new(
-        registry: &Server,
-        repository: &str,
-        credential: Credential,
-        habits: Habits,
-    ) -> Self {
-        Self {
-            registry: registry.clone(),
-            repository: repository.to_owned(),
-            credential,
-            habits,
-        }
-    }
-}
 
 /// The requested bytes in order, each released once it has passed its checks.
 pub type BlobStream = BoxStream<'static, Result<Bytes, PullError>>;

@@ -30,7 +30,6 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::task::TaskTracker;
-use tokio_util::task::task_tracker::TaskTrackerToken;
 
 pub use self::events::PullQueue;
 pub(super) use self::events::PullSender;
@@ -57,8 +56,8 @@ pub(crate) struct PullIo {
     failed: watch::Sender<Option<PullError>>,
     progress: watch::Receiver<BlobProgress>,
     jobs: JoinSet<()>,
-    /// The calls to homes that are in transit.
-    calls: TaskTracker,
+    /// The calls to homes that are in transit. The end of the pull waits a moment for them.
+    pub(crate) calls: TaskTracker,
     sessions: Sessions,
     turns: PendingTurns,
     runs: BTreeMap<RunId, OpenRun>,
@@ -81,6 +80,7 @@ impl PullIo {
     ) -> PullInput {
         let (blob, now) = (&entry.handle.blob, clock::now());
         let geometry = *blob.geometry();
+        let client = pull_client.as_ref();
         let start = PullStart {
             task: *blob.task(),
             geometry,
@@ -88,18 +88,12 @@ impl PullIo {
             parts: super::spans::union(geometry.pieces(), [&entry.handle.needed_for(ranges)]),
             alone,
             is_scattered: is_excerpt(blob.task()),
-            source: pull_client
-                .as_ref()
-                .map(PullClient::source)
-                .unwrap_or_default(),
-            login: pull_client
-                .as_ref()
-                .map(PullClient::login)
-                .unwrap_or_default(),
+            source: client.map(PullClient::source).unwrap_or_default(),
+            login: client.map(PullClient::login).unwrap_or_default(),
             seed: rand::random(),
         };
         blob.plan(start.parts.as_ref());
-        let repository_names = pull_client.as_ref().map(PullClient::names);
+        let repository_names = client.map(PullClient::names);
         let mut status = PullStatus::new(repository_names, now);
         if alone {
             status.record_reason(RegistryReason::Distrusted);
@@ -251,11 +245,6 @@ impl PullIo {
                 .store(task.spare_runs(), Ordering::Relaxed);
         });
         self.bypass_slow_disk(node);
-    }
-
-    /// Returns a token for a call to a home. The end of the pull waits a moment for such tokens.
-    pub(crate) fn call_token(&self) -> TaskTrackerToken {
-        self.calls.token()
     }
 
     /// Spawns a job that may end in an event. The job is aborted when the pull ends.

@@ -228,9 +228,12 @@ impl<'a> RegistryRequest<'a> {
     }
 
     pub(super) fn client(&self) -> ClientIdentity {
-        let Repository { registry, name, .. } = &self.repository;
-        let credential = Credential::of(self.wanted.headers());
-        ClientIdentity::new(registry, name, credential, self.wanted.habits)
+        ClientIdentity {
+            registry: self.repository.registry.clone(),
+            repository: self.repository.name.clone(),
+            credential: Credential::of(self.wanted.headers()),
+            habits: self.wanted.habits,
+        }
     }
 
     pub(super) fn principal(&self) -> Principal {

@@ -107,7 +107,11 @@ async fn every_holder_is_found_past_earlier_and_mute_members() {
         let gossip = Arc::new(gossip.unwrap());
         seeds.insert(gossip.local_addr());
         let store = store(dir.path(), &key, number % 3 == 0).await;
-        let view = AgentView::new(key.id(), store, Some((gossip, transport.clone())));
+        let view = AgentView {
+            me: key.id(),
+            store,
+            peers: Some((gossip, transport.clone())),
+        };
         let search = HolderSearch::new(Arc::new(view));
         searches.push(search.clone());
         jobs.spawn(async move {
@@ -123,7 +127,7 @@ async fn every_holder_is_found_past_earlier_and_mute_members() {
         timeout(times::MEMORY, all).await.unwrap().unwrap();
     }
     let home = &searches[0];
-    let findings: Vec<_> = home.find(task(), home.view.me()).collect().await;
+    let findings: Vec<_> = home.find(task(), home.view.me).collect().await;
     let found = findings.iter().filter_map(|finding| match finding {
         Finding::Holder(holder) if holder.have == Bitmap::full(1) => Some(holder.member),
         _ => None,
