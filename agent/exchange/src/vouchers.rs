@@ -126,7 +126,7 @@ impl<'a> BatchVouchers<'a> {
             blob.confirm(piece, proof, bytes).await?;
             // A new claim spares the receivers a hash. That is worth the check of a signature only
             // to a holder, which has many of them.
-            let is_holder = blob.state().borrow().outcome == BlobStatus::Complete;
+            let is_holder = blob.status() == BlobStatus::Complete;
             if bordered.is_none() || !is_holder && proof.signer != me {
                 voucher = known.by_claim.get(&plain);
             }

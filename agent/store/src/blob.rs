@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -33,7 +33,8 @@ pub struct Blob {
     /// The time at which this run learned of the blob.
     pub(super) created_at: SystemTime,
     state: Mutex<BlobState>,
-    progress: watch::Sender<BlobProgress>,
+    /// Made for the first subscriber, since it is large and most cached blobs never get one.
+    progress: OnceLock<watch::Sender<BlobProgress>>,
     /// The open files, while they are in use. Never locked during a write to the disk.
     pub(super) files: Mutex<Weak<BlobFiles>>,
     /// Held while a piece is written, because the kernel serializes writes to a file and makes
@@ -71,7 +72,7 @@ impl Blob {
             task,
             geometry,
             created_at: SystemTime::now(),
-            progress: watch::Sender::new(state.progress()),
+            progress: OnceLock::new(),
             state: Mutex::new(state),
             files: Mutex::new(Weak::new()),
             write_lock: Mutex::default(),
@@ -112,10 +113,18 @@ impl Blob {
         })
     }
 
+    /// Returns the blob's status.
+    #[must_use]
+    pub fn status(&self) -> BlobStatus {
+        self.with_state(|state| state.outcome())
+    }
+
     /// Subscribes to the blob's progress. The receiver sees the current value at once, and always
     /// the latest one after that.
     pub fn state(&self) -> watch::Receiver<BlobProgress> {
-        self.progress.subscribe()
+        let state = lock(&self.state);
+        let new = || watch::Sender::new(state.progress());
+        self.progress.get_or_init(new).subscribe()
     }
 
     /// Returns what members have signed about the stored pieces, or nothing if the journal cannot
@@ -231,7 +240,9 @@ impl Blob {
     pub(super) fn update_state<T>(&self, f: impl FnOnce(&mut BlobState) -> T) -> T {
         let mut state = lock(&self.state);
         let outcome = f(&mut state);
-        self.progress.send_replace(state.progress());
+        if let Some(progress) = self.progress.get() {
+            progress.send_replace(state.progress());
+        }
         outcome
     }
 
@@ -327,7 +338,7 @@ impl Blob {
 
 impl std::fmt::Debug for Blob {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Blob({}, {:?})", self.task, *self.progress.borrow())
+        write!(f, "Blob({})", self.task)
     }
 }
 

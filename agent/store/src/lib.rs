@@ -482,9 +482,9 @@ impl Store {
     fn being_written<T>(&self, map: impl Fn(&Blob) -> Option<T>) -> Vec<T> {
         let (index, mut mapped) = (lock(&self.index), Vec::new());
         lock(&self.writing).retain(|task| {
-            let blob = index.get(task).filter(|blob| {
-                in_use(blob) && blob.with_state(|state| state.outcome()) == BlobStatus::Incomplete
-            });
+            let blob = index
+                .get(task)
+                .filter(|blob| in_use(blob) && blob.status() == BlobStatus::Incomplete);
             mapped.extend(blob.and_then(|blob| map(blob)));
             blob.is_some()
         });

@@ -145,7 +145,7 @@ impl Store {
             return Ok(None);
         };
         let held = *blob.geometry();
-        let outcome = blob.with_state(|state| state.outcome());
+        let outcome = blob.status();
         if outcome == BlobStatus::Poisoned {
             return Err(StoreError::Poisoned);
         }

@@ -68,7 +68,7 @@ impl NodeView for AgentView {
 
     fn stored(&self, task: &TaskId) -> Option<StoredBlob> {
         let blob = self.store.find(task)?;
-        let status = blob.state().borrow().outcome;
+        let status = blob.status();
         matches!(status, BlobStatus::Complete | BlobStatus::Incomplete).then(|| StoredBlob {
             geometry: *blob.geometry(),
             have: blob.held(),

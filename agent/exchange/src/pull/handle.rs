@@ -355,7 +355,7 @@ impl Pulls {
         self.context
             .store
             .find(task)
-            .filter(|blob| blob.state().borrow().outcome == BlobStatus::Complete)
+            .filter(|blob| blob.status() == BlobStatus::Complete)
     }
 
     /// Returns whether the blob is complete in the cache. A client may get its last bytes before they

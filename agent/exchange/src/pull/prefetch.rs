@@ -253,9 +253,7 @@ async fn fetch(
     };
     match stopped {
         true => PrefetchOutcome::Stopped(bytes),
-        false if blob.state().borrow().outcome == BlobStatus::Complete => {
-            PrefetchOutcome::Whole(blob, bytes)
-        }
+        false if blob.status() == BlobStatus::Complete => PrefetchOutcome::Whole(blob, bytes),
         false => PrefetchOutcome::Failed(bytes),
     }
 }

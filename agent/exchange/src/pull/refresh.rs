@@ -71,7 +71,7 @@ impl Refresh {
 }
 
 fn is_verified(blob: &Blob) -> bool {
-    blob.task().content().is_some() && blob.state().borrow().outcome == BlobStatus::Complete
+    blob.task().content().is_some() && blob.status() == BlobStatus::Complete
 }
 
 /// One client's read of a range from both the cluster and the source.
