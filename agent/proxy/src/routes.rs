@@ -2,7 +2,6 @@
 //! runtimes would send, and sends none.
 
 use darter_common::host::host_aliases;
-use darter_common::server::Server;
 use darter_images::{ImageName, PullRoute, PullRoutes};
 use http::Request;
 use http::header::USER_AGENT;
@@ -30,7 +29,9 @@ impl PullRoutes for Proxy {
                 continue;
             };
             // Only a client of the proxy gets past a cache to the registry.
-            let wanted = (via.is_none() || is_proxied(self, &wanted.named)).then_some(wanted);
+            let is_hijacked = self.hijack.iter().any(|it| it.covers(&wanted.named));
+            let is_proxied = is_hijacked || !wanted.named.is_https();
+            let wanted = (via.is_none() || is_proxied).then_some(wanted);
             for route in via.into_iter().chain(wanted).filter_map(route) {
                 if !routes.contains(&route) {
                     routes.push(route);
@@ -52,10 +53,6 @@ fn identify(proxy: &Proxy, client: &str, url: &str) -> Option<(Wanted, Option<Wa
     identifier
         .identify(head, None, FileHints::default(), &entrance)
         .ok()
-}
-
-fn is_proxied(proxy: &Proxy, registry: &Server) -> bool {
-    !registry.is_https() || proxy.hijack.as_ref().is_some_and(|it| it.covers(registry))
 }
 
 fn route(wanted: Wanted) -> Option<PullRoute> {

@@ -38,8 +38,8 @@ use crate::origin::{MayLogIn, Verbatim};
 use crate::pool::{ClientPool, PoolKey, Purpose};
 use crate::redirect_cache::RedirectCache;
 use crate::renewal::Renewals;
-use crate::sign_in::Tokens;
 use crate::target::{TargetError, UpstreamTarget};
+use crate::token_cache::{RunningPulls, Tokens};
 
 /// Timeout for all but reads, counted from its body's last activity. Committing a large upload
 /// to an object store takes minutes.
@@ -105,6 +105,7 @@ pub struct Upstream {
     pub(crate) redirects: RedirectCache,
     pub(crate) logins: Vec<Login>,
     pub(crate) tokens: Tokens,
+    pub(crate) pulls: RunningPulls,
     pub(crate) lockouts: Lockouts,
     /// The renewals of clients' tokens.
     pub renewals: Renewals,
@@ -164,6 +165,7 @@ impl Upstream {
             redirects: RedirectCache::new(),
             logins: Vec::new(),
             tokens: Tokens::default(),
+            pulls: RunningPulls::default(),
             lockouts: Lockouts::default(),
             renewals: Renewals::default(),
             fetched_at: Table::default(),

@@ -40,6 +40,7 @@ mod renewal;
 pub mod serialized;
 mod sign_in;
 mod target;
+mod token_cache;
 mod verbatim;
 mod version;
 
@@ -60,4 +61,5 @@ pub use login::{CREDENTIALS_BYTES_MAX, basic_credentials};
 pub use origin::{BlobOrigin, FilePart, MayLogIn, Namespace, Verbatim};
 pub use redirect::ProbeResponse;
 pub use target::{TargetError, is_redirect, resolve};
+pub use token_cache::PullGuard;
 pub use version::FileVersion;

@@ -55,22 +55,16 @@ impl ProbeResponse {
     }
 }
 
+type Followed = Result<ProbeResponse, SourceError>;
+
 impl Upstream {
     /// Requests a range like [`Self::follow`], and retries once if the redirect target refuses. A
     /// signed URL may have expired, and the registry then issues a fresh one.
-    pub async fn part(
-        &self,
-        origin: &BlobOrigin,
-        range: &Range<u64>,
-    ) -> Result<ProbeResponse, SourceError> {
+    pub async fn part(&self, origin: &BlobOrigin, range: &Range<u64>) -> Followed {
         self.parts(origin, std::slice::from_ref(range)).await
     }
 
-    async fn parts(
-        &self,
-        origin: &BlobOrigin,
-        ranges: &[Range<u64>],
-    ) -> Result<ProbeResponse, SourceError> {
+    async fn parts(&self, origin: &BlobOrigin, ranges: &[Range<u64>]) -> Followed {
         let probe = self.parts_from_registry(origin, ranges).await?;
         if probe.by_registry || trouble_of(&probe.response) != Some(Trouble::Refused) {
             return Ok(probe);
@@ -84,7 +78,7 @@ impl Upstream {
         &self,
         origin: &BlobOrigin,
         ranges: &[Range<u64>],
-    ) -> Result<ProbeResponse, SourceError> {
+    ) -> Followed {
         // The parts of a large file start together, and one request finds the target for all.
         if origin.part.is_some()
             && let Some(first) = self
@@ -114,11 +108,7 @@ impl Upstream {
     }
 
     /// Requests ranges from the registry and caches the redirect target.
-    async fn parts_from_registry(
-        &self,
-        origin: &BlobOrigin,
-        ranges: &[Range<u64>],
-    ) -> Result<ProbeResponse, SourceError> {
+    async fn parts_from_registry(&self, origin: &BlobOrigin, ranges: &[Range<u64>]) -> Followed {
         let mut headers = headers::for_blob(&origin.headers);
         let range = with_range(&HeaderMap::new(), ranges);
         let mut start = self.first_hop(&origin.sent_url(), origin.may_log_in)?;
@@ -157,7 +147,7 @@ impl Upstream {
         method: &Method,
         origin: &BlobOrigin,
         more: Option<HeaderMap>,
-    ) -> Result<ProbeResponse, SourceError> {
+    ) -> Followed {
         // The source may lead elsewhere now, and the next fetch must follow it there.
         self.redirects.forget(origin);
         let mut headers = headers::for_blob(&origin.headers);
@@ -170,12 +160,7 @@ impl Upstream {
 
     /// Requests any file with exactly these headers. Redirects are handled as in [`Self::follow`]
     /// for a file without a digest.
-    pub async fn get(
-        &self,
-        method: &Method,
-        url: &Uri,
-        headers: HeaderMap,
-    ) -> Result<ProbeResponse, SourceError> {
+    pub async fn get(&self, method: &Method, url: &Uri, headers: HeaderMap) -> Followed {
         let start = self.first_hop(url, None)?;
         self.follow_redirects(Purpose::Pass, false, method, start, headers)
             .await
@@ -188,7 +173,7 @@ impl Upstream {
         method: &Method,
         origin: &BlobOrigin,
         redirect: &HeaderMap,
-    ) -> Result<ProbeResponse, SourceError> {
+    ) -> Followed {
         let mut headers = origin.headers.clone();
         headers::strip_hop_by_hop(&mut headers);
         let hop = self.first_hop(&origin.sent_url(), origin.may_log_in)?;
@@ -252,7 +237,7 @@ impl Upstream {
         method: &Method,
         mut hop: Hop,
         mut headers: HeaderMap,
-    ) -> Result<ProbeResponse, SourceError> {
+    ) -> Followed {
         let mut own_url = hop.target.uri.clone();
         for _ in 0..=REDIRECTS_MAX {
             if hop.by_registry {

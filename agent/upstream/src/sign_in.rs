@@ -8,7 +8,6 @@
 use bytes::Bytes;
 use darter_common::registry::RegistryPath;
 use darter_common::server::Server;
-use darter_common::table::Table;
 use darter_swarm::times;
 use http::header::{AUTHORIZATION, RANGE};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
@@ -22,30 +21,19 @@ use super::error::SourceError;
 use super::headers::{Credential, keep_credentials, retain};
 use super::lockout::{Attempts, ROOT};
 use super::login::{Login, is_forwarded};
-use super::origin::MayLogIn;
+use super::origin::{BlobOrigin, MayLogIn};
 use super::pool::Purpose;
 use super::target::{UpstreamTarget, resolve};
 use super::token;
-
-/// The number of cached tokens. For the least recently used, the agent signs in again.
-const TOKENS_MAX: usize = 1024;
+use super::token_cache::{Accepted, PullGuard, TokenKey};
 
 /// Longest token that is cached. Tokens of 8 KiB occur in practice.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
 
 type Sent = Result<Response<Incoming>, SourceError>;
 
-/// A registry, a repository and a client.
-type TokenKey = (Server, String, Credential);
-
-/// An `Authorization`. A token has the time at which it was requested.
-type Accepted = (HeaderValue, Option<Instant>);
-
-pub(super) type Tokens = Table<TokenKey, Accepted, TOKENS_MAX>;
-
 impl Upstream {
-    /// Sends a bodiless request, with the agent's own credentials if a login covers it. The login
-    /// with the longest path wins.
+    /// Sends a bodiless request, with the agent's own credentials if a login covers it.
     pub(crate) async fn send_read(
         &self,
         purpose: Purpose,
@@ -53,7 +41,33 @@ impl Upstream {
         method: &Method,
         headers: &HeaderMap,
         may_log_in: Option<MayLogIn>,
-    ) -> Result<Response<Incoming>, SourceError> {
+    ) -> Sent {
+        if let Some(read) = self.read(purpose, target, method, headers, may_log_in) {
+            let _pull = self.pulls.join(&read.key(), &self.tokens);
+            return Box::pin(read.send()).await;
+        }
+        self.send_repeatable(purpose, target, method, headers, Bytes::new())
+            .await
+    }
+
+    /// Makes a client's request part of a pull, if the agent signs in for it.
+    #[must_use]
+    pub fn join_pull(&self, origin: &BlobOrigin) -> Option<PullGuard> {
+        let target = self.target(&origin.url).ok()?;
+        let (headers, may_log_in) = (&origin.headers, origin.may_log_in);
+        let read = self.read(Purpose::Pass, &target, &Method::GET, headers, may_log_in)?;
+        Some(self.pulls.join(&read.key(), &self.tokens))
+    }
+
+    /// Returns `None` if the agent does not sign in. The login with the longest path wins.
+    fn read<'a>(
+        &'a self,
+        purpose: Purpose,
+        target: &UpstreamTarget,
+        method: &'a Method,
+        headers: &HeaderMap,
+        may_log_in: Option<MayLogIn>,
+    ) -> Option<Read<'a>> {
         let covering = self
             .logins
             .iter()
@@ -66,14 +80,11 @@ impl Upstream {
             (Some((login, _)), _) => (SignIn::File(login), headers.clone()),
             (None, Some((delegation, own))) => (SignIn::Delegated(delegation), own),
             (None, None) if is_anonymous => (SignIn::Anonymous, headers.clone()),
-            (None, None) => {
-                let read = self.send_repeatable(purpose, target, method, headers, Bytes::new());
-                return read.await;
-            }
+            (None, None) => return None,
         };
         let in_path = || Some(RegistryPath::parse(target.uri.path())?.repository());
         let repository = stored.map(|it| it.1.to_owned()).or_else(in_path);
-        let read = Read {
+        Some(Read {
             upstream: self,
             sign_in,
             purpose,
@@ -81,8 +92,7 @@ impl Upstream {
             method,
             headers,
             repository: repository.unwrap_or_default(),
-        };
-        Box::pin(read.send()).await
+        })
     }
 
     /// Returns when the agent requested the token that it has for a client that delegates.

@@ -324,13 +324,6 @@ impl Way {
         self.is_hasty() || self.watch.newer().any(is_silent)
     }
 
-    fn reaches_fallback(&self, sources: &Sources) -> bool {
-        self.watch
-            .fallback
-            .iter()
-            .any(|it| self.has_heard(it, sources))
-    }
-
     /// Returns whether the client could have caused the failures.
     fn is_limited(&self, sources: &Sources) -> bool {
         match self.verdict {
@@ -358,11 +351,11 @@ impl Way {
         if self.verdict != Verdict::Down || !self.wanted.is_mirrored() {
             return None;
         }
+        let mut fallback = self.watch.fallback.iter();
+        let has_fallback = fallback.any(|it| self.has_heard(it, sources));
         match sources.dial_error(&self.watch.source) {
             Some(error) => Some(error.into()),
-            None => self
-                .reaches_fallback(sources)
-                .then(|| SourceError::Stalled.into()),
+            None => has_fallback.then(|| SourceError::Stalled.into()),
         }
     }
 

@@ -1,5 +1,6 @@
 //! Gets a request its answer: a source's word if there is one, and else the cluster's offer.
 
+use std::mem::take;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -64,6 +65,8 @@ impl Answerer {
 
     /// Answers a request. `via` is the same request to a cache, whose failure is never the last word.
     pub(super) async fn answer(&self, own: &Arc<Wanted>, via: Option<Arc<Wanted>>) -> Answered {
+        let join = |it: &Arc<Wanted>| self.adapters.services.upstream.join_pull(&it.origin);
+        let pulls = Vec::from_iter(via.iter().chain([own]).filter_map(join));
         let (mut wanted, mut outcome) = self.first_outcome(own, via).await;
         let failure = outcome.as_ref().err();
         if let Some(second) = failure.and_then(|it| self.adapters.of(&wanted).second_try(it)) {
@@ -76,6 +79,11 @@ impl Answerer {
             }
         }
         self.adapters.of(&wanted).finish(own, &mut outcome).await;
+        if let (Ok(reply), false) = (&mut outcome, pulls.is_empty()) {
+            // The closure holds the guards for as long as the body lasts.
+            let body = take(reply.response.body_mut()).inspect_err(move |_| _ = &pulls);
+            *reply.response.body_mut() = body.boxed_unsync();
+        }
         (wanted, outcome)
     }
 

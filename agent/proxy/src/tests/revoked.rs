@@ -7,9 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use darter_testing::{ScriptedReply, reply, serve};
 use http::StatusCode;
+use http_body_util::BodyExt as _;
 
 use super::support::{
-    BLOB_DIGEST, ProxySetup, RecordingRegistry, blob_bytes, blob_path, bound_clock_jumps,
+    BLOB_DIGEST, ProxySetup, RecordingRegistry, blob_bytes, blob_path, bound_clock_jumps, request,
 };
 
 /// Lifetime of a grant.
@@ -73,4 +74,47 @@ async fn a_revoked_client_gets_nothing_after_a_minute() {
         get("Basic carol", None).await,
         (StatusCode::OK, blob_bytes().into())
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_revoked_logins_token_lasts_only_as_long_as_its_pull() {
+    bound_clock_jumps();
+    let revoked = Arc::new(AtomicBool::new(false));
+    let ended = revoked.clone();
+    let registry = RecordingRegistry::start(None, move |seen| match seen.header("authorization") {
+        Some("Bearer t") => serve(seen, &blob_bytes(), &[BLOB_DIGEST]),
+        Some("Basic alice") if !ended.load(Ordering::SeqCst) => {
+            ScriptedReply::Say(reply(200, &[], br#"{"token":"t"}"#))
+        }
+        _ => {
+            let challenge = "Bearer realm=\"http://registry.example/token\"";
+            ScriptedReply::Say(reply(401, &[("www-authenticate", challenge)], b""))
+        }
+    })
+    .await;
+    let mut setup = ProxySetup::of(&registry);
+    setup.granted = false;
+    let (proxy, chunks) = setup.start_slow().await;
+    let token = proxy.proxy.pipeline.services().realm.stand_in(
+        &"http://registry.example:80".parse().unwrap(),
+        Some(&"Basic alice".parse().unwrap()),
+    );
+    let token = format!("Bearer {}", token.unwrap());
+    let send = |method| proxy.send(request(method, &blob_path(), &[("authorization", &token)]));
+
+    let download = send("GET").await;
+    assert_eq!(download.status(), StatusCode::OK);
+    revoked.store(true, Ordering::SeqCst);
+    tokio::time::advance(MINUTE).await;
+    assert_eq!(send("HEAD").await.status(), StatusCode::OK);
+
+    chunks.send(Ok(vec![1; 1000].into())).await.unwrap();
+    download.collect().await.unwrap();
+    tokio::time::advance(MINUTE / 2).await;
+    assert_eq!(send("HEAD").await.status(), StatusCode::OK);
+
+    tokio::time::advance(MINUTE).await;
+    for method in ["GET", "HEAD"] {
+        assert_eq!(send(method).await.status(), StatusCode::UNAUTHORIZED);
+    }
 }
