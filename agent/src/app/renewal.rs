@@ -1,25 +1,35 @@
 //! Notices when the certificates, keys and secrets of a configuration have changed.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
 use std::io::{self, Read as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The agent refuses longer files.
 const FILE_BYTES_MAX: u64 = 4 << 20;
+
+/// Two changes within this time may leave a file with the same timestamps.
+const TIMESTAMP_STEP_MAX: Duration = Duration::from_secs(5);
 
 /// What each file holds, if it is readable.
 type Contents = Vec<Option<blake3::Hash>>;
 
 pub(super) struct RenewalWatch {
-    files: Vec<PathBuf>,
+    files: Vec<WatchedFile>,
     tried: Contents,
     seen: Contents,
 }
 
 impl RenewalWatch {
     pub(super) async fn new(files: Vec<PathBuf>) -> Self {
-        let seen = read(files.clone()).await;
+        let mut files = Vec::from_iter(
+            files
+                .into_iter()
+                .map(|path| WatchedFile { path, last: None }),
+        );
+        let seen = read(&mut files).await;
         Self {
             files,
             tried: seen.clone(),
@@ -30,18 +40,47 @@ impl RenewalWatch {
     /// Returns `true` once for each change, when the files are as in the call before. A certificate
     /// and its key are not written at the same moment.
     pub(super) async fn is_due(&mut self) -> bool {
-        let before = std::mem::replace(&mut self.seen, read(self.files.clone()).await);
+        let before = std::mem::replace(&mut self.seen, read(&mut self.files).await);
         before == self.seen && std::mem::replace(&mut self.tried, before) != self.seen
     }
 }
 
-async fn read(files: Vec<PathBuf>) -> Contents {
-    let read = move || files.iter().map(|it| content(it).ok()).collect();
-    tokio::task::spawn_blocking(read).await.unwrap_or_default()
+async fn read(files: &mut Vec<WatchedFile>) -> Contents {
+    let (mut copies, now) = (files.clone(), SystemTime::now());
+    let read = move || (copies.iter_mut().map(|it| it.hash(now)).collect(), copies);
+    let Ok((contents, copies)) = tokio::task::spawn_blocking(read).await else {
+        return Contents::new();
+    };
+    *files = copies;
+    contents
 }
 
-fn content(path: &Path) -> io::Result<blake3::Hash> {
-    let metadata = fs::metadata(path)?;
+/// A file's inode, length and times of change.
+type FileStamp = (u64, u64, i64, i64);
+
+#[derive(Clone)]
+struct WatchedFile {
+    path: PathBuf,
+    /// Spares an idle agent the system's large bundle of authorities.
+    last: Option<(FileStamp, blake3::Hash)>,
+}
+
+impl WatchedFile {
+    fn hash(&mut self, now: SystemTime) -> Option<blake3::Hash> {
+        let file = fs::metadata(&self.path).ok()?;
+        let stamp = (file.ino(), file.len(), file.mtime(), file.ctime());
+        let hash = match self.last {
+            Some((last, hash)) if last == stamp => hash,
+            _ => content(&self.path, &file).ok()?,
+        };
+        let changed = Duration::from_secs(file.ctime().unsigned_abs());
+        let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+        self.last = (now > changed + TIMESTAMP_STEP_MAX).then_some((stamp, hash));
+        Some(hash)
+    }
+}
+
+fn content(path: &Path, metadata: &Metadata) -> io::Result<blake3::Hash> {
     let mut hasher = blake3::Hasher::new();
     // A key may be refused for its mode alone.
     hasher.update(format!("{:?}", metadata.permissions()).as_bytes());
@@ -77,5 +116,21 @@ mod tests {
             fs::write(file, text).unwrap();
             assert_eq!(watch.is_due().await, is_due);
         }
+    }
+
+    #[test]
+    fn a_settled_file_is_read_again_only_when_its_stamp_changes() {
+        let dir = tempfile::tempdir().unwrap();
+        let [path, next] = ["cert", "next"].map(|it| dir.path().join(it));
+        fs::write(&path, "old").unwrap();
+        fs::write(&next, "new").unwrap();
+        let mut file = WatchedFile { path, last: None };
+        let later = SystemTime::now() + 2 * TIMESTAMP_STEP_MAX;
+        let old = file.hash(later).unwrap();
+        let mark = blake3::hash(b"not read");
+        file.last.as_mut().unwrap().1 = mark;
+        assert_eq!(file.hash(later), Some(mark));
+        fs::rename(next, &file.path).unwrap();
+        assert!(![old, mark].contains(&file.hash(later).unwrap()));
     }
 }
