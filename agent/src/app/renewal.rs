@@ -56,7 +56,7 @@ async fn read(files: &mut Vec<WatchedFile>) -> Contents {
 }
 
 /// A file's inode, length and times of change.
-type FileStamp = (u64, u64, i64, i64);
+type FileStamp = (u64, u64, [i64; 3]);
 
 #[derive(Clone)]
 struct WatchedFile {
@@ -68,7 +68,8 @@ struct WatchedFile {
 impl WatchedFile {
     fn hash(&mut self, now: SystemTime) -> Option<blake3::Hash> {
         let file = fs::metadata(&self.path).ok()?;
-        let stamp = (file.ino(), file.len(), file.mtime(), file.ctime());
+        let times = [file.mtime(), file.ctime(), file.ctime_nsec()];
+        let stamp = (file.ino(), file.len(), times);
         let hash = match self.last {
             Some((last, hash)) if last == stamp => hash,
             _ => content(&self.path, &file).ok()?,

@@ -108,6 +108,7 @@ async fn a_revoked_logins_token_lasts_only_as_long_as_its_pull() {
     tokio::time::advance(MINUTE).await;
     assert_eq!(send("HEAD").await.status(), StatusCode::OK);
 
+    tokio::time::advance(MINUTE / 2).await;
     chunks.send(Ok(vec![1; 1000].into())).await.unwrap();
     download.collect().await.unwrap();
     tokio::time::advance(MINUTE / 2).await;
