@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{env, fs};
+use std::{env, fs, iter};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -60,14 +60,21 @@ pub(crate) fn basic(user: &str, password: &str) -> String {
     format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))
 }
 
-/// Returns the keys under which `docker login` may have stored the credentials for an image.
+/// Returns the keys under which an image's login may be stored. podman's may name a namespace, and
+/// the longest comes first.
 fn login_keys(image: &ImageReference) -> Vec<String> {
     let name = image.name();
     let written = image.registry.iter().map(ToString::to_string);
     let hosts = written.chain([name.registry().to_owned()]);
     let keys = hosts.flat_map(|host| [host.clone(), format!("https://{host}")]);
     let of_hub = (name.registry() == DOCKER_HUB[0]).then(|| HUB_LOGIN.to_owned());
-    of_hub.into_iter().chain(keys).collect()
+    let paths = iter::successors(Some(name.repository()), |it| Some(it.rsplit_once('/')?.0));
+    let namespaces = paths.filter(|it| is_namespace(it)).map(str::to_owned);
+    namespaces.chain(of_hub).chain(keys).collect()
+}
+
+fn is_namespace(key: &str) -> bool {
+    key.contains('/') && !key.contains("://")
 }
 
 /// Runs `look_up` on a thread of its own, because the runtime would wait for a blocking task.
@@ -126,8 +133,10 @@ fn remove_unused(config: &mut Value) {
 /// Returns the login under the first key that has one.
 fn first_login(config: &Value, keys: &[String]) -> Result<Option<String>, String> {
     use CredentialRetrievalError as Error;
+    // A helper knows only hosts.
+    let may_exist = |key: &&String| !is_namespace(key) || config["auths"].get(key).is_some();
     let config = config.to_string();
-    for key in keys {
+    for key in keys.iter().filter(may_exist) {
         let problem = match docker_credential::get_credential_from_reader(config.as_bytes(), key) {
             Ok(DockerCredential::UsernamePassword(user, _)) if user.is_empty() => continue,
             Ok(DockerCredential::UsernamePassword(user, password)) => {
@@ -181,6 +190,22 @@ mod tests {
         ] {
             let keys = login_keys(&image.parse().unwrap());
             assert_eq!(keys.contains(&key.to_owned()), is_used, "{image} {key}");
+        }
+    }
+
+    #[test]
+    fn the_login_of_the_longest_namespace_is_used() {
+        let keys = ["r.example", "r.example/a", "r.example/a/b", "docker.io/a"];
+        let auths = keys.map(|it| (it, json!({"username": it, "password": "p"})));
+        let config = json!({"auths": Value::from_iter(auths)}).to_string();
+        for (image, key) in [
+            ("r.example/ab/c", keys[0]),
+            ("r.example/a/c", keys[1]),
+            ("r.example/a/b:1", keys[2]),
+            ("a/b", keys[3]),
+        ] {
+            let login = in_config(&config, &image.parse().unwrap());
+            assert_eq!(login, Ok(Some(basic(key, "p"))), "{image}");
         }
     }
 
