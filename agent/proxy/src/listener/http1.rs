@@ -59,10 +59,7 @@ pub(super) async fn serve<F>(
             if !has_chunks && !response.headers().contains_key(CONTENT_LENGTH) {
                 // Such a body ends with its connection, so only a reset shows a failure.
                 response = response.map(|body| {
-                    let body = body.map_err(move |error| {
-                        activity.abort();
-                        error
-                    });
+                    let body = body.inspect_err(move |_| activity.abort());
                     body.boxed_unsync()
                 });
             }

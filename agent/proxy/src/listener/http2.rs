@@ -3,7 +3,6 @@
 
 use std::convert::Infallible;
 use std::future::Future;
-use std::pin::pin;
 use std::sync::{Arc, Mutex, Weak};
 
 use darter_common::http::Io;
@@ -14,6 +13,7 @@ use hyper::rt::Executor;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use tokio::io::{copy, sink};
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -50,7 +50,7 @@ const LOCAL_RESETS_MAX: usize = 20;
 /// Serves requests until the connection ends or is idle for too long. After `stop`, open requests may
 /// finish. Each takes one of the permits in `streams`.
 pub(super) async fn serve<F>(
-    io: impl Io + 'static,
+    mut io: impl Io,
     activity: &Activity,
     streams: &Arc<Semaphore>,
     stop: impl Future<Output = ()>,
@@ -86,14 +86,17 @@ pub(super) async fn serve<F>(
         .max_header_list_size(header_bytes_max)
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         .max_local_error_reset_streams(LOCAL_RESETS_MAX)
-        .serve_connection(TokioIo::new(io), service);
-    let mut connection = pin!(connection);
+        .serve_connection(TokioIo::new(&mut io), service);
+    let mut connection = Box::pin(connection);
     let result = tokio::select! {
         result = connection.as_mut() => result,
         // A client may give up on a new connection that takes no request.
         _ = async { tokio::join!(stop, requested.notified()) } => {
             connection.as_mut().graceful_shutdown();
-            connection.await
+            let result = connection.await;
+            // A closed socket answers a late window update with a reset, and drops its unsent bytes.
+            drop(timeout(IDLE_TIMEOUT, copy(&mut io, &mut sink())).await);
+            result
         }
         () = wait_for_stall(activity, streams) => {
             tracing::info!("disconnecting a client that reads none of its responses");
@@ -152,5 +155,48 @@ where
             let _permit = permits.acquire_owned().await;
             stream.await;
         });
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use hyper::client::conn::http2::handshake;
+    use hyper_util::rt::TokioExecutor;
+    use tokio::io::{AsyncWriteExt as _, duplex, split};
+
+    use super::*;
+    use crate::body;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stopping_agent_takes_frames_until_its_client_has_read_everything() {
+        const WINDOW_UPDATE: [u8; 13] = [0, 0, 4, 8, 0, 0, 0, 0, 0, 0, 0, 0, 1];
+        let ((agent, at_agent), (client, at_client)) = (duplex(4096), duplex(4096));
+        let (activity, streams) = (Activity::new(), Arc::new(Semaphore::new(1)));
+        let answer = |_| async { Response::new(body::full("layer")) };
+        let served = serve(agent, &activity, &streams, async {}, answer);
+        let pull = async {
+            let connected = handshake(TokioExecutor::new(), TokioIo::new(client));
+            let (mut sender, connection) = connected.await.unwrap();
+            tokio::spawn(connection);
+            let request = Request::get("https://r.example/").body(String::new());
+            let response = sender.send_request(request.unwrap()).await.unwrap();
+            (sender, response)
+        };
+        let network = async {
+            let (mut from_agent, mut to_agent) = split(at_agent);
+            let (mut from_client, mut to_client) = split(at_client);
+            let down = async {
+                drop(copy(&mut from_agent, &mut to_client).await);
+                copy(&mut from_agent, &mut sink()).await.unwrap();
+                drop(to_client.shutdown().await);
+            };
+            let _ = tokio::join!(down, copy(&mut from_client, &mut to_agent));
+            to_agent.write_all(&WINDOW_UPDATE).await
+        };
+        let began = tokio::time::Instant::now();
+        let ((), _, late_frame) = tokio::join!(served, pull, network);
+        late_frame.unwrap();
+        assert!(began.elapsed() < CLOSE_TIMEOUT);
     }
 }
