@@ -110,6 +110,14 @@ impl ContentStore {
         true
     }
 
+    /// Returns the digests of the complete blobs that the cache has for one repository alone.
+    pub(crate) fn unshared_digests(&self) -> BTreeSet<Digest> {
+        let tasks = self.store.tasks().into_iter();
+        let complete = tasks.filter(|(.., held)| held.is_full());
+        let unshared = |task: TaskId| task.content().filter(|it| task != TaskId::blob(*it));
+        complete.filter_map(|(task, ..)| unshared(task)).collect()
+    }
+
     /// Reads a manifest or a configuration, and verifies it.
     pub(crate) async fn read(&self, part: ImagePart) -> Option<Vec<u8>> {
         if part.length > MANIFEST_BYTES_MAX as u64 {
@@ -232,7 +240,10 @@ pub(crate) mod tests {
 
     use darter_common::hash::sha256;
     use darter_common::image::OCI_MANIFEST;
-    use darter_store::{DiskSpace, StoreSettings};
+    use darter_common::metrics::PieceOrigin;
+    use darter_store::{DiskSpace, HashedBytes, StoreSettings};
+    use darter_swarm::identity::{ClusterKeys, NodeKey};
+    use darter_tracker::{Geometry, PieceIndex, PieceSize};
     use serde_json::{Value, json};
 
     use super::*;
@@ -242,7 +253,7 @@ pub(crate) mod tests {
         let settings = StoreSettings {
             dir: folder.join("cache"),
             runtime_blobs: None,
-            max_size: DiskSpace::Bytes(0),
+            max_size: DiskSpace::Bytes(1 << 20),
             min_free: DiskSpace::Bytes(0),
             relay_bytes: 0,
             idle: Duration::ZERO,
@@ -256,6 +267,19 @@ pub(crate) mod tests {
             Store::open(settings, Arc::default()).unwrap(),
             Some(folder.to_owned()),
         )
+    }
+
+    pub(crate) async fn move_to_cache(content: &ContentStore, part: ImagePart) {
+        let file = content.runtime_file(part).await.unwrap();
+        let bytes = HashedBytes::hash_inline(std::fs::read(&file).unwrap().into());
+        std::fs::remove_file(file).unwrap();
+        let geometry = Geometry::new(part.length, PieceSize::new(1 << 20).unwrap()).unwrap();
+        let keys = ClusterKeys::new("lab", &[[1; 32]]).unwrap();
+        let key = NodeKey::new(&keys, &[1; 32], 1).unwrap();
+        let proof = key.sign_piece(&part.task(), &geometry, PieceIndex(0), bytes.digest());
+        let blob = content.store.create(&part.task(), geometry).unwrap();
+        let write = blob.write(PieceIndex(0), &proof, bytes, PieceOrigin::Registry);
+        write.await.unwrap();
     }
 
     /// Stores a part among the runtime's blobs.

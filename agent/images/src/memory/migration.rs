@@ -1,7 +1,8 @@
 //! Opens the facts of 0.3.0, which took an artifact's word for the blobs of its repository.
 //!
-//! Such a claim looks like any other fact. It ends if the blob is a layer of another repository's
-//! image, or is not on this node. A pull brings back a true one.
+//! Such a claim looks like any other fact, and true ones must stay. So it stays if it explains why
+//! this node has the blob, and no other private repository does. A pull brings back a true claim
+//! that has ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,7 @@ use darter_tracker::Digest;
 use super::table::ScopedFacts;
 use super::{SourceMemory, image_repository};
 use crate::content::ContentStore;
-use crate::fact::{Answer, Fact, Scope, Subject};
+use crate::fact::{Answer, Fact, Reader, Scope, Subject};
 use crate::image::ImagePart;
 use crate::manifest::{ImageManifest, media_type};
 
@@ -35,31 +36,66 @@ impl SourceMemory {
             return;
         }
         let scopes = lock(&self.exchange.table).scopes().clone();
-        // Only named registries share blobs among repositories.
-        let named = Vec::from_iter(scopes.iter().filter(|it| image_repository(it.1).is_some()));
-        let (mut in_images, mut claims) = (BTreeSet::new(), Vec::new());
-        for (scope, facts) in named {
-            let checked = checked_blobs(facts, content).await;
-            let claimed = blobs(facts)
-                .into_iter()
-                .filter(|it| !checked.contains(&it.digest));
-            claims.extend(claimed.map(|it| (scope, it)));
-            in_images.extend(checked);
+        let unshared = content.unshared_digests();
+        let mut private_in: BTreeMap<Digest, BTreeSet<&str>> = BTreeMap::new();
+        let mut claims = Vec::new();
+        for (scope, facts) in &scopes {
+            let image_name = image_repository(facts);
+            let name = image_name.unwrap_or(&scope.repository);
+            let ListedBlobs {
+                checked,
+                in_runtime,
+            } = listed_blobs(facts, content).await;
+            // An image from other nodes has no facts about its blobs.
+            for &digest in &checked {
+                if !facts.contains_key(&Subject::Blob(digest)) {
+                    private_in.entry(digest).or_default().insert(name);
+                }
+            }
+            for (blob, fact) in blobs(facts) {
+                // Only named registries share blobs among repositories.
+                if image_name.is_none() && unshared.contains(&blob.digest) {
+                    continue;
+                }
+                if !is_public(facts, fact) {
+                    private_in.entry(blob.digest).or_default().insert(name);
+                }
+                if !checked.contains(&blob.digest) {
+                    let was_pulled = content.has_all(&[blob]).await
+                        && (in_runtime.contains(&blob.digest)
+                            || content.stored_at(blob).await.is_none());
+                    claims.push((scope, name, blob, was_pulled));
+                }
+            }
         }
-        for (scope, blob) in claims {
-            if in_images.contains(&blob.digest) || !content.has_all(&[blob]).await {
+        for (scope, name, blob, was_pulled) in claims {
+            let mut owners = private_in.get(&blob.digest).into_iter().flatten();
+            if !was_pulled || owners.any(|it| *it != name) {
                 let subject = Subject::Blob(blob.digest);
                 let withdrawal = Fact::withdrawn(self.get(scope, &subject).withdrawn_at);
                 lock(&self.exchange.table).remove(scope, &subject);
                 self.exchange.merge(scope, [(subject, withdrawal)]);
             }
         }
+        self.take_sent_blobs(&scopes);
         self.exchange.changed.notify_one();
+    }
+
+    /// Takes the facts about blobs that 0.3.0 has stored for members of later releases.
+    fn take_sent_blobs(&self, scopes: &ScopedFacts) {
+        for (scope, facts) in scopes {
+            for (subject, fact) in facts {
+                if let Some(blob) = subject.sent_blob() {
+                    lock(&self.exchange.table).remove(scope, subject);
+                    self.exchange.merge(scope, [(blob, fact.clone())]);
+                }
+            }
+        }
     }
 }
 
-fn blobs(facts: &BTreeMap<Subject, Fact>) -> Vec<ImagePart> {
-    let blob = |(subject, fact): (&Subject, &Fact)| match (subject, fact.last_answer.as_ref()?) {
+fn blobs(facts: &BTreeMap<Subject, Fact>) -> Vec<(ImagePart, &Fact)> {
+    let blob = |subject: &Subject, fact: &Fact| match (subject, fact.last_answer.as_ref()?) {
         (Subject::Blob(_), &Answer::Blob(digest, length)) => Some(ImagePart {
             digest,
             length,
@@ -67,25 +103,45 @@ fn blobs(facts: &BTreeMap<Subject, Fact>) -> Vec<ImagePart> {
         }),
         _ => None,
     };
-    facts.iter().filter_map(blob).collect()
+    let with_fact = |(subject, fact)| Some((blob(subject, fact)?, fact));
+    facts.iter().filter_map(with_fact).collect()
 }
 
-/// Returns the blobs that the registry has checked, by the manifests on this node.
-async fn checked_blobs(
-    facts: &BTreeMap<Subject, Fact>,
-    content: &ContentStore,
-) -> BTreeSet<Digest> {
-    let mut checked = BTreeSet::new();
+/// Returns whether an outage gives the blob to anybody.
+fn is_public(facts: &BTreeMap<Subject, Fact>, blob: &Fact) -> bool {
+    let readers = [Reader::Bare, Reader::AnonymousToken].into_iter();
+    let mut rights = readers.filter_map(|it| facts.get(&Subject::Access(it)));
+    blob.answer().is_some()
+        && rights.any(|it| it.answer().is_some() && it.said_at >= blob.first_said_at)
+}
+
+/// The blobs of a repository's manifests on this node.
+#[derive(Default)]
+struct ListedBlobs {
+    /// Those that the registry has checked.
+    checked: BTreeSet<Digest>,
+    /// Those of manifests that the runtime has pulled.
+    in_runtime: BTreeSet<Digest>,
+}
+
+async fn listed_blobs(facts: &BTreeMap<Subject, Fact>, content: &ContentStore) -> ListedBlobs {
+    let mut listed = ListedBlobs::default();
     for (subject, fact) in facts {
         if let (Subject::Manifest(_), Some(Answer::Manifest(meaning))) =
             (subject, &fact.last_answer)
             && let Some(body) = content.read((*meaning).into()).await
             && let Some(manifest) = ImageManifest::parse(media_type(meaning.media_type), &body)
         {
-            checked.extend(manifest.checked_blobs().iter().map(|it| it.digest));
+            let checked = manifest.checked_blobs().iter();
+            listed.checked.extend(checked.map(|it| it.digest));
+            if content.stored_at((*meaning).into()).await.is_some() {
+                listed
+                    .in_runtime
+                    .extend(manifest.blobs.iter().map(|it| it.digest));
+            }
         }
     }
-    checked
+    listed
 }
 
 #[cfg(test)]
@@ -98,7 +154,7 @@ mod tests {
 
     use super::super::FILE;
     use super::*;
-    use crate::content::tests::{content, entry, image, store};
+    use crate::content::tests::{content, entry, image, move_to_cache, store};
     use crate::members::MemberClient;
     use crate::saved;
 
@@ -114,24 +170,42 @@ mod tests {
                 Sizes::DEFAULT,
             )
         };
-        let (memory, layer) = (open(), store(path, &json!("private"), None));
-        let [chart, elsewhere] = ["chart", "elsewhere"].map(|it| store(path, &json!(it), None));
+        let memory = open();
+        let [layer, model, chart, licence, in_runtime, volume, elsewhere] =
+            [0, 1, 2, 3, 4, 5, 6].map(|it| store(path, &json!(it), None));
+        for part in [layer, model, chart, licence] {
+            move_to_cache(&content, part).await;
+        }
         std::fs::remove_file(path.join("sha256").join(elsewhere.digest.hex())).unwrap();
         let repositories = [
-            ("r/owner", layer),
-            ("r/forger", layer),
-            ("r/far", elsewhere),
-            ("r/staging", chart),
-            ("r/production", chart),
+            ("r/image", layer, true),
+            ("r/forged-layer", layer, false),
+            ("r/model", model, false),
+            ("r/forged-model", model, false),
+            ("r/public/forged-model", model, false),
+            ("r/chart", chart, true),
+            ("r/public/one", licence, true),
+            ("r/public/other", licence, true),
+            ("r/forged-import", in_runtime, false),
+            ("r/volume", volume, true),
+            ("recalled", layer, false),
+            ("r/far", elsewhere, false),
+            ("r/sent", elsewhere, true),
         ];
-        for (name, layer) in repositories {
+        for (name, layer, _) in repositories {
             let manifest = match name {
-                "r/owner" => image(layer),
+                "r/image" => image(layer),
                 _ => json!({"layers": [entry(layer)]}),
             };
             let manifest = store(path, &manifest, Some(ManifestType::OciImage));
+            if name == "r/forged-import" {
+                move_to_cache(&content, manifest).await;
+            }
+            if name != "recalled" {
+                let text = Answer::Text(name.into());
+                memory.record(&Scope::of(name), Subject::Name, text, WallTime::now());
+            }
             for (subject, answer) in [
-                (Subject::Name, Answer::Text(name.into())),
                 (
                     Subject::Manifest(manifest.digest),
                     Answer::Manifest(manifest.meaning().unwrap()),
@@ -143,6 +217,10 @@ mod tests {
             ] {
                 memory.record(&Scope::of(name), subject, answer, WallTime::now());
             }
+            if name.contains("public") {
+                let anybody = Subject::Access(Reader::AnonymousToken);
+                memory.record(&Scope::of(name), anybody, Answer::Yes, WallTime::now());
+            }
         }
         let (far, blob, deleted_at) = (
             Scope::of("r/far"),
@@ -150,16 +228,22 @@ mod tests {
             WallTime::now(),
         );
         memory.withdraw(&far, blob.clone(), deleted_at);
+        let sent = Subject::File(elsewhere.digest.to_string());
+        let answer = Answer::Blob(elsewhere.digest, elsewhere.length);
+        memory.record(&Scope::of("r/sent"), sent, answer, WallTime::now());
         let after_start = async || {
             let memory = open();
             memory.migrate(&content).await;
             assert_eq!(memory.get(&far, &blob).withdrawn_at, deleted_at);
-            repositories.map(|(name, layer)| memory.had_blob(name, layer.digest))
+            repositories.map(|(name, layer, _)| {
+                let fact = memory.get(&Scope::of(name), &Subject::Blob(layer.digest));
+                fact.last_answer.is_some()
+            })
         };
         memory.save().await;
-        assert_eq!(after_start().await, [true; 5]);
+        assert_eq!(after_start().await, [true; 13]);
         let unmarked = lock(&memory.exchange.table).scopes().clone();
         saved::write(FILE, path, &unmarked).await.unwrap();
-        assert_eq!(after_start().await, [true, false, false, true, true]);
+        assert_eq!(after_start().await, repositories.map(|(.., stays)| stays));
     }
 }
