@@ -178,7 +178,7 @@ impl Blob {
     /// Stores a piece and makes it readable. Returns `false` if it was already stored. Concurrent
     /// calls are allowed for any pieces.
     ///
-    /// The caller must have verified a signature for `proof`. The piece is stored even if the
+    /// The caller must have verified a signature for `proof`. The piece may be stored even if the
     /// future is dropped.
     ///
     /// # Errors

@@ -34,6 +34,25 @@ const HASH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// After so many polls, a reader goes on with its next chunk.
 const HASH_POLLS_MAX: u32 = 100;
 
+/// The time for a write that waits for the disk, and then for the peers' pieces.
+const GAP_FILLING_TIME: Duration = Duration::from_secs(2);
+
+/// Sets [`BlobState::fills_gaps`] until it is dropped.
+struct GapFilling<'a>(&'a Blob);
+
+impl<'a> GapFilling<'a> {
+    fn begin(blob: &'a Blob) -> Self {
+        blob.with_state(|state| state.fills_gaps = state.may_give_up());
+        Self(blob)
+    }
+}
+
+impl Drop for GapFilling<'_> {
+    fn drop(&mut self) {
+        self.0.with_state(|state| state.fills_gaps = false);
+    }
+}
+
 /// The place at which a reader leaves a truncated blob.
 pub struct EarlyEnd {
     /// The first byte that it does not get.
@@ -90,6 +109,13 @@ impl Blob {
         let window = bytes / u64::from(self.geometry.piece_size().bytes());
         self.give_up(|state| state.is_transient = true)
             .then_some(window as u32)
+    }
+
+    /// Has the source wait for a moment, while peers fill the blob's gaps. After a truncation, all
+    /// that follows the first gap is fetched again.
+    pub async fn fill_gaps(&self) {
+        let _filling = GapFilling::begin(self);
+        sleep(GAP_FILLING_TIME).await;
     }
 
     /// Truncates the blob, unless its copy is needed. Returns whether it has.

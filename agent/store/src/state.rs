@@ -102,6 +102,8 @@ pub(super) struct BlobState {
     pub(super) reader_waits: ReaderWaits,
     pub(super) is_transient: bool,
     pub(super) is_truncated: bool,
+    /// Whether it is about to be truncated, and takes only the pieces of peers.
+    pub(super) fills_gaps: bool,
     /// The pieces before this one may have lost their bytes, although they count as held.
     pub(super) freed_before: PieceIndex,
     /// Whether a sync failed. Pieces are then verified on every read.
@@ -165,6 +167,7 @@ impl BlobState {
             reader_waits: ReaderWaits::default(),
             is_transient: false,
             is_truncated: false,
+            fills_gaps: false,
             freed_before: PieceIndex(0),
             always_verify: false,
             scrubbed_at: clock::now(),

@@ -30,6 +30,9 @@ impl Blob {
         pieces: impl IntoIterator<Item = (PieceIndex, PieceProof, HashedBytes)> + Send + 'static,
         source: PieceOrigin,
     ) -> Result<bool, StoreError> {
+        while matches!(source, PieceOrigin::Registry) && self.with_state(|it| it.fills_gaps) {
+            tokio::time::sleep(writeback::POLL_INTERVAL).await;
+        }
         let blob = Arc::clone(self);
         let (done, written) = oneshot::channel();
         let (context, pace) = (&self.context, &self.context.pace);
@@ -117,7 +120,8 @@ impl Blob {
     fn place(&self, files: &BlobFiles, piece: VerifiedPiece) -> io::Result<()> {
         let (pace, store) = (&self.context.pace, self.context.store.upgrade());
         self.free_read_pieces(files);
-        let share = match self.with_state(|state| (state.is_transient, state.keeps_copy)) {
+        let skips_disk = |it: &BlobState| it.is_transient || it.fills_gaps || it.ends_readers();
+        let share = match self.with_state(|state| (skips_disk(state), state.keeps_copy)) {
             (true, _) => BufferShare::Overdraft,
             (_, true) => BufferShare::Half,
             _ if pace.is_behind(clock::now()) => BufferShare::All,

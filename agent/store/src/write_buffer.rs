@@ -27,7 +27,7 @@ const AVAILABLE_DIVISOR: u64 = 8;
 /// The usage up to which parts and files without a digest are buffered, while the disk keeps up.
 const FILES_BYTES_MAX: u64 = 256 << 20;
 
-/// Limit on the bytes by which transient blobs may together exceed the budget.
+/// Limit on the bytes by which given-up blobs may together exceed the budget.
 const OVERDRAFT_BYTES_MAX: u64 = 64 << 20;
 
 /// The bytes in the buffers of all blobs.
@@ -69,7 +69,7 @@ pub(super) enum BufferShare {
     Usual,
     /// While the disk is behind.
     All,
-    /// For a transient blob, which must get through a buffer that others have filled.
+    /// For a given-up blob, which must get through a buffer that others have filled.
     Overdraft,
 }
 

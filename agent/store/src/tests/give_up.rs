@@ -229,3 +229,33 @@ async fn a_reader_that_has_the_digest_gets_no_repaired_piece() {
     pull.content.write(&pull.blob, 0).await;
     assert!(matches!(late.next().await, Err(StoreError::Lost)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn peers_fill_the_gaps_of_a_blob_before_it_is_truncated_while_the_source_waits() {
+    let SlowPull {
+        store,
+        blob,
+        content,
+        ..
+    } = &SlowPull::new(layer(1)).await;
+    let (ahead, buffered) = (BUFFERED + 2, store.buffered_bytes());
+    let from_source = async {
+        let (proof, bytes) = (
+            content.proof(ahead),
+            HashedBytes::hash_inline(content.piece(ahead)),
+        );
+        blob.write(PieceIndex(ahead), &proof, bytes, PieceOrigin::Registry)
+            .await
+            .unwrap();
+        assert!(blob.is_given_up());
+    };
+    let from_peer = async {
+        content.write(blob, BUFFERED).await;
+        assert!(!blob.is_given_up() && store.buffered_bytes() > buffered);
+    };
+    let truncate = async {
+        blob.fill_gaps().await;
+        assert!(blob.truncate());
+    };
+    tokio::join!(biased; truncate, from_source, from_peer);
+}

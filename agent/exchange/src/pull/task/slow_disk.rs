@@ -43,6 +43,9 @@ impl PullIo {
             self.parts_probe = Some(self.spawn(move |pulls, shared| async move {
                 let probe = pulls.context.upstream.fetch_urgent(&origin, 0..1, length);
                 let is_served = matches!(timeout(times::TIMEOUT, probe).await, Ok(Ok(_)));
+                if is_served && follows_herd {
+                    shared.blob.fill_gaps().await;
+                }
                 if is_served && shared.blob.truncate() {
                     report(&pulls, task, &name);
                 }
