@@ -30,7 +30,7 @@ use darter_transport::{CLOSE_MAX, Transport};
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join, maybe_done};
 use tokio::net::TcpListener;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
@@ -326,7 +326,9 @@ impl RunningAgent {
             let backend = &mut self.backend;
             backend.tasks.stop_accepting();
             // The last requests still reach the members.
-            sleep(NEXT_REQUEST_MAX).await;
+            let stop_at = Instant::now() + NEXT_REQUEST_MAX;
+            backend.pulls.stop_at.get_or_init(|| stop_at.into_std());
+            sleep_until(stop_at).await;
             self.proxy.hand_over();
             let sender = self.inheritance.back_channel.sender.clone();
             tokio::spawn(

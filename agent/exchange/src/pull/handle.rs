@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use darter_common::lock::lock;
 use darter_common::metrics::Metrics;
@@ -104,6 +104,8 @@ pub struct Pulls {
     pub(super) damage: Arc<DamageLog>,
     pub(super) loops: TaskTracker,
     pub(super) stopping: CancellationToken,
+    /// The time of an announced stop. Runs try to end before it, between two pieces.
+    pub stop_at: OnceLock<std::time::Instant>,
     /// Numbers the pulls.
     next_serial: AtomicU64,
     /// Layers that are fetched before a client requests them.
@@ -222,6 +224,7 @@ impl Pulls {
             distrusted: Mutex::default(),
             loops: TaskTracker::new(),
             stopping: CancellationToken::new(),
+            stop_at: OnceLock::new(),
             next_serial: AtomicU64::new(1),
             prefetch: Prefetcher::default(),
             past: PullHistory::default(),

@@ -90,8 +90,14 @@ impl Run {
                 if index > 0 {
                     credits.recv().await.ok_or(RunError::Unwanted)?;
                 }
-                let piece = self.read_piece(&mut body, piece).await?;
+                let (began, piece) = (clock::now(), self.read_piece(&mut body, piece).await?);
+                let next_at = clock::now() + 2 * clock::since(began);
                 arrive.send(piece).await.map_err(|_| RunError::Unwanted)?;
+                let is_cut_off = self.pulls.stop_at.get().is_some_and(|it| *it < next_at);
+                // The last piece may be short, and a link may allow no further request.
+                if is_cut_off && index + 2 < pieces.count as usize {
+                    break;
+                }
             }
             Ok(())
         };
