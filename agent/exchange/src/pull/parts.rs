@@ -401,13 +401,9 @@ impl PartsReader {
         let count = spare_runs.min(earned as usize);
         while self.ahead.len() < count.clamp(1, self.ahead_max) {
             let offset = self.next_offset + self.ahead.len() as u64 * part_bytes;
-            let Pulls {
-                context,
-                parts_in_use,
-                ..
-            } = &*self.file.pulls;
-            let bytes_then = Arc::strong_count(parts_in_use) as u64 * part_bytes;
-            let room = context.store.bytes_in_use_max();
+            let pulls = &self.file.pulls;
+            let bytes_then = Arc::strong_count(&pulls.parts_in_use) as u64 * part_bytes;
+            let room = pulls.context.store.bytes_in_use_max();
             // Preheats may have half of it.
             if offset >= range.end || room.is_some_and(|it| it >= part_bytes && bytes_then > it / 2)
             {
@@ -446,10 +442,8 @@ impl PartsReader {
 impl Drop for PartsReader {
     fn drop(&mut self) {
         let (request, account) = (&self.file.request, &self.file.inflow.account);
-        let (name, length) = (
-            origins::file(&request.origin),
-            request.range.end - request.range.start,
-        );
+        let name = origins::file(&request.origin);
+        let length = request.range.end - request.range.start;
         let ended = account.summarize(name, length, self.started_at.elapsed(), None);
         let outcome = match self.failed.take() {
             Some(error) => Err(error),

@@ -135,11 +135,8 @@ impl PullReader {
             return Ok(self.reader.next().await?);
         };
         registration.set_position(self.reader.position());
-        let (handle, next, at) = (
-            registration.handle.clone(),
-            self.reader.position(),
-            self.reader.offset(),
-        );
+        let handle = registration.handle.clone();
+        let (next, at) = (self.reader.position(), self.reader.offset());
         let may_stream = self.reader.may_run_ahead();
         let last_chance = self.last_chance.take();
         let stranded = async {

@@ -90,10 +90,6 @@ impl Activity {
         lock(&self.0).is_aborted = true;
     }
 
-    fn record_read(&self) {
-        lock(&self.0).last_io = Instant::now();
-    }
-
     pub(super) fn record_write(&self) {
         let mut state = lock(&self.0);
         (state.last_io, state.stalled_since) = (Instant::now(), None);
@@ -194,7 +190,7 @@ impl<I: AsyncRead + Unpin> AsyncRead for WatchedConnection<I> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         ready!(Pin::new(&mut this.io).poll_read(cx, buffer))?;
-        this.activity.record_read();
+        lock(&this.activity.0).last_io = Instant::now();
         Poll::Ready(Ok(()))
     }
 }
