@@ -154,14 +154,6 @@ impl Subject {
         }
     }
 
-    /// Returns the subject of a blob, if this is its form in [`SentFacts`].
-    pub(crate) fn sent_blob(&self) -> Option<Self> {
-        match self {
-            Self::File(name) => name.parse().ok().map(Self::Blob),
-            _ => None,
-        }
-    }
-
     /// Returns the manifest, if this is the right to an image.
     pub(crate) fn pulled_image(&self) -> Option<Digest> {
         match self {
@@ -342,9 +334,6 @@ impl Fact {
 pub(crate) type Facts = Vec<(Subject, Fact)>;
 
 /// Facts on their way to another member.
-///
-/// A [`Subject::Blob`] travels as the [`Subject::File`] of its digest, which 0.3.0 only passes on.
-/// That release's own answers about blobs may be an artifact's mere claims, and are dropped.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SentFacts {
     sent_at: WallTime,
@@ -352,12 +341,7 @@ pub(crate) struct SentFacts {
 }
 
 impl SentFacts {
-    pub(crate) fn new(mut facts: Facts, sent_at: WallTime) -> Self {
-        for (subject, _) in &mut facts {
-            if let Subject::Blob(digest) = subject {
-                *subject = Subject::File(digest.to_string());
-            }
-        }
+    pub(crate) fn new(facts: Facts, sent_at: WallTime) -> Self {
         Self { sent_at, facts }
     }
 
@@ -388,12 +372,7 @@ impl SentFacts {
 
     /// Returns the facts by the receiver's clock.
     pub(crate) fn receive(mut self, offset: ClockOffset, now: WallTime) -> Facts {
-        for (subject, fact) in &mut self.facts {
-            if let Subject::Blob(_) = subject {
-                *fact = Fact::withdrawn(fact.withdrawn_at);
-            } else if let Some(blob) = subject.sent_blob() {
-                *subject = blob;
-            }
+        for (_, fact) in &mut self.facts {
             fact.map_times(|time| time.plus(offset.behind).minus(offset.ahead));
             fact.limit_to(now);
         }
@@ -447,24 +426,6 @@ mod tests {
 
     fn text(text: &str, seconds: u64) -> Fact {
         Fact::said(Answer::Text(text.into()), at(seconds))
-    }
-
-    #[test]
-    fn a_fact_about_a_blob_arrives_unless_it_is_an_earlier_release_s_own() {
-        let digest = Digest::Sha256([1; 32]);
-        let subjects = [
-            Subject::File(format!("main {digest}")),
-            Subject::Blob(digest),
-        ];
-        let facts = Vec::from(subjects.map(|it| (it, Fact::said(Answer::Blob(digest, 1), at(1)))));
-        let receive = |sent: SentFacts| sent.receive(ClockOffset::default(), at(2));
-        assert_eq!(receive(SentFacts::new(facts.clone(), at(2))), facts);
-        let earlier = SentFacts {
-            sent_at: at(2),
-            facts: facts.clone(),
-        };
-        let unknown = (Subject::Blob(digest), Fact::default());
-        assert_eq!(receive(earlier), [facts[0].clone(), unknown]);
     }
 
     #[test]

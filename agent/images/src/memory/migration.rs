@@ -1,8 +1,10 @@
 //! Opens the facts of 0.3.0, which took an artifact's word for the blobs of its repository.
 //!
-//! Such a claim looks like any other fact, and true ones must stay. So it stays if it explains why
-//! this node has the blob, and no other private repository does. A pull brings back a true claim
-//! that has ended.
+//! Such a claim looks like any other fact. It ends if the blob is a layer of another repository's
+//! image, or was not pulled to this node. A pull brings back a true one.
+//!
+//! Claims of several artifacts to one blob stay. Only the registry can tell a false one from a chart
+//! that was promoted to a second repository, and kept artifacts must open while it is down.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +14,7 @@ use darter_tracker::Digest;
 use super::table::ScopedFacts;
 use super::{SourceMemory, image_repository};
 use crate::content::ContentStore;
-use crate::fact::{Answer, Fact, Reader, Scope, Subject};
+use crate::fact::{Answer, Fact, Scope, Subject};
 use crate::image::ImagePart;
 use crate::manifest::{ImageManifest, media_type};
 
@@ -37,65 +39,34 @@ impl SourceMemory {
         }
         let scopes = lock(&self.exchange.table).scopes().clone();
         let unshared = content.unshared_digests();
-        let mut private_in: BTreeMap<Digest, BTreeSet<&str>> = BTreeMap::new();
-        let mut claims = Vec::new();
+        let (mut in_images, mut claims) = (BTreeSet::new(), Vec::new());
         for (scope, facts) in &scopes {
-            let image_name = image_repository(facts);
-            let name = image_name.unwrap_or(&scope.repository);
-            let ListedBlobs {
-                checked,
-                in_runtime,
-            } = listed_blobs(facts, content).await;
-            // An image from other nodes has no facts about its blobs.
-            for &digest in &checked {
-                if !facts.contains_key(&Subject::Blob(digest)) {
-                    private_in.entry(digest).or_default().insert(name);
+            let listed = listed_blobs(facts, content).await;
+            // Only named registries share blobs among repositories. Facts from members have no name.
+            let is_unshared = |it| image_repository(facts).is_none() && unshared.contains(&it);
+            for blob in blobs(facts) {
+                if !listed.checked.contains(&blob.digest) && !is_unshared(blob.digest) {
+                    let is_foreign = content.stored_at(blob).await.is_some()
+                        && !listed.in_runtime.contains(&blob.digest);
+                    claims.push((scope, blob, !is_foreign && content.has_all(&[blob]).await));
                 }
             }
-            for (blob, fact) in blobs(facts) {
-                // Only named registries share blobs among repositories.
-                if image_name.is_none() && unshared.contains(&blob.digest) {
-                    continue;
-                }
-                if !is_public(facts, fact) {
-                    private_in.entry(blob.digest).or_default().insert(name);
-                }
-                if !checked.contains(&blob.digest) {
-                    let was_pulled = content.has_all(&[blob]).await
-                        && (in_runtime.contains(&blob.digest)
-                            || content.stored_at(blob).await.is_none());
-                    claims.push((scope, name, blob, was_pulled));
-                }
-            }
+            in_images.extend(listed.checked);
         }
-        for (scope, name, blob, was_pulled) in claims {
-            let mut owners = private_in.get(&blob.digest).into_iter().flatten();
-            if !was_pulled || owners.any(|it| *it != name) {
+        for (scope, blob, was_pulled) in claims {
+            if in_images.contains(&blob.digest) || !was_pulled {
                 let subject = Subject::Blob(blob.digest);
                 let withdrawal = Fact::withdrawn(self.get(scope, &subject).withdrawn_at);
                 lock(&self.exchange.table).remove(scope, &subject);
                 self.exchange.merge(scope, [(subject, withdrawal)]);
             }
         }
-        self.take_sent_blobs(&scopes);
         self.exchange.changed.notify_one();
-    }
-
-    /// Takes the facts about blobs that 0.3.0 has stored for members of later releases.
-    fn take_sent_blobs(&self, scopes: &ScopedFacts) {
-        for (scope, facts) in scopes {
-            for (subject, fact) in facts {
-                if let Some(blob) = subject.sent_blob() {
-                    lock(&self.exchange.table).remove(scope, subject);
-                    self.exchange.merge(scope, [(blob, fact.clone())]);
-                }
-            }
-        }
     }
 }
 
-fn blobs(facts: &BTreeMap<Subject, Fact>) -> Vec<(ImagePart, &Fact)> {
-    let blob = |subject: &Subject, fact: &Fact| match (subject, fact.last_answer.as_ref()?) {
+fn blobs(facts: &BTreeMap<Subject, Fact>) -> Vec<ImagePart> {
+    let blob = |(subject, fact): (&Subject, &Fact)| match (subject, fact.last_answer.as_ref()?) {
         (Subject::Blob(_), &Answer::Blob(digest, length)) => Some(ImagePart {
             digest,
             length,
@@ -103,16 +74,7 @@ fn blobs(facts: &BTreeMap<Subject, Fact>) -> Vec<(ImagePart, &Fact)> {
         }),
         _ => None,
     };
-    let with_fact = |(subject, fact)| Some((blob(subject, fact)?, fact));
-    facts.iter().filter_map(with_fact).collect()
-}
-
-/// Returns whether an outage gives the blob to anybody.
-fn is_public(facts: &BTreeMap<Subject, Fact>, blob: &Fact) -> bool {
-    let readers = [Reader::Bare, Reader::AnonymousToken].into_iter();
-    let mut rights = readers.filter_map(|it| facts.get(&Subject::Access(it)));
-    blob.answer().is_some()
-        && rights.any(|it| it.answer().is_some() && it.said_at >= blob.first_said_at)
+    facts.iter().filter_map(blob).collect()
 }
 
 /// The blobs of a repository's manifests on this node.
@@ -171,26 +133,21 @@ mod tests {
             )
         };
         let memory = open();
-        let [layer, model, chart, licence, in_runtime, volume, elsewhere] =
-            [0, 1, 2, 3, 4, 5, 6].map(|it| store(path, &json!(it), None));
-        for part in [layer, model, chart, licence] {
+        let [layer, chart, in_runtime, volume, elsewhere] =
+            [0, 1, 2, 3, 4].map(|it| store(path, &json!(it), None));
+        for part in [layer, chart] {
             move_to_cache(&content, part).await;
         }
         std::fs::remove_file(path.join("sha256").join(elsewhere.digest.hex())).unwrap();
         let repositories = [
             ("r/image", layer, true),
             ("r/forged-layer", layer, false),
-            ("r/model", model, false),
-            ("r/forged-model", model, false),
-            ("r/public/forged-model", model, false),
-            ("r/chart", chart, true),
-            ("r/public/one", licence, true),
-            ("r/public/other", licence, true),
+            ("r/staging", chart, true),
+            ("r/production", chart, true),
             ("r/forged-import", in_runtime, false),
             ("r/volume", volume, true),
             ("recalled", layer, false),
             ("r/far", elsewhere, false),
-            ("r/sent", elsewhere, true),
         ];
         for (name, layer, _) in repositories {
             let manifest = match name {
@@ -217,10 +174,6 @@ mod tests {
             ] {
                 memory.record(&Scope::of(name), subject, answer, WallTime::now());
             }
-            if name.contains("public") {
-                let anybody = Subject::Access(Reader::AnonymousToken);
-                memory.record(&Scope::of(name), anybody, Answer::Yes, WallTime::now());
-            }
         }
         let (far, blob, deleted_at) = (
             Scope::of("r/far"),
@@ -228,9 +181,6 @@ mod tests {
             WallTime::now(),
         );
         memory.withdraw(&far, blob.clone(), deleted_at);
-        let sent = Subject::File(elsewhere.digest.to_string());
-        let answer = Answer::Blob(elsewhere.digest, elsewhere.length);
-        memory.record(&Scope::of("r/sent"), sent, answer, WallTime::now());
         let after_start = async || {
             let memory = open();
             memory.migrate(&content).await;
@@ -241,7 +191,7 @@ mod tests {
             })
         };
         memory.save().await;
-        assert_eq!(after_start().await, [true; 13]);
+        assert_eq!(after_start().await, [true; 8]);
         let unmarked = lock(&memory.exchange.table).scopes().clone();
         saved::write(FILE, path, &unmarked).await.unwrap();
         assert_eq!(after_start().await, repositories.map(|(.., stays)| stays));
