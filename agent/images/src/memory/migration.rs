@@ -3,8 +3,8 @@
 //! Such a claim looks like any other fact. It ends if the blob is a layer of another repository's
 //! image, or was not pulled to this node. A pull brings back a true one.
 //!
-//! Claims of several artifacts to one blob stay. Only the registry can tell a false one from a chart
-//! that was promoted to a second repository, and kept artifacts must open while it is down.
+//! Claims of several artifacts to one blob stay. Only the registry can tell a false one from a
+//! chart that was promoted to a second repository, and kept artifacts must open while it is down.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,7 +42,7 @@ impl SourceMemory {
         let (mut in_images, mut claims) = (BTreeSet::new(), Vec::new());
         for (scope, facts) in &scopes {
             let listed = listed_blobs(facts, content).await;
-            // Only named registries share blobs among repositories. Facts from members have no name.
+            // Only named registries share blobs among repositories. Members' facts have no name.
             let is_unshared = |it| image_repository(facts).is_none() && unshared.contains(&it);
             for blob in blobs(facts) {
                 if !listed.checked.contains(&blob.digest) && !is_unshared(blob.digest) {
