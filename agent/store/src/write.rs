@@ -120,14 +120,15 @@ impl Blob {
     fn place(&self, files: &BlobFiles, piece: VerifiedPiece) -> io::Result<()> {
         let (pace, store) = (&self.context.pace, self.context.store.upgrade());
         self.free_read_pieces(files);
-        let skips_disk = |it: &BlobState| it.is_transient || it.fills_gaps || it.ends_readers();
-        let share = match self.with_state(|state| (skips_disk(state), state.keeps_copy)) {
-            (true, _) => BufferShare::Overdraft,
-            (_, true) => BufferShare::Half,
-            _ if pace.is_behind(clock::now()) => BufferShare::All,
+        let is_behind = pace.is_behind(clock::now());
+        let share = self.with_state(|state| match state {
+            it if it.is_transient => BufferShare::Overdraft,
+            it if it.fills_gaps || it.ends_readers() => BufferShare::MostOverdraft,
+            it if it.keeps_copy => BufferShare::Half,
+            _ if is_behind => BufferShare::All,
             _ => BufferShare::Usual,
-        };
-        let may_shed = matches!(share, BufferShare::All | BufferShare::Overdraft);
+        });
+        let may_shed = !matches!(share, BufferShare::Half | BufferShare::Usual);
         while !files.write_to_buffer(&piece, share) {
             if !(may_shed && files.takes_pieces() && store.as_ref().is_some_and(|it| it.shed())) {
                 let began = clock::now();

@@ -69,7 +69,9 @@ pub(super) enum BufferShare {
     Usual,
     /// While the disk is behind.
     All,
-    /// For a given-up blob, which must get through a buffer that others have filled.
+    /// For the last pieces of a truncated blob, which leave room for transient ones.
+    MostOverdraft,
+    /// For a transient blob, which must get through a buffer that others have filled.
     Overdraft,
 }
 
@@ -120,11 +122,13 @@ impl WriteBuffer {
 
     /// Stores a piece. Returns `false` if it has to go to disk instead.
     pub(super) fn write(&self, piece: &VerifiedPiece, share: BufferShare) -> bool {
+        let overdraft = OVERDRAFT_BYTES_MAX.min(self.bytes_max / 4);
         let bytes_max = match share {
             BufferShare::Half => self.usual_bytes_max.min(self.bytes_max / 2),
             BufferShare::Usual => self.usual_bytes_max,
             BufferShare::All => self.bytes_max,
-            BufferShare::Overdraft => self.bytes_max + OVERDRAFT_BYTES_MAX.min(self.bytes_max / 4),
+            BufferShare::MostOverdraft => self.bytes_max + overdraft / 4 * 3,
+            BufferShare::Overdraft => self.bytes_max + overdraft,
         };
         let mut pieces = lock(&self.pieces);
         let fits = pieces.is_open && self.usage.grow(piece.bytes().len() as u64, bytes_max);

@@ -28,6 +28,11 @@ fn layer(seed: u8) -> TestContent {
     TestContent::with_piece_size(u64::from(PIECES) * MIB / 4, MIB / 4, seed)
 }
 
+/// A layer of which 16 pieces fill the buffer, and four more its overdraft.
+fn fine_layer(seed: u8) -> TestContent {
+    TestContent::with_piece_size(2 * MIB, MIB / 16, seed)
+}
+
 impl SlowPull {
     /// Fills the buffer and reads it. The next piece goes to disk.
     async fn new(content: TestContent) -> Self {
@@ -232,13 +237,10 @@ async fn a_reader_that_has_the_digest_gets_no_repaired_piece() {
 
 #[tokio::test(start_paused = true)]
 async fn peers_fill_the_gaps_of_a_blob_before_it_is_truncated_while_the_source_waits() {
-    let SlowPull {
-        store,
-        blob,
-        content,
-        ..
-    } = &SlowPull::new(layer(1)).await;
-    let (ahead, buffered) = (BUFFERED + 2, store.buffered_bytes());
+    let mut pull = SlowPull::begin(fine_layer(1), false);
+    pull.pass(0..16).await.unwrap();
+    let (store, blob, content) = (&pull.store, &pull.blob, &pull.content);
+    let (ahead, buffered) = (18, store.buffered_bytes());
     let from_source = async {
         let (proof, bytes) = (
             content.proof(ahead),
@@ -250,7 +252,7 @@ async fn peers_fill_the_gaps_of_a_blob_before_it_is_truncated_while_the_source_w
         assert!(blob.is_given_up());
     };
     let from_peer = async {
-        content.write(blob, BUFFERED).await;
+        content.write(blob, 16).await;
         assert!(!blob.is_given_up() && store.buffered_bytes() > buffered);
     };
     let truncate = async {
@@ -258,4 +260,21 @@ async fn peers_fill_the_gaps_of_a_blob_before_it_is_truncated_while_the_source_w
         assert!(blob.truncate());
     };
     tokio::join!(biased; truncate, from_source, from_peer);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_truncated_blob_leaves_room_for_a_transient_one() {
+    let mut pull = SlowPull::begin(fine_layer(1), false);
+    let (store, other) = (pull.store.clone(), fine_layer(2));
+    let truncated = other.begin(&store);
+    other.write(&truncated, 0).await;
+    assert!(truncated.truncate());
+    for piece in 1..24 {
+        other.write(&truncated, piece).await;
+    }
+    pull.pass(0..1).await.unwrap();
+    pull.blob.make_transient().unwrap();
+    let buffered = store.buffered_bytes();
+    pull.pass(1..4).await.unwrap();
+    assert_eq!(store.buffered_bytes(), buffered + MIB / 16);
 }
