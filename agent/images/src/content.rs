@@ -270,14 +270,18 @@ pub(crate) mod tests {
     }
 
     pub(crate) async fn move_to_cache(content: &ContentStore, part: ImagePart) {
+        move_to_task(content, part, part.task()).await;
+    }
+
+    pub(crate) async fn move_to_task(content: &ContentStore, part: ImagePart, task: TaskId) {
         let file = content.runtime_file(part).await.unwrap();
         let bytes = HashedBytes::hash_inline(std::fs::read(&file).unwrap().into());
         std::fs::remove_file(file).unwrap();
         let geometry = Geometry::new(part.length, PieceSize::new(1 << 20).unwrap()).unwrap();
         let keys = ClusterKeys::new("lab", &[[1; 32]]).unwrap();
         let key = NodeKey::new(&keys, &[1; 32], 1).unwrap();
-        let proof = key.sign_piece(&part.task(), &geometry, PieceIndex(0), bytes.digest());
-        let blob = content.store.create(&part.task(), geometry).unwrap();
+        let proof = key.sign_piece(&task, &geometry, PieceIndex(0), bytes.digest());
+        let blob = content.store.create(&task, geometry).unwrap();
         let write = blob.write(PieceIndex(0), &proof, bytes, PieceOrigin::Registry);
         write.await.unwrap();
     }

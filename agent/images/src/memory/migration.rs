@@ -112,11 +112,12 @@ mod tests {
     use darter_common::clock::WallTime;
     use darter_common::sizes::Sizes;
     use darter_swarm::tags::ManifestType;
+    use darter_tracker::TaskId;
     use serde_json::json;
 
     use super::super::FILE;
     use super::*;
-    use crate::content::tests::{content, entry, image, move_to_cache, store};
+    use crate::content::tests::{content, entry, image, move_to_cache, move_to_task, store};
     use crate::members::MemberClient;
     use crate::saved;
 
@@ -133,11 +134,13 @@ mod tests {
             )
         };
         let memory = open();
-        let [layer, chart, in_runtime, volume, elsewhere] =
-            [0, 1, 2, 3, 4].map(|it| store(path, &json!(it), None));
+        let [layer, chart, in_runtime, volume, elsewhere, unshared] =
+            [0, 1, 2, 3, 4, 5].map(|it| store(path, &json!(it), None));
         for part in [layer, chart] {
             move_to_cache(&content, part).await;
         }
+        let task = TaskId::claimed(unshared.digest.as_bytes().try_into().unwrap(), [1; 16]);
+        move_to_task(&content, unshared, task).await;
         std::fs::remove_file(path.join("sha256").join(elsewhere.digest.hex())).unwrap();
         let repositories = [
             ("r/image", layer, true),
@@ -148,6 +151,8 @@ mod tests {
             ("r/volume", volume, true),
             ("recalled", layer, false),
             ("r/far", elsewhere, false),
+            ("unnamed", unshared, true),
+            ("r/forged-unshared", unshared, false),
         ];
         for (name, layer, _) in repositories {
             let manifest = match name {
@@ -158,7 +163,7 @@ mod tests {
             if name == "r/forged-import" {
                 move_to_cache(&content, manifest).await;
             }
-            if name != "recalled" {
+            if name.starts_with("r/") {
                 let text = Answer::Text(name.into());
                 memory.record(&Scope::of(name), Subject::Name, text, WallTime::now());
             }
@@ -191,7 +196,7 @@ mod tests {
             })
         };
         memory.save().await;
-        assert_eq!(after_start().await, [true; 8]);
+        assert_eq!(after_start().await, [true; 10]);
         let unmarked = lock(&memory.exchange.table).scopes().clone();
         saved::write(FILE, path, &unmarked).await.unwrap();
         assert_eq!(after_start().await, repositories.map(|(.., stays)| stays));
