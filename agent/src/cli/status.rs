@@ -360,7 +360,7 @@ pub(super) fn line(pull: &EndedPull) -> String {
         if pull.peers == 1 { "peer" } else { "peers" }
     );
     if let Some(reason) = &pull.reason {
-        let _ = write!(line, "; the registry was used because {}", plain(reason));
+        let _ = write!(line, "; the registry was used ({})", plain(reason));
     }
     if let Some(error) = &pull.error {
         let _ = write!(line, "; unfinished, since {}", plain(error));
@@ -493,7 +493,7 @@ mod tests {
             text,
             "[+]proxy ok: x\n\nreceived 30.0 MiB from members and 10.0 MiB from registries: 75 % \
              saved\n2026-12-21T12:00:00Z app/b sha256:0123456789ab 40.0 MiB in 0.9 s: 75 % from 2 \
-             peers; the registry was used because peers were slow\n"
+             peers; the registry was used (peers were slow)\n"
         );
         let pull = json!({"what": "a\u{9b}2Jb\u{202e}c\n[+]cache ok", "error": "\u{1b}]0;x\u{7}"});
         let text = overview(

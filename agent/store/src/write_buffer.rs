@@ -69,7 +69,7 @@ pub(super) enum BufferShare {
     Usual,
     /// While the disk is behind.
     All,
-    /// For the last pieces of a truncated blob, which leave room for transient ones.
+    /// For a blob that fills its gaps or is truncated. It leaves room for transient ones.
     MostOverdraft,
     /// For a transient blob, which must get through a buffer that others have filled.
     Overdraft,

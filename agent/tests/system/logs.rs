@@ -2,11 +2,13 @@
 
 use std::os::unix::fs::MetadataExt as _;
 
+use darter_common::sizes::Sizes;
+use darter_testing::{ScriptedReply, right};
 use rustix::process::Signal;
 use serde_json::json;
 
 use crate::stage::{LocalLog, MIB, Stage, StagePlan, admin, log, reconfigure, signal};
-use crate::wait;
+use crate::{wait, wire};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn journal_lines_carry_a_priority() {
@@ -101,6 +103,43 @@ async fn each_piece_is_logged_with_its_source() {
             .collect();
         assert_eq!(sources, [peer].into());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_in_parts_is_logged_with_the_reason_for_using_its_source() {
+    let mut stage = Stage::start(StagePlan {
+        overrides: json!({
+            "registries": {"{host}": {"insecure_http": true}},
+            "rules": [{"regex": "/files/"}],
+            "piece_size": "256KiB",
+        }),
+        sizes: Sizes {
+            whole_bytes_max: 2 * MIB,
+            part_bytes: MIB,
+            ..Sizes::DEFAULT
+        },
+        ..StagePlan::default()
+    })
+    .await;
+    let file = stage.image.layers()[0].read(0..4 * MIB);
+    let source = stage
+        .origin(move |seen| ScriptedReply::Say(right(seen, &file, &[("etag", "\"1\"")])))
+        .await;
+    let download = async |stage: &Stage, at, path, summary| {
+        let log = LocalLog::capture("info");
+        let way = stage.way(at, source.address);
+        let body = wire::get(&way, path, &[]).await.whole().await;
+        assert_eq!(body.len() as u64, 4 * MIB);
+        wait::until("a summary", async || log.text().contains(" from_registry=")).await;
+        assert!(log.text().contains(summary), "{}", log.text());
+    };
+    let other_size = |it: &mut serde_json::Value| it["piece_size"] = "512KiB".into();
+    stage.restart(1, &[], other_size).await;
+    stage.ready().await;
+    download(&stage, 0, "/files/a", "from the registry task=").await;
+    download(&stage, 1, "/files/a", "a different piece_size)").await;
+    stage.stop(1).await;
+    download(&stage, 0, "/files/b", "(no other member is known)").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -51,6 +51,7 @@ struct BytesBySource {
     received: ReceivedBytes,
     /// The members that have sent pieces.
     peers: BTreeSet<NodeId>,
+    reason: Option<RegistryReason>,
 }
 
 /// The reason the registry was used although other members may have the blob. If several apply, the
@@ -61,8 +62,8 @@ pub(super) enum RegistryReason {
     PeersSlow,
     /// No home of the task responded.
     HomeSilent,
-    /// There is no other member.
-    Alone,
+    /// The cache has given up the whole blob, and the rest comes in parts.
+    DiskSlow,
     /// This node cannot reach any member, and uses only the registry for a while.
     Isolated,
     /// Other members use a different piece size for the blob.
@@ -76,7 +77,7 @@ impl fmt::Display for RegistryReason {
         f.write_str(match self {
             Self::PeersSlow => "peers were slow",
             Self::HomeSilent => "its home was silent",
-            Self::Alone => "no other member is known",
+            Self::DiskSlow => "the cache's disk was slow",
             Self::Isolated => "no member answers this node",
             Self::CutDifferently => "other members use a different piece_size",
             Self::Distrusted => "earlier data from peers did not match its digest",
@@ -113,14 +114,13 @@ impl ByteAccount {
         counts.received.last_at = Some(Instant::now());
     }
 
+    pub(super) fn record_reason(&self, reason: RegistryReason) {
+        let mut counts = lock(&self.0);
+        counts.reason = counts.reason.max(Some(reason));
+    }
+
     /// Returns the record of a pull that has just ended. `what` is its repository or file.
-    pub(super) fn summarize(
-        &self,
-        what: String,
-        length: u64,
-        duration: Duration,
-        reason: Option<RegistryReason>,
-    ) -> EndedPull {
+    pub(super) fn summarize(&self, what: String, length: u64, duration: Duration) -> EndedPull {
         let counts = lock(&self.0);
         EndedPull {
             name: what.clone(),
@@ -131,7 +131,8 @@ impl ByteAccount {
             from_peers: counts.received.from_peers,
             from_source: counts.received.from_source,
             peers: counts.peers.len(),
-            reason: reason
+            reason: counts
+                .reason
                 .filter(|_| counts.received.from_source > 0)
                 .map(|it| it.to_string()),
             ..EndedPull::default()
@@ -256,13 +257,12 @@ mod tests {
             account.add_peer(NodeId::from_bytes([peer; 16]), *bytes);
         }
         account.add_registry(registry);
+        if let Some(reason) = reason {
+            account.record_reason(reason);
+            account.record_reason(RegistryReason::PeersSlow);
+        }
         account
-            .summarize(
-                "app/b".to_owned(),
-                40 * MIB,
-                Duration::from_millis(940),
-                reason,
-            )
+            .summarize("app/b".to_owned(), 40 * MIB, Duration::from_millis(940))
             .to_string()
     }
 
@@ -293,8 +293,8 @@ mod tests {
             (
                 &[],
                 40 * MIB,
-                Some(RegistryReason::Alone),
-                "100 % from the registry (no other member is known)",
+                Some(RegistryReason::DiskSlow),
+                "100 % from the registry (the cache's disk was slow)",
             ),
             (&[], 0, None, "nothing was fetched"),
         ] {

@@ -42,6 +42,11 @@ impl Pulls {
     ) {
         ended.task = task.to_string();
         ended.error = outcome.as_ref().err().map(ToString::to_string);
+        let gossip = self.context.gossip.as_ref();
+        let is_alone = gossip.is_none_or(|it| it.current_roster().members.is_empty());
+        if is_alone && ended.from_source > 0 && ended.reason.is_none() {
+            ended.reason = Some("no other member is known".to_owned());
+        }
         ended.log(task, outcome);
         let PullContext { traces, node, .. } = &self.context;
         traces.record_pull(task, node.id(), || ended.to_span());

@@ -17,7 +17,6 @@ use bytes::Bytes;
 use darter_common::lock::lock;
 use darter_common::sizes::{LOG_TARGET, Sizes};
 use darter_store::EarlyEnd;
-use darter_store::verify::BlobHasher;
 use darter_swarm::times;
 use darter_tracker::TaskId;
 use darter_upstream::{FilePart, SourceError};
@@ -27,7 +26,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::account::{Inflow, ReceivedBytes};
+use super::account::{Inflow, ReceivedBytes, RegistryReason};
 use super::error::PullError;
 use super::file_digest::{FileDigest, PartCopy};
 use super::handle::Pulls;
@@ -63,27 +62,31 @@ impl Pulls {
         end: oneshot::Receiver<EarlyEnd>,
     ) -> BlobStream {
         let rest = async move {
-            let Ok(EarlyEnd { offset, hasher }) = end.await else {
+            let Ok(end) = end.await else {
                 return Ok(stream::empty().boxed());
             };
-            (request.range.start, request.holds_out) = (offset, true);
+            (request.range.start, request.holds_out) = (end.offset, true);
             self.record_split(request.task, request.length, Form::Parts);
-            Box::pin(self.open_parts(request, hasher, times::TIMEOUT)).await
+            Box::pin(self.open_parts(request, Some(end), times::TIMEOUT)).await
         };
         rest.try_flatten_stream().boxed()
     }
 
-    /// Opens a file or blob in parts. A `hasher` has passed the bytes before the range. The first
+    /// Opens a file or blob in parts, or the rest after the `end` of a truncated one. The first
     /// part waits up to `space_timeout` for cache space.
     pub(super) async fn open_parts(
         self: &Arc<Self>,
         request: BlobRequest,
-        hasher: Option<BlobHasher>,
+        end: Option<EarlyEnd>,
         space_timeout: Duration,
     ) -> Result<BlobStream, PullError> {
         tracing::debug!(target: LOG_TARGET, task = %request.task, "reading in parts");
         let inflow = Inflow::new(&self.context.limits);
         self.record_file(&request, &inflow);
+        if end.is_some() {
+            inflow.account.record_reason(RegistryReason::DiskSlow);
+        }
+        let hasher = end.and_then(|it| it.hasher);
         let is_whole = hasher.is_some() || request.range == (0..request.length);
         let digest = request.task.content().filter(|_| is_whole);
         inflow.is_hashed.store(
@@ -444,7 +447,7 @@ impl Drop for PartsReader {
         let (request, account) = (&self.file.request, &self.file.inflow.account);
         let name = origins::file(&request.origin);
         let length = request.range.end - request.range.start;
-        let ended = account.summarize(name, length, self.started_at.elapsed(), None);
+        let ended = account.summarize(name, length, self.started_at.elapsed());
         let outcome = match self.failed.take() {
             Some(error) => Err(error),
             None if self.remaining_bytes > 0 || self.digest.is_some() => Err(PullError::Resting),

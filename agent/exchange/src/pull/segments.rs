@@ -29,7 +29,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::readers::SourceReader;
 use self::source::SourceClaim;
-use super::account::Inflow;
+use super::account::{Inflow, RegistryReason};
 use super::error::PullError;
 use super::handle::Pulls;
 use super::origins;
@@ -125,7 +125,7 @@ impl SegmentedFile {
         let length = *ended.as_ref().unwrap_or(&0);
         let outcome = ended.map(|_| ());
         let (name, account) = (origins::file(&self.origin), &self.inflow.account);
-        let ended = account.summarize(name, length, started_at.elapsed(), None);
+        let ended = account.summarize(name, length, started_at.elapsed());
         pulls.report(&self.name, ended, &outcome, None);
         if let Err(error) = outcome {
             // The client may be gone.
@@ -331,6 +331,8 @@ impl SegmentDelivery {
     /// Returns the claim to read the source if it is this node's turn. Otherwise sleeps briefly.
     async fn try_claim(&self, since: Instant) -> Option<SourceClaim> {
         if since.elapsed() >= self.claim_timeout {
+            let account = &self.file.inflow.account;
+            account.record_reason(RegistryReason::PeersSlow);
             return Some(SourceClaim::without_home(&self.file));
         }
         let claim = SourceClaim::acquire(&self.file).await;

@@ -36,7 +36,7 @@ pub(super) use self::events::PullSender;
 pub(crate) use self::events::{PullEvent, PullId, PullInput};
 use self::neighbours::{PendingTurns, Sessions};
 use self::state::{OpenRun, PullReaders, PullStatus};
-use super::account::RegistryReason;
+use super::account::{ByteAccount, RegistryReason};
 use super::error::PullError;
 use super::excerpt::is_excerpt;
 use super::handle::{PullContext, PullEntry, PullHandle};
@@ -94,9 +94,10 @@ impl PullIo {
         };
         blob.plan(start.parts.as_ref());
         let repository_names = client.map(PullClient::names);
-        let mut status = PullStatus::new(repository_names, now);
+        let status = PullStatus::new(repository_names, now);
         if alone {
-            status.record_reason(RegistryReason::Distrusted);
+            let account = &entry.handle.inflow.account;
+            account.record_reason(RegistryReason::Distrusted);
         }
         let mut origins = PullClients::default();
         if let Some(client) = pull_client {
@@ -117,6 +118,10 @@ impl PullIo {
             parts_probe: None,
         };
         PullInput::Start(Box::new(start), Box::new(pull))
+    }
+
+    fn account(&self) -> &ByteAccount {
+        &self.shared().inflow.account
     }
 
     pub(crate) fn id(&self) -> PullId {

@@ -182,7 +182,7 @@ function line(pull) {
     members.style.width = `${(pull.from_peers * 100) / came}%`;
     bar.append(members);
   }
-  const reason = pull.reason ? `${pull.from_peers > 0 ? "; the registry was used" : ""}, since ${pull.reason}` : "";
+  const reason = pull.reason ? `${pull.from_peers > 0 ? "; the registry was used" : ""} (${pull.reason})` : "";
   const words = make("span", "words", origin(pull) + reason);
   if (pull.error) words.append(make("span", "error", `; unfinished, since ${pull.error}`));
   const what = make("span", "what", nameOfPull(pull));

@@ -56,7 +56,7 @@ impl PullIo {
                     Fallback::Isolated => (FallbackReason::Isolated, RegistryReason::Isolated),
                 };
                 self.context().metrics.fallback(counted);
-                self.status.record_reason(reported);
+                self.account().record_reason(reported);
             }
             // The node turns all other actions into messages.
             _ => {}
@@ -283,12 +283,12 @@ impl PullIo {
         };
         match reply {
             Reply::Registered(response) if !pull.fits(response.geometry) => {
-                self.status.record_reason(RegistryReason::CutDifferently);
+                self.account().record_reason(RegistryReason::CutDifferently);
             }
             Reply::Pulled(PullPieceResponse::Lease(lease))
                 if pull.task.is_offered(lease.pieces.first) =>
             {
-                self.status.record_reason(RegistryReason::PeersSlow);
+                self.account().record_reason(RegistryReason::PeersSlow);
             }
             Reply::Pulled(PullPieceResponse::Wait {
                 retry_after,

@@ -6,7 +6,6 @@ use darter_swarm::times;
 use darter_tracker::Geometry;
 
 use super::{NodeStep, PullIo};
-use crate::pull::account::RegistryReason;
 use crate::pull::audit;
 use crate::pull::error::PullError;
 use crate::pull::integrity::{self, Evidence};
@@ -31,16 +30,9 @@ impl PullIo {
             // The reader of the segments or parts reports the outcome.
             return;
         }
-        let gossip = self.context().gossip.as_ref();
-        let has_members = gossip.is_some_and(|it| !it.current_roster().members.is_empty());
-        let reason = self
-            .status
-            .reason
-            .or((!has_members).then_some(RegistryReason::Alone));
         let snapshot = self.snapshot(node, outcome.as_ref().err());
-        let took = clock::since(self.status.started_at);
-        let account = &self.shared().inflow.account;
-        let mut ended = account.summarize(snapshot.what.clone(), snapshot.bytes, took, reason);
+        let (account, took) = (self.account(), clock::since(self.status.started_at));
+        let mut ended = account.summarize(snapshot.what.clone(), snapshot.bytes, took);
         ended.name.clone_from(&snapshot.name);
         let pulls = &self.entry.pulls;
         pulls.report(&self.id().task, ended, outcome, Some(snapshot));

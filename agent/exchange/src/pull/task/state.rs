@@ -9,7 +9,6 @@ use darter_tracker::{PieceIndex, PieceRange};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
-use crate::pull::account::RegistryReason;
 use crate::pull::error::PullError;
 use crate::pull::origins::PullClient;
 
@@ -94,8 +93,6 @@ pub(super) struct PullStatus {
     /// The repository that it was started for, without and with the registry. `None` until a client
     /// joins.
     pub(super) repository_names: Option<[String; 2]>,
-    /// The reason the registry is used although peers may have the blob.
-    pub(super) reason: Option<RegistryReason>,
     /// An error that ends the pull at once.
     pub(super) fatal: Option<PullError>,
     pub(super) started_at: Instant,
@@ -110,18 +107,12 @@ impl PullStatus {
     pub(super) fn new(repository_names: Option<[String; 2]>, now: Instant) -> Self {
         Self {
             repository_names,
-            reason: None,
             fatal: None,
             started_at: now,
             lost_before: None,
             was_in_herd: false,
             last_error: "no member delivers the blob".to_owned(),
         }
-    }
-
-    /// Records a reason for using the registry. The highest-ordered reason is reported.
-    pub(super) fn record_reason(&mut self, reason: RegistryReason) {
-        self.reason = self.reason.max(Some(reason));
     }
 
     /// Ends the pull with `error`.
