@@ -359,8 +359,13 @@ pub(super) fn line(pull: &EndedPull) -> String {
         pull.peers,
         if pull.peers == 1 { "peer" } else { "peers" }
     );
+    line.push_str(match (pull.from_peers, pull.from_source) {
+        (0, 0) => "; nothing was fetched",
+        (_, 0) => "",
+        _ => "; the registry was used",
+    });
     if let Some(reason) = &pull.reason {
-        let _ = write!(line, "; the registry was used ({})", plain(reason));
+        let _ = write!(line, " ({})", plain(reason));
     }
     if let Some(error) = &pull.error {
         let _ = write!(line, "; unfinished, since {}", plain(error));
@@ -472,6 +477,14 @@ mod tests {
             [(0, 0), (0, 5), (5, 5), (1, 1000), (999, 1000)].map(|(part, all)| percent(part, all)),
             [0, 0, 100, 1, 99]
         );
+    }
+
+    #[test]
+    fn a_cold_pull_differs_from_a_cache_hit() {
+        let mut pull = EndedPull::default();
+        assert!(line(&pull).ends_with("; nothing was fetched"));
+        pull.from_source = 1;
+        assert!(line(&pull).ends_with("; the registry was used"));
     }
 
     #[test]
