@@ -212,6 +212,8 @@ async fn a_layer_larger_than_the_cache_leaves_the_registry_once() {
             ..Sizes::DEFAULT
         },
         tls: false,
+        // Without a rate no time passes, so all parts are equally old and any may be evicted.
+        registry: at_rate(32 * MIB),
         overrides,
         ..StagePlan::default()
     })
