@@ -7,6 +7,8 @@
 use darter_tracker::{Digest, TaskId};
 use http::Uri;
 
+use crate::url::shown;
+
 /// The root of the API.
 pub const API: &str = "/v2";
 const API_FOLDER: &str = "/v2/";
@@ -93,6 +95,16 @@ impl RegistryPath {
             self.name.clone()
         } else {
             format!("{}{API_FOLDER}{}", self.prefix, self.name)
+        }
+    }
+
+    /// Returns the repository's name with its `host` for people, without a token in its prefix.
+    #[must_use]
+    pub fn shown_repository(&self, host: &str) -> String {
+        let root = shown(format_args!("{host}{}", self.prefix));
+        match root.split_once('/') {
+            Some((_, prefix)) => format!("{host}//{prefix}{API_FOLDER}{}", self.name),
+            None => format!("{host}/{}", self.name),
         }
     }
 

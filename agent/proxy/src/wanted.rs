@@ -197,7 +197,7 @@ impl Wanted {
     /// Returns the repository as the client knows it.
     pub(crate) fn named_repository(&self) -> Option<String> {
         let path = RegistryPath::parse(self.requested.path())?;
-        Some(format!("{}/{}", self.named.authority(), path.repository()))
+        Some(path.shown_repository(&self.named.authority()))
     }
 
     /// Returns the item's name for people.
@@ -206,10 +206,8 @@ impl Wanted {
         let (name, is_image) = match &self.item {
             Item::Registry(path) => {
                 // A client does not know of the cache.
-                let repository = match self.named_repository() {
-                    Some(own) if self.is_at_cache() => own,
-                    _ => format!("{host}/{}", path.repository()),
-                };
+                let own = self.named_repository().filter(|_| self.is_at_cache());
+                let repository = own.unwrap_or_else(|| path.shown_repository(&host));
                 let name = match &path.resource {
                     Resource::Blob(digest) | Resource::Manifest(digest) => {
                         names.of(digest).unwrap_or(repository)
